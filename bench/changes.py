@@ -1,0 +1,221 @@
+#!/usr/bin/env python3
+"""Measures what a change feed costs on one node with one shard, and exits with 1 if a figure exceeds its limit.
+
+latency       p99 from a put's timestamp to its delivery at half the peak load, over the p99 of a put. The timestamp
+              is assigned before the acknowledgement, so this is an upper bound.
+cpu           CPU time of the node per PUT with one live reader, over that without a feed, at the same rate.
+instructions  user-space instructions per PUT without a feed, over those of --baseline. Requires valgrind.
+catch-up      bytes read from the disk to catch up on 1% of a namespace, over the bytes of a full copy.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import re
+import statistics
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+LIMITS = {"latency": 10.0, "cpu": 1.25, "instructions": 1.01, "catch-up": 0.10}
+# Timestamps count microseconds since 2024-01-01 in their upper 52 bits.
+EPOCH_US = 1_704_067_200_000_000
+VERSION = re.compile(rb'"version":"([0-9a-f]+)-')
+# One record is timed in this many bytes of output, so that this script keeps up with the feed.
+SAMPLE_BYTES = 4096
+
+
+def parse_arguments() -> argparse.Namespace:
+    cores = sorted(os.sched_getaffinity(0))
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", action="append", choices=list(LIMITS), help="measure this figure; may be repeated")
+    parser.add_argument("--bin", default="target/release", help="directory of annulus and annulus-bench")
+    parser.add_argument("--baseline", help="the annulus program of the previous build")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=int, default=5, help="length of each measurement")
+    parser.add_argument("--keys", type=int, default=2_000_000, help="size of the namespace for catch-up")
+    parser.add_argument("--puts", type=int, default=100_000, help="PUTs whose instructions are counted")
+    parser.add_argument("--port", type=int, default=7391, help="the first of two")
+    parser.add_argument("--server-core", type=int, default=cores[0])
+    parser.add_argument("--load-core", type=int, default=cores[1 % len(cores)])
+    parser.add_argument("--reader-core", type=int, default=cores[-1])
+    options = parser.parse_args()
+    options.only = options.only or list(LIMITS)
+    if "instructions" in options.only and not options.baseline:
+        parser.error("the figure `instructions` requires --baseline; select others with --only")
+    return options
+
+
+@dataclass
+class Node:
+    options: argparse.Namespace
+    address: str
+    pid: int
+
+    def command(self, *arguments: str) -> list[str]:
+        return [f"{self.options.bin}/annulus", *arguments, "--addr", self.address]
+
+    def run(self, *arguments: str) -> bytes:
+        return subprocess.check_output(self.command(*arguments))
+
+    def load(self, namespace: str, *arguments: object) -> dict[str, Any]:
+        common = ["--addr", self.address, "--ns", namespace, "--cores", self.options.load_core, "--json"]
+        words = map(str, [*common, "--workload", "put", *arguments])
+        return dict(json.loads(subprocess.check_output([f"{self.options.bin}/annulus-bench", "run", *words])))
+
+    def cpu_seconds(self) -> float:
+        fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+    def bytes_read(self) -> int:
+        return int(Path(f"/proc/{self.pid}/io").read_text().split("read_bytes:")[1].split()[0])
+
+
+@contextmanager
+def serve(options: argparse.Namespace, program: Sequence[str], *extra: str) -> Iterator[Node]:
+    client, peer = (f"127.0.0.1:{options.port + offset}" for offset in range(2))
+    with tempfile.TemporaryDirectory(dir=".", prefix="changes-bench-") as directory:
+        # A spinning shard would hide its real work.
+        shard = ["--data-dir", directory, "--shards", "1", "--cores", str(options.server_core), "--spin", "0s"]
+        ports = ["--listen", client, "--peer-listen", peer, "--admin-listen", "off", "--log-level", "error"]
+        with subprocess.Popen([*program, "serve", *shard, *ports, *extra], stdout=subprocess.DEVNULL) as process:
+            try:
+                node = Node(options, client, process.pid)
+                while subprocess.run(node.command("put", "ready", "1"), capture_output=True).returncode != 0:
+                    if process.poll() is not None:
+                        sys.exit("the node did not start")
+                    time.sleep(0.2)
+                yield node
+            finally:
+                process.terminate()
+
+
+def last_cursor(node: Node, *arguments: str) -> str:
+    with subprocess.Popen(node.command("changes", "--ns", "feed", *arguments), stdout=subprocess.PIPE) as feed:
+        last = deque(feed.stdout or [], maxlen=1)
+    if feed.returncode != 0:
+        sys.exit("annulus changes failed")
+    return str(json.loads(last[0])["cursor"])
+
+
+@contextmanager
+def live_reader(node: Node, delays_us: list[float]) -> Iterator[None]:
+    """Follows the namespace `feed`, and collects samples of the delay of its records."""
+    command = node.command("changes", "--ns", "feed", "--follow", "--since", last_cursor(node))
+    with subprocess.Popen(["taskset", "-c", str(node.options.reader_core), *command], stdout=subprocess.PIPE) as feed:
+
+        def sample(descriptor: int) -> None:
+            os.sched_setaffinity(0, {node.options.reader_core})
+            offset = 0
+            while chunk := os.read(descriptor, 1 << 20):
+                now_us = time.time() * 1e6 - EPOCH_US
+                for start in range(offset, len(chunk), SAMPLE_BYTES):
+                    if found := VERSION.search(chunk, start):
+                        delays_us.append(now_us - (int(found[1], 16) >> 12))
+                offset = (offset - len(chunk)) % SAMPLE_BYTES
+
+        assert feed.stdout
+        sampler = threading.Thread(target=sample, args=(feed.stdout.fileno(),))
+        sampler.start()
+        try:
+            # Its first pass is a scan.
+            time.sleep(1)
+            yield
+            time.sleep(0.5)
+        finally:
+            feed.terminate()
+            sampler.join()
+
+
+def under_load(options: argparse.Namespace) -> dict[str, float]:
+    duration = ["--duration", f"{options.seconds}s"]
+
+    def at_rate(node: Node, namespace: str, rate: int) -> tuple[float, float]:
+        before = node.cpu_seconds()
+        report = node.load(namespace, "--rate", rate, "--depth", 16, *duration)
+        puts = report["throughput_ops"] * report["seconds"]
+        return (node.cpu_seconds() - before) / puts * 1e6, report["latency_us"]["p99"]
+
+    latency, cpu = [], []
+    with serve(options, [f"{options.bin}/annulus"]) as node:
+        rate = int(node.load("default", "--depth", 16, *duration)["throughput_ops"] / 2)
+    print(f"half of the peak: {rate} PUTs/s")
+    print("CPU/PUT without a feed (us)  with a reader (us)  p99 of a put (us)  p99 of delivery (us)")
+    for _ in range(options.rounds):
+        # Each side starts empty, so that both flush and compact alike.
+        with serve(options, [f"{options.bin}/annulus"]) as node:
+            node.run("ns", "create", "plain")
+            plain_us, _ = at_rate(node, "plain", rate)
+        with serve(options, [f"{options.bin}/annulus"]) as node:
+            node.run("ns", "create", "feed", "--changes", "1h")
+            delays_us: list[float] = []
+            with live_reader(node, delays_us):
+                feed_us, put_p99 = at_rate(node, "feed", rate)
+        delivery_p99 = statistics.quantiles(delays_us, n=100)[-1]
+        print(f"{plain_us:27.2f}  {feed_us:18.2f}  {put_p99:17.0f}  {delivery_p99:20.0f}")
+        latency.append(delivery_p99 / put_p99)
+        cpu.append(feed_us / plain_us)
+    return {"latency": statistics.median(latency), "cpu": statistics.median(cpu)}
+
+
+def instructions(options: argparse.Namespace) -> float:
+    def per_put(program: str) -> float:
+        with tempfile.TemporaryDirectory() as directory:
+            valgrind = ["valgrind", "-q", "--tool=callgrind", f"--callgrind-out-file={directory}/count", program]
+            # valgrind does not support io_uring. Without a flush, only the request path is counted.
+            with serve(options, valgrind, "--io", "threads", "--memory", "2GiB", "--memtable-size", "128MiB") as node:
+                shape = ["--keys", 10_000, "--conns", 4, "--depth", 128, "--deadline", "60s"]
+                node.load("default", *shape, "--ops", 20_000)
+                subprocess.run(["callgrind_control", "--zero", str(node.pid)], check=True, capture_output=True)
+                node.load("default", *shape, "--ops", options.puts)
+                subprocess.run(["callgrind_control", "--dump", str(node.pid)], check=True, capture_output=True)
+            total = int(Path(directory, "count.1").read_text().split("\ntotals:")[1].split()[0])
+        return float(total / options.puts)
+
+    rounds = [(per_put(options.baseline), per_put(f"{options.bin}/annulus")) for _ in range(options.rounds)]
+    for baseline, own in rounds:
+        print(f"instructions per PUT: baseline {baseline:.0f}, this build {own:.0f}")
+    return min(own for _, own in rounds) / min(baseline for baseline, _ in rounds)
+
+
+def catch_up(options: argparse.Namespace) -> float:
+    # A small memtable, so that the changes are read from tables too.
+    with serve(options, [f"{options.bin}/annulus"], "--memtable-size", "2MiB") as node:
+        node.run("ns", "create", "feed", "--changes", "1h", "--compression", "none")
+        node.load("feed", "--keys", options.keys, "--preload", "--depth", 64, "--ops", 1)
+        node.run("compact")
+        start = node.bytes_read()
+        cursor = last_cursor(node)
+        whole = node.bytes_read() - start
+        node.load("feed", "--keys", options.keys, "--dist", "uniform", "--ops", options.keys // 100, "--seed", 2)
+        start = node.bytes_read()
+        last_cursor(node, "--since", cursor)
+        part = node.bytes_read() - start
+    print(f"bytes read: full copy {whole}, catch-up {part}")
+    return part / whole
+
+
+def main() -> int:
+    options = parse_arguments()
+    figures = under_load(options) if {"latency", "cpu"} & set(options.only) else {}
+    if "instructions" in options.only:
+        figures["instructions"] = instructions(options)
+    if "catch-up" in options.only:
+        figures["catch-up"] = catch_up(options)
+    for name in options.only:
+        print(f"{name}: {figures[name]:.3f} (limit {LIMITS[name]})")
+    return 0 if all(figures[name] <= LIMITS[name] for name in options.only) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

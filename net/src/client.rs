@@ -42,9 +42,11 @@
 
 mod blocking;
 mod budget;
+mod changes;
 mod choice;
 mod conditional;
 mod connect;
+mod cursor;
 mod dialer;
 mod dns;
 mod exit;
@@ -91,6 +93,8 @@ use futures_channel::oneshot;
 
 pub use blocking::{BlockingClient, BlockingNamespace, Pipeline, Records};
 pub use items::{DeleteRangeError, Items, item_key, split_item_key};
+pub use changes::{ChangeBatch, ChangeBatches, ChangeFeed, ChangesOptions};
+pub use cursor::{Cursor, InvalidCursor};
 pub use namespace::{Namespace, Resolver};
 pub use range::{Item, RangeOptions, RangeReader};
 pub use scan::{ScanOptions, Scanner};

@@ -16,7 +16,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Run a node", &["serve", "dev", "doctor", "config"]),
     (
         "Read and write data",
-        &["put", "get", "del", "range", "scan", "shell", "import", "export", "ns"],
+        &["put", "get", "del", "range", "scan", "shell", "import", "export", "changes", "ns"],
     ),
     ("Monitor", &["status", "top", "hot", "stats", "ring"]),
     (

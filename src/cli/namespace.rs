@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use annulus_net::client::Error;
-use annulus_node::commands::{AdminCommand, Command, ItemsCreation, Named, NsChange, QuotaChange};
+use annulus_node::commands::{AdminCommand, Command, FeedChange, ItemsCreation, Named, NsChange, QuotaChange};
 use annulus_node::metadata::namespaces::{Quota, QuotaSettings, Settings};
 use annulus_node::units::{Size, Span};
 use serde::Deserialize;
@@ -22,11 +22,20 @@ pub(super) fn run(arguments: NsArguments) -> Outcome {
         NsCommand::Create(NsCreateArguments { separate, change }) => {
             let mut create = to_change(&change)?;
             (create.creates, create.separate) = (true, separate);
-            let command = to_command(create);
+            let command = match change.items {
+                true => AdminCommand::NsCreateItems(ItemsCreation::from(create)),
+                false => to_command(create),
+            };
+            let command = with_feed(command, change.changes);
             change_by(&change.server, &command, &format!("created {}", change.name))
         }
         NsCommand::Set(change) => {
-            let command = to_command(to_change(&change)?);
+            if change.items {
+                return Err(Failure::usage(
+                    "--items cannot be changed later; create another namespace with `annulus ns create NAME --items`",
+                ));
+            }
+            let command = with_feed(to_command(to_change(&change)?), change.changes);
             change_by(&change.server, &command, &format!("changed {}", change.name))
         }
         NsCommand::Drop(named) => {
@@ -156,14 +165,21 @@ fn list(reply: Value, wide: bool) -> Outcome {
         namespaces: Vec<Row>,
         #[serde(default)]
         quotas: BTreeMap<String, Quota>,
+        #[serde(default)]
+        changes_ms: BTreeMap<String, u64>,
     }
-    let Reply { namespaces, quotas } = remote::parse(&reply.to_string())?;
+    let Reply { namespaces, quotas, changes_ms } = remote::parse(&reply.to_string())?;
     let shows_items = namespaces.iter().any(|row| row.items);
     let with_quota = |row: Row| {
         let quota = quotas.get(&row.name).copied().unwrap_or_default();
         let items = shows_items.then(|| if row.items { "yes" } else { "-" }.to_owned());
+        let retention =
+            changes_ms.get(&row.name).map(|ms| Span(std::time::Duration::from_millis(*ms)));
         let mut cells = cells(row);
         cells.extend(items);
+        if !changes_ms.is_empty() {
+            cells.push(retention.map_or_else(|| "-".to_owned(), |span| span.to_string()));
+        }
         if !quotas.is_empty() {
             cells.extend(quota_cells(quota));
         }
@@ -184,6 +200,9 @@ fn list(reply: Value, wide: bool) -> Outcome {
         "DC REPLICAS",
     ];
     header.extend(shows_items.then_some("ITEMS"));
+    if !changes_ms.is_empty() {
+        header.push("CHANGES");
+    }
     if !quotas.is_empty() {
         header.extend(["MAX REQUESTS/S", "MAX BYTES/S", "MAX STORED"]);
     }

@@ -24,6 +24,7 @@ mod backups;
 mod burst;
 mod client;
 mod drive;
+mod feed;
 mod findings;
 mod history_log;
 mod host;
@@ -52,6 +53,7 @@ use annulus_net::wire::status::Status as ReplyStatus;
 use annulus_node::ConnectionKey;
 use annulus_node::metrics::ShardSnapshot;
 use client::Client;
+pub use feed::FeedOptions;
 use history_log::HistoryLog;
 use host::{Common, Host};
 use items::ItemClients;
@@ -113,6 +115,7 @@ pub struct SimCluster {
     operators: Vec<Operator>,
     redis: RedisClients,
     items: ItemClients,
+    feeds: feed::FeedReaders,
     /// The operator that changes membership; none if membership is fixed.
     membership_operator: Option<usize>,
     /// The number of schemas already processed for new and removed members.
@@ -176,6 +179,7 @@ impl SimCluster {
             knows_copies: options.knows_copies,
             knows_log_ends: options.knows_log_ends,
             redis: RedisOptions::default(),
+            disabled_feed_rule: None,
             schemas: (0..all).map(|it| (it < options.nodes).then(|| first.clone())).collect(),
             generations: Rc::new(services::Generations::new(executor.runtime()).into()),
         };
@@ -276,6 +280,7 @@ impl SimCluster {
             operators,
             redis: RedisClients::default(),
             items: ItemClients::default(),
+            feeds: feed::FeedReaders::default(),
             membership_operator,
             tended: 0,
             joins_requested: options.nodes,
@@ -420,6 +425,7 @@ impl SimCluster {
         self.operators.iter_mut().for_each(|operator| operator.is_quiet = true);
         self.redis.set_quiet(true);
         self.items.set_quiet(true);
+        self.feeds.is_quiet = true;
     }
 
     /// Lets clients make calls again.
@@ -433,6 +439,8 @@ impl SimCluster {
         }
         self.redis.set_quiet(false);
         self.items.set_quiet(false);
+        self.feeds.is_quiet = false;
+        self.resume_feed_readers();
     }
 
     /// Former name of [`Self::resume_clients`].
@@ -467,6 +475,7 @@ impl SimCluster {
         for (key, route) in over {
             self.streams.closed_by_client(now, key, route.address);
         }
+        self.audit_feeds();
         if ended { Ok(()) } else { Err("final reads were not answered".to_owned()) }
     }
 

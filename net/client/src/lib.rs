@@ -75,6 +75,9 @@ pub use annulus_net::client::{
     RangeOptions, RangeReader, Read, ReadOptions, Records, Resolver, Result, ScanOptions, Scanner,
     Sibling, Tls, WriteOptions, Written, block_on, item_key, split_item_key,
 };
+pub use annulus_net::client::{
+    ChangeBatch, ChangeBatches, ChangeFeed, ChangesOptions, Cursor, InvalidCursor,
+};
 pub use annulus_net::wire::hello::{
     Limits, Mode, NamespaceInfo, Node, NodeLocation, Replica, Run, Welcome,
 };

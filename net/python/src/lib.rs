@@ -7,6 +7,7 @@
 //! errors.rs        errors, as exceptions
 //! batches.rs       calls with several keys
 //! pages.rs         the position of a scan or a range read
+//! changes.rs       change feeds
 //! update.rs        calls the function of an update
 //! wait.rs          runs a future of the driver on the calling thread
 //! exit.rs          stops daemon threads when the interpreter exits
@@ -25,6 +26,7 @@ mod arguments;
 mod asynchronous;
 mod batches;
 mod blocking;
+mod changes;
 mod errors;
 mod exit;
 mod keys;

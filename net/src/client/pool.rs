@@ -232,6 +232,7 @@ impl Pool {
     pub(super) fn hello(&self) -> Hello<'_> {
         let features = FEATURE_ONCE
             | FEATURE_ITEMS
+            | crate::wire::hello::FEATURE_CHANGES
             | FEATURE_MAP
             | FEATURE_MOMENT
             | FEATURE_NO_CONTEXT

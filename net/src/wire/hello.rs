@@ -52,6 +52,8 @@ pub const FEATURE_GROWTH: u64 = 1 << 4;
 pub const FEATURE_READS: u64 = 1 << 5;
 /// Feature: namespaces of ordered items, and scans with the flag [`RANGE`](super::scan::RANGE).
 pub const FEATURE_ITEMS: u64 = 1 << 6;
+/// Feature: the server accepts [`Opcode::Changes`](super::frame::Opcode::Changes).
+pub const FEATURE_CHANGES: u64 = 1 << 7;
 /// Longest client or namespace name, in bytes.
 pub const NAME_SIZE_MAX: usize = 256;
 /// Longest credential, in bytes.

@@ -94,6 +94,15 @@ statuses! {
     /// The request does not fit the kind of its namespace: a key in a namespace of ordered items is not a
     /// group and an item, the client does not support items, or a range was requested from another namespace.
     ITEMS_MISMATCH = 75;
+    /// The cursor is older than the retention of the change feed, or the feed was turned off in between.
+    /// Deletes may be missing: discard the copy and begin a new one.
+    CURSOR_TOO_OLD = 76;
+    /// The cursor belongs to another cluster.
+    CURSOR_OTHER_CLUSTER = 77;
+    /// The cursor belongs to another namespace, or the namespace was truncated, or dropped and created again.
+    CURSOR_OTHER_NAMESPACE = 78;
+    /// The namespace has no change feed.
+    NO_FEED = 79;
 
     /// A queue is full; try again after `retry_after_ms`.
     BUSY = 96;

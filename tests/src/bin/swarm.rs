@@ -18,6 +18,7 @@ use annulus_tests::concurrent_scenario;
 use annulus_tests::engine_scenario::{self, CrashScenario};
 use annulus_tests::faults;
 use annulus_tests::item_scenario::ItemScenario;
+use annulus_tests::feed_scenario::FeedScenario;
 use annulus_tests::log_scenario::{self, LogScenario};
 use annulus_tests::redis_scenario::RedisScenario;
 use annulus_tests::workload::Mix;
@@ -56,6 +57,7 @@ const KINDS: &[Kind] = &[
     ("archives", |seed| run_cluster(&ClusterScenario::draw_with_archive(seed))),
     ("redis", run_redis),
     ("items", run_items),
+    ("feed", run_feed),
 ];
 
 thread_local! {
@@ -136,6 +138,12 @@ fn run_cluster(scenario: &ClusterScenario) {
 
 fn run_items(seed: u64) {
     if let Err(found) = ItemScenario::draw(seed).run() {
+        panic!("@@");
+    }
+}
+
+fn run_feed(seed: u64) {
+    if let Err(found) = FeedScenario::draw(seed).run() {
         panic!("{found}");
     }
 }

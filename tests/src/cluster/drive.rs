@@ -14,7 +14,7 @@ use super::host::{Change, node_id};
 use super::items::is_item_client;
 use super::redis::is_redis;
 use super::wires::{Delivery, NodeSet, Output};
-use super::{Route, SimCluster, operator, users};
+use super::{Route, SimCluster, feed, operator, users};
 use crate::checker::Violation;
 use crate::history::Mark;
 use crate::network::{Packet, ShardAddress};
@@ -115,6 +115,7 @@ impl SimCluster {
             .chain(operators)
             .chain(self.redis.next_at())
             .chain(self.items.next_at())
+            .chain(self.feeds.next_at())
             .chain(self.network.next_due())
             .chain(self.streams.next_due())
             .min()
@@ -258,6 +259,9 @@ impl SimCluster {
                 }
                 Delivery::ToClient(_, key, output) if is_item_client(key) => {
                     self.items.deliver(key, output, now, &mut actions);
+                }
+                Delivery::ToClient(client, key, output) if feed::NUMBERS.contains(&client) => {
+                    self.feeds.deliver(client, key, output, now, &mut actions);
                     self.grant(&mut actions, now);
                 }
                 Delivery::ToClient(client, key, output) if client >= operator::FIRST => {
@@ -294,13 +298,14 @@ impl SimCluster {
         }
         self.redis.act(now, &mut actions);
         self.items.act(now, &mut actions);
+        self.feeds.act(now, &mut actions);
         self.grant(&mut actions, now);
     }
 
     fn address_for(&mut self, key: ConnectionKey, number: u32, node: u32) -> ShardAddress {
         let shards = self.shard_count(node);
         match number.checked_sub(operator::FIRST) {
-            _ if is_redis(key) || is_item_client(key) => {
+            _ if is_redis(key) || is_item_client(key) || feed::NUMBERS.contains(&number) => {
                 let shard = u32::try_from(self.rng.below(shards.into())).expect("a few shards");
                 ShardAddress { node, shard }
             }

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::commands::recovery::Recover;
 use crate::commands::{
-    Command, CompactRequest, ItemsCreation, JournalRequest, JournalStep, Named, PermissionChange,
+    Command, CompactRequest, FeedChange, ItemsCreation, JournalRequest, JournalStep, Named, PermissionChange,
     QuotaChange, UserChange, UserSet, read,
 };
 use crate::metadata::member_commands::{
@@ -32,6 +32,8 @@ pub enum AdminCommand {
     NsQuota(QuotaChange),
     /// `ns.create` for a namespace of ordered items.
     NsCreateItems(ItemsCreation),
+    /// `ns.create` or `ns.set` with the retention of a change feed.
+    NsFeed(FeedChange),
     /// `ns.truncate`: deletes all records of a namespace, or of several whose names are separated by commas.
     NsTruncate(Named),
     /// FLUSHDB and FLUSHALL: like `ns.truncate`, but also works before the cluster is finalized. It has no name of its
@@ -126,6 +128,9 @@ impl AdminCommand {
         if let Some(change) = UserChange::parse(name, arguments) {
             return Ok(AdminCommand::UserChange(change));
         }
+        if let Some(change) = FeedChange::parse(name, arguments)? {
+            return Ok(AdminCommand::NsFeed(change));
+        }
         Ok(match name {
             "stats" => AdminCommand::Stats,
             "ns.create" if ItemsCreation::is_in(arguments) => {
@@ -178,6 +183,7 @@ impl AdminCommand {
             AdminCommand::NsQuota(change) if change.creates => "ns.create",
             AdminCommand::NsQuota(_) => "ns.set",
             AdminCommand::NsCreateItems(_) => "ns.create",
+            AdminCommand::NsFeed(change) => change.rest().name(),
             AdminCommand::NsTruncate(_) | AdminCommand::RedisFlush(_) => "ns.truncate",
             AdminCommand::Compact(_) => "compact",
             AdminCommand::CompactStatus => "compact.status",
@@ -216,6 +222,7 @@ impl AdminCommand {
             ) => json!({}),
             AdminCommand::NsQuota(change) => json!(change),
             AdminCommand::NsCreateItems(creation) => json!(creation),
+            AdminCommand::NsFeed(change) => change.arguments(),
             AdminCommand::NsTruncate(named) | AdminCommand::RedisFlush(named) => json!(named),
             AdminCommand::Compact(request) => json!(request),
             AdminCommand::CompactStatus => json!({}),
@@ -248,6 +255,7 @@ impl AdminCommand {
             AdminCommand::NsTruncate(_)
             | AdminCommand::NsQuota(_)
             | AdminCommand::NsCreateItems(_)
+            | AdminCommand::NsFeed(_)
             | AdminCommand::RedisFlush(_)
             | AdminCommand::MembersJoin(_)
             | AdminCommand::MembersRejoin(_)

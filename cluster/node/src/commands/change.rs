@@ -20,7 +20,7 @@ use crate::commands::error::AdminError;
 use crate::commands::namespaces::emptied;
 use crate::commands::recovery::{self, RecoveryPlan};
 use crate::commands::{
-    AdminCommand, Command, ItemsCreation, NsOutcome, ParseError, PermissionChange, QuotaChange, UserChange,
+    AdminCommand, Command, FeedChange, ItemsCreation, NsOutcome, ParseError, PermissionChange, QuotaChange, UserChange,
     UserSet, apply_to_namespaces, permissions, user_set,
 };
 use crate::metadata::compression::Compression;
@@ -68,6 +68,8 @@ pub(crate) enum MetadataChange {
     Quota(QuotaChange),
     /// Create a namespace of ordered items.
     CreateItems(ItemsCreation),
+    /// Create or change namespaces together with their change feed, as requested at this time.
+    Feed(FeedChange, WallMicros),
     /// Truncate the namespaces with these names, separated by commas.
     Truncate(String),
     /// The same for FLUSHDB and FLUSHALL. A cluster that is not finalized drops and creates them again.
@@ -157,6 +159,9 @@ impl MetadataChange {
             }
             MetadataChange::CreateItems(creation) => {
                 creation.complete(apply_base(&creation.ordinary(), schema)?)
+            }
+            MetadataChange::Feed(change, now) => {
+                change.complete(change.rest_as_change().apply(schema, apply_base)?, *now)
             }
             MetadataChange::Flush(names) if schema.level() < upgrade::TRUNCATE_LEVEL => {
                 changed.recreate(names).map(|()| emptied(names, changed))

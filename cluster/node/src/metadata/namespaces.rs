@@ -8,6 +8,7 @@
 //! synced), so a crash leaves the old schema or the new one. Off the hot path: requests carry the id.
 
 mod copies;
+mod feed;
 mod file;
 mod ids;
 mod items;
@@ -25,6 +26,7 @@ use annulus_engine::model::placement_group::PLACEMENT_GROUP_BITS;
 use annulus_engine::model::{NamespaceId, WallMicros};
 
 use crate::metadata::compression::Compression;
+pub use crate::metadata::namespaces::feed::Feed;
 use crate::metadata::namespaces::ids::IdRanges;
 pub(crate) use crate::metadata::namespaces::items::enable_items;
 pub use crate::metadata::namespaces::level::Level;
@@ -94,6 +96,8 @@ pub struct Schema {
     quotas: BTreeMap<String, Quota>,
     /// One bit for each placement group that no further namespace may join. It means nothing while the group is free.
     exclusive_groups: u8,
+    /// The change feeds, by the name of their namespace.
+    feeds: BTreeMap<String, Feed>,
     /// Members and placement; `None` in a file that a single node of the first release has left. Stored with
     /// the namespaces as one value of one register, so that the metadata replicas change together with the
     /// value.
@@ -125,6 +129,7 @@ impl Schema {
             id_ranges,
             quotas,
             exclusive_groups: 0,
+            feeds: BTreeMap::new(),
             map,
             origin,
             users,
@@ -497,6 +502,7 @@ impl Schema {
         self.namespaces.remove(index);
         self.id_ranges.remove(id);
         self.quotas.remove(name);
+        self.feeds.remove(name);
         debug_assert!(self.resolve(NamespaceId(0)).is_some(), "`default` always exists");
         Ok(id)
     }

@@ -159,6 +159,7 @@ impl Commands<'_> {
             AdminCommand::Rebalance => MetadataChange::Rebalance(shard_counts(cx).collect()),
             AdminCommand::NsQuota(change) => MetadataChange::Quota(change),
             AdminCommand::NsCreateItems(creation) => MetadataChange::CreateItems(creation),
+            AdminCommand::NsFeed(change) => MetadataChange::Feed(change, cx.wall),
             AdminCommand::NsTruncate(named) => MetadataChange::Truncate(named.name),
             AdminCommand::RedisFlush(named) => MetadataChange::Flush(named.name),
             AdminCommand::UserGrant(change) => MetadataChange::Grant(change),
@@ -257,6 +258,7 @@ impl Commands<'_> {
                 | AdminCommand::Stats
                 | AdminCommand::NsQuota(_)
                 | AdminCommand::NsCreateItems(_)
+                | AdminCommand::NsFeed(_)
                 | AdminCommand::NsTruncate(_)
                 | AdminCommand::RedisFlush(_)
                 | AdminCommand::Compact(_)

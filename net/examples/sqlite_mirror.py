@@ -25,15 +25,15 @@ SCHEMA = """
 PRAGMA journal_mode = WAL;
 CREATE TABLE IF NOT EXISTS cursor (id INTEGER PRIMARY KEY CHECK (id = 1), text TEXT NOT NULL);
 CREATE TABLE IF NOT EXISTS records (
-    key BLOB NOT NULL, hashed INTEGER NOT NULL, version TEXT NOT NULL, value BLOB, expires_at TEXT,
-    PRIMARY KEY (key, hashed));
+    key BLOB NOT NULL, item BLOB NOT NULL, hashed INTEGER NOT NULL, version TEXT NOT NULL, value BLOB, expires_at TEXT,
+    PRIMARY KEY (key, item, hashed));
 CREATE INDEX IF NOT EXISTS deletes ON records (version) WHERE value IS NULL;
-CREATE VIEW IF NOT EXISTS live AS SELECT key, value FROM records
+CREATE VIEW IF NOT EXISTS live AS SELECT key, item, value FROM records
     WHERE value IS NOT NULL AND (expires_at IS NULL OR julianday(expires_at) > julianday('now'));
 """
 # Records may repeat and arrive out of order, so only a greater version replaces a row.
 UPSERT = """
-INSERT INTO records VALUES (?, ?, ?, ?, ?) ON CONFLICT (key, hashed) DO UPDATE
+INSERT INTO records VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (key, item, hashed) DO UPDATE
     SET version = excluded.version, value = excluded.value, expires_at = excluded.expires_at
     WHERE excluded.version > records.version
 """
@@ -56,7 +56,9 @@ def field(line: dict[str, Any], name: str) -> bytes | None:
 def apply(database: sqlite3.Connection, line: dict[str, Any]) -> None:
     if "cursor" not in line:
         key, value, version = field(line, "key"), field(line, "value"), sortable(line["version"])
-        database.execute(UPSERT, (key, line.get("hashed", False), version, value, line.get("expires_at")))
+        # Only namespaces of ordered items have this field.
+        item = field(line, "item") or b""
+        database.execute(UPSERT, (key, item, line.get("hashed", False), version, value, line.get("expires_at")))
         return
     # No record at or below the cursor follows, so these deletes have nothing left to hide.
     timestamp = line["cursor"].split("-")[0]

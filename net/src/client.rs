@@ -92,9 +92,9 @@ use annulus_engine::model::{Instant, Token};
 use futures_channel::oneshot;
 
 pub use blocking::{BlockingClient, BlockingNamespace, Pipeline, Records};
-pub use items::{DeleteRangeError, Items, item_key, split_item_key};
 pub use changes::{ChangeBatch, ChangeBatches, ChangeFeed, ChangesOptions};
 pub use cursor::{Cursor, InvalidCursor};
+pub use items::{DeleteRangeError, Items, item_key, split_item_key};
 pub use namespace::{Namespace, Resolver};
 pub use range::{Item, RangeOptions, RangeReader};
 pub use scan::{ScanOptions, Scanner};

@@ -5,7 +5,9 @@
 use std::collections::BTreeMap;
 
 use annulus_net::client::Error;
-use annulus_node::commands::{AdminCommand, Command, FeedChange, ItemsCreation, Named, NsChange, QuotaChange};
+use annulus_node::commands::{
+    AdminCommand, Command, FeedChange, ItemsCreation, Named, NsChange, QuotaChange,
+};
 use annulus_node::metadata::namespaces::{Quota, QuotaSettings, Settings};
 use annulus_node::units::{Size, Span};
 use serde::Deserialize;
@@ -97,6 +99,16 @@ fn to_command(change: QuotaChange) -> AdminCommand {
     }
     let command = if change.creates { Command::NsCreate } else { Command::NsSet };
     command(NsChange { name: change.name, settings: change.settings }).into()
+}
+
+/// Adds the retention of the change feed to `ns.create` or `ns.set`.
+fn with_feed(command: AdminCommand, retention: Option<Span>) -> AdminCommand {
+    let Some(retention) = retention else { return command };
+    // Less than a millisecond must not turn the feed off.
+    let retention_ms = retention.as_millis().max(u64::from(!retention.0.is_zero()));
+    AdminCommand::NsFeed(
+        FeedChange::new(command, retention_ms).expect("it creates or changes a namespace"),
+    )
 }
 
 fn to_change(arguments: &NsChangeArguments) -> Result<QuotaChange, Failure> {

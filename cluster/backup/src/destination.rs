@@ -15,7 +15,9 @@ use annulus_net::client::{
 };
 use annulus_net::wire::status::{Class, Status};
 use annulus_net::wire::{Condition, OperationFlags, Ttl, scan};
-use annulus_node::commands::{AdminCommand, Command, FeedChange, ItemsCreation, NsChange, QuotaChange};
+use annulus_node::commands::{
+    AdminCommand, Command, FeedChange, ItemsCreation, NsChange, QuotaChange,
+};
 use annulus_node::metadata::namespaces::{Mode, Settings};
 use serde_json::Value;
 

@@ -13,6 +13,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
 use crate::arguments::bytes;
+use crate::keys;
 use crate::tasks::Runner;
 use crate::values::Version;
 use crate::wait::wait;
@@ -69,7 +70,8 @@ fn to_python(py: Python<'_>, batch: &ChangeBatch) -> PyResult<Py<PyAny>> {
         let version = Version(fields::Version::from(record.as_ref().version()));
         let expires = (record.expiry_ms != 0).then(|| (record.expiry_ms + EPOCH_UNIX_MICROS / 1000) as f64 / 1e3);
         let is_hashed = OperationFlags::of_record(record).has(OperationFlags::HASHED);
-        class.call1((PyBytes::new(py, &record.key), value, version, expires, is_hashed))
+        let key = keys::shown(py, record.namespace.has_items(), &record.key)?;
+        class.call1((key, value, version, expires, is_hashed))
     };
     let records = batch.records.iter().map(change).collect::<PyResult<Vec<_>>>()?;
     let cursor = batch.cursor.map(|cursor| cursor.to_string());

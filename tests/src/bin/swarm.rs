@@ -17,8 +17,8 @@ use annulus_tests::cluster_scenario::ClusterScenario;
 use annulus_tests::concurrent_scenario;
 use annulus_tests::engine_scenario::{self, CrashScenario};
 use annulus_tests::faults;
-use annulus_tests::item_scenario::ItemScenario;
 use annulus_tests::feed_scenario::FeedScenario;
+use annulus_tests::item_scenario::ItemScenario;
 use annulus_tests::log_scenario::{self, LogScenario};
 use annulus_tests::redis_scenario::RedisScenario;
 use annulus_tests::workload::Mix;
@@ -138,7 +138,7 @@ fn run_cluster(scenario: &ClusterScenario) {
 
 fn run_items(seed: u64) {
     if let Err(found) = ItemScenario::draw(seed).run() {
-        panic!("@@");
+        panic!("{found}");
     }
 }
 

@@ -12,8 +12,8 @@ use serde_json::json;
 
 use crate::commands::recovery::Recover;
 use crate::commands::{
-    Command, CompactRequest, FeedChange, ItemsCreation, JournalRequest, JournalStep, Named, PermissionChange,
-    QuotaChange, UserChange, UserSet, read,
+    Command, CompactRequest, FeedChange, ItemsCreation, JournalRequest, JournalStep, Named,
+    PermissionChange, QuotaChange, UserChange, UserSet, read,
 };
 use crate::metadata::member_commands::{
     ADOPT, GET_LOCATION, JOIN, Join, PEERS, PLANNED, Planned, READDRESS, REBALANCE, RECOVER,

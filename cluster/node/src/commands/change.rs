@@ -20,8 +20,8 @@ use crate::commands::error::AdminError;
 use crate::commands::namespaces::emptied;
 use crate::commands::recovery::{self, RecoveryPlan};
 use crate::commands::{
-    AdminCommand, Command, FeedChange, ItemsCreation, NsOutcome, ParseError, PermissionChange, QuotaChange, UserChange,
-    UserSet, apply_to_namespaces, permissions, user_set,
+    AdminCommand, Command, FeedChange, ItemsCreation, NsOutcome, ParseError, PermissionChange,
+    QuotaChange, UserChange, UserSet, apply_to_namespaces, permissions, user_set,
 };
 use crate::metadata::compression::Compression;
 use crate::metadata::member_commands::{

@@ -37,6 +37,9 @@ impl FeedChange {
                 (it.name.clone(), SchemaChange::Namespaces(command.clone()).into())
             }
             AdminCommand::NsQuota(it) => (it.name.clone(), MetadataChange::Quota(it.clone())),
+            AdminCommand::NsCreateItems(it) => {
+                (it.name.clone(), MetadataChange::CreateItems(it.clone()))
+            }
             _ => return None,
         };
         Some(FeedChange { rest: Box::new(rest), change: Box::new(change), names, retention_ms })

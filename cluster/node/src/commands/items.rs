@@ -24,13 +24,23 @@ pub struct ItemsCreation {
     /// Its limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<QuotaSettings>,
+    /// Whether it gets a placement group that no other namespace shares.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub separate: bool,
+}
+
+impl From<QuotaChange> for ItemsCreation {
+    fn from(QuotaChange { name, settings, quota, separate, .. }: QuotaChange) -> ItemsCreation {
+        let quota = Some(quota).filter(|quota| *quota != QuotaSettings::default());
+        ItemsCreation { name, items: true, settings, quota, separate }
+    }
 }
 
 impl ItemsCreation {
     /// Creates a namespace of ordered items without a quota.
     #[must_use]
     pub fn new(NsChange { name, settings }: NsChange) -> ItemsCreation {
-        ItemsCreation { name, items: true, settings, quota: None }
+        ItemsCreation { name, items: true, settings, quota: None, separate: false }
     }
 
     /// Whether these arguments of `ns.create` include the field `items`.
@@ -44,7 +54,7 @@ impl ItemsCreation {
         SchemaChange::Namespaces(Command::NsCreate(self.change()))
     }
 
-    /// Adds the kind and the quota to the outcome of [`ItemsCreation::ordinary`].
+    /// Adds the separation, the kind and the quota to the outcome of [`ItemsCreation::ordinary`].
     ///
     /// # Errors
     /// [`Refusal`]; nothing changed.
@@ -54,6 +64,9 @@ impl ItemsCreation {
     pub fn complete(&self, outcome: NsOutcome) -> Result<NsOutcome, Refusal> {
         let NsOutcome { changed, mut reply } = outcome;
         let mut changed = changed.expect("ns.create always changes the schema");
+        if self.separate {
+            reply = json!(changed.separate_new(&self.name)?);
+        }
         if self.items {
             enable_items(&mut changed, &self.name)?;
             reply["id"] = json!(changed.by_name(&self.name).map(|it| it.id.0));

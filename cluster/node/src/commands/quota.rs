@@ -61,7 +61,7 @@ impl QuotaChange {
                 let what = "`separate` is accepted only when a namespace is created";
                 return Err(Refusal::Invalid(what.to_owned()));
             }
-            reply = json!(changed.separate_newest()?);
+            reply = json!(changed.separate_new(&self.name)?);
         }
         changed.set_quota(&self.name, self.quota)?;
         let named = self.name.split(',').map(|name| (name, changed.quota(name)));

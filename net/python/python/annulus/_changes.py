@@ -13,7 +13,8 @@ if TYPE_CHECKING:
 class Change(NamedTuple):
     """The state of a key. Changes may repeat and arrive out of order: keep the greatest version of each key."""
 
-    key: bytes
+    key: bytes | tuple[bytes, bytes]
+    """In a namespace of ordered items, a tuple of the group and the item."""
     value: bytes | None
     """`None` if the key is deleted."""
     version: Version

@@ -78,12 +78,12 @@ impl Schema {
         Some(free)
     }
 
-    /// Gives the newest namespace an exclusive placement group. It must have been created in the same change, so that
+    /// Gives a namespace an exclusive placement group. It must have been created in the same change, so that
     /// no record and no client has its ID.
     ///
     /// # Errors
     /// [`Refusal`]; nothing changed.
-    pub(crate) fn separate_newest(&mut self) -> Result<&Namespace, Refusal> {
+    pub(crate) fn separate_new(&mut self, name: &str) -> Result<&Namespace, Refusal> {
         if self.level < SEPARATE_GROUPS_LEVEL {
             return Err(Refusal::State(format!(
                 "cannot create a separate namespace: that requires format version {SEPARATE_GROUPS_LEVEL}, and the \
@@ -91,10 +91,10 @@ impl Schema {
                 self.level
             )));
         }
-        let (newest, others) = self.namespaces.split_last().expect("`default` always exists");
-        let (id, at) = (newest.id, others.len());
+        let at = self.index(name)?;
+        let id = self.namespaces[at].id;
         let mut group = id.placement_group();
-        if others.iter().any(|other| other.id.placement_group() == group) {
+        if self.namespaces.iter().any(|it| it.id != id && it.id.placement_group() == group) {
             group = self.begin_free_group().ok_or_else(|| {
                 Refusal::Invalid(format!(
                     "cannot create a separate namespace: {FREE_A_GROUP}. Omit --separate to share a set"

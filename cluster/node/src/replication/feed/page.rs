@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use annulus_engine::Result;
 use annulus_engine::disk::Disk;
+use annulus_engine::model::items::split_item_key;
 use annulus_engine::model::{RecordRef, Timestamp, Token, TokenRange};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{ChangedKeys, KeyRingPosition, Probe, ScanRequest, Shard};
@@ -43,9 +44,10 @@ pub(super) fn empty(size: u32) -> Page {
     )
 }
 
-/// Whether a stored key matches the prefix of a request.
-fn has_prefix(key: &[u8], prefix: &[u8]) -> bool {
-    key.starts_with(prefix)
+/// Whether a stored key matches the prefix of a request. With ordered items, the prefix applies to the group.
+fn has_prefix(key: &[u8], request: &ChangesRequest) -> bool {
+    let parts = split_item_key(key).filter(|_| request.namespace.has_items());
+    parts.map_or(key, |(group, _)| group).starts_with(&request.prefix)
 }
 
 /// See the module.
@@ -121,7 +123,7 @@ impl<D: Disk, R: Runtime> PageReader<D, R> {
                 break;
             }
             offset = after;
-            if !self.serves(token) || !has_prefix(key, &request.prefix) {
+            if !self.serves(token) || !has_prefix(key, request) {
                 continue;
             }
             let mut add = |found: Option<RecordRef<'_>>| {
@@ -166,9 +168,7 @@ impl<D: Disk, R: Runtime> PageReader<D, R> {
                 examined += RECORD_COST + record.key.len() + record.value.len();
                 let is_new_token = std::mem::replace(&mut previous, record.token) < record.token;
                 if record.namespace == namespace {
-                    if self.is_wanted(request, head, record)
-                        && has_prefix(record.key, &request.prefix)
-                    {
+                    if self.is_wanted(request, head, record) && has_prefix(record.key, request) {
                         records.push(record);
                     }
                     if records.is_full() || examined >= EXAMINED_SIZE_MAX {

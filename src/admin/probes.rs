@@ -11,7 +11,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, options};
 use serde_json::json;
 
-use crate::admin::{Shared, access, is_permitted};
+use crate::admin::access;
+use crate::admin::shared::Shared;
+use crate::admin::source::Source;
 
 /// The paths of the probes.
 pub(super) const PATHS: [&str; 3] = ["/health", "/ready", "/safe-to-stop"];
@@ -97,4 +99,10 @@ async fn safe_to_stop(State(shared): State<Shared>, headers: HeaderMap) -> Respo
         _ => "not safe to stop\n".to_owned(),
     };
     (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
+}
+
+/// Whether the sender of a probe may see its details. A probe is never refused, so it is not audited.
+fn is_permitted(source: &dyn Source, headers: &HeaderMap) -> bool {
+    !source.is_guarded()
+        || access::with_login(headers, |it| it.is_some_and(|it| source.may_observe(it)))
 }

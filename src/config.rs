@@ -36,7 +36,7 @@ pub use crate::config::changes::{CHANGEABLE, Setting};
 use crate::config::error::ConfigError;
 use crate::config::flags::check_address;
 pub use crate::config::flags::{
-    ADMIN_LISTEN_DEFAULT, AddressList, CoreList, Durability, Flags, HostList, Io, LISTEN_DEFAULT,
+    ADMIN_LISTEN_DEFAULT, AddressList, CoreList, Durability, Flags, HostList, LISTEN_DEFAULT,
     PEER_LISTEN_DEFAULT, RedisMode,
 };
 use crate::logging::{LogFormat, check_levels};

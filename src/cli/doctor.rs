@@ -5,6 +5,7 @@
 
 use std::io::{self, Write};
 
+use annulus_engine::io_backend::IoMode;
 use annulus_node::units::Size;
 use annulus_tuning::findings::{Choice, Finding, Grade, SystemInfo, evaluate, propose};
 use annulus_tuning::host::Host;
@@ -15,7 +16,7 @@ use serde_json::json;
 use crate::cli::arguments::DoctorArguments;
 use crate::cli::output::{Output, finish};
 use crate::cli::{Exit, Failure, Outcome, plan};
-use crate::config::{Config, Io};
+use crate::config::Config;
 
 pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     if arguments.plan.plan {
@@ -80,26 +81,26 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
 }
 
 /// Adds the back end that a node would use. Without io_uring a node is only slower, unless `io` requires it.
-fn apply_io(findings: &mut Vec<Finding>, io: Io) {
+fn apply_io(findings: &mut Vec<Finding>, io: IoMode) {
     let mut is_refused = false;
     for finding in findings.iter_mut() {
         if finding.grade == Grade::Fatal
             && ["kernel", "io_uring", "memlock"].contains(&finding.area)
         {
             is_refused = true;
-            if io != Io::Uring {
+            if io != IoMode::Uring {
                 finding.grade = Grade::Costly;
             }
         }
     }
     let slower = "threads: epoll and I/O threads, which are slower than io_uring";
     let (grade, fact, remedy) = match (io, is_refused) {
-        (Io::Threads, _) => (Grade::Costly, slower, "set --io auto"),
-        (Io::Auto, true) => (Grade::Costly, slower, "enable io_uring, as described above"),
-        (Io::Uring, true) => {
+        (IoMode::Threads, _) => (Grade::Costly, slower, "set --io auto"),
+        (IoMode::Uring, true) => {
             (Grade::Fatal, "uring is required, but not available", "set --io auto")
         }
-        (Io::Auto | Io::Uring, false) => (Grade::Good, "uring", ""),
+        (_, true) => (Grade::Costly, slower, "enable io_uring, as described above"),
+        (_, false) => (Grade::Good, "uring", ""),
     };
     let after = findings.iter().position(|it| it.area == "memlock").map_or(0, |at| at + 1);
     findings.insert(after, Finding { area: "io", grade, fact: fact.into(), remedy: remedy.into() });

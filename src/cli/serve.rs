@@ -5,7 +5,6 @@
 
 use annulus_engine::driver::descriptors::raise_limit;
 use annulus_engine::driver::probe_backend;
-use annulus_engine::io_backend::IoMode;
 use annulus_net::login::LOGIN_SCHEME;
 use annulus_tuning::host::Host;
 
@@ -40,7 +39,7 @@ pub(super) fn run(arguments: ServeArguments) -> Outcome {
         Ok(raised) => config.open_files = Some(raised.now),
         Err(error) => tracing::warn!(%error, "cannot raise the limit on open files"),
     }
-    IoMode::from(flags.io.unwrap_or_default()).select();
+    flags.io.unwrap_or_default().select();
     // The shards report a refusal.
     let io = probe_backend().map_or("uring", |backend| backend.name());
     // An absolute path, so that the log entry is useful from any directory.

@@ -11,6 +11,7 @@ use annulus_net::login::{LOGIN_SCHEME, Login};
 use annulus_node::metadata::compression::Compression;
 use annulus_node::units::{Part, Size, Span};
 use annulus_tuning::host::parse_core_list;
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use serde::{Deserialize, Serialize};
 
 use crate::config::error::InvalidAddress;
@@ -48,28 +49,25 @@ pub enum RedisMode {
     Lww,
 }
 
-/// How a node performs I/O.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, clap::ValueEnum, Deserialize, Serialize)]
-#[serde(rename_all = "lowercase")]
-#[non_exhaustive]
-pub enum Io {
-    /// io_uring if the system allows it, and otherwise threads.
-    #[default]
-    Auto,
-    /// io_uring. The node refuses to start without it.
-    Uring,
-    /// epoll for sockets and threads for files. Slower, but needs no io_uring.
-    Threads,
+/// Parses an [`IoMode`] on the command line, and lists its values in the help.
+fn io_parser() -> impl TypedValueParser<Value = IoMode> {
+    let value = |mode: IoMode, help: &'static str| PossibleValue::new(mode.to_string()).help(help);
+    let values = [
+        value(IoMode::Auto, "io_uring if the system allows it, and otherwise threads"),
+        value(IoMode::Uring, "io_uring. The node refuses to start without it"),
+        value(
+            IoMode::Threads,
+            "epoll for sockets and threads for files. Slower, but needs no io_uring",
+        ),
+    ];
+    PossibleValuesParser::new(values).try_map(|text| text.parse::<IoMode>())
 }
 
-impl From<Io> for IoMode {
-    fn from(io: Io) -> IoMode {
-        match io {
-            Io::Auto => IoMode::Auto,
-            Io::Uring => IoMode::Uring,
-            Io::Threads => IoMode::Threads,
-        }
-    }
+/// Parses an [`IoMode`] in the configuration file.
+fn deserialize_io<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<IoMode>, D::Error> {
+    String::deserialize(deserializer)?.parse().map(Some).map_err(serde::de::Error::custom)
 }
 
 /// A list of core ids: `0,2-5` in a flag; the same or an array in the file.
@@ -211,7 +209,7 @@ written! {
     CoreList: |list| list.0.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
     Durability: value_name;
     RedisMode: value_name;
-    Io: value_name;
+    IoMode: ToString::to_string;
     Compression: value_name;
     LogFormat: value_name;
 }
@@ -224,13 +222,14 @@ fn value_name<T: clap::ValueEnum>(value: &T) -> String {
 /// of names.
 macro_rules! options {
     ($($(#[doc = $doc:literal])+ $name:ident: $type:ty, $env:literal, $unit:literal
-        $(, [$($clap:tt)+])?;)+) => {
+        $(, [$($clap:tt)+])? $(, from_file = $from_file:literal)?;)+) => {
         /// The options as given; each may be absent.
         #[derive(Clone, Debug, Default, PartialEq, clap::Args, Deserialize)]
         #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
         pub struct Flags {
             $($(#[doc = $doc])+
             #[arg(long, env = $env, value_name = $unit $(, $($clap)+)?)]
+            $(#[serde(deserialize_with = $from_file)])?
             pub $name: Option<$type>,)+
         }
 
@@ -348,7 +347,7 @@ options! {
     periodic_window: Span, "ANNULUS_PERIODIC_WINDOW", "TIME";
     /// I/O back end [default: auto]. Both back ends have the same guarantees and use the same data
     /// directory
-    io: Io, "ANNULUS_IO", "BACKEND";
+    io: IoMode, "ANNULUS_IO", "BACKEND", [value_parser = io_parser()], from_file = "deserialize_io";
     /// How long an idle shard polls for work before it sleeps, 0 to 1ms [default: 50us].
     /// Use 0 on shared hosts; longer polling costs CPU and reduces the latency of isolated requests
     spin: Span, "ANNULUS_SPIN", "TIME";

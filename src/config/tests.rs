@@ -224,3 +224,12 @@ fn default_connection_limit_stays_within_the_descriptors() {
     let low = with(65_536);
     assert_eq!(u64::from(low.budget(192).unwrap().connections_max), low.descriptors(192).clients);
 }
+
+#[test]
+fn io_mode_is_parsed_from_flag_and_file() {
+    use annulus_engine::io_backend::IoMode;
+    let line = Line::try_parse_from(["annulus", "--io", "threads"]).unwrap();
+    assert_eq!(line.flags.io, Some(IoMode::Threads));
+    assert_eq!(Flags::from_toml("io = \"uring\"").unwrap().io, Some(IoMode::Uring));
+    assert!(Flags::from_toml("io = \"aio\"").unwrap_err().contains("auto, uring or threads"));
+}

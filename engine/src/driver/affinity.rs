@@ -1,4 +1,7 @@
 //! The cores on which a thread may run. Without io_uring, there is no glommio executor that pins a shard.
+//!
+//! The crate `core_affinity` can only restrict a thread to one core. An I/O thread inherits the single core of the
+//! shard that starts it, and must get the whole set back.
 
 use std::io;
 

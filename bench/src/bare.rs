@@ -5,6 +5,7 @@
 
 mod disk;
 mod echo;
+mod epoll;
 mod ring;
 
 use std::fmt::Write as _;
@@ -13,6 +14,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use annulus_engine::io_backend::{IoBackend, IoMode};
 use clap::Args;
 use core_affinity::CoreId;
 
@@ -59,6 +61,9 @@ pub(crate) struct LimitsArgs {
     /// Number of times that each measurement is repeated.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
+    /// I/O back end of the measured loops: auto, uring, or threads for epoll and blocking calls.
+    #[arg(long, value_name = "BACKEND", default_value = "auto")]
+    io: IoMode,
     /// Save the limits to this file, for `run --limits`.
     #[arg(long, value_name = "FILE")]
     save: Option<PathBuf>,
@@ -154,6 +159,23 @@ fn choose_cores(args: &LimitsArgs) -> Result<[CoreId; 2], Failed> {
     }
 }
 
+/// The back end to measure with. A fallback is reported with its reason.
+fn choose_backend(args: &LimitsArgs) -> Result<IoBackend, Failed> {
+    if args.io == IoMode::Threads {
+        return Ok(IoBackend::Threads);
+    }
+    match ring::probe(args.read_depth.into()) {
+        Ok(()) => Ok(IoBackend::Uring),
+        Err(error) if args.io == IoMode::Uring => {
+            Err(Failed { message: error.to_string(), code: 3 })
+        }
+        Err(error) => {
+            print_message(&format!("measuring with epoll and threads, which are slower: {error}"));
+            Ok(IoBackend::Threads)
+        }
+    }
+}
+
 pub(crate) fn measure(args: &LimitsArgs) -> Result<Limits, Failed> {
     if !(Duration::from_millis(1)..=Duration::from_hours(1)).contains(&args.duration) {
         return Err(usage_error("--duration must be 1ms to 1h"));
@@ -163,8 +185,10 @@ pub(crate) fn measure(args: &LimitsArgs) -> Result<Limits, Failed> {
     let (duration, connections) = (args.duration, usize::from(args.conns));
     let file = TestFile::create(&args.dir, args.file_mb)
         .map_err(|error| usage_error(format!("--dir {}: {error}", args.dir.display())))?;
-    let echo = |connections, depth| Echo { connections, depth, cores, duration }.measure();
-    let disk = |access, depth| on_core(cores[0], || file.measure(access, depth, duration), || {});
+    let io = choose_backend(args)?;
+    let echo = |connections, depth| Echo { connections, depth, cores, duration, io }.measure();
+    let disk =
+        |access, depth| on_core(cores[0], || file.measure(io, access, depth, duration), || {});
 
     let core_times = CoreTimes::read();
     let mut rounds = Vec::new();
@@ -208,6 +232,7 @@ pub(crate) fn measure(args: &LimitsArgs) -> Result<Limits, Failed> {
         format: FORMAT,
         host: host(),
         began,
+        io: io.name().to_owned(),
         dir: args.dir.display().to_string(),
         connections,
         round_trip,
@@ -227,8 +252,16 @@ fn with_core_wait<R>(work: impl FnOnce() -> R) -> (R, Duration) {
 
 fn table(limits: &Limits) -> String {
     let mut text = format!(
-        "{}; disk of {}\n{:24} {:>5} {:>10} {:>10} {:>9} {:>9}\n",
-        limits.host, limits.dir, "limit", "depth", "ops/s", "CPU us/op", "p50 us", "p99 us"
+        "{}; disk of {}; I/O back end {}\n{:24} {:>5} {:>10} {:>10} {:>9} {:>9}\n",
+        limits.host,
+        limits.dir,
+        limits.io,
+        "limit",
+        "depth",
+        "ops/s",
+        "CPU us/op",
+        "p50 us",
+        "p99 us"
     );
     let echo = format!("echo, {} connections", limits.connections);
     let rows = [
@@ -265,6 +298,12 @@ pub(crate) mod tests {
 
     fn args(flags: &str) -> LimitsArgs {
         Cli::try_parse_from(std::iter::once("x").chain(flags.split_whitespace())).unwrap().limits
+    }
+
+    /// The back ends that this host allows.
+    pub(super) fn backends() -> Vec<IoBackend> {
+        let uring = ring::probe(32).inspect_err(|error| eprintln!("skipped io_uring: {error}"));
+        uring.map(|()| IoBackend::Uring).into_iter().chain([IoBackend::Threads]).collect()
     }
 
     /// A directory in `target/tmp`, because the usual temporary directory may be in memory.

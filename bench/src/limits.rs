@@ -33,6 +33,9 @@ pub(crate) struct Limits {
     pub(crate) host: String,
     /// Start time in UTC.
     pub(crate) began: String,
+    /// The I/O back end of the measured loops: `uring` or `threads`.
+    #[serde(default = "uring")]
+    pub(crate) io: String,
     /// The directory whose disk was measured.
     pub(crate) dir: String,
     /// Number of connections of `echo`.
@@ -46,6 +49,11 @@ pub(crate) struct Limits {
     pub(crate) durable_write: Limit,
     /// Why the measurements may be distorted.
     pub(crate) warnings: Vec<String>,
+}
+
+/// The back end of files that do not name one.
+fn uring() -> String {
+    "uring".to_owned()
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -131,7 +139,11 @@ impl Limits {
             code: "limits_distorted",
             message: format!("when the limits were measured, {warning}"),
         });
-        other_host.into_iter().chain(distorted).collect()
+        let fallback = (self.io != uring()).then(|| Warning {
+            code: "limits_io",
+            message: "the limits were measured without io_uring; they are no limits for a server that uses it".to_owned(),
+        });
+        other_host.into_iter().chain(distorted).chain(fallback).collect()
     }
 
     /// A cost per echo at any depth. Part of a cost is shared by a batch, so costs are linear in 1/depth.
@@ -228,6 +240,7 @@ pub(crate) fn example() -> Limits {
         format: FORMAT,
         host: "example".to_owned(),
         began: String::new(),
+        io: uring(),
         dir: String::new(),
         connections: 50,
         round_trip: limit(1, 10.0, 10.0),
@@ -310,6 +323,10 @@ mod tests {
         assert_eq!(
             warnings.iter().map(|it| it.code).collect::<Vec<_>>(),
             ["limits_host", "limits_distorted"]
+        );
+        assert_eq!(
+            load(|it| it.io = "threads".into()).unwrap().warnings("example")[0].code,
+            "limits_io"
         );
         assert!(matches!(load(|it| it.format = 2), Err(LimitsError::Invalid)));
         assert!(matches!(load(|it| it.echo[1].depth = 1), Err(LimitsError::Invalid)));

@@ -1,4 +1,5 @@
 //! The raw read and the raw durable write: 4 KiB of direct I/O on a ring with a registered file and buffer.
+//! Without io_uring, each operation in flight has a thread that makes blocking calls.
 //!
 //! Invariant: the file is new, and its name is removed before anything is written. So an existing file is never
 //! changed, and the kernel frees the space however the program ends.
@@ -8,9 +9,11 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use annulus_engine::io_backend::IoBackend;
 use annulus_engine::model::rng::Rng;
+use hdrhistogram::Histogram;
 use io_uring::opcode;
 use io_uring::types::Fixed;
 
@@ -73,27 +76,109 @@ impl TestFile {
     /// Keeps `depth` operations in flight for the duration, and completes at least that many.
     pub(super) fn measure(
         &self,
+        io: IoBackend,
         access: Access,
         depth: usize,
         duration: Duration,
     ) -> io::Result<Sample> {
+        match io {
+            IoBackend::Uring => self.measure_ring(access, depth, duration),
+            _ => self.measure_threads(access, depth, duration),
+        }
+    }
+
+    /// The block of the operation that follows one on block `last`.
+    fn next_block(&self, access: Access, last: u64, rng: &mut Rng) -> u64 {
+        match access {
+            Access::Read => rng.below(self.blocks),
+            Access::DurableWrite => (last + 1) % self.blocks,
+        }
+    }
+
+    /// The threads inherit the core of the caller.
+    fn measure_threads(
+        &self,
+        access: Access,
+        depth: usize,
+        duration: Duration,
+    ) -> io::Result<Sample> {
+        let pages = ring::leak_pages(depth * PAGE_SIZE).chunks_mut(PAGE_SIZE);
+        let workers: Vec<_> = pages.map(|page| (page, histogram())).collect();
+        let (cpu_before, begin) = (process_cpu_nanos(), now());
+        let results = std::thread::scope(|scope| {
+            let spawn = |(seed, (page, mut latencies))| {
+                std::thread::Builder::new().spawn_scoped(scope, move || {
+                    let work = || {
+                        self.repeat(access, page, Rng::new(seed), begin + duration, &mut latencies)
+                    };
+                    let (done, waited) = with_core_wait(work);
+                    done.map(|()| (latencies, waited))
+                })
+            };
+            let threads = (cpu_before..).zip(workers).map(spawn).collect::<io::Result<Vec<_>>>()?;
+            let ended =
+                threads.into_iter().map(|it| it.join().expect("a measurement does not panic"));
+            ended.collect::<io::Result<Vec<_>>>()
+        })?;
+        let (elapsed, cpu) =
+            (now() - begin, Duration::from_nanos(process_cpu_nanos() - cpu_before));
+        // Several threads also wait for each other, which is no distortion.
+        let waited = if let [(_, waited)] = results[..] { waited } else { Duration::ZERO };
+        let all = results.iter().fold(histogram(), |all, (latencies, _)| all + latencies);
+        Sample::new(depth, &latency(&all), elapsed.as_secs_f64(), cpu, waited)
+    }
+
+    /// Makes blocking calls until `end`, and at least one.
+    fn repeat(
+        &self,
+        access: Access,
+        page: &mut [u8],
+        mut rng: Rng,
+        end: Instant,
+        latencies: &mut Histogram<u64>,
+    ) -> io::Result<()> {
+        rng.fill(page);
+        let (mut block, mut time) = (rng.below(self.blocks), now());
+        loop {
+            block = self.next_block(access, block, &mut rng);
+            let offset = block * u64::from(BLOCK_SIZE);
+            match access {
+                Access::Read => self.file.read_exact_at(page, offset)?,
+                Access::DurableWrite => self.write_durably(page, offset)?,
+            }
+            let started = std::mem::replace(&mut time, now());
+            latencies
+                .saturating_record(u64::try_from((time - started).as_nanos()).unwrap_or(u64::MAX));
+            if time >= end {
+                return Ok(());
+            }
+        }
+    }
+
+    fn write_durably(&self, page: &mut [u8], offset: u64) -> io::Result<()> {
+        let vector = libc::iovec { iov_base: page.as_mut_ptr().cast(), iov_len: page.len() };
+        let (file, offset) = (self.file.as_raw_fd(), offset.cast_signed());
+        // SAFETY: the vector describes `page`, which outlives the call.
+        let written =
+            unsafe { libc::pwritev2(file, &raw const vector, 1, offset, libc::RWF_DSYNC) };
+        match usize::try_from(written) {
+            Ok(size) if size == page.len() => Ok(()),
+            Ok(_) => Err(io::Error::other("the disk transferred less than a block")),
+            Err(_) => Err(io::Error::last_os_error()),
+        }
+    }
+
+    fn measure_ring(&self, access: Access, depth: usize, duration: Duration) -> io::Result<Sample> {
         let mut ring = ring::open(u32::try_from(depth).expect("a small depth"))?;
         let (memory, mut rng) =
             (ring::leak_pages(depth * PAGE_SIZE), Rng::new(process_cpu_nanos()));
         rng.fill(memory);
-        let region = libc::iovec { iov_len: memory.len(), iov_base: memory.as_mut_ptr().cast() };
         ring.submitter().register_files(&[self.file.as_raw_fd()])?;
-        // SAFETY: the region is never freed.
-        unsafe { ring.submitter().register_buffers(&[region]) }.map_err(|error| {
-            io::Error::other(format!("cannot register a buffer: {error}; raise `ulimit -l`"))
-        })?;
+        let region = ring::register(&ring, memory)?;
         let (mut latencies, mut next_block) = (histogram(), rng.below(self.blocks));
         let mut entry = |slot: usize| {
-            let buffer = region.iov_base.cast::<u8>().wrapping_add(slot * PAGE_SIZE);
-            next_block = match access {
-                Access::Read => rng.below(self.blocks),
-                Access::DurableWrite => (next_block + 1) % self.blocks,
-            };
+            let buffer = region.wrapping_add(slot * PAGE_SIZE);
+            next_block = self.next_block(access, next_block, &mut rng);
             let offset = next_block * u64::from(BLOCK_SIZE);
             let entry = match access {
                 Access::Read => {
@@ -163,7 +248,7 @@ mod tests {
     use std::os::unix::fs::MetadataExt as _;
 
     use super::*;
-    use crate::bare::tests::directory_on_disk;
+    use crate::bare::tests::{backends, directory_on_disk};
 
     #[test]
     fn file_has_no_name_and_no_holes() {
@@ -192,9 +277,12 @@ mod tests {
             created.file.read_exact_at(bytes, 0).unwrap();
             bytes
         };
-        let before = content();
-        for (access, depth, expected) in [(Access::Read, 32, 0), (Access::DurableWrite, 1, 1)] {
-            created.measure(access, depth, Duration::ZERO).unwrap();
+        let cases = [(Access::Read, 32, 0), (Access::DurableWrite, 1, 1)];
+        for (io, (access, depth, expected)) in
+            backends().into_iter().flat_map(|io| cases.map(|it| (io, it)))
+        {
+            let before = content();
+            created.measure(io, access, depth, Duration::ZERO).unwrap();
             let blocks = before.chunks(PAGE_SIZE).zip(content().chunks(PAGE_SIZE));
             assert_eq!(blocks.filter(|(old, new)| old != new).count(), expected);
         }

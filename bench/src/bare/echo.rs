@@ -2,6 +2,7 @@
 //!
 //! The server uses multishot receives into provided buffers, sends from the same buffers, and makes one system
 //! call per loop iteration. Invariant: each buffer belongs either to the kernel's ring or to one send.
+//! `epoll.rs` has the server for hosts without io_uring.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -10,10 +11,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::time::Duration;
 
+use annulus_engine::io_backend::IoBackend;
 use core_affinity::CoreId;
 use io_uring::types::{BufRingEntry, Fixed};
 use io_uring::{IoUring, cqueue, opcode};
 
+use super::epoll::EpollServer;
 use super::{Sample, on_core, ring, with_core_wait};
 use crate::keys::{Distribution, Stripe};
 use crate::load::{self, Load, Mix, Until};
@@ -37,6 +40,7 @@ pub(super) struct Echo {
     /// The cores of the server and of the client.
     pub(super) cores: [CoreId; 2],
     pub(super) duration: Duration,
+    pub(super) io: IoBackend,
 }
 
 impl Echo {
@@ -64,9 +68,16 @@ impl Echo {
         let (is_client_done, mut report, mut client) =
             (AtomicBool::new(false), Report::default(), Ok(()));
         let server = || {
-            let server = Server::new(accept(listener, self.connections, &is_client_done)?)?;
+            let streams = accept(listener, self.connections, &is_client_done)?;
+            let serve: Box<dyn FnOnce() -> io::Result<()>> = if self.io == IoBackend::Uring {
+                let server = Server::new(streams)?;
+                Box::new(|| server.serve(self))
+            } else {
+                let server = EpollServer::new(streams)?;
+                Box::new(|| server.serve(self.spins().then_some(Duration::ZERO)))
+            };
             let before = thread_cpu_nanos();
-            let (served, waited) = with_core_wait(|| server.serve(self));
+            let (served, waited) = with_core_wait(serve);
             served.map(|()| (Duration::from_nanos(thread_cpu_nanos() - before), waited))
         };
         let served = on_core(self.cores[0], server, || {
@@ -280,8 +291,9 @@ mod tests {
     #[test]
     fn every_message_is_echoed_while_buffers_are_reused() {
         let cores = [core_affinity::get_core_ids().unwrap()[0]; 2];
-        for (connections, depth, count) in [(20, 1, 3_000), (20, 16, 30_000)] {
-            let echo = Echo { connections, depth, cores, duration: Duration::ZERO };
+        let cases = |io| [(io, 1, 3_000), (io, 16, 30_000)];
+        for (io, depth, count) in crate::bare::tests::backends().into_iter().flat_map(cases) {
+            let echo = Echo { connections: 20, depth, cores, duration: Duration::ZERO, io };
             let (summary, ..) = echo.run(Until::Sent(count)).unwrap();
             assert_eq!((summary.ops, summary.errors), (count, 0));
         }
@@ -290,7 +302,13 @@ mod tests {
     #[test]
     fn server_ends_if_the_client_fails() {
         let cores = [core_affinity::get_core_ids().unwrap()[0], CoreId { id: 1_023 }];
-        let echo = Echo { connections: 2, depth: 1, cores, duration: Duration::ZERO };
+        let echo = Echo {
+            connections: 2,
+            depth: 1,
+            cores,
+            duration: Duration::ZERO,
+            io: IoBackend::Threads,
+        };
         assert!(echo.measure().unwrap_err().to_string().contains("core 1023"));
     }
 }

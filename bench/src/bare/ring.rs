@@ -30,6 +30,21 @@ pub(super) fn open(entries: u32) -> io::Result<IoUring> {
     })
 }
 
+/// Registers memory from [`leak_pages`] as the ring's only buffer, and returns its address.
+pub(super) fn register(ring: &IoUring, memory: &'static mut [u8]) -> io::Result<*mut u8> {
+    let region = libc::iovec { iov_len: memory.len(), iov_base: memory.as_mut_ptr().cast() };
+    // SAFETY: the region is never freed, and its only reference ends here.
+    unsafe { ring.submitter().register_buffers(&[region]) }.map_err(|error| {
+        io::Error::other(format!("cannot register a buffer: {error}; raise `ulimit -l`"))
+    })?;
+    Ok(region.iov_base.cast())
+}
+
+/// Checks that the host allows the ring of the echo, and a buffer for this many reads.
+pub(super) fn probe(depth: usize) -> io::Result<()> {
+    register(&open(1024)?, leak_pages(depth * PAGE_SIZE)).map(drop)
+}
+
 /// Queues an operation.
 ///
 /// # Safety

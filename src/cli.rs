@@ -18,6 +18,7 @@ mod export;
 mod extras;
 mod help;
 mod hot;
+mod http;
 mod import;
 mod lines;
 mod login;
@@ -25,6 +26,8 @@ mod namespace;
 mod nodes;
 mod output;
 mod plan;
+mod pre_stop;
+mod probe;
 mod recover;
 #[cfg(feature = "uring")]
 mod reference;
@@ -231,6 +234,8 @@ fn dispatch(command: Command) -> Outcome {
         #[cfg(feature = "uring")]
         Command::Dev(arguments) => dev::run(arguments),
         Command::Doctor(arguments) => doctor::run(*arguments),
+        Command::Probe(arguments) => probe::run(arguments),
+        Command::PreStop(arguments) => pre_stop::run(&arguments),
         Command::Put(arguments) => data::put(arguments),
         Command::Get(arguments) => data::get(arguments),
         Command::Del(arguments) => data::del(arguments),

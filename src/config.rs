@@ -232,6 +232,14 @@ impl Config {
             }
             join.clone_from(&login.addresses);
         }
+        if flags.cluster_secret_file.is_some() {
+            if invitation.is_some() {
+                return Err(ConfigError::SecretConflict("an invitation in `join`").into());
+            }
+            if flags.bootstrap == Some(true) {
+                return Err(ConfigError::SecretConflict("`bootstrap`").into());
+            }
+        }
         let every = time("backup-every", flags.backup_every, "24h", "10s", "365days")?;
         if flags.backup_users == Some(true) && flags.backup_key_file.is_none() {
             return Err(

@@ -7,6 +7,7 @@ pub mod admin;
 pub mod boots;
 pub mod cli;
 pub mod cluster_key;
+mod cluster_secret;
 pub mod config;
 mod durable;
 pub mod inspect;

@@ -49,6 +49,7 @@ mod settings;
 mod single_node;
 mod thread;
 mod traffic;
+mod unattended;
 mod watch;
 
 use std::fmt;
@@ -381,6 +382,9 @@ fn serve_until_stopped(
     let finished = finish(&node, threads, &receiver, why);
     node.admission.save_new_boots(&config.data_dir);
     retire::erase_secret_if_removed(&node);
+    if node.is_decommissioned() && node.settings.cluster_secret_file().is_some() {
+        unattended::recycle::mark_decommissioned(&config.data_dir);
+    }
     drop(admin);
     backup_thread.iter().for_each(backups::finish);
     match ended {

@@ -5,6 +5,7 @@
 mod access;
 mod backup;
 mod cluster;
+mod container;
 mod data;
 mod namespace;
 mod node;
@@ -29,6 +30,7 @@ pub(crate) use crate::cli::arguments::cluster::{
     RingArguments, SnapshotArguments, SnapshotCommand, StatsArguments, StatusArguments,
     WeightArguments,
 };
+pub(crate) use crate::cli::arguments::container::{PreStopArguments, Probe, ProbeArguments};
 pub(crate) use crate::cli::arguments::data::{
     DelArguments, ExportArguments, Format, GetArguments, Header, ImportArguments, PutArguments,
     RedisSourceArguments, ScanArguments, ShellArguments, WriteLevel,
@@ -99,6 +101,20 @@ pub(crate) enum Command {
         annulus doctor --plan --reads 9M --writes 1M --data 100TB\n\n\
         The exit code is 0 if this host can run a node, and 1 if it cannot.")]
     Doctor(Box<DoctorArguments>),
+    /// Check whether the local node is ready, healthy or safe to stop.
+    #[command(after_help = "Examples:\n  \
+        annulus probe\n  \
+        annulus probe health\n\n\
+        Requests /ready, /health or /safe-to-stop from the admin port, and needs no login. The exit \
+        code is 0 if the check passes, and 1 otherwise.")]
+    Probe(ProbeArguments),
+    /// Prepare the node of a Kubernetes pod for its stop.
+    #[command(after_help = "Example:\n  \
+        annulus pre-stop --pod annulus-3 --data-dir /var/lib/annulus/data\n\n\
+        Run it as the preStop hook of a StatefulSet, with a service account that may read the \
+        StatefulSet. Before a restart, it waits until the node can stop without breaking a quorum. \
+        After a scale-down, it decommissions the node and waits until the data has moved.")]
+    PreStop(PreStopArguments),
     /// Store a value.
     #[command(after_help = "Examples:\n  \
         annulus put user:7 '{\"name\":\"Ada\"}' --ttl 12h\n  \
@@ -175,11 +191,13 @@ pub(crate) enum Command {
     /// Save a login for later commands.
     #[command(after_help = "Examples:\n  \
         annulus login < login.txt\n  \
-        annulus login --data-dir annulus-data\n\n\
+        annulus login --data-dir annulus-data\n  \
+        annulus login --cluster-secret-file cluster-secret --addr db1\n\n\
         Reads the login that `annulus user add` printed from stdin, and saves it in \
         ~/.config/annulus/login. The saved login is used only for the addresses that it contains. \
         The environment variable ANNULUS_LOGIN overrides it, and is also read by the Python driver \
-        and by `annulus serve --join`.")]
+        and by `annulus serve --join`. Without either login, commands log in as `operator` if \
+        ANNULUS_CLUSTER_SECRET_FILE is set.")]
     Login(LoginArguments),
     /// Print an invitation that lets a new node join.
     #[command(after_help = "Examples:\n  \
@@ -188,7 +206,7 @@ pub(crate) enum Command {
         Treat the invitation as a secret. Until it expires, it gives access to all data and to \
         the cluster secret.")]
     Invite(InviteArguments),
-    /// Print the CA certificate, or rotate the cluster secret.
+    /// Print the CA certificate, or print or rotate the cluster secret.
     #[command(after_help = "Example:\n  \
         annulus cert ca > ca.pem")]
     Cert(CertArguments),

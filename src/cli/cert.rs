@@ -1,17 +1,18 @@
-//! `annulus cert ca|rotate`: the cluster's certificate authority.
+//! `annulus cert ca|rotate|secret`: the cluster's certificate authority.
 //!
 //! Invariant: whom a rotation locks out is printed before the rotation is requested. Without `--revoke`, which asks for
 //! exactly that, such a rotation needs a confirmation.
 
 use std::io::Write as _;
 
+use annulus_net::hex;
 use annulus_node::commands::{CertRotate, Command, NodeRow, StatusReply};
 use annulus_node::metadata::upgrade::USERS_LEVEL;
 use serde_json::Value;
 
 use crate::cli::arguments::{CertArguments, CertCommand, CertRotateArguments};
 use crate::cli::output::{Output, confirm, finish, is_interactive, print_error, print_notice};
-use crate::cli::{Exit, Failure, Outcome, remote};
+use crate::cli::{Exit, Failure, Outcome, login, remote};
 
 pub(super) fn run(arguments: CertArguments) -> Outcome {
     match arguments.command {
@@ -26,6 +27,16 @@ pub(super) fn run(arguments: CertArguments) -> Outcome {
             Ok(Exit::Success)
         }
         CertCommand::Rotate(arguments) => rotate(&arguments),
+        CertCommand::Secret { data_dir } => {
+            let schema = login::schema_of(&data_dir)?;
+            let secret = schema.secrets().first().ok_or_else(|| {
+                Failure::negative("the cluster has no secret; run `annulus finalize`")
+            })?;
+            let mut output = Output::stdout();
+            let printed = writeln!(output, "{}", hex::encode(&secret.0));
+            finish(output, printed)?;
+            Ok(Exit::Success)
+        }
     }
 }
 
@@ -67,6 +78,7 @@ fn rotate(arguments: &CertRotateArguments) -> Outcome {
              find them with `annulus user list`, and end them with `annulus user drop`",
         ),
     }
+    print_notice("if the nodes have a `cluster-secret-file`, update it with `annulus cert secret`");
     if arguments.server.json {
         let mut output = Output::stdout();
         let printed = output.json(&reply);

@@ -34,6 +34,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ),
     ("Control access", &["user", "login", "cert"]),
     ("Back up and restore", &["backup", "restore", "snapshot"]),
+    ("Run in a container", &["probe", "pre-stop"]),
     ("Tools", &["inspect", "completions", "extras"]),
 ];
 

@@ -7,6 +7,7 @@ use std::io::{IsTerminal as _, Write as _};
 use std::net::IpAddr;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use annulus_engine::identity::{self, Identity};
@@ -24,6 +25,7 @@ use crate::cli::output::print_notice;
 use crate::cli::user::secret_file::read_text;
 use crate::cli::{Exit, Failure, Outcome, remote, user_file};
 use crate::cluster_key::read_secret;
+use crate::cluster_secret;
 use crate::inspect::files::{Files, now};
 
 /// Variable with a login.
@@ -31,13 +33,14 @@ pub(crate) const VARIABLE: &str = "ANNULUS_LOGIN";
 /// How long a login waits for the status, which takes a second while a node does not respond.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// See [`use_for_process`].
+static PROCESS_LOGIN: OnceLock<Login> = OnceLock::new();
+
 pub(super) fn run(arguments: LoginArguments) -> Outcome {
-    let login = match &arguments.data_dir {
-        Some(dir) => {
-            let addresses = remote::addresses(&arguments.server.addr)?;
-            operator_of(dir, addresses)?
-        }
-        None => from_input()?,
+    let login = match (&arguments.data_dir, &arguments.cluster_secret_file) {
+        (Some(dir), _) => operator_of(dir, remote::addresses(&arguments.server.addr)?)?,
+        (None, Some(file)) => operator_of_file(file)?,
+        (None, None) => from_input()?,
     };
     // Tried before it is kept.
     let addresses = match login.addresses.is_empty() {
@@ -71,19 +74,39 @@ pub(super) fn run(arguments: LoginArguments) -> Outcome {
     Ok(Exit::Success)
 }
 
-/// The login of the user who always exists, in the cluster of this data directory.
-fn operator_of(dir: &Path, addresses: Vec<String>) -> Result<Login, Failure> {
-    let missing =
-        || Failure::usage(format!("{} is not the data directory of a node", dir.display()));
-    let contexts = read_secret(dir).map_err(Failure::usage)?.ok_or_else(missing)?;
+/// Makes all later requests of this process use the login.
+pub(super) fn use_for_process(login: Login) {
+    PROCESS_LOGIN.get_or_init(|| login);
+}
+
+/// The login of `operator` that follows from a `cluster-secret-file`.
+fn operator_of_file(file: &Path) -> Result<Login, Failure> {
+    let secret = cluster_secret::read(file).map_err(|error| Failure::usage(error.to_string()))?;
+    cluster_secret::operator(&secret, Vec::new()).map_err(|error| Failure::usage(error.to_string()))
+}
+
+fn no_data_directory(dir: &Path) -> Failure {
+    Failure::usage(format!("{} is not the data directory of a node", dir.display()))
+}
+
+/// The schema in the data directory of a node that was not removed.
+pub(super) fn schema_of(dir: &Path) -> Result<Schema, Failure> {
     let schema =
         now(Schema::load(&Files, dir)).map_err(|error| Failure::usage(error.to_string()))?;
-    let schema = schema.ok_or_else(missing)?;
+    let schema = schema.ok_or_else(|| no_data_directory(dir))?;
     if let Some(node) = node_of(dir)
         && schema.map().is_some_and(|map| map.is_removed(annulus_cluster::NodeId(node)))
     {
         return Err(removed(dir, node));
     }
+    Ok(schema)
+}
+
+/// The login of the user who always exists, in the cluster of this data directory.
+pub(super) fn operator_of(dir: &Path, addresses: Vec<String>) -> Result<Login, Failure> {
+    let contexts =
+        read_secret(dir).map_err(Failure::usage)?.ok_or_else(|| no_data_directory(dir))?;
+    let schema = schema_of(dir)?;
     let login = operators(schema.secrets(), contexts).swap_remove(0);
     let authority = match schema.secrets().first() {
         // Also for a node on this host: other nodes need it.
@@ -97,7 +120,7 @@ fn operator_of(dir: &Path, addresses: Vec<String>) -> Result<Login, Failure> {
 }
 
 /// The ID of the node that a data directory belongs to.
-fn node_of(dir: &Path) -> Option<u32> {
+pub(super) fn node_of(dir: &Path) -> Option<u32> {
     let bytes = std::fs::read(dir.join("shard-000").join(identity::FILE_NAME)).ok()?;
     Identity::copies(&bytes).into_iter().find_map(Result::ok).map(|identity| identity.node.0)
 }
@@ -152,13 +175,25 @@ fn login_path() -> Option<PathBuf> {
     user_file("XDG_CONFIG_HOME", ".config", "login")
 }
 
-/// The login for these addresses: that of the environment, else the kept one if it is for one of them.
+/// The login for these addresses: that of the environment, else the kept one if it is for one of them, else that of
+/// the cluster secret in the environment.
 pub(crate) fn of(addresses: &[String]) -> Result<Option<Login>, Failure> {
+    if let Some(login) = PROCESS_LOGIN.get() {
+        return Ok(Some(login.clone()));
+    }
     if let Some(text) = std::env::var_os(VARIABLE).filter(|text| !text.is_empty()) {
         let text = text.to_string_lossy();
         let login = text.parse().map_err(|what| Failure::usage(format!("{VARIABLE}: {what}")));
         return login.map(Some);
     }
+    let file = std::env::var_os(cluster_secret::VARIABLE).filter(|file| !file.is_empty());
+    match (saved_for(addresses)?, file) {
+        (None, Some(file)) => operator_of_file(Path::new(&file)).map(Some),
+        (saved, _) => Ok(saved),
+    }
+}
+
+fn saved_for(addresses: &[String]) -> Result<Option<Login>, Failure> {
     let Some(path) = login_path() else { return Ok(None) };
     let text =
         std::fs::File::open(&path).and_then(|file| bounded::read_text(file, SMALL_FILE_SIZE_MAX));

@@ -10,6 +10,7 @@ use annulus_tuning::host::Host;
 
 use crate::cli::arguments::ServeArguments;
 use crate::cli::{Exit, Failure, Outcome};
+use crate::cluster_secret;
 use crate::config::Config;
 use crate::logging;
 use crate::server::Source;
@@ -29,6 +30,10 @@ pub(super) fn run(arguments: ServeArguments) -> Outcome {
     config.accept_loss = arguments.accept_loss;
     config.standalone = arguments.standalone;
     config.speak_next = arguments.speak_next;
+    // Only a first start needs the file, but a mistake must not stay hidden until a disk is lost.
+    if let Some(file) = &flags.cluster_secret_file {
+        cluster_secret::read(file).map_err(|error| Failure::of_option(error.to_string()))?;
+    }
     crate::server::ignore_signals();
     if let Some(file) = &config.audit_log {
         logging::audit_to(file).map_err(Failure::of_option)?;

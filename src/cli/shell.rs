@@ -123,7 +123,9 @@ fn alternative_to_stdin(command: &Command) -> Option<&'static str> {
         Command::Import(import) if import.file.as_os_str() == "-" || is_stdin(&import.file) => {
             Some("use `import FILE`")
         }
-        Command::Login(login) if login.data_dir.is_none() => {
+        Command::Login(login)
+            if login.data_dir.is_none() && login.cluster_secret_file.is_none() =>
+        {
             Some("run `annulus login` outside the shell")
         }
         _ => None,

@@ -36,6 +36,10 @@ pub(super) enum ConfigError {
     /// The values are formatted with their units.
     #[error("{option}: {value} is out of range: expected {least} to {most}")]
     OutOfRange { option: &'static str, value: String, least: String, most: String },
+    #[error(
+        "cluster-secret-file: cannot be combined with {0}; set only `join`, to the client addresses of the nodes"
+    )]
+    SecretConflict(&'static str),
     #[error("{option}: required when {given} is set")]
     Required { option: &'static str, given: &'static str },
     #[error(

@@ -233,3 +233,13 @@ fn io_mode_is_parsed_from_flag_and_file() {
     assert_eq!(Flags::from_toml("io = \"uring\"").unwrap().io, Some(IoMode::Uring));
     assert!(Flags::from_toml("io = \"aio\"").unwrap_err().contains("auto, uring or threads"));
 }
+
+#[test]
+fn cluster_secret_file_excludes_other_ways_to_create_or_join() {
+    let invitation = format!("annulus://invited:{}@a:1", "0".repeat(40));
+    resolve("--cluster-secret-file s --join a:1,b:1").unwrap();
+    assert!(refusal("--cluster-secret-file s --bootstrap").contains("`bootstrap`"));
+    assert!(
+        refusal(&format!("--cluster-secret-file s --join {invitation}")).contains("invitation")
+    );
+}

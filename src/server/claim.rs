@@ -4,6 +4,7 @@
 //! Invariant: a directory with data never gets another identity; an interrupted first start is completed by
 //! the next.
 
+use std::net::TcpListener;
 use std::path::Path;
 
 use annulus_backup::volume::is_of_volume;
@@ -33,6 +34,7 @@ use crate::server::node::{Node, NodeIdentity};
 use crate::server::replacement::{self, Replacement};
 use crate::server::service_error::ServiceError;
 use crate::server::thread::dir_name;
+use crate::server::unattended::{self, Start, recycle};
 use crate::server::{admission, directory, exclusion, join, loopback, single_node};
 
 /// File of the boot epoch, as text.
@@ -50,11 +52,13 @@ pub(super) async fn claim(
     node: &Node,
     disk: &RingDisk,
     runtime: &impl Runtime,
+    listener: Option<&TcpListener>,
 ) -> Result<(<RingDisk as Disk>::Lock, NodeIdentity), NodeError> {
     let config = node.config();
     let dir = &config.data_dir;
 
     let lock = directory::take(disk, dir).await?;
+    recycle::run(node, disk).await?;
     let first = dir.join(dir_name(0));
     let existing = match Identity::open(disk, &first, None).await {
         Ok(identity) => Some(identity),
@@ -123,7 +127,7 @@ pub(super) async fn claim(
         }
         // An interrupted start that had no identity yet begins again.
         _ => {
-            let begun = begin(node, space.free)?;
+            let begun = begin(node, listener, space.free)?;
             begun.schema.save(disk, dir).await?;
             begun
         }
@@ -236,6 +240,7 @@ fn refuse_foreign(dir: &Path) -> Result<(), NodeError> {
         ]
         .contains(&name)
             || name.starts_with("shard-")
+            || recycle::is_set_aside(name)
             || name == crate::server::services::SNAPSHOT_DIR
     };
     let entries = std::fs::read_dir(dir).map_err(NodeError::file(dir))?;
@@ -292,15 +297,22 @@ pub(super) struct Begun {
 
 /// The initial schema of a new directory, and the id of its node: it founds a cluster, alone or with the
 /// others of its list, or joins an existing one.
-fn begin(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
+fn begin(node: &Node, listener: Option<&TcpListener>, disk_free: u64) -> Result<Begun, NodeError> {
+    let mut secret = None;
+    if let Some(file) = node.settings.cluster_secret_file() {
+        match unattended::start(node, &file, listener, disk_free)? {
+            Start::Joined(begun) => return Ok(*begun),
+            Start::Create(given) => secret = Some(given),
+        }
+    }
     let config = node.config();
     let (join, advertise) = (config.join.as_slice(), config.advertise.as_deref());
     let schema = Schema::new(config.compression);
     let is_listed = !join.is_empty() && Members::names(join, node.peer_address(), advertise);
     let finds_none = || !is_listed && node.settings.may_bootstrap() && !join::finds_cluster(node);
-    if join.is_empty() || finds_none() {
+    if secret.is_some() || join.is_empty() || finds_none() {
         let schema = schema.with_origin(random_numbers()?[0] | 1);
-        let schema = schema.with_secret(ClusterSecret(random_bytes()?));
+        let schema = schema.with_secret(secret.unwrap_or(ClusterSecret(random_bytes()?)));
         let cluster = config.cluster_key(schema.origin(), true)?.cluster();
         let schema = bootstrap_single_node(node, schema, cluster, config.partition_bits)?;
         return Ok(Begun { schema, own: SINGLE_NODE, shard_count: None });
@@ -355,7 +367,8 @@ fn refuse_to_join(node: &Node, schema: &Schema) -> Result<(), NodeError> {
     let was_alone = schema.map().is_some_and(|map| map.members.len() == 1 && map.next_id == 2);
     let names_others =
         !Members::names(&config.join, node.peer_address(), config.advertise.as_deref());
-    if config.join.is_empty() || node.settings.may_bootstrap() || !was_alone || !names_others {
+    let may_bootstrap = node.settings.may_bootstrap() || unattended::is_first(node);
+    if config.join.is_empty() || may_bootstrap || !was_alone || !names_others {
         return Ok(());
     }
     Err(NodeError::AlreadyBootstrapped {

@@ -10,6 +10,7 @@ use annulus_cluster::NodeId;
 use annulus_node::metadata::authority::AuthorityError;
 
 use crate::cluster_key::RandomError;
+use crate::cluster_secret::SecretFileError;
 use crate::server::certificates::CertificateError;
 use crate::server::join::JoinError;
 use crate::server::loopback::LoopbackError;
@@ -88,6 +89,13 @@ pub(crate) enum NodeError {
     Join { addresses: String, source: JoinError },
     #[error("cannot join {addresses}: {source}")]
     JoinRefused { addresses: String, source: JoinError },
+    #[error(
+        "join: with cluster-secret-file, list the client addresses of the nodes (`listen`), not their peer \
+         addresses"
+    )]
+    SecretWithPeerList,
+    #[error(transparent)]
+    SecretFile(#[from] SecretFileError),
     #[error(transparent)]
     Loopback(#[from] LoopbackError),
     #[error("the data directory lists no nodes")]

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use annulus_engine::model::OriginId;
-use annulus_net::client::{Access, BlockingClient, ClientOptions, Tls};
+use annulus_net::client::{Access, BlockingClient, ClientOptions, Login, Tls};
 use annulus_node::commands::recovery::NOT_YET_LOST;
 use annulus_node::metadata::member_commands::{JOIN, Join, Joined, PEERS, REJOIN};
 use annulus_node::metadata::members::weight_of;
@@ -74,12 +74,31 @@ pub(crate) enum JoinError {
     Panicked,
 }
 
+impl JoinError {
+    /// Whether the cause lies with the cluster, so that a later attempt with the same options can succeed.
+    pub(super) fn may_pass(&self) -> bool {
+        matches!(
+            self,
+            JoinError::Request(_) | JoinError::AddressInUse(_) | JoinError::NoMajority(_)
+        )
+    }
+}
+
 /// Joins the cluster, with `disk_free` free bytes on its disk. Returns the schema with the topology, and the
 /// id.
 ///
 /// # Errors
 /// No member replied, or the reason for the refusal.
 pub(super) fn join(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
+    join_as(node, disk_free, node.config().invitation.clone())
+}
+
+/// The same with this login, or else with that of the environment.
+pub(super) fn join_as(
+    node: &Node,
+    disk_free: u64,
+    invitation: Option<Login>,
+) -> Result<Begun, NodeError> {
     let config = node.config();
     let addresses = contacts(node);
     let named = addresses.join(",");
@@ -95,7 +114,6 @@ pub(super) fn join(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
     let peer = node.peer_name();
     let mut join = Join { peer, dc, rack, weight, disk_free, level_min, level_max };
     let wanted = config.shards;
-    let invitation = config.invitation.clone();
     // The driver blocks, and this is a shard's thread; nothing else runs on it yet.
     let join_thread = std::thread::Builder::new().name("annulus-join".into()).spawn(move || {
         let options = ClientOptions {
@@ -175,7 +193,7 @@ pub(super) fn finds_cluster(node: &Node) -> bool {
 }
 
 /// The addresses in `join`.
-fn contacts(node: &Node) -> Vec<String> {
+pub(super) fn contacts(node: &Node) -> Vec<String> {
     let entries = node.config().join.iter();
     entries
         .map(|it| it.split_once('@').map_or(it.as_str(), |(address, _)| address).to_owned())

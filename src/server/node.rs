@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, RwLock, mpsc as std_mpsc};
 use std::time::Duration;
 
+use annulus_cluster::rebalance::MemberState;
 use annulus_cluster::{KnownRings, NodeId};
 use annulus_engine::driver::{RingWaker, host_clocks};
 use annulus_engine::model::causality::ContextSecret;
@@ -142,6 +143,8 @@ pub(crate) struct Inbox {
 struct End {
     /// The node was removed from its cluster.
     is_removed: AtomicBool,
+    /// It was removed after it had handed over all its partitions.
+    is_decommissioned: AtomicBool,
     /// An operator has asked for it.
     is_requested: AtomicBool,
     /// This process cannot continue in its cluster, and what to start: the cluster was finalized at a level that
@@ -360,6 +363,10 @@ impl Node {
         self.end.is_removed.load(Ordering::Acquire)
     }
 
+    pub(super) fn is_decommissioned(&self) -> bool {
+        self.end.is_decommissioned.load(Ordering::Acquire)
+    }
+
     /// Records that an operator has asked the node to stop.
     pub(super) fn request_stop(&self) {
         self.end.is_requested.store(true, Ordering::Release);
@@ -401,6 +408,13 @@ impl Node {
 
     pub(crate) fn set_schema(&self, schema: Schema) {
         self.security.follow(schema.secrets());
+        if let Some(own) = self.identity().map(|identity| NodeId::from(identity.node))
+            && schema.map().is_some_and(|map| map.is_removed(own))
+            && let Some(before) = self.schema().map().and_then(|map| map.member(own))
+        {
+            let is_leaving = before.state == MemberState::Leaving;
+            self.end.is_decommissioned.store(is_leaving, Ordering::Release);
+        }
         *self.schema.write().expect("no holder of this lock panics") = Arc::new(schema);
         self.end_bootstrap();
         // There may be new members.

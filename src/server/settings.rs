@@ -79,6 +79,11 @@ impl Settings {
         self.now.read().unwrap_or_else(PoisonError::into_inner).0.bootstrap == Some(true)
     }
 
+    /// The option `cluster-secret-file`. [`Config`] has no field for it.
+    pub(super) fn cluster_secret_file(&self) -> Option<PathBuf> {
+        self.now.read().unwrap_or_else(PoisonError::into_inner).0.cluster_secret_file.clone()
+    }
+
     /// Whether the option `cores` was given. [`Config`] contains the cores, but not where they came from.
     pub(super) fn is_cores_set(&self) -> bool {
         self.now.read().unwrap_or_else(PoisonError::into_inner).0.cores.is_some()

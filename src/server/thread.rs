@@ -102,7 +102,8 @@ pub(crate) async fn run(
     // Held until the thread ends: no other process may use the directory.
     let mut _lock = None;
     if index == 0 {
-        let claimed = drive(&ring, &runtime, claim::claim(&node, &disk, &runtime)).await;
+        let claimed =
+            drive(&ring, &runtime, claim::claim(&node, &disk, &runtime, listener.as_ref())).await;
         let (lock, node_identity) = claimed?;
         _lock = Some(lock);
         // The main thread waits for it.

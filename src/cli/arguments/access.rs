@@ -184,6 +184,16 @@ pub(crate) enum CertCommand {
         First stop or isolate any compromised node. Backups do not contain the cluster secret, so a leaked backup does \
         not require a rotation.")]
     Rotate(CertRotateArguments),
+    /// Print the current cluster secret, in the format of `cluster-secret-file`.
+    #[command(after_help = "Example:\n  \
+        annulus cert secret --data-dir annulus-data > cluster-secret\n\n\
+        After `annulus cert rotate`, use it to update the file, so that new nodes can still join. \
+        The secret gives access to the whole cluster.")]
+    Secret {
+        /// Data directory of a local node.
+        #[arg(long, env = "ANNULUS_DATA_DIR", value_name = "DIR")]
+        data_dir: PathBuf,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -205,6 +215,9 @@ pub(crate) struct LoginArguments {
     /// Log in as `operator`, who has all permissions, using the data directory of a local node.
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
+    /// Log in as `operator`, using the file that the nodes have as `cluster-secret-file`.
+    #[arg(long, value_name = "FILE", conflicts_with = "data_dir")]
+    pub(crate) cluster_secret_file: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) server: Server,
 }

@@ -27,6 +27,7 @@ mkdir -p "$out"
 for program in annulus annulus-bench; do
     strip -o "$out/$program" "$programs/$program"
 done
+install "$here/annulus-entrypoint" "$out"
 "$out/annulus" extras "$work/extras"
 gzip -9n "$work"/extras/man/*.1
 

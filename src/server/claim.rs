@@ -350,8 +350,9 @@ pub(super) fn bootstrap_single_node(
     cluster: u128,
     partition_bits: u32,
 ) -> Result<Schema, NodeError> {
-    let (own, advertise) = (node.peer_address(), node.config().advertise.as_deref());
-    let members = Members::resolve(&[node.peer_name()], own, advertise)?;
+    // A wildcard address is not in the list, so the node is found by its name.
+    let name = node.peer_name();
+    let members = Members::resolve(std::slice::from_ref(&name), node.peer_address(), Some(&name))?;
     let nodes = initial_members(node, &members);
     let mut map = ClusterMap::found(cluster, schema.origin(), partition_bits, nodes);
     if schema.level() >= upgrade::PLACEMENT_LEVEL {

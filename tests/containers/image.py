@@ -14,7 +14,8 @@ def check(host):
     node = Container(host, "node", {}, mounts)
     # Options without a command are those of `serve`.
     node.start(["--shards", "2"])
-    wait_for("the health check", node.is_healthy)
+    wait_for("the health check", lambda: node.is_healthy() or not node.pid())
+    assert node.is_healthy()
     confinement = Path(f"/proc/{node.pid()}/status").read_text()
     for line in [f"Uid:\t{IMAGE.user}\t", "CapEff:\t0000000000000000", "NoNewPrivs:\t1", "Seccomp:\t2"]:
         assert line in confinement, confinement

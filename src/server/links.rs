@@ -17,12 +17,13 @@ mod incoming;
 mod link;
 mod slots;
 mod sockets;
+mod source;
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
@@ -43,6 +44,7 @@ use annulus_node::{Lane, LinkDown, Links};
 use crate::server::links::link::{Ended, Link, State};
 use crate::server::links::slots::Slots;
 pub(crate) use crate::server::links::sockets::PeerSockets;
+use crate::server::links::source::Source;
 
 const NANOS_PER_MS: u64 = 1_000_000;
 /// The refusal that a node receives that was removed while it was away.
@@ -146,6 +148,7 @@ impl Remembered {
 struct Peer {
     node: NodeId,
     address: Option<SocketAddr>,
+    source: Source,
     /// Known from its first welcome.
     shard_count: Option<u32>,
     /// The latest boot epoch in which it has dialled.
@@ -204,6 +207,7 @@ impl LinkSet {
         let peer = |peer: &PeerAddress| Peer {
             node: peer.node,
             address: peer.address,
+            source: Source::default(),
             shard_count: None,
             boot_epoch: 0,
             up: 0,
@@ -249,6 +253,7 @@ impl LinkSet {
             if let Some(known) = self.peer(*node) {
                 if address.is_some() && self.peers[known].address != *address {
                     self.peers[known].address = *address;
+                    self.peers[known].source.prefer(false);
                     self.dial_soon(known);
                 }
                 continue;
@@ -256,6 +261,7 @@ impl LinkSet {
             self.peers.push(Peer {
                 node: *node,
                 address: *address,
+                source: Source::default(),
                 shard_count: None,
                 boot_epoch: 0,
                 up: 0,
@@ -383,6 +389,30 @@ impl LinkSet {
                 self.begin(index);
             }
         }
+    }
+
+    /// A node has dialled from this address. If it has moved there, attempts to reach the old address end.
+    pub(crate) fn note_source(
+        &mut self,
+        node: NodeId,
+        from: IpAddr,
+        connections: &mut Connections,
+    ) {
+        let Some(peer) = self.peer(node) else { return };
+        let known = self.peers[peer].address;
+        if !self.peers[peer].source.note(from, known) {
+            return;
+        }
+        for index in 0..self.links.len() {
+            if let (State::Dialling(id), true) =
+                (self.links[index].state, self.links[index].peer == peer)
+            {
+                connections.abort(id);
+                self.end(index, Ended::Network(libc::ESTALE));
+            }
+        }
+        self.peers[peer].source.prefer(true);
+        self.dial_soon(peer);
     }
 
     /// Handles bytes that arrived on a link: the welcome, or a goodbye.
@@ -572,7 +602,8 @@ impl LinkSet {
     }
 
     fn dial(&mut self, index: usize, connections: &mut Connections) {
-        let Some(address) = self.peers[self.links[index].peer].address else {
+        let peer = &self.peers[self.links[index].peer];
+        let Some(address) = peer.source.target(peer.address) else {
             return self.end(index, Ended::Nowhere);
         };
         let dialled = match self.peers[self.links[index].peer].by_tls {
@@ -619,6 +650,8 @@ impl LinkSet {
         self.wait(index, self.now.after_nanos(wait_ms * (NANOS_PER_MS / 1000)));
         if was_up {
             self.lower(peer, lane);
+        } else if ended != Ended::Refused(PeerRefusal::Shard) {
+            self.peers[peer].source.prefer(false);
         }
         if may_have_lost {
             self.interrupted(self.peers[peer].node);

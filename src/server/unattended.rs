@@ -9,7 +9,7 @@
 mod confirmation;
 pub(super) mod recycle;
 
-use std::net::{TcpListener, ToSocketAddrs as _};
+use std::net::{TcpListener, ToSocketAddrs as _, UdpSocket};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -29,6 +29,8 @@ use crate::server::{join, pause};
 const PAUSE: Duration = Duration::from_millis(500);
 /// An unchanged reason for waiting is logged again after this many attempts.
 const LOG_INTERVAL_ATTEMPTS: u32 = 60;
+/// Attempts for which a DNS record that leads to another host counts as outdated.
+const OUTDATED_RECORD_ATTEMPTS: u32 = 60;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How a node with an empty directory begins.
@@ -72,16 +74,20 @@ pub(super) fn start(
         if let Some(listener) = listener {
             scope.spawn(|| confirmer.serve(listener, &is_done));
         }
-        let start = wait(node, || attempt(node, file, &confirmer, disk_free));
+        let start = wait(node, |number| attempt(node, file, &confirmer, disk_free, number));
         is_done.store(true, Ordering::Release);
         start
     })
 }
 
-fn wait(node: &Node, attempt: impl Fn() -> Result<Attempt, NodeError>) -> Result<Start, NodeError> {
+fn wait(
+    node: &Node,
+    attempt: impl Fn(u32) -> Result<Attempt, NodeError>,
+) -> Result<Start, NodeError> {
     let (mut logged, mut repeats) = (String::new(), 0);
+    let mut number = 0_u32;
     while node.state() != State::Draining {
-        match attempt()? {
+        match attempt(number)? {
             Attempt::Done(start) => return Ok(start),
             Attempt::Wait(reason) if reason == logged && repeats < LOG_INTERVAL_ATTEMPTS => {
                 repeats += 1;
@@ -91,6 +97,7 @@ fn wait(node: &Node, attempt: impl Fn() -> Result<Attempt, NodeError>) -> Result
                 (logged, repeats) = (reason, 0);
             }
         }
+        number = number.saturating_add(1);
         pause(PAUSE);
     }
     Err(NodeError::Starting)
@@ -101,13 +108,25 @@ fn attempt(
     file: &Path,
     confirmer: &Confirmer<'_>,
     disk_free: u64,
+    number: u32,
 ) -> Result<Attempt, NodeError> {
     // Read each time, so that a corrected file takes effect without a restart.
     let secret = cluster_secret::read(file)?;
     let own = node.client_address();
-    // Requests would otherwise be routed to a member that nobody can reach.
-    if let Err(error) = own.to_socket_addrs() {
-        return Ok(Attempt::Wait(format!("waiting for the DNS record of {own}: {error}")));
+    // The other nodes could not reach the new member. Behind NAT, the name never leads to this host.
+    match own
+        .to_socket_addrs()
+        .map(|mut found| found.any(|it| UdpSocket::bind((it.ip(), 0)).is_ok()))
+    {
+        Err(error) => {
+            return Ok(Attempt::Wait(format!("waiting for the DNS record of {own}: {error}")));
+        }
+        Ok(false) if number < OUTDATED_RECORD_ATTEMPTS => {
+            return Ok(Attempt::Wait(format!(
+                "waiting up to 30 s for the DNS record of {own} to lead to this host"
+            )));
+        }
+        Ok(_) => {}
     }
     let mut others = join::contacts(node);
     others.retain(|address| *address != own);

@@ -6,6 +6,7 @@
 //! write path at a replica: first after the sockets.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use annulus_cluster::NodeId;
 use annulus_engine::model::rng::Rng;
@@ -69,6 +70,8 @@ pub(crate) struct IncomingSet {
     stats: IncomingStats,
     /// Nodes that have just completed the handshake, each with its boot epoch.
     arrived: Vec<(NodeId, u64)>,
+    /// The addresses from which they have connected.
+    sources: Vec<(NodeId, IpAddr)>,
     /// Nodes whose foreground connection has just ended.
     interrupted: Vec<NodeId>,
     /// When the boots of other nodes are reported next.
@@ -96,6 +99,7 @@ impl IncomingSet {
             lines_since: Instant(0),
             stats: IncomingStats::default(),
             arrived: Vec::new(),
+            sources: Vec::new(),
             interrupted: Vec::new(),
             next_boots: Instant(0),
             outgrown_since: None,
@@ -146,6 +150,11 @@ impl IncomingSet {
     /// The nodes that have completed the handshake since the last call, each with its boot epoch.
     pub(crate) fn take_arrived(&mut self) -> Vec<(NodeId, u64)> {
         std::mem::take(&mut self.arrived)
+    }
+
+    /// The source addresses of the handshakes since the last call.
+    pub(crate) fn take_sources(&mut self) -> Vec<(NodeId, IpAddr)> {
+        std::mem::take(&mut self.sources)
     }
 
     /// The nodes of which a foreground connection has ended since the last call, possibly with replies in it.
@@ -304,6 +313,7 @@ impl IncomingSet {
     fn replace_connection(&mut self, id: ConnId, peer: &PeerHello, connections: &mut Connections) {
         self.peer_info.note_boot_epoch(peer.node, peer.life);
         self.arrived.push((NodeId::from(peer.node), peer.life));
+        self.sources.extend(connections.peer(id).map(|from| (NodeId::from(peer.node), from.ip())));
         let known = self.peer_info.boots.last_seen.get(&(peer.node, peer.shard));
         if known.is_none_or(|seen| seen.boot.epoch != peer.life) {
             self.next_boots = self.now;

@@ -55,6 +55,9 @@ impl PeerSockets {
                 incoming.received(id, bytes, connections, &mut |from, message| {
                     receive(links, from, message);
                 });
+                for (node, from) in incoming.take_sources() {
+                    links.note_source(node, from, connections);
+                }
                 for (node, boot_epoch) in incoming.take_arrived() {
                     links.arrived(node, boot_epoch);
                 }

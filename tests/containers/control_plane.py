@@ -94,7 +94,7 @@ class ControlPlane:
 class Pod:
     """A container that exits, a failed hook and a failed liveness probe all fail the test."""
 
-    def __init__(self, plane, ordinal):
+    def __init__(self, plane, ordinal, unreachable=()):
         host, name = plane.host, f"{SET['metadata']['name']}-{ordinal}"
         fields, environment = {"metadata.name": name, "metadata.namespace": NAMESPACE}, dict(SERVICE_LINKS)
         for variable in CONTAINER["env"]:
@@ -111,6 +111,7 @@ class Pod:
             mounts[mount["mountPath"]] = (sources[mount["name"]], "ro" if mount.get("readOnly") else "rw")
         self.container = Container(host, name, environment, mounts)
         self.log_start = self.container.log.stat().st_size if self.container.log.exists() else 0
+        self.container.drop_packets_to(unreachable)
         self.container.start(CONTAINER["args"])
         self.has_started = False
         record = {f"{name}.{SET['spec']['serviceName']}.{NAMESPACE}.svc.cluster.local": self.container.address}

@@ -69,17 +69,10 @@ def check(host):
     volume = pods[0].volume
     delete(0)
     shutil.rmtree(volume)
-    create(0)
-    pods[0].container.connect(False)
-    # Its own name resolves, so that only the silence of the other pods keeps it from creating a cluster.
-    with (host.root / "etc/hosts").open("r+") as hosts:
-        known = hosts.read()
-        hosts.write(f"{pods[0].container.address} annulus-0.annulus.shop.svc\n")
-        hosts.flush()
-        pods[0].wait_for_log("to confirm that it has no data")
-        hosts.truncate(len(known))
+    pods[0] = Pod(plane, 0, unreachable=[pod.container.address for pod in pods.values()])
+    pods[0].wait_for_log("to confirm that it has no data")
     assert not pods[0].is_ready() and not (volume / "data/shard-000").exists()
-    pods[0].container.connect(True)
+    pods[0].container.drop_packets_to([])
     assert members(4) == {2, 3, 6, 7}
 
     host.step("scale to 0 and back: all addresses change at once")

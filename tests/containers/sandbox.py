@@ -184,8 +184,10 @@ class Container:
             os.kill(pid, signal)
         return self.process.wait(30)
 
-    def connect(self, is_connected):
-        self.host.ip(f"link set {self.tag} {'master hub' if is_connected else 'nomaster'}")
+    def drop_packets_to(self, addresses):
+        """Sends the packets for exactly these addresses to a hardware address that nobody has."""
+        entries = [f"neighbour add {it} lladdr 02:00:00:00:00:02 dev eth0" for it in addresses]
+        self.host.ip("neighbour flush dev eth0 nud permanent", *entries, namespace=self.tag)
 
     def remove(self):
         self.host.ip(f"link delete {self.tag}", f"netns delete {self.tag}")

@@ -19,6 +19,7 @@ mod export;
 mod extras;
 mod help;
 mod hot;
+mod http;
 mod import;
 mod lines;
 mod login;
@@ -26,6 +27,8 @@ mod namespace;
 mod nodes;
 mod output;
 mod plan;
+mod pre_stop;
+mod probe;
 mod range;
 mod recover;
 #[cfg(feature = "uring")]
@@ -233,6 +236,8 @@ fn dispatch(command: Command) -> Outcome {
         #[cfg(feature = "uring")]
         Command::Dev(arguments) => dev::run(arguments),
         Command::Doctor(arguments) => doctor::run(*arguments),
+        Command::Probe(arguments) => probe::run(arguments),
+        Command::PreStop(arguments) => pre_stop::run(&arguments),
         Command::Put(arguments) => data::put(arguments),
         Command::Get(arguments) => data::get(arguments),
         Command::Del(arguments) => data::del(arguments),

@@ -36,7 +36,7 @@ pub use crate::config::changes::{CHANGEABLE, Setting};
 use crate::config::error::ConfigError;
 use crate::config::flags::check_address;
 pub use crate::config::flags::{
-    ADMIN_LISTEN_DEFAULT, AddressList, CoreList, Durability, Flags, HostList, Io, LISTEN_DEFAULT,
+    ADMIN_LISTEN_DEFAULT, AddressList, CoreList, Durability, Flags, HostList, LISTEN_DEFAULT,
     PEER_LISTEN_DEFAULT, RedisMode,
 };
 use crate::logging::{LogFormat, check_levels};
@@ -231,6 +231,14 @@ impl Config {
                 return Err("join: the invitation contains no node address".to_owned());
             }
             join.clone_from(&login.addresses);
+        }
+        if flags.cluster_secret_file.is_some() {
+            if invitation.is_some() {
+                return Err(ConfigError::SecretConflict("an invitation in `join`").into());
+            }
+            if flags.bootstrap == Some(true) {
+                return Err(ConfigError::SecretConflict("`bootstrap`").into());
+            }
         }
         let every = time("backup-every", flags.backup_every, "24h", "10s", "365days")?;
         if flags.backup_users == Some(true) && flags.backup_key_file.is_none() {

@@ -5,12 +5,12 @@
 
 use annulus_engine::driver::descriptors::raise_limit;
 use annulus_engine::driver::probe_backend;
-use annulus_engine::io_backend::IoMode;
 use annulus_net::login::LOGIN_SCHEME;
 use annulus_tuning::host::Host;
 
 use crate::cli::arguments::ServeArguments;
 use crate::cli::{Exit, Failure, Outcome};
+use crate::cluster_secret;
 use crate::config::Config;
 use crate::logging;
 use crate::server::Source;
@@ -30,6 +30,10 @@ pub(super) fn run(arguments: ServeArguments) -> Outcome {
     config.accept_loss = arguments.accept_loss;
     config.standalone = arguments.standalone;
     config.speak_next = arguments.speak_next;
+    // Only a first start needs the file, but a mistake must not stay hidden until a disk is lost.
+    if let Some(file) = &flags.cluster_secret_file {
+        cluster_secret::read(file).map_err(|error| Failure::of_option(error.to_string()))?;
+    }
     crate::server::ignore_signals();
     if let Some(file) = &config.audit_log {
         logging::audit_to(file).map_err(Failure::of_option)?;
@@ -40,7 +44,7 @@ pub(super) fn run(arguments: ServeArguments) -> Outcome {
         Ok(raised) => config.open_files = Some(raised.now),
         Err(error) => tracing::warn!(%error, "cannot raise the limit on open files"),
     }
-    IoMode::from(flags.io.unwrap_or_default()).select();
+    flags.io.unwrap_or_default().select();
     // The shards report a refusal.
     let io = probe_backend().map_or("uring", |backend| backend.name());
     // An absolute path, so that the log entry is useful from any directory.

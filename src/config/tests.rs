@@ -224,3 +224,22 @@ fn default_connection_limit_stays_within_the_descriptors() {
     let low = with(65_536);
     assert_eq!(u64::from(low.budget(192).unwrap().connections_max), low.descriptors(192).clients);
 }
+
+#[test]
+fn io_mode_is_parsed_from_flag_and_file() {
+    use annulus_engine::io_backend::IoMode;
+    let line = Line::try_parse_from(["annulus", "--io", "threads"]).unwrap();
+    assert_eq!(line.flags.io, Some(IoMode::Threads));
+    assert_eq!(Flags::from_toml("io = \"uring\"").unwrap().io, Some(IoMode::Uring));
+    assert!(Flags::from_toml("io = \"aio\"").unwrap_err().contains("auto, uring or threads"));
+}
+
+#[test]
+fn cluster_secret_file_excludes_other_ways_to_create_or_join() {
+    let invitation = format!("annulus://invited:{}@a:1", "0".repeat(40));
+    resolve("--cluster-secret-file s --join a:1,b:1").unwrap();
+    assert!(refusal("--cluster-secret-file s --bootstrap").contains("`bootstrap`"));
+    assert!(
+        refusal(&format!("--cluster-secret-file s --join {invitation}")).contains("invitation")
+    );
+}

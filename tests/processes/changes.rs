@@ -245,3 +245,29 @@ fn sqlite_mirror_stays_correct_while_nodes_and_the_reader_are_killed() {
     assert!(stored.len() > 50);
     assert_eq!(query(&database, "SELECT CAST(key AS TEXT), CAST(value AS TEXT) FROM live"), stored);
 }
+
+#[test]
+fn feed_of_a_separate_namespace_with_items_filters_by_group() {
+    let dir = scratch();
+    let server = Setup::new(dir.path().join("data")).with("shards", "2").start();
+    let id = |line| server.cli(&["ns", "create", line, "--items", "--separate", "--json"]).json();
+    let first = id("first")["id"].as_u64().unwrap();
+    // Its ID is below that of the older namespace with items.
+    let plain = server.cli(&["ns", "create", "plain", "--separate", "--json"]).json();
+    assert_eq!(plain["name"], "plain");
+    assert!(![0, first % 8].contains(&(plain["id"].as_u64().unwrap() % 8)));
+
+    run(&server, "ns create chat --items --separate --changes 1h --max-requests-per-second 100000");
+    for (group, item) in [("room:7", "a"), ("room:7", "b"), ("roo", "m:7")] {
+        run(&server, &format!("put {group} text --item {item} --ns chat"));
+    }
+    let items = |records: Vec<String>| -> Vec<Value> {
+        let parsed = records.iter().map(|line| serde_json::from_str::<Value>(line).unwrap());
+        parsed.map(|it| json!([it["key"], it["item"], it["deleted"] == true])).collect()
+    };
+    let (copy, cursor) = changes(&server, "--ns chat --prefix room");
+    assert_eq!(items(copy), [json!(["room:7", "a", false]), json!(["room:7", "b", false])]);
+    run(&server, "del room:7 --item a --ns chat");
+    let (later, _) = changes(&server, &format!("--ns chat --prefix room --since {cursor}"));
+    assert_eq!(items(later), [json!(["room:7", "a", true])]);
+}

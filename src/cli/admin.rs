@@ -8,6 +8,7 @@ use std::io::Write as _;
 use std::os::unix::ffi::OsStrExt;
 use std::time::SystemTime;
 
+use annulus_backup::nodes::name_nodes;
 use annulus_cluster::map::PLACEMENT_VERSION;
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_node::commands::{
@@ -28,7 +29,7 @@ use crate::cli::arguments::{
 use crate::cli::data::{format_time, key};
 use crate::cli::output::{Output, Table, finish, format_micros, many, print_notice};
 use crate::cli::remote::{self, TIMEOUT_LONG, connect, failure};
-use crate::cli::wait::{progress_text, wait_until};
+use crate::cli::wait::{progress_text, wait_until, wait_until_complete};
 use crate::cli::{Exit, Failure, Outcome};
 
 pub(super) fn print_json(document: &impl serde::Serialize) -> Outcome {
@@ -174,7 +175,7 @@ fn io_fallback_text(status: &ClusterStatus) -> impl Iterator<Item = String> {
 
 pub(super) fn status(arguments: StatusArguments) -> Outcome {
     if arguments.wait {
-        wait_until(&arguments.server, ClusterStatus::is_settled)?;
+        wait_until_complete(&arguments.server)?;
     }
     let reply: ClusterStatus = remote::command(&arguments.server, &Command::Status)?;
     if arguments.server.json {
@@ -336,7 +337,10 @@ pub(super) fn repair(arguments: RepairArguments) -> Outcome {
         true => Command::RepairStatus,
         false => Command::Repair(RepairQuery { namespace: arguments.ns, scrub: arguments.scrub }),
     };
-    let reply: RepairReply = remote::command(&arguments.server, &command)?;
+    // One connection, so that both replies come from the same node.
+    let client = connect(&arguments.server, TIMEOUT_LONG)?;
+    let status: ClusterStatus = remote::command_by(&client, &Command::Status)?;
+    let reply: RepairReply = remote::command_by(&client, &command)?;
     let printed = match arguments.server.json {
         true => print_json(&reply),
         false => print_table(&["ITEM", "VALUE"], &repair_rows(&reply)),
@@ -345,6 +349,15 @@ pub(super) fn repair(arguments: RepairArguments) -> Outcome {
         true => failure,
         false => failure.after_change(),
     })?;
+    let absent =
+        status.nodes.iter().filter(|row| ["down", "unreachable"].contains(&row.state.as_str()));
+    let absent: Vec<u32> = absent.map(|row| row.id).collect();
+    if !absent.is_empty() {
+        return Err(Failure::negative(format!(
+            "cannot compare all replicas: {} cannot be reached; repeat the command when all nodes are up",
+            name_nodes(&absent)
+        )));
+    }
     let shows_difference = arguments.status && !reply.converged;
     Ok(if shows_difference { Exit::Negative } else { Exit::Success })
 }

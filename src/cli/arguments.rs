@@ -229,7 +229,8 @@ pub(crate) enum Command {
         annulus repair --scrub\n\n\
         Compares the node's partitions with their other replicas. A single node has no other \
         replicas, so only --scrub applies to it.\n\n\
-        With --status, the exit code is 0 if the node knows of no differences, and 1 otherwise.")]
+        The comparison continues in the background. The exit code is 1 if another node cannot be \
+        reached, and with --status also if the node knows of differences.")]
     Repair(RepairArguments),
     /// Free the disk space of deleted, overwritten and expired data now.
     #[command(after_help = "Examples:\n  \
@@ -260,7 +261,9 @@ pub(crate) enum Command {
         Shows what may be lost, asks for confirmation, removes the lost nodes, and waits until \
         their partitions have moved. Acknowledged writes that only the lost nodes had are lost. The \
         command is refused while one of them is connected. They can never rejoin with their old \
-        data directories.")]
+        data directories.\n\n\
+        --force is required if a surviving node has a new disk and has not caught up, if a node of a \
+        bootstrap list never started, or if a linearizable namespace has lost a majority of its replicas.")]
     Recover(RecoverArguments),
     /// Stop a node for maintenance.
     #[command(after_help = "Examples:\n  \

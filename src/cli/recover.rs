@@ -20,24 +20,39 @@ const TRIES: u32 = 40;
 const PAUSE: Duration = Duration::from_millis(250);
 
 pub(super) fn run(arguments: RecoverArguments) -> Outcome {
-    let RecoverArguments { nodes, yes, server } = arguments;
+    let RecoverArguments { nodes, yes, force, server } = arguments;
     let plan = send(&server, Recover::plan(nodes))?;
     if !plan.is_applied {
         print_to_stderr(&describe(&plan));
+        if plan.requires_force && !force {
+            let message =
+                "nothing was changed; to accept this loss, repeat the command with --force";
+            return Err(Failure::new(Exit::NotStarted, message));
+        }
         if !yes && !io::stdin().is_terminal() {
             let message = "nothing was changed; to confirm, repeat the command with --yes";
             return Err(Failure::new(Exit::NotStarted, message));
         }
-        if !yes && !confirm(&format!("Remove {} for good?", name_nodes(&plan.lost))) {
+        let question = match plan.lost.as_slice() {
+            [] => "Accept this loss?".to_owned(),
+            lost => format!("Remove {} for good?", name_nodes(lost)),
+        };
+        if !yes && !confirm(&question) {
             return Err(Failure::new(Exit::NotStarted, "cancelled; nothing was changed"));
         }
         send(&server, plan.confirmation())?;
     }
-    let is_done =
-        |status: &ClusterStatus| status.nodes.iter().all(|it| !plan.lost.contains(&it.id));
+    let is_done = |status: &ClusterStatus| {
+        status.nodes.iter().all(|it| !plan.lost.contains(&it.id))
+            && status.incomplete_nodes().is_empty()
+    };
     wait_until(&server, is_done).map_err(Failure::after_change)?;
+    let advice = match plan.lost.is_empty() {
+        true => "",
+        false => ". Add nodes with `annulus invite` to restore its replicas",
+    };
     print_error(&format!(
-        "recovered: the cluster now consists of {}. Add nodes with `annulus invite` to restore its replicas",
+        "recovered: the cluster now consists of {}{advice}",
         name_nodes(&plan.survivors)
     ));
     for dc in &plan.lost_data_centres {
@@ -68,13 +83,29 @@ fn send(server: &Server, request: Recover) -> Result<RecoveryPlan, Failure> {
 fn describe(plan: &RecoveryPlan) -> String {
     let (lost, survivors) = (name_nodes(&plan.lost), name_nodes(&plan.survivors));
     let namespaces: String = plan.namespaces.iter().map(describe_loss).collect();
+    let (action, advice) = match plan.lost.is_empty() {
+        true => (String::new(), ""),
+        false => (
+            format!("removes {lost} for good, and "),
+            "If a lost node still has its disk, start it instead. Make sure that none of them is running.\n",
+        ),
+    };
+    let incomplete = match plan.incomplete.as_slice() {
+        [] => String::new(),
+        nodes => format!(
+            "WARNING: {} started with an empty data directory and did not receive the cluster's data. Keys \
+             that no other survivor has are lost, also in namespaces that only the lost nodes know.\n",
+            name_nodes(nodes)
+        ),
+    };
     format!(
-        "This removes {lost} for good, and continues with the data of {survivors}.\n\
+        "This {action}continues with the data of {survivors}.\n\
+         {incomplete}\
          What may be lost:\n\
          {namespaces}  \
          writes at a lower consistency level than that of their namespace\n  \
          the latest changes to namespaces, users and membership\n\
-         If a lost node still has its disk, start it instead. Make sure that none of them is running.\n"
+         {advice}"
     )
 }
 

@@ -2,10 +2,12 @@
 //!
 //! Invariant: any node can report the status, so this continues if the queried node leaves.
 
+use std::cell::Cell;
 use std::io::{self, IsTerminal as _};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use annulus_node::commands::{ClusterStatus, Command, MovesRow};
+use annulus_node::health::HealthState;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use crate::cli::arguments::Server;
@@ -29,6 +31,34 @@ pub(super) fn progress_text(moves: &MovesRow) -> Option<String> {
         _ => String::new(),
     };
     (left > 0).then(|| format!("{left} partitions left to move{pace}"))
+}
+
+/// Returns when no partition moves and no running node has incomplete replicas. In a healthy cluster, every replica must
+/// also have received the writes from before this call. Fails if only an operator can end the wait.
+#[expect(clippy::disallowed_methods, reason = "a tool that waits for a cluster, not a shard")]
+pub(super) fn wait_until_complete(server: &Server) -> Result<(), Failure> {
+    let (began, is_stuck) = (Instant::now(), Cell::new(false));
+    wait_until(server, |status| {
+        is_stuck.set(status.has_lost_majority());
+        is_stuck.get()
+            || (status.is_settled()
+                && status.incomplete_nodes().is_empty()
+                && has_caught_up(status, began.elapsed()))
+    })?;
+    match is_stuck.get() {
+        true => Err(Failure::negative(
+            "the replicas cannot become complete: some partitions have lost a majority of their replicas, and their \
+             linearizable keys could revert; to accept that, run `annulus recover --force`",
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Whether all replicas have the writes that are older than `age`. That is unknown while a node is down or impaired.
+fn has_caught_up(status: &ClusterStatus, age: Duration) -> bool {
+    let is_recent = |lag_ms| Duration::from_millis(lag_ms) <= age;
+    status.health.as_ref().is_none_or(|health| health.state != HealthState::Healthy)
+        || status.nodes.iter().all(|row| row.as_of_lag_ms.is_some_and(is_recent))
 }
 
 /// Returns when `is_done` holds for the status of the cluster.

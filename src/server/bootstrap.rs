@@ -4,7 +4,7 @@
 //! waits until the partitions have moved to the newest placement version. The planner makes both changes
 //! (`replication/rebalance/places.rs`).
 //!
-//! Invariant: the wait is bounded, and no safety rule depends on it. The shards serve requests meanwhile.
+//! Invariant: the wait is bounded, and no safety rule depends on it. `replacement.rs` decides when data is served.
 
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::sync::{Arc, mpsc};
@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use annulus_cluster::map::PLACEMENT_VERSION;
 use annulus_cluster::rebalance::ClusterMap;
+use annulus_node::health::Outage;
 
 use crate::server::node::Node;
 use crate::server::{MainEvent, pause};
@@ -48,6 +49,9 @@ fn wait(node: &Node) {
         waited += CHECK_INTERVAL;
         let before = std::mem::replace(&mut last, progress());
         stalled = if before == last { stalled + CHECK_INTERVAL } else { Duration::ZERO };
+    }
+    if node.admission.replacement.awaits_nodes(&node.schema()) {
+        tracing::warn!("data requests are refused: {}", Outage::AwaitingNodes.message());
     }
     if !node.is_placed() {
         tracing::warn!(

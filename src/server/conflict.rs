@@ -3,8 +3,9 @@
 //! That happens when the first node of a cluster loses its disk: it has no `join`, so it creates a second cluster. Its
 //! former peers keep dialling it, whereas nothing dials a node that has never had a peer.
 //!
-//! Invariant: the dialler cannot be authenticated, so a conflict changes no data and stops no request. It fails the
-//! readiness check and refuses joins. It concerns only nodes that have always been alone.
+//! Invariant: the dialler cannot be authenticated, so a conflict changes no data. The node refuses data requests,
+//! backups and changes of its metadata, but still allows a single-replica export. It concerns only nodes that have always
+//! been alone.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -33,6 +34,7 @@ pub(super) fn note_contact(node: &Node) {
     let age_us = node.clock().wall_at(now_us).0.saturating_sub(identity.created.0);
     let until_us = if age_us < NEW_DIRECTORY_US { u64::MAX } else { now_us + QUIET_US };
     if node.admission.conflict.until_us.fetch_max(until_us, Ordering::AcqRel) <= now_us {
+        node.changed();
         tracing::error!("{}", message());
     }
 }

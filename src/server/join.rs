@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use annulus_engine::model::OriginId;
 use annulus_net::client::{Access, BlockingClient, ClientOptions, Tls};
-use annulus_node::commands::recovery::NOT_YET_LOST;
+use annulus_node::commands::recovery::{MAY_REVERT, NOT_YET_LOST};
 use annulus_node::metadata::member_commands::{JOIN, Join, Joined, PEERS, REJOIN};
 use annulus_node::metadata::members::weight_of;
 use annulus_node::metadata::namespaces::Schema;
@@ -49,7 +49,7 @@ pub(crate) enum JoinError {
     #[error(transparent)]
     Loopback(#[from] LoopbackError),
     #[error(transparent)]
-    AddressInUse(annulus_net::client::Error),
+    Refused(annulus_net::client::Error),
     #[error(
         "{0}. Start the nodes that are down; if they are lost, run `annulus recover` on a remaining node. Then \
          start this node again"
@@ -84,7 +84,7 @@ pub(super) fn join(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
     let addresses = contacts(node);
     let named = addresses.join(",");
     let failed = |source: JoinError| match source {
-        JoinError::Loopback(_) | JoinError::AddressInUse(_) | JoinError::NoMajority(_) => {
+        JoinError::Loopback(_) | JoinError::Refused(_) | JoinError::NoMajority(_) => {
             NodeError::JoinRefused { addresses: named.clone(), source }
         }
         source => NodeError::Join { addresses: named.clone(), source },
@@ -131,8 +131,10 @@ pub(super) fn join(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
             Err(error) if shards != theirs && error.to_string().contains("`annulus finalize`") => {
                 Err(JoinError::ShardCount(theirs))
             }
-            Err(error) if error.to_string().contains(NOT_YET_LOST) => {
-                Err(JoinError::AddressInUse(error))
+            Err(error)
+                if [NOT_YET_LOST, MAY_REVERT].iter().any(|it| error.to_string().contains(it)) =>
+            {
+                Err(JoinError::Refused(error))
             }
             Err(error) if error.to_string().contains("cannot change cluster metadata") => {
                 Err(JoinError::NoMajority(error))

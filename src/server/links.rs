@@ -177,8 +177,8 @@ pub(crate) struct LinkSet {
     changes: Vec<LinkChange>,
     /// Whether a link could not be established, or broke, since the last [`LinkSet::take_has_failed`].
     has_failed: bool,
-    /// The most that a node has remembered in a handshake since the last [`LinkSet::take_remembered`].
-    remembered: Option<Remembered>,
+    /// What nodes have remembered in the handshakes since the last [`LinkSet::take_remembered`].
+    remembered: Vec<(NodeId, Remembered)>,
     /// Whether dialling waits until it is known that this node's directory is no copy.
     is_held: bool,
     /// The last durable record of the shard's log.
@@ -225,7 +225,7 @@ impl LinkSet {
             due: None,
             changes: Vec::new(),
             has_failed: false,
-            remembered: None,
+            remembered: Vec::new(),
             is_held: false,
             log_end: 0,
             now: Instant(0),
@@ -343,8 +343,8 @@ impl LinkSet {
     }
 
     /// What other nodes have remembered of this one in the handshakes since the last call.
-    pub(crate) fn take_remembered(&mut self) -> Option<Remembered> {
-        self.remembered.take()
+    pub(crate) fn take_remembered(&mut self) -> Vec<(NodeId, Remembered)> {
+        std::mem::take(&mut self.remembered)
     }
 
     /// When [`LinkSet::turn`] must be called even if nothing arrives.
@@ -396,7 +396,7 @@ impl LinkSet {
                 let welcome = *dialer.welcome().expect("just welcomed");
                 let remembered =
                     Remembered::of(dialer.remembered_boot(), &self.peer_info.boots.own);
-                self.remembered = self.remembered.max(Some(remembered));
+                self.remembered.push((NodeId::from(welcome.node), remembered));
                 link.state = State::Up(id, self.now);
                 self.stats.opened += 1;
                 self.peer_info.note_boot_epoch(welcome.node, welcome.life);

@@ -59,6 +59,7 @@ impl Monitor {
         when(state == State::Starting, "starting")
             .or_else(|| when(state == State::Draining, "draining"))
             .or_else(|| conflict::exists(node).then(conflict::message))
+            .or_else(|| faults.outage().map(|it| it.message().to_owned()))
             .or_else(|| faults.breakdown().map(|it| format!("this node has {}", it.description())))
             .or_else(|| {
                 faults.contains(Fault::DiskFull).then(|| format!("the disk is full: {FULL}"))
@@ -74,8 +75,9 @@ impl Monitor {
     pub(super) fn faults(&self, node: &Node) -> Faults {
         let shards = node.health().iter();
         let shards = shards.map(|it| it.faults().with(Fault::ShardStalled, it.is_stalled()));
+        let disk = self.disk.faults() | Faults::of_disk_level(node.disk_level());
         shards
-            .fold(self.disk.faults() | Faults::of_disk_level(node.disk_level()), |all, it| all | it)
+            .fold(disk | outage_faults(node, &node.schema()), |all, it| all | it)
             .with(Fault::ClockWrong, node.clock_off_us() != 0)
             .with(Fault::Stopping, node.state() == State::Draining)
     }
@@ -192,6 +194,13 @@ impl DiskState {
             .with(Fault::DiskStalled, self.is_stalled.load(Ordering::Relaxed))
             .with(Fault::DiskFailed, self.has_failed.load(Ordering::Relaxed))
     }
+}
+
+/// The faults for which the node refuses data requests while it has this schema.
+pub(super) fn outage_faults(node: &Node, schema: &Schema) -> Faults {
+    Faults::default()
+        .with(Fault::Conflict, conflict::exists(node))
+        .with(Fault::AwaitingNodes, node.admission.replacement.awaits_nodes(schema))
 }
 
 fn clock_reason(off_us: i64) -> Option<String> {

@@ -4,9 +4,12 @@
 //! know the difference from a first start: they remember a boot of the lost directory.
 //!
 //! ```text
-//! Unknown --a node remembers no earlier boot--> Complete <--all shards have caught up-- Rebuilding
-//!    '------------------------a node remembers one-----------------------------------------^
+//! Unknown --every other node remembers no earlier boot, or all shards have caught up--> Complete
+//!    '--a node remembers a lost directory, and its schema is here--> Rebuilding --caught up--^
 //! ```
+//!
+//! One node that remembers nothing proves nothing: it may have lost its disk too. While the stage is `Unknown` and the
+//! schema is the initial one, the node knows neither the cluster's data nor its users, and refuses data requests.
 //!
 //! Invariant: the file `INCOMPLETE` exists from before the first handshake, which replaces what the other node
 //! remembers, until the state is `Complete`. A crash therefore never makes an incomplete replica count for reads.
@@ -16,10 +19,12 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock, RwLockWriteGuard};
 
+use annulus_cluster::NodeId;
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Shard;
+use annulus_node::metadata::namespaces::Schema;
 
 use crate::durable;
 use crate::server::error::NodeError;
@@ -54,6 +59,9 @@ struct State {
     saved: Stage,
     /// For each shard that has caught up: the end of its log at that time, until that is durable.
     caught_up: BTreeMap<usize, Option<Lsn>>,
+    /// The most that each node has remembered since this start.
+    reports: BTreeMap<NodeId, Remembered>,
+    is_loss_accepted: bool,
 }
 
 /// See the module.
@@ -90,23 +98,60 @@ impl Replacement {
         self.may_lack_data.load(Ordering::Acquire)
     }
 
+    /// Whether the node cannot tell yet whether its cluster is new.
+    pub(super) fn awaits_nodes(&self, schema: &Schema) -> bool {
+        self.may_lack_data() && schema.is_initial() && self.lock().stage == Stage::Unknown
+    }
+
     /// Records what another node remembered of this one in a handshake.
-    pub(super) fn note(&self, remembered: Remembered) {
+    pub(super) fn note(&self, node: NodeId, remembered: Remembered) {
         let mut state = self.lock();
-        match (state.stage, remembered) {
-            (Stage::Unknown, Remembered::Nothing) => self.set(&mut state, Stage::Complete),
-            // The process ended before it could store what the other node remembered at first.
-            (Stage::Unknown, Remembered::ThisDirectory)
-            | (Stage::Unknown | Stage::Complete, Remembered::LostDirectory) => {
-                tracing::warn!(
-                    "this data directory replaces a lost one; the node does not count for reads until it has \
-                     received its data"
-                );
+        let is_known_loss = state.stage == Stage::Rebuilding
+            || state.reports.values().any(|it| *it == Remembered::LostDirectory);
+        if remembered == Remembered::LostDirectory && !is_known_loss {
+            tracing::warn!(
+                "this data directory replaces a lost one; the node does not count for reads until it has \
+                 received its data"
+            );
+            if state.stage == Stage::Complete {
                 state.caught_up.clear();
                 self.set(&mut state, Stage::Rebuilding);
             }
-            _ => {}
         }
+        // In later handshakes the other node remembers only the present boot.
+        let report = state.reports.entry(node).or_insert(remembered);
+        *report = remembered.max(*report);
+    }
+
+    /// Leaves the stage `Unknown` if the reports allow that. `others` are the other members, and `has_schema_of` is
+    /// whether this node has adopted the schema of one.
+    pub(super) fn conclude(
+        &self,
+        mut others: impl Iterator<Item = NodeId>,
+        has_schema_of: impl Fn(NodeId) -> bool,
+    ) {
+        let mut state = self.lock();
+        if state.stage != Stage::Unknown {
+            return;
+        }
+        let mut reports = state.reports.iter();
+        if reports.any(|(node, it)| *it == Remembered::LostDirectory && has_schema_of(*node)) {
+            self.set(&mut state, Stage::Rebuilding);
+        // `ThisDirectory` proves nothing: an earlier process may have ended before it stored what it was told.
+        } else if state.reports.values().all(|it| *it == Remembered::Nothing)
+            && others.all(|node| state.reports.contains_key(&node))
+        {
+            self.set(&mut state, Stage::Complete);
+        }
+    }
+
+    /// Records that an operator accepts the loss of what only lost replicas had.
+    pub(super) fn accept_loss(&self) {
+        self.lock().is_loss_accepted = true;
+    }
+
+    pub(super) fn is_loss_accepted(&self) -> bool {
+        self.lock().is_loss_accepted
     }
 
     /// Checks whether shard number `index` of `count` has caught up. Each shard calls this periodically.
@@ -172,17 +217,37 @@ mod tests {
         let start = |remembered| {
             let replacement = Replacement::default();
             replacement.load(dir.path()).unwrap();
-            replacement.note(remembered);
+            replacement.note(NodeId(2), remembered);
+            replacement.conclude([NodeId(2)].into_iter(), |_| true);
             replacement
         };
         Replacement::mark_new(dir.path()).unwrap();
         assert!(start(Remembered::LostDirectory).may_lack_data());
         // That process has saved nothing, and the other node now remembers its boot.
-        start(Remembered::ThisDirectory).save(dir.path());
+        assert!(start(Remembered::ThisDirectory).may_lack_data());
+        start(Remembered::LostDirectory).save(dir.path());
         assert!(start(Remembered::Nothing).may_lack_data());
 
         Replacement::mark_new(dir.path()).unwrap();
         start(Remembered::Nothing).save(dir.path());
         assert!(!start(Remembered::ThisDirectory).may_lack_data(), "it was a first start");
+    }
+
+    #[test]
+    fn cluster_is_new_only_if_every_node_remembers_nothing() {
+        let stage_after = |reports: &[(u32, Remembered)], has_schema| {
+            let replacement = Replacement::default();
+            replacement.set(&mut replacement.lock(), Stage::Unknown);
+            for (node, remembered) in reports {
+                replacement.note(NodeId(*node), *remembered);
+                replacement.conclude([NodeId(2), NodeId(3)].into_iter(), |_| has_schema);
+            }
+            replacement.lock().stage
+        };
+        let (nothing, lost) = (Remembered::Nothing, Remembered::LostDirectory);
+        assert_eq!(stage_after(&[(2, nothing), (2, nothing)], true), Stage::Unknown);
+        assert_eq!(stage_after(&[(2, nothing), (3, nothing)], true), Stage::Complete);
+        assert_eq!(stage_after(&[(2, nothing), (3, lost)], true), Stage::Rebuilding);
+        assert_eq!(stage_after(&[(2, nothing), (3, lost), (3, nothing)], false), Stage::Unknown);
     }
 }

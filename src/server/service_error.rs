@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use annulus_net::wire::status::Status;
 use annulus_node::commands::PAUSE_MS_MAX;
+use annulus_node::health::Outage;
 use annulus_node::metadata::authority::AuthorityError;
 use annulus_node::metadata::namespaces::Refusal;
 
@@ -38,6 +39,8 @@ pub(crate) enum ServiceError {
     Standalone,
     #[error("{}", super::conflict::message())]
     Conflict,
+    #[error("{}", .0.message())]
+    Outage(Outage),
     /// This version does not support the cluster's level. The text includes the remedy.
     #[error("{0}")]
     UnsupportedLevel(String),

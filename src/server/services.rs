@@ -39,6 +39,7 @@ use crate::admin::{Detail, Source as _};
 use crate::cluster_key::random_bytes;
 use crate::server::conflict;
 use crate::server::map::ClientEndpoint;
+use crate::server::monitor::outage_faults;
 use crate::server::node::{FilesStep, Node, NodeIdentity, ShardRequest, State};
 use crate::server::service_error::ServiceError;
 
@@ -169,6 +170,14 @@ impl NodeServices for Services {
         self.node.admission.replacement.may_lack_data()
     }
 
+    fn accept_loss(&self) {
+        self.node.admission.replacement.accept_loss();
+    }
+
+    fn is_loss_accepted(&self) -> bool {
+        self.node.admission.replacement.is_loss_accepted()
+    }
+
     fn known_rings(&self) -> KnownRings {
         self.node.known_rings()
     }
@@ -244,6 +253,13 @@ impl Services {
             return Ok(stats.to_string().into());
         }
         let identity = self.node.identity().ok_or(ServiceError::Starting)?;
+        if matches!(
+            command,
+            AdminCommand::BackupJournal(_) | AdminCommand::Base(Command::BackupBegin(_))
+        ) && let Some(outage) = outage_faults(&self.node, &self.node.schema()).outage()
+        {
+            return Err(ServiceError::Outage(outage));
+        }
         match &command {
             AdminCommand::Base(command) => self.execute_base(command, identity).await,
             AdminCommand::UserExport => {

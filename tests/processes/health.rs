@@ -43,6 +43,15 @@ fn drains_keep_the_quorum_and_its_loss_shows_everywhere() {
     await_state(&first, "healthy");
     eventually("any node can stop", TIMEOUT, || get(&third, "/safe-to-stop").0 == 200);
 
+    // A frozen node receives the request to stop when it resumes.
+    third.signal(libc::SIGSTOP);
+    let stop = first.client().admin("members.stop", r#"{"node": 3}"#, Some(Duration::from_secs(2)));
+    third.signal(libc::SIGCONT);
+    assert!(stop.unwrap_err().to_string().contains("has expired"));
+    eventually("it ignores the request", TIMEOUT, || third.stderr().contains("expired request"));
+    await_state(&first, "healthy");
+    let _ = first.cli(&["repair"]).expect_code(0);
+
     // Two drains at the same time, through different nodes.
     let announce = |through: &Server, node: &str| {
         through.cli(&["drain", node, "--for", "1h", "--keep-running"]).code == 0
@@ -71,6 +80,7 @@ fn drains_keep_the_quorum_and_its_loss_shows_everywhere() {
     eventually("the probe refuses too", TIMEOUT, || get(&third, "/safe-to-stop").0 == 503);
     assert_eq!(get(&first, "/ready").0, 200);
     let _ = first.cli(&["put", "k", "v"]).expect_code(0);
+    assert!(first.cli(&["repair"]).expect_code(1).stderr.contains("node 2 cannot be reached"));
 
     let _ = first.cli(&["drain", "3", "--for", "1h", "--force"]).expect_code(0);
     await_state(&first, "unavailable");

@@ -3,12 +3,14 @@
 #![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 
 use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
 
 use crate::support::nodes::free_ports;
 use crate::support::schedule::release_slot;
-use crate::support::server::{Server, Setup, eventually, scratch};
+use crate::support::server::{Server, Setup, annulus, eventually, scratch};
 use crate::support::site::Site;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -35,14 +37,56 @@ fn setups(dir: &Path, count: u16) -> (Vec<Setup>, Vec<String>, Vec<String>) {
 /// A cluster that is bootstrapped from a list, with the linearizable namespace `locks`.
 fn from_list(dir: &Path, count: u16) -> Vec<Server> {
     let (setups, _, peers) = setups(dir, count);
-    let start = |setup: Setup| setup.with("join", &peers.join(",")).start();
-    let nodes: Vec<Server> = setups.into_iter().map(start).collect();
+    let listed = |setup: Setup| setup.with("join", &peers.join(","));
+    let nodes = start_together(&setups.into_iter().map(listed).collect::<Vec<_>>());
     succeed(&nodes[0], &["ns", "create", "locks", "--mode", "linearizable"]);
     let has_data = |node: &Server| !node.setup().data_dir().join("INCOMPLETE").exists();
     eventually("the cluster is complete", TIMEOUT, || {
         nodes[0].is_settled(nodes.len()) && nodes.iter().all(has_data)
     });
     nodes
+}
+
+fn start_together(setups: &[Setup]) -> Vec<Server> {
+    std::thread::scope(|scope| {
+        let starting: Vec<_> = setups.iter().map(|setup| scope.spawn(|| setup.start())).collect();
+        starting.into_iter().map(|it| it.join().unwrap()).collect()
+    })
+}
+
+/// Checks that the node is not ready, and reports its cluster as unavailable.
+#[track_caller]
+fn expect_unavailable(node: &Server) {
+    assert_eq!(node.status()["health"]["state"], "unavailable");
+    eventually("it is not ready", TIMEOUT, || node.http("GET /ready HTTP/1.0\r\n\r\n").0 == 503);
+}
+
+/// Checks that reads, writes, exports, backups and changes of namespaces fail with this message.
+#[track_caller]
+fn expect_outage(node: &Server, message: &str) {
+    expect_unavailable(node);
+    let target = node.setup().data_dir().with_extension("backups");
+    let commands: [&[&str]; 6] = [
+        &["get", "k", "--r", "one"],
+        &["put", "k", "wrong", "--w", "one"],
+        &["del", "k"],
+        &["export"],
+        &["backup", target.to_str().unwrap()],
+        &["ns", "create", "wrong"],
+    ];
+    let address = node.client.to_string();
+    std::thread::scope(|scope| {
+        for command in commands {
+            let words = [command, &["--addr", &address, "--timeout", "5s"]].concat();
+            scope.spawn(move || {
+                let output = annulus(words);
+                assert!(
+                    output.code != 0 && output.stderr.contains(message),
+                    "{command:?}: {output:?}"
+                );
+            });
+        }
+    });
 }
 
 /// Repeats a command until it succeeds, and returns what it printed.
@@ -95,12 +139,22 @@ fn first_node_with_an_empty_disk_reports_the_conflict_and_rejoins() {
     }
     let unattended = lose_disk(first);
 
-    let wrong = setups[0].start();
-    let ready =
-        || wrong.http("GET /ready HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").0;
+    // A client writes to the new cluster before the old one has contacted it.
+    [&second, &third].iter().for_each(|node| node.signal(libc::SIGSTOP));
+    let redis = format!("127.0.0.1:{}", free_ports(1, 1));
+    let wrong = setups[0].clone().with("redis-listen", &redis).start();
+    succeed(&wrong, &["put", "stray", "v"]);
+    [&second, &third].iter().for_each(|node| node.signal(libc::SIGCONT));
     let is_reported = || wrong.stderr().contains("cluster conflict");
     eventually("the conflict is logged", TIMEOUT, is_reported);
-    assert_eq!(ready(), 503);
+    expect_outage(&wrong, "cluster conflict");
+    for command in ["GET stray", "SET stray w", "INCR n", "SCAN 0", "FLUSHDB"] {
+        let (mut stream, mut reply) = (TcpStream::connect(&redis).unwrap(), String::new());
+        write!(stream, "{command}\r\n").unwrap();
+        BufReader::new(stream).read_line(&mut reply).unwrap();
+        assert!(reply.starts_with('-') && reply.contains("cluster conflict"), "{command}: {reply}");
+    }
+    assert!(succeed(&wrong, &["export", "--single-replica"]).contains("stray"));
     let status = wrong.cli(&["status"]);
     assert!(
         status.text().contains("cluster conflict") && status.text().contains("`join`"),
@@ -140,15 +194,83 @@ fn listed_node_with_an_empty_disk_does_not_count_until_it_has_its_data() {
             assert!(output.code > 1, "an empty replica has counted: {output:?}");
         }
     }
+    [&second, &third].into_iter().for_each(expect_unavailable);
+    assert_eq!(second.http("GET /safe-to-stop HTTP/1.0\r\n\r\n").0, 503);
     let target = dir.path().join("backups");
     fs::create_dir(&target).unwrap();
     let backup = second.cli(&["backup", target.to_str().unwrap()]);
     assert!(backup.code != 0 && backup.stderr.contains("lost a disk"), "{backup:?}");
 
-    let first = first.start();
-    eventually("it catches up", TIMEOUT, || third.stderr().contains("received all its data"));
+    let address = second.client.to_string();
+    let first = std::thread::scope(|scope| {
+        let wait = scope.spawn(|| annulus(["status", "--wait", "--json", "--addr", &address]));
+        let first = first.start();
+        let status = wait.join().unwrap().expect_code(0).json();
+        assert_eq!(status["nodes"][2]["membership"]["is_rebuilding"], false, "{status}");
+        first
+    });
     drop(first);
     assert_eq!(succeed(&second, &["get", "k"]), "v");
+}
+
+#[test]
+fn emptied_majority_of_a_list_serves_nothing_until_the_loss_is_accepted() {
+    let dir = scratch();
+    let mut nodes = from_list(dir.path(), 3);
+    for namespace in ["default", "locks"] {
+        succeed(&nodes[0], &["put", "k", "v", "--ns", namespace]);
+    }
+    succeed(&nodes[0], &["status", "--wait"]);
+    let intact = nodes.remove(2).kill_nine();
+    let emptied = start_together(&nodes.into_iter().map(lose_disk).collect::<Vec<_>>());
+    let plan = emptied[0].cli(&["recover", "--yes"]).expect_code(4).stderr;
+    assert!(plan.contains("ALL KEYS in 16 of 16") && plan.contains("--force"), "{plan}");
+    let unforced = r#"{"nodes": [3], "confirmed": true}"#;
+    let refusal = emptied[0].client().admin("members.recover", unforced, None).unwrap_err();
+    assert!(refusal.to_string().contains("--force"), "{refusal}");
+    expect_outage(&emptied[0], "has not reached every node");
+
+    // The emptied nodes may have had the only copies of a later value.
+    let intact = intact.start();
+    let stuck = intact.cli(&["status", "--wait"]).expect_code(1).stderr;
+    assert!(stuck.contains("annulus recover --force"), "{stuck}");
+    let address = intact.client.to_string();
+    assert!(annulus(["get", "k", "--ns", "locks", "--addr", &address]).code > 1);
+    let _ = intact.cli(&["recover", "--force", "--yes"]).expect_code(0);
+    for namespace in ["default", "locks"] {
+        assert_eq!(succeed(&emptied[1], &["get", "k", "--ns", namespace]), "v");
+    }
+}
+
+#[test]
+fn second_lost_disk_of_a_linearizable_partition_is_replaced_only_by_force() {
+    let dir = scratch();
+    let mut nodes = from_list(dir.path(), 5);
+    let contact = nodes[0].client.to_string();
+    let is_voter = |id: u64| {
+        let voters = &nodes[0].status()["nodes"][0]["membership"]["metadata_nodes"][0];
+        voters.as_array().unwrap().iter().any(|it| *it == id)
+    };
+    // The metadata keeps its majority.
+    let mut lost: Vec<u64> = (2..=5).collect();
+    lost.sort_by_key(|id| is_voter(*id));
+    lost.truncate(2);
+    lost.sort_unstable();
+    let mut emptied =
+        |id: u64| lose_disk(nodes.remove(usize::try_from(id).unwrap() - 1)).with("join", &contact);
+    let (second, first) = (emptied(lost[1]), emptied(lost[0]));
+    let _first = first.start();
+    let refusal = second.refusal().stderr;
+    assert!(
+        refusal.contains("`locks`") && refusal.contains("annulus recover --force"),
+        "{refusal}"
+    );
+    let refusal = nodes[0].cli(&["replace", &lost[1].to_string()]).expect_code(1).stderr;
+    assert!(refusal.contains("could revert"), "{refusal}");
+    let plan = nodes[0].cli(&["recover", "--yes"]).expect_code(4).stderr;
+    assert!(plan.contains("`locks`: acknowledged writes"), "{plan}");
+    let _ = nodes[0].cli(&["recover", "--force", "--yes"]).expect_code(0);
+    succeed(&second.start(), &["put", "k", "v", "--ns", "locks"]);
 }
 
 #[test]
@@ -235,11 +357,12 @@ fn two_old_copies_stop_and_the_true_node_recovers() {
 fn cluster_recovers_from_a_listed_node_that_never_starts() {
     let dir = scratch();
     let (setups, _, peers) = setups(dir.path(), 3);
-    let start = |setup: &Setup| setup.clone().with("join", &peers.join(",")).start();
-    let nodes: Vec<Server> = setups[..2].iter().map(start).collect();
-    succeed(&nodes[0], &["put", "k", "v"]);
-    assert_eq!(succeed(&nodes[1], &["get", "k"]), "v");
-    recover_as_advised(&nodes[1], "3");
+    let listed = |setup: &Setup| setup.clone().with("join", &peers.join(","));
+    let nodes = start_together(&setups[..2].iter().map(listed).collect::<Vec<_>>());
+    expect_unavailable(&nodes[0]);
+    recover_as_advised(&nodes[1], "3 --force");
+    let _ = nodes[0].cli(&["put", "k", "v"]).expect_code(0);
+    assert_eq!(nodes[1].cli(&["get", "k"]).expect_code(0).text(), "v");
     succeed(&nodes[0], &["ns", "create", "locks", "--mode", "linearizable"]);
     succeed(&nodes[0], &["put", "k", "v", "--ns", "locks"]);
 }

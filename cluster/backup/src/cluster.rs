@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use annulus_net::client::{Client, Error};
 use annulus_net::wire::Status;
 use annulus_node::commands::{AdminCommand, ClusterStatus, Command};
+use annulus_node::health::Outage;
 use serde::{Deserialize, Serialize};
 
 use super::{BackupError, Connector, Result, backup_error, parse_reply};
@@ -26,6 +27,8 @@ pub(super) struct ClusterInfo {
     pub(super) rebuilding: BTreeSet<u32>,
     /// The format version that the cluster has finalized.
     pub(super) level: u16,
+    /// Why the nodes that have replied refuse data requests, if all of them do.
+    outage: Option<Outage>,
     wall_us: u64,
     received: Instant,
 }
@@ -43,7 +46,11 @@ impl ClusterInfo {
             Error::Refused { status: Status::DENIED, .. } => BackupError::Failed(DENIED.to_owned()),
             error => backup_error(error),
         };
-        ClusterInfo::fetch_with(connector, explain).await
+        let cluster = ClusterInfo::fetch_with(connector, explain).await?;
+        match cluster.outage {
+            Some(it) => Err(BackupError::Failed(format!("cannot back up: {}", it.message()))),
+            None => Ok(cluster),
+        }
     }
 
     async fn fetch_with(
@@ -65,8 +72,11 @@ impl ClusterInfo {
             .iter()
             .filter_map(|(id, details)| details.membership.as_ref()?.is_rebuilding.then_some(*id));
         let rebuilding = rebuilding.collect();
+        let replied = status.details.values().filter(|it| it.created_us.is_some());
+        let outages: Option<Vec<Outage>> = replied.map(|it| it.faults.outage()).collect();
+        let outage = outages.and_then(|all| all.first().copied());
         let (id, level) = (status.reply.cluster, status.reply.level);
-        Ok(ClusterInfo { id, level, first_up, directories, rebuilding, wall_us, received })
+        Ok(ClusterInfo { id, level, first_up, directories, rebuilding, outage, wall_us, received })
     }
 
     /// The cluster's time when the client connected, in microseconds since 2024.

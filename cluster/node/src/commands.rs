@@ -19,6 +19,7 @@ pub(crate) mod error;
 pub mod finalize;
 mod hot;
 mod journal;
+pub(crate) mod loss;
 mod namespaces;
 mod permissions;
 mod quota;

@@ -18,6 +18,7 @@ pub(crate) mod outbox;
 pub(crate) mod quorum_page;
 pub(crate) mod quotas;
 pub(crate) mod reply;
+pub(crate) mod serving;
 pub(crate) mod sizes;
 pub(crate) mod tasks;
 pub(crate) mod trace;
@@ -61,6 +62,7 @@ use crate::context::mesh::{Mesh, ShardMap};
 use crate::context::outbox::Outbox;
 use crate::context::quotas::Quotas;
 use crate::context::reply::failure_of;
+use crate::context::serving::ServingState;
 use crate::context::sizes::Sizes;
 use crate::context::tasks::Tasks;
 use crate::context::truncation::Truncations;
@@ -80,6 +82,7 @@ pub(crate) struct Watched {
     pub(crate) hot: HotKeys,
     pub(crate) sizes: Sizes,
     pub(crate) quotas: Quotas,
+    pub(crate) serving: ServingState,
 }
 
 /// See the module.
@@ -257,12 +260,10 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         self.may_lack_data() && !self.store.is_founded(partition)
     }
 
-    /// Whether this node's data directory may replace a lost one. A node that has never reached another cannot tell,
-    /// and serves as the first node of a new cluster does.
+    /// Whether this node's data directory may replace a lost one.
     #[inline]
     pub(crate) fn may_lack_data(&self) -> bool {
         self.services.may_lack_data()
-            && !(self.schema.is_initial() && self.network.peers.is_empty())
     }
 
     /// The deadline of another node's request that has this much time left.

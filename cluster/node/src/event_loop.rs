@@ -185,6 +185,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                     hot: HotKeys::new(now),
                     sizes: Sizes::default(),
                     quotas,
+                    serving: Default::default(),
                 },
                 late: replication.late_records(),
                 merging: Rc::default(),
@@ -649,6 +650,17 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     /// Records the faults and the traffic of the whole node; gossip reports them to other nodes.
     pub fn note_condition(&mut self, faults: Faults, traffic: Option<Traffic>) {
         self.replication.gossip.note_condition(self.cx.now, faults, traffic);
+    }
+
+    /// Makes this shard refuse data requests for this reason, or serve them again.
+    pub fn set_outage(&mut self, outage: Option<crate::health::Outage>) {
+        self.cx.watched.serving.outage = outage;
+    }
+
+    /// Whether this shard's schema is at least as new as the one that the other node has reported since this start.
+    #[must_use]
+    pub fn has_schema_of(&self, node: NodeId) -> bool {
+        self.replication.settings.is_current_with(node, self.cx.schema.generation())
     }
 
     /// The faults that this shard finds in its log and its data.

@@ -21,7 +21,7 @@ use annulus_cluster::rebalance::MemberState;
 use annulus_cluster::{NodeId, Topology};
 use serde::{Deserialize, Serialize};
 
-pub use crate::health::faults::{Fault, Faults};
+pub use crate::health::faults::{Fault, Faults, Outage};
 use crate::health::quorums::{Blocker, Outcome, Quorums};
 pub use crate::health::traffic::Traffic;
 use crate::metadata::namespaces::Schema;
@@ -37,7 +37,7 @@ pub enum HealthState {
     /// All nodes work.
     #[default]
     Healthy = 0,
-    /// A node is missing or impaired, but requests at the namespaces' consistency levels succeed.
+    /// A node is missing or impaired, but reads and writes at the namespaces' consistency levels succeed.
     Degraded = 1,
     /// Such requests fail for some keys, or the metadata cannot be changed.
     Unavailable = 2,
@@ -71,6 +71,9 @@ pub struct NamespaceHealth {
     pub partitions_unreadable: u32,
     /// Partitions that lack the replicas for a write.
     pub partitions_unwritable: u32,
+    /// Partitions that lack the replicas for a scan, for which fallback replicas do not count.
+    #[serde(default)]
+    pub partitions_unscannable: u32,
 }
 
 /// Whether the observing node can reach another one.
@@ -264,6 +267,7 @@ fn namespace_health(name: &str, outcome: &Outcome) -> Option<NamespaceHealth> {
         partitions: outcome.partitions,
         partitions_unreadable: outcome.unreadable,
         partitions_unwritable: outcome.unwritable,
+        partitions_unscannable: outcome.unscannable,
     })
 }
 
@@ -276,6 +280,10 @@ fn namespace_reasons(namespaces: &[NamespaceHealth]) -> Vec<String> {
             false => format!("{count} of {} partitions", namespace.partitions),
         };
         let effect = match (namespace.partitions_unreadable, namespace.partitions_unwritable) {
+            (0, 0) if namespace.partitions_unscannable > 0 => format!(
+                "reads and writes rely on fallback replicas; no quorum to scan or export {}",
+                share(namespace.partitions_unscannable)
+            ),
             (0, 0) => "fewer working replicas, but requests succeed".to_owned(),
             (0, writes) => format!("no quorum to write {}", share(writes)),
             (reads, 0) => format!("no quorum to read {}", share(reads)),

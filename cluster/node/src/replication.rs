@@ -11,6 +11,7 @@
 //!                       fence.rs          refuses requests of an older topology
 //!                       early.rs          requests that wait for a newer schema, or for this node's start
 //! background         -> anti_entropy.rs   what each replica has seen, and what it lacks
+//!                       completion.rs     when a replica on a new disk may count again
 //!                       settings.rs       exchange of schema and topology
 //!                       streaming.rs      catch-up, rebuild and repair
 //!                       membership.rs     which nodes are alive; clock.rs: clock offsets
@@ -19,6 +20,7 @@
 //! operator command   -> commands.rs       replies for the whole cluster; changes go to `consensus.rs`
 //!                       status.rs         collects the status and the hot keys of all nodes
 //!                       recovery.rs       replaces nodes that have lost their data
+//!                       stop.rs           stops a node for `annulus drain`
 //! ```
 //!
 //! Invariant: handlers only queue envelopes, which are sent at the end of the loop iteration, so no handler
@@ -27,6 +29,7 @@
 pub(crate) mod anti_entropy;
 pub(crate) mod clock;
 pub(crate) mod commands;
+mod completion;
 pub(crate) mod conditions;
 pub(crate) mod consensus;
 pub(crate) mod coordinator;
@@ -38,10 +41,11 @@ pub(crate) mod linearizable;
 pub(crate) mod membership;
 pub(crate) mod messages;
 pub(crate) mod rebalance;
-mod recovery;
+pub(crate) mod recovery;
 pub(crate) mod replica;
 pub(crate) mod settings;
 mod status;
+mod stop;
 pub(crate) mod stored_bytes;
 pub(crate) mod streaming;
 pub(crate) mod truncation;
@@ -115,7 +119,7 @@ pub(crate) struct Replication {
     pub(crate) replica: Replica,
     /// Boot epoch of the node, and how often this shard was reopened since.
     boot_epoch: (u64, u64),
-    settings: Settings,
+    pub(crate) settings: Settings,
     early: EarlyRequests,
     /// The number of shards of each node that has been linked since the start.
     shard_counts: BTreeMap<NodeId, u32>,

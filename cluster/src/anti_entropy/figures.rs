@@ -147,6 +147,12 @@ impl Tracking {
         self.peers.iter().map(|(peer, known)| (peer.node, known.promise))
     }
 
+    /// The last promise received from the shard of another node that has the partition.
+    #[must_use]
+    pub fn promise_of(&self, node: NodeId, partition: PartitionId) -> Option<Timestamp> {
+        Some(self.peer(node, partition)?.promise)
+    }
+
     /// The other replicas of the partition that lack writes which this node has seen.
     #[must_use]
     pub fn lagging(&self, partition: PartitionId, replica: &impl Replica) -> Vec<NodeId> {

@@ -38,7 +38,7 @@ pub(crate) struct StatsArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct StatusArguments {
-    /// Wait until all partitions have moved, and show the progress.
+    /// Wait until all partitions have moved and all running nodes have caught up, and show the progress.
     #[arg(long)]
     pub(crate) wait: bool,
     /// Show all columns, even if the terminal is too narrow.
@@ -82,6 +82,10 @@ pub(crate) struct RecoverArguments {
     /// Do not ask for confirmation. Required if stdin is not a terminal.
     #[arg(long, short)]
     pub(crate) yes: bool,
+    /// Also accept the loss of data that survivors with a new disk have not received, and that linearizable keys
+    /// revert although a majority of the nodes is up.
+    #[arg(long)]
+    pub(crate) force: bool,
     #[command(flatten)]
     pub(crate) server: Server,
 }

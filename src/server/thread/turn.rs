@@ -10,6 +10,7 @@ use std::sync::{Arc, mpsc};
 use annulus_backup::recorder::Recorder;
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::{Census, PeerShard};
+use annulus_cluster::rebalance::MemberState;
 use annulus_engine::driver::{Completion, RingDisk, ShardRuntime, Turn};
 use annulus_engine::model::{Instant, Timestamp};
 use annulus_engine::runtime::{Class, Runtime};
@@ -24,6 +25,7 @@ use crate::config::Config;
 use crate::server::exclusion::Exclusion;
 use crate::server::health::{self, Load, Phase, ShardHealth};
 use crate::server::links::{LinkChange, LinkSet, PeerSockets};
+use crate::server::monitor::outage_faults;
 use crate::server::node::{FilesStep, Node, ShardMessage, ShardRequest, State};
 use crate::server::service_error::ServiceError;
 use crate::server::thread::{hold_back, peer_members, peers_of, use_tls};
@@ -225,8 +227,9 @@ impl Served {
                     LinkChange::Copy(by) => admission::exclude(&self.node, Exclusion::Copy(by)),
                 }
             }
-            if let Some(remembered) = peers.links.take_remembered() {
-                self.node.admission.replacement.note(remembered);
+            for (node, remembered) in peers.links.take_remembered() {
+                self.node.admission.replacement.note(node, remembered);
+                self.next_note = now;
             }
             let wires = &mut SocketWires(connections);
             worked |= server.turn(wires, &mut MeshPeers(port), &mut peers.links);
@@ -247,11 +250,11 @@ impl Served {
             let sent_bytes = self.sockets.connections().stats().sent_bytes;
             self.server.note_sent(sent_bytes);
             self.server.note_load(self.node.load_milli());
-            let shard_count = self.node.health().len();
-            self.node.admission.replacement.check(self.index, shard_count, self.server.shard());
+            self.check_replacement();
             if self.peers.incoming.take_was_foreign() | self.node.security().take_was_dialled() {
                 conflict::note_contact(&self.node);
             }
+            self.follow_outage();
             if self.peers.incoming.is_outgrown() {
                 admission::refuse(
                     &self.node,
@@ -282,6 +285,27 @@ impl Served {
 
     fn health(&self) -> &ShardHealth {
         &self.node.health()[self.index]
+    }
+
+    /// Checks whether the node's data directory is complete, or known to replace a lost one.
+    fn check_replacement(&self) {
+        let (replacement, server) = (&self.node.admission.replacement, &self.server);
+        if !replacement.may_lack_data() {
+            return;
+        }
+        let (own, was_waiting) = (server.topology().own(), replacement.awaits_nodes(&self.schema));
+        let members = self.schema.map().into_iter().flat_map(|map| &map.members);
+        let members = members.filter(|it| it.state != MemberState::Dead).map(|it| it.info.id);
+        replacement.conclude(members.filter(|id| *id != own), |id| server.has_schema_of(id));
+        replacement.check(self.index, self.node.health().len(), server.shard());
+        if was_waiting && !replacement.awaits_nodes(&self.schema) {
+            self.node.changed();
+        }
+    }
+
+    /// Uses the shard's own schema, so that no request is served before the shard knows the cluster's users.
+    fn follow_outage(&mut self) {
+        self.server.set_outage(outage_faults(&self.node, &self.schema).outage());
     }
 
     fn note_health(&mut self, now: Instant) {
@@ -381,6 +405,7 @@ impl Served {
             // Replicas may have moved to other nodes.
             self.publish_map();
         }
+        self.follow_outage();
         if self.node.admission.is_admitted() {
             self.peers.links.release(now);
         }

@@ -16,8 +16,8 @@ use crate::commands::{
     UserChange, UserSet, read,
 };
 use crate::metadata::member_commands::{
-    ADOPT, GET_LOCATION, JOIN, Join, PEERS, PLANNED, Planned, READDRESS, REBALANCE, RECOVER,
-    REJOIN, Readdress, STOPPING, STORED_BYTES,
+    ACCEPT_LOSS, ADOPT, GET_LOCATION, JOIN, Join, PEERS, PLANNED, Planned, READDRESS, REBALANCE,
+    RECOVER, REJOIN, Readdress, STOP_BEFORE, STOPPING, STORED_BYTES,
 };
 
 /// An admin command with its arguments.
@@ -81,6 +81,10 @@ pub enum PeerCommand {
     Location,
     /// `ns.stored`: returns this node's estimate of the stored bytes of each namespace that limits them.
     StoredBytes,
+    /// `members.stop.before`: stops this node, unless this time has passed, in microseconds since 2024.
+    StopBefore(u64),
+    /// `members.loss.accept`: lets this node's replicas become complete although a majority was lost.
+    AcceptLoss,
 }
 
 /// Why a command could not be parsed.
@@ -160,6 +164,8 @@ impl AdminCommand {
             PLANNED => PeerCommand::PlannedStop(read(arguments)?),
             GET_LOCATION => PeerCommand::Location,
             STORED_BYTES => PeerCommand::StoredBytes,
+            STOP_BEFORE => PeerCommand::StopBefore(read(arguments)?),
+            ACCEPT_LOSS => PeerCommand::AcceptLoss,
             _ => return AdminCommand::parse(name, arguments),
         }))
     }
@@ -192,6 +198,8 @@ impl AdminCommand {
             AdminCommand::Peer(PeerCommand::PlannedStop(_)) => PLANNED,
             AdminCommand::Peer(PeerCommand::Location) => GET_LOCATION,
             AdminCommand::Peer(PeerCommand::StoredBytes) => STORED_BYTES,
+            AdminCommand::Peer(PeerCommand::StopBefore(_)) => STOP_BEFORE,
+            AdminCommand::Peer(PeerCommand::AcceptLoss) => ACCEPT_LOSS,
         }
     }
 
@@ -220,6 +228,8 @@ impl AdminCommand {
             AdminCommand::UserImport(set) => json!(set),
             AdminCommand::BackupJournal(request) => json!(request),
             AdminCommand::Peer(PeerCommand::PlannedStop(planned)) => json!(planned),
+            AdminCommand::Peer(PeerCommand::StopBefore(until_us)) => json!(until_us),
+            AdminCommand::Peer(PeerCommand::AcceptLoss) => json!({}),
         };
         value.to_string()
     }
@@ -230,6 +240,7 @@ impl AdminCommand {
         match self {
             AdminCommand::Base(command) => command.changes(),
             AdminCommand::Compact(_) => true,
+            AdminCommand::Peer(PeerCommand::StopBefore(_) | PeerCommand::AcceptLoss) => true,
             AdminCommand::CompactStatus => false,
             AdminCommand::MembersRecover(request) => request.confirmed,
             AdminCommand::MembersPeers => false,
@@ -306,6 +317,8 @@ mod tests {
             PeerCommand::PlannedStop(Planned { node: 2, until_us: 7, starts: None }),
             PeerCommand::Location,
             PeerCommand::StoredBytes,
+            PeerCommand::StopBefore(7),
+            PeerCommand::AcceptLoss,
         ] {
             let command = AdminCommand::Peer(command);
             let (name, arguments) = (command.name(), command.arguments());

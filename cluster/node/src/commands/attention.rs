@@ -47,7 +47,13 @@ fn of_fault(id: u32, fault: Fault) -> Option<Attention> {
         Fault::Damaged => {
             "wait for the rebuild from other replicas, or restore a backup if there are none"
         }
+        Fault::MajorityLost => {
+            "their linearizable keys are unavailable, because they could revert. To accept the loss: \
+             annulus recover --force"
+        }
         Fault::DiskFull
+        | Fault::Conflict
+        | Fault::AwaitingNodes
         | Fault::DiskLow
         | Fault::ClockWrong
         | Fault::Stopping
@@ -65,7 +71,10 @@ fn of_node(
 ) -> Vec<Attention> {
     let (id, faults) = (node.id, details.map(|it| it.faults).unwrap_or_default());
     let is_drained = details.is_some_and(|it| it.is_drained);
-    let mut found: Vec<Attention> = faults.iter().filter_map(|it| of_fault(id, it)).collect();
+    // Such a node does not catch up by itself.
+    let is_stuck = faults.contains(Fault::MajorityLost) || faults.contains(Fault::AwaitingNodes);
+    let shown = faults.iter().filter(|it| !is_stuck || *it != Fault::Incomplete);
+    let mut found: Vec<Attention> = shown.filter_map(|it| of_fault(id, it)).collect();
     match node.state.as_str() {
         "up" if is_drained => found.push(Attention::new(
             format!("node {id} is drained, but still running"),

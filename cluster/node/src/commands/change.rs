@@ -145,7 +145,12 @@ impl MetadataChange {
             NsOutcome { changed, reply }
         };
         let outcome = match self {
-            MetadataChange::Base(change) => return apply_base(change, schema),
+            MetadataChange::Base(change) => {
+                if let SchemaChange::Replace(MemberArgs { node }) = change {
+                    super::loss::check_concurrent_removal(schema, NodeId(*node))?;
+                }
+                return apply_base(change, schema);
+            }
             MetadataChange::Rejoin(lost, join) => {
                 return recovery::rejoin(*lost, join, schema, apply_base);
             }

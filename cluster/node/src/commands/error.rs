@@ -9,6 +9,7 @@ use annulus_net::wire::status::Status;
 
 use crate::commands::ParseError;
 use crate::commands::recovery::RecoveryError;
+use crate::health::Outage;
 use crate::metadata::namespaces::Refusal;
 
 /// See the module. Fields named `nodes` list node IDs, separated by commas.
@@ -29,6 +30,15 @@ pub(crate) enum AdminError {
     Unreachable(NodeId),
     #[error("node {0} runs an older version that cannot be stopped remotely; stop it on its host")]
     RemoteStopUnsupported(NodeId),
+    #[error(
+        "node {0} did not confirm the request in time. The request has expired, so it cannot stop the node later; \
+         stop the node on its host"
+    )]
+    StopExpired(NodeId),
+    #[error("node {0} did not confirm the request in time, and may still stop when it receives it")]
+    StopUnconfirmed(NodeId),
+    #[error("{}", .0.message())]
+    Outage(Outage),
     #[error("the node's status has no row")]
     EmptyStatus,
     #[error("cannot finalize: the status of the nodes could not be collected; try again")]
@@ -105,15 +115,18 @@ impl AdminError {
             AdminError::RemoteStopUnsupported(_) => Status::UNSUPPORTED,
             AdminError::MetadataUnreachable { .. }
             | AdminError::MetadataTimeout { .. }
+            | AdminError::Outage(_)
             | AdminError::TruncationUnsafe { .. } => Status::UNAVAILABLE,
             AdminError::ChangeUnconfirmed { .. }
             | AdminError::ChangeNotStored(_)
+            | AdminError::StopUnconfirmed(_)
             | AdminError::TruncationIncomplete { .. } => Status::MAY_BE_APPLIED,
             AdminError::TooManyChanges
             | AdminError::TooManyHeldRequests
             | AdminError::ShardOverloaded => Status::BUSY,
             AdminError::Json(_)
             | AdminError::Unreachable(_)
+            | AdminError::StopExpired(_)
             | AdminError::EmptyStatus
             | AdminError::StatusNotCollected
             | AdminError::NoStatus

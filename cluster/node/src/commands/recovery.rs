@@ -2,7 +2,7 @@
 //! of `status` on which one applies. `replication/recovery.rs` executes the first two.
 //!
 //! Invariant: a node is treated as lost only if no node that replies is connected to it. The register is bypassed only
-//! if no majority of the metadata nodes can vote. Pure.
+//! if no majority of the metadata nodes can vote. A survivor with incomplete replicas counts as having no data. Pure.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::commands::change::SchemaChange;
-use crate::commands::{ClusterStatus, NodeRow, NsOutcome};
+pub use crate::commands::loss::MAY_REVERT;
+use crate::commands::{ClusterStatus, NodeRow, NsOutcome, loss};
+use crate::health::Fault;
 use crate::metadata::member_commands::Join;
 use crate::metadata::namespaces::{Mode, Namespace, Refusal, Schema};
 
@@ -30,6 +32,9 @@ pub struct Recover {
     /// Whether to remove the nodes. Otherwise the reply is only a plan.
     #[serde(default)]
     pub confirmed: bool,
+    /// Whether to accept what [`RecoveryPlan::requires_force`] warns of.
+    #[serde(default)]
+    pub force: bool,
 }
 
 /// The reply of `members.recover`.
@@ -46,6 +51,12 @@ pub struct RecoveryPlan {
     pub lost_data_centres: Vec<String>,
     /// Whether an earlier command has already made the change.
     pub is_applied: bool,
+    /// The survivors that started with an empty data directory and have not caught up.
+    #[serde(default)]
+    pub incomplete: Vec<u32>,
+    /// Whether the recovery relies on such survivors, or lets linearizable keys revert although a majority is up.
+    #[serde(default)]
+    pub requires_force: bool,
 }
 
 /// What a namespace may lose in a recovery, counted in partitions.
@@ -56,7 +67,7 @@ pub struct NamespaceLoss {
     pub name: String,
     /// All of its partitions.
     pub partitions: u32,
-    /// Those without a surviving replica. All their keys are lost.
+    /// Those without a complete surviving replica. All their keys may be lost.
     pub partitions_lost: u32,
     /// Those with a surviving replica that may lack acknowledged writes.
     pub partitions_at_risk: u32,
@@ -150,6 +161,11 @@ pub(crate) enum RecoveryError {
          the others"
     )]
     HasMajority,
+    #[error(
+        "cannot recover without --force: more may be lost than the latest writes. Start the nodes that still have \
+         their disks; if there are none, repeat the command with --force"
+    )]
+    NotForced,
 }
 
 /// How a recovery is applied.
@@ -181,6 +197,22 @@ impl ClusterStatus {
         self.nodes.iter().any(|row| row.id == node && row.state == "down")
     }
 
+    /// The nodes that started with an empty data directory and have not caught up.
+    #[must_use]
+    pub fn incomplete_nodes(&self) -> BTreeSet<u32> {
+        let incomplete = self.details.iter().filter(|(_, details)| {
+            details.faults.contains(Fault::Incomplete)
+                || details.membership.as_ref().is_some_and(|it| it.is_rebuilding)
+        });
+        incomplete.map(|(id, _)| *id).collect()
+    }
+
+    /// Whether replicas stay incomplete until an operator accepts a loss.
+    #[must_use]
+    pub fn has_lost_majority(&self) -> bool {
+        self.details.values().any(|details| details.faults.contains(Fault::MajorityLost))
+    }
+
     /// The nodes that are down and not being removed yet.
     fn lost(&self, membership: &Membership) -> Vec<u32> {
         let down = self.nodes.iter().filter(|row| row.state == "down").map(|row| row.id);
@@ -205,7 +237,17 @@ impl ClusterStatus {
         let recover = || {
             let lost = list(&self.lost(membership));
             let command = format!("annulus recover {lost}");
-            format!("start it; if the nodes that are down will not come back: {}", command.trim())
+            match self.incomplete_nodes().is_empty() {
+                true => format!(
+                    "start it; if the nodes that are down will not come back: {}",
+                    command.trim()
+                ),
+                false => format!(
+                    "start it: it may have data that the running nodes lack. Only if the nodes that are down will \
+                     never start: {} --force",
+                    command.trim()
+                ),
+            }
         };
         if !self.can_change_metadata(membership) {
             return Some(recover());
@@ -235,7 +277,7 @@ impl Recover {
     /// A request for the plan that removes these nodes, or all that are down.
     #[must_use]
     pub fn plan(nodes: Vec<u32>) -> Recover {
-        Recover { nodes, confirmed: false }
+        Recover { nodes, ..Recover::default() }
     }
 
     /// Checks the request against the status of the cluster. `topology` is that of `schema`, and `linked` are the nodes
@@ -283,23 +325,35 @@ impl Recover {
             true => Method::Force,
             false => Method::Register,
         };
-        let is_applied = method == Method::Register && lost.is_empty();
+        let is_applied =
+            method == Method::Register && lost.is_empty() && !status.has_lost_majority();
         if is_applied && self.nodes.is_empty() && membership.replaced.is_empty() {
             return Err(RecoveryError::NothingLost);
         }
-        if method == Method::Register && !is_applied && !status.is_half_lost(&membership) {
+        let has_majority = method == Method::Register && !status.is_half_lost(&membership);
+        let incomplete = status.incomplete_nodes();
+        let may_revert = status.has_lost_majority()
+            || loss::check_removal(schema, topology, &lost, &incomplete).is_err();
+        if has_majority && !is_applied && !may_revert {
             return Err(RecoveryError::HasMajority);
+        }
+        let requires_force = !is_applied && (has_majority || !incomplete.is_empty());
+        if requires_force && self.confirmed && !self.force {
+            return Err(RecoveryError::NotForced);
         }
         let lost: BTreeSet<u32> = lost.into_iter().chain(membership.replaced).collect();
         let survivors = || topology.nodes().iter().filter(|it| !lost.contains(&it.id.0));
         let mut lost_data_centres = membership.data_centres;
         lost_data_centres.retain(|dc| survivors().all(|it| it.dc != *dc));
+        let gone = &lost | &incomplete;
         let plan = RecoveryPlan {
             survivors: survivors().map(|it| it.id.0).collect(),
-            namespaces: schema.iter().map(|it| NamespaceLoss::of(it, topology, &lost)).collect(),
+            namespaces: schema.iter().map(|it| NamespaceLoss::of(it, topology, &gone)).collect(),
             lost: lost.into_iter().collect(),
             lost_data_centres: lost_data_centres.into_iter().collect(),
             is_applied,
+            incomplete: incomplete.into_iter().collect(),
+            requires_force,
         };
         Ok((plan, method))
     }
@@ -330,10 +384,10 @@ impl NamespaceLoss {
 }
 
 impl RecoveryPlan {
-    /// The request that executes this plan.
+    /// The request that executes this plan, and accepts no more loss than it shows.
     #[must_use]
     pub fn confirmation(&self) -> Recover {
-        Recover { nodes: self.lost.clone(), confirmed: true }
+        Recover { nodes: self.lost.clone(), confirmed: true, force: self.requires_force }
     }
 
     /// The topology of `schema` after `change` was applied to it with the lost nodes that it still has.
@@ -385,6 +439,7 @@ pub(super) fn rejoin<E: From<Refusal>>(
     // The topology may have changed since the node was found to be lost.
     if map.member(lost).is_some_and(|it| it.info.peer == join.peer && it.state != MemberState::Dead)
     {
+        loss::check_concurrent_removal(schema, lost)?;
         map.remove_lost(&[lost]).map_err(|why| Refusal::State(why.to_string()))?;
         changed.set_map(map);
     }
@@ -484,6 +539,23 @@ mod tests {
         assert_eq!((loss(2, &[2]), loss(3, &[2, 3])), ((64, 0, 0), (64, 0, 64)));
         let (all, lost, at_risk) = loss(5, &[3, 4, 5]);
         assert!(lost > 0 && at_risk > 0 && lost + at_risk < all, "{lost} {at_risk}");
+    }
+
+    #[test]
+    fn recovery_onto_emptied_nodes_reports_the_loss_and_requires_force() {
+        let schema = schema(3);
+        let topology =
+            Topology::of_map(NodeId(1), schema.map().unwrap(), schema.placement_groups()).unwrap();
+        let mut status = status(&schema, &[3], false);
+        for membership in status.details.values_mut().filter_map(|it| it.membership.as_mut()) {
+            membership.is_rebuilding = true;
+        }
+        let check = |request: Recover| request.check(&schema, &topology, &status, &BTreeSet::new());
+        let (plan, _) = check(Recover::plan(vec![3])).unwrap();
+        assert_eq!((plan.namespaces[0].partitions_lost, &plan.incomplete[..]), (64, &[1, 2][..]));
+        let unforced = Recover { force: false, ..plan.confirmation() };
+        assert_eq!(check(unforced).unwrap_err(), RecoveryError::NotForced);
+        assert!(check(plan.confirmation()).is_ok());
     }
 
     #[test]

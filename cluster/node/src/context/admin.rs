@@ -110,6 +110,14 @@ pub trait NodeServices {
         false
     }
 
+    /// Records that an operator accepts the loss of what only lost replicas had. It lasts until the node restarts.
+    fn accept_loss(&self) {}
+
+    /// Whether [`NodeServices::accept_loss`] was called on this node.
+    fn is_loss_accepted(&self) -> bool {
+        false
+    }
+
     /// Rings that another thread has computed for the newest schema. Missing ones are computed in the shard's
     /// loop.
     fn known_rings(&self) -> KnownRings {

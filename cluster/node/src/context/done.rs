@@ -18,6 +18,7 @@ use annulus_engine::shard::{Found, Outcome};
 
 use crate::commands::change::MetadataChange;
 use crate::commands::error::AdminError;
+use crate::commands::recovery::{Method, RecoveryPlan};
 use crate::context::admin::AcceptorError;
 use crate::context::answer::{Origin, PeerRequest};
 use crate::context::quorum_page::{PageRequest, PageStep};
@@ -59,6 +60,13 @@ pub(crate) enum Done {
         origin: Origin,
         deadline: Instant,
         change: Result<Box<MetadataChange>, AdminError>,
+    },
+    /// A recovery that was checked against the status of all members, and confirmed.
+    Recovery {
+        origin: Origin,
+        deadline: Instant,
+        plan: Box<RecoveryPlan>,
+        method: Method,
     },
     /// The locations of all members, by ID; `None` if some did not reply.
     Places(Option<BTreeMap<u32, LocationReport>>),

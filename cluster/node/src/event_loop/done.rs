@@ -92,6 +92,10 @@ impl Done {
                 Ok(change) => replication.commands().propose(cx, origin, deadline, *change),
                 Err(refusal) => clients.answer_admin(cx, origin, Err(refusal)),
             },
+            Done::Recovery { origin, deadline, plan, method } => {
+                let forwards = &mut replication.forwards;
+                crate::replication::recovery::apply(cx, forwards, origin, deadline, *plan, method)
+            }
             Done::Places(known) => {
                 replication.moves.places_known(cx, &mut replication.registers, known)
             }

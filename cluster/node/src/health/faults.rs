@@ -23,7 +23,7 @@ pub enum Fault {
     DiskFull = 3,
     /// Writes are slowed.
     DiskLow = 4,
-    /// The data directory is new and has not caught up, so the node does not vote on linearizable keys.
+    /// The data directory is new and has not caught up, so the node counts for no read and does not vote on keys.
     Incomplete = 5,
     /// Some records cannot be read until they are rebuilt.
     Damaged = 6,
@@ -33,12 +33,46 @@ pub enum Fault {
     Stopping = 8,
     /// The data directory is new, and the node cannot vote on metadata yet.
     NoMetadata = 9,
+    /// The node has created a cluster at an address where another cluster expects a node. It refuses data requests.
+    Conflict = 10,
+    /// The node of a bootstrap list cannot tell yet whether its cluster is new. It refuses data requests.
+    AwaitingNodes = 11,
+    /// The node's replicas stay incomplete until an operator accepts that linearizable keys may revert.
+    MajorityLost = 12,
 }
 
 /// A set of faults. In JSON it is a list of names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<String>", into = "Vec<String>")]
 pub struct Faults(u64);
+
+/// Why a running node refuses all data requests: its data may not be that of the cluster which its clients expect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Outage {
+    /// [`Fault::Conflict`].
+    Conflict,
+    /// [`Fault::AwaitingNodes`].
+    AwaitingNodes,
+}
+
+impl Outage {
+    /// The error that clients receive.
+    #[must_use]
+    pub fn message(self) -> &'static str {
+        match self {
+            Outage::Conflict => {
+                "cluster conflict: this node has created a new cluster at the address of another cluster's node; \
+                 `annulus status` shows the remedy, and `annulus export --single-replica` reads its keys"
+            }
+            Outage::AwaitingNodes => {
+                "this node started empty and has not reached every node in `join`, so it cannot tell whether the \
+                 cluster is new; start those nodes, or run `annulus recover --force` to continue without them and \
+                 their data"
+            }
+        }
+    }
+}
 
 impl Fault {
     /// All faults, in the order of their bits.
@@ -53,6 +87,9 @@ impl Fault {
         Fault::ClockWrong,
         Fault::Stopping,
         Fault::NoMetadata,
+        Fault::Conflict,
+        Fault::AwaitingNodes,
+        Fault::MajorityLost,
     ];
 
     /// The name in JSON and in the metrics.
@@ -69,6 +106,9 @@ impl Fault {
             Fault::ClockWrong => "clock_wrong",
             Fault::Stopping => "stopping",
             Fault::NoMetadata => "no_metadata",
+            Fault::Conflict => "cluster_conflict",
+            Fault::AwaitingNodes => "awaiting_nodes",
+            Fault::MajorityLost => "majority_lost",
         }
     }
 
@@ -86,6 +126,9 @@ impl Fault {
             Fault::ClockWrong => "a wrong clock",
             Fault::Stopping => "begun to stop",
             Fault::NoMetadata => "no metadata vote yet",
+            Fault::Conflict => "a cluster conflict",
+            Fault::AwaitingNodes => "not reached every node of the bootstrap list",
+            Fault::MajorityLost => "partitions that have lost a majority of their replicas",
         }
     }
 
@@ -142,6 +185,13 @@ impl Faults {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.iter().next().is_none()
+    }
+
+    /// Why the node refuses all data requests, if it does.
+    #[must_use]
+    pub fn outage(self) -> Option<Outage> {
+        let awaiting = self.contains(Fault::AwaitingNodes).then_some(Outage::AwaitingNodes);
+        self.contains(Fault::Conflict).then_some(Outage::Conflict).or(awaiting)
     }
 
     /// The fault that keeps the node from completing any write, if there is one.

@@ -1,14 +1,15 @@
 //! Counts the working replicas of each partition and of the metadata, and compares them with the consistency levels.
 //!
 //! It follows the coordinator's rules: `annulus_cluster::coordinator` for `lww` and `siblings` namespaces, and a
-//! majority of [`Topology::voters`] for linearizable ones. A fault counts for all partitions of its node.
+//! majority of [`Topology::voters`] for linearizable ones. A fault counts for all partitions of its node. As in the
+//! coordinator, an incomplete replica accepts writes but counts for no read, and scans use no fallback replicas.
 //!
 //! Invariant: fallback replicas never make a stop safe, because a read that uses them can miss an acknowledged write.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use annulus_cluster::rebalance::ClusterMap;
+use annulus_cluster::rebalance::{ClusterMap, MemberState, Stage};
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::model::{PartitionId, PlacementGroup};
 
@@ -36,6 +37,7 @@ pub(super) struct Outcome {
     pub(super) partitions: u32,
     pub(super) unreadable: u32,
     pub(super) unwritable: u32,
+    pub(super) unscannable: u32,
     /// Partitions that the observing node cannot read or cannot write.
     pub(super) unserved_here: u32,
     /// Whether some replica is impaired.
@@ -139,7 +141,7 @@ impl<'a> Quorums<'a> {
             let (name, rules) = (namespace.name.as_str(), Rules::of(namespace));
             let found = known.iter().find(|(other, _)| *other == rules).map(|(_, it)| *it);
             let outcome = found.unwrap_or_else(|| {
-                let outcome = self.check_partitions(name, rules);
+                let outcome = self.check_partitions(schema.map(), name, rules);
                 known.push((rules, outcome));
                 outcome
             });
@@ -153,20 +155,33 @@ impl<'a> Quorums<'a> {
         self.blockers.into_iter().map(move |(at, blocker)| (members[at].condition.node, blocker))
     }
 
-    fn check_partitions(&mut self, name: &'a str, rules: Rules) -> Outcome {
+    fn check_partitions(
+        &mut self,
+        map: Option<&ClusterMap>,
+        name: &'a str,
+        rules: Rules,
+    ) -> Outcome {
         let votes = if rules.is_linearizable { VOTES_ON_KEYS } else { 0 };
         let read = self.need(rules.read, READS | votes, rules);
         let write = self.need(rules.write, WRITES | votes, rules);
+        let scan = self.need(rules.read, READS | votes, Rules { uses_fallbacks: false, ..rules });
         let (mut outcome, mut sets) = (Outcome::default(), [Vec::new(), Vec::new()]);
+        let members = map.into_iter().flat_map(|map| &map.members);
+        let leaving: Vec<NodeId> =
+            members.filter(|it| it.state == MemberState::Leaving).map(|it| it.info.id).collect();
+        let mut barred = Vec::new();
         for partition in self.topology.partitioning().partitions_of(rules.group) {
+            self.fill(&mut barred, &self.nodes_without_hints(map, partition, &leaving));
             let written = self.fill_sets(&mut sets, partition, rules);
             let written = &sets[..written];
             // While a partition moves, only linearizable reads involve both sets.
             let read_from = if rules.is_linearizable { written } else { &written[..1] };
             let is_proposer_full = rules.is_linearizable && self.is_first_replica_full(&written[0]);
             let possible = |dcs: &[usize]| {
-                let is_readable = read_from.iter().all(|set| read.is_met(set, dcs));
-                (is_readable, !is_proposer_full && written.iter().all(|set| write.is_met(set, dcs)))
+                (
+                    read.is_met(read_from, &[], dcs),
+                    !is_proposer_full && write.is_met(written, &barred, dcs),
+                )
             };
             let (is_readable, is_writable) = possible(&self.live_dcs);
             let is_served_here =
@@ -174,6 +189,7 @@ impl<'a> Quorums<'a> {
             outcome.partitions += 1;
             outcome.unreadable += u32::from(!is_readable);
             outcome.unwritable += u32::from(!is_writable);
+            outcome.unscannable += u32::from(!scan.is_met(read_from, &[], &self.live_dcs));
             outcome.unserved_here += u32::from(!is_served_here);
             outcome.is_impaired |= written.iter().flatten().any(|it| !it.can(UNIMPAIRED));
             for set in written {
@@ -184,6 +200,22 @@ impl<'a> Quorums<'a> {
             }
         }
         outcome
+    }
+
+    /// The nodes that are not read for the partition and keep no hints of it: those that leave the cluster, and those
+    /// that it moves to or from.
+    fn nodes_without_hints(
+        &self,
+        map: Option<&ClusterMap>,
+        partition: PartitionId,
+        leaving: &[NodeId],
+    ) -> Vec<NodeId> {
+        let moving = match map.map(|map| map.placement(partition)) {
+            Some(it) if it.stage == Stage::Prepared => self.topology.replicas_on(partition, it.to),
+            _ => self.topology.other_replicas(partition).unwrap_or_default(),
+        };
+        let nodes = moving.iter().chain(leaving.iter().filter(|it| !moving.contains(it)));
+        nodes.filter(|it| !self.topology.replicas(partition).contains(it)).copied().collect()
     }
 
     fn need(&self, level: Level, abilities: Abilities, rules: Rules) -> Need {
@@ -286,24 +318,27 @@ impl Replica {
 }
 
 impl Need {
-    /// Whether requests to nodes in each of these data centres succeed.
-    fn is_met(&self, set: &[Replica], dcs: &[usize]) -> bool {
-        scopes(self.level, set, dcs).all(|dc| {
-            let (replicas, capable) = (count(set, dc, 0), count(set, dc, self.abilities));
-            let needed = self.level.of(replicas).min(replicas);
-            capable >= needed
-                || (capable > 0 && self.fallbacks(set, dc) >= usize::from(needed - capable))
-        })
-    }
-
-    /// The number of absent replicas for which another node can take over.
-    fn fallbacks(&self, set: &[Replica], dc: Option<usize>) -> usize {
-        let capable_nodes = match dc {
-            Some(dc) => self.capable_by_dc.get(dc).copied().unwrap_or(0),
-            None => self.capable_by_dc.iter().sum(),
+    /// Whether requests to nodes in each of these data centres succeed in each of the sets. The `barred` nodes are not
+    /// in the first set, but cannot be fallback replicas.
+    fn is_met(&self, sets: &[Vec<Replica>], barred: &[Replica], dcs: &[usize]) -> bool {
+        let spare = |dc: Option<usize>| {
+            let capable_nodes = match dc {
+                Some(dc) => self.capable_by_dc.get(dc).copied().unwrap_or(0),
+                None => self.capable_by_dc.iter().sum(),
+            };
+            let taken = sets[0].iter().chain(barred);
+            capable_nodes
+                .saturating_sub(taken.filter(|it| it.is_in(dc) && it.can(self.abilities)).count())
         };
-        let spare = capable_nodes.saturating_sub(count(set, dc, self.abilities).into());
-        spare.min((count(set, dc, 0) - count(set, dc, PRESENT)).into())
+        sets.iter().all(|set| {
+            scopes(self.level, set, dcs).all(|dc| {
+                let (replicas, capable) = (count(set, dc, 0), count(set, dc, self.abilities));
+                let needed = self.level.of(replicas).min(replicas);
+                let absent = usize::from(replicas - count(set, dc, PRESENT));
+                capable >= needed
+                    || (capable > 0 && spare(dc).min(absent) >= usize::from(needed - capable))
+            })
+        })
     }
 }
 
@@ -313,11 +348,13 @@ fn abilities_of(member: &Member) -> Abilities {
     }
     let faults = member.condition.faults;
     let works = faults.breakdown().is_none();
+    let is_serving = faults.outage().is_none();
+    let is_complete = is_serving && !faults.contains(Fault::Incomplete);
     let abilities = [
         (PRESENT, true),
-        (READS, !faults.contains(Fault::ShardStalled)),
-        (WRITES, works && !faults.contains(Fault::DiskFull)),
-        (VOTES_ON_KEYS, works && !faults.contains(Fault::Incomplete)),
+        (READS, is_complete && !faults.contains(Fault::ShardStalled)),
+        (WRITES, works && is_serving && !faults.contains(Fault::DiskFull)),
+        (VOTES_ON_KEYS, works && is_complete),
         (VOTES_ON_METADATA, works && !faults.contains(Fault::NoMetadata)),
         (UNIMPAIRED, member.impairments().next().is_none()),
         (RELIABLE, member.unreliability().is_none()),

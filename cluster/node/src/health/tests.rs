@@ -1,6 +1,6 @@
 //! Tests of [`assess`] for each kind of failure and of namespace.
 
-use annulus_cluster::rebalance::ClusterMap;
+use annulus_cluster::rebalance::{ClusterMap, PartitionPlacement, Stage};
 use annulus_cluster::{NodeInfo, Weight};
 
 use super::HealthState::{Degraded, Healthy, Unavailable};
@@ -156,8 +156,46 @@ fn emptied_node_has_no_vote() {
     assert_eq!(cluster.assess().health.reasons[0], "node 2 has incomplete replicas");
     assert_eq!(cluster.unstoppable(), [1, 3]);
     let cluster = cluster.down(&[3]);
-    assert_eq!(["default", "seats"].map(|name| cluster.state_of(name)), [Degraded, Unavailable]);
-    assert!(!cluster.assess().health.metadata_quorum);
+    assert_eq!(["default", "seats"].map(|name| cluster.state_of(name)), [Unavailable; 2]);
+    let found = cluster.assess();
+    assert!(!found.health.metadata_quorum && !found.can_serve);
+    assert!(found.health.to_string().contains("`default`: no quorum to read any key"), "{found:?}");
+}
+
+#[test]
+fn node_that_refuses_data_requests_is_unavailable() {
+    for fault in [Fault::Conflict, Fault::AwaitingNodes] {
+        let found = Cluster::new(1).faulty(1, fault).assess();
+        assert!(found.health.state == Unavailable && !found.can_serve, "{found:?}");
+    }
+}
+
+#[test]
+fn scans_do_not_count_fallback_replicas() {
+    let health = Cluster::new(5).down(&[4, 5]).assess().health;
+    assert!(health.namespaces[0].partitions_unscannable > 0, "{health}");
+    assert!(health.to_string().contains("no quorum to scan or export"), "{health}");
+    assert!(!health.to_string().contains("requests succeed"), "{health}");
+}
+
+#[test]
+fn node_that_a_partition_moves_to_or_from_is_no_fallback_for_writes() {
+    let with_n = |n| Settings { n: Some(n), ..Settings::default() };
+    for (from, to, stage) in [(3, 2, Stage::Both), (2, 3, Stage::Prepared)] {
+        let mut cluster = Cluster::new(3).down(&[3]);
+        let mut place_all = |n, place: &dyn Fn(u8) -> PartitionPlacement| {
+            cluster.schema.set("default", &with_n(n)).unwrap();
+            let mut map = cluster.schema.map().unwrap().clone();
+            let place = place(map.last());
+            map.places.fill(place);
+            cluster.schema.set_map(map);
+        };
+        place_all(from, &PartitionPlacement::settled);
+        place_all(to, &|last| PartitionPlacement { at: last - 1, to: last, stage });
+        let namespace = cluster.assess().health.namespaces.remove(0);
+        assert!(namespace.partitions_unwritable > 0, "{from} to {to}: {namespace:?}");
+        assert_eq!(namespace.partitions_unreadable, 0);
+    }
 }
 
 #[test]

@@ -46,6 +46,10 @@ pub(crate) const ADOPT: &str = "ns.adopt";
 /// Between nodes only: the sender is about to stop, and must not be forwarded any more requests. No arguments.
 /// Earlier releases reply that they do not support it.
 pub(crate) const STOPPING: &str = "members.stopping";
+/// Between nodes only: like [`STOP`], but ignored after the time in the arguments, in microseconds since 2024.
+pub(crate) const STOP_BEFORE: &str = "members.stop.before";
+/// Between nodes only: an operator accepts the loss of what only lost replicas had. No arguments.
+pub(crate) const ACCEPT_LOSS: &str = "members.loss.accept";
 /// Splits each partition in two; no arguments.
 pub const SPLIT: &str = "map.split";
 /// Moves partitions to the newest placement version; no arguments. The reply is a [`Rebalanced`].

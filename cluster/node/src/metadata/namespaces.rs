@@ -261,7 +261,8 @@ impl Schema {
     }
 
     /// Whether this is the schema with which the nodes of a bootstrap list start.
-    pub(crate) fn is_initial(&self) -> bool {
+    #[must_use]
+    pub fn is_initial(&self) -> bool {
         self.generation <= 2
     }
 

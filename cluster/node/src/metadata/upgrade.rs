@@ -36,6 +36,8 @@ pub const PLACEMENT_LEVEL: u16 = 3;
 pub const LONG_ADDRESS_LEVEL: u16 = 3;
 /// The level from which on namespaces may have quotas.
 pub const QUOTA_LEVEL: u16 = 3;
+/// The level from which on a request to stop another node expires.
+pub const EXPIRING_STOP_LEVEL: u16 = 3;
 /// The level from which on a new namespace gets a placement group of its own.
 pub const SEPARATE_GROUPS_LEVEL: u16 = 3;
 

@@ -95,6 +95,7 @@ impl AntiEntropy {
                         || tracking.has_all(gap.partition, &view)
                 });
             }
+            super::completion::withhold(cx, tracking, &mut closed);
             // A partition that has moved here must not look incomplete after the next start: it could
             // then vote again only when every other node is up.
             let topology = &cx.network.topology;

@@ -30,6 +30,7 @@ use serde::Serialize;
 
 use crate::commands::change::{MetadataChange, SchemaChange};
 use crate::commands::error::AdminError;
+use crate::commands::loss::check_removal;
 use crate::commands::recovery::RecoveryError;
 use crate::commands::{
     AdminCommand, Command, Copies, Imbalance, MemberInfo, ParseError, PeerCommand, Replica,
@@ -39,6 +40,7 @@ use crate::context::Context;
 use crate::context::admin::AdminJob;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::Done;
+use crate::health::Outage;
 use crate::metadata::member_commands::MemberArgs;
 use crate::metadata::namespaces::{DEFAULT_NAME, Refusal};
 use crate::replication::consensus::Registers;
@@ -49,8 +51,8 @@ use crate::replication::rebalance::moves::{Moves, shard_counts};
 use crate::replication::rebalance::places::location_report;
 use crate::replication::recovery::{self, PendingStatus};
 use crate::replication::settings::Settings;
-use crate::replication::stored_bytes;
 use crate::replication::truncation::quorum::check_reachable;
+use crate::replication::{conditions, stop, stored_bytes};
 
 /// The JSON of a reply, or why there is none.
 type Reply = Result<Vec<u8>, AdminError>;
@@ -194,9 +196,37 @@ impl Commands<'_> {
         if let Some(what) = self.gossip.lacks_room(cx, &change) {
             return reply(cx, origin, Err(AdminError::NoDiskSpace(what)));
         }
-        match check_reachable(cx, self.health, &change) {
+        match self
+            .check_change(cx, &change)
+            .and_then(|()| check_reachable(cx, self.health, &change))
+        {
             Ok(()) => self.registers.change(cx, origin, deadline, change),
             Err(refusal) => reply(cx, origin, Err(refusal)),
+        }
+    }
+
+    /// Refuses a change of a cluster that may not be the intended one, and a removal that lets keys revert.
+    fn check_change<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        change: &MetadataChange,
+    ) -> Result<(), AdminError> {
+        let (topology, peers) = (&cx.network.topology, &cx.network.peers);
+        // The wait of a new cluster is about to end if all its nodes are running.
+        let may_end =
+            self.settings.has_just_started(cx.now) || peers.len() + 1 >= topology.nodes().len();
+        match (change, cx.watched.serving.outage) {
+            // The node's services explain why no node can join.
+            (MetadataChange::Recover(_), _)
+            | (MetadataChange::Base(SchemaChange::Join(_)), Some(Outage::Conflict)) => Ok(()),
+            (_, Some(outage)) if outage == Outage::Conflict || !may_end => {
+                Err(AdminError::Outage(outage))
+            }
+            (MetadataChange::Base(SchemaChange::Replace(MemberArgs { node })), _) => {
+                let incomplete = conditions::incomplete_members(cx, self.gossip);
+                Ok(check_removal(&cx.schema, topology, &[*node], &incomplete)?)
+            }
+            _ => Ok(()),
         }
     }
 
@@ -234,6 +264,13 @@ impl Commands<'_> {
             }
             Ok(AdminCommand::Peer(PeerCommand::PlannedStop(planned))) => {
                 self.absent.note_planned(cx, planned);
+                reply(cx, origin, Ok(b"{}".to_vec()));
+            }
+            Ok(AdminCommand::Peer(PeerCommand::StopBefore(until_us))) => {
+                stop::stop_before(cx, origin, self.gossip.clock.state, until_us);
+            }
+            Ok(AdminCommand::Peer(PeerCommand::AcceptLoss)) => {
+                cx.services.accept_loss();
                 reply(cx, origin, Ok(b"{}".to_vec()));
             }
             Ok(AdminCommand::Base(Command::Status)) => {
@@ -280,36 +317,6 @@ impl Commands<'_> {
                 clients.answer(cx, origin, &Answer::Failure(failure));
             }
         }
-    }
-
-    /// Stops this node, or lets another one stop.
-    fn stop_member<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        origin: Origin,
-        deadline: Instant,
-        which: MemberArgs,
-    ) {
-        let (node, command) = (NodeId(which.node), Command::MembersStop(which));
-        if node == cx.network.topology.own() {
-            cx.services.stop();
-            return reply(cx, origin, Ok(b"{}".to_vec()));
-        }
-        let is_reached = cx.network.peers.contains_key(&node);
-        let replies = is_reached.then(|| {
-            self.forwards.send_to_member(cx, node, deadline, command.name(), &command.arguments())
-        });
-        cx.spawn(async move {
-            let reply = match replies.flatten() {
-                None => Err(AdminError::Unreachable(node)),
-                Some(pending) => match pending.await {
-                    Ok((Status::OK, reply)) => Ok(reply),
-                    Ok((Status::UNSUPPORTED, _)) => Err(AdminError::RemoteStopUnsupported(node)),
-                    _ => Err(AdminError::Unreachable(node)),
-                },
-            };
-            Done::Admin { origin, reply }
-        });
     }
 
     /// Asks all nodes for the level they support; it becomes the cluster's if all agree.
@@ -422,7 +429,7 @@ impl Commands<'_> {
 }
 
 /// Answers a command in a later loop iteration, like one that had to wait.
-fn reply<D: Disk, R: Runtime>(cx: &mut Context<D, R>, origin: Origin, reply: Reply) {
+pub(super) fn reply<D: Disk, R: Runtime>(cx: &mut Context<D, R>, origin: Origin, reply: Reply) {
     cx.spawn(std::future::ready(Done::Admin { origin, reply }));
 }
 

@@ -15,6 +15,7 @@ use crate::context::Context;
 use crate::health::{Fault, Faults, NodeCondition, Reach, Traffic};
 use crate::metadata::member_commands::Planned;
 use crate::metrics::DiskLevel;
+use crate::replication::completion;
 use crate::replication::consensus::Registers;
 use crate::replication::membership::Gossip;
 use crate::replication::rebalance::absent::starts_of;
@@ -49,6 +50,15 @@ pub(crate) fn of_members<D: Disk, R: Runtime>(
     cx.network.topology.nodes().iter().map(condition).collect()
 }
 
+/// The members that have last reported incomplete replicas, including those that are down since.
+pub(crate) fn incomplete_members<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    gossip: &Gossip,
+) -> BTreeSet<u32> {
+    let members = of_members(cx, gossip).into_iter();
+    members.filter(|it| it.faults.contains(Fault::Incomplete)).map(|it| it.node.0).collect()
+}
+
 /// The traffic of the other nodes that answer probes.
 pub(crate) fn traffic_of_peers(gossip: &Gossip, own: NodeId) -> Traffic {
     let peers = gossip.views().iter().filter(|view| view.node != own && answers_probes(view));
@@ -67,6 +77,7 @@ pub(crate) fn faults_of_shard<D: Disk, R: Runtime>(
     Faults::default()
         .with(Fault::DiskFailed, store.is_poisoned())
         .with(Fault::Incomplete, is_incomplete)
+        .with(Fault::MajorityLost, is_incomplete && completion::awaits_operator(cx))
         .with(Fault::Damaged, !store.unknown_ranges().is_empty())
         // A single node needs no other node to get its vote.
         .with(Fault::NoMetadata, registers.lacks_vote() && !topology.is_alone())

@@ -335,6 +335,10 @@ impl Replication {
         namespace: &Namespace,
     ) {
         cx.watched.usage.get_mut().enter(namespace.id);
+        if let Some(outage) = cx.watched.serving.outage {
+            let failure = Failure::new(Status::UNAVAILABLE, outage.message());
+            return cx.refuse(target, failure.retry_after(ALONE_PAUSE_MS));
+        }
         if hops == 0 {
             cx.watched.hot.note(cx.now, cx.map.partition_bits(), request);
         }

@@ -23,11 +23,14 @@ use futures_channel::oneshot;
 use crate::commands::ClusterStatus;
 use crate::commands::change::MetadataChange;
 use crate::commands::error::AdminError;
-use crate::commands::recovery::{Method, Recover, RecoveryError};
+use crate::commands::loss::check_removal;
+use crate::commands::recovery::{Method, Recover, RecoveryError, RecoveryPlan};
 use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
-use crate::metadata::member_commands::Join;
+use crate::metadata::member_commands::{ACCEPT_LOSS, Join};
+use crate::replication::commands::to_json;
+use crate::replication::coordinator::forward::Forwards;
 
 /// The reply to a `status` command that has begun.
 pub(super) type PendingStatus = oneshot::Receiver<(Status, Vec<u8>)>;
@@ -53,6 +56,7 @@ pub(super) fn rejoin<D: Disk, R: Runtime>(
     join: Join,
 ) {
     let is_linked = cx.network.peers.contains_key(&lost);
+    let (schema, topology) = (Rc::clone(&cx.schema), Rc::clone(&cx.network.topology));
     let (services, admitted_under) =
         (Rc::clone(&cx.services), cx.schema.secrets().first().copied());
     cx.spawn(async move {
@@ -63,6 +67,7 @@ pub(super) fn rejoin<D: Disk, R: Runtime>(
             if is_linked || !status.is_down(lost.0) {
                 return Err(RecoveryError::AddressInUse { address: join.peer, node: lost }.into());
             }
+            check_removal(&schema, &topology, &[lost.0], &status.incomplete_nodes())?;
             tracing::warn!(
                 node = lost.0,
                 address = join.peer,
@@ -83,29 +88,60 @@ pub(super) fn recover<D: Disk, R: Runtime>(
     request: Recover,
 ) {
     let (schema, topology) = (Rc::clone(&cx.schema), Rc::clone(&cx.network.topology));
-    let (services, cluster) = (Rc::clone(&cx.services), cx.server_info.welcome.cluster);
     let linked: BTreeSet<u32> = cx.network.peers.keys().map(|node| node.0).collect();
     cx.spawn(async move {
         let checked = received(status)
             .await
             .and_then(|status| Ok(request.check(&schema, &topology, &status, &linked)?));
-        let (plan, method) = match checked {
-            Ok(checked) => checked,
-            Err(refusal) => return Done::Admin { origin, reply: Err(refusal) },
-        };
-        let is_due = request.confirmed && !plan.is_applied;
-        if is_due {
-            tracing::warn!(lost = ?plan.lost, ?method, "recovering from the loss of a majority");
+        match checked {
+            Ok((plan, method)) if request.confirmed && !plan.is_applied => {
+                Done::Recovery { origin, deadline, plan: Box::new(plan), method }
+            }
+            checked => Done::Admin { origin, reply: checked.and_then(|(plan, _)| to_json(&plan)) },
         }
-        if is_due && method == Method::Register {
+    });
+}
+
+/// Applies a confirmed recovery. First the incomplete survivors learn that the loss is accepted.
+pub(crate) fn apply<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    forwards: &mut Forwards,
+    origin: Origin,
+    deadline: Instant,
+    plan: RecoveryPlan,
+    method: Method,
+) {
+    tracing::warn!(lost = ?plan.lost, incomplete = ?plan.incomplete, ?method, "recovering from the loss of a majority");
+    let mut requests = Vec::new();
+    for node in plan.incomplete.iter().copied().map(NodeId) {
+        match node == cx.network.topology.own() {
+            true => cx.services.accept_loss(),
+            false => requests
+                .push((node, forwards.send_to_member(cx, node, deadline, ACCEPT_LOSS, "{}"))),
+        }
+    }
+    let (services, schema) = (Rc::clone(&cx.services), Rc::clone(&cx.schema));
+    let cluster = cx.server_info.welcome.cluster;
+    cx.spawn(async move {
+        for (node, pending) in requests {
+            let is_confirmed = match pending {
+                Some(pending) => matches!(pending.await, Ok((Status::OK, _))),
+                None => false,
+            };
+            if !is_confirmed {
+                return Done::Admin {
+                    origin,
+                    reply: Err(RecoveryError::Unreachable(node.0).into()),
+                };
+            }
+        }
+        if method == Method::Register {
             let change = Ok(Box::new(MetadataChange::Recover(plan)));
             return Done::Checked { origin, deadline, change };
         }
         let reply = async {
-            if is_due {
-                services.adopt_schema(&plan.force(cluster, &schema)?.encode()).await?;
-            }
-            Ok::<_, AdminError>(serde_json::to_vec(&plan)?)
+            services.adopt_schema(&plan.force(cluster, &schema)?.encode()).await?;
+            to_json(&plan)
         };
         Done::Admin { origin, reply: reply.await }
     });

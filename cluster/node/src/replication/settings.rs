@@ -28,7 +28,7 @@ const SETTINGS_NANOS: u64 = 10_000_000_000;
 const ALONE_NANOS: u64 = 5_000_000_000;
 
 /// Schema generations received since this start.
-pub(super) struct Settings {
+pub(crate) struct Settings {
     /// When this shard started; `None` on a single node, which nobody can have removed.
     begun: Option<Instant>,
     /// The newest generation among the first messages of the other nodes. Their later messages bring changes that
@@ -69,6 +69,11 @@ impl Settings {
     /// Whether another node is known to have the schema of this generation, or a newer one.
     pub(super) fn has_reached(&self, node: NodeId, generation: u64) -> bool {
         self.generations.get(&node).is_some_and(|known| *known >= generation)
+    }
+
+    /// Whether another node has reported its schema, and that is not newer than this generation.
+    pub(crate) fn is_current_with(&self, node: NodeId, generation: u64) -> bool {
+        self.generations.get(&node).is_some_and(|known| *known <= generation)
     }
 
     /// Sends the schema to all nodes if it is due.
@@ -116,6 +121,8 @@ impl Settings {
             self.first_reported = self.first_reported.max(Some(generation));
         }
         self.generations.insert(from.node, generation);
+        let reported = &mut cx.watched.serving.schema_epoch_reported;
+        *reported = generation.max(*reported);
         if let Ok(client) = std::str::from_utf8(client) {
             match cx.network.peers.get(&from.node) {
                 Some(peer) => cx.services.note_client(from.node, client, peer.shard_count),

@@ -15,7 +15,7 @@ use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::response::Page;
-use annulus_net::wire::scan::Scan;
+use annulus_net::wire::scan::{SINGLE_REPLICA, Scan};
 use annulus_net::wire::status::Status;
 
 use self::local::PageFormat;
@@ -27,6 +27,7 @@ use crate::context::done::Done;
 use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, Quorum};
 use crate::context::truncation::HeldRequest;
 use crate::context::{Context, TASKS_MAX};
+use crate::health::Outage;
 use crate::metadata::namespaces::Mode;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::truncation::hold;
@@ -95,6 +96,11 @@ pub(in crate::replication) fn read_page<D: Disk, R: Runtime>(
     hops: u8,
     scan: &Scan<'_>,
 ) {
+    // What clients wrote before a conflict was detected can still be exported.
+    let is_exempt = |it: &Outage| *it == Outage::Conflict && scan.flags & SINGLE_REPLICA != 0;
+    if let Some(outage) = cx.watched.serving.outage.filter(|it| !is_exempt(it)) {
+        return forwards.refuse_later(origin, Status::UNAVAILABLE, outage.message());
+    }
     if !is_held(cx, scan) {
         return forwards.scan_elsewhere(cx, health, origin, deadline, hops, scan);
     }

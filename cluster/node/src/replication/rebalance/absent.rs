@@ -23,11 +23,13 @@ use annulus_net::wire::status::Status;
 
 use crate::commands::change::SchemaChange;
 use crate::commands::error::AdminError;
+use crate::commands::loss::check_removal;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::context::{Context, Peer};
 use crate::metadata::member_commands::{DRAIN, Drain, PLANNED, Planned};
 use crate::replication::Gossip;
+use crate::replication::conditions;
 use crate::replication::consensus::Registers;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::rebalance::moves::PLANNER_SHARD;
@@ -283,6 +285,9 @@ impl Absent {
             let given_up = give_up(node, map, topology, is_alive)
                 .map_err(|why| why.to_string())
                 .and_then(|next| {
+                    let incomplete = conditions::incomplete_members(cx, gossip);
+                    check_removal(&cx.schema, topology, &[node.0], &incomplete)
+                        .map_err(|why| why.to_string())?;
                     let copies = topology.placement_groups().clone();
                     gossip.no_room_for(cx, &next, copies, 0).map_or(Ok(next), Err)
                 });

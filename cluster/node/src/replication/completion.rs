@@ -1,0 +1,67 @@
+//! Decides whether a replica whose data directory replaces a lost one may count again once it has caught up.
+//!
+//! The lost directory was part of majorities that acknowledged linearizable writes. Catching up recovers those writes
+//! only if each such majority has another member that kept its data. A shard with an incomplete replica announces the
+//! promise zero, so the evidence arrives with the announcements that the catch-up is based on.
+//!
+//! Invariant: without that evidence, a partition of a linearizable namespace stays incomplete, and so unavailable, until
+//! an operator accepts the loss with `annulus recover --force`. Off the request path.
+
+use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::{GapClosed, Tracking};
+use annulus_cluster::member::majority;
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{PartitionId, Timestamp};
+use annulus_engine::runtime::Runtime;
+
+use crate::commands::loss::linearizable_groups;
+use crate::context::Context;
+
+/// How long replicas are withheld before that is a fault, in nanoseconds. A node that has just restarted also announces
+/// the promise zero, until all nodes have replied to it.
+const FAULT_NANOS: u64 = 3_000_000_000;
+
+/// Removes from `closed` the partitions that must stay incomplete.
+pub(super) fn withhold<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    tracking: &Tracking,
+    closed: &mut Vec<GapClosed>,
+) {
+    let serving = &cx.watched.serving;
+    let since = serving.withheld_since.take();
+    if closed.is_empty() || !cx.may_lack_data() {
+        return;
+    }
+    // The namespaces and the replicas of an established cluster are not known here yet.
+    if cx.schema.is_initial() && serving.schema_epoch_reported > cx.schema.generation() {
+        return closed.clear();
+    }
+    if cx.services.is_loss_accepted() {
+        return;
+    }
+    let (topology, groups) = (&cx.network.topology, linearizable_groups(&cx.schema));
+    let may_revert = |partition: PartitionId| {
+        let replicas = topology.replicas(partition);
+        let is_intact = |node: &&NodeId| {
+            tracking.promise_of(**node, partition).is_some_and(|it| it > Timestamp::ZERO)
+        };
+        replicas.contains(&topology.own())
+            && !cx.store.is_founded(partition)
+            && replicas.len() - replicas.iter().filter(is_intact).count()
+                >= majority(replicas.len())
+    };
+    let before = closed.len();
+    closed.retain(|gap| {
+        let group = gap.partition.placement_group(topology.partition_bits());
+        !(groups.contains(&group) && may_revert(gap.partition))
+    });
+    if closed.len() < before {
+        serving.withheld_since.set(since.or(Some(cx.now)));
+    }
+}
+
+/// Whether replicas stay incomplete until an operator accepts the loss.
+pub(super) fn awaits_operator<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
+    let since = cx.watched.serving.withheld_since.get();
+    since.is_some_and(|since| cx.now.nanos_since(since) >= FAULT_NANOS)
+}

@@ -21,6 +21,7 @@ pub mod finalize;
 mod hot;
 mod items;
 mod journal;
+pub(crate) mod loss;
 mod namespaces;
 mod permissions;
 mod quota;

@@ -102,6 +102,7 @@ impl AntiEntropy {
                         .retain(|gap| has_passed_earlier_promises(&view, tracking, gap.partition));
                 }
             }
+            super::completion::withhold(cx, tracking, &mut closed);
             // A partition that has moved here must not look incomplete after the next start: it could
             // then vote again only when every other node is up.
             let topology = &cx.network.topology;

@@ -261,6 +261,9 @@ fn serve<D: Disk, R: Runtime>(
     if poll.deadline <= cx.now {
         return refuse(cx, poll.origin, refusal(Status::EXPIRED, "the deadline had passed"));
     }
+    if let Some(outage) = cx.watched.serving.outage {
+        return refuse(cx, poll.origin, refusal(Status::UNAVAILABLE, outage.message()));
+    }
     let feed = match cursor::check(replication, cx, &poll.request) {
         Ok(feed) => feed,
         Err(error) => return refuse(cx, poll.origin, error),

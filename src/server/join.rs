@@ -79,7 +79,7 @@ impl JoinError {
     pub(super) fn may_pass(&self) -> bool {
         matches!(
             self,
-            JoinError::Request(_) | JoinError::AddressInUse(_) | JoinError::NoMajority(_)
+            JoinError::Request(_) | JoinError::Refused(_) | JoinError::NoMajority(_)
         )
     }
 }

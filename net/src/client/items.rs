@@ -16,8 +16,9 @@ use crate::wire::fields::Condition;
 use crate::wire::range::NO_ITEMS;
 use crate::wire::request::Refusal;
 
-/// Items that [`Namespace::delete_range`] reads and deletes at a time.
-const DELETE_PAGE_SIZE: u32 = 256;
+/// Items that [`Namespace::delete_range`] reads and deletes at a time. All go to the same replicas, and a node sends
+/// a replica about 128 requests at once.
+const DELETE_PAGE_SIZE: u32 = 100;
 
 /// The key of an item, for the methods of a namespace of ordered items that take a key.
 ///
@@ -120,11 +121,20 @@ impl Namespace {
             let deletes = deletes.map_err(|error| DeleteRangeError { deleted, error })?;
             let results = self.batch(&deletes, options.timeout).await;
             deleted += results.iter().flatten().count() as u64;
-            let errors = results.into_iter().filter_map(Result::err);
+            let errors = results.iter().filter_map(|result| result.as_ref().err());
+            let errors = errors.filter(|error| !matches!(error, Error::NotStarted { .. }));
             if let Some(error) =
                 errors.min_by_key(|error| !matches!(error, Error::MayBeApplied { .. }))
             {
-                return Err(DeleteRangeError { deleted, error });
+                return Err(DeleteRangeError { deleted, error: error.clone() });
+            }
+            // A batch does not retry what busy replicas have not started, but a single delete does.
+            for (delete, result) in deletes.iter().zip(results) {
+                if let (BatchOperation::Delete { key, options }, Err(_)) = (delete, result) {
+                    let result = self.delete_with(key, options).await;
+                    result.map_err(|error| DeleteRangeError { deleted, error })?;
+                    deleted += 1;
+                }
             }
         }
     }

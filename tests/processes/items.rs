@@ -33,7 +33,15 @@ fn fill(items: &BlockingNamespace, group: &[u8], numbers: Range<u32>, value: &[u
         options: WriteOptions::default(),
     };
     for chunk in numbers.map(put).collect::<Vec<_>>().chunks(500) {
-        items.batch(chunk, None).into_iter().for_each(|result| drop(result.unwrap()));
+        for (put, result) in chunk.iter().zip(items.batch(chunk, None)) {
+            match (put, result) {
+                // The batch exceeds the window of a replica.
+                (BatchOperation::Put { key, .. }, Err(Error::NotStarted { .. })) => {
+                    drop(items.put(key, value).unwrap());
+                }
+                (_, result) => drop(result.unwrap()),
+            }
+        }
     }
 }
 

@@ -1,7 +1,8 @@
 //! What the clients of ordered items have done in a simulated cluster, and the checker of their range reads.
 //!
-//! Each item has one writer, which sends a write only after the one before has ended, with that one's context. The
-//! writes of an item are therefore totally ordered. Within the items that a page covers, the checker requires:
+//! Each item has one writer, which sends a write only after the one before has ended, with that one's context if it
+//! returned one. The writes of an item are therefore totally ordered, by their contexts or by their versions. Within
+//! the items that a page covers, the checker requires:
 //!
 //! - The items are in order, within the bounds and the limit.
 //! - No item shows a write that was refused, or not sent yet.
@@ -12,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use annulus_engine::model::{Instant, NamespaceId};
+use annulus_net::wire::Version;
 
 use crate::checker::Violation;
 use crate::history::Mark;
@@ -42,6 +44,8 @@ pub(crate) struct ItemWrite {
     pub(crate) is_delete: bool,
     pub(crate) sent: Instant,
     pub(crate) outcome: WriteOutcome,
+    /// Of an acknowledged write with last-write-wins. Under clock skew, a later write can have a lesser version.
+    pub(crate) version: Option<Version>,
 }
 
 /// A page of a range read.
@@ -123,13 +127,19 @@ impl ItemHistory {
                 (page.items.iter().copied().collect(), page.covered());
             let keys = (page.group, covered.start)..(page.group, covered.end.max(covered.start));
             for ((_, item), writes) in self.writes.range(keys) {
-                let floor = writes.iter().rposition(|write| must_see(page, write, replicas, marks));
+                // The version of a write with an unknown outcome may be the greatest.
+                let rank = |at: usize| {
+                    (writes[at].outcome == WriteOutcome::Unknown, writes[at].version, at)
+                };
+                let required =
+                    (0..writes.len()).filter(|at| must_see(page, &writes[*at], replicas, marks));
+                let floor = required.max_by_key(|at| rank(*at));
                 let is_possible = |at: usize, is_delete: bool| {
                     let is_sent = |it: &ItemWrite| {
                         it.sent <= page.replied && it.outcome != WriteOutcome::Refused
                     };
-                    Some(at) >= floor
-                        && writes.get(at).is_some_and(|it| it.is_delete == is_delete && is_sent(it))
+                    writes.get(at).is_some_and(|it| it.is_delete == is_delete && is_sent(it))
+                        && Some(rank(at)) >= floor.map(rank)
                 };
                 let value = shown.remove(item);
                 let is_correct = match value {

@@ -694,6 +694,7 @@ fn retired_word_scanner_exempts_only_released_forms() {
 const RELEASED_TEXT_ERRORS: &[(&str, &str)] = &[
     ("bench/src/annulus.rs", "new check_sizes receive"),
     ("bench/src/bare/echo.rs", "receive"),
+    ("bench/src/items.rs", "receive"),
     ("bench/src/keys.rs", "from_str"),
     ("bench/src/memcached.rs", "receive"),
     ("bench/src/page.rs", "runs_of"),

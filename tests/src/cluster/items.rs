@@ -252,8 +252,12 @@ impl ItemClient {
             return false;
         }
         for (item, _, value) in &planned {
-            let write =
-                ItemWrite { is_delete: value.is_none(), sent: now, outcome: WriteOutcome::Unknown };
+            let write = ItemWrite {
+                is_delete: value.is_none(),
+                sent: now,
+                outcome: WriteOutcome::Unknown,
+                version: None,
+            };
             history.writes.entry((group, *item)).or_default().push(write);
         }
         self.waiting = Some(Request::Writes(group, planned.iter().map(|it| it.0).collect()));
@@ -321,11 +325,16 @@ impl ItemClient {
             Some(Request::Writes(group, items)) => {
                 let mut end = |item: u32, status: Status, body: &[u8]| {
                     let write = history.writes.get_mut(&(group, item)).and_then(|it| it.last_mut());
-                    write.expect("it was sent").outcome = match status.class() {
+                    let write = write.expect("it was sent");
+                    write.outcome = match status.class() {
                         Class::Answered => {
                             let info = decode_write(body).expect("a valid reply");
-                            assert!(!info.context.is_empty(), "a write returns a context");
-                            self.contexts.insert((group, item), info.context.to_vec());
+                            match info.context {
+                                [] => write.version = Some(info.version),
+                                context => {
+                                    self.contexts.insert((group, item), context.to_vec());
+                                }
+                            }
                             WriteOutcome::Acknowledged { at: now, replicas: info.primary }
                         }
                         Class::Refused | Class::NotStarted => WriteOutcome::Refused,

@@ -51,7 +51,7 @@ fn wait(node: &Node) {
         stalled = if before == last { stalled + CHECK_INTERVAL } else { Duration::ZERO };
     }
     if node.admission.replacement.awaits_nodes(&node.schema()) {
-        tracing::warn!("data requests are refused: {}", Outage::AwaitingNodes.message());
+        tracing::warn!("scans and backups are refused: {}", Outage::AwaitingNodes.message());
     }
     if !node.is_placed() {
         tracing::warn!(

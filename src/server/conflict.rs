@@ -3,9 +3,10 @@
 //! That happens when the first node of a cluster loses its disk: it has no `join`, so it creates a second cluster. Its
 //! former peers keep dialling it, whereas nothing dials a node that has never had a peer.
 //!
-//! Invariant: the dialler cannot be authenticated, so a conflict changes no data. The node refuses data requests,
-//! backups and changes of its metadata, but still allows a single-replica export. It concerns only nodes that have always
-//! been alone.
+//! Invariant: the dialler cannot be authenticated, so a conflict changes no data, and cannot stop an established node. A
+//! node with a new data directory refuses data requests, backups and changes of its metadata, but still allows a
+//! single-replica export. An older node only fails the readiness check and refuses joins. A conflict concerns only nodes
+//! that have always been alone.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -43,6 +44,11 @@ pub(super) fn note_contact(node: &Node) {
 pub(super) fn exists(node: &Node) -> bool {
     host_clocks().steady_us < node.admission.conflict.until_us.load(Ordering::Acquire)
         && node.was_always_alone()
+}
+
+/// Whether the conflict began while the data directory was new.
+pub(super) fn stops_requests(node: &Node) -> bool {
+    node.admission.conflict.until_us.load(Ordering::Acquire) == u64::MAX && node.was_always_alone()
 }
 
 /// The conflict and its remedy.

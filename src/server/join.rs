@@ -77,10 +77,7 @@ pub(crate) enum JoinError {
 impl JoinError {
     /// Whether the cause lies with the cluster, so that a later attempt with the same options can succeed.
     pub(super) fn may_pass(&self) -> bool {
-        matches!(
-            self,
-            JoinError::Request(_) | JoinError::Refused(_) | JoinError::NoMajority(_)
-        )
+        matches!(self, JoinError::Request(_) | JoinError::Refused(_) | JoinError::NoMajority(_))
     }
 }
 

@@ -59,7 +59,6 @@ impl Monitor {
         when(state == State::Starting, "starting")
             .or_else(|| when(state == State::Draining, "draining"))
             .or_else(|| conflict::exists(node).then(conflict::message))
-            .or_else(|| faults.outage().map(|it| it.message().to_owned()))
             .or_else(|| faults.breakdown().map(|it| format!("this node has {}", it.description())))
             .or_else(|| {
                 faults.contains(Fault::DiskFull).then(|| format!("the disk is full: {FULL}"))
@@ -199,7 +198,7 @@ impl DiskState {
 /// The faults for which the node refuses data requests while it has this schema.
 pub(super) fn outage_faults(node: &Node, schema: &Schema) -> Faults {
     Faults::default()
-        .with(Fault::Conflict, conflict::exists(node))
+        .with(Fault::Conflict, conflict::stops_requests(node))
         .with(Fault::AwaitingNodes, node.admission.replacement.awaits_nodes(schema))
 }
 

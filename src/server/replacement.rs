@@ -9,7 +9,8 @@
 //! ```
 //!
 //! One node that remembers nothing proves nothing: it may have lost its disk too. While the stage is `Unknown` and the
-//! schema is the initial one, the node knows neither the cluster's data nor its users, and refuses data requests.
+//! schema is the initial one, the node refuses scans and backups. Programs written for earlier releases start only a part
+//! of the list, so the node counts for reads of single keys as long as the nodes that it has reached remember nothing.
 //!
 //! Invariant: the file `INCOMPLETE` exists from before the first handshake, which replaces what the other node
 //! remembers, until the state is `Complete`. A crash therefore never makes an incomplete replica count for reads.
@@ -68,7 +69,9 @@ struct State {
 #[derive(Debug, Default)]
 pub(super) struct Replacement {
     state: RwLock<State>,
-    /// Whether the stage is not `Complete`, for reads.
+    /// Whether the stage is not `Complete`.
+    is_pending: AtomicBool,
+    /// The same, except that it is false while the cluster is presumed to be new. Reads check it.
     may_lack_data: AtomicBool,
 }
 
@@ -98,9 +101,14 @@ impl Replacement {
         self.may_lack_data.load(Ordering::Acquire)
     }
 
+    /// Whether the stage can still advance.
+    pub(super) fn is_pending(&self) -> bool {
+        self.is_pending.load(Ordering::Acquire)
+    }
+
     /// Whether the node cannot tell yet whether its cluster is new.
     pub(super) fn awaits_nodes(&self, schema: &Schema) -> bool {
-        self.may_lack_data() && schema.is_initial() && self.lock().stage == Stage::Unknown
+        self.is_pending() && schema.is_initial() && self.lock().stage == Stage::Unknown
     }
 
     /// Records what another node remembered of this one in a handshake.
@@ -121,6 +129,7 @@ impl Replacement {
         // In later handshakes the other node remembers only the present boot.
         let report = state.reports.entry(node).or_insert(remembered);
         *report = remembered.max(*report);
+        self.publish(&state);
     }
 
     /// Leaves the stage `Unknown` if the reports allow that. `others` are the other members, and `has_schema_of` is
@@ -189,7 +198,15 @@ impl Replacement {
 
     fn set(&self, state: &mut State, stage: Stage) {
         state.stage = stage;
-        self.may_lack_data.store(stage != Stage::Complete, Ordering::Release);
+        self.publish(state);
+    }
+
+    fn publish(&self, state: &State) {
+        let is_pending = state.stage != Stage::Complete;
+        let is_presumed_new = state.stage == Stage::Unknown
+            && state.reports.values().max() == Some(&Remembered::Nothing);
+        self.is_pending.store(is_pending, Ordering::Release);
+        self.may_lack_data.store(is_pending && !is_presumed_new, Ordering::Release);
     }
 
     fn lock(&self) -> RwLockWriteGuard<'_, State> {
@@ -231,6 +248,17 @@ mod tests {
         Replacement::mark_new(dir.path()).unwrap();
         start(Remembered::Nothing).save(dir.path());
         assert!(!start(Remembered::ThisDirectory).may_lack_data(), "it was a first start");
+    }
+
+    #[test]
+    fn node_counts_for_reads_only_while_no_node_remembers_it() {
+        let replacement = Replacement::default();
+        replacement.set(&mut replacement.lock(), Stage::Unknown);
+        assert!(replacement.may_lack_data());
+        replacement.note(NodeId(2), Remembered::Nothing);
+        assert!(!replacement.may_lack_data() && replacement.is_pending());
+        replacement.note(NodeId(3), Remembered::LostDirectory);
+        assert!(replacement.may_lack_data());
     }
 
     #[test]

@@ -141,20 +141,16 @@ fn new_cluster_from_a_list_is_balanced_without_a_command() {
     let dir = scratch();
     let mut setups = listed(dir.path());
     setups[4] = setups[4].clone().with("dc", "other");
-    // A node that starts before the others serves as soon as it has reached them, and its data moves.
+    // A node that starts before the others serves, and its data moves.
     let first = setups[0].start();
     let keys = || (0..20).map(|key| format!("key-{key}"));
     let is_written = |key: &String| first.cli(&["put", key, "v", "--w", "one"]).code == 0;
     let mut written = Vec::new();
-    assert!(!is_written(&"early".to_owned()));
-    let others = thread::scope(|scope| {
-        let starting = scope.spawn(|| start_all(&setups[1..]));
-        eventually("a key is written", SETTLED, || {
-            written = keys().filter(is_written).collect();
-            !written.is_empty()
-        });
-        starting.join().unwrap()
+    eventually("a key is written", SETTLED, || {
+        written = keys().filter(is_written).collect();
+        !written.is_empty()
     });
+    let others = start_all(&setups[1..]);
     eventually("all partitions have moved", SETTLED, || {
         let mut nodes = others.iter().chain([&first]);
         nodes.all(|it| ring(it)["placement_version"] == 2 && it.is_settled(5))

@@ -65,18 +65,26 @@ fn expect_unavailable(node: &Server) {
 #[track_caller]
 fn expect_outage(node: &Server, message: &str) {
     expect_unavailable(node);
+    expect_no_bulk_reads(node, message);
+    let commands: [&[&str]; 3] =
+        [&["get", "k", "--r", "one"], &["put", "k", "wrong", "--w", "one"], &["del", "k"]];
+    expect_failures(node, message, &commands);
+}
+
+/// Checks that exports, backups and changes of namespaces fail with this message.
+#[track_caller]
+fn expect_no_bulk_reads(node: &Server, message: &str) {
     let target = node.setup().data_dir().with_extension("backups");
-    let commands: [&[&str]; 6] = [
-        &["get", "k", "--r", "one"],
-        &["put", "k", "wrong", "--w", "one"],
-        &["del", "k"],
-        &["export"],
-        &["backup", target.to_str().unwrap()],
-        &["ns", "create", "wrong"],
-    ];
+    let commands: [&[&str]; 3] =
+        [&["export"], &["backup", target.to_str().unwrap()], &["ns", "create", "wrong"]];
+    expect_failures(node, message, &commands);
+}
+
+#[track_caller]
+fn expect_failures(node: &Server, message: &str, commands: &[&[&str]]) {
     let address = node.client.to_string();
     std::thread::scope(|scope| {
-        for command in commands {
+        for &command in commands {
             let words = [command, &["--addr", &address, "--timeout", "5s"]].concat();
             scope.spawn(move || {
                 let output = annulus(words);
@@ -214,7 +222,7 @@ fn listed_node_with_an_empty_disk_does_not_count_until_it_has_its_data() {
 }
 
 #[test]
-fn emptied_majority_of_a_list_serves_nothing_until_the_loss_is_accepted() {
+fn emptied_majority_of_a_list_exports_nothing_until_the_loss_is_accepted() {
     let dir = scratch();
     let mut nodes = from_list(dir.path(), 3);
     for namespace in ["default", "locks"] {
@@ -228,7 +236,8 @@ fn emptied_majority_of_a_list_serves_nothing_until_the_loss_is_accepted() {
     let unforced = r#"{"nodes": [3], "confirmed": true}"#;
     let refusal = emptied[0].client().admin("members.recover", unforced, None).unwrap_err();
     assert!(refusal.to_string().contains("--force"), "{refusal}");
-    expect_outage(&emptied[0], "has not reached every node");
+    assert_ne!(emptied[0].status()["health"]["state"], "healthy");
+    expect_no_bulk_reads(&emptied[0], "has not reached every node");
 
     // The emptied nodes may have had the only copies of a later value.
     let intact = intact.start();
@@ -359,10 +368,10 @@ fn cluster_recovers_from_a_listed_node_that_never_starts() {
     let (setups, _, peers) = setups(dir.path(), 3);
     let listed = |setup: &Setup| setup.clone().with("join", &peers.join(","));
     let nodes = start_together(&setups[..2].iter().map(listed).collect::<Vec<_>>());
-    expect_unavailable(&nodes[0]);
+    succeed(&nodes[0], &["put", "k", "v"]);
+    assert_eq!(succeed(&nodes[1], &["get", "k"]), "v");
     recover_as_advised(&nodes[1], "3 --force");
-    let _ = nodes[0].cli(&["put", "k", "v"]).expect_code(0);
-    assert_eq!(nodes[1].cli(&["get", "k"]).expect_code(0).text(), "v");
+    assert!(succeed(&nodes[1], &["export"]).contains("\"k\""));
     succeed(&nodes[0], &["ns", "create", "locks", "--mode", "linearizable"]);
     succeed(&nodes[0], &["put", "k", "v", "--ns", "locks"]);
 }

@@ -275,8 +275,9 @@ fn unknown_client_on_the_peer_port_is_refused_and_counted() {
         let _ = server.cli(&["put", "k", "v", "--w", "one"]).expect_code(0);
         assert_eq!(server.cli(&["get", "k", "--r", "one"]).expect_code(0).stdout, b"v");
     };
-    let _ = server.cli(&["put", "k", "v", "--w", "one"]).expect_code(4);
-    let _ = server.cli(&["recover", "--force", "--yes"]).expect_code(0);
+    eventually("a member that hears from no other goes on alone", Duration::from_secs(20), || {
+        server.cli(&["put", "k", "v", "--w", "one"]).code == 0
+    });
     serves();
     let counted = |reason: &str, send: &dyn Fn(&mut Raw)| {
         let before = refusals(&server, reason);

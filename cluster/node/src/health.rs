@@ -281,7 +281,7 @@ fn namespace_reasons(namespaces: &[NamespaceHealth]) -> Vec<String> {
         };
         let effect = match (namespace.partitions_unreadable, namespace.partitions_unwritable) {
             (0, 0) if namespace.partitions_unscannable > 0 => format!(
-                "reads and writes rely on fallback replicas; no quorum to scan or export {}",
+                "reads and writes succeed, but there is no quorum to scan or export {}",
                 share(namespace.partitions_unscannable)
             ),
             (0, 0) => "fewer working replicas, but requests succeed".to_owned(),

@@ -290,7 +290,7 @@ impl Served {
     /// Checks whether the node's data directory is complete, or known to replace a lost one.
     fn check_replacement(&self) {
         let (replacement, server) = (&self.node.admission.replacement, &self.server);
-        if !replacement.may_lack_data() {
+        if !replacement.is_pending() {
             return;
         }
         let (own, was_waiting) = (server.topology().own(), replacement.awaits_nodes(&self.schema));

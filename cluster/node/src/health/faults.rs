@@ -35,7 +35,7 @@ pub enum Fault {
     NoMetadata = 9,
     /// The node has created a cluster at an address where another cluster expects a node. It refuses data requests.
     Conflict = 10,
-    /// The node of a bootstrap list cannot tell yet whether its cluster is new. It refuses data requests.
+    /// The node of a bootstrap list cannot tell yet whether its cluster is new. It refuses scans and backups.
     AwaitingNodes = 11,
     /// The node's replicas stay incomplete until an operator accepts that linearizable keys may revert.
     MajorityLost = 12,
@@ -46,11 +46,11 @@ pub enum Fault {
 #[serde(from = "Vec<String>", into = "Vec<String>")]
 pub struct Faults(u64);
 
-/// Why a running node refuses all data requests: its data may not be that of the cluster which its clients expect.
+/// Why a running node refuses scans and backups: its data may not be that of the cluster which its clients expect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Outage {
-    /// [`Fault::Conflict`].
+    /// [`Fault::Conflict`]. Requests for single keys are refused too.
     Conflict,
     /// [`Fault::AwaitingNodes`].
     AwaitingNodes,
@@ -187,7 +187,7 @@ impl Faults {
         self.iter().next().is_none()
     }
 
-    /// Why the node refuses all data requests, if it does.
+    /// Why the node refuses scans and backups, if it does.
     #[must_use]
     pub fn outage(self) -> Option<Outage> {
         let awaiting = self.contains(Fault::AwaitingNodes).then_some(Outage::AwaitingNodes);

@@ -13,11 +13,11 @@ use annulus_cluster::rebalance::{ClusterMap, MemberState, Stage};
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::model::{PartitionId, PlacementGroup};
 
-use crate::health::{Fault, Impairment, Member, describe_all, list};
+use crate::health::{Fault, Impairment, Member, Outage, describe_all, list};
 use crate::metadata::namespaces::{Availability, Level, Mode, Namespace, Schema};
 
 /// What a node can do, as a set of the bits below.
-type Abilities = u8;
+type Abilities = u16;
 
 const PRESENT: Abilities = 1 << 0;
 const READS: Abilities = 1 << 1;
@@ -30,6 +30,7 @@ const UNIMPAIRED: Abilities = 1 << 5;
 const RELIABLE: Abilities = 1 << 6;
 /// Stopping it would take something away: it is neither absent nor broken down.
 const CONTRIBUTES: Abilities = 1 << 7;
+const SCANS: Abilities = 1 << 8;
 
 /// What the partitions of a namespace can do.
 #[derive(Clone, Copy, Debug, Default)]
@@ -164,7 +165,8 @@ impl<'a> Quorums<'a> {
         let votes = if rules.is_linearizable { VOTES_ON_KEYS } else { 0 };
         let read = self.need(rules.read, READS | votes, rules);
         let write = self.need(rules.write, WRITES | votes, rules);
-        let scan = self.need(rules.read, READS | votes, Rules { uses_fallbacks: false, ..rules });
+        let scan =
+            self.need(rules.read, READS | SCANS | votes, Rules { uses_fallbacks: false, ..rules });
         let (mut outcome, mut sets) = (Outcome::default(), [Vec::new(), Vec::new()]);
         let members = map.into_iter().flat_map(|map| &map.members);
         let leaving: Vec<NodeId> =
@@ -348,11 +350,13 @@ fn abilities_of(member: &Member) -> Abilities {
     }
     let faults = member.condition.faults;
     let works = faults.breakdown().is_none();
-    let is_serving = faults.outage().is_none();
-    let is_complete = is_serving && !faults.contains(Fault::Incomplete);
+    let is_serving = !faults.contains(Fault::Conflict);
+    let is_complete = faults.outage().is_none() && !faults.contains(Fault::Incomplete);
+    let counts_for_reads = is_complete || faults.outage() == Some(Outage::AwaitingNodes);
     let abilities = [
         (PRESENT, true),
-        (READS, is_complete && !faults.contains(Fault::ShardStalled)),
+        (SCANS, is_complete),
+        (READS, counts_for_reads && !faults.contains(Fault::ShardStalled)),
         (WRITES, works && is_serving && !faults.contains(Fault::DiskFull)),
         (VOTES_ON_KEYS, works && is_complete),
         (VOTES_ON_METADATA, works && !faults.contains(Fault::NoMetadata)),

@@ -164,10 +164,10 @@ fn emptied_node_has_no_vote() {
 
 #[test]
 fn node_that_refuses_data_requests_is_unavailable() {
-    for fault in [Fault::Conflict, Fault::AwaitingNodes] {
-        let found = Cluster::new(1).faulty(1, fault).assess();
-        assert!(found.health.state == Unavailable && !found.can_serve, "{found:?}");
-    }
+    let found = Cluster::new(1).faulty(1, Fault::Conflict).assess();
+    assert!(found.health.state == Unavailable && !found.can_serve, "{found:?}");
+    let found = Cluster::new(1).faulty(1, Fault::AwaitingNodes).assess();
+    assert!(found.can_serve && found.health.to_string().contains("no quorum to scan"), "{found:?}");
 }
 
 #[test]

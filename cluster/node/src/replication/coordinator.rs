@@ -41,6 +41,7 @@ use crate::context::local::ResolvedOperation;
 use crate::context::mesh::REDIS_CHANGE;
 use crate::context::reply::Target;
 use crate::context::view::View;
+use crate::health::Outage;
 use crate::metadata::namespaces::{Availability, Mode, Namespace, QuorumRule};
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::{ForwardRequest, Route};
@@ -331,7 +332,7 @@ impl Replication {
         namespace: &Namespace,
     ) {
         cx.watched.usage.get_mut().enter(namespace.id);
-        if let Some(outage) = cx.watched.serving.outage {
+        if let Some(outage @ Outage::Conflict) = cx.watched.serving.outage {
             let failure = Failure::new(Status::UNAVAILABLE, outage.message());
             return cx.refuse(target, failure.retry_after(ALONE_PAUSE_MS));
         }

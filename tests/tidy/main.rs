@@ -716,7 +716,7 @@ const RELEASED_TEXT_ERRORS: &[(&str, &str)] = &[
     ("net/src/address.rs", "of_server"),
     ("net/src/client/types.rs", "from_str"),
     ("net/src/wire/fields.rs", "from_str from_str"),
-    ("src/admin.rs", "ready"),
+    ("src/admin/source.rs", "ready"),
     ("src/boots.rs", "decode load save"),
     ("src/cluster_key.rs", "read_secret read"),
     ("src/config.rs", "resolve cluster_key check_room engine_options budget"),

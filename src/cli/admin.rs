@@ -17,6 +17,7 @@ use annulus_node::commands::{
 use annulus_node::metadata::member_commands::{MemberArgs, Rebalanced, WeightArgs};
 use annulus_node::metadata::members::weight_of;
 use annulus_node::units::Size;
+use annulus_tuning::terminal::wrap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
@@ -229,7 +230,10 @@ pub(super) fn status(arguments: StatusArguments) -> Outcome {
         reply.attention().into_iter().map(|found| format!("{}: {}", found.what, found.remedy));
     let health = reply.health.iter().map(ToString::to_string);
     let lines = health.chain(progress_text(&reply.moves)).chain(attention);
-    let lines = lines.chain(io_fallback_text(&reply));
+    let width =
+        if output.is_terminal() { console::Term::stdout().size().1.into() } else { usize::MAX };
+    let lines =
+        lines.chain(io_fallback_text(&reply).map(|line| wrap(&line, width).trim_end().to_owned()));
     let least = &[
         "LEVEL",
         "VERSION",

@@ -177,7 +177,8 @@ def main() -> int:
         try:
             for figure in FIGURES[name](options):
                 limit = f"at {'most' if figure.is_upper_limit else 'least'} {figure.limit}"
-                print(f"{figure.title}: {figure.value:.3f} ({limit}{'' if figure.is_met() else ', MISSED'})", flush=True)
+                verdict = "" if figure.is_met() else ", MISSED"
+                print(f"{figure.title}: {figure.value:.3f} ({limit}{verdict})", flush=True)
                 is_met &= figure.is_met()
         except (BenchmarkError, OSError) as error:
             print(f"{name}: {error}", file=sys.stderr)

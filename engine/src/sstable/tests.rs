@@ -338,12 +338,12 @@ fn newer_format_is_reported_as_newer() {
     let (mut bytes, _) = small(Codec::None);
     let at = bytes.len() - SECTOR;
     let mut footer: super::format::Footer = bytemuck::pod_read_unaligned(&bytes[at..]);
-    footer.version = 3;
+    footer.version = 4;
     footer.checksum = footer.expected_checksum(identity().salt);
     bytes[at..].copy_from_slice(bytemuck::bytes_of(&footer));
-    let error = open(&MemFile::of(bytes)).expect_err("version 3");
+    let error = open(&MemFile::of(bytes)).expect_err("version 4");
     assert!(
-        matches!(&error, Error::Mismatch { what, .. } if what.contains("format version 3")),
+        matches!(&error, Error::Mismatch { what, .. } if what.contains("format version 4")),
         "{error}"
     );
 }

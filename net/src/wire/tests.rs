@@ -456,7 +456,7 @@ fn reversed_scan_range_is_refused() {
         Scan { namespace: NamespaceId(1), count_max: 0, bytes_max: 0, flags: 0, range, after: b"" };
     let request = Outgoing::Scan(scan);
     assert!(decode(&request, &encoded(&request)).is_err());
-    for flags in [32, scan::SINGLE_REPLICA | scan::QUORUM_REQUIRED, scan::TOMBSTONES | scan::READS]
+    for flags in [128, scan::SINGLE_REPLICA | scan::QUORUM_REQUIRED, scan::TOMBSTONES | scan::READS]
     {
         let request = Outgoing::Scan(Scan { flags, range: TokenRange::FULL, ..scan });
         assert_eq!(status_of(decode(&request, &encoded(&request)).map(drop)), Status::UNSUPPORTED);

@@ -189,8 +189,9 @@ def instructions(options: argparse.Namespace) -> float:
 
 
 def catch_up(options: argparse.Namespace) -> float:
-    # A small memtable, so that the changes are read from tables too.
-    with serve(options, [f"{options.bin}/annulus"], "--memtable-size", "2MiB") as node:
+    # The changes fill about two memtables, so most of them are read from tables.
+    memtable = f"{max(64, options.keys // 1000)}KiB"
+    with serve(options, [f"{options.bin}/annulus"], "--memtable-size", memtable) as node:
         node.run("ns", "create", "feed", "--changes", "1h", "--compression", "none")
         node.load("feed", "--keys", options.keys, "--preload", "--depth", 64, "--ops", 1)
         node.run("compact")

@@ -26,7 +26,7 @@ use annulus_node::metadata::member_commands::{ConfiguredLocation, Planned};
 use annulus_node::metadata::namespaces::{Refusal, Schema};
 use annulus_node::metadata::secret::ClusterSecret;
 use annulus_node::metadata::upgrade;
-use annulus_node::metrics::NodeSnapshot;
+use annulus_node::metrics::{CursorLag, NodeSnapshot};
 use annulus_node::{AdminJob, HotKey, Load, NodeServices, Recalled, Vote};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -280,7 +280,7 @@ impl Services {
                 let numbers = self.numbers().await;
                 let reply = StatusReply::of_one(&self.placement(identity), &numbers);
                 let mut details = NodeDetails::default();
-                details.changes = numbers.cursor_lag();
+                details.changes = CursorLag::of(&numbers);
                 details.io = Some(IoBackend::current().name().to_owned());
                 details.io_fallback = fallback_reason().map(str::to_owned);
                 details.backup_error = self.node.backup_metrics().error;

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::support::nodes::Nodes;
 use crate::support::server::{
-    Server, Setup, StopOnDrop, binary, eventually, plain_command, scratch,
+    Server, Setup, StopOnDrop, annulus_with_input, binary, eventually, plain_command, scratch,
 };
 
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -216,6 +216,7 @@ fn sqlite_mirror_stays_correct_while_nodes_and_the_reader_are_killed() {
                     _ => orders.put(format!("k{number}").as_bytes(), number.to_string().as_bytes()),
                 };
                 written.fetch_add(u64::from(result.is_ok()), SeqCst);
+                std::thread::sleep(Duration::from_millis(5));
             }
         });
         for node in [1, 2] {
@@ -224,9 +225,9 @@ fn sqlite_mirror_stays_correct_while_nodes_and_the_reader_are_killed() {
             nodes.kill_nine(node);
             await_writes();
             if node == 2 {
-                let output = nodes
-                    .cli(3, &["changes", "--ns", "orders", "--timeout", "500ms"])
-                    .expect_code(4);
+                let address = nodes.client_address(3).to_string();
+                let line = ["changes", "--ns", "orders", "--timeout", "2s", "--addr", &address];
+                let output = annulus_with_input(line, b"").expect_code(4);
                 assert!(output.stderr.contains("node 2 is unreachable"), "{}", output.stderr);
             }
             let stalled = cursor();

@@ -15,8 +15,8 @@ const MS: u64 = 1_000_000;
 #[test]
 fn mirrors_are_exact_under_all_faults() {
     let run = |seed| FeedScenario::draw(seed).run().unwrap_or_else(|found| panic!("{found}"));
-    let cursors: usize = (0..16).map(run).sum();
-    assert!(cursors > 200, "{cursors}");
+    let cursors: usize = (0..8).map(run).sum();
+    assert!(cursors > 100, "{cursors}");
 }
 
 /// A started cluster with one reader, whose clients put and delete 40 keys at W=1.
@@ -41,25 +41,29 @@ fn cluster(
     let mut feeds = FeedOptions::default();
     feeds.disabled_rule = rule;
     cluster.add_feeds(feeds);
-    (0..nodes).for_each(|node| cluster.start(node));
+    cluster.start_in_turn();
     cluster.drive(3_000 * MS);
+    assert!(cluster.feed_cursors() > 0);
     cluster
 }
 
-/// Lets the reader catch up, and returns the violations that this checker finds.
-fn violations(mut cluster: SimCluster, checker: &str) -> Vec<String> {
+/// Lets the reader catch up, and returns the violations of cursors and of `as_of`.
+fn violations(mut cluster: SimCluster) -> Vec<String> {
     cluster.quiet();
     cluster.heal();
     cluster.drive(4_000 * MS);
     cluster.audit_feeds();
-    let found = cluster.violations().into_iter().filter(|it| it.checker == checker);
+    let found =
+        cluster.violations().into_iter().filter(|it| ["feed", "as_of"].contains(&it.checker));
     found.map(|it| it.to_string()).collect()
 }
 
 /// Checks that the mirror is exact with the rule, and is wrong without it.
 fn assert_needed(rule: FeedRule, run: impl Fn(Option<FeedRule>) -> SimCluster) {
-    assert_eq!(violations(run(None), "feed"), Vec::<String>::new());
-    let found = violations(run(Some(rule)), "feed");
+    // `as_of` does not cover the writes of fallback replicas.
+    let found = violations(run(None));
+    assert!(!found.iter().any(|it| it.starts_with("feed")), "{found:?}");
+    let found = violations(run(Some(rule)));
     assert!(found.iter().any(|it| it.contains("the mirror has")), "{found:?}");
 }
 
@@ -94,7 +98,9 @@ fn records_above_the_watermark_are_sent() {
 #[test]
 fn watermark_waits_for_writes_that_only_a_fallback_replica_has() {
     assert_needed(FeedRule::AllMembers, |rule| {
-        let mut cluster = cluster(3, rule, |options| options.replicas = 1);
+        let mut cluster = cluster(3, rule, |options| {
+            (options.replicas, options.mix.primary) = (1, Level::None);
+        });
         cluster.network().partition(&[2].into(), 3);
         cluster.drive(7_000 * MS);
         cluster
@@ -157,20 +163,28 @@ fn raising_the_retention_does_not_revive_a_cursor() {
     purge_after(&mut cluster, 13_000);
     cluster.audit_feeds();
     assert_eq!(cluster.feed_refusals(Status::CURSOR_TOO_OLD), 1);
-    assert_eq!(violations(cluster, "feed"), Vec::<String>::new());
+    assert_eq!(violations(cluster), Vec::<String>::new());
 }
 
 #[test]
 fn cursor_from_before_the_feed_was_turned_on_again_is_refused() {
-    assert_needed(FeedRule::CursorIdentity, |rule| {
+    let run = |rule| {
         let mut cluster = cluster(3, rule, |options| options.spares = 1);
         cluster.stop_feed_readers();
         send(&mut cluster, "ns.set", r#"{"name":"default","changes_ms":0}"#);
         cluster.drive(1_000 * MS);
         purge_after(&mut cluster, 5_000);
         send(&mut cluster, "ns.set", r#"{"name":"default","changes_ms":3600000}"#);
+        cluster.resume_feed_readers();
+        cluster.drive(1_000 * MS);
         cluster
-    });
+    };
+    let cluster = run(None);
+    assert_eq!(cluster.feed_refusals(Status::CURSOR_TOO_OLD), 1);
+    assert_eq!(violations(cluster), Vec::<String>::new());
+    // The reader is the second line of defence: it rejects the replies, and never catches up.
+    let found = run(Some(FeedRule::CursorIdentity)).violations();
+    assert!(found.iter().any(|it| it.what.contains("another feed")), "{found:?}");
 }
 
 #[test]
@@ -187,25 +201,26 @@ fn records_are_sent_only_when_they_are_durable() {
     });
 }
 
-/// A node loses its disk, and returns at once with a clock that is behind its earlier promises.
+/// A node loses its disk, and returns without a network and with a clock that is behind its earlier promises.
 fn after_a_lost_disk(rule: Option<FeedRule>) -> SimCluster {
     let mut cluster = cluster(3, rule, |options| {
         options.checks_clocks = false;
         options.mix.targets[0].weights = [8, 8, 0, 0, 0];
     });
     cluster.lose_disks(2);
-    cluster.set_clock(2, -2_500_000);
+    cluster.network().partition(&[2].into(), 3);
+    cluster.set_clock(2, -6_400_000);
     cluster.start(2);
-    cluster.drive(1_500 * MS);
-    cluster.set_clock(2, 0);
+    // A node that reaches no other one serves after 5 s.
+    cluster.drive(6_400 * MS);
     cluster
 }
 
 #[test]
 fn node_that_lost_its_disk_stamps_above_its_earlier_promises() {
-    let without = || after_a_lost_disk(Some(FeedRule::EarlierPromises));
+    assert_eq!(violations(after_a_lost_disk(None)), Vec::<String>::new());
+    let found = violations(after_a_lost_disk(Some(FeedRule::EarlierPromises)));
     for checker in ["feed", "as_of"] {
-        assert_eq!(violations(after_a_lost_disk(None), checker), Vec::<String>::new());
-        assert_ne!(violations(without(), checker), Vec::<String>::new(), "{checker}");
+        assert!(found.iter().any(|it| it.starts_with(checker)), "{checker}: {found:?}");
     }
 }

@@ -63,6 +63,7 @@ impl FeedScenario {
     pub fn run(&self) -> Result<usize, String> {
         let mut cluster = SimCluster::new(&self.cluster.options);
         cluster.add_feeds(self.feeds);
+        cluster.start_in_turn();
         self.cluster.start_all(&mut cluster)?;
         self.cluster.run_on(&mut cluster)?;
         Ok(cluster.feed_cursors())

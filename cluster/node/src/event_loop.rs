@@ -237,7 +237,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     }
 
     /// Turns off a rule of the change feed, in tests that show what it is for.
-    pub fn disable_feed_rule(&mut self, rule: Option<crate::FeedRule>) {
+    pub fn disable_feed_rule(&mut self, rule: Option<crate::replication::feed::FeedRule>) {
         self.replication.feeds.disabled_rule = rule;
     }
 

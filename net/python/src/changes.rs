@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex};
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_engine::model::{Kind, Record};
-use annulus_net::client::{ChangeBatch, ChangeFeed, ChangesOptions, Error, InvalidCursor, Namespace};
+use annulus_net::client::{
+    ChangeBatch, ChangeFeed, ChangesOptions, Error, InvalidCursor, Namespace,
+};
 use annulus_net::wire::fields::{self, OperationFlags};
 use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
@@ -68,7 +70,8 @@ fn to_python(py: Python<'_>, batch: &ChangeBatch) -> PyResult<Py<PyAny>> {
     let change = |record: &Record| {
         let value = (record.kind != Kind::Delete).then(|| PyBytes::new(py, &record.value));
         let version = Version(fields::Version::from(record.as_ref().version()));
-        let expires = (record.expiry_ms != 0).then(|| (record.expiry_ms + EPOCH_UNIX_MICROS / 1000) as f64 / 1e3);
+        let expires = (record.expiry_ms != 0)
+            .then(|| (record.expiry_ms + EPOCH_UNIX_MICROS / 1000) as f64 / 1e3);
         let is_hashed = OperationFlags::of_record(record).has(OperationFlags::HASHED);
         let key = keys::shown(py, record.namespace.has_items(), &record.key)?;
         class.call1((key, value, version, expires, is_hashed))
@@ -93,7 +96,11 @@ impl Changes {
     }
 
     /// The same feed as an asynchronous iterator.
-    pub(crate) fn on<'py>(self, py: Python<'py>, runner: &Arc<Runner>) -> PyResult<Bound<'py, PyAny>> {
+    pub(crate) fn on<'py>(
+        self,
+        py: Python<'py>,
+        runner: &Arc<Runner>,
+    ) -> PyResult<Bound<'py, PyAny>> {
         let next = NextBatch { runner: Arc::clone(runner), slot: self.0 };
         py.import(MODULE)?.getattr("AsyncChanges")?.call1((next,))
     }

@@ -22,6 +22,10 @@ use crate::checker::{self, Violation};
 pub(super) const NUMBERS: std::ops::Range<u32> = 320..336;
 /// Time for all readers to catch up when no fault is active, in nanoseconds.
 const CATCH_UP_NANOS: u64 = 60_000_000_000;
+/// Time for a node to start, in nanoseconds.
+const START_NANOS: u64 = 2_000_000_000;
+/// Time for a node to notice that another one is down, in nanoseconds.
+const LINK_NANOS: u64 = 60_000_000;
 
 /// The change feeds of the last-write-wins namespaces, and their readers.
 #[derive(Clone, Copy, Debug)]
@@ -121,6 +125,16 @@ impl SimCluster {
         self.common.generations.borrow_mut().note(host::node_id(0), &schema);
         self.common.schemas.iter_mut().flatten().for_each(|first| *first = Rc::clone(&schema));
         self.common.disabled_feed_rule = options.disabled_rule;
+    }
+
+    /// Starts the members one after another. A simulated node that starts at the same time as another may lose that node's
+    /// first notice of the schema, and then issues no cursor until the notice is repeated after 10 s.
+    pub fn start_in_turn(&mut self) {
+        for node in self.member_numbers() {
+            self.start(node);
+            self.drive_until(self.now().after_nanos(START_NANOS), |it| it.is_up(node));
+            self.drive(LINK_NANOS);
+        }
     }
 
     /// Stops the readers. They keep their mirrors and cursors.

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::commands::feed::stalled_feeds;
 use crate::commands::recovery::Membership;
 use crate::commands::{ClusterStatus, NodeDetails, NodeRow, StatusReply};
 use crate::health::Fault;
@@ -147,7 +148,7 @@ impl ClusterStatus {
                 self.reply
                     .attention_with(&self.details, backups, |node| self.remedy_for_down(node)),
             )
-            .chain(self.stalled_feeds().map(|(what, remedy)| Attention::new(what, remedy)))
+            .chain(stalled_feeds(self).map(|(what, remedy)| Attention::new(what, remedy)))
             .collect()
     }
 }

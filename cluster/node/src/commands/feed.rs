@@ -102,17 +102,14 @@ pub(super) fn add_to_list(schema: &Schema, reply: &mut Value) {
     }
 }
 
-impl ClusterStatus {
-    /// The node that holds back the cursors of change feeds, and the remedy.
-    pub(super) fn stalled_feeds(&self) -> Option<(String, String)> {
-        let lags = self.details.values().filter_map(|details| details.changes);
-        let lag = lags.max().filter(|lag| lag.age_ms >= STALLED_MS)?;
-        let (node, age) =
-            (lag.slowest_node, Span(std::time::Duration::from_secs(lag.age_ms / 1000)));
-        let what = format!("node {node} holds back the cursor of change feeds, which is {age} old");
-        Some((
-            what,
-            format!("start node {node} or let it catch up; if it is lost: annulus replace {node}"),
-        ))
-    }
+/// The node that holds back the cursors of change feeds, and the remedy.
+pub(super) fn stalled_feeds(status: &ClusterStatus) -> Option<(String, String)> {
+    let lags = status.details.values().filter_map(|details| details.changes);
+    let lag = lags.max().filter(|lag| lag.age_ms >= STALLED_MS)?;
+    let (node, age) = (lag.slowest_node, Span(std::time::Duration::from_secs(lag.age_ms / 1000)));
+    let what = format!("node {node} holds back the cursor of change feeds, which is {age} old");
+    Some((
+        what,
+        format!("start node {node} or let it catch up; if it is lost: annulus replace {node}"),
+    ))
 }

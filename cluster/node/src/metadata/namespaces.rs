@@ -709,6 +709,32 @@ impl Schema {
         let found = self.namespaces.iter().position(|namespace| namespace.name == name);
         found.ok_or_else(|| Refusal::NotFound(name.to_owned()))
     }
+
+    /// The change feed of the namespace with this name.
+    #[must_use]
+    pub fn feed(&self, name: &str) -> Option<&Feed> {
+        self.feeds.get(name)
+    }
+
+    /// The namespaces that have a change feed, by ID.
+    pub fn feeds(&self) -> impl Iterator<Item = (&Namespace, &Feed)> {
+        let namespaces = if self.feeds.is_empty() { &[] } else { &self.namespaces[..] };
+        namespaces.iter().filter_map(|it| Some((it, self.feeds.get(&it.name)?)))
+    }
+
+    /// Sets the retention of the change feed of a namespace, or of several whose names are separated by commas. 0 turns
+    /// the feed off.
+    ///
+    /// # Errors
+    /// [`Refusal`]; nothing changed.
+    pub fn set_feed(
+        &mut self,
+        names: &str,
+        retention_ms: u64,
+        now: WallMicros,
+    ) -> Result<(), Refusal> {
+        feed::set(self, names, retention_ms, now)
+    }
 }
 
 #[cfg(test)]

@@ -18,6 +18,13 @@ pub struct CursorLag {
 }
 
 impl CursorLag {
+    /// The greatest lag of all change feeds of a node; `None` if it serves none.
+    #[must_use]
+    pub fn of(node: &NodeSnapshot) -> Option<CursorLag> {
+        let rows = node.shards.iter().flat_map(|shard| &shard.namespaces);
+        rows.filter_map(|row| row.cursor_lag).max()
+    }
+
     /// Adds the lags of a shard to its rows, and a row for each namespace that has none.
     pub(crate) fn add_to(rows: &mut Vec<NamespaceNumbers>, lags: BTreeMap<NamespaceId, CursorLag>) {
         for (id, lag) in lags {
@@ -27,17 +34,5 @@ impl CursorLag {
             });
             (rows[at].id, rows[at].cursor_lag) = (id.0, Some(lag));
         }
-    }
-}
-
-impl NodeSnapshot {
-    /// The greatest lag of all change feeds; `None` if this node serves none.
-    #[must_use]
-    pub fn cursor_lag(&self) -> Option<CursorLag> {
-        self.shards
-            .iter()
-            .flat_map(|shard| &shard.namespaces)
-            .filter_map(|row| row.cursor_lag)
-            .max()
     }
 }

@@ -8,7 +8,7 @@
 use annulus_engine::model::WallMicros;
 use annulus_net::wire::codec::{Reader, Write};
 
-use crate::metadata::namespaces::{Mode, Namespace, Refusal, Schema};
+use crate::metadata::namespaces::{Mode, Refusal, Schema};
 use crate::metadata::upgrade::FEED_LEVEL;
 
 /// Shortest retention, in milliseconds. The cursor of a healthy cluster is up to a few seconds old.
@@ -95,72 +95,51 @@ impl Feed {
     }
 }
 
-impl Schema {
-    /// The change feed of the namespace with this name.
-    #[must_use]
-    pub fn feed(&self, name: &str) -> Option<&Feed> {
-        self.feeds.get(name)
+/// See [`Schema::set_feed`].
+pub(super) fn set(
+    schema: &mut Schema,
+    names: &str,
+    retention_ms: u64,
+    now: WallMicros,
+) -> Result<(), Refusal> {
+    let (mut feeds, generation) = (schema.feeds.clone(), schema.generation + 1);
+    for name in names.split(',') {
+        let mode = schema.namespaces[schema.index(name)?].mode;
+        if retention_ms == 0 {
+            feeds.remove(name);
+            continue;
+        }
+        check(schema, name, mode, retention_ms)?;
+        let new = || Feed { id: now.0.max(1), steps: Vec::new() };
+        feeds.entry(name.to_owned()).or_insert_with(new).set_retention(generation, retention_ms);
     }
+    (schema.feeds, schema.generation) = (feeds, generation);
+    Ok(())
+}
 
-    /// The namespaces that have a change feed, by ID.
-    pub fn feeds(&self) -> impl Iterator<Item = (&Namespace, &Feed)> {
-        let namespaces = if self.feeds.is_empty() { &[] } else { &self.namespaces[..] };
-        namespaces.iter().filter_map(|it| Some((it, self.feeds.get(&it.name)?)))
+fn check(schema: &Schema, name: &str, mode: Mode, retention_ms: u64) -> Result<(), Refusal> {
+    let refused = |mode: &str| {
+        Err(Refusal::Invalid(format!(
+            "cannot turn on the change feed of `{name}`: its mode is `{mode}`, and a feed requires `lww`; use a \
+             namespace with `--mode lww`"
+        )))
+    };
+    match mode {
+        Mode::Lww => {}
+        Mode::Siblings => return refused("siblings"),
+        Mode::Linearizable => return refused("linearizable"),
     }
-
-    /// Sets the retention of the change feed of a namespace, or of several whose names are separated by commas. 0 turns
-    /// the feed off.
-    ///
-    /// # Errors
-    /// [`Refusal`]; nothing changed.
-    pub fn set_feed(
-        &mut self,
-        names: &str,
-        retention_ms: u64,
-        now: WallMicros,
-    ) -> Result<(), Refusal> {
-        let (mut feeds, generation) = (self.feeds.clone(), self.generation + 1);
-        for name in names.split(',') {
-            let mode = self.namespaces[self.index(name)?].mode;
-            if retention_ms == 0 {
-                feeds.remove(name);
-                continue;
-            }
-            self.check_feed(name, mode, retention_ms)?;
-            let new = || Feed { id: now.0.max(1), steps: Vec::new() };
-            feeds
-                .entry(name.to_owned())
-                .or_insert_with(new)
-                .set_retention(generation, retention_ms);
-        }
-        (self.feeds, self.generation) = (feeds, generation);
-        Ok(())
+    if !(RETENTION_MS_MIN..=RETENTION_MS_MAX).contains(&retention_ms) {
+        return Err(Refusal::Invalid(format!(
+            "invalid retention of changes, {retention_ms} ms: expected 10s to 3650d, or 0s to turn the feed off"
+        )));
     }
-
-    fn check_feed(&self, name: &str, mode: Mode, retention_ms: u64) -> Result<(), Refusal> {
-        let refused = |mode: &str| {
-            Err(Refusal::Invalid(format!(
-                "cannot turn on the change feed of `{name}`: its mode is `{mode}`, and a feed requires `lww`; use a \
-                 namespace with `--mode lww`"
-            )))
-        };
-        match mode {
-            Mode::Lww => {}
-            Mode::Siblings => return refused("siblings"),
-            Mode::Linearizable => return refused("linearizable"),
-        }
-        if !(RETENTION_MS_MIN..=RETENTION_MS_MAX).contains(&retention_ms) {
-            return Err(Refusal::Invalid(format!(
-                "invalid retention of changes, {retention_ms} ms: expected 10s to 3650d, or 0s to turn the feed off"
-            )));
-        }
-        if self.level < FEED_LEVEL {
-            return Err(Refusal::State(format!(
-                "cannot turn on a change feed: feeds require format version {FEED_LEVEL}, and the cluster has version \
-                 {}; run `annulus finalize` once every node runs this version",
-                self.level
-            )));
-        }
-        Ok(())
+    if schema.level < FEED_LEVEL {
+        return Err(Refusal::State(format!(
+            "cannot turn on a change feed: feeds require format version {FEED_LEVEL}, and the cluster has version \
+             {}; run `annulus finalize` once every node runs this version",
+            schema.level
+        )));
     }
+    Ok(())
 }

@@ -150,7 +150,7 @@ def instructions(options: argparse.Namespace) -> Iterator[Figure]:
     def per_request(program: Path, workload: str) -> float:
         # The difference between two runs excludes the start, the preload and the shutdown.
         few, many = options.items // 100, options.items // 5
-        return (total(program, workload, many) - total(program, workload, few)) / (many - few)
+        return float((total(program, workload, many) - total(program, workload, few)) / (many - few))
 
     for workload in ("get", "put"):
         old, new = (per_request(program, workload) for program in (options.baseline, options.bin / "annulus"))

@@ -2,6 +2,7 @@
 //! in SQLite.
 
 #![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
+#![expect(clippy::disallowed_methods, reason = "the writer is paced by the real clock")]
 
 use std::collections::BTreeMap;
 use std::path::Path;

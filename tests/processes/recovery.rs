@@ -44,6 +44,7 @@ fn from_list(dir: &Path, count: u16) -> Vec<Server> {
     eventually("the cluster is complete", TIMEOUT, || {
         nodes[0].is_settled(nodes.len()) && nodes.iter().all(has_data)
     });
+    succeed(&nodes[0], &["status", "--wait"]);
     nodes
 }
 

@@ -42,6 +42,7 @@ use crate::context::feed::{ChangesPage, Poll, PollStep};
 use crate::context::reply::{client_message, failure_of};
 use crate::context::view::View;
 use crate::context::{Context, TASKS_MAX};
+use crate::health::Outage;
 use crate::metrics::CursorLag;
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::{ForwardRequest, Route};
@@ -193,7 +194,8 @@ pub(super) fn has_passed_earlier_promises<D: Disk, R: Runtime>(
 }
 
 /// Whether this node may assign the timestamp of a write to the partition. The nodes of a new cluster have promised
-/// nothing, and need not wait for a member that has never started.
+/// nothing, and need not wait for a member that has never started. A node that still waits for its bootstrap list is
+/// presumed to be in a new cluster.
 #[inline]
 pub(super) fn may_stamp<D: Disk, R: Runtime>(
     replication: &Replication,
@@ -204,6 +206,7 @@ pub(super) fn may_stamp<D: Disk, R: Runtime>(
     let view = View { shard: &cx.store, wall: cx.wall };
     cx.store.lost_after().is_none()
         || !(cx.may_lack_data() || cx.schema.feed(namespace).is_some())
+        || cx.watched.serving.outage == Some(Outage::AwaitingNodes)
         || !replication.feeds.obeys(FeedRule::EarlierPromises)
         || has_passed_earlier_promises(&view, &replication.replica.tracking, partition)
 }

@@ -65,7 +65,7 @@ impl FeedChange {
         &self.rest
     }
 
-    pub(super) fn rest_as_change(&self) -> &MetadataChange {
+    pub(crate) fn rest_as_change(&self) -> &MetadataChange {
         &self.change
     }
 

@@ -36,8 +36,17 @@ impl Gossip {
             MetadataChange::CreateItems(creation) => {
                 creation.ordinary().apply(known, Compression::None).ok()?
             }
+            MetadataChange::Feed(change, _) => return self.lacks_room(cx, change.rest_as_change()),
             MetadataChange::Rebalance(shard_counts) => rebalance(shard_counts, known).ok()?,
-            _ => return None,
+            // A recovery cannot wait for space, and the others move no data.
+            MetadataChange::Recover(_)
+            | MetadataChange::Bootstrap(_)
+            | MetadataChange::Truncate(_)
+            | MetadataChange::Flush(_)
+            | MetadataChange::Grant(_)
+            | MetadataChange::Revoke(_)
+            | MetadataChange::User(..)
+            | MetadataChange::Import(_) => return None,
         };
         let joining = match change {
             MetadataChange::Base(SchemaChange::Join(join)) | MetadataChange::Rejoin(_, join) => {

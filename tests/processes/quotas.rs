@@ -15,8 +15,12 @@ const PATIENCE: Duration = Duration::from_secs(120);
 
 /// A quota metric of the namespace `default`.
 fn metric(server: &Server, name: &str) -> u64 {
+    metric_of(server, "default", name)
+}
+
+fn metric_of(server: &Server, namespace: &str, name: &str) -> u64 {
     let (_, text) = server.http("GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n");
-    let prefix = format!("annulus_namespace_quota_{name}{{namespace=\"default\"}} ");
+    let prefix = format!("annulus_namespace_quota_{name}{{namespace=\"{namespace}\"}} ");
     text.lines().find_map(|line| line.strip_prefix(&prefix)).map_or(0, |it| it.parse().unwrap())
 }
 
@@ -81,4 +85,26 @@ fn forwarded_requests_are_charged_once_and_obey_the_storage_quota() {
     assert_eq!([&first, &second].map(|it| metric(it, "stored_bytes")), [2_000; 2]);
     run(&first, "ns truncate default");
     eventually("there is room again", PATIENCE, || second.cli(&["put", "k", "v"]).code == 0);
+}
+
+/// One node has the whole group and the other nothing, so neither can extrapolate from its own replicas.
+#[test]
+fn storage_quota_counts_a_group_of_items_once_on_every_node() {
+    let dir = scratch();
+    let setup = |name| Setup::new(dir.path().join(name)).with("partition-bits", "7");
+    let first = setup("first").start();
+    run(&first, "ns create chat --items --n 1 --max-stored-bytes 1000");
+    let second = setup("second").with("join", &first.client.to_string()).start();
+    eventually("the node has joined", PATIENCE, || first.is_settled(2) && second.is_settled(2));
+    let put = |item| format!("put g {} --item {item} --ns chat --timeout 1s", "v".repeat(296));
+    for item in 1..=4 {
+        run(&first, &put(item));
+        eventually("both nodes report the size of the group", PATIENCE, || {
+            [&first, &second]
+                .map(|it| metric_of(it, "chat", "stored_bytes").abs_diff(300 * item) <= 1)
+                == [true; 2]
+        });
+    }
+    let refused = first.cli(&put(5).split(' ').collect::<Vec<_>>()).expect_code(4);
+    assert!(refused.stderr.contains("storage quota exceeded"), "{}", refused.stderr);
 }

@@ -123,8 +123,13 @@ impl Account {
 
     /// Whether the namespace has reached its limit of stored bytes.
     pub(crate) fn is_full(&self) -> bool {
-        let stored = self.counted_bytes().saturating_add(self.usage.reported_bytes.load(Relaxed));
-        self.quota.stored_bytes > 0 && stored >= self.quota.stored_bytes
+        self.quota.stored_bytes > 0 && self.stored_bytes() >= self.quota.stored_bytes
+    }
+
+    /// The best estimate of the stored bytes.
+    fn stored_bytes(&self) -> u64 {
+        let combined = self.usage.combined_bytes_plus_one.load(Relaxed).checked_sub(1);
+        combined.unwrap_or_else(|| self.counted_bytes())
     }
 
     /// Charges an admitted request.
@@ -148,9 +153,10 @@ impl Account {
         self.usage.counted_bytes.load(Relaxed)
     }
 
-    /// Sets the estimate of another node; 0 if this node has replicas itself.
-    pub(crate) fn set_reported_bytes(&self, bytes: u64) {
-        self.usage.reported_bytes.store(bytes, Relaxed);
+    /// Sets the estimate from several nodes; `None` if this node's own estimate applies.
+    pub(crate) fn set_combined_bytes(&self, bytes: Option<u64>) {
+        let encoded = bytes.map_or(0, |bytes| bytes.saturating_add(1));
+        self.usage.combined_bytes_plus_one.store(encoded, Relaxed);
     }
 
     /// Replaces this shard's part of [`Account::counted_bytes`].
@@ -243,6 +249,9 @@ impl Quotas {
                     Rc::new(new(unused.next().expect("there are more numbers than namespaces")))
                 }
             };
+            if quota.stored_bytes == 0 {
+                account.set_combined_bytes(None);
+            }
             for id in schema.earlier_ids(namespace.id).chain([namespace.id]) {
                 self.filter[filter_index(id)] = true;
             }
@@ -266,8 +275,9 @@ impl Quotas {
     pub(crate) fn numbers(&self, is_first: bool) -> BTreeMap<NamespaceId, QuotaNumbers> {
         let numbers = |account: &Account| {
             let mut numbers = account.numbers.get();
+            numbers.stored_bytes = 0;
             if is_first {
-                numbers.stored_bytes += account.usage.reported_bytes.load(Relaxed);
+                numbers.stored_bytes = account.stored_bytes();
                 numbers.requests_per_second_max = account.quota.requests_per_second;
                 numbers.bytes_per_second_max = account.quota.bytes_per_second;
                 numbers.stored_bytes_max = account.quota.stored_bytes;

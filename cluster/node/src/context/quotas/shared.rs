@@ -47,8 +47,8 @@ pub(super) struct SharedUsage {
     pub(super) bytes: Bucket,
     /// The sum of the shards' parts of the estimate.
     pub(super) counted_bytes: AtomicU64,
-    /// Another node's estimate, while this node stores no replica of the namespace.
-    pub(super) reported_bytes: AtomicU64,
+    /// The estimate from several nodes (`replication/stored_bytes.rs`), or 0 if there is none.
+    pub(super) combined_bytes_plus_one: AtomicU64,
 }
 
 /// See the module.

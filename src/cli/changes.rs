@@ -28,9 +28,7 @@ pub(super) fn run(arguments: ChangesArguments) -> Outcome {
     let (mut printed, mut outcome) = (Ok(()), Ok(Exit::Success));
     for batch in namespace.changes(options) {
         let text = match batch {
-            Err(error @ (Error::NotStarted { .. } | Error::Unreachable { .. }))
-                if arguments.follow =>
-            {
+            Err(error) if arguments.follow && is_temporary(&error) => {
                 print_error(&format!("{error}; retrying"));
                 continue;
             }
@@ -47,6 +45,14 @@ pub(super) fn run(arguments: ChangesArguments) -> Outcome {
     }
     finish(output, printed)?;
     outcome
+}
+
+/// A login that has expired or was replaced does not become valid again.
+fn is_temporary(error: &Error) -> bool {
+    match error {
+        Error::Unreachable { what } => !what.contains(Status::DENIED.name()),
+        error => matches!(error, Error::NotStarted { .. }),
+    }
 }
 
 fn write(output: &mut Output, text: &str) -> io::Result<()> {

@@ -34,7 +34,7 @@ fn shown(key_base64: &str) -> String {
 pub(super) fn run(arguments: HotArguments) -> Outcome {
     let mut nodes = Nodes::new(&arguments.server)?;
     loop {
-        let status = nodes.status()?;
+        let status = nodes.status_for(&Command::Hot)?;
         let answers = nodes.each(&status, |client| Ok(command_by(client, &Command::Hot)));
         let replies: Vec<HotReport> =
             answers.into_iter().map(|(_, answer)| answer).collect::<Result<_, Failure>>()?;

@@ -1,6 +1,7 @@
 //! All nodes of a cluster, one by one, for commands that add up what each of them knows.
 
 use annulus_net::client::{BlockingClient, Login};
+use annulus_net::wire::Status;
 use annulus_node::commands::{ClusterStatus, Command, StatusReply};
 
 use crate::cli::Failure;
@@ -36,6 +37,21 @@ impl Nodes {
             }
         }
         Ok(status)
+    }
+
+    /// The same for a command that requires more permissions than the status. If the status is denied, the error is the
+    /// denial of that command, which names the permission to request.
+    ///
+    /// # Errors
+    /// No node answers, or the user lacks the permission.
+    pub(super) fn status_for(&mut self, command: &Command) -> Result<ClusterStatus, Failure> {
+        match self.status() {
+            Err(denial) if denial.message.contains(Status::DENIED.name()) => {
+                let client = connect_as(&self.server, TIMEOUT_LONG, self.login.clone())?;
+                Err(command_by::<serde_json::Value>(&client, command).err().unwrap_or(denial))
+            }
+            status => status,
+        }
     }
 
     /// Asks each node that has an address and answers. Returns its id with the answer.

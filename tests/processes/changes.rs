@@ -5,6 +5,7 @@
 #![expect(clippy::disallowed_methods, reason = "the writer is paced by the real clock")]
 
 use std::collections::BTreeMap;
+use std::io::Read as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
@@ -272,4 +273,47 @@ fn feed_of_a_separate_namespace_with_items_filters_by_group() {
     run(&server, "del room:7 --item a --ns chat");
     let (later, _) = changes(&server, &format!("--ns chat --prefix room --since {cursor}"));
     assert_eq!(items(later), [json!(["room:7", "a", true])]);
+}
+
+#[test]
+fn following_reader_ends_when_its_cluster_or_its_login_is_gone() {
+    let dir = scratch();
+    let setup = Setup::new(dir.path().join("data"));
+    let command = |server: &Server, login: &str, line: &str| {
+        let mut command = plain_command(binary());
+        command.args(line.split(' ')).args(["--addr", &server.client.to_string()]);
+        command.env("XDG_CONFIG_HOME", dir.path()).env("ANNULUS_LOGIN", login.trim());
+        command
+    };
+    let output_of =
+        |mut command: Command| String::from_utf8(command.output().unwrap().stdout).unwrap();
+    let follow = |server: &Server, login: &str| {
+        let mut command = command(server, login, "changes --follow --timeout 1s");
+        let mut reader = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        reader.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        reader
+    };
+    let expect_end = |mut reader: Child, code: i32, reason: &str| {
+        eventually("the reader ends", PATIENCE, || reader.try_wait().unwrap().is_some());
+        let output = reader.wait_with_output().unwrap();
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert!(output.status.code() == Some(code) && stderr.contains(reason), "{stderr}");
+    };
+
+    let server = setup.start();
+    run(&server, "ns set default --changes 1h");
+    let (reader, address) = (follow(&server, ""), server.client.to_string());
+    let setup = server.kill_nine().with("listen", &address);
+    std::fs::remove_dir_all(setup.data_dir()).unwrap();
+    let server = setup.start();
+    expect_end(reader, 4, "CURSOR_OTHER_CLUSTER");
+
+    run(&server, "ns set default --changes 1h");
+    let admin = output_of(command(&server, "", "user add admin --admin"));
+    let login = output_of(command(&server, &admin, "user add ann --read default"));
+    let refusal = command(&server, &login, "hot").output().unwrap().stderr;
+    assert!(String::from_utf8(refusal).unwrap().contains("`admin`"));
+    let reader = follow(&server, &login);
+    output_of(command(&server, &admin, "user rotate ann --old-for 1s"));
+    expect_end(reader, 3, "login refused");
 }

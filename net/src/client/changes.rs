@@ -251,7 +251,7 @@ impl ChangeFeed {
             None => self.failing.push((lane, waited)),
             Some((_, time)) if *time >= self.options.timeout => {
                 (*time, self.stalled) = (Duration::ZERO, Duration::ZERO);
-                return Err(error);
+                return Err(as_cursor_error(error));
             }
             Some(_) => {}
         }
@@ -288,6 +288,20 @@ impl ChangeFeed {
             "the cursor cannot advance because it waits for node {node}; see `annulus status`"
         );
         Err(Error::not_started(Status::UNAVAILABLE, message))
+    }
+}
+
+/// A client never connects to another cluster than its first. If a new one has replaced that, the feed cannot continue.
+fn as_cursor_error(error: Error) -> Error {
+    match &error {
+        Error::Unreachable { what } if what.contains(Status::WRONG_CLUSTER.name()) => {
+            let message = format!(
+                "another cluster now runs at these addresses ({what}); connect again, discard the copy and \
+                 begin a new one"
+            );
+            Error::Refused { status: Status::CURSOR_OTHER_CLUSTER, detail: 0, message }
+        }
+        _ => error,
     }
 }
 

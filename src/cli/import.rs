@@ -20,6 +20,7 @@ mod artifacts;
 mod columns;
 mod error;
 mod form;
+mod ignored_item;
 mod input;
 mod migrate;
 mod records;

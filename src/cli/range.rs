@@ -6,7 +6,7 @@
 use std::io::{self, Write as _};
 
 use annulus_engine::model::items::{GROUP_AND_ITEM_SIZE_MAX, is_valid_group};
-use annulus_net::client::{BlockingNamespace, Item, WriteOptions};
+use annulus_net::client::{BlockingNamespace, Error, Item, WriteOptions};
 use annulus_net::wire::range::NO_ITEMS;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -85,6 +85,7 @@ pub(super) fn delete(
     }
     let timeout = arguments.server.timeout.map_or(TIMEOUT_LONG, |span| span.0);
     let range = arguments.bounds.range_options().with_timeout(timeout);
+    let range = range.with_level(arguments.r.unwrap_or_default());
     let options = WriteOptions { timeout: Some(timeout), ..options.clone() };
     let mut deleted = 0;
     let error = loop {
@@ -96,7 +97,7 @@ pub(super) fn delete(
             Err(stopped) => {
                 deleted += stopped.deleted;
                 if !waits_for_quota(&stopped.error) {
-                    break Some(failure(stopped.error));
+                    break Some(stopped.error);
                 }
             }
         }
@@ -109,10 +110,13 @@ pub(super) fn delete(
         false => Ok(()),
     };
     let printed = finish(output, printed);
-    if let Some(Failure { exit, message }) = error {
-        let message = format!(
-            "{summary}, and others may be left: {message}; run the command again to delete them"
-        );
+    if let Some(error) = error {
+        let advice = match error {
+            Error::Refused { .. } => "",
+            _ => "; run the command again to delete them",
+        };
+        let Failure { exit, message } = failure(error);
+        let message = format!("{summary}, and others may be left: {message}{advice}");
         return Err(Failure::new(exit, message));
     }
     printed.map_err(Failure::after_change)?;

@@ -129,6 +129,13 @@ fn items_work_on_the_command_line_and_survive_export_and_restore() {
         let arguments = ["import", "-", "--format", "csv", "--ns", namespace];
         let _ = server.cli_with_input(&arguments, b"key,item,value\nk,i,v\n").expect_code(0);
     }
+    let history = b"key,item,value\nk,i,v\nother,i,v\nk,j,w\n";
+    let refused =
+        server.cli_with_input(&["import", "-", "--format", "csv"], history).expect_code(2);
+    assert!(refused.stderr.contains("line 4: an earlier row"), "{}", refused.stderr);
+    text("del other");
+    text("put numbers v --item -5 --ns copy");
+    assert_eq!(text("range numbers --from -4 --to -6 --prefix -5 --ns copy --r all"), "-5\tv\n");
     assert_eq!(text("get k --item i --ns copy") + &text("get k"), "vv");
 
     let target = dir.path().join("backup").display().to_string();
@@ -263,6 +270,10 @@ fn quorum_range_returns_what_one_replica_has_missed() {
         nodes.cli(1, &["del", "other", "--w", "4", "--ns", "chat", "--json"]).expect_code(4);
     assert_eq!(failed.json(), json!({ "deleted": 0, "complete": false }));
     assert!(failed.stderr.contains("others may be left"), "{}", failed.stderr);
+    assert!(!failed.stderr.contains("run the command again"), "{}", failed.stderr);
+    let listed_at_all = ["del", "other", "--r", "all", "--ns", "chat", "--timeout", "300ms"];
+    let failed = nodes.cli(1, &listed_at_all).expect_code(4);
+    assert!(failed.stderr.contains("run the command again"), "{}", failed.stderr);
     nodes.kill_nine(1);
     nodes.restart(3);
     let chat = nodes.namespace(3, "chat");

@@ -34,7 +34,7 @@ pub(crate) struct PutArguments {
     #[arg(required_unless_present = "file", conflicts_with = "file")]
     pub(crate) value: Option<OsString>,
     /// The item of the key, in a namespace of ordered items.
-    #[arg(long)]
+    #[arg(long, allow_negative_numbers = true)]
     pub(crate) item: Option<OsString>,
     /// Read the value from a file.
     #[arg(long, value_name = "FILE")]
@@ -66,7 +66,7 @@ pub(crate) struct GetArguments {
     /// The key, 1 to 4096 bytes.
     pub(crate) key: OsString,
     /// The item of the key, in a namespace of ordered items.
-    #[arg(long)]
+    #[arg(long, allow_negative_numbers = true)]
     pub(crate) item: Option<OsString>,
     /// Read consistency level: a number of replicas, one, quorum, all, local (a quorum in the
     /// coordinator's data centre) or each (a quorum in every data centre) [default: the namespace's
@@ -91,10 +91,14 @@ pub(crate) struct DelArguments {
     /// The key, 1 to 4096 bytes.
     pub(crate) key: OsString,
     /// Delete only this item of the key, in a namespace of ordered items.
-    #[arg(long, conflicts_with_all = ["from", "to", "prefix"])]
+    #[arg(long, allow_negative_numbers = true, conflicts_with_all = ["from", "to", "prefix"])]
     pub(crate) item: Option<OsString>,
     #[command(flatten)]
     pub(crate) bounds: ItemBounds,
+    /// Read consistency level at which several items are listed before they are deleted [default:
+    /// the namespace's setting].
+    #[arg(long, env = "ANNULUS_R", value_name = "LEVEL")]
+    pub(crate) r: Option<Level>,
     /// Do not ask before deleting all items of a key. The command asks only when it runs on a
     /// terminal.
     #[arg(long, short)]
@@ -115,13 +119,13 @@ pub(crate) struct DelArguments {
 #[derive(Debug, Args)]
 pub(crate) struct ItemBounds {
     /// Only this item and greater ones.
-    #[arg(long, value_name = "ITEM")]
+    #[arg(long, value_name = "ITEM", allow_negative_numbers = true)]
     from: Option<OsString>,
     /// Only items less than this one.
-    #[arg(long, value_name = "ITEM")]
+    #[arg(long, value_name = "ITEM", allow_negative_numbers = true)]
     to: Option<OsString>,
     /// Only items that start with this prefix.
-    #[arg(long)]
+    #[arg(long, allow_negative_numbers = true)]
     prefix: Option<OsString>,
 }
 

@@ -15,6 +15,7 @@ use crate::cli::import::FormatOptions;
 use crate::cli::import::artifacts::ArtifactDetector;
 use crate::cli::import::columns::{Column, names_key_and_value};
 use crate::cli::import::error::{FileError, TableDefect};
+use crate::cli::import::ignored_item::IgnoredItem;
 use crate::cli::import::input::{MARK, SKIP_MAX, endless};
 use crate::cli::import::titles::{self, SampleRow, field};
 use crate::cli::import::warnings::{self, Warning};
@@ -218,6 +219,7 @@ pub(super) struct Table {
     columns: Vec<Option<Column>>,
     /// Each separator of the header line is followed by a blank; so are those of the rows.
     is_spaced: bool,
+    ignored_item: Option<IgnoredItem>,
     /// Formatting that will be stored as data, and input that is left out.
     pub(super) warnings: Vec<Warning>,
     pub(super) artifacts: ArtifactDetector,
@@ -383,6 +385,7 @@ impl Table {
         let is_spaced = header.fields().take(columns.len()).skip(1).all(|it| it.starts_with(b" "));
         let artifacts = ArtifactDetector::new(Some(["key", "value"].map(str::to_owned)));
         Ok(Table {
+            ignored_item: None,
             columns,
             is_spaced,
             warnings,
@@ -402,6 +405,7 @@ impl Table {
 
     fn plain(delimiter: u8, skipped: u64) -> Table {
         Table {
+            ignored_item: None,
             rows: Rows::new(delimiter, usize::MAX),
             skipped,
             columns: vec![Some(Column::Key), Some(Column::Value)],
@@ -413,6 +417,8 @@ impl Table {
 
     /// Treats the item columns as unknown ones, and returns the warning about them.
     pub(super) fn ignore_item_columns(&mut self) -> Option<Warning> {
+        let is_item = |it: &Option<Column>| matches!(it, Some(Column::Item | Column::ItemBase64));
+        self.ignored_item = self.columns.iter().position(is_item).map(IgnoredItem::new);
         let mut names = Vec::new();
         for (name, item) in Column::OF_ITEMS {
             let ignored =
@@ -438,7 +444,12 @@ impl Table {
     ) -> io::Result<Option<(u64, Result<Line, LineError>)>> {
         while let Some(row) = self.rows.next(input)? {
             if row.line > self.skipped && row.is_filled() {
-                let line = self.line_of(&row).map_err(|reason| match row.last_line > row.line {
+                let mut line = self.line_of(&row);
+                if let (Ok(Line { key, .. }), Some(ignored)) = (&line, &mut self.ignored_item) {
+                    let item = row.fields().nth(ignored.at).unwrap_or_default();
+                    line = ignored.check(key, item).and(line);
+                }
+                let line = line.map_err(|reason| match row.last_line > row.line {
                     true => LineError::MultilineRow {
                         reason: Box::new(reason),
                         last_line: row.last_line,

@@ -44,6 +44,11 @@ pub(crate) enum LineError {
         "the namespace has no ordered items; import into one from `annulus ns create NAME --items`"
     )]
     UnexpectedItem,
+    #[error(
+        "an earlier row has the same key and another `item`, but the namespace has no ordered items; import into \
+         one from `annulus ns create NAME --items`, or remove the column"
+    )]
+    SecondItem,
     #[error("an item cannot be `hashed`; remove that field")]
     HashedItem,
     #[error("longer than {0} bytes, so the value exceeds the node's size limit")]

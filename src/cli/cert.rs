@@ -108,7 +108,8 @@ fn warnings(revoke: bool, previous: Option<&str>, nodes: &[NodeRow]) -> Vec<Stri
         // Only a node that has replied reports its size.
         let effect = match (node.bytes.is_some(), revoke) {
             (false, true) => {
-                "does not respond and will be locked out; remove it afterwards with `annulus replace`"
+                "does not respond and will be locked out; afterwards, let it join again with an empty data \
+                 directory, or remove it with `annulus replace`"
             }
             (false, false) if previous.is_some() => {
                 "does not respond, and will be locked out if it also missed the last rotation; \

@@ -102,6 +102,15 @@ pub(super) fn schema_of(dir: &Path) -> Result<Schema, Failure> {
     Ok(schema)
 }
 
+/// Whether the data directory records that its node was removed from the cluster.
+pub(super) fn is_removed(dir: &Path, node: u32) -> bool {
+    let schema = now(Schema::load(&Files, dir)).ok().flatten();
+    schema
+        .as_ref()
+        .and_then(Schema::map)
+        .is_some_and(|map| map.is_removed(annulus_cluster::NodeId(node)))
+}
+
 /// The login of the user who always exists, in the cluster of this data directory.
 pub(super) fn operator_of(dir: &Path, addresses: Vec<String>) -> Result<Login, Failure> {
     let contexts =

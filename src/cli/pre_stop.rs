@@ -7,7 +7,7 @@
 //! | was deleted or scaled to zero | returns at once |
 //!
 //! Invariant: a node is decommissioned only if the API server has reported the scale-down. Kubernetes stops the pod
-//! even if the hook fails, so every obstacle is retried until `--wait` is over.
+//! even if the hook fails, so every obstacle is retried until `--wait` is over, unless the node is cut off.
 
 mod stateful_set;
 
@@ -27,6 +27,8 @@ use crate::cli::{Exit, Failure, Outcome, drain, http, login, remote};
 const PAUSE: Duration = Duration::from_millis(500);
 /// How long the API server may fail before the stop is handled as a restart.
 const API_WAIT: Duration = Duration::from_secs(30);
+/// How long the node may reach no other node before the hook gives up.
+const CUT_OFF_WAIT: Duration = Duration::from_secs(30);
 
 #[expect(clippy::disallowed_methods, reason = "a tool that waits for a cluster, not a shard")]
 pub(super) fn run(arguments: &PreStopArguments) -> Outcome {
@@ -37,6 +39,7 @@ pub(super) fn run(arguments: &PreStopArguments) -> Outcome {
     // Unlike the mounted file, the directory follows rotations of the cluster secret.
     login::use_for_process(login::operator_of(&arguments.data_dir, Vec::new())?);
     let began = Instant::now();
+    let mut last_contact = began;
     loop {
         let is_over = began.elapsed() >= arguments.wait.0;
         let prepared = match arguments.pod.cause() {
@@ -58,6 +61,13 @@ pub(super) fn run(arguments: &PreStopArguments) -> Outcome {
         };
         if prepared.is_ok() || is_over || !is_listening(arguments) {
             return prepared;
+        }
+        if !is_cut_off(arguments, node) {
+            last_contact = Instant::now();
+        } else if last_contact.elapsed() >= CUT_OFF_WAIT {
+            let what =
+                format!("node {node} reaches no other node, so it stops without preparation");
+            return Err(Failure::negative(what));
         }
         pause(PAUSE);
     }
@@ -102,6 +112,22 @@ fn leave(arguments: &PreStopArguments, node: u32, position: Option<u64>) -> Outc
     while is_listening(arguments) {
         pause(PAUSE);
     }
-    print_notice(&format!("node {node} has exited"));
+    if !login::is_removed(&arguments.data_dir, node) {
+        return Err(Failure::negative(format!(
+            "node {node} has exited before it had handed over its data; keep its volume, and scale up again to \
+             complete the move"
+        )));
+    }
+    print_notice(&format!("node {node} has handed over its data and exited"));
     Ok(Exit::Success)
+}
+
+/// Whether the node reaches no other node. Its stop then takes no quorum away.
+fn is_cut_off(arguments: &PreStopArguments, node: u32) -> bool {
+    remote::command::<ClusterStatus>(&arguments.server, &Command::Status).is_ok_and(|status| {
+        status
+            .nodes
+            .iter()
+            .all(|row| row.id == node || ["down", "unreachable"].contains(&row.state.as_str()))
+    })
 }

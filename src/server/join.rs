@@ -87,17 +87,17 @@ impl JoinError {
 /// # Errors
 /// No member replied, or the reason for the refusal.
 pub(super) fn join(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
-    join_as(node, disk_free, node.config().invitation.clone())
+    join_as(node, contacts(node), disk_free, node.config().invitation.clone())
 }
 
-/// The same with this login, or else with that of the environment.
+/// The same through these addresses, and with this login, or else with that of the environment.
 pub(super) fn join_as(
     node: &Node,
+    addresses: Vec<String>,
     disk_free: u64,
     invitation: Option<Login>,
 ) -> Result<Begun, NodeError> {
     let config = node.config();
-    let addresses = contacts(node);
     let named = addresses.join(",");
     let failed = |source: JoinError| match source {
         JoinError::Loopback(_) | JoinError::Refused(_) | JoinError::NoMajority(_) => {

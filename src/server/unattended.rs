@@ -3,12 +3,16 @@
 //! A node with an empty directory waits until it can join a node in `join`, as `operator`. The node that is listed
 //! first creates the cluster instead, once every other listed node has confirmed that it has no data either.
 //!
+//! An entry of `join` that is the parent domain of the first entry, such as a headless Service of Kubernetes, stands for
+//! all nodes that it resolves to.
+//!
 //! Invariant: a node that does not reply is assumed to have data. So the loss of the first node's disk never creates a
 //! second cluster, however long the other nodes are unreachable. Runs before any shard serves.
 
 mod confirmation;
 pub(super) mod recycle;
 
+use std::io;
 use std::net::{TcpListener, ToSocketAddrs as _, UdpSocket};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,7 +26,7 @@ use crate::cluster_secret;
 use crate::server::claim::Begun;
 use crate::server::error::NodeError;
 use crate::server::node::{Node, State};
-use crate::server::unattended::confirmation::Confirmer;
+use crate::server::unattended::confirmation::{Confirmer, Contact};
 use crate::server::{join, pause};
 
 /// Pause between two attempts.
@@ -103,6 +107,23 @@ fn wait(
     Err(NodeError::Starting)
 }
 
+/// The nodes that `contacts` stands for, except the one that is listed as `own`.
+fn other_nodes(contacts: &[String], own: &str) -> io::Result<Vec<Contact>> {
+    let domain = contacts.first().and_then(|first| Some(first.split_once('.')?.1));
+    let mut others = Vec::new();
+    for address in contacts.iter().filter(|address| *address != own) {
+        if Some(address.as_str()) != domain {
+            others.push(Contact::Listed(address.clone()));
+            continue;
+        }
+        let found = address.to_socket_addrs().map_err(|error| {
+            io::Error::other(format!("waiting for the DNS records of {address}: {error}"))
+        })?;
+        others.extend(found.map(|it| Contact::Discovered(it.to_string())));
+    }
+    Ok(others)
+}
+
 fn attempt(
     node: &Node,
     file: &Path,
@@ -128,24 +149,31 @@ fn attempt(
         }
         Ok(_) => {}
     }
-    let mut others = join::contacts(node);
-    others.retain(|address| *address != own);
+    let others = match other_nodes(&join::contacts(node), &own) {
+        Ok(others) => others,
+        Err(reason) => return Ok(Attempt::Wait(reason.to_string())),
+    };
+    let addresses: Vec<String> = others.iter().map(|it| it.address().to_owned()).collect();
     let login = cluster_secret::operator(&secret, Vec::new())?;
-    let options = ClientOptions { connect_timeout: CONNECT_TIMEOUT, ..ClientOptions::new(&others) };
+    let options =
+        ClientOptions { connect_timeout: CONNECT_TIMEOUT, ..ClientOptions::new(&addresses) };
     let access = Access { tls: None, login: Some(login.clone()) };
     let reason = match BlockingClient::connect_with(options, access).map(drop) {
-        Ok(()) => match confirmer.suspended(|| join::join_as(node, disk_free, Some(login))) {
-            Ok(begun) => return Ok(Attempt::Done(Start::Joined(Box::new(begun)))),
-            Err(NodeError::Join { source, .. } | NodeError::JoinRefused { source, .. })
-                if source.may_pass() =>
-            {
-                format!("cannot join the cluster yet, and will try again: {source}")
+        Ok(()) => {
+            match confirmer.suspended(|| join::join_as(node, addresses, disk_free, Some(login))) {
+                Ok(begun) => return Ok(Attempt::Done(Start::Joined(Box::new(begun)))),
+                Err(NodeError::Join { source, .. } | NodeError::JoinRefused { source, .. })
+                    if source.may_pass() =>
+                {
+                    format!("cannot join the cluster yet, and will try again: {source}")
+                }
+                Err(error) => return Err(error),
             }
-            Err(error) => return Err(error),
-        },
+        }
         Err(error) if is_first(node) => {
-            let Some((other, why)) =
-                others.iter().find_map(|it| Some((it, confirmer.request(&secret, it).err()?)))
+            let Some((other, why)) = others
+                .iter()
+                .find_map(|it| Some((it.address(), confirmer.request(&secret, it).err()?)))
             else {
                 tracing::info!("no node in `join` has data; creating the cluster");
                 return Ok(Attempt::Done(Start::Create(secret)));

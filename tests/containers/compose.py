@@ -14,7 +14,7 @@ def start(host, name):
     for volume, path in (it.split(":") for it in service["volumes"]):
         mounts[path] = (host.directory(volume, IMAGE.user, IMAGE.group), "rw")
     container = Container(host, name, service["environment"], mounts)
-    host.records[name] = container.address
+    host.records[name] = [container.address]
     container.start(service.get("command"))
     return container
 

@@ -114,8 +114,15 @@ class Pod:
         self.container.drop_packets_to(unreachable)
         self.container.start(CONTAINER["args"])
         self.has_started = False
-        record = {f"{name}.{SET['spec']['serviceName']}.{NAMESPACE}.svc.cluster.local": self.container.address}
-        threading.Timer(DNS_DELAY, host.records.update, [record]).start()
+        service = f"{SET['spec']['serviceName']}.{NAMESPACE}.svc.cluster.local"
+        self.endpoints = host.records.setdefault(service, [])
+
+        def publish():
+            host.records[f"{name}.{service}"] = [self.container.address]
+            self.endpoints.append(self.container.address)
+
+        self.publisher = threading.Timer(DNS_DELAY, publish)
+        self.publisher.start()
 
     def passes(self, name):
         probe = CONTAINER[name]
@@ -148,4 +155,9 @@ class Pod:
         # The exit of a decommissioned node kills the hook.
         assert hook.returncode in [0, -signal.SIGKILL], hook
         assert self.container.stop(signal.SIGTERM) == 0
+        self.remove()
+
+    def remove(self):
         self.container.remove()
+        self.publisher.join()
+        threading.Timer(DNS_DELAY, self.endpoints.remove, [self.container.address]).start()

@@ -2,6 +2,7 @@
 
 import secrets
 import shutil
+import signal
 from concurrent.futures import ThreadPoolExecutor
 
 from control_plane import ControlPlane, Pod
@@ -85,3 +86,17 @@ def check(host):
     assert wait_for_members(pods[0].container, 4)["cluster"] == cluster
     assert len(pods[0].container.succeed("annulus export").splitlines()) == written
     host.step(f"verified {written} writes, without a failed request")
+
+    host.step("the first three pods lose their volumes")
+    for ordinal in [0, 1, 2]:
+        pods[ordinal].container.stop(signal.SIGKILL)
+    for ordinal in [0, 1, 2]:
+        pods[ordinal].remove()
+        shutil.rmtree(pods[ordinal].volume)
+    create(0, 1, 2)
+    pods[0].wait_for_log("annulus recover")
+    assert not (pods[0].volume / "data/shard-000").exists()
+    pods[3].container.succeed("annulus recover --yes")
+    wait_for("all pods to be ready", lambda: all(pod.is_ready() for pod in pods.values()))
+    assert wait_for_members(pods[0].container, 4)["cluster"] == cluster
+    assert len(pods[0].container.succeed("annulus export").splitlines()) > written / 2

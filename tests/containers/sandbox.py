@@ -44,7 +44,7 @@ def in_background(work, *arguments):
 
 
 class Host:
-    """Must be created in new mount and network namespaces. `records` maps names to addresses."""
+    """Must be created in new mount and network namespaces. `records` maps names to lists of addresses."""
 
     def __init__(self, programs, work):
         self.programs, self.work, self.numbers, self.records = programs, work, itertools.count(2), {}
@@ -98,11 +98,11 @@ class Host:
             while query[at]:
                 labels.append(query[at + 1 : at + 1 + query[at]].decode())
                 at += 1 + query[at]
-            address, answer = self.records.get(".".join(labels)), b""
-            if address and query[at + 1 : at + 3] == b"\0\1":
-                answer = struct.pack("!HHHIH", 0xC00C, 1, 1, 0, 4) + socket.inet_aton(address)
-            header = struct.pack("!HHHHH", 0x8580 if address else 0x8583, 1, bool(answer), 0, 0)
-            server.sendto(query[:2] + header + query[12 : at + 5] + answer, client)
+            addresses, answers = self.records.get(".".join(labels)), []
+            if addresses and query[at + 1 : at + 3] == b"\0\1":
+                answers = [struct.pack("!HHHIH", 0xC00C, 1, 1, 0, 4) + socket.inet_aton(it) for it in list(addresses)]
+            header = struct.pack("!HHHHH", 0x8580 if addresses else 0x8583, 1, len(answers), 0, 0)
+            server.sendto(query[:2] + header + query[12 : at + 5] + b"".join(answers), client)
 
     def directory(self, name, user=0, group=0, mode=0o755):
         """A volume, which is created at its first use."""

@@ -96,12 +96,13 @@ spec:
               valueFrom: { fieldRef: { fieldPath: metadata.namespace } }
             - name: ANNULUS_ADVERTISE
               value: $(POD_NAME).annulus.$(POD_NAMESPACE).svc
-            # The first three pods, for any number of replicas.
+            # The first three pods, for any number of replicas. The last entry finds all pods that are running.
             - name: ANNULUS_JOIN
               value: >-
                 annulus-0.annulus.$(POD_NAMESPACE).svc:7301,
                 annulus-1.annulus.$(POD_NAMESPACE).svc:7301,
-                annulus-2.annulus.$(POD_NAMESPACE).svc:7301
+                annulus-2.annulus.$(POD_NAMESPACE).svc:7301,
+                annulus.$(POD_NAMESPACE).svc:7301
             - name: ANNULUS_CLUSTER_SECRET_FILE
               value: /etc/annulus/cluster-secret
             # One for each requested CPU. It cannot be changed for an existing volume.

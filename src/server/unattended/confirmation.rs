@@ -3,11 +3,12 @@
 //! ```text
 //! request   "annulus-empty-1\n" | 32 random bytes
 //! reply     32 bytes, derived from the cluster secret, those random bytes, the address of the replying node and the
-//!           first address in its `join`
+//!           first address in its `join` | 32 bytes, derived in the same way without the address of the replying node
 //! ```
 //!
 //! Invariant: only the node with that address and secret can confirm, only to the node that it lists first, and only
-//! while it is not joining. An outdated DNS record that leads to another waiting node therefore confirms nothing.
+//! while it is not joining. An outdated DNS record that leads to another waiting node therefore confirms nothing. The
+//! second part serves for a node that was discovered by its IP address.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream, ToSocketAddrs as _};
@@ -23,6 +24,8 @@ use crate::cluster_secret;
 use crate::server::pause;
 
 const MAGIC: [u8; 16] = *b"annulus-empty-1\n";
+/// Takes the place of the address in the second part of a reply.
+const ANY_ADDRESS: &str = "*";
 const NONCE_SIZE: usize = 32;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Connections are served one at a time, so a silent one must not take long.
@@ -36,6 +39,22 @@ pub(super) enum Unconfirmed {
     Io(#[from] io::Error),
     #[error("it has another secret, `advertise` or `join`, or its DNS record is outdated")]
     Mismatch,
+}
+
+/// The client address of another node.
+#[derive(Clone, Debug)]
+pub(super) enum Contact {
+    /// As the node advertises it.
+    Listed(String),
+    /// One of the IP addresses of a domain.
+    Discovered(String),
+}
+
+impl Contact {
+    pub(super) fn address(&self) -> &str {
+        let (Contact::Listed(address) | Contact::Discovered(address)) = self;
+        address
+    }
 }
 
 /// Both ends of the exchange, for one node.
@@ -59,19 +78,27 @@ impl<'a> Confirmer<'a> {
         join().inspect_err(|_| self.is_joining.store(false, Ordering::SeqCst))
     }
 
-    /// Requests the confirmation of the node at `address`.
-    pub(super) fn request(&self, secret: &ClusterSecret, address: &str) -> Result<(), Unconfirmed> {
+    /// Requests the confirmation of a node.
+    pub(super) fn request(
+        &self,
+        secret: &ClusterSecret,
+        node: &Contact,
+    ) -> Result<(), Unconfirmed> {
         let nonce: [u8; NONCE_SIZE] = random_bytes().map_err(io::Error::other)?;
         let mut connected = Err(io::ErrorKind::NotFound.into());
-        for found in address.to_socket_addrs()? {
+        for found in node.address().to_socket_addrs()? {
             connected = connected.or_else(|_| TcpStream::connect_timeout(&found, REPLY_TIMEOUT));
         }
         let mut stream = connected?;
         stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         stream.write_all(&[&MAGIC[..], &nonce].concat())?;
-        let mut reply = [0; 32];
-        stream.read_exact(&mut reply)?;
-        match reply == self.proof(secret, address, &nonce) {
+        let mut reply = [[0; 32]; 2];
+        stream.read_exact(reply.as_flattened_mut())?;
+        let (proof, address) = match node {
+            Contact::Listed(address) => (reply[0], address.as_str()),
+            Contact::Discovered(_) => (reply[1], ANY_ADDRESS),
+        };
+        match proof == self.proof(secret, address, &nonce) {
             true => Ok(()),
             false => Err(Unconfirmed::Mismatch),
         }
@@ -103,7 +130,8 @@ impl<'a> Confirmer<'a> {
             return Ok(());
         }
         let secret = cluster_secret::read(self.secret_file).map_err(io::Error::other)?;
-        stream.write_all(&self.proof(&secret, &self.own, nonce))
+        stream
+            .write_all(&[&self.own, ANY_ADDRESS].map(|it| self.proof(&secret, it, nonce)).concat())
     }
 
     fn proof(&self, secret: &ClusterSecret, address: &str, nonce: &[u8]) -> [u8; 32] {
@@ -127,7 +155,8 @@ mod tests {
             let is_done = AtomicBool::new(false);
             std::thread::scope(|scope| {
                 scope.spawn(|| waiting.serve(&listener, &is_done));
-                let confirmed = node("a:1", "a:1").request(&secret, &address);
+                let confirmed =
+                    node("a:1", "a:1").request(&secret, &Contact::Listed(address.clone()));
                 is_done.store(true, Ordering::Release);
                 confirmed.is_ok()
             })

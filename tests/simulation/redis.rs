@@ -84,7 +84,10 @@ fn same_seed_gives_the_same_calls() {
 fn checker_finds_the_lost_updates_of_last_write_wins() {
     let is_found = |seed: u64| {
         let mut scenario = RedisScenario::draw(seed);
-        scenario.redis.mode = Some(Mode::Lww);
+        // An update is lost only if two clients meet on one key during a fault.
+        (scenario.redis.mode, scenario.redis.keys) = (Some(Mode::Lww), 1);
+        scenario.redis.pause_nanos_max /= 2;
+        scenario.cluster.severity.fault_count = 10;
         let losses = ["two increments returned one value", "an acknowledged write is lost"];
         scenario.run().is_err_and(|found| {
             println!("{found}");

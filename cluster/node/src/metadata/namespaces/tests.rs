@@ -140,7 +140,7 @@ fn placement_groups_are_limited_to_eight_and_reused() {
         );
     }
     let refused = make("nine", 9).unwrap_err().to_string();
-    assert!(refused.contains("maximum of 8 replica placements"), "{refused}");
+    assert!(refused.contains("all 8 sets of partitions are in use"), "{refused}");
     assert_eq!(schema.map().unwrap().placement_groups, 8);
     let gone = schema.drop("ns-2").unwrap();
     let id = schema.create("nine", &n(9), Compression::None).unwrap();

@@ -218,11 +218,11 @@ impl WriteOp {
         self.data_centres = self.sets().take(count).fold(0, |sets, set| sets | 1 << set);
     }
 
-    /// Marks the nodes that are sent it through another node: they count, but are not waited for once the
-    /// write is answered.
+    /// Marks the replicas that are sent it through another node: they count, but are not waited for once the
+    /// write is answered. A relay reaches no fallback replica, so those are sent it directly.
     pub fn relay(&mut self, is_far: impl Fn(NodeId) -> bool) {
         for target in self.targets.iter_mut().filter(|target| target.state == State::Waiting) {
-            if is_far(target.node) {
+            if is_far(target.node) && !target.is_fallback() {
                 target.state = State::Relayed;
             }
         }

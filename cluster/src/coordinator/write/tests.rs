@@ -303,6 +303,14 @@ fn relayed_replica_counts_but_is_not_awaited() {
 }
 
 #[test]
+fn fallback_replica_in_another_data_centre_is_sent_the_write_directly() {
+    let (need, is_healthy) = (need(3, 2, 0, 2, true), |node: NodeId| ![1, 2].contains(&node.0));
+    let mut op = WriteOp::plan(need, NodeId(0), &nodes(0..3), &nodes(3..5), is_healthy).unwrap();
+    op.relay(|node| node.0 >= 2);
+    assert_eq!(op.outstanding().collect::<Vec<_>>(), [NodeId(0), NodeId(3), NodeId(4)]);
+}
+
+#[test]
 fn duplicate_ack_counts_once() {
     let need = need(3, 3, 3, 0, false);
     let mut op = WriteOp::plan(need, NodeId(0), &nodes(0..3), &[], |_| true).unwrap();

@@ -147,6 +147,14 @@ fn report(
             "the namespace `{name}` is incomplete: at the restored time, another restore was still filling it"
         ));
     }
+    for (name, keys) in &done.overfull_keys {
+        let keys = Vec::from_iter(keys.iter().map(String::as_str)).join(", ");
+        print_error(&format!(
+            "the namespace `{name}` is incomplete: some keys have more siblings than a client may write, and \
+             only the values within the limits are restored. To avoid this, resolve the siblings before a \
+             backup. The keys include: {keys}"
+        ));
+    }
     for node in &done.damaged_nodes {
         print_error(&format!(
             "backup files of node {node} are damaged, so data that only this node stored is \
@@ -154,9 +162,6 @@ fn report(
              contain the key `annulus:restore-in-progress`"
         ));
     }
-    Ok(if done.damaged_nodes.is_empty() && done.half_restored.is_empty() {
-        users.exit
-    } else {
-        Exit::Negative
-    })
+    let is_complete = done.half_restored.is_empty() && done.overfull_keys.is_empty();
+    Ok(if is_complete && done.damaged_nodes.is_empty() { users.exit } else { Exit::Negative })
 }

@@ -13,7 +13,7 @@ use annulus_net::client::{ReadOptions, WriteOptions};
 use annulus_net::wire::Condition;
 use serde_json::Value;
 
-use crate::support::nodes::free_ports;
+use crate::support::nodes::{Nodes, free_ports};
 use crate::support::schedule;
 use crate::support::server::{
     CommandOutput, Server, Setup, annulus, binary, eventually, release, scratch,
@@ -525,4 +525,40 @@ fn backup_before_finalize_is_restored_after_a_rollback() {
     let newest = target.join("backups").join(backups(&target).into_iter().max().unwrap());
     let document: Value = serde_json::from_slice(&std::fs::read(newest).unwrap()).unwrap();
     assert_eq!(document["version"], 2);
+}
+
+#[test]
+fn key_with_too_many_siblings_is_named_and_does_not_stop_a_restore() {
+    let dir = scratch();
+    let nodes = Nodes::start(&dir.path().join("dev"), 2);
+    let run = |node, line: &str| nodes.cli(node, &line.split(' ').collect::<Vec<_>>());
+    let _ = run(1, "ns create carts --mode siblings --availability cp").expect_code(0);
+    let _ = run(1, "put other v --w all").expect_code(0);
+    let _ = run(1, "status --wait").expect_code(0);
+    // Each node accepts values while the other is stopped.
+    let write = |node: u16| {
+        for value in 0..33 {
+            let put = format!("put cart {node}-{value} --ns carts --w one");
+            eventually("the value is written", Duration::from_secs(60), || {
+                run(node, &put).code == 0
+            });
+        }
+    };
+    nodes.stop(2);
+    write(1);
+    nodes.stop(1);
+    nodes.restart(2);
+    write(2);
+    nodes.restart(1);
+    let _ = run(1, "status --wait").expect_code(0);
+    let target = dir.path().join("backup");
+    let _ = nodes.cli(1, &["backup", text(&target)]).expect_code(0);
+
+    let other = setup(dir.path(), "other").start();
+    let restored = other.cli(&["restore", text(&target)]).expect_code(1);
+    assert!(restored.stderr.contains("The keys include: `cart`"), "{}", restored.stderr);
+    assert_eq!(keys(&other, "default"), ["other"]);
+    let carts = other.cli(&["export", "--ns", "carts"]).expect_code(0);
+    assert_eq!(carts.text().matches(r#""key":"cart""#).count(), 64);
+    assert!(carts.text().contains("annulus:restore-in-progress"));
 }

@@ -5,10 +5,11 @@
 //! if an interrupted restore has left it and all its keys are in the backup with the same values.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use annulus_engine::model::NamespaceId;
+use annulus_net::client::split_item_key;
 use annulus_net::client::{
     BatchAnswer, BatchOperation, Client, Error, Namespace, Read, ReadOptions, ScanOptions,
     WriteOptions,
@@ -29,6 +30,8 @@ const MARKER_KEY: &[u8] = b"annulus:restore-in-progress";
 /// The same in a namespace of ordered items: the item `marker` of the group with that name.
 const MARKER_ITEM_KEY: &[u8] = b"\x1b\0annulus:restore-in-progressmarker";
 const _: () = assert!(MARKER_ITEM_KEY[0] as usize == MARKER_KEY.len());
+/// Most keys of a namespace that are named as having too many siblings.
+const OVERFULL_KEYS_MAX: usize = 100;
 /// How long the cluster may refuse requests or not reply.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -53,6 +56,8 @@ pub(super) struct Destination {
     pub(super) lacks_data_centres: bool,
     /// Whether this restore has sent any key.
     has_written: Cell<bool>,
+    /// The first keys with more siblings than a client may write. Replicas that were cut off can produce such keys.
+    pub(super) overfull_keys: RefCell<BTreeSet<String>>,
 }
 
 /// Numbers of keys, by the second since 2024 in which they expire.
@@ -167,6 +172,7 @@ pub(super) async fn open(
             state: *state,
             lacks_data_centres,
             has_written: Cell::new(false),
+            overfull_keys: RefCell::default(),
         };
         destinations.insert(NamespaceId(stored.id), destination);
     }
@@ -342,6 +348,14 @@ impl Destination {
             for ((owner, operation), result) in owners.iter().copied().zip(&operations).zip(results)
             {
                 let Err(error) = result else { continue };
+                if let (
+                    Error::Refused { status: Status::SIBLINGS_FULL, .. },
+                    BatchOperation::Put { key, .. },
+                ) = (&error, operation)
+                {
+                    self.note_overfull(key);
+                    continue;
+                }
                 if !is_transient(&error) && !matches!(error, Error::ConditionFailed { .. }) {
                     return Err(refusal(operation, error));
                 }
@@ -356,6 +370,18 @@ impl Destination {
             items.retain(|_| failed.next() == Some(true));
             // Writing a sibling twice would duplicate it, and a condition would fail.
             may_exist = self.mode != Mode::Lww;
+        }
+    }
+
+    fn note_overfull(&self, key: &[u8]) {
+        let shown = |bytes: &[u8]| format!("`{}`", String::from_utf8_lossy(bytes).escape_debug());
+        let name = match split_item_key(key).filter(|_| self.namespace.has_items()) {
+            Some((group, item)) => format!("{} (item {})", shown(group), shown(item)),
+            None => shown(key),
+        };
+        let mut keys = self.overfull_keys.borrow_mut();
+        if keys.len() < OVERFULL_KEYS_MAX {
+            keys.insert(name);
         }
     }
 

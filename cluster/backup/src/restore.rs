@@ -35,6 +35,8 @@ pub struct Restored {
     pub damaged_nodes: BTreeSet<u32>,
     /// Namespaces that an earlier restore was still filling at the restored time.
     pub half_restored: Vec<String>,
+    /// By namespace, up to 100 keys that have more siblings than a client may write. Some of their values are missing.
+    pub overfull_keys: BTreeMap<String, BTreeSet<String>>,
     /// Namespaces that were created without their replicas per data centre, because the cluster lacks
     /// one of those data centres.
     pub without_data_centres: Vec<String>,
@@ -81,10 +83,18 @@ pub async fn restore(
     })?;
     try_join_all(to_fill().map(|it| it.check_marker(&run))).await?;
     let damaged_nodes = sources.damaged_nodes();
-    let complete = plan.namespaces.iter().map(|(stored, _)| stored).filter(|stored| {
-        !marked.contains(&stored.id) && survives_damage(plan, stored, &damaged_nodes)
+    let overfull_keys: BTreeMap<String, BTreeSet<String>> = (plan.namespaces.iter())
+        .map(|(stored, name)| {
+            (name.clone(), destinations[&NamespaceId(stored.id)].overfull_keys.take())
+        })
+        .filter(|(_, keys)| !keys.is_empty())
+        .collect();
+    let complete = plan.namespaces.iter().filter(|(stored, name)| {
+        !marked.contains(&stored.id)
+            && !overfull_keys.contains_key(name)
+            && survives_damage(plan, stored, &damaged_nodes)
     });
-    let complete = complete.map(|stored| &destinations[&NamespaceId(stored.id)]);
+    let complete = complete.map(|(stored, _)| &destinations[&NamespaceId(stored.id)]);
     try_join_all(complete.filter(|it| it.state != State::Occupied).map(Destination::unmark))
         .await?;
     destination::restore_quotas(&client, &plan.namespaces, &states).await.map_err(|error| {
@@ -101,6 +111,7 @@ pub async fn restore(
         keys: keys.get(),
         bytes: bytes.get(),
         half_restored: half_restored.map(|(_, name)| name.clone()).collect(),
+        overfull_keys,
         damaged_nodes,
         without_data_centres: without_data_centres.map(|(_, name)| name.clone()).collect(),
     })

@@ -96,7 +96,7 @@ fn storage_quota_counts_a_group_of_items_once_on_every_node() {
     run(&first, "ns create chat --items --n 1 --max-stored-bytes 1000");
     let second = setup("second").with("join", &first.client.to_string()).start();
     eventually("the node has joined", PATIENCE, || first.is_settled(2) && second.is_settled(2));
-    let put = |item| format!("put g {} --item {item} --ns chat --timeout 1s", "v".repeat(296));
+    let put = |item| format!("put g {} --item {item} --ns chat", "v".repeat(296));
     for item in 1..=4 {
         run(&first, &put(item));
         eventually("both nodes report the size of the group", PATIENCE, || {
@@ -107,4 +107,6 @@ fn storage_quota_counts_a_group_of_items_once_on_every_node() {
     }
     let refused = first.cli(&put(5).split(' ').collect::<Vec<_>>()).expect_code(4);
     assert!(refused.stderr.contains("storage quota exceeded"), "{}", refused.stderr);
+    run(&first, "ns truncate chat");
+    run(&first, &put(5));
 }

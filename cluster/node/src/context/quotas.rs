@@ -237,7 +237,7 @@ impl Quotas {
             self.by_number.values().map(|it| (it.first_id, Rc::clone(it))).collect();
         let used = std::mem::take(&mut self.by_number);
         let mut unused = (1..=u16::MAX).filter(|number| !used.contains_key(number));
-        self.by_id.clear();
+        let before = std::mem::take(&mut self.by_id);
         self.filter.fill(false);
         for (namespace, quota) in schema.quotas() {
             let first_id = schema.first_id(namespace.id);
@@ -249,7 +249,8 @@ impl Quotas {
                     Rc::new(new(unused.next().expect("there are more numbers than namespaces")))
                 }
             };
-            if quota.stored_bytes == 0 {
+            // The ID is new after a truncation.
+            if quota.stored_bytes == 0 || !before.contains_key(&namespace.id) {
                 account.set_combined_bytes(None);
             }
             for id in schema.earlier_ids(namespace.id).chain([namespace.id]) {

@@ -26,12 +26,13 @@ const POLL_NANOS: u64 = 1_000_000_000;
 /// Most requests of a round.
 const REQUESTS_MAX: usize = 16;
 
-/// Stored bytes by the first ID of each namespace.
+/// Stored bytes by the current ID of each namespace, so that a truncation voids earlier reports.
 type Report = BTreeMap<u32, u64>;
 
 /// The reply to another node's request.
 pub(super) fn report<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Report {
-    cx.watched.quotas.with_storage_limit().map(|it| (it.first_id.0, it.counted_bytes())).collect()
+    let accounts = cx.watched.quotas.with_storage_limit();
+    accounts.map(|it| (cx.schema.current_id(it.first_id).0, it.counted_bytes())).collect()
 }
 
 /// How many partitions of a placement group each node is a replica of.
@@ -117,7 +118,8 @@ impl StoredBytesPoll {
             (self.counted, self.counts) = (Rc::downgrade(topology), BTreeMap::new());
         }
         for account in cx.watched.quotas.with_storage_limit() {
-            let (id, group) = (account.first_id, account.first_id.placement_group());
+            let (id, group) =
+                (cx.schema.current_id(account.first_id), account.first_id.placement_group());
             let counts =
                 self.counts.entry(group).or_insert_with(|| ReplicaCounts::of(topology, group));
             let own_count = counts.by_node.get(&topology.own()).copied().unwrap_or(0);

@@ -271,7 +271,7 @@ fn quorum_range_returns_what_one_replica_has_missed() {
     assert_eq!(failed.json(), json!({ "deleted": 0, "complete": false }));
     assert!(failed.stderr.contains("others may be left"), "{}", failed.stderr);
     assert!(!failed.stderr.contains("run the command again"), "{}", failed.stderr);
-    let listed_at_all = ["del", "other", "--r", "all", "--ns", "chat", "--timeout", "300ms"];
+    let listed_at_all = ["del", "other", "--r", "all", "--ns", "chat"];
     let failed = nodes.cli(1, &listed_at_all).expect_code(4);
     assert!(failed.stderr.contains("run the command again"), "{}", failed.stderr);
     nodes.kill_nine(1);

@@ -262,10 +262,12 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         self.may_lack_data() && !self.store.is_founded(partition)
     }
 
-    /// Whether this node's data directory may replace a lost one.
+    /// Whether this node's data directory may replace a lost one. A node that has never reached another cannot tell,
+    /// and serves single keys as the first node of a new cluster does.
     #[inline]
     pub(crate) fn may_lack_data(&self) -> bool {
         self.services.may_lack_data()
+            && !(self.schema.is_initial() && self.network.peers.is_empty())
     }
 
     /// The deadline of another node's request that has this much time left.

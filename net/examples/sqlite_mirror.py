@@ -5,8 +5,8 @@
     python3 sqlite_mirror.py orders.db --ns orders --follow
     sqlite3 orders.db 'SELECT key, value FROM live'
 
-Records are committed together with the cursor that follows them, so the program can be killed at any time. Options
-that it does not know, such as --addr, --follow and --prefix, are passed to `annulus changes`.
+A full copy is committed together with its cursor, and later cursors after their records, so the program can be killed
+at any time. Options that it does not know, such as --addr, --follow and --prefix, are passed to `annulus changes`.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from __future__ import annotations
 import argparse
 import base64
 import json
+import os
 import sqlite3
 import subprocess
 import sys
@@ -28,6 +29,7 @@ CREATE TABLE IF NOT EXISTS records (
     key BLOB NOT NULL, item BLOB NOT NULL, hashed INTEGER NOT NULL, version TEXT NOT NULL, value BLOB, expires_at TEXT,
     PRIMARY KEY (key, item, hashed));
 CREATE INDEX IF NOT EXISTS deletes ON records (version) WHERE value IS NULL;
+CREATE INDEX IF NOT EXISTS expiring ON records (julianday(expires_at)) WHERE expires_at IS NOT NULL;
 CREATE VIEW IF NOT EXISTS live AS SELECT key, item, value FROM records
     WHERE value IS NOT NULL AND (expires_at IS NULL OR julianday(expires_at) > julianday('now'));
 """
@@ -60,11 +62,24 @@ def apply(database: sqlite3.Connection, line: dict[str, Any]) -> None:
         item = field(line, "item") or b""
         database.execute(UPSERT, (key, item, line.get("hashed", False), version, value, line.get("expires_at")))
         return
-    # No record at or below the cursor follows, so these deletes have nothing left to hide.
-    timestamp = line["cursor"].split("-")[0]
-    database.execute("DELETE FROM records WHERE value IS NULL AND version < ?", (f"{timestamp:0>16}",))
+    # No record at or below the cursor follows, so these deletes and expired rows have nothing left to hide.
+    floor = line["cursor"].split("-")[0].zfill(16)
+    database.execute("DELETE FROM records WHERE value IS NULL AND version < ?", (floor,))
+    is_expired = "expires_at IS NOT NULL AND julianday(expires_at) < julianday('now')"
+    database.execute(f"DELETE FROM records WHERE {is_expired} AND version < ?", (floor,))
     database.execute("REPLACE INTO cursor VALUES (1, ?)", (line["cursor"],))
-    database.commit()
+
+
+def consume(database: sqlite3.Connection, descriptor: int) -> None:
+    """Applies the output of `annulus changes`. Its last line is incomplete if the command was killed."""
+    rest = b""
+    while chunk := os.read(descriptor, 1 << 20):
+        *lines, rest = (rest + chunk).split(b"\n")
+        for line in lines:
+            apply(database, json.loads(line))
+        # While a node is down, records arrive without cursors.
+        if database.execute("SELECT 1 FROM cursor").fetchone():
+            database.commit()
 
 
 def relay(lines: Iterable[str], seen: set[str]) -> None:
@@ -88,10 +103,8 @@ def main() -> int:
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, encoding="utf-8") as feed:
             messages = threading.Thread(target=relay, args=(feed.stderr, refusals))
             messages.start()
-            for line in feed.stdout or []:
-                # The last line is incomplete if the command was killed.
-                if line.endswith("\n"):
-                    apply(database, json.loads(line))
+            assert feed.stdout
+            consume(database, feed.stdout.fileno())
             messages.join()
         if not refusals:
             return feed.returncode

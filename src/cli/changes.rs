@@ -47,10 +47,12 @@ pub(super) fn run(arguments: ChangesArguments) -> Outcome {
     outcome
 }
 
-/// A login that has expired or was replaced does not become valid again.
+/// A login that has expired or was replaced does not become valid again, nor does the certificate of another cluster.
 fn is_temporary(error: &Error) -> bool {
     match error {
-        Error::Unreachable { what } => !what.contains(Status::DENIED.name()),
+        Error::Unreachable { what } => {
+            [Status::DENIED.name(), "certificate"].iter().all(|cause| !what.contains(cause))
+        }
         error => matches!(error, Error::NotStarted { .. }),
     }
 }

@@ -224,3 +224,8 @@ fn node_that_lost_its_disk_stamps_above_its_earlier_promises() {
         assert!(found.iter().any(|it| it.starts_with(checker)), "{checker}: {found:?}");
     }
 }
+
+#[test]
+fn readers_catch_up_after_clocks_were_ahead_by_more_than_the_retention() {
+    FeedScenario::draw(27_000_537).run().unwrap_or_else(|found| panic!("{found}"));
+}

@@ -110,6 +110,8 @@ pub(super) fn stalled_feeds(status: &ClusterStatus) -> Option<(String, String)> 
     let what = format!("node {node} holds back the cursor of change feeds, which is {age} old");
     Some((
         what,
-        format!("start node {node} or let it catch up; if it is lost: annulus replace {node}"),
+        format!(
+            "start node {node}, or correct its fault so that it can catch up; if it is lost: annulus replace {node}"
+        ),
     ))
 }

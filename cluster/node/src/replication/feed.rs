@@ -27,7 +27,7 @@ use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;
 use annulus_engine::model::{Instant, NamespaceId, PartitionId, Timestamp, Value, WallMicros};
 use annulus_engine::runtime::Runtime;
-use annulus_engine::shard::KeyRingPosition;
+use annulus_engine::shard::{KeyRingPosition, SpaceLevel};
 use annulus_net::wire::changes::{
     ChangesHead, ChangesRequest, OWN_CLOCK, PRESENT, RingPosition, Watermark, divide_ranges,
 };
@@ -42,7 +42,6 @@ use crate::context::feed::{ChangesPage, Poll, PollStep};
 use crate::context::reply::{client_message, failure_of};
 use crate::context::view::View;
 use crate::context::{Context, TASKS_MAX};
-use crate::health::Outage;
 use crate::metrics::CursorLag;
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::{ForwardRequest, Route};
@@ -194,8 +193,7 @@ pub(super) fn has_passed_earlier_promises<D: Disk, R: Runtime>(
 }
 
 /// Whether this node may assign the timestamp of a write to the partition. The nodes of a new cluster have promised
-/// nothing, and need not wait for a member that has never started. A node that still waits for its bootstrap list is
-/// presumed to be in a new cluster.
+/// nothing, and need not wait for a member that has never started.
 #[inline]
 pub(super) fn may_stamp<D: Disk, R: Runtime>(
     replication: &Replication,
@@ -206,7 +204,6 @@ pub(super) fn may_stamp<D: Disk, R: Runtime>(
     let view = View { shard: &cx.store, wall: cx.wall };
     cx.store.lost_after().is_none()
         || !(cx.may_lack_data() || cx.schema.feed(namespace).is_some())
-        || cx.watched.serving.outage == Some(Outage::AwaitingNodes)
         || !replication.feeds.obeys(FeedRule::EarlierPromises)
         || has_passed_earlier_promises(&view, &replication.replica.tracking, partition)
 }
@@ -279,7 +276,12 @@ fn serve<D: Disk, R: Runtime>(
     let (complete, slowest_node, incarnations) =
         (coverage.watermark, coverage.slowest_node.0, coverage.incarnations);
     let is_served = served.first().is_some_and(|range| range.first == poll.request.first_token());
-    match other_server(replication, cx, &poll, is_served) {
+    // A replica with a full disk receives no writes. It serves a reader only if no other replica is available.
+    let is_full = cx.store.space_level() >= SpaceLevel::RefuseData;
+    if is_full && poll.hops > 0 && poll.request.position.node == cx.network.topology.own().0 {
+        return refuse(cx, poll.origin, refusal(Status::UNAVAILABLE, DISK_FULL));
+    }
+    match other_server(replication, cx, &poll, is_served && !(is_full && poll.hops == 0)) {
         Some(node) => return forward(replication, cx, poll, node),
         None if is_served => {}
         None => return refuse(cx, poll.origin, refusal(Status::UNAVAILABLE, NO_REPLICA)),
@@ -311,6 +313,8 @@ fn serve<D: Disk, R: Runtime>(
     });
 }
 
+/// The reader then forgets its position in this replica's ring, so that its requests are no longer forwarded here.
+const DISK_FULL: &str = "cannot read changes from this replica: its disk is full";
 const NO_REPLICA: &str = "cannot read changes: no complete replica of the token range is reachable";
 
 /// The replica to which a request is forwarded: the one that has the reader's ring, or any if this one cannot serve it.

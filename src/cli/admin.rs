@@ -28,7 +28,7 @@ use crate::cli::arguments::{
     SnapshotCommand, StatsArguments, StatusArguments, WeightArguments,
 };
 use crate::cli::data::{format_time, key};
-use crate::cli::output::{Output, Table, finish, format_micros, many, print_notice};
+use crate::cli::output::{Output, Table, finish, format_micros, many, print_error, print_notice};
 use crate::cli::remote::{self, TIMEOUT_LONG, connect, failure};
 use crate::cli::wait::{progress_text, wait_until, wait_until_complete};
 use crate::cli::{Exit, Failure, Outcome};
@@ -273,6 +273,15 @@ pub(super) fn replace(arguments: MemberArguments) -> Outcome {
     let command = Command::MembersReplace(MemberArgs { node: arguments.node });
     let done = format!("replacing node {}: the other nodes rebuild its replicas", arguments.node);
     change_cluster(&arguments.server, &command, &done)?;
+    let listed: Value = remote::command(&arguments.server, &Command::NsList).unwrap_or_default();
+    let rows = listed["namespaces"].as_array().into_iter().flatten();
+    for name in rows.filter(|row| row["n"] == 1).filter_map(|row| row["name"].as_str()) {
+        print_error(&format!(
+            "warning: the namespace `{name}` has one replica, so its keys on node {} are lost. If the node's disk \
+             is intact, open it with `annulus serve --standalone` and export them",
+            arguments.node
+        ));
+    }
     wait_for_end(&arguments)
 }
 

@@ -150,6 +150,11 @@ fn command_failure(command: &AdminCommand, error: Error) -> Failure {
         Error::Refused { status: Status::FAILED, message, .. } => {
             Failure::negative(message.clone())
         }
+        Error::Refused { status: Status::BAD_REQUEST, message, .. }
+            if message.contains("unknown field") =>
+        {
+            Failure::usage(format!("{message}; the node may run an older version, so upgrade it"))
+        }
         Error::Refused { status: Status::BAD_REQUEST, message, .. } => {
             Failure::usage(message.clone())
         }

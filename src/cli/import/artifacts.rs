@@ -56,8 +56,8 @@ pub(super) enum Artifact {
     #[error("the TTL is read as months; for minutes, write a lower-case `m`")]
     Months,
     #[error(
-        "`expires_at` is in the past, so the key is absent after the import, even if it existed \
-         before; to keep such keys, remove that field"
+        "`expires_at` is in the past, so the value is absent after the import, and replaces an \
+         existing one unless the namespace has siblings; to keep such keys, remove that field"
     )]
     Expired,
 }

@@ -49,8 +49,8 @@ fn of_fault(id: u32, fault: Fault) -> Option<Attention> {
             "wait for the rebuild from other replicas, or restore a backup if there are none"
         }
         Fault::MajorityLost => {
-            "their linearizable keys are unavailable, because they could revert. To accept the loss: \
-             annulus recover --force"
+            "their linearizable keys are unavailable, because they could revert. Start every node that still has \
+             its disk. Only if there is none, accept the loss: annulus recover --force"
         }
         Fault::DiskFull
         | Fault::Conflict

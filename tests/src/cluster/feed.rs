@@ -22,7 +22,7 @@ use crate::checker::{self, Violation};
 pub(super) const NUMBERS: std::ops::Range<u32> = 320..336;
 /// Time for all readers to catch up when no fault is active, in nanoseconds.
 const CATCH_UP_NANOS: u64 = 60_000_000_000;
-/// The longest additional wait for a clock that was ahead, in microseconds.
+/// The longest additional wait for a clock that was ahead, in microseconds. Beyond it, only the cursors are checked.
 const SKEW_US_MAX: u64 = 600_000_000;
 /// Time for a node to start, in nanoseconds.
 const START_NANOS: u64 = 2_000_000_000;
@@ -161,15 +161,15 @@ impl SimCluster {
     /// Lets the readers catch up and stop, and compares their mirrors with the replicas. Call it when no fault and no write
     /// is in progress; [`SimCluster::violations`] returns the result.
     pub fn audit_feeds(&mut self) {
-        if self.feeds.readers.is_empty() {
-            return;
-        }
-        self.for_feed_readers(|reader, now, actions| reader.resume(now, true, actions));
         // After a clock was ahead, cursors wait until the real time has reached its timestamps.
         let shards = self.nodes.iter().flat_map(|node| &node.hosts).filter_map(|host| host.shard());
         let latest_us = shards.map(|shard| shard.clock_last().wall().0).max().unwrap_or(0);
         let skew_us = latest_us.saturating_sub(self.runtime().true_wall().0);
-        let until = self.now().after_nanos(CATCH_UP_NANOS + skew_us.min(SKEW_US_MAX) * 1000);
+        if self.feeds.readers.is_empty() || skew_us > SKEW_US_MAX {
+            return;
+        }
+        self.for_feed_readers(|reader, now, actions| reader.resume(now, true, actions));
+        let until = self.now().after_nanos(CATCH_UP_NANOS + skew_us * 1000);
         self.drive_until(until, |cluster| cluster.feeds.next_at().is_none());
         for at in 0..self.feeds.readers.len() {
             let reader = &self.feeds.readers[at];

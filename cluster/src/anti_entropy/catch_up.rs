@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use annulus_engine::model::seen::SeenSet;
-use annulus_engine::model::{Instant, PartitionId};
+use annulus_engine::model::{Instant, PartitionId, Timestamp};
 
 use super::{Peer, PeerShard, Replica, Shared, Tracking, origin_of};
 use crate::member::NodeId;
@@ -328,6 +328,24 @@ impl Tracking {
             .filter(|partition| self.has_all(*partition, replica))
             .map(|partition| GapClosed { partition, is_void: true })
             .collect()
+    }
+
+    /// For a new replica that need not wait for the `removed` members: if all others have replied and it has all that
+    /// they have announced, the greatest of their clocks at the time of the reply.
+    #[must_use]
+    pub fn caught_up_without(
+        &self,
+        partition: PartitionId,
+        removed: &[NodeId],
+        replica: &impl Replica,
+    ) -> Option<Timestamp> {
+        let seen = self.is_holder(partition).then(|| replica.seen(partition))?;
+        let mut others = self.others(partition).filter(|(node, _)| !removed.contains(node));
+        others.try_fold(Timestamp::ZERO, |greatest, (_, peer)| {
+            let has_all = peer.entries.get(&partition).is_none_or(|entry| seen.covers(&entry.seen));
+            let replied = peer.knows_us_since.filter(|at| has_all && peer.clock > *at)?;
+            Some(greatest.max(replied))
+        })
     }
 
     /// Whether this replica has seen all that any other has announced of the partition.

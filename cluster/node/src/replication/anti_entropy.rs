@@ -101,6 +101,7 @@ impl AntiEntropy {
                     closed
                         .retain(|gap| has_passed_earlier_promises(&view, tracking, gap.partition));
                 }
+                super::completion::add_joined(cx, tracking, &mut closed);
             }
             super::completion::withhold(cx, tracking, &mut closed);
             // A partition that has moved here must not look incomplete after the next start: it could

@@ -7,15 +7,19 @@
 //! Invariant: without that evidence, a partition of a linearizable namespace stays incomplete, and so unavailable, until
 //! an operator accepts the loss with `annulus recover --force`. Off the request path.
 
+use std::collections::BTreeSet;
+
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::{GapClosed, Tracking};
 use annulus_cluster::member::majority;
+use annulus_cluster::rebalance::MemberState;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{PartitionId, Timestamp};
 use annulus_engine::runtime::Runtime;
 
 use crate::commands::loss::linearizable_groups;
 use crate::context::Context;
+use crate::context::view::View;
 
 /// How long replicas are withheld before that is a fault, in nanoseconds. A node that has just restarted also announces
 /// the promise zero, until all nodes have replied to it.
@@ -57,6 +61,36 @@ pub(super) fn withhold<D: Disk, R: Runtime>(
     });
     if closed.len() < before {
         serving.withheld_since.set(since.or(Some(cx.now)));
+    }
+}
+
+/// Completes the replicas of a node that has joined while force-removed members are still listed.
+///
+/// Those members never reply, and are listed until their partitions have moved. A move may need this node's vote on a
+/// linearizable key, so waiting for them could last for ever. A new node has no earlier writes that they could report.
+pub(super) fn add_joined<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    tracking: &Tracking,
+    closed: &mut Vec<GapClosed>,
+) {
+    let members = cx.schema.map().into_iter().flat_map(|map| &map.members);
+    let removed: Vec<NodeId> =
+        members.filter(|it| it.state == MemberState::Dead).map(|it| it.info.id).collect();
+    if removed.is_empty() || cx.may_lack_data() {
+        return;
+    }
+    let (store, view) = (&cx.store, View { shard: &cx.store, wall: cx.wall });
+    let is_passed =
+        |clock| store.clock_observe(clock, cx.wall).is_ok() && store.clock_now(cx.wall) >= clock;
+    let known: BTreeSet<PartitionId> = closed.iter().map(|gap| gap.partition).collect();
+    for partition in store.gaps() {
+        if cx.network.topology.is_replica(partition)
+            && !store.is_founded(partition)
+            && !known.contains(&partition)
+            && tracking.caught_up_without(partition, &removed, &view).is_some_and(is_passed)
+        {
+            closed.push(GapClosed { partition, is_void: true });
+        }
     }
 }
 

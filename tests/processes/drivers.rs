@@ -61,12 +61,16 @@ fn append(value: Option<&[u8]>) -> Option<Vec<u8>> {
     Some([value.unwrap_or_default(), b"+"].concat())
 }
 
+/// A key that is long enough for the relay to recognize it in a request.
+const UPDATED_KEY: &[u8] = b"updated key";
+
 /// Forwards connections to a node, and records what clients send.
 #[derive(Default)]
 struct Relay {
     requests: Mutex<Vec<Vec<u8>>>,
     closed_by_clients: AtomicUsize,
-    /// Close the connection instead of forwarding the next reply.
+    /// Close the connection instead of forwarding the reply to the next request for
+    /// [`UPDATED_KEY`]. The driver also sends requests of its own, such as pings.
     loses_reply: AtomicBool,
 }
 
@@ -87,11 +91,12 @@ impl Relay {
     }
 
     fn serve(&self, mut client: &TcpStream, mut node: &TcpStream) {
+        let drops_next_reply = &AtomicBool::new(false);
         thread::scope(|scope| {
             scope.spawn(move || {
                 let mut bytes = [0; 4096];
                 while let Ok(size @ 1..) = node.read(&mut bytes)
-                    && !self.loses_reply.swap(false, Ordering::SeqCst)
+                    && !drops_next_reply.load(Ordering::SeqCst)
                     && client.write_all(&bytes[..size]).is_ok()
                 {}
                 let _ = client.shutdown(Shutdown::Both);
@@ -100,6 +105,11 @@ impl Relay {
             let mut bytes = [0; 4096];
             while let Ok(size @ 1..) = client.read(&mut bytes) {
                 self.requests.lock().unwrap().push(bytes[..size].to_vec());
+                if bytes[..size].windows(UPDATED_KEY.len()).any(|part| part == UPDATED_KEY)
+                    && self.loses_reply.swap(false, Ordering::SeqCst)
+                {
+                    drops_next_reply.store(true, Ordering::SeqCst);
+                }
                 let _ = node.write_all(&bytes[..size]);
             }
             self.closed_by_clients.fetch_add(1, Ordering::SeqCst);
@@ -288,7 +298,7 @@ fn update_is_not_applied_twice_after_a_lost_reply() {
         // The first update is conditional on absence, the second on a version.
         for length in 1..=2 {
             let mut calls = 0;
-            let updated = keys.update(b"n", |value| {
+            let updated = keys.update(UPDATED_KEY, |value| {
                 calls += 1;
                 relay.loses_reply.store(calls == 1, Ordering::SeqCst);
                 append(value)
@@ -297,7 +307,8 @@ fn update_is_not_applied_twice_after_a_lost_reply() {
                 "linearizable" => assert_eq!(updated.unwrap().unwrap().len(), length),
                 _ => assert_eq!(updated.unwrap_err().class(), Class::MayBeApplied),
             }
-            assert_eq!((calls, keys.get(b"n").unwrap().unwrap().len()), (1, length), "{mode}");
+            let stored = keys.get(UPDATED_KEY).unwrap().unwrap();
+            assert_eq!((calls, stored.len()), (1, length), "{mode}");
         }
     }
 }

@@ -14,7 +14,7 @@ use annulus_engine::model::PlacementGroup;
 
 use crate::metadata::namespaces::{Mode, Refusal, Schema};
 
-/// Part of the refusal of [`check_removal`].
+/// Part of the refusal of `check_removal`.
 pub const MAY_REVERT: &str = "could revert to older values";
 
 /// The placement groups that contain a linearizable namespace.

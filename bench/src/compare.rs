@@ -252,7 +252,12 @@ fn compare(command: &CompareCommand) -> Result<Comparison, Failed> {
         print_message(&format!("cannot remove {}: {error}", dir.display()));
     }
     let (servers, workloads) = measured?;
-    Ok(Comparison { conditions: command.conditions(), warnings, servers, workloads })
+    let mut conditions = command.conditions();
+    if let Some(backend) = &servers[0].backend {
+        conditions.push(format!("I/O back end of Annulus: {}.", backend.server_io));
+        warnings.extend(backend.server_io_reason.is_some().then(|| backend.to_string()));
+    }
+    Ok(Comparison { conditions, warnings, servers, workloads })
 }
 
 #[cfg(feature = "uring")]

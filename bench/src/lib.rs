@@ -2,6 +2,7 @@
 
 mod accuracy;
 pub mod annulus;
+mod backend;
 #[cfg(feature = "uring")]
 mod bare;
 pub mod cli;

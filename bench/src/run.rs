@@ -7,7 +7,6 @@
 //! Invariant: stdout has only the result; messages go to stderr.
 
 mod args;
-mod backend;
 pub(crate) mod sweep;
 mod table;
 
@@ -28,6 +27,7 @@ use signal_hook::consts::SIGINT;
 
 use crate::accuracy::{Accuracy, CoreTimes, Delays, Waiting, Warning};
 use crate::annulus::{Levels, Plan, Route, discover, login};
+use crate::backend::Backend;
 use crate::expiry::Expiries;
 use crate::items::{ItemLayout, SortedSets};
 use crate::keys::Stripe;
@@ -44,7 +44,6 @@ use crate::verify::{VALUE_SIZE_MIN, VersionLog};
 pub use args::{Cores, RunArgs, Workload};
 pub(crate) use args::{RunCommand, parse_cores};
 use args::{check, threads};
-use backend::Backend;
 use table::table;
 
 /// Minimum number of outstanding requests per connection while keys are preloaded.

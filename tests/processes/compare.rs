@@ -34,6 +34,9 @@ fn compare_reports_every_server_and_removes_only_its_own_files() {
 
     let read = |name: &str| fs::read_to_string(dir.path().join(name)).expect("a file");
     assert!(read("page.html").contains("--memory 256MiB"));
+    let backend = details[0]["server_io"].as_str().expect("a back end");
+    assert!(["uring", "threads"].contains(&backend), "{backend}");
+    assert!(read("page.html").contains(&format!("back end of Annulus: {backend}.")));
     assert!(read("chart.svg").contains(">annulus<") && !read("chart.svg").contains("baseline"));
     assert_eq!(read("annulus/mine"), "kept");
     assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 3);

@@ -24,6 +24,7 @@ pub(super) fn json(comparison: &Comparison) -> String {
             "server": server.name,
             "version": server.version,
             "command": server.command,
+            "server_io": server.backend.as_ref().map(|backend| backend.server_io),
             "rounds": entry.rounds,
             "limits": entry.limits,
             "memory_bytes": entry.memory_bytes,

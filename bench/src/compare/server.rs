@@ -16,6 +16,7 @@ use core_affinity::CoreId;
 
 use super::page_cache::PageCache;
 use super::{MIB, file_error, words};
+use crate::backend::Backend;
 use crate::page::comparison::ServerInfo;
 use crate::run::{Failed, is_interrupted, now, shell_line};
 use crate::terminal::print_message;
@@ -308,7 +309,9 @@ impl Server {
     pub(super) fn info(&self) -> ServerInfo {
         let Program { name, kind, version, .. } = &self.program;
         let (version, command) = (version.clone(), self.command_line.clone());
-        ServerInfo { name, keeps: kind.keeps, version, command }
+        let address = format!("127.0.0.1:{}", self.settings.port);
+        let backend = (kind.program == ANNULUS.program).then(|| Backend::ask(&[address], None));
+        ServerInfo { name, keeps: kind.keeps, version, command, backend }
     }
 
     /// The flags of `run` that address and measure this server.

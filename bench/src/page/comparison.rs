@@ -8,6 +8,7 @@ use std::fmt::Write as _;
 use super::chart::{Chart, Metric, grouped};
 use super::plot::{escape, time};
 use super::{Run, STYLE, cpu, latency_by_percentile};
+use crate::backend::Backend;
 use crate::limits::Multiple;
 use crate::report::Summary;
 
@@ -37,6 +38,8 @@ pub(crate) struct ServerInfo {
     pub(crate) keeps: &'static str,
     pub(crate) version: String,
     pub(crate) command: String,
+    /// The I/O back end, if the server is a build of Annulus.
+    pub(crate) backend: Option<Backend>,
 }
 
 /// The results of one workload.
@@ -198,7 +201,7 @@ impl Comparison {
             let _ =
                 write!(page, "<p>{host}; {began}; annulus-bench {}</p>", env!("CARGO_PKG_VERSION"));
         }
-        for ServerInfo { name, keeps, version, command } in &self.servers {
+        for ServerInfo { name, keeps, version, command, .. } in &self.servers {
             let _ = write!(
                 page,
                 "<p><strong>{name}</strong>: {}. After a power failure, it keeps {keeps}.<br><code>{}</code></p>",

@@ -13,17 +13,17 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The I/O back end of a cluster.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Backend {
+pub(crate) struct Backend {
     /// `threads` if any node uses them; otherwise `uring`, or `unknown` if the status cannot be read.
-    server_io: &'static str,
+    pub(crate) server_io: &'static str,
     /// Why the back end is not `uring`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    server_io_reason: Option<String>,
+    pub(crate) server_io_reason: Option<String>,
 }
 
 impl Backend {
     /// Reads it from the status of the cluster.
-    pub(super) fn ask(addresses: &[String], tls: Option<Tls>) -> Backend {
+    pub(crate) fn ask(addresses: &[String], tls: Option<Tls>) -> Backend {
         let access = Access { tls, login: login().ok().flatten() };
         let client = BlockingClient::connect_with(ClientOptions::new(addresses), access);
         match client.and_then(|client| client.admin("status", "{}", Some(TIMEOUT))) {

@@ -72,6 +72,8 @@ use crate::history::{History, Mark, Mode, Rules};
 use crate::network::{Network, ShardAddress};
 use crate::store::tiny_options;
 
+/// A disk with this capacity refuses new data, and still has room for deletes.
+pub const FULL_DISK_BYTES: u64 = 64 << 20;
 /// Time for the final reads, in nanoseconds.
 const AUDIT_NANOS: u64 = 120_000_000_000;
 
@@ -161,6 +163,7 @@ impl SimCluster {
             ..tiny_options()
         };
         engine.log.durability = options.durability;
+        (engine.space.pace_below, engine.space.refuse_below) = (FULL_DISK_BYTES, FULL_DISK_BYTES);
         engine.replicated = true;
         engine.alone = options.nodes + options.spares == 1;
         let first = Rc::new(schema(options, engine.partition_bits));
@@ -476,7 +479,13 @@ impl SimCluster {
             self.streams.closed_by_client(now, key, route.address);
         }
         self.audit_feeds();
-        if ended { Ok(()) } else { Err("final reads were not answered".to_owned()) }
+        if ended {
+            return Ok(());
+        }
+        let incomplete = self.incomplete_nodes();
+        Err(format!(
+            "final reads were not answered; nodes with incomplete replicas: {incomplete:?}"
+        ))
     }
 
     /// When all operations that began on a slow disk have ended: until then a write with an unknown

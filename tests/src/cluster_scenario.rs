@@ -107,6 +107,7 @@ impl ClusterScenario {
         }
         for chapter in 0..self.chapters {
             if chapter > 0 {
+                self.await_complete_replicas(cluster)?;
                 if self.loses_machines {
                     self.lose_a_machine(&mut rng, cluster)?;
                 }
@@ -171,6 +172,20 @@ impl ClusterScenario {
             restores: cluster.restores(),
         };
         Ok(stats)
+    }
+
+    /// Waits until replaced disks have caught up, as an operator does before replacing the next one. Registers that lose
+    /// a second replica earlier stay unavailable by design.
+    fn await_complete_replicas(&self, cluster: &mut SimCluster) -> Result<(), String> {
+        let until = cluster.now().after_nanos(HEALING_NANOS);
+        while self.has_registers() && !cluster.incomplete_nodes().is_empty() {
+            if cluster.now() >= until {
+                let what = format!("nodes {:?} stay incomplete", cluster.incomplete_nodes());
+                return Err(self.report(cluster, &what, &cluster.violations()));
+            }
+            cluster.drive(500 * MS);
+        }
+        Ok(())
     }
 
     /// Loses a machine for good and replaces it by another while clients work.

@@ -148,6 +148,17 @@ impl SimCluster {
             .collect()
     }
 
+    /// The running members that have lost their disks and not yet caught up in every partition.
+    #[must_use]
+    pub fn incomplete_nodes(&self) -> Vec<u32> {
+        let is_incomplete = |node: &u32| {
+            let hosts = self.nodes[*node as usize].hosts.iter();
+            let mut shards = hosts.filter_map(|host| host.shard());
+            shards.any(|shard| shard.gaps().into_iter().any(|it| !shard.is_founded(it)))
+        };
+        self.member_numbers().into_iter().filter(is_incomplete).collect()
+    }
+
     /// The namespaces as stored on each running node.
     #[must_use]
     pub fn schemas(&self) -> Vec<Rc<Schema>> {

@@ -1,5 +1,6 @@
 //! Complete nodes in simulated clusters, for a fixed set of seeds; see `cluster_scenario.rs`.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use annulus_cluster::rebalance::plan::Rules;
@@ -7,8 +8,11 @@ use annulus_engine::options::Durability;
 use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_net::wire::status::Status;
 use annulus_tests::calls::{CallMix, Target};
-use annulus_tests::cluster::{ClusterOptions, FEW, LWW, REGISTERS, SIBLINGS, SimCluster};
+use annulus_tests::cluster::{
+    ClusterOptions, FEW, FULL_DISK_BYTES, LWW, REGISTERS, SIBLINGS, SimCluster,
+};
 use annulus_tests::cluster_scenario::{ClusterScenario, ScenarioStats};
+use annulus_tests::history::Call;
 use annulus_tests::network::{NetworkConditions, ShardAddress};
 
 /// Runs the scenarios of these seeds, all of which must pass.
@@ -90,6 +94,37 @@ fn registers_are_linearizable_with_periodic_durability() {
     let stats = run_seeds(0..20, ClusterScenario::draw_periodic_registers);
     let answered: u64 = stats.iter().map(|it| it.answered).sum();
     assert!(answered > 3_000, "{answered}");
+}
+
+#[test]
+fn full_disks_refuse_puts_of_registers_and_accept_deletes() {
+    let mut options = ClusterScenario::draw_registers(1).options;
+    let target = Target { namespace: REGISTERS, keys: 12, weights: [0, 4, 1, 0, 0], ttl_one_in: 0 };
+    (options.mix.targets, options.mix.levels) = (vec![target], vec![Level::Default]);
+    let plain = ClusterOptions::plain(1, 3, options.mix);
+    let mut cluster =
+        SimCluster::new(&ClusterOptions { clients: 4, pause_max: 40_000_000, ..plain });
+    (0..3).for_each(|node| cluster.start(node));
+    cluster.drive(5_000_000_000);
+    cluster.quiet();
+    cluster.drive(1_000_000_000);
+    (0..3).for_each(|node| cluster.disk(node, 0).set_capacity(FULL_DISK_BYTES));
+    cluster.drive(3_000_000_000);
+    let (began, before) = (cluster.now().0, cluster.answers().clone());
+    cluster.resume_clients();
+    cluster.drive(2_000_000_000);
+    let count =
+        |answers: &BTreeMap<Status, u64>, status| answers.get(&status).copied().unwrap_or(0);
+    let since = |status| count(cluster.answers(), status) - count(&before, status);
+    assert!(since(Status::FULL) > 10 && since(Status::UNAVAILABLE) == 0, "{:?}", cluster.answers());
+    let (_, history) = cluster.histories().find(|(id, _)| *id == REGISTERS).unwrap();
+    let events = history.events.iter().filter(|it| it.invoked > began);
+    let (deletes, puts): (Vec<_>, Vec<_>) =
+        events.partition(|it| matches!(it.call, Call::Delete { .. }));
+    assert!(puts.iter().all(|it| it.receipt().is_none()));
+    let applied = deletes.iter().filter(|it| it.receipt().is_some()).count();
+    // The last call of each client may still be in progress.
+    assert!(applied > 10 && applied + 4 >= deletes.len(), "{applied} of {}", deletes.len());
 }
 
 #[test]

@@ -50,6 +50,15 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// # Errors
     /// As [`Shard::merge_in`].
     pub fn merge_again(&self, record: &RecordRef<'_>, wall: WallMicros) -> Result<Lsn> {
+        self.merge_as(record.kind, record, wall)
+    }
+
+    /// As [`Shard::merge_again`], but a full disk or memory treats the record as one of `kind`. A
+    /// linearizable key stores some deletes as short puts, which must be accepted like any delete.
+    ///
+    /// # Errors
+    /// As [`Shard::merge_in`].
+    pub fn merge_as(&self, kind: Kind, record: &RecordRef<'_>, wall: WallMicros) -> Result<Lsn> {
         if record.kind == Kind::Siblings || record.dot.sequence == 0 {
             return Err(Error::Invalid {
                 what: "expected the record of a single write".to_owned(),
@@ -60,7 +69,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 what: format!("a value of {} bytes exceeds the maximum size", record.value.len()),
             });
         }
-        self.admit(record.key, record.value.len(), record.kind == Kind::Put)?;
+        self.admit(record.key, record.value.len(), kind == Kind::Put)?;
         self.clock_observe(record.timestamp, wall)?;
         let incarnation = self.state.incarnation_of(record.token);
         let lsn = self.append(&RecordRef { incarnation, ..*record }, false)?;
@@ -233,7 +242,13 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         if self.with_seen(partition, |seen| seen.of(own).base() < end) {
             let mut void = SeenSet::new();
             void.void_up_to(own, end, stamp);
-            self.adopt_seen(partition, &void)?;
+            let was_founded = self.is_founded(partition);
+            let lsn = self.adopt_seen(partition, &void)?;
+            // The replica now reports that it is complete, and an operator may replace the next
+            // disk. If a crash undid this record, the partition would then have lost its majority.
+            if !was_founded {
+                self.state.log.sync_soon(lsn);
+            }
             if self
                 .with_seen(partition, |seen| seen.of(own).first().is_none_or(|first| first > end))
             {

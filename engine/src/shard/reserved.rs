@@ -12,7 +12,7 @@ use super::{Shard, ShardState};
 use crate::disk::Disk;
 use crate::log::Lsn;
 use crate::model::{
-    Dot, NamespaceId, PartitionId, Record, RecordRef, Timestamp, Token, WallMicros,
+    Dot, Kind, NamespaceId, PartitionId, Record, RecordRef, Timestamp, Token, WallMicros,
 };
 use crate::replicas::set_of;
 use crate::runtime::Runtime;
@@ -109,7 +109,20 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// # Errors
     /// As [`Shard::merge_again`]. State: unchanged, the version is still reserved.
     pub fn apply_reserved(&self, record: &RecordRef<'_>, wall: WallMicros) -> Result<Lsn> {
-        let lsn = self.merge_again(record, wall)?;
+        self.apply_reserved_as(record.kind, record, wall)
+    }
+
+    /// As [`Shard::apply_reserved`], with the `kind` of [`Shard::merge_as`].
+    ///
+    /// # Errors
+    /// As [`Shard::apply_reserved`].
+    pub fn apply_reserved_as(
+        &self,
+        kind: Kind,
+        record: &RecordRef<'_>,
+        wall: WallMicros,
+    ) -> Result<Lsn> {
+        let lsn = self.merge_as(kind, record, wall)?;
         self.state.reserved.borrow_mut().end(record.timestamp, ReservationState::Ends(lsn));
         Ok(lsn)
     }

@@ -90,6 +90,8 @@ struct Operation {
     /// Its key in `timers`.
     due: Instant,
     trace: Option<Box<Trace>>,
+    /// The error message, if this shard had no space for the proposed record.
+    disk_full: Option<String>,
 }
 
 impl Operation {

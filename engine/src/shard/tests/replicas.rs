@@ -150,6 +150,21 @@ fn put_sibling(world: &World, shard: &TestShard, value: &'static [u8], context: 
 }
 
 #[test]
+fn completion_of_a_new_replica_is_synced_without_waiting_for_the_window() {
+    let mut world = replicated();
+    world.options.log.durability = Durability::Periodic { window_ms: 1_000 };
+    let identity = Identity { created: WallMicros(5_000_000), ..world.identity() };
+    let (disk, runtime) = (world.disk.clone(), world.executor.runtime());
+    let opening =
+        Shard::open(disk, runtime.clone(), Path::new(DIR), &identity, world.options, None);
+    let shard = world.run(opening).expect("opens");
+    assert!(!shard.is_founded(PartitionId(0)));
+    shard.declare_own_void(PartitionId(0)).expect("taken");
+    world.run(runtime.sleep_until(runtime.now().after_nanos(100_000_000)));
+    assert!(shard.is_founded(PartitionId(0)) && shard.durable() >= shard.appended());
+}
+
+#[test]
 fn dropped_partition_hides_no_gap_of_another() {
     let world = replicated();
     let identity = Identity { created: WallMicros(5_000_000), ..world.identity() };

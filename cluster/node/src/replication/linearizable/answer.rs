@@ -78,6 +78,10 @@ pub(super) fn answer<D: Disk, R: Runtime>(
             clients.answer(cx, origin, &Answer::ConditionFalse(info));
         }
         Ended::NotStarted { answered, is_late } => {
+            if let Some(what) = &operation.disk_full {
+                let failure = Failure::new(Status::FULL, what);
+                return clients.answer(cx, origin, &Answer::Failure(failure));
+            }
             let when = if is_late { " in time" } else { "" };
             let what = format!(
                 "{answered} replicas of the key answered{when}; a majority is required, and nothing \

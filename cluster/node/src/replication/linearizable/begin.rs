@@ -148,6 +148,7 @@ impl Keys {
             began: now,
             due: deadline,
             trace: Trace::wanted(flags, now),
+            disk_full: None,
         };
         self.timers.insert((deadline, id));
         let replaced = self.operations.insert(id, operation);

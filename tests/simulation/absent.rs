@@ -13,6 +13,11 @@ const AFTER: u64 = 10 * SECOND;
 
 /// A running cluster with a few clients.
 fn started(seed: u64, nodes: u32) -> SimCluster {
+    started_with(seed, nodes, 0)
+}
+
+/// The same with this many replicas in a second data centre, which has the nodes with odd numbers.
+fn started_with(seed: u64, nodes: u32, replicas_far: u8) -> SimCluster {
     let target = Target { namespace: LWW, keys: 12, weights: [1; 5], ttl_one_in: 0 };
     let mix = CallMix {
         targets: vec![target],
@@ -29,6 +34,7 @@ fn started(seed: u64, nodes: u32) -> SimCluster {
         shards: 2,
         clients: 2,
         room_bytes_max: 1 << 30,
+        replicas_far,
         ..ClusterOptions::plain(seed, nodes, mix)
     });
     (0..nodes).for_each(|node| cluster.start(node));
@@ -69,6 +75,18 @@ fn node_down_for_long_is_replaced_without_data_loss() {
         cluster.drive(4 * AFTER);
         assert_eq!(cluster.member_numbers(), [1, 3, 4]);
     }
+}
+
+#[test]
+fn last_node_of_a_data_centre_with_replicas_is_not_removed() {
+    let mut cluster = started_with(1, 5, 1);
+    cluster.quiet();
+    cluster.crash(1);
+    wait(&mut cluster, 90, |it| is_settled_with(it, &[0, 2, 3, 4]));
+    let map = cluster.map();
+    cluster.crash(3);
+    cluster.drive(4 * AFTER);
+    assert!(cluster.map() == map, "{}", cluster.describe_moves());
 }
 
 /// A node is stopped after an operator announced a planned downtime. The coordinator restarts in

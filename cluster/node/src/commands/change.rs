@@ -385,12 +385,8 @@ impl SchemaChange {
             self,
             SchemaChange::Leave(_) | SchemaChange::Replace(_) | SchemaChange::Place(_)
         );
-        if let Some((dc, namespace)) = schema.missing_data_centre(&map).filter(|_| is_going) {
-            let why = format!(
-                "this is the last node in `{dc}`, where namespace `{namespace}` has replicas: add another node \
-                 there first, or choose other data centres with `annulus ns set {namespace} --dc`"
-            );
-            return Err(Refusal::State(why));
+        if is_going {
+            check_data_centres(schema, &map)?;
         }
         let mut changed = schema.clone();
         if map != *known {
@@ -403,6 +399,15 @@ impl SchemaChange {
         let is_changed = changed != *schema;
         Ok(NsOutcome { changed: is_changed.then_some(changed), reply })
     }
+}
+
+/// Refuses a `map` from which the last node of a data centre with replicas was removed.
+pub(crate) fn check_data_centres(schema: &Schema, map: &ClusterMap) -> Result<(), Refusal> {
+    let Some((dc, namespace)) = schema.missing_data_centre(map) else { return Ok(()) };
+    Err(Refusal::State(format!(
+        "this is the last node in `{dc}`, where namespace `{namespace}` has replicas: add another node \
+         there first, or choose other data centres with `annulus ns set {namespace} --dc`"
+    )))
 }
 
 /// Raises the level in a copy of the schema.

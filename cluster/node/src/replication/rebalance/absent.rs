@@ -21,7 +21,7 @@ use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::request::{Admin, Outgoing};
 use annulus_net::wire::status::Status;
 
-use crate::commands::change::SchemaChange;
+use crate::commands::change::{SchemaChange, check_data_centres};
 use crate::commands::error::AdminError;
 use crate::commands::loss::check_removal;
 use crate::context::answer::Origin;
@@ -285,6 +285,7 @@ impl Absent {
             let given_up = give_up(node, map, topology, is_alive)
                 .map_err(|why| why.to_string())
                 .and_then(|next| {
+                    check_data_centres(&cx.schema, &next).map_err(|why| why.to_string())?;
                     let incomplete = conditions::incomplete_members(cx, gossip);
                     check_removal(&cx.schema, topology, &[node.0], &incomplete)
                         .map_err(|why| why.to_string())?;

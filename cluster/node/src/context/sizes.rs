@@ -4,9 +4,10 @@
 //! For storage quotas, the shard also scales what it finds in its replicas up to all partitions. The sum over the shards
 //! of one node then estimates the size of the namespace in the whole cluster.
 //!
-//! Invariants: counting takes at most one part in [`PAUSE_FACTOR`] of the time, except while a
-//! namespace has a storage quota, and nothing while nothing is written or expires. The sample of a node does not grow beyond that of [`FULL_SAMPLES_MAX`] shards. Records are counted as they
-//! pass, so the only memory is that of an ordinary scan, which is part of the shard's budget.
+//! Invariants: counting takes at most one part in [`PAUSE_FACTOR`] of the time or one count per [`PAUSE_NANOS_MAX`],
+//! except while a namespace has a storage quota, and nothing while nothing is written or expires. The sample of a node
+//! does not grow beyond that of [`FULL_SAMPLES_MAX`] shards. Records are counted as they pass, so the only memory is
+//! that of an ordinary scan, which is part of the shard's budget.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -40,7 +41,9 @@ const SAMPLE_RANGES: u64 = 8;
 const PAUSE_NANOS: u64 = 5_000_000_000;
 /// A pause is this many times as long as the count before it.
 const PAUSE_FACTOR: u64 = 500;
-/// The same two while a namespace has a storage quota, which is exceeded by what is written between two counts.
+/// The longest pause. A count on a busy shard mostly waits, and must not leave the sizes outdated for minutes.
+const PAUSE_NANOS_MAX: u64 = 30_000_000_000;
+/// The shortest pause and the factor while a namespace has a storage quota, which is exceeded by what is written between two counts.
 const QUOTA_PAUSE_NANOS: u64 = 500_000_000;
 const QUOTA_PAUSE_FACTOR: u64 = 100;
 /// The longest pause then, so that one stalled count does not suspend the quota.
@@ -130,7 +133,7 @@ fn pause_nanos<D: Disk, R: Runtime>(cx: &Context<D, R>, count_nanos: u64) -> u64
         true => count_nanos
             .saturating_mul(QUOTA_PAUSE_FACTOR)
             .clamp(QUOTA_PAUSE_NANOS, QUOTA_PAUSE_NANOS_MAX),
-        false => count_nanos.saturating_mul(PAUSE_FACTOR).max(PAUSE_NANOS),
+        false => count_nanos.saturating_mul(PAUSE_FACTOR).clamp(PAUSE_NANOS, PAUSE_NANOS_MAX),
     }
 }
 

@@ -114,7 +114,8 @@ impl Demand {
         // More nodes have more cache, and read less from disk.
         let nodes = |nodes: f64| {
             let misses = (1.0 - nodes * machine.memory * CACHE / stored.max(1.0)).clamp(0.0, 1.0);
-            let from_disk = self.reads * misses;
+            // At `quorum`, the replicas that only return a digest read the record too.
+            let from_disk = self.reads * misses * ((self.copies / 2.0).floor() + 1.0);
             let cpu = self.reads * by_depth(READ_CPU)
                 + self.writes * by_depth(WRITE_CPU) * self.copies / 3.0
                 + from_disk * DISK_READ_CPU;
@@ -235,7 +236,7 @@ mod tests {
         let nodes = |resource| needs.iter().find(|it| it.resource == resource).unwrap().nodes;
         assert_eq!((needs[0].resource, needs[0].nodes), ("memory for filters and indexes", 33));
         let others = ["disk space", "cores", "disk reads", "disk writes", "network"].map(nodes);
-        assert_eq!(others, [15, 13, 13, 10, 8]);
+        assert_eq!(others, [15, 17, 26, 10, 8]);
     }
 
     #[test]

@@ -35,6 +35,7 @@ mod resident;
 mod sample;
 pub mod scan;
 mod sectors;
+mod separators;
 pub mod table;
 #[cfg(test)]
 pub(crate) mod testing;

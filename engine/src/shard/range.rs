@@ -10,7 +10,7 @@
 
 mod cursor;
 
-use std::cmp::Ordering;
+use std::cmp::{Ordering, Reverse};
 
 use cursor::Cursor;
 use smallvec::SmallVec;
@@ -84,6 +84,17 @@ enum Source<'a, F> {
     Table(&'a Cursor<F>),
 }
 
+/// The next record of a source.
+struct Head<'a, F> {
+    record: RecordRef<'a>,
+    source: Source<'a, F>,
+    /// 0 for the newest source, which wins among equal versions.
+    age: usize,
+}
+
+/// The sources that have a record, sorted by [`merge_order`].
+type Heads<'a, F> = SmallVec<[Head<'a, F>; 8]>;
+
 impl<D: Disk, R: Runtime> Shard<D, R> {
     /// Passes the items of a range to `visit`, including tombstones and expired ones, until it
     /// returns false or the page has reached its limit of work. Returns the last key that was
@@ -141,14 +152,12 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let memtables =
             memory.newest_first().map(|it| it.items(token, namespace, range, direction));
         let sources = memtables.map(Source::Memtable).chain(cursors.iter().map(Source::Table));
-        // The newest source first, so that it wins among equal versions.
-        let mut heads: SmallVec<[_; 8]> =
-            sources.filter_map(|mut source| Some((source.first()?, source))).collect();
+        let head =
+            |(age, mut source)| Some(Head { record: Source::first(&mut source)?, source, age });
+        let mut heads: Heads<'_, _> = sources.enumerate().filter_map(head).collect();
+        heads.sort_unstable_by(|a, b| merge_order(a, b, direction));
         let (pause, last) = loop {
-            let records = heads.iter().map(|(record, _)| record);
-            let Some(&record) = records.min_by(|a, b| merge_order(a, b, direction)) else {
-                return Pause::End(None);
-            };
+            let Some(&Head { record, .. }) = heads.first() else { return Pause::End(None) };
             debug_assert!(range.contains(record.key) && record.namespace == namespace);
             page.examined_items += 1;
             page.examined_bytes += record.key.len() + record.value.len();
@@ -158,15 +167,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             {
                 return Pause::End(Some(record.key.to_vec()));
             }
-            let mut needs_block = false;
-            heads.retain(|(head, source)| {
-                if head.key != record.key {
-                    return true;
-                }
-                let next = source.next();
-                needs_block |= matches!(source, Source::Table(cursor) if cursor.needs_block());
-                next.inspect(|next| *head = *next).is_some()
-            });
+            let needs_block = pass_first_key(&mut heads, direction);
             if page.examined_items.is_multiple_of(ITEMS_PER_YIELD) {
                 break (Pause::Yield, SmallVec::<[u8; 128]>::from_slice(record.key));
             }
@@ -196,10 +197,39 @@ impl<'a, F: File> Source<'a, F> {
     }
 }
 
+/// Advances every source that has the key of the first head. Returns whether one of them needs its next block.
+///
+/// Most consecutive items come from the same source, and then cost one comparison.
+#[inline]
+fn pass_first_key<F: File>(heads: &mut Heads<'_, F>, direction: Direction) -> bool {
+    let (key, mut needs_block) = (heads[0].record.key, false);
+    loop {
+        let next = heads[0].source.next();
+        needs_block |= matches!(heads[0].source, Source::Table(cursor) if cursor.needs_block());
+        if let Some(next) = next {
+            heads[0].record = next;
+            let is_earlier =
+                |other: &&Head<'_, F>| merge_order(other, &heads[0], direction).is_lt();
+            let earlier = heads[1..].iter().take_while(is_earlier).count();
+            if earlier == 0 {
+                return needs_block;
+            }
+            heads[..=earlier].rotate_left(1);
+        } else {
+            heads.remove(0);
+        }
+        if heads.first().is_none_or(|head| head.record.key != key) {
+            return needs_block;
+        }
+    }
+}
+
 /// Orders the items of a group in the direction of the read, and the versions of an item from newest to oldest.
 #[inline]
-fn merge_order(a: &RecordRef<'_>, b: &RecordRef<'_>, direction: Direction) -> Ordering {
-    let rank = |record: &RecordRef<'_>| (record.incarnation, record.version());
-    let by_key = if direction == Direction::Forward { a.key.cmp(b.key) } else { b.key.cmp(a.key) };
+fn merge_order<F>(a: &Head<'_, F>, b: &Head<'_, F>, direction: Direction) -> Ordering {
+    let rank =
+        |head: &Head<'_, F>| (head.record.incarnation, head.record.version(), Reverse(head.age));
+    let by_key = a.record.key.cmp(b.record.key);
+    let by_key = if direction == Direction::Forward { by_key } else { by_key.reverse() };
     by_key.then_with(|| rank(b).cmp(&rank(a)))
 }

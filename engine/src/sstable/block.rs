@@ -317,6 +317,13 @@ impl Block {
         prefetch::all(&self.payload()[..(self.count * COLUMNS).min(PREFETCHED_COLUMNS_MAX)]);
     }
 
+    /// Prefetches the records of a short block, for a read that visits many of them.
+    #[inline]
+    pub(crate) fn prefetch_all(&self) {
+        let payload = self.payload();
+        prefetch::all(&payload[..payload.len().min(PREFETCHED_SIZE_MAX)]);
+    }
+
     /// Prefetches the token's record. Waits for the columns unless they were prefetched.
     #[inline]
     pub(crate) fn prefetch_record(&self, token: Token) {

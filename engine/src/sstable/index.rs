@@ -14,20 +14,13 @@ use super::format::{
     BLOCK_UNIT, BLOCKS_MAX, BlockHandle, IndexHeader, Invalid, RAW_LEN_MAX, SECTOR, SeparatorEntry,
     seal_section, verify_section,
 };
+use super::separators::Separators;
 use crate::model::{NamespaceId, Token, TokenRange};
 use crate::prefetch;
 
 /// [`BLOCK_UNIT`] in the type of a block's length.
 const UNIT: u32 = 16;
 const _: () = assert!(UNIT as usize == BLOCK_UNIT);
-
-/// A block that begins inside a run of one token, and its separating key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Separator {
-    block: u32,
-    namespace: NamespaceId,
-    key: Box<[u8]>,
-}
 
 /// A block: its first token and first unit. Stored together, so that a lookup gets both from one
 /// cache line; in three words, to avoid padding.
@@ -53,7 +46,7 @@ pub struct TokenIndex {
     /// The blocks, in order, and one entry after the last for its end. Equal first tokens are a run
     /// across blocks.
     entries: Box<[Entry]>,
-    separators: Box<[Separator]>,
+    separators: Separators,
     last_token: Token,
     directory: Directory,
 }
@@ -162,19 +155,8 @@ impl TokenIndex {
         namespace: NamespaceId,
         key: &[u8],
     ) -> usize {
-        let starts_run = |separator: &Separator| self.entries[separator.block as usize].token();
-        let first = self.separators.partition_point(|separator| starts_run(separator) < token.0);
-        let run = &self.separators[first..];
-        let run = &run[..run.partition_point(|separator| starts_run(separator) == token.0)];
-        let Some(head) = run.first() else { return last };
-        let passed = run.partition_point(|separator| {
-            separator.namespace.cmp(&namespace).then_with(|| separator.key[..].cmp(key)).is_le()
-        });
-        // Before the first separator: the block where the run begins.
-        match passed.checked_sub(1) {
-            Some(passed) => run[passed].block as usize,
-            None => head.block as usize - 1,
-        }
+        let first = token.0.checked_sub(1).map_or(0, |before| self.blocks_up_to(Token(before)));
+        self.separators.locate(first..last + 1, namespace, key).unwrap_or(last)
     }
 
     /// Number of blocks.
@@ -270,9 +252,9 @@ impl TokenIndex {
     /// Bytes of memory.
     #[must_use]
     pub fn size(&self) -> usize {
-        let separators: usize =
-            self.separators.iter().map(|entry| entry.key.len() + size_of::<Separator>()).sum();
-        self.entries.len() * size_of::<Entry>() + self.directory.starts.len() * 4 + separators
+        self.entries.len() * size_of::<Entry>()
+            + self.directory.starts.len() * 4
+            + self.separators.size()
     }
 
     /// Decodes an index section at `offset` of a table with `data_len` bytes of blocks.
@@ -314,7 +296,9 @@ impl TokenIndex {
     ) -> Result<TokenIndex, Invalid> {
         let (tokens, units) = (columns.tokens.as_chunks::<8>().0, columns.units.as_chunks::<4>().0);
         assert!(!tokens.is_empty() && units.len() == tokens.len() + 1);
-        let separators = decode_separators(columns, tokens.len())?;
+        let blocks = columns.first_block..columns.first_block + tokens.len();
+        let separators =
+            Separators::decode(columns.separators, columns.keys, blocks, columns.first_key)?;
         let tokens: Box<[u64]> = tokens.iter().map(|token| u64::from_le_bytes(*token)).collect();
         if !tokens.is_sorted() {
             return Err("the index's tokens are out of order");
@@ -334,12 +318,9 @@ impl TokenIndex {
         let firsts = || self.blocks().iter().step_by(step);
         let tokens: Vec<u64> = firsts().map(|entry| entry.token()).collect();
         let step = u32::try_from(step).expect("a page has few blocks");
-        let separators = self.separators.iter().filter(|it| it.block.is_multiple_of(step));
         TokenIndex {
             entries: firsts().chain(self.entries.last()).copied().collect(),
-            separators: separators
-                .map(|it| Separator { block: it.block / step, ..it.clone() })
-                .collect(),
+            separators: self.separators.sample(step),
             last_token: self.last_token,
             directory: Directory::new(&tokens),
         }
@@ -347,24 +328,14 @@ impl TokenIndex {
 
     /// The block, the namespace and the key of each separator, in order.
     pub(super) fn separators(&self) -> impl Iterator<Item = (usize, NamespaceId, &[u8])> {
-        self.separators.iter().map(|it| (it.block as usize, it.namespace, &*it.key))
-    }
-
-    /// The block and the key's length of each separator, in order.
-    pub(super) fn separator_sizes(&self) -> impl Iterator<Item = (usize, usize)> {
-        self.separators.iter().map(|separator| (separator.block as usize, separator.key.len()))
+        self.separators.iter()
     }
 
     /// The columns after the tokens, as in the section.
     pub(super) fn encode_positions(&self) -> Vec<u8> {
         let units: Vec<[u8; 4]> = self.entries.iter().map(|it| it.unit.to_le_bytes()).collect();
-        let (mut bytes, mut key_end) = (units.into_flattened(), 0);
-        for Separator { block, namespace, key } in &self.separators {
-            key_end += u32::try_from(key.len()).expect("decoded from 32-bit positions");
-            let entry = SeparatorEntry { block: *block, namespace: namespace.0, key_end };
-            bytes.extend_from_slice(bytemuck::bytes_of(&entry));
-        }
-        self.separators.iter().for_each(|separator| bytes.extend_from_slice(&separator.key));
+        let mut bytes = units.into_flattened();
+        self.separators.encode(&mut bytes);
         bytes
     }
 
@@ -417,30 +388,6 @@ fn take<'a>(bytes: &mut &'a [u8], len: usize) -> Result<&'a [u8], Invalid> {
     let (taken, rest) = bytes.split_at_checked(len).ok_or("the index is shorter than declared")?;
     *bytes = rest;
     Ok(taken)
-}
-
-fn decode_separators(
-    columns: &Columns<'_>,
-    block_count: usize,
-) -> Result<Box<[Separator]>, Invalid> {
-    let mut start = 0;
-    let mut separators: Vec<Separator> = Vec::new();
-    let first_block = u32::try_from(columns.first_block).expect("at most 2^31 blocks");
-    for entry in columns.separators.chunks_exact(size_of::<SeparatorEntry>()) {
-        let entry: SeparatorEntry = bytemuck::pod_read_unaligned(entry);
-        // Values below the first wrap around, and are out of range then.
-        let block = entry.block.wrapping_sub(first_block);
-        let end = entry.key_end.wrapping_sub(columns.first_key) as usize;
-        let key = columns.keys.get(start..end).ok_or("a separator's key lies outside the index")?;
-        let above = separators.last().map_or(0, |before| before.block);
-        if block <= above || block as usize >= block_count {
-            return Err("the separators are out of order");
-        }
-        let namespace = NamespaceId(entry.namespace);
-        separators.push(Separator { block, namespace, key: key.into() });
-        start = end;
-    }
-    Ok(separators.into_boxed_slice())
 }
 
 /// Collects the index while a table is written.

@@ -71,7 +71,8 @@ impl Pages {
         let block_count = index.block_count();
         let page_blocks =
             block_count.isqrt().next_power_of_two().clamp(PAGE_BLOCKS_MIN, PAGE_BLOCKS_MAX);
-        let mut separators = index.separator_sizes().peekable();
+        let mut separators =
+            index.separators().map(|(block, _, key)| (block, key.len())).peekable();
         let (mut count, mut key_end) = (0, 0);
         let mut pass = |end: usize| {
             while let Some((_, key_len)) = separators.next_if(|(block, _)| *block < end) {

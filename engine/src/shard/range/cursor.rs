@@ -12,15 +12,16 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use super::RangeRequest;
-use crate::Result;
 use crate::buffer::AlignedBuf;
+use crate::cache::BlockCache;
 use crate::disk::{Disk, File};
 use crate::model::RecordRef;
 use crate::model::items::Direction;
 use crate::runtime::Runtime;
 use crate::shard::Shard;
-use crate::sstable::{Block, BlockHandle, SHORT_BLOCK_MAX, TokenIndex};
+use crate::sstable::{Block, BlockHandle, SHORT_BLOCK_MAX, TableId, TokenIndex};
 use crate::tables::LiveTable;
+use crate::{Result, prefetch};
 
 /// Most bytes of a read of several blocks.
 const READ_SIZE_MAX: u64 = 64 << 10;
@@ -178,7 +179,20 @@ impl<F: File> Cursor<F> {
             self.next =
                 beyond(first_block + block..first_block + block + 1, index.first_token(block));
         }
-        let cached = shard.state.cache.borrow_mut().get(table.id(), index.handle(block).offset);
+        let following = match self.next {
+            Next::Block(next) if wanted > 0 => next.checked_sub(first_block),
+            _ => None,
+        };
+        let following = following.filter(|next| *next < index.block_count());
+        let cached = {
+            let cache = &mut *shard.state.cache.borrow_mut();
+            cached_block(
+                cache,
+                table.id(),
+                index.handle(block),
+                following.map(|it| index.handle(it)),
+            )
+        };
         let loaded = match cached {
             Some(loaded) => loaded,
             None => Box::pin(self.read(shard, &index, block, stop_block, wanted)).await?,
@@ -275,4 +289,17 @@ impl<F: File> Cursor<F> {
         }
         blocks
     }
+}
+
+/// Looks up a block and prefetches its records. In a large group, a page mostly waits for memory, so the lookup of the
+/// `following` block is started at the same time.
+fn cached_block(
+    cache: &mut BlockCache,
+    table: TableId,
+    handle: BlockHandle,
+    following: Option<BlockHandle>,
+) -> Option<Rc<Block>> {
+    let slots = [Some(handle), following].map(|it| cache.prefetch_slot(table, it?.offset));
+    slots.into_iter().filter_map(|slot| slot?.block()).for_each(prefetch::shared);
+    cache.get(table, handle.offset).inspect(|block| block.prefetch_all())
 }

@@ -134,6 +134,11 @@ impl<'a> Request<'a> {
         body: &'a [u8],
         context: &DecodeContext,
     ) -> Result<Request<'a>, Refusal> {
+        if opcode == Opcode::Get.request()
+            && let Some(get) = Get::decode_plain(body, context)
+        {
+            return Ok(Request::Get(get));
+        }
         match opcode {
             3..=5 => {
                 if body.get(7) != Some(&opcode) {

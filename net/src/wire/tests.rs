@@ -158,6 +158,31 @@ proptest! {
         through(Operation::Get(Get { level, primary, max_staleness_ms, ..get })).unwrap();
     }
 
+    /// Changes each byte of a valid get to every value, and also changes its length.
+    #[test]
+    fn plain_get_decoder_agrees_with_the_general_one(level in levels(), key in prop::collection::vec(any::<u8>(), 1..12)) {
+        let Operation::Get(get) = get_of(&key, OperationFlags::STRICT) else { unreachable!() };
+        let valid = encoded(&Outgoing::Operation(Operation::Get(Get { level, ..get })));
+        prop_assert!(Get::decode_plain(&valid, &CONTEXT).is_some());
+        let mut bodies: Vec<_> = (0..valid.len()).map(|cut| valid[..cut].to_vec()).collect();
+        bodies.push([&valid[..], &[0]].concat());
+        for size in [0, limits::KEY_SIZE_MAX, limits::KEY_SIZE_MAX + 1] {
+            let mut body = [&valid[..16], &vec![1; size]].concat();
+            body[10..12].copy_from_slice(&u16::try_from(size).unwrap().to_le_bytes());
+            bodies.push(body);
+        }
+        for (at, byte) in (0..16).flat_map(|at| (0..=u8::MAX).map(move |byte| (at, byte))) {
+            bodies.push([&valid[..at], &[byte], &valid[at + 1..]].concat());
+        }
+        for body in &bodies {
+            if let Some(plain) = Get::decode_plain(body, &CONTEXT) {
+                let mut reader = super::codec::Reader::new(body);
+                prop_assert_eq!(Operation::decode(&mut reader, &CONTEXT).unwrap(), Operation::Get(plain));
+                prop_assert!(reader.finish().is_ok());
+            }
+        }
+    }
+
     #[test]
     fn hashed_key_can_supply_its_token(key in prop::collection::vec(any::<u8>(), 1..40)) {
         let request = Outgoing::Operation(get_of(&key, OperationFlags::HASHED));

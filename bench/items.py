@@ -104,9 +104,11 @@ def position(options: argparse.Namespace) -> Iterator[Figure]:
             (cpu(*small), cpu(*large, "--seed", seed), cpu(*large, "--seed", seed, "--reverse"))
             for seed in range(1, options.rounds + 1)
         ]
-    first, forward, reverse = map(statistics.median, zip(*rounds))
-    yield Figure(f"CPU of a forward page over a first page ({first:.1f} us)", forward / first, 1.5)
-    yield Figure(f"CPU of a reverse page over a first page ({first:.1f} us)", reverse / first, 1.5)
+    first = statistics.median(times[0] for times in rounds)
+    for column, direction in enumerate(("forward", "reverse"), start=1):
+        # The speed of a shared host drifts, so each page is compared with the first page of its own round.
+        ratio = statistics.median(times[column] / times[0] for times in rounds)
+        yield Figure(f"CPU of a {direction} page over a first page ({first:.1f} us)", ratio, 1.5)
 
 
 def reads(options: argparse.Namespace) -> Iterator[Figure]:

@@ -93,7 +93,7 @@ async fn console() -> impl IntoResponse {
 /// The health of the cluster, the status of all nodes, and what needs an operator.
 async fn cluster(State(shared): State<Shared>) -> Result<impl IntoResponse, StatusCode> {
     let kind = [(header::CONTENT_TYPE, "application/json")];
-    // Whoever asks meanwhile waits for the same answer.
+    // Concurrent requests wait for the same response.
     let mut last = shared.cluster.lock().await;
     if let Some((_, document)) = last.as_ref().filter(|(at, _)| at.elapsed() < CLUSTER_INTERVAL) {
         return Ok((kind, document.clone()));

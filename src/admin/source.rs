@@ -98,7 +98,7 @@ pub trait Source: Send + Sync + 'static {
         None
     }
 
-    /// Whether strangers may reach the address: other hosts need TLS, and counters a login.
+    /// Whether the port is secured: other hosts must use TLS, and the metrics require a login.
     fn is_guarded(&self) -> bool {
         false
     }

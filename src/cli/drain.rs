@@ -121,8 +121,9 @@ fn announce_if_safe(server: &Server, drain: Drain) -> Result<(ClusterStatus, Val
         };
         if !may_pass || attempts == ATTEMPTS_MAX {
             return Err(Failure::negative(format!(
-                "cannot drain node {node} without losing a quorum: {blocker}. Wait until the other \
-                 nodes work again, or use --force to accept that requests fail"
+                "cannot drain node {node} without losing a quorum: {blocker}. If another node is \
+                 down or drained, wait until it works again. Otherwise add a node or replicas, or use \
+                 --force to accept that requests fail"
             )));
         }
         pause(BACKOFF * (1 + node % 7));

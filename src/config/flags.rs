@@ -291,7 +291,8 @@ options! {
     /// [default: false]
     insecure_public: bool, "ANNULUS_INSECURE_PUBLIC", "BOOL",
         [num_args = 0..=1, default_missing_value = "true", require_equals = true];
-    /// The cluster to join or create; read only at the first start. To join a cluster, use the
+    /// The cluster to join or create. It is used when the data directory is empty or, with
+    /// `cluster-secret-file`, belongs to a removed node. To join a cluster, use the
     /// output of `annulus invite`. It is a secret, so set it in the environment or the
     /// configuration file. If the cluster requires no login, the client addresses of any of its
     /// nodes also work. To create a cluster of several nodes, give every node the same list of all

@@ -408,7 +408,7 @@ impl LinkSet {
                 (self.links[index].state, self.links[index].peer == peer)
             {
                 connections.abort(id);
-                self.end(index, Ended::Network(libc::ESTALE));
+                self.end(index, Ended::Outdated);
             }
         }
         self.peers[peer].source.prefer(true);
@@ -510,7 +510,7 @@ impl LinkSet {
         for index in 0..self.links.len() {
             if let Some(id) = self.links[index].state.connection() {
                 connections.abort(id);
-                self.end(index, Ended::Network(libc::ESTALE));
+                self.end(index, Ended::Outdated);
             }
         }
     }

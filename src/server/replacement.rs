@@ -146,7 +146,7 @@ impl Replacement {
         let mut reports = state.reports.iter();
         if reports.any(|(node, it)| *it == Remembered::LostDirectory && has_schema_of(*node)) {
             self.set(&mut state, Stage::Rebuilding);
-        // `ThisDirectory` proves nothing: an earlier process may have ended before it stored what it was told.
+        // `ThisDirectory` proves nothing: an earlier process may have ended before it stored the report of a lost one.
         } else if state.reports.values().all(|it| *it == Remembered::Nothing)
             && others.all(|node| state.reports.contains_key(&node))
         {

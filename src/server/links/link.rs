@@ -56,6 +56,8 @@ pub(super) enum Ended {
     Nowhere,
     /// The other end closed it without a reason.
     ByPeer,
+    /// This node closed it, to connect with another address or certificate.
+    Outdated,
     /// A network error, as an errno.
     Network(i32),
     /// A reason of the protocol, from either end.
@@ -67,6 +69,9 @@ impl fmt::Display for Ended {
         match self {
             Ended::Nowhere => f.write_str("its host name does not resolve"),
             Ended::ByPeer => f.write_str("it closed the connection"),
+            Ended::Outdated => {
+                f.write_str("an address or a certificate has changed; connecting again")
+            }
             Ended::Network(libc::EPROTO) => f.write_str(
                 "certificate verification failed: the two nodes have different cluster secrets",
             ),

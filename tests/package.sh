@@ -8,7 +8,8 @@ work="$(mktemp -d)"
 # The build uses the caller's Cargo, so only the installation runs as root.
 if [ "$1" != --install ]; then
     trap 'rm -rf "$work"' EXIT
-    CARGO_TARGET_DIR="$work" "$root/tuning/package/build.sh" "$1"
+    # The default compression would take a minute for programs of a debug build.
+    DPKG_DEB_COMPRESSOR_LEVEL=0 CARGO_TARGET_DIR="$work" "$root/tuning/package/build.sh" "$1"
     as=()
     [ "$(id -u)" = 0 ] || as=(sudo -n)
     "${as[@]}" "$0" --install "$work/package"

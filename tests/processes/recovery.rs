@@ -280,7 +280,9 @@ fn second_lost_disk_of_a_linearizable_partition_is_replaced_only_by_force() {
     let plan = nodes[0].cli(&["recover", "--yes"]).expect_code(4).stderr;
     assert!(plan.contains("`locks`: acknowledged writes"), "{plan}");
     let _ = nodes[0].cli(&["recover", "--force", "--yes"]).expect_code(0);
-    succeed(&second.start(), &["put", "k", "v", "--ns", "locks"]);
+    let second = second.start();
+    succeed(&second, &["put", "k", "v", "--ns", "locks"]);
+    eventually("the rebuild ends", TIMEOUT, || nodes[0].is_settled(5));
 }
 
 #[test]

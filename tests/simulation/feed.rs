@@ -3,11 +3,12 @@
 
 use annulus_engine::model::Instant;
 use annulus_engine::options::Durability;
+use annulus_engine::shard::SpaceLevel;
 use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_net::wire::status::Status;
 use annulus_node::FeedRule;
 use annulus_tests::calls::{CallMix, Target};
-use annulus_tests::cluster::{ClusterOptions, FeedOptions, LWW, SimCluster};
+use annulus_tests::cluster::{ClusterOptions, FULL_DISK_BYTES, FeedOptions, LWW, SimCluster};
 use annulus_tests::feed_scenario::FeedScenario;
 
 const MS: u64 = 1_000_000;
@@ -45,6 +46,26 @@ fn cluster(
     cluster.drive(3_000 * MS);
     assert!(cluster.feed_cursors() > 0);
     cluster
+}
+
+#[test]
+fn reader_leaves_a_replica_whose_disk_is_full() {
+    // The reader follows one of the three.
+    for node in 0..3 {
+        let mut cluster = cluster(3, None, |_| {});
+        cluster.disk(node, 0).set_capacity(FULL_DISK_BYTES);
+        cluster.drive(3_000 * MS);
+        assert!(cluster.shard(node, 0).space_level() >= SpaceLevel::RefuseData);
+        let cursors = cluster.feed_cursors();
+        cluster.drive(2_000 * MS);
+        assert!(cluster.feed_cursors() > cursors + 3, "node {node} holds the reader back");
+        cluster.quiet();
+        cluster.drive(2_000 * MS);
+        cluster.audit_feeds();
+        let mut found = cluster.violations();
+        found.retain(|it| it.checker == "feed");
+        assert!(found.is_empty(), "node {node}: {found:?}");
+    }
 }
 
 /// Lets the reader catch up, and returns the violations of cursors and of `as_of`.

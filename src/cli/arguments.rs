@@ -312,7 +312,8 @@ pub(crate) enum Command {
         command is refused while one of them is connected. They can never rejoin with their old \
         data directories.\n\n\
         --force is required if a surviving node has a new disk and has not caught up, if a node of a \
-        bootstrap list never started, or if a linearizable namespace has lost a majority of its replicas.")]
+        bootstrap list never started, or if a linearizable namespace has lost a majority of its replicas \
+        although a majority of the nodes is up.")]
     Recover(RecoverArguments),
     /// Stop a node for maintenance.
     #[command(after_help = "Examples:\n  \

@@ -17,6 +17,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -155,8 +156,12 @@ def instructions(options: argparse.Namespace) -> Iterator[Figure]:
         return float((total(program, workload, many) - total(program, workload, few)) / (many - few))
 
     for workload in ("get", "put"):
-        old, new = (per_request(program, workload) for program in (options.baseline, options.bin / "annulus"))
-        yield Figure(f"instructions of a {workload.upper()} over the baseline ({old:.0f})", new / old, 1.01)
+        # Background work grows with the elapsed time, so both programs run at the same time.
+        with ThreadPoolExecutor() as pool:
+            programs = (options.baseline, options.bin / "annulus")
+            rounds = [tuple(pool.map(per_request, programs, [workload] * 2)) for _ in range(options.rounds)]
+        old, ratio = statistics.median(old for old, _ in rounds), statistics.median(new / old for old, new in rounds)
+        yield Figure(f"instructions of a {workload.upper()} over the baseline ({old:.0f})", ratio, 1.01)
 
 
 FIGURES: dict[str, Callable[[argparse.Namespace], Iterator[Figure]]] = {

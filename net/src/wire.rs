@@ -24,6 +24,7 @@ pub mod operation;
 pub mod peek;
 #[cfg_attr(doc, doc(hidden))]
 pub mod peer;
+mod plain;
 #[cfg_attr(doc, doc(hidden))]
 pub mod range;
 #[cfg_attr(doc, doc(hidden))]

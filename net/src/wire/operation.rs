@@ -108,29 +108,6 @@ pub enum Operation<'a> {
     Delete(Delete<'a>),
 }
 
-impl<'a> Get<'a> {
-    /// Reads the body of the most common request in fewer steps than [`Operation::decode`], with the same result.
-    /// `None` for any other body: an invalid one, an item, or a get with the flag `HASHED` or `SLOPPY`.
-    #[inline]
-    pub(super) fn decode_plain(body: &'a [u8], context: &DecodeContext) -> Option<Get<'a>> {
-        let (head, key) = body.split_first_chunk::<OPERATION_HEADER_SIZE>()?;
-        let Head { namespace, flags, key_size, argument } = Head::of(head);
-        let allowed =
-            OperationFlags::GET.without(OperationFlags::HASHED.with(OperationFlags::SLOPPY));
-        let is_plain = head[6..8] == [Level::Default.to_u8(), Opcode::Get.request()]
-            && flags.0 & !allowed.0 == 0
-            && key.len() == key_size
-            && (1..=limits::KEY_SIZE_MAX).contains(&key_size)
-            && !namespace.has_items();
-        if !is_plain {
-            return None;
-        }
-        let (level, primary) = (Level::from_u8(head[4]).ok()?, Level::from_u8(head[5]).ok()?);
-        let token = Token::of(namespace, key, context.hash_seed);
-        Some(Get { token, namespace, key, level, primary, max_staleness_ms: argument, flags })
-    }
-}
-
 impl<'a> Operation<'a> {
     /// Reads one operation and hashes its key.
     ///
@@ -399,16 +376,16 @@ pub(crate) fn check_item_key(key: &[u8], flags: OperationFlags) -> Result<(), Re
 }
 
 /// The fields of the fixed part that have several bytes, not yet checked.
-struct Head {
-    namespace: NamespaceId,
-    flags: OperationFlags,
-    key_size: usize,
-    argument: u32,
+pub(super) struct Head {
+    pub(super) namespace: NamespaceId,
+    pub(super) flags: OperationFlags,
+    pub(super) key_size: usize,
+    pub(super) argument: u32,
 }
 
 impl Head {
     #[inline(always)]
-    fn of(head: &[u8; OPERATION_HEADER_SIZE]) -> Head {
+    pub(super) fn of(head: &[u8; OPERATION_HEADER_SIZE]) -> Head {
         Head {
             namespace: NamespaceId(u32::from_le_bytes([head[0], head[1], head[2], head[3]])),
             flags: OperationFlags(u16::from_le_bytes([head[8], head[9]])),

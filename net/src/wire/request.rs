@@ -134,10 +134,8 @@ impl<'a> Request<'a> {
         body: &'a [u8],
         context: &DecodeContext,
     ) -> Result<Request<'a>, Refusal> {
-        if opcode == Opcode::Get.request()
-            && let Some(get) = Get::decode_plain(body, context)
-        {
-            return Ok(Request::Get(get));
+        if let Some(request) = super::plain::decode(opcode, body, context) {
+            return Ok(request);
         }
         match opcode {
             3..=5 => {

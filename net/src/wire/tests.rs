@@ -158,28 +158,40 @@ proptest! {
         through(Operation::Get(Get { level, primary, max_staleness_ms, ..get })).unwrap();
     }
 
-    /// Changes each byte of a valid get to every value, and also changes its length.
+    /// Changes each byte of the header of a valid request to every value, and also changes its length.
     #[test]
-    fn plain_get_decoder_agrees_with_the_general_one(level in levels(), key in prop::collection::vec(any::<u8>(), 1..12)) {
+    fn plain_decoder_agrees_with_the_general_one(is_put: bool, level in levels(), key in prop::collection::vec(any::<u8>(), 1..12), value in bytes(12)) {
         let Operation::Get(get) = get_of(&key, OperationFlags::STRICT) else { unreachable!() };
-        let valid = encoded(&Outgoing::Operation(Operation::Get(Get { level, ..get })));
-        prop_assert!(Get::decode_plain(&valid, &CONTEXT).is_some());
+        let operation = match is_put {
+            true => put_of(&key, &value, Ttl::Default, WriteOptions { level, ..WriteOptions::default() }),
+            false => Operation::Get(Get { level, ..get }),
+        };
+        let (opcode, valid) = (operation.opcode().request(), encoded(&Outgoing::Operation(operation)));
+        prop_assert!(super::plain::decode(opcode, &valid, &CONTEXT).is_some());
         let mut bodies: Vec<_> = (0..valid.len()).map(|cut| valid[..cut].to_vec()).collect();
         bodies.push([&valid[..], &[0]].concat());
-        for size in [0, limits::KEY_SIZE_MAX, limits::KEY_SIZE_MAX + 1] {
-            let mut body = [&valid[..16], &vec![1; size]].concat();
-            body[10..12].copy_from_slice(&u16::try_from(size).unwrap().to_le_bytes());
-            bodies.push(body);
+        let value_sizes = [0, CONTEXT.value_size_max, CONTEXT.value_size_max + 1];
+        for key_size in [0, limits::KEY_SIZE_MAX, limits::KEY_SIZE_MAX + 1] {
+            for value_size in value_sizes {
+                let mut body = [&valid[..16], &vec![1; key_size + value_size as usize]].concat();
+                body[10..12].copy_from_slice(&u16::try_from(key_size).unwrap().to_le_bytes());
+                body[12..16].copy_from_slice(&value_size.to_le_bytes());
+                bodies.push(body);
+            }
         }
         for (at, byte) in (0..16).flat_map(|at| (0..=u8::MAX).map(move |byte| (at, byte))) {
             bodies.push([&valid[..at], &[byte], &valid[at + 1..]].concat());
         }
         for body in &bodies {
-            if let Some(plain) = Get::decode_plain(body, &CONTEXT) {
-                let mut reader = super::codec::Reader::new(body);
-                prop_assert_eq!(Operation::decode(&mut reader, &CONTEXT).unwrap(), Operation::Get(plain));
-                prop_assert!(reader.finish().is_ok());
-            }
+            let plain = match super::plain::decode(opcode, body, &CONTEXT) {
+                Some(Request::Get(get)) => Operation::Get(get),
+                Some(Request::Put(put)) => Operation::Put(put),
+                Some(other) => panic!("{other:?}"),
+                None => continue,
+            };
+            let mut reader = super::codec::Reader::new(body);
+            prop_assert_eq!(Operation::decode(&mut reader, &CONTEXT).unwrap(), plain);
+            prop_assert!(reader.finish().is_ok() && plain.opcode().request() == opcode);
         }
     }
 

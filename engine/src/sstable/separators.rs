@@ -11,7 +11,7 @@ use std::ops::Range;
 use super::format::{Invalid, SeparatorEntry};
 use crate::model::NamespaceId;
 
-/// See the module.
+/// The separators of one index, in the order of their blocks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Separators {
     entries: Vec<SeparatorEntry>,

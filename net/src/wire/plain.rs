@@ -10,8 +10,8 @@ use super::frame::Opcode;
 use super::operation::{Get, Head, OPERATION_HEADER_SIZE, Put, WriteOptions};
 use super::request::{DecodeContext, Request};
 
-/// The request, if it is a valid get or put of a key that is no item, without optional fields and
-/// without the flags `HASHED` and `SLOPPY`.
+/// Decodes a valid get or put. Returns `None` if the request addresses an item, contains optional
+/// fields, or sets the flag `HASHED` or `SLOPPY`.
 #[inline(always)]
 pub(super) fn decode<'a>(
     opcode: u8,

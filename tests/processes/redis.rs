@@ -592,7 +592,7 @@ fn cluster_keeps_serving_without_one_node() {
     for key in 0..50 {
         assert_eq!(members[key % 3].line(&format!("SET key:{key} 1")), "+OK");
     }
-    let shown = members.each_mut().map(|it| it.line("DBSIZE")[1..].parse::<usize>().unwrap());
+    let shown = members.each_mut().map(count_keys);
     assert_eq!(shown.iter().sum::<usize>(), 52, "{shown:?}");
     assert!(shown.iter().all(|count| *count < 52), "{shown:?}");
     assert!(members[0].line("SELECT 1").starts_with("-ERR SELECT is not allowed"));
@@ -605,6 +605,93 @@ fn cluster_keeps_serving_without_one_node() {
     }
     let count: usize = clients[0].line("INCR k")[1..].parse().unwrap();
     assert!(count >= 200, "{count}");
+}
+
+const OUTDATED_MAP: &str = "-CLUSTERDOWN cannot list keys: the slot map has changed";
+
+/// The reply to DBSIZE, which is repeated after an error as a cluster client would.
+fn count_keys(client: &mut Client) -> usize {
+    let mut reply = String::new();
+    eventually("the keys are counted", PATIENCE, || {
+        reply = client.line("DBSIZE");
+        reply.starts_with(':')
+    });
+    reply[1..].parse().unwrap()
+}
+
+/// Waits until the slot map of each address contains this number of nodes.
+fn wait_for_slot_map(addresses: &[String], nodes: usize) {
+    for address in addresses {
+        eventually("the slot map is complete", PATIENCE, || {
+            Client::new(address.parse().unwrap()).line("CLUSTER SLOTS") == format!("*{nodes}")
+        });
+    }
+}
+
+/// Adds the keys of one SCAN reply to `found`, and returns the next cursor.
+fn scan_page(client: &mut Client, cursor: &str, found: &mut Vec<String>) -> String {
+    let scan = format!("SCAN {cursor} COUNT 10");
+    eventually("the page is read", PATIENCE, || client.line(&scan) == "*2");
+    let word = |client: &mut Client| client.reply().and_then(|_size| client.reply()).unwrap();
+    let next = word(client);
+    let count: usize = client.reply().unwrap()[1..].parse().unwrap();
+    found.extend((0..count).map(|_| word(client)));
+    next
+}
+
+/// No node replies MOVED, so a client with an outdated map used to get the keys of only some slots without an error.
+#[test]
+fn cluster_listing_is_complete_or_refused_after_the_slot_map_changes() {
+    let dir = scratch();
+    let ([_first, _second, third], redis, cluster) = three(&dir);
+    let connect = |node: usize| Client::new(cluster[node].parse().unwrap());
+    let mut writer = Client::new(redis[0].parse().unwrap());
+    wait_for_all_partitions(&mut writer);
+    let keys: Vec<String> = (100..300).map(|number| format!("key:{number}")).collect();
+    for key in &keys {
+        eventually("the key is written", PATIENCE, || {
+            writer.line(&format!("SET {key} v")) == "+OK"
+        });
+    }
+    wait_until_dispensable(&third, &mut writer);
+    wait_for_slot_map(&cluster, 3);
+    let mut idle = connect(0);
+    idle.expect_replies("PING", "+PONG");
+
+    let stopped = third.terminate().0;
+    wait_for_slot_map(&cluster[..2], 2);
+    let (mut clients, mut found) = ([0, 1].map(connect), Vec::new());
+    assert_eq!(clients.iter_mut().map(count_keys).sum::<usize>(), keys.len());
+    let cursors = clients.each_mut().map(|client| scan_page(client, "0", &mut found));
+    let mut outdated = ["DBSIZE", "KEYS *", "SCAN 0"].map(|line| (connect(1), line));
+    outdated.iter_mut().for_each(|(client, _)| client.expect_replies("PING", "+PONG"));
+
+    let _third = stopped.start();
+    wait_for_slot_map(&cluster, 3);
+    for (client, line) in &mut outdated {
+        client.expect_replies("GET key:100", "$1|v");
+        let reply = client.line(line);
+        assert!(reply.starts_with(OUTDATED_MAP), "{line}: {reply}");
+    }
+    // The map has changed back, but the client of this connection may have read it from another node in between.
+    assert!(idle.line("DBSIZE").starts_with(OUTDATED_MAP));
+    let counts = [&mut idle, &mut outdated[0].0, &mut connect(2)].map(count_keys);
+    assert_eq!(counts.iter().sum::<usize>(), keys.len(), "{counts:?}");
+
+    // A SCAN that began with two nodes continues with their slots, also on a new connection.
+    for (mut client, mut cursor) in [connect(0), connect(1)].into_iter().zip(cursors) {
+        while cursor != "0" {
+            assert!(cursor.parse::<u64>().unwrap() < 1 << 53, "{cursor}");
+            cursor = scan_page(&mut client, &cursor, &mut found);
+        }
+    }
+    found.sort();
+    assert_eq!(found, keys);
+
+    // A connection that has read the new map is not refused.
+    let size: usize = clients[0].line("CLUSTER NODES")[1..].parse().unwrap();
+    clients[0].read(size + 2);
+    assert!(!clients[0].line("DBSIZE").starts_with(OUTDATED_MAP));
 }
 
 /// What a client was told of its changes.

@@ -290,6 +290,7 @@ pub struct PeerHealth {
 #[derive(Clone, Debug, Default)]
 pub struct Health {
     peers: Vec<Peer>,
+    availability_changes: u64,
 }
 
 impl Health {
@@ -301,7 +302,7 @@ impl Health {
 
     /// Sets the status reported by the failure detector.
     pub fn set_peer_status(&mut self, node: NodeId, peer_status: PeerStatus) {
-        self.peer(node).detected = peer_status;
+        self.change_status(node, |peer| peer.detected = peer_status);
     }
 
     /// Former name of [`Self::set_peer_status`].
@@ -312,7 +313,21 @@ impl Health {
 
     /// Sets whether there is a link to the node: without one it is sent no requests from here.
     pub fn set_linked(&mut self, node: NodeId, is_linked: bool) {
-        self.peer(node).is_linked = is_linked;
+        self.change_status(node, |peer| peer.is_linked = is_linked);
+    }
+
+    fn change_status(&mut self, node: NodeId, change: impl FnOnce(&mut Peer)) {
+        let peer = self.peer(node);
+        let was_down = peer.peer_status() == PeerStatus::Down;
+        change(peer);
+        let is_down = peer.peer_status() == PeerStatus::Down;
+        self.availability_changes += u64::from(is_down != was_down);
+    }
+
+    /// How often a node has gone down or returned.
+    #[must_use]
+    pub fn availability_changes(&self) -> u64 {
+        self.availability_changes
     }
 
     /// Sets whether a node is in another data centre. Reads contact near nodes first.

@@ -48,6 +48,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         from: Option<IpAddr>,
         is_of_cluster: bool,
     ) {
+        let map_version = is_of_cluster.then(|| self.redis().map_version());
         let redis = &mut self.connections.redis;
         redis.next_id += 1;
         let id = redis.next_id << 8 | u64::from(self.cx.map.own());
@@ -57,6 +58,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             session.set_address(from.to_canonical());
         }
         session.client.is_of_cluster = is_of_cluster;
+        session.client.map_version = map_version.unwrap_or_default();
         session.is_closing = redis.is_draining;
         session.quota.connection = Some(connection);
         redis.sessions.insert(connection, Box::new(session));

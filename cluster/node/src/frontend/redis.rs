@@ -44,7 +44,6 @@ mod transfer;
 pub(crate) mod walk;
 
 use std::ops::Range;
-use std::rc::Rc;
 
 use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::KEY_SIZE_MAX;
@@ -71,7 +70,6 @@ use crate::frontend::entry::{RequestHandler, admit};
 use crate::frontend::native::connections::Connections;
 use crate::frontend::native::sessions::Sessions;
 use crate::frontend::redis::change::{BlindSet, Change, ReplyContext, returns_data};
-use crate::frontend::redis::cluster::VisiblePartitions;
 use crate::frontend::redis::database::DATABASES;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::info::Statistics;
@@ -121,8 +119,6 @@ pub(crate) struct RedisConnections {
     pub(crate) is_draining: bool,
     /// Port for clients of clusters less that for other clients, the same on all nodes.
     pub(crate) port_distance: i32,
-    /// When they were looked up, and which.
-    shown: ((u32, u64), Rc<VisiblePartitions>),
 }
 
 impl RedisConnections {
@@ -145,7 +141,6 @@ impl RedisConnections {
             next_id: 0,
             is_draining: false,
             port_distance: 0,
-            shown: Default::default(),
         }
     }
 

@@ -1,15 +1,108 @@
-//! What clients of a Redis cluster ask: which node has which slots, and which keys a node shows.
+//! The slot map for Redis Cluster clients: which node has which slots, and therefore which keys a node lists.
 //!
-//! The 16,384 slots are spread evenly over the nodes that are up, by the same rule on every node. Any node carries out
-//! any command, so a slot only says whom to ask first, and nobody answers `MOVED`.
+//! The 16,384 slots are spread evenly over the nodes that are up, by the same rule on every node. Any node executes any
+//! command, so no node replies `MOVED`, and a client can keep an outdated map without noticing. That matters only for
+//! a listing (SCAN, KEYS, DBSIZE), which clients send to all nodes of their map. A node therefore refuses the first
+//! listing of a connection after the map has changed, with an error that makes clients reload the map.
 //!
-//! Invariant: each key is shown by one node, because clients ask all of them and add up.
+//! Invariant: the shares of one map contain each key exactly once.
 
-use annulus_engine::model::Token;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::ops::Range;
+
+use annulus_cluster::NodeId;
+use annulus_cluster::coordinator::PeerStatus;
+use annulus_engine::disk::Disk;
+use annulus_engine::runtime::Runtime;
+use annulus_net::address;
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::Arguments;
+use annulus_net::wire::hello::Node;
+
+use crate::frontend::redis::RedisHandler;
+use crate::frontend::redis::error::CommandError;
+use crate::frontend::redis::session::RedisSession;
 
 const SLOTS: usize = 16_384;
+
+/// Identifies the slot map as one shard sees it. A map that has changed and changed back gets a new version, because a
+/// client may have read it from another node in between.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct MapVersion {
+    /// A hash of the IDs and addresses of all nodes.
+    nodes: u64,
+    availability_changes: u64,
+}
+
+/// The slots of one node: part `index` of `count` equal parts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Share {
+    pub(super) index: usize,
+    pub(super) count: usize,
+}
+
+impl Share {
+    fn slots(self) -> Range<usize> {
+        self.index * SLOTS / self.count..(self.index + 1) * SLOTS / self.count
+    }
+
+    pub(super) fn contains(self, key: &[u8]) -> bool {
+        self.slots().contains(&usize::from(slot_of(key)))
+    }
+}
+
+impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
+    pub(crate) fn map_version(&self) -> MapVersion {
+        let mut hasher = DefaultHasher::new();
+        for node in &self.cx.server_info.welcome.nodes {
+            (node.id.0, &node.address).hash(&mut hasher);
+        }
+        let availability_changes = self.replication.operations.health().availability_changes();
+        MapVersion { nodes: hasher.finish(), availability_changes }
+    }
+
+    /// The nodes that are up.
+    pub(super) fn members(&self) -> Vec<Member> {
+        let (welcome, health) =
+            (&self.cx.server_info.welcome, self.replication.operations.health());
+        let distance = self.connections.redis.port_distance;
+        let member = |node: &Node| {
+            let (host, port) = address::split(&node.address)?;
+            let port = i32::from(port.unwrap_or(address::CLIENT_PORT)) + distance;
+            let is_own = node.id == welcome.node;
+            let is_up = is_own || health.peer_status(NodeId(node.id.0)) != PeerStatus::Down;
+            let port = u16::try_from(port).ok().filter(|_| is_up)?;
+            Some(Member { id: node.id.0, host: host.to_owned(), port, is_own })
+        };
+        let mut members: Vec<Member> = welcome.nodes.iter().filter_map(member).collect();
+        members.sort_by_key(|member| member.id);
+        members
+    }
+
+    /// The slots of this node. `None` if it is not in the map, for example after it has left the cluster.
+    pub(super) fn own_share(&self) -> Option<Share> {
+        let members = self.members();
+        let index = members.iter().position(|member| member.is_own)?;
+        Some(Share { index, count: members.len() })
+    }
+
+    /// The slots for a listing that begins now on the port for cluster clients.
+    ///
+    /// # Errors
+    /// The client must reload its map. A connection gets this error once for a change, because the client may reload
+    /// the map through any other connection.
+    pub(super) fn listing_share(&self, session: &mut RedisSession) -> Result<Share, CommandError> {
+        let version = self.map_version();
+        let is_current = std::mem::replace(&mut session.client.map_version, version) == version;
+        self.own_share().filter(|_| is_current).ok_or(CommandError::OutdatedSlotMap)
+    }
+}
+
+/// Whether the reply to this CLUSTER command contains the slot map.
+pub(super) fn returns_map(arguments: Arguments<'_>) -> bool {
+    let names = [&b"slots"[..], b"shards", b"nodes"];
+    arguments.len() == 2 && names.iter().any(|name| arguments.get(1).eq_ignore_ascii_case(name))
+}
 
 /// A node that is up.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,9 +128,26 @@ fn ranges(members: &[Member]) -> impl Iterator<Item = (&Member, usize, usize)> {
         members.is_sorted_by_key(|member| member.id),
         "all nodes assign slots in the same order"
     );
-    let begin = move |index: usize| index * SLOTS / count;
-    members.iter().enumerate().map(move |(at, member)| (member, begin(at), begin(at + 1) - 1))
+    members.iter().enumerate().map(move |(index, member)| {
+        let slots = Share { index, count }.slots();
+        (member, slots.start, slots.end - 1)
+    })
 }
+
+/// CRC-16/XMODEM of each byte.
+static CRC_TABLE: [u16; 256] = {
+    let (mut table, mut byte) = ([0; 256], 0u16);
+    while byte < 256 {
+        let (mut crc, mut bit) = (byte << 8, 0);
+        while bit < 8 {
+            crc = if crc & 0x8000 == 0 { crc << 1 } else { crc << 1 ^ 0x1021 };
+            bit += 1;
+        }
+        table[byte as usize] = crc;
+        byte += 1;
+    }
+    table
+};
 
 /// The slot of a key, or of the part of it between `{` and `}`.
 fn slot_of(key: &[u8]) -> u16 {
@@ -46,12 +156,8 @@ fn slot_of(key: &[u8]) -> u16 {
         let size = rest.iter().position(|byte| *byte == b'}')?;
         (size > 0).then(|| &rest[..size])
     });
-    // CRC-16/XMODEM.
-    tag.unwrap_or(key).iter().fold(0u16, |crc, byte| {
-        (0..8).fold(crc ^ u16::from(*byte) << 8, |crc, _| {
-            if crc & 0x8000 == 0 { crc << 1 } else { crc << 1 ^ 0x1021 }
-        })
-    }) % 16_384
+    let add = |crc: u16, byte: &u8| crc << 8 ^ CRC_TABLE[usize::from(crc >> 8 ^ u16::from(*byte))];
+    tag.unwrap_or(key).iter().fold(0, add) % 16_384
 }
 
 /// Replies to a CLUSTER command. Returns whether there is such a one.
@@ -128,21 +234,6 @@ fn shard_node(member: &Member, reply: &mut Reply<'_>) {
     reply.integer(0);
     reply.bulk(b"health");
     reply.bulk(b"online");
-}
-
-/// The partitions whose keys this node shows.
-#[derive(Debug, Default)]
-pub(crate) struct VisiblePartitions {
-    pub(super) partition_bits: u32,
-    pub(super) partitions: Vec<bool>,
-}
-
-impl VisiblePartitions {
-    pub(super) fn has(&self, token: Token) -> bool {
-        // Otherwise no node, or every node, would show the keys of the missing partitions.
-        assert_eq!(self.partitions.len(), 1 << self.partition_bits, "each partition has an entry");
-        self.partitions[token.partition(self.partition_bits).0 as usize]
-    }
 }
 
 #[cfg(test)]

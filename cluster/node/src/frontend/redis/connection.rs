@@ -2,24 +2,20 @@
 //!
 //! Invariant: what is not offered is refused by name, and a setting is accepted only if it changes nothing.
 
-use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::PeerStatus;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::NamespaceId;
 use annulus_engine::runtime::Runtime;
+use annulus_net::hex;
 use annulus_net::login::SECRET_SIZE;
 use annulus_net::redis::glob;
 use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
 use annulus_net::redis::table::{self, COMMANDS, Command, Verb};
-use annulus_net::wire::hello::Node;
-use annulus_net::{address, hex};
 
 use crate::frontend::access::{NO_LOGIN, RedisRule, redis_rule};
 use crate::frontend::audit::{AuditedClient, Port};
 use crate::frontend::redis::change::{Change, Framing, returns_data};
-use crate::frontend::redis::cluster::{self, Member};
 use crate::frontend::redis::database::DATABASES;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::extended::{self, EXTENDED_COMMANDS};
@@ -30,7 +26,7 @@ use crate::frontend::redis::step::{ChangeStep, Step};
 use crate::frontend::redis::transaction::{
     Plan, Replay, TableEntry, Transaction, Watched, keys_to_watch,
 };
-use crate::frontend::redis::{Begun, RedisHandler, queue_command, quota, scripting};
+use crate::frontend::redis::{Begun, RedisHandler, cluster, queue_command, quota, scripting};
 
 pub(super) const LOG_IN: &str = "NOAUTH Authentication required.";
 const WRONG: &str = "WRONGPASS invalid username-password pair or user is disabled.";
@@ -461,6 +457,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Verb::Function if is(first, "flush") => session.reply(out, |reply| reply.simple("OK")),
             Verb::Function if is(first, "list") => session.reply(out, |reply| reply.array(0)),
             Verb::Cluster if session.client.is_of_cluster => {
+                if cluster::returns_map(arguments) {
+                    session.client.map_version = self.map_version();
+                }
                 let members = self.members();
                 let mut is_known = true;
                 session.reply(out, |reply| {
@@ -483,24 +482,6 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 session.reply(out, |reply| reply.error(&what));
             }
         }
-    }
-
-    /// The nodes that are up.
-    fn members(&self) -> Vec<Member> {
-        let (welcome, health) =
-            (&self.cx.server_info.welcome, self.replication.operations.health());
-        let distance = self.connections.redis.port_distance;
-        let member = |node: &Node| {
-            let (host, port) = address::split(&node.address)?;
-            let port = i32::from(port.unwrap_or(address::CLIENT_PORT)) + distance;
-            let is_own = node.id == welcome.node;
-            let is_up = is_own || health.peer_status(NodeId(node.id.0)) != PeerStatus::Down;
-            let port = u16::try_from(port).ok().filter(|_| is_up)?;
-            Some(Member { id: node.id.0, host: host.to_owned(), port, is_own })
-        };
-        let mut members: Vec<Member> = welcome.nodes.iter().filter_map(member).collect();
-        members.sort_by_key(|member| member.id);
-        members
     }
 }
 

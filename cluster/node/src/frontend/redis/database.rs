@@ -3,11 +3,8 @@
 //! Invariant: a namespace is created when its database is first used. FLUSHDB and FLUSHALL are one change of the
 //! schema. The commands that follow either on the connection wait until this shard has the new schema.
 
-use std::rc::Rc;
-
-use annulus_cluster::coordinator::PeerStatus;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{NamespaceId, PartitionId};
+use annulus_engine::model::NamespaceId;
 use annulus_engine::runtime::Runtime;
 use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::request::Arguments;
@@ -19,7 +16,6 @@ use crate::frontend::access::Action;
 use crate::frontend::audit::Port;
 use crate::frontend::entry;
 use crate::frontend::redis::change::ReplyContext;
-use crate::frontend::redis::cluster::VisiblePartitions;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::operation::is_exact;
 use crate::frontend::redis::permissions::authorize;
@@ -172,7 +168,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         if !session.is_idle() {
             return Begun::Later;
         }
-        let step = match command.verb {
+        let mut step = match command.verb {
             Verb::Dbsize => Step::Walk(Box::new(Walk::new(command.verb, namespace, 0))),
             Verb::Randomkey => {
                 let random =
@@ -184,7 +180,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 walk.choose(Some(arguments.get(1)), 0, None);
                 Step::Walk(Box::new(walk))
             }
-            Verb::Scan => match scan(namespace, arguments) {
+            Verb::Scan => match scan(namespace, arguments, session.client.is_of_cluster) {
                 Ok(walk) => Step::Walk(Box::new(walk)),
                 Err(what) => return refuse(session, out, what),
             },
@@ -210,42 +206,36 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 );
             }
         };
-        let step = match step {
-            Step::Walk(mut walk) if session.client.is_of_cluster => {
-                walk.show(self.shown());
-                Step::Walk(walk)
+        if let Step::Walk(walk) = &mut step
+            && session.client.is_of_cluster
+        {
+            match command.verb {
+                Verb::Randomkey => self.own_share().into_iter().for_each(|it| walk.restrict(it)),
+                // The cursor determines the slots, even if the map has changed.
+                Verb::Scan if arguments.get(1) != b"0" => {}
+                _ => match self.listing_share(session) {
+                    Ok(share) => walk.restrict(share),
+                    Err(what) => return refuse(session, out, &what.to_string()),
+                },
             }
-            step => step,
-        };
+        }
         session.enter_alone(step);
         Begun::Yes
-    }
-
-    /// The partitions whose first replica that is up is this node. Looked up once a second, or when they move.
-    fn shown(&mut self) -> Rc<VisiblePartitions> {
-        let RedisHandler { cx, replication, connections } = self;
-        let (topology, health) = (&cx.network.topology, replication.operations.health());
-        let age = (topology.generation(), cx.now.0 / 1_000_000_000);
-        let cached = &mut connections.redis.shown;
-        if cached.0 != age || cached.1.partitions.is_empty() {
-            let (own, partition_bits) = (topology.own(), topology.partition_bits());
-            let is_own = |partition| {
-                let mut replicas = topology.replicas(PartitionId(partition)).iter();
-                let first = replicas
-                    .find(|node| **node == own || health.peer_status(**node) != PeerStatus::Down);
-                first.is_none_or(|first| *first == own)
-            };
-            let partitions = (0..1 << partition_bits).map(is_own).collect();
-            *cached = (age, Rc::new(VisiblePartitions { partition_bits, partitions }));
-        }
-        Rc::clone(&cached.1)
     }
 }
 
 /// Reads the arguments of SCAN.
-fn scan(namespace: NamespaceId, arguments: Arguments<'_>) -> Result<Walk, &'static str> {
+fn scan(
+    namespace: NamespaceId,
+    arguments: Arguments<'_>,
+    is_of_cluster: bool,
+) -> Result<Walk, &'static str> {
     let cursor = parse_integer(arguments.get(1)).and_then(|it| u64::try_from(it).ok());
-    let mut walk = Walk::new(Verb::Scan, namespace, cursor.ok_or("ERR invalid cursor")?);
+    let walk = cursor.and_then(|cursor| match is_of_cluster {
+        true => Walk::of_cluster_cursor(namespace, cursor),
+        false => Some(Walk::new(Verb::Scan, namespace, cursor)),
+    });
+    let mut walk = walk.ok_or("ERR invalid cursor")?;
     let (mut pattern, mut count, mut kind, mut at) = (None, 10, None, 2);
     while at < arguments.len() {
         let value = arguments.get(at + 1);

@@ -33,6 +33,11 @@ pub(super) enum CommandError {
          {namespace} --mode linearizable`"
     )]
     MayNotCreate { database: u8, namespace: String },
+    #[error(
+        "CLUSTERDOWN cannot list keys: the slot map has changed; reload it with CLUSTER SLOTS, and repeat the command \
+         on all nodes"
+    )]
+    OutdatedSlotMap,
     /// The reply to the failed creation of the database.
     #[error("{0}")]
     CreationFailed(String),

@@ -19,6 +19,7 @@ use annulus_net::server_connection::{Caller, User};
 
 use crate::context::answer::{Answer, RedisOperationId};
 use crate::frontend::redis::change::{Change, REPLY_BYTES_MAX, ReplyContext};
+use crate::frontend::redis::cluster::MapVersion;
 use crate::frontend::redis::input::{self, Input, InputMemory, Obstacle};
 use crate::frontend::redis::output::{Output, Unsent};
 use crate::frontend::redis::quota::SessionQuota;
@@ -128,6 +129,8 @@ pub(crate) struct Client {
     pub(crate) is_resp3: bool,
     /// Came by the port for clients of clusters.
     pub(crate) is_of_cluster: bool,
+    /// The slot map that such a client is assumed to have.
+    pub(crate) map_version: MapVersion,
     pub(crate) database: u8,
     pub(crate) name: String,
     pub(crate) id: u64,

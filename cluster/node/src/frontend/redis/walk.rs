@@ -2,13 +2,17 @@
 //!
 //! ```text
 //! cursor = number of a bucket of 512 tokens within the namespace, plus 1; 0 begins and ends
+//!
+//! cursor of a SCAN over the slots of one node among several (`cluster.rs`):
+//! bit 52: 1 | bits 51-42: number of shares - 1 | bits 41-32: index of the share | bits 31-0: bucket of 2^29 tokens
 //! ```
+//! A SCAN thus keeps the slots with which it began when the slot map changes.
+//!
 //! Invariant: a cursor needs no memory on the server, and any node takes it. Keys that are there from the first call to
 //! the last are returned once: a reply of SCAN never ends within a bucket. A cursor is below 2^53, so clients
 //! can keep it in a floating-point number.
 
-use std::rc::Rc;
-
+use annulus_cluster::map::MEMBERS_MAX;
 use annulus_engine::model::placement_group::PLACEMENT_GROUP_BITS;
 use annulus_engine::model::{NamespaceId, Token, TokenRange};
 use annulus_net::redis::reply::Reply;
@@ -17,7 +21,7 @@ use annulus_net::redis::{glob, hash};
 use annulus_net::wire::response::PageRef;
 use annulus_net::wire::scan::{KEYS_ONLY, Scan};
 
-use crate::frontend::redis::cluster::VisiblePartitions;
+use crate::frontend::redis::cluster::Share;
 
 /// Bits of a token within its namespace's placement group.
 const TOKEN_MASK: u64 = (1 << 61) - 1;
@@ -26,6 +30,14 @@ const _: () = assert!(TOKEN_MASK == u64::MAX >> PLACEMENT_GROUP_BITS);
 const BUCKET_BITS: u32 = 9;
 const CURSOR_MAX: u64 = (TOKEN_MASK >> BUCKET_BITS) + 1;
 const _: () = assert!(CURSOR_MAX < 1 << 53);
+/// The fields of a cursor with a share, in bits.
+const SHARE_FIELD_BITS: u32 = 10;
+const SHARE_POSITION_BITS: u32 = 32;
+/// Low bits of a token that such a cursor leaves out.
+const SHARE_BUCKET_BITS: u32 = TOKEN_MASK.count_ones() - SHARE_POSITION_BITS;
+const HAS_SHARE: u64 = 1 << (2 * SHARE_FIELD_BITS + SHARE_POSITION_BITS);
+// There are at least two shares, so such a cursor is above `CURSOR_MAX`.
+const _: () = assert!(HAS_SHARE == CURSOR_MAX && MEMBERS_MAX <= 1 << SHARE_FIELD_BITS);
 /// Longest reply of KEYS, in bytes.
 const NAMES_SIZE_MAX: usize = 4 << 20;
 
@@ -55,14 +67,17 @@ pub(crate) struct Walk {
     names: Vec<(Token, Vec<u8>)>,
     names_size: usize,
     total: usize,
-    /// To clients of clusters each key is shown by one node.
-    shown: Option<Rc<VisiblePartitions>>,
+    /// Only the keys in these slots.
+    share: Option<Share>,
     /// RANDOMKEY has begun again at the first key.
     is_again: bool,
 }
 
-fn cursor_of(token: Token) -> u64 {
-    ((token.0 & TOKEN_MASK) >> BUCKET_BITS) + 1
+fn cursor_of(token: Token, share: Option<Share>) -> u64 {
+    let position = token.0 & TOKEN_MASK;
+    let Some(Share { index, count }) = share else { return (position >> BUCKET_BITS) + 1 };
+    let share = ((count - 1) << SHARE_FIELD_BITS | index) as u64;
+    HAS_SHARE | share << SHARE_POSITION_BITS | position >> SHARE_BUCKET_BITS
 }
 
 impl Walk {
@@ -81,20 +96,36 @@ impl Walk {
             namespace,
             range: TokenRange { first, last: all.last },
             after: Vec::new(),
-            first_cursor: cursor_of(first),
+            first_cursor: cursor_of(first, None),
             pattern: b"*".to_vec(),
             count: 10,
             kind: None,
             names: Vec::new(),
             names_size: 0,
             total: 0,
-            shown: None,
+            share: None,
             is_again: false,
         }
     }
 
-    pub(super) fn show(&mut self, shown: Rc<VisiblePartitions>) {
-        self.shown = Some(shown);
+    /// A SCAN on the port for cluster clients. `None` if the cursor contains an invalid share.
+    pub(super) fn of_cluster_cursor(namespace: NamespaceId, cursor: u64) -> Option<Walk> {
+        if !(HAS_SHARE + 1..2 * HAS_SHARE).contains(&cursor) {
+            return Some(Walk::new(Verb::Scan, namespace, cursor));
+        }
+        let field = |shift: u32| usize::try_from((cursor >> shift) % (1 << SHARE_FIELD_BITS)).ok();
+        let index = field(SHARE_POSITION_BITS)?;
+        let count = field(SHARE_POSITION_BITS + SHARE_FIELD_BITS)? + 1;
+        let first = Token((cursor % (1 << SHARE_POSITION_BITS)) << SHARE_BUCKET_BITS);
+        let mut walk = Walk::new(Verb::Scan, namespace, cursor_of(first, None));
+        walk.restrict(Share { index, count });
+        (index < count).then_some(walk)
+    }
+
+    /// Lists only the keys in these slots.
+    pub(super) fn restrict(&mut self, share: Share) {
+        self.share = Some(share).filter(|share| share.count > 1);
+        self.first_cursor = cursor_of(self.range.first, self.share);
     }
 
     pub(crate) fn choose(&mut self, pattern: Option<&[u8]>, count: u32, kind: Option<Kind>) {
@@ -141,9 +172,9 @@ impl Walk {
             reply.error("ERR a page of keys could not be read");
             return true;
         };
-        let shown = self.shown.clone();
-        let is_shown = |token| shown.as_ref().is_none_or(|shown| shown.has(token));
-        for record in page.records.iter().filter(|record| is_shown(record.token)) {
+        let share = self.share;
+        for record in page.records.iter().filter(|it| share.is_none_or(|own| own.contains(it.key)))
+        {
             self.note(record.token, record.key, &record.value.side_by_side());
         }
         if self.names_size > NAMES_SIZE_MAX {
@@ -154,13 +185,13 @@ impl Walk {
         let Some((first, after)) = page.next.filter(|_| !has_found) else {
             return self.finish(None, reply);
         };
-        let cursor = cursor_of(first);
+        let cursor = cursor_of(first, share);
         if self.verb == Verb::Scan
             && self.total >= self.count as usize
             && cursor > self.first_cursor
         {
             // The next call returns the whole bucket.
-            self.names.retain(|(token, _)| cursor_of(*token) < cursor);
+            self.names.retain(|(token, _)| cursor_of(*token, share) < cursor);
             return self.finish(Some(cursor), reply);
         }
         (self.range.first, self.after) = (first, after.to_vec());
@@ -194,5 +225,29 @@ impl Walk {
             }
         }
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cluster_cursor_keeps_its_share_and_its_bucket() {
+        let namespace = NamespaceId(1);
+        let all = namespace.placement_group().range();
+        for (index, count) in [(0, 2), (2, 3), (0, MEMBERS_MAX), (MEMBERS_MAX - 1, MEMBERS_MAX)] {
+            let share = Some(Share { index, count });
+            for token in [all.first, Token(all.first.0 + (5 << 40) + 7), all.last] {
+                let cursor = cursor_of(token, share);
+                assert!((CURSOR_MAX + 1..1 << 53).contains(&cursor), "{cursor}");
+                let walk = Walk::of_cluster_cursor(namespace, cursor).unwrap();
+                assert_eq!((walk.share, walk.first_cursor), (share, cursor));
+                assert_eq!(walk.range.first.0, token.0 >> SHARE_BUCKET_BITS << SHARE_BUCKET_BITS);
+            }
+        }
+        let invalid = cursor_of(all.first, Some(Share { index: 3, count: 3 }));
+        assert!(Walk::of_cluster_cursor(namespace, invalid).is_none());
+        assert_eq!(Walk::of_cluster_cursor(namespace, CURSOR_MAX).unwrap().share, None);
     }
 }

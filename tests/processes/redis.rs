@@ -364,8 +364,13 @@ fn permissions_apply_on_the_redis_port() {
 
 /// Adds a user as the user of `login`, or as the first user. Returns the new login.
 fn add_user(server: &Server, login: &str, arguments: &str) -> String {
+    user_command(server, login, &format!("add {arguments}"))
+}
+
+/// Runs `annulus user` with these arguments, and returns its output.
+fn user_command(server: &Server, login: &str, arguments: &str) -> String {
     let mut command = std::process::Command::new(crate::support::server::binary());
-    command.args(["user", "add"]).args(arguments.split(' ')).env("ANNULUS_LOGIN", login);
+    command.arg("user").args(arguments.split(' ')).env("ANNULUS_LOGIN", login);
     let output = command.args(["--addr", &server.client.to_string()]).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap().trim_end().to_owned()
@@ -375,6 +380,59 @@ fn log_in(address: SocketAddr, login: &str) -> Client {
     let mut client = Client::new(address);
     client.expect_replies(&format!("AUTH {}", login.split(['/', '@']).nth(2).unwrap()), "+OK");
     client
+}
+
+/// Sends a transaction whose last command the user may not run.
+#[track_caller]
+fn expect_refused_transaction(client: &mut Client, commands: &[&str]) {
+    let (refused, permitted) = commands.split_last().unwrap();
+    client.expect_replies("MULTI", "+OK");
+    permitted.iter().for_each(|line| client.expect_replies(line, "+QUEUED"));
+    let reply = client.line(refused);
+    assert!(reply.starts_with("-NOPERM "), "{refused}: {reply}");
+    client.expect_replies("EXEC", "-EXECABORT Transaction discarded because of previous errors.");
+}
+
+/// The permitted commands of a transaction over several keys used to be applied.
+#[test]
+fn transaction_with_a_forbidden_command_applies_nothing() {
+    let dir = scratch();
+    let (server, address) = start(&dir);
+    Client::new(address).expect_replies("SET k 1|SELECT 1|SET k 1", "+OK|+OK|+OK");
+    let admin = add_user(&server, "", "ann --admin");
+    let mut ann = log_in(address, &admin);
+    let rights = "shop --write redis-0 --read redis-1";
+    let mut shop = log_in(address, &add_user(&server, &admin, rights));
+    for forbidden in [
+        "GET k",
+        "INCR k",
+        "SET k 2 GET",
+        "DEL k j",
+        "RENAME k j",
+        "COPY k j",
+        "DBSIZE",
+        "FLUSHDB",
+        "FLUSHALL",
+        "DELIFEQ k 1",
+        "EVAL 'return 1' 0",
+        "SCRIPT FLUSH",
+        "SELECT 1|SET k 2",
+        "SELECT 1|SELECT 99|SET k 2",
+        "SELECT 2|GET k",
+    ] {
+        let commands: Vec<&str> = ["SET a 1"].into_iter().chain(forbidden.split('|')).collect();
+        expect_refused_transaction(&mut shop, &commands);
+    }
+    ann.expect_replies("EXISTS a", ":0");
+    shop.expect_replies(
+        "MULTI|SETNX b 1|MSET c 1 d 1|SELECT 1|GET k|SELECT 0|EXEC",
+        &format!("+OK{}|*5|:1|+OK|+OK|$1|1|+OK", "|+QUEUED".repeat(5)),
+    );
+
+    shop.expect_replies("MULTI|SET a 1|SELECT 1|GET k", "+OK|+QUEUED|+QUEUED|+QUEUED");
+    user_command(&server, &admin, "revoke shop --read redis-1");
+    assert!(shop.line("EXEC").starts_with("-NOPERM "));
+    ann.expect_replies("EXISTS a", ":0");
 }
 
 #[test]
@@ -392,10 +450,9 @@ fn data_commands_need_their_permission() {
         assert!(!command.writes() || reader.line(&line).starts_with("-NOPERM "), "{line}");
     }
     assert!(outsider.line("WATCH k").starts_with("-NOPERM "));
-    outsider.expect_replies("MULTI|DBSIZE|EXEC", "+OK|+QUEUED|*1");
-    assert!(outsider.reply().unwrap().starts_with("-NOPERM "));
-    reader.expect_replies("DBSIZE|KEYS *|MULTI|PERSIST absent", ":1|*1|$1|k|+OK|+QUEUED");
-    assert!(reader.line("EXEC").starts_with("-NOPERM "));
+    reader.expect_replies("DBSIZE|KEYS *", ":1|*1|$1|k");
+    expect_refused_transaction(&mut outsider, &["DBSIZE"]);
+    expect_refused_transaction(&mut reader, &["PERSIST absent"]);
     for (mut client, may_observe) in [(reader, false), (log_in(address, &admin), true)] {
         let size = client.line("INFO")[1..].parse().unwrap();
         let info = client.read(size);
@@ -446,9 +503,10 @@ fn command_gets_a_reply_if_its_database_cannot_be_created() {
         for line in ["GET k", "SET k v", "DBSIZE", "FLUSHDB"] {
             assert!(client.line(line).contains(advice), "{line}");
         }
-        client.expect_replies("MULTI|INCR k", "+OK|+QUEUED");
-        assert!(client.line("EXEC").contains(advice));
     }
+    expect_refused_transaction(&mut shop, &["INCR k"]);
+    ann.expect_replies("MULTI|INCR k", "+OK|+QUEUED");
+    assert!(ann.line("EXEC").contains("`siblings`"));
     ann.expect_replies("SELECT 0|SET k v", "+OK|+OK");
     shop.expect_replies("GET k", "$1|v");
 }

@@ -203,15 +203,6 @@ pub(crate) struct RedisHandler<'a, D: Disk, R: Runtime> {
     pub(crate) connections: &'a mut Connections,
 }
 
-/// Adds a command to the transaction that is being gathered.
-fn queue_command(session: &mut RedisSession, arguments: Arguments<'_>, out: &mut Vec<u8>) -> Begun {
-    if !session.transaction.as_mut().expect("MULTI has begun one").push(arguments) {
-        return refuse(session, out, transaction::TOO_LARGE);
-    }
-    session.reply(out, |reply| reply.simple("QUEUED"));
-    Begun::Yes
-}
-
 /// The options of a valid command that stores a string and does not return or keep anything of the old value, and
 /// the index of the string.
 #[inline]
@@ -416,7 +407,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             return refuse(session, out, connection::LOG_IN);
         }
         if session.transaction.is_some() {
-            return queue_command(session, arguments, out);
+            return self.queue_command(session, arguments, out);
         }
         if matches!(command.verb, Verb::Flushdb | Verb::Flushall) {
             return self.flush(session, command, arguments, out);
@@ -450,6 +441,29 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 .charge(|| quota::demand(command.keys(arguments.len()).count(), arguments));
         }
         begun
+    }
+
+    /// Adds a command to the transaction that is being gathered, if the user may run it.
+    fn queue_command(
+        &self,
+        session: &mut RedisSession,
+        arguments: Arguments<'_>,
+        out: &mut Vec<u8>,
+    ) -> Begun {
+        let selected = session.transaction.as_ref().and_then(|it| it.selected);
+        let database = selected.unwrap_or(session.client.database);
+        if let Err(what) = self.authorize_queued(session, database, arguments) {
+            return refuse(session, out, &what.to_string());
+        }
+        let transaction = session.transaction.as_mut().expect("MULTI has begun one");
+        if !transaction.push(arguments) {
+            return refuse(session, out, transaction::TOO_LARGE);
+        }
+        if !session.client.is_of_cluster {
+            transaction.selected = transaction::selected_database(arguments).or(selected);
+        }
+        session.reply(out, |reply| reply.simple("QUEUED"));
+        Begun::Yes
     }
 
     fn token(&self, namespace: NamespaceId, key: &[u8]) -> Token {

@@ -20,13 +20,13 @@ use crate::frontend::redis::database::DATABASES;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::extended::{self, EXTENDED_COMMANDS};
 use crate::frontend::redis::info::{self, VERSION};
-use crate::frontend::redis::permissions::{authorize, authorize_extended, authorize_read};
+use crate::frontend::redis::permissions::authorize_read;
 use crate::frontend::redis::session::{Access, RedisSession};
 use crate::frontend::redis::step::{ChangeStep, Step};
 use crate::frontend::redis::transaction::{
-    Plan, Replay, TableEntry, Transaction, Watched, keys_to_watch,
+    Replay, TableEntry, Transaction, Watched, keys_to_watch,
 };
-use crate::frontend::redis::{Begun, RedisHandler, cluster, queue_command, quota, scripting};
+use crate::frontend::redis::{Begun, RedisHandler, cluster, quota, scripting};
 
 pub(super) const LOG_IN: &str = "NOAUTH Authentication required.";
 const WRONG: &str = "WRONGPASS invalid username-password pair or user is disabled.";
@@ -172,7 +172,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Verb::Exec | Verb::Discard | Verb::Multi | Verb::Watch | Verb::Quit | Verb::Reset
         );
         if session.transaction.is_some() && !is_of_transaction {
-            return queue_command(session, arguments, out);
+            return self.queue_command(session, arguments, out);
         }
         let result = match verb {
             // Commands under way belong to the old database, user and protocol version.
@@ -289,6 +289,13 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 "EXECABORT Transaction discarded because of previous errors.",
             );
         }
+        if self.awaits_schema(session) {
+            return Begun::Later;
+        }
+        // Permissions may have changed since the commands were queued.
+        if let Err(what) = self.authorize_transaction(session, transaction) {
+            return discard(session, out, &what.to_string());
+        }
         if let Some(outcome) = quota::check_transaction(self, session, out) {
             return outcome;
         }
@@ -308,7 +315,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         // Only a transaction that is nothing but a change can run beside other commands.
         let is_change = plan.key.is_some() && plan.accesses.iter().all(Option::is_some);
         let has_others = !session.watched.iter().all(is_own);
-        if (has_others || !is_change) && (!session.is_idle() || self.awaits_schema(session)) {
+        if (has_others || !is_change) && !session.is_idle() {
             return Begun::Later;
         }
         if has_others {
@@ -322,7 +329,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             session.replay.extend(commands.into_iter().map(Replay::Command));
             return Begun::Yes;
         };
-        let namespace = match self.authorize_plan(session, database, &plan) {
+        let namespace = match self.readable_database(session, database) {
             Ok(Some(namespace)) => namespace,
             Ok(None) => return Begun::Later,
             Err(what) => return discard(session, out, &what.to_string()),
@@ -333,7 +340,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let is_read = commands.zip(&plan.accesses).any(|(arguments, command)| {
             command.is_some_and(|command| match command {
                 TableEntry::Plain(it) => returns_data(it.verb, arguments.as_ref()),
-                TableEntry::Extended(_) => true,
+                TableEntry::Extended => true,
             })
         });
         if (is_read && !self.may_read(session, out))
@@ -370,20 +377,13 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         Begun::Yes
     }
 
-    /// The namespace of a transaction on one key, if the user may execute all of it. `None`: it has to wait.
-    fn authorize_plan(
+    /// The namespace of a transaction on one key, which always reads that key. `None`: the transaction has to wait.
+    fn readable_database(
         &self,
         session: &mut RedisSession,
         database: u8,
-        plan: &Plan,
     ) -> Result<Option<NamespaceId>, CommandError> {
         let Some(namespace) = self.database(session, database)? else { return Ok(None) };
-        for command in plan.accesses.iter().flatten() {
-            match command {
-                TableEntry::Plain(it) => authorize(self.cx, session, it, namespace)?,
-                TableEntry::Extended(it) => authorize_extended(self.cx, session, it, namespace)?,
-            }
-        }
         authorize_read(self.cx, session, namespace)?;
         Ok(Some(namespace))
     }

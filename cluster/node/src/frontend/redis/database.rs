@@ -29,7 +29,7 @@ use crate::metadata::namespaces::{Mode, Schema, Settings};
 /// Number of databases.
 pub(super) const DATABASES: u8 = 16;
 
-fn name_of(database: u8) -> String {
+pub(super) fn name_of(database: u8) -> String {
     format!("redis-{database}")
 }
 
@@ -108,13 +108,24 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         if self.cx.schema.by_name(&name).is_some() {
             return Err(CommandError::Siblings { database, namespace: name });
         }
+        let create = self.authorize_creation(session, database)?;
+        session.enter_alone(Step::Create(Box::new(create)));
+        Ok(())
+    }
+
+    /// The command that creates a database, if the user may run it.
+    pub(super) fn authorize_creation(
+        &self,
+        session: &RedisSession,
+        database: u8,
+    ) -> Result<AdminCommand, CommandError> {
+        let name = name_of(database);
         let create = creation(self.cx, self.connections.redis.mode, Named { name: name.clone() });
         let user = session.client.user.as_ref();
         if entry::authorize(self.cx, Port::Redis, user, Action::Command(&create)).is_err() {
             return Err(CommandError::MayNotCreate { database, namespace: name });
         }
-        session.enter_alone(Step::Create(Box::new(create)));
-        Ok(())
+        Ok(create)
     }
 
     /// Begins FLUSHDB or FLUSHALL: one change of the schema, if the user may empty every database that it affects.

@@ -24,6 +24,10 @@ pub(super) enum CommandError {
     )]
     MayNotRead { namespace: String },
     #[error(
+        "NOPERM 'script|flush' needs the permission `admin`: `annulus user list` shows the permissions"
+    )]
+    MayNotFlushScripts,
+    #[error(
         "ERR database {database} cannot be used: the namespace `{namespace}` has the mode `siblings`; select \
          another database, or drop the namespace"
     )]

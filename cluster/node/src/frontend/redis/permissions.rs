@@ -11,20 +11,25 @@
 //! | the counters in INFO | `observe` on the cluster |
 //!
 //! Invariant: a refused command has changed nothing. A queue executes the changes of many users, so all
-//! permissions of a write are checked before it is sent there.
+//! permissions of a write are checked before it is sent there. The commands of a transaction are checked when they
+//! are queued, and all of them again before EXEC begins the first.
 
 use annulus_engine::disk::Disk;
 use annulus_engine::model::NamespaceId;
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::table::{COMMANDS, Command, Verb};
+use annulus_net::redis::request::{Arguments, OwnedArguments};
+use annulus_net::redis::table::{self, COMMANDS, Class, Command, Verb};
 
 use crate::context::Context;
 use crate::frontend::access::{Action, RedisRule, extended_rule, permits_on_cluster, redis_rule};
 use crate::frontend::audit::Port;
 use crate::frontend::entry;
+use crate::frontend::redis::database::name_of;
 use crate::frontend::redis::error::CommandError;
-use crate::frontend::redis::extended::ExtendedCommand;
+use crate::frontend::redis::extended::{self, ExtendedCommand, ExtendedVerb};
 use crate::frontend::redis::session::RedisSession;
+use crate::frontend::redis::transaction::{Transaction, selected_database};
+use crate::frontend::redis::{RedisHandler, plain_set};
 use crate::metadata::users::right;
 
 /// Checks that the connection's user may run the command in this database.
@@ -83,6 +88,15 @@ pub(super) fn authorize_read<D: Disk, R: Runtime>(
     })
 }
 
+/// Checks that the connection's user may run SCRIPT FLUSH.
+pub(super) fn authorize_script_flush<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    session: &RedisSession,
+) -> Result<(), CommandError> {
+    entry::authorize(cx, Port::Redis, session.client.user.as_ref(), Action::RedisScriptFlush)
+        .map_err(|_| CommandError::MayNotFlushScripts)
+}
+
 /// Whether the connection's user has this permission on the cluster.
 pub(super) fn is_permitted_on_cluster<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
@@ -90,4 +104,91 @@ pub(super) fn is_permitted_on_cluster<D: Disk, R: Runtime>(
     wanted: u8,
 ) -> bool {
     permits_on_cluster(&cx.schema, session.client.user.as_ref(), wanted)
+}
+
+impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
+    /// Checks every command of a transaction in the database in which it will run.
+    pub(super) fn authorize_transaction(
+        &self,
+        session: &RedisSession,
+        transaction: &Transaction,
+    ) -> Result<(), CommandError> {
+        let mut database = session.client.database;
+        for arguments in transaction.commands.iter().map(OwnedArguments::as_ref) {
+            self.authorize_queued(session, database, arguments)?;
+            let selected = selected_database(arguments).filter(|_| !session.client.is_of_cluster);
+            database = selected.unwrap_or(database);
+        }
+        Ok(())
+    }
+
+    /// Checks all permissions that a command of a transaction will need, except for the writes within a script.
+    pub(super) fn authorize_queued(
+        &self,
+        session: &RedisSession,
+        database: u8,
+        arguments: Arguments<'_>,
+    ) -> Result<(), CommandError> {
+        if session.client.user.is_none() && !self.cx.schema.requires_login() {
+            return Ok(());
+        }
+        let Some(command) = table::find(arguments.get(0)) else {
+            return self.authorize_queued_extended(session, database, arguments);
+        };
+        if command.class == Class::Connection {
+            return Ok(());
+        }
+        let mut all = self.connections.redis.databases.iter().flatten().peekable();
+        if command.verb == Verb::Flushall && all.peek().is_some() {
+            return all.try_for_each(|namespace| authorize(self.cx, session, command, *namespace));
+        }
+        let Some(namespace) = self.existing_database(session, database)? else { return Ok(()) };
+        authorize(self.cx, session, command, namespace)?;
+        let ignores_old_value = matches!(command.verb, Verb::Mset | Verb::Flushdb)
+            || plain_set(command.verb, arguments, self.cx.wall.as_millis()).is_some();
+        if command.writes() && !ignores_old_value {
+            authorize_read(self.cx, session, namespace)?;
+        }
+        Ok(())
+    }
+
+    fn authorize_queued_extended(
+        &self,
+        session: &RedisSession,
+        database: u8,
+        arguments: Arguments<'_>,
+    ) -> Result<(), CommandError> {
+        let command = extended::find(arguments.get(0)).expect("only known commands are queued");
+        match command.verb {
+            ExtendedVerb::Script if arguments.get(1).eq_ignore_ascii_case(b"flush") => {
+                authorize_script_flush(self.cx, session)
+            }
+            ExtendedVerb::Latency | ExtendedVerb::Script => Ok(()),
+            ExtendedVerb::Delifeq
+            | ExtendedVerb::Eval
+            | ExtendedVerb::EvalRo
+            | ExtendedVerb::Evalsha
+            | ExtendedVerb::EvalshaRo => match self.existing_database(session, database)? {
+                Some(namespace) => authorize_extended(self.cx, session, command, namespace),
+                None => Ok(()),
+            },
+        }
+    }
+
+    /// The namespace of a database. `None` if there are no permissions to check: the user may create the database and
+    /// therefore has all of them, or no user can use it.
+    ///
+    /// # Errors
+    /// The database does not exist, and the user may not create it.
+    fn existing_database(
+        &self,
+        session: &RedisSession,
+        database: u8,
+    ) -> Result<Option<NamespaceId>, CommandError> {
+        let namespace = self.connections.redis.databases[usize::from(database)];
+        if namespace.is_none() && self.cx.schema.by_name(&name_of(database)).is_none() {
+            self.authorize_creation(session, database)?;
+        }
+        Ok(namespace)
+    }
 }

@@ -9,7 +9,6 @@ use std::rc::Rc;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
 use annulus_net::redis::table::{self, COMMANDS, Class, Command, Verb};
 use annulus_net::wire::response::Failure;
@@ -20,10 +19,10 @@ use crate::context::answer::ConnectionKey;
 use crate::context::quotas::{Account, Demand};
 use crate::frontend::access::{self, Action};
 use crate::frontend::entry;
-use crate::frontend::redis::database::DATABASES;
 use crate::frontend::redis::key_command::EVAL_WITHOUT_GROWTH;
 use crate::frontend::redis::operation::error_of;
 use crate::frontend::redis::session::RedisSession;
+use crate::frontend::redis::transaction::selected_database;
 use crate::frontend::redis::{Begun, RedisHandler, refuse};
 
 /// The quota state of a connection.
@@ -143,11 +142,9 @@ pub(super) fn check_transaction<D: Disk, R: Runtime>(
     let (mut database, mut accounts) = (session.client.database, BTreeMap::new());
     for arguments in session.transaction.as_ref()?.commands.iter().map(OwnedArguments::as_ref) {
         let command = table::find(arguments.get(0));
-        if let Some(command) = command.filter(|it| it.class == Class::Connection) {
-            if command.verb == Verb::Select && !session.client.is_of_cluster {
-                let number = parse_integer(arguments.get(1)).and_then(|it| u8::try_from(it).ok());
-                database = number.filter(|it| *it < DATABASES).unwrap_or(database);
-            }
+        if command.is_some_and(|it| it.class == Class::Connection) {
+            let selected = selected_database(arguments).filter(|_| !session.client.is_of_cluster);
+            database = selected.unwrap_or(database);
         } else if let Some(namespace) = handler.connections.redis.databases[usize::from(database)]
             && let Some(account) = entry::account(handler.cx, namespace)
             && is_permitted(handler.cx, session, command, namespace)

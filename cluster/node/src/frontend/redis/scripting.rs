@@ -15,18 +15,16 @@ use annulus_net::redis::table::{COMMANDS, Verb};
 use crate::context::Context;
 use crate::context::answer::ConnectionKey;
 use crate::frontend::access::{self, Action};
-use crate::frontend::audit::Port;
-use crate::frontend::entry;
 use crate::frontend::redis::change::{Change, ReplyContext};
 use crate::frontend::redis::connection::LOG_IN;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::extended::{ExtendedCommand, ExtendedVerb, KeyCountError};
 use crate::frontend::redis::key_command::KeyCommand;
-use crate::frontend::redis::permissions::authorize_extended;
+use crate::frontend::redis::permissions::{authorize_extended, authorize_script_flush};
 use crate::frontend::redis::script::cache::{Origin, ShardScripts};
 use crate::frontend::redis::script::{self, Digest, Reader, SourceError, Writes};
 use crate::frontend::redis::session::{Access, RedisSession};
-use crate::frontend::redis::{Begun, RedisHandler, check_key, info, queue_command, quota, refuse};
+use crate::frontend::redis::{Begun, RedisHandler, check_key, info, quota, refuse};
 
 /// Why a command has not begun. The text of each error is its reply.
 #[derive(Debug, thiserror::Error)]
@@ -43,10 +41,6 @@ enum Refusal {
     Subcommand(String),
     #[error("ERR SCRIPT FLUSH only support SYNC|ASYNC option")]
     FlushMode,
-    #[error(
-        "NOPERM 'script|flush' needs the permission `admin`: `annulus user list` shows the permissions"
-    )]
-    MayNotFlush,
     #[error("NOTBUSY No scripts in execution right now.")]
     NotBusy,
     #[error(transparent)]
@@ -78,7 +72,7 @@ pub(super) fn begin<D: Disk, R: Runtime>(
     } else if !handler.is_admitted(session, command.name) {
         Err(Refusal::NoLogin)
     } else if session.transaction.is_some() {
-        queue(&mut handler.connections.redis.scripts, session, command, arguments, out)
+        queue(handler, session, command, arguments, out)
     } else if command.verb == ExtendedVerb::Script {
         manage(handler, session, arguments, out).map(|()| Begun::Yes)
     } else if command.verb == ExtendedVerb::Latency {
@@ -142,13 +136,14 @@ fn resolve(
     Ok(resolved)
 }
 
-fn queue(
-    scripts: &mut Option<ShardScripts>,
+fn queue<D: Disk, R: Runtime>(
+    handler: &mut RedisHandler<'_, D, R>,
     session: &mut RedisSession,
     command: &ExtendedCommand,
     arguments: Arguments<'_>,
     out: &mut Vec<u8>,
 ) -> Result<Begun, Refusal> {
+    let scripts = &mut handler.connections.redis.scripts;
     // Later commands of the transaction may name the script. EXEC reports an error of the text.
     if command.verb == ExtendedVerb::Script
         && arguments.get(1).eq_ignore_ascii_case(b"load")
@@ -166,7 +161,7 @@ fn queue(
         }
         resolved => resolved?,
     };
-    Ok(queue_command(session, resolved.as_ref(), out))
+    Ok(handler.queue_command(session, resolved.as_ref(), out))
 }
 
 fn execute<D: Disk, R: Runtime>(
@@ -241,13 +236,7 @@ fn manage<D: Disk, R: Runtime>(
             if rest.len() > 1 || !rest.iter().all(is_mode) {
                 return Err(Refusal::FlushMode);
             }
-            entry::authorize(
-                handler.cx,
-                Port::Redis,
-                session.client.user.as_ref(),
-                Action::RedisScriptFlush,
-            )
-            .map_err(|_| Refusal::MayNotFlush)?;
+            authorize_script_flush(handler.cx, session)?;
             scripts.flush();
             session.reply(out, |reply| reply.simple("OK"));
         }

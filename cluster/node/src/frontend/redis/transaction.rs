@@ -13,7 +13,7 @@ use annulus_net::wire::fields::Version;
 use crate::frontend::redis::check_key;
 use crate::frontend::redis::database::DATABASES;
 use crate::frontend::redis::error::CommandError;
-use crate::frontend::redis::extended::{self, ExtendedCommand};
+use crate::frontend::redis::extended;
 use crate::frontend::redis::key_command::KeyCommand;
 
 /// Most bytes of the queued commands, counting [`COMMAND_BYTES`] for each and 8 for each argument.
@@ -29,6 +29,8 @@ pub(super) const WATCHED_MAX: usize = 4096;
 pub(crate) struct Transaction {
     pub(super) commands: Vec<OwnedArguments>,
     bytes: usize,
+    /// The database of the last queued SELECT that will succeed.
+    pub(super) selected: Option<u8>,
     /// A command was refused, so none is carried out.
     pub(super) is_broken: bool,
     /// The check of the watched keys has failed, and has replied to EXEC.
@@ -82,6 +84,14 @@ pub(super) fn add_watched(watched: &mut Vec<Watched>, new: Vec<Watched>) {
     debug_assert!(watched.is_sorted_by(|one, next| one.id() < next.id()), "keys are distinct");
 }
 
+/// The database that a command selects, if it is a valid SELECT.
+pub(super) fn selected_database(arguments: Arguments<'_>) -> Option<u8> {
+    if !arguments.get(0).eq_ignore_ascii_case(b"select") {
+        return None;
+    }
+    u8::try_from(parse_integer(arguments.get(1))?).ok().filter(|it| *it < DATABASES)
+}
+
 /// The rest of the reply to EXEC.
 #[derive(Debug)]
 pub(crate) enum Replay {
@@ -95,7 +105,7 @@ pub(crate) enum Replay {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum TableEntry {
     Plain(&'static Command),
-    Extended(&'static ExtendedCommand),
+    Extended,
 }
 
 /// What the commands of a transaction access.
@@ -132,13 +142,10 @@ impl Transaction {
                     has_several |= *only.get_or_insert((database, key)) != (database, key);
                     plan.writes |= KeyCommand::decode(arguments).is_some_and(|it| it.writes());
                 }
-                plan.accesses.push(key.map(|_| TableEntry::Extended(command)));
+                plan.accesses.push(key.map(|_| TableEntry::Extended));
                 continue;
             };
-            if command.verb == Verb::Select && may_select {
-                let number = parse_integer(arguments.get(1)).and_then(|it| u8::try_from(it).ok());
-                database = number.filter(|it| *it < DATABASES).unwrap_or(database);
-            }
+            database = selected_database(arguments).filter(|_| may_select).unwrap_or(database);
             let keys = || command.keys(arguments.len()).map(|at| arguments.get(at));
             // A command with an invalid key is refused when it is executed separately.
             if command.class == Class::Connection || keys().any(|key| check_key(key).is_err()) {

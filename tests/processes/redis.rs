@@ -486,6 +486,8 @@ fn audit_log_has_the_changes_and_refusals_of_redis_clients() {
     log_in(address, &admin).expect_replies("FLUSHDB|SELECT 1|SET k v", "+OK|+OK|+OK");
     is_audited("ann", "command", "ns.truncate");
     is_audited("ann", "command", "ns.create");
+    log_in(address, &admin).expect_replies("SCRIPT FLUSH", "+OK");
+    is_audited("ann", "command", "script|flush");
 }
 
 #[test]

@@ -25,6 +25,8 @@ use crate::frontend::audit::subject::{bounded, without_secrets};
 /// Target of the events that belong to the audit log.
 pub const AUDIT: &str = "audit";
 
+/// The message of a change that was applied.
+const CHANGED: &str = "a user changes the cluster";
 /// Entries per second that are written even if they repeat each other.
 const REPEATED_LINES_MAX: usize = 10;
 /// Most entries per second.
@@ -115,6 +117,13 @@ impl<'a> AuditedClient<'a> {
         self.not_executed(request, &subject, Rejection::Denied, reason, now);
     }
 
+    /// Records a change that the node has applied without an admin command.
+    pub(super) fn changed(self, command: &'static str, subject: &Subject) {
+        let (user, address, port) = (self.user, self.address(), self.port.name());
+        let (object, outcome) = (subject.object.as_str(), "ok");
+        tracing::info!(target: AUDIT, user, address, command, port, object, outcome, "{CHANGED}");
+    }
+
     /// Records a request that has changed nothing.
     pub(super) fn not_executed(
         self,
@@ -175,7 +184,7 @@ impl PendingChange {
                 let subject = Subject::of_executed(&self.command, &reply);
                 match reply["changed"] == false {
                     true => (subject, "unchanged", "a request changed nothing", None),
-                    false => (subject, "ok", "a user changes the cluster", None),
+                    false => (subject, "ok", CHANGED, None),
                 }
             }
             Err(error) => {

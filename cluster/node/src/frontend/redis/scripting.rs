@@ -15,6 +15,7 @@ use annulus_net::redis::table::{COMMANDS, Verb};
 use crate::context::Context;
 use crate::context::answer::ConnectionKey;
 use crate::frontend::access::{self, Action};
+use crate::frontend::audit::{AuditedClient, Port, Subject};
 use crate::frontend::redis::change::{Change, ReplyContext};
 use crate::frontend::redis::connection::LOG_IN;
 use crate::frontend::redis::error::CommandError;
@@ -238,6 +239,9 @@ fn manage<D: Disk, R: Runtime>(
             }
             authorize_script_flush(handler.cx, session)?;
             scripts.flush();
+            let (user, from) = (session.client.user.as_ref(), session.client.caller.from);
+            AuditedClient::of(Port::Redis, user, from)
+                .changed(Action::RedisScriptFlush.name(), &Subject::cluster());
             session.reply(out, |reply| reply.simple("OK"));
         }
         // The limits end every script, and a shard reads no command while one runs.

@@ -196,6 +196,14 @@ fn check_key(key: &[u8]) -> Result<(), CommandError> {
     }
 }
 
+#[inline]
+fn check_keys(command: &Command, arguments: Arguments<'_>) -> Result<(), CommandError> {
+    match (command.first, command.last) {
+        (1, 1) => check_key(arguments.get(1)),
+        _ => command.keys(arguments.len()).try_for_each(|at| check_key(arguments.get(at))),
+    }
+}
+
 /// Carries out the commands of these connections.
 pub(crate) struct RedisHandler<'a, D: Disk, R: Runtime> {
     pub(crate) cx: &'a mut Context<D, R>,
@@ -420,9 +428,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         if let Err(what) = authorize(self.cx, session, command, namespace) {
             return refuse(session, out, &what.to_string());
         }
-        if let Err(what) =
-            command.keys(arguments.len()).try_for_each(|at| check_key(arguments.get(at)))
-        {
+        if let Err(what) = check_keys(command, arguments) {
             return refuse(session, out, &what.to_string());
         }
         if let Some(outcome) = quota::check(self, session, namespace, Some(command), out) {
@@ -496,9 +502,13 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             if !self.may_read(session, out) {
                 return Begun::Later;
             }
-            let place = session.enter(Step::Get { is_loose: false }, token, Access::Read);
             let get = get(namespace, token, key, OperationFlags::NO_CONTEXT);
-            self.redis_get(connection, session, place, get, out);
+            if session.is_idle() {
+                self.redis_first_get(connection, session, get, out);
+            } else {
+                let place = session.enter(Step::Get { is_loose: false }, token, Access::Read);
+                self.redis_get(connection, session, place, get, out);
+            }
             return Begun::Yes;
         }
         let plain = plain_set(command.verb, arguments, self.cx.wall.as_millis());
@@ -541,6 +551,32 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         );
         session.enter_change(token, change);
         Begun::Yes
+    }
+
+    /// Begins an authorized GET on an idle connection. No earlier reply is pending, so the command needs a slot only if
+    /// it is not answered at once.
+    #[inline]
+    fn redis_first_get(
+        &mut self,
+        connection: ConnectionKey,
+        session: &mut RedisSession,
+        get: Get<'_>,
+        out: &mut Vec<u8>,
+    ) {
+        let (place, token, deadline) = (session.next_place(), get.token, self.deadline());
+        self.cx.admission.took();
+        let mut is_answered = false;
+        let mut answer = |answer: &Answer<'_>| {
+            is_answered = true;
+            session.answered_without_slot(answer, out);
+        };
+        let target = Target::Redis(&mut answer, connection, place);
+        self.requests().route(target, deadline, &Operation::Get(get));
+        if !is_answered {
+            session.enter(Step::Get { is_loose: false }, token, Access::Read);
+            session.under_way += 1;
+            session.track(place);
+        }
     }
 
     /// Begins the read of an authorized GET or MGET.

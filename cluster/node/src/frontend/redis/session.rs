@@ -23,7 +23,7 @@ use crate::frontend::redis::cluster::MapVersion;
 use crate::frontend::redis::input::{self, Input, InputMemory, Obstacle};
 use crate::frontend::redis::output::{Output, Unsent};
 use crate::frontend::redis::quota::SessionQuota;
-use crate::frontend::redis::step::{ChangeStep, SessionEffects, Step};
+use crate::frontend::redis::step::{ChangeStep, SessionEffects, Step, reply_to_get};
 use crate::frontend::redis::transaction::{Replay, Transaction, Watched, add_watched};
 
 /// Most commands that are under way.
@@ -275,9 +275,15 @@ impl RedisSession {
     /// Begins a command with one operation. Unless it is answered at once, the caller must [`RedisSession::track`] it.
     #[inline]
     pub(super) fn enter(&mut self, step: Step, token: Token, access: Access) -> RedisOperationId {
-        let first = Part::new(step, token, access);
+        let (first, place) = (Part::new(step, token, access), self.next_place());
         self.slots.push_back(Slot { first, others: Vec::new(), shape: None, waiting: 1, bytes: 0 });
-        RedisOperationId { slot: self.first + self.slots.len() as u64 - 1, part: 0 }
+        place
+    }
+
+    /// The place that [`RedisSession::enter`] returns next.
+    #[inline]
+    pub(super) fn next_place(&self) -> RedisOperationId {
+        RedisOperationId { slot: self.first + self.slots.len() as u64, part: 0 }
     }
 
     /// Makes later commands on the key of an operation wait for it, unless it is complete.
@@ -423,6 +429,18 @@ impl RedisSession {
         if index == 0 {
             self.send(out);
         }
+    }
+
+    /// Handles the immediate answer to a GET that has not been entered.
+    #[inline]
+    pub(super) fn answered_without_slot(&mut self, answer: &Answer<'_>, out: &mut Vec<u8>) {
+        assert!(self.is_idle(), "no earlier reply is pending");
+        if let Some(account) = &self.quota.account {
+            account.charge_response(answer.read_size());
+        }
+        let begin = out.len();
+        reply_to_get(answer, &mut Reply { out, is_resp3: self.client.is_resp3 });
+        self.output.note_read(out.len() - begin);
     }
 
     fn take_effects(&mut self, after: SessionEffects) {

@@ -235,6 +235,16 @@ impl Step {
     }
 }
 
+/// Writes the reply of a [`Step::Get`] that is not loose.
+#[inline]
+pub(super) fn reply_to_get(answer: &Answer<'_>, reply: &mut Reply<'_>) {
+    with_decoded(answer, Expected::Read, |answer| match answer {
+        Answer::Read(_, values) => get(values, false, reply),
+        Answer::Failure(failure) => reply.error(&error_of(failure)),
+        _ => unexpected(reply),
+    });
+}
+
 fn unexpected(reply: &mut Reply<'_>) {
     reply.error(&format!("ERR {UNEXPECTED}"));
 }

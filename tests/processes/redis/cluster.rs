@@ -1,0 +1,435 @@
+//! Redis clients of several nodes: failures, restarts, forwarding, and the port for Redis Cluster clients.
+
+use std::io::Write as _;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use super::{Client, PATIENCE};
+use crate::support::nodes::free_ports;
+use crate::support::server::{Server, Setup, eventually, scratch};
+
+/// Clients of Redis do not retry. A node that started accepted forwarded requests before it could reply, and one
+/// that stopped was forwarded requests until it exited.
+#[test]
+fn clients_of_other_nodes_do_not_notice_a_restart() {
+    let (dir, base) = (scratch(), free_ports(3, 2));
+    let address = |node: u16, offset| format!("127.0.0.1:{}", base + 2 * node + offset);
+    let all = [0, 1, 2].map(|node| address(node, 0)).join(",");
+    let start = |node: u16, shards| {
+        let setup = Setup::new(dir.path().join(format!("node-{node}"))).with("shards", shards);
+        let setup = setup.with("partition-bits", "6").with("join", &all);
+        setup.with("peer-listen", &address(node, 0)).with("redis-listen", &address(node, 1)).start()
+    };
+    let [first, _second, mut third] = std::thread::scope(|scope| {
+        let starting = [(0, "2"), (1, "1"), (2, "3")]
+            .map(|(node, shards)| scope.spawn(move || start(node, shards)));
+        starting.map(|it| it.join().unwrap())
+    });
+    let patience = Duration::from_secs(120);
+    let create = ["ns", "create", "redis-0", "--mode", "linearizable"];
+    eventually("the namespace is created", patience, || first.cli(&create).code == 0);
+    let connect = |node| Client::new(address(node, 1).parse().unwrap());
+    for key in 0..64 {
+        let put = ["put", &format!("warm{key}"), "v", "--ns", "redis-0", "--w", "all"];
+        eventually("all replicas vote", patience, || first.cli(&put).code == 0);
+    }
+    for _ in 0..3 {
+        let is_over = &AtomicBool::new(false);
+        third = std::thread::scope(|scope| {
+            for writer in 0..8 {
+                let mut client = connect(writer % 2);
+                scope.spawn(move || {
+                    // Bounded, so that a failed restart ends the test.
+                    for key in (0..100_000).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+                        assert_eq!(client.line(&format!("SET {writer}-{key} v")), "+OK");
+                    }
+                });
+            }
+            let restarted = third.terminate().0.start();
+            eventually("all nodes are up", patience, || first.is_settled(3));
+            is_over.store(true, Ordering::Relaxed);
+            restarted
+        });
+    }
+}
+
+#[test]
+fn flushdb_is_safe_before_and_after_finalization() {
+    let dir = scratch();
+    let (nodes, redis, _) = three_with(&dir, Setup::restarted);
+    let connect = |index: usize| Client::new(redis[index].parse().unwrap());
+    let create = ["ns", "create", "redis-0", "--mode", "linearizable"];
+    eventually("it is created", Duration::from_secs(60), || nodes[0].cli(&create).code <= 1);
+    let refused = nodes[0].cli(&["ns", "truncate", "redis-0"]).expect_code(1);
+    assert!(refused.stderr.contains("annulus finalize"), "{refused:?}");
+    let mut flusher = connect(0);
+    wait_for_all_partitions(&mut flusher);
+    for index in 0..3 {
+        let mut client = connect(index);
+        eventually("it serves", Duration::from_secs(60), || client.line("SET k v") == "+OK");
+    }
+    flusher.expect_replies("FLUSHDB|GET k", "+OK|$-1");
+    eventually("it is finalized", Duration::from_secs(60), || {
+        nodes[0].cli(&["finalize"]).code == 0
+    });
+    std::thread::scope(|scope| {
+        let flushes = scope.spawn(move || {
+            (0..30).for_each(|_| {
+                flusher.expect_replies("SET own 1|FLUSHDB|INCR own|GET own", "+OK|+OK|:1|$1|1")
+            });
+        });
+        let mut clients = [0, 1, 2].map(connect);
+        while !flushes.is_finished() {
+            for client in &mut clients {
+                client.0.write_all(b"SET a 1\r\nINCR n\r\nEXISTS a\r\nDBSIZE\r\n").unwrap();
+            }
+            for client in &mut clients {
+                let replies = [(); 4].map(|()| client.reply().unwrap());
+                assert!(replies.iter().all(|reply| !reply.starts_with('-')), "{replies:?}");
+            }
+        }
+    });
+    let listed = nodes[2].cli(&["ns", "list", "--json"]).expect_code(0).json();
+    assert_eq!(listed["namespaces"][1]["mode"], "linearizable");
+}
+
+/// In a new cluster, the partitions of a linearizable database become available one by one. A scan needs all of them.
+fn wait_for_all_partitions(client: &mut Client) {
+    eventually("all partitions serve", PATIENCE, || client.line("DBSIZE").starts_with(':'));
+}
+
+/// Waits until the other two nodes serve all partitions without `third`. A replica of a new cluster votes only after it
+/// has exchanged the partition with both others, so a node that is killed earlier leaves it without a majority.
+#[expect(clippy::disallowed_methods, reason = "processes take real time")]
+fn wait_until_dispensable(third: &Server, client: &mut Client) {
+    eventually("two nodes serve all partitions", PATIENCE, || {
+        third.signal(libc::SIGSTOP);
+        let is_served = client.line("DBSIZE").starts_with(':');
+        third.signal(libc::SIGCONT);
+        if !is_served {
+            // The exchange needs the third node.
+            std::thread::sleep(Duration::from_secs(2));
+        }
+        is_served
+    });
+}
+
+/// Three nodes, their addresses for clients of Redis, and those for clients that know clusters.
+fn three(dir: &tempfile::TempDir) -> ([Server; 3], [String; 3], [String; 3]) {
+    three_with(dir, Setup::clone)
+}
+
+/// `prepare` is applied to the first node before any node starts.
+fn three_with(
+    dir: &tempfile::TempDir,
+    prepare: fn(&Setup) -> Setup,
+) -> ([Server; 3], [String; 3], [String; 3]) {
+    let base = free_ports(3, 4);
+    let address = |index: u16, port: u16| format!("127.0.0.1:{}", base + 4 * index + port);
+    let [peers, redis, listen, cluster] =
+        [0, 1, 2, 3].map(|port| [0, 1, 2].map(|index| address(index, port)));
+    let mut setups = [0, 1, 2].map(|index: usize| {
+        let setup = Setup::new(dir.path().join(format!("node-{index}"))).with("shards", "1");
+        let setup = setup.with("peer-listen", &peers[index]).with("join", &peers.join(","));
+        let setup = setup.with("listen", &listen[index]).with("redis-listen", &redis[index]);
+        setup.with("redis-cluster-listen", &cluster[index])
+    });
+    setups[0] = prepare(&setups[0]);
+    let nodes = std::thread::scope(|scope| {
+        setups.map(|setup| scope.spawn(move || setup.start())).map(|it| it.join().unwrap())
+    });
+    (nodes, redis, cluster)
+}
+
+#[test]
+fn cluster_keeps_serving_without_one_node() {
+    let dir = scratch();
+    let (nodes, redis, cluster) = three(&dir);
+    let mut clients = [0, 1].map(|index| Client::new(redis[index].parse().unwrap()));
+    wait_for_all_partitions(&mut clients[0]);
+    eventually("the key is written", Duration::from_secs(60), || {
+        clients[0].line("SET k 1") == "+OK"
+    });
+    eventually("any node has it", Duration::from_secs(20), || clients[1].line("INCR k") == ":2");
+    std::thread::scope(|scope| {
+        for address in &redis {
+            scope.spawn(|| {
+                let mut client = Client::new(address.parse().unwrap());
+                for _ in 0..40 {
+                    let reply = client.line("INCR together");
+                    assert!(reply.starts_with(':'), "{reply}");
+                }
+            });
+        }
+    });
+    clients[0].expect_replies("GET together", "$3|120");
+    // Clients of clusters find all nodes, and each key at one of them.
+    let mut members = cluster.clone().map(|address| Client::new(address.parse().unwrap()));
+    eventually("all are in the slots", Duration::from_secs(20), || {
+        let is_complete = members[2].line("CLUSTER SLOTS") == "*3";
+        members[2] = Client::new(cluster[2].parse().unwrap());
+        is_complete
+    });
+    for key in 0..50 {
+        assert_eq!(members[key % 3].line(&format!("SET key:{key} 1")), "+OK");
+    }
+    let shown = members.each_mut().map(count_keys);
+    assert_eq!(shown.iter().sum::<usize>(), 52, "{shown:?}");
+    assert!(shown.iter().all(|count| *count < 52), "{shown:?}");
+    assert!(members[0].line("SELECT 1").starts_with("-ERR SELECT is not allowed"));
+    wait_until_dispensable(&nodes[2], &mut clients[0]);
+    let [_first, _second, third] = nodes;
+    third.kill_nine();
+    for count in 3..200 {
+        let client = &mut clients[count % 2];
+        eventually("two nodes count", PATIENCE, || client.line("INCR k").starts_with(':'));
+    }
+    let count: usize = clients[0].line("INCR k")[1..].parse().unwrap();
+    assert!(count >= 200, "{count}");
+}
+
+const OUTDATED_MAP: &str = "-CLUSTERDOWN cannot list keys: the slot map has changed";
+
+/// The reply to DBSIZE, which is repeated after an error as a cluster client would.
+fn count_keys(client: &mut Client) -> usize {
+    let mut reply = String::new();
+    eventually("the keys are counted", PATIENCE, || {
+        reply = client.line("DBSIZE");
+        reply.starts_with(':')
+    });
+    reply[1..].parse().unwrap()
+}
+
+/// Waits until the slot map of each address contains this number of nodes.
+fn wait_for_slot_map(addresses: &[String], nodes: usize) {
+    for address in addresses {
+        eventually("the slot map is complete", PATIENCE, || {
+            Client::new(address.parse().unwrap()).line("CLUSTER SLOTS") == format!("*{nodes}")
+        });
+    }
+}
+
+/// Adds the keys of one SCAN reply to `found`, and returns the next cursor.
+fn scan_page(client: &mut Client, cursor: &str, found: &mut Vec<String>) -> String {
+    let scan = format!("SCAN {cursor} COUNT 10");
+    eventually("the page is read", PATIENCE, || client.line(&scan) == "*2");
+    let word = |client: &mut Client| client.reply().and_then(|_size| client.reply()).unwrap();
+    let next = word(client);
+    let count: usize = client.reply().unwrap()[1..].parse().unwrap();
+    found.extend((0..count).map(|_| word(client)));
+    next
+}
+
+/// No node replies MOVED, so a client with an outdated map used to get the keys of only some slots without an error.
+#[test]
+fn cluster_listing_is_complete_or_refused_after_the_slot_map_changes() {
+    let dir = scratch();
+    let ([_first, _second, third], redis, cluster) = three(&dir);
+    let connect = |node: usize| Client::new(cluster[node].parse().unwrap());
+    let mut writer = Client::new(redis[0].parse().unwrap());
+    wait_for_all_partitions(&mut writer);
+    let keys: Vec<String> = (100..300).map(|number| format!("key:{number}")).collect();
+    for key in &keys {
+        eventually("the key is written", PATIENCE, || {
+            writer.line(&format!("SET {key} v")) == "+OK"
+        });
+    }
+    wait_until_dispensable(&third, &mut writer);
+    wait_for_slot_map(&cluster, 3);
+    let mut idle = connect(0);
+    idle.expect_replies("PING", "+PONG");
+
+    let stopped = third.terminate().0;
+    wait_for_slot_map(&cluster[..2], 2);
+    let (mut clients, mut found) = ([0, 1].map(connect), Vec::new());
+    assert_eq!(clients.iter_mut().map(count_keys).sum::<usize>(), keys.len());
+    let cursors = clients.each_mut().map(|client| scan_page(client, "0", &mut found));
+    let mut outdated = ["DBSIZE", "KEYS *", "SCAN 0"].map(|line| (connect(1), line));
+    outdated.iter_mut().for_each(|(client, _)| client.expect_replies("PING", "+PONG"));
+
+    let _third = stopped.start();
+    wait_for_slot_map(&cluster, 3);
+    for (client, line) in &mut outdated {
+        client.expect_replies("GET key:100", "$1|v");
+        let reply = client.line(line);
+        assert!(reply.starts_with(OUTDATED_MAP), "{line}: {reply}");
+    }
+    // The map has changed back, but the client of this connection may have read it from another node in between.
+    assert!(idle.line("DBSIZE").starts_with(OUTDATED_MAP));
+    let counts = [&mut idle, &mut outdated[0].0, &mut connect(2)].map(count_keys);
+    assert_eq!(counts.iter().sum::<usize>(), keys.len(), "{counts:?}");
+
+    // A SCAN that began with two nodes continues with their slots, also on a new connection.
+    for (mut client, mut cursor) in [connect(0), connect(1)].into_iter().zip(cursors) {
+        while cursor != "0" {
+            assert!(cursor.parse::<u64>().unwrap() < 1 << 53, "{cursor}");
+            cursor = scan_page(&mut client, &cursor, &mut found);
+        }
+    }
+    found.sort();
+    assert_eq!(found, keys);
+
+    // A connection that has read the new map is not refused.
+    let size: usize = clients[0].line("CLUSTER NODES")[1..].parse().unwrap();
+    clients[0].read(size + 2);
+    assert!(!clients[0].line("DBSIZE").starts_with(OUTDATED_MAP));
+}
+
+/// What a client was told of its changes.
+#[derive(Default)]
+struct ChangeCounts {
+    made: u64,
+    /// Perhaps made.
+    uncertain: u64,
+}
+
+#[test]
+fn linearizable_counters_and_locks_survive_a_node_failure() {
+    let dir = scratch();
+    let (nodes, redis, _) = three(&dir);
+    eventually("the database is made", Duration::from_secs(60), || {
+        nodes[0].cli(&["ns", "create", "redis-0", "--mode", "linearizable"]).code == 0
+    });
+    let mut first = Client::new(redis[0].parse().unwrap());
+    eventually("it answers", Duration::from_secs(60), || first.line("SET count 0") == "+OK");
+    wait_for_all_partitions(&mut first);
+    wait_until_dispensable(&nodes[2], &mut first);
+    let redis = &redis;
+    let work = |worker: usize| {
+        let (mut counted, mut locked) = (ChangeCounts::default(), Vec::new());
+        let mut node = worker % 3;
+        let mut client = Client::new(redis[node].parse().unwrap());
+        for round in 0..150 {
+            for line in ["INCR count".to_owned(), format!("SET lock:{round} {worker} NX")] {
+                let reply = loop {
+                    let sent = client.0.write_all(format!("{line}\r\n").as_bytes());
+                    match sent.ok().and_then(|()| client.reply()) {
+                        // Not started: a client repeats it.
+                        Some(reply)
+                            if reply.starts_with("-TRYAGAIN")
+                                || reply.starts_with("-CLUSTERDOWN") => {}
+                        Some(reply) => break reply,
+                        None => {
+                            // The node is gone, perhaps after it has done it.
+                            node = (node + 1) % 2;
+                            client = Client::new(redis[node].parse().unwrap());
+                            break "-UNCERTAIN".to_owned();
+                        }
+                    }
+                };
+                match (reply.as_str(), line.starts_with("INCR")) {
+                    (reply, true) if reply.starts_with(':') => counted.made += 1,
+                    (_, true) => counted.uncertain += 1,
+                    ("+OK", false) => locked.push(round),
+                    _ => {}
+                }
+            }
+        }
+        (counted, locked)
+    };
+    let [_first, _second, third] = nodes;
+    let counts: Vec<(ChangeCounts, Vec<u32>)> = std::thread::scope(|scope| {
+        let workers: Vec<_> = (0..6).map(|worker| scope.spawn(move || work(worker))).collect();
+        eventually("they are at work", Duration::from_secs(60), || {
+            first.line("EXISTS lock:40") == ":1"
+        });
+        third.kill_nine();
+        workers.into_iter().map(|worker| worker.join().unwrap()).collect()
+    });
+    let made: u64 = counts.iter().map(|it| it.0.made).sum();
+    let uncertain: u64 = counts.iter().map(|it| it.0.uncertain).sum();
+    let count: u64 = first.line("INCRBY count 0")[1..].parse().unwrap();
+    assert!(
+        (made..=made + uncertain).contains(&count),
+        "{made} <= {count} <= {made} + {uncertain}"
+    );
+    assert!(made > 800 && uncertain < 50, "{made} {uncertain}");
+    let mut locks: Vec<u32> = counts.into_iter().flat_map(|it| it.1).collect();
+    let all = locks.len();
+    locks.sort_unstable();
+    locks.dedup();
+    assert_eq!(locks.len(), all, "nobody holds a lock with another");
+    assert!(all > 130, "{all}");
+}
+
+/// Each increment gets its own number, whichever node receives it, and the locks that were taken while a node was down
+/// stay taken.
+#[test]
+fn default_database_keeps_counters_and_locks_across_a_restart() {
+    let dir = scratch();
+    let ([first, _second, third], redis, _) = three(&dir);
+    let connect = |node: usize| Client::new(redis[node].parse().unwrap());
+    wait_for_all_partitions(&mut connect(0));
+    for node in 0..3 {
+        let mut client = connect(node);
+        eventually("it serves", PATIENCE, || client.line("SET warm up") == "+OK");
+    }
+    for key in 0..32 {
+        let put = ["put", &format!("warm{key}"), "v", "--ns", "redis-0", "--w", "all"];
+        eventually("all replicas vote", PATIENCE, || first.cli(&put).code == 0);
+    }
+    // Several counters, so that each node is likely to be the first replica of one.
+    let count = |nodes: usize| {
+        let work = |worker: usize| {
+            let (mut client, key) = (connect(worker % nodes), worker % 4);
+            let mut numbers = Vec::new();
+            for _ in 0..10 {
+                client.0.write_all(format!("INCR n{key}\r\n").repeat(5).as_bytes()).unwrap();
+                let replies = [(); 5].map(|()| client.reply().unwrap());
+                assert!(replies.iter().all(|it| it.starts_with(':')), "{replies:?}");
+                numbers.extend(replies.map(|it| (key, it[1..].parse::<usize>().unwrap())));
+            }
+            assert!(numbers.is_sorted(), "{numbers:?}");
+            numbers
+        };
+        std::thread::scope(|scope| {
+            let workers: Vec<_> = (0..24).map(|it| scope.spawn(move || work(it))).collect();
+            workers.into_iter().flat_map(|it| it.join().unwrap()).collect::<Vec<_>>()
+        })
+    };
+    let lock = |node: usize, reply: &str| {
+        let lines: Vec<String> =
+            (0..300).map(|it| format!("SET lock{it} {node} NX EX 900")).collect();
+        connect(node).expect_replies(&lines.join("|"), &[reply; 300].join("|"));
+    };
+    let mut numbers = count(3);
+    let stopped = third.terminate().0;
+    numbers.extend(count(2));
+    lock(0, "+OK");
+    let _third = stopped.start();
+    lock(1, "$-1");
+    eventually("all nodes are up", PATIENCE, || first.is_settled(3));
+    lock(2, "$-1");
+    numbers.extend(count(3));
+    numbers.sort_unstable();
+    assert!(numbers.into_iter().eq((0..4).flat_map(|key| (1..=900).map(move |it| (key, it)))));
+}
+
+/// The connection's shard forwarded a change itself, and so connected to every shard of the other nodes.
+#[test]
+fn changes_use_only_links_between_shards_that_share_partitions() {
+    let (dir, base) = (scratch(), free_ports(2, 2));
+    let address = |node: u16, offset| format!("127.0.0.1:{}", base + 2 * node + offset);
+    let both = [0, 1].map(|node| address(node, 0)).join(",");
+    let start = |node: u16| {
+        let setup = Setup::new(dir.path().join(format!("node-{node}"))).with("shards", "4");
+        let setup = setup.with("partition-bits", "6").with("join", &both);
+        setup.with("peer-listen", &address(node, 0)).with("redis-listen", &address(node, 1)).start()
+    };
+    let [first, _second] = std::thread::scope(|scope| {
+        [0, 1].map(|node| scope.spawn(move || start(node))).map(|it| it.join().unwrap())
+    });
+    let mut client = Client::new(address(0, 1).parse().unwrap());
+    for key in 0..100 {
+        let line = format!("INCR {key}");
+        eventually("the key is written", PATIENCE, || client.line(&line).starts_with(':'));
+    }
+    let (_, metrics) = first.http("GET /metrics HTTP/1.0\r\n\r\n");
+    let values = |name: &str| -> Vec<u64> {
+        let lines = metrics.lines().filter(|line| line.starts_with(name));
+        lines.map(|line| line.rsplit(' ').next().unwrap().parse().unwrap()).collect()
+    };
+    assert!(values("annulus_forwarded").iter().sum::<u64>() > 0, "{metrics}");
+    let links = values("annulus_peer_links_up{");
+    assert!(links.len() == 4 && links.iter().all(|lanes| *lanes <= 2), "{links:?}");
+}

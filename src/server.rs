@@ -204,7 +204,8 @@ fn serve_until_stopped(
     let node = Node::new(Arc::clone(&config), source, client, peer).map_err(ServeError::new)?;
     let node = Arc::new(node);
     let space = Arc::new(SharedSpace::default());
-    let (quotas, redis_totals) = (Arc::default(), Arc::default());
+    let (quotas, redis_totals, redis_map_readers) =
+        (Arc::default(), Arc::default(), Arc::default());
     let redis_scripts = Arc::new(annulus_node::RedisScripts::with_clock(cpu_time::of_thread));
     let first = ShardStart {
         index: 0,
@@ -216,6 +217,7 @@ fn serve_until_stopped(
         quotas: Arc::clone(&quotas),
         redis_totals: Arc::clone(&redis_totals),
         redis_scripts: Arc::clone(&redis_scripts),
+        redis_map_readers: Arc::clone(&redis_map_readers),
     };
     let pinning = Pinning::new(&config, node.settings.is_cores_set(), &Host::probe());
     let first_core = pinning.core(0, config.shard_count(None));
@@ -260,6 +262,7 @@ fn serve_until_stopped(
             quotas: Arc::clone(&quotas),
             redis_totals: Arc::clone(&redis_totals),
             redis_scripts: Arc::clone(&redis_scripts),
+            redis_map_readers: Arc::clone(&redis_map_readers),
             redis_listeners: redis
                 .iter()
                 .map(|(address, listener_kind)| Ok((listen(*address)?, *listener_kind)))

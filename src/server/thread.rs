@@ -25,8 +25,8 @@ use annulus_net::wire::Status;
 use annulus_net::wire::hello::{self, Limits, Welcome};
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::{
-    NodeQuotas, RedisScripts, RedisTotals, ReplicationOptions, ShardMap, ShardServer,
-    ShardServerOptions,
+    NodeQuotas, RedisMapReaders, RedisScripts, RedisTotals, ReplicationOptions, ShardMap,
+    ShardServer, ShardServerOptions,
 };
 
 use crate::server::MainEvent;
@@ -57,6 +57,7 @@ pub(crate) struct ShardStart {
     pub(crate) quotas: Arc<NodeQuotas>,
     pub(crate) redis_totals: Arc<RedisTotals>,
     pub(crate) redis_scripts: Arc<RedisScripts>,
+    pub(crate) redis_map_readers: Arc<RedisMapReaders>,
 }
 
 /// Uses the node's present certificates for new connections.
@@ -96,6 +97,7 @@ pub(crate) async fn run(
         quotas,
         redis_totals,
         redis_scripts,
+        redis_map_readers,
     } = start;
     let disk = RingDisk::new(&ring);
 
@@ -209,6 +211,7 @@ pub(crate) async fn run(
     }
     if let Some(port) = cluster_port {
         server.serve_redis_cluster(port, &node.client_address());
+        server.share_redis_map_readers(redis_map_readers);
     }
     let config = node.config();
     if [Some(config.listen), config.redis_listen, config.redis_cluster_listen]

@@ -259,6 +259,10 @@ fn cluster_listing_is_complete_or_refused_after_the_slot_map_changes() {
     let counts = [&mut idle, &mut outdated[0].0, &mut connect(2)].map(count_keys);
     assert_eq!(counts.iter().sum::<usize>(), keys.len(), "{counts:?}");
 
+    // This address has read the map of two nodes, on a connection that is closed by now.
+    assert!(connect(1).line("DBSIZE").starts_with(OUTDATED_MAP));
+    assert!(!connect(1).line("DBSIZE").starts_with(OUTDATED_MAP));
+
     // A SCAN that began with two nodes continues with their slots, also on a new connection.
     for (mut client, mut cursor) in [connect(0), connect(1)].into_iter().zip(cursors) {
         while cursor != "0" {

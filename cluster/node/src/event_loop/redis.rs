@@ -13,6 +13,7 @@ use crate::frontend::Verdict;
 use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::database::databases;
 use crate::frontend::redis::info::{RedisTotals, Statistics};
+use crate::frontend::redis::map_readers::RedisMapReaders;
 use crate::frontend::redis::script::cache::{RedisScripts, ShardScripts};
 use crate::frontend::redis::session::RedisSession;
 use crate::metadata::namespaces::Mode;
@@ -39,6 +40,11 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let client_port = address::split(client_address).and_then(|(_, port)| port);
         let distance = i32::from(port) - i32::from(client_port.unwrap_or(address::CLIENT_PORT));
         self.connections.redis.port_distance = distance;
+    }
+
+    /// Records there which clients read the slot map. All shards of a node get the same `readers`.
+    pub fn share_redis_map_readers(&mut self, readers: Arc<RedisMapReaders>) {
+        self.connections.redis.map_readers = readers;
     }
 
     /// Adds an accepted connection that speaks the Redis protocol.

@@ -27,6 +27,7 @@ pub(crate) mod info;
 pub(crate) mod input;
 mod key_command;
 mod keys;
+pub(crate) mod map_readers;
 mod memory;
 mod message;
 mod operation;
@@ -44,6 +45,7 @@ mod transfer;
 pub(crate) mod walk;
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::KEY_SIZE_MAX;
@@ -74,6 +76,7 @@ use crate::frontend::redis::database::DATABASES;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::info::Statistics;
 use crate::frontend::redis::input::InputMemory;
+use crate::frontend::redis::map_readers::RedisMapReaders;
 use crate::frontend::redis::operation::{condition_level, get};
 use crate::frontend::redis::permissions::{authorize, authorize_read};
 use crate::frontend::redis::queue::{ChangeQueues, QUEUES};
@@ -119,6 +122,7 @@ pub(crate) struct RedisConnections {
     pub(crate) is_draining: bool,
     /// Port for clients of clusters less that for other clients, the same on all nodes.
     pub(crate) port_distance: i32,
+    pub(crate) map_readers: Arc<RedisMapReaders>,
 }
 
 impl RedisConnections {
@@ -141,6 +145,7 @@ impl RedisConnections {
             next_id: 0,
             is_draining: false,
             port_distance: 0,
+            map_readers: Arc::default(),
         }
     }
 

@@ -4,6 +4,7 @@
 //! command, so no node replies `MOVED`, and a client can keep an outdated map without noticing. That matters only for
 //! a listing (SCAN, KEYS, DBSIZE), which clients send to all nodes of their map. A node therefore refuses the first
 //! listing of a connection after the map has changed, with an error that makes clients reload the map.
+//! `map_readers.rs` covers connections that were opened after the change.
 //!
 //! Invariant: the shares of one map contain each key exactly once.
 
@@ -86,14 +87,34 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         Some(Share { index, count: members.len() })
     }
 
+    /// A hash of the slot map, which all shards of the node can compare.
+    fn map_hash(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        self.members().hash(&mut hasher);
+        hasher.finish()
+    }
+
+    /// Records that the connection receives the current map.
+    pub(super) fn note_map_read(&self, session: &mut RedisSession) {
+        let client = &mut session.client;
+        (client.map_version, client.is_map_checked) = (self.map_version(), true);
+        if let Some(from) = client.caller.from {
+            self.connections.redis.map_readers.note_read(from, self.map_hash());
+        }
+    }
+
     /// The slots for a listing that begins now on the port for cluster clients.
     ///
     /// # Errors
     /// The client must reload its map. A connection gets this error once for a change, because the client may reload
     /// the map through any other connection.
     pub(super) fn listing_share(&self, session: &mut RedisSession) -> Result<Share, CommandError> {
-        let version = self.map_version();
-        let is_current = std::mem::replace(&mut session.client.map_version, version) == version;
+        let (client, version) = (&mut session.client, self.map_version());
+        let mut is_current = std::mem::replace(&mut client.map_version, version) == version;
+        let is_first = !std::mem::replace(&mut client.is_map_checked, true);
+        if let Some(from) = client.caller.from.filter(|_| is_first && is_current) {
+            is_current = !self.connections.redis.map_readers.take_outdated(from, self.map_hash());
+        }
         self.own_share().filter(|_| is_current).ok_or(CommandError::OutdatedSlotMap)
     }
 }
@@ -105,7 +126,7 @@ pub(super) fn returns_map(arguments: Arguments<'_>) -> bool {
 }
 
 /// A node that is up.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Member {
     pub(super) id: u32,
     pub(super) host: String,

@@ -458,7 +458,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Verb::Function if is(first, "list") => session.reply(out, |reply| reply.array(0)),
             Verb::Cluster if session.client.is_of_cluster => {
                 if cluster::returns_map(arguments) {
-                    session.client.map_version = self.map_version();
+                    self.note_map_read(session);
                 }
                 let members = self.members();
                 let mut is_known = true;

@@ -131,6 +131,8 @@ pub(crate) struct Client {
     pub(crate) is_of_cluster: bool,
     /// The slot map that such a client is assumed to have.
     pub(crate) map_version: MapVersion,
+    /// The connection has read the map or begun a listing. Until then, the client's map may be older than it.
+    pub(crate) is_map_checked: bool,
     pub(crate) database: u8,
     pub(crate) name: String,
     pub(crate) id: u64,

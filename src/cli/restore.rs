@@ -10,11 +10,12 @@ use annulus_backup::nodes::name_nodes;
 use annulus_backup::plan::{Plan, RestoreOptions, plan};
 use annulus_backup::restore::{Restored, restore};
 use annulus_backup::selection::Point;
+use annulus_backup::settings::UnappliedSettings;
 use annulus_backup::target::Target;
 use annulus_backup::users::UserRestore;
 use annulus_node::units::{Size, parse_time};
 use futures_util::future::{Either, select};
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
 use crate::cli::arguments::RestoreArguments;
 use crate::cli::backup::{Signals, bar, key, run};
@@ -119,6 +120,7 @@ fn report(
             "archive_has_newer_writes": has_newer,
             "missing_nodes": plan.missing_nodes,
             "damaged_nodes": done.damaged_nodes,
+            "unapplied_settings": Vec::from_iter(done.unapplied_settings.iter().map(settings_document)),
             "users": users.document,
         }))
     };
@@ -140,6 +142,16 @@ fn report(
         print_error(&format!(
             "the namespace `{name}` was created without its `--dc` setting, because this cluster lacks one \
              of its data centres; set it with `annulus ns set {name} --dc`"
+        ));
+    }
+    for unapplied in &done.unapplied_settings {
+        let current =
+            unapplied.differences.iter().map(|it| format!("--{} {}", it.option, it.current));
+        print_error(&format!(
+            "warning: the namespace `{}` keeps settings that differ from the backup's ({}); to apply the backup's, run `{}`",
+            unapplied.namespace,
+            Vec::from_iter(current).join(" "),
+            unapplied.command()
         ));
     }
     for name in &done.half_restored {
@@ -164,4 +176,16 @@ fn report(
     }
     let is_complete = done.half_restored.is_empty() && done.overfull_keys.is_empty();
     Ok(if is_complete && done.damaged_nodes.is_empty() { users.exit } else { Exit::Negative })
+}
+
+fn settings_document(unapplied: &UnappliedSettings) -> Value {
+    let settings = unapplied
+        .differences
+        .iter()
+        .map(|it| (it.option.to_owned(), json!({ "backup": it.backup, "current": it.current })));
+    json!({
+        "namespace": unapplied.namespace,
+        "settings": Map::from_iter(settings),
+        "command": unapplied.command(),
+    })
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use annulus_net::client::{ReadOptions, WriteOptions};
 use annulus_net::wire::Condition;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::support::nodes::{Nodes, free_ports};
 use crate::support::schedule;
@@ -149,7 +149,7 @@ fn restore_to_a_time_has_the_namespaces_of_that_time() {
 
     let other = setup(dir.path(), "b").start();
     let restored = restore_at(&other, &target, &first, &[]).expect_code(0).json();
-    assert_eq!(restored["namespaces"], serde_json::json!(["default", "dropped", "brief"]));
+    assert_eq!(restored["namespaces"], json!(["default", "dropped", "brief"]));
     assert!(restored["archive_has_newer_writes"].is_null(), "{restored}");
     assert_eq!(
         (keys(&other, "default"), keys(&other, "brief")),
@@ -295,6 +295,138 @@ fn interrupted_restore_completes_when_run_again() {
     assert!(other.cli(&again).expect_code(1).stderr.contains("already contains keys"));
 }
 
+/// The quota, change feed, TTL and compression of a namespace.
+fn settings(node: &Server, name: &str) -> Value {
+    let listed = node.cli(&["ns", "list", "--json"]).expect_code(0).json();
+    let row = listed["namespaces"].as_array().unwrap().iter().find(|row| row["name"] == name);
+    let (ttl, compression) = (&row.unwrap()["ttl_ms"], &row.unwrap()["compression"]);
+    json!([listed["quotas"][name], listed["changes_ms"][name], ttl, compression])
+}
+
+/// Runs the `annulus ns set` commands of a message, and returns their number.
+fn follow_advice(node: &Server, message: &str) -> usize {
+    let parts = message.split(['`', '\n']);
+    let commands = Vec::from_iter(parts.filter_map(|it| it.trim().strip_prefix("annulus ns set ")));
+    commands.iter().for_each(|command| run(node, &format!("ns set {command}")));
+    commands.len()
+}
+
+/// A node and its backup. `default`, `limited` and `vacant` have quotas, and `limited` and `fed` have change feeds.
+/// `vacant` is empty, and `fed` has a value of 2,000 bytes.
+fn backup_with_settings(dir: &Path) -> (Server, PathBuf) {
+    let (node, target) = (setup(dir, "source").with("dc", "east").start(), dir.join("target"));
+    run(&node, "ns set default --max-stored-bytes 1GiB");
+    run(&node, "ns create limited --max-requests-per-second 5000 --changes 90m");
+    run(&node, "ns create vacant --max-bytes-per-second 1MB --dc east=1");
+    run(&node, "ns create fed --changes 1h");
+    fill(&node, "default", 10, "v");
+    fill(&node, "limited", 10, "v");
+    fill(&node, "fed", 1, &"v".repeat(2_000));
+    run(&node, &format!("backup {}", text(&target)));
+    (node, target)
+}
+
+#[test]
+fn resumed_restore_configures_exactly_the_namespaces_that_it_has_created() {
+    let dir = scratch();
+    let (node, target) = backup_with_settings(dir.path());
+    let again = ["restore", text(&target), "--json"];
+    // The large value stops each attempt while it writes keys.
+    let other = setup(dir.path(), "b").with("value-size-max", "1KiB").start();
+    for _ in 0..2 {
+        assert!(other.cli(&again).expect_code(4).stderr.contains("--value-size-max"));
+    }
+    let marker = other.namespace().get(MARKER).unwrap().unwrap();
+    let other = other.terminate().0.with("value-size-max", "1MiB").start();
+    let created = ["limited", "vacant", "fed"];
+    let resume = || {
+        let ran = other.cli(&again).expect_code(0);
+        for name in created {
+            assert_eq!(settings(&other, name), settings(&node, name), "{name}");
+        }
+        assert!(settings(&other, "default")[0].is_null(), "it existed before the restore");
+        assert_eq!(ran.json()["unapplied_settings"].as_array().unwrap().len(), 1, "{ran:?}");
+        assert!(ran.stderr.contains("`vacant` was created without its `--dc`"), "{ran:?}");
+    };
+    resume();
+
+    // The state after an interruption between the removals of the markers.
+    let unset = "--max-requests-per-second 0 --max-bytes-per-second 0 --changes 0s";
+    let unset = format!("ns set {} {unset}", created.join(","));
+    run(&other, &unset);
+    other.namespace().put(MARKER, &marker).unwrap();
+    resume();
+
+    // The marker of an earlier release does not list the created namespaces.
+    run(&other, &unset);
+    other.namespace().put(MARKER, b"restore 00000000000000ff of the backup B").unwrap();
+    let ran = other.cli(&again).expect_code(0);
+    assert_eq!(ran.json()["unapplied_settings"].as_array().unwrap().len(), 4, "{ran:?}");
+}
+
+#[test]
+fn restore_that_stopped_while_creating_namespaces_configures_them_when_resumed() {
+    let dir = scratch();
+    let (node, target) = backup_with_settings(dir.path());
+    let line = format!("restore {} --ns limited=a --ns vacant=b --ns fed=", text(&target));
+    let _ = node.cli(&format!("{line}in/valid").split(' ').collect::<Vec<_>>()).expect_code(4);
+    assert!(settings(&node, "b")[0].is_null());
+    run(&node, &format!("{line}c"));
+    for (name, copy) in [("limited", "a"), ("vacant", "b"), ("fed", "c")] {
+        assert_eq!(settings(&node, copy), settings(&node, name), "{name}");
+    }
+}
+
+#[test]
+fn refusal_after_an_interruption_in_the_last_step_lists_the_remaining_commands() {
+    let dir = scratch();
+    let (node, target) = backup_with_settings(dir.path());
+    let other = setup(dir.path(), "b").start();
+    let again = ["restore", text(&target), "--ns", "limited", "--ns", "vacant", "--ns", "fed"];
+    let _ = other.cli(&again).expect_code(0);
+    assert_eq!(follow_advice(&other, &other.cli(&again).expect_code(1).stderr), 0);
+    run(&other, "ns set vacant,fed --max-bytes-per-second 0 --changes 0s");
+    run(&other, "ns truncate fed");
+    let refusal = other.cli(&again).expect_code(1).stderr;
+    assert!(!refusal.contains("keys are restored"), "{refusal}");
+    assert_eq!(follow_advice(&other, &refusal), 2, "{refusal}");
+    for name in ["limited", "vacant", "fed"] {
+        assert_eq!(settings(&other, name), settings(&node, name), "{name}");
+    }
+}
+
+#[test]
+fn restore_into_an_existing_namespace_reports_the_settings_that_differ() {
+    let dir = scratch();
+    let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
+    let quota = "--max-requests-per-second 5000 --max-bytes-per-second 1MB --max-stored-bytes 1GiB";
+    let all = format!("{quota} --changes 90m --ttl 45d --compression zstd");
+    run(&node, &format!("ns create tuned {all}"));
+    run(&node, &format!("backup {}", text(&target)));
+    let cases = [
+        ("tuned", "plain", "--compression lz4", 6),
+        ("default", "-dashed", &all, 6),
+        ("tuned", "partly", &all.replace("5000", "6000").replace("90m", "2h"), 2),
+        ("tuned", "equal", &all, 0),
+    ];
+    for (source, name, options, count) in cases {
+        run(&node, &format!("ns create {options} -- {name}"));
+        let (before, ns) = (settings(&node, name), format!("{source}={name}"));
+        let ran = node.cli(&["restore", text(&target), "--ns", &ns, "--json"]).expect_code(0);
+        assert_eq!(settings(&node, name), before);
+        let unapplied = &ran.json()["unapplied_settings"];
+        if count == 0 {
+            assert_eq!((unapplied, ran.stderr.as_str()), (&json!([]), ""));
+            continue;
+        }
+        assert_eq!(unapplied[0]["namespace"], name, "{ran:?}");
+        assert_eq!(unapplied[0]["settings"].as_object().unwrap().len(), count, "{ran:?}");
+        assert!(ran.stderr.contains(unapplied[0]["command"].as_str().unwrap()), "{ran:?}");
+        assert_eq!(follow_advice(&node, &ran.stderr), 1);
+        assert_eq!(settings(&node, name), settings(&node, source), "{name}");
+    }
+}
+
 #[test]
 fn disturbed_restore_fails_and_leaves_its_marker() {
     let dir = scratch();
@@ -397,7 +529,7 @@ fn backup_survives_the_restart_of_a_node_while_it_copies() {
     assert!(backup.0.wait().unwrap().success());
     let other = setup(dir.path(), "other").start();
     let restored = other.cli(&["restore", text(&target), "--json"]).expect_code(0).json();
-    assert_eq!(restored["missing_nodes"], serde_json::json!([]));
+    assert_eq!(restored["missing_nodes"], json!([]));
     let export = |node: &Server| node.cli(&["export"]).expect_code(0).text().lines().count();
     assert_eq!(export(&other), export(&first));
 }

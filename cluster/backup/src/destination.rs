@@ -16,20 +16,20 @@ use annulus_net::client::{
 };
 use annulus_net::wire::status::{Class, Status};
 use annulus_net::wire::{Condition, OperationFlags, Ttl, scan};
-use annulus_node::commands::{
-    AdminCommand, Command, FeedChange, ItemsCreation, NsChange, QuotaChange,
-};
+use annulus_node::commands::{AdminCommand, Command, ItemsCreation, NsChange};
 use annulus_node::metadata::namespaces::{Mode, Settings};
 use serde_json::Value;
 
 use super::history::StoredNamespace;
-use super::{BackupError, Result, backup_error, send_command};
+use super::{BackupError, Result, backup_error, send_command, settings};
 
 /// This key exists in a namespace from the beginning of a restore until its end.
 const MARKER_KEY: &[u8] = b"annulus:restore-in-progress";
 /// The same in a namespace of ordered items: the item `marker` of the group with that name.
 const MARKER_ITEM_KEY: &[u8] = b"\x1b\0annulus:restore-in-progressmarker";
 const _: () = assert!(MARKER_ITEM_KEY[0] as usize == MARKER_KEY.len());
+/// In the value of a marker, this precedes the names of [`Inspection::created`], which are separated by commas.
+const CREATED_PREFIX: &str = "; created: ";
 /// Most keys of a namespace that are named as having too many siblings.
 const OVERFULL_KEYS_MAX: usize = 100;
 /// How long the cluster may refuse requests or not reply.
@@ -51,9 +51,6 @@ pub(super) struct Destination {
     pub(super) mode: Mode,
     /// Before this restore.
     pub(super) state: State,
-    /// Whether it was created without its replicas per data centre, because the cluster lacks one of
-    /// those data centres.
-    pub(super) lacks_data_centres: bool,
     /// Whether this restore has sent any key.
     has_written: Cell<bool>,
     /// The first keys with more siblings than a client may write. Replicas that were cut off can produce such keys.
@@ -77,21 +74,48 @@ pub(super) enum State {
     Occupied,
 }
 
+/// What a restore has found in the cluster before it changes anything.
+pub(super) struct Inspection {
+    /// In the order of the wanted namespaces.
+    pub(super) states: Vec<State>,
+    /// The namespaces that this restore creates or an interrupted one has created, if their creation omits a setting
+    /// of the backup: a quota, a change feed, or data centres that the cluster lacks.
+    pub(super) created: BTreeSet<String>,
+}
+
 /// The key that marks a namespace as incomplete.
 pub(super) fn marker_key(namespace: NamespaceId) -> &'static [u8] {
     if namespace.has_items() { MARKER_ITEM_KEY } else { MARKER_KEY }
+}
+
+/// The value of the markers: `run`, which identifies a restore, and as many `created` names as fit into `size_max`
+/// bytes. Every marker lists all names, because an interruption can leave a created namespace without its own marker.
+pub(super) fn marker_value(run: String, created: &BTreeSet<String>, size_max: usize) -> String {
+    let (mut value, mut separator) = (run, CREATED_PREFIX);
+    for name in created {
+        if value.len() + separator.len() + name.len() <= size_max {
+            value.extend([separator, name]);
+            separator = ",";
+        }
+    }
+    value
+}
+
+/// The names that the value of a marker lists. The markers of earlier releases list none.
+fn created_names(marker: &[u8]) -> impl Iterator<Item = &str> {
+    let parts = std::str::from_utf8(marker).ok().and_then(|it| it.split_once(CREATED_PREFIX));
+    parts.into_iter().flat_map(|(_, names)| names.split(','))
 }
 
 /// Checks that all namespaces can be filled, and changes nothing.
 pub(super) async fn inspect(
     client: &Client,
     wanted: &[(StoredNamespace, String)],
-) -> Result<Vec<State>> {
-    let listed: Value = send_command(client, &Command::NsList, TIMEOUT).await?;
-    let rows = listed["namespaces"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let mut states = Vec::new();
+) -> Result<Inspection> {
+    let listed = settings::list(client).await?;
+    let (mut states, mut created_earlier) = (Vec::new(), BTreeSet::new());
     for (stored, name) in wanted {
-        let row = rows.iter().find(|row| row["name"] == **name);
+        let row = settings::row_of(&listed, name);
         let Some(mode) =
             row.and_then(|row| serde_json::from_value::<Mode>(row["mode"].clone()).ok())
         else {
@@ -117,8 +141,10 @@ pub(super) async fn inspect(
         }
         let options = ScanOptions { count_max: 1, ..ScanOptions::default() };
         let is_empty = retry(async || namespace.scan(options).next_page().await).await?.is_none();
-        let is_marked = !read_marker(&namespace).await?.values.is_empty();
-        states.push(match (is_empty, is_marked) {
+        let markers = read_marker(&namespace).await?.values;
+        created_earlier
+            .extend(markers.iter().flat_map(|it| created_names(&it.value)).map(str::to_owned));
+        states.push(match (is_empty, !markers.is_empty()) {
             (_, true) => State::Marked,
             (true, _) => State::Empty,
             _ => State::Occupied,
@@ -126,10 +152,26 @@ pub(super) async fn inspect(
     }
     // A restore may have been interrupted while it removed its markers.
     let occupied = wanted.iter().zip(&states).find(|(_, state)| **state == State::Occupied);
-    match occupied.filter(|_| !states.contains(&State::Marked)) {
-        Some(((stored, name), _)) => Err(occupied_error(stored, name, "already contains keys")),
-        None => Ok(states),
+    if let Some(((stored, name), _)) = occupied.filter(|_| !states.contains(&State::Marked)) {
+        let refusal = occupied_error(stored, name, "already contains keys");
+        // Without a marker, neither the origin of the keys nor the completeness of any namespace is known.
+        let existing = wanted.iter().filter(|(_, name)| settings::row_of(&listed, name).is_some());
+        return Err(match settings::missing_commands(existing, &listed).as_str() {
+            "" => refusal,
+            commands => BackupError::Negative(format!(
+                "{refusal}. Some quotas or change feeds of the backup are not set. If an earlier restore was \
+                 interrupted in its last step, set them with:{commands}"
+            )),
+        });
     }
+    let created = wanted.iter().zip(&states).filter(|((stored, name), state)| {
+        let omits_setting = !stored.quota.is_unlimited()
+            || stored.changes_ms.is_some()
+            || lacks_data_centre(client, &stored.settings);
+        omits_setting && (**state == State::Missing || created_earlier.contains(name))
+    });
+    let created = created.map(|((_, name), _)| name.clone()).collect();
+    Ok(Inspection { states, created })
 }
 
 pub(super) fn occupied_error(stored: &StoredNamespace, name: &str, problem: &str) -> BackupError {
@@ -143,22 +185,16 @@ pub(super) fn occupied_error(stored: &StoredNamespace, name: &str, problem: &str
     ))
 }
 
-/// Opens the namespaces whose state `is_wanted`, and creates those that are missing with the
-/// settings of the backup.
+/// Opens namespaces, and creates those that are missing with the settings of the backup.
 pub(super) async fn open(
     client: &Client,
-    wanted: &[(StoredNamespace, String)],
-    states: &[State],
-    is_wanted: impl Fn(State) -> bool,
+    wanted: impl IntoIterator<Item = (&(StoredNamespace, String), &State)>,
 ) -> Result<Destinations> {
     let mut destinations = Destinations::new();
-    for ((stored, name), state) in wanted.iter().zip(states).filter(|(_, state)| is_wanted(**state))
-    {
-        let mut lacks_data_centres = false;
+    for ((stored, name), state) in wanted {
         if *state == State::Missing {
             let mut settings = stored.settings.clone();
-            lacks_data_centres = lacks_data_centre(client, &settings);
-            settings.dc.take_if(|_| lacks_data_centres);
+            settings.dc.take_if(|_| lacks_data_centre(client, &stored.settings));
             let change = NsChange { name: name.clone(), settings };
             let create = match NamespaceId(stored.id).has_items() {
                 true => AdminCommand::NsCreateItems(ItemsCreation::new(change)),
@@ -170,7 +206,6 @@ pub(super) async fn open(
             namespace: client.namespace(name).await.map_err(backup_error)?,
             mode: stored.settings.mode.unwrap_or(Mode::Lww),
             state: *state,
-            lacks_data_centres,
             has_written: Cell::new(false),
             overfull_keys: RefCell::default(),
         };
@@ -179,34 +214,8 @@ pub(super) async fn open(
     Ok(destinations)
 }
 
-/// Gives the namespaces that a restore has created the quotas and change feeds of the backup. That happens after they are filled, so
-/// that the restore itself is not limited. A quota that an operator has set in the meantime remains.
-pub(super) async fn restore_quotas(
-    client: &Client,
-    wanted: &[(StoredNamespace, String)],
-    states: &[State],
-) -> Result<()> {
-    let listed: Value = send_command(client, &Command::NsList, TIMEOUT).await?;
-    for ((stored, name), state) in wanted.iter().zip(states) {
-        // A namespace with keys was left by an interrupted restore.
-        let is_new = *state != State::Empty;
-        if is_new && !stored.quota.is_unlimited() && listed["quotas"][name].is_null() {
-            let change = NsChange { name: name.clone(), settings: Settings::default() };
-            let set = AdminCommand::NsQuota(QuotaChange::new(change, stored.quota.into()));
-            send_command::<Value>(client, &set, TIMEOUT).await?;
-        }
-        let lacks_feed = is_new && listed["changes_ms"][name].is_null();
-        let set = Command::NsSet(NsChange { name: name.clone(), settings: Settings::default() });
-        let retention_ms = stored.changes_ms.filter(|_| lacks_feed);
-        if let Some(change) = retention_ms.and_then(|ms| FeedChange::new(set.into(), ms)) {
-            send_command::<Value>(client, &AdminCommand::NsFeed(change), TIMEOUT).await?;
-        }
-    }
-    Ok(())
-}
-
 /// Whether the settings place replicas in a data centre in which the cluster has no node.
-fn lacks_data_centre(client: &Client, settings: &Settings) -> bool {
+pub(super) fn lacks_data_centre(client: &Client, settings: &Settings) -> bool {
     let Some(welcome) = client.welcome() else { return false };
     let mut wanted = settings.dc.iter().flat_map(BTreeMap::keys);
     wanted.any(|dc| welcome.nodes.iter().all(|node| node.place.dc != *dc))
@@ -510,6 +519,18 @@ fn refusal(operation: &BatchOperation, error: Error) -> BackupError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn marker_lists_the_created_namespaces_that_fit() {
+        let created = BTreeSet::from(["carts".to_owned(), "orders".to_owned()]);
+        let names = |value: &str| Vec::from_iter(created_names(value.as_bytes())).join(" ");
+        let value = marker_value("restore 1".to_owned(), &created, usize::MAX);
+        assert_eq!(names(&value), "carts orders");
+        assert_eq!(names(&format!("abandoned {value}")), "carts orders");
+        let shorter = marker_value("restore 1".to_owned(), &created, value.len() - 1);
+        assert_eq!(names(&shorter), "carts");
+        assert_eq!(names("restore 00000000000000ff of the backup 2026-12-22T12-00-00Z"), "");
+    }
 
     #[test]
     fn items_are_recovered_from_their_puts_for_a_retry() {

@@ -16,7 +16,7 @@
 //! `create` takes a snapshot and a journal of every shard (`snapshots`), and copies the files that the target lacks.
 //! `archive` copies the journals that follow. A restore chooses among them (`plan`, `selection`), divides the ring
 //! (`reader`), merges the records of each key on several threads (`walk`, `merger`), and writes the result like a client
-//! (`destination`).
+//! (`destination`). It sets quotas and change feeds last (`settings`).
 //!
 //! Invariant: a backup is in the list only when all its files are in the target. Neither secrets nor identities of nodes are
 //! stored, only what the files need to be read.
@@ -71,6 +71,8 @@ mod seal;
 pub mod selection;
 #[doc(hidden)]
 pub mod session;
+#[doc(hidden)]
+pub mod settings;
 mod snapshots;
 #[doc(hidden)]
 pub mod sorter;

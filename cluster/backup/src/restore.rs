@@ -10,15 +10,20 @@ use std::path::Path;
 use std::sync::Arc;
 
 use annulus_engine::model::{NamespaceId, WallMicros};
+use annulus_net::client::Client;
 use futures_util::future::try_join_all;
 use indicatif::ProgressBar;
 
 use super::cluster::ClusterInfo;
-use super::destination::{self, Destination, Destinations, Item, KeyCounts, State, occupied_error};
+use super::destination::{
+    self, Destination, Destinations, Inspection, Item, KeyCounts, State, lacks_data_centre,
+    marker_value, occupied_error,
+};
 use super::history::StoredNamespace;
 use super::interval::Interval;
 use super::plan::Plan;
 use super::reader::Sources;
+use super::settings::{self, UnappliedSettings};
 use super::target::Target;
 use super::walk::Walk;
 use super::{BackupError, Connector, Result, random_number};
@@ -40,6 +45,8 @@ pub struct Restored {
     /// Namespaces that were created without their replicas per data centre, because the cluster lacks
     /// one of those data centres.
     pub without_data_centres: Vec<String>,
+    /// Namespaces whose quota, change feed, TTL or compression differs from that of the backup.
+    pub unapplied_settings: Vec<UnappliedSettings>,
 }
 
 /// Carries out a plan. `dir` is for temporary files.
@@ -51,19 +58,21 @@ pub async fn restore(
     bar: &ProgressBar,
 ) -> Result<Restored> {
     let client = connector.connect(None).await?;
-    let states = destination::inspect(&client, &plan.namespaces).await?;
+    let Inspection { states, created } = destination::inspect(&client, &plan.namespaces).await?;
     let sources = Arc::new(Sources::open(target, plan, dir).await?);
     let shard_count =
         client.welcome().map_or(1, |it| it.nodes.iter().map(|it| it.shard_count).sum());
     let walk = Walk::new(&sources, cluster_time(connector).await?, shard_count, bar);
-    let has_keys = |state| matches!(state, State::Marked | State::Occupied);
-    let resumed = destination::open(&client, &plan.namespaces, &states, has_keys).await?;
+    let with_keys = (plan.namespaces.iter().zip(&states))
+        .filter(|(_, state)| matches!(state, State::Marked | State::Occupied));
+    let resumed = destination::open(&client, with_keys).await?;
     check_resumable(connector, &walk, plan, &resumed).await?;
 
-    let destinations = destination::open(&client, &plan.namespaces, &states, |_| true).await?;
     let run = format!("restore {:016x} of the backup {}", random_number()?, plan.backup.name);
+    let size_max = client.welcome().map_or(usize::MAX, |it| it.limits.value_size_max as usize);
+    let run = marker_value(run, &created, size_max);
+    let destinations = create_and_mark(&client, plan, &states, &run).await?;
     let to_fill = || destinations.values().filter(|it| it.state != State::Occupied);
-    try_join_all(to_fill().map(|it| it.mark(&run))).await?;
     let (keys, bytes) = (Cell::new(0), Cell::new(0));
     let write = async |_, destination: &Destination, items: Vec<Item>| {
         keys.set(keys.get() + items.len() as u64);
@@ -75,13 +84,9 @@ pub async fn restore(
             destination.write(&run, items).await
         }
     };
-    let marked = walk.all(&destinations, write).await.map_err(|error| match error {
-        BackupError::Negative(_) => error,
-        _ => {
-            error.with_advice("the restore is incomplete; run the same command again to finish it")
-        }
-    })?;
-    try_join_all(to_fill().map(|it| it.check_marker(&run))).await?;
+    let marked = walk.all(&destinations, write).await.map_err(with_resume_advice)?;
+    try_join_all(to_fill().map(|it| it.check_marker(&run))).await.map_err(with_resume_advice)?;
+    let listed = settings::list(&client).await.map_err(with_resume_advice)?;
     let damaged_nodes = sources.damaged_nodes();
     let overfull_keys: BTreeMap<String, BTreeSet<String>> = (plan.namespaces.iter())
         .map(|(stored, name)| {
@@ -96,16 +101,14 @@ pub async fn restore(
     });
     let complete = complete.map(|(stored, _)| &destinations[&NamespaceId(stored.id)]);
     try_join_all(complete.filter(|it| it.state != State::Occupied).map(Destination::unmark))
-        .await?;
-    destination::restore_quotas(&client, &plan.namespaces, &states).await.map_err(|error| {
-        error.with_advice(
-            "the keys are restored; set the missing quotas and feeds with `annulus ns set`",
-        )
-    })?;
+        .await
+        .map_err(with_resume_advice)?;
+    let unapplied_settings = settings::apply(&client, &plan.namespaces, &created, &listed).await?;
     let half_restored = plan.namespaces.iter().filter(|(stored, _)| marked.contains(&stored.id));
     let namespaces = plan.namespaces.iter().map(|(_, name)| name.clone()).collect();
-    let without_data_centres = (plan.namespaces.iter())
-        .filter(|(stored, _)| destinations[&NamespaceId(stored.id)].lacks_data_centres);
+    let without_data_centres = (plan.namespaces.iter()).filter(|(stored, name)| {
+        created.contains(name) && lacks_data_centre(&client, &stored.settings)
+    });
     Ok(Restored {
         namespaces,
         keys: keys.get(),
@@ -114,7 +117,42 @@ pub async fn restore(
         overfull_keys,
         damaged_nodes,
         without_data_centres: without_data_centres.map(|(_, name)| name.clone()).collect(),
+        unapplied_settings,
     })
+}
+
+/// Opens or creates all namespaces, and marks those that will be filled.
+///
+/// Only markers record which namespaces a restore has created, so the first markers are written as early as possible:
+/// into the namespaces that exist, or else into the first one that is created.
+async fn create_and_mark(
+    client: &Client,
+    plan: &Plan,
+    states: &[State],
+    run: &str,
+) -> Result<Destinations> {
+    let (mut first, mut rest): (Vec<_>, Vec<_>) =
+        plan.namespaces.iter().zip(states).partition(|(_, state)| **state != State::Missing);
+    if first.is_empty() && !rest.is_empty() {
+        first.push(rest.remove(0));
+    }
+    let mut destinations = Destinations::new();
+    for wanted in [first, rest] {
+        let opened = destination::open(client, wanted).await?;
+        let to_fill = opened.values().filter(|it| it.state != State::Occupied);
+        try_join_all(to_fill.map(|it| it.mark(run))).await?;
+        destinations.extend(opened);
+    }
+    Ok(destinations)
+}
+
+fn with_resume_advice(error: BackupError) -> BackupError {
+    match error {
+        BackupError::Negative(_) => error,
+        _ => {
+            error.with_advice("the restore is incomplete; run the same command again to finish it")
+        }
+    }
 }
 
 /// Whether the undamaged nodes had all writes of the namespace. Backups of earlier releases do not

@@ -1,0 +1,229 @@
+//! The settings of restored namespaces: sets the quotas and change feeds of the namespaces that a restore has
+//! created, and finds the settings in which any restored namespace differs from the backup.
+//!
+//! Invariant: a restore replaces no setting. Each difference in quota, change feed, TTL or compression that remains is
+//! reported, with a command that removes it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use annulus_net::client::Client;
+use annulus_node::commands::{AdminCommand, Command, FeedChange, NsChange, QuotaChange};
+use annulus_node::metadata::compression::Compression;
+use annulus_node::metadata::namespaces::{Quota, Settings};
+use annulus_node::units::Size;
+use serde_json::Value;
+
+use super::history::StoredNamespace;
+use super::{Result, send_command};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The settings in which a namespace differs from the backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UnappliedSettings {
+    /// Its name in the cluster.
+    pub namespace: String,
+    /// Never empty.
+    pub differences: Vec<SettingDifference>,
+}
+
+/// One setting, with its values as `annulus ns set` accepts them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SettingDifference {
+    /// The option of `annulus ns set`, without its leading dashes.
+    pub option: &'static str,
+    /// The value in the backup.
+    pub backup: String,
+    /// The value in the cluster.
+    pub current: String,
+}
+
+impl UnappliedSettings {
+    /// The command that gives the namespace the values of the backup.
+    #[must_use]
+    pub fn command(&self) -> String {
+        let options = self.differences.iter().map(|it| format!("--{} {}", it.option, it.backup));
+        let (name, options) = (&self.namespace, Vec::from_iter(options).join(" "));
+        match name.starts_with('-') {
+            true => format!("annulus ns set {options} -- {name}"),
+            false => format!("annulus ns set {name} {options}"),
+        }
+    }
+}
+
+/// Gives the `created` namespaces the quotas and change feeds of the backup, and returns the differences that remain
+/// in all `wanted` namespaces. `listed` is the reply of `ns.list`.
+///
+/// This follows the removal of the markers, so that a quota does not limit the restore, and a feed does not report it.
+pub(super) async fn apply(
+    client: &Client,
+    wanted: &[(StoredNamespace, String)],
+    created: &BTreeSet<String>,
+    listed: &Value,
+) -> Result<Vec<UnappliedSettings>> {
+    let mut unapplied = Vec::new();
+    for (index, (stored, name)) in wanted.iter().enumerate() {
+        let mut current = Values::listed(listed, name);
+        if created.contains(name) {
+            let completed = current.completed_from(stored);
+            if let Some(command) = current.change_to(&completed, name) {
+                send_command::<Value>(client, &command, TIMEOUT).await.map_err(|error| {
+                    let rest = wanted[index..].iter().filter(|(_, name)| created.contains(name));
+                    error.with_advice(&format!(
+                        "the restore has finished writing keys, but has not set all quotas and change feeds. Set them \
+                         with:{}",
+                        missing_commands(rest, listed)
+                    ))
+                })?;
+            }
+            current = completed;
+        }
+        unapplied.extend(current.differences(&Values::stored(stored), name));
+    }
+    Ok(unapplied)
+}
+
+/// The commands that set the quotas and change feeds which these namespaces lack, each after a line break.
+pub(super) fn missing_commands<'a>(
+    namespaces: impl Iterator<Item = &'a (StoredNamespace, String)>,
+    listed: &Value,
+) -> String {
+    let missing = namespaces.filter_map(|(stored, name)| {
+        let current = Values::listed(listed, name);
+        current.differences(&current.completed_from(stored), name)
+    });
+    missing.map(|it| format!("\n  {}", it.command())).collect()
+}
+
+/// Requests the list of namespaces, which contains their settings.
+pub(super) async fn list(client: &Client) -> Result<Value> {
+    send_command(client, &Command::NsList, TIMEOUT).await
+}
+
+/// The row of a namespace in the reply of `ns.list`.
+pub(super) fn row_of<'a>(listed: &'a Value, name: &str) -> Option<&'a Value> {
+    listed["namespaces"].as_array()?.iter().find(|row| row["name"] == *name)
+}
+
+/// The settings that are compared. Replication and consistency levels are not: they depend on the cluster's nodes.
+#[derive(Clone, Copy, Default)]
+struct Values {
+    quota: Quota,
+    /// 0: no change feed.
+    changes_ms: u64,
+    /// `None` if unknown.
+    ttl_ms: Option<u64>,
+    /// `None` if unknown.
+    compression: Option<Compression>,
+}
+
+impl Values {
+    fn stored(stored: &StoredNamespace) -> Values {
+        Values {
+            quota: stored.quota,
+            changes_ms: stored.changes_ms.unwrap_or(0),
+            ttl_ms: stored.settings.ttl_ms,
+            compression: stored.settings.compression,
+        }
+    }
+
+    fn listed(listed: &Value, name: &str) -> Values {
+        let row = row_of(listed, name).unwrap_or(&Value::Null);
+        Values {
+            quota: serde_json::from_value(listed["quotas"][name].clone()).unwrap_or_default(),
+            changes_ms: listed["changes_ms"][name].as_u64().unwrap_or(0),
+            ttl_ms: row["ttl_ms"].as_u64(),
+            compression: serde_json::from_value(row["compression"].clone()).ok(),
+        }
+    }
+
+    /// Adds the quota and the feed of the backup, unless an operator has set others in the meantime.
+    fn completed_from(mut self, stored: &StoredNamespace) -> Values {
+        if self.quota.is_unlimited() {
+            self.quota = stored.quota;
+        }
+        if self.changes_ms == 0 {
+            self.changes_ms = stored.changes_ms.unwrap_or(0);
+        }
+        self
+    }
+
+    /// The command that changes the quota and the feed in one step; `None` if both are equal.
+    fn change_to(&self, wanted: &Values, name: &str) -> Option<AdminCommand> {
+        let change = NsChange { name: name.to_owned(), settings: Settings::default() };
+        let is_same_quota = self.quota == wanted.quota;
+        let command = match is_same_quota {
+            true => Command::NsSet(change).into(),
+            false => AdminCommand::NsQuota(QuotaChange::new(change, wanted.quota.into())),
+        };
+        match self.changes_ms == wanted.changes_ms {
+            true => (!is_same_quota).then_some(command),
+            false => FeedChange::new(command, wanted.changes_ms).map(AdminCommand::NsFeed),
+        }
+    }
+
+    fn differences(&self, backup: &Values, name: &str) -> Option<UnappliedSettings> {
+        let pairs = self.options().into_iter().zip(backup.options());
+        let differences = pairs.filter_map(|((option, current), (_, backup))| {
+            let (current, backup) = current.zip(backup)?;
+            (current != backup).then_some(SettingDifference { option, backup, current })
+        });
+        let differences = Vec::from_iter(differences);
+        (!differences.is_empty())
+            .then(|| UnappliedSettings { namespace: name.to_owned(), differences })
+    }
+
+    /// The options of `annulus ns set` with their exact values.
+    fn options(&self) -> [(&'static str, Option<String>); 6] {
+        let size = |bytes| Some(if bytes == 0 { "0".to_owned() } else { Size(bytes).to_string() });
+        let name = |it: Compression| Some(serde_json::to_value(it).ok()?.as_str()?.to_owned());
+        [
+            ("max-requests-per-second", Some(self.quota.requests_per_second.to_string())),
+            ("max-bytes-per-second", size(self.quota.bytes_per_second)),
+            ("max-stored-bytes", size(self.quota.stored_bytes)),
+            ("changes", Some(time_argument(self.changes_ms))),
+            ("ttl", self.ttl_ms.map(time_argument)),
+            ("compression", self.compression.and_then(name)),
+        ]
+    }
+}
+
+/// An exact duration as one word. The display of a `Span` can contain spaces, at which a shell would split it.
+fn time_argument(ms: u64) -> String {
+    const UNITS: [(u64, &str); 4] =
+        [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
+    match UNITS.into_iter().find(|(unit_ms, _)| ms.is_multiple_of(*unit_ms)) {
+        _ if ms == 0 => "0s".to_owned(),
+        Some((unit_ms, unit)) => format!("{}{unit}", ms / unit_ms),
+        // The parser overflows on the longest TTLs in milliseconds alone.
+        None => format!("{}s{}ms", ms / 1000, ms % 1000),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_engine::model::limits::TTL_MS_MAX;
+    use annulus_node::units::Span;
+
+    use super::*;
+
+    #[test]
+    fn time_argument_is_one_word_that_parses_to_the_same_time() {
+        for ms in [0, 1, 1500, 90_000, 5_400_000, 45 * 86_400_000, TTL_MS_MAX] {
+            let text = time_argument(ms);
+            assert!(!text.contains(' '), "{text}");
+            assert_eq!(text.parse::<Span>().unwrap().as_millis(), ms);
+        }
+    }
+
+    #[test]
+    fn name_that_looks_like_an_option_follows_the_options() {
+        let backup = Values { changes_ms: 60_000, ..Values::default() };
+        let command = |name| Values::default().differences(&backup, name).unwrap().command();
+        assert_eq!(command("a"), "annulus ns set a --changes 1m");
+        assert_eq!(command("-a"), "annulus ns set --changes 1m -- -a");
+    }
+}

@@ -158,7 +158,8 @@ fn print_warning(warning: &Warning) {
     print_error(&format!("warning: {warning}"));
 }
 
-/// Explains why a file that was read to its end had no rows. A header without rows is a valid, empty table.
+/// Explains why a file that was read to its end had no rows. An empty file is valid, and so is a header without
+/// rows: the export of an empty namespace must be importable.
 fn explain_no_rows(records: &Records, options: &FormatOptions) -> Result<(), Failure> {
     match (records.table_lines(), options.header) {
         (Some(found), Some(Header::Lines(lines))) if found < lines => Err(Failure::usage(format!(
@@ -169,7 +170,10 @@ fn explain_no_rows(records: &Records, options: &FormatOptions) -> Result<(), Fai
             print_warning(&Warning::OnlyHeader);
             Ok(())
         }
-        _ => Ok(()),
+        _ => {
+            print_warning(&Warning::NoRecords);
+            Ok(())
+        }
     }
 }
 

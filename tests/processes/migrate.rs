@@ -122,6 +122,14 @@ fn import_creates_databases_as_the_redis_port_does() {
 }
 
 #[test]
+fn import_of_a_database_without_keys_warns() {
+    let dir = scratch();
+    let target = Target::start(dir.path());
+    let ran = target.import(&fixture("redis-8.8.rdb"), &["--db", "7"]).expect_code(0);
+    assert!(ran.stderr.contains("the selected databases contain no keys"), "{ran:?}");
+}
+
+#[test]
 fn refused_snapshots_store_nothing() {
     let dir = scratch();
     let target = Target::start(dir.path());

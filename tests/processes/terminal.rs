@@ -301,6 +301,11 @@ fn import_reports_options_that_skip_everything_or_have_no_effect() {
         ("--format tsv --header 3", "a\t1\nb\t2\n", 2, "which ends at line 2;"),
         ("--format tsv --header 2", "a\t1\nb\t2", 0, "warning: nothing was imported"),
         ("--format csv", "key,value\n", 0, "warning: nothing was imported"),
+        ("--format jsonl", "", 0, "warning: nothing was imported"),
+        ("--format jsonl", "\n\n", 0, "warning: nothing was imported"),
+        ("--format csv", "", 0, "warning: nothing was imported"),
+        ("--format tsv", "", 0, "warning: nothing was imported"),
+        ("--format redis", "", 0, "warning: nothing was imported"),
         ("--format tsv --delimiter ;", "a;1\t2\n", 0, "--delimiter has no effect"),
     ] {
         let arguments: Vec<&str> = ["import", "-"].into_iter().chain(options.split(' ')).collect();

@@ -245,6 +245,14 @@ impl Migration<'_> {
         );
         print_summary(self.arguments, &tally, &text, &document)?;
         ended.map_err(|failure| tally.with_worst_exit(failure))?;
+        if tally.written + tally.failed + skipped == 0 {
+            let reason = match (self.report.expired, self.chosen.is_empty()) {
+                (1.., _) => "all keys have expired",
+                (0, true) => "the source contains no keys",
+                (0, false) => "the selected databases contain no keys",
+            };
+            print_error(&format!("warning: nothing was imported, because {reason}"));
+        }
         Ok(match tally.exit() {
             Exit::Success if !self.report.is_complete() => Exit::Negative,
             exit => exit,

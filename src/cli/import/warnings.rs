@@ -70,6 +70,8 @@ pub(super) enum Warning {
     Artifact { line: u64, artifact: Artifact },
     #[error("nothing was imported, because there are no rows below the header")]
     OnlyHeader,
+    #[error("nothing was imported, because the input contains no records")]
+    NoRecords,
 }
 
 fn title_advice(rows: usize) -> String {

@@ -9,14 +9,16 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::SystemTime;
 
 use annulus_backup::nodes::name_nodes;
-use annulus_cluster::map::PLACEMENT_VERSION;
+use annulus_cluster::NodeId;
+use annulus_cluster::map::{MemberState, PLACEMENT_VERSION, Refused};
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_node::commands::{
-    AdminCommand, ClusterStatus, Command, Named, RepairQuery, RepairReply, Replica, RingQuery,
-    RingReport, SnapshotReply, SnapshotRow, check_snapshot_name,
+    AdminCommand, ClusterStatus, Command, Named, NodeRow, RepairQuery, RepairReply, Replica,
+    RingQuery, RingReport, SnapshotReply, SnapshotRow, check_snapshot_name,
 };
 use annulus_node::metadata::member_commands::{MemberArgs, Rebalanced, WeightArgs};
 use annulus_node::metadata::members::weight_of;
+use annulus_node::metadata::upgrade::LEVELS;
 use annulus_node::units::Size;
 use annulus_tuning::terminal::wrap;
 use base64::Engine as _;
@@ -265,14 +267,18 @@ pub(super) fn decommission(arguments: MemberArguments) -> Outcome {
         "decommissioning node {}: it moves its partitions to the other nodes, then exits",
         arguments.node
     );
-    change_cluster(&arguments.server, &command, &done)?;
-    wait_for_end(&arguments)
+    match begin_removal(&arguments, &command, MemberState::Leaving, &done)? {
+        Removal::InProgress => wait_for_end(&arguments),
+        Removal::Complete => Ok(Exit::Success),
+    }
 }
 
 pub(super) fn replace(arguments: MemberArguments) -> Outcome {
     let command = Command::MembersReplace(MemberArgs { node: arguments.node });
     let done = format!("replacing node {}: the other nodes rebuild its replicas", arguments.node);
-    change_cluster(&arguments.server, &command, &done)?;
+    if begin_removal(&arguments, &command, MemberState::Dead, &done)? == Removal::Complete {
+        return Ok(Exit::Success);
+    }
     let listed: Value = remote::command(&arguments.server, &Command::NsList).unwrap_or_default();
     let rows = listed["namespaces"].as_array().into_iter().flatten();
     for name in rows.filter(|row| row["n"] == 1).filter_map(|row| row["name"].as_str()) {
@@ -312,6 +318,58 @@ pub(super) fn rebalance(arguments: RebalanceArguments) -> Outcome {
     Ok(Exit::Success)
 }
 
+/// How far the removal of a node has come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Removal {
+    InProgress,
+    Complete,
+}
+
+/// Sends the command that puts a node into `state`. With `--wait`, a removal that an earlier command has begun is
+/// accepted too, so that an interrupted wait can be repeated.
+fn begin_removal(
+    arguments: &MemberArguments,
+    command: &Command,
+    state: MemberState,
+    done: &str,
+) -> Result<Removal, Failure> {
+    let (node, server) = (arguments.node, &arguments.server);
+    let refusal = match change_cluster(server, command, done) {
+        Ok(()) => return Ok(Removal::InProgress),
+        Err(failure) if arguments.wait && failure.exit == Exit::Negative => failure,
+        Err(failure) => return Err(failure),
+    };
+    let Ok(status) = remote::command::<ClusterStatus>(server, &Command::Status) else {
+        return Err(refusal);
+    };
+    // The row of a node that is down does not show its removal, so the refusal counts too.
+    let repeated = Refused::State { node: NodeId(node), state: state.name() }.to_string();
+    let removal = match status.nodes.iter().find(|row| row.id == node) {
+        Some(row) if row.state == state.name() || refusal.message == repeated => {
+            print_error(&format!("{repeated}; waiting until it has left the cluster"));
+            Removal::InProgress
+        }
+        None if was_member(&status, node) => {
+            print_error(&format!("node {node} has already been removed from the cluster"));
+            Removal::Complete
+        }
+        _ => return Err(refusal),
+    };
+    if server.json {
+        print_json(&serde_json::json!({ state.name(): node }))?;
+    }
+    Ok(removal)
+}
+
+/// Whether the cluster has ever assigned this ID. IDs are assigned in ascending order, and never reused.
+fn was_member(status: &ClusterStatus, node: u32) -> bool {
+    let reported = status.details.values().filter_map(|it| it.membership.as_ref());
+    // Earlier releases do not report the next ID, but it is above those of the members.
+    let mut bounds =
+        reported.map(|it| it.next_node_id).chain(status.nodes.iter().map(|row| row.id));
+    node > 0 && bounds.any(|bound| node < bound)
+}
+
 /// With `--wait`, waits until the node has left the cluster.
 fn wait_for_end(arguments: &MemberArguments) -> Outcome {
     if arguments.wait {
@@ -322,9 +380,47 @@ fn wait_for_end(arguments: &MemberArguments) -> Outcome {
     Ok(Exit::Success)
 }
 
+/// The nodes refuse to finalize only if their format versions differ from each other. They cannot know that this program
+/// is newer than all of them, as it is when a package was upgraded and no node was restarted.
 pub(super) fn finalize(arguments: StatusArguments) -> Outcome {
-    let done = "upgrade finalized; nodes can no longer be downgraded";
-    change_cluster(&arguments.server, &Command::Finalize, done)
+    let server = &arguments.server;
+    let reply: Changed = remote::command(server, &Command::Finalize)?;
+    if server.json {
+        print_json(&reply).map_err(Failure::after_change)?;
+    }
+    // The status only adds the releases to the messages.
+    let status = remote::command::<ClusterStatus>(server, &Command::Status).ok();
+    let releases = releases_of(status.as_ref().map_or(&[], |status| &status.nodes));
+    let level = reply.get("level").and_then(Value::as_u64);
+    if let Some(level) = level.filter(|level| *level < u64::from(LEVELS.highest)) {
+        let details: String = releases.iter().map(|release| format!("\n  {release}")).collect();
+        return Err(Failure::negative(format!(
+            "cannot finalize the upgrade to this release: the nodes run an older one. The cluster is finalized at \
+             format version {level}, and this release supports {}. Restart every node with this release, then run \
+             `annulus finalize` again{details}",
+            LEVELS.highest
+        )));
+    }
+    if releases.len() > 1 {
+        print_error(&format!(
+            "warning: the nodes support the same format version, but run different releases ({}); restart the older \
+             ones with the newest release",
+            releases.join("; ")
+        ));
+    }
+    print_notice("upgrade finalized; nodes can no longer be downgraded");
+    Ok(Exit::Success)
+}
+
+/// Each release that nodes report, with those nodes.
+fn releases_of(rows: &[NodeRow]) -> Vec<String> {
+    let mut nodes = BTreeMap::<&str, Vec<u32>>::new();
+    for row in rows.iter().filter(|row| row.state != "replaced") {
+        if let Some(version) = &row.version {
+            nodes.entry(version).or_default().push(row.id);
+        }
+    }
+    nodes.iter().map(|(version, ids)| format!("{version} on {}", name_nodes(ids))).collect()
 }
 
 pub(super) fn split(arguments: StatusArguments) -> Outcome {
@@ -336,13 +432,13 @@ pub(super) fn split(arguments: StatusArguments) -> Outcome {
     printed.map_err(Failure::after_change)
 }
 
-fn change_cluster(server: &Server, command: &Command, done: &str) -> Outcome {
+fn change_cluster(server: &Server, command: &Command, done: &str) -> Result<(), Failure> {
     let reply: Changed = remote::command(server, command)?;
     print_notice(done);
-    match server.json {
-        true => print_json(&reply).map_err(Failure::after_change),
-        false => Ok(Exit::Success),
+    if server.json {
+        print_json(&reply).map_err(Failure::after_change)?;
     }
+    Ok(())
 }
 
 pub(super) fn repair(arguments: RepairArguments) -> Outcome {

@@ -335,7 +335,8 @@ pub(crate) enum Command {
     #[command(after_help = "Example:\n  \
         annulus finalize\n\n\
         The command is refused while a node runs an older version, and the error names that node. \
-        After finalizing, you cannot downgrade.")]
+        It exits with code 1 too if all nodes support only older formats than this program. After \
+        finalizing, you cannot downgrade.")]
     Finalize(StatusArguments),
     /// Balance the data across shards and hosts.
     #[command(after_help = "Example:\n  \

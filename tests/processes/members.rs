@@ -4,7 +4,9 @@
 #![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "real processes are waited for in real time")]
 
+use std::io::{BufRead as _, BufReader};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -17,7 +19,7 @@ use annulus_net::wire::{Class, OperationFlags};
 use serde_json::Value;
 
 use crate::support::nodes::free_ports;
-use crate::support::server::{Server, Setup, eventually, scratch};
+use crate::support::server::{Server, Setup, binary, eventually, plain_command, release, scratch};
 
 /// Time for all partitions to complete their moves.
 const SETTLED: Duration = Duration::from_secs(240);
@@ -255,6 +257,45 @@ fn cluster_moves_to_nodes_with_other_shard_counts_after_finalization() {
         let exported = node.cli(&["export", "--ns", "default"]).expect_code(0);
         assert_eq!(exported.text().lines().count() as u64, KEYS);
     }
+}
+
+#[test]
+fn decommission_with_wait_can_be_repeated() {
+    let dir = scratch();
+    let mut nodes = found(dir.path(), 4);
+    // While the node is paused, it cannot hand its partitions over.
+    nodes[3].signal(libc::SIGSTOP);
+    let begin = || nodes[0].cli(&["decommission", "4"]);
+    eventually("the node is leaving", SETTLED, || begin().stderr.contains("already leaving"));
+    let again = ["decommission", "4", "--wait", "--json", "--addr", &nodes[0].client.to_string()];
+    let mut command = plain_command(binary());
+    let mut waiting =
+        command.args(again).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let (mut messages, mut first) = (BufReader::new(waiting.stderr.take().unwrap()), String::new());
+    messages.read_line(&mut first).unwrap();
+    nodes[3].signal(libc::SIGCONT);
+    assert!(waiting.wait().unwrap().success() && first.contains("waiting until"), "{first}");
+    assert_eq!(nodes[3].wait(SETTLED).expect("it ends by itself").code(), Some(0));
+    eventually("three are left", SETTLED, || nodes[0].is_settled(3));
+
+    let done = nodes[0].cli(&again[..4]).expect_code(0);
+    assert!(done.stderr.contains("already been removed") && done.json()["leaving"] == 4);
+    let _ = nodes[0].cli(&["replace", "4", "--wait"]).expect_code(0);
+    for unknown in ["0", "5"] {
+        let refused = nodes[0].cli(&["decommission", unknown, "--wait"]).expect_code(1);
+        assert!(refused.stderr.contains("is not a member"), "{refused:?}");
+    }
+}
+
+#[test]
+fn finalize_fails_while_all_nodes_run_an_older_release() {
+    let Some(released) = release(2) else { return };
+    let dir = scratch();
+    let node = Setup::new(dir.path().join("data")).running(Some(&released)).start();
+    let refused = node.cli(&["finalize"]).expect_code(1).stderr;
+    assert!(refused.contains("format version 2") && refused.contains("on node 1"), "{refused}");
+    let node = node.terminate().0.running(None).start();
+    assert_eq!(node.cli(&["finalize"]).expect_code(0).stderr, "");
 }
 
 #[test]

@@ -67,7 +67,9 @@ pub(crate) struct RepairArguments {
 pub(crate) struct MemberArguments {
     /// ID of the node, as shown by `annulus status`.
     pub(crate) node: u32,
-    /// Wait until the node has left the cluster, and show the progress.
+    /// Wait until the node has left the cluster, and show the progress. With this option, the
+    /// command can be repeated: it waits for a removal in progress, and succeeds if the node was
+    /// already removed.
     #[arg(long)]
     pub(crate) wait: bool,
     #[command(flatten)]

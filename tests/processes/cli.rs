@@ -541,6 +541,30 @@ fn doctor_reports_the_host_as_one_json_document() {
 }
 
 #[test]
+fn doctor_reports_plans_that_cannot_work() {
+    let plan = |options: &str| {
+        annulus(["doctor", "--plan", "--json"].into_iter().chain(options.split(' ')))
+    };
+    for (options, message) in [
+        ("--data 1GB --node-memory 64MiB", "cannot start with 64MiB"),
+        ("--data 100TB --node-disk 100GB", "a cluster can have at most 1024"),
+        ("--node-cores 384", "at most 256 cores"),
+        ("--record 2MiB --reads 10 --writes 10", "raise `value-size-max`"),
+        ("--record 20MiB --reads 10 --writes 10", "at most 16MiB"),
+        ("--data 500", "check their units"),
+    ] {
+        let ran = plan(options).expect_code(0);
+        assert!(ran.stderr.contains(message), "{options}: {ran:?}");
+        assert_eq!(ran.json()["warnings"].as_array().map(Vec::len), Some(1), "{options}: {ran:?}");
+    }
+    for option in ["record", "node-memory", "node-disk", "node-disk-reads", "node-network"] {
+        let ran = plan(&format!("--{option} 0")).expect_code(2);
+        assert!(ran.stderr.contains("must be greater than 0"), "{ran:?}");
+    }
+    assert_eq!(plan("--data 5TB").expect_code(0).stderr, "");
+}
+
+#[test]
 fn inspect_shows_a_store_and_finds_a_flipped_bit() {
     let dir = scratch();
     let server = setup(&dir).start();

@@ -4,11 +4,13 @@
 //! times whatever the server does, and latency counts from the due time, so that a stall is charged to every
 //! request that it delayed (no coordinated omission).
 //!
+//! Requests that are overdue at the end of an open loop are still sent: they are its slowest ones.
+//!
 //! With a deadline a request carries the time that remains, counted from when it was due. One whose deadline
 //! passes before it is sent counts as not started. A later reply counts as late, not as goodput.
 //!
-//! Invariant: every request that was due is counted exactly once, as done, late, refused, possibly applied,
-//! or failed.
+//! Invariants: every request that was due is counted exactly once, as done, late, refused, possibly applied,
+//! failed or unsent. Every wait for the server is bounded by one of the [`Timeouts`].
 
 mod arrival;
 mod connection;
@@ -109,6 +111,25 @@ pub(crate) struct Extras {
     pub(crate) expiries: Option<Expiries>,
     /// Requests that replace the mix and the keys of the load.
     pub(crate) trace: Option<Feed>,
+    pub(crate) timeouts: Timeouts,
+}
+
+/// How long a run waits for a slow server.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timeouts {
+    /// Longest time without any reply while requests are outstanding. A longer deadline replaces it.
+    pub(crate) silence: Duration,
+    /// The same after the end of the run.
+    pub(crate) silence_after_end: Duration,
+    /// For how long after the end of an open loop its overdue requests are still sent.
+    pub(crate) catch_up: Duration,
+}
+
+impl Default for Timeouts {
+    fn default() -> Timeouts {
+        let seconds = Duration::from_secs;
+        Timeouts { silence: seconds(30), silence_after_end: seconds(10), catch_up: seconds(10) }
+    }
 }
 
 /// Progress of a run.
@@ -120,14 +141,15 @@ pub struct Progress {
     pub is_stopped: AtomicBool,
 }
 
-/// Longest wait for replies after the last request, before they count as failed.
-const DRAIN: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longest sleep, so that the end of the run and a timeout are noticed.
+const SLEEP_MAX: Duration = Duration::from_millis(100);
 const INPUT_SIZE: usize = 256 << 10;
 
 /// Runs the load and records into `report`; with a version log, checks every value.
 ///
-/// A broken connection ends the run, but the measurement remains valid: outstanding requests are counted as
-/// possibly applied (writes) or failed (reads), and `report.lost` has the reason.
+/// A broken connection or a server that stops responding ends the run. Outstanding requests are then counted
+/// as possibly applied (writes) or failed (reads), and `report.lost` has the reason.
 ///
 /// # Errors
 /// `InvalidInput` if the load exceeds the server's limits; else connecting or the handshake failed.
@@ -158,12 +180,19 @@ pub(crate) fn measure<T: Target>(
     report.begin(source.begin);
     let thread_time = ThreadTime::read();
     if let Err(error) = drive(&mut source, &mut connections, &mut poll, report, &mut version_log) {
-        abandon(&mut connections, report, "connection lost");
+        let is_silent = error.kind() == io::ErrorKind::TimedOut;
+        abandon(
+            &mut connections,
+            report,
+            if is_silent { "no response" } else { "connection lost" },
+        );
         report.lost = Some(error.to_string());
     }
     let end = now();
     report.end(end);
     source.delays.set_thread_time(thread_time, end - source.begin);
+    report.overdue_at_end = source.overdue_at_end;
+    report.unsent = source.count_unsent(end);
     Ok(source.delays)
 }
 
@@ -195,7 +224,7 @@ fn open<T: Target>(
             None => None,
             Some((tls, hosts)) => {
                 let host = &hosts[index % hosts.len()];
-                Some(tls.handshake(&stream, host, &|| DRAIN)?.into())
+                Some(tls.handshake(&stream, host, &|| HANDSHAKE_TIMEOUT)?.into())
             }
         };
         stream.set_nonblocking(true)?;
@@ -221,7 +250,7 @@ fn open<T: Target>(
     let mut events = Events::with_capacity(1024);
     let begin = now();
     while connections.iter().any(|connection| !connection.target.ready()) {
-        if begin.elapsed() > DRAIN {
+        if begin.elapsed() > HANDSHAKE_TIMEOUT {
             return Err(io::Error::new(
                 io::ErrorKind::TimedOut,
                 "the server did not complete the handshake",
@@ -250,6 +279,8 @@ fn drive<T: Target>(
     let mut input = vec![0; INPUT_SIZE];
     let mut ready: VecDeque<usize> = (0..connections.len()).collect();
     let mut follow: Vec<u64> = Vec::new();
+    // Since when requests are outstanding without any reply.
+    let mut silent_since = None;
     loop {
         load.progress.answered.store(report.all.len(), Ordering::Relaxed);
         source.fill(connections, &mut ready, report, version_log);
@@ -258,17 +289,15 @@ fn drive<T: Target>(
             connection.flush()?;
         }
         let outstanding = connections.iter().any(|c| c.free.len() < c.slots.len());
-        if source.finished(now()) && !outstanding {
+        let sent_at = now();
+        if source.finished(sent_at) && !outstanding {
             return Ok(());
         }
-        if source.ended_at.is_some_and(|end| end.elapsed() > DRAIN) {
-            abandon(connections, report, "no reply in 10 s");
-            return Ok(());
-        }
+        silent_since = outstanding.then(|| silent_since.unwrap_or(sent_at));
         if !load.spin {
             // If no connection is free, only a reply allows the next request.
             let due = if ready.is_empty() { None } else { source.wait(now()) };
-            sleep(poll, due.unwrap_or(Duration::from_millis(100)));
+            sleep(poll, due.map_or(SLEEP_MAX, |due| due.min(SLEEP_MAX)));
         }
         match poll.poll(&mut events, Some(Duration::ZERO)) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
@@ -284,6 +313,7 @@ fn drive<T: Target>(
             let (wall_time, time) = (wall(), now());
             source.set_time(connection, time, time);
             connection.receive(&mut input, wall_time, &mut |slot, reply| {
+                silent_since = None;
                 source.finish(&slot, &reply, time, report, version_log);
                 if slot.write_after {
                     follow.push(slot.id);
@@ -303,6 +333,10 @@ fn drive<T: Target>(
                 }
                 ready.push_back(index);
             }
+        }
+        // With the time before the poll, a pause of the generator itself does not look like silence.
+        if let Some(since) = silent_since {
+            source.check_silence(since, sent_at)?;
         }
     }
 }

@@ -68,6 +68,10 @@ pub struct Report {
     may_be_applied: u64,
     failed: u64,
     late: u64,
+    /// Requests of an open loop that were due but not yet sent when the run ended.
+    pub(crate) overdue_at_end: u64,
+    /// Requests that were due and never sent.
+    pub(crate) unsent: u64,
     reasons: BTreeMap<String, u64>,
     user_bytes: u64,
     /// Why the run ended early, if it did.
@@ -167,6 +171,8 @@ impl Report {
             may_be_applied: 0,
             failed: 0,
             late: 0,
+            overdue_at_end: 0,
+            unsent: 0,
             reasons: BTreeMap::new(),
             user_bytes: 0,
             lost: None,
@@ -233,6 +239,8 @@ impl Report {
         self.may_be_applied += other.may_be_applied;
         self.failed += other.failed;
         self.late += other.late;
+        self.overdue_at_end = self.overdue_at_end.saturating_add(other.overdue_at_end);
+        self.unsent = self.unsent.saturating_add(other.unsent);
         self.user_bytes += other.user_bytes;
         for (reason, count) in &other.reasons {
             *self.reasons.entry(reason.clone()).or_default() += count;

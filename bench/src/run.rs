@@ -318,7 +318,12 @@ impl Worker {
         let expiries = ttl.filter(|_| args.verify).map(|ttl| Expiries::new(now(), ttl, load.keys));
         Worker {
             version_log: args.verify.then(|| VersionLog::new(load.stripe, load.keys)),
-            extras: Extras { ttl, sizes: Some(args.value_size.clone()), expiries, trace: None },
+            extras: Extras {
+                ttl,
+                sizes: Some(args.value_size.clone()),
+                expiries,
+                ..Extras::default()
+            },
         }
     }
 }
@@ -414,6 +419,8 @@ pub(crate) struct Measurement {
     pub(crate) began: String,
     #[serde(flatten)]
     pub(crate) summary: Summary,
+    /// Requests that were due and never sent. They are in no other figure.
+    unsent: u64,
     #[serde(flatten)]
     backend: Option<Backend>,
     generator: Accuracy,
@@ -601,13 +608,15 @@ impl Session<'_> {
             other => other,
         };
         let waiting = if args.spin { Waiting::Spin } else { Waiting::Sleep };
-        let mut warnings = generator.warnings(&summary.latency_us, waiting);
+        let mut warnings = Vec::from_iter(unsent_warning(report.unsent));
+        warnings.extend(generator.warnings(&summary.latency_us, waiting));
         warnings.extend(self.trace_warning(summary.seconds));
         warnings.extend(self.limits.iter().flat_map(|limits| limits.warnings(&page::host())));
         let kind = if self.loads[0].rate.is_some() { Loop::Open } else { Loop::Closed };
         let limits = self.limits.as_ref().map(|limits| limits.multiples(&summary, kind));
         let backend = self.backend.clone();
         Ok(Measurement {
+            unsent: report.unsent,
             report,
             began,
             summary,
@@ -618,6 +627,16 @@ impl Session<'_> {
             trace_error,
         })
     }
+}
+
+fn unsent_warning(unsent: u64) -> Option<Warning> {
+    (unsent > 0).then(|| Warning {
+        code: "unsent",
+        message: format!(
+            "{unsent} requests were due but could not be sent, so the real latency is higher than \
+             reported; check the server, or set a lower --rate"
+        ),
+    })
 }
 
 fn preload(session: &mut Session<'_>) -> Result<(), Failed> {

@@ -3,6 +3,7 @@
 mod replay;
 
 use std::collections::{BTreeSet, VecDeque};
+use std::io;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -22,6 +23,8 @@ use replay::Unacknowledged;
 
 /// Deadline sent with requests if the load has none.
 const DEADLINE_NONE: Duration = Duration::from_secs(30);
+/// Replaces a longer `Timeouts::catch_up` if the run was stopped early.
+const CATCH_UP_AFTER_STOP: Duration = Duration::from_secs(1);
 /// Maximum number of draws to find a suitable key.
 const DRAWS_MAX: usize = 10_000;
 /// Interval of checks for more requests while the reader of a trace is behind.
@@ -46,7 +49,10 @@ pub(super) struct Source<'a> {
     /// Number of requests sent; in a replay, those of all threads up to the next request.
     sent: u64,
     pub(super) begin: Instant,
-    pub(super) ended_at: Option<Instant>,
+    /// When the run ended. Only overdue requests are sent after that.
+    ended_at: Option<Instant>,
+    /// Number of requests that were overdue at that time.
+    pub(super) overdue_at_end: u64,
     /// When a reply last freed a slot while all slots of an open loop were taken.
     pub(super) slots_free_since: Instant,
     pub(super) delays: Delays,
@@ -87,6 +93,7 @@ impl<'a> Source<'a> {
             sent: 0,
             begin,
             ended_at: None,
+            overdue_at_end: 0,
             slots_free_since: begin,
             delays,
             refused: Vec::new(),
@@ -99,16 +106,69 @@ impl<'a> Source<'a> {
         }
     }
 
+    /// Whether no more requests are to be sent.
     pub(super) fn finished(&mut self, time: Instant) -> bool {
+        let is_stopped = self.load.progress.is_stopped.load(Ordering::Relaxed);
         let over = match self.load.until {
             Until::Elapsed(limit) => time - self.begin >= limit,
             Until::Sent(limit) => self.sent >= limit,
-        } || self.load.progress.is_stopped.load(Ordering::Relaxed)
+        } || is_stopped
             || (self.refused.is_empty() && self.extras.trace.as_ref().is_some_and(Feed::is_ended));
-        if over {
-            self.ended_at.get_or_insert(time);
+        if !over {
+            return false;
         }
-        over
+        let overdue = self.overdue(time);
+        let end = *self.ended_at.get_or_insert_with(|| {
+            self.overdue_at_end = overdue;
+            time
+        });
+        let catch_up = self.extras.timeouts.catch_up;
+        let catch_up = if is_stopped { catch_up.min(CATCH_UP_AFTER_STOP) } else { catch_up };
+        overdue == 0 || time - end >= catch_up
+    }
+
+    /// Number of requests that were due before `time` and before the end of the run; 0 in a closed loop.
+    #[expect(clippy::cast_possible_truncation, reason = "a whole number, and the cast saturates")]
+    fn scheduled(&self, time: Instant) -> u64 {
+        let Some(rate) = self.load.rate else { return 0 };
+        let count = |elapsed: Duration| (elapsed.as_nanos() as f64 * rate / 1e9).ceil() as u64;
+        let elapsed = self.ended_at.unwrap_or(time) - self.begin;
+        match self.load.until {
+            Until::Elapsed(limit) => count(elapsed.min(limit)),
+            Until::Sent(limit) => count(elapsed).min(limit),
+        }
+    }
+
+    /// Number of scheduled requests that were not sent yet; in a replay, an upper bound.
+    fn overdue(&self, time: Instant) -> u64 {
+        if self.extras.trace.as_ref().is_some_and(Feed::is_ended) {
+            return 0;
+        }
+        self.scheduled(time).saturating_sub(self.sent)
+    }
+
+    /// Number of requests that were due and will never be sent. Call it once, after the run.
+    pub(super) fn count_unsent(&mut self, time: Instant) -> u64 {
+        let (scheduled, overdue) = (self.scheduled(time), self.overdue(time));
+        match &mut self.extras.trace {
+            Some(feed) if overdue > 0 => replay::skip_until(feed, scheduled),
+            _ => overdue,
+        }
+    }
+
+    /// Fails if the server, whose last reply came at `since`, has been silent for too long at `time`.
+    pub(super) fn check_silence(&self, since: Instant, time: Instant) -> io::Result<()> {
+        let timeouts = self.extras.timeouts;
+        let (from, limit) = match self.ended_at {
+            Some(end) => (since.max(end), timeouts.silence_after_end),
+            None => (since, timeouts.silence.max(self.load.deadline.unwrap_or_default())),
+        };
+        if time.saturating_duration_since(from) < limit {
+            return Ok(());
+        }
+        let message =
+            format!("the server did not respond for {:.0} s", (time - since).as_secs_f64());
+        Err(io::Error::new(io::ErrorKind::TimedOut, message))
     }
 
     /// The intended time of the next request, if it is due.

@@ -50,7 +50,7 @@ pub enum Workload {
     after_help = "Example:\n  annulus-bench run --workload b --keys 1000000 --preload --conns 50 \
      --duration 10s\n  annulus-bench run --workload b --depth 16 --html page.html --add\n\nCtrl-C stops the run \
      and prints the results so far.\n\nExit codes: 0 success, 1 a wrong value was read, 2 bad usage, 3 no \
-     server, 4 every request was refused, 5 a write may have been applied without a response."
+     server or no response, 4 every request was refused, 5 a write may have been applied without a response."
 )]
 pub struct RunArgs {
     /// Address of a server, or of several, separated by commas.

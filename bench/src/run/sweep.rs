@@ -14,8 +14,8 @@ use super::{Failed, Measurement, RunCommand, Session, command_line, exit_code, u
 use crate::page::{self, sweep::Point};
 use crate::terminal::{escape, print_message};
 
-/// A step must complete this fraction of its scheduled requests.
-const COMPLETED_FRACTION_MIN: f64 = 0.98;
+/// A step must send this fraction of its scheduled requests before its end.
+const SENT_FRACTION_MIN: f64 = 0.98;
 
 /// Flags of `sweep`.
 #[derive(Args, Clone, Debug)]
@@ -164,15 +164,13 @@ struct Step {
 impl Step {
     fn new(args: &SweepArgs, rate: f64, run: Measurement) -> Step {
         let nanos = run.report.all.value_at_percentile(args.percentile);
-        let base = &args.run.base;
-        // A read-modify-write is scheduled once, but completes as two requests.
-        let requests = 1.0 + base.workload.mix(base.reads).read_modify_writes;
-        let scheduled = (rate * base.duration.as_secs_f64()).floor().max(1.0) * requests;
+        let scheduled = (rate * args.run.base.duration.as_secs_f64()).ceil();
+        let sent = scheduled - run.report.overdue_at_end as f64;
         let verdict = if run.summary.errors > 0 || run.summary.lost.is_some() {
             Verdict::Errors
         } else if Duration::from_nanos(nanos) > args.latency {
             Verdict::Latency
-        } else if (run.summary.ops as f64) < (COMPLETED_FRACTION_MIN * scheduled).floor() {
+        } else if run.unsent > 0 || sent < (SENT_FRACTION_MIN * scheduled).floor() {
             Verdict::Throughput
         } else {
             Verdict::Met
@@ -394,19 +392,22 @@ mod tests {
 
     #[test]
     fn step_misses_on_latency_errors_or_missing_throughput() {
-        let verdict = |flags: &str, errors| {
+        let verdict = |flags: &str, change: fn(&mut Measurement)| {
             let (mut run, _) = with_server(|url| {
                 let one = args(&format!("--latency 1s --target {url} --conns 1 --ops 10"));
                 crate::run::measure(&one.run).unwrap()
             });
-            run.summary.errors = errors;
+            change(&mut run);
             Step::new(&args(flags), 10.0, run).verdict
         };
-        assert_eq!(verdict("--latency 1h --duration 1s", 0), Verdict::Met);
-        assert_eq!(verdict("--latency 1h --duration 1s", 1), Verdict::Errors);
-        assert_eq!(verdict("--latency 1ns --duration 1s", 0), Verdict::Latency);
-        assert_eq!(verdict("--latency 1h --duration 2s", 0), Verdict::Throughput);
-        assert_eq!(verdict("--latency 1h --duration 1s --workload cas", 0), Verdict::Throughput);
+        assert_eq!(verdict("--latency 1h", |run| run.report.overdue_at_end = 2), Verdict::Met);
+        assert_eq!(verdict("--latency 1h", |run| run.summary.errors = 1), Verdict::Errors);
+        assert_eq!(verdict("--latency 1ns", |_| {}), Verdict::Latency);
+        assert_eq!(
+            verdict("--latency 1h", |run| run.report.overdue_at_end = 3),
+            Verdict::Throughput
+        );
+        assert_eq!(verdict("--latency 1h", |run| run.unsent = 1), Verdict::Throughput);
     }
 
     #[test]

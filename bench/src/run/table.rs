@@ -24,6 +24,9 @@ pub(super) fn table(measured: &Measurement) -> String {
         summary.not_started,
         summary.may_be_applied
     ));
+    if measured.unsent > 0 {
+        line(format_args!("{} unsent requests are missing from these figures", measured.unsent));
+    }
     if summary.late > 0 || summary.goodput_ops < summary.throughput_ops {
         line(format_args!(
             "{} responses missed their deadline; goodput: {:.0} ops/s",

@@ -2,12 +2,15 @@
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
+use std::io::{Read as _, Write as _};
+use std::net::TcpListener;
 
 use clap::Parser;
 
 use super::fake_redis::with_server;
 use super::*;
 use crate::keys::Distribution;
+use crate::load::Timeouts;
 use crate::target::{Reply, Target, Write};
 
 #[derive(Parser)]
@@ -205,6 +208,87 @@ fn threads_replay_the_requests_of_each_key_in_order_and_stop_at_ops() {
                     .map(|it| format!("SET {name} {it}")))
             );
         }
+    }
+}
+
+/// Measures reads with one slot. `delay` returns how long the server takes for the request with this index,
+/// or `None` if the server hangs.
+#[expect(clippy::disallowed_methods, reason = "a slow server of threads, in real time")]
+fn measure_slow(
+    flags: &str,
+    timeouts: Timeouts,
+    delay: fn(u64) -> Option<Duration>,
+) -> Measurement {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let command = command(&format!("--target redis://{address} --conns 1 {flags}"));
+    let mut session = Session::open(&command).unwrap();
+    session.workers[0].extras.timeouts = timeouts;
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let (mut client, mut index) = (listener.accept().unwrap().0, 0);
+            while client.read(&mut [0; 1024]).is_ok_and(|size| size > 0) {
+                if let Some(delay) = delay(index) {
+                    std::thread::sleep(delay);
+                    let _ = client.write_all(b"$1\r\nx\r\n");
+                }
+                index += 1;
+            }
+        });
+        session.measure().unwrap()
+    })
+}
+
+/// The flags of a generated load and of a replay, both with 100 reads in 100 ms.
+fn fixed_rate_loads(trace: &tempfile::NamedTempFile) -> [String; 2] {
+    ["--workload get".to_owned(), format!("--trace {}", trace.path().display())]
+        .map(|flags| format!("{flags} --rate 1000 --duration 100ms"))
+}
+
+#[test]
+fn requests_overdue_at_the_end_are_sent_and_count_in_the_latency() {
+    for flags in fixed_rate_loads(&trace_file(&"get,a\n".repeat(500))) {
+        let stall = |index| Some(Duration::from_millis(if index == 20 { 500 } else { 0 }));
+        let measured = measure_slow(&flags, Timeouts::default(), stall);
+        let summary = &measured.summary;
+        assert_eq!((summary.ops, measured.unsent, exit_code(summary)), (100, 0, 0), "{flags}");
+        assert!(summary.latency_us.p50 > 400_000.0, "{summary:?}");
+        assert!(measured.report.overdue_at_end >= 79);
+    }
+}
+
+#[test]
+fn requests_that_a_slow_server_leaves_unsent_are_reported() {
+    for flags in fixed_rate_loads(&trace_file(&"get,a\n".repeat(500))) {
+        let timeouts = Timeouts { catch_up: Duration::from_millis(100), ..Timeouts::default() };
+        let measured = measure_slow(&flags, timeouts, |_| Some(Duration::from_millis(20)));
+        let (summary, json) = (&measured.summary, serde_json::to_value(&measured).unwrap());
+        assert_eq!((summary.errors, exit_code(summary)), (0, 0));
+        assert_eq!(json["unsent"], 100 - summary.ops, "{flags}");
+        assert_eq!(json["warnings"][0]["code"], "unsent");
+        assert!(table(&measured).contains("unsent requests"));
+    }
+}
+
+#[test]
+fn hung_server_fails_every_kind_of_run() {
+    let limit = Duration::from_millis(300);
+    let timeouts = Timeouts { silence: limit, silence_after_end: limit, catch_up: limit };
+    let trace = trace_file(&"get,a\n".repeat(50));
+    let replay = format!("--trace {} --rate 1000", trace.path().display());
+    for (flags, scheduled) in [
+        ("--workload get --duration 100ms", None),
+        ("--workload get --ops 50", None),
+        ("--workload get --rate 1000 --duration 100ms", Some(100)),
+        ("--workload get --rate 1000 --ops 50", Some(50)),
+        (&replay, Some(50)),
+    ] {
+        let measured = measure_slow(flags, timeouts, |index| (index < 1).then_some(Duration::ZERO));
+        let summary = &measured.summary;
+        assert_eq!((summary.errors, exit_code(summary)), (1, 3), "{flags}: {summary:?}");
+        assert!(summary.lost.as_ref().unwrap().contains("did not respond"));
+        let unsent = scheduled.map_or(0, |count| count - summary.ops - summary.errors);
+        assert_eq!(measured.unsent, unsent, "{flags}");
     }
 }
 

@@ -4,17 +4,20 @@
 //! the following ones. Only a preload sends a refused request again.
 
 use std::collections::VecDeque;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use super::Source;
+use super::{Source, TRACE_POLL};
 use crate::annulus::UNSENT;
 use crate::load::connection::{Connection, Outstanding};
+use crate::load::now;
 use crate::report::{Kind, Report};
 use crate::target::{Reply, Target};
 use crate::trace::{Feed, Operation, Rejection, Request};
 
 /// Each write of a preload adds this many retries to the budget, as each generated key does.
 const RETRIES_PER_WRITE: u64 = 10;
+/// Longest time to read on in a trace, only to count its unsent requests.
+const SKIP_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The writes of a preload that may have to be sent again. Their buffers are reused.
 #[derive(Default)]
@@ -144,6 +147,25 @@ impl Source<'_> {
             }
         }
     }
+}
+
+/// Skips the feed's requests before index `end` of the trace, and returns their number. It is a lower bound
+/// if the file is slow.
+#[expect(clippy::disallowed_methods, reason = "the measurement has ended, and this is no shard")]
+pub(super) fn skip_until(feed: &mut Feed, end: u64) -> u64 {
+    // The feed gets a constant time, so that this wait does not count as starvation.
+    let (begin, mut count) = (now(), 0);
+    while !feed.is_ended() && now() - begin < SKIP_TIME_MAX {
+        match feed.peek(begin).map(|(request, _)| request.index) {
+            Some(index) if index >= end => break,
+            Some(_) => {
+                feed.advance();
+                count += 1;
+            }
+            None => std::thread::sleep(TRACE_POLL),
+        }
+    }
+    count
 }
 
 /// Why the server would not accept this key and value size, with a message.

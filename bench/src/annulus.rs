@@ -5,6 +5,8 @@
 //! the newest first once the oldest has waited for half of its time. A request that waits beyond its deadline
 //! is never sent.
 //!
+//! With conditional writes, each completed read becomes the condition of one later write of its key.
+//!
 //! A request carries the time until its deadline. Later replies are still returned: the load loop decides how
 //! to count them.
 
@@ -27,8 +29,7 @@ use annulus_net::wire::request::Outgoing;
 use annulus_net::wire::response::{ReadReply, decode_failure};
 use annulus_net::wire::scan::{RANGE, REVERSE, Scan};
 use annulus_net::wire::{
-    Class, Condition, Delete, Get, Level, Operation, OperationFlags, Put, Status, Ttl, Version,
-    WriteOptions,
+    Class, Condition, Delete, Get, Level, Operation, OperationFlags, Put, Status, Ttl, WriteOptions,
 };
 
 use crate::items::ItemLayout;
@@ -212,6 +213,21 @@ impl Plan {
         (self.namespace.has_items() == items.is_some()).then_some(Plan { items, ..self })
     }
 
+    /// Whether each lane serves at least one of the `keys`.
+    pub(crate) fn fills_all_lanes(&self, keys: impl IntoIterator<Item = Vec<u8>>) -> bool {
+        let mut empty: Vec<u32> = (0..self.lane_count).collect();
+        keys.into_iter().any(|key| {
+            let lane = self.lane_of(&key);
+            empty.retain(|it| *it != lane && lane != ANY_LANE);
+            empty.is_empty()
+        })
+    }
+
+    /// The same plan, in which any connection serves any key.
+    pub(crate) fn without_lanes(self) -> Plan {
+        Plan { lanes: Arc::default(), ..self }
+    }
+
     /// The `index`-th connection.
     #[must_use]
     pub fn connect(&self, index: usize) -> Annulus {
@@ -226,7 +242,7 @@ impl Plan {
             welcome: None,
             requested: AHashMap::new(),
             reading: AHashMap::new(),
-            versions: AHashMap::new(),
+            conditions: VecDeque::new(),
             backlog: VecDeque::new(),
             now: BEGIN,
             deadline: DEADLINE,
@@ -260,6 +276,7 @@ struct Held {
     key: Vec<u8>,
     value: Vec<u8>,
     count: u32,
+    condition: Condition,
     since: Instant,
     deadline: Instant,
 }
@@ -273,9 +290,10 @@ pub struct Annulus {
     welcome: Option<Welcome>,
     /// The caller's id and the operation, by the connection's id.
     requested: AHashMap<u32, (u32, RequestKind)>,
-    /// For conditional writes: the keys of reads by the caller's id, and the versions that were read.
-    reading: AHashMap<u32, Vec<u8>>,
-    versions: AHashMap<Vec<u8>, Version>,
+    /// For conditional writes: the key's token of each read in flight, by the connection's id.
+    reading: AHashMap<u32, Token>,
+    /// What the completed reads found, oldest first, until a write of the key uses it.
+    conditions: VecDeque<(Token, Condition)>,
     backlog: VecDeque<Held>,
     now: Instant,
     /// Deadline of new requests.
@@ -308,10 +326,7 @@ impl Annulus {
                 ttl,
                 options: WriteOptions {
                     level: plan.write_level,
-                    condition: self
-                        .versions
-                        .get(held.key)
-                        .map_or(Condition::Always, |version| Condition::IfVersion(*version)),
+                    condition: held.condition,
                     ..WriteOptions::default()
                 },
             })),
@@ -347,6 +362,9 @@ impl Annulus {
         };
         connection.fill_output(out, usize::MAX);
         self.requested.insert(id, (held.id, held.requested));
+        if plan.conditional && held.requested == RequestKind::Get {
+            self.reading.insert(id, Token::of(namespace, held.key, plan.hash_seed));
+        }
         true
     }
 
@@ -358,6 +376,7 @@ impl Annulus {
                 key: request.key.to_vec(),
                 value: request.value.to_vec(),
                 count: request.count,
+                condition: request.condition,
                 since: self.now,
                 deadline: request.deadline,
             });
@@ -372,7 +391,21 @@ impl Annulus {
         out: &mut Vec<u8>,
     ) {
         let (key, value, deadline) = (write.key, write.value, self.deadline);
-        self.send(&Request { id, requested, key, value, count: 0, deadline }, out);
+        let condition = match requested {
+            RequestKind::Put(_) => self.take_condition(key).unwrap_or(Condition::Always),
+            _ => Condition::Always,
+        };
+        self.send(&Request { id, requested, key, value, count: 0, condition, deadline }, out);
+    }
+
+    /// The condition from the oldest completed read of the key.
+    fn take_condition(&mut self, key: &[u8]) -> Option<Condition> {
+        if self.conditions.is_empty() {
+            return None;
+        }
+        let token = Token::of(self.plan.namespace, key, self.plan.hash_seed);
+        let index = self.conditions.iter().position(|(read, _)| *read == token)?;
+        self.conditions.remove(index).map(|(_, condition)| condition)
     }
 
     fn send_backlog(&mut self, out: &mut Vec<u8>, done: &mut dyn FnMut(u32, Reply<'_>)) {
@@ -391,6 +424,7 @@ impl Annulus {
                 key: &held.key,
                 value: &held.value,
                 count: held.count,
+                condition: held.condition,
                 deadline: held.deadline,
             };
             if !self.try_send(&request, out) {
@@ -424,6 +458,7 @@ struct Request<'a> {
     key: &'a [u8],
     value: &'a [u8],
     count: u32,
+    condition: Condition,
     deadline: Instant,
 }
 
@@ -476,12 +511,17 @@ impl Target for Annulus {
             self.scan(id, key, count, out);
             return;
         }
-        let deadline = self.deadline;
-        if self.plan.conditional {
-            self.reading.insert(id, key.to_vec());
-        }
+        let (condition, deadline) = (Condition::Always, self.deadline);
         self.send(
-            &Request { id, requested: RequestKind::Get, key, value: &[], count: 0, deadline },
+            &Request {
+                id,
+                requested: RequestKind::Get,
+                key,
+                value: &[],
+                count: 0,
+                condition,
+                deadline,
+            },
             out,
         );
     }
@@ -506,10 +546,22 @@ impl Target for Annulus {
         true
     }
 
+    fn forget_reads(&mut self) {
+        self.conditions.clear();
+    }
+
     fn scan(&mut self, id: u32, key: &[u8], count: u32, out: &mut Vec<u8>) -> bool {
-        let deadline = self.deadline;
+        let (condition, deadline) = (Condition::Always, self.deadline);
         self.send(
-            &Request { id, requested: RequestKind::Scan, key, value: &[], count, deadline },
+            &Request {
+                id,
+                requested: RequestKind::Scan,
+                key,
+                value: &[],
+                count,
+                condition,
+                deadline,
+            },
             out,
         );
         true
@@ -521,8 +573,9 @@ impl Target for Annulus {
         out: &mut Vec<u8>,
         done: &mut dyn FnMut(u32, Reply<'_>),
     ) -> Result<(), String> {
-        let Annulus { connection: Some(connection), welcome, requested, reading, versions, .. } =
-            self
+        let Annulus {
+            connection: Some(connection), welcome, requested, reading, conditions, ..
+        } = self
         else {
             return Err("received data before sending HELLO".to_owned());
         };
@@ -531,14 +584,10 @@ impl Target for Annulus {
             Event::Welcome(info) => *welcome = Some(info),
             Event::Reply(reply) => {
                 let Some((id, requested)) = requested.remove(&reply.id) else { return };
-                if let Some(key) = reading.remove(&id)
-                    && let Ok(read) = ReadReply::decode(reply.body)
+                if let Some(token) = reading.remove(&reply.id)
+                    && let Some(condition) = if_unchanged(reply.status, reply.body)
                 {
-                    match read.values.first() {
-                        Some(first) => versions.insert(key, first.version),
-                        // The version of an expired key would fail every later write.
-                        None => versions.remove(&key),
-                    };
+                    conditions.push_back((token, condition));
                 }
                 if let Err(what) = answer(id, requested, reply.status, reply.body, done) {
                     malformed = Some(what);
@@ -559,6 +608,17 @@ impl Target for Annulus {
         self.send_backlog(out, done);
         Ok(())
     }
+}
+
+/// The condition that a key is still as a read found it; `None` if the read failed.
+fn if_unchanged(status: Status, body: &[u8]) -> Option<Condition> {
+    let newest = match status {
+        // The server compares the condition with the greatest version among siblings.
+        Status::OK => ReadReply::decode(body).ok()?.values.iter().map(|it| it.version).max(),
+        Status::NOT_FOUND => None,
+        _ => return None,
+    };
+    Some(newest.map_or(Condition::IfAbsent, Condition::IfVersion))
 }
 
 /// The result of a request without a reply.
@@ -594,7 +654,9 @@ fn answer(
                 None => done(id, Reply::Absent),
             }
         }
-        (RequestKind::Get, Status::NOT_FOUND) => done(id, Reply::Absent),
+        (RequestKind::Get, Status::NOT_FOUND) | (RequestKind::Put(_), Status::CONDITION_FALSE) => {
+            done(id, Reply::Absent);
+        }
         (RequestKind::Put(_) | RequestKind::Delete, Status::OK) => done(id, Reply::Written),
         (RequestKind::Scan, Status::OK) => {
             // A page begins with its count.

@@ -315,7 +315,7 @@ fn drive<T: Target>(
             connection.receive(&mut input, wall_time, &mut |slot, reply| {
                 silent_since = None;
                 source.finish(&slot, &reply, time, report, version_log);
-                if slot.write_after {
+                if slot.write_after && matches!(reply, Reply::Value(_) | Reply::Absent) {
                     follow.push(slot.id);
                 }
             })?;
@@ -325,6 +325,7 @@ fn drive<T: Target>(
                 }
                 source.send_write(connection, id, time, version_log);
             }
+            connection.target.forget_reads();
             // A connection that had nothing left to send may have refused writes to retry.
             let again = had_free && !source.refused.is_empty() && !ready.contains(&index);
             if (!had_free || again) && !connection.free.is_empty() {

@@ -72,6 +72,8 @@ pub struct Report {
     pub(crate) overdue_at_end: u64,
     /// Requests that were due and never sent.
     pub(crate) unsent: u64,
+    /// Conditional writes that completed without writing, because the key had changed.
+    pub(crate) conflicts: u64,
     reasons: BTreeMap<String, u64>,
     user_bytes: u64,
     /// Why the run ended early, if it did.
@@ -173,6 +175,7 @@ impl Report {
             late: 0,
             overdue_at_end: 0,
             unsent: 0,
+            conflicts: 0,
             reasons: BTreeMap::new(),
             user_bytes: 0,
             lost: None,
@@ -239,6 +242,7 @@ impl Report {
         self.may_be_applied += other.may_be_applied;
         self.failed += other.failed;
         self.late += other.late;
+        self.conflicts += other.conflicts;
         self.overdue_at_end = self.overdue_at_end.saturating_add(other.overdue_at_end);
         self.unsent = self.unsent.saturating_add(other.unsent);
         self.user_bytes += other.user_bytes;

@@ -30,7 +30,7 @@ use crate::annulus::{Levels, Plan, Route, discover, login};
 use crate::backend::Backend;
 use crate::expiry::Expiries;
 use crate::items::{ItemLayout, SortedSets};
-use crate::keys::Stripe;
+use crate::keys::{Stripe, write_key};
 use crate::limits::{Limits, Loop, Multiple};
 use crate::load::{self, Extras, Load, Until};
 use crate::memcached::Memcached;
@@ -53,6 +53,8 @@ const WATCH: Duration = Duration::from_millis(50);
 const SHOW: Duration = Duration::from_secs(1);
 /// A replay that waits for its file for more than this fraction of the time causes a warning.
 const STARVED_FRACTION_MAX: f64 = 0.01;
+/// Most keys that are examined to find one for each shard or node.
+const KEY_SAMPLES_MAX: u64 = 100_000;
 
 /// Set by ^C.
 static INTERRUPTED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
@@ -208,7 +210,26 @@ fn find(
     let plan = plan.with_items(items).ok_or_else(|| {
         usage_error("--group-items and a namespace from `annulus ns create NAME --items` require each other")
     })?;
+    let plan = if plan.fills_all_lanes(sample_keys(args)) {
+        plan
+    } else {
+        // A connection without a key of its own would search for one before each request.
+        print_message(
+            "some shards or nodes have none of the keys, so any connection sends any key",
+        );
+        plan.without_lanes()
+    };
     Ok((addresses, Driven::Annulus(plan), format!("annulus://{}", args.addr.join(","))))
+}
+
+/// Keys of the load, evenly spaced.
+fn sample_keys(args: &RunArgs) -> impl Iterator<Item = Vec<u8>> {
+    let step = args.keys.div_ceil(KEY_SAMPLES_MAX);
+    (0..args.keys / step).map(move |index| {
+        let mut key = Vec::new();
+        write_key(index * step, args.key_size, &mut key);
+        key
+    })
 }
 
 /// The load of one thread.
@@ -421,6 +442,9 @@ pub(crate) struct Measurement {
     pub(crate) summary: Summary,
     /// Requests that were due and never sent. They are in no other figure.
     unsent: u64,
+    /// In the workload `cas`: the completed writes that were not applied, because the key had changed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    conflicts: Option<u64>,
     #[serde(flatten)]
     backend: Option<Backend>,
     generator: Accuracy,
@@ -437,7 +461,20 @@ impl Measurement {
     fn notes(&self) -> page::Notes {
         let multiples = self.limits.iter().flatten().map(Multiple::to_string);
         let warnings = self.warnings.iter().map(|warning| format!("warning: {}", warning.message));
-        self.backend.iter().map(Backend::to_string).chain(multiples).chain(warnings).collect()
+        let backend = self.backend.iter().map(Backend::to_string);
+        self.conflicts_note().into_iter().chain(backend).chain(multiples).chain(warnings).collect()
+    }
+
+    fn conflicts_note(&self) -> Option<String> {
+        let (conflicts, writes) = (self.conflicts?, self.summary.writes_us.count);
+        let applied = writes - conflicts;
+        (writes > 0).then(|| {
+            format!(
+                "conditional writes: {applied} applied ({:.0}/s), {conflicts} conflicts ({:.2} %)",
+                applied as f64 / self.summary.seconds,
+                100.0 * conflicts as f64 / writes as f64
+            )
+        })
     }
 }
 
@@ -617,6 +654,7 @@ impl Session<'_> {
         let backend = self.backend.clone();
         Ok(Measurement {
             unsent: report.unsent,
+            conflicts: (args.workload == Workload::Cas).then_some(report.conflicts),
             report,
             began,
             summary,

@@ -17,7 +17,7 @@ pub struct Write<'a> {
 pub enum Reply<'a> {
     /// The key's value.
     Value(&'a [u8]),
-    /// The key has no value.
+    /// The key has no value. For a conditional write: the key has changed, so nothing was written.
     Absent,
     /// The write was acknowledged.
     Written,
@@ -77,6 +77,8 @@ pub trait Target {
     fn delete(&mut self, _id: u32, _key: &[u8], _out: &mut Vec<u8>) -> bool {
         false
     }
+    /// Ends the read-modify-writes whose reads have completed: no later write depends on these reads.
+    fn forget_reads(&mut self) {}
     /// Scans `count` records from the key's position; false if the protocol has no scans.
     fn scan(&mut self, id: u32, key: &[u8], count: u32, out: &mut Vec<u8>) -> bool;
     /// Processes received bytes; calls `done` for each complete reply.

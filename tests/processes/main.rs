@@ -6,6 +6,7 @@
 
 mod backup;
 mod backup_target;
+mod bench;
 mod changes;
 mod cli;
 mod client_crate;

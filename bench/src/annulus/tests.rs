@@ -145,6 +145,55 @@ fn requests_complete_once_with_any_window_size() {
 }
 
 #[test]
+fn each_write_has_the_condition_of_its_own_read() {
+    let (info, levels) = (server_info(1), Levels { conditional: true, ..levels() });
+    let mut target = Plan::new(&info.welcome, &levels, Route::Any).unwrap().connect(0);
+    let mut server = ServerConnection::new(BEGIN, &info, MemoryBudget::new(1 << 20));
+    let (mut out, mut conditions, mut seen) = (Vec::new(), Vec::new(), Vec::new());
+    let version = annulus_net::wire::Version::default();
+    let mut reads = 0;
+    let mut turns = |target: &mut Annulus, out: &mut Vec<u8>| {
+        while !out.is_empty() {
+            let (mut answers, bytes) = (Vec::new(), std::mem::take(out));
+            let mut handler = |replies: &mut Replies<'_>,
+                               arrival: annulus_net::server_connection::Arrival,
+                               request: Incoming<'_>| {
+                if let Incoming::Put(put) = request {
+                    conditions.push(put.options.condition);
+                    return replies.written(arrival.ticket, &WriteInfo::default());
+                }
+                // The key is absent only for the first read.
+                let value = ValueRef { version, expiry_ms: 0, value: b"v"[..].into() };
+                let found = (reads > 0).then_some(value);
+                replies.read(arrival.ticket, &ReadInfo::default(), found.as_slice());
+                reads += 1;
+            };
+            server.receive(BEGIN, &bytes, &info, &mut answers, &mut handler).unwrap();
+            target.receive(&answers, out, &mut |id, _| seen.push(id)).unwrap();
+        }
+    };
+    target.start(&mut out);
+    (0..3).for_each(|id| target.get(id, b"k", &mut out));
+    turns(&mut target, &mut out);
+    let write = Write { key: b"k", value: b"v" };
+    (3..5).for_each(|id| target.put(id, &write, &mut out));
+    target.forget_reads();
+    target.put(5, &write, &mut out);
+    turns(&mut target, &mut out);
+    assert_eq!(conditions, [Condition::IfAbsent, Condition::IfVersion(version), Condition::Always]);
+    assert_eq!(seen, [0, 1, 2, 3, 4, 5]);
+}
+
+#[test]
+fn lanes_are_dropped_if_one_has_no_key() {
+    let plan = Plan::new(&server_info(8).welcome, &levels(), Route::Shards).unwrap();
+    let keys = |count| (0..count).map(|i: u32| format!("key{i}").into_bytes());
+    assert!(plan.fills_all_lanes(keys(100)) && !plan.fills_all_lanes(keys(1)));
+    let plan = plan.without_lanes();
+    assert!(plan.connect(0).serves(b"key0") && plan.connect(1).serves(b"key0"));
+}
+
+#[test]
 fn ttls_and_deletes_reach_the_server_through_the_backlog() {
     let info = server_info(1);
     let mut target = Plan::new(&info.welcome, &levels(), Route::Any).unwrap().connect(0);

@@ -456,6 +456,13 @@ impl<'a> Source<'a> {
             _ => {}
         }
         match reply {
+            Reply::Absent if slot.kind == Kind::Write => {
+                if let Some(version_log) = version_log.as_mut() {
+                    version_log.give_up(slot.id);
+                }
+                report.conflicts += 1;
+                report.done(slot.kind, latency, time, false);
+            }
             Reply::Value(_) | Reply::Absent => {
                 let value = if let Reply::Value(value) = reply { Some(*value) } else { None };
                 let has_expired = value.is_none() && slot.expiry.is_some_and(|at| time >= at);

@@ -60,6 +60,8 @@ pub struct Plan {
     by_shard: bool,
     /// Set for a namespace of ordered items.
     items: Option<ItemLayout>,
+    /// Number of nodes in the cluster.
+    pub(crate) node_count: usize,
 }
 
 /// The lane of partitions that any connection may serve, with a hop between nodes.
@@ -205,6 +207,7 @@ impl Plan {
             lane_count: lane_count.max(1),
             by_shard: route == Route::Shards,
             items: None,
+            node_count: welcome.nodes.len(),
         })
     }
 

@@ -7,6 +7,7 @@
 //! Invariant: stdout has only the result; messages go to stderr.
 
 mod args;
+mod meter;
 pub(crate) mod sweep;
 mod table;
 
@@ -35,15 +36,16 @@ use crate::limits::{Limits, Loop, Multiple};
 use crate::load::{self, Extras, Load, Until};
 use crate::memcached::Memcached;
 use crate::page::{self, Run};
-use crate::report::{Report, Server, Summary, Timeline};
+use crate::report::{Report, Summary, Timeline};
 use crate::resp::Resp;
 use crate::terminal::{escape, print_message};
 use crate::trace::{self, Feed, Pass};
-use crate::usage::{self, Usage};
 use crate::verify::{VALUE_SIZE_MIN, VersionLog};
 pub use args::{Cores, RunArgs, Workload};
 pub(crate) use args::{RunCommand, parse_cores};
 use args::{check, threads};
+pub(crate) use meter::DISK_WRITES;
+use meter::Meter;
 use table::table;
 
 /// Minimum number of outstanding requests per connection while keys are preloaded.
@@ -405,31 +407,6 @@ fn run_all(
     Ok(sum)
 }
 
-/// Running totals of the server, from its process and its metrics.
-fn usage(args: &RunArgs, admin: Option<SocketAddr>) -> Usage {
-    let mut found = args.server_pid.map(usage::of_process).unwrap_or_default();
-    if let Some(admin) = admin {
-        match usage::fetch_metrics(admin) {
-            Ok(text) => found.add_metrics(&text, args.server_pid.is_none()),
-            Err(error) => print_message(&format!("{admin}: {error}")),
-        }
-    }
-    found
-}
-
-/// Resource usage of the server between two measurements, per operation.
-fn server_figures(before: &Usage, after: &Usage, report: &Report) -> Server {
-    let per = |used: f64, count: u64| (count > 0 && used >= 0.0).then(|| used / count as f64);
-    let between = |pick: fn(&Usage) -> Option<f64>| Some(pick(after)? - pick(before)?);
-    let gets = report.reads.len();
-    Server {
-        cpu_us_per_op: between(|usage| usage.cpu_us).and_then(|cpu| per(cpu, report.all.len())),
-        disk_reads_per_get: between(|usage| usage.blocks_read).and_then(|reads| per(reads, gets)),
-        disk_write_bytes_per_user_byte: between(|usage| usage.written_bytes)
-            .and_then(|bytes| per(bytes, report.user_bytes())),
-    }
-}
-
 /// The results of a run. Serialized, it is the document that `--json` prints.
 #[derive(Debug, Serialize)]
 pub(crate) struct Measurement {
@@ -511,7 +488,7 @@ struct Session<'a> {
     name: String,
     driven: Driven,
     backend: Option<Backend>,
-    admin: Option<SocketAddr>,
+    meter: Meter,
     limits: Option<Limits>,
     loads: Vec<Load>,
     workers: Vec<Worker>,
@@ -544,8 +521,10 @@ impl Session<'_> {
         }
         let timeline = Timeline::Bounded;
         let backend = args.target.is_none().then(|| Backend::ask(&args.addr, tls.map(|it| it.0)));
+        let nodes = if let Driven::Annulus(plan) = &driven { Some(plan.node_count) } else { None };
+        let meter = Meter { pid: args.server_pid, admin, nodes };
         let mut session =
-            Session { command, name, driven, backend, admin, limits, loads, workers, timeline };
+            Session { command, name, driven, backend, meter, limits, loads, workers, timeline };
         if args.preload || args.verify {
             preload(&mut session)?;
         }
@@ -613,7 +592,7 @@ impl Session<'_> {
         let args = &self.command.base;
         self.open_trace(Pass::Replay)?;
         let began = humantime::format_rfc3339_seconds(wall()).to_string();
-        let before = usage(args, self.admin);
+        let before = self.meter.start();
         let core_times = CoreTimes::read();
         let (report, delays) = run_all(
             &self.loads,
@@ -624,15 +603,13 @@ impl Session<'_> {
         )
         .map_err(|error| Failed::of(&error, &self.name))?;
         let generator = delays.summary(CoreTimes::read().steal_since(&core_times));
-        let after = usage(args, self.admin);
+        let (server, server_warnings) = self.meter.finish(&before, &report).unzip();
 
         let mut summary = report.summary(&self.name, &self.workload_name());
         summary.connections = args.conns;
         summary.depth = args.depth;
         summary.interrupted = is_interrupted();
-        if args.server_pid.is_some() || self.admin.is_some() {
-            summary.server = Some(server_figures(&before, &after, &report));
-        }
+        summary.server = server;
         for version_log in self.workers.iter().filter_map(|worker| worker.version_log.as_ref()) {
             let (wrong, first) = version_log.verdict();
             summary.wrong = Some(summary.wrong.unwrap_or(0) + wrong);
@@ -647,6 +624,7 @@ impl Session<'_> {
         let waiting = if args.spin { Waiting::Spin } else { Waiting::Sleep };
         let mut warnings = Vec::from_iter(unsent_warning(report.unsent));
         warnings.extend(generator.warnings(&summary.latency_us, waiting));
+        warnings.extend(server_warnings.into_iter().flatten());
         warnings.extend(self.trace_warning(summary.seconds));
         warnings.extend(self.limits.iter().flat_map(|limits| limits.warnings(&page::host())));
         let kind = if self.loads[0].rate.is_some() { Loop::Open } else { Loop::Closed };

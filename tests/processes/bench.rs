@@ -26,3 +26,14 @@ fn cas_under_contention_counts_conflicts_and_no_errors() {
         assert!(flags.contains("verify") || (writes == 1000 && conflicts > 0), "{report}");
     }
 }
+
+#[test]
+fn disk_writes_of_a_run_shorter_than_the_metrics_cache_are_measured() {
+    let dir = scratch();
+    let server =
+        Setup::new(dir.path().join("data")).with("shards", "1").with("durability", "sync").start();
+    let admin = server.admin;
+    let report = run(&server, &format!("--workload put --conns 1 --ops 1 --admin {admin}"));
+    assert!(report["server"]["disk_write_bytes_per_user_byte"].as_f64() > Some(1.0), "{report}");
+    assert!(report["warnings"].to_string().contains("only the log"), "{report}");
+}

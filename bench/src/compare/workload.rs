@@ -175,5 +175,7 @@ fn send(server: &Server, args: &CompareArgs, flags: &str) -> Result<(Run, Vec<St
     }
     let run =
         Run::new(&measured.report, summary, format!("annulus-bench run {line}"), measured.began);
-    Ok((run, measured.warnings.into_iter().map(|warning| warning.message).collect()))
+    // A comparison does not show disk writes.
+    let warnings = measured.warnings.into_iter().filter(|warning| warning.code != run::DISK_WRITES);
+    Ok((run, warnings.map(|warning| warning.message).collect()))
 }

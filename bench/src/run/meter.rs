@@ -1,0 +1,257 @@
+//! Measures the server's CPU time and disk I/O during a run, from its process and from its metrics.
+//!
+//! Invariant: each figure is the difference between two readings of the same counter. A figure that covers
+//! other work than that of the run is omitted, or comes with a warning.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use super::now;
+use crate::accuracy::Warning;
+use crate::report::{Report, Server};
+use crate::usage::{self, Usage, metric};
+
+/// A node repeats its last metrics for this long.
+const METRICS_AGE_MAX: Duration = Duration::from_millis(100);
+/// Work outside the run causes a warning if it exceeds this fraction of the run's own writes.
+const OTHER_WRITES_FRACTION_MAX: f64 = 0.25;
+
+/// The code of the warnings about the disk writes.
+pub(crate) const DISK_WRITES: &str = "disk_writes";
+
+/// Where the server's counters are read.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Meter {
+    pub(super) pid: Option<u32>,
+    pub(super) admin: Option<SocketAddr>,
+    /// Number of nodes in the cluster; `None` if the server is not Annulus.
+    pub(super) nodes: Option<usize>,
+}
+
+/// The counters at one time.
+#[derive(Debug)]
+pub(super) struct Reading {
+    process: Usage,
+    /// The text of the metrics; empty without them.
+    metrics: String,
+    /// Why the metrics could not be fetched.
+    error: Option<std::io::Error>,
+    time: Instant,
+}
+
+impl Reading {
+    fn node(&self) -> Usage {
+        let mut usage = Usage::default();
+        usage.add_metrics(&self.metrics, true);
+        usage
+    }
+
+    fn sum(&self, names: &[&str]) -> Option<f64> {
+        names.iter().map(|name| metric(&self.metrics, name)).sum()
+    }
+}
+
+impl Meter {
+    /// Reads the counters before a run.
+    pub(super) fn start(&self) -> Reading {
+        let reading = self.fetch(METRICS_AGE_MAX);
+        Reading { process: self.process(), ..reading }
+    }
+
+    /// Reads the counters after a run, and returns the figures unless the meter has no source.
+    pub(super) fn finish(
+        &self,
+        before: &Reading,
+        report: &Report,
+    ) -> Option<(Server, Vec<Warning>)> {
+        if self.pid.is_none() && self.admin.is_none() {
+            return None;
+        }
+        let process = self.process();
+        let reading = self.fetch(METRICS_AGE_MAX.saturating_sub(now() - before.time));
+        Some(self.figures(before, &Reading { process, ..reading }, report))
+    }
+
+    fn process(&self) -> Usage {
+        self.pid.map(usage::of_process).unwrap_or_default()
+    }
+
+    /// Fetches the metrics after `delay`, so that the node does not repeat older ones.
+    #[expect(clippy::disallowed_methods, reason = "outside the measurement, and this is no shard")]
+    fn fetch(&self, delay: Duration) -> Reading {
+        let fetched = self.admin.map(|admin| {
+            std::thread::sleep(delay);
+            usage::fetch_metrics(admin)
+        });
+        let (metrics, error) = match fetched.transpose() {
+            Ok(text) => (text.unwrap_or_default(), None),
+            Err(error) => (String::new(), Some(error)),
+        };
+        Reading { process: Usage::default(), metrics, error, time: now() }
+    }
+
+    fn figures(
+        &self,
+        before: &Reading,
+        after: &Reading,
+        report: &Report,
+    ) -> (Server, Vec<Warning>) {
+        let per = |used: Option<f64>, count: u64| Some(used? / count as f64).filter(|_| count > 0);
+        let (node_before, node_after) = (before.node(), after.node());
+        let cpu_us = increase(before.process.cpu_us, after.process.cpu_us)
+            .or(increase(node_before.cpu_us, node_after.cpu_us));
+        let blocks = increase(node_before.blocks_read, node_after.blocks_read);
+        let (written, caveat) = self.written_bytes(before, after, report.user_bytes() as f64);
+        let server = Server {
+            cpu_us_per_op: per(cpu_us, report.all.len()),
+            disk_reads_per_get: per(blocks, report.reads.len()),
+            disk_write_bytes_per_user_byte: per(written, report.user_bytes()),
+        };
+        let mut warnings = Vec::new();
+        let mut warn = |code, message| warnings.push(Warning { code, message });
+        if let (Some(admin), Some(error)) =
+            (self.admin, before.error.as_ref().or(after.error.as_ref()))
+        {
+            warn("server_source", format!("cannot read the metrics of --admin {admin}: {error}"));
+        }
+        if let (Some(pid), None) = (self.pid, before.process.cpu_us.and(after.process.cpu_us)) {
+            warn("server_source", format!("cannot find the process of --server-pid {pid}"));
+        }
+        if let Some(nodes @ 2..) = self.nodes {
+            let message = format!(
+                "the server figures are the usage of one of {nodes} nodes, divided by the work of the whole run"
+            );
+            warn("one_node", message);
+        }
+        if let Some(caveat) = caveat.filter(|_| report.user_bytes() > 0) {
+            warn(DISK_WRITES, caveat.to_owned());
+        }
+        (server, warnings)
+    }
+
+    /// The bytes that the server wrote for the run's `user_bytes`, and why they are missing or distorted.
+    fn written_bytes(
+        &self,
+        before: &Reading,
+        after: &Reading,
+        user_bytes: f64,
+    ) -> (Option<f64>, Option<&'static str>) {
+        let Some(written) = increase(before.node().written_bytes, after.node().written_bytes)
+        else {
+            return self.written_by_process(before, after);
+        };
+        let during = |names: &[&str]| increase(before.sum(names), after.sum(names));
+        let exceeds = |bytes: Option<f64>, fraction: f64| bytes > Some(fraction * user_bytes);
+        let tables =
+            during(&["annulus_flush_write_bytes_total", "annulus_compaction_write_bytes_total"]);
+        let pending = before.sum(&["annulus_memtable_bytes", "annulus_compaction_debt_bytes"]);
+        if exceeds(during(&["annulus_user_write_bytes_total"]), 1.0 + OTHER_WRITES_FRACTION_MAX) {
+            (None, Some("disk writes are not reported, because other clients wrote during the run"))
+        } else if written == 0.0 {
+            let caveat = "disk writes are not reported, because the node of --admin wrote nothing; check \
+                that it is the measured node";
+            (None, Some(caveat))
+        } else if tables == Some(0.0) {
+            let caveat = "disk writes cover only the log, because no memtable was flushed; run for longer \
+                to include flushes and compaction";
+            (Some(written), Some(caveat))
+        } else if exceeds(pending, OTHER_WRITES_FRACTION_MAX) {
+            let caveat = "disk writes include flushes or compaction of data from before the run, such as \
+                the preload; run for longer";
+            (Some(written), Some(caveat))
+        } else {
+            (Some(written), None)
+        }
+    }
+
+    /// Like [`Meter::written_bytes`], from the kernel's counter.
+    fn written_by_process(
+        &self,
+        before: &Reading,
+        after: &Reading,
+    ) -> (Option<f64>, Option<&'static str>) {
+        let written = increase(before.process.written_bytes, after.process.written_bytes);
+        // The kernel counts nothing on tmpfs, so zero does not mean that nothing was written.
+        let written = written.filter(|bytes| *bytes > 0.0);
+        let caveat = match written {
+            None => {
+                "disk writes are not reported, because the kernel counted none for the process, as on \
+                 tmpfs, or its counter is not readable; use --admin"
+            }
+            Some(_) => {
+                "disk writes include everything that the process wrote, such as the zeros of new log \
+                 segments; use --admin"
+            }
+        };
+        (written, (self.pid.is_some() && self.nodes.is_some()).then_some(caveat))
+    }
+}
+
+/// How much a counter grew; `None` if a reading is missing or the counter was reset.
+fn increase(before: Option<f64>, after: Option<f64>) -> Option<f64> {
+    Some(after? - before?).filter(|grown| *grown >= 0.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A reading with the process's written bytes, and the node's bytes of users, log, flushes and memtables.
+    fn reading(process_bytes: f64, node: Option<[u32; 4]>) -> Reading {
+        let metrics = node.map(|[user, log, flush, memtable]| {
+            format!(
+                "annulus_user_write_bytes_total {user}\nannulus_log_write_bytes_total {log}\n\
+                 annulus_flush_write_bytes_total {flush}\nannulus_compaction_write_bytes_total 0\n\
+                 annulus_memtable_bytes {memtable}\nannulus_compaction_debt_bytes 0\n"
+            )
+        });
+        let process =
+            Usage { cpu_us: Some(0.0), written_bytes: Some(process_bytes), blocks_read: None };
+        Reading { process, metrics: metrics.unwrap_or_default(), error: None, time: now() }
+    }
+
+    /// The disk writes per byte of a run that wrote 100 bytes, and its warnings.
+    fn figure(nodes: Option<usize>, before: &Reading, after: &Reading) -> (Option<f64>, String) {
+        let mut report = Report::default();
+        report.wrote(100);
+        let (server, warnings) =
+            Meter { pid: Some(1), admin: None, nodes }.figures(before, after, &report);
+        (server.disk_write_bytes_per_user_byte, warnings.into_iter().map(|it| it.message).collect())
+    }
+
+    #[test]
+    fn disk_writes_never_mix_the_process_and_the_metrics() {
+        let (known, unknown) =
+            (|bytes| reading(bytes, Some([0, 5_000, 0, 0])), |bytes| reading(bytes, None));
+        for (before, after) in [(known(9_000.0), unknown(9_300.0)), (unknown(0.0), known(300.0))] {
+            let (bytes, warnings) = figure(Some(1), &before, &after);
+            assert!(bytes == Some(3.0) && warnings.contains("use --admin"), "{bytes:?} {warnings}");
+        }
+    }
+
+    #[test]
+    fn process_without_counted_writes_has_no_figure() {
+        let idle = reading(4_096.0, None);
+        assert_eq!(figure(None, &idle, &idle), (None, String::new()));
+        let (bytes, warnings) = figure(Some(1), &idle, &idle);
+        assert!(bytes.is_none() && warnings.contains("tmpfs"), "{warnings}");
+    }
+
+    #[test]
+    fn disk_writes_of_other_work_are_omitted_or_flagged() {
+        for (nodes, memtable, after, expected, warning) in [
+            (1, 10, [100, 150, 100, 0], Some(2.5), ""),
+            (1, 10, [100, 150, 0, 0], Some(1.5), "only the log"),
+            (1, 900, [100, 150, 900, 0], Some(10.5), "before the run"),
+            (1, 10, [900, 950, 900, 0], None, "other clients"),
+            (1, 10, [0, 0, 0, 0], None, "wrote nothing"),
+            (3, 10, [30, 150, 100, 0], Some(2.5), "one of 3 nodes"),
+        ] {
+            let (before, after) =
+                (reading(0.0, Some([0, 0, 0, memtable])), reading(1e6, Some(after)));
+            let (bytes, warnings) = figure(Some(nodes), &before, &after);
+            assert_eq!((bytes, warnings.is_empty()), (expected, warning.is_empty()), "{warnings}");
+            assert!(warnings.contains(warning), "{warnings}");
+        }
+    }
+}

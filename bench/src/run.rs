@@ -55,6 +55,10 @@ const WATCH: Duration = Duration::from_millis(50);
 const SHOW: Duration = Duration::from_secs(1);
 /// A replay that waits for its file for more than this fraction of the time causes a warning.
 const STARVED_FRACTION_MAX: f64 = 0.01;
+/// A lower fraction of reads that find a value causes a warning.
+const HITS_MIN: f64 = 0.99;
+/// The code of that warning.
+pub(crate) const MISSES: &str = "misses";
 /// Most keys that are examined to find one for each shard or node.
 const KEY_SAMPLES_MAX: u64 = 100_000;
 
@@ -577,6 +581,24 @@ impl Session<'_> {
         })
     }
 
+    /// Warns of reads that found no value, unless a trace or the TTL of preloaded keys explains them.
+    fn misses_warning(&self, summary: &Summary) -> Option<Warning> {
+        let RunCommand { base, ttl, trace, .. } = self.command;
+        let is_preloaded = base.preload || base.verify;
+        let is_expected = trace.is_some() || (is_preloaded && ttl.is_some() && summary.hits > 0.0);
+        let advice = match is_preloaded {
+            true => "the preloaded keys have expired or were dropped",
+            false => "use --preload, or the --keys, --key-size and --ns of the loaded data",
+        };
+        (summary.reads_us.count > 0 && summary.hits < HITS_MIN && !is_expected).then(|| Warning {
+            code: MISSES,
+            message: format!(
+                "only {:.1} % of the reads found a value, and a miss costs less than a hit; {advice}",
+                summary.hits * 100.0
+            ),
+        })
+    }
+
     fn workload_name(&self) -> String {
         match self.command {
             RunCommand { trace: Some(_), .. } => "trace".to_owned(),
@@ -623,6 +645,7 @@ impl Session<'_> {
         };
         let waiting = if args.spin { Waiting::Spin } else { Waiting::Sleep };
         let mut warnings = Vec::from_iter(unsent_warning(report.unsent));
+        warnings.extend(self.misses_warning(&summary));
         warnings.extend(generator.warnings(&summary.latency_us, waiting));
         warnings.extend(server_warnings.into_iter().flatten());
         warnings.extend(self.trace_warning(summary.seconds));

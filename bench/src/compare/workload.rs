@@ -175,7 +175,10 @@ fn send(server: &Server, args: &CompareArgs, flags: &str) -> Result<(Run, Vec<St
     }
     let run =
         Run::new(&measured.report, summary, format!("annulus-bench run {line}"), measured.began);
-    // A comparison does not show disk writes.
-    let warnings = measured.warnings.into_iter().filter(|warning| warning.code != run::DISK_WRITES);
+    // A comparison does not show disk writes, and has its own warning about misses.
+    let warnings = measured
+        .warnings
+        .into_iter()
+        .filter(|warning| ![run::DISK_WRITES, run::MISSES].contains(&warning.code));
     Ok((run, warnings.map(|warning| warning.message).collect()))
 }

@@ -26,6 +26,8 @@ pub(crate) struct Point {
     pub(crate) throughput: f64,
     pub(crate) p50_us: f64,
     pub(crate) percentile_us: f64,
+    /// The percentage of reads that found a value.
+    pub(crate) hits: String,
     /// Why the step missed the target.
     pub(crate) miss: Option<&'static str>,
 }
@@ -61,16 +63,18 @@ impl Page {
         }
         let _ = write!(
             html,
-            "<h2>Steps</h2><div class=\"wide\"><table><tr><th>rate<th>ops/s<th>p50<th>p{percentile}<th>result"
+            "<h2>Steps</h2><div class=\"wide\"><table><tr><th>rate<th>ops/s<th>p50<th>p{percentile}\
+             <th>hits %<th>result"
         );
         for point in &self.points {
             let _ = write!(
                 html,
-                "<tr><td>{}<td>{}<td>{}<td>{}<td>{}",
+                "<tr><td>{}<td>{}<td>{}<td>{}<td>{}<td>{}",
                 short(point.rate),
                 short(point.throughput.round()),
                 time(point.p50_us),
                 time(point.percentile_us),
+                escape(&point.hits),
                 point.miss.unwrap_or("met")
             );
         }
@@ -158,6 +162,7 @@ mod tests {
             throughput,
             p50_us: percentile_us / 4.0,
             percentile_us,
+            hits: "100.0".to_owned(),
             miss: (percentile_us > 1_000.0).then_some("too slow"),
         };
         let text = || "<b>".to_owned();

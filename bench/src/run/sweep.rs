@@ -178,15 +178,24 @@ impl Step {
         Step { rate, percentile_us: nanos as f64 / 1000.0, verdict, run }
     }
 
+    /// The percentage of reads that found a value, or a dash without reads.
+    fn hits_text(&self) -> String {
+        match self.run.summary.reads_us.count {
+            0 => "-".to_owned(),
+            _ => format!("{:.1}", self.run.summary.hits * 100.0),
+        }
+    }
+
     fn row(&self) -> String {
         let summary = &self.run.summary;
         let codes: Vec<&str> = self.run.warnings.iter().map(|warning| warning.code).collect();
         let row = format!(
-            "{:>9.0} {:>9.0} {:>9.1} {:>10.1}  {:11} {}",
+            "{:>9.0} {:>9.0} {:>9.1} {:>10.1} {:>7}  {:11} {}",
             self.rate,
             summary.throughput_ops,
             summary.latency_us.p50,
             self.percentile_us,
+            self.hits_text(),
             self.verdict.text(),
             codes.join(",")
         );
@@ -251,6 +260,7 @@ impl Sweep {
             throughput: step.run.summary.throughput_ops,
             p50_us: step.run.summary.latency_us.p50,
             percentile_us: step.percentile_us,
+            hits: step.hits_text(),
             miss: (step.verdict != Verdict::Met).then(|| step.verdict.text()),
         };
         let first = self.steps.first().map(|step| &step.run);
@@ -325,8 +335,8 @@ fn measure_and_print(args: &SweepArgs) -> Result<u8, Failed> {
         if index == 0 {
             let name = format!("p{} us", args.percentile);
             println!(
-                "{:>9} {:>9} {:>9} {name:>10}  {:11} warnings",
-                "rate", "ops/s", "p50 us", "result"
+                "{:>9} {:>9} {:>9} {name:>10} {:>7}  {:11} warnings",
+                "rate", "ops/s", "p50 us", "hits %", "result"
             );
         }
         println!("{}", step.row());
@@ -422,6 +432,26 @@ mod tests {
         assert!(json["highest_rate"].is_null() && json["steps"][1]["run"]["depth"] == 16, "{json}");
         assert_eq!((sweep.steps.len(), sweep.final_steps().len(), sweep.exit_code), (2, 1, 0));
         assert!(sweep.to_html().contains("lower --rate or raise --latency"));
+    }
+
+    #[test]
+    fn sweep_shows_the_hit_rate_and_warns_of_keys_that_were_never_loaded() {
+        for (flags, hits, warns) in [
+            ("--workload get", "0.0", true),
+            ("--workload get --preload", "100.0", false),
+            // The fake server drops every value with a TTL at once.
+            ("--workload get --preload --ttl 1s", "0.0", true),
+            ("--workload put", "-", false),
+        ] {
+            let (sweep, _) = with_server(|url| {
+                let common = "--latency 1h --max-rate 1000 --keys 50 --conns 2 --duration 50ms";
+                measure(&args(&format!("--target {url} {common} {flags}")), &mut |_, _| {}).unwrap()
+            });
+            let (row, html) = (sweep.steps[0].row(), sweep.to_html());
+            assert_eq!(row.split_whitespace().nth(4), Some(hits), "{flags}: {row}");
+            assert!(html.contains(&format!("<td>{hits}<td>")));
+            assert_eq!((row.contains("misses"), html.contains("found a value")), (warns, warns));
+        }
     }
 
     #[test]

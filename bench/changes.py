@@ -27,6 +27,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from items import count_instructions
+
 LIMITS = {"latency": 10.0, "cpu": 1.25, "instructions": 1.01, "catch-up": 0.10}
 # Timestamps count microseconds since 2024-01-01 in their upper 52 bits.
 EPOCH_US = 1_704_067_200_000_000
@@ -39,8 +41,8 @@ def parse_arguments() -> argparse.Namespace:
     cores = sorted(os.sched_getaffinity(0))
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", action="append", choices=list(LIMITS), help="measure this figure; may be repeated")
-    parser.add_argument("--bin", default="target/release", help="directory of annulus and annulus-bench")
-    parser.add_argument("--baseline", help="the annulus program of the previous build")
+    parser.add_argument("--bin", type=Path, default="target/release", help="directory of annulus and annulus-bench")
+    parser.add_argument("--baseline", type=Path, help="the annulus program of the previous build")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=int, default=5, help="length of each measurement")
     parser.add_argument("--keys", type=int, default=2_000_000, help="size of the namespace for catch-up")
@@ -49,6 +51,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--server-core", type=int, default=cores[0])
     parser.add_argument("--load-core", type=int, default=cores[1 % len(cores)])
     parser.add_argument("--reader-core", type=int, default=cores[-1])
+    parser.set_defaults(dir=".")
     options = parser.parse_args()
     options.only = options.only or list(LIMITS)
     if "instructions" in options.only and not options.baseline:
@@ -84,7 +87,7 @@ class Node:
 @contextmanager
 def serve(options: argparse.Namespace, program: Sequence[str], *extra: str) -> Iterator[Node]:
     client, peer = (f"127.0.0.1:{options.port + offset}" for offset in range(2))
-    with tempfile.TemporaryDirectory(dir=".", prefix="changes-bench-") as directory:
+    with tempfile.TemporaryDirectory(dir=options.dir, prefix="changes-bench-") as directory:
         # A spinning shard would hide its real work.
         shard = ["--data-dir", directory, "--shards", "1", "--cores", str(options.server_core), "--spin", "0s"]
         ports = ["--listen", client, "--peer-listen", peer, "--admin-listen", "off", "--log-level", "error"]
@@ -169,23 +172,9 @@ def under_load(options: argparse.Namespace) -> dict[str, float]:
 
 
 def instructions(options: argparse.Namespace) -> float:
-    def per_put(program: str) -> float:
-        with tempfile.TemporaryDirectory() as directory:
-            valgrind = ["valgrind", "-q", "--tool=callgrind", f"--callgrind-out-file={directory}/count", program]
-            # valgrind does not support io_uring. Without a flush, only the request path is counted.
-            with serve(options, valgrind, "--io", "threads", "--memory", "2GiB", "--memtable-size", "128MiB") as node:
-                shape = ["--keys", 10_000, "--conns", 4, "--depth", 128, "--deadline", "60s"]
-                node.load("default", *shape, "--ops", 20_000)
-                subprocess.run(["callgrind_control", "--zero", str(node.pid)], check=True, capture_output=True)
-                node.load("default", *shape, "--ops", options.puts)
-                subprocess.run(["callgrind_control", "--dump", str(node.pid)], check=True, capture_output=True)
-            total = int(Path(directory, "count.1").read_text().split("\ntotals:")[1].split()[0])
-        return float(total / options.puts)
-
-    rounds = [(per_put(options.baseline), per_put(f"{options.bin}/annulus")) for _ in range(options.rounds)]
-    for baseline, own in rounds:
-        print(f"instructions per PUT: baseline {baseline:.0f}, this build {own:.0f}")
-    return min(own for _, own in rounds) / min(baseline for baseline, _ in rounds)
+    baseline, ratio = count_instructions(options, "put", options.puts)
+    print(f"instructions per PUT of the baseline: {baseline:.0f}")
+    return ratio
 
 
 def catch_up(options: argparse.Namespace) -> float:

@@ -138,11 +138,13 @@ def kvrocks(options: argparse.Namespace) -> Iterator[Figure]:
         yield Figure(title, rates["annulus"] / rates["kvrocks"], 2, is_upper_limit=False)
 
 
-def instructions(options: argparse.Namespace) -> Iterator[Figure]:
-    if options.baseline is None:
-        raise BenchmarkError("the figure `instructions` requires --baseline")
+def count_instructions(options: argparse.Namespace, workload: str, requests: int) -> tuple[float, float]:
+    """Returns the baseline's instructions per request, and this build's count divided by that one.
 
-    def total(program: Path, workload: str, ops: int) -> int:
+    Uses the options `bin`, `baseline`, `dir` and `rounds`.
+    """
+
+    def total(program: Path, ops: int) -> int:
         with tempfile.NamedTemporaryFile("r", dir=options.dir) as counts:
             valgrind = ("valgrind", "-q", "--tool=cachegrind", "--cache-sim=no", f"--cachegrind-out-file={counts.name}")
             with node(options, ("--io", "threads", "--memory", "512MiB"), program, valgrind) as server:
@@ -150,17 +152,23 @@ def instructions(options: argparse.Namespace) -> Iterator[Figure]:
                 server.load(*shape, "--workload", workload, "--ops", ops)
             return int(counts.read().rpartition("summary:")[2])
 
-    def per_request(program: Path, workload: str) -> float:
+    def per_request(program: Path) -> float:
         # The difference between two runs excludes the start, the preload and the shutdown.
-        few, many = options.items // 100, options.items // 5
-        return float((total(program, workload, many) - total(program, workload, few)) / (many - few))
+        few = requests // 20
+        return (total(program, requests) - total(program, few)) / (requests - few)
 
+    # Background work grows with the elapsed time, so both programs run at the same time.
+    with ThreadPoolExecutor() as pool:
+        programs = (options.baseline, options.bin / "annulus")
+        rounds = [tuple(pool.map(per_request, programs)) for _ in range(options.rounds)]
+    return statistics.median(old for old, _ in rounds), statistics.median(new / old for old, new in rounds)
+
+
+def instructions(options: argparse.Namespace) -> Iterator[Figure]:
+    if options.baseline is None:
+        raise BenchmarkError("the figure `instructions` requires --baseline")
     for workload in ("get", "put"):
-        # Background work grows with the elapsed time, so both programs run at the same time.
-        with ThreadPoolExecutor() as pool:
-            programs = (options.baseline, options.bin / "annulus")
-            rounds = [tuple(pool.map(per_request, programs, [workload] * 2)) for _ in range(options.rounds)]
-        old, ratio = statistics.median(old for old, _ in rounds), statistics.median(new / old for old, new in rounds)
+        old, ratio = count_instructions(options, workload, options.items // 5)
         yield Figure(f"instructions of a {workload.upper()} over the baseline ({old:.0f})", ratio, 1.01)
 
 

@@ -178,6 +178,8 @@ pub(crate) struct ShardState<D: Disk, R: Runtime> {
     pub(crate) scan_buffers: RefCell<ScanBuffers>,
     /// Recent block read times of point reads.
     pub(crate) read_times: ReadTimes,
+    /// Point reads that a memtable has answered.
+    pub(crate) memory_hits: Cell<u64>,
     /// Interval between checks of the disk's free space, in nanoseconds; simulations increase it.
     pub(crate) watch_nanos: Cell<u64>,
     /// Set once to stop all tasks.

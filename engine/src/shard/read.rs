@@ -171,6 +171,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             // If timestamps are equal, the greater dot wins, and a table may contain it.
             && found.timestamp > state.tables_max.get()
         {
+            state.memory_hits.set(state.memory_hits.get() + 1);
             return Probe::Done(visit(Some(found)));
         }
         let set = state.tables.current();

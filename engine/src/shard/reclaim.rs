@@ -30,6 +30,8 @@ const QUIET_WRITES_PER_SECOND: u64 = 64;
 const QUIET_BYTES_PER_SECOND: u64 = 256 << 10;
 /// Time after which a quiet shard shrinks its log.
 const LOG_QUIET_NANOS: u64 = 15 * NANOS_PER_SECOND;
+/// Above this rate of reads from memtables, the log is not shrunk: its flush would send those reads to the disk.
+const COLD_HITS_PER_SECOND: u64 = 1_000;
 /// Longest wait for a flush. On a full disk, the flush may need the space that the pass frees.
 const FLUSH_NANOS: u64 = 2 * NANOS_PER_SECOND;
 /// A step must free this many bytes, or a sixteenth of a table if that is less.
@@ -48,12 +50,13 @@ const BUSY: Goal = Goal { counted: Counted::Dropped, cost_max: 2 };
 const QUIET: Goal = Goal { counted: Counted::All, cost_max: 8 };
 const SHORT_OF_SPACE: Goal = Goal { counted: Counted::All, cost_max: 40 };
 
-/// The writes that a shard had accepted at one time.
+/// The writes that a shard had accepted at one time, and the reads that its memtables had answered.
 #[derive(Clone, Copy, Debug)]
 struct Activity {
     at: Instant,
     writes: u64,
     bytes: u64,
+    memory_hits: u64,
 }
 
 /// The state of reclamation, owned by the compaction task.
@@ -67,6 +70,7 @@ pub(super) struct Reclaimer {
     has_flushed: bool,
     activity: Activity,
     quiet_since: Option<Instant>,
+    is_memory_hot: bool,
 }
 
 impl<D: Disk, R: Runtime> Shard<D, R> {
@@ -79,13 +83,15 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             has_flushed: false,
             activity,
             quiet_since: None,
+            is_memory_hot: false,
         }
     }
 
     fn activity(&self) -> Activity {
         let state = &*self.state;
         let writes = state.unsettled.borrow().count();
-        Activity { at: state.runtime.now(), writes, bytes: state.log.stats().bytes }
+        let (bytes, memory_hits) = (state.log.stats().bytes, state.memory_hits.get());
+        Activity { at: state.runtime.now(), writes, bytes, memory_hits }
     }
 
     /// Measures whether the shard is quiet.
@@ -99,6 +105,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let is_quiet = now.writes - before.writes <= QUIET_WRITES_PER_SECOND * seconds
             && now.bytes - before.bytes <= QUIET_BYTES_PER_SECOND * seconds;
         reclaimer.quiet_since = is_quiet.then(|| reclaimer.quiet_since.unwrap_or(before.at));
+        reclaimer.is_memory_hot =
+            now.memory_hits - before.memory_hits > COLD_HITS_PER_SECOND * seconds;
         reclaimer.activity = now;
     }
 
@@ -156,7 +164,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         if now < reclaimer.due {
             return false;
         }
-        if reclaimer.quiet_since.is_some_and(|since| now.nanos_since(since) >= LOG_QUIET_NANOS) {
+        let is_quiet = |since: Instant| now.nanos_since(since) >= LOG_QUIET_NANOS;
+        if reclaimer.quiet_since.is_some_and(is_quiet) && !reclaimer.is_memory_hot {
             self.shrink_log();
         }
         reclaimer.survey.retain(&self.state.tables.current());

@@ -442,6 +442,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         long_reads: LongReads::new(options.log.pending_size_max),
         scan_buffers,
         read_times: crate::shard::ReadTimes::default(),
+        memory_hits: Cell::new(0),
         watch_nanos: Cell::new(0),
         stop,
         lifecycle: Notify::default(),

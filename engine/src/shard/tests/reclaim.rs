@@ -300,6 +300,21 @@ fn restarts_and_crashes_leave_a_bounded_log() {
 }
 
 #[test]
+fn log_shrinks_only_after_reads_of_the_memtable_have_stopped() {
+    let mut world = world(false);
+    write(&world, &world.open(), NS, 0..6, (Some(10), 0));
+    let shard = world.crash(1);
+    write(&world, &shard, NS, 6..12, (Some(10), 0));
+    for _ in 0..30 {
+        (0..200).for_each(|_| assert_eq!(count_live(&world, &shard, 0..12), 12));
+        idle(&world, 1);
+    }
+    assert_eq!((shard.stats().counters.flushes, shard.stats().log.segments_live), (0, 2));
+    idle(&world, 15);
+    assert_eq!((shard.stats().counters.flushes, shard.stats().log.segments_live), (1, 1));
+}
+
+#[test]
 fn crash_while_a_start_releases_old_segments_loses_nothing() {
     let mut world = world(true);
     let mut shard = world.open();

@@ -96,8 +96,8 @@ fn registers_are_linearizable_with_periodic_durability() {
     assert!(answered > 3_000, "{answered}");
 }
 
-#[test]
-fn full_disks_refuse_puts_of_registers_and_accept_deletes() {
+/// Three nodes that have stored linearizable keys and whose disks are then full. The clients are paused.
+fn registers_on_full_disks() -> SimCluster {
     let mut options = ClusterScenario::draw_registers(1).options;
     let target = Target { namespace: REGISTERS, keys: 12, weights: [0, 4, 1, 0, 0], ttl_one_in: 0 };
     (options.mix.targets, options.mix.levels) = (vec![target], vec![Level::Default]);
@@ -110,6 +110,25 @@ fn full_disks_refuse_puts_of_registers_and_accept_deletes() {
     cluster.drive(1_000_000_000);
     (0..3).for_each(|node| cluster.disk(node, 0).set_capacity(FULL_DISK_BYTES));
     cluster.drive(3_000_000_000);
+    cluster
+}
+
+#[test]
+fn full_replica_catches_up_on_deletes_of_registers() {
+    let mut cluster = registers_on_full_disks();
+    cluster.crash(2);
+    cluster.resume_clients();
+    cluster.drive(4_000_000_000);
+    cluster.quiet();
+    cluster.drive(1_000_000_000);
+    cluster.start(2);
+    cluster.drive(10_000_000_000);
+    assert_eq!(cluster.differences(), []);
+}
+
+#[test]
+fn full_disks_refuse_puts_of_registers_and_accept_deletes() {
+    let mut cluster = registers_on_full_disks();
     let (began, before) = (cluster.now().0, cluster.answers().clone());
     cluster.resume_clients();
     cluster.drive(2_000_000_000);

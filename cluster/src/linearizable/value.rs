@@ -26,7 +26,7 @@
 use std::borrow::Cow;
 
 use annulus_engine::model::limits::{MEMBER_SEQUENCE_MIN, VALUE_SIZE_CEILING};
-use annulus_engine::model::{Dot, Kind, OriginId, Record, RecordRef, Timestamp, Value};
+use annulus_engine::model::{Dot, Kind, OriginId, Record, RecordRef, Timestamp, Value, WallMicros};
 use annulus_net::wire::codec::{Malformed, Reader, Write};
 use annulus_net::wire::fields::OnceId;
 
@@ -53,6 +53,14 @@ pub const PLAIN_HEADER: [u8; 1] = [0];
 pub fn plain<'a>(record: &RecordRef<'a>) -> Option<&'a [u8]> {
     let has_header = record.kind == Kind::Put && !is_of_single_node(record.dot);
     record.value.whole().filter(|_| has_header)?.strip_prefix(&PLAIN_HEADER)
+}
+
+/// Whether a record puts or deletes. A delete that remembers idempotency keys is stored as a put without a value.
+#[inline]
+#[must_use]
+pub fn effect(record: &RecordRef<'_>, wall: WallMicros) -> Kind {
+    let is_delete = record.value.len() <= HEAD_SIZE_MAX && !Head::of(record).is_live(wall);
+    if is_delete { Kind::Delete } else { record.kind }
 }
 
 /// How a client's write is stored: kind, expiry and value of the record. `value`: none to delete.

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::linearizable::Promises;
+use annulus_cluster::linearizable::{Promises, value};
 use annulus_engine::Result;
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;
@@ -77,7 +77,7 @@ impl LateRecords {
     /// the key and returns `None`.
     ///
     /// # Errors
-    /// As [`Shard::merge_again`].
+    /// As [`Shard::merge_as`].
     pub(crate) fn merge<D: Disk, R: Runtime>(
         &self,
         shard: &Shard<D, R>,
@@ -92,7 +92,7 @@ impl LateRecords {
             self.wanted.borrow_mut().push(record);
             return Ok(None);
         }
-        let lsn = shard.merge_again(record, wall)?;
+        let lsn = shard.merge_as(value::effect(record, wall), record, wall)?;
         self.promises.borrow_mut().merged(record.token, record.timestamp);
         Ok(Some(lsn))
     }

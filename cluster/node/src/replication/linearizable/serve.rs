@@ -17,7 +17,7 @@ use annulus_cluster::message::{KeyRequest, KeyResult, PeerMessage, Reason, Want,
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
-use annulus_engine::model::{Kind, Record, RecordRef, Timestamp, WallMicros};
+use annulus_engine::model::{Record, RecordRef, Timestamp};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Probe};
 use annulus_net::wire::status::Status;
@@ -55,12 +55,6 @@ pub(super) fn shown(purged: Timestamp, record: Option<&RecordRef<'_>>) -> Conten
 /// a crash only takes its latest writes, as in its other namespaces.
 pub(super) fn must_sync<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
     cx.store.durability_window_ms() != 0 && !cx.network.topology.is_alone()
-}
-
-/// Whether a record puts or deletes. A delete that remembers idempotency keys is stored as a put without a value.
-pub(super) fn effect(record: &RecordRef<'_>, wall: WallMicros) -> Kind {
-    let is_delete = record.value.len() <= value::HEAD_SIZE_MAX && !Head::of(record).is_live(wall);
-    if is_delete { Kind::Delete } else { record.kind }
 }
 
 /// Whether a promise up to `until` may be given with a record: a ceiling far ahead would set the clock as far
@@ -268,11 +262,12 @@ pub(in crate::replication) fn accept<D: Disk, R: Runtime>(
         return refuse(cx, Status::BUSY, Reason::Status);
     }
     let ceiling = cx.store.ceiling_before(until, cx.wall);
-    let lsn =
-        match ceiling.and_then(|()| cx.store.merge_as(effect(record, cx.wall), record, cx.wall)) {
-            Ok(lsn) => lsn,
-            Err(error) => return cx.refuse_write(from, id, &error),
-        };
+    let lsn = match ceiling
+        .and_then(|()| cx.store.merge_as(value::effect(record, cx.wall), record, cx.wall))
+    {
+        Ok(lsn) => lsn,
+        Err(error) => return cx.refuse_write(from, id, &error),
+    };
     promises.borrow_mut().accepted(record.token, record.timestamp, from.node, until);
     if must_sync(cx) {
         let shard = cx.store.clone();

@@ -19,7 +19,7 @@ use crate::context::done::Done;
 use crate::context::links::Lane;
 use crate::context::trace::{self, Subject};
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
-use crate::replication::linearizable::{Begun, Keys, Operation, Write, serve};
+use crate::replication::linearizable::{Begun, Keys, Operation, Write};
 use crate::replication::replica::Replica;
 
 /// Most keys under repair at a time, and the timeout of a repair in nanoseconds.
@@ -222,7 +222,7 @@ impl Keys {
         let until = operation.machine.promised_until();
         let until = until.unwrap_or(Timestamp::new(WallMicros(wall.0 + PROMISED_US), 0));
         let ceiling = cx.store.ceiling_before(until, wall);
-        let effect = serve::effect(&record.as_ref(), wall);
+        let effect = value::effect(&record.as_ref(), wall);
         let append = |()| cx.store.apply_reserved_as(effect, &record.as_ref(), wall);
         let lsn = match ceiling.and_then(append) {
             Ok(lsn) => lsn,
@@ -311,7 +311,7 @@ impl Keys {
         let Some(operation) = self.operations.get(&id) else { return };
         // That replica has no record of the key.
         let Some(Some(record)) = operation.whole.get(&from) else { return };
-        match cx.store.merge_as(serve::effect(&record.as_ref(), wall), &record.as_ref(), wall) {
+        match cx.store.merge_as(value::effect(&record.as_ref(), wall), &record.as_ref(), wall) {
             Ok(_) => {
                 self.promises.borrow_mut().merged(record.token, record.timestamp);
                 cx.metrics.borrow_mut().counters.keys_learned += 1;

@@ -74,6 +74,23 @@ fn counters_locks_and_transactions_are_exact_under_node_faults() {
 }
 
 #[test]
+fn wrong_clock_of_one_node_fails_no_change_on_the_others() {
+    for mode in [Mode::Linearizable, Mode::Lww] {
+        let mut options = RedisOptions::default();
+        options.mode = Some(mode);
+        let mut cluster = start(3, options);
+        let connection = cluster.connect_redis(0);
+        last_reply(&mut cluster, connection, "SET first 1");
+        cluster.set_clock(1, 3_600_000_000);
+        cluster.drive(8 * SECOND);
+        for key in 0..30 {
+            let reply = last_reply(&mut cluster, connection, &format!("INCR counter{key}"));
+            assert_eq!(reply, Reply::Integer(1), "{mode:?}");
+        }
+    }
+}
+
+#[test]
 fn same_seed_gives_the_same_calls() {
     let scenario = RedisScenario::draw(3);
     assert_eq!(run(&scenario), run(&scenario));

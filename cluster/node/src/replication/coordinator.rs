@@ -147,7 +147,7 @@ impl Replication {
         if is_conditional(request) { self.first_replica(cx, request.token()) } else { None }
     }
 
-    /// The first replica of the token that answers, unless that is this node.
+    /// The first replica of the token that answers and whose clock lets it write, unless that is this node.
     pub(crate) fn first_replica<D: Disk, R: Runtime>(
         &self,
         cx: &Context<D, R>,
@@ -163,7 +163,8 @@ impl Replication {
             **node == own
                 || (self.accepts_forwards(cx.now, **node)
                     && is_well()
-                    && !health.is_silent(cx.now, **node))
+                    && !health.is_silent(cx.now, **node)
+                    && !self.gossip.has_wrong_clock(**node))
         };
         let partition = token.partition(cx.map.partition_bits());
         let first = *topology.replicas(partition).iter().find(is_up)?;

@@ -14,14 +14,14 @@ use annulus_cluster::membership::{
 use annulus_cluster::message::{NodeHealth, PeerMessage};
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::Instant;
+use annulus_engine::model::{ClockState, Instant};
 use annulus_engine::runtime::Runtime;
 
 use crate::context::admin::disk_level;
 use crate::context::links::Lane;
 use crate::context::mesh::Message;
 use crate::context::{Context, Network};
-use crate::health::{Faults, Traffic};
+use crate::health::{Fault, Faults, Traffic};
 use crate::metrics::ShardSnapshot;
 use crate::replication::clock::Clock;
 use crate::replication::coordinator::forward::Forwards;
@@ -83,6 +83,13 @@ impl Gossip {
     pub(super) fn view(&self, node: NodeId) -> Option<&MemberView> {
         let at = self.views.binary_search_by_key(&node, |view| view.node).ok()?;
         Some(&self.views[at])
+    }
+
+    /// Whether a member has last reported that it refuses writes because of its clock.
+    #[inline]
+    pub(super) fn has_wrong_clock(&self, node: NodeId) -> bool {
+        let faults = self.view(node).map(|view| Faults::from_bits(view.health.oldest_hint));
+        faults.is_some_and(|faults| faults.contains(Fault::ClockWrong))
     }
 
     /// Adds the protocol's counters to the shard's metrics.
@@ -202,11 +209,12 @@ impl Gossip {
         if !is_broadcast_recent {
             let stats = cx.store.stats();
             let data_bytes = stats.table_bytes + stats.memory_bytes as u64;
+            let is_clock_wrong = matches!(self.clock.state, ClockState::Off(_));
             // Earlier releases send 0 as heat and oldest hint, and pass both on without reading them.
             machine.set_health(NodeHealth {
                 load: self.load,
                 heat: self.traffic.map_or(0, Traffic::encode),
-                oldest_hint: self.faults.bits(),
+                oldest_hint: self.faults.with(Fault::ClockWrong, is_clock_wrong).bits(),
                 disk_level: disk_level(stats.space_level) as u64,
                 // Each shard has as many partitions as this one.
                 data_bytes: data_bytes * u64::from(cx.map.count()),

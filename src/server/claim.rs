@@ -83,12 +83,12 @@ pub(super) async fn claim(
         upgrade::check(kept.level(), config.levels())
             .map_err(|what| format!("{}: {what}", dir.display()))?;
     }
-    let (starts, first_start) = (read_boot_epoch(dir)?, runtime.wall().0 / 1_000_000);
+    let (starts, new_boots) = (read_boot_epoch(dir)?, || Boots::new(runtime.wall().0 / 1_000_000));
     let mut boots = match (Boots::load(dir)?, starts) {
         (Some(boots), _) => boots,
         // From a release without this file.
         (None, Some(_)) => Boots::default(),
-        (None, None) => Boots::new(first_start),
+        (None, None) => new_boots(),
     };
     let kept = match (kept, &existing) {
         (Some(kept), Some(found)) if config.standalone || boots.is_standalone => {
@@ -129,6 +129,10 @@ pub(super) async fn claim(
         _ => {
             let begun = begin(node, listener, space.free)?;
             begun.schema.save(disk, dir).await?;
+            if starts.is_none() {
+                // A join may have waited for a later second.
+                boots = new_boots();
+            }
             begun
         }
     };

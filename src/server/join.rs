@@ -34,6 +34,9 @@ const PAUSE: Duration = Duration::from_millis(250);
 
 /// Attempts while the member at this address may still be running. The connections of a dead host time out within 5 s.
 const REPLACE_TRIES: u32 = 60;
+/// A new directory counts its boot epochs from the second of its creation. After this pause, they exceed those of a
+/// lost directory that had just joined at the same address, and whose ID the node may receive again.
+const REJOIN_PAUSE: Duration = Duration::from_secs(1);
 /// Attempts to find a cluster before `bootstrap` creates one.
 const SEARCH_TRIES: u32 = 3;
 
@@ -141,6 +144,9 @@ pub(super) fn join_as(
             join.level_min = join.level_min.max(MIXED_SHARDS_LEVEL);
         }
         let command = if members.contains(&join.peer) { REJOIN } else { JOIN };
+        if command == REJOIN {
+            crate::server::pause(REJOIN_PAUSE);
+        }
         match request(&client, command, &serde_json::to_string(&join)?) {
             Ok(reply) => Ok((reply, shards)),
             Err(error) if shards != theirs && error.to_string().contains("`annulus finalize`") => {

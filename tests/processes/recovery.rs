@@ -184,6 +184,24 @@ fn first_node_with_an_empty_disk_reports_the_conflict_and_rejoins() {
 }
 
 #[test]
+fn node_that_loses_its_disk_right_after_joining_joins_again() {
+    let dir = scratch();
+    let (setups, clients, _) = setups(dir.path(), 4);
+    let joining = |at: usize| setups[at].clone().with("join", &clients[0]);
+    let first = setups[0].start();
+    let _others = (joining(1).start(), joining(2).start());
+    succeed(&first, &["status", "--wait"]);
+    let mut last = joining(3).start();
+    for _ in 0..4 {
+        // The first boot of a directory is numbered by the second in which it was created.
+        let setup = lose_disk(last);
+        last = setup.start();
+        assert!(!last.stderr().contains("outdated copy"), "{}", last.stderr());
+    }
+    eventually("the node is a member", TIMEOUT, || first.is_settled(4) && last.is_settled(4));
+}
+
+#[test]
 fn listed_node_with_an_empty_disk_does_not_count_until_it_has_its_data() {
     let dir = scratch();
     let mut nodes = from_list(dir.path(), 3);

@@ -7,6 +7,11 @@
 //! Invariant: an address is reported once for each change of the map, so a client that reconnects for every attempt
 //! succeeds.
 
+#![expect(
+    clippy::disallowed_types,
+    reason = "all shards share the table; only a read of the map or a connection's first listing locks it"
+)]
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};

@@ -10,7 +10,7 @@
 //! passes before it is sent counts as not started. A later reply counts as late, not as goodput.
 //!
 //! Invariants: every request that was due is counted exactly once, as done, late, refused, possibly applied,
-//! failed or unsent. Every wait for the server is bounded by one of the [`Timeouts`].
+//! failed or unsent. Every wait for the server is bounded by one of the `Timeouts`.
 
 mod arrival;
 mod connection;

@@ -35,9 +35,19 @@ impl Process {
                 line.strip_prefix("VmRSS:")?.trim().strip_suffix("kB")?.trim().parse().ok()
             })
             .map_or(0, |kib: u64| kib * 1024);
-        let open_files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as u64;
+        let open_files = count_descriptors();
         let log_lines_lost = LOG_LINES_LOST.get().map_or(0, |count| count());
         Process { cpu_micros, resident_bytes, open_files, threads, log_lines_lost }
+    }
+}
+
+/// Counts the open file descriptors. Since Linux 6.2, the size of the directory is their number. Earlier kernels report
+/// a size of 0, and listing the directory then takes about a microsecond per descriptor.
+fn count_descriptors() -> u64 {
+    const DIRECTORY: &str = "/proc/self/fd";
+    match std::fs::metadata(DIRECTORY).map_or(0, |directory| directory.len()) {
+        0 => std::fs::read_dir(DIRECTORY).map_or(0, Iterator::count) as u64,
+        count => count,
     }
 }
 

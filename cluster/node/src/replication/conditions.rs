@@ -92,7 +92,7 @@ fn answers_probes(view: &MemberView) -> bool {
 }
 
 /// Earlier releases report only their disk level.
-fn faults_in(view: &MemberView) -> Faults {
+pub(super) fn faults_in(view: &MemberView) -> Faults {
     let level = DiskLevel::of(u8::try_from(view.health.disk_level).unwrap_or(u8::MAX));
     Faults::from_bits(view.health.oldest_hint) | Faults::of_disk_level(level)
 }

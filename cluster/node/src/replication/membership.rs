@@ -24,6 +24,7 @@ use crate::context::{Context, Network};
 use crate::health::{Fault, Faults, Traffic};
 use crate::metrics::ShardSnapshot;
 use crate::replication::clock::Clock;
+use crate::replication::conditions::faults_in;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::coordinator::operations::Operations;
 
@@ -88,8 +89,7 @@ impl Gossip {
     /// Whether a member has last reported that it refuses writes because of its clock.
     #[inline]
     pub(super) fn has_wrong_clock(&self, node: NodeId) -> bool {
-        let faults = self.view(node).map(|view| Faults::from_bits(view.health.oldest_hint));
-        faults.is_some_and(|faults| faults.contains(Fault::ClockWrong))
+        self.view(node).is_some_and(|view| faults_in(view).contains(Fault::ClockWrong))
     }
 
     /// Adds the protocol's counters to the shard's metrics.

@@ -2,7 +2,7 @@
 //! clients, on the namespaces `redis-0` to `redis-15`.
 //!
 //! ```text
-//! bytes (input.rs) -> command -> GET, SET: one operation, the fast path
+//! bytes (input.rs) -> command -> GET, SET: one operation (single_key.rs)
 //!                             -> several keys: one for each (keys.rs)        -> replies in order: session.rs
 //!                             -> else a change (change.rs): it reads the key, or goes to the key's queue
 //!                                (route.rs, message.rs, queue.rs)
@@ -39,6 +39,7 @@ pub(crate) mod route;
 pub(crate) mod script;
 mod scripting;
 pub(crate) mod session;
+mod single_key;
 mod step;
 pub(crate) mod transaction;
 mod transfer;
@@ -51,8 +52,6 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::KEY_SIZE_MAX;
 use annulus_engine::model::{Instant, NamespaceId, Token, Value};
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::change::SetOptions;
-use annulus_net::redis::expiry::Unit;
 use annulus_net::redis::request::{Arguments, OwnedArguments, Parsed, parse, protocol_error};
 use annulus_net::redis::table::{self, Class, Command, Verb};
 use annulus_net::wire::fields::OperationFlags;
@@ -71,17 +70,17 @@ use crate::frontend::clients::Clients;
 use crate::frontend::entry::{RequestHandler, admit};
 use crate::frontend::native::connections::Connections;
 use crate::frontend::native::sessions::Sessions;
-use crate::frontend::redis::change::{BlindSet, Change, ReplyContext, returns_data};
+use crate::frontend::redis::change::ReplyContext;
 use crate::frontend::redis::database::DATABASES;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::info::Statistics;
 use crate::frontend::redis::input::InputMemory;
 use crate::frontend::redis::map_readers::RedisMapReaders;
 use crate::frontend::redis::operation::{condition_level, get};
-use crate::frontend::redis::permissions::{authorize, authorize_read};
+use crate::frontend::redis::permissions::authorize;
 use crate::frontend::redis::queue::{ChangeQueues, QUEUES};
 use crate::frontend::redis::script::cache::ShardScripts;
-use crate::frontend::redis::session::{Access, OPERATIONS_MAX, RedisSession};
+use crate::frontend::redis::session::{OPERATIONS_MAX, RedisSession};
 use crate::frontend::redis::step::Step;
 use crate::frontend::redis::transaction::Replay;
 use crate::metadata::namespaces::Mode;
@@ -214,27 +213,6 @@ pub(crate) struct RedisHandler<'a, D: Disk, R: Runtime> {
     pub(crate) cx: &'a mut Context<D, R>,
     pub(crate) replication: &'a mut Replication,
     pub(crate) connections: &'a mut Connections,
-}
-
-/// The options of a valid command that stores a string and does not return or keep anything of the old value, and
-/// the index of the string.
-#[inline]
-fn plain_set(verb: Verb, arguments: Arguments<'_>, now_ms: u64) -> Option<(SetOptions, usize)> {
-    match verb {
-        Verb::Set => {
-            let options = SetOptions::parse(&arguments, now_ms).ok()?;
-            (!options.if_present && !options.gets && !options.keeps_ttl).then_some((options, 2))
-        }
-        Verb::Setnx | Verb::Msetnx => {
-            Some((SetOptions { if_absent: true, ..SetOptions::default() }, 2))
-        }
-        Verb::Setex | Verb::Psetex => {
-            let unit = Unit { is_seconds: verb == Verb::Setex, is_moment: false };
-            let expiry_ms = unit.moment(arguments.get(2), now_ms).ok().filter(|it| *it > now_ms)?;
-            Some((SetOptions { expiry_ms: Some(expiry_ms), ..SetOptions::default() }, 3))
-        }
-        _ => None,
-    }
 }
 
 impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
@@ -488,142 +466,6 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         // The connections that have the memory for replies may be waiting for this one.
         (session.input.has_overdraft() && unsent.bytes + unsent.commands == 0)
             || session.output.try_read(&self.connections.budget, unsent)
-    }
-
-    /// Begins a command on one key.
-    fn on_key(
-        &mut self,
-        connection: ConnectionKey,
-        session: &mut RedisSession,
-        namespace: NamespaceId,
-        command: &Command,
-        arguments: Arguments<'_>,
-        out: &mut Vec<u8>,
-    ) -> Begun {
-        let key = arguments.get(usize::try_from(command.first).unwrap_or(1));
-        let token = self.token(namespace, key);
-        let is_alone = self.cx.network.topology.is_alone();
-        if command.verb == Verb::Get && session.admits(token, Access::Read, is_alone) {
-            if !self.may_read(session, out) {
-                return Begun::Later;
-            }
-            let get = get(namespace, token, key, OperationFlags::NO_CONTEXT);
-            if session.is_idle() {
-                self.redis_first_get(connection, session, get, out);
-            } else {
-                let place = session.enter(Step::Get { is_loose: false }, token, Access::Read);
-                self.redis_get(connection, session, place, get, out);
-            }
-            return Begun::Yes;
-        }
-        let plain = plain_set(command.verb, arguments, self.cx.wall.as_millis());
-        let set = plain.filter(|(options, _)| !options.if_absent).map(|(options, at)| BlindSet {
-            namespace,
-            key,
-            value: arguments.get(at),
-            expiry_ms: options.expiry_ms,
-        });
-        if let Some(set) = set
-            && !route::needs_consensus(self.cx, &set)
-            && session.admits(token, Access::Write, is_alone)
-        {
-            if !session.try_write(&self.connections.redis.memory, set.value.len()) {
-                return Begun::Later;
-            }
-            let place = session.enter(Step::Set, token, Access::Write);
-            self.redis_set(connection, session, place, token, set, out);
-            return Begun::Yes;
-        }
-        if command.writes()
-            && plain.is_none()
-            && let Err(what) = authorize_read(self.cx, session, namespace)
-        {
-            return refuse(session, out, &what.to_string());
-        }
-        let access = if command.writes() { Access::Change } else { Access::Read };
-        let size = arguments.iter().map(<[u8]>::len).sum();
-        if (returns_data(command.verb, arguments) && !self.may_read(session, out))
-            || !session.has_room_for_change(&self.connections.redis.memory, token, access, size)
-        {
-            return Begun::Later;
-        }
-        let change = set.map_or_else(
-            || {
-                let change = Change::new(namespace, key, session.client.is_resp3);
-                change.with(command.verb, arguments.to_owned())
-            },
-            Change::set,
-        );
-        session.enter_change(token, change);
-        Begun::Yes
-    }
-
-    /// Begins an authorized GET on an idle connection. No earlier reply is pending, so the command needs a slot only if
-    /// it is not answered at once.
-    #[inline]
-    fn redis_first_get(
-        &mut self,
-        connection: ConnectionKey,
-        session: &mut RedisSession,
-        get: Get<'_>,
-        out: &mut Vec<u8>,
-    ) {
-        let (place, token, deadline) = (session.next_place(), get.token, self.deadline());
-        self.cx.admission.took();
-        let mut is_answered = false;
-        let mut answer = |answer: &Answer<'_>| {
-            is_answered = true;
-            session.answered_without_slot(answer, out);
-        };
-        let target = Target::Redis(&mut answer, connection, place);
-        self.requests().route(target, deadline, &Operation::Get(get));
-        if !is_answered {
-            session.enter(Step::Get { is_loose: false }, token, Access::Read);
-            session.under_way += 1;
-            session.track(place);
-        }
-    }
-
-    /// Begins the read of an authorized GET or MGET.
-    #[inline]
-    fn redis_get(
-        &mut self,
-        connection: ConnectionKey,
-        session: &mut RedisSession,
-        place: RedisOperationId,
-        get: Get<'_>,
-        out: &mut Vec<u8>,
-    ) {
-        let (moment, deadline) = (ReplyContext::of(self.cx), self.deadline());
-        session.under_way += 1;
-        self.cx.admission.took();
-        let mut answer = |answer: &Answer<'_>| session.answered(place, answer, out, moment);
-        let target = Target::Redis(&mut answer, connection, place);
-        self.requests().route(target, deadline, &Operation::Get(get));
-        session.track(place);
-    }
-
-    /// Begins the write of an authorized SET or MSET.
-    #[inline]
-    fn redis_set(
-        &mut self,
-        connection: ConnectionKey,
-        session: &mut RedisSession,
-        place: RedisOperationId,
-        token: Token,
-        set: BlindSet<'_>,
-        out: &mut Vec<u8>,
-    ) {
-        let (moment, deadline) = (ReplyContext::of(self.cx), self.deadline());
-        session.under_way += 1;
-        self.cx.admission.took();
-        let mut answer = |answer: &Answer<'_>| session.answered(place, answer, out, moment);
-        if set.value.len() > moment.size_max {
-            let what = "string exceeds maximum allowed size (value-size-max)";
-            return answer(&Answer::Failure(Failure::new(Status::TOO_BIG, what)));
-        }
-        route::set(&mut self.requests(), (connection, place), deadline, token, set, answer);
-        session.track(place);
     }
 
     /// Does the next step of an operation that has several.

@@ -24,12 +24,13 @@ use crate::context::Context;
 use crate::frontend::access::{Action, RedisRule, extended_rule, permits_on_cluster, redis_rule};
 use crate::frontend::audit::Port;
 use crate::frontend::entry;
+use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::database::name_of;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::extended::{self, ExtendedCommand, ExtendedVerb};
 use crate::frontend::redis::session::RedisSession;
+use crate::frontend::redis::single_key::plain_set;
 use crate::frontend::redis::transaction::{Transaction, selected_database};
-use crate::frontend::redis::{RedisHandler, plain_set};
 use crate::metadata::users::right;
 
 /// Checks that the connection's user may run the command in this database.

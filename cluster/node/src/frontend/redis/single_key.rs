@@ -1,0 +1,188 @@
+//! Begins the commands on one key. GET and a plain SET become one operation at once, which is the fast path. Every other
+//! command becomes a change (`change.rs`).
+//!
+//! Invariant: a command that returns [`Begun::Later`] has started no operation, so it can be tried again.
+
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{NamespaceId, Token};
+use annulus_engine::runtime::Runtime;
+use annulus_net::redis::change::SetOptions;
+use annulus_net::redis::expiry::Unit;
+use annulus_net::redis::request::Arguments;
+use annulus_net::redis::table::{Command, Verb};
+use annulus_net::wire::fields::OperationFlags;
+use annulus_net::wire::operation::{Get, Operation};
+use annulus_net::wire::response::Failure;
+use annulus_net::wire::status::Status;
+
+use crate::context::answer::{Answer, ConnectionKey, RedisOperationId};
+use crate::context::reply::Target;
+use crate::frontend::redis::change::{BlindSet, Change, ReplyContext, returns_data};
+use crate::frontend::redis::operation::get;
+use crate::frontend::redis::permissions::authorize_read;
+use crate::frontend::redis::session::{Access, RedisSession};
+use crate::frontend::redis::step::Step;
+use crate::frontend::redis::{Begun, RedisHandler, refuse, route};
+
+/// The options of a valid command that stores a string and does not return or keep anything of the old value, and
+/// the index of the string.
+#[inline]
+pub(super) fn plain_set(
+    verb: Verb,
+    arguments: Arguments<'_>,
+    now_ms: u64,
+) -> Option<(SetOptions, usize)> {
+    match verb {
+        Verb::Set => {
+            let options = SetOptions::parse(&arguments, now_ms).ok()?;
+            (!options.if_present && !options.gets && !options.keeps_ttl).then_some((options, 2))
+        }
+        Verb::Setnx | Verb::Msetnx => {
+            Some((SetOptions { if_absent: true, ..SetOptions::default() }, 2))
+        }
+        Verb::Setex | Verb::Psetex => {
+            let unit = Unit { is_seconds: verb == Verb::Setex, is_moment: false };
+            let expiry_ms = unit.moment(arguments.get(2), now_ms).ok().filter(|it| *it > now_ms)?;
+            Some((SetOptions { expiry_ms: Some(expiry_ms), ..SetOptions::default() }, 3))
+        }
+        _ => None,
+    }
+}
+
+impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
+    /// Begins a command on one key.
+    pub(super) fn on_key(
+        &mut self,
+        connection: ConnectionKey,
+        session: &mut RedisSession,
+        namespace: NamespaceId,
+        command: &Command,
+        arguments: Arguments<'_>,
+        out: &mut Vec<u8>,
+    ) -> Begun {
+        let key = arguments.get(usize::try_from(command.first).unwrap_or(1));
+        let token = self.token(namespace, key);
+        let is_alone = self.cx.network.topology.is_alone();
+        if command.verb == Verb::Get && session.admits(token, Access::Read, is_alone) {
+            if !self.may_read(session, out) {
+                return Begun::Later;
+            }
+            let get = get(namespace, token, key, OperationFlags::NO_CONTEXT);
+            if session.is_idle() {
+                self.redis_first_get(connection, session, get, out);
+            } else {
+                let place = session.enter(Step::Get { is_loose: false }, token, Access::Read);
+                self.redis_get(connection, session, place, get, out);
+            }
+            return Begun::Yes;
+        }
+        let plain = plain_set(command.verb, arguments, self.cx.wall.as_millis());
+        let set = plain.filter(|(options, _)| !options.if_absent).map(|(options, at)| BlindSet {
+            namespace,
+            key,
+            value: arguments.get(at),
+            expiry_ms: options.expiry_ms,
+        });
+        if let Some(set) = set
+            && !route::needs_consensus(self.cx, &set)
+            && session.admits(token, Access::Write, is_alone)
+        {
+            if !session.try_write(&self.connections.redis.memory, set.value.len()) {
+                return Begun::Later;
+            }
+            let place = session.enter(Step::Set, token, Access::Write);
+            self.redis_set(connection, session, place, token, set, out);
+            return Begun::Yes;
+        }
+        if command.writes()
+            && plain.is_none()
+            && let Err(what) = authorize_read(self.cx, session, namespace)
+        {
+            return refuse(session, out, &what.to_string());
+        }
+        let access = if command.writes() { Access::Change } else { Access::Read };
+        let size = arguments.iter().map(<[u8]>::len).sum();
+        if (returns_data(command.verb, arguments) && !self.may_read(session, out))
+            || !session.has_room_for_change(&self.connections.redis.memory, token, access, size)
+        {
+            return Begun::Later;
+        }
+        let change = set.map_or_else(
+            || {
+                let change = Change::new(namespace, key, session.client.is_resp3);
+                change.with(command.verb, arguments.to_owned())
+            },
+            Change::set,
+        );
+        session.enter_change(token, change);
+        Begun::Yes
+    }
+
+    /// Begins an authorized GET on an idle connection. No earlier reply is pending, so the command needs a slot only if
+    /// it is not answered at once.
+    #[inline]
+    fn redis_first_get(
+        &mut self,
+        connection: ConnectionKey,
+        session: &mut RedisSession,
+        get: Get<'_>,
+        out: &mut Vec<u8>,
+    ) {
+        let (place, token, deadline) = (session.next_place(), get.token, self.deadline());
+        self.cx.admission.took();
+        let mut is_answered = false;
+        let mut answer = |answer: &Answer<'_>| {
+            is_answered = true;
+            session.answered_without_slot(answer, out);
+        };
+        let target = Target::Redis(&mut answer, connection, place);
+        self.requests().route(target, deadline, &Operation::Get(get));
+        if !is_answered {
+            session.enter(Step::Get { is_loose: false }, token, Access::Read);
+            session.under_way += 1;
+            session.track(place);
+        }
+    }
+
+    /// Begins the read of an authorized GET or MGET.
+    #[inline]
+    pub(super) fn redis_get(
+        &mut self,
+        connection: ConnectionKey,
+        session: &mut RedisSession,
+        place: RedisOperationId,
+        get: Get<'_>,
+        out: &mut Vec<u8>,
+    ) {
+        let (moment, deadline) = (ReplyContext::of(self.cx), self.deadline());
+        session.under_way += 1;
+        self.cx.admission.took();
+        let mut answer = |answer: &Answer<'_>| session.answered(place, answer, out, moment);
+        let target = Target::Redis(&mut answer, connection, place);
+        self.requests().route(target, deadline, &Operation::Get(get));
+        session.track(place);
+    }
+
+    /// Begins the write of an authorized SET or MSET.
+    #[inline]
+    pub(super) fn redis_set(
+        &mut self,
+        connection: ConnectionKey,
+        session: &mut RedisSession,
+        place: RedisOperationId,
+        token: Token,
+        set: BlindSet<'_>,
+        out: &mut Vec<u8>,
+    ) {
+        let (moment, deadline) = (ReplyContext::of(self.cx), self.deadline());
+        session.under_way += 1;
+        self.cx.admission.took();
+        let mut answer = |answer: &Answer<'_>| session.answered(place, answer, out, moment);
+        if set.value.len() > moment.size_max {
+            let what = "string exceeds maximum allowed size (value-size-max)";
+            return answer(&Answer::Failure(Failure::new(Status::TOO_BIG, what)));
+        }
+        route::set(&mut self.requests(), (connection, place), deadline, token, set, answer);
+        session.track(place);
+    }
+}

@@ -335,7 +335,8 @@ pub(crate) enum Command {
     #[command(after_help = "Example:\n  \
         annulus finalize\n\n\
         The command is refused while a node runs an older version, and the error names that node. \
-        It exits with code 1 too if all nodes support only older formats than this program. After \
+        If no node supports this program's newest format version, the command finalizes the \
+        cluster at the nodes' newest format version and exits with code 1. After \
         finalizing, you cannot downgrade.")]
     Finalize(StatusArguments),
     /// Balance the data across shards and hosts.
@@ -343,7 +344,7 @@ pub(crate) enum Command {
         annulus rebalance --wait\n\n\
         Changes the cluster to the newest placement version, which cannot be undone. Partitions \
         move in the background while the cluster serves requests. Run `annulus finalize` first if \
-        the cluster was upgraded or bootstrapped from a list. `annulus ring` shows the placement \
+        the cluster is below format version 3. `annulus ring` shows the placement \
         version and the imbalance.")]
     Rebalance(RebalanceArguments),
     /// Double the number of partitions.

@@ -412,11 +412,12 @@ options! {
     /// Include users and their permissions in backups; requires backup-key-file [default: false]
     backup_users: bool, "ANNULUS_BACKUP_USERS", "BOOL",
         [num_args = 0..=1, default_missing_value = "true", require_equals = true];
-    /// Maximum bytes per second that a backup reads from all nodes together [default: from each
-    /// node, 16MiB per shard, but 32MiB to 1GiB]. Lower it if backups slow down requests
+    /// Maximum bytes per second that a backup reads from all nodes together [default: a separate
+    /// limit for each node: 16MiB per shard, at least 32MiB and at most 1GiB]. Lower it if backups
+    /// slow down requests
     backup_rate: Size, "ANNULUS_BACKUP_RATE", "SIZE";
-    /// Maximum rate of background work other than flushes, in bytes per second per shard [default:
-    /// limited only by request latency]. Set it on a shared disk
+    /// Maximum rate of compaction, in bytes per second per shard [default: limited only by request
+    /// latency]. It does not limit flushes or the transfer of partitions. Set it on a shared disk
     background_rate: Size, "ANNULUS_BACKGROUND_RATE", "SIZE";
     /// Maximum number of client connections to the node [default: 1024 per shard and at least
     /// 12000, as far as memory and the open-file limit allow]

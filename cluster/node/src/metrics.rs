@@ -176,8 +176,9 @@ numbers! {
     /// needs no action.
     keys_mended;
     /// Outdated or missing records of linearizable keys that this replica updated from the result
-    /// of a majority read. The read can be a client's, or one that `annulus_keys_mended_total`
-    /// counts. This is normal after an outage and needs no action.
+    /// of a majority read. A client's request can cause that read, or the replica can start it to
+    /// catch up. In the second case, `annulus_keys_mended_total` rises too. This is normal after an
+    /// outage and needs no action.
     keys_learned;
     /// Nanoseconds for which writes were delayed because compaction was behind.
     write_delay_nanos;

@@ -32,8 +32,8 @@ pub(crate) struct BackupArguments {
     /// Requires `--every`.
     #[arg(long, requires = "every")]
     pub(crate) archive: bool,
-    /// Maximum bytes per second to read, in total [default: from each node, 16MiB per shard, but
-    /// 32MiB to 1GiB].
+    /// Maximum bytes per second to read, in total [default: a separate limit for each node:
+    /// 16MiB per shard, at least 32MiB and at most 1GiB].
     #[arg(long, value_name = "SIZE")]
     pub(crate) rate: Option<Size>,
     #[command(flatten)]

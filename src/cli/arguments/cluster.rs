@@ -84,8 +84,8 @@ pub(crate) struct RecoverArguments {
     /// Do not ask for confirmation. Required if stdin is not a terminal.
     #[arg(long, short)]
     pub(crate) yes: bool,
-    /// Also accept the loss of data that survivors with a new disk have not received, and that linearizable keys
-    /// revert although a majority of the nodes is up.
+    /// Continue even if a surviving node's data is incomplete, or if linearizable keys could revert
+    /// while a majority of the nodes is up. Data can be lost in both cases.
     #[arg(long)]
     pub(crate) force: bool,
     #[command(flatten)]

@@ -343,6 +343,8 @@ fn idle_connections_cost_little_memory_and_no_cpu() {
     thread::sleep(Duration::from_secs(3));
     let used = (server.cpu_time() - cpu).as_secs_f64() / begin.elapsed().as_secs_f64();
     assert!(used < 0.02, "idle costs {:.1} % of a core", used * 100.0);
+    let reported = server.stats()["process"]["open_files"].as_u64().unwrap();
+    assert!(reported.abs_diff(server.descriptors() as u64) < 10, "{reported} descriptors");
     // Each connection is served in time.
     let begin = Instant::now();
     for raw in &mut idle {

@@ -437,9 +437,8 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             // Nobody has heard it.
             Verb::Publish => session.reply(out, |reply| reply.integer(0)),
             Verb::Wait => {
-                let others = self.cx.network.topology.nodes().len().saturating_sub(1);
-                let copies = usize::from(self.cx.schema.copies_max()) / 2;
-                session.reply(out, |reply| reply.count(copies.min(others)));
+                let count = self.acknowledged_replicas();
+                session.reply(out, |reply| reply.count(count));
             }
             Verb::Subscribe if arguments.len() == 2 && first == SUBSCRIPTION => {
                 session.reply(out, |reply| {

@@ -24,7 +24,7 @@ use crate::frontend::redis::step::Step;
 use crate::frontend::redis::transfer::Transfer;
 use crate::frontend::redis::walk::{Kind, Walk};
 use crate::frontend::redis::{Begun, RedisHandler, refuse};
-use crate::metadata::namespaces::{Mode, Schema, Settings};
+use crate::metadata::namespaces::{Level, Mode, Namespace, Schema, Settings};
 
 /// Number of databases.
 pub(super) const DATABASES: u8 = 16;
@@ -70,6 +70,23 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             return None;
         }
         self.connections.redis.databases[usize::from(database)]
+    }
+
+    /// The reply to `WAIT`: how many nodes, besides one, have every acknowledged write of every database.
+    pub(super) fn acknowledged_replicas(&self) -> usize {
+        let nodes = u8::try_from(self.cx.network.topology.nodes().len()).unwrap_or(u8::MAX);
+        let acknowledgements = |namespace: &Namespace| {
+            let smallest_data_centre = namespace.dc.values().min().copied();
+            let (level, replicas) = match (namespace.mode, namespace.w) {
+                (Mode::Linearizable, _) => (Level::Quorum, namespace.n),
+                (_, Level::Local) => (Level::Local, smallest_data_centre.unwrap_or(1)),
+                (_, level) => (level, namespace.n),
+            };
+            level.of(replicas.min(nodes))
+        };
+        let databases = self.connections.redis.databases.iter().flatten();
+        let namespaces = databases.filter_map(|id| self.cx.schema.resolve(*id));
+        usize::from(namespaces.map(acknowledgements).fold(nodes, u8::min).saturating_sub(1))
     }
 
     /// Whether this shard lacks a change of the schema that the connection has made.

@@ -153,6 +153,31 @@ fn wait_reports_only_replicas_that_the_write_level_requires() {
     eventually("the weakest database counts", PATIENCE, || client.line("WAIT 1 0") == ":0");
 }
 
+/// The reply used to exceed the largest message between nodes, so the key's first replica applied the write and dropped
+/// the reply.
+#[test]
+fn write_with_a_large_reply_is_applied_once_through_every_node() {
+    const SIZE: usize = 1_000_000;
+    let dir = scratch();
+    let (_nodes, redis, _) = three(&dir);
+    let mut clients = redis.map(|address| Client::new(address.parse().unwrap()));
+    clients.iter_mut().for_each(wait_for_all_partitions);
+    eventually("the key is written", PATIENCE, || {
+        clients[0].line(&format!("SETRANGE large {} x", SIZE - 1)) == format!(":{SIZE}")
+    });
+    for (index, client) in clients.iter_mut().enumerate() {
+        client.expect_replies("MULTI", "+OK");
+        (0..10).for_each(|_| client.expect_replies("GET large", "+QUEUED"));
+        client.expect_replies("APPEND large y", "+QUEUED");
+        assert_eq!(client.line("EXEC"), "*11");
+        for _ in 0..10 {
+            assert_eq!(client.reply(), Some(format!("${}", SIZE + index)));
+            client.read(SIZE + index + 2);
+        }
+        assert_eq!(client.reply(), Some(format!(":{}", SIZE + index + 1)));
+    }
+}
+
 #[test]
 fn cluster_keeps_serving_without_one_node() {
     let dir = scratch();

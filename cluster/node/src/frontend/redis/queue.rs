@@ -34,6 +34,7 @@ use crate::frontend::redis::change::{Change, ReplyContext, entry_of, version_of}
 use crate::frontend::redis::operation::{
     Expected, UNEXPECTED, Write, condition_level, get, is_exact, with_decoded,
 };
+use crate::frontend::redis::route::FORWARDED_BYTES_MAX;
 use crate::frontend::redis::script;
 
 /// Takes the place of a connection in the origin of a queue's own operations.
@@ -343,8 +344,9 @@ impl Queue {
         self.in_flight = Some(InFlight::Read { count, has_value });
     }
 
-    /// Applies a batch to `base`, or to any value if that is `None`. Returns whether it has begun a write. Otherwise
-    /// it answers the changes among the first `valid`, for which `base` is recent enough.
+    /// Applies a batch to `base`, or to any value if that is `None`. Returns whether it has begun a write, or has
+    /// returned a change to its sender and discarded the batch. Otherwise it answers the changes among the first
+    /// `valid`, for which `base` is recent enough.
     fn apply<D: Disk, R: Runtime>(
         &mut self,
         requests: &mut RequestHandler<'_, D, R>,
@@ -364,9 +366,13 @@ impl Queue {
         let default_ttl_ms = requests.cx.schema.resolve(namespace).map_or(0, |it| it.ttl_ms);
         let (count_max, mut count) = (self.batch(count_max).count(), 0);
         let (mut reply_bytes, mut work_bytes) = (0, 0);
-        for Queued { change, reply, .. } in self.changes.iter_mut().take(count_max) {
+        for Queued { change, reply, origin, .. } in self.changes.iter_mut().take(count_max) {
             reply.clear();
             change.apply(&mut entry, version, moment, default_ttl_ms, reply);
+            if reply.len() > FORWARDED_BYTES_MAX && matches!(origin, Origin::Forward { .. }) {
+                self.return_to_sender(count, finished);
+                return true;
+            }
             count += 1;
             reply_bytes += reply.len();
             work_bytes += change.commands.len() * size;
@@ -394,6 +400,15 @@ impl Queue {
         self.outcome = self.begin(requests, count, &operation);
         self.in_flight = Some(InFlight::Write { count, write });
         true
+    }
+
+    /// Ends a change of another node without an effect, because its reply might not fit into a message. That node then
+    /// executes the change itself.
+    fn return_to_sender(&mut self, index: usize, finished: &mut Vec<Finished>) {
+        let queued = self.changes.remove(index).expect("the change is part of the batch");
+        self.changes.push_front(queued);
+        let failure = Failure::new(Status::UNSUPPORTED, "the reply is too large to forward");
+        self.finish(1, Some(failure), finished);
     }
 
     /// Begins an operation for the first `count` changes. Returns its outcome if there is one already.

@@ -29,8 +29,9 @@ use crate::frontend::redis::step::ChangeStep;
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::Route;
 
-/// Limits of a change that is forwarded to another node, so that it and its replies fit into a message.
-const FORWARDED_BYTES_MAX: usize = 4 << 20;
+/// Limits of a change that is forwarded to another node, so that it fits into a message. The limit in bytes applies to
+/// its reply too.
+pub(super) const FORWARDED_BYTES_MAX: usize = 4 << 20;
 const FORWARDED_COMMANDS_MAX: usize = 512;
 
 /// Whether a plain SET should share its write with the other changes of its key in any case.

@@ -7,6 +7,10 @@ use annulus_cluster::rebalance::Stage;
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::model::{Instant, PartitionId};
 
+/// How long after a split the other nodes are expected to report theirs, in nanoseconds: three heartbeats of
+/// anti-entropy. A node that takes longer is paused, cut off or unable to split.
+const SPLIT_WAIT_NANOS: u64 = 3_000_000_000;
+
 /// Which topology generations are still accepted.
 #[derive(Debug)]
 pub(crate) struct Fence {
@@ -18,6 +22,8 @@ pub(crate) struct Fence {
     coming: BTreeMap<PartitionId, u32>,
     /// Nodes that may not have split their partitions as often as this shard: see `replication/rebalance/split.rs`.
     pub(crate) behind: BTreeSet<NodeId>,
+    /// Until when the nodes in `behind` are expected to report their split.
+    split_deadline: Instant,
     pub(crate) next_broadcast: Instant,
     /// When a request was last checked against the fence.
     pub(crate) last_request: Cell<Option<Instant>>,
@@ -31,9 +37,22 @@ impl Fence {
             confirmed: generation,
             coming: BTreeMap::new(),
             behind: BTreeSet::new(),
+            split_deadline: now,
             next_broadcast: now,
             last_request: Cell::new(None),
         }
+    }
+
+    /// This shard has split its partitions, and does not know whether the other nodes have.
+    pub(crate) fn note_split(&mut self, now: Instant, others: impl Iterator<Item = NodeId>) {
+        self.behind = others.collect();
+        self.split_deadline = now.after_nanos(SPLIT_WAIT_NANOS);
+    }
+
+    /// Whether the node has not reported its split yet, and is still expected to.
+    #[inline]
+    pub(crate) fn expects_split_of(&self, now: Instant, node: NodeId) -> bool {
+        now < self.split_deadline && self.behind.contains(&node)
     }
 
     /// The topology generation since which coordinators write a partition here that moves here.
@@ -55,5 +74,21 @@ impl Fence {
                 self.coming.insert(partition, since.unwrap_or(topology.generation()));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn split_of_another_node_is_expected_for_a_limited_time() {
+        let now = Instant(7);
+        let mut fence = Fence::new(true, 1, now);
+        assert!(!fence.expects_split_of(now, NodeId(2)));
+        fence.note_split(now, [NodeId(2)].into_iter());
+        assert!(fence.expects_split_of(now.after_nanos(SPLIT_WAIT_NANOS - 1), NodeId(2)));
+        assert!(!fence.expects_split_of(now.after_nanos(SPLIT_WAIT_NANOS), NodeId(2)));
+        assert!(!fence.expects_split_of(now, NodeId(3)));
     }
 }

@@ -46,6 +46,7 @@ use crate::metadata::namespaces::{Availability, Mode, Namespace, QuorumRule};
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::{ForwardRequest, Route};
 use crate::replication::linearizable::single;
+use crate::replication::rebalance::split::is_any_splitting;
 use crate::replication::truncation::coordinate_truncated;
 
 /// Retry delay for clients while this node has had no contact since its start, in milliseconds.
@@ -421,7 +422,11 @@ impl Replication {
             Ok(requirement) => requirement,
             Err(refusal) => return cx.refuse(target, refusal.into()),
         };
-        let fallbacks = match requirement.sloppy && topology.nodes().len() > replicas.len() {
+        let uses_fallbacks = requirement.sloppy
+            && topology.nodes().len() > replicas.len()
+            && !is_any_splitting(cx, replicas)
+            && !is_any_splitting(cx, others.unwrap_or_default());
+        let fallbacks = match uses_fallbacks {
             true => self.fallbacks.of(&topology, partition, scope),
             false => &[],
         };

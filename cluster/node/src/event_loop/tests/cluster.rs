@@ -6,6 +6,7 @@ pub(crate) mod peer_input;
 mod redis;
 pub(crate) mod scans;
 pub(crate) mod single;
+mod split;
 pub(crate) mod sync;
 pub(crate) mod truncation;
 

@@ -4,7 +4,8 @@
 //! ```text
 //! a topology with more splits -> the shard's log, topology, tracking, trees, promises: between two requests
 //! until another node's first message after its split:  it counts as unreachable, so that requests that
-//!                                                      need it are refused before they begin
+//!                                                      need it are refused before they begin; at first,
+//!                                                      no fallback replica replaces it
 //! an envelope of a node with fewer splits:   its writes are accepted; it is sent the topology
 //!                       ... with more splits: its writes are refused, until the topology arrives
 //! ```
@@ -13,6 +14,7 @@
 //! is correct is in `annulus_cluster::message::envelope`. No node needs to be up: one that was away splits
 //! when it receives the topology.
 
+use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::envelope::Fit;
 use annulus_cluster::message::{KeyResult, PeerMessage, ReadResult, Reason, WriteResult};
@@ -52,7 +54,7 @@ pub(in crate::replication) fn split_shard<D: Disk, R: Runtime>(
     cx.network.outbox.drop_background();
     let own = cx.network.topology.own();
     let others = cx.network.topology.nodes().iter().map(|node| node.id);
-    cx.network.fence.behind = others.filter(|node| *node != own).collect();
+    cx.network.fence.note_split(cx.now, others.filter(|node| *node != own));
     for node in &cx.network.fence.behind {
         operations.coordinator.health_mut().set_linked(*node, false);
     }
@@ -62,6 +64,18 @@ pub(in crate::replication) fn split_shard<D: Disk, R: Runtime>(
         "partitions were split"
     );
     true
+}
+
+/// Whether one of these replicas is connected, and counts as unreachable only until it reports its split. No
+/// fallback replica may replace it: the replica serves the reads of other coordinators, which would miss the write.
+#[inline]
+pub(in crate::replication) fn is_any_splitting<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    replicas: &[NodeId],
+) -> bool {
+    replicas.iter().any(|node| {
+        cx.network.fence.expects_split_of(cx.now, *node) && cx.network.peers.contains_key(node)
+    })
 }
 
 /// Whether to accept a message of a shard with this many splits. A refused sender that waits gets a reply.

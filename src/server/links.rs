@@ -656,7 +656,13 @@ impl LinkSet {
         if may_have_lost {
             self.interrupted(self.peers[peer].node);
         }
-        self.log_end(peer, ended);
+        // Expected if the node has fewer shards: their number is unknown before its first welcome.
+        if ended == Ended::Refused(PeerRefusal::Shard) && target.shard != 0 {
+            let node = self.peers[peer].node.0;
+            tracing::debug!(node, wanted_shard = target.shard, "node has fewer shards");
+        } else {
+            self.log_end(peer, ended);
+        }
         // One report is enough: after a recovery, a single survivor faces a majority of removed nodes. The reporter has
         // checked the cluster ID and its own node ID.
         if ended == REMOVED && !self.peers[peer].is_removed {

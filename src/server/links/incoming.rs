@@ -352,7 +352,7 @@ impl IncomingSet {
         }
     }
 
-    /// Counts a refusal, and logs it unless there are too many.
+    /// Counts a refusal, and logs it unless it is expected or there are too many.
     fn note_refusal(
         &mut self,
         refusal: PeerRefusal,
@@ -361,6 +361,10 @@ impl IncomingSet {
         connections: &mut Connections,
     ) {
         self.stats.refusals[usize::from(refusal.number())] += 1;
+        // A node with more shards finds an existing one by trying. It warns if even shard 0 is refused.
+        if refusal == PeerRefusal::Shard {
+            return;
+        }
         if self.now.nanos_since(self.lines_since) >= SECOND_NANOS {
             self.lines_since = self.now;
             self.lines = 0;

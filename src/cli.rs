@@ -17,6 +17,7 @@ mod doctor;
 mod drain;
 mod export;
 mod extras;
+mod handover;
 mod help;
 mod hot;
 mod http;

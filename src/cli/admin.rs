@@ -33,7 +33,7 @@ use crate::cli::data::{format_time, key};
 use crate::cli::output::{Output, Table, finish, format_micros, many, print_error, print_notice};
 use crate::cli::remote::{self, TIMEOUT_LONG, connect, failure};
 use crate::cli::wait::{progress_text, wait_until, wait_until_complete};
-use crate::cli::{Exit, Failure, Outcome};
+use crate::cli::{Exit, Failure, Outcome, handover};
 
 pub(super) fn print_json(document: &impl serde::Serialize) -> Outcome {
     let mut output = Output::stdout();
@@ -268,8 +268,10 @@ pub(super) fn decommission(arguments: MemberArguments) -> Outcome {
         arguments.node
     );
     match begin_removal(&arguments, &command, MemberState::Leaving, &done)? {
-        Removal::InProgress => wait_for_end(&arguments),
-        Removal::Complete => Ok(Exit::Success),
+        Removal::InProgress if arguments.wait => {
+            handover::wait(&arguments.server, arguments.node).map(|()| Exit::Success)
+        }
+        Removal::InProgress | Removal::Complete => Ok(Exit::Success),
     }
 }
 

@@ -125,7 +125,8 @@ impl ArtifactDetector {
         match expiry {
             Expiry::Default => {}
             Expiry::After(span) => {
-                let is_months = !span.0.is_zero() && span.0.as_millis() % MONTH_MS == 0;
+                let ttl_ms = span.0.as_millis();
+                let is_months = ttl_ms >= MONTH_MS && ttl_ms.is_multiple_of(MONTH_MS);
                 self.record(number, Artifact::Months, is_months);
             }
             Expiry::At(time_ms) => self.record(number, Artifact::Expired, time_ms <= now_ms),

@@ -673,6 +673,12 @@ fn doubtful_expiry_times_and_joined_rows_are_reported() {
 }
 
 #[test]
+fn ttl_below_a_millisecond_is_not_reported_as_months() {
+    let text = "key,value,ttl\nk1,v,100us\nk2,v,500ns\n";
+    assert_eq!(import_with("a.csv", "", text.as_bytes()).1, "");
+}
+
+#[test]
 fn titles_from_a_slow_pipe_do_not_determine_the_format() {
     let pipe = io::Read::chain(&b"Report\n"[..], &b"value;key\nv;k1\n"[..]);
     assert_eq!(import_with("-", "--format csv --header 2", pipe), ("k1=v".into(), String::new()));

@@ -230,8 +230,13 @@ impl Sweep {
     fn conclusion(&self) -> String {
         let target = format!("p{} within {}", self.percentile, page::plot::time(self.target_us));
         let was_missed = self.final_steps().iter().any(|step| step.verdict != Verdict::Met);
+        let has_errors = self.final_steps().iter().any(|step| step.verdict == Verdict::Errors);
         match self.highest_rate {
             None if self.stopped.is_some() => format!("no step finished with {target}"),
+            None if has_errors => {
+                "no rate met the target, because requests failed; fix the errors listed below"
+                    .to_owned()
+            }
             None => format!("no rate kept {target}; lower --rate or raise --latency"),
             Some(rate) if was_missed => format!("highest rate with {target}: {rate:.0} ops/s"),
             Some(rate) => format!("highest rate with {target}: at least {rate:.0} ops/s"),
@@ -432,6 +437,17 @@ mod tests {
         assert!(json["highest_rate"].is_null() && json["steps"][1]["run"]["depth"] == 16, "{json}");
         assert_eq!((sweep.steps.len(), sweep.final_steps().len(), sweep.exit_code), (2, 1, 0));
         assert!(sweep.to_html().contains("lower --rate or raise --latency"));
+    }
+
+    #[test]
+    fn conclusion_blames_failed_requests_instead_of_the_latency() {
+        let (mut sweep, _) = with_server(|url| {
+            let flags = "--latency 1ns --workload put --conns 2 --duration 50ms";
+            measure(&args(&format!("--target {url} {flags}")), &mut |_, _| {}).unwrap()
+        });
+        sweep.steps.last_mut().unwrap().verdict = Verdict::Errors;
+        let conclusion = sweep.conclusion();
+        assert!(conclusion.contains("requests failed") && !conclusion.contains("--latency"));
     }
 
     #[test]

@@ -43,7 +43,7 @@ use crate::trace::{self, Feed, Pass};
 use crate::verify::{VALUE_SIZE_MIN, VersionLog};
 pub use args::{Cores, RunArgs, Workload};
 pub(crate) use args::{RunCommand, parse_cores};
-use args::{check, threads};
+use args::{check, flag_warnings, threads};
 pub(crate) use meter::DISK_WRITES;
 use meter::Meter;
 use table::table;
@@ -503,6 +503,9 @@ impl Session<'_> {
     fn open(command: &RunCommand) -> Result<Session<'_>, Failed> {
         check(command)?;
         let args = &command.base;
+        for warning in flag_warnings(args) {
+            print_message(&format!("warning: {warning}"));
+        }
         catch_interrupt()?;
         let admin = args.admin.as_deref().map(resolve).transpose()?;
         let load_limits = |path: &Path| {

@@ -19,6 +19,9 @@ use crate::sizes::ValueSizes;
 /// The longest `--ttl`: ten years.
 const TTL_MAX: Duration = Duration::from_hours(24 * 3653);
 
+/// The default of `--reads`.
+const READS_DEFAULT: f64 = 0.95;
+
 /// Mix of requests. The letters are YCSB's core workloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Workload {
@@ -66,7 +69,7 @@ pub struct RunArgs {
     #[arg(long, value_enum, default_value = "mixed")]
     pub(super) workload: Workload,
     /// Fraction of reads in the workload `mixed`.
-    #[arg(long, default_value_t = 0.95)]
+    #[arg(long, default_value_t = READS_DEFAULT)]
     pub(super) reads: f64,
     /// Number of keys that exist, or that --preload writes.
     #[arg(long, default_value_t = 100_000)]
@@ -350,6 +353,28 @@ pub(super) fn check(command: &RunCommand) -> Result<(), Failed> {
         Some((_, rule)) => Err(usage_error(rule)),
         None => Ok(()),
     }
+}
+
+/// Warnings about valid flags that have no effect, or that leave nothing to measure.
+pub(super) fn flag_warnings(args: &RunArgs) -> Vec<&'static str> {
+    let has_reads = args.reads.total_cmp(&READS_DEFAULT).is_ne();
+    // A run without requests is the way to only load the keys.
+    let is_preloaded = args.preload || args.verify;
+    let warnings = [
+        (
+            has_reads && args.workload != Workload::Mixed,
+            "--reads is ignored, because it applies only to --workload mixed",
+        ),
+        (
+            args.duration.is_zero() && !is_preloaded,
+            "--duration is 0, so nothing is measured; set a duration such as 10s",
+        ),
+        (
+            args.ops == Some(0) && !is_preloaded,
+            "--ops is 0, so nothing is measured; raise it, or add --preload to only load the keys",
+        ),
+    ];
+    warnings.into_iter().filter_map(|(applies, warning)| applies.then_some(warning)).collect()
 }
 
 /// Whether all ids fit into a key: keys are digits, and inserts may double their number.

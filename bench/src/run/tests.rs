@@ -58,6 +58,21 @@ fn preload_writes_every_key_once_across_threads() {
 }
 
 #[test]
+fn flags_without_effect_cause_a_warning() {
+    for (flags, flag) in [
+        ("--workload get --reads 0.1", "--reads"),
+        ("--duration 0s", "--duration"),
+        ("--ops 0", "--ops"),
+    ] {
+        let warnings = flag_warnings(&args(flags));
+        assert!(warnings.len() == 1 && warnings[0].starts_with(flag), "{flags}: {warnings:?}");
+    }
+    for flags in ["--workload get", "--reads 0.1", "--preset twitter-12", "--ops 0 --preload"] {
+        assert!(flag_warnings(&args(flags)).is_empty(), "{flags}");
+    }
+}
+
+#[test]
 fn invalid_flags_are_refused_with_the_rule() {
     for (flags, rule) in [
         ("--keys 0", "--keys"),

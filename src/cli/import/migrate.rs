@@ -317,9 +317,7 @@ fn open_namespace(client: &BlockingClient, name: &str) -> Result<BlockingNamespa
             // Another client may have created it meanwhile.
             client.namespace(name).map_err(|error| match created {
                 Ok(()) => remote::failure(error),
-                Err(Failure { exit, message }) => {
-                    Failure::new(exit, format!("cannot open or create `{name}`: {message}"))
-                }
+                Err(refusal) => creation_failure(name, refusal),
             })
         }
         opened => opened.map_err(remote::failure),
@@ -343,7 +341,7 @@ fn open_namespace(client: &BlockingClient, name: &str) -> Result<BlockingNamespa
 }
 
 /// Lets the node create a namespace with the settings that its Redis port would choose.
-fn create_database(client: &BlockingClient, name: &str) -> Result<(), Failure> {
+fn create_database(client: &BlockingClient, name: &str) -> Result<(), Error> {
     let arguments = json!({ "name": name }).to_string();
     let reply = match client.admin(REDIS_CREATE, &arguments, None) {
         // The Redis port of an earlier release uses the default settings.
@@ -352,5 +350,36 @@ fn create_database(client: &BlockingClient, name: &str) -> Result<(), Failure> {
         }
         reply => reply,
     };
-    reply.map(drop).map_err(remote::failure)
+    reply.map(drop)
+}
+
+/// Explains why a database can be neither opened nor created.
+fn creation_failure(name: &str, error: Error) -> Failure {
+    let is_denied = matches!(error, Error::Refused { status: Status::DENIED, .. });
+    let Failure { exit, message } = remote::failure(error);
+    // A namespace on which the user has no permission looks like a missing one.
+    let reason = match is_denied {
+        true => format!(
+            "permission denied. An administrator can grant the `write` permission with `annulus user grant USER \
+             --write {name}`. If the namespace does not exist yet, an administrator must also create it, or run \
+             the import: creating a namespace requires the `admin` permission"
+        ),
+        false => message,
+    };
+    Failure::new(exit, format!("cannot open or create `{name}`: {reason}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn denied_database_advises_for_an_existing_and_a_missing_namespace() {
+        let refused = |status| Error::Refused { status, detail: 0, message: "because".into() };
+        let Failure { exit, message } = creation_failure("redis-3", refused(Status::DENIED));
+        assert_eq!(exit, Exit::NotStarted);
+        assert!(message.contains("--write redis-3") && message.contains("`admin`"), "{message}");
+        let message = creation_failure("redis-3", refused(Status::FAILED)).message;
+        assert!(message.contains("because") && !message.contains("--write"), "{message}");
+    }
 }

@@ -149,7 +149,7 @@ fn wait_reports_only_replicas_that_the_write_level_requires() {
     wait_for_all_partitions(&mut client);
     eventually("the key is written", PATIENCE, || client.line("SET k 1") == "+OK");
     assert_eq!(client.line("WAIT 2 0"), ":1");
-    nodes[0].cli(&["ns", "create", "redis-1", "--w", "one"]).expect_code(0);
+    let _ = nodes[0].cli(&["ns", "create", "redis-1", "--w", "one"]).expect_code(0);
     eventually("the weakest database counts", PATIENCE, || client.line("WAIT 1 0") == ":0");
 }
 

@@ -411,6 +411,9 @@ pub(super) fn finalize(arguments: StatusArguments) -> Outcome {
         ));
     }
     print_notice("upgrade finalized; nodes can no longer be downgraded");
+    if arguments.wait {
+        wait_until_complete(server).map_err(Failure::after_change)?;
+    }
     Ok(Exit::Success)
 }
 
@@ -427,6 +430,9 @@ fn releases_of(rows: &[NodeRow]) -> Vec<String> {
 
 pub(super) fn split(arguments: StatusArguments) -> Outcome {
     let reply: Changed = remote::command(&arguments.server, &Command::Split)?;
+    if arguments.wait {
+        wait_until_complete(&arguments.server).map_err(Failure::after_change)?;
+    }
     let printed = match arguments.server.json {
         true => print_json(&reply),
         false => print_table(&["PARTITIONS"], &[vec![reply["partitions"].to_string()]]),

@@ -151,15 +151,23 @@ pub(super) fn refuse_snapshot(dir: &Path, map: &ClusterMap, own: NodeId) -> Resu
 pub(super) async fn open_apart(
     disk: &RingDisk,
     dir: &Path,
-    kept: Schema,
+    mut kept: Schema,
     own: NodeId,
+    peer_address: String,
     boots: &mut Boots,
 ) -> Result<Schema, NodeError> {
     if !boots.is_standalone {
         boots.is_standalone = true;
         boots.save(dir)?;
     }
-    if kept.map().is_none_or(|map| map.members.len() == 1) {
+    // A node that learned of its forced removal is missing from its own topology, but may have the only copy of keys.
+    if let Some(mut map) = kept.map().filter(|map| map.member(own).is_none()).cloned()
+        && let Some(mut member) = map.members.first().cloned()
+    {
+        (member.info.id, member.info.peer, member.info.client) = (own, peer_address, String::new());
+        map.members = vec![member];
+        kept.set_map(map);
+    } else if kept.map().is_none_or(|map| map.members.len() == 1) {
         return Ok(kept);
     }
     let apart = kept.apart(own).ok_or(NodeError::NotMember(own))?;

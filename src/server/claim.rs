@@ -93,7 +93,7 @@ pub(super) async fn claim(
     let kept = match (kept, &existing) {
         (Some(kept), Some(found)) if config.standalone || boots.is_standalone => {
             let own = NodeId(found.node.0);
-            Some(admission::open_apart(disk, dir, kept, own, &mut boots).await?)
+            Some(admission::open_apart(disk, dir, kept, own, node.peer_name(), &mut boots).await?)
         }
         (_, None) if config.standalone => {
             return Err(NodeError::EmptyStandalone(dir.clone()));

@@ -288,6 +288,28 @@ fn decommission_with_wait_can_be_repeated() {
 }
 
 #[test]
+fn split_with_wait_returns_when_no_partition_moves() {
+    let dir = scratch();
+    let nodes = found(dir.path(), 4);
+    let _ = nodes[0].cli(&["split", "--wait"]).expect_code(0);
+    assert_eq!(nodes[0].status()["partitions_left"], 0);
+}
+
+/// Its stored topology no longer lists the node, which made `--standalone` refuse the directory.
+#[test]
+fn removed_node_opens_as_a_standalone_node() {
+    let dir = scratch();
+    let mut nodes = found(dir.path(), 4);
+    let _ = nodes[0].cli(&["decommission", "4", "--wait"]).expect_code(0);
+    assert_eq!(nodes[3].wait(SETTLED).expect("it ends by itself").code(), Some(0));
+    let alone = Setup::new(nodes[3].setup().data_dir()).standalone().start();
+    let store = namespace_of(&[&alone], "default");
+    store.put(b"k", b"v").unwrap();
+    assert_eq!(store.get(b"k").unwrap(), Some(b"v".to_vec()));
+    assert!(alone.is_settled(1) && nodes[0].is_settled(3));
+}
+
+#[test]
 fn finalize_fails_while_all_nodes_run_an_older_release() {
     let Some(released) = release(2) else { return };
     let dir = scratch();

@@ -11,6 +11,7 @@ use crate::context::answer::ConnectionKey;
 use crate::event_loop::ShardServer;
 use crate::frontend::Verdict;
 use crate::frontend::redis::RedisHandler;
+use crate::frontend::redis::cluster::map_version;
 use crate::frontend::redis::database::databases;
 use crate::frontend::redis::info::{RedisTotals, Statistics};
 use crate::frontend::redis::map_readers::RedisMapReaders;
@@ -54,7 +55,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         from: Option<IpAddr>,
         is_of_cluster: bool,
     ) {
-        let map_version = is_of_cluster.then(|| self.redis().map_version());
+        let map_version = is_of_cluster.then(|| map_version(&self.redis()));
         let redis = &mut self.connections.redis;
         redis.next_id += 1;
         let id = redis.next_id << 8 | u64::from(self.cx.map.own());

@@ -422,7 +422,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 keys::on_keys(self, connection, session, namespace, command, arguments, out)
             }
             Class::Database => self.on_database(session, namespace, command, arguments, out),
-            _ => self.on_key(connection, session, namespace, command, arguments, out),
+            _ => single_key::on_key(self, connection, session, namespace, command, arguments, out),
         };
         if begun == Begun::Yes {
             session
@@ -441,7 +441,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     ) -> Begun {
         let selected = session.transaction.as_ref().and_then(|it| it.selected);
         let database = selected.unwrap_or(session.client.database);
-        if let Err(what) = self.authorize_queued(session, database, arguments) {
+        if let Err(what) = permissions::authorize_queued(self, session, database, arguments) {
             return refuse(session, out, &what.to_string());
         }
         let transaction = session.transaction.as_mut().expect("MULTI has begun one");

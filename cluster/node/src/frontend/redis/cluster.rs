@@ -52,71 +52,75 @@ impl Share {
     }
 }
 
-impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
-    pub(crate) fn map_version(&self) -> MapVersion {
-        let mut hasher = DefaultHasher::new();
-        for node in &self.cx.server_info.welcome.nodes {
-            (node.id.0, &node.address).hash(&mut hasher);
-        }
-        let availability_changes = self.replication.operations.health().availability_changes();
-        MapVersion { nodes: hasher.finish(), availability_changes }
+pub(crate) fn map_version<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> MapVersion {
+    let mut hasher = DefaultHasher::new();
+    for node in &handler.cx.server_info.welcome.nodes {
+        (node.id.0, &node.address).hash(&mut hasher);
     }
+    let availability_changes = handler.replication.operations.health().availability_changes();
+    MapVersion { nodes: hasher.finish(), availability_changes }
+}
 
-    /// The nodes that are up.
-    pub(super) fn members(&self) -> Vec<Member> {
-        let (welcome, health) =
-            (&self.cx.server_info.welcome, self.replication.operations.health());
-        let distance = self.connections.redis.port_distance;
-        let member = |node: &Node| {
-            let (host, port) = address::split(&node.address)?;
-            let port = i32::from(port.unwrap_or(address::CLIENT_PORT)) + distance;
-            let is_own = node.id == welcome.node;
-            let is_up = is_own || health.peer_status(NodeId(node.id.0)) != PeerStatus::Down;
-            let port = u16::try_from(port).ok().filter(|_| is_up)?;
-            Some(Member { id: node.id.0, host: host.to_owned(), port, is_own })
-        };
-        let mut members: Vec<Member> = welcome.nodes.iter().filter_map(member).collect();
-        members.sort_by_key(|member| member.id);
-        members
-    }
+/// The nodes that are up.
+pub(super) fn members<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> Vec<Member> {
+    let (welcome, health) =
+        (&handler.cx.server_info.welcome, handler.replication.operations.health());
+    let distance = handler.connections.redis.port_distance;
+    let member = |node: &Node| {
+        let (host, port) = address::split(&node.address)?;
+        let port = i32::from(port.unwrap_or(address::CLIENT_PORT)) + distance;
+        let is_own = node.id == welcome.node;
+        let is_up = is_own || health.peer_status(NodeId(node.id.0)) != PeerStatus::Down;
+        let port = u16::try_from(port).ok().filter(|_| is_up)?;
+        Some(Member { id: node.id.0, host: host.to_owned(), port, is_own })
+    };
+    let mut members: Vec<Member> = welcome.nodes.iter().filter_map(member).collect();
+    members.sort_by_key(|member| member.id);
+    members
+}
 
-    /// The slots of this node. `None` if it is not in the map, for example after it has left the cluster.
-    pub(super) fn own_share(&self) -> Option<Share> {
-        let members = self.members();
-        let index = members.iter().position(|member| member.is_own)?;
-        Some(Share { index, count: members.len() })
-    }
+/// The slots of this node. `None` if it is not in the map, for example after it has left the cluster.
+pub(super) fn own_share<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> Option<Share> {
+    let members = members(handler);
+    let index = members.iter().position(|member| member.is_own)?;
+    Some(Share { index, count: members.len() })
+}
 
-    /// A hash of the slot map, which all shards of the node can compare.
-    fn map_hash(&self) -> u64 {
-        let mut hasher = DefaultHasher::new();
-        self.members().hash(&mut hasher);
-        hasher.finish()
-    }
+/// A hash of the slot map, which all shards of the node can compare.
+fn map_hash<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    members(handler).hash(&mut hasher);
+    hasher.finish()
+}
 
-    /// Records that the connection receives the current map.
-    pub(super) fn note_map_read(&self, session: &mut RedisSession) {
-        let client = &mut session.client;
-        (client.map_version, client.is_map_checked) = (self.map_version(), true);
-        if let Some(from) = client.caller.from {
-            self.connections.redis.map_readers.note_read(from, self.map_hash());
-        }
+/// Records that the connection receives the current map.
+pub(super) fn note_map_read<D: Disk, R: Runtime>(
+    handler: &RedisHandler<'_, D, R>,
+    session: &mut RedisSession,
+) {
+    let client = &mut session.client;
+    (client.map_version, client.is_map_checked) = (map_version(handler), true);
+    if let Some(from) = client.caller.from {
+        handler.connections.redis.map_readers.note_read(from, map_hash(handler));
     }
+}
 
-    /// The slots for a listing that begins now on the port for cluster clients.
-    ///
-    /// # Errors
-    /// The client must reload its map. A connection gets this error once for a change, because the client may reload
-    /// the map through any other connection.
-    pub(super) fn listing_share(&self, session: &mut RedisSession) -> Result<Share, CommandError> {
-        let (client, version) = (&mut session.client, self.map_version());
-        let mut is_current = std::mem::replace(&mut client.map_version, version) == version;
-        let is_first = !std::mem::replace(&mut client.is_map_checked, true);
-        if let Some(from) = client.caller.from.filter(|_| is_first && is_current) {
-            is_current = !self.connections.redis.map_readers.take_outdated(from, self.map_hash());
-        }
-        self.own_share().filter(|_| is_current).ok_or(CommandError::OutdatedSlotMap)
+/// The slots for a listing that begins now on the port for cluster clients.
+///
+/// # Errors
+/// The client must reload its map. A connection gets this error once for a change, because the client may reload
+/// the map through any other connection.
+pub(super) fn listing_share<D: Disk, R: Runtime>(
+    handler: &RedisHandler<'_, D, R>,
+    session: &mut RedisSession,
+) -> Result<Share, CommandError> {
+    let (client, version) = (&mut session.client, map_version(handler));
+    let mut is_current = std::mem::replace(&mut client.map_version, version) == version;
+    let is_first = !std::mem::replace(&mut client.is_map_checked, true);
+    if let Some(from) = client.caller.from.filter(|_| is_first && is_current) {
+        is_current = !handler.connections.redis.map_readers.take_outdated(from, map_hash(handler));
     }
+    own_share(handler).filter(|_| is_current).ok_or(CommandError::OutdatedSlotMap)
 }
 
 /// Whether the reply to this CLUSTER command contains the slot map.

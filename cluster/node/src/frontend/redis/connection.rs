@@ -26,7 +26,7 @@ use crate::frontend::redis::step::{ChangeStep, Step};
 use crate::frontend::redis::transaction::{
     Replay, TableEntry, Transaction, Watched, keys_to_watch,
 };
-use crate::frontend::redis::{Begun, RedisHandler, cluster, quota, scripting};
+use crate::frontend::redis::{Begun, RedisHandler, cluster, permissions, quota, scripting};
 
 pub(super) const LOG_IN: &str = "NOAUTH Authentication required.";
 const WRONG: &str = "WRONGPASS invalid username-password pair or user is disabled.";
@@ -293,7 +293,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             return Begun::Later;
         }
         // Permissions may have changed since the commands were queued.
-        if let Err(what) = self.authorize_transaction(session, transaction) {
+        if let Err(what) = permissions::authorize_transaction(self, session, transaction) {
             return discard(session, out, &what.to_string());
         }
         if let Some(outcome) = quota::check_transaction(self, session, out) {
@@ -457,9 +457,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Verb::Function if is(first, "list") => session.reply(out, |reply| reply.array(0)),
             Verb::Cluster if session.client.is_of_cluster => {
                 if cluster::returns_map(arguments) {
-                    self.note_map_read(session);
+                    cluster::note_map_read(self, session);
                 }
-                let members = self.members();
+                let members = cluster::members(self);
                 let mut is_known = true;
                 session.reply(out, |reply| {
                     is_known = cluster::answer(&members, arguments, reply);

@@ -23,7 +23,7 @@ use crate::frontend::redis::session::RedisSession;
 use crate::frontend::redis::step::Step;
 use crate::frontend::redis::transfer::Transfer;
 use crate::frontend::redis::walk::{Kind, Walk};
-use crate::frontend::redis::{Begun, RedisHandler, refuse};
+use crate::frontend::redis::{Begun, RedisHandler, cluster, refuse};
 use crate::metadata::namespaces::{Level, Mode, Namespace, Schema, Settings};
 
 /// Number of databases.
@@ -238,10 +238,12 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             && session.client.is_of_cluster
         {
             match command.verb {
-                Verb::Randomkey => self.own_share().into_iter().for_each(|it| walk.restrict(it)),
+                Verb::Randomkey => {
+                    cluster::own_share(self).into_iter().for_each(|it| walk.restrict(it))
+                }
                 // The cursor determines the slots, even if the map has changed.
                 Verb::Scan if arguments.get(1) != b"0" => {}
-                _ => match self.listing_share(session) {
+                _ => match cluster::listing_share(self, session) {
                     Ok(share) => walk.restrict(share),
                     Err(what) => return refuse(session, out, &what.to_string()),
                 },

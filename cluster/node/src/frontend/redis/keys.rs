@@ -20,7 +20,7 @@ use crate::frontend::redis::session::{
     Access, OPERATIONS_MAX, RedisSession, Shape, WRITTEN_BYTES_MAX,
 };
 use crate::frontend::redis::step::{ChangeStep, Step};
-use crate::frontend::redis::{Begun, RedisHandler, refuse, route};
+use crate::frontend::redis::{Begun, RedisHandler, refuse, route, single_key};
 
 /// Most arguments of a command on several keys, each of which is an operation.
 const KEYS_MAX: usize = 1 << 17;
@@ -47,10 +47,14 @@ pub(super) fn on_keys<D: Disk, R: Runtime>(
             let what = "ERR MSETNX supports only one key: writes to several keys are not atomic";
             return refuse(session, out, what);
         }
-        return handler.on_key(connection, session, namespace, command, arguments, out);
+        return single_key::on_key(
+            handler, connection, session, namespace, command, arguments, out,
+        );
     }
     if count == 2 && verb != Verb::Mget {
-        return handler.on_key(connection, session, namespace, command, arguments, out);
+        return single_key::on_key(
+            handler, connection, session, namespace, command, arguments, out,
+        );
     }
     if count > KEYS_MAX {
         let what = format!("ERR too many arguments: the limit is {KEYS_MAX}; split the command");
@@ -114,10 +118,10 @@ pub(super) fn on_keys<D: Disk, R: Runtime>(
         match verb {
             Verb::Mget if is_direct => {
                 let get = get(namespace, token, arguments.get(at), OperationFlags::NO_CONTEXT);
-                handler.redis_get(connection, session, place, get, out);
+                single_key::redis_get(handler, connection, session, place, get, out);
             }
             Verb::Mset if is_direct => {
-                handler.redis_set(connection, session, place, token, set(at), out);
+                single_key::redis_set(handler, connection, session, place, token, set(at), out);
             }
             _ => {
                 session.track(place);

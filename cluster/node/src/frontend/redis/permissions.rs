@@ -107,89 +107,87 @@ pub(super) fn is_permitted_on_cluster<D: Disk, R: Runtime>(
     permits_on_cluster(&cx.schema, session.client.user.as_ref(), wanted)
 }
 
-impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
-    /// Checks every command of a transaction in the database in which it will run.
-    pub(super) fn authorize_transaction(
-        &self,
-        session: &RedisSession,
-        transaction: &Transaction,
-    ) -> Result<(), CommandError> {
-        let mut database = session.client.database;
-        for arguments in transaction.commands.iter().map(OwnedArguments::as_ref) {
-            self.authorize_queued(session, database, arguments)?;
-            let selected = selected_database(arguments).filter(|_| !session.client.is_of_cluster);
-            database = selected.unwrap_or(database);
-        }
-        Ok(())
+/// Checks every command of a transaction in the database in which it will run.
+pub(super) fn authorize_transaction<D: Disk, R: Runtime>(
+    handler: &RedisHandler<'_, D, R>,
+    session: &RedisSession,
+    transaction: &Transaction,
+) -> Result<(), CommandError> {
+    let mut database = session.client.database;
+    for arguments in transaction.commands.iter().map(OwnedArguments::as_ref) {
+        authorize_queued(handler, session, database, arguments)?;
+        let selected = selected_database(arguments).filter(|_| !session.client.is_of_cluster);
+        database = selected.unwrap_or(database);
     }
+    Ok(())
+}
 
-    /// Checks all permissions that a command of a transaction will need, except for the writes within a script.
-    pub(super) fn authorize_queued(
-        &self,
-        session: &RedisSession,
-        database: u8,
-        arguments: Arguments<'_>,
-    ) -> Result<(), CommandError> {
-        if session.client.user.is_none() && !self.cx.schema.requires_login() {
-            return Ok(());
-        }
-        let Some(command) = table::find(arguments.get(0)) else {
-            return self.authorize_queued_extended(session, database, arguments);
-        };
-        if command.class == Class::Connection {
-            return Ok(());
-        }
-        let mut all = self.connections.redis.databases.iter().flatten().peekable();
-        if command.verb == Verb::Flushall && all.peek().is_some() {
-            return all.try_for_each(|namespace| authorize(self.cx, session, command, *namespace));
-        }
-        let Some(namespace) = self.existing_database(session, database)? else { return Ok(()) };
-        authorize(self.cx, session, command, namespace)?;
-        let ignores_old_value = matches!(command.verb, Verb::Mset | Verb::Flushdb)
-            || plain_set(command.verb, arguments, self.cx.wall.as_millis()).is_some();
-        if command.writes() && !ignores_old_value {
-            authorize_read(self.cx, session, namespace)?;
-        }
-        Ok(())
+/// Checks all permissions that a command of a transaction will need, except for the writes within a script.
+pub(super) fn authorize_queued<D: Disk, R: Runtime>(
+    handler: &RedisHandler<'_, D, R>,
+    session: &RedisSession,
+    database: u8,
+    arguments: Arguments<'_>,
+) -> Result<(), CommandError> {
+    if session.client.user.is_none() && !handler.cx.schema.requires_login() {
+        return Ok(());
     }
+    let Some(command) = table::find(arguments.get(0)) else {
+        return authorize_queued_extended(handler, session, database, arguments);
+    };
+    if command.class == Class::Connection {
+        return Ok(());
+    }
+    let mut all = handler.connections.redis.databases.iter().flatten().peekable();
+    if command.verb == Verb::Flushall && all.peek().is_some() {
+        return all.try_for_each(|namespace| authorize(handler.cx, session, command, *namespace));
+    }
+    let Some(namespace) = existing_database(handler, session, database)? else { return Ok(()) };
+    authorize(handler.cx, session, command, namespace)?;
+    let ignores_old_value = matches!(command.verb, Verb::Mset | Verb::Flushdb)
+        || plain_set(command.verb, arguments, handler.cx.wall.as_millis()).is_some();
+    if command.writes() && !ignores_old_value {
+        authorize_read(handler.cx, session, namespace)?;
+    }
+    Ok(())
+}
 
-    fn authorize_queued_extended(
-        &self,
-        session: &RedisSession,
-        database: u8,
-        arguments: Arguments<'_>,
-    ) -> Result<(), CommandError> {
-        let command = extended::find(arguments.get(0)).expect("only known commands are queued");
-        match command.verb {
-            ExtendedVerb::Script if arguments.get(1).eq_ignore_ascii_case(b"flush") => {
-                authorize_script_flush(self.cx, session)
-            }
-            ExtendedVerb::Latency | ExtendedVerb::Script => Ok(()),
-            ExtendedVerb::Delifeq
-            | ExtendedVerb::Eval
-            | ExtendedVerb::EvalRo
-            | ExtendedVerb::Evalsha
-            | ExtendedVerb::EvalshaRo => match self.existing_database(session, database)? {
-                Some(namespace) => authorize_extended(self.cx, session, command, namespace),
-                None => Ok(()),
-            },
+fn authorize_queued_extended<D: Disk, R: Runtime>(
+    handler: &RedisHandler<'_, D, R>,
+    session: &RedisSession,
+    database: u8,
+    arguments: Arguments<'_>,
+) -> Result<(), CommandError> {
+    let command = extended::find(arguments.get(0)).expect("only known commands are queued");
+    match command.verb {
+        ExtendedVerb::Script if arguments.get(1).eq_ignore_ascii_case(b"flush") => {
+            authorize_script_flush(handler.cx, session)
         }
+        ExtendedVerb::Latency | ExtendedVerb::Script => Ok(()),
+        ExtendedVerb::Delifeq
+        | ExtendedVerb::Eval
+        | ExtendedVerb::EvalRo
+        | ExtendedVerb::Evalsha
+        | ExtendedVerb::EvalshaRo => match existing_database(handler, session, database)? {
+            Some(namespace) => authorize_extended(handler.cx, session, command, namespace),
+            None => Ok(()),
+        },
     }
+}
 
-    /// The namespace of a database. `None` if there are no permissions to check: the user may create the database and
-    /// therefore has all of them, or no user can use it.
-    ///
-    /// # Errors
-    /// The database does not exist, and the user may not create it.
-    fn existing_database(
-        &self,
-        session: &RedisSession,
-        database: u8,
-    ) -> Result<Option<NamespaceId>, CommandError> {
-        let namespace = self.connections.redis.databases[usize::from(database)];
-        if namespace.is_none() && self.cx.schema.by_name(&name_of(database)).is_none() {
-            self.authorize_creation(session, database)?;
-        }
-        Ok(namespace)
+/// The namespace of a database. `None` if there are no permissions to check: the user may create the database and
+/// therefore has all of them, or no user can use it.
+///
+/// # Errors
+/// The database does not exist, and the user may not create it.
+fn existing_database<D: Disk, R: Runtime>(
+    handler: &RedisHandler<'_, D, R>,
+    session: &RedisSession,
+    database: u8,
+) -> Result<Option<NamespaceId>, CommandError> {
+    let namespace = handler.connections.redis.databases[usize::from(database)];
+    if namespace.is_none() && handler.cx.schema.by_name(&name_of(database)).is_none() {
+        handler.authorize_creation(session, database)?;
     }
+    Ok(namespace)
 }

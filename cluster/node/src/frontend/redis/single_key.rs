@@ -49,140 +49,138 @@ pub(super) fn plain_set(
     }
 }
 
-impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
-    /// Begins a command on one key.
-    pub(super) fn on_key(
-        &mut self,
-        connection: ConnectionKey,
-        session: &mut RedisSession,
-        namespace: NamespaceId,
-        command: &Command,
-        arguments: Arguments<'_>,
-        out: &mut Vec<u8>,
-    ) -> Begun {
-        let key = arguments.get(usize::try_from(command.first).unwrap_or(1));
-        let token = self.token(namespace, key);
-        let is_alone = self.cx.network.topology.is_alone();
-        if command.verb == Verb::Get && session.admits(token, Access::Read, is_alone) {
-            if !self.may_read(session, out) {
-                return Begun::Later;
-            }
-            let get = get(namespace, token, key, OperationFlags::NO_CONTEXT);
-            if session.is_idle() {
-                self.redis_first_get(connection, session, get, out);
-            } else {
-                let place = session.enter(Step::Get { is_loose: false }, token, Access::Read);
-                self.redis_get(connection, session, place, get, out);
-            }
-            return Begun::Yes;
-        }
-        let plain = plain_set(command.verb, arguments, self.cx.wall.as_millis());
-        let set = plain.filter(|(options, _)| !options.if_absent).map(|(options, at)| BlindSet {
-            namespace,
-            key,
-            value: arguments.get(at),
-            expiry_ms: options.expiry_ms,
-        });
-        if let Some(set) = set
-            && !route::needs_consensus(self.cx, &set)
-            && session.admits(token, Access::Write, is_alone)
-        {
-            if !session.try_write(&self.connections.redis.memory, set.value.len()) {
-                return Begun::Later;
-            }
-            let place = session.enter(Step::Set, token, Access::Write);
-            self.redis_set(connection, session, place, token, set, out);
-            return Begun::Yes;
-        }
-        if command.writes()
-            && plain.is_none()
-            && let Err(what) = authorize_read(self.cx, session, namespace)
-        {
-            return refuse(session, out, &what.to_string());
-        }
-        let access = if command.writes() { Access::Change } else { Access::Read };
-        let size = arguments.iter().map(<[u8]>::len).sum();
-        if (returns_data(command.verb, arguments) && !self.may_read(session, out))
-            || !session.has_room_for_change(&self.connections.redis.memory, token, access, size)
-        {
+/// Begins a command on one key.
+pub(super) fn on_key<D: Disk, R: Runtime>(
+    handler: &mut RedisHandler<'_, D, R>,
+    connection: ConnectionKey,
+    session: &mut RedisSession,
+    namespace: NamespaceId,
+    command: &Command,
+    arguments: Arguments<'_>,
+    out: &mut Vec<u8>,
+) -> Begun {
+    let key = arguments.get(usize::try_from(command.first).unwrap_or(1));
+    let token = handler.token(namespace, key);
+    let is_alone = handler.cx.network.topology.is_alone();
+    if command.verb == Verb::Get && session.admits(token, Access::Read, is_alone) {
+        if !handler.may_read(session, out) {
             return Begun::Later;
         }
-        let change = set.map_or_else(
-            || {
-                let change = Change::new(namespace, key, session.client.is_resp3);
-                change.with(command.verb, arguments.to_owned())
-            },
-            Change::set,
-        );
-        session.enter_change(token, change);
-        Begun::Yes
-    }
-
-    /// Begins an authorized GET on an idle connection. No earlier reply is pending, so the command needs a slot only if
-    /// it is not answered at once.
-    #[inline]
-    fn redis_first_get(
-        &mut self,
-        connection: ConnectionKey,
-        session: &mut RedisSession,
-        get: Get<'_>,
-        out: &mut Vec<u8>,
-    ) {
-        let (place, token, deadline) = (session.next_place(), get.token, self.deadline());
-        self.cx.admission.took();
-        let mut is_answered = false;
-        let mut answer = |answer: &Answer<'_>| {
-            is_answered = true;
-            session.answered_without_slot(answer, out);
-        };
-        let target = Target::Redis(&mut answer, connection, place);
-        self.requests().route(target, deadline, &Operation::Get(get));
-        if !is_answered {
-            session.enter(Step::Get { is_loose: false }, token, Access::Read);
-            session.under_way += 1;
-            session.track(place);
+        let get = get(namespace, token, key, OperationFlags::NO_CONTEXT);
+        if session.is_idle() {
+            redis_first_get(handler, connection, session, get, out);
+        } else {
+            let place = session.enter(Step::Get { is_loose: false }, token, Access::Read);
+            redis_get(handler, connection, session, place, get, out);
         }
+        return Begun::Yes;
     }
+    let plain = plain_set(command.verb, arguments, handler.cx.wall.as_millis());
+    let set = plain.filter(|(options, _)| !options.if_absent).map(|(options, at)| BlindSet {
+        namespace,
+        key,
+        value: arguments.get(at),
+        expiry_ms: options.expiry_ms,
+    });
+    if let Some(set) = set
+        && !route::needs_consensus(handler.cx, &set)
+        && session.admits(token, Access::Write, is_alone)
+    {
+        if !session.try_write(&handler.connections.redis.memory, set.value.len()) {
+            return Begun::Later;
+        }
+        let place = session.enter(Step::Set, token, Access::Write);
+        redis_set(handler, connection, session, place, token, set, out);
+        return Begun::Yes;
+    }
+    if command.writes()
+        && plain.is_none()
+        && let Err(what) = authorize_read(handler.cx, session, namespace)
+    {
+        return refuse(session, out, &what.to_string());
+    }
+    let access = if command.writes() { Access::Change } else { Access::Read };
+    let size = arguments.iter().map(<[u8]>::len).sum();
+    if (returns_data(command.verb, arguments) && !handler.may_read(session, out))
+        || !session.has_room_for_change(&handler.connections.redis.memory, token, access, size)
+    {
+        return Begun::Later;
+    }
+    let change = set.map_or_else(
+        || {
+            let change = Change::new(namespace, key, session.client.is_resp3);
+            change.with(command.verb, arguments.to_owned())
+        },
+        Change::set,
+    );
+    session.enter_change(token, change);
+    Begun::Yes
+}
 
-    /// Begins the read of an authorized GET or MGET.
-    #[inline]
-    pub(super) fn redis_get(
-        &mut self,
-        connection: ConnectionKey,
-        session: &mut RedisSession,
-        place: RedisOperationId,
-        get: Get<'_>,
-        out: &mut Vec<u8>,
-    ) {
-        let (moment, deadline) = (ReplyContext::of(self.cx), self.deadline());
+/// Begins an authorized GET on an idle connection. No earlier reply is pending, so the command needs a slot only if
+/// it is not answered at once.
+#[inline]
+fn redis_first_get<D: Disk, R: Runtime>(
+    handler: &mut RedisHandler<'_, D, R>,
+    connection: ConnectionKey,
+    session: &mut RedisSession,
+    get: Get<'_>,
+    out: &mut Vec<u8>,
+) {
+    let (place, token, deadline) = (session.next_place(), get.token, handler.deadline());
+    handler.cx.admission.took();
+    let mut is_answered = false;
+    let mut answer = |answer: &Answer<'_>| {
+        is_answered = true;
+        session.answered_without_slot(answer, out);
+    };
+    let target = Target::Redis(&mut answer, connection, place);
+    handler.requests().route(target, deadline, &Operation::Get(get));
+    if !is_answered {
+        session.enter(Step::Get { is_loose: false }, token, Access::Read);
         session.under_way += 1;
-        self.cx.admission.took();
-        let mut answer = |answer: &Answer<'_>| session.answered(place, answer, out, moment);
-        let target = Target::Redis(&mut answer, connection, place);
-        self.requests().route(target, deadline, &Operation::Get(get));
         session.track(place);
     }
+}
 
-    /// Begins the write of an authorized SET or MSET.
-    #[inline]
-    pub(super) fn redis_set(
-        &mut self,
-        connection: ConnectionKey,
-        session: &mut RedisSession,
-        place: RedisOperationId,
-        token: Token,
-        set: BlindSet<'_>,
-        out: &mut Vec<u8>,
-    ) {
-        let (moment, deadline) = (ReplyContext::of(self.cx), self.deadline());
-        session.under_way += 1;
-        self.cx.admission.took();
-        let mut answer = |answer: &Answer<'_>| session.answered(place, answer, out, moment);
-        if set.value.len() > moment.size_max {
-            let what = "string exceeds maximum allowed size (value-size-max)";
-            return answer(&Answer::Failure(Failure::new(Status::TOO_BIG, what)));
-        }
-        route::set(&mut self.requests(), (connection, place), deadline, token, set, answer);
-        session.track(place);
+/// Begins the read of an authorized GET or MGET.
+#[inline]
+pub(super) fn redis_get<D: Disk, R: Runtime>(
+    handler: &mut RedisHandler<'_, D, R>,
+    connection: ConnectionKey,
+    session: &mut RedisSession,
+    place: RedisOperationId,
+    get: Get<'_>,
+    out: &mut Vec<u8>,
+) {
+    let (moment, deadline) = (ReplyContext::of(handler.cx), handler.deadline());
+    session.under_way += 1;
+    handler.cx.admission.took();
+    let mut answer = |answer: &Answer<'_>| session.answered(place, answer, out, moment);
+    let target = Target::Redis(&mut answer, connection, place);
+    handler.requests().route(target, deadline, &Operation::Get(get));
+    session.track(place);
+}
+
+/// Begins the write of an authorized SET or MSET.
+#[inline]
+pub(super) fn redis_set<D: Disk, R: Runtime>(
+    handler: &mut RedisHandler<'_, D, R>,
+    connection: ConnectionKey,
+    session: &mut RedisSession,
+    place: RedisOperationId,
+    token: Token,
+    set: BlindSet<'_>,
+    out: &mut Vec<u8>,
+) {
+    let (moment, deadline) = (ReplyContext::of(handler.cx), handler.deadline());
+    session.under_way += 1;
+    handler.cx.admission.took();
+    let mut answer = |answer: &Answer<'_>| session.answered(place, answer, out, moment);
+    if set.value.len() > moment.size_max {
+        let what = "string exceeds maximum allowed size (value-size-max)";
+        return answer(&Answer::Failure(Failure::new(Status::TOO_BIG, what)));
     }
+    route::set(&mut handler.requests(), (connection, place), deadline, token, set, answer);
+    session.track(place);
 }

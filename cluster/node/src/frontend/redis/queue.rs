@@ -124,6 +124,17 @@ impl Outcome {
     }
 }
 
+/// What became of a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Batch {
+    /// Its write is in flight.
+    Writing,
+    /// One change returned to its sender, and the others wait for the next batch.
+    Discarded,
+    /// It needs no write.
+    Unchanged,
+}
+
 /// The queues of a shard.
 #[derive(Debug, Default)]
 pub(crate) struct ChangeQueues {
@@ -264,7 +275,9 @@ impl Queue {
                 }
                 (Some(InFlight::Read { count, has_value }), Some(Outcome::Found(base))) => {
                     let count_max = if has_value { BATCH_MAX } else { count };
-                    if self.apply(requests, Some(base), count, count_max, finished) {
+                    if self.apply(requests, Some(base), count, count_max, finished)
+                        != Batch::Unchanged
+                    {
                         continue;
                     }
                 }
@@ -314,7 +327,9 @@ impl Queue {
             });
             if is_blind {
                 self.apply(requests, None, 1, BATCH_MAX, finished);
-            } else if base.is_none() || !self.apply(requests, base, 0, BATCH_MAX, finished) {
+            } else if base.is_none()
+                || self.apply(requests, base, 0, BATCH_MAX, finished) == Batch::Unchanged
+            {
                 self.read(requests);
             }
         }
@@ -344,9 +359,8 @@ impl Queue {
         self.in_flight = Some(InFlight::Read { count, has_value });
     }
 
-    /// Applies a batch to `base`, or to any value if that is `None`. Returns whether it has begun a write, or has
-    /// returned a change to its sender and discarded the batch. Otherwise it answers the changes among the first
-    /// `valid`, for which `base` is recent enough.
+    /// Applies a batch to `base`, or to any value if that is `None`. If the batch needs no write, answers the changes
+    /// among the first `valid`, for which `base` is recent enough.
     fn apply<D: Disk, R: Runtime>(
         &mut self,
         requests: &mut RequestHandler<'_, D, R>,
@@ -354,7 +368,7 @@ impl Queue {
         valid: usize,
         count_max: usize,
         finished: &mut Vec<Finished>,
-    ) -> bool {
+    ) -> Batch {
         let (token, namespace) = self.id;
         let condition = match &base {
             None => Condition::Always,
@@ -371,7 +385,7 @@ impl Queue {
             change.apply(&mut entry, version, moment, default_ttl_ms, reply);
             if reply.len() > FORWARDED_BYTES_MAX && matches!(origin, Origin::Forward { .. }) {
                 self.return_to_sender(count, finished);
-                return true;
+                return Batch::Discarded;
             }
             count += 1;
             reply_bytes += reply.len();
@@ -385,7 +399,7 @@ impl Queue {
         }
         if !entry.is_changed {
             self.finish(count.min(valid), None, finished);
-            return false;
+            return Batch::Unchanged;
         }
         let expiry_ms = entry.expiry_ms;
         let write = match entry.into_stored() {
@@ -399,7 +413,7 @@ impl Queue {
         let operation = write.operation(namespace, token, &self.changes[0].change.key);
         self.outcome = self.begin(requests, count, &operation);
         self.in_flight = Some(InFlight::Write { count, write });
-        true
+        Batch::Writing
     }
 
     /// Ends a change of another node without an effect, because its reply might not fit into a message. That node then

@@ -66,7 +66,8 @@ pub(crate) enum NodeError {
     ClusterKey(PathBuf),
     #[error(
         "{} belongs to node {node}, which was removed from its cluster and cannot rejoin; start with an empty \
-         --data-dir, and set `join` to an invitation or to the client address of a node, to join as a new node",
+         --data-dir, and set `join` to an invitation or to the client address of a node, to join as a new node. \
+         To read the keys in this directory first, start it with --standalone",
         dir.display()
     )]
     Removed { dir: PathBuf, node: NodeId },

@@ -6,6 +6,7 @@
 //!                       linearizable.rs   keys of linearizable namespaces: one register each
 //!                       truncation.rs     holds requests while the nodes switch to a namespace's new ID
 //!                       feed.rs           change feeds: the records above a reader's cursor
+//!                       live_nodes.rs     confirms which nodes are up, for a listing of Redis keys
 //! node message       -> messages.rs       dispatch to a service
 //!                       replica.rs        check, merge or read   -> reply to the node
 //!                       hints.rs          records kept for absent replicas, within a quota
@@ -40,6 +41,7 @@ pub(crate) mod fence;
 pub(crate) mod hints;
 mod ids;
 pub(crate) mod linearizable;
+pub(crate) mod live_nodes;
 pub(crate) mod membership;
 pub(crate) mod messages;
 pub(crate) mod rebalance;

@@ -316,6 +316,37 @@ fn cluster_listing_is_complete_or_refused_after_the_slot_map_changes() {
     assert!(!clients[0].line("DBSIZE").starts_with(OUTDATED_MAP));
 }
 
+/// redis-py keeps the replies that it has, and after a failure repeats a listing only on the other nodes of the new map.
+/// A reply for a third of the slots then became a listing that lacked the paused node's third.
+#[test]
+fn cluster_listing_is_not_divided_with_a_node_that_has_just_paused() {
+    let dir = scratch();
+    let ([_first, _second, third], redis, cluster) = three(&dir);
+    let connect = |node: usize| Client::new(cluster[node].parse().unwrap());
+    let mut writer = Client::new(redis[0].parse().unwrap());
+    wait_for_all_partitions(&mut writer);
+    for key in 0..200 {
+        eventually("the key is written", PATIENCE, || {
+            writer.line(&format!("SET key:{key} v")) == "+OK"
+        });
+    }
+    wait_until_dispensable(&third, &mut writer);
+    wait_for_slot_map(&cluster, 3);
+    let mut clients = [0, 1, 2].map(connect);
+    assert_eq!(clients.iter_mut().map(count_keys).sum::<usize>(), 200);
+
+    third.signal(libc::SIGSTOP);
+    let counts = std::thread::scope(|scope| {
+        let [first, second, _] = clients.each_mut();
+        [first, second].map(|it| scope.spawn(|| count_keys(it))).map(|it| it.join().unwrap())
+    });
+    assert_eq!(counts.iter().sum::<usize>(), 200, "{counts:?}");
+
+    third.signal(libc::SIGCONT);
+    wait_for_slot_map(&cluster, 3);
+    assert_eq!(clients.iter_mut().map(count_keys).sum::<usize>(), 200);
+}
+
 /// What a client was told of its changes.
 #[derive(Default)]
 struct ChangeCounts {

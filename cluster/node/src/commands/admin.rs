@@ -16,8 +16,8 @@ use crate::commands::{
     PermissionChange, QuotaChange, UserChange, UserSet, read,
 };
 use crate::metadata::member_commands::{
-    ACCEPT_LOSS, ADOPT, GET_LOCATION, JOIN, Join, PEERS, PLANNED, Planned, READDRESS, REBALANCE,
-    RECOVER, REJOIN, Readdress, STOP_BEFORE, STOPPING, STORED_BYTES,
+    ACCEPT_LOSS, ADOPT, GET_LOCATION, JOIN, Join, LIVE_NODES, PEERS, PLANNED, Planned, READDRESS,
+    REBALANCE, RECOVER, REJOIN, Readdress, STOP_BEFORE, STOPPING, STORED_BYTES,
 };
 
 /// An admin command with its arguments.
@@ -89,6 +89,8 @@ pub enum PeerCommand {
     StopBefore(u64),
     /// `members.loss.accept`: lets this node's replicas become complete although a majority was lost.
     AcceptLoss,
+    /// `members.live`: returns a checksum of the nodes that the receiving shard considers up.
+    LiveNodes,
 }
 
 /// Why a command could not be parsed.
@@ -176,6 +178,7 @@ impl AdminCommand {
             STORED_BYTES => PeerCommand::StoredBytes,
             STOP_BEFORE => PeerCommand::StopBefore(read(arguments)?),
             ACCEPT_LOSS => PeerCommand::AcceptLoss,
+            LIVE_NODES => PeerCommand::LiveNodes,
             _ => return AdminCommand::parse(name, arguments),
         }))
     }
@@ -212,6 +215,7 @@ impl AdminCommand {
             AdminCommand::Peer(PeerCommand::StoredBytes) => STORED_BYTES,
             AdminCommand::Peer(PeerCommand::StopBefore(_)) => STOP_BEFORE,
             AdminCommand::Peer(PeerCommand::AcceptLoss) => ACCEPT_LOSS,
+            AdminCommand::Peer(PeerCommand::LiveNodes) => LIVE_NODES,
         }
     }
 
@@ -226,7 +230,10 @@ impl AdminCommand {
             | AdminCommand::Rebalance
             | AdminCommand::UserExport
             | AdminCommand::Peer(
-                PeerCommand::Stopping | PeerCommand::Location | PeerCommand::StoredBytes,
+                PeerCommand::Stopping
+                | PeerCommand::Location
+                | PeerCommand::StoredBytes
+                | PeerCommand::LiveNodes,
             ) => json!({}),
             AdminCommand::NsQuota(change) => json!(change),
             AdminCommand::NsCreateItems(creation) => json!(creation),
@@ -262,7 +269,9 @@ impl AdminCommand {
             AdminCommand::BackupJournal(request) => request.step == JournalStep::Snapshot,
             AdminCommand::Stats
             | AdminCommand::UserExport
-            | AdminCommand::Peer(PeerCommand::Location | PeerCommand::StoredBytes) => false,
+            | AdminCommand::Peer(
+                PeerCommand::Location | PeerCommand::StoredBytes | PeerCommand::LiveNodes,
+            ) => false,
             AdminCommand::NsTruncate(_)
             | AdminCommand::NsQuota(_)
             | AdminCommand::NsCreateItems(_)
@@ -335,6 +344,7 @@ mod tests {
             PeerCommand::StoredBytes,
             PeerCommand::StopBefore(7),
             PeerCommand::AcceptLoss,
+            PeerCommand::LiveNodes,
         ] {
             let command = AdminCommand::Peer(command);
             let (name, arguments) = (command.name(), command.arguments());

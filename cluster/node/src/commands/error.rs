@@ -52,6 +52,11 @@ pub(crate) enum AdminError {
     CannotFinalize(String),
     #[error("{0}")]
     InvalidRingQuery(String),
+    #[error(
+        "cannot list keys: node {0} did not confirm the slot map; reload it with CLUSTER SLOTS, and repeat the command \
+         on all nodes"
+    )]
+    LiveNodesUnconfirmed(NodeId),
 
     // Changes of the metadata.
     /// The message names the node whose disk is too small for the change.
@@ -116,6 +121,7 @@ impl AdminError {
             AdminError::MetadataUnreachable { .. }
             | AdminError::MetadataTimeout { .. }
             | AdminError::Outage(_)
+            | AdminError::LiveNodesUnconfirmed(_)
             | AdminError::TruncationUnsafe { .. } => Status::UNAVAILABLE,
             AdminError::ChangeUnconfirmed { .. }
             | AdminError::ChangeNotStored(_)

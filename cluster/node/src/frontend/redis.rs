@@ -493,6 +493,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         };
         let mut is_absent = false;
         let begun = match &mut step {
+            Step::Walk(walk) if let Some(nodes) = walk.due_confirmation() => {
+                nodes.confirm(self.cx, &mut self.replication.forwards, origin, deadline);
+                Ok(())
+            }
             Step::Walk(walk) => {
                 let scan = walk.scan();
                 admit(self.cx, Port::Redis, user, Action::Scan(scan.namespace))
@@ -555,7 +559,11 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             },
             Step::Done | Step::Get { .. } | Step::Set => unreachable!("it has no next step"),
         };
-        if begun.is_ok() && !is_absent && matches!(step, Step::Walk(_) | Step::Watch { .. }) {
+        let has_read = match &step {
+            Step::Walk(walk) => walk.due_confirmation().is_none(),
+            step => matches!(step, Step::Watch { .. }) && !is_absent,
+        };
+        if begun.is_ok() && has_read {
             session.quota.charge(|| Demand { requests: 1, ..Demand::default() });
         }
         *session.step(place).expect("an unanswered operation keeps its slot") = step;

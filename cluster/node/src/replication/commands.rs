@@ -45,6 +45,7 @@ use crate::metadata::member_commands::MemberArgs;
 use crate::metadata::namespaces::{DEFAULT_NAME, Refusal};
 use crate::replication::consensus::Registers;
 use crate::replication::coordinator::forward::Forwards;
+use crate::replication::live_nodes::LiveNodes;
 use crate::replication::membership::Gossip;
 use crate::replication::rebalance::absent::Absent;
 use crate::replication::rebalance::moves::{Moves, shard_counts};
@@ -263,6 +264,10 @@ impl Commands<'_> {
             Ok(AdminCommand::Peer(PeerCommand::StoredBytes)) => {
                 let report = to_json(&stored_bytes::report(cx));
                 reply(cx, origin, report);
+            }
+            Ok(AdminCommand::Peer(PeerCommand::LiveNodes)) => {
+                let checksum = to_json(&LiveNodes::of(cx, self.health).checksum());
+                reply(cx, origin, checksum);
             }
             Ok(AdminCommand::Peer(PeerCommand::PlannedStop(planned))) => {
                 self.absent.note_planned(cx, planned);

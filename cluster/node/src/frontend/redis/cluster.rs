@@ -4,7 +4,8 @@
 //! command, so no node replies `MOVED`, and a client can keep an outdated map without noticing. That matters only for
 //! a listing (SCAN, KEYS, DBSIZE), which clients send to all nodes of their map. A node therefore refuses the first
 //! listing of a connection after the map has changed, with an error that makes clients reload the map.
-//! `map_readers.rs` covers connections that were opened after the change.
+//! `map_readers.rs` covers connections that were opened after the change. A client may also keep the replies that it
+//! received before the error, so a node replies to a listing only after all nodes of the map have confirmed the map.
 //!
 //! Invariant: the shares of one map contain each key exactly once.
 
@@ -12,7 +13,6 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::Range;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::PeerStatus;
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 use annulus_net::address;
@@ -23,6 +23,7 @@ use annulus_net::wire::hello::Node;
 use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::session::RedisSession;
+use crate::replication::live_nodes::LiveNodes;
 
 const SLOTS: usize = 16_384;
 
@@ -61,17 +62,19 @@ pub(crate) fn map_version<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>)
     MapVersion { nodes: hasher.finish(), availability_changes }
 }
 
+pub(super) fn live_nodes<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> LiveNodes {
+    LiveNodes::of(handler.cx, handler.replication.operations.health())
+}
+
 /// The nodes that are up.
 pub(super) fn members<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> Vec<Member> {
-    let (welcome, health) =
-        (&handler.cx.server_info.welcome, handler.replication.operations.health());
+    let (welcome, live) = (&handler.cx.server_info.welcome, live_nodes(handler));
     let distance = handler.connections.redis.port_distance;
     let member = |node: &Node| {
         let (host, port) = address::split(&node.address)?;
         let port = i32::from(port.unwrap_or(address::CLIENT_PORT)) + distance;
         let is_own = node.id == welcome.node;
-        let is_up = is_own || health.peer_status(NodeId(node.id.0)) != PeerStatus::Down;
-        let port = u16::try_from(port).ok().filter(|_| is_up)?;
+        let port = u16::try_from(port).ok().filter(|_| live.contains(NodeId(node.id.0)))?;
         Some(Member { id: node.id.0, host: host.to_owned(), port, is_own })
     };
     let mut members: Vec<Member> = welcome.nodes.iter().filter_map(member).collect();

@@ -22,6 +22,7 @@ use annulus_net::wire::response::PageRef;
 use annulus_net::wire::scan::{KEYS_ONLY, Scan};
 
 use crate::frontend::redis::cluster::Share;
+use crate::replication::live_nodes::LiveNodes;
 
 /// Bits of a token within its namespace's placement group.
 const TOKEN_MASK: u64 = (1 << 61) - 1;
@@ -50,6 +51,17 @@ pub(crate) enum Kind {
     Other,
 }
 
+/// Whether other nodes must confirm the slot map before the reply.
+#[derive(Debug, Default)]
+enum Confirmation {
+    #[default]
+    NotRequired,
+    /// It follows the last page.
+    Later(LiveNodes),
+    /// All pages have been read, and the reply will contain this cursor.
+    Due { nodes: LiveNodes, cursor: Option<u64> },
+}
+
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Walk {
@@ -69,6 +81,7 @@ pub(crate) struct Walk {
     total: usize,
     /// Only the keys in these slots.
     share: Option<Share>,
+    confirmation: Confirmation,
     /// RANDOMKEY has begun again at the first key.
     is_again: bool,
 }
@@ -104,6 +117,7 @@ impl Walk {
             names_size: 0,
             total: 0,
             share: None,
+            confirmation: Confirmation::NotRequired,
             is_again: false,
         }
     }
@@ -126,6 +140,19 @@ impl Walk {
     pub(super) fn restrict(&mut self, share: Share) {
         self.share = Some(share).filter(|share| share.count > 1);
         self.first_cursor = cursor_of(self.range.first, self.share);
+    }
+
+    /// Withholds the reply until these nodes, among which the slots were divided, have confirmed the division.
+    pub(super) fn require_confirmation(&mut self, nodes: LiveNodes) {
+        self.confirmation = Confirmation::Later(nodes);
+    }
+
+    /// The nodes whose confirmation is the next step. `None` if the next step is [`Self::scan`].
+    pub(super) fn due_confirmation(&self) -> Option<&LiveNodes> {
+        match &self.confirmation {
+            Confirmation::Due { nodes, .. } => Some(nodes),
+            Confirmation::NotRequired | Confirmation::Later(_) => None,
+        }
     }
 
     pub(crate) fn choose(&mut self, pattern: Option<&[u8]>, count: u32, kind: Option<Kind>) {
@@ -166,8 +193,11 @@ impl Walk {
         }
     }
 
-    /// Takes a page. Returns whether the walk is complete, with its reply.
+    /// Takes a page or the confirmation. Returns whether the walk is complete, with its reply.
     pub(super) fn take(&mut self, body: &[u8], reply: &mut Reply<'_>) -> bool {
+        if let Confirmation::Due { cursor, .. } = self.confirmation {
+            return self.finish(cursor, reply);
+        }
         let Ok(page) = PageRef::decode(body, self.namespace) else {
             reply.error("ERR a page of keys could not be read");
             return true;
@@ -199,6 +229,10 @@ impl Walk {
     }
 
     fn finish(&mut self, cursor: Option<u64>, reply: &mut Reply<'_>) -> bool {
+        if let Confirmation::Later(nodes) = std::mem::take(&mut self.confirmation) {
+            self.confirmation = Confirmation::Due { nodes, cursor };
+            return false;
+        }
         match self.verb {
             Verb::Dbsize => reply.count(self.total),
             Verb::Randomkey => {

@@ -146,6 +146,18 @@ impl Limits {
         other_host.into_iter().chain(distorted).chain(fallback).collect()
     }
 
+    /// Why the echo is no limit for a run with this number of connections.
+    pub(crate) fn connections_warning(&self, connections: usize, kind: Loop) -> Option<Warning> {
+        (kind == Loop::Closed && connections != self.connections).then(|| Warning {
+            code: "limits_connections",
+            message: format!(
+                "the multiples of the echo do not apply, because it was measured on {} connections; measure the \
+                 limits with --conns {connections}",
+                self.connections
+            ),
+        })
+    }
+
     /// A cost per echo at any depth. Part of a cost is shared by a batch, so costs are linear in 1/depth.
     fn echo_cost(&self, depth: usize, cost: fn(&Limit) -> f64) -> f64 {
         let [first, second, third] = &self.echo;

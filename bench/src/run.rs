@@ -654,6 +654,8 @@ impl Session<'_> {
         warnings.extend(self.trace_warning(summary.seconds));
         warnings.extend(self.limits.iter().flat_map(|limits| limits.warnings(&page::host())));
         let kind = if self.loads[0].rate.is_some() { Loop::Open } else { Loop::Closed };
+        warnings
+            .extend(self.limits.as_ref().and_then(|it| it.connections_warning(args.conns, kind)));
         let limits = self.limits.as_ref().map(|limits| limits.multiples(&summary, kind));
         let backend = self.backend.clone();
         Ok(Measurement {

@@ -2,6 +2,7 @@
 //!
 //! Invariant: the flags are checked before any server is contacted.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -339,6 +340,10 @@ pub(super) fn check(command: &RunCommand) -> Result<(), Failed> {
             "--preload reads the trace twice, so --trace must be a regular file".to_owned(),
         ),
         (
+            !overwrites_input(command),
+            "--html and --hdr must not name the file of --trace or --limits".to_owned(),
+        ),
+        (
             !args.verify || args.keys >= 4 * outstanding,
             format!("--verify requires at least {} keys here: four per outstanding request", {
                 4 * outstanding
@@ -353,6 +358,17 @@ pub(super) fn check(command: &RunCommand) -> Result<(), Failed> {
         Some((_, rule)) => Err(usage_error(rule)),
         None => Ok(()),
     }
+}
+
+/// Whether a report would replace a file that the run reads, under any of its names.
+fn overwrites_input(command: &RunCommand) -> bool {
+    let identity = |path: &Option<PathBuf>| {
+        let metadata = path.as_ref()?.metadata().ok().filter(|it| it.is_file())?;
+        Some((metadata.dev(), metadata.ino()))
+    };
+    let inputs = [&command.trace, &command.limits].map(identity);
+    let outputs = [&command.base.html, &command.base.hdr].map(identity);
+    outputs.iter().any(|output| output.is_some() && inputs.contains(output))
 }
 
 /// Warnings about valid flags that have no effect, or that leave nothing to measure.

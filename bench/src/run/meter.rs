@@ -16,6 +16,9 @@ const METRICS_AGE_MAX: Duration = Duration::from_millis(100);
 /// Work outside the run causes a warning if it exceeds this fraction of the run's own writes.
 const OTHER_WRITES_FRACTION_MAX: f64 = 0.25;
 
+/// The metrics cover a slightly longer time than the counter of the process, so they can exceed it by this much.
+const CPU_TOLERANCE_US: f64 = 100_000.0;
+
 /// The code of the warnings about the disk writes.
 pub(crate) const DISK_WRITES: &str = "disk_writes";
 
@@ -98,8 +101,12 @@ impl Meter {
     ) -> (Server, Vec<Warning>) {
         let per = |used: Option<f64>, count: u64| Some(used? / count as f64).filter(|_| count > 0);
         let (node_before, node_after) = (before.node(), after.node());
-        let cpu_us = increase(before.process.cpu_us, after.process.cpu_us)
-            .or(increase(node_before.cpu_us, node_after.cpu_us));
+        let process_cpu_us = increase(before.process.cpu_us, after.process.cpu_us);
+        let node_cpu_us = increase(node_before.cpu_us, node_after.cpu_us);
+        let is_other_process = process_cpu_us.is_some_and(|used| {
+            node_cpu_us.map_or(used == 0.0, |node| 2.0 * (used + CPU_TOLERANCE_US) < node)
+        });
+        let cpu_us = process_cpu_us.filter(|_| !is_other_process).or(node_cpu_us);
         let blocks = increase(node_before.blocks_read, node_after.blocks_read);
         let (written, caveat) = self.written_bytes(before, after, report.user_bytes() as f64);
         let server = Server {
@@ -116,6 +123,13 @@ impl Meter {
         }
         if let (Some(pid), None) = (self.pid, before.process.cpu_us.and(after.process.cpu_us)) {
             warn("server_source", format!("cannot find the process of --server-pid {pid}"));
+        }
+        if let Some(pid) = self.pid.filter(|_| is_other_process) {
+            let message = format!(
+                "the CPU time of --server-pid {pid} is ignored, because it is too low for this run; check that it \
+                 is the server's process, or run for longer"
+            );
+            warn("server_source", message);
         }
         if let Some(nodes @ 2..) = self.nodes {
             let message = format!(
@@ -195,6 +209,7 @@ fn increase(before: Option<f64>, after: Option<f64>) -> Option<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::report::Kind;
 
     /// A reading with the process's written bytes, and the node's bytes of users, log, flushes and memtables.
     fn reading(process_bytes: f64, node: Option<[u32; 4]>) -> Reading {
@@ -216,7 +231,34 @@ mod tests {
         report.wrote(100);
         let (server, warnings) =
             Meter { pid: Some(1), admin: None, nodes }.figures(before, after, &report);
-        (server.disk_write_bytes_per_user_byte, warnings.into_iter().map(|it| it.message).collect())
+        let warnings = warnings.into_iter().filter(|it| it.code != "server_source");
+        (server.disk_write_bytes_per_user_byte, warnings.map(|it| it.message).collect())
+    }
+
+    #[test]
+    fn cpu_time_of_a_process_that_is_not_the_server_is_ignored() {
+        let at = |cpu_us: f64, node_seconds: Option<u32>| Reading {
+            process: Usage { cpu_us: Some(cpu_us), ..Usage::default() },
+            metrics: node_seconds
+                .map(|it| format!("annulus_process_cpu_seconds_total {it}\n"))
+                .unwrap_or_default(),
+            error: None,
+            time: now(),
+        };
+        let mut report = Report::default();
+        report.done(Kind::Read, Duration::from_millis(1), now(), true);
+        for (process_us, node_seconds, expected_us, is_ignored) in [
+            (990_000.0, Some(1), Some(990_000.0), false),
+            (10_000.0, Some(1), Some(1e6), true),
+            (10_000.0, None, Some(10_000.0), false),
+            (0.0, None, None, true),
+        ] {
+            let (before, after) = (at(0.0, node_seconds.map(|_| 0)), at(process_us, node_seconds));
+            let meter = Meter { pid: Some(1), admin: None, nodes: None };
+            let (server, warnings) = meter.figures(&before, &after, &report);
+            assert_eq!(server.cpu_us_per_op, expected_us);
+            assert_eq!(warnings.iter().any(|it| it.code == "server_source"), is_ignored);
+        }
     }
 
     #[test]

@@ -96,6 +96,32 @@ fn invalid_flags_are_refused_with_the_rule() {
 }
 
 #[test]
+fn report_never_replaces_an_input_file() {
+    let (input, other) = (trace_file("get,a\n"), trace_file(""));
+    let links = tempfile::tempdir().unwrap();
+    let link = links.path().join("link");
+    std::os::unix::fs::symlink(input.path(), &link).unwrap();
+    for (reads, writes) in [("trace", "html"), ("trace", "hdr"), ("limits", "html")] {
+        let checked = |output: &Path| {
+            let (input, output) = (input.path().display(), output.display());
+            check(&command(&format!("--{reads} {input} --{writes} {output}")))
+        };
+        for output in [input.path(), &link] {
+            assert!(checked(output).unwrap_err().message.contains("must not name"));
+        }
+        assert!(checked(other.path()).is_ok());
+    }
+}
+
+#[test]
+fn limits_of_another_number_of_connections_cause_a_warning() {
+    let limits = crate::limits::example();
+    assert!(limits.connections_warning(1, Loop::Closed).unwrap().message.contains("--conns 1"));
+    assert!(limits.connections_warning(50, Loop::Closed).is_none());
+    assert!(limits.connections_warning(1, Loop::Open).is_none());
+}
+
+#[test]
 fn exit_code_reflects_the_outcome() {
     let summary = |change: fn(&mut Summary)| {
         let mut summary = Report::default().summary("", "");

@@ -146,7 +146,7 @@ impl Limits {
         other_host.into_iter().chain(distorted).chain(fallback).collect()
     }
 
-    /// Why the echo is no limit for a run with this number of connections.
+    /// Warns if a closed loop uses another number of connections than the measured echo.
     pub(crate) fn connections_warning(&self, connections: usize, kind: Loop) -> Option<Warning> {
         (kind == Loop::Closed && connections != self.connections).then(|| Warning {
             code: "limits_connections",

@@ -229,10 +229,12 @@ mod tests {
     fn figure(nodes: Option<usize>, before: &Reading, after: &Reading) -> (Option<f64>, String) {
         let mut report = Report::default();
         report.wrote(100);
+        // A server uses some CPU time during any run.
+        let process = Usage { cpu_us: Some(1_000.0), ..after.process };
+        let after = &Reading { process, metrics: after.metrics.clone(), error: None, time: now() };
         let (server, warnings) =
             Meter { pid: Some(1), admin: None, nodes }.figures(before, after, &report);
-        let warnings = warnings.into_iter().filter(|it| it.code != "server_source");
-        (server.disk_write_bytes_per_user_byte, warnings.map(|it| it.message).collect())
+        (server.disk_write_bytes_per_user_byte, warnings.into_iter().map(|it| it.message).collect())
     }
 
     #[test]

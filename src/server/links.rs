@@ -15,6 +15,7 @@
 mod delay;
 mod incoming;
 mod link;
+mod redial;
 mod slots;
 mod sockets;
 mod source;
@@ -23,7 +24,7 @@ mod source;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
@@ -31,7 +32,7 @@ use annulus_cluster::rebalance::MEMBERS_MAX;
 use annulus_engine::model::rng::Rng;
 use annulus_engine::model::{Instant, OriginId};
 use annulus_net::driver::{ClosedBy, ConnId, Connections};
-use annulus_net::peer_connection::{LocalPeerInfo, PeerMember, PeerTarget};
+use annulus_net::peer_connection::{LocalPeerInfo, PeerTarget};
 use annulus_net::wire::boots::{BOOTS_MAX, Boot, BootInfo, BootList};
 use annulus_net::wire::peer::PeerRefusal;
 
@@ -245,38 +246,6 @@ impl LinkSet {
         set
     }
 
-    /// Applies a change of the members. Links to new ones are dialled; those to removed ones are not dialled
-    /// again.
-    pub(crate) fn set_peers(&mut self, members: &[PeerMember], peers: &[PeerAddress]) {
-        self.peer_info.set_members(members);
-        for PeerAddress { node, address } in peers {
-            if let Some(known) = self.peer(*node) {
-                if address.is_some() && self.peers[known].address != *address {
-                    self.peers[known].address = *address;
-                    self.peers[known].source.prefer(false);
-                    self.dial_soon(known);
-                }
-                continue;
-            }
-            self.peers.push(Peer {
-                node: *node,
-                address: *address,
-                source: Source::default(),
-                shard_count: None,
-                boot_epoch: 0,
-                up: 0,
-                is_removed: false,
-                by_tls: self.options.by_tls,
-                last_logged: None,
-            });
-            let own = self.peer_info.shard;
-            self.add(self.peers.len() - 1, own, Lane::Foreground);
-        }
-        for peer in &mut self.peers {
-            peer.is_removed = !peers.iter().any(|it| it.node == peer.node);
-        }
-    }
-
     /// Dials no node until [`LinkSet::release`].
     pub(crate) fn hold(&mut self) {
         self.is_held = true;
@@ -366,53 +335,6 @@ impl LinkSet {
         let Some(&mut index) = self.slots.get_mut(id) else { return };
         self.links[index].state = State::Greeting(id);
         self.set_dirty(index);
-    }
-
-    /// A node has dialled: it is up, and waits for replies, which are sent over the links to it. So those
-    /// that sleep are dialled at once. Early only once per boot epoch, until they have been up for a while:
-    /// two nodes whose links always break would wake each other for ever.
-    pub(crate) fn arrived(&mut self, node: NodeId, boot_epoch: u64) {
-        let Some(peer) = self.peer(node) else { return };
-        let is_new = boot_epoch > self.peers[peer].boot_epoch;
-        self.peers[peer].boot_epoch = boot_epoch.max(self.peers[peer].boot_epoch);
-        if self.is_held {
-            return;
-        }
-        for index in 0..self.links.len() {
-            let link = &mut self.links[index];
-            if link.peer != peer {
-                continue;
-            }
-            link.hastened &= !is_new;
-            if matches!(link.state, State::Asleep(_)) && !link.hastened {
-                link.hastened = true;
-                self.begin(index);
-            }
-        }
-    }
-
-    /// A node has dialled from this address. If it has moved there, attempts to reach the old address end.
-    pub(crate) fn note_source(
-        &mut self,
-        node: NodeId,
-        from: IpAddr,
-        connections: &mut Connections,
-    ) {
-        let Some(peer) = self.peer(node) else { return };
-        let known = self.peers[peer].address;
-        if !self.peers[peer].source.note(from, known) {
-            return;
-        }
-        for index in 0..self.links.len() {
-            if let (State::Dialling(id), true) =
-                (self.links[index].state, self.links[index].peer == peer)
-            {
-                connections.abort(id);
-                self.end(index, Ended::Outdated);
-            }
-        }
-        self.peers[peer].source.prefer(true);
-        self.dial_soon(peer);
     }
 
     /// Handles bytes that arrived on a link: the welcome, or a goodbye.
@@ -517,16 +439,6 @@ impl LinkSet {
 
     fn peer(&self, node: NodeId) -> Option<usize> {
         self.peers.iter().position(|peer| peer.node == node)
-    }
-
-    /// Dials the node's sleeping links in the next loop iteration.
-    fn dial_soon(&mut self, peer: usize) {
-        for index in 0..self.links.len() {
-            if self.links[index].peer == peer && matches!(self.links[index].state, State::Asleep(_))
-            {
-                self.wait(index, self.now);
-            }
-        }
     }
 
     /// Lets the node's sleeping links accept messages, and dials them.

@@ -16,11 +16,20 @@ use crate::server::links::{LinkSet, Peer, PeerAddress};
 impl LinkSet {
     /// Applies a change of the members. Links to new ones are dialled; those to removed ones are not dialled
     /// again.
-    pub(crate) fn set_peers(&mut self, members: &[PeerMember], peers: &[PeerAddress]) {
+    pub(crate) fn set_peers(
+        &mut self,
+        members: &[PeerMember],
+        peers: &[PeerAddress],
+        connections: &mut Connections,
+    ) {
         self.peer_info.set_members(members);
         for PeerAddress { node, address } in peers {
             if let Some(known) = self.peer(*node) {
                 if address.is_some() && self.peers[known].address != *address {
+                    let peer = &self.peers[known];
+                    if peer.source.target(peer.address) != *address {
+                        self.abort_attempts(known, connections);
+                    }
                     self.peers[known].address = *address;
                     self.peers[known].source.prefer(false);
                     self.dial_soon(known);
@@ -81,16 +90,22 @@ impl LinkSet {
         if !self.peers[peer].source.note(from, known) {
             return;
         }
+        self.abort_attempts(peer, connections);
+        self.peers[peer].source.prefer(true);
+        self.dial_soon(peer);
+    }
+
+    /// Ends the attempts to reach a node at an address that it has left. They would last until their timeout.
+    fn abort_attempts(&mut self, peer: usize, connections: &mut Connections) {
         for index in 0..self.links.len() {
-            if let (State::Dialling(id), true) =
-                (self.links[index].state, self.links[index].peer == peer)
+            let link = &self.links[index];
+            if let (State::Dialling(id) | State::Greeting(id), true) =
+                (link.state, link.peer == peer)
             {
                 connections.abort(id);
                 self.end(index, Ended::Outdated);
             }
         }
-        self.peers[peer].source.prefer(true);
-        self.dial_soon(peer);
     }
 
     /// Dials the node's sleeping links in the next loop iteration.

@@ -45,6 +45,8 @@ enum Order {
         to: NodeId,
         size: usize,
     },
+    /// Changes the address of the only other node.
+    Move(PeerAddress),
     Stats,
     /// Stops at once, and notifies no other node.
     Die,
@@ -250,6 +252,10 @@ impl SideLoop {
                 Order::Try { to, size } => {
                     let _ = send(&mut peers.links, to, 0, Lane::Foreground, 0, size);
                 }
+                Order::Move(address) => {
+                    let member = PeerMember { node: OriginId(address.node.0), life: 0 };
+                    peers.links.set_peers(&[member], &[address], connections);
+                }
                 Order::Stats => {
                     let stats = (peers.links.stats(), peers.incoming.stats());
                     let _ = sender.send(SideReport::Stats(Box::new(stats)));
@@ -419,6 +425,21 @@ fn inbound_dial_triggers_an_immediate_outbound_dial() {
         one.expect_change(LinkChange::Down(NodeId(2)));
     }
     one.die();
+}
+
+#[test]
+fn attempt_at_an_old_address_ends_when_the_address_changes() {
+    let old = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut patient = peer_info(1, 0, 1, 1);
+    patient.options.handshake_timeout_ms = 3_600_000;
+    let one = Side::start(patient, None, vec![address_of(2, old.local_addr().unwrap())]);
+    let _silent = old.accept().unwrap();
+    let (two_listener, two_address) = listener();
+    let two = Side::start(peer_info(2, 0, 1, 1), Some(two_listener), Vec::new());
+    one.order(Order::Move(address_of(2, two_address)));
+    one.expect_change(LinkChange::Up(NodeId(2), 1));
+    one.die();
+    two.die();
 }
 
 #[test]

@@ -376,7 +376,8 @@ impl Served {
         let members = peer_members(&self.node, identity.node);
         let next_node = self.schema.map().map_or(0, |map| map.next_id);
         self.peers.incoming.set_members(&members, next_node);
-        self.peers.links.set_peers(&members, &peers_of(&self.node, identity));
+        let addresses = peers_of(&self.node, identity);
+        self.peers.links.set_peers(&members, &addresses, self.sockets.connections());
         hold_back(&mut self.peers.links, &self.node, identity);
     }
 

@@ -327,6 +327,7 @@ fn serve_until_stopped(
     };
     let (records, bytes) = replayed;
     tracing::info!(records, bytes, "replayed the commit log");
+    node.monitor().note_serving();
     node.set_state(State::Serving);
     if let Err(error) = allocator::watch(&node) {
         tracing::warn!(%error, "cannot start the thread that returns free memory to the system");

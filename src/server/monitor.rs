@@ -6,11 +6,12 @@
 //! Invariant: reading never waits for a shard, another node or the disk, so a stall cannot hide itself.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::time::{Duration, Instant};
 
 use annulus_cluster::Topology;
 use annulus_node::health::{
-    Assessment, Fault, Faults, HealthState, NodeCondition, Traffic, assess,
+    Assessment, Fault, Faults, HealthState, NodeCondition, Reach, Traffic, assess,
 };
 use annulus_node::metadata::member_commands::Planned;
 use annulus_node::metadata::namespaces::Schema;
@@ -19,6 +20,9 @@ use annulus_node::units::off_by;
 use crate::admin::HealthReport;
 use crate::server::conflict;
 use crate::server::node::{FULL, Node, State};
+
+/// How long a node that has started waits for its connections to all members before it reports that it is ready.
+const CONNECTING_MAX: Duration = Duration::from_secs(10);
 
 /// See the module.
 #[derive(Default)]
@@ -32,6 +36,9 @@ pub(crate) struct Monitor {
     own_traffic: AtomicU64,
     peer_traffic: AtomicU64,
     planned_stops: RwLock<Vec<Planned>>,
+    serving_since: OnceLock<Instant>,
+    /// Whether all members were reachable at some time since the start.
+    has_reached_all: AtomicBool,
 }
 
 /// What the disk probe and the main thread have found out about the disk.
@@ -68,6 +75,21 @@ impl Monitor {
                 let can_serve = self.assess(node).is_none_or(|(_, it)| it.can_serve);
                 when(!can_serve, "no quorum: this node reaches too few working replicas")
             })
+            .or_else(|| when(self.is_connecting(), "connecting to the other nodes"))
+    }
+
+    /// Records that the node has begun to serve.
+    #[expect(clippy::disallowed_methods, reason = "no shard's thread")]
+    pub(super) fn note_serving(&self) {
+        self.serving_since.get_or_init(Instant::now);
+    }
+
+    /// A quorum is not enough after a start: a rolling restart stops the next node when this one is ready, and that
+    /// node may be the only one that this one has reached so far.
+    fn is_connecting(&self) -> bool {
+        !self.has_reached_all.load(Ordering::Relaxed)
+            && cloned(&self.view).is_some()
+            && self.serving_since.get().is_some_and(|since| since.elapsed() < CONNECTING_MAX)
     }
 
     /// The faults of the whole node.
@@ -122,6 +144,9 @@ impl Monitor {
         peer_traffic: Traffic,
     ) {
         self.peer_traffic.store(peer_traffic.encode(), Ordering::Relaxed);
+        if nodes.iter().all(|it| it.reach != Reach::Unreachable) {
+            self.has_reached_all.store(true, Ordering::Relaxed);
+        }
         let mut view = write(&self.view);
         let known = view.take().filter(|it| {
             Arc::ptr_eq(&it.schema, schema) && it.topology.generation() == topology.generation()

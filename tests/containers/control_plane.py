@@ -146,6 +146,11 @@ class Pod:
             assert any(self.passes("livenessProbe") for _ in attempts), f"{self.container.name} is not live"
         return self.has_started and self.passes("readinessProbe")
 
+    def readiness(self) -> str:
+        """What the readiness check prints."""
+        done = self.container.execute("annulus", "probe", "ready")
+        return done.stdout + done.stderr
+
     def wait_for_log(self, text):
         log = self.container.log
         wait_for(f"`{text}` in {log.name}", lambda: text.encode() in log.read_bytes()[self.log_start :])

@@ -50,6 +50,13 @@ def check(host):
         wait_for("the pod to be ready", pods[ordinal].is_ready)
     assert members(3) == {1, 2, 3}
 
+    host.step("a restarted pod reaches only one of the others")
+    delete(1)
+    pods[1] = Pod(plane, 1, unreachable=[pods[2].container.address])
+    wait_for("the reason", lambda: "connecting to the other nodes" in pods[1].readiness())
+    pods[1].container.drop_packets_to([])
+    assert members(3) == {1, 2, 3}
+
     host.step("scale up to 5")
     plane.replicas = 5
     create(3, 4)

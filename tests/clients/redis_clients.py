@@ -77,11 +77,11 @@ def flask():
     assert [browser.get("/").text for _ in range(3)] == ["1", "2", "3"]
 
 
-def cluster():
+def cluster(protocol):
     """The same keys by a client that asks for the slots first."""
     from redis.cluster import RedisCluster
 
-    client = RedisCluster(host="127.0.0.1", port=PORT + 2, decode_responses=True)
+    client = RedisCluster(host="127.0.0.1", port=PORT + 2, decode_responses=True, protocol=protocol)
     client.flushdb()
     for number in range(50):
         client.set(f"page:{number}", number)
@@ -96,7 +96,8 @@ if __name__ == "__main__":
     for name, run in [
         ("redis-py", lambda: session(redis)),
         ("valkey-py", lambda: session(valkey)),
-        ("redis-py for clusters", cluster),
+        ("redis-py for clusters", lambda: cluster(2)),
+        ("redis-py for clusters, RESP3", lambda: cluster(3)),
         ("Django's cache", django),
         ("Flask sessions", flask),
     ]:

@@ -67,7 +67,10 @@ fn scripts_keep_their_order_in_pipelines_and_transactions() {
         "+OK|+OK|+OK|+QUEUED|*-1|+OK|+QUEUED|+QUEUED|*2|:2|:1",
     );
     client.expect_replies("COMMAND GETKEYS EVAL_RO x 1 k a", "*1|$1|k");
-    client.expect_replies("COMMAND INFO delifeq", "*1|*6|$7|delifeq|:3|*1|+write|:1|:1|:1");
+    client.expect_replies(
+        "COMMAND INFO delifeq",
+        "*1|*7|$7|delifeq|:3|*1|+write|:1|:1|:1|*1|+@write",
+    );
     for (line, error) in [
         (&*format!("EVAL_RO {INCREMENT} 1 k"), "-ERR Write commands are not allowed"),
         ("EVAL 'return +' 0", "-ERR Error compiling script"),

@@ -11,7 +11,7 @@ use annulus_net::redis::glob;
 use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
-use annulus_net::redis::table::{self, COMMANDS, Command, Verb};
+use annulus_net::redis::table::{self, COMMANDS, Class, Command, Verb};
 
 use crate::frontend::access::{NO_LOGIN, RedisRule, redis_rule};
 use crate::frontend::audit::{AuditedClient, Port};
@@ -551,8 +551,10 @@ fn client(session: &mut RedisSession, arguments: Arguments<'_>, out: &mut Vec<u8
     }
 }
 
+/// Appends an entry of COMMAND with the seven fields of Redis 6. Redis 7 adds key specifications, which clients would
+/// prefer to the key positions.
 fn describe(reply: &mut Reply<'_>, command: &Command) {
-    reply.array(6);
+    reply.array(7);
     reply.bulk(command.name.as_bytes());
     reply.integer(command.arity);
     reply.array(1);
@@ -560,6 +562,12 @@ fn describe(reply: &mut Reply<'_>, command: &Command) {
     reply.integer(command.first);
     reply.integer(command.last);
     reply.integer(command.step);
+    reply.array(1);
+    reply.simple(match command.class {
+        Class::Connection => "@connection",
+        _ if command.writes() => "@write",
+        _ => "@read",
+    });
 }
 
 fn commands(session: &mut RedisSession, arguments: Arguments<'_>, out: &mut Vec<u8>) {

@@ -117,13 +117,19 @@ impl ExtendedCommand {
             }
             ExtendedVerb::Latency | ExtendedVerb::Script => (&["noscript"], 0),
         };
-        reply.array(6);
+        reply.array(7);
         reply.bulk(self.name.as_bytes());
         reply.integer(self.arity);
         reply.array(flags.len());
         flags.iter().for_each(|flag| reply.simple(flag));
         // The first key, the last key, and the step between keys.
         (0..3).for_each(|_| reply.integer(key));
+        reply.array(1);
+        reply.simple(match self.verb {
+            ExtendedVerb::Delifeq => "@write",
+            ExtendedVerb::Latency => "@admin",
+            _ => "@scripting",
+        });
     }
 
     /// Appends the reply of COMMAND GETKEYS for these arguments.

@@ -7,60 +7,49 @@
 //! Invariant: stdout has only the result; messages go to stderr.
 
 mod args;
+mod files;
 mod meter;
+mod servers;
 pub(crate) mod sweep;
 mod table;
+mod workers;
 
-use std::io::{self, IsTerminal as _};
-use std::net::{SocketAddr, ToSocketAddrs};
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Instant, SystemTime};
 
-use annulus_net::address;
-use annulus_net::client::{Access, Tls};
 use clap::ValueEnum as _;
-use core_affinity::CoreId;
 use serde::Serialize;
 use signal_hook::consts::SIGINT;
 
-use crate::accuracy::{Accuracy, CoreTimes, Delays, Waiting, Warning};
-use crate::annulus::{Levels, Plan, Route, discover, login};
+use crate::accuracy::{Accuracy, CoreTimes, Waiting, Warning};
 use crate::backend::Backend;
-use crate::expiry::Expiries;
-use crate::items::{ItemLayout, SortedSets};
-use crate::keys::{Stripe, write_key};
 use crate::limits::{Limits, Loop, Multiple};
-use crate::load::{self, Extras, Load, Until};
-use crate::memcached::Memcached;
-use crate::page::{self, Run};
+use crate::load::{Load, Until};
+use crate::page;
 use crate::report::{Report, Summary, Timeline};
-use crate::resp::Resp;
 use crate::terminal::{escape, print_message};
 use crate::trace::{self, Feed, Pass};
-use crate::verify::{VALUE_SIZE_MIN, VersionLog};
+use crate::verify::VALUE_SIZE_MIN;
 pub use args::{Cores, RunArgs, Workload};
 pub(crate) use args::{RunCommand, parse_cores};
-use args::{check, flag_warnings, threads};
+use args::{check, flag_warnings};
+use files::write_files;
 pub(crate) use meter::DISK_WRITES;
 use meter::Meter;
+use servers::{Driven, find, resolve, tls};
 use table::table;
+use workers::{Worker, loads, preloading, run_all};
 
-/// Minimum number of outstanding requests per connection while keys are preloaded.
-const PRELOAD_DEPTH: usize = 16;
-/// Interval of checks whether the run is to end, and of progress messages.
-const WATCH: Duration = Duration::from_millis(50);
-const SHOW: Duration = Duration::from_secs(1);
 /// A replay that waits for its file for more than this fraction of the time causes a warning.
 const STARVED_FRACTION_MAX: f64 = 0.01;
 /// A lower fraction of reads that find a value causes a warning.
 const HITS_MIN: f64 = 0.99;
 /// The code of that warning.
 pub(crate) const MISSES: &str = "misses";
-/// Most keys that are examined to find one for each shard or node.
-const KEY_SAMPLES_MAX: u64 = 100_000;
 
 /// Set by ^C.
 static INTERRUPTED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
@@ -77,15 +66,6 @@ pub(crate) fn catch_interrupt() -> Result<(), Failed> {
 
 pub(crate) fn is_interrupted() -> bool {
     INTERRUPTED.load(Ordering::Relaxed)
-}
-
-/// Kind of server.
-#[derive(Clone, Debug)]
-enum Driven {
-    Annulus(Plan),
-    Redis,
-    SortedSets(ItemLayout),
-    Memcached,
 }
 
 /// Why there is no result, with the exit code.
@@ -139,189 +119,6 @@ fn exit_code(summary: &Summary) -> u8 {
     }
 }
 
-fn resolve(text: &str) -> Result<SocketAddr, Failed> {
-    let found = text.to_socket_addrs().ok().and_then(|mut found| found.next());
-    found.ok_or_else(|| usage_error(format!("invalid address `{text}`: expected HOST:PORT")))
-}
-
-/// TLS for the servers, with the name that each one's certificate must have.
-fn tls(args: &RunArgs) -> Result<Option<(Tls, Vec<String>)>, Failed> {
-    let login = login().map_err(|what| usage_error(format!("ANNULUS_LOGIN: {what}")))?;
-    if args.target.is_some() {
-        return Ok(None);
-    }
-    let trusting = |file: &PathBuf| {
-        Tls::trusting(file)
-            .map_err(|error| usage_error(format!("--tls-ca: {}: {error}", file.display())))
-    };
-    let tls = args.tls_ca.as_ref().map(trusting).transpose()?;
-    let access = Access { tls, login }.secured();
-    let Some(tls) = access.map_err(|error| usage_error(error.to_string()))?.tls else {
-        return Ok(None);
-    };
-    let host = |text: &String| address::split(text).map_or(text.as_str(), |(host, _)| host).into();
-    Ok(Some((tls, args.addr.iter().map(host).collect())))
-}
-
-/// The addresses of the servers, their kind and their name in the report.
-fn find(
-    args: &RunArgs,
-    items: Option<ItemLayout>,
-    tls: Option<&(Tls, Vec<String>)>,
-) -> Result<(Vec<SocketAddr>, Driven, String), Failed> {
-    if let Some(target) = &args.target {
-        let (address, driven) = match target.split_once("://") {
-            Some(("redis", address)) => (address, items.map_or(Driven::Redis, Driven::SortedSets)),
-            Some(("memcached", address)) => (address, Driven::Memcached),
-            _ => {
-                return Err(usage_error(format!(
-                    "invalid target `{target}`: expected a URL such as \
-                 redis://127.0.0.1:6379"
-                )));
-            }
-        };
-        if args.workload == Workload::Cas || (args.workload == Workload::E && items.is_none()) {
-            let what = "workloads e and cas require scans and conditional writes, which this target does not support";
-            return Err(usage_error(what));
-        }
-        let address = address.trim_end_matches('/');
-        return Ok((vec![resolve(address)?], driven, target.clone()));
-    }
-    let addresses = args.addr.iter().map(|text| resolve(text)).collect::<Result<Vec<_>, _>>()?;
-    let by = |index: usize| tls.map(|(tls, hosts)| (tls, hosts[index].as_str()));
-    let welcome =
-        discover(addresses[0], by(0)).map_err(|error| Failed::of(&error, &args.addr[0]))?;
-    let levels = Levels {
-        namespace: args.ns.clone(),
-        read: args.r.unwrap_or_default(),
-        write: args.w.unwrap_or_default(),
-        conditional: args.workload == Workload::Cas,
-    };
-    let each = args.conns / threads(args);
-    let by_shard = args.shard_aware && addresses.len() == 1 && each >= welcome.shard_count as usize;
-    let mut servers = Vec::new();
-    if args.replica_aware && each >= addresses.len() {
-        for (index, (address, text)) in addresses.iter().zip(&args.addr).enumerate() {
-            servers.push(
-                discover(*address, by(index)).map_err(|error| Failed::of(&error, text))?.node,
-            );
-        }
-    }
-    let route = match by_shard {
-        true => Route::Shards,
-        false if !servers.is_empty() => Route::Replicas(&servers),
-        false => Route::Any,
-    };
-    let plan = Plan::new(&welcome, &levels, route).map_err(usage_error)?;
-    let plan = plan.with_items(items).ok_or_else(|| {
-        usage_error("--group-items and a namespace from `annulus ns create NAME --items` require each other")
-    })?;
-    let plan = if plan.fills_all_lanes(sample_keys(args)) {
-        plan
-    } else {
-        // A connection without a key of its own would search for one before each request.
-        print_message(
-            "some shards or nodes have none of the keys, so any connection sends any key",
-        );
-        plan.without_lanes()
-    };
-    Ok((addresses, Driven::Annulus(plan), format!("annulus://{}", args.addr.join(","))))
-}
-
-/// Keys of the load, evenly spaced.
-fn sample_keys(args: &RunArgs) -> impl Iterator<Item = Vec<u8>> {
-    let step = args.keys.div_ceil(KEY_SAMPLES_MAX);
-    (0..args.keys / step).map(move |index| {
-        let mut key = Vec::new();
-        write_key(index * step, args.key_size, &mut key);
-        key
-    })
-}
-
-/// The load of one thread.
-fn loads(args: &RunArgs, addresses: &[SocketAddr], tls: Option<&(Tls, Vec<String>)>) -> Vec<Load> {
-    let count = threads(args);
-    let mix = args.workload.mix(args.reads);
-    // Threads that insert or verify need disjoint keys; others share all keys, as clients do.
-    let apart = args.verify || mix.inserts > 0.0;
-    let share = |total: usize, index: usize| total / count + usize::from(index < total % count);
-    let of = |index: usize| {
-        let stripe =
-            if apart { Stripe { index: index as u64, count: count as u64 } } else { Stripe::WHOLE };
-        let until = match args.ops {
-            None => Until::Elapsed(args.duration),
-            Some(ops) => Until::Sent({
-                let own = Stripe { index: index as u64, count: count as u64 };
-                own.keys(ops)
-            }),
-        };
-        Load {
-            addresses: addresses.to_vec(),
-            tls: tls.cloned(),
-            mix,
-            distribution: args.dist.unwrap_or(args.workload.distribution()),
-            keys: stripe.keys(args.keys),
-            stripe,
-            key_size: args.key_size,
-            value_size: args.value_size.bounds(),
-            connections: share(args.conns, index),
-            depth: args.depth,
-            rate: args.rate.map(|rate| rate / count as f64),
-            deadline: args.deadline,
-            until,
-            sequential: false,
-            spin: args.spin,
-            seed: args.seed.wrapping_mul(1000).wrapping_add(index as u64),
-            progress: Arc::default(),
-        }
-    };
-    (0..count).map(of).collect()
-}
-
-/// The preload, which writes each key once.
-fn preloading(load: &Load, args: &RunArgs, index: usize) -> Load {
-    let stripe = Stripe { index: index as u64, count: threads(args) as u64 };
-    Load {
-        keys: stripe.keys(args.keys),
-        stripe,
-        sequential: true,
-        until: Until::Sent(stripe.keys(args.keys)),
-        depth: load.depth.max(PRELOAD_DEPTH),
-        rate: None,
-        deadline: None,
-        seed: !load.seed,
-        ..load.clone()
-    }
-}
-
-/// Shows the progress on a terminal, and ends the loads at ^C.
-#[expect(clippy::disallowed_methods, reason = "a thread that looks now and then, and is no shard")]
-fn watch(loads: &[Load], ended: &AtomicBool) {
-    let is_watched = io::stderr().is_terminal();
-    let begin = now();
-    let mut before = (0, begin);
-    while !ended.load(Ordering::Relaxed) {
-        std::thread::sleep(WATCH);
-        if is_interrupted() {
-            loads.iter().for_each(|load| load.progress.is_stopped.store(true, Ordering::Relaxed));
-        }
-        let (time, (count, since)) = (now(), before);
-        if is_watched && time - since >= SHOW {
-            let answered = |load: &Load| load.progress.answered.load(Ordering::Relaxed);
-            let all: u64 = loads.iter().map(answered).sum();
-            let rate = all.saturating_sub(count) as f64 / (time - since).as_secs_f64();
-            eprint!(
-                "\r{:.0} s, {all} completed, {rate:.0} ops/s\x1b[K",
-                (time - begin).as_secs_f64()
-            );
-            before = (all, time);
-        }
-    }
-    if is_watched {
-        eprint!("\r\x1b[K");
-    }
-}
-
 #[expect(clippy::disallowed_methods, reason = "a load generator measures time; it is no shard")]
 pub(crate) fn now() -> Instant {
     Instant::now()
@@ -330,85 +127,6 @@ pub(crate) fn now() -> Instant {
 #[expect(clippy::disallowed_methods, reason = "a page says when it was measured")]
 pub(crate) fn wall() -> SystemTime {
     SystemTime::now()
-}
-
-/// The state of a load thread that lasts from the preload through all measurements.
-#[derive(Debug)]
-struct Worker {
-    version_log: Option<VersionLog>,
-    extras: Extras,
-}
-
-impl Worker {
-    fn new(command: &RunCommand, load: &Load) -> Worker {
-        let (args, ttl) = (&command.base, command.ttl);
-        let expiries = ttl.filter(|_| args.verify).map(|ttl| Expiries::new(now(), ttl, load.keys));
-        Worker {
-            version_log: args.verify.then(|| VersionLog::new(load.stripe, load.keys)),
-            extras: Extras {
-                ttl,
-                sizes: Some(args.value_size.clone()),
-                expiries,
-                ..Extras::default()
-            },
-        }
-    }
-}
-
-/// Runs one load per thread and merges the results.
-fn run_all(
-    loads: &[Load],
-    driven: &Driven,
-    cores: Option<&Cores>,
-    workers: &mut [Worker],
-    timeline: Timeline,
-) -> io::Result<(Report, Delays)> {
-    let one = |index: usize, worker: &mut Worker| -> io::Result<_> {
-        if let Some(&id) = cores.and_then(|cores| cores.0.get(index))
-            && !core_affinity::set_for_current(CoreId { id })
-        {
-            eprintln!("annulus-bench: could not pin a thread to core {id}");
-        }
-        let mut report = Report::new(timeline);
-        let (load, extras, log) = (&loads[index], &mut worker.extras, worker.version_log.as_mut());
-        let delays = match driven {
-            Driven::Annulus(plan) => {
-                load::measure(load, extras, |i| plan.connect(i), &mut report, log)
-            }
-            Driven::Redis => load::measure(load, extras, |_| Resp::default(), &mut report, log),
-            Driven::SortedSets(layout) => {
-                load::measure(load, extras, |_| SortedSets::new(*layout), &mut report, log)
-            }
-            Driven::Memcached => {
-                load::measure(load, extras, |_| Memcached::default(), &mut report, log)
-            }
-        };
-        extras.trace.iter_mut().for_each(Feed::close);
-        Ok((report, delays?))
-    };
-    let ended = AtomicBool::new(false);
-    let parts = std::thread::scope(|scope| {
-        let one = &one;
-        scope.spawn(|| watch(loads, &ended));
-        // Collected before the first join, so that all threads run at once.
-        let threads: Vec<_> = workers
-            .iter_mut()
-            .enumerate()
-            .map(|(index, worker)| scope.spawn(move || one(index, worker)))
-            .collect();
-        let parts =
-            threads.into_iter().map(std::thread::ScopedJoinHandle::join).collect::<Vec<_>>();
-        // The watching thread must also end after a panic.
-        ended.store(true, Ordering::Relaxed);
-        let parts = parts.into_iter().map(|part| part.expect("a load thread does not panic"));
-        parts.collect::<io::Result<Vec<_>>>()
-    })?;
-    let mut sum = (Report::new(timeline), Delays::default());
-    for (report, delays) in &parts {
-        sum.0.merge(report);
-        sum.1.merge(delays);
-    }
-    Ok(sum)
 }
 
 /// The results of a run. Serialized, it is the document that `--json` prints.
@@ -717,36 +435,6 @@ fn preload(session: &mut Session<'_>) -> Result<(), Failed> {
         return Err(Failed { message: "preload: not every key was written".to_owned(), code: 4 });
     }
     Ok(())
-}
-
-fn write_files(args: &RunArgs, measured: &Measurement) -> Result<(), Failed> {
-    let Measurement { report, summary, began, .. } = measured;
-    let named = |path: &Path, what: &dyn std::fmt::Display| {
-        usage_error(format!("{}: {what}", path.display()))
-    };
-    if let Some(path) = &args.hdr {
-        std::fs::write(path, report.hdr_text()).map_err(|error| named(path, &error))?;
-    }
-    if let Some(path) = &args.html {
-        let (mut runs, mut notes) =
-            if args.add && path.exists() { runs_on(path)? } else { Default::default() };
-        notes.resize(runs.len(), Vec::new());
-        runs.push(Run::new(report, summary, command_line(), began.clone()));
-        notes.push(measured.notes());
-        let page = page::render_with_notes(&runs, &notes);
-        std::fs::write(path, page).map_err(|error| named(path, &error))?;
-    }
-    Ok(())
-}
-
-/// The runs on an existing page, and their notes.
-fn runs_on(path: &Path) -> Result<(Vec<Run>, Vec<page::Notes>), Failed> {
-    const PAGE_SIZE_MAX: usize = 64 << 20;
-    let text = std::fs::File::open(path)
-        .and_then(|file| annulus_net::bounded::read_text(file, PAGE_SIZE_MAX))
-        .map_err(|error| error.to_string());
-    let runs = text.and_then(|text| Ok((page::runs_of(&text)?, page::notes_of(&text))));
-    runs.map_err(|what| usage_error(format!("{} {what}", path.display())))
 }
 
 /// The command line, quoted for a shell.

@@ -4,13 +4,15 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
+use std::time::Duration;
 
 use clap::Parser;
 
 use super::fake_redis::with_server;
 use super::*;
-use crate::keys::Distribution;
-use crate::load::Timeouts;
+use crate::keys::{Distribution, Stripe};
+use crate::load::{self, Timeouts};
+use crate::resp::Resp;
 use crate::target::{Reply, Target, Write};
 
 #[derive(Parser)]

@@ -6,6 +6,7 @@
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
+use annulus_backup::restore_marker_key;
 use annulus_engine::model::siblings::KeyState;
 use annulus_engine::model::{PartitionId, Record, TokenRange, WallMicros};
 use annulus_net::wire::{OperationFlags, Version};
@@ -50,6 +51,7 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
     let mut output = Output::stdout();
     let mut count = 0u64;
     let mut siblings = SiblingCounter::default();
+    let mut has_restore_marker = false;
     let mut failed = None;
     let printed = (|| {
         while let Some(record) = next_record(&mut records) {
@@ -64,6 +66,8 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
             let ExportArguments { versions, time_left, .. } = arguments;
             match lines_of(&record, now, LineOptions { versions, time_left }) {
                 Ok(lines) => {
+                    has_restore_marker |= record.key == restore_marker_key(record.namespace)
+                        && lines.iter().any(|line| line.value.is_some());
                     for line in lines {
                         output.write_all(line.to_json(now).as_bytes())?;
                         count += 1;
@@ -90,6 +94,12 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
              keep only the last line of a key",
             many(siblings.keys, "key")
         ));
+    }
+    if has_restore_marker {
+        print_error(
+            "warning: the export may lack keys, because a restore into this namespace is running or was incomplete. \
+             The key `annulus:restore-in-progress` exists until a restore has completed",
+        );
     }
     failed.map_or(Ok(Exit::Success), Err)
 }

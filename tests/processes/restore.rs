@@ -693,4 +693,7 @@ fn key_with_too_many_siblings_is_named_and_does_not_stop_a_restore() {
     let carts = other.cli(&["export", "--ns", "carts"]).expect_code(0);
     assert_eq!(carts.text().matches(r#""key":"cart""#).count(), 64);
     assert!(carts.text().contains("annulus:restore-in-progress"));
+    assert!(carts.stderr.contains("the export may lack keys"), "{}", carts.stderr);
+    // The deleted marker of a complete restore causes no warning.
+    assert_eq!(other.cli(&["export", "--versions"]).expect_code(0).stderr, "");
 }

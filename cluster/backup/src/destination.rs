@@ -84,7 +84,8 @@ pub(super) struct Inspection {
 }
 
 /// The key that marks a namespace as incomplete.
-pub(super) fn marker_key(namespace: NamespaceId) -> &'static [u8] {
+#[must_use]
+pub fn marker_key(namespace: NamespaceId) -> &'static [u8] {
     if namespace.has_items() { MARKER_ITEM_KEY } else { MARKER_KEY }
 }
 

@@ -100,6 +100,8 @@ use annulus_node::commands::AdminCommand;
 use serde::de::DeserializeOwned;
 
 #[doc(hidden)]
+pub use crate::destination::marker_key as restore_marker_key;
+#[doc(hidden)]
 pub use crate::local::read_blocking;
 
 /// Why something failed.

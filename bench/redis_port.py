@@ -10,6 +10,7 @@ Requires redis-benchmark, redis-cli and the rival's server in PATH. All servers 
 from __future__ import annotations
 
 import argparse
+import ctypes
 import os
 import socket
 import statistics
@@ -36,8 +37,11 @@ class Server:
     pid: int
 
     def cpu_nanos(self) -> int:
-        tasks = Path(f"/proc/{self.pid}/task").iterdir()
-        return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks)
+        """The CPU clock of the process, which includes the threads that have ended."""
+        clock = ctypes.c_int()
+        if error := ctypes.CDLL(None).clock_getcpuclockid(self.pid, ctypes.byref(clock)):
+            raise OSError(error, os.strerror(error))
+        return time.clock_gettime_ns(clock.value)
 
     def command(self, *words: str) -> str:
         command = ["redis-cli", "-h", "127.0.0.1", "-p", str(self.port), *words]

@@ -5,10 +5,13 @@ use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
+/// The greatest PID of Linux. The bits of a much greater number would overflow in the ID of a CPU clock.
+const PID_MAX: libc::pid_t = 1 << 22;
+
 /// Running totals of a process.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
-    /// CPU time of all its threads, in microseconds.
+    /// CPU time of all its threads, including those that have ended, in microseconds.
     pub cpu_us: Option<f64>,
     /// Bytes that it wrote to disk.
     pub written_bytes: Option<f64>,
@@ -19,21 +22,24 @@ pub struct Usage {
 /// Reads a process's totals. They are absent if there is no such process.
 #[must_use]
 pub fn of_process(pid: u32) -> Usage {
-    let threads = fs::read_dir(format!("/proc/{pid}/task"));
-    let nanos = threads.ok().map(|threads| {
-        threads
-            .flatten()
-            .filter_map(|thread| fs::read_to_string(thread.path().join("schedstat")).ok())
-            .filter_map(|text| text.split_whitespace().next()?.parse::<u64>().ok())
-            .sum::<u64>()
-    });
     let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
     let written = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
     Usage {
-        cpu_us: nanos.map(|nanos| nanos as f64 / 1000.0),
+        cpu_us: process_cpu_nanos(pid).map(|nanos| nanos as f64 / 1000.0),
         written_bytes: written.and_then(|text| text.trim().parse().ok()),
         blocks_read: None,
     }
+}
+
+/// Reads the CPU clock of a process. A sum over `/proc/PID/task` would lose the time of each thread that ends, as
+/// io_uring's workers do when they are idle.
+fn process_cpu_nanos(pid: u32) -> Option<u64> {
+    // To the kernel, PID 0 means the calling process.
+    let pid = libc::pid_t::try_from(pid).ok().filter(|pid| (1..=PID_MAX).contains(pid))?;
+    let mut clock: libc::clockid_t = 0;
+    // SAFETY: a writable integer of the right type.
+    let status = unsafe { libc::clock_getcpuclockid(pid, &raw mut clock) };
+    (status == 0).then(|| read_clock(clock))?
 }
 
 impl Usage {
@@ -94,12 +100,16 @@ pub fn thread_cpu_nanos() -> u64 {
 
 /// Reads the CPU clock of this thread or process, in nanoseconds.
 pub(crate) fn cpu_nanos(clock: libc::clockid_t) -> u64 {
+    read_clock(clock).expect("every thread has this clock")
+}
+
+/// Reads a CPU clock, in nanoseconds. `None` if its process no longer exists.
+fn read_clock(clock: libc::clockid_t) -> Option<u64> {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: a writable struct of the right type.
-    let answer = unsafe { libc::clock_gettime(clock, &raw mut time) };
-    assert_eq!(answer, 0, "every thread has this clock");
+    let status = unsafe { libc::clock_gettime(clock, &raw mut time) };
     let nanos = |part: i64| u64::try_from(part).expect("a clock is not negative");
-    nanos(time.tv_sec) * 1_000_000_000 + nanos(time.tv_nsec)
+    (status == 0).then(|| nanos(time.tv_sec) * 1_000_000_000 + nanos(time.tv_nsec))
 }
 
 #[cfg(test)]
@@ -126,11 +136,17 @@ mod tests {
     }
 
     #[test]
-    fn own_cpu_usage_is_positive() {
-        let mut x = 1u64;
-        for i in 0..3_000_000u64 {
-            x = x.wrapping_mul(i | 1);
+    fn cpu_time_includes_threads_that_have_ended() {
+        let busy = std::thread::spawn(|| while thread_cpu_nanos() < 50_000_000 {});
+        busy.join().unwrap();
+        let at_least_us = cpu_nanos(libc::CLOCK_PROCESS_CPUTIME_ID) / 1000;
+        assert!(of_process(std::process::id()).cpu_us >= Some(at_least_us as f64));
+    }
+
+    #[test]
+    fn missing_process_has_no_cpu_time() {
+        for pid in [0, 1 << 22, 1 << 29, u32::MAX] {
+            assert_eq!(of_process(pid).cpu_us, None, "{pid}");
         }
-        assert!(of_process(std::process::id()).cpu_us > Some(0.0), "{x}");
     }
 }

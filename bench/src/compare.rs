@@ -306,12 +306,12 @@ fn measure_all(
     for workload in command.workloads() {
         print_message(workload.title());
         let mut rounds: Vec<Vec<Round>> = servers.iter().map(|_| Vec::new()).collect();
-        let warm_ups = usize::from(workload.needs_warm_up());
-        for number in 0..warm_ups + args.rounds.max(1) {
+        seed += 1;
+        servers.iter().try_for_each(|server| workload.warm_up(server, args, seed))?;
+        for _ in 0..args.rounds.max(1) {
             seed += 1;
             for (server, rounds) in servers.iter().zip(&mut rounds) {
-                let round = workload.measure(server, args, seed)?;
-                rounds.extend((number >= warm_ups).then_some(round));
+                rounds.push(workload.measure(server, args, seed)?);
             }
         }
         let mut entries: Vec<Entry> = servers

@@ -112,9 +112,22 @@ impl Workload {
         matches!(self, Self::Put1 | Self::Put16 | Self::GetDuringPut)
     }
 
-    /// Whether an unmeasured round fills the caches first.
-    pub(super) fn needs_warm_up(self) -> bool {
-        self.kind() == Loop::Closed && !self.writes()
+    /// Fills the caches before reads in a closed loop are measured.
+    pub(super) fn warm_up(
+        self,
+        server: &Server,
+        args: &CompareArgs,
+        seed: u64,
+    ) -> Result<(), Failed> {
+        if self == Self::Zipf4 {
+            // A cache needs many reads to find the hot keys of a large data set. With a fixed duration, a slower
+            // server would also have a colder cache.
+            let flags = format!("{} --ops {} --seed {seed}", self.flags(), args.keys.div_ceil(2));
+            server.supervise(|| send(server, args, &flags))?;
+        } else if self.kind() == Loop::Closed && !self.writes() {
+            self.measure(server, args, seed)?;
+        }
+        Ok(())
     }
 
     pub(super) fn measure(

@@ -244,6 +244,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     /// Sets the time for all calls until the next tick.
     pub fn tick(&mut self, now: Instant) {
         self.cx.now = now;
+        self.replication.pauses.tick(now);
         self.replication.gossip.clock.read(&mut self.cx);
         self.cx.admission.begin_turn(now);
         self.cx.admission.set_replicas(self.replication.window(&self.cx.network.topology, now));

@@ -28,6 +28,7 @@ use crate::replication::coordinator::scan::start_scan;
 use crate::replication::early::{self, Early, EarlyRequest};
 use crate::replication::ids::{PageId, WriteId};
 use crate::replication::linearizable::serve;
+use crate::replication::pause::WAS_PAUSED;
 use crate::replication::rebalance::split;
 use crate::replication::settings::follow_address;
 use crate::replication::streaming::catch_up;
@@ -313,6 +314,13 @@ impl Replication {
         let (origin, deadline) = (Origin::Forward { from, id }, cx.deadline_in(deadline_us));
         let context = cx.server_info.decode_context();
         let failure = match Opcode::from_u8(opcode) {
+            Some(Opcode::Put | Opcode::Delete) if self.pauses.is_reading_backlog(cx.now) => {
+                Failure::new(Status::BUSY, WAS_PAUSED)
+            }
+            // On this status, a sender that still waits queues the change itself.
+            Some(REDIS_CHANGE) if self.pauses.is_reading_backlog(cx.now) => {
+                Failure::new(Status::UNSUPPORTED, WAS_PAUSED)
+            }
             Some(Opcode::Scan) => match Scan::decode(body) {
                 Ok(scan) if cx.map.shard_of(scan.range.first) != cx.map.own() => {
                     Failure::new(Status::UNAVAILABLE, "the token range is on another shard")

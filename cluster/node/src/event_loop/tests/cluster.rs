@@ -184,6 +184,24 @@ fn request_forwarded_to_a_lost_node_fails_immediately() {
     }
 }
 
+/// A node that resumed executed the writes in its sockets, which then replaced later writes of the same client.
+#[test]
+fn forwarded_write_is_dropped_if_its_sender_gave_up_during_a_pause() {
+    let (mut cluster, flags) = (Cluster::new(5), OperationFlags::default());
+    let keys: Vec<String> = (0..50).map(|number| format!("key{number}")).collect();
+    let mut requests =
+        keys.iter().map(|key| (key, cluster.begin_forwarded(&put_of(0, key, flags))));
+    let (key, request, to) =
+        requests.find_map(|(key, (id, to))| Some((key, id, to?))).expect("one is forwarded");
+    cluster.paused = Some(to);
+    assert_eq!(cluster.wait(1, request).0, Status::MAY_BE_APPLIED);
+    cluster.run(5_000 * MS);
+    cluster.paused = None;
+    cluster.run(2_000 * MS);
+    assert_eq!(cluster.get(1, 0, key, flags).0, Status::NOT_FOUND);
+    assert_eq!(cluster.put(to, 0, key, flags).0, Status::OK);
+}
+
 /// The end of a connection overtook the last reply, which travels on another one, so the write ended as uncertain.
 #[test]
 fn stopping_node_is_idle_only_after_its_replies_were_received() {

@@ -14,7 +14,7 @@ use annulus_engine::model::{Instant, PartitionId, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::request::{Admin, Outgoing};
-use annulus_net::wire::response::Failure;
+use annulus_net::wire::response::{Failure, decode_failure};
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
 use base64::Engine as _;
@@ -28,6 +28,7 @@ use crate::context::links::Lane;
 use crate::context::mesh::REDIS_CHANGE;
 use crate::metadata::member_commands::{ADOPT, STOPPING};
 use crate::replication::coordinator::targets::ForwardTargets;
+use crate::replication::pause::WAS_PAUSED;
 
 /// How long a node that stops waits for the replies to [`STOPPING`], in nanoseconds.
 const STOPPING_NANOS: u64 = 1_000_000_000;
@@ -252,7 +253,10 @@ impl Forwards {
         clients: &mut impl Responder,
     ) {
         let Some(Forwarded { origin, to, .. }) = self.requests.remove(id) else { return };
-        if to.opcode == REDIS_CHANGE && Status(status) == Status::UNSUPPORTED {
+        if to.opcode == REDIS_CHANGE
+            && Status(status) == Status::UNSUPPORTED
+            && !decode_failure(Status(status), body).is_ok_and(|it| it.message == WAS_PAUSED)
+        {
             self.targets.redis_change_refused(cx.now, to.route.node);
         }
         clients.answer(cx, origin, &Answer::Raw(Status(status), Value::Whole(body)));

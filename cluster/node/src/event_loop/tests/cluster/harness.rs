@@ -148,6 +148,8 @@ pub(super) struct Cluster {
     pub(super) executor: SimExecutor,
     pub(super) nodes: Vec<Node>,
     pub(super) isolated: BTreeSet<u32>,
+    /// This node does not run, and its messages accumulate.
+    pub(super) paused: Option<u32>,
     /// The first node's link to this one is down, and it does not know it yet.
     pub(super) broken: Option<NodeId>,
     /// All messages on this lane are lost.
@@ -206,6 +208,7 @@ impl Cluster {
             executor,
             nodes,
             isolated: BTreeSet::new(),
+            paused: None,
             broken: None,
             lossy: None,
             next_id: 0,
@@ -325,6 +328,9 @@ impl Cluster {
         let runtime = self.executor.runtime();
         let mut posted = Vec::new();
         for (id, node) in (1..).zip(&mut self.nodes) {
+            if self.paused == Some(id) {
+                continue;
+            }
             node.server.tick(runtime.now());
             if node.services.changed.take() {
                 node.server.set_schema(Rc::new(node.services.schema.borrow().clone()));

@@ -65,3 +65,30 @@ fn unsent_redis_change_does_not_count_against_its_node() {
     assert_eq!(receivers(&mut cluster, &format!("INCR {key}")), [2]);
     assert_eq!(first, [0; 0], "the first node has queued the script itself");
 }
+
+/// Pauses node 2 while a change for its key waits there, resumes it, and returns the status of a read of that key.
+fn status_after_pause(cluster: &mut Cluster, key: &str, pause_nanos: u64) -> Status {
+    cluster.paused = Some(2);
+    let command = format!("INCR {key}\r\n");
+    cluster.nodes[0].server.received_redis(CONNECTION, command.as_bytes(), &mut Vec::new(), 0);
+    cluster.run(pause_nanos);
+    cluster.paused = None;
+    cluster.run(3_000 * MS);
+    let namespace = cluster.nodes[0].server.cx.schema.by_name("redis-0").unwrap().id.0;
+    cluster.get(1, namespace, key, OperationFlags::default()).0
+}
+
+#[test]
+fn redis_change_is_dropped_if_its_sender_gave_up_during_a_pause() {
+    let (mut cluster, key) = cluster_and_key();
+    assert_eq!(status_after_pause(&mut cluster, &key, 15_000 * MS), Status::NOT_FOUND);
+}
+
+#[test]
+fn redis_change_is_applied_if_its_sender_still_waits_after_a_pause() {
+    for pause_ms in [200, 2_050] {
+        let (mut cluster, key) = cluster_and_key();
+        assert_eq!(status_after_pause(&mut cluster, &key, pause_ms * MS), Status::OK, "{pause_ms}");
+        assert_eq!(receivers(&mut cluster, &format!("INCR {key}")), [2], "{pause_ms}");
+    }
+}

@@ -356,6 +356,25 @@ fn update_keeps_expiry_deletes_merges_siblings_and_gives_up() {
     assert_eq!(carts.get(b"k").unwrap().unwrap(), b"mm++");
 }
 
+/// The merged value got the namespace's default TTL, so a read made permanent keys expire.
+#[test]
+fn get_with_a_resolver_keeps_the_expiry_time() {
+    let dir = scratch();
+    let server = start(&dir, "2");
+    let _ = server.cli(&["ns", "create", "s", "--mode", "siblings", "--ttl", "1h"]).expect_code(0);
+    let carts = server.client().namespace("s").unwrap().with_resolver(|_| b"merged".to_vec());
+    for (key, ttl) in [(b"a", Ttl::Never), (b"b", Ttl::Millis(86_400_000))] {
+        for value in [b"1", b"2"] {
+            carts.put_with(key, value, &WriteOptions { ttl, ..WriteOptions::default() }).unwrap();
+        }
+        let expiries =
+            || read(&carts, key).values.iter().map(|it| it.expiry_ms).collect::<Vec<_>>();
+        let latest = expiries().into_iter().max().unwrap();
+        assert_eq!(carts.get(key).unwrap().unwrap(), b"merged");
+        assert_eq!(expiries(), [latest]);
+    }
+}
+
 #[test]
 fn if_unchanged_holds_for_absent_and_present_keys() {
     let dir = scratch();

@@ -46,7 +46,8 @@ impl Namespace {
     }
 
     /// The same namespace with a resolver: when [`Namespace::get`] finds concurrent values, it
-    /// merges them with this function and writes the result back with their context.
+    /// merges them with this function and writes the result back with their context. The result expires
+    /// when the last of the values would have. A user who may not write still gets the result.
     #[must_use]
     pub fn with_resolver(
         mut self,
@@ -94,9 +95,13 @@ impl Namespace {
             (count, None) => Err(Error::Siblings { count }),
             (_, Some(resolver)) => {
                 let value = resolver(&read.values);
-                let options = WriteOptions { context: read.context, ..WriteOptions::default() };
-                self.put_with(key, &value, &options).await?;
-                Ok(Some(value))
+                let ttl = super::update::ttl_of(&read);
+                let options =
+                    WriteOptions { ttl, context: read.context, ..WriteOptions::default() };
+                match self.put_with(key, &value, &options).await {
+                    Ok(_) | Err(Error::Refused { status: Status::DENIED, .. }) => Ok(Some(value)),
+                    Err(error) => Err(error),
+                }
             }
         }
     }

@@ -117,7 +117,7 @@ impl Namespace {
 }
 
 /// The TTL that keeps the expiry time of what was read; of concurrent values, the latest.
-fn ttl_of(read: &Read) -> Ttl {
+pub(super) fn ttl_of(read: &Read) -> Ttl {
     let expiries = read.values.iter().map(|sibling| sibling.expiry_ms);
     match expiries.clone().max() {
         None => Ttl::Default,

@@ -375,6 +375,21 @@ fn get_with_a_resolver_keeps_the_expiry_time() {
     }
 }
 
+/// A duration with the highest bit set was sent as a time in the past, so the put deleted the key.
+#[test]
+fn ttl_above_the_limit_is_refused() {
+    let dir = scratch();
+    let server = start(&dir, "1");
+    let keys = server.client().namespace("default").unwrap();
+    keys.put(b"k", b"old").unwrap();
+    let durations = [(1 << 45) + 1, (1 << 63) + 5, u64::MAX].map(Ttl::Millis);
+    for ttl in durations.into_iter().chain([u64::MAX >> 1, (1 << 63) + 5].map(Ttl::At)) {
+        let result = keys.put_with(b"k", b"new", &WriteOptions { ttl, ..WriteOptions::default() });
+        assert!(matches!(result, Err(Error::Refused { status: Status::TOO_BIG, .. })), "{ttl:?}");
+    }
+    assert_eq!(keys.get(b"k").unwrap().unwrap(), b"old");
+}
+
 #[test]
 fn if_unchanged_holds_for_absent_and_present_keys() {
     let dir = scratch();

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use annulus_engine::model::limits::TTL_MS_MAX;
 use annulus_engine::model::{Instant, NamespaceId, OriginId, Token};
 
 use super::health::Kind;
@@ -19,7 +20,7 @@ use crate::wire::fields::{Condition, OnceId, OperationFlags, Ttl};
 use crate::wire::hello::{FEATURE_MOMENT, FEATURE_ONCE, Mode};
 use crate::wire::operation::{self, Delete, Get, Operation, Put};
 use crate::wire::request::{Outgoing, Refusal};
-use crate::wire::response::{ReadReply, decode_batch, decode_failure, decode_write};
+use crate::wire::response::{Failure, ReadReply, decode_batch, decode_failure, decode_write};
 use crate::wire::status::{Class, Status};
 
 /// Writes above this size, in bytes, are `Kind::Long`: their latency depends on their size.
@@ -211,6 +212,15 @@ impl Target<'_> {
                 detail: 0,
                 message: "ttl of zero".to_owned(),
             });
+        }
+        // The largest numbers have another meaning on the wire, and the server refuses a whole batch for the others.
+        if matches!(ttl, Ttl::Millis(millis) if millis > TTL_MS_MAX)
+            || matches!(ttl, Ttl::At(moment) if moment >= Ttl::MOMENT - 1)
+        {
+            return Err(Error::of(&Failure {
+                detail: TTL_MS_MAX,
+                ..Failure::new(Status::TOO_BIG, "ttl")
+            }));
         }
         let limit = self.client.pool.welcome().map_or(0, |welcome| welcome.limits.value_size_max);
         if value.len() > limit as usize {

@@ -390,6 +390,24 @@ fn ttl_above_the_limit_is_refused() {
     assert_eq!(keys.get(b"k").unwrap().unwrap(), b"old");
 }
 
+/// Later writes of a key were sent only when the pipeline was full, and timed out if its caller was slow.
+#[test]
+fn pipeline_sends_later_writes_of_a_key_before_it_is_full() {
+    let dir = scratch();
+    let server = start(&dir, "1");
+    let [keys, observer] = [(); 2].map(|()| server.client().namespace("default").unwrap());
+    let (mut pipeline, timeout) = (keys.pipeline(100_000), Some(Duration::from_secs(60)));
+    let options = WriteOptions { timeout, ..WriteOptions::default() };
+    pipeline.put((), b"k".to_vec(), b"first".to_vec(), options.clone());
+    eventually("a later write is applied", Duration::from_secs(30), || {
+        assert!(pipeline.put((), b"k".to_vec(), b"later".to_vec(), options.clone()).is_none());
+        observer.get(b"k").is_ok_and(|value| value.as_deref() == Some(b"later"))
+    });
+    while let Some(((), result)) = pipeline.finish_one() {
+        result.unwrap();
+    }
+}
+
 #[test]
 fn if_unchanged_holds_for_absent_and_present_keys() {
     let dir = scratch();

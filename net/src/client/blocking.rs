@@ -248,6 +248,7 @@ impl BlockingNamespace {
             depth: depth.max(1),
             under_way: VecDeque::new(),
             keys: VecDeque::new(),
+            ended: 0,
         }
     }
 
@@ -305,12 +306,18 @@ type Writing = Pin<Box<dyn Future<Output = Result<Written>> + Send>>;
 
 /// Writes in flight, each with a tag that is returned with its result. Results are returned in the
 /// order of the writes. Writes to the same key are executed in that order, one at a time.
+///
+/// A write that waits for an earlier one proceeds only during a call of the pipeline, and other
+/// operations of the client on its key wait for it. Call [`Pipeline::finish_one`] until it returns
+/// `None` before you wait for something else. Dropping a pipeline discards the writes not yet sent.
 pub struct Pipeline<T> {
     namespace: Namespace,
     depth: usize,
     under_way: VecDeque<(T, Writing)>,
     /// Identifies the key of each write in flight.
     keys: VecDeque<Token>,
+    /// How many of the oldest writes are known to have ended.
+    ended: usize,
 }
 
 impl<T> Pipeline<T> {
@@ -344,6 +351,7 @@ impl<T> Pipeline<T> {
     pub fn finish_one(&mut self) -> Option<(T, Result<Written>)> {
         let (tag, mut oldest) = self.under_way.pop_front()?;
         let token = self.keys.pop_front()?;
+        self.ended = self.ended.saturating_sub(1);
         let others = &mut self.under_way;
         let mut was_woken = false;
         let outcome = block_on(std::future::poll_fn(|context| {
@@ -373,6 +381,10 @@ impl<T> Pipeline<T> {
         writing: impl Future<Output = Result<Written>> + Send + 'static,
     ) -> Option<(T, Result<Written>)> {
         let finished = if self.under_way.len() >= self.depth { self.finish_one() } else { None };
+        // A write holds its key until it is polled. With a slow caller, the next write of that key would time out.
+        while self.under_way.get_mut(self.ended).is_some_and(|(_, oldest)| poll_once(oldest)) {
+            self.ended += 1;
+        }
         let mut writing: Writing = Box::pin(writing);
         // The first poll sends the request. `finish_one` polls again with its own waker.
         poll_once(&mut writing);
@@ -382,10 +394,13 @@ impl<T> Pipeline<T> {
     }
 }
 
-/// Polls once, and keeps the result if there is one.
-fn poll_once(writing: &mut Writing) {
-    if let Poll::Ready(outcome) = writing.as_mut().poll(&mut TaskContext::from_waker(Waker::noop()))
-    {
-        *writing = Box::pin(std::future::ready(outcome));
+/// Polls once, and keeps the result if there is one. Returns whether the write has ended.
+fn poll_once(writing: &mut Writing) -> bool {
+    match writing.as_mut().poll(&mut TaskContext::from_waker(Waker::noop())) {
+        Poll::Ready(outcome) => {
+            *writing = Box::pin(std::future::ready(outcome));
+            true
+        }
+        Poll::Pending => false,
     }
 }

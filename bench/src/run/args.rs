@@ -325,6 +325,11 @@ pub(super) fn check(command: &RunCommand) -> Result<(), Failed> {
                 }),
             "--group-items supports only a redis:// target, without --verify and --ttl".to_owned(),
         ),
+        (
+            args.target.is_none() || args.ns == "default",
+            "--ns cannot be combined with --target, which always uses database 0 of a Redis server"
+                .to_owned(),
+        ),
         ((0.0..=1.0).contains(&args.reads), "--reads must be between 0 and 1".to_owned()),
         (args.rate.is_none_or(|rate| rate > 0.0), "--rate must be above 0".to_owned()),
         (

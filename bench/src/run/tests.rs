@@ -81,6 +81,7 @@ fn invalid_flags_are_refused_with_the_rule() {
         ("--conns 0", "--conns"),
         ("--key-size 4 --keys 100000", "--key-size"),
         ("--reads 2", "--reads"),
+        ("--target redis://127.0.0.1:1 --ns scratch", "--ns cannot"),
         ("--verify --keys 100", "--verify requires at least 200 keys"),
         ("--ttl 0s", "--ttl"),
         ("--trace - --preload", "regular file"),

@@ -17,7 +17,7 @@ use clap::{Args, FromArgMatches};
 use crate::limits::Limits;
 use crate::page::comparison::{Compared, Comparison, Entry, ServerInfo};
 use crate::page::{self, chart};
-use crate::run::{Failed, catch_interrupt, usage_error};
+use crate::run::{Failed, catch_interrupt, check_paths, usage_error};
 use crate::terminal::{escape, print_message};
 use server::{ANNULUS, Cores, Memory, OTHERS, Program, Server, find};
 use workload::{KEY_SIZE, Round, Workload};
@@ -228,6 +228,7 @@ impl CompareCommand {
 }
 
 fn compare(command: &CompareCommand) -> Result<Comparison, Failed> {
+    check_paths([&command.extra.limits], [&command.base.html, &command.extra.svg])?;
     let programs = command.programs()?;
     let mut warnings = Vec::new();
     if command.memory().is_some_and(|it| command.data_mib() < 2 * u64::from(it.total_mib)) {

@@ -37,6 +37,7 @@ use crate::verify::VALUE_SIZE_MIN;
 pub use args::{Cores, RunArgs, Workload};
 pub(crate) use args::{RunCommand, parse_cores};
 use args::{check, flag_warnings};
+pub(crate) use files::check_paths;
 use files::write_files;
 pub(crate) use meter::DISK_WRITES;
 use meter::Meter;
@@ -179,12 +180,12 @@ impl Measurement {
 
 fn measure_and_print(command: &RunCommand) -> Result<Summary, Failed> {
     let (args, measured) = (&command.base, measure(command)?);
-    write_files(args, &measured)?;
     if args.json {
         println!("{}", escape(&serde_json::to_string(&measured).expect("results are plain data")));
     } else {
         print!("{}", escape(&table(&measured)));
     }
+    write_files(args, &measured)?;
     measured.trace_error.map_or(Ok(measured.summary), |error| Err(usage_error(error)))
 }
 

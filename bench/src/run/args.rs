@@ -2,7 +2,6 @@
 //!
 //! Invariant: the flags are checked before any server is contacted.
 
-use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use annulus_net::wire::Level;
 use clap::builder::ArgPredicate;
 use clap::{Arg, Args, ValueEnum};
 
-use super::{Failed, usage_error};
+use super::{Failed, check_paths, usage_error};
 use crate::items::ItemLayout;
 use crate::keys::Distribution;
 use crate::load::Mix;
@@ -345,10 +344,6 @@ pub(super) fn check(command: &RunCommand) -> Result<(), Failed> {
             "--preload reads the trace twice, so --trace must be a regular file".to_owned(),
         ),
         (
-            !overwrites_input(command),
-            "--html and --hdr must not name the file of --trace or --limits".to_owned(),
-        ),
-        (
             !args.verify || args.keys >= 4 * outstanding,
             format!("--verify requires at least {} keys here: four per outstanding request", {
                 4 * outstanding
@@ -361,19 +356,8 @@ pub(super) fn check(command: &RunCommand) -> Result<(), Failed> {
     ];
     match rules.into_iter().find(|(holds, _)| !holds) {
         Some((_, rule)) => Err(usage_error(rule)),
-        None => Ok(()),
+        None => check_paths([&command.trace, &command.limits], [&args.html, &args.hdr]),
     }
-}
-
-/// Whether a report would replace a file that the run reads, under any of its names.
-fn overwrites_input(command: &RunCommand) -> bool {
-    let identity = |path: &Option<PathBuf>| {
-        let metadata = path.as_ref()?.metadata().ok().filter(|it| it.is_file())?;
-        Some((metadata.dev(), metadata.ino()))
-    };
-    let inputs = [&command.trace, &command.limits].map(identity);
-    let outputs = [&command.base.html, &command.base.hdr].map(identity);
-    outputs.iter().any(|output| output.is_some() && inputs.contains(output))
 }
 
 /// Warnings about valid flags that have no effect, or that leave nothing to measure.

@@ -1,9 +1,60 @@
-//! Writes the results of a run to the files that `--hdr` and `--html` name.
+//! The files that receive results: checks their paths before a measurement, and writes those of `run` after it.
 
-use std::path::Path;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 
 use super::{Failed, Measurement, RunArgs, command_line, usage_error};
 use crate::page::{self, Run};
+
+/// What two names of the same file have in common.
+#[derive(Debug, PartialEq, Eq)]
+enum FileIdentity {
+    Existing { device: u64, inode: u64 },
+    New(PathBuf),
+}
+
+/// `None` for a pipe or a device, where a write replaces nothing, and for a file in a missing directory.
+fn identity(path: &Path) -> Option<FileIdentity> {
+    match path.metadata() {
+        Ok(file) => {
+            file.is_file().then(|| FileIdentity::Existing { device: file.dev(), inode: file.ino() })
+        }
+        Err(_) => {
+            Some(FileIdentity::New(directory_of(path).canonicalize().ok()?.join(path.file_name()?)))
+        }
+    }
+}
+
+fn directory_of(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Refuses an output that has no directory, or that would replace an input or another output. The input `-` is stdin.
+pub(crate) fn check_paths<const N: usize>(
+    inputs: [&Option<PathBuf>; N],
+    outputs: [&Option<PathBuf>; 2],
+) -> Result<(), Failed> {
+    let of_input =
+        |path: &PathBuf| identity(if path == "-" { Path::new("/dev/stdin") } else { path });
+    let mut used: Vec<FileIdentity> = inputs.into_iter().flatten().filter_map(of_input).collect();
+    for path in outputs.into_iter().flatten() {
+        let refuse =
+            |why: &str| Err(usage_error(format!("cannot write {}: {why}", path.display())));
+        if path.is_dir() {
+            return refuse("it is a directory");
+        }
+        if !directory_of(path).is_dir() {
+            return refuse("its directory does not exist");
+        }
+        match identity(path) {
+            Some(file) if used.contains(&file) => {
+                return refuse("a report must not name the file of an input or of another report");
+            }
+            file => used.extend(file),
+        }
+    }
+    Ok(())
+}
 
 pub(super) fn write_files(args: &RunArgs, measured: &Measurement) -> Result<(), Failed> {
     let Measurement { report, summary, began, .. } = measured;

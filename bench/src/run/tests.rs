@@ -117,6 +117,21 @@ fn report_never_replaces_an_input_file() {
 }
 
 #[test]
+fn unusable_report_paths_are_refused_before_the_run() {
+    let directory = tempfile::tempdir().unwrap();
+    let at = directory.path().display();
+    for (flags, why) in [
+        (format!("--html {at}/new --hdr {at}/./new"), "must not name"),
+        (format!("--html {at}/missing/page.html"), "does not exist"),
+        (format!("--hdr {at}"), "is a directory"),
+    ] {
+        assert!(check(&command(&flags)).unwrap_err().message.contains(why), "{flags}");
+    }
+    assert!(check(&command(&format!("--html {at}/one --hdr {at}/two"))).is_ok());
+    assert!(check(&command("--html /dev/null --hdr /dev/null")).is_ok());
+}
+
+#[test]
 fn limits_of_another_number_of_connections_cause_a_warning() {
     let limits = crate::limits::example();
     assert!(limits.connections_warning(1, Loop::Closed).unwrap().message.contains("--conns 1"));

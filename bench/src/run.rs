@@ -157,6 +157,21 @@ pub(crate) struct Measurement {
 }
 
 impl Measurement {
+    /// The result of the verification, the reasons of errors, and why the run ended early.
+    fn outcome(&self) -> page::Notes {
+        let summary = &self.summary;
+        let first = summary.first_wrong.as_deref().unwrap_or("all values verified");
+        let mut lines =
+            Vec::from_iter(summary.wrong.map(|count| format!("wrong values: {count} ({first})")));
+        lines.extend(
+            summary.reasons.iter().map(|(reason, count)| format!("{count} times: {reason}")),
+        );
+        let ends = summary.lost.iter().chain(&self.trace_error);
+        lines.extend(ends.map(|why| format!("the run ended early: {why}")));
+        lines.extend(summary.interrupted.then(|| "the run was interrupted".to_owned()));
+        lines
+    }
+
     /// The lines that end the text, and that a page shows with the run.
     fn notes(&self) -> page::Notes {
         let multiples = self.limits.iter().flatten().map(Multiple::to_string);
@@ -248,7 +263,7 @@ impl Session<'_> {
         let timeline = Timeline::Bounded;
         let backend = args.target.is_none().then(|| Backend::ask(&args.addr, tls.map(|it| it.0)));
         let nodes = if let Driven::Annulus(plan) = &driven { Some(plan.node_count) } else { None };
-        let meter = Meter { pid: args.server_pid, admin, nodes };
+        let meter = Meter { pid: args.server_pid, admin, nodes, depth: args.depth };
         let mut session =
             Session { command, name, driven, backend, meter, limits, loads, workers, timeline };
         if args.preload || args.verify {

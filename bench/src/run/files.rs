@@ -69,7 +69,7 @@ pub(super) fn write_files(args: &RunArgs, measured: &Measurement) -> Result<(), 
             if args.add && path.exists() { runs_on(path)? } else { Default::default() };
         notes.resize(runs.len(), Vec::new());
         runs.push(Run::new(report, summary, command_line(), began.clone()));
-        notes.push(measured.notes());
+        notes.push([measured.outcome(), measured.notes()].concat());
         let page = page::render_with_notes(&runs, &notes);
         std::fs::write(path, page).map_err(|error| named(path, &error))?;
     }

@@ -19,6 +19,11 @@ const OTHER_WRITES_FRACTION_MAX: f64 = 0.25;
 /// The metrics cover a slightly longer time than the counter of the process, so they can exceed it by this much.
 const CPU_TOLERANCE_US: f64 = 100_000.0;
 
+/// The metrics count CPU time in steps of 10 ms, so a smaller amount proves nothing.
+const CPU_COUNTED_US_MIN: f64 = 30_000.0;
+/// No server receives requests and sends their replies in less CPU time.
+const ROUND_TRIP_CPU_US_MIN: f64 = 1.0;
+
 /// The code of the warnings about the disk writes.
 pub(crate) const DISK_WRITES: &str = "disk_writes";
 
@@ -29,6 +34,8 @@ pub(super) struct Meter {
     pub(super) admin: Option<SocketAddr>,
     /// Number of nodes in the cluster; `None` if the server is not Annulus.
     pub(super) nodes: Option<usize>,
+    /// Most requests in one round trip.
+    pub(super) depth: usize,
 }
 
 /// The counters at one time.
@@ -100,15 +107,20 @@ impl Meter {
         report: &Report,
     ) -> (Server, Vec<Warning>) {
         let per = |used: Option<f64>, count: u64| Some(used? / count as f64).filter(|_| count > 0);
-        let (node_before, node_after) = (before.node(), after.node());
+        let is_other_server = self.is_other_server(before, after, report);
+        let node =
+            |reading: &Reading| if is_other_server { Usage::default() } else { reading.node() };
+        let (node_before, node_after) = (node(before), node(after));
         let process_cpu_us = increase(before.process.cpu_us, after.process.cpu_us);
         let node_cpu_us = increase(node_before.cpu_us, node_after.cpu_us);
-        let is_other_process = process_cpu_us.is_some_and(|used| {
-            node_cpu_us.map_or(used == 0.0, |node| 2.0 * (used + CPU_TOLERANCE_US) < node)
-        });
+        let is_other_process =
+            process_cpu_us.is_some_and(|used| self.is_too_little(used, node_cpu_us, report));
         let cpu_us = process_cpu_us.filter(|_| !is_other_process).or(node_cpu_us);
         let blocks = increase(node_before.blocks_read, node_after.blocks_read);
-        let (written, caveat) = self.written_bytes(before, after, report.user_bytes() as f64);
+        let (written, caveat) = match is_other_server {
+            true => self.written_by_process(before, after),
+            false => self.written_bytes(before, after, report.user_bytes() as f64),
+        };
         let server = Server {
             cpu_us_per_op: per(cpu_us, report.all.len()),
             disk_reads_per_get: per(blocks, report.reads.len()),
@@ -120,6 +132,13 @@ impl Meter {
             (self.admin, before.error.as_ref().or(after.error.as_ref()))
         {
             warn("server_source", format!("cannot read the metrics of --admin {admin}: {error}"));
+        }
+        if let Some(admin) = self.admin.filter(|_| is_other_server) {
+            let message = format!(
+                "the metrics of --admin {admin} are ignored, because that node did not receive the requests; use \
+                 the admin address of the measured server"
+            );
+            warn("server_source", message);
         }
         if let (Some(pid), None) = (self.pid, before.process.cpu_us.and(after.process.cpu_us)) {
             warn("server_source", format!("cannot find the process of --server-pid {pid}"));
@@ -141,6 +160,30 @@ impl Meter {
             warn(DISK_WRITES, caveat.to_owned());
         }
         (server, warnings)
+    }
+
+    /// Whether the metrics are those of a node that had no part in the run. A node of a cluster can take part as a
+    /// replica without receiving anything from clients.
+    fn is_other_server(&self, before: &Reading, after: &Reading, report: &Report) -> bool {
+        let received = |reading: &Reading| reading.sum(&["annulus_received_bytes_total"]);
+        self.nodes.is_none_or(|nodes| nodes == 1)
+            && increase(received(before), received(after))
+                .is_some_and(|bytes| bytes < report.all.len() as f64)
+    }
+
+    /// Whether a process that used this CPU time cannot have been the server.
+    fn is_too_little(&self, used_us: f64, node_us: Option<f64>, report: &Report) -> bool {
+        match node_us {
+            Some(node_us) => {
+                2.0 * (used_us + CPU_TOLERANCE_US) < node_us
+                    || (node_us >= CPU_COUNTED_US_MIN && 10.0 * used_us < node_us)
+            }
+            None => {
+                let round_trips =
+                    report.all.len() as f64 / (self.depth * self.nodes.unwrap_or(1).max(1)) as f64;
+                used_us <= ROUND_TRIP_CPU_US_MIN * round_trips
+            }
+        }
     }
 
     /// The bytes that the server wrote for the run's `user_bytes`, and why they are missing or distorted.
@@ -233,13 +276,13 @@ mod tests {
         let process = Usage { cpu_us: Some(1_000.0), ..after.process };
         let after = &Reading { process, metrics: after.metrics.clone(), error: None, time: now() };
         let (server, warnings) =
-            Meter { pid: Some(1), admin: None, nodes }.figures(before, after, &report);
+            Meter { pid: Some(1), admin: None, nodes, depth: 1 }.figures(before, after, &report);
         (server.disk_write_bytes_per_user_byte, warnings.into_iter().map(|it| it.message).collect())
     }
 
     #[test]
     fn cpu_time_of_a_process_that_is_not_the_server_is_ignored() {
-        let at = |cpu_us: f64, node_seconds: Option<u32>| Reading {
+        let at = |cpu_us: f64, node_seconds: Option<f64>| Reading {
             process: Usage { cpu_us: Some(cpu_us), ..Usage::default() },
             metrics: node_seconds
                 .map(|it| format!("annulus_process_cpu_seconds_total {it}\n"))
@@ -250,15 +293,39 @@ mod tests {
         let mut report = Report::default();
         report.done(Kind::Read, Duration::from_millis(1), now(), true);
         for (process_us, node_seconds, expected_us, is_ignored) in [
-            (990_000.0, Some(1), Some(990_000.0), false),
-            (10_000.0, Some(1), Some(1e6), true),
+            (990_000.0, Some(1.0), Some(990_000.0), false),
+            (10_000.0, Some(1.0), Some(1e6), true),
+            (2_000.0, Some(0.125), Some(125_000.0), true),
+            (0.6, None, None, true),
             (10_000.0, None, Some(10_000.0), false),
             (0.0, None, None, true),
         ] {
-            let (before, after) = (at(0.0, node_seconds.map(|_| 0)), at(process_us, node_seconds));
-            let meter = Meter { pid: Some(1), admin: None, nodes: None };
+            let (before, after) =
+                (at(0.0, node_seconds.map(|_| 0.0)), at(process_us, node_seconds));
+            let meter = Meter { pid: Some(1), admin: None, nodes: None, depth: 1 };
             let (server, warnings) = meter.figures(&before, &after, &report);
             assert_eq!(server.cpu_us_per_op, expected_us);
+            assert_eq!(warnings.iter().any(|it| it.code == "server_source"), is_ignored);
+        }
+    }
+
+    #[test]
+    fn metrics_of_a_node_that_received_no_requests_are_ignored() {
+        let at = |seconds: u32, bytes: u32| Reading {
+            metrics: format!(
+                "annulus_process_cpu_seconds_total {seconds}\nannulus_received_bytes_total {bytes}\n"
+            ),
+            ..reading(0.0, None)
+        };
+        let mut report = Report::default();
+        report.done(Kind::Read, Duration::from_millis(1), now(), true);
+        let admin = Some(SocketAddr::from(([127, 0, 0, 1], 1)));
+        for (nodes, bytes, is_ignored) in
+            [(Some(1), 0, true), (None, 0, true), (Some(1), 40, false), (Some(3), 0, false)]
+        {
+            let meter = Meter { pid: None, admin, nodes, depth: 1 };
+            let (server, warnings) = meter.figures(&at(0, 0), &at(1, bytes), &report);
+            assert_eq!(server.cpu_us_per_op, Some(1e6).filter(|_| !is_ignored));
             assert_eq!(warnings.iter().any(|it| it.code == "server_source"), is_ignored);
         }
     }

@@ -166,7 +166,8 @@ impl Step {
         let nanos = run.report.all.value_at_percentile(args.percentile);
         let scheduled = (rate * args.run.base.duration.as_secs_f64()).ceil();
         let sent = scheduled - run.report.overdue_at_end as f64;
-        let verdict = if run.summary.errors > 0 || run.summary.lost.is_some() {
+        let has_wrong_values = run.summary.wrong.is_some_and(|count| count > 0);
+        let verdict = if run.summary.errors > 0 || run.summary.lost.is_some() || has_wrong_values {
             Verdict::Errors
         } else if Duration::from_nanos(nanos) > args.latency {
             Verdict::Latency
@@ -417,6 +418,7 @@ mod tests {
         };
         assert_eq!(verdict("--latency 1h", |run| run.report.overdue_at_end = 2), Verdict::Met);
         assert_eq!(verdict("--latency 1h", |run| run.summary.errors = 1), Verdict::Errors);
+        assert_eq!(verdict("--latency 1h", |run| run.summary.wrong = Some(1)), Verdict::Errors);
         assert_eq!(verdict("--latency 1ns", |_| {}), Verdict::Latency);
         assert_eq!(
             verdict("--latency 1h", |run| run.report.overdue_at_end = 3),

@@ -74,20 +74,9 @@ pub(super) fn table(measured: &Measurement) -> String {
             }
         }
     }
-    if let Some(wrong) = summary.wrong {
-        let first = summary.first_wrong.as_deref().unwrap_or("all values verified");
-        line(format_args!("wrong values: {wrong} ({first})"));
+    for note in measured.outcome().into_iter().chain(measured.notes()) {
+        line(format_args!("{note}"));
     }
-    for (reason, count) in &summary.reasons {
-        line(format_args!("{count} times: {reason}"));
-    }
-    if let Some(lost) = &summary.lost {
-        line(format_args!("the run ended early: {lost}"));
-    }
-    if summary.interrupted {
-        line(format_args!("the run was interrupted"));
-    }
-    measured.notes().iter().for_each(|note| line(format_args!("{note}")));
     text
 }
 

@@ -132,6 +132,25 @@ fn unusable_report_paths_are_refused_before_the_run() {
 }
 
 #[test]
+fn page_shows_wrong_values_and_why_the_run_ended() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("page.html");
+    let ((command, mut run), _) = with_server(|url| {
+        let command =
+            command(&format!("--target {url} --conns 1 --ops 10 --html {}", path.display()));
+        let run = measure(&command).unwrap();
+        (command, run)
+    });
+    (run.summary.wrong, run.summary.interrupted) = (Some(7), true);
+    run.trace_error = Some("line 3 is invalid".to_owned());
+    write_files(&command.base, &run).unwrap();
+    let page = std::fs::read_to_string(path).unwrap();
+    for note in ["wrong values: 7", "ended early: line 3 is invalid", "was interrupted"] {
+        assert!(page.contains(note), "{note}");
+    }
+}
+
+#[test]
 fn limits_of_another_number_of_connections_cause_a_warning() {
     let limits = crate::limits::example();
     assert!(limits.connections_warning(1, Loop::Closed).unwrap().message.contains("--conns 1"));

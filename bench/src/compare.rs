@@ -17,7 +17,7 @@ use clap::{Args, FromArgMatches};
 use crate::limits::Limits;
 use crate::page::comparison::{Compared, Comparison, Entry, ServerInfo};
 use crate::page::{self, chart};
-use crate::run::{Failed, catch_interrupt, check_paths, usage_error};
+use crate::run::{Failed, catch_interrupt, catch_termination, check_paths, usage_error};
 use crate::terminal::{escape, print_message};
 use server::{ANNULUS, Cores, Memory, OTHERS, Program, Server, find};
 use workload::{KEY_SIZE, Round, Workload};
@@ -246,6 +246,7 @@ fn compare(command: &CompareCommand) -> Result<Comparison, Failed> {
     warnings.extend(of_limits.map(|warning| warning.message));
 
     catch_interrupt()?;
+    catch_termination()?;
     let dir = parent.join(format!("annulus-compare-{}", std::process::id()));
     std::fs::create_dir(&dir).map_err(|error| file_error(&dir, &error))?;
     let measured = measure_all(command, programs, &dir, limits.as_ref());

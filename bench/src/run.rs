@@ -23,7 +23,7 @@ use std::time::{Instant, SystemTime};
 
 use clap::ValueEnum as _;
 use serde::Serialize;
-use signal_hook::consts::SIGINT;
+use signal_hook::consts::{SIGINT, SIGTERM};
 
 use crate::accuracy::{Accuracy, CoreTimes, Waiting, Warning};
 use crate::backend::Backend;
@@ -63,6 +63,12 @@ pub(crate) fn catch_interrupt() -> Result<(), Failed> {
         signal_hook::flag::register(SIGINT, Arc::clone(&INTERRUPTED)).map(drop)
     });
     REGISTERED.as_ref().copied().map_err(|error| Failed::of(error, "signals"))
+}
+
+/// Lets SIGTERM act like the first ^C, for a command that must stop its own servers.
+pub(crate) fn catch_termination() -> Result<(), Failed> {
+    let registered = signal_hook::flag::register(SIGTERM, Arc::clone(&INTERRUPTED));
+    registered.map(drop).map_err(|error| Failed::of(&error, "signals"))
 }
 
 pub(crate) fn is_interrupted() -> bool {

@@ -1,6 +1,8 @@
 //! `annulus-bench compare` with real servers.
 
 use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
@@ -40,4 +42,24 @@ fn compare_reports_every_server_and_removes_only_its_own_files() {
     assert!(read("chart.svg").contains(">annulus<") && !read("chart.svg").contains("baseline"));
     assert_eq!(read("annulus/mine"), "kept");
     assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 3);
+}
+
+#[test]
+fn compare_removes_its_servers_after_sigterm() {
+    let dir = scratch();
+    let flags = "compare --with annulus --keys 500 --conns 2 --duration 1s --rounds 600 --workloads get-1 --dir .";
+    let mut compare = plain_command(bench())
+        .args(flags.split_whitespace())
+        .current_dir(dir.path())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("the program starts");
+    let stderr = BufReader::new(compare.stderr.take().expect("a pipe"));
+    let mut messages = stderr.lines().map_while(Result::ok);
+    assert!(messages.any(|line| line.contains("reads, one at a time")));
+    let kill = format!("kill -TERM {}", compare.id());
+    assert!(Command::new("sh").args(["-c", &kill]).status().expect("a shell starts").success());
+    assert!(messages.any(|line| line.contains("interrupted")));
+    assert!(!compare.wait().expect("the program ends").success());
+    assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 0);
 }

@@ -375,6 +375,23 @@ fn get_with_a_resolver_keeps_the_expiry_time() {
     }
 }
 
+#[test]
+fn get_with_a_resolver_does_not_undo_a_delete() {
+    let dir = scratch();
+    let server = start(&dir, "1");
+    create(&server, "s", "siblings");
+    let carts = server.client().namespace("s").unwrap();
+    carts.put(b"k", b"a").unwrap();
+    carts.put(b"k", b"b").unwrap();
+    let other = carts.clone();
+    let merging = server.client().namespace("s").unwrap().with_resolver(move |_| {
+        thread::scope(|scope| scope.spawn(|| other.delete(b"k").unwrap()).join().unwrap());
+        b"merged".to_vec()
+    });
+    assert_eq!(merging.get(b"k").unwrap().unwrap(), b"merged");
+    assert_eq!(carts.get(b"k"), Ok(None));
+}
+
 /// A duration with the highest bit set was sent as a time in the past, so the put deleted the key.
 #[test]
 fn ttl_above_the_limit_is_refused() {

@@ -20,6 +20,7 @@ use super::target::{Target, check_absent};
 use super::types::{
     BatchAnswer, BatchOperation, Error, Read, ReadOptions, Result, Sibling, WriteOptions, Written,
 };
+use super::update::ttl_of;
 use super::{Client, Effect};
 use crate::wire::fields::{Condition, OperationFlags, Ttl};
 use crate::wire::hello::Mode;
@@ -46,8 +47,8 @@ impl Namespace {
     }
 
     /// The same namespace with a resolver: when [`Namespace::get`] finds concurrent values, it
-    /// merges them with this function and writes the result back with their context. The result expires
-    /// when the last of the values would have. A user who may not write still gets the result.
+    /// merges them with this function and writes the result back, unless the key has changed or the user
+    /// may not write. The result expires when the last of the values would have.
     #[must_use]
     pub fn with_resolver(
         mut self,
@@ -95,11 +96,15 @@ impl Namespace {
             (count, None) => Err(Error::Siblings { count }),
             (_, Some(resolver)) => {
                 let value = resolver(&read.values);
-                let ttl = super::update::ttl_of(&read);
-                let options =
-                    WriteOptions { ttl, context: read.context, ..WriteOptions::default() };
+                // Without the condition, the write would bring back values that were deleted after the read.
+                let options = WriteOptions { ttl: ttl_of(&read), ..WriteOptions::default() }
+                    .if_unchanged(&read);
                 match self.put_with(key, &value, &options).await {
-                    Ok(_) | Err(Error::Refused { status: Status::DENIED, .. }) => Ok(Some(value)),
+                    Ok(_)
+                    | Err(
+                        Error::ConditionFailed { .. }
+                        | Error::Refused { status: Status::DENIED | Status::BAD_CONTEXT, .. },
+                    ) => Ok(Some(value)),
                     Err(error) => Err(error),
                 }
             }

@@ -8,6 +8,7 @@
 
 mod args;
 mod files;
+mod listener;
 mod meter;
 mod servers;
 pub(crate) mod sweep;
@@ -39,6 +40,7 @@ pub(crate) use args::{RunCommand, parse_cores};
 use args::{check, flag_warnings};
 pub(crate) use files::check_paths;
 use files::write_files;
+use listener::listener_warning;
 pub(crate) use meter::DISK_WRITES;
 use meter::Meter;
 use servers::{Driven, find, resolve, tls};
@@ -166,7 +168,11 @@ impl Measurement {
     /// The result of the verification, the reasons of errors, and why the run ended early.
     fn outcome(&self) -> page::Notes {
         let summary = &self.summary;
-        let first = summary.first_wrong.as_deref().unwrap_or("all values verified");
+        let checked = match summary.reads_us.count {
+            0 => "nothing was verified, because no key was read",
+            _ => "all reads verified",
+        };
+        let first = summary.first_wrong.as_deref().unwrap_or(checked);
         let mut lines =
             Vec::from_iter(summary.wrong.map(|count| format!("wrong values: {count} ({first})")));
         lines.extend(
@@ -391,6 +397,9 @@ impl Session<'_> {
         warnings.extend(self.misses_warning(&summary));
         warnings.extend(generator.warnings(&summary.latency_us, waiting));
         warnings.extend(server_warnings.into_iter().flatten());
+        warnings.extend(
+            args.server_pid.and_then(|pid| listener_warning(pid, &self.loads[0].addresses)),
+        );
         warnings.extend(self.trace_warning(summary.seconds));
         warnings.extend(self.limits.iter().flat_map(|limits| limits.warnings(&page::host())));
         let kind = if self.loads[0].rate.is_some() { Loop::Open } else { Loop::Closed };

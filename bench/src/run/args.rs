@@ -356,7 +356,9 @@ pub(super) fn check(command: &RunCommand) -> Result<(), Failed> {
     ];
     match rules.into_iter().find(|(holds, _)| !holds) {
         Some((_, rule)) => Err(usage_error(rule)),
-        None => check_paths([&command.trace, &command.limits], [&args.html, &args.hdr]),
+        None => {
+            check_paths([&command.trace, &command.limits, &args.tls_ca], [&args.html, &args.hdr])
+        }
     }
 }
 

@@ -118,6 +118,7 @@ impl Meter {
         let cpu_us = process_cpu_us.filter(|_| !is_other_process).or(node_cpu_us);
         let blocks = increase(node_before.blocks_read, node_after.blocks_read);
         let (written, caveat) = match is_other_server {
+            _ if is_other_process && node_cpu_us.is_none() => (None, None),
             true => self.written_by_process(before, after),
             false => self.written_bytes(before, after, report.user_bytes() as f64),
         };

@@ -104,7 +104,9 @@ fn report_never_replaces_an_input_file() {
     let links = tempfile::tempdir().unwrap();
     let link = links.path().join("link");
     std::os::unix::fs::symlink(input.path(), &link).unwrap();
-    for (reads, writes) in [("trace", "html"), ("trace", "hdr"), ("limits", "html")] {
+    for (reads, writes) in
+        [("trace", "html"), ("trace", "hdr"), ("limits", "html"), ("tls-ca", "hdr")]
+    {
         let checked = |output: &Path| {
             let (input, output) = (input.path().display(), output.display());
             check(&command(&format!("--{reads} {input} --{writes} {output}")))

@@ -59,7 +59,9 @@ fn compare_removes_its_servers_after_sigterm() {
     assert!(messages.any(|line| line.contains("reads, one at a time")));
     let kill = format!("kill -TERM {}", compare.id());
     assert!(Command::new("sh").args(["-c", &kill]).status().expect("a shell starts").success());
-    assert!(messages.any(|line| line.contains("interrupted")));
-    assert!(!compare.wait().expect("the program ends").success());
+    // The message depends on the system call that the signal has interrupted.
+    let last = messages.last();
+    let status = compare.wait().expect("the program ends");
+    assert!(status.code().is_some_and(|code| code != 0), "{status}: {last:?}");
     assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 0);
 }

@@ -62,6 +62,8 @@ pub(super) struct Attempts {
     unsure: bool,
     /// The condition was false at a node with stale data: the answer if no other node has a better one.
     stale: Option<Answer>,
+    /// The last node that could not reach enough replicas.
+    unavailable: Option<OriginId>,
 }
 
 enum Event {
@@ -185,6 +187,11 @@ impl Client {
             let error = match self.finish_attempt(spec, tries, &flight, outcome) {
                 Ok(answer) => {
                     if !self.is_behind(spec, &answer) {
+                        // Another node has reached the replicas, so that one is cut off from them. Retrying each
+                        // of its requests would exhaust the budget.
+                        if let Some(node) = tries.unavailable.filter(|node| *node != flight.node) {
+                            self.pool.behind(node);
+                        }
                         self.leave(tries);
                         return Ok(answer);
                     }
@@ -196,6 +203,9 @@ impl Client {
                 Err(error) => {
                     let is_unsure = matches!(error, Error::MayBeApplied { .. });
                     tries.unsure |= is_unsure && spec.effect != Effect::None;
+                    if matches!(error, Error::NotStarted { status: Status::UNAVAILABLE, .. }) {
+                        tries.unavailable = Some(flight.node);
+                    }
                     error
                 }
             };

@@ -50,6 +50,8 @@ struct Store {
     busy: AtomicU64,
     /// Retry delay sent with these replies, in milliseconds; 0 means 1.
     busy_pause_ms: AtomicU32,
+    /// Whether it refuses requests with keys as `UNAVAILABLE`.
+    is_cut_off: AtomicBool,
     /// Close the connection at the next keyed request, without an answer.
     hang_up: AtomicBool,
     /// The same, after the request was executed.
@@ -201,6 +203,10 @@ fn handle(
     let keyed = matches!(request, Request::Get(_) | Request::Put(_) | Request::Delete(_));
     if keyed && store.hang_up.swap(false, Ordering::SeqCst) {
         return false;
+    }
+    if keyed && store.is_cut_off.load(Ordering::SeqCst) {
+        replies.failure(ticket, &Failure::new(Status::UNAVAILABLE, "too few replicas"));
+        return true;
     }
     if keyed && store.busy.load(Ordering::SeqCst) > 0 {
         store.busy.fetch_sub(1, Ordering::SeqCst);

@@ -125,6 +125,24 @@ fn client_avoids_a_paused_node_and_returns_to_it() {
     });
 }
 
+/// Every request went to the first replica and was retried elsewhere, until the budget of ten retries was used up.
+#[test]
+fn client_avoids_a_node_that_is_cut_off_from_the_others() {
+    let cluster = Cluster::start();
+    let suspect_after_min = Duration::from_secs(5);
+    let space = cluster.namespace(ClientOptions { suspect_after_min, ..cluster.options() });
+    cluster.nodes[0].store.is_cut_off.store(true, Ordering::SeqCst);
+    for _ in 0..50 {
+        space.put(b"k", b"v").unwrap();
+    }
+    cluster.nodes[0].store.is_cut_off.store(false, Ordering::SeqCst);
+    let before = cluster.requests();
+    until("it is used again", || {
+        space.put(b"k", b"v").unwrap();
+        cluster.requests()[0] > before[0]
+    });
+}
+
 #[test]
 fn blind_write_to_a_paused_node_is_not_resent() {
     let cluster = Cluster::start();

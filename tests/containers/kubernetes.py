@@ -52,7 +52,8 @@ def check(host):
 
     host.step("a restarted pod reaches only one of the others")
     delete(1)
-    pods[1] = Pod(plane, 1, unreachable=[pods[2].container.address])
+    # Pod 0 has only just changed its address, so pod 1 may not have stored it, and must be able to reach pod 2.
+    pods[1] = Pod(plane, 1, unreachable=[pods[0].container.address])
     wait_for("the reason", lambda: "connecting to the other nodes" in pods[1].readiness())
     pods[1].container.drop_packets_to([])
     assert members(3) == {1, 2, 3}

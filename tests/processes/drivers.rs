@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use annulus_net::client::{
     Access, BatchAnswer, BatchOperation, BlockingClient, BlockingNamespace, ClientOptions, Error,
-    Read, ReadOptions, ScanOptions, WriteOptions, block_on,
+    Read, ReadOptions, ScanOptions, WriteOptions, Written, block_on,
 };
 use annulus_net::wire::hello::Mode;
 use annulus_net::wire::{Class, Status, Ttl};
@@ -373,6 +373,28 @@ fn get_with_a_resolver_keeps_the_expiry_time() {
         assert_eq!(carts.get(key).unwrap().unwrap(), b"merged");
         assert_eq!(expiries(), [latest]);
     }
+}
+
+/// The context in the reply covered all siblings, so the client's next write replaced values that it had never read.
+#[test]
+fn context_of_a_write_does_not_replace_unread_siblings() {
+    let dir = scratch();
+    let server = start(&dir, "1");
+    create(&server, "s", "siblings");
+    let carts = server.client().namespace("s").unwrap();
+    let after =
+        |written: Written| WriteOptions { context: written.context, ..WriteOptions::default() };
+    let has = |value: &[u8]| read(&carts, b"k").values.iter().any(|it| it.value == value);
+
+    let first = carts.put(b"k", b"first").unwrap();
+    let second = carts.put_with(b"k", b"second", &after(first)).unwrap();
+    assert_eq!(carts.get(b"k").unwrap().unwrap(), b"second");
+    carts.put(b"k", b"theirs").unwrap();
+    let third = carts.put_with(b"k", b"third", &after(second)).unwrap();
+    let fourth = carts.put_with(b"k", b"fourth", &after(third)).unwrap();
+    assert!(has(b"theirs") && has(b"fourth") && !has(b"second"));
+    carts.delete_with(b"k", &after(fourth)).unwrap();
+    assert!(has(b"theirs"));
 }
 
 #[test]

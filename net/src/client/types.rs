@@ -300,7 +300,8 @@ pub struct Written {
     pub durable: u8,
     /// 0: synced before the answer; otherwise it will be synced within this many milliseconds.
     pub window_ms: u32,
-    /// Pass it back with the next write of the key.
+    /// Pass it back with the next write of the key, to replace this one. If the key has other
+    /// concurrent values, it replaces nothing: read the key instead.
     pub context: Option<Context>,
     /// Trace of the operation as JSON, if requested.
     pub trace: Option<String>,

@@ -18,8 +18,8 @@ use crate::context::admission::WaitStage;
 use crate::context::answer::Answer;
 use crate::context::done::{Done, Reader};
 use crate::context::reply::{
-    ReadKey, Target, WriteError, client_message, context_of, deadline_overload, failure_of, sign,
-    with_read_answer, with_record_of,
+    ReadKey, Target, WriteError, client_message, context_after_write, context_of,
+    deadline_overload, failure_of, sign, with_read_answer, with_record_of,
 };
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, TASKS_MAX};
@@ -388,19 +388,20 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     ) {
         assert!(self.tasks.len() < TASKS_MAX, "`append` has checked for room");
         let task = self.waiting.add(target.defer(), deadline, Status::MAY_BE_APPLIED);
-        let (shard, secret) = (self.store.clone(), self.secret);
+        let (shard, secret, wall) = (self.store.clone(), self.secret, self.wall);
         let sample = WriteSample::of_mutation(self.now, mutation);
         let Mutation { token, namespace, .. } = *mutation;
         let mutation = OwnedMutation::of(mutation);
         self.spawn(async move {
             let outcome = mutation.apply(&shard).await;
             let mut context = Vec::new();
-            if matches!(outcome, Ok(Outcome::Applied(_)))
+            if let Ok(Outcome::Applied(applied)) = &outcome
                 && mutation.merge == Merge::Siblings
                 && let Ok(Some(record)) = shard.get(token, namespace, &mutation.key).await
                 && let Ok(state) = KeyState::of_record(&record.as_ref())
             {
-                context = sign(state.context(), &state, secret, namespace, token);
+                let covered = context_after_write(&state, applied.dot, wall);
+                context = sign(covered, &state, secret, namespace, token);
             }
             Done::Write { task, namespace, sample, outcome, context }
         });

@@ -7,7 +7,7 @@ use annulus_engine::Error;
 use annulus_engine::model::causality::{BoundContext, Context, ContextSecret, KeyState};
 use annulus_engine::model::context::{VERSION_CONTEXT_SIZE, version_context};
 use annulus_engine::model::{
-    Kind, NamespaceId, Pieces, RecordRef, Timestamp, Token, Value, VersionVector, WallMicros,
+    Dot, Kind, NamespaceId, Pieces, RecordRef, Timestamp, Token, Value, VersionVector, WallMicros,
 };
 use annulus_net::server_connection::{Replies, Ticket};
 use annulus_net::wire::fields::{OperationFlags, Version};
@@ -276,6 +276,19 @@ pub(crate) fn with_record_of<T>(
 /// The request would wait beyond its deadline.
 pub(crate) fn deadline_overload() -> Failure<'static> {
     Failure::new(Status::BUSY, "overloaded: the request would miss its deadline").retry_after(5)
+}
+
+/// The context for the reply to the write `own`, after which its key has this state.
+///
+/// The reply contains no values, so the context must not cover a value of another write: the client's next write would
+/// replace it unread. A version vector cannot leave out single writes, so the context then covers nothing. It is not
+/// omitted, because a delete without a context removes all siblings.
+pub(crate) fn context_after_write(state: &KeyState<'_>, own: Dot, wall: WallMicros) -> Context {
+    let all = state.context();
+    match state.live(wall).all(|sibling| sibling.dot == own) {
+        true => all,
+        false => Context { vector: VersionVector::default(), ..all },
+    }
 }
 
 /// Encodes the context of a reader of `state`, so that it fits into a request.

@@ -21,7 +21,7 @@ use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::{Done, OwnWrite};
 use crate::context::local::{Appended, OwnedMutation};
-use crate::context::reply::{Target, WriteError, sign};
+use crate::context::reply::{Target, WriteError, context_after_write, sign};
 use crate::context::trace::{Step, Subject, Trace};
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::replication::coordinator::Plan;
@@ -252,7 +252,8 @@ impl Operations {
                 if record.kind == Kind::Siblings
                     && let Ok(state) = KeyState::of_record(&record.as_ref())
                 {
-                    context = sign(state.context(), &state, cx.secret, own.namespace, own.token);
+                    let covered = context_after_write(&state, applied.dot, cx.wall);
+                    context = sign(covered, &state, cx.secret, own.namespace, own.token);
                 }
                 let record = record.as_ref();
                 let trace = own.traced.then(|| Trace::begun(own.sample.began));

@@ -47,8 +47,8 @@ impl Namespace {
     }
 
     /// The same namespace with a resolver: when [`Namespace::get`] finds concurrent values, it
-    /// merges them with this function and writes the result back, unless the key has changed or the user
-    /// may not write. The result expires when the last of the values would have.
+    /// merges them with this function and writes the result back, unless the key has changed or the write
+    /// is refused. The result expires when the last of the values would have.
     #[must_use]
     pub fn with_resolver(
         mut self,
@@ -100,11 +100,9 @@ impl Namespace {
                 let options = WriteOptions { ttl: ttl_of(&read), ..WriteOptions::default() }
                     .if_unchanged(&read);
                 match self.put_with(key, &value, &options).await {
-                    Ok(_)
-                    | Err(
-                        Error::ConditionFailed { .. }
-                        | Error::Refused { status: Status::DENIED | Status::BAD_CONTEXT, .. },
-                    ) => Ok(Some(value)),
+                    Ok(_) | Err(Error::ConditionFailed { .. } | Error::Refused { .. }) => {
+                        Ok(Some(value))
+                    }
                     Err(error) => Err(error),
                 }
             }

@@ -226,8 +226,16 @@ fn old_client(program: &Path, server: &Server, name: &str) {
     });
     assert_eq!(run_client(&words(&["get", "old"]), "").stdout, b"client");
     let lines = "{\"key\":\"old 1\",\"value\":\"\\u0000\"}\n{\"key\":\"old 2\",\"value\":\"2\",\"ttl\":\"1h\"}\n";
-    let imported = run_client(&words(&["import", "-", "--json"]), lines).json();
-    assert_eq!((&imported["written"], &imported["failed"]), (&2.into(), &0.into()));
+    // These keys can belong to another shard, which connects to the other nodes separately.
+    eventually("a majority answers on every shard", SETTLED, || {
+        let import = self::run_client(program, server, &words(&["import", "-", "--json"]), lines);
+        if import.code == 4 {
+            return false;
+        }
+        let imported = import.expect_code(0).json();
+        assert_eq!((&imported["written"], &imported["failed"]), (&2.into(), &0.into()));
+        true
+    });
     // A scan returns what the contacted replica has: the last write may still be in transit to it.
     let lines =
         ["{\"key\":\"old\",\"value\":\"client\"", "{\"key\":\"old 2\",\"value\":\"2\",\"ttl\":"];

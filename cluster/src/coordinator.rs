@@ -208,7 +208,16 @@ impl<P> Coordinator<P> {
             WriteOp::plan_all(requirement, self.me, primaries, others, fallbacks, may)
         };
         let plan = plan_among(fallbacks, &|node| health.is_healthy(node));
-        let Err(refusal) = plan else { return plan };
+        let refusal = match plan {
+            Ok(mut plan) => {
+                if plan.count_replicas_unless(|node| health.is_impaired(now, node)) {
+                    return Ok(plan);
+                }
+                self.counters.busy += 1;
+                return Err(overload_refusal());
+            }
+            Err(refusal) => refusal,
+        };
         let is_there = |node| health.peer_status(node) != PeerStatus::Down;
         if plan_among(fallbacks, &is_there).is_ok() {
             self.counters.busy += 1;
@@ -319,6 +328,10 @@ impl<P> Coordinator<P> {
         let begin = || ReadOp::begin(requirement, self.me, &order, others, fallbacks, freshness);
         let mut read = begin();
         let (health, mut requests) = (&self.health, no_requests());
+        if !fallbacks.is_empty() {
+            read.count_replicas();
+            read.note_impaired(|node| health.is_impaired(moment.now, node));
+        }
         if read.advance(0, |node| health.is_healthy(node), &mut requests).is_some() {
             let mut again = begin();
             let is_there = |node| health.peer_status(node) != PeerStatus::Down;
@@ -519,6 +532,33 @@ impl<P> Coordinator<P> {
         failure: Failure,
         out: &mut Vec<Action>,
     ) {
+        if let Some(entry) = self.table.get_mut(op)
+            && failure != Failure::Busy
+            && entry.op.outstanding_since(from).is_some()
+        {
+            match &mut entry.op {
+                Op::Write(write) => write.note_impaired(from),
+                Op::Read(read) => read.note_impaired(|node| node == from),
+            }
+        }
+        self.end_request(moment, op, from, failure, out);
+    }
+
+    /// A node refused a request because its topology differs from this node's. The node is not impaired, so no
+    /// fallback replica counts in its place.
+    #[doc(hidden)]
+    pub fn misrouted(&mut self, moment: Moment, op: OpId, from: NodeId, out: &mut Vec<Action>) {
+        self.end_request(moment, op, from, Failure::Refused, out);
+    }
+
+    fn end_request(
+        &mut self,
+        moment: Moment,
+        op: OpId,
+        from: NodeId,
+        failure: Failure,
+        out: &mut Vec<Action>,
+    ) {
         let Some(entry) = self.table.get_mut(op) else {
             self.counters.late += 1;
             return;
@@ -614,6 +654,7 @@ impl<P> Coordinator<P> {
             && !read.is_answered()
         {
             let is_paused = moment.now < self.hedges_paused_until;
+            read.note_impaired(|node| self.health.is_impaired(moment.now, node));
             // A silent node does no work for the read: a hedge adds no load.
             let is_silent = read.outstanding().any(|node| self.health.is_silent(moment.now, node));
             // A fallback replica lacks the writes that the replicas acknowledged, so it does not replace one
@@ -622,6 +663,8 @@ impl<P> Coordinator<P> {
             let has_replica = read.has_spare_replica(|node| self.health.is_healthy(node));
             if !is_silent && !has_replica && patience_nanos > 0 {
                 due = moment.now.after_nanos(patience_nanos).min(deadline);
+            } else if !has_replica && !read.counts_fallbacks() {
+                due = moment.now.after_nanos(health::SILENT_NANOS).min(deadline);
             } else if !is_silent && (is_paused || self.hedge_tokens < READS_PER_HEDGE) {
                 self.counters.hedges_denied += u64::from(!entry.is_denied);
                 entry.is_denied = true;

@@ -404,6 +404,12 @@ impl Health {
         self.find(node).is_some_and(|peer| peer.is_silent(now))
     }
 
+    /// Whether a node is down, suspected or silent. A node that is only busy is not impaired.
+    pub(super) fn is_impaired(&self, now: Instant, node: NodeId) -> bool {
+        self.find(node)
+            .is_some_and(|it| it.peer_status() != PeerStatus::Healthy || it.is_silent(now))
+    }
+
     /// A request was answered, `nanos` after it had been sent.
     #[inline]
     pub fn answered(&mut self, now: Instant, node: NodeId, verb: Verb, nanos: u64) {

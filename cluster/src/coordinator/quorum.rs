@@ -89,6 +89,16 @@ pub struct Requirement {
     pub sloppy: bool,
 }
 
+/// The nodes whose replies count towards a sloppy requirement.
+///
+/// A fallback replica counts only while a replica is impaired. A replica that is merely busy serves the reads of other
+/// coordinators, which would miss a write that a fallback replica had acknowledged in its place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Counted {
+    Replicas,
+    AllNodes,
+}
+
 /// Replies received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Acks {
@@ -154,6 +164,14 @@ impl Requirement {
     #[must_use]
     pub fn needed(&self) -> u8 {
         self.total.max(self.primary).max(self.durable)
+    }
+
+    /// The requirement as it applies while fallback replicas do or do not count.
+    pub(super) fn counting(self, counted: Counted) -> Requirement {
+        match counted {
+            Counted::Replicas => Requirement { primary: self.needed(), ..self },
+            Counted::AllNodes => self,
+        }
     }
 
     /// Whether these replies are enough.

@@ -19,7 +19,7 @@ use annulus_engine::model::{Dot, Kind, Record, RecordRef, Timestamp};
 
 use super::buffers::Buffers;
 use super::inline::Inline;
-use super::quorum::Requirement;
+use super::quorum::{Counted, Requirement};
 use super::write::{OTHERS_MAX, OtherReplicas, TARGETS_MAX};
 use crate::member::NodeId;
 use crate::message::Want;
@@ -168,6 +168,7 @@ pub struct ReadOp {
     others: Inline<Requirement, OTHERS_MAX>,
     me: NodeId,
     freshness: Option<Freshness>,
+    counted: Counted,
     is_answered: bool,
     /// In the order in which they are contacted: replicas, then fallbacks.
     targets: Inline<ReadTarget, TARGETS_MAX>,
@@ -220,11 +221,30 @@ impl ReadOp {
             others: needs,
             me,
             freshness,
+            counted: Counted::AllNodes,
             is_answered: false,
             targets,
             merged: None,
             merged_digest: 0,
         }
+    }
+
+    /// Counts only replicas, until [`ReadOp::note_impaired`] finds one of them impaired.
+    pub(super) fn count_replicas(&mut self) {
+        self.counted = Counted::Replicas;
+    }
+
+    /// Lets fallback replicas count, if a replica is impaired.
+    pub(super) fn note_impaired(&mut self, is_impaired: impl Fn(NodeId) -> bool) {
+        if self.counted == Counted::Replicas
+            && self.targets.iter().any(|target| target.is_primary && is_impaired(target.node))
+        {
+            self.counted = Counted::AllNodes;
+        }
+    }
+
+    pub(super) fn counts_fallbacks(&self) -> bool {
+        self.counted == Counted::AllNodes
     }
 
     // ---- events -----------------------------------------------------------------------------
@@ -499,10 +519,10 @@ impl ReadOp {
         0..=u8::try_from(self.others.len()).unwrap_or(u8::MAX)
     }
 
-    fn need(&self, set: u8) -> &Requirement {
+    fn need(&self, set: u8) -> Requirement {
         match set {
-            0 => &self.requirement,
-            _ => &self.others[usize::from(set) - 1],
+            0 => self.requirement.counting(self.counted),
+            _ => self.others[usize::from(set) - 1],
         }
     }
 

@@ -581,3 +581,77 @@ fn full_fallback_is_skipped_until_it_has_space() {
     fixture.now += crate::hints::BELIEVED_NANOS;
     assert_eq!(targets(&mut fixture, two).unwrap(), [NodeId(0), NodeId(3), NodeId(4)]);
 }
+
+/// The ways in which a healthy replica refuses a request.
+const HEALTHY_REFUSALS: [fn(&mut Fixture, Action); 2] = [
+    |t, message| t.fail(message, Failure::Busy),
+    |t, message| {
+        let (Action::SendWrite { to, op } | Action::SendRead { to, op, .. }) = message else {
+            unreachable!("only messages are in the network")
+        };
+        t.coordinator.misrouted(t.moment(), op, to, &mut t.out);
+        t.settle();
+    },
+];
+
+/// Lets the other two replicas refuse, and every other node reply. Returns the outcome.
+fn outcome_with_refusals(t: &mut Fixture, op: OpId, refuse: fn(&mut Fixture, Action)) -> Outcome {
+    while let Some(message) = t.network.pop() {
+        match message {
+            Action::SendWrite { to: NodeId(1 | 2), .. }
+            | Action::SendRead { to: NodeId(1 | 2), .. } => refuse(t, message),
+            _ => t.deliver(message),
+        }
+    }
+    t.outcomes[&op]
+}
+
+#[test]
+fn fallback_does_not_count_for_a_healthy_replica_that_refuses() {
+    for refuse in HEALTHY_REFUSALS {
+        let mut t = fixture();
+        let op = t.write(need(3, 2, true), 3).unwrap();
+        t.acked(op, ME);
+        assert!(matches!(outcome_with_refusals(&mut t, op, refuse), Outcome::MayBeApplied(_)));
+        let op = t.read(need_read(3, 2, true), 3).unwrap();
+        assert_eq!(outcome_with_refusals(&mut t, op, refuse), Outcome::Unavailable);
+    }
+}
+
+#[test]
+fn fallback_counts_for_a_replica_that_cannot_serve() {
+    let refuse = |t: &mut Fixture, message| t.fail(message, Failure::Refused);
+    let mut t = fixture();
+    let op = t.write(need(3, 2, true), 3).unwrap();
+    t.acked(op, ME);
+    assert!(matches!(outcome_with_refusals(&mut t, op, refuse), Outcome::Written(_)));
+    let op = t.read(need_read(3, 2, true), 3).unwrap();
+    assert!(matches!(outcome_with_refusals(&mut t, op, refuse), Outcome::Read(_)));
+}
+
+#[test]
+fn fallback_does_not_count_for_replicas_with_full_windows() {
+    let mut t = fixture();
+    for node in [NodeId(1), NodeId(2)] {
+        while t.coordinator.health().is_healthy(node) {
+            t.coordinator.health_mut().sent(Instant(t.now), node);
+        }
+    }
+    assert_eq!(t.write(need(3, 2, true), 3).unwrap_err().status, Status::BUSY);
+    assert_eq!(t.read(need_read(3, 2, true), 3).unwrap_err().status, Status::BUSY);
+    // Replicas that reply to nothing are paused or cut off.
+    t.now += health::SILENT_NANOS;
+    assert!(t.write(need(3, 2, true), 3).is_ok() && t.read(need_read(3, 2, true), 3).is_ok());
+}
+
+#[test]
+fn early_acknowledgement_of_a_fallback_counts_once_a_replica_is_lost() {
+    let mut t = fixture();
+    let op = t.write(need(3, 2, true), 3).unwrap();
+    t.acked(op, ME);
+    t.fail(Action::SendWrite { to: NodeId(1), op }, Failure::Busy);
+    t.acked(op, NodeId(3));
+    assert!(t.outcomes.is_empty());
+    t.fail(Action::SendWrite { to: NodeId(2), op }, Failure::Lost);
+    assert_eq!(t.outcomes[&op], Outcome::Written(Acks { total: 2, primary: 1, durable: 2 }));
+}

@@ -20,7 +20,7 @@ use annulus_net::wire::request::Refusal;
 use annulus_net::wire::status::Status;
 
 use super::inline::Inline;
-use super::quorum::{Acks, COPIES_MAX, Requirement};
+use super::quorum::{Acks, COPIES_MAX, Counted, Requirement};
 use crate::member::NodeId;
 
 /// Most nodes that one operation considers.
@@ -116,6 +116,7 @@ pub struct WriteOp {
     /// The further sets that contain current replicas in other data centres, one bit each. The remaining
     /// sets contain the replicas that the partition moves to or from.
     data_centres: u16,
+    counted: Counted,
     is_answered: bool,
     /// The local node first, then the other replicas, then the fallbacks.
     targets: Inline<WriteTarget, TARGETS_MAX>,
@@ -195,8 +196,14 @@ impl WriteOp {
         others.iter().for_each(|other| {
             needs.push(other.requirement);
         });
-        let op =
-            WriteOp { requirement, others: needs, data_centres: 0, is_answered: false, targets };
+        let op = WriteOp {
+            requirement,
+            others: needs,
+            data_centres: 0,
+            counted: Counted::AllNodes,
+            is_answered: false,
+            targets,
+        };
         let hoped = op.possible_acks();
         if !op.may_be_met_in_other_sets() {
             let what = "too few replicas can be reached in a data centre, or among the nodes that the key is \
@@ -210,6 +217,24 @@ impl WriteOp {
             return Err(unavailable(TOO_FEW_TO_WRITE));
         }
         Ok(op)
+    }
+
+    /// Counts only replicas, unless one of them is impaired. Returns whether the write can still succeed.
+    pub(super) fn count_replicas_unless(&mut self, is_impaired: impl Fn(NodeId) -> bool) -> bool {
+        if !self.targets.iter().any(WriteTarget::is_fallback)
+            || self.targets.iter().any(|it| !it.is_fallback() && is_impaired(it.node))
+        {
+            return true;
+        }
+        self.counted = Counted::Replicas;
+        self.may_be_met()
+    }
+
+    /// Lets fallback replicas count, if the impaired node is a replica.
+    pub(super) fn note_impaired(&mut self, node: NodeId) {
+        if self.target(node).is_some_and(|target| !target.is_fallback()) {
+            self.counted = Counted::AllNodes;
+        }
     }
 
     /// Declares that the first `count` further sets are the current replicas in other data centres, so that
@@ -252,7 +277,12 @@ impl WriteOp {
             return Decision::Wait;
         }
         target.state = state;
-        let is_met = self.requirement.is_met(self.acks_here()) && self.is_met_in_other_sets();
+        self.answer_if_met()
+    }
+
+    fn answer_if_met(&mut self) -> Decision {
+        let is_met = self.requirement.counting(self.counted).is_met(self.acks_here())
+            && self.is_met_in_other_sets();
         if self.is_answered || !is_met {
             return Decision::Wait;
         }
@@ -276,15 +306,17 @@ impl WriteOp {
         if self.is_answered {
             return Decision::Wait;
         }
+        // The failure may have made the acknowledgement of a fallback replica count.
+        if let done @ Decision::Done(_) = self.answer_if_met() {
+            return done;
+        }
         let spare =
             |target: &&mut WriteTarget| target.state == State::Spare && is_healthy(target.node);
         let also = self.targets.iter_mut().find(spare).map(|target| {
             (target.state, target.sent_us) = (State::Waiting, now_us);
             target.node
         });
-        let hoped = self.possible_acks();
-        let may_be_met = self.requirement.may_be_met(hoped.total, hoped.primary);
-        if !may_be_met || !self.may_be_met_in_other_sets() {
+        if !self.may_be_met() {
             // It cannot succeed: do not send it to another node.
             if let Some(target) = also.and_then(|node| self.target(node)) {
                 target.state = State::Spare;
@@ -362,14 +394,21 @@ impl WriteOp {
 
     /// Whether enough nodes of each further set have it.
     fn is_met_in_other_sets(&self) -> bool {
-        self.sets().all(|set| self.others[set].is_met(self.acks_in_other_sets(set)))
+        self.sets()
+            .all(|set| self.others[set].counting(self.counted).is_met(self.acks_in_other_sets(set)))
+    }
+
+    fn may_be_met(&self) -> bool {
+        let hoped = self.possible_acks();
+        self.requirement.counting(self.counted).may_be_met(hoped.total, hoped.primary)
+            && self.may_be_met_in_other_sets()
     }
 
     fn may_be_met_in_other_sets(&self) -> bool {
         self.sets().all(|set| {
             let hoped =
                 self.possible_acks_of(|target| target.counts_in(set), |target| target.is_in(set));
-            self.others[set].may_be_met(hoped.total, hoped.primary)
+            self.others[set].counting(self.counted).may_be_met(hoped.total, hoped.primary)
         })
     }
 

@@ -52,6 +52,10 @@ use crate::replication::truncation::coordinate_truncated;
 /// Retry delay for clients while this node has had no contact since its start, in milliseconds.
 const ALONE_PAUSE_MS: u32 = 50;
 
+/// The status with which a replica refuses a read that was planned with another topology. Reads have no
+/// [`Reason`](annulus_cluster::message::Reason), and earlier releases treat this status like any other refusal.
+pub(in crate::replication) const MISROUTED_READ: u16 = Status::EXPIRED.0;
+
 /// The nodes that a request is sent to, and how many of them must reply.
 #[derive(Clone, Copy)]
 struct Plan<'a> {

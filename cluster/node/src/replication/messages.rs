@@ -127,7 +127,7 @@ impl Replication {
             PeerMessage::Read { id, epoch, token, namespace, .. }
                 if cx.is_fenced(epoch, token) || cx.has_missed_truncation(from.node, namespace) =>
             {
-                let result = ReadResult::Refused(Status::UNAVAILABLE.0);
+                let result = ReadResult::Refused(super::coordinator::MISROUTED_READ);
                 cx.network.post(from, Lane::Foreground, &PeerMessage::ReadDone { id, result });
                 cx.correct(from);
             }

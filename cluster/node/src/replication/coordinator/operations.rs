@@ -196,7 +196,7 @@ impl Operations {
         let (token, namespace, epoch) = (*token, *namespace, *epoch);
         if to == cx.network.topology.own() && epoch < cx.network.fence.confirmed {
             let actions = &mut self.actions;
-            return self.coordinator.failed(moment, op, to, Lack::Refused, actions);
+            return self.coordinator.misrouted(moment, op, to, actions);
         }
         if to == cx.network.topology.own() {
             let key = SmallVec::<[u8; 32]>::from_slice(key);

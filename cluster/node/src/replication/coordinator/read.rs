@@ -24,9 +24,9 @@ use crate::context::done::Reader;
 use crate::context::reply::Target;
 use crate::context::trace::{Step, Subject, Trace};
 use crate::context::view::ReplicaStatus;
-use crate::replication::coordinator::Plan;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::coordinator::operations::{Operation, OperationKind, Operations};
+use crate::replication::coordinator::{MISROUTED_READ, Plan};
 use crate::replication::replica::{self, Replica};
 
 impl Operations {
@@ -142,6 +142,7 @@ impl Operations {
             ReadResult::Digest { as_of, is_primary, digest } => {
                 coordinator.digest(moment, op, from, *as_of, *is_primary, *digest, actions);
             }
+            ReadResult::Refused(MISROUTED_READ) => coordinator.misrouted(moment, op, from, actions),
             ReadResult::Refused(status) => {
                 let lack = if *status == Status::BUSY.0 { Lack::Busy } else { Lack::Refused };
                 coordinator.failed(moment, op, from, lack, actions);

@@ -6,7 +6,7 @@
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::{Failure as Lack, OpId, WriteOp};
 use annulus_cluster::hints::size_of;
-use annulus_cluster::message::{PeerMessage, WriteResult};
+use annulus_cluster::message::{PeerMessage, Reason, WriteResult};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::{Instant, Kind, Record, RecordRef};
@@ -325,6 +325,9 @@ impl Operations {
         match result {
             WriteResult::Durable => coordinator.acked(moment, op, from, true, actions),
             WriteResult::Accepted(_) => coordinator.acked(moment, op, from, false, actions),
+            WriteResult::Refused(_, Reason::Epoch) => {
+                coordinator.misrouted(moment, op, from, actions)
+            }
             WriteResult::Refused(status, _) => {
                 if status == Status::FULL.0 {
                     coordinator.health_mut().set_room(moment.now, from, false);

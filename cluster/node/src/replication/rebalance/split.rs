@@ -24,6 +24,7 @@ use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::replication::BOOT_EPOCHS_PER_START;
+use crate::replication::coordinator::MISROUTED_READ;
 use crate::replication::coordinator::operations::Operations;
 use crate::replication::linearizable::Keys;
 
@@ -148,7 +149,7 @@ fn refuse_split<D: Disk, R: Runtime>(
             cx.network.answer_write(*origin, *id, result);
         }
         PeerMessage::ReadDone { id, .. } => {
-            operations.read_done(cx, from.node, *id, &ReadResult::Refused(status));
+            operations.read_done(cx, from.node, *id, &ReadResult::Refused(MISROUTED_READ));
         }
         PeerMessage::KeySaid { id, ballot, .. } => {
             keys.handle_reply(cx, from.node, *id, *ballot, &KeyResult::Refused(status));

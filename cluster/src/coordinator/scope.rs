@@ -48,15 +48,50 @@ impl Scope {
         }
         sets
     }
+
+    /// The same for a request that its client sent to the node `entry`. `local` means the data centre of that node,
+    /// so a coordinator in another one must meet the level in both.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn divide_for(
+        self,
+        topology: &Topology,
+        replicas: &[NodeId],
+        entry: NodeId,
+    ) -> Vec<Vec<NodeId>> {
+        if self != Scope::Own || topology.is_near(entry) {
+            return self.divide(topology, replicas);
+        }
+        let mut sets = Scope::Each.divide(topology, replicas);
+        sets.retain(|set| topology.is_near(set[0]) || share_dc(topology, set[0], entry));
+        sets
+    }
+
+    /// Whether the replica is one of those that a request counts, if its client sent it to the node `entry`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn includes(
+        self,
+        topology: &Topology,
+        replicas: &[NodeId],
+        entry: NodeId,
+        replica: NodeId,
+    ) -> bool {
+        let is_local = |node: &NodeId| share_dc(topology, *node, entry);
+        self != Scope::Own || is_local(&replica) || !replicas.iter().any(is_local)
+    }
+}
+
+fn share_dc(topology: &Topology, first: NodeId, second: NodeId) -> bool {
+    topology.node(first).map(|node| &node.dc) == topology.node(second).map(|node| &node.dc)
 }
 
 /// The nodes grouped by data centre, in order of first appearance.
 #[must_use]
 pub fn by_dc(topology: &Topology, nodes: &[NodeId]) -> Vec<Vec<NodeId>> {
-    let dc = |node: NodeId| topology.node(node).map(|node| &node.dc);
     let mut sets: Vec<Vec<NodeId>> = Vec::new();
     for node in nodes {
-        match sets.iter_mut().find(|set| dc(set[0]) == dc(*node)) {
+        match sets.iter_mut().find(|set| share_dc(topology, set[0], *node)) {
             Some(set) => set.push(*node),
             None => sets.push(vec![*node]),
         }
@@ -95,6 +130,17 @@ mod tests {
         assert_eq!(divided(3, Scope::Own, &[1, 3, 2, 4]), [[3, 4]]);
         assert_eq!(divided(3, Scope::Each, &[5, 1, 3, 2, 4]), [vec![3, 4], vec![5], vec![1, 2]]);
         assert!(divided(3, Scope::All, &[1, 3, 2, 4]).is_empty());
+    }
+
+    #[test]
+    fn forwarded_local_request_also_counts_the_data_centre_of_its_client() {
+        let (topology, replicas) = (topology(3), [5, 1, 3, 2].map(NodeId));
+        let divided = |entry| Scope::Own.divide_for(&topology, &replicas, NodeId(entry));
+        assert_eq!(divided(1), [vec![NodeId(3)], vec![NodeId(1), NodeId(2)]]);
+        assert_eq!(divided(4), [[NodeId(3)]]);
+        let includes =
+            |replicas: &[NodeId]| Scope::Own.includes(&topology, replicas, NodeId(1), NodeId(3));
+        assert!(!includes(&replicas) && includes(&[NodeId(3), NodeId(5)]));
     }
 
     #[test]

@@ -80,6 +80,14 @@ fn scope_of(namespace: &Namespace, request: &Request<'_>) -> Scope {
     Scope::of(if level == Level::Default { default.into() } else { level })
 }
 
+/// The node that has forwarded the request, or else this node.
+fn entry_of(target: &Target<'_, '_>, own: NodeId) -> NodeId {
+    match target {
+        Target::Forward(_, from, _) | Target::Held(_, Origin::Forward { from, .. }) => from.node,
+        _ => own,
+    }
+}
+
 /// How many of the replicas must acknowledge the request.
 fn requirement_of(defaults: &Defaults, request: &Request<'_>) -> Result<Requirement, Refusal> {
     match request {
@@ -396,11 +404,13 @@ impl Replication {
             || (is_siblings && !self.replica.tracking.may_write_siblings(partition, &view))
             || (!matches!(request, Request::Get(_))
                 && !super::feed::may_stamp(self, cx, &namespace.name, partition));
+        let (scope, entry) = (scope_of(namespace, request), entry_of(&target, topology.own()));
         // Nodes with different topologies may have used up the hops: then this node coordinates it.
         if (!is_replica && hops < FORWARD_HOPS_MAX) || must_not {
             let mut order: Vec<NodeId> =
                 replicas.iter().copied().filter(|replica| *replica != topology.own()).collect();
             self.operations.coordinator.health().order(cx.now, &mut order);
+            order.retain(|replica| scope.includes(&topology, replicas, entry, *replica));
             let is_up = |node: &&NodeId| self.accepts_forwards(cx.now, **node);
             if let Some(replica) = order.iter().find(is_up).copied() {
                 let to = Route { node: replica, partition };
@@ -415,12 +425,11 @@ impl Replication {
                 return cx.refuse(target, failure);
             }
         }
-        let scope = scope_of(namespace, request);
         let needed = |cx: &Context<D, R>, replicas: &[NodeId]| {
             let copies = u8::try_from(replicas.len()).unwrap_or(u8::MAX);
             requirement_of(&defaults(cx, namespace, copies), request)
         };
-        let sets = scope.divide(&topology, replicas);
+        let sets = scope.divide_for(&topology, replicas, entry);
         let counted = sets.first().map_or(replicas, Vec::as_slice);
         let requirement = match needed(cx, counted) {
             Ok(requirement) => requirement,
@@ -438,7 +447,7 @@ impl Replication {
             is_replica && replicas.len() == 1 && fallbacks.is_empty() && others.is_none();
         // Each data centre may need a quorum of its own, and while the partition moves a write needs as
         // many acknowledgements from its other replica set.
-        let moved = others.map_or(Vec::new(), |others| scope.divide(&topology, others));
+        let moved = others.map_or(Vec::new(), |others| scope.divide_for(&topology, others, entry));
         let moved_whole =
             others.filter(|_| moved.is_empty() && !matches!(request, Request::Get(_)));
         let moved = moved.iter().filter(|_| !matches!(request, Request::Get(_)));

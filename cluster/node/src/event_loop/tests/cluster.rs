@@ -1,5 +1,6 @@
 //! Tests of a cluster of shard servers, which `cluster/harness.rs` runs in memory.
 
+mod data_centres;
 mod harness;
 pub(crate) mod once;
 pub(crate) mod peer_input;

@@ -158,11 +158,16 @@ pub(super) struct Cluster {
 }
 
 pub(super) fn topology(own: u32, count: u32) -> Rc<Topology> {
+    topology_in(own, count, 1)
+}
+
+/// The nodes are assigned to the data centres in rotation.
+fn topology_in(own: u32, count: u32, data_centres: u32) -> Rc<Topology> {
     let nodes = (1..=count).map(|id| NodeInfo {
         id: NodeId(id),
         peer: format!("p:{id}"),
         client: String::new(),
-        dc: "dc1".into(),
+        dc: format!("dc{}", (id - 1) % data_centres + 1),
         rack: "rack1".into(),
         weight: Weight::ONE,
     });
@@ -194,7 +199,11 @@ pub(super) fn get_of(namespace: u32, key: &str, flags: OperationFlags) -> Operat
 
 impl Cluster {
     pub(super) fn new(count: u32) -> Cluster {
-        let mut cluster = Cluster::apart(count);
+        Cluster::in_data_centres(count, 1)
+    }
+
+    pub(super) fn in_data_centres(count: u32, data_centres: u32) -> Cluster {
+        let mut cluster = Cluster::apart_in(count, data_centres);
         cluster.meet();
         cluster.run(500 * MS);
         cluster
@@ -202,8 +211,13 @@ impl Cluster {
 
     /// Nodes that have started and have no connections yet.
     pub(super) fn apart(count: u32) -> Cluster {
+        Cluster::apart_in(count, 1)
+    }
+
+    fn apart_in(count: u32, data_centres: u32) -> Cluster {
         let executor = SimExecutor::new(7);
-        let nodes = (1..=count).map(|id| Cluster::node(&executor, id, count)).collect();
+        let nodes =
+            (1..=count).map(|id| Cluster::node(&executor, id, count, data_centres)).collect();
         Cluster {
             executor,
             nodes,
@@ -221,7 +235,7 @@ impl Cluster {
         }
     }
 
-    fn node(executor: &SimExecutor, id: u32, count: u32) -> Node {
+    fn node(executor: &SimExecutor, id: u32, count: u32, data_centres: u32) -> Node {
         let runtime = executor.runtime();
         let disk = SimDisk::new(&runtime, SimDiskOptions::seeded(u64::from(id)));
         let mut options =
@@ -284,7 +298,7 @@ impl Cluster {
             message_memory: 1 << 20,
             services: Rc::clone(&services) as Rc<dyn NodeServices>,
             replication: ReplicationOptions {
-                topology: topology(id, count),
+                topology: topology_in(id, count, data_centres),
                 life: 1,
                 room_bytes_max: u64::MAX,
                 rules: annulus_cluster::rebalance::plan::Rules::ALL,
@@ -301,7 +315,7 @@ impl Cluster {
     pub(super) fn replace_disk(&mut self, id: u32) {
         let count = u32::try_from(self.nodes.len()).unwrap();
         let schema = Rc::clone(&self.nodes[id as usize - 1].server.cx.schema);
-        let mut node = Cluster::node(&self.executor, id, count);
+        let mut node = Cluster::node(&self.executor, id, count, 1);
         node.services.schema.replace(Schema::clone(&schema));
         node.server.set_schema(schema);
         self.nodes[id as usize - 1] = node;

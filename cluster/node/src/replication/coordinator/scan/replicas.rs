@@ -61,6 +61,16 @@ impl PageReplicas {
         if !counts_own && level.is_none() {
             return None;
         }
+        if let (Origin::Forward { from, .. }, Some(level)) = (&request.origin, level)
+            && !Scope::of(level.into()).includes(
+                &topology,
+                topology.replicas(first),
+                from.node,
+                own,
+            )
+        {
+            return None;
+        }
         let (mut peers, mut has_spare) = (Vec::new(), true);
         let add_peers = |replicas: &[NodeId], needed: usize| {
             let needed = needed.saturating_sub(usize::from(counts_own && replicas.contains(&own)));

@@ -267,12 +267,11 @@ pub(super) fn decommission(arguments: MemberArguments) -> Outcome {
         "decommissioning node {}: it moves its partitions to the other nodes, then exits",
         arguments.node
     );
-    match begin_removal(&arguments, &command, MemberState::Leaving, &done)? {
-        Removal::InProgress if arguments.wait => {
-            handover::wait(&arguments.server, arguments.node).map(|()| Exit::Success)
-        }
-        Removal::InProgress | Removal::Complete => Ok(Exit::Success),
+    begin_removal(&arguments, &command, MemberState::Leaving, &done)?;
+    if arguments.wait {
+        handover::wait(&arguments.server, arguments.node)?;
     }
+    Ok(Exit::Success)
 }
 
 pub(super) fn replace(arguments: MemberArguments) -> Outcome {

@@ -1,6 +1,7 @@
 //! Waits until a decommissioned node has left, and checks that it handed over its partitions.
 //!
-//! The cluster does not record how a former member left, so the outcome follows from the statuses during the wait.
+//! Before format version 4, the cluster does not record how a former member left. The outcome then follows from the
+//! statuses during the wait.
 //!
 //! Invariant: a node that any status lists as removed by force never counts as handed over.
 
@@ -57,7 +58,7 @@ impl Handover {
         let Handover::Running { down_checks } = self else { return self };
         // The row of a node that is down does not show its removal.
         let mut reported = status.details.values().filter_map(|it| it.membership.as_ref());
-        if reported.any(|it| it.replaced.contains(&node)) {
+        if reported.any(|it| it.replaced.contains(&node) || it.forced_removals.contains(&node)) {
             return Handover::Forced;
         }
         match status.nodes.iter().find(|row| row.id == node) {

@@ -102,13 +102,13 @@ pub(super) fn schema_of(dir: &Path) -> Result<Schema, Failure> {
     Ok(schema)
 }
 
-/// Whether the data directory records that its node was removed from the cluster.
-pub(super) fn is_removed(dir: &Path, node: u32) -> bool {
-    let schema = now(Schema::load(&Files, dir)).ok().flatten();
-    schema
-        .as_ref()
-        .and_then(Schema::map)
-        .is_some_and(|map| map.is_removed(annulus_cluster::NodeId(node)))
+/// Whether the data directory records that its node has left the cluster, and was not removed by force.
+pub(super) fn has_handed_over(dir: &Path, node: u32) -> bool {
+    let node = annulus_cluster::NodeId(node);
+    now(Schema::load(&Files, dir)).ok().flatten().is_some_and(|schema| {
+        schema.map().is_some_and(|map| map.is_removed(node))
+            && !schema.forced_removals().contains(&node)
+    })
 }
 
 /// The login of the user who always exists, in the cluster of this data directory.

@@ -112,7 +112,7 @@ fn leave(arguments: &PreStopArguments, node: u32, position: Option<u64>) -> Outc
     while is_listening(arguments) {
         pause(PAUSE);
     }
-    if !login::is_removed(&arguments.data_dir, node) {
+    if !login::has_handed_over(&arguments.data_dir, node) {
         return Err(Failure::negative(format!(
             "node {node} has exited before it had handed over its data; keep its volume, and scale up again to \
              complete the move"

@@ -12,10 +12,15 @@ use annulus_node::metadata::{acceptor, namespaces};
 
 use crate::server::node::Node;
 
-/// Erases the secret if the node was removed, and logs the result.
+/// Erases the secret if the node was removed. Logs the result, and a warning after a forced removal.
 pub(super) fn erase_secret_if_removed(node: &Node) {
     let (schema, Some(identity)) = (node.schema(), node.identity()) else { return };
     let is_removed = schema.map().is_some_and(|map| map.is_removed(NodeId::from(identity.node)));
+    if schema.forced_removals().contains(&NodeId::from(identity.node)) {
+        tracing::warn!(
+            "this node was removed by force; keep its data directory if you need writes that only this node had"
+        );
+    }
     if !is_removed || schema.secrets().is_empty() {
         return;
     }

@@ -82,6 +82,9 @@ fn nodes_change_address_and_weight_and_are_replaced() {
     };
     assert_eq!(code, Some(0));
 
+    let forced = nodes[0].cli(&["decommission", "4", "--wait"]).expect_code(1);
+    assert!(forced.stderr.contains("was removed by force"), "{forced:?}");
+
     let refused = nodes[0].cli(&["decommission", "1", "--wait"]).expect_code(1);
     assert!(refused.stderr.contains("2 nodes would be left"), "{refused:?}");
 }

@@ -84,6 +84,9 @@ pub struct Membership {
     pub metadata_nodes: Vec<Vec<u32>>,
     /// Members that are being removed by force.
     pub replaced: Vec<u32>,
+    /// Members and former members that were removed by force since the cluster has format version 4.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub forced_removals: Vec<u32>,
     /// The ID that the next new node gets; 0 if unknown. Every lower ID belongs to a member or a removed node.
     pub next_node_id: u32,
     /// The greatest number of replicas of a namespace.
@@ -118,6 +121,7 @@ impl Membership {
             schema_epoch: schema.generation(),
             metadata_nodes: voters.iter().map(|set| set.iter().map(|it| it.0).collect()).collect(),
             replaced: replaced.map(|member| member.info.id.0).collect(),
+            forced_removals: schema.forced_removals().iter().map(|node| node.0).collect(),
             next_node_id: schema.map().map_or(0, |map| map.next_id),
             replicas_max: schema.copies_max(),
             data_centres: schema.iter().flat_map(|it| it.dc.keys().cloned()).collect(),

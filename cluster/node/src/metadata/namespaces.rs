@@ -14,6 +14,7 @@ mod ids;
 mod items;
 mod level;
 mod quota;
+mod removals;
 mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -102,6 +103,8 @@ pub struct Schema {
     /// the namespaces as one value of one register, so that the metadata replicas change together with the
     /// value.
     map: Option<ClusterMap>,
+    /// The members that were removed by force, the latest last: `removals.rs`.
+    forced_removals: Vec<NodeId>,
     /// In a cluster that a single node founded: the random number that it drew, from which the cluster's
     /// identity is derived if there is no key. Otherwise 0.
     origin: u64,
@@ -112,6 +115,13 @@ pub struct Schema {
 }
 
 impl Schema {
+    /// The members and former members that were removed by force.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn forced_removals(&self) -> &[NodeId] {
+        &self.forced_removals
+    }
+
     /// The schema of a new node: only `default`, with this compression.
     #[must_use]
     pub fn new(compression: Compression) -> Schema {
@@ -131,6 +141,7 @@ impl Schema {
             exclusive_groups: 0,
             feeds: BTreeMap::new(),
             map,
+            forced_removals: Vec::new(),
             origin,
             users,
             secrets,
@@ -224,6 +235,7 @@ impl Schema {
     pub fn raise(&mut self, level: u16) {
         if level > self.level {
             self.level = level;
+            removals::record(self);
             self.generation += 1;
         }
     }
@@ -262,13 +274,16 @@ impl Schema {
     /// Replaces the topology with its successor.
     pub fn set_map(&mut self, map: ClusterMap) {
         self.map = Some(map);
+        removals::record(self);
         self.generation += 1;
     }
 
     /// The same schema with a recovered topology. It is newer than any that the lost metadata nodes can have proposed.
-    pub(crate) fn superseding(self, map: ClusterMap) -> Schema {
+    pub(crate) fn superseding(mut self, map: ClusterMap) -> Schema {
         const GENERATIONS_SKIPPED: u64 = 1_000_000;
-        Schema { map: Some(map), generation: self.generation + GENERATIONS_SKIPPED, ..self }
+        let generation = self.generation + GENERATIONS_SKIPPED;
+        self.set_map(map);
+        Schema { generation, ..self }
     }
 
     /// Whether this is the schema with which the nodes of a bootstrap list start.

@@ -8,7 +8,7 @@
 //! | offset | size | field      | meaning                                                   |
 //! |--------|------|------------|-----------------------------------------------------------|
 //! | 0      | 8    | magic      | `ANLSNMSP`                                                |
-//! | 8      | 4    | format     | the lowest of 2 to 8 that has all features in use         |
+//! | 8      | 4    | format     | the lowest of 2 to 9 that has all features in use         |
 //! | 12     | 4    | body_len   | bytes after the header                                    |
 //! | 16     | 8    | generation | number of changes so far                                  |
 //! | 24     | 4    | next_id    | all ids below it are used; a multiple of 8                |
@@ -20,7 +20,7 @@
 //! | 50     | 1    | secrets    | number of secrets at the body's end, 32 bytes each        |
 //! | 51     | 4    | id_ranges  | number of id ranges after the namespaces, 12 bytes each   |
 //! | 55     | 2    | quotas     | number of quotas after the id ranges, 28 bytes each       |
-//! | 57     | 2    | reserved   | 0                                                         |
+//! | 57     | 2    | forced     | number of forced removals after the feeds, 4 bytes each   |
 //! | 59     | 1    | exclusive  | one bit for each exclusive placement group: `copies.rs`   |
 //! | 60     | 4    | checksum   | CRC32C of bytes 0..60 and the body, salted                |
 //!
@@ -28,13 +28,14 @@
 //! name length 1, data centres 1, name; for each data centre: length 1, replicas 1, name. Levels: 1..=16 a
 //! count, 251 local, 252 each, 253 global, 254 quorum, 255 all. Each id range, in ascending order: start 4,
 //! end 4, current id of its namespace 4 (`ids.rs`). Each quota, by ascending id: current id 4, requests per
-//! second 8, bytes per second 8, stored bytes 8. In format 8, the number of change feeds 2, and for each by
-//! ascending id: current id 4, the feed (`feed.rs`). The topology: `cluster/src/map/file.rs`.
+//! second 8, bytes per second 8, stored bytes 8. From format 8, the number of change feeds 2, and for each by
+//! ascending id: current id 4, the feed (`feed.rs`). Each forced removal: node id 4. The topology: `cluster/src/map/file.rs`.
 //! The users: `users.rs`. The secrets, the newest first. Then zeros up to the device's alignment.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use annulus_cluster::NodeId;
 use annulus_cluster::rebalance::ClusterMap;
 use annulus_engine::checksum;
 use annulus_engine::disk::Disk;
@@ -46,6 +47,7 @@ use crate::durable::{read_from, replace_on};
 use crate::metadata::compression::Compression;
 use crate::metadata::namespaces::feed::{FEED_SIZE_MAX, Feed};
 use crate::metadata::namespaces::ids::{ID_RANGES_MAX, IdRange, IdRanges};
+use crate::metadata::namespaces::removals::FORCED_REMOVALS_MAX;
 use crate::metadata::namespaces::settings::check;
 use crate::metadata::namespaces::{
     Availability, DATA_CENTRES_MAX, DEFAULT_NAME, FILE_NAME, ID_STEP, Level, Mode, NAME_SIZE_MAX,
@@ -66,6 +68,8 @@ const FORMAT_WITH_HARDWARE: u32 = 5;
 const FORMAT_WITH_QUOTAS: u32 = 6;
 /// Only this one has change feeds.
 const FORMAT_WITH_FEEDS: u32 = 8;
+/// Only this one has forced removals.
+const FORMAT_WITH_REMOVALS: u32 = 9;
 const QUOTA_SIZE: usize = 28;
 const HEADER_SIZE: usize = 64;
 const ID_RANGE_SIZE: usize = 12;
@@ -78,6 +82,7 @@ const USER_SIZE_MAX: usize = 5 + 64 + 2 * 40 + RIGHTS_MAX * 5;
 const SECRETS_SIZE_MAX: usize = 256 * CLUSTER_SECRET_SIZE;
 const BODY_SIZE_MAX: usize = NAMESPACES_MAX
     * (ENTRY_SIZE_MAX + QUOTA_SIZE + 4 + FEED_SIZE_MAX + ID_RANGES_MAX * ID_RANGE_SIZE)
+    + FORCED_REMOVALS_MAX * 4
     + MAP_SIZE_MAX
     + USERS_MAX * USER_SIZE_MAX
     + SECRETS_SIZE_MAX;
@@ -124,7 +129,7 @@ impl Schema {
         }
         debug_assert_eq!(self.quotas().count(), self.quotas.len(), "a quota has a namespace");
         let quota_count = u16::try_from(self.quotas.len()).expect("at most one per namespace");
-        if !self.feeds.is_empty() {
+        if !self.feeds.is_empty() || !self.forced_removals.is_empty() {
             let count = u16::try_from(self.feeds.len()).expect("at most one per namespace");
             body.extend_from_slice(&count.to_le_bytes());
             for (namespace, feed) in self.feeds() {
@@ -132,6 +137,9 @@ impl Schema {
                 feed.encode(&mut body);
             }
         }
+        let forced_count =
+            u16::try_from(self.forced_removals.len()).expect("the record is bounded");
+        body.extend(self.forced_removals.iter().flat_map(|node| node.0.to_le_bytes()));
         let namespaces_len = body.len();
         if let Some(map) = &self.map {
             map.encode(&mut body);
@@ -147,6 +155,7 @@ impl Schema {
         let is_plain = self.users.is_empty() && self.secrets.is_empty();
         let has_hardware = self.map.as_ref().is_some_and(|map| map.placement_version() > 1);
         let format = match (self.id_ranges.0.is_empty(), is_plain) {
+            _ if forced_count > 0 => FORMAT_WITH_REMOVALS,
             _ if !self.feeds.is_empty() => FORMAT_WITH_FEEDS,
             _ if quota_count > 0 || self.exclusive_groups != 0 => FORMAT_WITH_QUOTAS,
             _ if has_hardware => FORMAT_WITH_HARDWARE,
@@ -168,7 +177,7 @@ impl Schema {
         bytes.push(small(self.secrets.len()));
         bytes.extend_from_slice(&count_u32(self.id_ranges.0.len()).to_le_bytes());
         bytes.extend_from_slice(&quota_count.to_le_bytes());
-        bytes.resize(HEADER_SIZE - 5, 0);
+        bytes.extend_from_slice(&forced_count.to_le_bytes());
         bytes.push(self.exclusive_groups);
         let sum = checksum::salted_parts(SALT, 0, &bytes, &body);
         bytes.extend_from_slice(&sum.to_le_bytes());
@@ -199,11 +208,11 @@ impl Schema {
         if checksum::salted_parts(SALT, 0, &header[..60], body) != u32_at(60) {
             return Err(corrupt(60, "the checksum does not match"));
         }
-        if !(FORMAT..=FORMAT_WITH_FEEDS).contains(&format) {
+        if !(FORMAT..=FORMAT_WITH_REMOVALS).contains(&format) {
             return Err(Error::Mismatch {
                 path: path.to_path_buf(),
                 what: format!(
-                    "format {format}, this version reads {FORMAT} to {FORMAT_WITH_FEEDS}"
+                    "format {format}, this version reads {FORMAT} to {FORMAT_WITH_REMOVALS}"
                 ),
                 remedy: "start the version that wrote it, or a newer one",
             });
@@ -276,6 +285,10 @@ impl Schema {
                 .ok_or_else(|| corrupt(8, "a change feed is invalid, or has no lww namespace"))?,
             false => BTreeMap::new(),
         };
+        let forced_removals = (0..u16::from_le_bytes([header[57], header[58]]))
+            .map(|_| reader.u32().ok().map(NodeId))
+            .collect::<Option<Vec<_>>>()
+            .ok_or_else(|| corrupt(57, "the list of forced removals is truncated"))?;
         let schema = Schema {
             generation,
             level,
@@ -286,6 +299,7 @@ impl Schema {
             exclusive_groups: header[59],
             feeds,
             map,
+            forced_removals,
             origin,
             users,
             secrets,

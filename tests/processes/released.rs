@@ -288,9 +288,10 @@ fn upgrade_from(old: &Path) {
     let is_export_unchecked = |node: &Server| {
         node.cli(&["export"]).expect_code(0).stderr.contains("may lack acknowledged writes")
     };
-    assert!(is_export_unchecked(&nodes[0]));
     let level = |node: &Server| node.status()["level"].as_u64().unwrap();
     let (released_level, highest) = (level(&nodes[0]), u64::from(LEVELS.highest));
+    // Scans read a quorum from the third release on.
+    assert_eq!(is_export_unchecked(&nodes[0]), released_level < 3);
     let stores = {
         let all: Vec<&Server> = nodes.iter().collect();
         ["default", "locks"].map(|name| namespace(&all, name))
@@ -349,7 +350,7 @@ fn upgrade_from(old: &Path) {
 }
 
 #[test]
-fn list_with_a_node_of_the_previous_release_keeps_its_formats_and_placement() {
+fn list_with_a_node_of_the_second_release_keeps_its_formats_and_placement() {
     let Some(old) = release(2) else { return };
     let (dir, base) = (scratch(), free_ports(3, 1));
     let peers = [0, 1, 2].map(|node| format!("127.0.0.1:{}", base + node));
@@ -371,9 +372,10 @@ fn list_with_a_node_of_the_previous_release_keeps_its_formats_and_placement() {
 
 /// Each release plans moves from the reports of the other.
 #[test]
-fn partitions_move_between_this_release_and_the_previous_one() {
+fn partitions_move_between_this_release_and_earlier_ones() {
     let Some(old) = release(2) else { return };
-    for (planner, other) in [(Some(&*old), None), (None, Some(&*old))] {
+    let Some(previous) = release(3) else { return };
+    for (planner, other) in [(Some(&*old), None), (None, Some(&*old)), (Some(&*previous), None)] {
         let dir = scratch();
         let node = |name: &str, program| {
             let peer = format!("127.0.0.1:{}", free_ports(1, 1));

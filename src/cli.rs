@@ -24,6 +24,7 @@ mod http;
 mod import;
 mod lines;
 mod login;
+mod months;
 mod namespace;
 mod nodes;
 mod output;
@@ -199,6 +200,11 @@ pub fn run(line: impl IntoIterator<Item = OsString>) -> ExitCode {
     let line: Vec<OsString> = line.into_iter().collect();
     let parsed = help::parser()
         .try_get_matches_from(&line)
+        .inspect(|matches| {
+            for warning in months::warnings(matches) {
+                output::print_error(&format!("warning: {warning}"));
+            }
+        })
         .and_then(|matches| Arguments::from_arg_matches(&matches));
     let arguments = match parsed {
         Ok(arguments) => arguments,

@@ -7,6 +7,7 @@
 mod changes;
 mod error;
 mod flags;
+pub(crate) mod months;
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;

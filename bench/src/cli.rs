@@ -4,12 +4,14 @@
 
 use std::io::Write as _;
 use std::process::ExitCode;
+use std::time::Duration;
 
+use annulus_tuning::months;
 use annulus_tuning::terminal::{stderr_width, stdout_width, wrap};
 use clap::error::ErrorKind;
-use clap::{CommandFactory as _, Parser, Subcommand};
+use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
-use crate::terminal::escape;
+use crate::terminal::{escape, print_message};
 #[cfg(feature = "uring")]
 use crate::{bare, embed, turns};
 use crate::{compare, run};
@@ -51,7 +53,8 @@ pub fn definition() -> clap::Command {
 /// Runs the program and returns its exit code.
 #[must_use]
 pub fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let matches = Cli::command().try_get_matches().inspect(warn_of_months);
+    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => return print_usage(&error),
     };
@@ -68,12 +71,25 @@ pub fn main() -> ExitCode {
     }
 }
 
+/// Warns about every duration with the unit `M`.
+fn warn_of_months(matches: &ArgMatches) {
+    for id in matches.ids().map(clap::Id::as_str) {
+        if matches.try_get_one::<Duration>(id).is_ok() {
+            let texts = matches.get_raw(id).into_iter().flatten().filter_map(|text| text.to_str());
+            for warning in texts.filter_map(|text| months::warning(&id.replace('_', "-"), text)) {
+                print_message(&format!("warning: {warning}"));
+            }
+        }
+    }
+    if let Some((_, below)) = matches.subcommand() {
+        warn_of_months(below);
+    }
+}
+
 /// Runs a command that contains a shard, with the I/O back end that `ANNULUS_IO` selects. Reports a fallback.
 #[cfg(feature = "uring")]
 fn with_backend(command: impl FnOnce() -> ExitCode) -> ExitCode {
     use annulus_engine::io_backend::{IoMode, fallback_reason};
-
-    use crate::terminal::print_message;
 
     let wanted = std::env::var("ANNULUS_IO").ok().filter(|text| !text.is_empty());
     match wanted.map_or(Ok(IoMode::Auto), |text| text.parse()) {

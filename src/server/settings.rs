@@ -9,7 +9,7 @@ use annulus_engine::options::CompactionOptions;
 use annulus_node::Changes;
 use annulus_node::metadata::namespaces::Mode;
 
-use crate::config::{Config, Flags, RedisMode, Setting};
+use crate::config::{Config, Flags, RedisMode, Setting, months};
 use crate::logging;
 
 /// Where the options of a node come from.
@@ -116,6 +116,7 @@ impl Settings {
         };
         self.take(&flags)?;
         tracing::info!(option = name, value, "changed an option");
+        months::in_option(name, value).iter().for_each(|warning| tracing::warn!("{warning}"));
         Ok(())
     }
 
@@ -125,6 +126,7 @@ impl Settings {
         let Some(file) = file else {
             return tracing::info!("no configuration file to reload");
         };
+        months::in_file(&file).iter().for_each(|warning| tracing::warn!("{warning}"));
         let before = self.now.read().unwrap_or_else(PoisonError::into_inner).0.clone();
         let read = given.over_file(Some(&file)).map_err(SettingsError::File).and_then(|flags| {
             self.take(&flags)?;

@@ -11,6 +11,8 @@ pub mod disk_profile;
 pub mod findings;
 pub mod host;
 pub mod kernel;
+#[doc(hidden)]
+pub mod months;
 pub mod plan;
 mod sys;
 #[doc(hidden)]

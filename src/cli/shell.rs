@@ -1,7 +1,8 @@
 //! `annulus shell`: runs commands interactively, with history and completion.
 //!
 //! Invariant: a line does what `annulus` does with the same arguments. A failed line does not end the shell,
-//! except that a failed `use` ends a script. Without a terminal the exit code is that of the last failed line.
+//! except that a failed `use` or a fatal warning ends a script.
+//! Without a terminal the exit code is that of the last failed line.
 //! Standard input contains the commands, so no command may read its data from there.
 
 mod child;
@@ -14,6 +15,7 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 
 use annulus_net::bounded;
+use annulus_tuning::months::has_month_letter;
 use clap::builder::Resettable;
 use clap::{CommandFactory, FromArgMatches};
 use rustyline::completion::Completer;
@@ -29,7 +31,7 @@ use crate::cli::arguments::{Arguments, Command, ShellArguments};
 use crate::cli::import::MARK;
 use crate::cli::output::{print_error, print_notice, print_to_stderr};
 use crate::cli::shell::commands::{CommandText, PendingCommand};
-use crate::cli::{Exit, Failure, Outcome, SHELL_LINE, dispatch, help, tips, user_file};
+use crate::cli::{Exit, Failure, Outcome, SHELL_LINE, dispatch, help, months, tips, user_file};
 
 /// Commands that run until they are stopped, and the shell itself.
 const NOT_HERE: [&str; 3] = ["serve", "dev", "shell"];
@@ -42,7 +44,15 @@ const PENDING_BYTES_MAX: usize = 64 << 20;
 pub(super) fn run(arguments: ShellArguments) -> Outcome {
     let timeout = arguments.timeout.map(|timeout| timeout.to_string());
     let (addr, ns, tls_ca) = (arguments.addr, arguments.namespace.ns, arguments.tls_ca);
-    let mut shell = Shell { addr, ns, timeout, tls_ca, execute: dispatch, uses_child: false };
+    let mut shell = Shell {
+        addr,
+        ns,
+        timeout,
+        tls_ca,
+        execute: dispatch,
+        uses_child: false,
+        fail_on_warning: arguments.fail_on_warning,
+    };
     if !io::stdin().is_terminal() {
         return shell.script(io::stdin().lock());
     }
@@ -71,7 +81,7 @@ pub(super) fn run(arguments: ShellArguments) -> Outcome {
                 // Pasted text may contain several lines.
                 let commands = text.split('\n').filter_map(|it| pending.push(it.as_bytes()));
                 let mut steps = commands.map(|command| shell.run(&command, None));
-                match steps.find(|step| matches!(step, Step::Interrupted | Step::Quit)) {
+                match steps.find(|step| !matches!(step, Step::Done(_))) {
                     Some(Step::Quit) => break,
                     Some(_) => {
                         // The terminal has discarded its part of a paste, and the editor must discard the rest.
@@ -158,6 +168,8 @@ enum Step {
     Done(Exit),
     /// A signal ended the command. Commands that were pasted with it must not run.
     Interrupted,
+    /// The command was not run, because it caused a warning. Later commands must not run either.
+    Refused,
     Quit,
 }
 
@@ -171,6 +183,7 @@ struct Shell {
     execute: fn(Command) -> Outcome,
     /// Whether each command runs in a child process, so that Ctrl-C ends only that command.
     uses_child: bool,
+    fail_on_warning: bool,
 }
 
 impl Shell {
@@ -200,6 +213,7 @@ impl Shell {
                     )));
                 }
                 Step::Done(failed) => exit = failed,
+                Step::Refused => return Ok(Exit::Usage),
                 Step::Interrupted | Step::Quit => break,
             }
             first_line = number + 1;
@@ -213,26 +227,45 @@ impl Shell {
         Ok(exit)
     }
 
-    /// Runs a command, with a warning if its quoting or comment looks like a mistake. `number` is its first line in a
+    /// Runs a command, with a warning if its quoting, its comment or a duration looks like a mistake. `number` is its first line in a
     /// script.
     fn run(&mut self, command: &CommandText, number: Option<u64>) -> Step {
-        let warn = |message: &str| {
-            let place = number.map(|number| format!("line {number}: ")).unwrap_or_default();
-            print_error(&format!("warning: {place}{message}"));
-        };
+        let mut warnings = self.duration_warnings(&command.text);
         if command.loses_characters {
-            warn(
+            warnings.push(
                 "quotes and backslashes inside an argument are removed, as in a Unix shell; to \
-                 keep one, put a backslash before it",
+                 keep them, put the whole argument in single quotes, as in '{\"a\":1}'"
+                    .to_owned(),
             );
         }
         if command.has_doubtful_comment {
-            warn(
+            warnings.push(
                 "`#` starts a comment, so the rest of the line is ignored; if it is data, put the \
-                 whole argument in quotes",
+                 whole argument in quotes"
+                    .to_owned(),
             );
         }
+        let place = number.map(|number| format!("line {number}: ")).unwrap_or_default();
+        warnings.iter().for_each(|warning| print_error(&format!("warning: {place}{warning}")));
+        if self.fail_on_warning && !warnings.is_empty() {
+            print_error(&format!(
+                "{place}nothing was run from this command on (--fail-on-warning)"
+            ));
+            return Step::Refused;
+        }
         self.line(&command.text)
+    }
+
+    /// The warnings about the durations in a command. A command that cannot be parsed has none.
+    fn duration_warnings(&self, line: &[u8]) -> Vec<String> {
+        // Building the grammar is slow, and most commands cannot cause this warning.
+        if !has_month_letter(&String::from_utf8_lossy(line)) {
+            return Vec::new();
+        }
+        let arguments =
+            split_arguments(line).unwrap_or_default().into_iter().map(OsString::from_vec);
+        let matches = self.grammar().try_get_matches_from(arguments);
+        matches.map(|matches| months::warnings(&matches)).unwrap_or_default()
     }
 
     /// Splits a command into arguments, and runs it.
@@ -443,6 +476,7 @@ mod tests {
             tls_ca: None,
             execute,
             uses_child: false,
+            fail_on_warning: false,
         }
     }
 
@@ -491,6 +525,16 @@ mod tests {
     #[test]
     fn script_runs_nothing_after_an_unclosed_quote() {
         assert!(shell().script(&b"put note \"steps:\ndel k\n"[..]).is_err());
+    }
+
+    #[test]
+    fn fatal_warning_stops_a_script_before_its_command() {
+        for line in ["put bug Issue #42", r#"put k {"a":1}"#, "put k v --ttl 5M"] {
+            let mut shell = Shell { fail_on_warning: true, ..shell() };
+            let script = format!("use stage # fine\n{line}\nuse other\n");
+            assert_eq!(shell.script(script.as_bytes()).ok(), Some(Exit::Usage), "{line}");
+            assert_eq!(shell.ns, "stage", "{line}");
+        }
     }
 
     #[test]

@@ -215,6 +215,10 @@ pub(crate) struct ShellArguments {
     /// Connect with TLS, and trust the certificate authorities in this PEM file.
     #[arg(long, env = "ANNULUS_TLS_CA", value_name = "FILE")]
     pub(crate) tls_ca: Option<PathBuf>,
+    /// Do not run a command that causes a warning about its quotes, comment or durations, and stop
+    /// a script there.
+    #[arg(long)]
+    pub(crate) fail_on_warning: bool,
 }
 
 /// Format of a file to import.

@@ -2,6 +2,11 @@
 //!
 //! Invariant: a line inside a quoted value, or after a backslash, never becomes a command of its own.
 
+/// The characters that need a backslash in a Unix shell.
+const SPECIAL: &[u8] = b" \t'\"\\#$`!*?&;|<>(){}[]~";
+/// The characters that are expected next to a quote.
+const SEPARATORS: &[u8] = b" \t'\"\\";
+
 /// The quote that is open at the end of the collected text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Quote {
@@ -14,8 +19,8 @@ enum Quote {
 /// The text of a complete command.
 pub(super) struct CommandText {
     pub(super) text: Vec<u8>,
-    /// Whether splitting it removes a quote in the middle of a word, or a backslash before a letter or digit. Such a
-    /// character is usually data, as in `{"a":1}`, `it's` or `C:\temp`.
+    /// Whether splitting it removes a quote in the middle of a word, or a backslash before a character that needs
+    /// none. Such a character is usually data, as in `{"a":1}`, `it's` or `C:\temp`.
     pub(super) loses_characters: bool,
     /// Whether a comment follows the command and has no space after its `#`. Such a comment is usually data, as in
     /// `Issue #42`.
@@ -30,6 +35,8 @@ pub(super) struct PendingCommand {
     is_in_word: bool,
     /// The last byte was unquoted text, other than the `=` of an option.
     is_after_text: bool,
+    /// The current word starts with `-`.
+    is_in_option: bool,
     loses_characters: bool,
 }
 
@@ -40,14 +47,22 @@ impl PendingCommand {
         let (mut bytes, mut is_continued) = (line.iter(), false);
         let mut has_doubtful_comment = false;
         while let Some(byte) = bytes.next() {
-            let is_unquoted = self.quote == Quote::None;
+            let (is_unquoted, next) = (self.quote == Quote::None, bytes.as_slice().first());
             self.loses_characters |= is_unquoted
                 && match byte {
                     b'\'' | b'"' => self.is_after_text,
-                    b'\\' => bytes.as_slice().first().is_some_and(u8::is_ascii_alphanumeric),
+                    b'\\' => next.is_some_and(|next| !SPECIAL.contains(next)),
                     _ => false,
                 };
-            self.is_after_text = is_unquoted && !b" \t='\"\\".contains(byte);
+            let is_closing =
+                matches!((self.quote, byte), (Quote::Single, b'\'') | (Quote::Double, b'"'));
+            self.loses_characters |=
+                is_closing && next.is_some_and(|next| !SEPARATORS.contains(next));
+            if is_unquoted && !self.is_in_word {
+                self.is_in_option = *byte == b'-';
+            }
+            self.is_after_text =
+                is_unquoted && !SEPARATORS.contains(byte) && !(self.is_in_option && *byte == b'=');
             match (self.quote, byte) {
                 (Quote::None, b'#') if !self.is_in_word => {
                     let comment = bytes.as_slice();
@@ -117,7 +132,15 @@ mod tests {
     fn quoting_that_looks_like_data_is_detected() {
         let loses =
             |line: &str| PendingCommand::default().push(line.as_bytes()).unwrap().loses_characters;
-        for line in [r#"put k {"a":1}"#, r#"put k "{"a":1}""#, r"put k C:\temp", "put it's it's"] {
+        for line in [
+            r#"put k {"a":1}"#,
+            r#"put k "{"a":1}""#,
+            r"put k C:\temp",
+            "put it's it's",
+            r#"put k "a":1"#,
+            r#"put k id="7""#,
+            r"put k a\.b",
+        ] {
             assert!(loses(line), "{line}");
         }
         for line in [

@@ -34,8 +34,8 @@ pub(crate) use crate::cli::arguments::cluster::{
 };
 pub(crate) use crate::cli::arguments::container::{PreStopArguments, Probe, ProbeArguments};
 pub(crate) use crate::cli::arguments::data::{
-    DelArguments, ExportArguments, Format, GetArguments, Header, ImportArguments, PutArguments,
-    RangeArguments, RedisSourceArguments, ScanArguments, ShellArguments, WriteLevel,
+    DelArguments, ExportArguments, ExportFormat, Format, GetArguments, Header, ImportArguments,
+    PutArguments, RangeArguments, RedisSourceArguments, ScanArguments, ShellArguments, WriteLevel,
 };
 pub(crate) use crate::cli::arguments::namespace::{
     NsArguments, NsChangeArguments, NsCommand, NsCreateArguments, NsRemoveArguments,
@@ -181,9 +181,9 @@ pub(crate) enum Command {
         a key with the HASHED flag. In a namespace of ordered items, each object also needs `item` \
         or `item_base64`.\n\n\
         CSV: two columns, or a header row that names `key`, `value` and any of the other JSON \
-        fields.\n\n\
+        fields. Without such a row, name the columns with --columns.\n\n\
         TSV: a key, a tab and a value on each line. Write tab, newline, carriage return and \
-        backslash as `\\t`, `\\n`, `\\r` and `\\\\`.\n\n\
+        backslash as `\\t`, `\\n`, `\\r` and `\\\\`. Further columns need names, as in CSV.\n\n\
         Redis or Valkey: a snapshot (RDB file), or the URL \
         `redis://[USER@]HOST[:PORT][/DATABASE]` of a running server (`rediss://` for TLS). Set the \
         password in `ANNULUS_SOURCE_PASSWORD`. Strings, hashes and TTLs of database N are stored \
@@ -191,8 +191,9 @@ pub(crate) enum Command {
         A file in an unsupported format is refused before anything is stored.")]
     Import(ImportArguments),
     /// Print all keys and values of a namespace as JSON lines.
-    #[command(after_help = "Example:\n  \
-        annulus export --ns users > users.jsonl\n\n\
+    #[command(after_help = "Examples:\n  \
+        annulus export --ns users > users.jsonl\n  \
+        annulus export --ns redis-0 --format resp | redis-cli --pipe\n\n\
         Keys are printed in token order. A key with concurrent values has one line per value. \
         `annulus import` restores items, values, expiry times and the HASHED flag, and assigns \
         new versions.")]

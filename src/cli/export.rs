@@ -1,7 +1,9 @@
-//! `annulus export`: the keys of a namespace as JSON lines, in token order.
+//! `annulus export`: the keys of a namespace as JSON lines or Redis commands, in token order.
 //!
-//! Invariant: `import` can read the output. Each of a key's concurrent values has its own line. A failure on
+//! Invariant: `import` can read the JSON lines. Each of a key's concurrent values has its own line. A failure on
 //! the way ends the command with an error after the output so far, never silently.
+
+mod resp;
 
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
@@ -13,7 +15,8 @@ use annulus_net::wire::{OperationFlags, Version};
 use annulus_node::units::Span;
 use indicatif::{ProgressBar, ProgressDrawTarget};
 
-use crate::cli::arguments::ExportArguments;
+use crate::cli::arguments::{ExportArguments, ExportFormat};
+use crate::cli::import::has_siblings;
 use crate::cli::lines::{Expiry, Line, key_and_item};
 use crate::cli::output::{Output, finish, many, print_error};
 use crate::cli::remote::{TIMEOUT_LONG, connect, failure, namespace};
@@ -23,6 +26,13 @@ use crate::cli::{Exit, Failure, Outcome};
 pub(super) fn run(arguments: ExportArguments) -> Outcome {
     let client = connect(&arguments.server, TIMEOUT_LONG)?;
     let namespace = namespace(&client, &arguments.namespace)?;
+    let (name, is_resp) = (&arguments.namespace.ns, arguments.format == ExportFormat::Resp);
+    if is_resp && (namespace.has_items() || has_siblings(&client, name)) {
+        return Err(Failure::usage(format!(
+            "cannot export `{name}` as Redis commands: Redis has neither ordered items nor \
+             siblings; omit --format"
+        )));
+    }
     let clock = ServerClock::new(client.welcome().map_or(0, |welcome| welcome.wall_us));
     let range = match arguments.partition {
         None => TokenRange::FULL,
@@ -53,7 +63,11 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
     let mut siblings = SiblingCounter::default();
     let mut has_restore_marker = false;
     let mut failed = None;
+    let mut hashed_keys = 0;
     let printed = (|| {
+        if is_resp {
+            resp::write_select(&mut output, name)?;
+        }
         while let Some(record) = next_record(&mut records) {
             let record = match record.map_err(failure) {
                 Ok(record) => record,
@@ -69,7 +83,15 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
                     has_restore_marker |= record.key == restore_marker_key(record.namespace)
                         && lines.iter().any(|line| line.value.is_some());
                     for line in lines {
-                        output.write_all(line.to_json(now).as_bytes())?;
+                        match (is_resp, arguments.hash_fields) {
+                            // Its bytes would overwrite the ordinary key with the same bytes.
+                            (true, _) if line.is_hashed => hashed_keys += 1,
+                            (true, _) => resp::write_line(&mut output, &line)?,
+                            (false, true) => {
+                                output.write_all(line.to_json_with_fields(now).as_bytes())?
+                            }
+                            (false, false) => output.write_all(line.to_json(now).as_bytes())?,
+                        }
                         count += 1;
                         siblings.add(line);
                     }
@@ -100,6 +122,12 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
             "warning: the export may lack keys, because a restore into this namespace is running or was incomplete. \
              The key `annulus:restore-in-progress` exists until a restore has completed",
         );
+    }
+    if hashed_keys > 0 {
+        failed.get_or_insert(Failure::negative(format!(
+            "left out {} with the HASHED flag, which Redis does not have; export them as JSON lines",
+            many(hashed_keys, "key")
+        )));
     }
     failed.map_or(Ok(Exit::Success), Err)
 }
@@ -183,6 +211,7 @@ pub(super) fn lines_of(
                 is_hashed,
                 value: is_live.then(|| sibling.value.to_vec()),
                 expiry: if is_live { expiry(sibling.expiry_ms) } else { Expiry::Default },
+                has_ttl_in_months: false,
                 version: versions.then(|| Version::from(sibling.version()).to_string()),
             }
         })

@@ -6,6 +6,7 @@
 //! records.rs   text -> keys: lines, JSON values; table.rs: CSV; tsv.rs; redis.rs: `redis-cli --csv`
 //! titles.rs    decides which rows above the data are skipped; columns.rs: the names in a header row
 //! warnings.rs  reports doubtful decisions; artifacts.rs: formatting in a row that would be stored as data
+//! reader.rs    keys -> checked keys; overwrites.rs, sorter.rs: duplicate keys; checkpoint.rs: resuming
 //! migrate.rs   a Redis snapshot or server -> keys
 //! this file    keys -> node
 //! ```
@@ -17,14 +18,18 @@
 //! time, so the last one wins.
 
 mod artifacts;
+mod checkpoint;
 mod columns;
 mod error;
 mod form;
 mod ignored_item;
 mod input;
 mod migrate;
+mod overwrites;
+mod reader;
 mod records;
 mod redis;
+mod sorter;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -38,9 +43,10 @@ use std::io::{self, IsTerminal, Write as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use annulus_engine::model::Token;
-use annulus_engine::model::limits::{KEY_SIZE_MAX, VALUE_SIZE_CEILING};
-use annulus_net::client::{BlockingNamespace, Error, Pipeline, WriteOptions, Written};
+use annulus_net::client::{
+    BlockingClient, BlockingNamespace, Error, Pipeline, WriteOptions, Written,
+};
+use annulus_net::wire::hello::Mode;
 use annulus_net::wire::{OperationFlags, Status, Ttl};
 use encoding_rs::Encoding;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -48,12 +54,15 @@ use serde_json::json;
 
 use crate::cli::arguments::{Format, Header, ImportArguments};
 use crate::cli::data::ttl;
+use crate::cli::import::checkpoint::Checkpoint;
+pub(super) use crate::cli::import::columns::ColumnList;
 use crate::cli::import::error::FileError;
 use crate::cli::import::input::{InputFile, Peeked};
 pub(super) use crate::cli::import::input::{MARK, Stdin};
+use crate::cli::import::reader::Reader;
 use crate::cli::import::records::{Form, Records};
 use crate::cli::import::warnings::Warning;
-use crate::cli::lines::{Expiry, Line, LineError};
+use crate::cli::lines::{Expiry, Line};
 use crate::cli::output::{Output, finish, many, print_error};
 use crate::cli::remote::{TIMEOUT_LONG, connect, exit_of, namespace};
 use crate::cli::{Exit, Failure, Outcome};
@@ -71,8 +80,8 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// Number of failed lines that are reported individually.
 const REPORTED_ERRORS_MAX: u64 = 20;
 
-/// Format options given by the user.
-#[derive(Clone, Copy, Debug)]
+/// How a text is read.
+#[derive(Clone, Debug)]
 struct FormatOptions {
     format: Format,
     /// `format` comes from `--format`, not from the file name.
@@ -81,18 +90,29 @@ struct FormatOptions {
     delimiter: Option<u8>,
     skip_space: bool,
     encoding: Option<&'static Encoding>,
+    columns: Option<ColumnList>,
+    /// The namespace stores ordered items.
+    has_items: bool,
 }
 
 impl FormatOptions {
     fn of(arguments: &ImportArguments) -> FormatOptions {
-        FormatOptions {
+        let options = FormatOptions {
             format: arguments.format.unwrap_or_else(|| format_by_name(&arguments.file)),
             is_format_given: arguments.format.is_some(),
             header: arguments.header,
             delimiter: arguments.delimiter.map(|delimiter| delimiter.0),
             skip_space: arguments.skip_space,
             encoding: arguments.encoding.map(|encoding| encoding.0),
-        }
+            columns: arguments.columns.clone(),
+            has_items: false,
+        };
+        if options.format == Format::ExcelTsv { options.for_spreadsheet_tsv() } else { options }
+    }
+
+    /// The options for tab-separated text with the quoting of CSV.
+    fn for_spreadsheet_tsv(self) -> FormatOptions {
+        FormatOptions { format: Format::Csv, delimiter: self.delimiter.or(Some(b'\t')), ..self }
     }
 
     /// The number of lines that are certainly above the data.
@@ -107,10 +127,14 @@ impl FormatOptions {
     /// Warnings for the given options that have no effect on this form.
     fn ignored_by(&self, form: &Form) -> impl Iterator<Item = Warning> {
         let (is_csv, is_tsv) = (matches!(form, Form::Table(_)), matches!(form, Form::Tsv(_)));
-        let is_delimiter_used = |delimiter| is_csv || (is_tsv && delimiter == b'\t');
+        let is_delimiter_used = |delimiter| match self.format {
+            Format::Tsv => delimiter == b'\t',
+            _ => is_csv,
+        };
         let options = [
             ("--delimiter", !self.delimiter.is_none_or(is_delimiter_used)),
             ("--header", self.header_lines() > 0 && !is_csv && !is_tsv),
+            ("--columns", self.columns.is_some() && !is_csv),
             ("--skip-space", self.skip_space && !is_csv && !is_tsv),
         ];
         options
@@ -142,39 +166,10 @@ fn read_keys(
     }
     let (sample, is_whole) = text.sample();
     let form = form::form_of(sample, is_whole, options)?;
-    if options.format == Format::Tsv && form::has_foreign_lines(sample) {
-        print_error(
-            "warning: the file is not UTF-8, and its bytes are stored unchanged; to convert them, \
-             specify the encoding, for example --encoding windows-1252",
-        );
-    }
-    options.ignored_by(&form).for_each(|warning| print_warning(&warning));
-    let records = Records::new(text, form);
-    records.warnings().iter().for_each(print_warning);
-    Ok(records)
-}
-
-fn print_warning(warning: &Warning) {
-    print_error(&format!("warning: {warning}"));
-}
-
-/// Explains why a file that was read to its end had no rows. An empty file is valid, and so is a header without
-/// rows: the export of an empty namespace must be importable.
-fn explain_no_rows(records: &Records, options: &FormatOptions) -> Result<(), Failure> {
-    match (records.table_lines(), options.header) {
-        (Some(found), Some(Header::Lines(lines))) if found < lines => Err(Failure::usage(format!(
-            "nothing was imported: --header {lines} skips the whole input, which ends at line \
-             {found}; give the number of lines above the data, or --header no"
-        ))),
-        (Some(1..), _) => {
-            print_warning(&Warning::OnlyHeader);
-            Ok(())
-        }
-        _ => {
-            print_warning(&Warning::NoRecords);
-            Ok(())
-        }
-    }
+    let is_foreign = matches!(form, Form::Tsv(_)) && form::has_foreign_lines(sample);
+    let mut warnings = Vec::from_iter(is_foreign.then_some(Warning::NotUtf8));
+    warnings.extend(options.ignored_by(&form).chain(form.warnings().iter().cloned()));
+    Ok(Records::new(text, form, warnings))
 }
 
 pub(super) fn run(arguments: ImportArguments) -> Outcome {
@@ -189,36 +184,99 @@ pub(super) fn run(arguments: ImportArguments) -> Outcome {
     if migrate::is_snapshot(&file.name, unpacked.sample().0) {
         return migrate::from_snapshot(&file, unpacked, &arguments);
     }
-    let options = FormatOptions::of(&arguments);
-    let mut records = read_keys(unpacked, file.is_stream(), &options)
-        .map_err(|why| Failure::usage(format!("{} {why}", file.name)))?;
+    // An error in the file takes precedence over an error of the connection.
+    let target = connect(&arguments.server, TIMEOUT_LONG)
+        .and_then(|client| Ok((namespace(&client, &arguments.namespace)?, client)));
+    let has_items = target.as_ref().is_ok_and(|(namespace, _)| namespace.has_items());
+    let options = FormatOptions { has_items, ..FormatOptions::of(&arguments) };
+    let open = |unpacked| {
+        read_keys(unpacked, file.is_stream(), &options)
+            .map_err(|why| Failure::usage(format!("{} {why}", file.name)))
+    };
+    let records = open(unpacked)?;
     if !arguments.redis.db.is_empty() {
         let message = format!("{} is not a Redis snapshot; use --ns instead of --db", file.name);
         return Err(Failure::usage(message));
     }
-    let client = connect(&arguments.server, TIMEOUT_LONG)?;
-    let namespace = namespace(&client, &arguments.namespace)?;
-    let limit = client.welcome().map_or(0, |welcome| welcome.limits.value_size_max);
-    records.set_size_max(line_size_max(limit as usize));
-    if !namespace.has_items() {
-        records.ignore_item_columns().iter().for_each(print_warning);
+    let ((namespace, client), name) = (target?, &arguments.namespace.ns);
+    let mut reader = Reader::new(records, &options, &client, name);
+    if arguments.fail_on_warning && !file.is_stream() {
+        check_for_warnings(reader).inspect_err(|_| file.bar.finish_and_clear())?;
+        reader = Reader::new(open(file.unpack()?)?, &options, &client, name);
     }
-    let mut import = Import::new(&namespace, &arguments, file.bar);
+    let open_checkpoint = |path| {
+        let mut checkpoint = Checkpoint::open(path, &client, &format!("--ns {name}"))?;
+        checkpoint.bind(&client, name).map(|()| checkpoint)
+    };
+    let checkpoint = arguments.checkpoint.as_deref().map(open_checkpoint).transpose()?;
+    store(reader, Import::new(&namespace, &arguments, file.bar.clone()), checkpoint, &arguments)
+}
+
+/// Reads a whole file without storing it, and fails if it causes a warning.
+fn check_for_warnings(mut reader: Reader) -> Result<(), Failure> {
+    while reader.next()?.is_some() {}
+    reader.finish();
+    reader.explain_no_rows()?;
+    match reader.warnings.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::usage(format!("{}. Nothing was stored", fatal_warning().message))),
+    }
+}
+
+fn fatal_warning() -> Failure {
+    Failure::usage("import failed because of a warning (--fail-on-warning)")
+}
+
+/// Stores the lines of a text, and prints the summary.
+fn store(
+    mut reader: Reader,
+    mut import: Import,
+    mut checkpoint: Option<Checkpoint>,
+    arguments: &ImportArguments,
+) -> Outcome {
     #[expect(clippy::disallowed_methods, reason = "the summary says how long it took")]
     let begin = Instant::now();
-    let ended = import.read(&mut records);
+    let mut ended = import.read(&mut reader, checkpoint.as_mut(), arguments);
     import.finish_all();
     import.bar.finish_and_clear();
-    let seconds = begin.elapsed().as_secs_f64();
     let tally = import.tally;
-    tally.print_unreported("lines");
-    let document = json!({ "written": tally.written, "failed": tally.failed, "seconds": seconds });
-    print_summary(&arguments, &tally, &tally.sentence(seconds), &document)?;
-    ended?;
-    if tally.written + tally.failed == 0 {
-        explain_no_rows(&records, &options)?;
+    if let Some(checkpoint) = &mut checkpoint {
+        ended = tally.close_checkpoint(checkpoint, ended);
     }
-    Ok(tally.exit())
+    tally.print_unreported("lines");
+    reader.finish();
+    let ended = ended.and_then(|()| reader.explain_no_rows());
+    let seconds = begin.elapsed().as_secs_f64();
+    let resumed = checkpoint.as_ref().map_or(0, Checkpoint::resumed);
+    let document = json!({
+        "written": tally.written,
+        "failed": tally.failed,
+        "overwritten": reader.overwritten,
+        "resumed": resumed,
+        "warnings": reader.warnings,
+        "seconds": seconds,
+    });
+    let mut text = tally.sentence(seconds);
+    for (count, what) in
+        [(reader.overwritten.unwrap_or(0), "overwritten"), (resumed, "stored by an earlier import")]
+    {
+        text.extend((count > 0).then(|| format!("; {count} {what}")));
+    }
+    print_summary(arguments, &tally, &text, &document)?;
+    ended?;
+    match tally.exit() {
+        Exit::Success if arguments.fail_on_warning && !reader.warnings.is_empty() => {
+            Err(fatal_warning())
+        }
+        exit => Ok(exit),
+    }
+}
+
+/// Whether a namespace keeps concurrent values.
+pub(super) fn has_siblings(client: &BlockingClient, name: &str) -> bool {
+    let welcome = client.welcome();
+    let mut known = welcome.iter().flat_map(|welcome| &welcome.namespaces);
+    known.any(|it| it.name == name && it.mode == Mode::Siblings)
 }
 
 /// Prints `text` on a terminal, and otherwise the JSON document.
@@ -237,12 +295,6 @@ fn print_summary(
         0 => failure,
         _ => failure.after_change(),
     })
-}
-
-/// Length of the longest line that a value may need: each byte escaped as `\u0000`, its key, names and
-/// quotes.
-fn line_size_max(value_size_max: usize) -> usize {
-    6 * (value_size_max.min(VALUE_SIZE_CEILING) + KEY_SIZE_MAX) + 4096
 }
 
 /// Shows a progress bar with this template, if stderr is a terminal.
@@ -289,8 +341,6 @@ struct Import {
     bytes: usize,
     pace: Option<Pace>,
     bar: ProgressBar,
-    strict: bool,
-    has_items: bool,
 }
 
 impl Import {
@@ -308,32 +358,48 @@ impl Import {
             bytes: 0,
             pace: arguments.rate.map(Pace::new),
             bar,
-            strict: arguments.strict,
-            has_items: namespace.has_items(),
         }
     }
 
-    fn read(&mut self, records: &mut Records) -> Result<(), Failure> {
-        loop {
-            let found = records.next();
-            let found = found.map_err(|error| {
-                Failure::usage(format!("cannot read the rest of the input: {error}"))
-            })?;
-            while let Some(warning) = records.next_warning() {
-                print_warning(&warning);
+    fn read(
+        &mut self,
+        reader: &mut Reader,
+        mut checkpoint: Option<&mut Checkpoint>,
+        arguments: &ImportArguments,
+    ) -> Result<(), Failure> {
+        while let Some((number, line)) = reader.next()? {
+            if arguments.fail_on_warning && !reader.warnings.is_empty() {
+                return Err(fatal_warning());
             }
-            let Some((number, made)) = found else { return Ok(()) };
-            match made.and_then(check).and_then(|line| line.into_stored(self.has_items)) {
-                Ok(line) => self.write(Origin::Line(number), line),
-                Err(error) => {
+            match (line, &mut checkpoint) {
+                (Ok(line), None) => self.write(Origin::Line(number), line),
+                (Ok(line), Some(checkpoint)) => {
+                    if !checkpoint.begin(&line)? {
+                        self.write(Origin::Line(number), line);
+                    }
+                    self.end_record(checkpoint)?;
+                }
+                (Err(error), _) => {
                     self.tally.fail(format_args!("line {number}"), Exit::Usage, &error.to_string());
-                    if self.strict {
+                    if arguments.strict {
                         return Err(Failure::usage("stopped at the first invalid line (--strict)"));
                     }
                 }
             }
             self.check_connection()?;
         }
+        Ok(())
+    }
+
+    /// Saves the progress from time to time, until a write has failed.
+    fn end_record(&mut self, checkpoint: &mut Checkpoint) -> Result<(), Failure> {
+        if checkpoint.end() && !self.tally.has_failed_write() {
+            self.finish_all();
+            if !self.tally.has_failed_write() {
+                checkpoint.save()?;
+            }
+        }
+        Ok(())
     }
 
     fn check_connection(&self) -> Result<(), Failure> {
@@ -515,16 +581,6 @@ impl Display for Sent {
     }
 }
 
-fn check(line: Line) -> Result<Line, LineError> {
-    if line.is_hashed && Token::of_hashed_key(&line.key).is_none() {
-        return Err(LineError::HashedKeySize(line.key.len()));
-    }
-    if (1..=KEY_SIZE_MAX).contains(&line.key.len()) {
-        return Ok(line);
-    }
-    Err(LineError::KeySize(line.key.len()))
-}
-
 /// Results of the lines.
 #[derive(Debug, Default)]
 struct Tally {
@@ -550,6 +606,24 @@ impl Tally {
         self.exits.insert(exit);
         if self.failed <= REPORTED_ERRORS_MAX {
             print_error(&format!("{line}: {why}"));
+        }
+    }
+
+    /// Whether a valid line may not have been stored.
+    fn has_failed_write(&self) -> bool {
+        self.exits.iter().any(|exit| *exit != Exit::Usage)
+    }
+
+    /// Updates the checkpoint after all writes have ended. `ended` is the result of reading the input.
+    fn close_checkpoint(
+        &self,
+        checkpoint: &mut Checkpoint,
+        ended: Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        match ended {
+            _ if self.has_failed_write() => ended,
+            Ok(()) => checkpoint.complete(),
+            Err(_) => ended.and(checkpoint.save()),
         }
     }
 

@@ -4,18 +4,22 @@
 //! UTF-8, the same item, the same expiry time and the same `HASHED` flag. Pure.
 
 mod error;
+mod hash;
 
 use std::time::Duration;
 
 use annulus_engine::model::items::{item_key, split_item_key};
 use annulus_engine::model::{NamespaceId, WallMicros};
 use annulus_node::units::Span;
+use annulus_tuning::months;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::cli::data::{format_time, parse_expiry_time};
 pub(crate) use crate::cli::lines::error::LineError;
+use crate::cli::lines::hash::Fields;
+pub(crate) use crate::cli::lines::hash::encode_hash;
 
 /// Format of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +31,7 @@ pub(crate) enum LineFormat {
 }
 
 /// One line.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Line {
     /// The key; with an item, its group.
     pub(crate) key: Vec<u8>,
@@ -39,6 +43,8 @@ pub(crate) struct Line {
     pub(crate) value: Option<Vec<u8>>,
     /// When it expires.
     pub(crate) expiry: Expiry,
+    /// Whether the expiry comes from a TTL with the unit `M`, which is easily mistaken for minutes.
+    pub(crate) has_ttl_in_months: bool,
     /// The version of the write, as text; ignored by `import`.
     pub(crate) version: Option<String>,
 }
@@ -55,7 +61,45 @@ pub(crate) enum Expiry {
     At(u64),
 }
 
-/// A line as JSON. `key` or `key_base64`, `value` or `value_base64` or `deleted`.
+impl std::hash::Hash for Expiry {
+    fn hash<H: std::hash::Hasher>(&self, hasher: &mut H) {
+        match self {
+            Expiry::Default => 0u8.hash(hasher),
+            Expiry::After(span) => (1u8, span.0).hash(hasher),
+            Expiry::At(millis) => (2u8, millis).hash(hasher),
+        }
+    }
+}
+
+/// The field `ttl`.
+#[derive(Clone, Copy, Serialize)]
+#[serde(transparent)]
+pub(super) struct TtlField {
+    span: Span,
+    #[serde(skip)]
+    is_in_months: bool,
+}
+
+impl TtlField {
+    pub(super) fn parse(text: &str) -> Result<TtlField, LineError> {
+        let span = text.parse().map_err(LineError::Ttl)?;
+        Ok(TtlField { span, is_in_months: months::has_month_letter(text) })
+    }
+
+    fn of(span: Span) -> TtlField {
+        TtlField { span, is_in_months: false }
+    }
+}
+
+impl<'de> Deserialize<'de> for TtlField {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<TtlField, D::Error> {
+        let value = serde_json::Value::deserialize(deserializer)?;
+        let span = Span::deserialize(&value).map_err(serde::de::Error::custom)?;
+        Ok(TtlField { span, is_in_months: value.as_str().is_some_and(months::has_month_letter) })
+    }
+}
+
+/// A line as JSON: one form of the key, and one form of the value, of a hash's fields, or `deleted`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Document {
@@ -75,7 +119,11 @@ pub(super) struct Document {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) value_base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) ttl: Option<Span>,
+    pub(super) fields: Option<Fields>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) fields_base64: Option<Fields>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) ttl: Option<TtlField>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) expires_at: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -93,6 +141,7 @@ impl Line {
             is_hashed: false,
             value: Some(value),
             expiry: Expiry::Default,
+            has_ttl_in_months: false,
             version: None,
         }
     }
@@ -141,6 +190,20 @@ impl Line {
     /// The line as JSON, with its end. A value that expires also has `ttl`, the remaining time at `now`, for
     /// programs written for the first release.
     pub(crate) fn to_json(&self, now: WallMicros) -> String {
+        self.to_document(now).to_line()
+    }
+
+    /// The same, but a Redis hash appears as its fields.
+    pub(crate) fn to_json_with_fields(&self, now: WallMicros) -> String {
+        let mut document = self.to_document(now);
+        if let Some(fields) = self.value.as_deref().and_then(hash::decode) {
+            (document.value, document.value_base64) = (None, None);
+            (document.fields, document.fields_base64) = fields;
+        }
+        document.to_line()
+    }
+
+    fn to_document(&self, now: WallMicros) -> Document {
         let mut document = Document {
             hashed: self.is_hashed,
             version: self.version.clone(),
@@ -148,10 +211,10 @@ impl Line {
         };
         match self.expiry {
             Expiry::Default => {}
-            Expiry::After(span) => document.ttl = Some(span),
+            Expiry::After(span) => document.ttl = Some(TtlField::of(span)),
             Expiry::At(millis) => {
                 let left = millis.saturating_sub(now.as_millis()).max(1);
-                document.ttl = Some(Span(Duration::from_millis(left)));
+                document.ttl = Some(TtlField::of(Span(Duration::from_millis(left))));
                 document.expires_at = Some(format_time(millis.saturating_mul(1000)));
             }
         }
@@ -163,9 +226,7 @@ impl Line {
             Some(value) => (document.value, document.value_base64) = text_or_base64(value),
             None => document.deleted = true,
         }
-        let mut line = serde_json::to_string(&document).expect("text and base64 are JSON");
-        line.push('\n');
-        line
+        document
     }
 }
 
@@ -223,6 +284,10 @@ pub(super) fn parse_json(object: &[u8]) -> Result<Line, LineError> {
 }
 
 impl Document {
+    fn to_line(&self) -> String {
+        serde_json::to_string(self).expect("text and base64 are JSON") + "\n"
+    }
+
     /// Converts the document to a line.
     ///
     /// # Errors
@@ -231,6 +296,10 @@ impl Document {
         let key = one_of("key", self.key, self.key_base64)?.ok_or(LineError::Missing("key"))?;
         let item = one_of("item", self.item, self.item_base64)?;
         let value = one_of("value", self.value, self.value_base64)?;
+        let value = match (value, hash::encode(self.fields, self.fields_base64)?) {
+            (Some(_), Some(_)) => return Err(LineError::ValueAndFields),
+            (value, hash) => value.or(hash),
+        };
         match (&value, self.deleted) {
             (None, false) => return Err(LineError::Missing("value")),
             (Some(_), true) => return Err(LineError::ValueAndDeleted),
@@ -239,21 +308,32 @@ impl Document {
         // The expiry time takes precedence over the remaining time at the export.
         let expiry = match (&self.expires_at, self.ttl) {
             (Some(text), _) => Expiry::At(parse_expiry_time(text).map_err(LineError::Time)?),
-            (None, Some(ttl)) => Expiry::After(ttl),
+            (None, Some(ttl)) => Expiry::After(ttl.span),
             (None, None) => Expiry::Default,
         };
-        Ok(Line { key, item, is_hashed: self.hashed, value, expiry, version: self.version })
+        let has_ttl_in_months =
+            self.expires_at.is_none() && self.ttl.is_some_and(|it| it.is_in_months);
+        Ok(Line {
+            key,
+            item,
+            is_hashed: self.hashed,
+            value,
+            expiry,
+            has_ttl_in_months,
+            version: self.version,
+        })
     }
 }
 
 fn parse_tsv(line: &[u8]) -> Result<Line, LineError> {
     let mut fields = line.splitn(2, |byte| *byte == b'\t');
-    let key = unescape(fields.next().unwrap_or_default())?;
-    let value = unescape(fields.next().ok_or(LineError::NoTab)?)?;
+    let key = unescape_tsv(fields.next().unwrap_or_default())?;
+    let value = unescape_tsv(fields.next().ok_or(LineError::NoTab)?)?;
     Ok(Line::pair(key, value))
 }
 
-fn unescape(field: &[u8]) -> Result<Vec<u8>, LineError> {
+/// Inverse of [`escape_tsv`].
+pub(super) fn unescape_tsv(field: &[u8]) -> Result<Vec<u8>, LineError> {
     let mut bytes = Vec::with_capacity(field.len());
     let mut rest = field.iter();
     while let Some(byte) = rest.next() {
@@ -295,7 +375,7 @@ mod tests {
                 (1u64..1 << 45).prop_map(Expiry::At),
             ],
         ) {
-            let line = Line { key, item, is_hashed, value, expiry, version: None };
+            let line = Line { key, item, is_hashed, value, expiry, has_ttl_in_months: false, version: None };
             let text = line.to_json(WallMicros(5_000_000));
             let text = text.strip_suffix('\n').unwrap();
             prop_assert!(!text.contains('\n'));
@@ -345,6 +425,25 @@ mod tests {
             let error = json(line).unwrap_err();
             assert!(error.contains(word), "{line}: {error}");
         }
+    }
+
+    #[test]
+    fn hash_is_written_and_read_as_its_fields() {
+        let hash = |name: &[u8], value: &[u8]| {
+            Line::pair(b"k".into(), encode_hash([(name, value)].into_iter()))
+        };
+        for (line, text) in [
+            (hash(b"name", b"Ada"), r#"{"key":"k","fields":{"name":"Ada"}}"#),
+            (hash(b"a", b"\xff"), r#"{"key":"k","fields_base64":{"YQ==":"/w=="}}"#),
+            (Line::pair(b"k".into(), b"v".into()), r#"{"key":"k","value":"v"}"#),
+        ] {
+            assert_eq!(line.to_json_with_fields(WallMicros(1)).trim_end(), text);
+            assert_eq!(json(text), Ok(line));
+        }
+        assert!(json(r#"{"key":"k","fields":{}}"#).unwrap_err().contains("empty"));
+        assert!(
+            json(r#"{"key":"k","value":"v","fields":{"a":"1"}}"#).unwrap_err().contains("both")
+        );
     }
 
     #[test]

@@ -21,6 +21,7 @@ mod failover;
 mod first_hour;
 mod health;
 mod hostile;
+mod import;
 mod io_backend;
 mod items;
 mod kill_nine;

@@ -8,6 +8,7 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use flate2::write::GzEncoder;
@@ -15,7 +16,8 @@ use serde_json::{Value, json};
 
 use crate::support::nodes::free_ports;
 use crate::support::server::{
-    CommandOutput, Server, Setup, binary, eventually, plain_command, scratch, skip,
+    CommandOutput, Server, Setup, StopOnDrop, binary, eventually, plain_command, run_with_input,
+    scratch, skip,
 };
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -200,6 +202,23 @@ impl Redis {
         converse(UnixStream::connect(&self.socket).unwrap(), commands)
     }
 
+    /// Sends these commands again and again while `body` runs.
+    #[expect(clippy::disallowed_methods, reason = "the pause limits the load on the host")]
+    fn while_writing<T>(&self, commands: &str, body: impl FnOnce() -> T) -> T {
+        let is_stopped = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            let _stop = StopOnDrop(&is_stopped);
+            self.send(commands);
+            scope.spawn(|| {
+                while !is_stopped.load(Ordering::Relaxed) {
+                    self.send(commands);
+                    std::thread::sleep(Duration::from_millis(2));
+                }
+            });
+            body()
+        })
+    }
+
     /// The URL, with `login` before the host.
     fn url(&self, login: &str) -> String {
         format!("redis://{login}127.0.0.1:{}", self.port)
@@ -319,6 +338,73 @@ fn all_primaries_of_a_cluster_are_copied() {
     }
     assert_eq!(target.import(&nodes[0].url(""), &[]).expect_code(0).json()["written"], 2);
     assert_eq!(target.send("EXISTS a b"), ":2");
+    // Only the primary that the URL does not name receives writes.
+    let ran =
+        nodes[1].while_writing("APPEND a x", || target.import(&nodes[0].url(""), &["--rate", "2"]));
+    assert_eq!(ran.expect_code(0).json()["source_changed"], true);
+}
+
+#[test]
+fn source_that_changes_during_the_copy_is_reported() {
+    if !Redis::is_available() {
+        return;
+    }
+    let dir = scratch();
+    let target = Target::start(dir.path());
+    let redis = Redis::start(dir.path(), "");
+    redis.send("SET n 0|SET k v EX 9000|HSET h a 1 b 2|ACL SETUSER reader on >p ~* +@read +select");
+    let import = |login: &str, options: &[&str]| {
+        target.import(&redis.url(login), &[&["--rate", "4"], options].concat())
+    };
+    // The reader may not run INFO.
+    for login in ["", "reader:p@"] {
+        let idle = import(login, &["--fail-on-warning"]).expect_code(0);
+        assert!(idle.stderr.is_empty() && idle.json()["source_changed"] == false, "{idle:?}");
+        let busy = redis.while_writing("INCR n", || import(login, &[])).expect_code(0);
+        assert!(busy.stderr.contains("the source changed during the copy"), "{busy:?}");
+        assert_eq!(busy.json()["changed_keys"], 1);
+    }
+    redis.while_writing("SELECT 1|INCR n", || {
+        let _ = import("", &["--fail-on-warning", "--db", "0"]).expect_code(0);
+        let _ = import("", &["--fail-on-warning"]).expect_code(2);
+    });
+}
+
+#[test]
+fn export_returns_strings_hashes_and_ttls_to_redis() {
+    if !Redis::is_available() {
+        return;
+    }
+    let dir = scratch();
+    let target = Target::start(dir.path());
+    let redis = Redis::start(dir.path(), "enable-debug-command yes");
+    let fields = String::from_iter((0..1500).map(|it| format!(" f{it} {it}")));
+    redis.send(&format!(
+        "SELECT 3|SET \"\\xff\\r\\n\" \"\\x00\"|SET s v EX 9000|HSET h a 1|EXPIRE h 9000|\
+         HSET wide{fields}|PFADD visitors a b c"
+    ));
+    let digest = redis.send("DEBUG DIGEST");
+    let ran = target.import(&redis.url(""), &[]).expect_code(0);
+    assert!(ran.stderr.contains("HyperLogLog") && ran.json()["hyperloglogs"] == 1, "{ran:?}");
+    let export = |options: &[&str]| {
+        target.server.cli(&[&["export", "--ns", "redis-3"], options].concat()).expect_code(0)
+    };
+    assert!(export(&["--hash-fields"]).text().contains(r#"{"key":"h","fields":{"a":"1"},"ttl""#));
+    for options in [&["--format", "resp"][..], &["--format", "resp", "--time-left"]] {
+        redis.send("FLUSHALL|SELECT 3|HSET h stale 1|SET wide string EX 9000");
+        let pipe = ["-s", redis.socket.to_str().unwrap(), "--pipe"];
+        let _ =
+            run_with_input(Path::new("redis-cli"), pipe, &export(options).stdout).expect_code(0);
+        assert_eq!(
+            redis.send("DEBUG DIGEST|SELECT 3|PFCOUNT visitors"),
+            format!("{digest} +OK :3")
+        );
+        for key in ["s", "h"] {
+            let ttl: u32 =
+                redis.send(&format!("SELECT 3|TTL {key}"))["+OK :".len()..].parse().unwrap();
+            assert!((8000..=9000).contains(&ttl), "{ttl}");
+        }
+    }
 }
 
 #[test]

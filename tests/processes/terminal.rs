@@ -276,7 +276,7 @@ fn import_warnings_name_options_that_fix_the_problem() {
     let server = start(&dir);
     for (name, text, options) in [
         ("title.tsv", "id\tname\nk1\tv\n", "--header yes"),
-        ("quotes.tsv", "k1\t\"v\"\nk2\ta,b\n", "--format csv --delimiter tab"),
+        ("quotes.tsv", "k1\t\"v\"\nk2\ta,b\n", "--format excel-tsv"),
         ("spaces.tsv", "k1\t v\nk2\t w\n", "--skip-space"),
         ("title.csv", "id,name\nk1,v\nada,w\n", "--header yes"),
         ("spaces.csv", "k1, v\nk2, w\n", "--skip-space"),

@@ -10,6 +10,7 @@ use annulus_node::units::Span;
 use clap::Args;
 
 use crate::cli::arguments::{Expected, InNamespace, Server};
+use crate::cli::import::ColumnList;
 use crate::config::LISTEN_DEFAULT;
 
 /// Consistency level and context of a write.
@@ -229,6 +230,8 @@ pub(crate) enum Format {
     Jsonl,
     /// A key, a tab and a value on each line. Quotes are treated as data.
     Tsv,
+    /// Tab-separated text from a spreadsheet, with the quoted fields of CSV and no escapes.
+    ExcelTsv,
     /// CSV as written by spreadsheets, with quoted fields and an optional header row.
     Csv,
     /// Output of `redis-cli --csv`: keys and values alternate.
@@ -354,6 +357,10 @@ pub(crate) struct ImportArguments {
     /// Field separator of a CSV file, such as `;` or tab [default: detected].
     #[arg(long, value_name = "CHARACTER")]
     pub(crate) delimiter: Option<Delimiter>,
+    /// Meaning of each column of a CSV or TSV file, such as key,item,value or key,-,value,ttl. `-`
+    /// leaves a column out [default: from the header row, otherwise key,value].
+    #[arg(long, value_name = "NAME,...", allow_hyphen_values = true)]
+    pub(crate) columns: Option<ColumnList>,
     /// Ignore a space after each separator of a CSV or TSV file.
     #[arg(long)]
     pub(crate) skip_space: bool,
@@ -366,6 +373,12 @@ pub(crate) struct ImportArguments {
     /// Stop at the first invalid line. Refuse Redis data that cannot be copied completely.
     #[arg(long)]
     pub(crate) strict: bool,
+    /// Exit with code 2 if there is a warning. A regular file is checked before anything is stored.
+    #[arg(long)]
+    pub(crate) fail_on_warning: bool,
+    /// Save the progress in this file. The same command then continues an interrupted import.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) checkpoint: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) redis: RedisSourceArguments,
     #[command(flatten)]
@@ -374,8 +387,25 @@ pub(crate) struct ImportArguments {
     pub(crate) server: Server,
 }
 
+/// Format of an export.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum ExportFormat {
+    /// One JSON object per line, for `annulus import`.
+    #[value(alias = "json")]
+    Jsonl,
+    /// Redis commands that restore strings, hashes and TTLs, for `redis-cli --pipe`.
+    #[value(alias = "redis")]
+    Resp,
+}
+
 #[derive(Debug, Args)]
 pub(crate) struct ExportArguments {
+    /// Format of the output.
+    #[arg(long, value_enum, default_value = "jsonl")]
+    pub(crate) format: ExportFormat,
+    /// Print each Redis hash as a JSON object in `fields`, instead of one encoded value.
+    #[arg(long)]
+    pub(crate) hash_fields: bool,
     /// Export only this partition.
     #[arg(long, value_name = "P")]
     pub(crate) partition: Option<u32>,

@@ -6,26 +6,39 @@
 use crate::cli::import::warnings::Warning;
 use crate::cli::lines::{Expiry, Line};
 
-/// The length of `1M` in a duration, in milliseconds: 30.44 days.
-const MONTH_MS: u128 = 2_630_016_000;
+/// Number of significant digits that a spreadsheet keeps.
+const SPREADSHEET_DIGITS: usize = 15;
+/// Labels of a row with totals, in lower case.
+const TOTALS: [&str; 10] = [
+    "total",
+    "totals",
+    "subtotal",
+    "grand total",
+    "sum",
+    "summe",
+    "gesamt",
+    "gesamtergebnis",
+    "totale",
+    "totaal",
+];
 
 /// Something in a row that the user probably does not want to store, with a remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Artifact {
     #[error(
-        "a field is in quotes, which are stored and do not join lines; use --format csv \
-         --delimiter tab to remove them. In CSV, a backslash is an ordinary character, so escapes \
+        "a field is in quotes, which are stored and do not join lines; use --format excel-tsv to \
+         remove them. In that format, a backslash is an ordinary character, so escapes \
          such as \\n are not decoded"
     )]
     TsvQuotes,
     #[error(
         "a field looks like a Windows path or account name, but its backslashes are read as escapes; \
-         use --format csv --delimiter tab to keep them"
+         use --format excel-tsv to keep them"
     )]
     TsvPath,
     #[error(
-        "the line ends with two carriage returns, and one is stored; use --format csv --delimiter \
-         tab to remove it"
+        "the line ends with two carriage returns, and one is stored; use --format excel-tsv to \
+         remove it"
     )]
     TsvReturn,
     #[error("the row repeats the header row, but is read as data; remove it from the file")]
@@ -42,12 +55,19 @@ pub(super) enum Artifact {
     )]
     RoundedKey,
     #[error(
+        "every long number among the keys has only zeros after its 15th digit, as if a spreadsheet \
+         had rounded it; enter the column as text, and save the file again"
+    )]
+    ZeroedDigits,
+    #[error(
         "a field is a spreadsheet formula such as =\"007\", which is stored as written; save the \
          file again from the spreadsheet program"
     )]
     Formula,
     #[error("the row looks like a spreadsheet total, but is read as data; remove it from the file")]
     Total,
+    #[error("the last row looks like a footer, but is read as data; remove it from the file")]
+    Footer,
     #[error(
         "the value spans several lines that look like rows, so they are not imported as keys; if \
          that is wrong, remove or double the stray quotes around them"
@@ -67,10 +87,25 @@ pub(super) enum Artifact {
 pub(super) struct ArtifactDetector {
     /// The names of the key column and the value column, if a header row was skipped.
     header: Option<[String; 2]>,
-    /// In the order of their lines.
     found: Vec<(u64, Artifact)>,
     /// How many of `found` were returned as warnings.
     reported: usize,
+    /// What the latest row is, if no other row follows it.
+    if_last: Option<(u64, Artifact)>,
+    /// Whether a key so far contains a space.
+    has_spaced_key: bool,
+    long_numbers: LongNumbers,
+}
+
+/// The keys that are numbers of more than [`SPREADSHEET_DIGITS`] digits.
+#[derive(Default)]
+struct LongNumbers {
+    first_line: u64,
+    /// How many have only zeros after the last digit that a spreadsheet keeps, and not in that digit. Round numbers,
+    /// such as times with a coarse resolution, end with more zeros.
+    zeroed: u64,
+    /// Whether one has more significant digits than a spreadsheet keeps.
+    has_exact: bool,
 }
 
 impl ArtifactDetector {
@@ -100,11 +135,36 @@ impl ArtifactDetector {
         self.record(number, Artifact::Comment, key.starts_with("# "));
         self.record(number, Artifact::KeySpace, key.trim_matches([' ', '\u{a0}']) != key);
         self.record(number, Artifact::SingleQuotes, matches!(fields[0], [b'\'', .., b'\'']));
-        self.record(number, Artifact::RoundedKey, is_scientific_notation(fields[0]));
+        for part in std::iter::once(&line.key).chain(&line.item) {
+            self.record(number, Artifact::RoundedKey, is_scientific_notation(part));
+            self.long_numbers.add(number, part);
+        }
         let has_formula = fields.iter().any(|field| matches!(field, [b'=', b'"', .., b'"']));
         self.record(number, Artifact::Formula, has_formula);
-        let is_total = ["Total", "TOTAL", "Grand Total", "Subtotal"].contains(&key);
-        self.record(number, Artifact::Total, is_total);
+        let label = key.trim_end_matches([':', ' ']);
+        let is_total = TOTALS.iter().any(|total| label.eq_ignore_ascii_case(total))
+            || label.ends_with(" Total")
+            || label.starts_with("Total (");
+        self.record(number, Artifact::Total, is_total && label.starts_with(char::is_uppercase));
+        let is_spaced = key.trim().contains(' ');
+        let is_note = fields[1].is_empty() || label.starts_with("Total ");
+        // Elsewhere in the file, such rows are usually data.
+        self.if_last = match () {
+            () if is_total => Some((number, Artifact::Total)),
+            () if is_spaced && is_note && !self.has_spaced_key => Some((number, Artifact::Footer)),
+            () => None,
+        };
+        self.has_spaced_key |= is_spaced;
+    }
+
+    /// Checks what only the end of the file shows.
+    pub(super) fn finish(&mut self) {
+        let LongNumbers { first_line, zeroed, has_exact } = self.long_numbers;
+        // One number in ten ends with a zero by chance.
+        self.record(first_line, Artifact::ZeroedDigits, zeroed >= 2 && !has_exact);
+        if let Some((number, artifact)) = self.if_last {
+            self.record(number, artifact, true);
+        }
     }
 
     /// Checks a CSV value for rows that two stray quotes have enclosed.
@@ -121,16 +181,10 @@ impl ArtifactDetector {
     }
 
     /// Checks the expiry of a row. `now_ms` counts from 2024-01-01.
-    pub(super) fn check_expiry(&mut self, number: u64, expiry: Expiry, now_ms: u64) {
-        match expiry {
-            Expiry::Default => {}
-            Expiry::After(span) => {
-                let ttl_ms = span.0.as_millis();
-                let is_months = ttl_ms >= MONTH_MS && ttl_ms.is_multiple_of(MONTH_MS);
-                self.record(number, Artifact::Months, is_months);
-            }
-            Expiry::At(time_ms) => self.record(number, Artifact::Expired, time_ms <= now_ms),
-        }
+    pub(super) fn check_expiry(&mut self, number: u64, line: &Line, now_ms: u64) {
+        self.record(number, Artifact::Months, line.has_ttl_in_months);
+        let has_expired = matches!(line.expiry, Expiry::At(time_ms) if time_ms <= now_ms);
+        self.record(number, Artifact::Expired, has_expired);
     }
 
     /// A warning that has not been returned yet.
@@ -144,6 +198,20 @@ impl ArtifactDetector {
         if is_present && self.found.iter().all(|(_, known)| *known != artifact) {
             self.found.push((number, artifact));
         }
+    }
+}
+
+impl LongNumbers {
+    fn add(&mut self, number: u64, key: &[u8]) {
+        if key.len() <= SPREADSHEET_DIGITS || !key.iter().all(u8::is_ascii_digit) {
+            return;
+        }
+        if self.first_line == 0 {
+            self.first_line = number;
+        }
+        let digits = key.iter().rposition(|digit| *digit != b'0').map_or(0, |at| at + 1);
+        self.zeroed += u64::from(digits == SPREADSHEET_DIGITS);
+        self.has_exact |= digits > SPREADSHEET_DIGITS;
     }
 }
 
@@ -163,8 +231,12 @@ fn is_account_name(field: &[u8]) -> bool {
 }
 
 fn is_scientific_notation(field: &[u8]) -> bool {
-    let [b'1'..=b'9', fraction @ .., b'E', b'+', b'0'..=b'9', b'0'..=b'9'] = field else {
+    let field = field.strip_prefix(b"-").unwrap_or(field);
+    let Some(at) = field.iter().position(|byte| *byte == b'+') else { return false };
+    let ([b'1'..=b'9', fraction @ .., b'E' | b'e'], [_, exponent @ ..]) = field.split_at(at) else {
         return false;
     };
     fraction.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'.' | b','))
+        && (2..=3).contains(&exponent.len())
+        && exponent.iter().all(u8::is_ascii_digit)
 }

@@ -34,13 +34,10 @@ pub(super) enum FileError {
          or add --delimiter , to store them unchanged"
     )]
     AmbiguousHexEscapes,
+    #[error("has no tabs between its columns; if it has another separator, use --format csv")]
+    NoTabs,
     #[error("has more than one possible separator; use {}", delimiter_options(.0))]
     AmbiguousDelimiter(Vec<u8>),
-    #[error(
-        "has the header row `{0}`, but TSV supports only a key and a value; use --format csv \
-         --delimiter tab to read the columns by name. In CSV, escapes such as \\n are not decoded"
-    )]
-    TsvColumns(String),
     #[error(
         "begins with `{first_row}`, which may be a header row or data; use --header yes or \
          --header no"
@@ -54,8 +51,9 @@ pub(super) enum FileError {
     #[error("has more than one column named `{0}`; rename or remove all but one")]
     DuplicateColumn(String),
     #[error(
-        "is not a CSV file of keys and values ({0}). It needs two columns, or a header row that \
-         names `key` and `value`"
+        "is not a table of keys and values ({0}). It needs two columns, a header row that names \
+         `key` and `value`, or a name for each column, as in --columns key,value,ttl or --columns \
+         key,item,value. The name `-` leaves a column out"
     )]
     NotKeysAndValues(TableDefect),
     #[error(
@@ -70,9 +68,9 @@ pub(super) enum FileError {
 pub(super) enum TableDefect {
     #[error("line {line}: {reason}")]
     InvalidRow { line: u64, reason: LineError },
-    #[error("its first row has a single column")]
+    #[error("its rows have a single column")]
     SingleColumn,
-    #[error("its first row has {0} columns")]
+    #[error("its rows have {0} columns")]
     Columns(usize),
 }
 

@@ -1,22 +1,23 @@
 //! Detects the format of a text: JSON lines, JSON values, TSV, CSV, or the output of `redis-cli --csv`.
 //!
 //! Invariant: an ambiguous or unknown format is refused with a remedy, from the beginning of the text and
-//! before anything is stored. JSON lines and TSV are never guessed at: a bad line is reported as such, and in
-//! TSV quotes and bytes that are no text are data. Pure.
+//! before anything is stored. A bad JSON line is reported as such. In a valid TSV file of two columns, quotes and
+//! bytes that are not text are data. Pure.
 
 use encoding_rs::WINDOWS_1252;
 use serde::de::IgnoredAny;
 
 use crate::cli::arguments::Format;
 use crate::cli::import::FormatOptions;
-use crate::cli::import::error::FileError;
+use crate::cli::import::columns::{Column, ColumnList, names_key_and_value};
+use crate::cli::import::error::{FileError, TableDefect};
 use crate::cli::import::input::MARK;
 use crate::cli::import::records::{Form, Values};
 use crate::cli::import::redis::{self, FormatMatch, match_format};
-use crate::cli::import::table::Table;
-use crate::cli::import::tsv::Tsv;
+use crate::cli::import::table::{self, Table};
+use crate::cli::import::tsv::{self, Tsv};
 use crate::cli::import::warnings::Warning;
-use crate::cli::lines::{Line, LineFormat};
+use crate::cli::lines::{Line, LineFormat, unescape_tsv};
 
 /// The format of a text that begins with `sample`. `is_whole`: nothing follows.
 ///
@@ -34,10 +35,10 @@ pub(super) fn form_of(
     let whole_lines =
         || lines().take(lines().count().saturating_sub(usize::from(!is_whole)).max(1));
     match options.format {
-        Format::Tsv => Ok(Form::Tsv(Tsv::new(text, end, options)?)),
+        Format::Tsv => tsv_form(text, is_whole, end, options, whole_lines),
         Format::Redis => Ok(Form::Redis { line_end: end, warning: None }),
         Format::Jsonl => json_form(text, end, whole_lines),
-        Format::Csv => {
+        Format::Csv | Format::ExcelTsv => {
             if text.contains(&0) {
                 return Err(FileError::Binary);
             }
@@ -55,6 +56,66 @@ pub(super) fn form_of(
     }
 }
 
+/// Reads a text as TSV with escapes, unless only the quoting of a spreadsheet explains it.
+fn tsv_form<'a, L: Iterator<Item = &'a [u8]>>(
+    text: &'a [u8],
+    is_whole: bool,
+    end: u8,
+    options: &FormatOptions,
+    lines: impl Fn() -> L,
+) -> Result<Form, FileError> {
+    let has_columns = options.columns.is_some()
+        || options.has_items
+        || tsv::has_named_columns(text, end, options.header);
+    let is_spreadsheet = || match has_columns {
+        true => {
+            let mut cells = lines().flat_map(|line| line.split(|byte| *byte == b'\t'));
+            cells.any(|cell| cell.starts_with(b"\"") || unescape_tsv(cell).is_err())
+                && table::spreadsheet_widths(text, is_whole).is_some()
+        }
+        // Earlier releases store the quotes of valid lines, so those alone prove nothing.
+        false => {
+            lines().any(tsv::is_misshapen)
+                && table::spreadsheet_widths(text, is_whole)
+                    .is_some_and(|widths| widths.iter().all(|width| *width == 2))
+        }
+    };
+    let options = FormatOptions { delimiter: Some(b'\t'), ..options.clone() };
+    if !options.is_format_given && is_spreadsheet() {
+        let mut form = form_of(text, is_whole, &options.for_spreadsheet_tsv())?;
+        if let Form::Table(table) = &mut form {
+            table.warnings.insert(0, Warning::SpreadsheetTsv);
+        }
+        return Ok(form);
+    }
+    match has_columns {
+        true => table_form(text, is_whole, &options),
+        false => Ok(Form::Tsv(Tsv::new(text, end, &options))),
+    }
+}
+
+/// Reads a text as a table. For a namespace of ordered items, three columns need no names.
+fn table_form(text: &[u8], is_whole: bool, options: &FormatOptions) -> Result<Form, FileError> {
+    let table = match Table::find(text, is_whole, options) {
+        Err(FileError::NotKeysAndValues(TableDefect::Columns(3)))
+            if options.has_items && options.columns.is_none() =>
+        {
+            let columns = Some(ColumnList::of_items());
+            let mut table =
+                Table::find(text, is_whole, &FormatOptions { columns, ..options.clone() })?;
+            table.warnings.push(Warning::ItemColumns);
+            table
+        }
+        Err(FileError::NotKeysAndValues(TableDefect::SingleColumn))
+            if options.format == Format::Tsv =>
+        {
+            return Err(FileError::NoTabs);
+        }
+        found => found?,
+    };
+    Ok(Form::Table(Box::new(table)))
+}
+
 /// Reads a text as CSV, unless it is the output of redis-cli and nothing indicates CSV.
 fn csv_form<'a, L: Iterator<Item = &'a [u8]>>(
     text: &'a [u8],
@@ -68,6 +129,7 @@ fn csv_form<'a, L: Iterator<Item = &'a [u8]>>(
     let has_unquoted_key = || filled().any(|line| line[0].is_ascii_alphabetic());
     let is_csv = options.header.is_some()
         || options.delimiter.is_some()
+        || options.columns.is_some()
         || filled().next().is_some_and(is_csv_header)
         || (options.is_format_given && has_unquoted_key());
     let found = match_format(lines());
@@ -85,21 +147,27 @@ fn csv_form<'a, L: Iterator<Item = &'a [u8]>>(
     let is_one_reply = || {
         filled().count() == 1 && filled().all(|line| line[0] == b'"' && redis::parse(line).is_ok())
     };
-    match Table::find(text, is_whole, options) {
-        Ok(table) => Ok(Form::Table(Box::new(table))),
+    match table_form(text, is_whole, options) {
         Err(FileError::NotKeysAndValues(defect))
             if found == FormatMatch::Certain || is_one_reply() =>
         {
             Err(FileError::MayBeRedisOutput(defect))
         }
-        Err(error) => Err(error),
+        form => form,
     }
 }
 
-/// Whether a line consists of unquoted column names, or is `"key","value"`.
+/// Whether a line consists of unquoted column names, or names a key and a value in quotes.
 fn is_csv_header(line: &[u8]) -> bool {
     let is_name = |it: &[u8]| it != b"NULL" && it.first().is_some_and(u8::is_ascii_alphabetic);
-    line.eq_ignore_ascii_case(br#""key","value""#)
+    let quoted =
+        line.split(|byte| *byte == b',').map(|it| it.strip_prefix(b"\"")?.strip_suffix(b"\""));
+    // In the reply of HGETALL, `key` and `value` may be fields, but are followed by values.
+    let is_column =
+        |it: &&[u8]| Column::in_header(&String::from_utf8_lossy(it).to_lowercase()).is_some();
+    quoted
+        .collect::<Option<Vec<_>>>()
+        .is_some_and(|cells| cells.iter().all(is_column) && names_key_and_value(cells))
         || (!line.contains(&b'"') && line.split(|byte| *byte == b',').all(is_name))
 }
 

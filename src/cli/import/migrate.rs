@@ -6,14 +6,19 @@
 //! live.rs   a running server  /                             \ report.rs: what is not copied
 //! ```
 //!
-//! Invariant: the exit code is 0 only if every key of the chosen databases that has not expired was stored exactly.
-//! A snapshot in a regular file is verified before the first write. With `--strict`, so is a running server.
+//! `watch.rs` and `comparison.rs` detect that a running server has changed during the copy.
+//!
+//! Invariant: the exit code is 0 only if every key of the chosen databases that has not expired was stored exactly as it
+//! was read. A snapshot in a regular file is verified before the first write. With `--strict` or `--fail-on-warning`,
+//! so is a running server.
 
+mod comparison;
 mod convert;
 mod entry;
 mod live;
 mod rdb;
 mod report;
+mod watch;
 
 use std::collections::BTreeMap;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -21,7 +26,6 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use annulus_engine::model::limits::{KEY_SIZE_MAX, VALUE_SIZE_CEILING};
 use annulus_net::client::{BlockingClient, BlockingNamespace, Error};
 use annulus_net::wire::Status;
-use annulus_net::wire::hello::Mode;
 use annulus_node::commands::REDIS_CREATE;
 use indicatif::ProgressBar;
 use serde_json::json;
@@ -30,13 +34,17 @@ pub(super) use crate::cli::import::migrate::live::is_url;
 pub(super) use crate::cli::import::migrate::rdb::is_snapshot;
 
 use crate::cli::arguments::ImportArguments;
+use crate::cli::import::checkpoint::Checkpoint;
 use crate::cli::import::input::{InputFile, Peeked};
 use crate::cli::import::migrate::convert::convert;
-use crate::cli::import::migrate::entry::{Item, Limits};
+use crate::cli::import::migrate::entry::{Item, Limits, Notice};
 use crate::cli::import::migrate::live::{Dialer, LiveSource, SourceUrl};
 use crate::cli::import::migrate::rdb::{RdbError, Snapshot};
 use crate::cli::import::migrate::report::{Report, Skip, keys};
-use crate::cli::import::{Import, Origin, Tally, print_summary, progress_bar};
+use crate::cli::import::migrate::watch::WatchedSource;
+use crate::cli::import::{
+    Import, Origin, Tally, fatal_warning, has_siblings, print_summary, progress_bar,
+};
 use crate::cli::lines::Line;
 use crate::cli::output::print_error;
 use crate::cli::remote::{self, TIMEOUT_LONG};
@@ -75,21 +83,36 @@ pub(super) fn from_snapshot(
 /// Copies the keys of the server with this URL.
 pub(super) fn from_server(url: &str, arguments: &ImportArguments) -> Outcome {
     let url = url.parse::<SourceUrl>().map_err(|error| Failure::usage(error.to_string()))?;
-    let bar = progress_bar(ProgressBar::new(0), "{wide_bar} {pos}/{len} keys {per_sec} {eta}");
+    if arguments.checkpoint.is_some() {
+        return Err(Failure::usage(
+            "a copy of a running server cannot resume, because its keys have no fixed order; omit \
+             --checkpoint, or import a snapshot from `redis-cli --rdb dump.rdb`",
+        ));
+    }
+    let bar =
+        progress_bar(ProgressBar::new(0), "{prefix}{wide_bar} {pos}/{len} keys {per_sec} {eta}");
     let mut migration = Migration::new(arguments, url.database, bar.clone())?;
     let timeout = arguments.server.timeout.map_or(TIMEOUT_LONG, |span| span.0);
     let dialer = Dialer::new(url, &arguments.redis, timeout)?;
     let (limits, wanted) = (migration.limits, Vec::from_iter(migration.chosen.keys().copied()));
-    let open = || -> Result<Source<'_>, Failure> {
-        let (mut source, bar) = (LiveSource::open(&dialer, &wanted, limits)?, bar.clone());
+    let open = || {
+        let source = LiveSource::open(&dialer, &wanted, limits)?;
         bar.reset();
         bar.set_length(source.key_count);
-        Ok(Box::new(move || source.next().inspect(|_| bar.inc(1))))
+        Ok::<_, Failure>(source)
     };
-    if arguments.strict {
-        migration.check(open()?)?;
+    if arguments.strict || arguments.fail_on_warning {
+        let mut source = open()?;
+        migration.check(Box::new(|| source.next().inspect(|_| bar.inc(1))))?;
     }
-    migration.run(open()?)
+    let mut source = WatchedSource::new(open()?, arguments.rate, bar.clone());
+    let ended = migration.store(Box::new(|| source.next()));
+    if ended.is_ok()
+        && let Some(notice) = source.check()
+    {
+        migration.report.note(notice);
+    }
+    migration.summarize(ended)
 }
 
 #[expect(clippy::disallowed_methods, reason = "expiry times are compared with the real clock")]
@@ -150,6 +173,9 @@ struct Migration<'a> {
     import: Option<(u64, Import)>,
     /// Number of stored keys of each namespace.
     stored: BTreeMap<String, u64>,
+    checkpoint: Option<Checkpoint>,
+    /// When the copy began.
+    began: Option<Instant>,
 }
 
 impl Migration<'_> {
@@ -171,6 +197,8 @@ impl Migration<'_> {
             report: Report::default(),
             import: None,
             stored: BTreeMap::new(),
+            checkpoint: None,
+            began: None,
         })
     }
 
@@ -208,22 +236,55 @@ impl Migration<'_> {
             report.messages("found").iter().for_each(|message| print_error(message));
             return Err(refuse(Failure::usage("cannot copy all of the data exactly (--strict)")));
         }
+        if self.arguments.fail_on_warning && report.has_warnings() {
+            self.bar.finish_and_clear();
+            report.messages("found").iter().for_each(|message| print_error(message));
+            return Err(refuse(fatal_warning()));
+        }
         Ok(())
     }
 
     /// Copies the source, and prints the report and the summary.
     fn run(&mut self, source: Source<'_>) -> Outcome {
-        #[expect(clippy::disallowed_methods, reason = "the summary says how long it took")]
-        let begin = Instant::now();
+        let ended = self.store(source);
+        self.summarize(ended)
+    }
+
+    /// Copies the source, and waits for all writes.
+    #[expect(clippy::disallowed_methods, reason = "the summary says how long it took")]
+    fn store(&mut self, source: Source<'_>) -> Result<(), Failure> {
+        self.began = Some(Instant::now());
+        if let Some(path) = &self.arguments.checkpoint {
+            let choice = format!("--db {:?}", self.chosen);
+            self.checkpoint = Some(Checkpoint::open(path, &self.client, &choice)?);
+        }
         let ended = self.copy(source);
         self.finish_database();
+        ended
+    }
+
+    /// Prints the report and the summary of a copy with this result.
+    fn summarize(&mut self, mut ended: Result<(), Failure>) -> Outcome {
+        let is_read = ended.is_ok();
         self.bar.finish_and_clear();
-        let seconds = begin.elapsed().as_secs_f64();
+        let seconds = self.began.map_or(0.0, |began| began.elapsed().as_secs_f64());
         let tally = self.import.take().map_or_else(Tally::default, |(_, import)| import.tally);
+        if let Some(checkpoint) = &mut self.checkpoint {
+            ended = tally.close_checkpoint(checkpoint, ended);
+        }
+        let resumed = self.checkpoint.as_ref().map_or(0, Checkpoint::resumed);
+        let changes = self.report.source_changes().filter(|_| is_read);
         tally.print_unreported("keys");
+        let skipped: u64 = self.report.skipped_counts().values().sum();
+        if is_read && tally.written + tally.failed + skipped + resumed == 0 {
+            self.report.note(Notice::Empty(match (self.report.expired, self.chosen.is_empty()) {
+                (1.., _) => "all keys have expired",
+                (0, true) => "the source contains no keys",
+                (0, false) => "the selected databases contain no keys",
+            }));
+        }
         self.report.messages("skipped").iter().for_each(|message| print_error(message));
         let by_reason = self.report.skipped_counts();
-        let skipped: u64 = by_reason.values().sum();
         let document = json!({
             "written": tally.written,
             "failed": tally.failed,
@@ -231,13 +292,21 @@ impl Migration<'_> {
             "skipped_by_reason": by_reason,
             "expired": self.report.expired,
             "field_ttls_dropped": self.report.field_ttls.count,
+            "hyperloglogs": self.report.hyperloglogs.count,
+            "source_changed": changes.map(|(has_changed, _)| has_changed),
+            "changed_keys": changes.map(|(_, keys)| keys),
+            "resumed": resumed,
+            "warnings": self.report.warnings(),
             "namespaces": self.stored,
             "seconds": seconds,
         });
         let mut text = format!("{} stored in {seconds:.1} s", keys(tally.written));
-        for (count, what) in
-            [(tally.failed, "failed"), (skipped, "skipped"), (self.report.expired, "expired")]
-        {
+        for (count, what) in [
+            (tally.failed, "failed"),
+            (skipped, "skipped"),
+            (self.report.expired, "expired"),
+            (resumed, "read by an earlier import"),
+        ] {
             text.extend((count > 0).then(|| format!("; {count} {what}")));
         }
         text.extend(
@@ -245,15 +314,10 @@ impl Migration<'_> {
         );
         print_summary(self.arguments, &tally, &text, &document)?;
         ended.map_err(|failure| tally.with_worst_exit(failure))?;
-        if tally.written + tally.failed + skipped == 0 {
-            let reason = match (self.report.expired, self.chosen.is_empty()) {
-                (1.., _) => "all keys have expired",
-                (0, true) => "the source contains no keys",
-                (0, false) => "the selected databases contain no keys",
-            };
-            print_error(&format!("warning: nothing was imported, because {reason}"));
-        }
         Ok(match tally.exit() {
+            Exit::Success if self.arguments.fail_on_warning && self.report.has_warnings() => {
+                return Err(fatal_warning());
+            }
             Exit::Success if !self.report.is_complete() => Exit::Negative,
             exit => exit,
         })
@@ -261,6 +325,10 @@ impl Migration<'_> {
 
     fn copy(&mut self, mut source: Source<'_>) -> Result<(), Failure> {
         while let Some(item) = source()? {
+            let is_stored = match (&item, &mut self.checkpoint) {
+                (Item::Key(entry), Some(checkpoint)) => checkpoint.begin(entry)?,
+                _ => false,
+            };
             let write = self.admit(item);
             if self.arguments.strict && !self.report.is_complete() {
                 return Err(Failure::usage(
@@ -268,13 +336,22 @@ impl Migration<'_> {
                 ));
             }
             let Some((database, line)) = write else { continue };
+            if self.arguments.fail_on_warning && self.report.has_warnings() {
+                return Err(fatal_warning());
+            }
             let import = self.writer(database)?;
-            import.write(Origin::Database(database), line);
+            if !is_stored {
+                import.write(Origin::Database(database), line);
+            }
             import.check_connection()?;
             if import.tally.is_denied {
                 let name = self.namespace_name(database);
                 let message = format!("import stopped: no permission to write to `{name}`");
                 return Err(Failure::new(Exit::NotStarted, message));
+            }
+            if let (Some((_, import)), Some(checkpoint)) = (&mut self.import, &mut self.checkpoint)
+            {
+                import.end_record(checkpoint)?;
             }
         }
         Ok(())
@@ -288,7 +365,11 @@ impl Migration<'_> {
     fn writer(&mut self, database: u64) -> Result<&mut Import, Failure> {
         if self.import.as_ref().is_none_or(|(current, _)| *current != database) {
             self.finish_database();
-            let namespace = open_namespace(&self.client, &self.namespace_name(database))?;
+            let name = self.namespace_name(database);
+            let namespace = open_namespace(&self.client, &name)?;
+            if let Some(checkpoint) = &mut self.checkpoint {
+                checkpoint.bind(&self.client, &name)?;
+            }
             let mut import = Import::new(&namespace, self.arguments, self.bar.clone());
             if let Some((_, previous)) = self.import.take() {
                 import.tally = previous.tally;
@@ -328,9 +409,7 @@ fn open_namespace(client: &BlockingClient, name: &str) -> Result<BlockingNamespa
         );
         return Err(Failure::new(Exit::NotStarted, message));
     }
-    let welcome = client.welcome();
-    let mut known = welcome.iter().flat_map(|welcome| &welcome.namespaces);
-    if known.any(|it| it.name == name && it.mode == Mode::Siblings) {
+    if has_siblings(client, name) {
         let message = format!(
             "cannot import into `{name}`: Redis data needs the mode lww or linearizable, not \
              siblings; choose another namespace with --db"

@@ -60,15 +60,27 @@ pub(super) struct Records {
     expiries: ArtifactDetector,
     /// When the import began, in milliseconds since 2024-01-01.
     began_ms: u64,
+    /// What the user should know about the beginning of the text.
+    pub(super) warnings: Vec<Warning>,
 }
 
 impl Records {
-    pub(super) fn new(input: Peeked, form: Form) -> Records {
+    pub(super) fn new(input: Peeked, form: Form, warnings: Vec<Warning>) -> Records {
         let input = BufReader::with_capacity(1 << 20, input);
         let (bytes, more) = (Vec::new(), VecDeque::new());
         let expiries = ArtifactDetector::default();
         let began_ms = now_unix_ms().unsigned_abs().saturating_sub(EPOCH_UNIX_MICROS / 1000);
-        Records { input, form, number: 0, size_max: usize::MAX, bytes, more, expiries, began_ms }
+        Records {
+            input,
+            form,
+            number: 0,
+            size_max: usize::MAX,
+            bytes,
+            more,
+            expiries,
+            began_ms,
+            warnings,
+        }
     }
 
     /// Sets the maximum length of a line or entry.
@@ -87,18 +99,17 @@ impl Records {
         }
     }
 
-    /// What the user should know about the beginning of the text.
-    pub(super) fn warnings(&self) -> &[Warning] {
-        self.form.warnings()
-    }
-
     /// A warning about the rows read so far that has not been returned yet.
     pub(super) fn next_warning(&mut self) -> Option<Warning> {
-        self.expiries.next_warning().or_else(|| match &mut self.form {
-            Form::Table(table) => table.artifacts.next_warning(),
-            Form::Tsv(tsv) => tsv.artifacts.next_warning(),
+        self.expiries.next_warning().or_else(|| self.artifacts()?.next_warning())
+    }
+
+    fn artifacts(&mut self) -> Option<&mut ArtifactDetector> {
+        match &mut self.form {
+            Form::Table(table) => Some(&mut table.artifacts),
+            Form::Tsv(tsv) => Some(&mut tsv.artifacts),
             Form::JsonLines(_) | Form::Values(_) | Form::Redis { .. } => None,
-        })
+        }
     }
 
     /// The number of lines read so far, if the format can have a header.
@@ -113,8 +124,10 @@ impl Records {
     /// The next key; none at the end.
     pub(super) fn next(&mut self) -> io::Result<Option<Found>> {
         let found = self.read_next()?;
-        if let Some((number, Ok(line))) = &found {
-            self.expiries.check_expiry(*number, line.expiry, self.began_ms);
+        match &found {
+            Some((number, Ok(line))) => self.expiries.check_expiry(*number, line, self.began_ms),
+            Some((_, Err(_))) => {}
+            None => self.artifacts().into_iter().for_each(ArtifactDetector::finish),
         }
         Ok(found)
     }

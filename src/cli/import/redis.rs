@@ -106,11 +106,11 @@ pub(super) enum FormatMatch {
 
 /// Checks the lines of a sample for this format.
 pub(super) fn match_format<'a>(lines: impl Iterator<Item = &'a [u8]>) -> FormatMatch {
-    let mut found = FormatMatch::No;
+    let (mut found, mut has_pairs, mut is_other_text) = (FormatMatch::No, false, false);
     for line in lines.map(<[u8]>::trim_ascii).filter(|line| !line.is_empty()) {
-        if fields_of(line).is_err() {
-            return FormatMatch::No;
-        }
+        let Ok(fields) = fields_of(line) else { return FormatMatch::No };
+        has_pairs |= fields.len().is_multiple_of(2);
+        is_other_text |= has_foreign_syntax(line);
         let mut rest = line;
         while let Some(at) = rest.iter().position(|byte| *byte == b'\\') {
             let (escaped, behind) = rest[at + 1..].split_first().unwrap_or((&0, &[]));
@@ -125,7 +125,52 @@ pub(super) fn match_format<'a>(lines: impl Iterator<Item = &'a [u8]>) -> FormatM
             rest = behind;
         }
     }
-    found
+    match found {
+        FormatMatch::Likely | FormatMatch::Unclear if is_other_text || !has_pairs => {
+            FormatMatch::No
+        }
+        found => found,
+    }
+}
+
+/// Whether a line contains something that redis-cli does not write, or backslashes that are almost certainly data.
+fn has_foreign_syntax(line: &[u8]) -> bool {
+    let mut rest = line;
+    while let [_, behind @ ..] = rest {
+        rest = match rest {
+            // redis-cli escapes these bytes.
+            [..b' ' | 0x7f.., ..] => return true,
+            // A Windows path. In the output of redis-cli, its backslashes are doubled.
+            [b'"' | b' ', b'A'..=b'Z', b':', b'\\', path @ ..] if is_path(path) => return true,
+            [b'\\', b'x', high, low, behind @ ..] => {
+                // redis-cli writes lower-case digits, and only for bytes without a shorter form.
+                let has_shorter_form =
+                    matches!(hex::byte(*high, *low), Some(b' '..=b'~' | 7..=10 | b'\r'));
+                if has_shorter_form || high.is_ascii_uppercase() || low.is_ascii_uppercase() {
+                    return true;
+                }
+                behind
+            }
+            [b'\\', _, behind @ ..] => behind,
+            _ => behind,
+        };
+    }
+    line.split(|byte| *byte == b',').any(is_bytea)
+}
+
+/// Whether the text after `C:\` starts like a directory name, and not like an escaped character or control byte.
+fn is_path(text: &[u8]) -> bool {
+    match text {
+        [b'x', b'c'..=b'f' | b'0' | b'1', ..] => false,
+        [first, second, ..] => first.is_ascii_lowercase() && second.is_ascii_alphanumeric(),
+        _ => false,
+    }
+}
+
+/// Whether a field is binary data as PostgreSQL prints it, such as `"\xdeadbeef"`.
+fn is_bytea(field: &[u8]) -> bool {
+    let [b'"', b'\\', b'x', digits @ .., b'"'] = field else { return false };
+    digits.len() >= 8 && digits.len().is_multiple_of(2) && digits.iter().all(u8::is_ascii_hexdigit)
 }
 
 #[cfg(test)]
@@ -164,5 +209,17 @@ mod tests {
         assert_eq!(of("\"a\",\"C:\\\\new\""), FormatMatch::Unclear);
         assert_eq!(of("\"a\",\"say \"\"hi\"\" \\n\""), FormatMatch::No);
         assert_eq!(of("a,C:\\new"), FormatMatch::No);
+        for text in [
+            r#""a","C:\x86\bin""#,
+            r#""a","C:\temp\new""#,
+            r#""a","tools\x64""#,
+            r#""a","[\x00-\x1F]""#,
+            r#""a","\xdeadbeef""#,
+            r#""a","\xff","b""#,
+            "\"\u{e9}\",\"\\xff\"",
+        ] {
+            assert_eq!(of(text), FormatMatch::No, "{text}");
+        }
+        assert_eq!(of(r#""U:\xc3\xa9","C:\\x64\x00""#), FormatMatch::Likely);
     }
 }

@@ -1,5 +1,5 @@
 //! Parses CSV as spreadsheets write it: quoted fields, also with line ends in them, and an optional header
-//! line.
+//! line. Also parses TSV with more than two columns, which has backslash escapes instead of quotes.
 //!
 //! Invariant: a row is read as every CSV reader would read it, or is an error with its line number: an
 //! unclosed quote and text after a closing quote are never guessed at. Memory is bounded. `csv-core` splits
@@ -10,16 +10,16 @@ use std::io::{self, BufRead};
 
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 
-use crate::cli::arguments::Header;
+use crate::cli::arguments::{Format, Header};
 use crate::cli::import::FormatOptions;
 use crate::cli::import::artifacts::ArtifactDetector;
-use crate::cli::import::columns::{Column, names_key_and_value};
+use crate::cli::import::columns::{Column, ColumnList, names_key_and_value};
 use crate::cli::import::error::{FileError, TableDefect};
 use crate::cli::import::ignored_item::IgnoredItem;
 use crate::cli::import::input::{MARK, SKIP_MAX, endless};
 use crate::cli::import::titles::{self, SampleRow, field};
 use crate::cli::import::warnings::{self, Warning};
-use crate::cli::lines::{Document, Line, LineError};
+use crate::cli::lines::{Document, Line, LineError, TtlField, unescape_tsv};
 
 /// Maximum number of fields in a row.
 const FIELDS_MAX: usize = 4096;
@@ -72,6 +72,20 @@ impl Row {
         SampleRow { line: self.line, last_line: self.last_line, fields: self.fields().collect() }
     }
 
+    /// Decodes the backslash escapes of TSV.
+    fn unescape(&mut self) {
+        match self.fields().map(unescape_tsv).collect::<Result<Vec<_>, _>>() {
+            Ok(fields) => {
+                self.text.clear();
+                for (field, end) in fields.iter().zip(&mut self.ends) {
+                    self.text.extend_from_slice(field);
+                    *end = self.text.len();
+                }
+            }
+            Err(error) => self.wrong = Some(error),
+        }
+    }
+
     fn words(&self) -> Vec<String> {
         self.fields().map(|it| String::from_utf8_lossy(it).trim().to_lowercase()).collect()
     }
@@ -92,6 +106,8 @@ enum Quoting {
 pub(super) struct Rows {
     core: Reader,
     delimiter: u8,
+    /// False in TSV, where quotes are data.
+    has_quotes: bool,
     quoting: Quoting,
     line: u64,
     /// The last line that was not empty.
@@ -101,10 +117,12 @@ pub(super) struct Rows {
 }
 
 impl Rows {
-    pub(super) fn new(delimiter: u8, size_max: usize) -> Rows {
+    fn new(format: Format, delimiter: u8, size_max: usize) -> Rows {
+        let has_quotes = format != Format::Tsv;
         Rows {
-            core: ReaderBuilder::new().delimiter(delimiter).build(),
+            core: ReaderBuilder::new().delimiter(delimiter).quoting(has_quotes).build(),
             delimiter,
+            has_quotes,
             quoting: Quoting::Begin,
             line: 1,
             filled_line: 0,
@@ -197,6 +215,7 @@ impl Rows {
             self.after_return = *byte == b'\r';
             let is_end = *byte == self.delimiter || matches!(byte, b'\r' | b'\n');
             self.quoting = match (self.quoting, byte) {
+                _ if !self.has_quotes => Quoting::Plain,
                 (Quoting::Quoted, b'"') => Quoting::Closing,
                 (Quoting::Quoted, _) | (Quoting::Begin | Quoting::Closing, b'"') => Quoting::Quoted,
                 _ if is_end => Quoting::Begin,
@@ -237,6 +256,10 @@ impl Table {
     ) -> Result<Table, FileError> {
         let mut table = Table::detect(sample, is_whole, options)?;
         table.is_spaced |= options.skip_space;
+        table.rows = Rows::new(options.format, table.rows.delimiter, usize::MAX);
+        if let Some(list) = &options.columns {
+            table.columns = list.columns().to_vec();
+        }
         Ok(table)
     }
 
@@ -264,8 +287,11 @@ impl Table {
         // Whether some separator splits the rows without an error.
         let mut is_well_quoted = false;
         let (mut widest, mut wrong, mut header_line) = (0, None, None);
+        // The separators that split every row into the same number of columns, which is too large.
+        let mut wide = Vec::new();
+        let width_max = options.columns.as_ref().map_or(2, |list| list.columns().len());
         for delimiter in candidates {
-            let mut rows = rows_of(sample, is_whole, delimiter);
+            let mut rows = rows_of(sample, is_whole, options.format, delimiter);
             rows.retain(|row| row.line > skipped);
             let lines_given = match options.header {
                 Some(Header::Lines(lines)) => Some(lines),
@@ -275,7 +301,8 @@ impl Table {
                 Some(lines) => rows.partition_point(|row| row.line <= lines),
                 None => rows.len().min(titles::ROWS_MAX),
             };
-            if let Some(at) = find_header(&rows[..candidates]) {
+            if let Some(at) = find_header(&rows[..candidates]).filter(|_| options.columns.is_none())
+            {
                 let (above, header) = (&rows[..at], &rows[at]);
                 if options.header.is_some() || above.iter().all(|row| is_title(row, header)) {
                     let mut table = Table::headed(header, delimiter)?;
@@ -306,9 +333,15 @@ impl Table {
                 wrong.or(rows.iter().find_map(|row| row.wrong.clone().map(|why| (row.line, why))));
             is_well_quoted |= rows.iter().all(|row| row.wrong.is_none())
                 && rows.iter().any(|row| row.width() > 1);
-            let is_pair = |row: &&Row| row.ends.len() >= 2 && row.width() <= 2;
+            let is_pair = |row: &&Row| row.ends.len() >= 2 && row.width() <= width_max;
             let pairs = rows.iter().filter(is_pair).count();
-            widest = widest.max(rows[0].width());
+            // Unlike the first row, the median row is not a title.
+            let mut widths: Vec<usize> = rows.iter().map(Row::width).collect();
+            widths.sort_unstable();
+            widest = widest.max(widths[widths.len() / 2]);
+            if widths[0] > width_max && widths.first() == widths.last() {
+                wide.push(delimiter);
+            }
             if 2 * pairs >= rows.len() {
                 possible.push((pairs, delimiter, all_rows));
             }
@@ -334,7 +367,12 @@ impl Table {
                 }));
             }
         };
-        let rows: Vec<SampleRow<'_>> = rows.iter().map(Row::to_sample).collect();
+        let mut rows: Vec<SampleRow<'_>> = rows.iter().map(Row::to_sample).collect();
+        if let Some(positions) = options.columns.as_ref().map(ColumnList::key_and_value) {
+            for row in &mut rows {
+                row.fields = positions.map(|at| field(row, at)).into();
+            }
+        }
         let decision = titles::decide(&rows, options.header);
         if decision.is_ambiguous {
             return Err(FileError::AmbiguousHeader { first_row: rows[0].text() });
@@ -344,13 +382,16 @@ impl Table {
             return Err(FileError::RowsAboveHeader { line });
         }
         let values: Vec<&[u8]> = rows[decision.rows..].iter().map(|row| field(row, 1)).collect();
-        let layout = titles::layout(&rows[..decision.rows]);
+        let mut layout = titles::layout(&rows[..decision.rows]);
+        layout.warnings.retain(|_| options.columns.is_none());
         let mut table = Table::plain(delimiter, skipped.max(decision.lines));
         if layout.is_value_first {
             table.columns.reverse();
         }
-        if delimiters.len() > 1 {
-            let others = delimiters[1..].to_vec();
+        // A wide table may contain the chosen separator by chance. Its real one is then part of every key.
+        wide.retain(|other| rows[decision.rows..].iter().all(|row| field(row, 0).contains(other)));
+        let others = [&delimiters[1..], &wide].concat();
+        if !others.is_empty() {
             table.warnings.push(Warning::Delimiter { chosen: delimiter, others });
         }
         table.warnings.extend(decision.warning.into_iter().chain(layout.warnings));
@@ -365,8 +406,7 @@ impl Table {
         // Empty names at the end are padding, so a row that has data below them has too many columns.
         while words.pop_if(|word| word.is_empty()).is_some() {}
         for word in words {
-            let of_items = Column::OF_ITEMS.iter().find(|(name, _)| *name == word);
-            let column = Column::named(&word).or(of_items.map(|(_, column)| *column));
+            let column = Column::in_header(&word);
             match column {
                 // Import ignores versions.
                 Some(Column::Version) => {}
@@ -406,7 +446,7 @@ impl Table {
     fn plain(delimiter: u8, skipped: u64) -> Table {
         Table {
             ignored_item: None,
-            rows: Rows::new(delimiter, usize::MAX),
+            rows: Rows::new(Format::Csv, delimiter, usize::MAX),
             skipped,
             columns: vec![Some(Column::Key), Some(Column::Value)],
             is_spaced: false,
@@ -442,8 +482,12 @@ impl Table {
         &mut self,
         input: &mut impl BufRead,
     ) -> io::Result<Option<(u64, Result<Line, LineError>)>> {
-        while let Some(row) = self.rows.next(input)? {
+        while let Some(mut row) = self.rows.next(input)? {
             if row.line > self.skipped && row.is_filled() {
+                if !self.rows.has_quotes {
+                    row.fields().for_each(|field| self.artifacts.check_tsv(row.line, field));
+                    row.unescape();
+                }
                 let mut line = self.line_of(&row);
                 if let (Ok(Line { key, .. }), Some(ignored)) = (&line, &mut self.ignored_item) {
                     let item = row.fields().nth(ignored.at).unwrap_or_default();
@@ -519,8 +563,7 @@ impl Table {
                 Some(Column::Value) => document.value = Some(text()?),
                 Some(Column::ValueBase64) => document.value_base64 = some()?,
                 Some(Column::Ttl) => {
-                    document.ttl =
-                        word()?.map(|ttl| ttl.parse()).transpose().map_err(LineError::Ttl)?
+                    document.ttl = word()?.as_deref().map(TtlField::parse).transpose()?
                 }
                 Some(Column::ExpiresAt) => document.expires_at = word()?,
                 Some(Column::Version) => document.version = word()?,
@@ -554,9 +597,9 @@ fn first_of(wanted: &[u8], sample: &[u8]) -> Option<u8> {
 }
 
 /// The rows of a sample, without the last one if it may be cut.
-fn rows_of(sample: &[u8], is_whole: bool, delimiter: u8) -> Vec<Row> {
+fn rows_of(sample: &[u8], is_whole: bool, format: Format, delimiter: u8) -> Vec<Row> {
     let (mut reader, mut input, mut found) =
-        (Rows::new(delimiter, sample.len() + 1), sample, Vec::new());
+        (Rows::new(format, delimiter, sample.len() + 1), sample, Vec::new());
     while let Ok(Some(row)) = reader.next(&mut input) {
         found.push(row);
     }
@@ -566,6 +609,14 @@ fn rows_of(sample: &[u8], is_whole: bool, delimiter: u8) -> Vec<Row> {
         found.pop();
     }
     found
+}
+
+/// The number of columns in each row of a sample that is read as TSV from a spreadsheet, without padding after the
+/// second column. `None` if its quoting is invalid.
+pub(super) fn spreadsheet_widths(sample: &[u8], is_whole: bool) -> Option<Vec<usize>> {
+    let rows = rows_of(sample, is_whole, Format::Csv, b'\t');
+    let width = |row: &Row| row.wrong.is_none().then(|| row.width().max(row.ends.len().min(2)));
+    rows.iter().filter(|row| row.is_filled()).map(width).collect()
 }
 
 /// The index of the row that names a key column and a value column.

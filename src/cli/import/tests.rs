@@ -6,6 +6,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 
 use super::*;
+use crate::cli::lines::LineError;
 
 fn options(name: &str) -> FormatOptions {
     FormatOptions {
@@ -15,6 +16,8 @@ fn options(name: &str) -> FormatOptions {
         delimiter: None,
         skip_space: false,
         encoding: None,
+        columns: None,
+        has_items: false,
     }
 }
 
@@ -505,7 +508,7 @@ fn explicit_csv_decodes_only_a_dump_that_cannot_be_csv() {
 
 #[test]
 fn detected_redis_cli_output_is_reported() {
-    let paths: &[u8] = b"\"Setting\",\"Path\"\r\n\"bin\",\"C:\\tools\\x64\\release\"\r\n";
+    let paths: &[u8] = b"\"Setting\",\"Path\"\r\n\"bin\",\"tools\\x86\\release\"\r\n";
     let quotes: &[u8] = br#""7","Ada \"A\"","London","UK""#;
     for (flags, text) in [("", paths), ("", quotes), ("--format csv", quotes)] {
         let (keys, messages) = import_with("a.csv", flags, text);
@@ -513,7 +516,7 @@ fn detected_redis_cli_output_is_reported() {
         assert_eq!(import_with("a.csv", "--format redis", text), (keys, String::new()));
     }
     let (keys, messages) = import_with("a.csv", "--delimiter ,", paths);
-    assert_eq!(keys, r"Setting=Path bin=C:\tools\x64\release");
+    assert_eq!(keys, r"Setting=Path bin=tools\x86\release");
     assert!(!messages.contains("redis"), "{messages}");
 }
 
@@ -552,39 +555,50 @@ fn tsv_header_can_name_the_value_column_first() {
     assert_eq!(read("a.tsv", "value\tkey\na\tu1\n"), pairs(&[("value", "key"), ("a", "u1")]));
 }
 
-/// Reads a file with the options of a command line. Returns the keys as `key=value`, and all messages.
+/// Reads a file with the options of a command line. The namespace `items` has ordered items. Returns the keys as
+/// `key=value` or `key=item=value`, and all messages.
 fn import_with(name: &str, flags: &str, input: impl io::Read + 'static) -> (String, String) {
     use clap::{Args as _, FromArgMatches as _};
     let words = [vec!["import".to_owned(), name.to_owned()], shlex::split(flags).unwrap()].concat();
     let parser = ImportArguments::augment_args(clap::Command::new("import"));
     let matches = parser.try_get_matches_from(words).unwrap();
-    let options = FormatOptions::of(&ImportArguments::from_arg_matches(&matches).unwrap());
+    let arguments = ImportArguments::from_arg_matches(&matches).unwrap();
+    let options = FormatOptions {
+        has_items: arguments.namespace.ns == "items",
+        ..FormatOptions::of(&arguments)
+    };
     let mut records = match read_keys(Box::new(input), name == "-", &options) {
         Ok(records) => records,
         Err(error) => return (String::new(), error.to_string()),
     };
-    let mut messages: Vec<String> = records.warnings().iter().map(Warning::to_string).collect();
+    let mut messages: Vec<String> = records.warnings.iter().map(Warning::to_string).collect();
     let mut keys = Vec::new();
     while let Some((_, line)) = records.next().unwrap() {
         messages.extend(std::iter::from_fn(|| records.next_warning()).map(|it| it.to_string()));
         match line {
-            Ok(line) => keys.push([line.key, line.value.unwrap()].join(&b'=')),
+            Ok(Line { key, item, value, .. }) => {
+                keys.push(
+                    Vec::from_iter([Some(key), item, value].into_iter().flatten()).join(&b'='),
+                );
+            }
             Err(error) => messages.push(error.to_string()),
         }
     }
+    messages.extend(std::iter::from_fn(|| records.next_warning()).map(|it| it.to_string()));
     (String::from_utf8_lossy(&keys.join(&b' ')).into_owned(), messages.join("\n"))
 }
 
 #[test]
 fn advised_options_import_the_intended_keys_without_a_message() {
-    const AS_CSV: &str = "--format csv --delimiter tab";
+    const AS_CSV: &str = "--format excel-tsv";
     let cases: &[(&str, &[u8], &str, &str)] = &[
         ("a.tsv", b"k1\t\"x\ny\tz\"\nk2\t2\n", AS_CSV, "k1=x\ny\tz k2=2"),
         ("a.tsv", b"k1\t\"\"\"x\"\" y\r\nz\"\r\n", AS_CSV, "k1=\"x\" y\r\nz"),
         ("a.tsv", b"k1\t\"x, y\"\n", AS_CSV, "k1=x, y"),
-        ("a.tsv", b"key\tvalue\tttl\nk1\tv\t1h\n", AS_CSV, "k1=v"),
-        ("a.tsv", b"key\tvalue_base64\nk1\tdg==\n", AS_CSV, "k1=v"),
-        ("a.tsv", b"k1\tv\t\nk2\tw\t\n", AS_CSV, "k1=v k2=w"),
+        ("a.tsv", b"k1\tC:\\Users\n", AS_CSV, "k1=C:\\Users"),
+        ("a.tsv", b"k1\tv\t1h\n", "--columns key,value,ttl", "k1=v"),
+        ("a.csv", b"k1,v,1h\nk2,w,\nk3,x,1h\n", "--columns key,value,ttl", "k1=v k2=w k3=x"),
+        ("a.csv", b"k1;i;v\n", "--columns key,item,value", "k1=i=v"),
         ("a.tsv", b"k1\tC:\\temp\\new\n", AS_CSV, "k1=C:\\temp\\new"),
         ("a.tsv", b"k1\tv\r\r\nk2\tw\r\r\n", AS_CSV, "k1=v k2=w"),
         ("a.tsv", b"key\tvalue\nk1\tv\n", "--header yes", "k1=v"),
@@ -682,4 +696,96 @@ fn ttl_below_a_millisecond_is_not_reported_as_months() {
 fn titles_from_a_slow_pipe_do_not_determine_the_format() {
     let pipe = io::Read::chain(&b"Report\n"[..], &b"value;key\nv;k1\n"[..]);
     assert_eq!(import_with("-", "--format csv --header 2", pipe), ("k1=v".into(), String::new()));
+}
+
+#[test]
+fn tables_with_padding_or_further_columns_are_imported() {
+    for (name, flags, text, keys, message) in [
+        ("a.tsv", "", "k1\tv\t\r\nk2\t\t\t\n", "k1=v k2=", ""),
+        ("a.tsv", "--header 1", "value\tkey\t\nv\tk1\t\n", "k1=v", ""),
+        (
+            "a.tsv",
+            "",
+            "key\tvalue\tttl\nk1\ta\\tb\t1h\nk2\t5\" pipe\t\n",
+            "k1=a\tb k2=5\" pipe",
+            "",
+        ),
+        ("a.tsv", "", "key\tvalue_base64\nk1\tdg==\n", "k1=v", ""),
+        ("a.tsv", "--ns items", "item\tkey\tvalue\n1\tk\tv\n", "k=1=v", ""),
+        ("a.tsv", "--ns items", "k\t1\ta\\nb\t\n", "k=1=a\nb", "key, item and value"),
+        ("a.csv", "--ns items", "k,1,v\nk,2,\"w, x\"\n", "k=1=v k=2=w, x", "key, item and value"),
+        ("a.csv", "--columns -,key,value --header yes", "no,id,name\n1,k1,v\n", "k1=v", ""),
+        ("a.csv", "--columns -,key,value", "no,id,name\n1,k1,v\n", "", "--header yes"),
+        ("a.csv", "", "Title\nk1,a,b\nk2,c,d\n", "", "3 columns"),
+        ("a.csv", "", "k1,a;x,b\nk2,c;y,d\n", "k1,a=x,b k2,c=y,d", "--delimiter ','"),
+        ("a.tsv", "--ns items", "k,1,v\n", "", "--format csv"),
+        // As a spreadsheet saves them.
+        ("a.tsv", "", "k1\t\"x\ny\"\r\nk2\ta\\b\r\n", "k1=x\ny k2=a\\b", "from a spreadsheet"),
+        (
+            "a.tsv",
+            "",
+            "key\tvalue\tttl\nk1\t\"a \"\"b\"\"\"\t\n",
+            "k1=a \"b\"",
+            "from a spreadsheet",
+        ),
+        ("a.tsv", "", "key\tvalue\tttl\nk1\tC:\\Users\t\n", "k1=C:\\Users", "from a spreadsheet"),
+        ("a.tsv", "--format tsv", "key\tvalue\tttl\nk1\t\"a\"\t\n", "k1=\"a\"", "in quotes"),
+    ] {
+        let (found, messages) = import_with(name, flags, text.as_bytes());
+        assert_eq!(found, keys, "{text}: {messages}");
+        assert!(
+            messages.contains(message) && messages.is_empty() == message.is_empty(),
+            "{text}: {messages}"
+        );
+    }
+    for list in ["key,item", "key,value,value", "key,value,name", ""] {
+        assert!(list.parse::<ColumnList>().is_err(), "{list}");
+    }
+}
+
+#[test]
+fn quoted_csv_with_backslashes_is_not_read_as_redis_cli_output() {
+    for (text, keys) in [
+        (r#""bin","C:\tools\x64\release""#, r"bin=C:\tools\x64\release"),
+        (r#""blob","\x48656c6c6f""#, r"blob=\x48656c6c6f"),
+        ("\"value\",\"key\"\n\"\\xff\",\"k\"\n", r"k=\xff"),
+    ] {
+        assert_eq!(import_with("a.csv", "", text.as_bytes()), (keys.to_owned(), String::new()));
+    }
+}
+
+#[test]
+fn stored_headers_footers_and_rounded_keys_are_reported() {
+    for (text, message) in [
+        ("first,last\nada,lovelace\n", "--header yes"),
+        ("userId,E-Mail\nada,a@b\n", "--header yes"),
+        ("Part-No,Weight (kg)\nA-1,5\nA-2,7\n", "--header yes"),
+        ("k1,1\nk2,2\ntotal,3\n", "line 3: the row looks like a spreadsheet total"),
+        ("k1,1\nEast Total,1\nk2,2\n", "line 2: the row looks like a spreadsheet total"),
+        ("k1,1\nk2,2\nGenerated on 2026-01-01,\n", "line 3: the last row looks like a footer"),
+        ("k1,1\n1.234568e+17,2\n", "has rounded"),
+        ("4111111111111110,a\n4222222222222220,b\n", "15th digit"),
+        ("k1,1\ntotal,2\nk2,3\n", ""),
+        ("4111111111111110,a\n4222222222222220,b\n4333333333333333,c\n", ""),
+        ("1767225600000000,a\n1767225601000000,b\n", ""),
+    ] {
+        for (name, separator) in [("a.csv", ","), ("a.tsv", "\t")] {
+            let file = || Cursor::new(text.replace(',', separator));
+            let (keys, messages) = import_with(name, "", file());
+            assert!(!keys.is_empty() && messages.contains(message), "{text}: {messages}");
+            assert_eq!(messages.is_empty(), message.is_empty(), "{text}: {messages}");
+            if message == "--header yes" {
+                assert_eq!(import_with(name, message, file()).1, "", "{text}");
+            }
+        }
+    }
+}
+
+#[test]
+fn ttl_is_reported_for_the_letter_m_and_not_for_its_length() {
+    let warns = |ttl: &str| {
+        let line = format!(r#"{{"key":"k","value":"v","ttl":"{ttl}"}}"#);
+        import_with("a.jsonl", "", Cursor::new(line)).1.contains("months")
+    };
+    assert!(warns("1h30M") && !warns("5months"));
 }

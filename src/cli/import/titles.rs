@@ -17,6 +17,10 @@ pub(super) const ROWS_MAX: usize = 10;
 /// Words that are more likely to be the name of a column than data.
 const COLUMN_NAMES: [&str; 10] =
     ["key", "value", "id", "name", "data", "code", "description", "title", "text", "email"];
+/// Further words that occur in the names of columns. They cause a warning, but never a refusal.
+const LABEL_WORDS: &str = "account address age amount category city col column comment company cost \
+    count country customer date field first item label last login mail note number order phone price \
+    product qty quantity score sku status surname time timestamp token type url user username uuid val";
 
 /// A row from the beginning of a file.
 pub(super) struct SampleRow<'a> {
@@ -103,7 +107,11 @@ pub(super) fn decide(rows: &[SampleRow<'_>], header: Option<Header>) -> Decision
                 {
                     Some(Warning::TitleBelowHeader { line: next.line, text: next.text() })
                 }
-                ([first], _) if titles == 0 && !first.fields.iter().all(|it| is_name(it)) => {
+                ([first], _)
+                    if titles == 0
+                        && !first.fields.iter().all(|it| is_name(it))
+                        && !starts_with_labels(rows) =>
+                {
                     Some(Warning::SkippedData { line: first.line, text: first.text() })
                 }
                 _ => None,
@@ -116,6 +124,9 @@ pub(super) fn decide(rows: &[SampleRow<'_>], header: Option<Header>) -> Decision
             is_ambiguous: has_only_first_key_in_words(rows),
             ..keep_all
         },
+        None if starts_with_labels(rows) => {
+            Decision { warning: Some(Warning::Titles(1)), ..keep_all }
+        }
         Some(Header::Yes) | None => keep_all,
     }
 }
@@ -221,6 +232,37 @@ fn begins_with_column_name(row: &SampleRow<'_>) -> bool {
 
 fn names_second_column_key(row: &SampleRow<'_>) -> bool {
     is_name(field(row, 0)) && is_one_of(field(row, 1), &["key"])
+}
+
+/// Whether the first row looks like the names of columns, although they contain punctuation or resemble the data:
+/// `first,last`, or `Part-No,Weight (kg)` above numbers.
+fn starts_with_labels(rows: &[SampleRow<'_>]) -> bool {
+    let [first, data @ ..] = rows else { return false };
+    let is_label = |cell: &[u8]| {
+        let text = String::from_utf8_lossy(cell);
+        text.trim().starts_with(char::is_alphabetic)
+            && text.chars().all(|it| it.is_alphabetic() || " _-.()[]/#%$€£".contains(it))
+    };
+    let has_label_word = |cell: &[u8]| {
+        let is_known = |word: &[u8]| {
+            let mut known = LABEL_WORDS.split(' ').chain(COLUMN_NAMES);
+            known.any(|name| word.eq_ignore_ascii_case(name.as_bytes()))
+        };
+        // The second form splits camel case.
+        cell.split(|byte| !byte.is_ascii_alphabetic()).any(is_known)
+            || cell.chunk_by(|_, next| next.is_ascii_lowercase()).any(is_known)
+    };
+    let names_column = |column| {
+        has_label_word(field(first, column))
+            && !data.first().is_some_and(|next| {
+                is_label(field(next, column)) && has_label_word(field(next, column))
+            })
+    };
+    let is_above_digits = |column| {
+        data.len() >= 2 && data.iter().all(|row| field(row, column).iter().any(u8::is_ascii_digit))
+    };
+    (0..2).all(|column| is_label(field(first, column)))
+        && ((0..2).all(names_column) || (0..2).any(is_above_digits))
 }
 
 /// Whether the first row contains words, and one column contains no other words.

@@ -7,6 +7,7 @@
 use crate::cli::import::FormatOptions;
 use crate::cli::import::artifacts::Artifact;
 use crate::cli::import::error::delimiter_options;
+use crate::cli::import::overwrites::Overwrites;
 
 /// Formatting that will be stored as data, or input that is left out, with the option that prevents it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -64,6 +65,25 @@ pub(super) enum Warning {
          or --format redis to confirm this format"
     )]
     RedisOutput,
+    #[error(
+        "reading the file as TSV from a spreadsheet, so quotes enclose cells and backslashes are \
+         data; use --format excel-tsv to confirm this format, or --format tsv to store the quotes"
+    )]
+    SpreadsheetTsv,
+    #[error(
+        "reading the three columns as key, item and value; use --columns key,item,value to confirm \
+         this order, or to change it"
+    )]
+    ItemColumns,
+    #[error(
+        "the file is not UTF-8, and its bytes are stored unchanged; to convert them, specify the \
+         encoding, for example --encoding windows-1252"
+    )]
+    NotUtf8,
+    #[error("{0}")]
+    Overwrites(Overwrites),
+    #[error("cannot check whether rows overwrite each other: {0}")]
+    UncheckedOverwrites(String),
     #[error("{0} has no effect on this format; for a CSV file, add --format csv")]
     IgnoredOption(&'static str),
     #[error("line {line}: {artifact}")]

@@ -19,6 +19,10 @@ pub(crate) enum LineError {
     Missing(&'static str),
     #[error("both `{0}` and `{0}_base64` are set; remove one")]
     TextAndBase64(&'static str),
+    #[error("both a value and `fields` are set; remove one")]
+    ValueAndFields,
+    #[error("`fields` is empty, but a hash needs at least one field")]
+    NoFields,
     #[error("both a value and `deleted` are set; remove one")]
     ValueAndDeleted,
     #[error("`{field}_base64` is not valid base64: {reason}")]
@@ -38,7 +42,10 @@ pub(crate) enum LineError {
          most {GROUP_AND_ITEM_SIZE_MAX} for both together"
     )]
     ItemSize { key: usize, item: usize },
-    #[error("no `item` field, which a namespace of ordered items requires")]
+    #[error(
+        "no `item` field, which a namespace of ordered items requires; for a table, name the columns, \
+         as in --columns key,item,value"
+    )]
     NoItem,
     #[error(
         "the namespace has no ordered items; import into one from `annulus ns create NAME --items`"
@@ -55,14 +62,17 @@ pub(crate) enum LineError {
     TooLong(usize),
     #[error("not UTF-8; specify the encoding, for example --encoding windows-1252")]
     NotUtf8,
-    #[error("no tab between key and value")]
+    #[error("no tab between key and value; if the file has another separator, use --format csv")]
     NoTab,
     #[error(
-        "more than one tab; write a tab inside a value as \\t, or use --format csv --delimiter tab \
-         for a file from a spreadsheet"
+        "more than two columns; name them, as in --columns key,value,ttl or --columns \
+         key,item,value, or write a tab inside a value as \\t"
     )]
     ExtraTab,
-    #[error("a backslash must be followed by t, n, r or \\")]
+    #[error(
+        "a backslash must be followed by t, n, r or \\; if backslashes are data, as in a file from a \
+         spreadsheet, use --format excel-tsv"
+    )]
     TsvEscape,
     #[error("a quote is opened here and never closed")]
     UnclosedQuote,
@@ -77,7 +87,7 @@ pub(crate) enum LineError {
     QuoteAfterSpace,
     #[error(
         "{found} columns instead of {expected}; put quotes around a value that contains the \
-         separator"
+         separator, or name all columns with --columns"
     )]
     ExtraColumns { found: usize, expected: usize },
     #[error(

@@ -8,9 +8,9 @@ use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_net::redis::hash::MAGIC;
 use annulus_node::units::Span;
 
-use crate::cli::import::migrate::entry::{Entry, Field, Limits, Value};
+use crate::cli::import::migrate::entry::{Entry, Limits, Value};
 use crate::cli::import::migrate::report::{Report, Skip};
-use crate::cli::lines::{Expiry, Line};
+use crate::cli::lines::{Expiry, Line, encode_hash};
 
 /// The write for a key, or `None` if the key has expired or is skipped.
 pub(super) fn convert(
@@ -37,7 +37,7 @@ pub(super) fn convert(
         Value::String(bytes) => Some(Ok(bytes)),
         Value::Hash(fields) => {
             has_field_ttls = fields.iter().any(|field| field.expiry_unix_ms.is_some());
-            let bytes = encode_hash(&fields);
+            let bytes = encode_hash(fields.iter().map(|field| (&field.name, &field.value)));
             let fits = bytes.len() <= limits.value_size_max;
             Some(if fits { Ok(bytes) } else { Err(Skip::ValueSize(limits.value_size_max)) })
         }
@@ -49,10 +49,18 @@ pub(super) fn convert(
             if has_field_ttls {
                 report.field_ttls.add(database, &key);
             }
+            if is_hyperloglog(&bytes) {
+                report.hyperloglogs.add(database, &key);
+            }
             return Some(Line { expiry: expiry(expiry_unix_ms), ..Line::pair(key, bytes) });
         }
     }
     None
+}
+
+/// Whether a string has the header of a HyperLogLog: magic, encoding, three zero bytes and a cached count of 8 bytes.
+fn is_hyperloglog(bytes: &[u8]) -> bool {
+    matches!(bytes, [b'H', b'Y', b'L', b'L', 0 | 1, 0, 0, 0, rest @ ..] if rest.len() >= 8)
 }
 
 fn expiry(unix_ms: Option<i64>) -> Expiry {
@@ -66,23 +74,12 @@ fn expiry(unix_ms: Option<i64>) -> Expiry {
     }
 }
 
-/// The encoding of `annulus_net::redis::hash`, for fields whose names are known to be distinct.
-fn encode_hash(fields: &[Field]) -> Vec<u8> {
-    let size = |size: usize| u32::try_from(size).expect("the limit fits 32 bits").to_le_bytes();
-    let mut bytes = [&MAGIC[..], &size(fields.len())].concat();
-    for Field { name, value, .. } in fields {
-        for part in [&size(name.len())[..], &size(value.len()), name, value] {
-            bytes.extend_from_slice(part);
-        }
-    }
-    bytes
-}
-
 #[cfg(test)]
 mod tests {
     use annulus_net::redis::hash::Hash;
 
     use super::*;
+    use crate::cli::import::migrate::entry::Field;
 
     const LIMITS: Limits = Limits { key_size_max: KEY_SIZE_MAX, value_size_max: 40 };
     /// One second after 2024-01-01.
@@ -129,6 +126,17 @@ mod tests {
             let (line, report) = run(b"k", value, time);
             assert_eq!((line, report.expired, report.is_complete()), (None, 1, true));
         }
+    }
+
+    #[test]
+    fn hyperloglog_is_copied_with_a_warning() {
+        let sparse = b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\x80\x7f\xff".to_vec();
+        let (line, report) = run(b"visitors", Value::String(sparse.clone()), None);
+        assert_eq!((line.unwrap().value, report.is_complete()), (Some(sparse), true));
+        assert!(report.warnings()[0].contains("`visitors`"));
+        assert!(
+            !run(b"k", Value::String(b"HYLL is just a word here".into()), None).1.has_warnings()
+        );
     }
 
     #[test]

@@ -20,7 +20,7 @@ pub(super) enum Item {
 }
 
 /// A Redis key.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, Hash)]
 pub(super) struct Entry {
     pub(super) database: u64,
     /// A key above the limit is cut off one byte beyond the limit.
@@ -30,7 +30,7 @@ pub(super) struct Entry {
 }
 
 /// The value of a Redis key.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, Hash)]
 pub(super) enum Value {
     String(Vec<u8>),
     Hash(Vec<Field>),
@@ -52,7 +52,7 @@ impl Value {
 }
 
 /// A field of a hash.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, Hash)]
 pub(super) struct Field {
     pub(super) name: Vec<u8>,
     pub(super) value: Vec<u8>,
@@ -120,11 +120,33 @@ pub(super) enum Notice {
          import again"
     )]
     MovedSlots,
+    #[error(
+        "the source changed during the copy, {}; stop all writers, flush the imported databases \
+         in Annulus, and run the import again",
+        match keys {
+            0 => "so a writer may still be running".to_owned(),
+            1 => "and at least 1 key now differs from it".to_owned(),
+            _ => format!("and at least {keys} keys now differ from it"),
+        }
+    )]
+    Changed { keys: u64 },
+    #[error("cannot check whether the source changed during the copy: {0}")]
+    Unchecked(String),
+    #[error("nothing was imported, because {0}")]
+    Empty(&'static str),
 }
 
 impl Notice {
-    /// Whether data of the source may be missing from the copy.
+    /// Whether the copy lacks data that the source had when it was read. Other notices leave the exit code at 0.
     pub(super) fn is_incomplete(&self) -> bool {
-        !matches!(self, Notice::Functions | Notice::ClusterSnapshot | Notice::Replica)
+        !matches!(
+            self,
+            Notice::Functions
+                | Notice::ClusterSnapshot
+                | Notice::Replica
+                | Notice::Changed { .. }
+                | Notice::Unchecked(_)
+                | Notice::Empty(_)
+        )
     }
 }

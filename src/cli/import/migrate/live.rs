@@ -13,11 +13,13 @@
 
 mod address;
 mod connection;
+mod counters;
 mod server;
 
 use std::collections::{BTreeSet, VecDeque};
 
 pub(crate) use crate::cli::import::migrate::live::address::{SourceUrl, is_url};
+pub(crate) use crate::cli::import::migrate::live::counters::{Activity, WriteCounters};
 pub(crate) use crate::cli::import::migrate::live::server::Dialer;
 
 use crate::cli::Failure;
@@ -39,6 +41,7 @@ const IDLE_MS_MAX: u64 = 500;
 /// Reads the keys of a running source.
 pub(super) struct LiveSource<'a> {
     dialer: &'a Dialer,
+    wanted: &'a [u64],
     limits: Limits,
     /// For a Redis Cluster, the slots when the copy began.
     slots: Option<Vec<SlotRange>>,
@@ -48,13 +51,17 @@ pub(super) struct LiveSource<'a> {
     ready: VecDeque<Item>,
     /// Number of keys when the copy began, as far as the servers reported it.
     pub(super) key_count: u64,
+    /// The counters before the first key was read.
+    pub(super) counters: WriteCounters,
+    /// By how much an expiry time so far can be too early, which is the longest time that a read has taken.
+    pub(super) ttl_error_ms: u64,
 }
 
-impl LiveSource<'_> {
+impl<'a> LiveSource<'a> {
     /// Connects to every server. `wanted` lists databases in ascending order; if it is empty, all are read.
-    pub(super) fn open<'a>(
+    pub(super) fn open(
         dialer: &'a Dialer,
-        wanted: &[u64],
+        wanted: &'a [u64],
         limits: Limits,
     ) -> Result<LiveSource<'a>, Failure> {
         let (seed, mut notices) = (dialer.endpoint(), Vec::new());
@@ -64,10 +71,14 @@ impl LiveSource<'_> {
             None => BTreeSet::from([seed]),
         };
         let (mut remaining, mut key_count) = (VecDeque::new(), 0u64);
+        let mut counters = WriteCounters::default();
         for endpoint in servers {
             let databases = dialer
                 .connect(endpoint)
-                .and_then(|mut it| server::databases(&mut it, wanted, &mut notices))
+                .and_then(|mut connection| {
+                    counters.push(&server::info(&mut connection, &[b"INFO"])?);
+                    server::databases(&mut connection, wanted, &mut notices)
+                })
                 .map_err(|error| error.into_failure(endpoint))?;
             for (database, count) in databases {
                 remaining.push_back((endpoint.clone(), database));
@@ -75,7 +86,27 @@ impl LiveSource<'_> {
             }
         }
         let ready = notices.into_iter().map(Item::Notice).collect();
-        Ok(LiveSource { dialer, limits, slots, remaining, scan: None, ready, key_count })
+        Ok(LiveSource {
+            dialer,
+            wanted,
+            limits,
+            slots,
+            remaining,
+            scan: None,
+            ready,
+            key_count,
+            counters,
+            ttl_error_ms: 0,
+        })
+    }
+
+    /// Starts to read the same source again.
+    pub(super) fn reopen(&self) -> Result<LiveSource<'a>, Failure> {
+        LiveSource::open(self.dialer, self.wanted, self.limits)
+    }
+
+    pub(super) fn reads_all_databases(&self) -> bool {
+        self.wanted.is_empty()
     }
 
     /// The next key or notice, or `None` at the end. Keys and notices may be repeated.
@@ -87,9 +118,11 @@ impl LiveSource<'_> {
         }
         while self.ready.is_empty() {
             if let Some((endpoint, scan)) = &mut self.scan {
+                let began_unix_ms = now_unix_ms();
                 if !scan.advance(&mut self.ready).map_err(|error| error.into_failure(endpoint))? {
                     self.scan = None;
                 }
+                self.ttl_error_ms = self.ttl_error_ms.max(now_unix_ms().abs_diff(began_unix_ms));
             } else if let Some((endpoint, database)) = self.remaining.pop_front() {
                 let scan = Scan::open(self.dialer, &endpoint, database, self.limits)
                     .map_err(|error| error.into_failure(&endpoint))?;

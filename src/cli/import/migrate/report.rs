@@ -81,6 +81,8 @@ pub(super) struct Report {
     pub(super) expired: u64,
     /// Hashes that are copied without the TTLs of their fields.
     pub(super) field_ttls: KeyList,
+    /// Strings that Redis uses as HyperLogLogs.
+    pub(super) hyperloglogs: KeyList,
     skipped: BTreeMap<Skip, KeyList>,
     notices: Vec<Notice>,
 }
@@ -115,9 +117,33 @@ impl Report {
         counts
     }
 
+    /// Whether a running source changed during the copy, and how many keys differ; `None` if the check failed.
+    pub(super) fn source_changes(&self) -> Option<(bool, u64)> {
+        self.notices.iter().try_fold((false, 0), |found, notice| match notice {
+            Notice::Changed { keys } => Some((true, *keys)),
+            Notice::Unchecked(_) => None,
+            _ => Some(found),
+        })
+    }
+
+    pub(super) fn has_warnings(&self) -> bool {
+        !self.notices.is_empty() || self.hyperloglogs.count > 0
+    }
+
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let hyperloglogs = (self.hyperloglogs.count > 0).then(|| {
+            self.hyperloglogs.describe(&format!(
+                "Annulus does not support PFADD, PFCOUNT or PFMERGE, so it can only store the bytes \
+                 of the HyperLogLog in {}; keep such keys in Redis",
+                keys(self.hyperloglogs.count)
+            ))
+        });
+        self.notices.iter().map(Notice::to_string).chain(hyperloglogs).collect()
+    }
+
     /// The messages for stderr. `verb` states what happens to skipped keys.
     pub(super) fn messages(&self, verb: &str) -> Vec<String> {
-        let notices = self.notices.iter().map(|notice| format!("warning: {notice}"));
+        let notices = self.warnings().into_iter().map(|warning| format!("warning: {warning}"));
         let skipped = self
             .skipped
             .iter()

@@ -173,16 +173,21 @@ pub(super) fn examine(
             _ => {}
         }
     }
-    let info = match connection.call(&[b"INFO", b"replication"])? {
-        Reply::Text(text) => String::from_utf8_lossy(&text).into_owned(),
-        _ => String::new(),
-    };
+    let info = info(&mut connection, &[b"INFO", b"replication"])?;
     if info.contains("_link_status:down") {
         notices.push(Notice::DisconnectedReplica);
     } else if info.contains("_link_status:") || property(b"role") == Some(b"replica") {
         notices.push(Notice::Replica);
     }
     Ok(None)
+}
+
+/// The reply to an `INFO` command; empty if the server refuses it.
+pub(super) fn info(connection: &mut Connection, words: &[&[u8]]) -> io::Result<String> {
+    Ok(match connection.call(words)? {
+        Reply::Text(text) => String::from_utf8_lossy(&text).into_owned(),
+        _ => String::new(),
+    })
 }
 
 fn slot_range(reply: &Reply, seed: &Endpoint) -> Option<SlotRange> {

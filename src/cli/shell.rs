@@ -227,8 +227,8 @@ impl Shell {
         Ok(exit)
     }
 
-    /// Runs a command, with a warning if its quoting, its comment or a duration looks like a mistake. `number` is its first line in a
-    /// script.
+    /// Runs a command, with a warning if its quoting, its comment or a duration looks like a mistake.
+    /// `number` is its first line in a script.
     fn run(&mut self, command: &CommandText, number: Option<u64>) -> Step {
         let mut warnings = self.duration_warnings(&command.text);
         if command.loses_characters {

@@ -8,9 +8,9 @@
 //!
 //! `watch.rs` and `comparison.rs` detect that a running server has changed during the copy.
 //!
-//! Invariant: the exit code is 0 only if every key of the chosen databases that has not expired was stored exactly as it
-//! was read. A snapshot in a regular file is verified before the first write. With `--strict` or `--fail-on-warning`,
-//! so is a running server.
+//! Invariant: the exit code is 0 only if every key of the chosen databases that has not expired was stored exactly as
+//! it was read. A snapshot in a regular file is verified before the first write. With `--strict` or
+//! `--fail-on-warning`, so is a running server.
 
 mod comparison;
 mod convert;

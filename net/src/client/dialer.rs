@@ -17,7 +17,6 @@ use annulus_engine::model::Instant;
 
 use super::Access;
 use super::dns::{Dns, Resolved};
-use super::exit::Gate;
 use super::handshake::{self, Greeting, Handshake, Opened, Step};
 use super::poller::{Mailbox, Poller};
 use super::stream::{ReadBuffer, Stream};
@@ -35,7 +34,6 @@ pub(super) type OnDialed = Box<dyn FnOnce(io::Result<Opened>) + Send>;
 /// How one client connects.
 pub(super) struct Settings {
     pub(super) access: Access,
-    pub(super) gate: Gate,
     /// Limits each attempt, from the name lookup to the reply to its HELLO.
     pub(super) timeout: Duration,
 }
@@ -255,9 +253,8 @@ impl Attempts {
                     Ok(true) => {
                         let host =
                             address::split(address).map_or(address.as_str(), |(host, _)| host);
-                        let session =
-                            handshake::secure(&socket, host, &settings.access, &settings.gate)
-                                .inspect_err(|_| self.poller.remove(&socket))?;
+                        let session = handshake::secure(&socket, host, &settings.access)
+                            .inspect_err(|_| self.poller.remove(&socket))?;
                         let handshake = Handshake::new(Stream::new(socket, session), *greeting);
                         return self.shake_hands(id, Box::new(handshake));
                     }

@@ -87,9 +87,7 @@ impl Owner {
 
 impl Drop for Owner {
     fn drop(&mut self) {
-        if self.pool.process.is_current() {
-            self.pool.settings.gate.close();
-        } else {
+        if !self.pool.process.is_current() {
             std::mem::forget(Arc::clone(&self.pool));
         }
     }

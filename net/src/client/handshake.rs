@@ -11,7 +11,7 @@ use std::time::Duration;
 use annulus_engine::model::Instant;
 
 use super::Access;
-use super::exit::Gate;
+use super::exit::seed_thread;
 use super::stream::{Input, Output, ReadBuffer, Stream};
 use super::tls;
 use crate::client_connection::{ClientConnection, Event, Lost, detect_protocol};
@@ -76,7 +76,6 @@ pub(super) fn secure(
     socket: &TcpStream,
     host: &str,
     access: &Access,
-    gate: &Gate,
 ) -> io::Result<Option<crate::tls::TlsSession>> {
     socket.set_nodelay(true)?;
     let Some(tls) = &access.tls else {
@@ -86,7 +85,7 @@ pub(super) fn secure(
         }
         return Ok(None);
     };
-    gate.seed_thread(tls)?;
+    seed_thread(tls)?;
     tls.session(host).map(Some)
 }
 

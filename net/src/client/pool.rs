@@ -21,7 +21,6 @@ use futures_channel::oneshot;
 use super::Access;
 use super::connect::Discovery;
 use super::dialer::Settings;
-use super::exit::Gate;
 use super::fork::Process;
 use super::hedge::Hedge;
 use super::link::Link;
@@ -128,11 +127,7 @@ impl Pool {
                 ids: Ids::new(first_once_id),
             }),
             credential: access.login.as_ref().map(Login::credential).unwrap_or_default(),
-            settings: Arc::new(Settings {
-                access,
-                gate: Gate::default(),
-                timeout: options.connect_timeout,
-            }),
+            settings: Arc::new(Settings { access, timeout: options.connect_timeout }),
             options,
             timer: workers.timer.clone(),
             workers,

@@ -331,6 +331,32 @@ fn siblings_are_kept_until_a_context_covers_them() {
 }
 
 #[test]
+fn version_condition_is_false_after_an_unread_delete_of_an_older_sibling() {
+    let world = World::new();
+    let shard = world.open();
+    let write =
+        |value: Option<&'static [u8]>, context: Option<&crate::model::Context>, condition| {
+            let plain = mutation("k", value, 0);
+            let mutation = Mutation { merge: Merge::Siblings, context, condition, ..plain };
+            let outcome = world.run(shard.apply_after_read(&mutation)).expect("no error");
+            let Outcome::Applied(applied) = outcome else { return None };
+            world.run(shard.wait_visible(applied.lsn)).expect("durable");
+            Some(Condition::Version(applied.timestamp, applied.dot))
+        };
+    let read = || {
+        let record = world.run(shard.get(Token::of_key(b"k", 3), NS, b"k")).unwrap().unwrap();
+        crate::model::causality::KeyState::of_record(&record.as_ref()).unwrap().context()
+    };
+    write(Some(b"older"), None, Condition::None);
+    let of_older = read();
+    let unchanged = write(Some(b"newer"), None, Condition::None).unwrap();
+    let of_both = read();
+    write(None, Some(&of_older), Condition::None);
+    assert_eq!(write(Some(b"older and newer"), Some(&of_both), unchanged), None);
+    assert!(write(Some(b"newer"), Some(&read()), unchanged).is_some());
+}
+
+#[test]
 fn snapshot_opens_as_a_shard_and_does_not_change() {
     let mut world = World::new();
     let shard = world.open();

@@ -160,7 +160,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let holds = match mutation.condition {
             Condition::None => true,
             Condition::Absent => version.is_none(),
-            Condition::Version(timestamp, dot) => version == Some((timestamp, dot)),
+            Condition::Version(timestamp, dot) => {
+                version == Some((timestamp, dot)) && !has_unread_delete(mutation, dot, current)
+            }
         };
         if !holds {
             return Ok(Outcome::ConditionFalse(version));
@@ -477,6 +479,18 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let after = (state.writes_of(key_token), state.dropped_at.get());
         Ok((before == after).then_some(current))
     }
+}
+
+/// Whether a sibling was deleted after the client had read the version `read`. That leaves the greatest live version
+/// unchanged, but a value that was merged from the siblings would bring the deleted one back.
+fn has_unread_delete(mutation: &Mutation<'_>, read: Dot, current: Option<&Record>) -> bool {
+    let context = mutation.context.filter(|it| it.vector.covers(read));
+    let Some((context, record)) = context.zip(current.filter(|it| it.kind == Kind::Siblings))
+    else {
+        return false;
+    };
+    let is_unread = |it: &Sibling<'_>| it.is_delete && !context.vector.covers(it.dot);
+    KeyState::of_borrowed(record).is_ok_and(|state| state.siblings().iter().any(is_unread))
 }
 
 /// The version of a record's live value; of siblings, of the newest live one.

@@ -83,6 +83,7 @@ mod types;
 mod update;
 mod workers;
 
+use std::io::Write as _;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll, Wake, Waker};
@@ -359,6 +360,16 @@ impl Client {
 fn json(answer: Answer) -> Result<String> {
     String::from_utf8(answer.body)
         .map_err(|_| Error::Protocol { what: "JSON is not UTF-8".to_owned() })
+}
+
+/// Reports something that no result can carry: through `tracing`, or on standard error if the program does not use that.
+fn warn(message: std::fmt::Arguments<'_>) {
+    if tracing::dispatcher::get_default(tracing::Dispatch::is::<tracing::subscriber::NoSubscriber>)
+    {
+        let _ = writeln!(std::io::stderr(), "annulus: warning: {message}");
+    } else {
+        tracing::warn!("{message}");
+    }
 }
 
 /// Runs a future on the calling thread.

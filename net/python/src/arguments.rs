@@ -181,18 +181,25 @@ pub(crate) fn delete_range(
             "r" => range = range.clone().with_level(level(name, value)?),
             "w" => write.level = level(name, value)?,
             "dw" => write.durable = level(name, value)?,
+            "whole_group" => range = range.clone().allow_whole_group(value.extract()?),
             "timeout" => {
                 let timeout = seconds(name, value)?;
                 (range, write.timeout) = (range.clone().with_timeout(timeout), Some(timeout));
             }
             _ => {
                 range = bound(&range, name, value)?.ok_or_else(|| {
-                    unknown(name, "start, after, stop, prefix, r, w, dw and timeout")
+                    unknown(name, "start, after, stop, prefix, whole_group, r, w, dw and timeout")
                 })?;
             }
         }
         Ok(())
     })?;
+    if let Some(options) = options.filter(|_| range.needs_whole_group_warning()) {
+        let what = c"an empty bound makes delete_range delete the whole group. Pass whole_group=False to refuse \
+            that, or whole_group=True if it is intended";
+        PyErr::warn(options.py(), &options.py().get_type::<PyRuntimeWarning>(), what, 1)?;
+        range = range.allow_whole_group(true);
+    }
     Ok((range, write))
 }
 

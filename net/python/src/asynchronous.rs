@@ -1,11 +1,11 @@
 //! `AsyncClient` and `AsyncNamespace`: each call begins at once, and returns a `Call`.
 //!
-//! Invariant: closing a client cancels its calls and closes its connections, whichever namespaces
-//! and iterators still refer to them.
+//! Invariant: closing a client completes its writes, cancels its reads and closes its connections, whichever
+//! namespaces and iterators still refer to them.
 
 use std::sync::{Arc, Mutex};
 
-use annulus_net::client::{self, Error, block_on};
+use annulus_net::client::{self, BatchOperation, Error, block_on};
 use pyo3::exceptions::{PyRuntimeError, PyStopAsyncIteration};
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
@@ -106,10 +106,10 @@ impl AsyncClient {
     ) -> PyResult<Bound<'py, PyAny>> {
         let (Open { runner, client }, arguments) = (self.open()?, to_json(py, arguments)?);
         let answer = async move { client.admin(&command, &arguments, None).await };
-        runner.start(py, answer, |py, answer| from_json(py, &answer))
+        runner.start_write(py, answer, |py, answer| from_json(py, &answer))
     }
 
-    /// Cancels the calls in flight and closes the connections. This method is not awaited.
+    /// Waits for unfinished writes, cancels unfinished reads, and closes the connections. It is not awaited.
     fn close(&self, py: Python<'_>) -> PyResult<()> {
         let Some(open) = lock(&self.open).take() else { return Ok(()) };
         let cancelled = open.runner.close(py);
@@ -123,11 +123,16 @@ impl AsyncClient {
 
     #[pyo3(signature = (*_raised))]
     fn __aexit__<'py>(
-        &self,
-        py: Python<'py>,
+        this: Bound<'py, Self>,
         _raised: &Bound<'py, PyAny>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        self.close(py)?;
+        let py = this.py();
+        let writes = this.get().open().map(|open| open.runner.writes(py)).unwrap_or_default();
+        if !writes.is_empty() {
+            let close = this.getattr("close")?;
+            return py.import("annulus._close")?.call_method1("close_after", (writes, close));
+        }
+        this.get().close(py)?;
         Runner::default().done(py, Ok(py.None()))
     }
 }
@@ -256,8 +261,8 @@ impl AsyncNamespace {
         let change = Change::new(function)?.in_current_context(py)?;
         let namespace = Arc::clone(&self.namespace);
         let updated =
-            async move { namespace.update_with(&key, &options, |value| change.apply(value)).await };
-        self.runner.start(py, updated, |py, value| Ok(optional(py, value.as_deref())))
+            async move { namespace.update_in_order(&key, &options, |value| change.apply(value)).await };
+        self.runner.start_write(py, updated, |py, value| Ok(optional(py, value.as_deref())))
     }
 
     /// Returns the values of several keys in their order, with one round trip per shard.
@@ -370,10 +375,13 @@ impl AsyncNamespace {
 
     /// Deletes the items of a group that `range` would return, and returns their number.
     ///
+    /// Without bounds, it deletes the whole group. Empty bounds do the same, and issue a `RuntimeWarning`.
+    /// `whole_group=False` raises `Refused` in both cases, and `whole_group=True` turns the warning off.
+    ///
     /// It is not atomic: an item that is added meanwhile may remain. After an `Error`, the attribute `deleted`
     /// is the number of items that are known to be deleted, and it is safe to call the method again.
     #[pyo3(signature = (group, **options), text_signature = "($self, group, *, start=None, after=None, stop=None, \
-        prefix=None, r=None, w=None, dw=None, timeout=None)")]
+        prefix=None, whole_group=None, r=None, w=None, dw=None, timeout=None)")]
     fn delete_range<'py>(
         &self,
         py: Python<'py>,
@@ -384,7 +392,7 @@ impl AsyncNamespace {
             (bytes(group)?.into_owned(), arguments::delete_range(options)?);
         let namespace = Arc::clone(&self.namespace);
         let deleted = async move { namespace.delete_range(&group, range, &options).await };
-        self.runner.start(py, deleted, |py, count| Ok(count.into_pyobject(py)?.into_any().unbind()))
+        self.runner.start_write(py, deleted, |py, count| Ok(count.into_pyobject(py)?.into_any().unbind()))
     }
 
     fn __repr__(&self) -> String {
@@ -402,7 +410,7 @@ impl AsyncNamespace {
         py: Python<'py>,
         writing: impl Future<Output = Result<client::Written, Error>> + Send + 'static,
     ) -> PyResult<Bound<'py, PyAny>> {
-        self.runner.start(py, writing, |py, written| {
+        self.runner.start_write(py, writing, |py, written| {
             Ok(Py::new(py, Written::new(py, &written))?.into_any())
         })
     }
@@ -414,12 +422,16 @@ impl AsyncNamespace {
         finish: fn(Python<'_>, &Batch, Outcomes) -> PyResult<Py<PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let namespace = Arc::clone(&self.namespace);
+        let is_read = batch.operations.iter().all(|it| matches!(it, BatchOperation::Get { .. }));
         let work = async move {
             let outcomes = namespace.batch(&batch.operations, batch.timeout).await;
             Ok::<_, Error>((batch, outcomes))
         };
         let finish = move |py: Python<'_>, (batch, outcomes)| finish(py, &batch, outcomes);
-        self.runner.start(py, work, finish)
+        match is_read {
+            true => self.runner.start(py, work, finish),
+            false => self.runner.start_write(py, work, finish),
+        }
     }
 
     fn scan(&self, yields: Yield) -> AsyncItems {
@@ -442,6 +454,7 @@ impl AsyncItems {
     }
 
     fn __anext__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+        self.pages.warn_of_older_node(py)?;
         let mut step = self.pages.step();
         if let Step::Pair(pair) = &step {
             return self.runner.done(py, self.pages.item(py, pair));
@@ -450,16 +463,16 @@ impl AsyncItems {
         let next = async move {
             loop {
                 match step {
-                    Step::Pair(pair) => return Ok::<_, Error>(Some((pages, pair))),
-                    Step::End => return Ok(None),
+                    Step::Pair(pair) => return Ok::<_, Error>((pages, Some(pair))),
+                    Step::End => return Ok((pages, None)),
                     Step::Fetch(request) => pages.store(request.fetch().await?),
                 }
                 step = pages.step();
             }
         };
         self.runner.start(py, next, |py, next| match next {
-            Some((pages, pair)) => pages.item(py, &pair),
-            None => Err(PyStopAsyncIteration::new_err(())),
+            (pages, Some(pair)) => pages.item(py, &pair),
+            (pages, None) => pages.warn_of_older_node(py).and(Err(PyStopAsyncIteration::new_err(()))),
         })
     }
 }

@@ -298,10 +298,13 @@ impl Namespace {
 
     /// Deletes the items of a group that `range` would return, and returns their number.
     ///
+    /// Without bounds, it deletes the whole group. Empty bounds do the same, and issue a `RuntimeWarning`.
+    /// `whole_group=False` raises `Refused` in both cases, and `whole_group=True` turns the warning off.
+    ///
     /// It is not atomic: an item that is added meanwhile may remain. After an `Error`, the attribute `deleted`
     /// is the number of items that are known to be deleted, and it is safe to call the method again.
     #[pyo3(signature = (group, **options), text_signature = "($self, group, *, start=None, after=None, stop=None, \
-        prefix=None, r=None, w=None, dw=None, timeout=None)")]
+        prefix=None, whole_group=None, r=None, w=None, dw=None, timeout=None)")]
     fn delete_range<'py>(
         &self,
         py: Python<'py>,
@@ -336,6 +339,7 @@ impl Items {
 
     fn __next__(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
         loop {
+            self.0.warn_of_older_node(py)?;
             match self.0.step() {
                 Step::Pair(pair) => return self.0.item(py, &pair).map(Some),
                 Step::End => return Ok(None),

@@ -4,8 +4,10 @@
 //! or is interrupted loses no key, and concurrent callers each get different keys.
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use annulus_net::client::{Error, Item, Namespace, RangeReader, ScanOptions, Scanner};
+use pyo3::exceptions::PyRuntimeWarning;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
@@ -26,6 +28,8 @@ pub(crate) struct Pages {
     yields: Yield,
     /// Whether each key consists of a group and an item.
     splits_keys: bool,
+    /// Whether the scan has several nodes, and has not warned of an older one yet.
+    may_warn: AtomicBool,
 }
 
 /// Where the pages come from.
@@ -55,6 +59,7 @@ struct Position {
     source: Option<Source>,
     page: std::vec::IntoIter<Pair>,
     page_number: u64,
+    has_met_older_node: bool,
 }
 
 pub(crate) enum Step {
@@ -76,6 +81,7 @@ impl PageRequest {
     pub(crate) async fn fetch(mut self) -> Result<Fetched, Error> {
         let page = self.source.next_page().await?;
         Ok(Fetched(Position {
+            has_met_older_node: matches!(&self.source, Source::Scan(it) if it.has_met_older_node()),
             source: page.is_some().then_some(self.source),
             page: page.unwrap_or_default().into_iter(),
             page_number: self.page_number,
@@ -89,7 +95,10 @@ impl Pages {
             Yield::Keys => ScanOptions::default().keys_only(),
             Yield::Items => ScanOptions::default(),
         };
-        Pages::of(Source::Scan(namespace.scan(options)), yields, namespace.has_items())
+        // A single node has every write, whatever its release.
+        let is_single = namespace.client().welcome().is_some_and(|it| it.nodes.len() == 1);
+        let pages = Pages::of(Source::Scan(namespace.scan(options)), yields, namespace.has_items());
+        Pages { may_warn: AtomicBool::new(!is_single), ..pages }
     }
 
     pub(crate) fn of_range(reader: RangeReader) -> Pages {
@@ -98,8 +107,19 @@ impl Pages {
 
     fn of(source: Source, yields: Yield, splits_keys: bool) -> Pages {
         let position =
-            Position { source: Some(source), page: Vec::new().into_iter(), page_number: 0 };
-        Pages { position: Mutex::new(position), yields, splits_keys }
+            Position { source: Some(source), page: Vec::new().into_iter(), page_number: 0, has_met_older_node: false };
+        Pages { position: Mutex::new(position), yields, splits_keys, may_warn: AtomicBool::new(false) }
+    }
+
+    /// Warns once if a node of an earlier release may have served a page.
+    pub(crate) fn warn_of_older_node(&self, py: Python<'_>) -> PyResult<()> {
+        let has_met_older_node = lock(&self.position).has_met_older_node;
+        if !has_met_older_node || !self.may_warn.swap(false, Ordering::Relaxed) {
+            return Ok(());
+        }
+        let what = c"the scan may miss acknowledged writes, because a node of an earlier release reads only its own \
+            replica. Repeat the scan when all nodes are upgraded";
+        PyErr::warn(py, &py.get_type::<PyRuntimeWarning>(), what, 1)
     }
 
     pub(crate) fn step(&self) -> Step {

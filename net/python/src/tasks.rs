@@ -28,6 +28,7 @@ use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 
 use crate::errors::{Failure, raised};
+use crate::wait::wait;
 
 /// Starts the calls of one client, each on the event loop of its caller.
 #[derive(Default)]
@@ -57,6 +58,26 @@ impl Runner {
         work: impl Future<Output = Result<T, E>> + Send + 'static,
         finish: impl FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
     ) -> PyResult<Bound<'py, PyAny>> {
+        self.begin(py, OnClose::Cancel, work, finish)
+    }
+
+    /// As [`Runner::start`], for a task that may change data.
+    pub(crate) fn start_write<'py, T: Send + 'static, E: Into<Failure> + Send + 'static>(
+        &self,
+        py: Python<'py>,
+        work: impl Future<Output = Result<T, E>> + Send + 'static,
+        finish: impl FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        self.begin(py, OnClose::Complete, work, finish)
+    }
+
+    fn begin<'py, T: Send + 'static, E: Into<Failure> + Send + 'static>(
+        &self,
+        py: Python<'py>,
+        on_close: OnClose,
+        work: impl Future<Output = Result<T, E>> + Send + 'static,
+        finish: impl FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
+    ) -> PyResult<Bound<'py, PyAny>> {
         let event_loop = self.event_loop(py)?;
         if self.is_closed.load(Ordering::Relaxed) {
             let closed = Error::Unreachable { what: "this client is closed".to_owned() };
@@ -72,7 +93,7 @@ impl Runner {
         };
         let tasks = self.tasks_on(&event_loop)?;
         let future = event_loop.call_method0(intern!(py, "create_future"))?;
-        let task = Task { work: Box::pin(work), future: future.clone().unbind() };
+        let task = Task { work: Box::pin(work), future: future.clone().unbind(), on_close };
         tasks.poll(py, tasks.next_id.fetch_add(1, Ordering::Relaxed), task)?;
         call_of(&future)
     }
@@ -86,7 +107,18 @@ impl Runner {
         completed_call(&self.event_loop(py)?, result)
     }
 
-    /// Cancels the calls in flight, and refuses new ones.
+    /// The futures of the unfinished writes on the running loop.
+    pub(crate) fn writes(&self, py: Python<'_>) -> Vec<Py<PyAny>> {
+        let is_running = |event_loop: &Bound<'_, PyAny>| running_loop(py).is_ok_and(|it| it.is(event_loop));
+        let Some((_, tasks)) = self.attached(py).into_iter().find(|(it, _)| is_running(it)) else {
+            return Vec::new();
+        };
+        let pending = lock(&tasks.pending);
+        let writes = pending.values().filter(|task| task.on_close == OnClose::Complete);
+        writes.map(|task| task.future.clone_ref(py)).collect()
+    }
+
+    /// Completes the writes in flight, cancels the other calls, and refuses new ones.
     pub(crate) fn close(&self, py: Python<'_>) -> PyResult<()> {
         self.is_closed.store(true, Ordering::Relaxed);
         let attached = self.attached(py);
@@ -149,6 +181,36 @@ struct Task {
     work: Pin<Box<dyn Future<Output = Finish> + Send>>,
     /// The asyncio future that receives the result.
     future: Py<PyAny>,
+    on_close: OnClose,
+}
+
+/// What happens to an unfinished task when its client is closed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnClose {
+    Cancel,
+    Complete,
+}
+
+/// Runs tasks to their end on the calling thread. If a signal handler raises an exception, the rest are cancelled.
+fn run_to_end(py: Python<'_>, mut tasks: Vec<Task>) -> PyResult<()> {
+    let mut ended = Vec::new();
+    let all = std::future::poll_fn(|context| {
+        for mut task in std::mem::take(&mut tasks) {
+            match task.work.as_mut().poll(context) {
+                Poll::Ready(finish) => ended.push((task.future, finish)),
+                Poll::Pending => tasks.push(task),
+            }
+        }
+        if tasks.is_empty() { Poll::Ready(Ok::<_, Error>(())) } else { Poll::Pending }
+    });
+    let waited = wait(py, all);
+    for (future, finish) in ended {
+        complete(future.bind(py), finish(py))?;
+    }
+    for task in tasks {
+        task.future.call_method0(py, "cancel")?;
+    }
+    waited
 }
 
 /// The tasks of one client on one event loop.
@@ -158,7 +220,7 @@ struct Tasks {
     signal: UnixStream,
     pending: Mutex<BTreeMap<u64, Task>>,
     next_id: AtomicU64,
-    /// The client was closed: pending tasks are cancelled.
+    /// The client was closed: see [`OnClose`].
     is_closed: AtomicBool,
     /// The client was garbage-collected: pending tasks still finish.
     is_abandoned: AtomicBool,
@@ -182,13 +244,21 @@ impl Tasks {
         Ok(tasks)
     }
 
-    /// Unregisters from the loop, and cancels the pending tasks.
+    /// Unregisters from the loop, and ends the pending tasks.
     fn detach(&self, event_loop: &Bound<'_, PyAny>) -> PyResult<()> {
         let pending = std::mem::take(&mut *lock(&self.pending));
         if !event_loop.call_method0("is_closed")?.is_truthy()? {
             event_loop.call_method1("remove_reader", (self.signal.as_raw_fd(),))?;
+            let (py, mut writes) = (event_loop.py(), Vec::new());
             for task in pending.into_values() {
-                task.future.call_method0(event_loop.py(), "cancel")?;
+                if task.on_close == OnClose::Complete && !is_done(task.future.bind(py))? {
+                    writes.push(task);
+                } else {
+                    task.future.call_method0(py, "cancel")?;
+                }
+            }
+            if !writes.is_empty() {
+                run_to_end(py, writes)?;
             }
         }
         Ok(())
@@ -198,10 +268,11 @@ impl Tasks {
         let waker = Waker::from(Arc::new(TaskWaker { id, inbox: Arc::clone(&self.inbox) }));
         match task.work.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(finish) => complete(task.future.bind(py), finish(py))?,
-            // The function of an `update` has closed the client.
-            Poll::Pending if self.is_closed.load(Ordering::Relaxed) => {
-                task.future.call_method0(py, "cancel")?;
-            }
+            // The function of an `update`, or another thread, has closed the client.
+            Poll::Pending if self.is_closed.load(Ordering::Relaxed) => match task.on_close {
+                OnClose::Cancel => _ = task.future.call_method0(py, "cancel")?,
+                OnClose::Complete => run_to_end(py, vec![task])?,
+            },
             Poll::Pending => _ = lock(&self.pending).insert(id, task),
         }
         Ok(())

@@ -673,6 +673,53 @@ class Asynchronous(unittest.TestCase):
             self.assertEqual(refused.exception.deleted, 0)
         self.run_on(work, "chat")
 
+    def test_calls_wait_for_an_earlier_update(self) -> None:
+        async def work(keys: annulus.AsyncNamespace) -> None:
+            calls = (keys.update("n", increment), keys.get("n"), keys.put("n", "10"), keys.update("n", increment))
+            first, read, _, last = await asyncio.gather(*calls)
+            self.assertEqual((first, read, last), (b"1", b"1", b"11"))
+
+        self.run_on(work, create())
+
+    def test_closing_completes_unfinished_writes(self) -> None:
+        async def run(name: str, closes_at_once: bool) -> None:
+            async with async_client() as db:
+                keys = await db.namespace(name)
+                keys.get("n")
+                writes = [keys.put("n", "1"), keys.put_many({"n": "2"}), keys.update("n", increment)]
+                if closes_at_once:
+                    db.close()
+            self.assertEqual([write.exception() for write in writes], [None] * 3)
+
+        for closes_at_once in (False, True):
+            name = create()
+            asyncio.run(run(name, closes_at_once))
+            with connect() as db:
+                self.assertEqual(db.namespace(name).get("n"), b"3")
+
+    def test_delete_range_warns_or_refuses_if_empty_bounds_select_the_whole_group(self) -> None:
+        async def work(chat: annulus.AsyncNamespace) -> None:
+            await chat.put_many({("room", item): "v" for item in "abc"})
+            warnings.simplefilter("error")
+            for bound in ("prefix", "start", "after"):
+                empty: dict[str, Any] = {bound: ""}
+                for namespace in (chat, db.namespace("rooms")):
+                    with self.assertRaisesRegex(RuntimeWarning, "whole group"):
+                        namespace.delete_range("room", **empty)
+                with self.assertRaisesRegex(annulus.Refused, "whole group"):
+                    await chat.delete_range("room", whole_group=False, **empty)
+            with self.assertRaisesRegex(annulus.Refused, "whole group"):
+                await chat.delete_range("room", prefix=None, whole_group=False)
+            self.assertEqual(await chat.delete_range("room", start="", stop="b", whole_group=False), 1)
+            self.assertEqual(await chat.delete_range("other", prefix="", whole_group=True), 0)
+            self.assertEqual(await chat.delete_range("other"), 0)
+            with self.assertWarns(RuntimeWarning):
+                self.assertEqual(await chat.delete_range("room", prefix=""), 2)
+
+        with connect() as db, warnings.catch_warnings():
+            db.admin("ns.create", {"name": "rooms", "items": True})
+            self.run_on(work, "rooms")
+
     def test_it_has_to_be_connected(self) -> None:
         with self.assertRaisesRegex(RuntimeError, "async with"):
             annulus.AsyncClient(ADDRESS).namespace()

@@ -12,12 +12,13 @@ use std::time::Duration;
 
 use annulus_engine::model::{Record, Token};
 
+use super::fork::Process;
 use super::link::Flush;
 use super::types::{
     BatchAnswer, BatchOperation, ClientOptions, Error, Read, ReadOptions, Result, Sibling,
     WriteOptions, Written,
 };
-use super::{Access, Client, Namespace, ScanOptions, Scanner, block_on};
+use super::{Access, Client, Namespace, ScanOptions, Scanner, block_on, warn};
 use crate::wire::hello::Welcome;
 
 /// A blocking client of one cluster. Cheap to clone; may be used from many threads.
@@ -246,9 +247,13 @@ impl BlockingNamespace {
         Pipeline {
             namespace: self.namespace.clone(),
             depth: depth.max(1),
-            under_way: VecDeque::new(),
-            keys: VecDeque::new(),
-            ended: 0,
+            tags: VecDeque::new(),
+            writes: Writes {
+                process: Process::current(),
+                under_way: VecDeque::new(),
+                keys: VecDeque::new(),
+                ended: 0,
+            },
         }
     }
 
@@ -309,11 +314,19 @@ type Writing = Pin<Box<dyn Future<Output = Result<Written>> + Send>>;
 ///
 /// A write that waits for an earlier one proceeds only during a call of the pipeline, and other
 /// operations of the client on its key wait for it. Call [`Pipeline::finish_one`] until it returns
-/// `None` before you wait for something else. Dropping a pipeline discards the writes not yet sent.
+/// `None` before you wait for something else. Dropping a pipeline waits for its writes, and logs a
+/// warning if some of them fail.
 pub struct Pipeline<T> {
     namespace: Namespace,
     depth: usize,
-    under_way: VecDeque<(T, Writing)>,
+    tags: VecDeque<T>,
+    writes: Writes,
+}
+
+/// The writes of a pipeline. It has no type parameter, so that its destructor does not restrict what tags may borrow.
+struct Writes {
+    process: Process,
+    under_way: VecDeque<Writing>,
     /// Identifies the key of each write in flight.
     keys: VecDeque<Token>,
     /// How many of the oldest writes are known to have ended.
@@ -349,7 +362,39 @@ impl<T> Pipeline<T> {
 
     /// Waits for the oldest write in flight; `None` when there is none. Call until then.
     pub fn finish_one(&mut self) -> Option<(T, Result<Written>)> {
-        let (tag, mut oldest) = self.under_way.pop_front()?;
+        self.tags.pop_front().zip(self.writes.finish_one())
+    }
+
+    fn start(
+        &mut self,
+        tag: T,
+        token: Token,
+        writing: impl Future<Output = Result<Written>> + Send + 'static,
+    ) -> Option<(T, Result<Written>)> {
+        let finished = if self.tags.len() >= self.depth { self.finish_one() } else { None };
+        self.writes.start(token, Box::pin(writing));
+        self.tags.push_back(tag);
+        finished
+    }
+}
+
+impl Drop for Writes {
+    fn drop(&mut self) {
+        // After a fork, the writes belong to the parent.
+        if !self.process.is_current() {
+            return;
+        }
+        let mut errors = std::iter::from_fn(|| self.finish_one()).filter_map(Result::err);
+        if let Some(first) = errors.next() {
+            let count = 1 + errors.count();
+            warn(format_args!("a dropped pipeline had {count} failed writes; the first: {first}"));
+        }
+    }
+}
+
+impl Writes {
+    fn finish_one(&mut self) -> Option<Result<Written>> {
+        let mut oldest = self.under_way.pop_front()?;
         let token = self.keys.pop_front()?;
         self.ended = self.ended.saturating_sub(1);
         let others = &mut self.under_way;
@@ -359,7 +404,7 @@ impl<T> Pipeline<T> {
             // Woken but not done: it is being retried, and so may others be. They are polled here
             // too, or their back-offs would run one after another.
             if std::mem::replace(&mut was_woken, true) && polled.is_pending() {
-                for (_, writing) in others.iter_mut() {
+                for writing in others.iter_mut() {
                     if let Poll::Ready(outcome) = writing.as_mut().poll(context) {
                         *writing = Box::pin(std::future::ready(outcome));
                     }
@@ -369,28 +414,20 @@ impl<T> Pipeline<T> {
         }));
         // The next write to the key has waited for this one: polling it sends it.
         if let Some(next) = self.keys.iter().position(|other| *other == token) {
-            poll_once(&mut self.under_way[next].1);
+            poll_once(&mut self.under_way[next]);
         }
-        Some((tag, outcome))
+        Some(outcome)
     }
 
-    fn start(
-        &mut self,
-        tag: T,
-        token: Token,
-        writing: impl Future<Output = Result<Written>> + Send + 'static,
-    ) -> Option<(T, Result<Written>)> {
-        let finished = if self.under_way.len() >= self.depth { self.finish_one() } else { None };
+    fn start(&mut self, token: Token, mut writing: Writing) {
         // A write holds its key until it is polled. With a slow caller, the next write of that key would time out.
-        while self.under_way.get_mut(self.ended).is_some_and(|(_, oldest)| poll_once(oldest)) {
+        while self.under_way.get_mut(self.ended).is_some_and(poll_once) {
             self.ended += 1;
         }
-        let mut writing: Writing = Box::pin(writing);
         // The first poll sends the request. `finish_one` polls again with its own waker.
         poll_once(&mut writing);
-        self.under_way.push_back((tag, writing));
+        self.under_way.push_back(writing);
         self.keys.push_back(token);
-        finished
     }
 }
 

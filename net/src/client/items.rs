@@ -11,7 +11,7 @@ use annulus_engine::model::items::{self, GROUP_AND_ITEM_SIZE_MAX};
 use super::range::{Item, RangeOptions, RangeReader};
 use super::target::{refused, too_big};
 use super::types::{BatchOperation, Error, Result, WriteOptions, Written};
-use super::{BlockingNamespace, Namespace, block_on};
+use super::{BlockingNamespace, Namespace, block_on, warn};
 use crate::wire::fields::Condition;
 use crate::wire::range::NO_ITEMS;
 use crate::wire::request::Refusal;
@@ -96,6 +96,9 @@ impl Namespace {
     /// remain. A value that replaces a listed one remains in a namespace with siblings, and may be deleted in others.
     /// The condition and the context of `options` are ignored.
     ///
+    /// Without bounds, it deletes the whole group. So it does if the bounds are empty, but it then logs a warning. To
+    /// refuse both, use [`RangeOptions::allow_whole_group`].
+    ///
     /// # Errors
     /// [`DeleteRangeError`], with the number of items that were deleted.
     pub async fn delete_range(
@@ -104,6 +107,17 @@ impl Namespace {
         range: RangeOptions,
         options: &WriteOptions,
     ) -> std::result::Result<u64, DeleteRangeError> {
+        if range.allows_whole_group == Some(false) && range.is_whole_group() {
+            let what = "cannot delete the range: its bounds are missing or empty, and deleting the whole group is not \
+                allowed";
+            return Err(DeleteRangeError { deleted: 0, error: refused(Refusal::bad(what)) });
+        }
+        if range.needs_whole_group_warning() {
+            warn(format_args!(
+                "an empty bound makes delete_range delete the whole group; call \
+                 RangeOptions::allow_whole_group with false to refuse that, or with true if it is intended"
+            ));
+        }
         let range = range.keys_only().with_contexts().with_page_size(DELETE_PAGE_SIZE);
         let (mut reader, mut deleted) = (self.range(group, range), 0);
         loop {

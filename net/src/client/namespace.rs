@@ -14,7 +14,7 @@ use annulus_engine::model::limits::TTL_MS_MAX;
 use annulus_engine::model::{Instant, NamespaceId, Token};
 
 use super::identity::{Follower, Identity, may_be_outdated};
-use super::order::{Intent, KeyUse};
+use super::order::{Intent, KeyUse, OrderGuard};
 use super::scan::{ScanOptions, Scanner};
 use super::target::{Target, check_absent};
 use super::types::{
@@ -39,11 +39,13 @@ pub struct Namespace {
     pub(super) client: Client,
     pub(super) identity: Arc<Identity>,
     pub(super) resolver: Option<Resolver>,
+    /// An update that holds the turn of its key uses this handle, so reads and writes do not wait for one.
+    pub(super) has_turn: bool,
 }
 
 impl Namespace {
     pub(super) fn new(client: Client, identity: Identity) -> Namespace {
-        Namespace { client, identity: Arc::new(identity), resolver: None }
+        Namespace { client, identity: Arc::new(identity), resolver: None, has_turn: false }
     }
 
     /// The same namespace with a resolver: when [`Namespace::get`] finds concurrent values, it
@@ -117,7 +119,7 @@ impl Namespace {
         let client = self.client.local()?;
         let deadline = client.deadline(options.timeout);
         let reading = pin!(async {
-            let _turn = client.turn(self.identity.order_key(key), Intent::Read, deadline).await?;
+            let _turn = self.turn(&client, key, Intent::Read, deadline).await?;
             self.connect_after_fork(&client, deadline).await?;
             let mut follower = Follower::new(&self.identity, &client, deadline);
             loop {
@@ -217,6 +219,20 @@ impl Namespace {
         self.target(&self.client).token(key, flags)
     }
 
+    /// Waits for the client's earlier operations on the key.
+    async fn turn(
+        &self,
+        client: &Client,
+        key: &[u8],
+        intent: Intent,
+        deadline: Instant,
+    ) -> Result<Option<OrderGuard>> {
+        if self.has_turn {
+            return Ok(None);
+        }
+        client.turn(self.identity.order_key(key), intent, deadline).await.map(Some)
+    }
+
     fn target<'a>(&self, client: &'a Client) -> Target<'a> {
         let (id, mode) = self.identity.latest();
         Target { client, id, mode, hash_seed: self.identity.hash_seed }
@@ -240,7 +256,7 @@ impl Namespace {
         let client = self.client.local()?;
         let deadline = client.deadline(options.timeout);
         let writing = pin!(async {
-            let _turn = client.turn(self.identity.order_key(key), Intent::Write, deadline).await?;
+            let _turn = self.turn(&client, key, Intent::Write, deadline).await?;
             self.connect_after_fork(&client, deadline).await?;
             let mut follower = Follower::new(&self.identity, &client, deadline);
             let mut options = Cow::Borrowed(options);

@@ -33,19 +33,23 @@ pub struct RangeOptions {
     page_size: u32,
     level: Level,
     timeout: Option<Duration>,
+    has_empty_bound: bool,
+    /// See [`RangeOptions::allow_whole_group`].
+    pub(super) allows_whole_group: Option<bool>,
 }
 
 impl RangeOptions {
     /// Only this item and greater ones.
     #[must_use]
     pub fn from(self, item: &[u8]) -> RangeOptions {
-        RangeOptions { from: self.from.max(item.to_vec()), ..self }
+        let has_empty_bound = self.has_empty_bound || item.is_empty();
+        RangeOptions { from: self.from.max(item.to_vec()), has_empty_bound, ..self }
     }
 
     /// Only items greater than this one.
     #[must_use]
     pub fn after(self, item: &[u8]) -> RangeOptions {
-        self.from(&[item, &[0]].concat())
+        self.from(item).from(&[item, &[0]].concat())
     }
 
     /// Only items less than this one.
@@ -103,6 +107,26 @@ impl RangeOptions {
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> RangeOptions {
         RangeOptions { timeout: Some(timeout), ..self }
+    }
+
+    /// Whether [`Namespace::delete_range`] may delete the whole group. With `false`, it refuses a range whose bounds
+    /// are missing or empty. By default it deletes the group, and warns if a bound was given but is empty. Reads
+    /// ignore this option.
+    #[must_use]
+    pub fn allow_whole_group(self, is_allowed: bool) -> RangeOptions {
+        RangeOptions { allows_whole_group: Some(is_allowed), ..self }
+    }
+
+    /// Whether the bounds select every item only because they are empty, and the caller has not stated what to do then.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn needs_whole_group_warning(&self) -> bool {
+        self.has_empty_bound && self.allows_whole_group.is_none() && self.is_whole_group()
+    }
+
+    pub(super) fn is_whole_group(&self) -> bool {
+        // No item is empty, so a zero byte is the least one.
+        matches!(self.from[..], [] | [0]) && self.to.is_none() && self.limit.is_none()
     }
 
     fn is_empty(&self) -> bool {

@@ -65,6 +65,21 @@ impl Namespace {
         client.in_this_process(Effect::Again, attempts).await?
     }
 
+    /// As [`Namespace::update_with`], but the client's later operations on the key wait until the update has ended.
+    /// `change` must therefore not wait for such an operation.
+    ///
+    /// # Errors
+    /// As [`Namespace::update_with`].
+    #[doc(hidden)]
+    pub async fn update_in_order<E: From<Error>>(
+        &self,
+        key: &[u8],
+        options: &WriteOptions,
+        change: impl FnMut(Option<&[u8]>) -> std::result::Result<Option<Vec<u8>>, E>,
+    ) -> std::result::Result<Option<Vec<u8>>, E> {
+        Namespace { has_turn: true, ..self.clone() }.update_with(key, options, change).await
+    }
+
     async fn attempt_updates<E: From<Error>>(
         &self,
         client: &Client,
@@ -76,8 +91,9 @@ impl Namespace {
         let retry_time = options.timeout.unwrap_or(RETRY_TIME.max(pool.options.timeout));
         let deadline = client.deadline(Some(retry_time));
         // Updates of one key by this client take turns instead of conflicting. They have their own
-        // queue, because each of them enters that of the key for its reads and writes.
-        let queue = Token(!self.identity.order_key(key).0);
+        // queue if each of them enters that of the key for its reads and writes.
+        let token = self.identity.order_key(key);
+        let queue = if self.has_turn { token } else { Token(!token.0) };
         let _turn = client.turn(queue, Intent::Write, deadline).await?;
         let read_options = options.of_read();
         let mut conflicts = 0;

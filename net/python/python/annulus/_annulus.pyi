@@ -348,12 +348,16 @@ class Namespace:
         after: Optional[_Bytes] = None,
         stop: Optional[_Bytes] = None,
         prefix: Optional[_Bytes] = None,
+        whole_group: Optional[bool] = None,
         r: Optional[_Level] = None,
         w: Optional[_Level] = None,
         dw: Optional[_Level] = None,
         timeout: Optional[_Seconds] = None,
     ) -> int:
         """Deletes the items of a group that `range` would return, and returns their number.
+
+        Without bounds, it deletes the whole group. Empty bounds do the same, and issue a `RuntimeWarning`.
+        `whole_group=False` raises `Refused` in both cases, and `whole_group=True` turns the warning off.
 
         It is not atomic: an item that is added meanwhile may remain. After an `Error`, the attribute `deleted`
         is the number of items that are known to be deleted, and it is safe to call the method again.
@@ -575,12 +579,16 @@ class AsyncNamespace:
         after: Optional[_Bytes] = None,
         stop: Optional[_Bytes] = None,
         prefix: Optional[_Bytes] = None,
+        whole_group: Optional[bool] = None,
         r: Optional[_Level] = None,
         w: Optional[_Level] = None,
         dw: Optional[_Level] = None,
         timeout: Optional[_Seconds] = None,
     ) -> Call[int]:
         """Deletes the items of a group that `range` would return, and returns their number.
+
+        Without bounds, it deletes the whole group. Empty bounds do the same, and issue a `RuntimeWarning`.
+        `whole_group=False` raises `Refused` in both cases, and `whole_group=True` turns the warning off.
 
         It is not atomic: an item that is added meanwhile may remain. After an `Error`, the attribute `deleted`
         is the number of items that are known to be deleted, and it is safe to call the method again.
@@ -617,6 +625,6 @@ class AsyncClient:
     def admin(self, command: str, arguments: Optional[Mapping[str, Any]] = None) -> Call[Any]:
         """Runs an administrative command, such as `ns.create`, and returns its result."""
     def close(self) -> None:
-        """Cancels the calls in flight and closes the connections. This method is not awaited."""
+        """Waits for unfinished writes, cancels unfinished reads, and closes the connections. It is not awaited."""
     def __aenter__(self) -> Call[AsyncClient]: ...
     def __aexit__(self, *_raised: object) -> Call[None]: ...

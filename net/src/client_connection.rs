@@ -11,9 +11,10 @@ use std::collections::{BTreeMap, BinaryHeap};
 use annulus_engine::model::Instant;
 
 use crate::wire::codec::Malformed;
+use crate::wire::deadline::{self, ClockReport, RemoteClock};
 use crate::wire::decoder::FrameDecoder;
 use crate::wire::frame::{EVENT, FRAME_BODY_MAX, FrameError, FrameHeader, Opcode, REPLY, flag};
-use crate::wire::hello::{FEATURE_NO_CONTEXT, Hello, Welcome};
+use crate::wire::hello::{FEATURE_DEADLINE, FEATURE_NO_CONTEXT, Hello, Welcome};
 use crate::wire::request::{DecodeContext, Outgoing};
 use crate::wire::response::decode_failure;
 use crate::wire::slices::{FrameWriter, Gathered, Head, Reassembly, ReassemblyLimits};
@@ -136,6 +137,7 @@ pub(crate) fn detect_protocol(bytes: &[u8]) -> Option<&'static str> {
 
 #[derive(Clone, Copy, Debug)]
 struct Pending {
+    sent: Instant,
     cost: u32,
     /// The hint of the client's map that it carried.
     known: u16,
@@ -164,6 +166,9 @@ pub struct ClientConnection {
     /// Features that both ends support.
     features: u64,
     closing: bool,
+    server_clock: RemoteClock,
+    /// A clock report that awaits [`ClientConnection::note_arrival`]: when its request was sent, and the server's clock.
+    reported: Option<(Instant, Instant)>,
 }
 
 impl ClientConnection {
@@ -188,8 +193,16 @@ impl ClientConnection {
             versions: hello.versions(),
             features: 0,
             closing: false,
+            server_clock: RemoteClock::default(),
+            reported: None,
         };
-        connection.enqueue(0, deadline, 0, &Outgoing::Hello(*hello), out);
+        connection.enqueue(
+            Head::default(),
+            Instant::default(),
+            deadline,
+            &Outgoing::Hello(*hello),
+            out,
+        );
         connection
     }
 
@@ -228,9 +241,17 @@ impl ClientConnection {
         if full && !matches!(request, Outgoing::Hello(_)) {
             return Err(Unsent::WindowFull);
         }
-        let left_us = deadline.nanos_since(now) / 1000;
-        let time = u32::try_from(left_us).unwrap_or(u32::MAX).max(1);
-        let id = self.enqueue(time, deadline, known, request, out);
+        let left_us = u32::try_from(deadline.nanos_since(now) / 1000).unwrap_or(u32::MAX);
+        let mut head = Head { time_or_window: left_us.max(1), code: known, ..Head::default() };
+        if self.features & FEATURE_DEADLINE != 0 && deadline::may_write(request.opcode().request())
+        {
+            let encode =
+                |now: Instant| deadline::encode(now.after_nanos(u64::from(left_us) * 1000));
+            let server_now = self.server_clock.estimate(now, deadline);
+            head.time_or_window = server_now.map_or(deadline::UNKNOWN, encode);
+            head.flags = flag::ABSOLUTE;
+        }
+        let id = self.enqueue(head, now, deadline, request, out);
         if size > FRAME_BODY_MAX {
             // Later requests on the same key wait for it from this slice on.
             self.writer.begin_last(out);
@@ -281,6 +302,16 @@ impl ClientConnection {
                 Err(Lost::Stranger(named.unwrap_or_else(|| lost.to_string())))
             }
             result => result,
+        }
+    }
+
+    /// The bytes of all calls of [`ClientConnection::receive`] had arrived by the time that `now` returns. A client that
+    /// requests [`FEATURE_DEADLINE`] must call this after each of those calls.
+    #[doc(hidden)]
+    #[inline]
+    pub fn note_arrival(&mut self, now: impl FnOnce() -> Instant) {
+        if let Some((sent, clock)) = self.reported.take() {
+            self.server_clock.observe(sent, clock, now());
         }
     }
 
@@ -359,9 +390,9 @@ impl ClientConnection {
 
     fn enqueue(
         &mut self,
-        time: u32,
+        head: Head,
+        sent: Instant,
         deadline: Instant,
-        known: u16,
         request: &Outgoing<'_>,
         out: &mut Vec<u8>,
     ) -> u32 {
@@ -373,10 +404,10 @@ impl ClientConnection {
         }
         let size = request.size();
         let opcode = request.opcode().request();
-        let head = Head { request_id: id, time_or_window: time, code: known, opcode, flags: 0 };
+        let head = Head { request_id: id, opcode, ..head };
         self.writer.message(out, head, size, |out| request.encode(out));
         let cost = u32::try_from(size).unwrap_or(u32::MAX);
-        self.pending.insert(id, Pending { cost, known, opcode, given_up: false });
+        self.pending.insert(id, Pending { sent, cost, known: head.code, opcode, given_up: false });
         self.pending_bytes += cost as usize;
         self.waiting += 1;
         // Answered requests leave their entry behind; sweep before they outnumber the others.
@@ -412,6 +443,11 @@ impl ClientConnection {
             return Ok(());
         }
         if header.opcode == EVENT {
+            if let Some(ClockReport { request_id, clock }) = ClockReport::decode(body) {
+                // The first report follows the reply to HELLO.
+                let sent = self.pending.get(&request_id).map(|pending| pending.sent);
+                self.reported = Some((sent.unwrap_or_default(), clock));
+            }
             return Ok(());
         }
         let id = header.request_id;

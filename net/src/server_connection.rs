@@ -8,6 +8,7 @@
 //! server.
 
 mod budget;
+mod deadlines;
 mod long_requests;
 mod replies;
 
@@ -260,6 +261,7 @@ impl ServerConnection {
                 takes_events: false,
                 has_old_map: false,
                 hot: false,
+                deadlines: Default::default(),
                 longs: LongRequests::default(),
                 read_size: limits.value_size_max as usize,
                 user: None,
@@ -316,6 +318,7 @@ impl ServerConnection {
             if !self.greeted {
                 match greet(&mut replies, &frame, info) {
                     Greeting::Welcome => {
+                        replies.report_clock(header.request_id, now);
                         self.greeted = true;
                         self.decoder.set_body_size_max(FRAME_BODY_MAX);
                     }
@@ -353,6 +356,19 @@ impl ServerConnection {
             _ => Some(now),
         };
         Ok(Received::Continue)
+    }
+
+    /// Sets how long the bytes of the next calls of [`Self::receive`] may have waited through a pause of the shard.
+    #[doc(hidden)]
+    #[inline]
+    pub fn set_backlog_nanos(&mut self, nanos: u64) {
+        self.state.deadlines.backlog_nanos = nanos;
+    }
+
+    /// The client has closed the connection during a pause of the shard: the writes in the backlog are refused.
+    #[doc(hidden)]
+    pub fn note_hangup(&mut self) {
+        self.state.deadlines.has_hung_up = true;
     }
 
     /// For answering requests later. `out` must be this connection's output.

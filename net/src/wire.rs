@@ -13,6 +13,8 @@ pub mod changes;
 #[cfg_attr(doc, doc(hidden))]
 pub mod codec;
 #[cfg_attr(doc, doc(hidden))]
+pub mod deadline;
+#[cfg_attr(doc, doc(hidden))]
 pub mod decoder;
 pub mod fields;
 #[cfg_attr(doc, doc(hidden))]

@@ -349,6 +349,7 @@ fn server_info(node: &Node, identity: &NodeIdentity, index: u32) -> ServerInfo {
             shard: index,
             node: identity.node,
             features: hello::FEATURE_CHANGES
+                | hello::FEATURE_DEADLINE
                 | hello::FEATURE_GROWTH
                 | hello::FEATURE_ITEMS
                 | hello::FEATURE_MAP

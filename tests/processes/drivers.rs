@@ -672,3 +672,31 @@ fn close_ends_the_connections_of_all_handles() {
         relay.closed_by_clients.load(Ordering::SeqCst) == 1
     });
 }
+
+/// A node that resumed gave the writes in its sockets new timestamps, although their clients had given up.
+#[test]
+fn writes_that_were_abandoned_during_a_pause_are_not_applied() {
+    let (dir, port) = (scratch(), free_ports(1, 1));
+    let redis = format!("127.0.0.1:{port}");
+    let setup = Setup::new(dir.path().join("data")).with("shards", "2");
+    let server = setup.with("redis-listen", &redis).start();
+    create(&server, "redis-0", "lww");
+    let keys = server.client().namespace("redis-0").unwrap();
+    keys.put(b"connected", b"1").unwrap();
+    server.signal(libc::SIGSTOP);
+    let stat = format!("/proc/{}/stat", server.pid());
+    let is_stopped = || std::fs::read_to_string(&stat).unwrap().contains(") T ");
+    eventually("the node is stopped", WAIT_TIMEOUT, is_stopped);
+    thread::sleep(Duration::from_millis(200));
+    // This connection waits in the accept queue, and is closed.
+    TcpStream::connect(&redis).unwrap().write_all(b"SET of-redis late\r\n").unwrap();
+    let options = WriteOptions { timeout: Some(Duration::from_millis(500)), ..Default::default() };
+    assert!(keys.put_with(b"of-driver", b"late", &options).is_err());
+    server.signal(libc::SIGCONT);
+    // A client that sends and leaves is served again after the backlog.
+    eventually("a write of a closed connection is applied", WAIT_TIMEOUT, || {
+        TcpStream::connect(&redis).unwrap().write_all(b"SET forgotten 1\r\n").unwrap();
+        keys.get(b"forgotten").unwrap().is_some()
+    });
+    assert_eq!((keys.get(b"of-redis").unwrap(), keys.get(b"of-driver").unwrap()), (None, None));
+}

@@ -17,6 +17,7 @@ pub(crate) mod links;
 pub(crate) mod local;
 pub(crate) mod mesh;
 pub(crate) mod outbox;
+pub(crate) mod pause;
 pub(crate) mod quorum_page;
 pub(crate) mod quotas;
 pub(crate) mod reply;
@@ -62,6 +63,7 @@ use crate::context::late::LateRecords;
 use crate::context::links::Lane;
 use crate::context::mesh::{Mesh, ShardMap};
 use crate::context::outbox::Outbox;
+use crate::context::pause::PauseDetector;
 use crate::context::quotas::Quotas;
 use crate::context::reply::failure_of;
 use crate::context::serving::ServingState;
@@ -124,6 +126,12 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     /// Both clocks of this loop iteration.
     pub(crate) fn moment(&self) -> Moment {
         Moment { now: self.now, wall: self.wall }
+    }
+
+    /// Whether this shard was paused.
+    #[inline]
+    pub(crate) fn pauses(&self) -> &Rc<PauseDetector> {
+        &self.watched.serving.pauses
     }
 
     /// Runs a task in the background. Its result is handled in a later loop iteration.

@@ -244,8 +244,11 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     /// Sets the time for all calls until the next tick.
     pub fn tick(&mut self, now: Instant) {
         self.cx.now = now;
-        self.replication.pauses.tick(now);
         self.replication.gossip.clock.read(&mut self.cx);
+        // Deadlines are compared with a time that was read after the wall clock, in case of a pause in between.
+        let now = now.max(self.cx.runtime.now());
+        self.cx.now = now;
+        self.cx.pauses().tick(now);
         self.cx.admission.begin_turn(now);
         self.cx.admission.set_replicas(self.replication.window(&self.cx.network.topology, now));
         // Ids of writes are compared with timestamps, so they follow those even where they run far ahead.
@@ -415,6 +418,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let redis = self.connections.redis.next_timeout(self.cx.now);
         let others = sizes.into_iter().chain(self.cx.network.truncations.next_timeout());
         let others = others.chain(self.connections.throttle.next_timeout());
+        let others = others.chain(self.cx.pauses().next_timeout(self.cx.now));
         let replication = others.chain(redis).chain([self.replication.next_timeout()]).min();
         if !self.connections.unblocked.is_empty() || self.connections.redis.has_work() {
             return Some(self.cx.now);

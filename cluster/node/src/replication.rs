@@ -12,7 +12,6 @@
 //!                       hints.rs          records kept for absent replicas, within a quota
 //!                       fence.rs          refuses requests of an older topology
 //!                       early.rs          requests that wait for a newer schema, or for this node's start
-//!                       pause.rs          refuses forwarded writes that waited while this node was paused
 //! background         -> anti_entropy.rs   what each replica has seen, and what it lacks
 //!                       completion.rs     when a replica on a new disk may count again
 //!                       settings.rs       exchange of schema and topology
@@ -45,7 +44,6 @@ pub(crate) mod linearizable;
 pub(crate) mod live_nodes;
 pub(crate) mod membership;
 pub(crate) mod messages;
-mod pause;
 pub(crate) mod rebalance;
 pub(crate) mod recovery;
 pub(crate) mod replica;
@@ -91,7 +89,6 @@ use crate::replication::feed::Feeds;
 use crate::replication::hints::Hints;
 use crate::replication::linearizable::Keys;
 use crate::replication::membership::Gossip;
-use crate::replication::pause::PauseDetector;
 use crate::replication::rebalance::absent::Absent;
 use crate::replication::rebalance::moves::Moves;
 use crate::replication::rebalance::split::split_shard;
@@ -129,7 +126,6 @@ pub(crate) struct Replication {
     boot_epoch: (u64, u64),
     pub(crate) settings: Settings,
     early: EarlyRequests,
-    pub(crate) pauses: PauseDetector,
     /// The number of shards of each node that has been linked since the start.
     shard_counts: BTreeMap<NodeId, u32>,
     fallbacks: Fallbacks,
@@ -213,7 +209,6 @@ impl Replication {
             boot_epoch: (options.life, 0),
             settings: Settings::new(&topology, now),
             early: EarlyRequests::default(),
-            pauses: PauseDetector::default(),
             shard_counts: BTreeMap::new(),
             fallbacks: Fallbacks::default(),
             catch_up: CatchUp::default(),

@@ -137,6 +137,19 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// # Errors
     /// As [`Shard::apply`], and read errors. State: unchanged.
     pub async fn apply_after_read(&self, mutation: &Mutation<'_>) -> Result<Outcome> {
+        self.apply_after_read_unless(mutation, || false).await
+    }
+
+    /// As [`Shard::apply_after_read`], unless `is_late` returns true when the timestamp is about to be assigned.
+    ///
+    /// # Errors
+    /// As [`Shard::apply_after_read`]; `Busy` if the write is late. State: unchanged.
+    #[doc(hidden)]
+    pub async fn apply_after_read_unless(
+        &self,
+        mutation: &Mutation<'_>,
+        is_late: impl Fn() -> bool,
+    ) -> Result<Outcome> {
         self.admit_mutation(mutation)?;
         loop {
             let current =
@@ -144,6 +157,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             let Some(current) = current else { continue };
             // No await from here to the append, so no other write can intervene.
             let wall = self.state.runtime.wall();
+            if is_late() {
+                return Err(Error::Busy { what: "the write has waited too long for its key" });
+            }
             let version = current.as_ref().and_then(|record| live_version(&record.as_ref(), wall));
             return self.apply_to(mutation, version, current.as_ref(), wall);
         }

@@ -197,6 +197,7 @@ impl Shared {
             Event::Goodbye { .. } => self.is_usable.store(false, Ordering::Relaxed),
             Event::Welcome(_) | Event::TimedOut { .. } => {}
         });
+        guard.connection.note_arrival(|| self.clock.now());
         if !guard.waiting.0.is_empty() {
             guard.wake_waiting(self.clock.now());
         }
@@ -354,7 +355,8 @@ impl Link {
         timer: &Timer,
         on_old_map: OnOldMap,
     ) -> Link {
-        let Opened { stream, connection, welcome } = opened;
+        let Opened { stream, mut connection, welcome } = opened;
+        connection.note_arrival(|| timer.clock.now());
         let (open, closed) = oneshot::channel();
         let shared = Arc::new(Shared {
             stream,

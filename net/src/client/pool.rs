@@ -35,8 +35,8 @@ use super::types::{ClientOptions, Error, Result};
 use super::workers::Workers;
 use crate::login::Login;
 use crate::wire::hello::{
-    FEATURE_GROWTH, FEATURE_ITEMS, FEATURE_MAP, FEATURE_MOMENT, FEATURE_NO_CONTEXT, FEATURE_ONCE,
-    FEATURE_READS, Hello, Mode, Welcome,
+    FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_ITEMS, FEATURE_MAP, FEATURE_MOMENT,
+    FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_READS, Hello, Mode, Welcome,
 };
 
 pub(crate) struct Pool {
@@ -228,6 +228,7 @@ impl Pool {
         let features = FEATURE_ONCE
             | FEATURE_ITEMS
             | crate::wire::hello::FEATURE_CHANGES
+            | FEATURE_DEADLINE
             | FEATURE_MAP
             | FEATURE_MOMENT
             | FEATURE_NO_CONTEXT

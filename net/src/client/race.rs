@@ -2,8 +2,8 @@
 //! overdue, hedges late reads, and retries after a pause when that is safe.
 //!
 //! Invariants: a request that may have been applied is resent only if that is harmless; all copies
-//! of a request share its deadline; each copy after the first is taken from a budget. The first
-//! answer wins; later ones are dropped on arrival, and their connections stay open.
+//! of a request share its deadline; each copy after the first is taken from a budget, unless it only
+//! corrects that deadline. The first answer wins; later ones are dropped on arrival, and their connections stay open.
 
 use std::pin::Pin;
 use std::task::Poll;
@@ -20,6 +20,7 @@ use super::slots::Pooled as _;
 use super::types::{Error, Result};
 use super::{Client, Effect};
 use crate::client_connection::Unsent;
+use crate::wire::deadline::ARRIVED_LATE;
 use crate::wire::fields::Version;
 use crate::wire::request::Outgoing;
 use crate::wire::response::{decode_failure, decode_write};
@@ -27,6 +28,8 @@ use crate::wire::status::{Class, Status};
 
 /// Maximum copies of a request in flight.
 const FLIGHTS_MAX: usize = 3;
+/// How often a request is resent because the estimate of a server's clock was missing or wrong.
+const CLOCK_RESENDS_MAX: u32 = 2;
 
 /// A request, and what decides how it may be resent.
 pub(super) struct RequestSpec<'a> {
@@ -58,6 +61,7 @@ pub(super) struct Attempts {
     began: Instant,
     hedge_at: Option<Instant>,
     rounds: u32,
+    clock_resends: u32,
     /// A copy of a write ended without an answer: it may be applied.
     unsure: bool,
     /// The condition was false at a node with stale data: the answer if no other node has a better one.
@@ -116,6 +120,12 @@ impl Attempts {
             _ => error,
         }
     }
+}
+
+/// Whether the server has refused the request because of its absolute deadline.
+fn has_arrived_late(answer: &Answer) -> bool {
+    answer.status == Status::EXPIRED
+        && decode_failure(answer.status, &answer.body).is_ok_and(|it| it.detail == ARRIVED_LATE)
 }
 
 impl Client {
@@ -184,6 +194,18 @@ impl Client {
                     continue;
                 }
             };
+            if tries.clock_resends < CLOCK_RESENDS_MAX
+                && matches!(&outcome, Ok(Ok(answer)) if has_arrived_late(answer))
+                && self.pool.timer.clock.now() < spec.deadline
+            {
+                // The refusal came with the node's clock. The node is not at fault, so it may be chosen again.
+                tries.clock_resends += 1;
+                if tries.flights.is_empty() {
+                    tries.tried.retain(|node| *node != flight.node);
+                    self.start(spec, tries).await?;
+                }
+                continue;
+            }
             let error = match self.finish_attempt(spec, tries, &flight, outcome) {
                 Ok(answer) => {
                     if !self.is_behind(spec, &answer) {

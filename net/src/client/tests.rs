@@ -46,6 +46,8 @@ struct Store {
     /// Shard that served a key last.
     served_by: Mutex<BTreeMap<Vec<u8>, u32>>,
     requests: AtomicU64,
+    /// The monotonic clock of the server.
+    clock_nanos: AtomicU64,
     /// Answer this many keyed requests with BUSY.
     busy: AtomicU64,
     /// Retry delay sent with these replies, in milliseconds; 0 means 1.
@@ -154,7 +156,7 @@ fn serve(mut socket: &TcpStream, mut info: ServerInfo, store: &Store) {
         let mut hang_up = false;
         let shard = info.welcome.shard;
         let outcome = connection.receive(
-            Instant(0),
+            Instant(store.clock_nanos.load(Ordering::SeqCst)),
             &bytes,
             &info,
             &mut out,
@@ -497,6 +499,32 @@ fn pipelined_writes_back_off_together_on_busy() {
     // One after another they would take two seconds.
     let took = begin.elapsed();
     assert!(took < Duration::from_millis(1_500), "{took:?}");
+}
+
+#[test]
+fn dropped_pipeline_completes_its_writes() {
+    let server = FakeServer::start();
+    let space = server.namespace();
+    server.store.busy.store(1, Ordering::SeqCst);
+    let mut pipeline = space.pipeline(8);
+    for value in 0..5u8 {
+        assert!(pipeline.put((), b"k".to_vec(), vec![value], WriteOptions::default()).is_none());
+    }
+    drop(pipeline);
+    assert_eq!(space.get(b"k").unwrap(), Some(vec![4]));
+}
+
+#[test]
+fn write_with_a_wrong_estimate_of_the_clock_is_resent_without_the_retry_budget() {
+    let mut info = server_info();
+    info.welcome.features = crate::wire::hello::FEATURE_DEADLINE;
+    let server = FakeServer::with(info);
+    let space = server.namespace();
+    for round in 0..30u8 {
+        server.store.clock_nanos.fetch_add(60_000_000_000, Ordering::SeqCst);
+        space.put(b"k", &[round]).unwrap();
+    }
+    assert_eq!(server.store.requests.load(Ordering::SeqCst), 30);
 }
 
 #[test]

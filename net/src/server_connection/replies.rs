@@ -7,13 +7,14 @@
 use annulus_engine::model::{Instant, NamespaceId, Pieces, Token, Value};
 
 use super::budget::MemoryBudget;
+use super::deadlines::Deadlines;
 use super::long_requests::LongRequests;
 use super::{Arrival, Caller, NANOS_PER_MS, ServerInfo, User};
 use crate::wire::codec::size_u32;
 use crate::wire::frame::{EVENT, FRAME_BODY_MAX, FrameHeader, Opcode, REPLY, flag};
 use crate::wire::hello::{
-    FEATURE_GROWTH, FEATURE_ITEMS, FEATURE_MAP, GrowthLimits, Hello, NamespaceInfo, Welcome,
-    map_hint,
+    FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_ITEMS, FEATURE_MAP, GrowthLimits, Hello,
+    NamespaceInfo, Welcome, map_hint,
 };
 use crate::wire::request::{DecodeContext, Refusal, Request};
 use crate::wire::response::{self, BatchResults, Failure, Page, ReadInfo, ValueRef, WriteInfo};
@@ -120,6 +121,7 @@ pub(super) struct ReplyState {
     /// Its latest request had the hint of an old map: each reply reports this.
     pub(super) has_old_map: bool,
     pub(super) hot: bool,
+    pub(super) deadlines: Deadlines,
     pub(super) longs: LongRequests,
     /// Expected size of the next answer to a read, in bytes, from those before it. Starts at the
     /// maximum, so that no client starts more reads at once than it can receive.
@@ -155,7 +157,7 @@ pub(super) struct Timing<'a> {
 
 impl Timing<'_> {
     #[inline]
-    fn deadline(&self, header: &FrameHeader) -> Instant {
+    pub(super) fn deadline(&self, header: &FrameHeader) -> Instant {
         let nanos = match header.time_or_window {
             0 => self.info.options.default_deadline_ms.saturating_mul(NANOS_PER_MS),
             micros => u64::from(micros) * 1000,
@@ -424,6 +426,7 @@ impl Replies<'_> {
         welcome.encode_with(hello.wants, &more, &mut body);
         self.state.follows_map = common.features & FEATURE_MAP != 0;
         self.state.supports_items = common.features & FEATURE_ITEMS != 0;
+        self.state.deadlines.reports_clock = common.features & FEATURE_DEADLINE != 0;
         self.state.takes_events = common.features & FEATURE_GROWTH != 0;
         body
     }
@@ -514,12 +517,10 @@ impl Replies<'_> {
             return self
                 .failure(ticket, &Failure::new(Status::SHUTTING_DOWN, "the server is draining"));
         }
-        let deadline = timing.deadline(header);
-        if deadline < timing.now {
-            let late =
-                Failure::new(Status::EXPIRED, "the deadline passed before the last slice arrived");
-            return self.failure(ticket, &late);
-        }
+        let deadline = match self.deadline_of(header, timing) {
+            Ok(deadline) => deadline,
+            Err(late) => return self.failure(ticket, &late),
+        };
         if self.state.follows_map && header.code != 0 {
             let own = timing.info.welcome.map_version;
             self.state.has_old_map = own != 0 && map_hint(own) != header.code;

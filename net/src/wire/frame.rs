@@ -31,8 +31,10 @@ pub mod flag {
     pub const COMPRESSED: u8 = 1 << 2;
     /// Reply: the key is hot; the client should coalesce its concurrent reads.
     pub const HOT: u8 = 1 << 3;
+    /// Request: the time in the header is a deadline in the server's clock (`deadline.rs`).
+    pub const ABSOLUTE: u8 = 1 << 4;
     /// The flags that this version understands.
-    pub const KNOWN: u8 = SLICE | OLD_MAP | HOT;
+    pub const KNOWN: u8 = SLICE | OLD_MAP | HOT | ABSOLUTE;
 }
 
 /// Opcode of what a server tells by itself, as one frame with the request id 0, to clients with the feature GROWTH.
@@ -121,7 +123,8 @@ pub struct FrameHeader {
     pub body_size: u32,
     /// Id of the request that this frame carries or answers.
     pub request_id: u32,
-    /// Request: microseconds left until its deadline, 0 for the server's default. Reply: how many
+    /// Request: microseconds left until its deadline, 0 for the server's default, or an
+    /// [absolute](flag::ABSOLUTE) deadline. Reply: how many
     /// requests the client may have unanswered on this connection.
     pub time_or_window: u32,
     /// Request: the hint of the partition map that the client has (`map_hint` of `hello.rs`).

@@ -54,6 +54,8 @@ pub const FEATURE_READS: u64 = 1 << 5;
 pub const FEATURE_ITEMS: u64 = 1 << 6;
 /// Feature: the server accepts [`Opcode::Changes`](super::frame::Opcode::Changes).
 pub const FEATURE_CHANGES: u64 = 1 << 7;
+/// Feature: the server reports its clock, and requests may carry an [absolute](super::frame::flag::ABSOLUTE) deadline.
+pub const FEATURE_DEADLINE: u64 = 1 << 8;
 /// Longest client or namespace name, in bytes.
 pub const NAME_SIZE_MAX: usize = 256;
 /// Longest credential, in bytes.

@@ -279,6 +279,7 @@ impl Served {
         if worked {
             return Turn::Busy;
         }
+        self.server.note_idle();
         let timeouts = [self.server.next_timeout(), self.peers.next_timeout()];
         timeouts.into_iter().flatten().min().map_or(Turn::Idle, Turn::IdleUntil)
     }
@@ -578,6 +579,9 @@ fn handle(
         Event::Received(id, bytes) => {
             if let Some(key) = connections.take_key(id) {
                 server.note_key(key_of(id), key);
+            }
+            if server.is_reading_backlog() && connections.has_peer_closed(id) {
+                server.note_hangup(key_of(id));
             }
             let unsent = connections.unsent(id);
             let Some(out) = connections.out(id) else { return };

@@ -51,6 +51,10 @@ impl<T> ForwardedRequests<T> {
         assert!(replaced.is_none(), "a request ID is used once");
     }
 
+    pub(crate) fn get(&self, id: u64) -> Option<&Forwarded<T>> {
+        self.0.get(&id)
+    }
+
     /// Removes a request, unless it has ended.
     pub(crate) fn remove(&mut self, id: u64) -> Option<Forwarded<T>> {
         self.0.remove(&id)

@@ -3,6 +3,8 @@
 //! Invariant: a request is refused before anything is done, or it gets exactly one answer. The common cases
 //! (a read, a blind write) neither allocate nor start a task.
 
+use std::rc::Rc;
+
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::{BoundContext, Context as Causality, KeyState};
 use annulus_engine::model::context::BadContext;
@@ -81,13 +83,15 @@ impl OwnedMutation {
         }
     }
 
-    /// Reads the key, appends the write if its condition holds, and waits until it is visible.
+    /// Reads the key, appends the write if its condition holds, and waits until it is visible. `is_late` is from
+    /// [`Context::lateness_check`].
     pub(crate) async fn apply<D: Disk, R: Runtime>(
         &self,
         shard: &Shard<D, R>,
+        is_late: impl Fn() -> bool,
     ) -> Result<Outcome, WriteError> {
-        let outcome =
-            shard.apply_after_read(&self.as_ref()).await.map_err(WriteError::NotStarted)?;
+        let outcome = shard.apply_after_read_unless(&self.as_ref(), is_late).await;
+        let outcome = outcome.map_err(WriteError::NotStarted)?;
         if let Outcome::Applied(applied) = &outcome {
             shard.wait_visible(applied.lsn).await.map_err(WriteError::MayBeApplied)?;
         }
@@ -294,6 +298,10 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         deadline: Instant,
         mutation: &Mutation<'_>,
     ) -> Appended<'r, 's> {
+        if deadline <= self.now {
+            self.refuse(target, Failure::new(Status::EXPIRED, "the deadline had passed"));
+            return Appended::Refused;
+        }
         match self.store.apply_from_memory(mutation, self.wall) {
             Ok(Some(Outcome::Applied(applied))) => return Appended::Logged(target, applied),
             Ok(Some(Outcome::ConditionFalse(version))) => {
@@ -314,6 +322,16 @@ impl<D: Disk, R: Runtime> Context<D, R> {
             Err(error) => self.refuse(target, failure_of(&error, &client_message(&error))),
         }
         Appended::Refused
+    }
+
+    /// For a write that continues in a task: returns whether its client may have given up, so that the write must not
+    /// get a timestamp any more.
+    pub(crate) fn lateness_check(&self, deadline: Instant) -> impl Fn() -> bool + use<D, R> {
+        let (runtime, pauses, began) = (self.runtime.clone(), Rc::clone(self.pauses()), self.now);
+        move || {
+            let now = runtime.now();
+            deadline <= now || pauses.has_interrupted(began, now)
+        }
     }
 
     /// The earliest time at which a write of this size may be answered: later than now while compaction is behind.
@@ -391,9 +409,9 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         let (shard, secret, wall) = (self.store.clone(), self.secret, self.wall);
         let sample = WriteSample::of_mutation(self.now, mutation);
         let Mutation { token, namespace, .. } = *mutation;
-        let mutation = OwnedMutation::of(mutation);
+        let (mutation, is_late) = (OwnedMutation::of(mutation), self.lateness_check(deadline));
         self.spawn(async move {
-            let outcome = mutation.apply(&shard).await;
+            let outcome = mutation.apply(&shard, is_late).await;
             let mut context = Vec::new();
             if let Ok(Outcome::Applied(applied)) = &outcome
                 && mutation.merge == Merge::Siblings

@@ -59,6 +59,31 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.connections.close(connection);
     }
 
+    /// Whether received bytes may have waited through a pause of the shard.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn is_reading_backlog(&self) -> bool {
+        self.cx.pauses().backlog_nanos(self.cx.now) > 0
+    }
+
+    /// Records that a client of either protocol has closed its connection before its bytes in that backlog are read.
+    #[doc(hidden)]
+    pub fn note_hangup(&mut self, connection: ConnectionKey) {
+        if let Some(session) = self.connections.sessions.get_mut(connection) {
+            session.wire.note_hangup();
+        } else if let Some(session) = self.connections.redis.sessions.get_mut(connection) {
+            session.lateness.note_hangup();
+        }
+    }
+
+    /// Records that this loop iteration has found no work, so that no socket holds a backlog.
+    #[doc(hidden)]
+    #[inline]
+    pub fn note_idle(&self) {
+        self.cx.pauses().note_idle();
+    }
+
     /// A number that changes with each native request that no quota applies to.
     #[inline]
     fn unlimited_requests(&self) -> u32 {
@@ -82,6 +107,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let now = self.cx.now;
         let info = Rc::clone(&self.cx.server_info);
         session.wire.set_window(self.cx.admission.window(&mut session.interval));
+        session.wire.set_backlog_nanos(self.cx.pauses().backlog_nanos(now));
         let others_before = self.unlimited_requests();
         let Session { wire, order, .. } = &mut *session;
         let mut requests = self.requests();

@@ -29,8 +29,8 @@ use crate::frontend::native::batch_quota::BatchQuota;
 use crate::frontend::native::connections::BatchInProgress;
 use crate::frontend::native::in_order::{OperationTiming, ParentRequest};
 use crate::frontend::native::order::KeyOrder;
-use crate::frontend::redis::database;
 use crate::frontend::redis::route::{receive_from_shard, relay_from_shard};
+use crate::frontend::redis::{database, lateness};
 use crate::replication::Replication;
 use crate::replication::coordinator::scan::start_scan;
 
@@ -164,6 +164,10 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         opcode: Opcode,
         body: &Pieces,
     ) {
+        if matches!(opcode, REDIS_CHANGE | REDIS_RELAY) && self.cx.pauses().is_after_long_pause() {
+            let target = Target::Shard(&mut self.cx.mesh.outbox, shard, id);
+            return target.answer(&Answer::Failure(lateness::refusal()));
+        }
         if opcode == REDIS_CHANGE {
             return receive_from_shard(self, shard, id, deadline, &body.value().side_by_side());
         }

@@ -27,6 +27,7 @@ pub(crate) mod info;
 pub(crate) mod input;
 mod key_command;
 mod keys;
+pub(crate) mod lateness;
 pub(crate) mod map_readers;
 mod memory;
 mod message;
@@ -237,6 +238,8 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     ) {
         let received = if session.input.is_abandoned { &[] } else { received };
         let (mut held, start) = session.input.take();
+        let (waiting, next) = (held.len() - start, session.next_place());
+        session.lateness.check(self.cx.pauses(), self.cx.now, waiting, received.len(), next);
         let is_held = !held.is_empty();
         let bytes: &[u8] = match is_held {
             false => received,
@@ -293,6 +296,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 match skip.take(&bytes[at..]) {
                     Ok((used, is_over)) => {
                         at += used;
+                        session.lateness.consume(used, session.next_place());
                         if is_over {
                             continue;
                         }
@@ -308,6 +312,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             match self.redis_next(connection, session, &bytes[at..], &mut ranges, out) {
                 Some(used) => {
                     at += used;
+                    session.lateness.consume(used, session.next_place());
                     self.connections.redis.statistics.commands += 1;
                 }
                 // What it waits for may have its first step to do.
@@ -492,7 +497,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Ok::<(), Failure<'static>>(())
         };
         let mut is_absent = false;
+        let is_late = session.lateness.is_late(place);
         let begun = match &mut step {
+            Step::Change(step) if is_late && step.writes => Err(lateness::refusal()),
+            Step::Flush(_) | Step::Transfer(_) if is_late => Err(lateness::refusal()),
             Step::Walk(walk) if let Some(nodes) = walk.due_confirmation() => {
                 nodes.confirm(self.cx, &mut self.replication.forwards, origin, deadline);
                 Ok(())

@@ -17,6 +17,7 @@ mod read;
 pub(crate) mod relay;
 pub(crate) mod scan;
 mod targets;
+pub(crate) mod timed;
 
 pub(crate) mod write;
 

@@ -24,11 +24,14 @@ use crate::context::mesh::REDIS_CHANGE;
 use crate::context::view::View;
 use crate::context::{Context, Peer};
 use crate::replication::Replication;
+use crate::replication::coordinator::forward::late_write;
 use crate::replication::coordinator::scan::start_scan;
+use crate::replication::coordinator::timed::{
+    CLOCK_REPORT, ClockReport, ForwardedWrite, TIMED, Timing, is_write,
+};
 use crate::replication::early::{self, Early, EarlyRequest};
 use crate::replication::ids::{PageId, WriteId};
 use crate::replication::linearizable::serve;
-use crate::replication::pause::WAS_PAUSED;
 use crate::replication::rebalance::split;
 use crate::replication::settings::follow_address;
 use crate::replication::streaming::catch_up;
@@ -308,19 +311,36 @@ impl Replication {
         may_wait: bool,
         clients: &mut impl Responder,
     ) -> Option<Early> {
-        let PeerMessage::Forward { id, deadline_us, opcode, hops, body } = *message else {
+        let PeerMessage::Forward { id, deadline_us, opcode, hops, mut body } = *message else {
             unreachable!("dispatched by its kind");
         };
-        let (origin, deadline) = (Origin::Forward { from, id }, cx.deadline_in(deadline_us));
+        let (origin, mut deadline) = (Origin::Forward { from, id }, cx.deadline_in(deadline_us));
+        let left_nanos = deadline.nanos_since(cx.now);
+        let write = Opcode::from_u8(opcode & !TIMED).filter(|it| is_write(*it));
+        let write = write.map(|opcode| ForwardedWrite { opcode, size: body.len() });
+        let mut opcode = Opcode::from_u8(opcode);
+        match write {
+            Some(write) if opcode == Some(write.opcode) => {
+                let waited_nanos = cx.pauses().backlog_nanos(cx.now);
+                if waited_nanos >= left_nanos.max(1)
+                    || write.has_waited_too_long(waited_nanos, cx.now, cx.pauses())
+                {
+                    clients.answer(cx, origin, &Answer::Failure(late_write(write.opcode)));
+                    return None;
+                }
+            }
+            Some(write) if let Ok((timing, rest)) = Timing::decode(body) => {
+                let until = timing.deadline(cx.now, left_nanos, write, cx.pauses());
+                let report = ClockReport { clock: cx.now, is_late: until.is_none() };
+                if report.is_late || timing.wants_report {
+                    cx.answer_forwarded(from, id, Status(CLOCK_REPORT), &report.encode());
+                }
+                (deadline, opcode, body) = (until?, Some(write.opcode), rest);
+            }
+            _ => {}
+        }
         let context = cx.server_info.decode_context();
-        let failure = match Opcode::from_u8(opcode) {
-            Some(Opcode::Put | Opcode::Delete) if self.pauses.is_reading_backlog(cx.now) => {
-                Failure::new(Status::BUSY, WAS_PAUSED)
-            }
-            // On this status, a sender that still waits queues the change itself.
-            Some(REDIS_CHANGE) if self.pauses.is_reading_backlog(cx.now) => {
-                Failure::new(Status::UNSUPPORTED, WAS_PAUSED)
-            }
+        let failure = match opcode {
             Some(Opcode::Scan) => match Scan::decode(body) {
                 Ok(scan) if cx.map.shard_of(scan.range.first) != cx.map.own() => {
                     Failure::new(Status::UNAVAILABLE, "the token range is on another shard")

@@ -43,6 +43,16 @@ impl Connections {
         unsafe { self.ring.push(entry.user_data(tag(Purpose::Receive, id))) };
     }
 
+    /// Whether the peer has closed its side or reset the connection, even if bytes before that are still unread. Costs a
+    /// system call.
+    #[doc(hidden)]
+    pub fn has_peer_closed(&mut self, id: ConnId) -> bool {
+        let Some(connection) = self.find(id) else { return true };
+        let mut socket = libc::pollfd { fd: connection.fd, events: libc::POLLRDHUP, revents: 0 };
+        // SAFETY: the pointer is to one `pollfd`, and the call does not wait.
+        unsafe { libc::poll(&raw mut socket, 1, 0) > 0 }
+    }
+
     /// A connection was paused: rationing lasts, if it has begun.
     pub(super) fn note_pause(&mut self) {
         if self.now < self.rationed_until {

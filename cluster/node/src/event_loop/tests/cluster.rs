@@ -2,6 +2,7 @@
 
 mod data_centres;
 mod harness;
+mod late;
 pub(crate) mod once;
 pub(crate) mod peer_input;
 mod redis;

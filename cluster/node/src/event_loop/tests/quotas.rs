@@ -91,8 +91,10 @@ impl Tenant {
     /// Runs some loop iterations, over this much time.
     fn wait(&mut self, nanos: u64) {
         let runtime = self.world.executor.runtime();
-        for _ in 0..20 {
-            self.world.executor.run(runtime.sleep_until(runtime.now().after_nanos(nanos / 20)));
+        // A longer time between two iterations would be a pause of the shard.
+        let count = (nanos / (200 * MS)).max(20);
+        for _ in 0..count {
+            self.world.executor.run(runtime.sleep_until(runtime.now().after_nanos(nanos / count)));
             self.world.server.tick(runtime.now());
             self.world.server.turn(&mut self.sockets, &mut self.world.collector, &mut NoLinks);
         }

@@ -209,6 +209,11 @@ pub(super) fn run<D: Disk, R: Runtime>(
     }
     // Operations that are answered at once do not come back through `answered`.
     let mut all = std::mem::take(&mut requests.connections.redis.queues);
+    if requests.cx.pauses().is_after_long_pause() {
+        // Their clients may have given up, and written through other nodes.
+        let waiting = all.queues.values_mut().flat_map(|queue| &mut queue.changes);
+        waiting.for_each(|it| it.deadline = it.deadline.min(requests.cx.now));
+    }
     while let Some((until, id)) = all.paused.first().copied()
         && until <= requests.cx.now
     {
@@ -273,6 +278,8 @@ impl Queue {
                     self.in_flight = in_flight;
                     return None;
                 }
+                // A late change must not share the write of changes that still have time.
+                (_, Some(Outcome::Found(_))) if self.changes[0].deadline <= now => {}
                 (Some(InFlight::Read { count, has_value }), Some(Outcome::Found(base))) => {
                     let count_max = if has_value { BATCH_MAX } else { count };
                     if self.apply(requests, Some(base), count, count_max, finished)

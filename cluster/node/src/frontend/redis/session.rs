@@ -147,6 +147,7 @@ pub(crate) struct RedisSession {
     pub(crate) input: Input,
     pub(crate) output: Output,
     pub(crate) quota: SessionQuota,
+    pub(crate) lateness: super::lateness::Lateness,
     slots: VecDeque<Slot>,
     /// Number of the first slot.
     first: u64,

@@ -22,7 +22,7 @@ use crate::frontend::redis::operation::get;
 use crate::frontend::redis::permissions::authorize_read;
 use crate::frontend::redis::session::{Access, RedisSession};
 use crate::frontend::redis::step::Step;
-use crate::frontend::redis::{Begun, RedisHandler, refuse, route};
+use crate::frontend::redis::{Begun, RedisHandler, lateness, refuse, route};
 
 /// The options of a valid command that stores a string and does not return or keep anything of the old value, and
 /// the index of the string.
@@ -176,7 +176,11 @@ pub(super) fn redis_set<D: Disk, R: Runtime>(
     let (moment, deadline) = (ReplyContext::of(handler.cx), handler.deadline());
     session.under_way += 1;
     handler.cx.admission.took();
+    let is_late = session.lateness.is_late(place);
     let mut answer = |answer: &Answer<'_>| session.answered(place, answer, out, moment);
+    if is_late {
+        return answer(&Answer::Failure(lateness::refusal()));
+    }
     if set.value.len() > moment.size_max {
         let what = "string exceeds maximum allowed size (value-size-max)";
         return answer(&Answer::Failure(Failure::new(Status::TOO_BIG, what)));

@@ -4,7 +4,10 @@
 //! disagreement about the replicas still ends in a reply. The other node replies to a forwarded request, or
 //! its deadline ends it. If that node is lost meanwhile, requests that can have had no effect go to another
 //! replica: reads, and what was never sent. A write that was sent fails at once as one that may have been
-//! applied. A Redis change that was never sent returns to its sender, which chose the node.
+//! applied. A Redis change that was never sent returns to its sender, which chose the node. A write that its
+//! receiver reports as late (`timed.rs`) has had no effect either.
+
+use std::collections::BTreeMap;
 
 use annulus_cluster::coordinator::Health;
 use annulus_cluster::message::{FORWARD_HOPS_MAX, PeerMessage};
@@ -12,6 +15,7 @@ use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, PartitionId, Value};
 use annulus_engine::runtime::Runtime;
+use annulus_net::wire::deadline::RemoteClock;
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::request::{Admin, Outgoing};
 use annulus_net::wire::response::{Failure, decode_failure};
@@ -26,9 +30,12 @@ use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::forwarded::{Forwarded, ForwardedRequests};
 use crate::context::links::Lane;
 use crate::context::mesh::REDIS_CHANGE;
+use crate::context::pause::{LONG_PAUSE_NANOS_MIN, WAS_PAUSED};
 use crate::metadata::member_commands::{ADOPT, STOPPING};
 use crate::replication::coordinator::targets::ForwardTargets;
-use crate::replication::pause::WAS_PAUSED;
+use crate::replication::coordinator::timed::{
+    CLOCK_REPORT, ClockReport, REPORT_NANOS, TIMED, TIMED_FORWARD_LEVEL, Timing, is_write,
+};
 
 /// How long a node that stops waits for the replies to [`STOPPING`], in nanoseconds.
 const STOPPING_NANOS: u64 = 1_000_000_000;
@@ -62,6 +69,9 @@ struct Destination {
     opcode: Opcode,
     /// Set for reads, which are sent to another replica if this one is lost.
     read: Option<ForwardRequest>,
+    /// Set for a write that was sent without an estimate of the receiver's clock. It is sent again with the estimate.
+    untimed: Option<ForwardRequest>,
+    sent: Instant,
 }
 
 /// Forwarded requests, and those that are refused instead.
@@ -73,6 +83,8 @@ pub(crate) struct Forwards {
     /// Nodes lost since the last loop iteration.
     pub(in crate::replication) lost: Vec<NodeId>,
     pub(in crate::replication) targets: ForwardTargets,
+    /// The clocks of the nodes that writes were forwarded to.
+    clocks: BTreeMap<NodeId, RemoteClock>,
     next_sweep: Instant,
 }
 
@@ -84,6 +96,7 @@ impl Forwards {
             requests: ForwardedRequests::default(),
             refusals: Vec::new(),
             lost: Vec::new(),
+            clocks: BTreeMap::new(),
             next_sweep: now,
         }
     }
@@ -97,6 +110,15 @@ impl Forwards {
     }
 }
 
+/// The answer to a forwarded write that has waited too long. On `UNSUPPORTED`, the sender of a Redis change queues the
+/// change itself if its client is still connected.
+pub(in crate::replication) fn late_write(opcode: Opcode) -> Failure<'static> {
+    let status = if opcode == REDIS_CHANGE { Status::UNSUPPORTED } else { Status::BUSY };
+    Failure::new(status, WAS_PAUSED)
+}
+
+/// Error message when a node is lost before it has reported its clock.
+const NOT_SENT: &str = "the node that has the key was lost before the write was sent to it";
 /// Error message when no replica is left for a request.
 const NO_REPLICA: &str = "the node that has the key was lost, and no other replica can be reached";
 
@@ -189,6 +211,20 @@ impl Forwards {
         deadline: Instant,
         origin: Origin,
     ) -> Result<(), Origin> {
+        let is_counted = request.opcode != Opcode::Admin;
+        self.send(cx, route, request, deadline, origin)?;
+        cx.metrics.borrow_mut().counters.forwarded += u64::from(is_counted);
+        Ok(())
+    }
+
+    fn send<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        route: Route,
+        mut request: ForwardRequest,
+        deadline: Instant,
+        origin: Origin,
+    ) -> Result<(), Origin> {
         let (now, opcode, hops) = (cx.now, request.opcode, request.hops);
         let Some(target) = cx.network.peer_shard(route.node, route.partition) else {
             return Err(origin);
@@ -196,21 +232,37 @@ impl Forwards {
         if !self.requests.has_room() || hops >= FORWARD_HOPS_MAX {
             return Err(origin);
         }
+        let timing = (is_write(opcode) && cx.schema.level() >= TIMED_FORWARD_LEVEL).then(|| {
+            let clock = self.clocks.get(&route.node).copied().unwrap_or_default();
+            let is_recent = |at| now.nanos_since(at) < REPORT_NANOS;
+            let wants_report = !clock.reported_at().is_some_and(is_recent);
+            Timing { sent: clock.estimate(now, deadline), wants_report }
+        });
+        // Without an estimate the write will be refused, so only its timing is sent.
+        let is_untimed = timing.is_some_and(|it| it.sent.is_none());
+        let prefix = timing.map(Timing::encode);
+        let body = match &prefix {
+            Some(prefix) if is_untimed => &prefix[..],
+            Some(prefix) => {
+                request.body.splice(..0, *prefix);
+                &request.body
+            }
+            None => &request.body,
+        };
         let id = cx.network.next_id();
         let message = PeerMessage::Forward {
             id,
             deadline_us: micros_until(now, deadline),
-            opcode: opcode.request(),
+            opcode: opcode.request() | if timing.is_some() { TIMED } else { 0 },
             hops: hops + 1,
-            body: &request.body,
+            body,
         };
         cx.network.post(target, Lane::Foreground, &message);
         let is_read = matches!(opcode, Opcode::Get | Opcode::Scan | Opcode::Changes);
-        let to = Destination { route, opcode, read: is_read.then_some(request) };
+        let (read, untimed) =
+            if is_read { (Some(request), None) } else { (None, is_untimed.then_some(request)) };
+        let to = Destination { route, opcode, read, untimed, sent: now };
         self.requests.insert(id, Forwarded { origin, deadline, to });
-        if opcode != Opcode::Admin {
-            cx.metrics.borrow_mut().counters.forwarded += 1;
-        }
         Ok(())
     }
 
@@ -252,6 +304,9 @@ impl Forwards {
         body: &[u8],
         clients: &mut impl Responder,
     ) {
+        if status == CLOCK_REPORT {
+            return self.clock_reported(cx, id, body, clients);
+        }
         let Some(Forwarded { origin, to, .. }) = self.requests.remove(id) else { return };
         if to.opcode == REDIS_CHANGE
             && Status(status) == Status::UNSUPPORTED
@@ -262,6 +317,34 @@ impl Forwards {
         clients.answer(cx, origin, &Answer::Raw(Status(status), Value::Whole(body)));
     }
 
+    /// The receiver of a write has reported its clock, and perhaps refused the write.
+    fn clock_reported<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        id: u64,
+        body: &[u8],
+        clients: &mut impl Responder,
+    ) {
+        let (Some(Forwarded { to, .. }), Ok(report)) =
+            (self.requests.get(id), ClockReport::decode(body))
+        else {
+            return;
+        };
+        self.clocks.entry(to.route.node).or_default().observe(to.sent, report.clock, cx.now);
+        let refused = report.is_late.then(|| self.requests.remove(id)).flatten();
+        let Some(Forwarded { mut origin, deadline, to }) = refused else { return };
+        if let Some(request) = to.untimed
+            && cx.now < deadline.min(to.sent.after_nanos(LONG_PAUSE_NANOS_MIN))
+            && !self.targets.is_stopping(cx.now, to.route.node)
+        {
+            match self.send(cx, to.route, request, deadline, origin) {
+                Ok(()) => return,
+                Err(back) => origin = back,
+            }
+        }
+        clients.answer(cx, origin, &Answer::Failure(late_write(to.opcode)));
+    }
+
     /// Ends the requests that were forwarded to lost nodes.
     pub(in crate::replication) fn end_forwards_to_lost<D: Disk, R: Runtime>(
         &mut self,
@@ -270,6 +353,8 @@ impl Forwards {
         clients: &mut impl Responder,
     ) -> bool {
         let lost = std::mem::take(&mut self.lost);
+        // A node that returns may have another clock.
+        lost.iter().for_each(|node| _ = self.clocks.remove(node));
         if lost.is_empty() || self.requests.is_empty() {
             return false;
         }
@@ -285,6 +370,10 @@ impl Forwards {
                     let request = ForwardRequest { hops: read.hops + 1, ..read };
                     let failed = Forwarded { origin, deadline, to: to.route };
                     self.forward_elsewhere(cx, health, failed, request, clients);
+                }
+                None if to.untimed.is_some() => {
+                    let failure = Failure::new(late_write(to.opcode).status, NOT_SENT);
+                    clients.answer(cx, origin, &Answer::Failure(failure));
                 }
                 None => {
                     let what = "lost the connection to the coordinating node before it replied";
@@ -308,7 +397,8 @@ impl Forwards {
             return;
         }
         // All other messages tolerate loss.
-        let Ok(PeerMessage::Forward { id, hops, body, .. }) = PeerMessage::decode(envelope) else {
+        let Ok(PeerMessage::Forward { id, opcode, hops, body, .. }) = PeerMessage::decode(envelope)
+        else {
             return;
         };
         // It has ended in this loop iteration.
@@ -319,7 +409,11 @@ impl Forwards {
             let failure = Failure::new(Status::UNSUPPORTED, "cannot forward the Redis command");
             return clients.answer(cx, origin, &Answer::Failure(failure));
         }
-        let request = ForwardRequest { opcode: to.opcode, hops, body: body.to_vec() };
+        let body = to.untimed.map_or_else(
+            || body[if opcode & TIMED == 0 { 0 } else { Timing::SIZE }..].to_vec(),
+            |request| request.body,
+        );
+        let request = ForwardRequest { opcode: to.opcode, hops, body };
         let failed = Forwarded { origin, deadline, to: to.route };
         self.forward_elsewhere(cx, health, failed, request, clients);
     }
@@ -375,6 +469,7 @@ impl Forwards {
         for Forwarded { origin, to, .. } in late {
             let status = match to.read {
                 Some(_) => Status::UNAVAILABLE,
+                None if to.untimed.is_some() => Status::UNAVAILABLE,
                 None => Status::MAY_BE_APPLIED,
             };
             let failure = Failure::new(status, "the node that has the key did not answer");

@@ -65,6 +65,10 @@ impl ForwardTargets {
         self.unsupported_until.insert(node, now.after_nanos(UNSUPPORTED_NANOS));
     }
 
+    pub(super) fn is_stopping(&self, now: Instant, node: NodeId) -> bool {
+        matches!(self.skipped.get(&node), Some(Skipped::Stopping { until }) if now < *until)
+    }
+
     pub(in crate::replication) fn link_up(&mut self, now: Instant, node: NodeId) {
         if let Some(skipped) = self.skipped.get_mut(&node) {
             *skipped = Skipped::Silent { until: now.after_nanos(SILENT_NANOS) };

@@ -210,9 +210,9 @@ impl Operations {
             traced: flags.has(OperationFlags::TRACE),
         };
         let shard = cx.store.clone();
-        let mutation = OwnedMutation::of(mutation);
+        let (mutation, is_late) = (OwnedMutation::of(mutation), cx.lateness_check(deadline));
         cx.spawn(async move {
-            let mut outcome = mutation.apply(&shard).await;
+            let mut outcome = mutation.apply(&shard, is_late).await;
             let mut record = None;
             if matches!(outcome, Ok(Outcome::Applied(_))) {
                 let written = async {

@@ -4,6 +4,7 @@
 //! promise still holds here.
 
 use annulus_cluster::NodeId;
+use annulus_cluster::coordinator::Moment;
 use annulus_cluster::linearizable::{Goal, Step, Version, value};
 use annulus_cluster::message::{KeyRequest, PeerMessage, Want};
 use annulus_engine::Error;
@@ -166,6 +167,12 @@ impl Keys {
         let (wall, shard) = (cx.wall, cx.store.clone());
         // An earlier step has ended the operation.
         let Some(operation) = self.operations.get_mut(&id) else { return };
+        if operation.write.is_some() && cx.pauses().has_interrupted(operation.began, cx.now) {
+            // Its client may have given up before the deadline, and written the key through another node.
+            let timeout = Moment { now: operation.machine.deadline(), wall };
+            self.drive(id, |machine, out| machine.handle_timeout(timeout, out));
+            return;
+        }
         let drawn = shard.reserve_version(operation.token, wall);
         let Ok(version) = drawn else {
             self.drive(id, |machine, out| machine.not_balloted(out));

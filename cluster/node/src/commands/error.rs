@@ -96,7 +96,7 @@ pub(crate) enum AdminError {
     #[error(
         "the truncation of `{name}` is stored but incomplete: the nodes that did not confirm it ({nodes}) are a quorum \
          for some keys. Until they reconnect, they can return old values and acknowledge writes that will be deleted. \
-         Check `annulus status`"
+         The keys were deleted, so do not repeat the command; check `annulus status`"
     )]
     TruncationIncomplete { name: String, nodes: String },
 

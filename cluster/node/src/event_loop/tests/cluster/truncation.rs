@@ -217,7 +217,8 @@ fn truncation_missed_by_a_quorum_does_not_succeed() {
     cluster.isolated.extend(pair);
     let (status, body) = cluster.admin(at, &truncate());
     assert_eq!(status, Status::MAY_BE_APPLIED);
-    assert!(String::from_utf8_lossy(&body).contains("stored but incomplete"));
+    let message = String::from_utf8_lossy(&body);
+    assert!(message.contains("stored but incomplete") && message.contains("do not repeat"));
 }
 
 #[test]

@@ -26,6 +26,7 @@ mod conflict;
 mod cpu_time;
 mod directory;
 mod disk_probe;
+mod downtime;
 mod error;
 mod exclusion;
 mod health;

@@ -67,6 +67,7 @@ pub(super) struct Admission {
     is_dirty: AtomicBool,
     pub(super) replacement: Replacement,
     pub(super) conflict: Conflict,
+    pub(super) downtime: super::downtime::Downtime,
 }
 
 impl Admission {

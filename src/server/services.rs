@@ -174,6 +174,14 @@ impl NodeServices for Services {
         self.node.admission.replacement.is_loss_accepted()
     }
 
+    fn was_down_at(&self, time: annulus_engine::model::Timestamp) -> bool {
+        self.node.admission.downtime.contains(time)
+    }
+
+    fn has_lost_writes_since(&self, time: annulus_engine::model::Timestamp) -> bool {
+        self.node.admission.downtime.has_lost_writes_since(time)
+    }
+
     fn known_rings(&self) -> KnownRings {
         self.node.known_rings()
     }

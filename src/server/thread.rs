@@ -131,11 +131,15 @@ pub(crate) async fn run(
     open.compression = Some(compression_of(&node));
     open.on_damage = if node.config().accept_loss { OnDamage::Accept } else { OnDamage::Refuse };
     open.limits = node.config().table_limits(&budget);
+    let wall = runtime.wall();
     let opening =
         Shard::open_with_options(disk.clone(), runtime.clone(), &dir, &identity, options, open);
     let shard = drive(&ring, &runtime, opening).await?;
     shard.share_space(space);
     let opened = shard.stats().counters;
+    let has_lost_writes = opened.log_losses > 0;
+    let start = super::downtime::Start { floor: shard.floor(), wall, has_lost_writes };
+    node.admission.downtime.record(index, &dir, start, &node.schema());
     let limits = SocketLimits {
         connections: budget.connections_max as usize,
         descriptors: i32::try_from(

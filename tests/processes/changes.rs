@@ -317,3 +317,113 @@ fn following_reader_ends_when_its_cluster_or_its_login_is_gone() {
     output_of(command(&server, &admin, "user rotate ann --old-for 1s"));
     expect_end(reader, 3, "login refused");
 }
+
+fn copy_directory(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
+}
+
+fn roll_back(directory: &Path, copy: &Path) {
+    std::fs::remove_dir_all(directory).unwrap();
+    copy_directory(copy, directory);
+}
+
+#[test]
+fn slow_full_copy_fails_early_or_ends_with_a_new_cursor() {
+    let dir = scratch();
+    let server = Setup::new(dir.path().join("data")).with("shards", "1").start();
+    run(&server, "ns set default --changes 10s");
+    let keys = server.namespace();
+    for key in 0..8_u8 {
+        // Each fills a page.
+        keys.put(&[b'k', key], &[key; 1 << 20]).unwrap();
+    }
+    keys.put(b"small", b"v").unwrap();
+    // The first cursor is now above all writes.
+    changes(&server, "--prefix none");
+    let [mut long, mut short] = ["k", "small"].map(|prefix| {
+        let mut feed = keys.changes(ChangesOptions::default().with_prefix(prefix));
+        assert!(feed.by_ref().any(|batch| !batch.unwrap().records.is_empty()));
+        feed
+    });
+    let mut prompt = keys.changes(ChangesOptions::default()).filter_map(|it| it.unwrap().cursor);
+    let first = prompt.next().unwrap();
+    assert!(prompt.last().unwrap().timestamp() > first.timestamp());
+    crate::support::schedule::release_slot();
+    let since = format!("changes --prefix none --since {first}");
+    let since: Vec<&str> = since.split(' ').collect();
+    eventually("the retention has passed", PATIENCE, || server.cli(&since).code != 0);
+    // The start of a copy is rounded up to a second.
+    std::thread::sleep(Duration::from_secs(1));
+    let error = long.next().unwrap().unwrap_err().to_string();
+    assert!(error.contains("the full copy has taken longer than the 10s"), "{error}");
+    let error = short.find_map(Result::err).unwrap();
+    assert!(matches!(error, Error::Refused { status: Status::CURSOR_TOO_OLD, .. }), "{error}");
+}
+
+#[test]
+fn single_node_refuses_cursors_after_a_rollback_or_an_accepted_loss() {
+    let dir = scratch();
+    let (data, copy) = (dir.path().join("data"), dir.path().join("copy"));
+    let server = Setup::new(&data).with("shards", "2").start();
+    run(&server, "ns set default --changes 1h");
+    let keys = server.namespace();
+    (0..100_u8).for_each(|key| drop(keys.put(&[b'k', key], &[key; 1_000]).unwrap()));
+    let (_, early) = changes(&server, "--prefix lost");
+    server.signal(libc::SIGSTOP);
+    copy_directory(&data, &copy);
+    server.signal(libc::SIGCONT);
+    keys.put(b"lost", b"v").unwrap();
+    let (_, late) = changes(&server, "--prefix lost");
+    let since = |cursor: &str| format!("changes --prefix lost --since {cursor}");
+    let server = server.kill_nine().start();
+    run(&server, &since(&late));
+
+    let mut setup = server.kill_nine();
+    roll_back(&data, &copy);
+    for _ in 0..2 {
+        let server = setup.start();
+        assert_refused(&server, &since(&late), 4, "rolled back");
+        run(&server, &since(&early));
+        setup = server.kill_nine();
+    }
+
+    roll_back(&data, &copy);
+    let log = data.join("shard-000/log/0000000001.log");
+    let mut bytes = std::fs::read(&log).unwrap();
+    bytes[20_000..24_000].fill(0xA5);
+    std::fs::write(&log, bytes).unwrap();
+    let server = setup.accepting_loss().start();
+    assert_refused(&server, &since(&early), 4, "CURSOR_TOO_OLD");
+    let (_, new) = changes(&server, "--prefix lost");
+    run(&server.kill_nine().start(), &since(&new));
+}
+
+#[test]
+fn cluster_refuses_cursors_after_a_rollback_of_all_nodes_or_a_recovery() {
+    let dir = scratch();
+    let nodes = Nodes::start(dir.path(), 3);
+    let set = ["ns", "set", "default", "--changes", "1h"];
+    eventually("the cluster is finalized", PATIENCE, || nodes.cli(1, &set).code == 0);
+    let cursor = |nodes: &Nodes| {
+        let output = nodes.cli(1, &["changes"]).expect_code(0);
+        let last: Value = serde_json::from_str(output.text().lines().last().unwrap()).unwrap();
+        last["cursor"].as_str().unwrap().to_owned()
+    };
+    let since = |nodes: &Nodes, cursor: &str| nodes.cli(1, &["changes", "--since", cursor]);
+    let directories =
+        |node: u16| ["node", "copy"].map(|it| dir.path().join(format!("{it}-{node}")));
+    let early = cursor(&nodes);
+    (1..=3).for_each(|node| nodes.signal(node, libc::SIGSTOP));
+    (1..=3).map(directories).for_each(|[data, copy]| copy_directory(&data, &copy));
+    (1..=3).for_each(|node| nodes.signal(node, libc::SIGCONT));
+    let late = cursor(&nodes);
+    (1..=3).for_each(|node| nodes.kill_nine(node));
+    (1..=3).map(directories).for_each(|[data, copy]| roll_back(&data, &copy));
+    let nodes = nodes.again_with(3);
+    assert!(since(&nodes, &late).expect_code(4).stderr.contains("rolled back"));
+    let _ = since(&nodes, &early).expect_code(0);
+
+    (2..=3).for_each(|node| nodes.kill_nine(node));
+    eventually("it recovers", PATIENCE, || nodes.cli(1, &["recover", "--yes"]).code == 0);
+    assert!(since(&nodes, &early).expect_code(4).stderr.contains("CURSOR_TOO_OLD"));
+}

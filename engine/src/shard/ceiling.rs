@@ -45,6 +45,16 @@ impl<D: Disk, R: Runtime> ShardState<D, R> {
 }
 
 impl<D: Disk, R: Runtime> Shard<D, R> {
+    /// The greatest timestamp that is reserved. A copy of the data directory that exists now has no greater ceiling.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn clock_ceiling(&self) -> Timestamp {
+        match self.state.versions.borrow().ceiling() {
+            crate::log::Control::Ceiling { timestamp, .. } => timestamp,
+            _ => unreachable!("it is a ceiling"),
+        }
+    }
+
     /// Reserves the first sequences of a boot epoch. If the disk is slow, writes are refused as
     /// busy until the reservation is durable.
     pub(crate) async fn reserve_at_start(&self) {

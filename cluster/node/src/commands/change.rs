@@ -152,6 +152,11 @@ impl MetadataChange {
             MetadataChange::Base(change) => {
                 if let SchemaChange::Replace(MemberArgs { node }) = change {
                     super::loss::check_concurrent_removal(schema, NodeId(*node))?;
+                    let mut outcome = apply_base(change, schema)?;
+                    if let Some(changed) = &mut outcome.changed {
+                        crate::metadata::namespaces::renew_feeds_after_removal(changed, schema);
+                    }
+                    return Ok(outcome);
                 }
                 return apply_base(change, schema);
             }

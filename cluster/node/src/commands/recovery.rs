@@ -16,7 +16,9 @@ pub use crate::commands::loss::MAY_REVERT;
 use crate::commands::{ClusterStatus, NodeRow, NsOutcome, loss};
 use crate::health::Fault;
 use crate::metadata::member_commands::Join;
-use crate::metadata::namespaces::{Mode, Namespace, Refusal, Schema};
+use crate::metadata::namespaces::{
+    Mode, Namespace, Refusal, Schema, renew_feeds, renew_feeds_after_removal,
+};
 
 /// Part of each refusal that ends by itself within seconds if the nodes in question are lost.
 pub const NOT_YET_LOST: &str = "cannot be treated as lost yet";
@@ -419,13 +421,17 @@ impl RecoveryPlan {
             (self.changed_map(schema, ClusterMap::remove_lost)?, schema.clone());
         let is_changed = schema.map() != Some(&map);
         changed.set_map(map);
+        renew_feeds(&mut changed, 0);
+        let is_changed = is_changed || schema.feeds().next().is_some();
         Ok(NsOutcome { changed: is_changed.then_some(changed), reply: json!(self) })
     }
 
     /// [`Method::Force`]: the schema that supersedes the register.
     pub(crate) fn force(&self, cluster: u128, schema: &Schema) -> Result<Schema, Refusal> {
         let map = self.changed_map(schema, |map, lost| map.recover(cluster, lost))?;
-        Ok(schema.clone().superseding(map))
+        let mut recovered = schema.clone().superseding(map);
+        renew_feeds(&mut recovered, 0);
+        Ok(recovered)
     }
 }
 
@@ -449,6 +455,7 @@ pub(super) fn rejoin<E: From<Refusal>>(
         loss::check_concurrent_removal(schema, lost)?;
         map.remove_lost(&[lost]).map_err(|why| Refusal::State(why.to_string()))?;
         changed.set_map(map);
+        renew_feeds_after_removal(&mut changed, schema);
     }
     apply_base(&SchemaChange::Join(join.clone()), &changed)
 }

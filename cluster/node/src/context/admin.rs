@@ -118,6 +118,18 @@ pub trait NodeServices {
         false
     }
 
+    /// Whether, according to its data directory, the whole node was down at this time.
+    #[doc(hidden)]
+    fn was_down_at(&self, _time: annulus_engine::model::Timestamp) -> bool {
+        false
+    }
+
+    /// Whether this node has given up a part of its log since this time.
+    #[doc(hidden)]
+    fn has_lost_writes_since(&self, _time: annulus_engine::model::Timestamp) -> bool {
+        false
+    }
+
     /// Rings that another thread has computed for the newest schema. Missing ones are computed in the shard's
     /// loop.
     fn known_rings(&self) -> KnownRings {

@@ -19,12 +19,16 @@ pub(crate) struct Poll {
     pub(crate) hops: u8,
     /// The greatest clock of all members after the request arrived, once that is known.
     pub(crate) present: Option<Timestamp>,
+    /// Whether the other members were asked about its cursor, and have accepted it.
+    pub(crate) is_in_history: bool,
 }
 
 /// What a task has done for a [`Poll`].
 pub(crate) enum PollStep {
     /// It has requested the clocks of all members.
     ClocksRead(Result<Timestamp, AdminError>),
+    /// It has asked the members whether the cursor belongs to their history.
+    HistoryChecked(Result<(), AdminError>),
     /// It has read a page.
     PageRead {
         page: annulus_engine::Result<ChangesPage>,

@@ -28,6 +28,7 @@ use annulus_engine::model::{NamespaceId, WallMicros};
 
 use crate::metadata::compression::Compression;
 pub use crate::metadata::namespaces::feed::Feed;
+pub(crate) use crate::metadata::namespaces::feed::{renew_feeds, renew_feeds_after_removal};
 use crate::metadata::namespaces::ids::IdRanges;
 pub(crate) use crate::metadata::namespaces::items::enable_items;
 pub use crate::metadata::namespaces::level::Level;
@@ -268,7 +269,9 @@ impl Schema {
                 }
             }
         }
-        Some(Schema { map, namespaces, generation: self.generation + 1, ..self })
+        let mut apart = Schema { map, namespaces, generation: self.generation + 1, ..self };
+        renew_feeds(&mut apart, own.0);
+        Some(apart)
     }
 
     /// Replaces the topology with its successor.

@@ -3,19 +3,23 @@
 //! ```text
 //! request -> another shard, or another replica of its first token
 //!         -> cursor.rs    is the cursor of this feed, and are its deletes still here?
+//!         -> history.rs   was the cursor issued from the data that the nodes have now?
 //!         -> present.rs   on request: the clocks of all members
 //!         -> coverage.rs  the tokens that this shard can serve, and their watermark
 //!         -> waits for a change, if the reader is current
 //!         -> page.rs      the ring of changed keys, or a scan; waits until the records are durable
-//!         -> cursor.rs    the same check again -> reply
+//!         -> cursor.rs    the same check again
+//!         -> copy.rs      lets a full copy end with a usable cursor -> reply
 //! ```
 //!
 //! Invariant: when a reply has watermark T, the reader has, for every key that the reply covers, the last write at or below
 //! T or a later one. [`FeedRule`] lists what that depends on. Nothing durable is kept for a reader, and a request that waits
 //! holds no records.
 
+mod copy;
 mod coverage;
 mod cursor;
+mod history;
 mod page;
 mod present;
 
@@ -245,6 +249,7 @@ pub(crate) fn begin<D: Disk, R: Runtime>(
         wait_until: cx.now.after_nanos(wait),
         hops,
         present: None,
+        is_in_history: false,
     };
     match poll.request.flags & OWN_CLOCK {
         0 => serve(replication, cx, poll),
@@ -285,6 +290,13 @@ fn serve<D: Disk, R: Runtime>(
         Some(node) => return forward(replication, cx, poll, node),
         None if is_served => {}
         None => return refuse(cx, poll.origin, refusal(Status::UNAVAILABLE, NO_REPLICA)),
+    }
+    if !poll.is_in_history {
+        match history::check_here(cx, feed) {
+            Ok(None) => {}
+            Ok(Some(own)) => return history::ask_members(replication, cx, poll, own),
+            Err(error) => return refuse(cx, poll.origin, error),
+        }
     }
     if poll.request.flags & PRESENT != 0 && poll.present.is_none() {
         return present::request_clocks(replication, cx, poll);
@@ -399,7 +411,13 @@ pub(crate) fn continue_poll<D: Disk, R: Runtime>(
     step: PollStep,
 ) {
     let (page, incarnations) = match step {
-        PollStep::ClocksRead(Err(error)) => return refuse(cx, poll.origin, error),
+        PollStep::ClocksRead(Err(error)) | PollStep::HistoryChecked(Err(error)) => {
+            return refuse(cx, poll.origin, error);
+        }
+        PollStep::HistoryChecked(Ok(())) => {
+            poll.is_in_history = true;
+            return serve(replication, cx, poll);
+        }
         PollStep::ClocksRead(Ok(present)) => {
             poll.present = Some(present);
             // A single node has a new watermark at any time.
@@ -437,6 +455,7 @@ pub(crate) fn continue_poll<D: Disk, R: Runtime>(
         poll.request.position = head.position;
         return wait(feeds, cx, poll);
     }
+    copy::complete_head(&mut head, &poll.request, next.is_none(), cx.schema.level());
     let body =
         head.to_body(&records.into_body(next.as_ref().map(|(token, key)| (*token, &key[..]))));
     clients.answer(cx, poll.origin, &Answer::Raw(Status::OK, Value::Whole(&body)));

@@ -5,6 +5,7 @@
 //!
 //! Invariant: only a last-write-wins namespace has a feed. The steps of a feed ascend in generation and in retention.
 
+use annulus_cluster::rebalance::MemberState;
 use annulus_engine::model::WallMicros;
 use annulus_net::wire::codec::{Reader, Write};
 
@@ -24,7 +25,7 @@ pub(super) const FEED_SIZE_MAX: usize = 9 + 16 * STEPS_MAX;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Feed {
     /// When it was turned on. It distinguishes the feed from earlier ones, and from those of a cluster that was created
-    /// again with the same identity.
+    /// again with the same identity. It also changes when the cluster loses data.
     id: u64,
     /// Never empty.
     steps: Vec<Step>,
@@ -69,6 +70,11 @@ impl Feed {
         }
     }
 
+    /// Invalidates all cursors. `branch` distinguishes the histories that may continue from one schema.
+    fn renew(&mut self, generation: u64, branch: u32) {
+        self.id = self.id.wrapping_add((generation << 40) | (u64::from(branch) << 20)).max(1);
+    }
+
     /// ID 8, number of steps 1; for each step: generation 8, retention in milliseconds 8.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.id);
@@ -92,6 +98,30 @@ impl Feed {
                 a.generation < b.generation && a.retention_ms < b.retention_ms
             });
         is_valid.then_some(Feed { id, steps })
+    }
+}
+
+/// Invalidates the cursors of all feeds in a schema that was just changed, because readers may have writes that the
+/// remaining nodes lack. `branch`: the node that continues apart from its cluster, or 0.
+pub(crate) fn renew_feeds(schema: &mut Schema, branch: u32) {
+    schema.feeds.values_mut().for_each(|feed| feed.renew(schema.generation, branch));
+}
+
+/// The same after the removal of a lost node, for the namespaces that may have lost a majority of their replicas.
+pub(crate) fn renew_feeds_after_removal(schema: &mut Schema, before: &Schema) {
+    let dead = |schema: &Schema| {
+        let members = schema.map().map_or(&[][..], |map| &map.members);
+        let dead = members.iter().filter(|it| it.state == MemberState::Dead);
+        dead.map(|it| it.info.id).collect::<Vec<_>>()
+    };
+    let lost = dead(schema);
+    if lost == dead(before) {
+        return;
+    }
+    for namespace in schema.namespaces.iter().filter(|it| 2 * lost.len() > usize::from(it.n)) {
+        if let Some(feed) = schema.feeds.get_mut(&namespace.name) {
+            feed.renew(schema.generation, 0);
+        }
     }
 }
 
@@ -142,4 +172,47 @@ fn check(schema: &Schema, name: &str, mode: Mode, retention_ms: u64) -> Result<(
         )));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_cluster::rebalance::ClusterMap;
+    use annulus_cluster::{NodeId, NodeInfo, Weight};
+
+    use super::*;
+    use crate::metadata::compression::Compression;
+    use crate::metadata::namespaces::Settings;
+
+    #[test]
+    fn feed_is_renewed_when_a_majority_of_its_replicas_is_lost() {
+        let info = |id| NodeInfo {
+            id: NodeId(id),
+            peer: format!("n{id}:1"),
+            client: String::new(),
+            dc: "dc1".into(),
+            rack: "r".into(),
+            weight: Weight::ONE,
+        };
+        let map = ClusterMap::found(7, 1, 9, (1..=5).map(info).collect());
+        let mut schema = Schema::new(Compression::Lz4).founded(map);
+        schema.raise(FEED_LEVEL);
+        let single = Settings { n: Some(1), ..Settings::default() };
+        schema.create("single", &single, Compression::Lz4).unwrap();
+        schema.set_feed("default,single", 10_000, WallMicros(1)).unwrap();
+        let renewed = |before: &Schema, after: &Schema| {
+            ["default", "single"].map(|name| before.feed(name) != after.feed(name))
+        };
+        let without = |before: &Schema, node| {
+            let (mut after, mut map) = (before.clone(), before.map().unwrap().clone());
+            map.remove_lost(&[NodeId(node)]).unwrap();
+            after.set_map(map);
+            renew_feeds_after_removal(&mut after, before);
+            after
+        };
+        let first = without(&schema, 4);
+        assert_eq!(renewed(&schema, &first), [false, true]);
+        assert_eq!(renewed(&first, &without(&first, 4)), [false, false]);
+        assert_eq!(renewed(&first, &without(&first, 5)), [true, true]);
+        assert_eq!(renewed(&schema, &schema.clone().apart(NodeId(1)).unwrap()), [true, true]);
+    }
 }

@@ -14,14 +14,14 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::wire::changes::{ChangesRequest, Watermark};
 use annulus_net::wire::status::Status;
 
-use super::{FeedRule, horizon, refusal};
+use super::{FeedRule, copy, history, horizon, refusal};
 use crate::commands::error::AdminError;
 use crate::context::Context;
 use crate::metadata::namespaces::{Feed, Mode, Namespace};
 use crate::replication::Replication;
 use crate::units::Span;
 
-const START_AGAIN: &str = "discard the copy and begin a new one without a cursor";
+pub(super) const START_AGAIN: &str = "discard the copy and begin a new one without a cursor";
 
 /// Returns the cursor of the request, with the identity of the feed also if a full copy begins.
 pub(super) fn check<D: Disk, R: Runtime>(
@@ -46,8 +46,9 @@ fn check_by_own_schema<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     request: &ChangesRequest,
 ) -> Result<Watermark, AdminError> {
-    let (since, cluster, feeds) =
-        (request.since, cx.server_info.welcome.cluster, &replication.feeds);
+    let (generation, copy_began) = copy::split_generation(request.since.generation);
+    let since = Watermark { generation, ..request.since };
+    let (cluster, feeds) = (cx.server_info.welcome.cluster, &replication.feeds);
     let checks_identity = since.names_a_feed() && feeds.obeys(FeedRule::CursorIdentity);
     if checks_identity && since.cluster != cluster {
         let message = format!("the cursor belongs to another cluster; {START_AGAIN}");
@@ -76,18 +77,21 @@ fn check_by_own_schema<D: Disk, R: Runtime>(
     let retention_ms = feed.retention_ms_of(since.generation);
     if checks_identity && (since.feed != feed.id() || retention_ms.is_none()) {
         let message = format!(
-            "the cursor is from before the change feed of `{name}` was last turned on; {START_AGAIN}"
+            "the cursor is from before the change feed of `{name}` was last turned on, or from before the cluster \
+             lost data; {START_AGAIN}"
         );
         return Err(refusal(Status::CURSOR_TOO_OLD, message));
     }
     let retention_ms = retention_ms.unwrap_or(feed.retention_ms());
-    if since.timestamp > Timestamp::ZERO
-        && is_expired(cx, since.timestamp, retention_ms)
-        && feeds.obeys(FeedRule::CursorAge)
+    let is_copy = since.timestamp == Timestamp::ZERO;
+    let oldest = if is_copy { copy_began } else { Some(since.timestamp) };
+    if oldest.is_some_and(|it| is_expired(cx, it, retention_ms)) && feeds.obeys(FeedRule::CursorAge)
     {
         let retention = Span(std::time::Duration::from_millis(retention_ms));
+        let what = if is_copy { "the full copy has taken longer" } else { "the cursor is older" };
         let message = format!(
-            "the cursor is older than the {retention} for which `{name}` has kept its deletes; {START_AGAIN}"
+            "{what} than the {retention} for which `{name}` has kept its deletes; {START_AGAIN}. If a full copy takes \
+             that long, first raise the retention with `annulus ns set {name} --changes`"
         );
         return Err(refusal(Status::CURSOR_TOO_OLD, message));
     }
@@ -121,14 +125,21 @@ pub(super) fn next<D: Disk, R: Runtime>(
         );
         refusal(Status::UNAVAILABLE, message)
     };
-    let Some(generation) = feed.generations().find(|generation| lacking(*generation).is_none())
-    else {
+    // All pages of a full copy have the generation of the first.
+    let continues_copy = since.timestamp == Timestamp::ZERO && since.generation > 0;
+    let is_usable = |generation: &u64| match continues_copy {
+        true => *generation <= since.generation,
+        false => lacking(*generation).is_none(),
+    };
+    let Some(generation) = feed.generations().find(is_usable) else {
         return Err(waits_for(feed.generations().last().and_then(lacking).unwrap_or(slowest_node)));
     };
     // The reader of such a page could never continue, and would keep the keys that are deleted next.
     let retention_ms = feed.retention_ms_of(generation).unwrap_or(0);
     if since.timestamp == Timestamp::ZERO
-        && (complete == Timestamp::ZERO || is_expired(cx, complete, retention_ms))
+        && (complete == Timestamp::ZERO
+            || is_expired(cx, complete, retention_ms)
+            || history::check_here(cx, Watermark { timestamp: complete, ..since }).is_err())
     {
         return Err(waits_for(slowest_node));
     }

@@ -4,15 +4,18 @@
 //! do: timestamps run ahead of it after a restart, and on a node whose clock is ahead.
 
 use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::FORWARD_HOPS_MAX;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{NamespaceId, PartitionId, Timestamp};
+use annulus_engine::model::{NamespaceId, PartitionId, Timestamp, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::changes::{ChangesHead, ChangesRequest, OWN_CLOCK};
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
+use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
 
+use super::history::Witness;
 use super::{page, refusal, refuse};
 use crate::commands::error::AdminError;
 use crate::context::Context;
@@ -22,56 +25,70 @@ use crate::context::feed::{Poll, PollStep};
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::{ForwardRequest, PendingReply, Route};
 
+/// A shard has reserved timestamps up to this far beyond its wall clock, in microseconds, unless the clock has gone back.
+const RESERVED_US_MAX: u64 = 250_000;
+/// How far a cursor must be beyond the reserved timestamps to lie in the downtime that follows them, in microseconds.
+const MARGIN_US: u64 = 2_000;
+
 /// Requests the clock of every shard of another member that has partitions in common with this one.
 pub(super) fn request_clocks<D: Disk, R: Runtime>(
     replication: &mut Replication,
     cx: &mut Context<D, R>,
     poll: Poll,
 ) {
-    let partitioning = cx.map.partitioning();
-    // Time is left to report the node that has not replied.
-    let deadline = cx.now.after_nanos(poll.deadline.nanos_since(cx.now) / 2);
-    let mut replies: Vec<(NodeId, PendingReply)> = Vec::new();
-    for peer in replication.replica.tracking.peer_shards() {
-        let Some(linked) =
-            cx.network.peers.get(&peer.node).filter(|it| peer.shard < it.shard_count)
-        else {
-            return refuse(cx, poll.origin, unreachable(peer.node));
-        };
-        let partition = PartitionId(partitioning.run_of(peer.shard, linked.shard_count).0);
-        let ranges = vec![partition.range(partitioning.bits)];
-        let body =
-            ChangesRequest { flags: OWN_CLOCK, ranges, ..ChangesRequest::default() }.to_vec();
-        // As the last hop it is never sent to another node instead.
-        let request = ForwardRequest { opcode: Opcode::Changes, hops: FORWARD_HOPS_MAX - 1, body };
-        let (route, (sender, receiver)) =
-            (Route { node: peer.node, partition }, oneshot::channel());
-        if replication.forwards.forward(cx, route, request, deadline, Origin::Task(sender)).is_err()
-        {
-            return refuse(cx, poll.origin, unreachable(peer.node));
-        }
-        replies.push((peer.node, receiver));
-    }
-    let own = cx.store.clock_last();
+    let (mut greatest, mut replies) = (own_present(cx), ask_members(replication, cx, &poll));
     cx.spawn(async move {
-        let present = greatest_clock(own, replies).await;
+        let present = loop {
+            match replies.next().await {
+                Some(Ok(head)) => greatest = greatest.max(head.present),
+                Some(Err(node)) => break Err(unreachable(node)),
+                None => break Ok(greatest),
+            }
+        };
         Done::Changes(Box::new((poll, PollStep::ClocksRead(present))))
     });
 }
 
-async fn greatest_clock(
-    own: Timestamp,
-    replies: Vec<(NodeId, PendingReply)>,
-) -> Result<Timestamp, AdminError> {
-    let mut greatest = own;
-    for (node, reply) in replies {
-        let Ok((Status::OK, body)) = reply.await else { return Err(unreachable(node)) };
-        match ChangesHead::decode(&body, NamespaceId(0)) {
-            Ok((head, _)) if head.position.node == node.0 => greatest = greatest.max(head.present),
-            _ => return Err(unreachable(node)),
-        }
+/// The shard's clock, or a little more: a cursor above the reserved timestamps is unknown to every copy of the data
+/// directory that exists by now, so `history.rs` refuses it after a rollback to any of them.
+fn own_present<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Timestamp {
+    let reserved = cx.store.clock_ceiling().wall().0.min(cx.wall.0 + RESERVED_US_MAX);
+    cx.store.clock_last().max(Timestamp::new(WallMicros(reserved + MARGIN_US), 0))
+}
+
+/// Sends [`OWN_CLOCK`] with the reader's cursor to those shards. Yields each reply, or the node that has sent none.
+pub(super) fn ask_members<D: Disk, R: Runtime>(
+    replication: &mut Replication,
+    cx: &mut Context<D, R>,
+    poll: &Poll,
+) -> impl Stream<Item = Result<ChangesHead, NodeId>> + Unpin + use<D, R> {
+    let (partitioning, since) = (cx.map.partitioning(), poll.request.since);
+    // Time is left to report the node that has not replied.
+    let deadline = cx.now.after_nanos(poll.deadline.nanos_since(cx.now) / 2);
+    let forwards = &mut replication.forwards;
+    let mut ask = |peer: PeerShard| {
+        let linked = cx.network.peers.get(&peer.node).filter(|it| peer.shard < it.shard_count)?;
+        let partition = PartitionId(partitioning.run_of(peer.shard, linked.shard_count).0);
+        let ranges = vec![partition.range(partitioning.bits)];
+        let body = ChangesRequest { flags: OWN_CLOCK, since, ranges, ..ChangesRequest::default() };
+        // As the last hop it is never sent to another node instead.
+        let hops = FORWARD_HOPS_MAX - 1;
+        let request = ForwardRequest { opcode: Opcode::Changes, hops, body: body.to_vec() };
+        let (route, (sender, receiver)) =
+            (Route { node: peer.node, partition }, oneshot::channel());
+        forwards.forward(cx, route, request, deadline, Origin::Task(sender)).ok()?;
+        Some(receiver)
+    };
+    let peers = replication.replica.tracking.peer_shards();
+    peers.map(|peer| head_of(peer.node, ask(peer))).collect::<FuturesUnordered<_>>()
+}
+
+async fn head_of(node: NodeId, reply: Option<PendingReply>) -> Result<ChangesHead, NodeId> {
+    let Ok((Status::OK, body)) = reply.ok_or(node)?.await else { return Err(node) };
+    match ChangesHead::decode(&body, NamespaceId(0)) {
+        Ok((head, _)) if head.position.node == node.0 => Ok(head),
+        _ => Err(node),
     }
-    Ok(greatest)
 }
 
 fn unreachable(node: NodeId) -> AdminError {
@@ -85,7 +102,8 @@ fn unreachable(node: NodeId) -> AdminError {
 
 /// Answers a request with the flag [`OWN_CLOCK`].
 pub(super) fn reply_with_own_clock<D: Disk, R: Runtime>(cx: &Context<D, R>, poll: Poll) {
-    let mut head = ChangesHead { present: cx.store.clock_last(), ..ChangesHead::default() };
+    let mut head = ChangesHead { present: own_present(cx), ..ChangesHead::default() };
+    head.slowest_node = Witness::of(cx, poll.request.since.timestamp) as u32;
     head.position.node = cx.network.topology.own().0;
     if !matches!(poll.origin, Origin::Forward { .. }) {
         return refuse(

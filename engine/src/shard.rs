@@ -54,6 +54,7 @@ use std::rc::Rc;
 pub use ballast::FILE_NAME as BALLAST_NAME;
 pub use closing::{BackgroundTask, Closing, ClosingStage};
 pub use compact::CompactionProgress;
+pub use groups::SampledItem;
 pub use journal::{EndedJournal, Journal, JournalFile};
 pub use key_ring::{ChangedKeys, KeyRingPosition};
 pub use range::RangeRequest;

@@ -52,6 +52,7 @@ mod status;
 mod stop;
 pub(crate) mod stored_bytes;
 pub(crate) mod streaming;
+pub(crate) mod tombstones;
 pub(crate) mod truncation;
 
 use std::collections::BTreeMap;

@@ -31,6 +31,20 @@ impl Tracking {
         self.promises().map(|(_, promise)| promise).fold(self.own_promise(replica), Timestamp::min)
     }
 
+    /// A timestamp that the clocks of more than half of the members have passed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn majority_clock(&self) -> Timestamp {
+        let mut clocks = std::collections::BTreeMap::from([(self.own, self.visible)]);
+        for (shard, peer) in &self.peers {
+            let clock = clocks.entry(shard.node).or_default();
+            *clock = peer.clock.max(*clock);
+        }
+        let mut clocks: Vec<Timestamp> = clocks.into_values().collect();
+        clocks.sort_unstable();
+        clocks[(clocks.len() - 1) / 2]
+    }
+
     /// Whether a peer has confirmed a topology that this node does not have. Its promises may then leave out writes that it
     /// has sent to other replicas.
     #[must_use]

@@ -11,7 +11,7 @@ use std::collections::BinaryHeap;
 use crate::log::Lsn;
 use crate::model::merge::supersedes;
 use crate::model::siblings::KeyState;
-use crate::model::{Kind, RecordRef, Token, WallMicros};
+use crate::model::{Kind, RecordRef, Token, Value, WallMicros};
 use crate::sstable::PartitionRun;
 
 /// Sorted records, some of them in memory.
@@ -43,6 +43,11 @@ pub trait Retention {
     /// Whether a tombstone or an expired record may be purged. Called only where the other records
     /// of its key that were logged up to `released` are superseded and dropped with it.
     fn is_purgeable(&self, record: &RecordRef<'_>, released: Lsn) -> bool;
+    /// Whether an expired put that is not purged is replaced by a tombstone of the same version.
+    #[doc(hidden)]
+    fn drops_expired_value(&self, _record: &RecordRef<'_>) -> bool {
+        false
+    }
 }
 
 /// Nothing was dropped, and every dead record may be purged: a shard without replicas.
@@ -96,6 +101,8 @@ pub struct Merge<S> {
     same: Vec<usize>,
     /// The source that holds the newest record of the current key.
     winner: Option<usize>,
+    /// Whether that record has expired, and is returned as a tombstone.
+    drops_value: bool,
     /// Records that are dead at this time may be purged, if any may.
     now: WallMicros,
     bottom: Option<Lsn>,
@@ -114,6 +121,7 @@ impl<S: Source> Merge<S> {
             moved,
             same: Vec::with_capacity(sources.len()),
             winner: None,
+            drops_value: false,
             sources,
             now,
             bottom,
@@ -158,6 +166,9 @@ impl<S: Source> Merge<S> {
                     is_dead(&record, self.now) && retention.is_purgeable(&record, released)
                 });
                 self.stats.purged += u64::from(purged);
+                self.drops_value = record.kind == Kind::Put
+                    && record.is_expired(self.now)
+                    && retention.drops_expired_value(&record);
                 !purged
             }
         };
@@ -175,7 +186,16 @@ impl<S: Source> Merge<S> {
     /// When `poll` did not return [`Step::Ready`].
     #[must_use]
     pub fn record(&self) -> RecordRef<'_> {
-        self.sources[self.winner.expect("poll said that a record is ready")].record()
+        let record = self.sources[self.winner.expect("poll said that a record is ready")].record();
+        match self.drops_value {
+            true => RecordRef { kind: Kind::Delete, expiry_ms: 0, value: Value::EMPTY, ..record },
+            false => record,
+        }
+    }
+
+    /// Whether [`Merge::record`] is a tombstone in place of an expired value.
+    pub(crate) fn drops_value(&self) -> bool {
+        self.drops_value
     }
 
     /// Moves past the current key in every source.

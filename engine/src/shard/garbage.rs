@@ -49,6 +49,8 @@ struct Sample {
     writes: Option<Box<VersionVector>>,
     /// A newer table has a newer record of the key.
     is_superseded: bool,
+    /// For a put: the share of its bytes that a tombstone in its place would free.
+    value_share: f64,
 }
 
 impl Sample {
@@ -68,6 +70,12 @@ impl Sample {
                 Err(_) => (u64::MAX, None),
             },
         };
+        let value_share = match (record.kind, record.value.len()) {
+            (Kind::Delete | Kind::Siblings, _) => 0.0,
+            // A large value is not read.
+            (Kind::Put, 0) => 1.0,
+            (Kind::Put, size) => to_f64(size as u64) / to_f64(work_of(record) as u64),
+        };
         Sample {
             token: record.token,
             namespace: record.namespace,
@@ -77,6 +85,7 @@ impl Sample {
             dead_from_ms,
             writes,
             is_superseded: false,
+            value_share,
         }
     }
 
@@ -93,6 +102,13 @@ impl Sample {
             key: &self.key,
             value: Value::EMPTY,
         }
+    }
+
+    /// The share of its bytes that a step frees without removing it.
+    fn expired_share(&self, rules: &RetentionRules, now: WallMicros) -> f64 {
+        let record = RecordRef { expiry_ms: self.dead_from_ms, ..self.as_tombstone() };
+        let is_dropped = record.is_expired(now) && rules.drops_expired_value(&record);
+        if is_dropped { self.value_share } else { 0.0 }
     }
 
     /// Whether a step removes it, if the records up to `released` are in tables.
@@ -194,7 +210,7 @@ fn position(table: TableId, size: u64, count: u64, visit: u64) -> u64 {
 }
 
 /// The record at this share of a block's bytes.
-fn record_at(block: &Block, share: f64) -> Option<RecordRef<'_>> {
+pub(super) fn record_at(block: &Block, share: f64) -> Option<RecordRef<'_>> {
     let size = |record: &RecordRef<'_>| work_of(record) as u64;
     let wanted = to_u64(share * to_f64(block.iter().map(|record| size(&record)).sum()));
     let mut end = 0;
@@ -264,9 +280,11 @@ impl Survey {
                     freed += sampled.weight;
                     continue;
                 }
-                kept += sampled.weight;
+                let expired = if counts_all { sample.expired_share(rules, now) } else { 0.0 };
+                let rest = sampled.weight * (1.0 - expired);
+                (freed, kept) = (freed + sampled.weight * expired, kept + rest);
                 if is_removed(Lsn(u64::MAX)) || (counts_all && rules.has_newer_in_memory(&record)) {
-                    freed_after_flush += sampled.weight;
+                    freed_after_flush += rest;
                 }
             }
         }

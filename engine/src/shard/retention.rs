@@ -1,22 +1,26 @@
 //! Decides which records may be purged: those of dropped namespaces and partition generations at
 //! once, tombstones and expired records when no replica can miss them any more, and no reader of a
-//! change feed needs them.
+//! change feed needs them. Until then, an expired value may be replaced by a tombstone.
 //!
 //! Invariant: a plain record is purged only at or below a floor. Every write at or below the floor
 //! that will ever exist was visible here, and was in tables when the compaction began: an older
 //! record of its key that arrived late is then among the inputs and purged too, or was superseded.
 //! So a floor takes effect only once everything that was visible when it was set has been flushed.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 
-use super::Memory;
+use super::{Memory, Shard};
 use crate::compaction::Retention;
+use crate::disk::Disk;
 use crate::log::Lsn;
 use crate::model::causality::KeyState;
-use crate::model::{Kind, NamespaceId, PartitionId, RecordRef, Timestamp, Token, VersionVector};
+use crate::model::{
+    Kind, NamespaceId, PartitionId, RecordRef, Timestamp, Token, VersionVector, WallMicros,
+};
 use crate::replicas::twice;
+use crate::runtime::Runtime;
 use crate::sstable::PartitionRun;
 
 /// A floor: every write at or below the timestamp was visible as of the log record.
@@ -64,6 +68,27 @@ pub(crate) struct RetentionRules {
     floors: RefCell<Vec<Floor>>,
     /// Sorted by namespace: its dead records above the timestamp are kept.
     horizons: RefCell<Vec<(NamespaceId, Timestamp)>>,
+    /// Sorted: the namespaces whose values become tombstones if they have expired by `expired_by`.
+    dropping_values: RefCell<Vec<NamespaceId>>,
+    expired_by: Cell<WallMicros>,
+}
+
+impl<D: Disk, R: Runtime> Shard<D, R> {
+    /// Lets compactions replace the values of these last-write-wins namespaces by tombstones, if they have expired by
+    /// `now`. Such a tombstone wins over the value on other replicas, so one clock must not decide `now`.
+    #[doc(hidden)]
+    pub fn drop_expired_values(
+        &self,
+        namespaces: impl IntoIterator<Item = NamespaceId>,
+        now: WallMicros,
+    ) {
+        let rules = &self.state.keep;
+        let list = &mut *rules.dropping_values.borrow_mut();
+        list.clear();
+        list.extend(namespaces);
+        list.sort_unstable();
+        rules.expired_by.set(now);
+    }
 }
 
 impl RetentionRules {
@@ -71,7 +96,9 @@ impl RetentionRules {
         let count = memory.borrow().replicas().partitions().count();
         let floors = if replicated { vec![Floor::default(); count] } else { Vec::new() };
         let (namespaces, horizons) = (RefCell::default(), RefCell::default());
-        RetentionRules { memory, namespaces, floors: RefCell::new(floors), horizons }
+        let (floors, dropping_values, expired_by) =
+            (RefCell::new(floors), RefCell::default(), Cell::default());
+        RetentionRules { memory, namespaces, floors, horizons, dropping_values, expired_by }
     }
 
     pub(crate) fn set_horizons(&self, new: impl IntoIterator<Item = (NamespaceId, Timestamp)>) {
@@ -169,6 +196,11 @@ impl Retention for RetentionRules {
             all if all == 1 << splits => run.raw_bytes,
             some => (run.raw_bytes >> splits) * some,
         }
+    }
+
+    fn drops_expired_value(&self, record: &RecordRef<'_>) -> bool {
+        record.is_expired(self.expired_by.get())
+            && self.dropping_values.borrow().binary_search(&record.namespace).is_ok()
     }
 
     fn is_purgeable(&self, record: &RecordRef<'_>, released: Lsn) -> bool {

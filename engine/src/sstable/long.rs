@@ -53,7 +53,7 @@ pub(crate) fn is_long(record: &RecordRef<'_>) -> bool {
 #[derive(Debug)]
 pub(crate) struct Head {
     codec: Codec,
-    value_size: usize,
+    pub(super) value_size: usize,
     parts: Vec<LongPart>,
     /// Start of each part in the block, and end of the last one, padding included.
     starts: Vec<usize>,

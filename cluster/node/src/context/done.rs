@@ -46,6 +46,8 @@ pub(crate) enum Done {
     Scan(Box<(PageRequest, PageStep)>),
     /// A step of a request of a change feed has ended.
     Changes(Box<(Poll, PollStep)>),
+    /// The key of a delete was read for the limit on tombstones.
+    DeleteChecked(Box<crate::context::quotas::CheckedDelete>),
     /// The sizes of the namespaces were counted.
     Sized(Counted),
     Admin {

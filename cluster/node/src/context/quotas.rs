@@ -5,6 +5,9 @@
 //! (`frontend/entry.rs`), and charges the size of a read's response when that is known. `sizes.rs` estimates the stored
 //! bytes.
 //!
+//! A storage quota has two limits: one for live data, and one for the tombstones that a change feed keeps
+//! (`replication/tombstones.rs`). Together they bound the disk space of the namespace.
+//!
 //! Invariant: a refused request is not charged. A request for a namespace without limits costs one lookup in a table
 //! and one branch.
 
@@ -14,22 +17,39 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use ahash::AHashMap;
 use annulus_engine::model::placement_group::PLACEMENT_GROUP_BITS;
-use annulus_engine::model::{Instant, NamespaceId};
+use annulus_engine::model::{Instant, NamespaceId, Pieces, Token};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 pub use self::shared::NodeQuotas;
 use self::shared::{Meter, SharedUsage};
+use crate::context::answer::Origin;
 use crate::metadata::namespaces::{Quota, Schema};
 use crate::metrics::QuotaNumbers;
 use crate::units::Size;
 
 /// Entries of the table that finds namespaces without limits.
 const FILTER_SIZE: usize = 1024;
+/// The limit on tombstones, as a multiple of the storage quota. Deleting all keys of a full namespace must not reach it.
+const TOMBSTONE_FACTOR: u64 = 2;
+/// The least limit on tombstones, in bytes.
+const TOMBSTONE_LIMIT_MIN: u64 = 1 << 20;
+
+/// The bytes of a namespace that count against its storage quota.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct StoredBytes {
+    /// Live keys and values.
+    pub(crate) live: u64,
+    /// Deleted and expired keys that a change feed keeps.
+    pub(crate) tombstones: u64,
+}
+
+fn tombstone_limit(quota: Quota) -> u64 {
+    quota.stored_bytes.saturating_mul(TOMBSTONE_FACTOR).max(TOMBSTONE_LIMIT_MIN)
+}
 
 /// What a request asks of a quota.
 #[derive(Clone, Copy, Debug, Default)]
@@ -55,8 +75,8 @@ pub(crate) struct Account {
     /// When a request was last checked. A response is charged as of that time.
     checked_at: Cell<Instant>,
     numbers: Cell<QuotaNumbers>,
-    /// For the request rate, the byte rate and the stored bytes.
-    messages: [String; 3],
+    /// For the request rate, the byte rate, the live bytes and the tombstones.
+    messages: [String; 4],
 }
 
 impl Account {
@@ -81,6 +101,12 @@ impl Account {
                 "storage quota exceeded: namespace `{name}` may store {}; delete keys, or raise the limit with \
                  `annulus ns set {name} --max-stored-bytes`",
                 Size(quota.stored_bytes)
+            ),
+            format!(
+                "storage quota exceeded: the change feed of `{name}` may keep {} of deleted and expired keys; wait \
+                 until they are older than the retention, shorten it with `annulus ns set {name} --changes`, or \
+                 raise the limit with `annulus ns set {name} --max-stored-bytes`",
+                Size(tombstone_limit(quota))
             ),
         ];
         Account {
@@ -117,19 +143,33 @@ impl Account {
         if !grows || !self.is_full() {
             return Ok(());
         }
+        if self.stored_bytes().live < self.quota.stored_bytes {
+            return Err(self.refuse_tombstone());
+        }
         self.count(|it| it.storage_refusals += 1);
         Err(Failure::new(Status::FULL, &self.messages[2]).detail(self.quota.stored_bytes))
     }
 
-    /// Whether the namespace has reached its limit of stored bytes.
+    /// Counts and describes a refusal by the limit on tombstones.
+    pub(crate) fn refuse_tombstone(&self) -> Failure<'_> {
+        self.count(|it| it.storage_refusals += 1);
+        Failure::new(Status::FULL, &self.messages[3]).detail(self.quota.stored_bytes)
+    }
+
+    /// Whether the namespace has reached one of the limits of its storage quota.
     pub(crate) fn is_full(&self) -> bool {
-        self.quota.stored_bytes > 0 && self.stored_bytes() >= self.quota.stored_bytes
+        self.quota.stored_bytes > 0 && self.stored_bytes().live >= self.quota.stored_bytes
+            || self.is_full_of_tombstones()
+    }
+
+    /// Whether the namespace has reached its limit on tombstones.
+    pub(crate) fn is_full_of_tombstones(&self) -> bool {
+        self.quota.stored_bytes > 0 && self.stored_bytes().tombstones >= tombstone_limit(self.quota)
     }
 
     /// The best estimate of the stored bytes.
-    fn stored_bytes(&self) -> u64 {
-        let combined = self.usage.combined_bytes_plus_one.load(Relaxed).checked_sub(1);
-        combined.unwrap_or_else(|| self.counted_bytes())
+    fn stored_bytes(&self) -> StoredBytes {
+        StoredBytes { live: self.usage.live.best(), tombstones: self.usage.tombstones.best() }
     }
 
     /// Charges an admitted request.
@@ -149,21 +189,22 @@ impl Account {
     }
 
     /// This node's estimate of the stored bytes, from its own replicas.
-    pub(crate) fn counted_bytes(&self) -> u64 {
-        self.usage.counted_bytes.load(Relaxed)
+    pub(crate) fn counted_bytes(&self) -> StoredBytes {
+        StoredBytes { live: self.usage.live.counted(), tombstones: self.usage.tombstones.counted() }
     }
 
     /// Sets the estimate from several nodes; `None` if this node's own estimate applies.
-    pub(crate) fn set_combined_bytes(&self, bytes: Option<u64>) {
-        let encoded = bytes.map_or(0, |bytes| bytes.saturating_add(1));
-        self.usage.combined_bytes_plus_one.store(encoded, Relaxed);
+    pub(crate) fn set_combined_bytes(&self, live: Option<u64>, tombstones: Option<u64>) {
+        self.usage.live.set_combined(live);
+        self.usage.tombstones.set_combined(tombstones);
     }
 
     /// Replaces this shard's part of [`Account::counted_bytes`].
-    fn set_counted_bytes(&self, bytes: u64) {
-        let difference = bytes.wrapping_sub(self.numbers.get().stored_bytes);
-        self.usage.counted_bytes.fetch_add(difference, Relaxed);
-        self.count(|it| it.stored_bytes = bytes);
+    fn set_counted_bytes(&self, bytes: StoredBytes) {
+        let before = self.numbers.get();
+        self.usage.live.replace_part(before.stored_bytes, bytes.live);
+        self.usage.tombstones.replace_part(before.tombstone_bytes, bytes.tombstones);
+        self.count(|it| (it.stored_bytes, it.tombstone_bytes) = (bytes.live, bytes.tombstones));
     }
 
     fn count(&self, change: impl FnOnce(&mut QuotaNumbers)) {
@@ -187,6 +228,28 @@ pub(crate) struct Quotas {
     pub(crate) checked: u32,
     /// Those that were refused since their connection last took this count.
     pub(crate) refusals: u32,
+    /// The keys whose delete waits for a read, or has just passed it: `replication/tombstones.rs`.
+    pub(crate) deletes: BTreeMap<(NamespaceId, Token), DeleteCheck>,
+}
+
+/// How far the check of a delete has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DeleteCheck {
+    Reading,
+    Passed,
+}
+
+/// A delete that has waited for a read of its key.
+pub(crate) struct CheckedDelete {
+    pub(crate) origin: Origin,
+    pub(crate) deadline: Instant,
+    pub(crate) hops: u8,
+    /// Its entry in [`Quotas::deletes`].
+    pub(crate) key: (NamespaceId, Token),
+    /// The encoded request.
+    pub(crate) body: Pieces,
+    /// Whether the key is known to have no record.
+    pub(crate) is_absent: bool,
 }
 
 #[inline]
@@ -197,7 +260,9 @@ fn filter_index(id: NamespaceId) -> usize {
 impl Quotas {
     pub(crate) fn new(node: Arc<NodeQuotas>, schema: &Schema) -> Quotas {
         let (by_id, by_number, filter) = (AHashMap::new(), BTreeMap::new(), [false; FILTER_SIZE]);
-        let mut quotas = Quotas { node, filter, by_id, by_number, checked: 0, refusals: 0 };
+        let deletes = BTreeMap::new();
+        let mut quotas =
+            Quotas { node, filter, by_id, by_number, checked: 0, refusals: 0, deletes };
         quotas.follow(schema);
         quotas
     }
@@ -251,7 +316,7 @@ impl Quotas {
             };
             // The ID is new after a truncation.
             if quota.stored_bytes == 0 || !before.contains_key(&namespace.id) {
-                account.set_combined_bytes(None);
+                account.set_combined_bytes(None, None);
             }
             for id in schema.earlier_ids(namespace.id).chain([namespace.id]) {
                 self.filter[filter_index(id)] = true;
@@ -260,14 +325,14 @@ impl Quotas {
             self.by_id.insert(namespace.id, account);
         }
         for removed in old.values() {
-            removed.set_counted_bytes(0);
+            removed.set_counted_bytes(StoredBytes::default());
         }
     }
 
     /// Publishes this shard's part of the stored bytes, by the current ID of each namespace.
-    pub(crate) fn set_counted_bytes(&self, bytes: &BTreeMap<NamespaceId, u64>) {
+    pub(crate) fn set_counted_bytes(&self, bytes: &BTreeMap<NamespaceId, StoredBytes>) {
         for (id, account) in &self.by_id {
-            account.set_counted_bytes(bytes.get(id).copied().unwrap_or(0));
+            account.set_counted_bytes(bytes.get(id).copied().unwrap_or_default());
         }
     }
 
@@ -276,9 +341,13 @@ impl Quotas {
     pub(crate) fn numbers(&self, is_first: bool) -> BTreeMap<NamespaceId, QuotaNumbers> {
         let numbers = |account: &Account| {
             let mut numbers = account.numbers.get();
-            numbers.stored_bytes = 0;
+            (numbers.stored_bytes, numbers.tombstone_bytes) = (0, 0);
             if is_first {
-                numbers.stored_bytes = account.stored_bytes();
+                let StoredBytes { live, tombstones } = account.stored_bytes();
+                (numbers.stored_bytes, numbers.tombstone_bytes) = (live, tombstones);
+                if account.quota.stored_bytes > 0 {
+                    numbers.tombstone_bytes_max = tombstone_limit(account.quota);
+                }
                 numbers.requests_per_second_max = account.quota.requests_per_second;
                 numbers.bytes_per_second_max = account.quota.bytes_per_second;
                 numbers.stored_bytes_max = account.quota.stored_bytes;

@@ -9,24 +9,25 @@
 //! does not grow beyond that of [`FULL_SAMPLES_MAX`] shards. Records are counted as they pass, so the only memory is
 //! that of an ordinary scan, which is part of the shard's budget.
 
+mod tally;
+
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use annulus_cluster::Topology;
-use annulus_cluster::linearizable::Head;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::items::GroupSize;
 use annulus_engine::model::{
-    Instant, Kind, NamespaceId, PlacementGroup, RecordRef, Timestamp, Token, TokenRange,
+    Instant, NamespaceId, PlacementGroup, RecordRef, Timestamp, Token, TokenRange,
 };
 use annulus_engine::runtime::Runtime;
-use annulus_engine::shard::ScanRequest;
+use annulus_engine::shard::{SampledItem, ScanRequest};
 
+use self::tally::{CountingRules, Tally};
 use crate::context::Context;
 use crate::context::done::Done;
 use crate::context::groups::{GroupCensus, warn_of_growth};
-use crate::metadata::namespaces::Mode;
+use crate::context::quotas::StoredBytes;
 use crate::metrics::StoredSize;
 
 /// Records in a full sample.
@@ -50,17 +51,25 @@ const QUOTA_PAUSE_FACTOR: u64 = 100;
 const QUOTA_PAUSE_NANOS_MAX: u64 = 10_000_000_000;
 
 /// Records and bytes of the shard. With a storage quota also the position of its log, because a delete may change
-/// neither of them, and the generation of the topology.
-type ShardState = (u64, u64, Option<(u64, u32)>);
+/// neither of them, and the generations of the topology and the schema.
+type ShardState = (u64, u64, Option<(u64, u32, u64)>);
+
+/// The records that are counted together.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct TallyKey {
+    namespace: NamespaceId,
+    /// Whether this node is a replica of their partitions.
+    is_replica: bool,
+}
 
 /// The result of a count.
 pub(crate) struct Counted {
     stored: BTreeMap<NamespaceId, StoredSize>,
-    cluster_bytes: BTreeMap<NamespaceId, u64>,
+    cluster_bytes: BTreeMap<NamespaceId, StoredBytes>,
     groups: Vec<GroupSize>,
     /// When it began.
     seen: ShardState,
-    /// When the first of the counted records expires, in milliseconds.
+    /// When the first of the counted records stops counting, in milliseconds.
     expires: Option<u64>,
     began: Instant,
 }
@@ -77,7 +86,7 @@ pub(crate) struct Sizes {
     /// The largest groups of items of each namespace.
     pub(crate) groups: Vec<GroupSize>,
     /// This shard's part of the node's estimate for the whole cluster.
-    cluster_bytes: BTreeMap<NamespaceId, u64>,
+    cluster_bytes: BTreeMap<NamespaceId, StoredBytes>,
 }
 
 impl Sizes {
@@ -163,7 +172,9 @@ pub(crate) fn turn<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
     let seen = (
         stats.table_records + stats.memory_keys as u64,
         stats.table_bytes + stats.memory_bytes as u64,
-        has_storage_quota(cx).then(|| (cx.store.visible().0, cx.network.topology.generation())),
+        has_storage_quota(cx).then(|| {
+            (cx.store.visible().0, cx.network.topology.generation(), cx.schema.generation())
+        }),
     );
     let expired = cx.watched.sizes.expires.is_some_and(|expires| expires <= cx.wall.as_millis());
     if cx.watched.sizes.seen == Some(seen) && !expired {
@@ -181,76 +192,66 @@ pub(crate) fn turn<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
             _ => runs.push(range),
         }
     }
-    let registers: Vec<NamespaceId> =
-        cx.schema.iter().filter(|it| it.mode == Mode::Linearizable).map(|it| it.id).collect();
-    let (shard, began, wall) = (cx.store.clone(), cx.now, cx.wall);
-    let topology = Rc::clone(&cx.network.topology);
+    let (shard, began) = (cx.store.clone(), cx.now);
+    let (schema, topology) = (Rc::clone(&cx.schema), Rc::clone(&cx.network.topology));
+    let rules = CountingRules::new(&schema, cx.wall);
     let estimates_groups = part < 1.0 && cx.schema.iter().any(|it| it.id.has_items());
     cx.spawn(async move {
         let mut estimates = if estimates_groups { shard.large_groups().await } else { Vec::new() };
         estimates.retain(|it| runs.iter().any(|run| run.contains(it.token)));
         let mut census = GroupCensus::new(estimates);
-        let mut cluster_bytes: BTreeMap<NamespaceId, u64> = BTreeMap::new();
-        let mut found: BTreeMap<NamespaceId, StoredSize> = BTreeMap::new();
-        let mut expires = None;
+        let key_of = |namespace, token: Token| TallyKey {
+            namespace,
+            is_replica: topology.is_replica(token.partition(bits)),
+        };
+        let mut tallies: BTreeMap<TallyKey, Tally> = BTreeMap::new();
         for range in census.sampled(sample_ranges(&runs, part)) {
             let request =
                 ScanRequest { range, after: None, namespace: None, newer_than: Timestamp::ZERO };
             let mut count = |record: &RecordRef<'_>| {
-                let is_there = match record.kind {
-                    Kind::Siblings => KeyState::of_record(record)
-                        .map_or(true, |state| state.live(wall).next().is_some()),
-                    _ if registers.contains(&record.namespace) => Head::of(record).is_live(wall),
-                    _ => record.is_live(wall),
-                };
-                if is_there {
+                let tally = tallies.entry(key_of(record.namespace, record.token)).or_default();
+                if rules.count(tally, record, record.value.len(), 1.0 / part) {
                     census.count(record);
-                    let size = found.entry(record.namespace).or_default();
-                    size.keys += 1;
-                    if record.expiry_ms != 0 {
-                        expires = Some(
-                            expires.map_or(record.expiry_ms, |it: u64| it.min(record.expiry_ms)),
-                        );
-                    }
-                    let bytes = (record.key.len() + record.value.len()) as u64;
-                    size.bytes += bytes;
-                    if topology.is_replica(record.token.partition(bits)) {
-                        *cluster_bytes.entry(record.namespace).or_default() += bytes;
-                    }
                 }
                 true
             };
             // What cannot be read is reported elsewhere, and is not counted.
             let _ = shard.scan_readable(&request, &mut count).await;
         }
-        #[expect(
-            clippy::cast_possible_truncation,
-            clippy::cast_sign_loss,
-            reason = "a positive estimate"
-        )]
-        let scaled = |count: u64, factor: f64| (count as f64 * factor / part).round() as u64;
-        for size in found.values_mut() {
-            *size = StoredSize { keys: scaled(size.keys, 1.0), bytes: scaled(size.bytes, 1.0) };
-        }
-        let mut factors = BTreeMap::new();
-        for (id, bytes) in &mut cluster_bytes {
-            let factor = factors.entry(id.placement_group());
-            *bytes =
-                scaled(*bytes, *factor.or_insert_with_key(|it| cluster_factor(&topology, *it)));
-        }
+        let mut unsampled: BTreeMap<TallyKey, Vec<&GroupSize>> = BTreeMap::new();
         for group in census.unsampled() {
-            let size = found.entry(group.namespace).or_default();
-            *size = StoredSize { keys: size.keys + group.items, bytes: size.bytes + group.bytes };
-            if topology.is_replica(group.token.partition(bits)) {
-                let factor = factors.entry(group.namespace.placement_group());
-                let factor = *factor.or_insert_with_key(|it| cluster_factor(&topology, *it));
-                // The estimate is that of the whole group, not of a part.
-                *cluster_bytes.entry(group.namespace).or_default() +=
-                    scaled(group.bytes, factor * part);
+            unsampled.entry(key_of(group.namespace, group.token)).or_default().push(group);
+        }
+        for (key, groups) in unsampled {
+            let tally = tallies.entry(key).or_default();
+            // The estimates of the engine include dead items, which must not count against a quota.
+            match schema.get(key.namespace).map(|it| schema.quota(&it.name).stored_bytes) {
+                Some(1..) => {
+                    let add = |tally: &mut Tally, item: SampledItem<'_>| {
+                        rules.count(tally, &item.record, item.value_size, item.weight);
+                    };
+                    *tally = shard.sample_groups(&groups, &*tally, add).await;
+                }
+                _ => groups.into_iter().for_each(|group| tally.add_group(group)),
             }
         }
+        let (mut stored, mut cluster_bytes) = (BTreeMap::new(), BTreeMap::new());
+        let mut factors = BTreeMap::new();
+        for (TallyKey { namespace, is_replica }, tally) in &tallies {
+            let StoredSize { keys, bytes } = tally.size();
+            if keys > 0 {
+                let sum: &mut StoredSize = stored.entry(*namespace).or_default();
+                *sum = StoredSize { keys: sum.keys + keys, bytes: sum.bytes + bytes };
+            }
+            if *is_replica {
+                let factor = factors.entry(namespace.placement_group());
+                let factor = *factor.or_insert_with_key(|it| cluster_factor(&topology, *it));
+                cluster_bytes.insert(*namespace, tally.stored_bytes(factor));
+            }
+        }
+        let expires = tallies.values().filter_map(|tally| tally.changes_at_ms).min();
         let groups = census.finish();
-        Done::Sized(Counted { stored: found, cluster_bytes, groups, seen, expires, began })
+        Done::Sized(Counted { stored, cluster_bytes, groups, seen, expires, began })
     });
 }
 

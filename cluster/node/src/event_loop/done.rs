@@ -87,6 +87,9 @@ impl Done {
                 let (poll, step) = *step;
                 crate::replication::feed::continue_poll(replication, cx, clients, poll, step);
             }
+            Done::DeleteChecked(delete) => {
+                crate::replication::tombstones::resume(replication, cx, clients, *delete);
+            }
             Done::Sized(counted) => sizes::counted(cx, counted),
             Done::Admin { origin, reply } => clients.answer_admin(cx, origin, reply),
             Done::Agreed { origin, deadline, level } => {

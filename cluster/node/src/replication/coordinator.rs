@@ -346,6 +346,11 @@ impl Replication {
         request: &Request<'_>,
         namespace: &Namespace,
     ) {
+        let target = match cx.watched.quotas.may_limit(namespace.id) {
+            true => super::tombstones::admit(cx, target, deadline, hops, request),
+            false => Some(target),
+        };
+        let Some(target) = target else { return };
         cx.watched.usage.get_mut().enter(namespace.id);
         if let Some(outage @ Outage::Conflict) = cx.watched.serving.outage {
             let failure = Failure::new(Status::UNAVAILABLE, outage.message());

@@ -46,6 +46,7 @@ use crate::context::feed::{ChangesPage, Poll, PollStep};
 use crate::context::reply::{client_message, failure_of};
 use crate::context::view::View;
 use crate::context::{Context, TASKS_MAX};
+use crate::metadata::namespaces::Mode;
 use crate::metrics::CursorLag;
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::{ForwardRequest, Route};
@@ -152,6 +153,13 @@ impl Feeds {
             let promise = *promise.get_or_insert_with(|| tracking.least_promise(&view));
             (namespace.id, horizon(promise, feed.retention_ms()))
         }));
+        // A reader needs no expired value, and under a quota none may wait for a node that is down.
+        let limited = cx.schema.quotas().filter(|(_, quota)| quota.stored_bytes > 0);
+        let limited = limited.map(|(namespace, _)| namespace).filter(|it| it.mode == Mode::Lww);
+        let namespaces = cx.schema.feeds().map(|(namespace, _)| namespace).chain(limited);
+        let mut ids = namespaces.map(|namespace| namespace.id).peekable();
+        let now = ids.peek().map(|_| tracking.majority_clock().wall()).unwrap_or_default();
+        cx.store.drop_expired_values(ids, now);
     }
 
     /// Makes the engine record the changed keys of a namespace. Returns the end of its ring.

@@ -5,6 +5,8 @@
 //! may be nearly all. The first shard then requests the estimates of the nodes that have replicas, a few at a time. Their
 //! mean, weighted by the number of replicas, is the size of all replicas over the replication factor.
 //!
+//! The last report of a node that does not reply counts only if no other replica has the same data.
+//!
 //! Invariant: at most [`REQUESTS_MAX`] requests are in flight, and a node reports only what it has counted itself.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +19,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
+use crate::context::quotas::{Account, StoredBytes};
 use crate::metadata::member_commands::STORED_BYTES;
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::PendingReply;
@@ -27,12 +30,45 @@ const POLL_NANOS: u64 = 1_000_000_000;
 const REQUESTS_MAX: usize = 16;
 
 /// Stored bytes by the current ID of each namespace, so that a truncation voids earlier reports.
-type Report = BTreeMap<u32, u64>;
+type Report = BTreeMap<u32, Reported>;
+
+/// The format version from which on a report may include tombstones.
+const TOMBSTONES_LEVEL: u16 = 4;
+
+/// The live bytes of a namespace, or those and the bytes of its tombstones.
+#[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
+#[serde(untagged)]
+pub(super) enum Reported {
+    Live(u64),
+    Both(u64, u64),
+}
+
+impl Reported {
+    fn live(self) -> u64 {
+        let (Reported::Live(live) | Reported::Both(live, _)) = self;
+        live
+    }
+
+    fn tombstones(self) -> Option<u64> {
+        match self {
+            Reported::Live(_) => None,
+            Reported::Both(_, tombstones) => Some(tombstones),
+        }
+    }
+}
 
 /// The reply to another node's request.
 pub(super) fn report<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Report {
     let accounts = cx.watched.quotas.with_storage_limit();
-    accounts.map(|it| (cx.schema.current_id(it.first_id).0, it.counted_bytes())).collect()
+    accounts.map(|it| (cx.schema.current_id(it.first_id).0, reported(cx, it))).collect()
+}
+
+fn reported<D: Disk, R: Runtime>(cx: &Context<D, R>, account: &Account) -> Reported {
+    let StoredBytes { live, tombstones } = account.counted_bytes();
+    match cx.schema.level() >= TOMBSTONES_LEVEL {
+        true => Reported::Both(live, tombstones),
+        false => Reported::Live(live),
+    }
 }
 
 /// How many partitions of a placement group each node is a replica of.
@@ -52,6 +88,18 @@ impl ReplicaCounts {
             }
         }
         counts
+    }
+
+    /// As [`ReplicaCounts::mean`], but without the nodes that are not current, unless they may have the only replica of a
+    /// partition. Their last reports would keep deleted data in the estimate.
+    fn mean_of_current(
+        &self,
+        is_current: impl Fn(NodeId) -> bool,
+        estimate_of: impl Fn(NodeId) -> Option<u64>,
+    ) -> Option<u64> {
+        let replicas = self.by_node.values().sum::<u64>() / self.partitions.max(1);
+        let outdated = self.by_node.keys().filter(|node| !is_current(**node)).count() as u64;
+        self.mean(|node| estimate_of(node).filter(|_| outdated >= replicas || is_current(node)))
     }
 
     /// The weighted mean of the estimates that are known.
@@ -74,6 +122,8 @@ pub(crate) struct StoredBytesPoll {
     pending: Vec<(NodeId, PendingReply)>,
     /// The last report of each node. It remains while the node does not reply.
     reports: BTreeMap<NodeId, Report>,
+    /// The nodes that have not replied to their last request.
+    silent: BTreeSet<NodeId>,
     /// The next round begins after this node.
     last_polled: Option<NodeId>,
     counts: BTreeMap<PlacementGroup, ReplicaCounts>,
@@ -97,10 +147,14 @@ impl StoredBytesPoll {
                 && let Ok(report) = serde_json::from_slice(&body)
             {
                 self.reports.insert(node, report);
+                self.silent.remove(&node);
+            } else {
+                self.silent.insert(node);
             }
         }
         let needed = self.combine(cx);
         self.reports.retain(|node, _| needed.contains(node));
+        self.silent.retain(|node| needed.contains(node));
         let (before, after): (Vec<NodeId>, Vec<NodeId>) = (needed.into_iter())
             .filter(|node| cx.network.peers.contains_key(node))
             .partition(|node| Some(*node) <= self.last_polled);
@@ -124,14 +178,22 @@ impl StoredBytesPoll {
                 self.counts.entry(group).or_insert_with(|| ReplicaCounts::of(topology, group));
             let own_count = counts.by_node.get(&topology.own()).copied().unwrap_or(0);
             if own_count >= if id.has_items() { counts.partitions } else { 1 } {
-                account.set_combined_bytes(None);
+                account.set_combined_bytes(None, None);
                 continue;
             }
             groups.insert(group);
-            account.set_combined_bytes(counts.mean(|node| match node == topology.own() {
-                true => Some(account.counted_bytes()),
+            let report_of = |node| match node == topology.own() {
+                true => Some(reported(cx, account)),
                 false => self.reports.get(&node)?.get(&id.0).copied(),
-            }));
+            };
+            let is_current = |node| {
+                node == topology.own()
+                    || cx.network.peers.contains_key(&node) && !self.silent.contains(&node)
+            };
+            account.set_combined_bytes(
+                counts.mean_of_current(is_current, |node| Some(report_of(node)?.live())),
+                counts.mean_of_current(is_current, |node| report_of(node)?.tombstones()),
+            );
         }
         groups.iter().flat_map(|group| self.counts[group].by_node.keys().copied()).collect()
     }
@@ -151,5 +213,24 @@ mod tests {
             assert_eq!(mean, Some(300_000));
         }
         assert_eq!(counts.mean(|_| None), None);
+    }
+
+    #[test]
+    fn last_report_of_a_silent_node_counts_only_without_another_replica() {
+        let by_node = [1, 2, 3, 4].map(|id| (NodeId(id), 48));
+        let mean = |partitions| {
+            let counts = ReplicaCounts { partitions, by_node: by_node.into() };
+            counts.mean_of_current(|node| node.0 < 4, |node| Some(u64::from(node.0 / 4) * 4_000))
+        };
+        assert_eq!([64, 192].map(mean), [Some(0), Some(1_000)]);
+    }
+
+    #[test]
+    fn report_of_an_earlier_release_is_read_and_written() {
+        let report: Report = serde_json::from_str(r#"{"8":5,"16":[6,7]}"#).unwrap();
+        assert!(
+            report.values().map(|it| (it.live(), it.tombstones())).eq([(5, None), (6, Some(7))])
+        );
+        assert_eq!(serde_json::to_string(&report).unwrap(), r#"{"8":5,"16":[6,7]}"#);
     }
 }

@@ -48,6 +48,10 @@ impl Retention for Counting<'_> {
     fn is_purgeable(&self, record: &RecordRef<'_>, released: Lsn) -> bool {
         self.rules.is_purgeable(record, released)
     }
+
+    fn drops_expired_value(&self, record: &RecordRef<'_>) -> bool {
+        self.rules.drops_expired_value(record)
+    }
 }
 
 impl<D: Disk, R: Runtime> Compactor<D, R> {
@@ -122,7 +126,7 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
                 Want::Ready => {
                     let record = merge.record();
                     let work = work_of(&record);
-                    kept += u64::from(counting.is_wanted(&record));
+                    kept += u64::from(counting.is_wanted(&record) && !merge.drops_value());
                     merge.advance();
                     work
                 }

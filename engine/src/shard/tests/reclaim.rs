@@ -350,3 +350,32 @@ fn sampling_of_tables_counts_as_reads_of_compaction() {
     assert_eq!(after.compacted_bytes, before.compacted_bytes, "nothing is worth a step");
     assert!(after.compaction_read_bytes > before.compaction_read_bytes);
 }
+
+#[test]
+fn expired_values_that_must_not_be_purged_become_tombstones() {
+    for (is_requested, size) in [(false, VALUE_SIZE), (false, 200 << 10), (true, VALUE_SIZE)] {
+        let world = world(true);
+        let (shard, wall) = (world.open(), || world.executor.runtime().wall());
+        write(&world, &shard, NS, 0..40, (Some(size), wall().as_millis() + 20_000));
+        world.run(shard.flush()).expect("a flush");
+        let stored = || {
+            let token = mutation("7", None, 0).token;
+            world.run(shard.get(token, NS, b"7")).expect("a read").expect("a record")
+        };
+        let (before, put) = (shard.stats().table_bytes, stored());
+        // The other nodes' clocks have not reached the expiry.
+        shard.drop_expired_values([NS], wall());
+        idle(&world, 60);
+        assert!(shard.stats().table_bytes > before / 2);
+        shard.drop_expired_values([NS], wall());
+        match is_requested {
+            true => assert_eq!(compact(&world, &shard, Some(NS)).error, None),
+            false => idle(&world, 30),
+        }
+        let stats = shard.stats();
+        assert!(stats.table_bytes < before / 8 && stats.table_records == 40, "{stats:?}");
+        assert_eq!(stored().as_ref().version(), put.as_ref().version());
+        idle(&world, 30);
+        assert_eq!(shard.stats().compactions, stats.compactions);
+    }
+}

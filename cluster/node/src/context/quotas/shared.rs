@@ -45,10 +45,37 @@ impl NodeQuotas {
 pub(super) struct SharedUsage {
     pub(super) requests: Bucket,
     pub(super) bytes: Bucket,
-    /// The sum of the shards' parts of the estimate.
-    pub(super) counted_bytes: AtomicU64,
+    pub(super) live: Estimate,
+    pub(super) tombstones: Estimate,
+}
+
+/// An estimate of bytes in the whole cluster.
+#[derive(Debug, Default)]
+pub(super) struct Estimate {
+    /// The sum of the shards' parts.
+    counted: AtomicU64,
     /// The estimate from several nodes (`replication/stored_bytes.rs`), or 0 if there is none.
-    pub(super) combined_bytes_plus_one: AtomicU64,
+    combined_plus_one: AtomicU64,
+}
+
+impl Estimate {
+    #[inline]
+    pub(super) fn best(&self) -> u64 {
+        self.combined_plus_one.load(Relaxed).checked_sub(1).unwrap_or_else(|| self.counted())
+    }
+
+    #[inline]
+    pub(super) fn counted(&self) -> u64 {
+        self.counted.load(Relaxed)
+    }
+
+    pub(super) fn set_combined(&self, bytes: Option<u64>) {
+        self.combined_plus_one.store(bytes.map_or(0, |bytes| bytes.saturating_add(1)), Relaxed);
+    }
+
+    pub(super) fn replace_part(&self, old: u64, new: u64) {
+        self.counted.fetch_add(new.wrapping_sub(old), Relaxed);
+    }
 }
 
 /// See the module.

@@ -276,6 +276,132 @@ fn storage_quota_does_not_count_siblings_that_are_gone() {
     assert_eq!((tenant.numbers().stored_bytes, tenant.status(put(b"k", b"v"))), (0, Status::OK));
 }
 
+impl Tenant {
+    fn change_schema<T>(&mut self, change: impl FnOnce(&mut Schema) -> T) -> T {
+        let mut schema = Schema::clone(&self.world.server.cx.schema);
+        let changed = change(&mut schema);
+        self.world.server.set_schema(Rc::new(schema));
+        changed
+    }
+
+    fn set_feed(&mut self, name: &str, retention_ms: u64) {
+        self.change_schema(|it| it.set_feed(name, retention_ms, WallMicros(1)).unwrap());
+    }
+
+    /// Writes keys past the quota, or deletes them if there is no value.
+    fn store(
+        &mut self,
+        namespace: NamespaceId,
+        keys: impl IntoIterator<Item = Vec<u8>>,
+        value: Option<&[u8]>,
+        ttl_ms: u64,
+    ) {
+        use annulus_engine::shard::{Condition, Merge, Mutation};
+        let (shard, runtime) = (self.world.server.cx.store.clone(), self.world.executor.runtime());
+        for key in keys {
+            let mutation = Mutation {
+                token: Token::of(namespace, &key, 3),
+                namespace,
+                merge: Merge::LastWriteWins,
+                key: &key,
+                value: value.map(Into::into),
+                expiry_ms: if ttl_ms == 0 { 0 } else { runtime.wall().as_millis() + ttl_ms },
+                context: None,
+                condition: Condition::None,
+            };
+            while let Err(error) = shard.apply(&mutation, runtime.wall()) {
+                assert!(matches!(error, annulus_engine::Error::Busy { .. }), "{error}");
+                self.world.executor.run_for_nanos(10 * MS);
+            }
+        }
+    }
+
+    fn flush(&mut self) {
+        self.wait(100 * MS);
+        self.world.executor.run(self.world.server.cx.store.flush()).unwrap();
+    }
+}
+
+#[test]
+fn storage_quota_counts_only_the_live_items_of_a_large_group() {
+    let mut tenant = Tenant::new(Quota::default());
+    let id = tenant.change_schema(|schema| {
+        schema.create("chat", &Settings::default(), Compression::Lz4).unwrap();
+        crate::metadata::namespaces::enable_items(schema, "chat").unwrap();
+        let quota = Quota { stored_bytes: 1 << 20, ..Quota::default() };
+        schema.set_quota("chat", quota.into()).unwrap();
+        schema.by_name("chat").unwrap().id
+    });
+    tenant.set_feed("chat", 3_600_000);
+    let items = |range: std::ops::Range<u32>| {
+        range.map(|it| annulus_engine::model::items::item_key(b"room", &it.to_be_bytes()).unwrap())
+    };
+    let expect = |tenant: &mut Tenant, live: u64, dead: u64| {
+        // A count takes many loop iterations.
+        (0..1_000).for_each(|_| tenant.wait(30 * MS));
+        let QuotaNumbers { stored_bytes, tombstone_bytes, .. } = tenant.numbers();
+        let is_near = |found: u64, expected: u64| found.abs_diff(expected) <= expected / 7;
+        assert!(is_near(stored_bytes, live * 50), "{stored_bytes} for {live} items");
+        assert!(is_near(tombstone_bytes, dead * 26), "{tombstone_bytes} for {dead} items");
+    };
+    // The shard has too many records to count them all.
+    tenant.store(id, items(0..36_000), Some(&[1; 40]), 0);
+    expect(&mut tenant, 36_000, 0);
+    tenant.store(id, items(0..12_000), Some(&[2; 40]), 50_000);
+    expect(&mut tenant, 36_000, 0);
+    tenant.wait(30_000 * MS);
+    expect(&mut tenant, 24_000, 12_000);
+    tenant.store(id, items(12_000..36_000), None, 0);
+    expect(&mut tenant, 0, 36_000);
+    tenant.set_feed("chat", 10_000);
+    expect(&mut tenant, 0, 0);
+}
+
+#[test]
+fn tombstones_of_a_feed_are_limited_but_existing_keys_can_be_deleted() {
+    let mut tenant = Tenant::new(Quota { stored_bytes: 100_000, ..Quota::default() });
+    tenant.set_feed("redis-0", 3_600_000);
+    let long = |number: u32| format!("{number:0984}").into_bytes();
+    assert_eq!(tenant.redis("MSET a 1 b 1 c 1 d 1"), "+OK");
+    tenant.store(LIMITED, (0..500).map(long), None, 0);
+    tenant.store(LIMITED, (500..1_000).map(long), Some(&[7; 1_000]), 1);
+    tenant.wait(30_000 * MS);
+    assert_eq!(tenant.numbers().tombstone_bytes, 1_000_000);
+    assert_eq!(tenant.status(delete(b"never")), Status::OK);
+    tenant.store(LIMITED, (1_000..1_100).map(long), None, 0);
+    tenant.flush();
+    tenant.wait(30_000 * MS);
+
+    let (status, body) = tenant.send(&[Outgoing::Operation(put(b"k", b"v"))]).remove(0);
+    assert!(decode_failure(status, &body).unwrap().message.contains("ns set redis-0 --changes"));
+    // Some of these keys pass the filter of a table.
+    let absent: Vec<Vec<u8>> = (2_000..2_500).map(|it: u32| it.to_string().into()).collect();
+    let deletes: Vec<_> = absent.iter().map(|key| Outgoing::Operation(delete(key))).collect();
+    assert!(tenant.send(&deletes).iter().all(|reply| reply.0 == Status::FULL));
+    assert_eq!([delete(b"a"), delete(b"a")].map(|it| tenant.status(it)), [Status::OK; 2]);
+    assert_eq!(tenant.status(get(b"a")), Status::NOT_FOUND);
+    assert_eq!(tenant.redis("RENAME b e|DEL b c|GET c"), "-OOM :2 $-1");
+    assert!(tenant.world.server.cx.watched.quotas.deletes.is_empty());
+
+    tenant.set_feed("redis-0", 10_000);
+    tenant.wait(30_000 * MS);
+    assert_eq!([put(b"k", b"v"), delete(b"x")].map(|it| tenant.status(it)), [Status::OK; 2]);
+}
+
+#[test]
+fn expired_values_leave_the_disk_before_the_retention_of_a_feed_ends() {
+    let mut tenant = Tenant::new(Quota::default());
+    tenant.set_feed("redis-0", 3_600_000);
+    let value: Vec<u8> =
+        (0..1_000_u32).flat_map(|it| Token::of_key(&it.to_le_bytes(), 1).0.to_le_bytes()).collect();
+    tenant.store(LIMITED, (0..200_u8).map(|it| vec![it]), Some(&value), 5_000);
+    tenant.flush();
+    let before = tenant.world.server.cx.store.stats().table_bytes;
+    tenant.wait(60_000 * MS);
+    let after = tenant.world.server.cx.store.stats();
+    assert!(after.table_bytes < before / 10 && after.table_records == 200, "{before} {after:?}");
+}
+
 #[test]
 fn flooding_connections_are_paused_and_resumed() {
     let mut tenant = Tenant::new(Quota { requests_per_second: 1, ..Quota::default() });

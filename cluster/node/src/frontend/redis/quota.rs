@@ -87,8 +87,12 @@ pub(super) fn demand(key_count: usize, arguments: Arguments<'_>) -> Demand {
     Demand { requests: key_count as u64, bytes: bytes as u64, grows: false }
 }
 
-fn grows(command: &Command) -> bool {
-    command.writes() && may_grow(command.name)
+fn grows(command: Option<&Command>, account: &Account) -> bool {
+    // Each rename leaves one more tombstone.
+    let adds_tombstone = |name| matches!(name, "rename" | "renamenx");
+    command.filter(|it| it.writes()).is_some_and(|it| {
+        may_grow(it.name) || adds_tombstone(it.name) && account.is_full_of_tombstones()
+    })
 }
 
 /// Makes the namespace the one that the connection's commands and their responses are charged to.
@@ -116,7 +120,7 @@ pub(super) fn check<D: Disk, R: Runtime>(
     if session.quota.is_checked {
         return None;
     }
-    check_account(handler, session, &account, command.is_some_and(grows), out)
+    check_account(handler, session, &account, grows(command, &account), out)
 }
 
 /// Checks WATCH. Its keys are charged when they are read.
@@ -149,7 +153,8 @@ pub(super) fn check_transaction<D: Disk, R: Runtime>(
             && let Some(account) = entry::account(handler.cx, namespace)
             && is_permitted(handler.cx, session, command, namespace)
         {
-            accounts.entry(database).or_insert((account, false)).1 |= command.is_some_and(grows);
+            let grows = grows(command, &account);
+            accounts.entry(database).or_insert((account, false)).1 |= grows;
         }
     }
     let mut accounts = accounts.into_values();

@@ -302,7 +302,7 @@ fn serve<D: Disk, R: Runtime>(
     if !poll.is_in_history {
         match history::check_here(cx, feed) {
             Ok(None) => {}
-            Ok(Some(own)) => return history::ask_members(replication, cx, poll, own),
+            Ok(Some(own)) => return history::query_members(replication, cx, poll, own),
             Err(error) => return refuse(cx, poll.origin, error),
         }
     }

@@ -68,13 +68,13 @@ pub(super) fn check_here<D: Disk, R: Runtime>(
 }
 
 /// Asks the other members about the cursor of a request. The first confirmation ends the wait.
-pub(super) fn ask_members<D: Disk, R: Runtime>(
+pub(super) fn query_members<D: Disk, R: Runtime>(
     replication: &mut Replication,
     cx: &mut Context<D, R>,
     poll: Poll,
     own: Witness,
 ) {
-    let mut replies = present::ask_members(replication, cx, &poll);
+    let mut replies = present::query_members(replication, cx, &poll);
     cx.spawn(async move {
         let (mut is_denied, mut silent) = (own == Witness::Denies, None);
         let checked = loop {

@@ -36,7 +36,7 @@ pub(super) fn request_clocks<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     poll: Poll,
 ) {
-    let (mut greatest, mut replies) = (own_present(cx), ask_members(replication, cx, &poll));
+    let (mut greatest, mut replies) = (own_present(cx), query_members(replication, cx, &poll));
     cx.spawn(async move {
         let present = loop {
             match replies.next().await {
@@ -57,7 +57,7 @@ fn own_present<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Timestamp {
 }
 
 /// Sends [`OWN_CLOCK`] with the reader's cursor to those shards. Yields each reply, or the node that has sent none.
-pub(super) fn ask_members<D: Disk, R: Runtime>(
+pub(super) fn query_members<D: Disk, R: Runtime>(
     replication: &mut Replication,
     cx: &mut Context<D, R>,
     poll: &Poll,
@@ -66,7 +66,7 @@ pub(super) fn ask_members<D: Disk, R: Runtime>(
     // Time is left to report the node that has not replied.
     let deadline = cx.now.after_nanos(poll.deadline.nanos_since(cx.now) / 2);
     let forwards = &mut replication.forwards;
-    let mut ask = |peer: PeerShard| {
+    let mut query = |peer: PeerShard| {
         let linked = cx.network.peers.get(&peer.node).filter(|it| peer.shard < it.shard_count)?;
         let partition = PartitionId(partitioning.run_of(peer.shard, linked.shard_count).0);
         let ranges = vec![partition.range(partitioning.bits)];
@@ -80,7 +80,7 @@ pub(super) fn ask_members<D: Disk, R: Runtime>(
         Some(receiver)
     };
     let peers = replication.replica.tracking.peer_shards();
-    peers.map(|peer| head_of(peer.node, ask(peer))).collect::<FuturesUnordered<_>>()
+    peers.map(|peer| head_of(peer.node, query(peer))).collect::<FuturesUnordered<_>>()
 }
 
 async fn head_of(node: NodeId, reply: Option<PendingReply>) -> Result<ChangesHead, NodeId> {

@@ -24,7 +24,8 @@ pub(crate) use crate::cli::arguments::access::{
     UserRotateArguments,
 };
 pub(crate) use crate::cli::arguments::backup::{
-    BackupArguments, BackupCommand, RestoreArguments, StoredBackupArguments, TransferArguments,
+    BackupArguments, BackupCommand, DeleteBackupArguments, RestoreArguments, StoredBackupArguments,
+    TransferArguments,
 };
 pub(crate) use crate::cli::arguments::changes::ChangesArguments;
 pub(crate) use crate::cli::arguments::cluster::{

@@ -26,9 +26,9 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag;
 
 use crate::cli::arguments::{
-    BackupArguments, BackupCommand, StoredBackupArguments, TransferArguments,
+    BackupArguments, BackupCommand, DeleteBackupArguments, StoredBackupArguments, TransferArguments,
 };
-use crate::cli::output::{Output, Table, finish, many, print_error};
+use crate::cli::output::{Output, Table, confirm, finish, is_interactive, many, print_error};
 use crate::cli::{Exit, Failure, Outcome, remote};
 
 /// Time for an interrupted backup to release the target's lock.
@@ -143,6 +143,7 @@ pub(super) fn backup(arguments: BackupArguments) -> Outcome {
     match arguments.command {
         Some(BackupCommand::List(wanted)) => return list(&wanted),
         Some(BackupCommand::Verify(wanted)) => return check(&wanted),
+        Some(BackupCommand::Delete(wanted)) => return delete(&wanted),
         Some(BackupCommand::Transfer(wanted)) => return transfer(&wanted),
         None => {}
     }
@@ -241,6 +242,9 @@ fn print_summary(summary: &BackupSummary, is_json: bool) -> Outcome {
          replicas"
         ));
     }
+    for damage in &summary.repaired {
+        print_error(&format!("{damage}; the table was copied again"));
+    }
     if let Some(spread_ms) = summary.backup.spread_ms {
         print_error(&format!(
             "the nodes replied too slowly to be backed up at a single instant. Of the writes in the last {spread_ms} ms of \
@@ -255,6 +259,7 @@ fn print_summary(summary: &BackupSummary, is_json: bool) -> Outcome {
     } else {
         let mut document = row(&summary.backup);
         document["copied"] = json!(summary.copied);
+        document["repaired"] = json!(summary.repaired.len());
         document["removed"] = json!(summary.removed);
         output.json(&document)
     };
@@ -264,6 +269,32 @@ fn print_summary(summary: &BackupSummary, is_json: bool) -> Outcome {
         None | Some(BackupError::Negative(_)) => Exit::Success,
         Some(_) => Exit::NotStarted,
     })
+}
+
+fn delete(wanted: &DeleteBackupArguments) -> Outcome {
+    let target = Target::open(&wanted.target, key(wanted.key_file.as_ref())?, false)?;
+    let name = &wanted.backup;
+    if !wanted.yes && is_interactive() {
+        run(async { Ok(manifest::find_entry(&target, name).await?) })?;
+        if !confirm(&format!("Delete the backup {name}?")) {
+            return Err(Failure::new(Exit::NotStarted, "cancelled; nothing was deleted"));
+        }
+    }
+    let done = run(async { Ok(annulus_backup::delete::delete(&target, name).await?) })?;
+    if let Some(why) = &done.warning {
+        print_error(&format!(
+            "the backup {name} is deleted, but some of its files may remain: {why}"
+        ));
+    }
+    let mut output = Output::stdout();
+    let printed = if output.is_terminal() && !wanted.json {
+        use std::io::Write as _;
+        writeln!(output, "deleted backup {name} and {}", many(done.files, "file"))
+    } else {
+        output.json(&json!({ "name": name, "files": done.files }))
+    };
+    finish(output, printed).map_err(Failure::after_change)?;
+    Ok(Exit::Success)
 }
 
 fn transfer(wanted: &TransferArguments) -> Outcome {

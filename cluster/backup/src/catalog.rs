@@ -196,7 +196,9 @@ impl Listing {
         };
         if let Some((_, damage)) = self.damaged.iter().rfind(|(it, _)| it.name >= newest.entry.name)
         {
-            return Err(damage.clone());
+            let advice =
+                format!("to use the newest intact backup, add `--backup {}`", newest.entry.name);
+            return Err(damage.clone().with_advice(&advice));
         }
         let mut by_cluster: Vec<&Summary> = Vec::new();
         for backup in &self.backups {

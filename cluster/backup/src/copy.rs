@@ -1,7 +1,8 @@
 //! Copies files from nodes to the target.
 //!
-//! Invariant: a table that the target has is not copied again. The copied tables are recorded now and then, for the next
-//! attempt if this one is interrupted. A node that fails does not stop the copying from the others.
+//! Invariant: a table that the target has is not copied again, unless it is damaged there. The copied tables are recorded
+//! now and then, for the next attempt if this one is interrupted. A node that fails does not stop the copying from the
+//! others.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -23,6 +24,7 @@ use super::manifest::{Backup, StoredFile, StoredShard};
 use super::nodes::{Node, REPLY_TIMEOUT};
 use super::pacing::{Limits, NodeLimits};
 use super::reply::{Collected, CollectedShard};
+use super::reuse::Reuse;
 use super::session::Rate;
 use super::target::Target;
 use super::{BackupError, Connector, Result, backup_error, retention};
@@ -88,6 +90,8 @@ struct Job<'a> {
     place: usize,
     file: BackupFile,
     object: String,
+    /// What an earlier backup has stored as this object.
+    earlier: Option<StoredFile>,
     rate: Rate,
 }
 
@@ -107,6 +111,10 @@ pub(super) struct Copying<'a> {
     rate: Option<u64>,
     /// How long a node may be down while its files are read.
     timeout: Duration,
+    /// Checks the known tables. Without it, they are copied again.
+    pub(super) reuse: Option<&'a Reuse<'a>>,
+    /// Why the tables that were copied again could not be reused.
+    pub(super) repaired: RefCell<Vec<String>>,
     /// Bytes sent to the target.
     pub(super) sent: Cell<u64>,
     /// The tables that are copied, and that no document names yet.
@@ -150,11 +158,15 @@ pub(super) async fn copy<'a>(
                     }
                     None => format!("{dir}/n{id}-s{shard}/{}.gz", file.name),
                 };
-                match known.get(&object).or(copied.get(&object)) {
-                    Some(known) => {
-                        stored.files.push(StoredFile { name: file.name, ..known.clone() })
+                let earlier = known.get(&object).cloned();
+                // The tables of an interrupted process are also known, and must be checked.
+                match copied.get(&object).filter(|_| earlier.is_none()) {
+                    Some(copied) => {
+                        stored.files.push(StoredFile { name: file.name, ..copied.clone() })
                     }
-                    None => jobs.push(Job { node, series, shard, place, file, object, rate }),
+                    None => {
+                        jobs.push(Job { node, series, shard, place, file, object, earlier, rate })
+                    }
                 }
             }
             backup.shards.push(StoredShard { node: id, ..stored });
@@ -191,13 +203,15 @@ impl<'a> Copying<'a> {
         rate: Option<u64>,
         timeout: Duration,
     ) -> Copying<'a> {
-        let (sent, tables, lost) = Default::default();
+        let (reuse, repaired, sent, tables, lost) = Default::default();
         Copying {
             connector,
             target,
             bar,
             rate,
             timeout,
+            reuse,
+            repaired,
             sent,
             tables,
             noted: Cell::new(monotonic_now()),
@@ -229,6 +243,16 @@ impl<'a> Copying<'a> {
 
     /// `None` if the node has failed.
     async fn copy(&self, job: Job<'_>) -> Result<Option<StoredFile>> {
+        let mut damage = None;
+        if let Some((reuse, earlier)) = self.reuse.zip(job.earlier.as_ref()) {
+            match reuse.check(earlier).await {
+                Ok(()) => {
+                    self.bar.inc(job.file.size);
+                    return Ok(Some(StoredFile { name: job.file.name, ..earlier.clone() }));
+                }
+                Err(error) => damage = Some(error.to_string()),
+            }
+        }
         let is_table = job.is_table();
         let mut parts = Box::pin(self.read_all(&job));
         let crc32c = if is_table {
@@ -238,6 +262,14 @@ impl<'a> Copying<'a> {
                 upload.write(part).await?;
             }
             let crc32c = upload.crc32c;
+            // Older backups share the object, so it is replaced only by the bytes that they expect.
+            if job.earlier.as_ref().is_some_and(|earlier| earlier.crc32c != crc32c) {
+                return Err(BackupError::Failed(format!(
+                    "cannot back up: {}/{} is damaged or unreadable, and the table on node {} has changed too. To back \
+                     up the node's table as it is, delete that file",
+                    self.target, job.object, job.node.id
+                )));
+            }
             self.sent.set(self.sent.get() + upload.size);
             upload.finish().await?;
             crc32c
@@ -258,6 +290,7 @@ impl<'a> Copying<'a> {
             crc32c
         };
         drop(parts);
+        self.repaired.borrow_mut().extend(damage);
         let stored =
             StoredFile { name: job.file.name, object: job.object, size: job.file.size, crc32c };
         self.tables.borrow_mut().extend(is_table.then(|| stored.clone()));

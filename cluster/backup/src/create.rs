@@ -16,6 +16,7 @@ use super::copy::{Copying, PARTIAL};
 use super::lock::Lock;
 use super::manifest::{self, BACKUPS, Backup, StoredFile};
 use super::nodes::name_nodes;
+use super::reuse::{Reuse, SCRUB_BYTES_MIN};
 use super::session::{Leases, release};
 use super::snapshots::{Format, RESTART_TIMEOUT, make};
 use super::target::Target;
@@ -44,6 +45,8 @@ pub struct BackupSummary {
     pub backup: Backup,
     /// Bytes sent to the target, which did not have them.
     pub copied: u64,
+    /// What was wrong with each table that was damaged in the target, and was copied again.
+    pub repaired: Vec<String>,
     /// Old backups that were removed.
     pub removed: usize,
     /// Why retention is incomplete: [`BackupError::Negative`] if it has skipped files, another error if it has failed. The
@@ -65,14 +68,16 @@ pub async fn create(
         // The target may have been transferred while this process waited for the lock.
         marker::claim(target, &cluster, &catalog).await?;
         let listing = catalog.read(target).await?;
-        listing.check_readable()?;
         let begun_us = cluster.now_us();
         let name = unused_name(&listing, begun_us);
         let partial = resume(target, &cluster.id).await?;
-        let known = known_tables(target, &listing, &cluster.id, &partial).await?;
+        let mut known = known_tables(target, &listing, &cluster.id, &partial).await?;
+        let dir = format!("tables/{}", short_id(&cluster.id));
+        let reuse = Reuse::prepare(target, &dir, &mut known, SCRUB_BYTES_MIN).await?;
         let users =
             if options.users { Some(super::users::export(connector, target).await?) } else { None };
-        let copying = Copying::new(connector, target, bar, options.rate, RESTART_TIMEOUT);
+        let mut copying = Copying::new(connector, target, bar, options.rate, RESTART_TIMEOUT);
+        copying.reuse = Some(&reuse);
         // Only those that still exist count as copied.
         copying
             .tables
@@ -100,6 +105,9 @@ pub async fn create(
             target.delete(PARTIAL).await?;
             let listing = catalog.read(target).await?;
             let removal = retention::apply(target, &listing, &backup, options.keep).await?;
+            if let Err(error) = reuse.store(&backup).await {
+                tracing::warn!(%error, "cannot record which tables were checked");
+            }
             if let Err(error) = listing.store_cache(target).await {
                 tracing::warn!(%error, "cannot cache the list of backups");
             }
@@ -114,7 +122,11 @@ pub async fn create(
             }
             Err(error) => (0, Some(BackupError::Failed(incomplete(error.to_string())))),
         };
-        Ok(BackupSummary { backup, copied, removed, retention_error })
+        let repaired = copying.repaired.take();
+        for damage in &repaired {
+            tracing::warn!(damage, "copied a damaged table to the backup target again");
+        }
+        Ok(BackupSummary { backup, copied, repaired, removed, retention_error })
     });
     let summary = summary.await;
     // The lock may have been lost in the middle of the work.
@@ -156,7 +168,8 @@ fn unused_name(listing: &Listing, begun_us: u64) -> String {
         SystemTime::UNIX_EPOCH + Duration::from_micros(EPOCH_UNIX_MICROS.saturating_add(begun_us));
     loop {
         let name = humantime::format_rfc3339_seconds(time).to_string().replace(':', "-");
-        if listing.backups.iter().all(|backup| backup.entry.name != name) {
+        let intact = listing.backups.iter().map(|backup| &backup.entry);
+        if intact.chain(listing.damaged.iter().map(|it| &it.0)).all(|entry| entry.name != name) {
             return name;
         }
         time += Duration::from_secs(1);
@@ -165,8 +178,7 @@ fn unused_name(listing: &Listing, begun_us: u64) -> String {
 
 /// The tables that an interrupted attempt of this cluster has copied.
 async fn resume(target: &Target, cluster: &str) -> Result<Vec<StoredFile>> {
-    let partial = target.get(PARTIAL).await?.and_then(|bytes| serde_json::from_slice(&bytes).ok());
-    let mut partial: Vec<StoredFile> = partial.unwrap_or_default();
+    let mut partial: Vec<StoredFile> = target.get_hint(PARTIAL).await?;
     partial.retain(|file| file.object.starts_with(&format!("tables/{}/", short_id(cluster))));
     if !partial.is_empty() {
         // Earlier releases listed them nowhere else.
@@ -176,7 +188,7 @@ async fn resume(target: &Target, cluster: &str) -> Result<Vec<StoredFile>> {
     Ok(partial)
 }
 
-/// The tables of this cluster that need not be copied again, by object.
+/// The tables of this cluster that earlier backups and attempts have copied, by object.
 async fn known_tables(
     target: &Target,
     listing: &Listing,
@@ -191,7 +203,7 @@ async fn known_tables(
         if missing_nodes.as_ref().is_some_and(|nodes| !nodes.iter().any(has_node)) {
             continue;
         }
-        let backup = manifest::load(target, &summary.entry).await?;
+        let Some(backup) = manifest::load_intact(target, &summary.entry).await? else { continue };
         let shards = backup.shards.into_iter();
         let shards =
             shards.filter(|it| missing_nodes.as_ref().is_none_or(|nodes| nodes.contains(&it.node)));
@@ -199,10 +211,6 @@ async fn known_tables(
         missing_nodes.get_or_insert(backup.missing_nodes).retain(|node| !has_node(node));
     }
     known.extend(partial.iter().map(|file| (file.object.clone(), file.clone())));
-    // An operator may have deleted a damaged table to have it copied again.
-    let dir = format!("tables/{}", short_id(cluster));
-    let present = target.existing(&dir, known.keys().cloned().collect()).await?;
-    known.retain(|object, _| present.contains(object));
     Ok(known)
 }
 

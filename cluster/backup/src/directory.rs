@@ -3,6 +3,7 @@
 //! Invariant: a file is written as `NAME#1`, synced and then renamed, so it appears whole or not at all. New files
 //! and directories are accessible to their owner only. Nothing is deleted through a symbolic link.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::ops::Range;
@@ -42,13 +43,22 @@ impl Directory {
         }
     }
 
-    /// The paths of the files below `dir` that `is_wanted` accepts. Linked and inaccessible subdirectories belong to
-    /// others and are skipped.
-    pub(super) fn list(
-        &self,
-        dir: &str,
-        is_wanted: impl Fn(&str) -> bool,
-    ) -> io::Result<Vec<String>> {
+    /// The sizes and times of those files that exist. No program can set the time of the last change.
+    pub(super) fn stamps(&self, paths: BTreeSet<String>) -> io::Result<BTreeMap<String, String>> {
+        let mut stamps = BTreeMap::new();
+        for path in paths {
+            let file = match fs::metadata(self.resolve(&path)?) {
+                Err(error) if is_absent(&error) => continue,
+                file => file?,
+            };
+            let times = [file.mtime(), file.mtime_nsec(), file.ctime(), file.ctime_nsec()];
+            stamps.insert(path, format!("{} {times:?}", file.len()));
+        }
+        Ok(stamps)
+    }
+
+    /// The paths of the files below `dir`. Linked and inaccessible subdirectories belong to others and are skipped.
+    pub(super) fn list(&self, dir: &str) -> io::Result<Vec<String>> {
         let (mut found, mut left) = (Vec::new(), vec![dir.to_owned()]);
         while let Some(next) = left.pop() {
             let entries = match fs::read_dir(self.resolve(&next)?) {
@@ -68,7 +78,7 @@ impl Directory {
                 if kind.is_dir() {
                     left.push(format!("{next}/{name}"));
                 } else if !is_staged(&name) && (kind.is_file() || entry.path().is_file()) {
-                    found.extend(Some(format!("{next}/{name}")).filter(|path| is_wanted(path)));
+                    found.push(format!("{next}/{name}"));
                 }
             }
         }

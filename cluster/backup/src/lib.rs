@@ -11,6 +11,8 @@
 //!   LOCK                                         the process that is making a backup
 //!   PARTIAL                                      the tables that it has copied, for the next attempt
 //!   ANNULUS-PENDING                              objects that retention deletes unless a document names them
+//!   ANNULUS-CHECKED                              which tables were read back, so that backups can reuse them
+//!   ANNULUS-HELD                                 the tables that a damaged document may name
 //! ```
 //!
 //! `create` takes a snapshot and a journal of every shard (`snapshots`), and copies the files that the target lacks.
@@ -34,8 +36,12 @@ mod copy;
 #[doc(hidden)]
 pub mod create;
 mod cursor;
+mod damage;
+#[doc(hidden)]
+pub mod delete;
 mod destination;
 mod directory;
+mod expiry;
 #[doc(hidden)]
 pub mod history;
 #[doc(hidden)]
@@ -64,6 +70,7 @@ pub mod reply;
 #[doc(hidden)]
 pub mod restore;
 mod retention;
+mod reuse;
 #[doc(hidden)]
 pub mod schedule;
 mod seal;

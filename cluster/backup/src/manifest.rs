@@ -235,8 +235,8 @@ pub async fn load(target: &Target, entry: &Entry) -> Result<Backup> {
         .ok_or_else(|| damaged("was deleted while it was being read"))?;
     if crc32c::crc32c(&bytes) != entry.checksum {
         return Err(damaged(&format!(
-            "is damaged: {path} does not match the checksum in its name. Recover that file, or delete it to \
-             discard this backup"
+            "is damaged: {path} does not match the checksum in its name. Recover that file, or discard a full \
+             backup with `annulus backup delete`"
         )));
     }
     let unreadable =
@@ -263,13 +263,35 @@ pub async fn find(target: &Target, name: Option<&str>) -> Result<Backup> {
     let Some(name) = name else {
         return load(target, &Catalog::default().read(target).await?.newest()?.entry).await;
     };
+    load(target, &find_entry(target, name).await?).await
+}
+
+/// The entry of the backup of this name, which may be damaged.
+pub async fn find_entry(target: &Target, name: &str) -> Result<Entry> {
     let entries = list(target, BACKUPS).await?;
     let missing = || {
         let names: BTreeSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
         let names = names.into_iter().collect::<Vec<_>>().join(", ");
         BackupError::Negative(format!("backup {name} not found; the target contains: {names}"))
     };
-    load(target, entries.iter().find(|entry| entry.name == name).ok_or_else(missing)?).await
+    entries.iter().find(|entry| entry.name == name).cloned().ok_or_else(missing)
+}
+
+/// `None` if the document cannot be read or was deleted meanwhile.
+pub(super) async fn load_intact(target: &Target, entry: &Entry) -> Result<Option<Backup>> {
+    match load(target, entry).await {
+        Err(BackupError::Negative(_)) => Ok(None),
+        loaded => loaded.map(Some),
+    }
+}
+
+/// Whether this is a backup's document whose bytes were altered, rather than one of a newer release or another program.
+pub(super) async fn is_damaged(target: &Target, entry: &Entry) -> Result<bool> {
+    let is_altered = match target.get(&entry.path).await {
+        Err(BackupError::Negative(_)) => true,
+        bytes => bytes?.is_some_and(|bytes| crc32c::crc32c(&bytes) != entry.checksum),
+    };
+    Ok(is_altered && entry.started_at().is_some())
 }
 
 #[cfg(test)]

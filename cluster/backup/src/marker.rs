@@ -162,7 +162,7 @@ fn encode(cluster: &str, since_us: u64) -> Vec<u8> {
 }
 
 /// The cluster that the marker names.
-async fn read(target: &Target) -> Result<Option<String>> {
+pub(super) async fn read(target: &Target) -> Result<Option<String>> {
     let Some(bytes) = target.get(PATH).await? else { return Ok(None) };
     match serde_json::from_slice::<Marker>(&bytes) {
         Ok(marker) if marker.version <= VERSION => Ok(Some(marker.cluster)),
@@ -269,7 +269,7 @@ fn transfer_command(target: &Target) -> String {
 }
 
 /// The arguments that name this target in a command.
-fn target_arguments(target: &Target) -> String {
+pub(super) fn target_arguments(target: &Target) -> String {
     let name = target.to_string();
     let name = shlex::try_quote(&name).unwrap_or_default();
     let key = if target.is_encrypted() { " --key-file FILE" } else { "" };

@@ -133,7 +133,11 @@ async fn plan_newest(
 ) -> Result<Option<Plan>> {
     let mut refusal = None;
     for summary in backups {
-        match plan_from(target, manifest::load(target, &summary.entry).await?, options).await {
+        let planned = match manifest::load(target, &summary.entry).await {
+            Err(damage @ BackupError::Negative(_)) => Err(UnusableBackup::TryOlder(damage)),
+            loaded => plan_from(target, loaded?, options).await,
+        };
+        match planned {
             Ok(plan) => return Ok(Some(plan)),
             Err(UnusableBackup::IsLater) => {}
             Err(UnusableBackup::TryOlder(error)) => refusal = refusal.or(Some(error)),

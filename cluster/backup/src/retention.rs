@@ -8,40 +8,43 @@
 //! a sweep runs, so that the average cost of a backup does not depend on their number.
 //!
 //! Invariant: an object is deleted only if this cluster has listed it there, its path is one that Annulus generates, and
-//! no remaining document of any cluster names it. A damaged document may name any object, so no object is deleted
-//! until the operator has restored or deleted that document. The caller holds the target's lock.
+//! no remaining document of any cluster names it. An object that a damaged document may name stays too
+//! (`damage.rs`). The caller holds the target's lock.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
+use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_engine::model::{Timestamp, WallMicros};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 
-use super::catalog::{CACHE, Listing, Summary};
+use super::catalog::{CACHE, Catalog, Listing, Summary};
 use super::cluster::{micros, short_id};
 use super::copy::PARTIAL;
-use super::manifest::{self, ARCHIVE, BACKUPS, Backup, Entry};
+use super::damage::{Damage, HELD};
+use super::expiry::expired;
+use super::manifest::{self, ARCHIVE, BACKUPS, Backup, Entry, load_intact};
+use super::reuse::CHECKED;
 use super::target::Target;
 use super::{BackupError, Result};
 
 const PENDING: &str = "ANNULUS-PENDING";
 /// Concurrent requests to the target. An archive may have a hundred thousand documents.
 const REQUESTS_MAX: usize = 16;
-/// Number of damaged documents that a warning names.
-const DAMAGED_SHOWN_MAX: usize = 5;
 /// A sweep is due when the backups since the last one, times this, reach the number of kept backups.
 const BACKUPS_PER_SWEEP: usize = 16;
-/// A pause between two backups is taken for a wrong clock or an outage if it is longer than this,
-const UNUSUAL_PAUSE_MIN: Duration = Duration::from_secs(3600);
-/// and this many times as long as every other pause.
-const UNUSUAL_PAUSE_FACTOR: u64 = 4;
+/// How far the name of a backup may be ahead of its time.
+const NAME_LEAD_MAX: Duration = Duration::from_secs(3600);
 
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct Pending {
     cluster: String,
     objects: BTreeSet<String>,
+    /// Objects of backups that the operator has deleted, which may be those of a previous owner.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    discarded: BTreeSet<String>,
     /// Backups that were made since the last sweep.
     #[serde(default)]
     unswept: usize,
@@ -54,8 +57,9 @@ pub(super) struct Removal {
     pub(super) backups: usize,
     /// Why some files stay that should have been deleted.
     pub(super) warning: Option<String>,
-    /// Paths of the damaged documents that prevent deletions.
-    damaged: BTreeSet<String>,
+    /// Number of objects that were deleted.
+    objects: usize,
+    damage: Damage,
 }
 
 /// Records objects before a backup writes them.
@@ -81,6 +85,11 @@ pub(super) async fn apply(
     let (mut old_backups, mut oldest_moment) = (Vec::new(), newest.moment);
     let mut pending = Pending::load(target, cluster).await?;
     let mut removal = Removal::default();
+    // A damaged backup stays, together with its archive.
+    for (entry, _) in &listing.damaged {
+        removal.damage.note(target, entry).await?;
+        oldest_moment = oldest_moment.min(earliest_moment(entry));
+    }
     for (backup, is_expired) in own.iter().zip(expired) {
         if is_expired {
             if let Some(document) = load_intact(target, &backup.entry).await? {
@@ -88,12 +97,11 @@ pub(super) async fn apply(
                 old_backups.push(backup.entry.path.clone());
                 continue;
             }
-            // The objects of this backup are unknown, so it stays, together with its archive.
-            removal.note_damage(target, &backup.entry).await?;
+            removal.damage.note(target, &backup.entry).await?;
         }
         oldest_moment = oldest_moment.min(backup.moment);
     }
-    let is_sole_cluster = own.len() == listing.backups.len();
+    let is_sole_cluster = own.len() == listing.backups.len() && listing.damaged.is_empty();
     let old_links = old_archive(
         target,
         &mut pending,
@@ -109,73 +117,67 @@ pub(super) async fn apply(
         removal.delete_documents(target, ARCHIVE, &old_links).await?;
     }
     pending.objects.retain(|object| is_own_path(object, cluster));
-    for object in pending.objects.iter().map(String::as_str).chain([PENDING, PARTIAL, CACHE]) {
+    let lists = [PENDING, PARTIAL, CACHE, CHECKED, HELD];
+    for object in pending.objects.iter().map(String::as_str).chain(lists) {
         target.delete_staged(object).await?;
     }
     newest.files().for_each(|file| _ = pending.objects.remove(&file.object));
     pending.unswept = pending.unswept.saturating_add(1);
     let kept = listing.backups.len() - removal.backups;
-    if pending.objects.is_empty() || pending.unswept >= kept.div_ceil(BACKUPS_PER_SWEEP) {
-        removal.sweep(target, pending, newest, oldest_moment).await?;
-    } else {
-        pending.store(target).await?;
+    if pending.is_empty() || pending.unswept >= kept.div_ceil(BACKUPS_PER_SWEEP) {
+        let missing_nodes = &newest.missing_nodes;
+        let objects = &pending.objects | &pending.discarded;
+        let kept = removal.sweep(target, objects, (cluster, missing_nodes), oldest_moment).await?;
+        pending.objects.retain(|object| kept.contains(object));
+        pending.discarded.retain(|object| kept.contains(object));
+        pending.unswept = 0;
     }
-    if !removal.damaged.is_empty() {
-        removal.warning = Some(damage_warning(target, &removal.damaged));
-    }
+    pending.store_or_delete(target).await?;
+    removal.warning = removal.damage.warning(target).or(removal.warning);
     Ok(removal)
 }
 
-fn damage_warning(target: &Target, paths: &BTreeSet<String>) -> String {
-    let shown = paths.iter().take(DAMAGED_SHOWN_MAX).map(|path| format!("{target}/{path}"));
-    let mut list = shown.collect::<Vec<_>>().join(", ");
-    if paths.len() > DAMAGED_SHOWN_MAX {
-        list += &format!(" and {} more", paths.len() - DAMAGED_SHOWN_MAX);
-    }
-    format!(
-        "a damaged manifest may refer to any data file, so all data files are kept. Restore each \
-         damaged manifest from a copy, or delete it to discard what it describes; later backups \
-         then delete old files again. Damaged: {list}"
-    )
+/// Deletes a backup, and those of its `objects` that nothing else needs. `owner` is the cluster that owns the target.
+/// Returns the number of deleted objects, and why others stay.
+pub(super) async fn discard(
+    target: &Target,
+    owner: &str,
+    entry: &Entry,
+    objects: BTreeSet<String>,
+) -> Result<(usize, Option<String>)> {
+    let mut pending = Pending::load(target, owner).await?;
+    pending.discarded.extend(objects);
+    pending.store(target).await?;
+    target.delete(&entry.path).await?;
+    let mut removal = Removal::default();
+    let sweep = async {
+        target.sync(BACKUPS).await?;
+        let listing = Catalog::default().read(target).await?;
+        let newest = match listing.of_cluster(owner).next_back() {
+            Some(newest) => load_intact(target, &newest.entry).await?,
+            None => None,
+        };
+        let missing_nodes = newest.map(|newest| newest.missing_nodes).unwrap_or_default();
+        let oldest_moment = listing.backups.iter().map(|it| it.moment).min().unwrap_or(0);
+        let objects = std::mem::take(&mut pending.discarded);
+        pending.discarded =
+            removal.sweep(target, objects, (owner, &missing_nodes), oldest_moment).await?;
+        pending.store_or_delete(target).await
+    };
+    sweep.await.map_err(|error| {
+        BackupError::Failed(format!(
+            "the backup {} is deleted, but not all its files: {error}. Later backups delete the rest",
+            entry.name
+        ))
+    })?;
+    Ok((removal.objects, removal.damage.warning(target).or(removal.warning)))
 }
 
-/// Which backups have expired, given their times in the order of their creation. The last one never has.
-///
-/// One wrong clock reading must not expire the whole history. Therefore a backup counts as no younger than its successors,
-/// and an unusually long pause between two backups does not count towards the age of those before it.
-fn expired(begun_us: &[u64], keep_us: u64) -> Vec<bool> {
-    let Some(&now_us) = begun_us.last() else { return Vec::new() };
-    // From the newest backup to the oldest: the time until the next one.
-    let mut later_us = now_us;
-    let pauses = begun_us.iter().rev().map(|&begun_us| {
-        let pause_us = later_us.saturating_sub(begun_us);
-        later_us -= pause_us;
-        pause_us
-    });
-    let mut pauses: Vec<u64> = pauses.collect();
-    let mut sorted = pauses.clone();
-    sorted.sort_unstable();
-    let usual_max = |other_us: Option<&u64>| {
-        let other_us = other_us.copied().unwrap_or(0);
-        micros(UNUSUAL_PAUSE_MIN).max(other_us.saturating_mul(UNUSUAL_PAUSE_FACTOR))
-    };
-    // The latest pause is also compared with its predecessor, so that an earlier outage cannot hide a clock step.
-    let latest_max = usual_max(pauses.iter().skip(2).find(|pause_us| **pause_us > 0));
-    let any_max = usual_max(sorted.iter().nth_back(1));
-    for (index, pause_us) in pauses.iter_mut().enumerate() {
-        if *pause_us > any_max || (index == 1 && *pause_us > latest_max) {
-            *pause_us = 0;
-        }
-    }
-    let mut age_us = 0;
-    let expired = pauses.iter().zip(begun_us.iter().rev()).map(|(pause_us, &begun_us)| {
-        age_us += pause_us;
-        age_us > keep_us
-            && now_us.checked_sub(begun_us).is_none_or(|by_own_time| by_own_time > keep_us)
-    });
-    let mut expired: Vec<bool> = expired.collect();
-    expired.reverse();
-    expired
+/// A lower bound of the moment of a backup whose document cannot be read.
+fn earliest_moment(entry: &Entry) -> u64 {
+    let named = entry.started_at().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    let unix_us = named.map_or(0, |named| micros(named.saturating_sub(NAME_LEAD_MAX)));
+    Timestamp::new(WallMicros(unix_us.saturating_sub(EPOCH_UNIX_MICROS)), 0).0
 }
 
 /// The paths of this cluster's archive documents that end within `moments`. Their objects are added to `pending`.
@@ -213,23 +215,7 @@ fn load_each<'a>(
     stream::iter(entries).map(load).buffered(REQUESTS_MAX)
 }
 
-/// `None` if the document is damaged or was deleted meanwhile.
-async fn load_intact(target: &Target, entry: &Entry) -> Result<Option<Backup>> {
-    match manifest::load(target, entry).await {
-        Err(BackupError::Negative(_)) => Ok(None),
-        loaded => loaded.map(Some),
-    }
-}
-
 impl Removal {
-    /// Records a document that cannot be read, unless it no longer exists.
-    async fn note_damage(&mut self, target: &Target, entry: &Entry) -> Result<()> {
-        if target.contains(&entry.path).await? {
-            self.damaged.insert(entry.path.clone());
-        }
-        Ok(())
-    }
-
     /// Returns how many were deleted.
     async fn delete<'a>(
         &mut self,
@@ -262,18 +248,18 @@ impl Removal {
         Ok(count)
     }
 
-    /// Deletes the pending objects that no document names.
+    /// Deletes the objects that no document names, and returns those that must wait. `missing_nodes` are those of the
+    /// cluster's newest backup.
     async fn sweep(
         &mut self,
         target: &Target,
-        pending: Pending,
-        newest: &Backup,
+        mut objects: BTreeSet<String>,
+        (cluster, missing_nodes): (&str, &[u32]),
         oldest_moment: u64,
-    ) -> Result<()> {
-        let Pending { cluster, mut objects, .. } = pending;
+    ) -> Result<BTreeSet<String>> {
         for dir in [BACKUPS, ARCHIVE] {
             if objects.is_empty() {
-                break;
+                return Ok(objects);
             }
             let entries = manifest::list(target, dir).await?;
             let mut documents = std::pin::pin!(load_each(target, &entries));
@@ -284,28 +270,25 @@ impl Removal {
                 let is_needed = entry.started_at().is_some()
                     || entry.moment().is_some_and(|end| end >= oldest_moment);
                 if document.is_none() && is_needed {
-                    self.note_damage(target, entry).await?;
+                    self.damage.note(target, entry).await?;
                 }
             }
         }
-        let is_uncertain = !self.damaged.is_empty();
-        // A damaged document may name any object. A node that missed this backup may still have its tables, and the
-        // archiver, which takes no lock, may be writing a document that names them.
-        let tables_of = |node| format!("tables/{}/n{node}-", short_id(&cluster));
-        let missing: Vec<String> = newest.missing_nodes.iter().map(tables_of).collect();
-        let (objects, unused): (BTreeSet<String>, _) = objects
-            .into_iter()
-            .partition(|object| is_uncertain || missing.iter().any(|it| object.starts_with(it)));
-        self.delete(target, &unused).await?;
-        match objects.is_empty() {
-            true => target.delete(PENDING).await,
-            false => Pending { cluster, objects, unswept: 0 }.store(target).await,
-        }
+        let needed = self.damage.needed(target, &objects).await?;
+        // A node that missed the newest backup may still have its tables, and the archiver, which takes no lock, may be
+        // writing a document that names them.
+        let tables_of = |node| format!("tables/{}/n{node}-", short_id(cluster));
+        let missing: Vec<String> = missing_nodes.iter().map(tables_of).collect();
+        let (kept, unused): (BTreeSet<String>, _) = objects.into_iter().partition(|object| {
+            needed.contains(object) || missing.iter().any(|it| object.starts_with(it))
+        });
+        self.objects += self.delete(target, &unused).await?;
+        Ok(kept)
     }
 }
 
 /// Whether the path is one that this cluster's backups or archive generate.
-fn is_own_path(path: &str, cluster: &str) -> bool {
+pub(super) fn is_own_path(path: &str, cluster: &str) -> bool {
     let is_plain = |part: &&str| {
         !part.is_empty()
             && !part.starts_with('.')
@@ -324,16 +307,23 @@ fn is_own_path(path: &str, cluster: &str) -> bool {
 }
 
 impl Pending {
-    /// The list of a previous owner is ignored, so its objects stay.
+    /// The list of a previous owner is ignored, so its objects stay unless the operator has discarded them.
     async fn load(target: &Target, cluster: &str) -> Result<Pending> {
-        let bytes = match target.get(PENDING).await {
-            Err(BackupError::Negative(_)) => None,
-            bytes => bytes?,
-        };
-        let stored = bytes.and_then(|bytes| serde_json::from_slice::<Pending>(&bytes).ok());
-        let empty =
-            || Pending { cluster: cluster.to_owned(), objects: BTreeSet::new(), unswept: 0 };
-        Ok(stored.filter(|it| it.cluster == cluster).unwrap_or_else(empty))
+        let mut pending: Pending = target.get_hint(PENDING).await?;
+        if pending.cluster != cluster {
+            (pending.cluster, pending.objects) = (cluster.to_owned(), BTreeSet::new());
+        }
+        // Only the ID of the cluster is unknown.
+        pending.discarded.retain(|it| is_own_path(it, it.split('/').nth(1).unwrap_or_default()));
+        Ok(pending)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.objects.is_empty() && self.discarded.is_empty()
+    }
+
+    async fn store_or_delete(&self, target: &Target) -> Result<()> {
+        if self.is_empty() { target.delete(PENDING).await } else { self.store(target).await }
     }
 
     fn add(&mut self, document: &Backup) {
@@ -348,76 +338,7 @@ impl Pending {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::Catalog;
-    use crate::manifest::{StoredFile, StoredShard};
-    use crate::testing::{open_target, run};
-
-    const HOUR_US: u64 = 3_600_000_000;
-    const YEAR: u64 = 365 * 24;
-
-    /// The times of the backups that stay, in hours.
-    fn kept(hours: &[u64], keep_hours: u64) -> Vec<u64> {
-        let begun_us: Vec<u64> = hours.iter().map(|hour| hour * HOUR_US).collect();
-        let expired = expired(&begun_us, keep_hours * HOUR_US);
-        hours
-            .iter()
-            .zip(expired)
-            .filter(|(_, is_expired)| !is_expired)
-            .map(|(hour, _)| *hour)
-            .collect()
-    }
-
-    #[test]
-    fn backups_expire_by_age_except_the_newest() {
-        assert_eq!(kept(&[0, 6, 12, 18, 24], 12), [12, 18, 24]);
-        assert_eq!(kept(&[0, 24, 48], 0), [48]);
-        assert_eq!(kept(&[0, 1, 2, 26, 50], 30), [26, 50]);
-        assert_eq!(kept(&[5], 0), [5]);
-    }
-
-    #[test]
-    fn clock_step_does_not_expire_the_history() {
-        assert_eq!(kept(&[0, YEAR], 12), [0, YEAR]);
-        assert_eq!(kept(&[0, 6, 12, YEAR], 12), [0, 6, 12, YEAR]);
-        // The clock stays ahead: the history expires at the usual pace.
-        assert_eq!(kept(&[0, 6, 12, YEAR, YEAR + 6], 12), [6, 12, YEAR, YEAR + 6]);
-        // The clock is corrected: the backup from the future expires with its successor.
-        assert_eq!(kept(&[0, YEAR, 12, 18], 12), [YEAR, 12, 18]);
-        assert_eq!(kept(&[YEAR, 12, 18, 24, 30], 12), [18, 24, 30]);
-        // An outage preceded the step.
-        assert_eq!(kept(&[0, 720, 726, 2000], 12), [720, 726, 2000]);
-        // The clock was behind once.
-        assert_eq!(kept(&[YEAR, 0, YEAR + 12], 12), [YEAR, 0, YEAR + 12]);
-    }
-
-    /// Stores a document and its objects.
-    async fn store(
-        target: &Target,
-        dir: &str,
-        cluster: &str,
-        second: u64,
-        objects: &[&str],
-    ) -> Backup {
-        let name = match dir {
-            BACKUPS => format!("2026-01-01T00-00-{second:02}Z"),
-            _ => format!("{second:016x}"),
-        };
-        let (mut document, mut files) = (Backup::new(name), Vec::new());
-        for &object in objects {
-            target.put(object, vec![1]).await.unwrap();
-            files.push(StoredFile {
-                name: "table/1.sst".to_owned(),
-                object: object.to_owned(),
-                size: 1,
-                crc32c: 0,
-            });
-        }
-        document.shards = vec![StoredShard { node: 1, files, ..StoredShard::default() }];
-        (document.cluster, document.moment) = (cluster.to_owned(), second);
-        (document.sequence, document.begun_us) = (Some(second), Some(second * 1_000_000));
-        document.store(target, dir).await.unwrap();
-        document
-    }
+    use crate::testing::{open_target, run, store_document as store};
 
     #[test]
     fn sweeps_become_rarer_as_more_backups_are_kept() {
@@ -488,6 +409,35 @@ mod tests {
                 assert!(target.contains(&object(20)).await.unwrap());
             });
         }
+    }
+
+    #[test]
+    fn damaged_manifest_holds_only_the_objects_that_it_may_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = open_target(dir.path(), false);
+        let table = |second: u64| format!("tables/a/n1-s0-0/{second:02}.sst");
+        let log = |second: u64| format!("logs/2026-01-01T00-00-{second:02}Z/n1-s0/1.gz");
+        let paths = async |dir| {
+            Vec::from_iter(target.list(dir).await.unwrap().into_iter().map(|it| it.path))
+        };
+        run(async {
+            for second in [1, 2, 10, 20, 30] {
+                let newest =
+                    store(&target, BACKUPS, "a", second, &[&table(second), &log(second)]).await;
+                if second == 2 {
+                    target.put(&paths(BACKUPS).await[1], vec![1]).await.unwrap();
+                    continue;
+                }
+                let listing = Catalog::default().read(&target).await.unwrap();
+                let keep = Some(Duration::from_secs(5));
+                let removal = apply(&target, &listing, &newest, keep).await.unwrap();
+                assert_eq!(removal.warning.is_some(), second > 2);
+            }
+            assert_eq!(paths(BACKUPS).await.len(), 2);
+            assert_eq!(paths("logs").await, [2, 30].map(log));
+            // The damage was noticed after the backup of second 10.
+            assert_eq!(paths("tables").await, [1, 2, 10, 30].map(table));
+        });
     }
 
     #[test]

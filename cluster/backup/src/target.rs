@@ -3,7 +3,7 @@
 //! Invariant: an object appears whole or not at all, and in a directory it is durable when it appears. With a key, all
 //! objects are encrypted. Opening and reading a target never changes it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use futures_util::future::{join, ready};
 use object_store::client::{HttpError, HttpErrorKind};
 use object_store::path::Path;
 use object_store::{Error, GetOptions, ObjectStore, ObjectStoreExt as _, PutMode, PutOptions};
+use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
 use super::bucket::{self, describe};
@@ -170,22 +171,25 @@ impl Target {
         self.list_from(dir, Some(format!("{dir}/{name}"))).await
     }
 
-    /// Those of `paths`, which lie below `dir`, whose objects exist. Other objects take no memory.
-    pub(super) async fn existing(
+    /// The stamps of those `paths` whose objects exist. The paths lie below `dir`, and other objects take no memory. A
+    /// stamp is a text that changes whenever its object is written.
+    pub(super) async fn stamps(
         &self,
         dir: &str,
         paths: BTreeSet<String>,
-    ) -> Result<BTreeSet<String>> {
+    ) -> Result<BTreeMap<String, String>> {
         match self.store.clone() {
             Store::Directory(directory) => {
-                let list = move |dir: &str| directory.list(dir, |path| paths.contains(path));
-                self.blocking(dir, list).await.map(BTreeSet::from_iter)
+                self.blocking(dir, move |_| directory.stamps(paths)).await
             }
             Store::Bucket(bucket) => {
                 let dir = Path::from(dir);
                 let found = || {
-                    let all = bucket.list(Some(&dir)).map_ok(|it| it.location.to_string());
-                    all.try_filter(|path| ready(paths.contains(path))).try_collect()
+                    let all = bucket.list(Some(&dir)).map_ok(|it| {
+                        let (tag, time) = (it.e_tag.unwrap_or_default(), it.last_modified);
+                        (it.location.to_string(), format!("{} {time} {tag}", it.size))
+                    });
+                    all.try_filter(|(path, _)| ready(paths.contains(path))).try_collect()
                 };
                 retry_cut_short(found).await.map_err(|error| self.failed(&error))
             }
@@ -195,7 +199,7 @@ impl Target {
     async fn list_from(&self, dir: &str, after: Option<String>) -> Result<Vec<Listed>> {
         let mut paths = match self.store.clone() {
             Store::Directory(directory) => {
-                self.blocking(dir, move |dir| directory.list(dir, |_| true)).await?
+                self.blocking(dir, move |dir| directory.list(dir)).await?
             }
             Store::Bucket(bucket) => {
                 let (dir, after) = (Path::from(dir), after.as_deref().map(Path::from));
@@ -337,6 +341,15 @@ impl Target {
                 Seal::decrypt(key, path, &bytes).map(Some).ok_or_else(|| self.not_opened(path))
             }
         }
+    }
+
+    /// A JSON object that only saves work or space; the default if it is missing or damaged.
+    pub(super) async fn get_hint<T: DeserializeOwned + Default>(&self, path: &str) -> Result<T> {
+        let bytes = match self.get(path).await {
+            Err(BackupError::Negative(_)) => None,
+            bytes => bytes?,
+        };
+        Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default())
     }
 
     fn not_opened(&self, path: &str) -> BackupError {

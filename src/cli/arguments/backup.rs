@@ -48,9 +48,32 @@ pub(crate) enum BackupCommand {
     /// Read a backup and verify all its checksums.
     #[command(after_help = "Example:\n  annulus backup verify /mnt/backups")]
     Verify(StoredBackupArguments),
+    /// Delete a backup, even a damaged one, and the files that no other backup needs.
+    #[command(
+        after_help = "Example:\n  annulus backup delete /mnt/backups --backup 2026-12-26T07-16-05Z"
+    )]
+    Delete(DeleteBackupArguments),
     /// Transfer a target from the cluster that wrote it to this cluster. Existing backups are kept.
     #[command(after_help = "Example:\n  annulus backup transfer /mnt/backups")]
     Transfer(TransferArguments),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DeleteBackupArguments {
+    /// The directory or bucket URL that contains the backups.
+    pub(crate) target: String,
+    /// The backup to delete, as shown by `backup list`.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) backup: String,
+    /// File with the encryption key of the backups.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) key_file: Option<PathBuf>,
+    /// Do not ask for confirmation. The command asks only when it runs on a terminal.
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+    /// Print the result as JSON.
+    #[arg(long)]
+    pub(crate) json: bool,
 }
 
 #[derive(Debug, Args)]

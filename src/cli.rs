@@ -37,6 +37,7 @@ mod recover;
 mod reference;
 mod remote;
 mod restore;
+mod restore_observer;
 mod restore_users;
 mod scan;
 #[cfg(feature = "uring")]

@@ -392,10 +392,10 @@ pub(crate) enum Command {
     #[command(after_help = "Examples:\n  \
         annulus restore /mnt/backups\n  \
         annulus restore s3://bucket/annulus --ns users=users-old\n\n\
-        A namespace that already exists keeps its settings. If its quota, change feed, TTL or \
-        compression differs from the backup's, the command prints a warning with the `annulus ns \
-        set` command that applies them. To resume an interrupted restore, run the same command \
-        again.")]
+        A namespace that already exists keeps its settings, except `default` in a new cluster. If \
+        its quota, change feed, TTL or compression differs from the backup's, the command prints a \
+        warning with the `annulus ns set` command that applies them. To resume an interrupted \
+        restore, run the same command again.")]
     Restore(RestoreArguments),
 }
 

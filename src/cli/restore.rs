@@ -2,7 +2,9 @@
 //!
 //! Invariant: the exit code is 0 only if everything that was requested has been restored.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
+use std::rc::Rc;
 
 use annulus_backup::chain::has_newer_writes;
 use annulus_backup::manifest::{format_time, unix_ms};
@@ -20,6 +22,7 @@ use serde_json::{Map, Value, json};
 use crate::cli::arguments::RestoreArguments;
 use crate::cli::backup::{Signals, bar, key, run};
 use crate::cli::output::{Output, finish, print_error};
+use crate::cli::restore_observer::RestoreObserver;
 use crate::cli::restore_users::{self, UserReport};
 use crate::cli::{Exit, Failure, Outcome, remote};
 
@@ -33,7 +36,7 @@ pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {
     let target = Target::open(&arguments.target, key(arguments.key_file.as_ref())?, false)?;
     let connector = remote::connector(&arguments.server)?;
     if arguments.users_only {
-        return run(restore_users::run_alone(&connector, &target, &options.namespaces, arguments));
+        return run(restore_users::run_alone(&connector, &target, &options, arguments));
     }
     let (bar, signals) = (bar(false), Signals::catch()?);
     let restoring = async {
@@ -53,12 +56,17 @@ pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {
         }
         let users = match arguments.users {
             true => {
-                Some(UserRestore::prepare(&connector, &plan.backup, &options.namespaces).await?)
+                let time_us = (options.point != Point::Backup).then_some(plan.time_us);
+                let (backup, renames) = (&plan.backup, &options.namespaces);
+                Some(UserRestore::prepare(&connector, &target, backup, time_us, renames).await?)
             }
             false => None,
         };
-        let done = restore(&connector, &target, &plan, &std::env::temp_dir(), &bar).await?;
+        let (dir, observer) = (std::env::temp_dir(), Rc::new(RestoreObserver::new(bar.clone())));
+        let done = restore(&connector, &target, &plan, &dir, &bar, observer.clone()).await?;
         bar.finish_and_clear();
+        let surplus_files = observer.surplus_files();
+        report_keys(&done, &surplus_files);
         let users = restore_users::after_data(
             users,
             &connector,
@@ -66,7 +74,7 @@ pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {
             &done.namespaces,
             &arguments.server,
         );
-        report(&plan, &done, users.await?, has_newer, arguments)
+        report(&plan, &done, &surplus_files, users.await?, has_newer, arguments)
     };
     run(async {
         // Dropping the restore removes its temporary directory.
@@ -97,6 +105,7 @@ fn parse_point(text: &str) -> Result<Point, Failure> {
 fn report(
     plan: &Plan,
     done: &Restored,
+    surplus_files: &BTreeMap<String, String>,
     users: UserReport,
     has_newer: Option<bool>,
     arguments: &RestoreArguments,
@@ -121,6 +130,8 @@ fn report(
             "missing_nodes": plan.missing_nodes,
             "damaged_nodes": done.damaged_nodes,
             "unapplied_settings": Vec::from_iter(done.unapplied_settings.iter().map(settings_document)),
+            "surplus_sibling_files": surplus_files,
+            "namespaces_written_by_clients": Vec::from_iter(done.client_keys.keys()),
             "users": users.document,
         }))
     };
@@ -159,14 +170,6 @@ fn report(
             "the namespace `{name}` is incomplete: at the restored time, another restore was still filling it"
         ));
     }
-    for (name, keys) in &done.overfull_keys {
-        let keys = Vec::from_iter(keys.iter().map(String::as_str)).join(", ");
-        print_error(&format!(
-            "the namespace `{name}` is incomplete: some keys have more siblings than a client may write, and \
-             only the values within the limits are restored. To avoid this, resolve the siblings before a \
-             backup. The keys include: {keys}"
-        ));
-    }
     for node in &done.damaged_nodes {
         print_error(&format!(
             "backup files of node {node} are damaged, so data that only this node stored is \
@@ -174,8 +177,30 @@ fn report(
              contain the key `annulus:restore-in-progress`"
         ));
     }
-    let is_complete = done.half_restored.is_empty() && done.overfull_keys.is_empty();
+    let is_complete = done.half_restored.is_empty()
+        && done.overfull_keys.is_empty()
+        && done.client_keys.is_empty();
     Ok(if is_complete && done.damaged_nodes.is_empty() { users.exit } else { Exit::Negative })
+}
+
+/// Names the keys that differ from the backup.
+fn report_keys(done: &Restored, surplus_files: &BTreeMap<String, String>) {
+    let list = |keys: &BTreeSet<String>| Vec::from_iter(keys.iter().map(String::as_str)).join(", ");
+    for (name, file) in surplus_files {
+        print_error(&format!(
+            "some keys of the namespace `{name}` have more siblings than a client may write. The values beyond the \
+             limit are in {file}. Merge the siblings of those keys, and then run `annulus import {file} --ns {name}`. \
+             The keys include: {}",
+            list(&done.overfull_keys[name])
+        ));
+    }
+    for (name, keys) in &done.client_keys {
+        print_error(&format!(
+            "clients wrote to the namespace `{name}` during the restore. Their values are kept in place of the \
+             backup's, and all other keys are restored. The keys include: {}",
+            list(keys)
+        ));
+    }
 }
 
 fn settings_document(unapplied: &UnappliedSettings) -> Value {

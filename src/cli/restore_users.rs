@@ -4,6 +4,8 @@
 
 use annulus_backup::Connector;
 use annulus_backup::manifest::{self, Backup};
+use annulus_backup::plan::{RestoreOptions, plan};
+use annulus_backup::selection::Point;
 use annulus_backup::target::Target;
 use annulus_backup::users::{RestoredUsers, UserRestore};
 use serde_json::{Value, json};
@@ -21,16 +23,24 @@ pub(super) struct UserReport {
     pub(super) exit: Exit,
 }
 
-/// `--users-only`. `renames` are the `--ns` options.
+/// `--users-only`.
 pub(super) async fn run_alone(
     connector: &Connector,
     target: &Target,
-    renames: &[(String, String)],
+    options: &RestoreOptions,
     arguments: &RestoreArguments,
 ) -> Outcome {
-    let backup = manifest::find(target, arguments.backup.as_deref()).await?;
-    let namespaces = selected_namespaces(&backup, renames)?;
-    let prepared = UserRestore::prepare(connector, &backup, renames).await?;
+    let renames = &options.namespaces;
+    let (backup, time_us, namespaces) = if options.point == Point::Backup {
+        let backup = manifest::find(target, arguments.backup.as_deref()).await?;
+        let namespaces = selected_namespaces(&backup, renames)?;
+        (backup, None, namespaces)
+    } else {
+        let plan = plan(target, options).await?;
+        let namespaces = plan.namespace_names();
+        (plan.backup, Some(plan.time_us), namespaces)
+    };
+    let prepared = UserRestore::prepare(connector, target, &backup, time_us, renames).await?;
     let report = apply(prepared, connector, &backup, &namespaces, &arguments.server).await?;
     let mut output = Output::stdout();
     if arguments.server.json || !output.is_terminal() {
@@ -63,7 +73,7 @@ pub(super) async fn after_data(
 }
 
 fn retry_advice(backup: &Backup) -> String {
-    format!("run the command again with `--users-only --backup {}` and without --at", backup.name)
+    format!("run the command again with `--users-only --backup {}`", backup.name)
 }
 
 /// The names that the selected namespaces have in the cluster.
@@ -96,6 +106,7 @@ async fn apply(
     server: &Server,
 ) -> Result<UserReport, Failure> {
     let given = remote::addresses(&server.addr)?;
+    let warning = prepared.warning.clone();
     let result = prepared.apply(connector, restored).await.map_err(|error| {
         let Failure { exit, message } = error.into();
         let advice = retry_advice(backup);
@@ -109,6 +120,9 @@ async fn apply(
     let ca = result.ca.as_ref().filter(|_| !are_local(&addresses));
     let login_suffix = addresses.join(",") + &ca.map(|ca| format!("/?ca={ca}")).unwrap_or_default();
     report(&result, &login_suffix);
+    if let Some(warning) = warning.filter(|_| !result.added.is_empty()) {
+        print_error(&format!("warning: {warning}"));
+    }
     let conflicts: Vec<&str> = result.conflicts.iter().map(|it| it.name.as_str()).collect();
     Ok(UserReport {
         exit: if conflicts.is_empty() { Exit::Success } else { Exit::Negative },

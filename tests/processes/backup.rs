@@ -293,10 +293,16 @@ fn target_damage_is_reported_and_encryption_needs_its_key() {
     let partly = with(&["restore", text(&target), "--ns", "default=partly", "--json"]);
     assert_eq!(partly.expect_code(1).json()["damaged_nodes"], serde_json::json!([1]));
     let _ = node.cli(&["get", "annulus:restore-in-progress", "--ns", "partly"]).expect_code(0);
-    // Once it is removed, the next backup copies it again.
-    std::fs::remove_file(&table).unwrap();
-    let _ = with(&["backup", text(&target)]).expect_code(0);
-    let _ = annulus([&["backup", "verify", text(&target)], &secret[..]].concat()).expect_code(0);
+    // The next backup copies it again, which also repairs the first backup.
+    let first =
+        annulus([&["backup", "list", text(&target), "--json"], &secret[..]].concat()).json();
+    let made = with(&["backup", text(&target), "--json"]).expect_code(0).json();
+    // Compaction may have replaced the table on the node meanwhile.
+    let repaired = Some(&first["backups"][0]["name"]).filter(|_| made["repaired"] == 1);
+    for name in repaired.into_iter().chain([&made["name"]]) {
+        let line = ["backup", "verify", text(&target), "--backup", name.as_str().unwrap()];
+        let _ = annulus([&line[..], &secret[..]].concat()).expect_code(0);
+    }
 }
 
 /// After a step back a node gives names of tables again that the target has from before.

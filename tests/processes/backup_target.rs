@@ -410,6 +410,55 @@ fn reads_of(node: &Server, bucket: &Bucket, line: &[&str]) -> Vec<(String, usize
 }
 
 #[test]
+fn table_that_is_damaged_in_a_bucket_is_copied_again() {
+    let (dir, bucket) = (scratch(), Bucket::start());
+    let node = cluster(dir.path(), "node");
+    let tables = || {
+        let mut objects = bucket.state().objects.clone();
+        objects.retain(|key, _| key.ends_with(".sst"));
+        objects
+    };
+    let back_up = || reads_of(&node, &bucket, &["backup", "s3://bucket/b"]);
+    let damages: [fn(&mut Vec<u8>); 2] = [|bytes| bytes[5] ^= 1, |bytes| bytes.truncate(9)];
+    for damage in damages {
+        // If compaction has replaced the table meanwhile, the backup does not need it.
+        let is_repaired = (0..4).any(|_| {
+            back_up();
+            let before = tables();
+            before.keys().for_each(|key| damage(bucket.state().objects.get_mut(key).unwrap()));
+            back_up();
+            let after = tables();
+            before.iter().any(|(key, bytes)| bytes.len() > 9 && after[key] == *bytes)
+        });
+        assert!(is_repaired);
+    }
+}
+
+#[test]
+fn damaged_manifest_stops_nothing_else_and_can_be_deleted() {
+    let dir = scratch();
+    let (node, target) = (cluster(dir.path(), "node"), dir.path().join("target"));
+    let name =
+        || back_up(&node, &target, &[]).expect_code(0).json()["name"].as_str().unwrap().to_owned();
+    let (older, damaged) = (name(), name());
+    fs::write(tree(&target.join("backups")).pop().unwrap(), "{").unwrap();
+    let refusal = node.cli(&["restore", text(&target), "--ns", "default=a"]).expect_code(1).stderr;
+    assert!(refusal.contains(&format!("--backup {older}")), "{refusal}");
+    let made = back_up(&node, &target, &["--keep", "1ms"]).expect_code(0);
+    assert!(made.json()["removed"] == 1 && made.stderr.contains("backup delete"), "{made:?}");
+    let listed = annulus(["backup", "list", text(&target), "--json"]).expect_code(1).json();
+    assert_eq!(listed["backups"][0]["name"], made.json()["name"]);
+    let _ = node.cli(&["restore", text(&target), "--ns", "default=b"]).expect_code(0);
+
+    for code in [0, 1] {
+        let _ =
+            annulus(["backup", "delete", text(&target), "--backup", &damaged]).expect_code(code);
+    }
+    assert_eq!((list(&target).len(), fs::read_dir(target.join("logs")).unwrap().count()), (1, 1));
+    let _ = annulus(["backup", "verify", text(&target)]).expect_code(0);
+}
+
+#[test]
 fn backup_reads_the_same_documents_however_many_are_kept() {
     let (dir, bucket) = (scratch(), Bucket::start());
     let node = cluster(dir.path(), "node");

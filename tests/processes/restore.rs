@@ -282,6 +282,7 @@ fn interrupted_restore_completes_when_run_again() {
     run(&other, &format!("backup {}", text(&half)));
     let restored = node.cli(&["restore", text(&half), "--ns", "default=half"]).expect_code(1);
     assert!(restored.stderr.contains("another restore was still filling it"), "{restored:?}");
+    assert!(node.cli(&["export", "--ns", "half"]).stderr.contains("the export may lack keys"));
     assert_eq!(other.cli(&again).expect_code(0).json()["keys"], 2 * KEYS + 1);
     assert_eq!(
         (keys(&other, "default"), keys(&other, "carts")),
@@ -344,8 +345,8 @@ fn resumed_restore_configures_exactly_the_namespaces_that_it_has_created() {
         for name in created {
             assert_eq!(settings(&other, name), settings(&node, name), "{name}");
         }
-        assert!(settings(&other, "default")[0].is_null(), "it existed before the restore");
-        assert_eq!(ran.json()["unapplied_settings"].as_array().unwrap().len(), 1, "{ran:?}");
+        assert_eq!(settings(&other, "default"), settings(&node, "default"));
+        assert_eq!(ran.json()["unapplied_settings"], json!([]), "{ran:?}");
         assert!(ran.stderr.contains("`vacant` was created without its `--dc`"), "{ran:?}");
     };
     resume();
@@ -361,7 +362,7 @@ fn resumed_restore_configures_exactly_the_namespaces_that_it_has_created() {
     run(&other, &unset);
     other.namespace().put(MARKER, b"restore 00000000000000ff of the backup B").unwrap();
     let ran = other.cli(&again).expect_code(0);
-    assert_eq!(ran.json()["unapplied_settings"].as_array().unwrap().len(), 4, "{ran:?}");
+    assert_eq!(ran.json()["unapplied_settings"].as_array().unwrap().len(), 3, "{ran:?}");
 }
 
 #[test]
@@ -457,6 +458,97 @@ fn disturbed_restore_fails_and_leaves_its_marker() {
         assert!(created.is_none_or(|index| get(index).unwrap() == b"new"));
     }
     assert!(node.stderr().contains("deletion of all keys was requested"));
+}
+
+#[test]
+fn restore_says_why_it_waits_and_keeps_what_clients_write_meanwhile() {
+    let dir = scratch();
+    let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
+    fill(&node, "default", 100, "old");
+    run(&node, &format!("backup {}", text(&target)));
+    run(&node, "ns create slow --max-bytes-per-second 1");
+    // This read uses up the quota for a long time.
+    assert_eq!(node.client().namespace("slow").unwrap().get(&[b'k'; 500]).unwrap(), None);
+    let log = dir.path().join("log");
+    let start = |name: &str| {
+        let mut command = Command::new(binary());
+        command.args(["restore", text(&target), "--ns", &format!("default={name}")]).env_clear();
+        command.args(["--addr", &node.client.to_string()]).stdout(Stdio::null());
+        Background(command.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap())
+    };
+    let printed = || std::fs::read_to_string(&log).unwrap();
+    let mut restore = start("slow");
+    eventually("the restore names the quota", LONG, || printed().contains("removes\n"));
+    let advice =
+        printed().split('`').rfind(|it| it.starts_with("annulus ns set")).unwrap().to_owned();
+    run(&node, advice.strip_prefix("annulus ").unwrap());
+    assert!(restore.0.wait().unwrap().success(), "{}", printed());
+    assert_eq!(keys(&node, "slow").len(), 100);
+
+    fill(&node, "default", 20_000, "old");
+    run(&node, &format!("backup {}", text(&target)));
+    run(&node, "ns create busy");
+    let busy = node.client().namespace("busy").unwrap();
+    let get = |index: u32| busy.get(format!("k{index}").as_bytes()).unwrap();
+    let mut restore = start("busy");
+    while !(0..20).any(|index| get(index).is_some()) {
+        assert!(restore.0.try_wait().unwrap().is_none());
+    }
+    restore.signal(libc::SIGSTOP);
+    let options = WriteOptions { condition: Condition::IfAbsent, ..WriteOptions::default() };
+    let create = |index: &u32| busy.put_with(format!("k{index}").as_bytes(), b"new", &options);
+    let created = (0..20_000).find(|it| create(it).is_ok()).unwrap();
+    restore.signal(libc::SIGCONT);
+    assert_eq!(restore.0.wait().unwrap().code(), Some(1));
+    assert!(printed().contains(&format!("The keys include: `k{created}`\n")), "{}", printed());
+    assert_eq!((get(created).unwrap(), keys(&node, "busy").len()), (b"new".to_vec(), 20_000));
+}
+
+#[test]
+fn restore_keeps_separation_and_configures_only_a_new_default() {
+    let dir = scratch();
+    let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
+    run(&node, "ns set default --n 2 --w all --ttl 1h --compression zstd --changes 1h");
+    run(&node, "ns create apart --separate");
+    run(&node, "ns create chat --separate --items");
+    run(&node, &format!("backup {}", text(&target)));
+    let other = setup(dir.path(), "b").start();
+    run(&other, &format!("restore {}", text(&target)));
+    let list = |node: &Server| node.cli(&["ns", "list", "--json"]).expect_code(0).json();
+    assert_eq!(list(&other), list(&node));
+
+    run(&other, "ns truncate default");
+    run(&other, "ns set default --ttl 0s");
+    let ran = other.cli(&["restore", text(&target), "--ns", "default"]).expect_code(0);
+    assert!(ran.stderr.contains("`annulus ns set default --ttl 1h`"), "{ran:?}");
+    (0..5).for_each(|number| run(&other, &format!("ns create s{number} --separate")));
+    let ran = other.cli(&["restore", text(&target), "--ns", "apart=shared"]).expect_code(0);
+    assert!(ran.stderr.contains("created without `--separate`"), "{ran:?}");
+}
+
+#[test]
+fn restore_to_a_time_omits_the_users_that_were_dropped_before_it() {
+    let dir = scratch();
+    let (target, key) = (dir.path().join("target"), dir.path().join("key"));
+    std::fs::write(&key, "0123456789abcdef0123456789abcdef").unwrap();
+    let node = setup(dir.path(), "a").start();
+    let login =
+        node.cli(&["user", "add", "ann", "--admin"]).expect_code(0).text().trim().to_owned();
+    let as_ann = |line: &[&str]| {
+        let mut command = Command::new(binary());
+        command.args(line).env_clear().env("ANNULUS_LOGIN", &login).stdout(Stdio::null());
+        Background(command.spawn().unwrap())
+    };
+    assert!(as_ann(&["user", "add", "bob", "--observe"]).0.wait().unwrap().success());
+    let options = ["--key-file", text(&key), "--users"];
+    let _archiver =
+        as_ann(&[&["backup", text(&target), "--every", "1h", "--archive"], &options[..]].concat());
+    eventually("the first backup is made", LONG, || !backups(&target).is_empty());
+    schedule::release_slot();
+    assert!(as_ann(&["user", "drop", "bob"]).0.wait().unwrap().success());
+    let (time, other) = (mark_time(), setup(dir.path(), "b").start());
+    let restored = restore_at(&other, &target, &time, &options).expect_code(0);
+    assert_eq!(restored.json()["users"]["added"], json!(["ann"]), "{restored:?}");
 }
 
 #[test]
@@ -660,7 +752,7 @@ fn backup_before_finalize_is_restored_after_a_rollback() {
 }
 
 #[test]
-fn key_with_too_many_siblings_is_named_and_does_not_stop_a_restore() {
+fn siblings_beyond_the_limit_are_kept_in_a_file_for_import() {
     let dir = scratch();
     let nodes = Nodes::start(&dir.path().join("dev"), 2);
     let run = |node, line: &str| nodes.cli(node, &line.split(' ').collect::<Vec<_>>());
@@ -687,13 +779,24 @@ fn key_with_too_many_siblings_is_named_and_does_not_stop_a_restore() {
     let _ = nodes.cli(1, &["backup", text(&target)]).expect_code(0);
 
     let other = setup(dir.path(), "other").start();
-    let restored = other.cli(&["restore", text(&target)]).expect_code(1);
+    let restored = other.cli(&["restore", text(&target), "--json"]).expect_code(1);
     assert!(restored.stderr.contains("The keys include: `cart`"), "{}", restored.stderr);
     assert_eq!(keys(&other, "default"), ["other"]);
     let carts = other.cli(&["export", "--ns", "carts"]).expect_code(0);
     assert_eq!(carts.text().matches(r#""key":"cart""#).count(), 64);
-    assert!(carts.text().contains("annulus:restore-in-progress"));
-    assert!(carts.stderr.contains("the export may lack keys"), "{}", carts.stderr);
+    assert_eq!((carts.text().lines().count(), carts.stderr.contains("may lack keys")), (64, false));
+    let (file, carts) = (
+        &restored.json()["surplus_sibling_files"]["carts"],
+        other.client().namespace("carts").unwrap(),
+    );
+    let mut read = carts.read(b"cart", &ReadOptions::default()).unwrap();
+    let merge = WriteOptions { context: read.context.take(), ..WriteOptions::default() };
+    carts.put_with(b"cart", b"merged", &merge).unwrap();
+    let _ = other.cli(&["import", file.as_str().unwrap(), "--ns", "carts"]).expect_code(0);
+    std::fs::remove_file(file.as_str().unwrap()).unwrap();
+    read.values.extend(carts.read(b"cart", &ReadOptions::default()).unwrap().values);
+    let values = std::collections::BTreeSet::from_iter(read.values.into_iter().map(|it| it.value));
+    assert_eq!(values.len(), 66 + 1);
     // The deleted marker of a complete restore causes no warning.
     assert_eq!(other.cli(&["export", "--versions"]).expect_code(0).stderr, "");
 }

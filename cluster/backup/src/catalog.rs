@@ -18,6 +18,7 @@ use super::cluster::{Directories, micros, monotonic_now, short_id};
 use super::interval::Position;
 use super::manifest::{self, BACKUPS, Backup, Entry};
 use super::target::Target;
+use super::user_history::UserRecorder;
 use super::{BackupError, Result};
 
 /// The cache: a JSON array of summaries, a line break, and the array's checksum in eight hexadecimal digits.
@@ -80,6 +81,7 @@ pub struct Catalog {
     by_path: RefCell<BTreeMap<String, Summary>>,
     /// Whether this process has found its cluster's marker in the target.
     pub(super) was_owned: Cell<bool>,
+    pub(super) users: UserRecorder,
 }
 
 /// The backups of a target.

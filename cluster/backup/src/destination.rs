@@ -6,21 +6,24 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::time::Duration;
 
 use annulus_engine::model::NamespaceId;
 use annulus_net::client::split_item_key;
 use annulus_net::client::{
-    BatchAnswer, BatchOperation, Client, Error, Namespace, Read, ReadOptions, ScanOptions,
+    BatchAnswer, BatchOperation, Client, Context, Error, Namespace, Read, ReadOptions, ScanOptions,
     WriteOptions,
 };
 use annulus_net::wire::status::{Class, Status};
 use annulus_net::wire::{Condition, OperationFlags, Ttl, scan};
-use annulus_node::commands::{AdminCommand, Command, ItemsCreation, NsChange};
-use annulus_node::metadata::namespaces::{Mode, Settings};
+use annulus_node::commands::{AdminCommand, Command, ItemsCreation, NsChange, QuotaChange};
+use annulus_node::metadata::namespaces::{Mode, QuotaSettings, Settings};
 use serde_json::Value;
 
 use super::history::StoredNamespace;
+use super::patience::{Patience, is_transient};
+use super::restore::SurplusValue;
 use super::{BackupError, Result, backup_error, send_command, settings};
 
 /// This key exists in a namespace from the beginning of a restore until its end.
@@ -30,10 +33,8 @@ const MARKER_ITEM_KEY: &[u8] = b"\x1b\0annulus:restore-in-progressmarker";
 const _: () = assert!(MARKER_ITEM_KEY[0] as usize == MARKER_KEY.len());
 /// In the value of a marker, this precedes the names of [`Inspection::created`], which are separated by commas.
 const CREATED_PREFIX: &str = "; created: ";
-/// Most keys of a namespace that are named as having too many siblings.
-const OVERFULL_KEYS_MAX: usize = 100;
-/// How long the cluster may refuse requests or not reply.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
+/// Most keys of a namespace that a report names.
+const NAMED_KEYS_MAX: usize = 100;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A key of the backup.
@@ -48,6 +49,7 @@ pub(super) struct Item {
 /// Where the keys of a namespace go.
 pub(super) struct Destination {
     namespace: Namespace,
+    patience: Rc<Patience>,
     pub(super) mode: Mode,
     /// Before this restore.
     pub(super) state: State,
@@ -55,6 +57,8 @@ pub(super) struct Destination {
     has_written: Cell<bool>,
     /// The first keys with more siblings than a client may write. Replicas that were cut off can produce such keys.
     pub(super) overfull_keys: RefCell<BTreeSet<String>>,
+    /// The first keys that clients have written before this restore reached them. They keep the clients' values.
+    pub(super) client_keys: RefCell<BTreeSet<String>>,
 }
 
 /// Numbers of keys, by the second since 2024 in which they expire.
@@ -111,6 +115,7 @@ fn created_names(marker: &[u8]) -> impl Iterator<Item = &str> {
 /// Checks that all namespaces can be filled, and changes nothing.
 pub(super) async fn inspect(
     client: &Client,
+    patience: &Patience,
     wanted: &[(StoredNamespace, String)],
 ) -> Result<Inspection> {
     let listed = settings::list(client).await?;
@@ -141,8 +146,9 @@ pub(super) async fn inspect(
             )));
         }
         let options = ScanOptions { count_max: 1, ..ScanOptions::default() };
-        let is_empty = retry(async || namespace.scan(options).next_page().await).await?.is_none();
-        let markers = read_marker(&namespace).await?.values;
+        let first_page = async || namespace.scan(options).next_page().await;
+        let is_empty = patience.retry(name, first_page).await?.is_none();
+        let markers = read_marker(&namespace, patience).await?.values;
         created_earlier
             .extend(markers.iter().flat_map(|it| created_names(&it.value)).map(str::to_owned));
         states.push(match (is_empty, !markers.is_empty()) {
@@ -160,8 +166,8 @@ pub(super) async fn inspect(
         return Err(match settings::missing_commands(existing, &listed).as_str() {
             "" => refusal,
             commands => BackupError::Negative(format!(
-                "{refusal}. Some quotas or change feeds of the backup are not set. If an earlier restore was \
-                 interrupted in its last step, set them with:{commands}"
+                "{refusal}. Some quotas or change feeds of the backup are not set. If a restore with an \
+                 earlier release was interrupted in its last step, set them with:{commands}"
             )),
         });
     }
@@ -189,30 +195,59 @@ pub(super) fn occupied_error(stored: &StoredNamespace, name: &str, problem: &str
 /// Opens namespaces, and creates those that are missing with the settings of the backup.
 pub(super) async fn open(
     client: &Client,
+    patience: &Rc<Patience>,
     wanted: impl IntoIterator<Item = (&(StoredNamespace, String), &State)>,
 ) -> Result<Destinations> {
     let mut destinations = Destinations::new();
     for ((stored, name), state) in wanted {
         if *state == State::Missing {
-            let mut settings = stored.settings.clone();
-            settings.dc.take_if(|_| lacks_data_centre(client, &stored.settings));
-            let change = NsChange { name: name.clone(), settings };
-            let create = match NamespaceId(stored.id).has_items() {
-                true => AdminCommand::NsCreateItems(ItemsCreation::new(change)),
-                false => Command::NsCreate(change).into(),
-            };
-            send_command::<Value>(client, &create, TIMEOUT).await?;
+            create(client, patience, stored, name).await?;
         }
         let destination = Destination {
             namespace: client.namespace(name).await.map_err(backup_error)?,
+            patience: Rc::clone(patience),
             mode: stored.settings.mode.unwrap_or(Mode::Lww),
             state: *state,
             has_written: Cell::new(false),
             overfull_keys: RefCell::default(),
+            client_keys: RefCell::default(),
         };
         destinations.insert(NamespaceId(stored.id), destination);
     }
     Ok(destinations)
+}
+
+/// Creates a namespace without its quota and change feed.
+async fn create(
+    client: &Client,
+    patience: &Patience,
+    stored: &StoredNamespace,
+    name: &str,
+) -> Result<()> {
+    let mut settings = stored.settings.clone();
+    settings.dc.take_if(|_| lacks_data_centre(client, &stored.settings));
+    let send = async |separate: bool| {
+        let change = NsChange { name: name.to_owned(), settings: settings.clone() };
+        let mut extended = QuotaChange::new(change.clone(), QuotaSettings::default());
+        (extended.creates, extended.separate) = (true, separate);
+        let command = match (NamespaceId(stored.id).has_items(), separate) {
+            (true, _) => AdminCommand::NsCreateItems(ItemsCreation::from(extended)),
+            (false, true) => AdminCommand::NsQuota(extended),
+            (false, false) => Command::NsCreate(change).into(),
+        };
+        send_command::<Value>(client, &command, TIMEOUT).await.map(drop)
+    };
+    match send(stored.separate).await {
+        // The cluster may have no free set of partitions, or an older format version. The data matters more.
+        Err(refusal) if stored.separate => {
+            send(false).await?;
+            patience.observer.notice(&format!(
+                "warning: the namespace `{name}` was created without `--separate`: {refusal}"
+            ));
+            Ok(())
+        }
+        created => created,
+    }
 }
 
 /// Whether the settings place replicas in a data centre in which the cluster has no node.
@@ -222,14 +257,15 @@ pub(super) fn lacks_data_centre(client: &Client, settings: &Settings) -> bool {
     wanted.any(|dc| welcome.nodes.iter().all(|node| node.place.dc != *dc))
 }
 
-async fn read_marker(namespace: &Namespace) -> Result<Read> {
-    retry(async || namespace.read(marker_key(namespace.id()), &ReadOptions::default()).await).await
+async fn read_marker(namespace: &Namespace, patience: &Patience) -> Result<Read> {
+    let read = async || namespace.read(marker_key(namespace.id()), &ReadOptions::default()).await;
+    patience.retry(namespace.name(), read).await
 }
 
 impl Destination {
     /// Marks the namespace as incomplete. `run` identifies this restore.
     pub(super) async fn mark(&self, run: &str) -> Result<()> {
-        let was_marked = !read_marker(&self.namespace).await?.values.is_empty();
+        let was_marked = !read_marker(&self.namespace, &self.patience).await?.values.is_empty();
         self.put_marker(run).await?;
         // Keys may have arrived since the namespace was inspected: from another restore, or at a
         // replica that was behind.
@@ -239,7 +275,7 @@ impl Destination {
         if was_marked {
             return Err(self.interference_error());
         }
-        self.unmark().await?;
+        self.unmark(self.marker_context().await?).await?;
         Err(BackupError::Negative(format!(
             "the namespace `{}` already contains keys; restore it under another name with `--ns`",
             self.namespace.name()
@@ -247,20 +283,21 @@ impl Destination {
     }
 
     async fn put_marker(&self, value: &str) -> Result<()> {
-        let context = read_marker(&self.namespace).await?.context;
+        let context = self.marker_context().await?;
         let options = WriteOptions { ttl: Ttl::Never, context, ..WriteOptions::default() };
-        retry(async || {
-            self.namespace
-                .put_with(marker_key(self.namespace.id()), value.as_bytes(), &options)
-                .await
-        })
-        .await
-        .map(drop)
+        self.patience
+            .retry(self.namespace.name(), async || {
+                self.namespace
+                    .put_with(marker_key(self.namespace.id()), value.as_bytes(), &options)
+                    .await
+            })
+            .await
+            .map(drop)
     }
 
     /// Fails unless the marker is still that of this restore.
     pub(super) async fn check_marker(&self, run: &str) -> Result<()> {
-        let values = read_marker(&self.namespace).await?.values;
+        let values = read_marker(&self.namespace, &self.patience).await?.values;
         if !values.is_empty() && values.iter().all(|it| it.value == run.as_bytes()) {
             return Ok(());
         }
@@ -279,10 +316,18 @@ impl Destination {
         ))
     }
 
-    pub(super) async fn unmark(&self) -> Result<()> {
-        let context = read_marker(&self.namespace).await?.context;
+    /// What [`Destination::unmark`] needs.
+    pub(super) async fn marker_context(&self) -> Result<Option<Context>> {
+        Ok(read_marker(&self.namespace, &self.patience).await?.context)
+    }
+
+    /// Sends a single request, which any new quota admits.
+    pub(super) async fn unmark(&self, context: Option<Context>) -> Result<()> {
         let options = WriteOptions { context, ..WriteOptions::default() };
-        retry(async || self.namespace.delete_with(marker_key(self.namespace.id()), &options).await)
+        self.patience
+            .retry(self.namespace.name(), async || {
+                self.namespace.delete_with(marker_key(self.namespace.id()), &options).await
+            })
             .await
             .map(drop)
     }
@@ -291,7 +336,9 @@ impl Destination {
     pub(super) async fn count_keys(&self) -> Result<KeyCounts> {
         let options = ScanOptions { flags: scan::KEYS_ONLY, ..ScanOptions::default() };
         let (mut scanner, mut counts) = (self.namespace.scan(options), KeyCounts::new());
-        while let Some(page) = retry(async || scanner.next_reads().await).await? {
+        while let Some(page) =
+            self.patience.retry(self.namespace.name(), async || scanner.next_reads().await).await?
+        {
             for second in page
                 .iter()
                 .filter(|(key, _)| key != marker_key(self.namespace.id()))
@@ -331,19 +378,24 @@ impl Destination {
     pub(super) async fn write(&self, run: &str, mut items: Vec<Item>) -> Result<()> {
         self.check_marker(run).await?;
         self.has_written.set(true);
-        // Only there is a condition reliable, and it costs no further round trip.
-        let condition =
-            if self.mode == Mode::Linearizable { Condition::IfAbsent } else { Condition::Always };
-        let (mut backoff, mut may_exist) = (Backoff::default(), self.state == State::Marked);
+        if self.mode == Mode::Lww {
+            items.iter_mut().for_each(|it| drop(it.values.drain(..it.values.len() - 1)));
+        }
+        let backoff = self.patience.backoff(self.namespace.name());
+        let (mut may_exist, mut is_retry) = (self.state == State::Marked, false);
         loop {
             // Without a read, the operations contain all values, so a retry can take them from there.
             let count = items.len();
             let mut missing = if may_exist { items.clone() } else { std::mem::take(&mut items) };
+            // A sibling replaces nothing, and needs no condition.
+            let absent =
+                if self.mode == Mode::Siblings { Condition::Always } else { Condition::IfAbsent };
+            let mut conditions = vec![absent; count];
             if may_exist {
-                for (item, read) in missing.iter_mut().zip(self.read(&items).await?) {
-                    if !item.remove_present(&read) {
-                        return Err(self.interference_error());
-                    }
+                let reads = self.read(&items).await?;
+                for ((item, condition), read) in missing.iter_mut().zip(&mut conditions).zip(reads)
+                {
+                    self.reconcile(item, condition, read, is_retry)?;
                 }
             }
             let owners = missing
@@ -351,47 +403,100 @@ impl Destination {
                 .enumerate()
                 .flat_map(|(index, it)| it.values.iter().map(move |_| index));
             let owners: Vec<usize> = owners.collect();
+            let puts = missing.into_iter().zip(conditions);
             let operations: Vec<BatchOperation> =
-                missing.into_iter().flat_map(|item| item.into_puts(condition)).collect();
+                puts.flat_map(|(item, condition)| item.into_puts(condition)).collect();
             let results = self.namespace.batch(&operations, Some(TIMEOUT)).await;
-            let (mut failed, mut cause) = (vec![false; count], None);
+            let (mut failed, mut cause, mut surplus) = (vec![false; count], None, Vec::new());
+            // Some of a key's siblings may have been written.
+            let mut needs_read = self.mode == Mode::Siblings;
             for ((owner, operation), result) in owners.iter().copied().zip(&operations).zip(results)
             {
                 let Err(error) = result else { continue };
-                if let (
-                    Error::Refused { status: Status::SIBLINGS_FULL, .. },
-                    BatchOperation::Put { key, .. },
-                ) = (&error, operation)
-                {
-                    self.note_overfull(key);
+                if matches!(error, Error::Refused { status: Status::SIBLINGS_FULL, .. }) {
+                    surplus.push((owner, operation));
                     continue;
                 }
                 if !is_transient(&error) && !matches!(error, Error::ConditionFailed { .. }) {
                     return Err(refusal(operation, error));
                 }
+                needs_read |= error.class() != Class::NotStarted;
                 (failed[owner], cause) = (true, Some(error));
             }
+            // The values of a key that is retried are refused again.
+            for (_, operation) in surplus.into_iter().filter(|(owner, _)| !failed[*owner]) {
+                self.keep_surplus(operation)?;
+            }
             let Some(error) = cause else { return Ok(()) };
-            backoff.wait(error).await?;
+            backoff.wait(&error).await?;
             if !may_exist {
                 items = Item::from_puts(&owners, operations);
             }
             let mut failed = failed.into_iter();
             items.retain(|_| failed.next() == Some(true));
-            // Writing a sibling twice would duplicate it, and a condition would fail.
-            may_exist = self.mode != Mode::Lww;
+            (may_exist, is_retry) = (may_exist || needs_read, true);
         }
     }
 
-    fn note_overfull(&self, key: &[u8]) {
-        let shown = |bytes: &[u8]| format!("`{}`", String::from_utf8_lossy(bytes).escape_debug());
-        let name = match split_item_key(key).filter(|_| self.namespace.has_items()) {
-            Some((group, item)) => format!("{} (item {})", shown(group), shown(item)),
-            None => shown(key),
+    /// Reduces an item to what must be written, given what the namespace has.
+    fn reconcile(
+        &self,
+        item: &mut Item,
+        condition: &mut Condition,
+        mut read: Read,
+        is_retry: bool,
+    ) -> Result<()> {
+        match (item.remove_present(&read), self.mode) {
+            (false, Mode::Lww) => {
+                self.note(&self.client_keys, &item.key);
+                item.values.clear();
+            }
+            (false, _) => return Err(self.interference_error()),
+            // The failed attempt may have reached too few replicas.
+            (true, Mode::Lww) if is_retry => {
+                if let Some(found) = read.values.pop() {
+                    *condition = Condition::IfVersion(found.version);
+                    item.values.push((found.value, found.expiry_ms));
+                }
+            }
+            (true, _) => {}
+        }
+        Ok(())
+    }
+
+    fn keep_surplus(&self, operation: &BatchOperation) -> Result<()> {
+        let BatchOperation::Put { key, value, options } = operation else {
+            unreachable!("a restore only puts")
         };
-        let mut keys = self.overfull_keys.borrow_mut();
-        if keys.len() < OVERFULL_KEYS_MAX {
-            keys.insert(name);
+        self.note(&self.overfull_keys, key);
+        let (key, item) = self.split(key);
+        let surplus = SurplusValue {
+            namespace: self.namespace.name(),
+            key,
+            item,
+            is_hashed: options.flags.has(OperationFlags::HASHED),
+            value,
+            expiry_ms: if let Ttl::At(expiry_ms) = options.ttl { expiry_ms } else { 0 },
+        };
+        self.patience.observer.keep_surplus(&surplus).map_err(|error| {
+            BackupError::Failed(format!("cannot store surplus siblings in TMPDIR: {error}"))
+        })
+    }
+
+    /// The key or group, and the item.
+    fn split<'a>(&self, key: &'a [u8]) -> (&'a [u8], Option<&'a [u8]>) {
+        let parts = split_item_key(key).filter(|_| self.namespace.has_items());
+        parts.map_or((key, None), |(group, item)| (group, Some(item)))
+    }
+
+    fn note(&self, keys: &RefCell<BTreeSet<String>>, key: &[u8]) {
+        let shown = |bytes: &[u8]| format!("`{}`", String::from_utf8_lossy(bytes).escape_debug());
+        let mut keys = keys.borrow_mut();
+        if keys.len() < NAMED_KEYS_MAX {
+            keys.insert(match self.split(key) {
+                (group, Some(item)) => format!("{} (item {})", shown(group), shown(item)),
+                (key, None) => shown(key),
+            });
         }
     }
 
@@ -408,11 +513,12 @@ impl Destination {
                     .to_owned(),
             }),
         };
-        retry(async || {
-            let results = self.namespace.batch(&operations, Some(TIMEOUT)).await;
-            results.into_iter().map(|result| result.and_then(read)).collect()
-        })
-        .await
+        self.patience
+            .retry(self.namespace.name(), async || {
+                let results = self.namespace.batch(&operations, Some(TIMEOUT)).await;
+                results.into_iter().map(|result| result.and_then(read)).collect()
+            })
+            .await
     }
 }
 
@@ -469,39 +575,6 @@ fn last_second(read: &Read) -> Option<u64> {
 
 fn second_of(expiry_ms: u64) -> u64 {
     if expiry_ms == 0 { u64::MAX } else { expiry_ms / 1000 }
-}
-
-fn is_transient(error: &Error) -> bool {
-    matches!(error.class(), Class::NotStarted | Class::MayBeApplied)
-}
-
-/// Repeats a request that does no harm if it is applied twice.
-async fn retry<T>(mut request: impl AsyncFnMut() -> std::result::Result<T, Error>) -> Result<T> {
-    let mut backoff = Backoff::default();
-    loop {
-        match request().await {
-            Err(error) if is_transient(&error) => backoff.wait(error).await?,
-            done => return done.map_err(backup_error),
-        }
-    }
-}
-
-#[derive(Default)]
-struct Backoff {
-    waited: Duration,
-}
-
-impl Backoff {
-    /// Waits before the next attempt, or returns the error if it has persisted for too long.
-    async fn wait(&mut self, error: Error) -> Result<()> {
-        if self.waited > RETRY_TIMEOUT {
-            return Err(backup_error(error));
-        }
-        let pause = self.waited.clamp(Duration::from_millis(20), Duration::from_secs(2));
-        tokio::time::sleep(pause).await;
-        self.waited += pause;
-        Ok(())
-    }
 }
 
 fn refusal(operation: &BatchOperation, error: Error) -> BackupError {

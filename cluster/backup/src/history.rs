@@ -26,6 +26,9 @@ pub struct StoredNamespace {
     /// The retention of its change feed, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changes_ms: Option<u64>,
+    /// Whether it was created with `--separate`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub separate: bool,
 }
 
 /// Namespaces by ID.
@@ -38,6 +41,7 @@ pub(super) fn namespaces_of(schema: &Schema) -> Namespaces {
         settings: it.settings(),
         quota: schema.quota(&it.name),
         changes_ms: schema.feed(&it.name).map(|feed| feed.retention_ms()),
+        separate: schema.is_separate(it.id),
     };
     schema.iter().map(|it| (it.id.0, stored(it))).collect()
 }
@@ -192,6 +196,7 @@ mod tests {
             settings: Settings::default(),
             quota: Quota::default(),
             changes_ms: None,
+            separate: false,
         };
         ids.iter().map(|id| (*id, stored(*id))).collect()
     }

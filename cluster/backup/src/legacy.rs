@@ -82,7 +82,14 @@ fn namespaces_of(reply: &Value) -> Result<Vec<StoredNamespace>> {
         let settings: Settings = serde_json::from_value(Value::Object(row)).ok()?;
         let quota = serde_json::from_value(reply["quotas"][&name].clone()).unwrap_or_default();
         let changes_ms = reply["changes_ms"][&name].as_u64();
-        Some(StoredNamespace { id: u32::try_from(id).ok()?, name, settings, quota, changes_ms })
+        Some(StoredNamespace {
+            id: u32::try_from(id).ok()?,
+            name,
+            settings,
+            quota,
+            changes_ms,
+            separate: false,
+        })
     };
     rows.iter().map(|row| stored(row).ok_or_else(unreadable)).collect()
 }
@@ -296,6 +303,7 @@ mod tests {
                     settings,
                     quota: Default::default(),
                     changes_ms: None,
+                    separate: false,
                 }],
                 missing,
                 3,

@@ -6,6 +6,7 @@
 //!   tables/9c2f01ab/n1-s0-18f3a00c/0000000012.sst  sorted tables: they never change, and backups share them
 //!   logs/2026-12-22T12-00-00Z/n1-s0/...          what belongs to one backup only
 //!   archive/..., tails/...                       the writes between backups, if they are wanted
+//!   users/9c2f01ab/...                           the changes of users between backups
 //!   ANNULUS-CLUSTER                              the cluster that may write here
 //!   ANNULUS-CATALOG                              a cache of what is needed to choose among the backups
 //!   LOCK                                         the process that is making a backup
@@ -59,6 +60,7 @@ mod merger;
 #[doc(hidden)]
 pub mod nodes;
 mod pacing;
+mod patience;
 #[doc(hidden)]
 pub mod plan;
 mod ranges;
@@ -91,6 +93,7 @@ pub mod target;
 #[cfg(test)]
 mod testing;
 mod upload;
+mod user_history;
 #[doc(hidden)]
 pub mod users;
 #[doc(hidden)]

@@ -54,6 +54,14 @@ pub struct Plan {
     pub ends_at_gap: bool,
 }
 
+impl Plan {
+    /// The names that the namespaces get in the cluster.
+    #[must_use]
+    pub fn namespace_names(&self) -> Vec<String> {
+        self.namespaces.iter().map(|(_, name)| name.clone()).collect()
+    }
+}
+
 /// The writes that follow the backup's tables.
 pub(super) enum Writes {
     Journals(Chain, Point),

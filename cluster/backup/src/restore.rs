@@ -7,6 +7,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use annulus_engine::model::{NamespaceId, WallMicros};
@@ -21,6 +22,7 @@ use super::destination::{
 };
 use super::history::StoredNamespace;
 use super::interval::Interval;
+use super::patience::Patience;
 use super::plan::Plan;
 use super::reader::Sources;
 use super::settings::{self, UnappliedSettings};
@@ -40,13 +42,39 @@ pub struct Restored {
     pub damaged_nodes: BTreeSet<u32>,
     /// Namespaces that an earlier restore was still filling at the restored time.
     pub half_restored: Vec<String>,
-    /// By namespace, up to 100 keys that have more siblings than a client may write. Some of their values are missing.
+    /// By namespace, up to 100 keys that have more siblings than a client may write. The [`Observer`] has the values
+    /// that are missing.
     pub overfull_keys: BTreeMap<String, BTreeSet<String>>,
+    /// By namespace, up to 100 keys that clients have written during the restore. They keep the clients' values.
+    pub client_keys: BTreeMap<String, BTreeSet<String>>,
     /// Namespaces that were created without their replicas per data centre, because the cluster lacks
     /// one of those data centres.
     pub without_data_centres: Vec<String>,
     /// Namespaces whose quota, change feed, TTL or compression differs from that of the backup.
     pub unapplied_settings: Vec<UnappliedSettings>,
+}
+
+/// Receives what cannot wait for the end of a restore.
+pub trait Observer {
+    /// A message for the operator.
+    fn notice(&self, message: &str);
+
+    /// Stores a sibling that the cluster has refused, because its key has as many as a client may write.
+    fn keep_surplus(&self, surplus: &SurplusValue<'_>) -> std::io::Result<()>;
+}
+
+/// See [`Observer::keep_surplus`].
+#[non_exhaustive]
+pub struct SurplusValue<'a> {
+    /// Its name in the cluster.
+    pub namespace: &'a str,
+    /// With an item, its group.
+    pub key: &'a [u8],
+    pub item: Option<&'a [u8]>,
+    pub is_hashed: bool,
+    pub value: &'a [u8],
+    /// In milliseconds since 2024; 0: never.
+    pub expiry_ms: u64,
 }
 
 /// Carries out a plan. `dir` is for temporary files.
@@ -56,22 +84,27 @@ pub async fn restore(
     plan: &Plan,
     dir: &Path,
     bar: &ProgressBar,
+    observer: Rc<dyn Observer>,
 ) -> Result<Restored> {
+    let patience = &Rc::new(Patience::new(observer));
     let client = connector.connect(None).await?;
-    let Inspection { states, created } = destination::inspect(&client, &plan.namespaces).await?;
+    let Inspection { states, created } =
+        destination::inspect(&client, patience, &plan.namespaces).await?;
     let sources = Arc::new(Sources::open(target, plan, dir).await?);
     let shard_count =
         client.welcome().map_or(1, |it| it.nodes.iter().map(|it| it.shard_count).sum());
     let walk = Walk::new(&sources, cluster_time(connector).await?, shard_count, bar);
     let with_keys = (plan.namespaces.iter().zip(&states))
         .filter(|(_, state)| matches!(state, State::Marked | State::Occupied));
-    let resumed = destination::open(&client, with_keys).await?;
+    let resumed = destination::open(&client, patience, with_keys).await?;
     check_resumable(connector, &walk, plan, &resumed).await?;
 
     let run = format!("restore {:016x} of the backup {}", random_number()?, plan.backup.name);
     let size_max = client.welcome().map_or(usize::MAX, |it| it.limits.value_size_max as usize);
     let run = marker_value(run, &created, size_max);
-    let destinations = create_and_mark(&client, plan, &states, &run).await?;
+    settings::configure_new_default(&client, &plan.namespaces, &*patience.observer).await?;
+    let marking = create_and_mark(&client, patience, plan, &states, &run);
+    let destinations = marking.await.map_err(with_resume_advice)?;
     let to_fill = || destinations.values().filter(|it| it.state != State::Occupied);
     let (keys, bytes) = (Cell::new(0), Cell::new(0));
     let write = async |_, destination: &Destination, items: Vec<Item>| {
@@ -88,24 +121,27 @@ pub async fn restore(
     try_join_all(to_fill().map(|it| it.check_marker(&run))).await.map_err(with_resume_advice)?;
     let listed = settings::list(&client).await.map_err(with_resume_advice)?;
     let damaged_nodes = sources.damaged_nodes();
-    let overfull_keys: BTreeMap<String, BTreeSet<String>> = (plan.namespaces.iter())
-        .map(|(stored, name)| {
-            (name.clone(), destinations[&NamespaceId(stored.id)].overfull_keys.take())
-        })
-        .filter(|(_, keys)| !keys.is_empty())
-        .collect();
-    let complete = plan.namespaces.iter().filter(|(stored, name)| {
-        !marked.contains(&stored.id)
-            && !overfull_keys.contains_key(name)
-            && survives_damage(plan, stored, &damaged_nodes)
+    let named = |keys: fn(&Destination) -> &RefCell<BTreeSet<String>>| {
+        let all = plan.namespaces.iter().map(|(stored, name)| {
+            (name.clone(), keys(&destinations[&NamespaceId(stored.id)]).take())
+        });
+        BTreeMap::from_iter(all.filter(|(_, keys)| !keys.is_empty()))
+    };
+    let complete = plan.namespaces.iter().filter(|(stored, _)| {
+        !marked.contains(&stored.id) && survives_damage(plan, stored, &damaged_nodes)
     });
     let complete = complete.map(|(stored, _)| &destinations[&NamespaceId(stored.id)]);
-    try_join_all(complete.filter(|it| it.state != State::Occupied).map(Destination::unmark))
-        .await
-        .map_err(with_resume_advice)?;
-    let unapplied_settings = settings::apply(&client, &plan.namespaces, &created, &listed).await?;
+    let complete = Vec::from_iter(complete.filter(|it| it.state != State::Occupied));
+    // The markers go last, so that any interruption can be resumed.
+    let finish = async {
+        let contexts = try_join_all(complete.iter().map(|it| it.marker_context())).await?;
+        let unapplied = settings::apply(&client, &plan.namespaces, &created, &listed).await?;
+        try_join_all(complete.iter().zip(contexts).map(|(it, context)| it.unmark(context))).await?;
+        Ok(unapplied)
+    };
+    let unapplied_settings = finish.await.map_err(with_resume_advice)?;
     let half_restored = plan.namespaces.iter().filter(|(stored, _)| marked.contains(&stored.id));
-    let namespaces = plan.namespaces.iter().map(|(_, name)| name.clone()).collect();
+    let namespaces = plan.namespace_names();
     let without_data_centres = (plan.namespaces.iter()).filter(|(stored, name)| {
         created.contains(name) && lacks_data_centre(&client, &stored.settings)
     });
@@ -114,7 +150,8 @@ pub async fn restore(
         keys: keys.get(),
         bytes: bytes.get(),
         half_restored: half_restored.map(|(_, name)| name.clone()).collect(),
-        overfull_keys,
+        overfull_keys: named(|it| &it.overfull_keys),
+        client_keys: named(|it| &it.client_keys),
         damaged_nodes,
         without_data_centres: without_data_centres.map(|(_, name)| name.clone()).collect(),
         unapplied_settings,
@@ -127,18 +164,21 @@ pub async fn restore(
 /// into the namespaces that exist, or else into the first one that is created.
 async fn create_and_mark(
     client: &Client,
+    patience: &Rc<Patience>,
     plan: &Plan,
     states: &[State],
     run: &str,
 ) -> Result<Destinations> {
     let (mut first, mut rest): (Vec<_>, Vec<_>) =
         plan.namespaces.iter().zip(states).partition(|(_, state)| **state != State::Missing);
+    // Separate namespaces can do without a free set of partitions, so they choose last.
+    rest.sort_by_key(|((stored, _), _)| stored.separate);
     if first.is_empty() && !rest.is_empty() {
         first.push(rest.remove(0));
     }
     let mut destinations = Destinations::new();
     for wanted in [first, rest] {
-        let opened = destination::open(client, wanted).await?;
+        let opened = destination::open(client, patience, wanted).await?;
         let to_fill = opened.values().filter(|it| it.state != State::Occupied);
         try_join_all(to_fill.map(|it| it.mark(run))).await?;
         destinations.extend(opened);

@@ -28,7 +28,7 @@ use super::expiry::expired;
 use super::manifest::{self, ARCHIVE, BACKUPS, Backup, Entry, load_intact};
 use super::reuse::CHECKED;
 use super::target::Target;
-use super::{BackupError, Result};
+use super::{BackupError, Result, user_history};
 
 const PENDING: &str = "ANNULUS-PENDING";
 /// Concurrent requests to the target. An archive may have a hundred thousand documents.
@@ -115,6 +115,8 @@ pub(super) async fn apply(
     // The archive of a backup that could not be deleted stays too.
     if removal.backups == old_backups.len() {
         removal.delete_documents(target, ARCHIVE, &old_links).await?;
+        let times_us = since_us..Timestamp(oldest_moment).wall().0;
+        removal.delete(target, &user_history::expired(target, cluster, times_us).await?).await?;
     }
     pending.objects.retain(|object| is_own_path(object, cluster));
     let lists = [PENDING, PARTIAL, CACHE, CHECKED, HELD];

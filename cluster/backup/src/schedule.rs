@@ -106,15 +106,20 @@ impl Plan {
         let cluster = ClusterInfo::fetch_for_backup(&self.connector).await?;
         if !self.is_responsible(&cluster)? {
             unbroken_from.take();
+            self.catalog.users.forget();
             self.connector.session.forget(Leases::Archive);
             return Ok(Archiver::Other);
         }
         marker::claim(&self.target, &cluster, &self.catalog).await?;
+        let users = match self.options.users {
+            true => self.catalog.users.record(&self.connector, &self.target, &cluster).await,
+            false => Ok(()),
+        };
         let step = archive::step(&self.connector, &self.target, &cluster, self.options.rate);
         let stepped = self.connector.session.unless_stopped(step).await;
         // While the archive fails, a further backup would not be continued either.
         unbroken_from.replace(stepped.clone().ok());
-        stepped.map(|_| Archiver::ThisProcess)
+        stepped.and(users).map(|()| Archiver::ThisProcess)
     }
 
     fn is_responsible(&self, cluster: &ClusterInfo) -> Result<bool> {

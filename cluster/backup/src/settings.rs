@@ -1,8 +1,8 @@
-//! The settings of restored namespaces: sets the quotas and change feeds of the namespaces that a restore has
-//! created, and finds the settings in which any restored namespace differs from the backup.
+//! The settings of restored namespaces: gives the backup's settings to the namespaces that a restore has created and to
+//! the `default` of a new cluster, and finds the settings in which any restored namespace differs from the backup.
 //!
-//! Invariant: a restore replaces no setting. Each difference in quota, change feed, TTL or compression that remains is
-//! reported, with a command that removes it.
+//! Invariant: a restore replaces no setting that an operator has changed. Each difference in quota, change feed, TTL or
+//! compression that remains is reported, with a command that removes it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,11 +10,13 @@ use std::time::Duration;
 use annulus_net::client::Client;
 use annulus_node::commands::{AdminCommand, Command, FeedChange, NsChange, QuotaChange};
 use annulus_node::metadata::compression::Compression;
-use annulus_node::metadata::namespaces::{Quota, Settings};
+use annulus_node::metadata::namespaces::{DEFAULT_NAME, Quota, Schema, Settings};
 use annulus_node::units::Size;
-use serde_json::Value;
+use serde_json::{Map, Value, json};
 
+use super::destination::lacks_data_centre;
 use super::history::StoredNamespace;
+use super::restore::Observer;
 use super::{Result, send_command};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -54,10 +56,53 @@ impl UnappliedSettings {
     }
 }
 
-/// Gives the `created` namespaces the quotas and change feeds of the backup, and returns the differences that remain
-/// in all `wanted` namespaces. `listed` is the reply of `ns.list`.
+/// Gives the `default` of a new cluster the backup's value of each setting that still has its initial value. Every cluster
+/// has that namespace, so no restore can create it. The quota and the change feed are left to [`apply`].
+pub(super) async fn configure_new_default(
+    client: &Client,
+    wanted: &[(StoredNamespace, String)],
+    observer: &dyn Observer,
+) -> Result<()> {
+    let listed = list(client).await?;
+    let Some((stored, name)) = wanted.iter().find(|(_, name)| is_new_default(&listed, name)) else {
+        return Ok(());
+    };
+    let initial = json!(Schema::new(Compression::Lz4).by_name(name).map(|it| it.settings()));
+    let (backup, current) = (json!(stored.settings), row_of(&listed, name).unwrap_or(&Value::Null));
+    let placement: &[&str] =
+        if lacks_data_centre(client, &stored.settings) { &["n"] } else { &["n", "dc"] };
+    // The placement is a step of its own, because other namespaces may share it.
+    for fields in [placement, &["w", "r", "availability", "compression", "ttl_ms"]] {
+        let changed = fields.iter().filter(|it| {
+            current[it] == initial[it] && !backup[it].is_null() && backup[it] != current[it]
+        });
+        let changed = Map::from_iter(changed.map(|it| ((*it).to_owned(), backup[it].clone())));
+        if changed.is_empty() {
+            continue;
+        }
+        let changed = Value::Object(changed);
+        let settings = serde_json::from_value(changed.clone()).expect("fields of the settings");
+        let command = Command::NsSet(NsChange { name: name.clone(), settings });
+        observer.notice(&match send_command::<Value>(client, &command, TIMEOUT).await {
+            Ok(_) => format!("the namespace `{name}` now has these settings of the backup: {changed}"),
+            Err(error) => format!(
+                "warning: cannot give the namespace `{name}` the backup's settings {changed}: {error}. Change them with \
+                 `annulus ns set {name}`"
+            ),
+        });
+    }
+    Ok(())
+}
+
+/// A truncation changes the ID. The settings of a `default` that was in use are its operator's choice.
+fn is_new_default(listed: &Value, name: &str) -> bool {
+    name == DEFAULT_NAME && row_of(listed, name).is_some_and(|row| row["id"] == 0)
+}
+
+/// Gives the `created` namespaces and a new `default` the quotas and change feeds of the backup, and returns the
+/// differences that remain in all `wanted` namespaces. `listed` is the reply of `ns.list`.
 ///
-/// This follows the removal of the markers, so that a quota does not limit the restore, and a feed does not report it.
+/// This follows the writes, so that a quota does not limit the restore, and a feed does not report it.
 pub(super) async fn apply(
     client: &Client,
     wanted: &[(StoredNamespace, String)],
@@ -65,21 +110,18 @@ pub(super) async fn apply(
     listed: &Value,
 ) -> Result<Vec<UnappliedSettings>> {
     let mut unapplied = Vec::new();
-    for (index, (stored, name)) in wanted.iter().enumerate() {
+    for (stored, name) in wanted {
         let mut current = Values::listed(listed, name);
-        if created.contains(name) {
-            let completed = current.completed_from(stored);
-            if let Some(command) = current.change_to(&completed, name) {
-                send_command::<Value>(client, &command, TIMEOUT).await.map_err(|error| {
-                    let rest = wanted[index..].iter().filter(|(_, name)| created.contains(name));
-                    error.with_advice(&format!(
-                        "the restore has finished writing keys, but has not set all quotas and change feeds. Set them \
-                         with:{}",
-                        missing_commands(rest, listed)
-                    ))
-                })?;
+        let completed = current.completed_from(stored);
+        if (created.contains(name) || is_new_default(listed, name))
+            && let Some(command) = current.change_to(&completed, name)
+        {
+            match send_command::<Value>(client, &command, TIMEOUT).await {
+                Ok(_) => current = completed,
+                Err(error) if created.contains(name) => return Err(error),
+                // Filling an existing namespace requires no permission to change it. The difference is reported.
+                Err(_) => {}
             }
-            current = completed;
         }
         unapplied.extend(current.differences(&Values::stored(stored), name));
     }

@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 
 use super::manifest::Backup;
 use super::target::Target;
-use super::{BackupError, Connector, Result, backup_error};
+use super::{BackupError, Connector, Result, backup_error, user_history};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -39,6 +39,8 @@ pub struct UserRestore {
     users: Vec<User>,
     /// The name in the cluster for each selected namespace of the backup; empty selects all under their own names.
     renames: Vec<(String, String)>,
+    /// Says which removed secrets may become valid again.
+    pub warning: Option<String>,
 }
 
 /// The result of a restore of users.
@@ -72,14 +74,17 @@ pub struct UserConflict {
 }
 
 impl UserRestore {
-    /// Checks that the backup contains users, and that the cluster would accept users from this client.
+    /// Checks that the backup contains users, and that the cluster would accept users from this client. With
+    /// `time_us`, the users are those of that time in the archive.
     pub async fn prepare(
         connector: &Connector,
+        target: &Target,
         backup: &Backup,
+        time_us: Option<u64>,
         renames: &[(String, String)],
     ) -> Result<UserRestore> {
         let name = &backup.name;
-        let set = backup.users.clone().ok_or_else(|| {
+        let mut set = backup.users.clone().ok_or_else(|| {
             BackupError::Negative(format!(
                 "cannot restore users: the backup {name} was made without `--users` or `backup-users`. Nothing was \
                  restored; choose another backup, or restore only the data"
@@ -87,10 +92,32 @@ impl UserRestore {
         })?;
         let damaged =
             |error| BackupError::Negative(format!("the backup {name} is damaged: {error}"));
+        let mut warning = None;
+        if let Some(time_us) = time_us {
+            let found = user_history::at(target, backup, time_us).await?;
+            if found.then.is_none() && time_us > backup.wall().0 {
+                warning = Some(format!(
+                    "the archive has not recorded the users, so they are those of the backup {name}. Users and secrets \
+                     that were removed since then are valid again; check `annulus user list`"
+                ));
+            }
+            set = found.then.unwrap_or(set);
+            if let Some(newest) = found.newest {
+                let names =
+                    revoked(&set.users().map_err(damaged)?, &newest.users().map_err(damaged)?);
+                warning = warning.or((!names.is_empty()).then(|| {
+                    format!(
+                        "these users were dropped or lost a secret after the restored time, and that secret is valid \
+                         again: {}. Remove it with `annulus user drop` or `annulus user rotate`",
+                        names.join(", ")
+                    )
+                }));
+            }
+        }
         let users = set.users().map_err(damaged)?;
         let client = connector.connect(None).await?;
         send::<UsersImported>(&client, &AdminCommand::UserImport(UserSet::default())).await?;
-        Ok(UserRestore { set, users, renames: renames.to_vec() })
+        Ok(UserRestore { set, users, renames: renames.to_vec(), warning })
     }
 
     /// Adds the users. `restored` lists the restored namespaces by their names in the cluster.
@@ -136,6 +163,17 @@ impl UserRestore {
             addresses: nodes.into_iter().map(|node| node.address).collect(),
         })
     }
+}
+
+/// The names of the users who have a permanent secret `then` that is gone or expires `later`.
+fn revoked(then: &[User], later: &[User]) -> Vec<String> {
+    let is_revoked = |user: &&User| {
+        let later = later.iter().find(|it| it.name == user.name);
+        later.is_none_or(|later| {
+            user.secrets.iter().any(|it| it.until.0 == 0 && !later.secrets.contains(it))
+        })
+    };
+    then.iter().filter(is_revoked).map(|user| user.name.clone()).collect()
 }
 
 /// Compares a user of the backup with the cluster's. `existing` is `None` for an invitation, which is not exported, and for a

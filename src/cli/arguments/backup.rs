@@ -124,7 +124,7 @@ pub(crate) struct RestoreArguments {
     #[arg(long)]
     pub(crate) users: bool,
     /// Restore the users but no data, for namespaces that were restored earlier.
-    #[arg(long, conflicts_with = "at")]
+    #[arg(long)]
     pub(crate) users_only: bool,
     /// File with the encryption key of the backup.
     #[arg(long, value_name = "FILE")]

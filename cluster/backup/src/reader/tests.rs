@@ -110,6 +110,7 @@ impl Builder {
             settings: Settings::default(),
             quota: Default::default(),
             changes_ms: None,
+            separate: false,
         };
         let plan = Plan {
             backup: self.backup.clone(),

@@ -22,6 +22,7 @@ fn namespaces() -> Vec<StoredNamespace> {
     let stored = |(id, name): (u32, &str)| StoredNamespace {
         quota: Default::default(),
         changes_ms: None,
+        separate: false,
         id,
         name: name.to_owned(),
         settings: Settings::default(),

@@ -36,6 +36,13 @@ impl Schema {
         placement_groups
     }
 
+    /// Whether the namespace was created with `--separate`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_separate(&self, id: NamespaceId) -> bool {
+        self.exclusive_groups & bit(id.placement_group()) != 0
+    }
+
     /// The settings of a new namespace: without a placement of its own it gets that of `default`.
     pub(super) fn with_usual_copies(&self, settings: &Settings) -> Settings {
         let mut settings = settings.clone();

@@ -198,7 +198,13 @@ fn directory<W: Write>(dir: &Path, report: &mut Report<'_, W>) -> Result<(), Fai
         }
     }
     for snapshot in subdirectories(&dir.join("snapshots"), "") {
-        directory(&snapshot, report)?;
+        // A snapshot gets the schema last, and the directory of a backup never does. Either may lack any file.
+        if snapshot.join(namespaces::FILE_NAME).exists() {
+            directory(&snapshot, report)?;
+        } else {
+            let what = "not checked: temporary files of a backup or the archive, or an interrupted snapshot";
+            report.note(&snapshot, what)?;
+        }
     }
     Ok(())
 }

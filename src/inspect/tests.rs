@@ -123,6 +123,21 @@ fn flip(path: &Path, at: usize) {
 }
 
 #[test]
+fn files_of_backups_and_interrupted_snapshots_are_not_damage() {
+    let store = Store::new();
+    for dir in
+        ["backup@archive-1/journal", "backup@b/shard-000", "backup-tail-19b3", "monday/shard-000"]
+    {
+        fs::create_dir_all(store.path("snapshots").join(dir)).unwrap();
+    }
+    let (whole, text) = verify(store.dir.path());
+    assert!(whole && text.matches("not checked").count() == 4, "{text}");
+    // A complete snapshot is still checked.
+    fs::copy(store.path(namespaces::FILE_NAME), store.path("snapshots/monday/NAMESPACES")).unwrap();
+    assert!(!verify(store.dir.path()).0);
+}
+
+#[test]
 fn intact_directory_passes_inspection() {
     let store = Store::new();
     let (whole, text) = verify(store.dir.path());

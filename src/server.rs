@@ -15,6 +15,7 @@
 mod addresses;
 mod admission;
 mod allocator;
+mod archive;
 mod backup;
 mod backup_readers;
 mod backups;
@@ -39,6 +40,7 @@ mod loopback;
 mod map;
 mod monitor;
 mod node;
+mod outdated_backup;
 mod pinning;
 mod replacement;
 mod retire;
@@ -82,6 +84,8 @@ const MESH_CAPACITY: usize = 4096;
 /// A stop ends within 10 s: first the drain, which has its own limit, then closing the shards, which gets all
 /// the remaining time if the disk is slow.
 const STOP_TIMEOUT: Duration = Duration::from_millis(9_500);
+/// Within this time after a stop begins the last writes are archived, or left to the next start.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Within this time after a stop begins the last log lines are written, however slow the log's reader is.
 const LOG_TIMEOUT: Duration = Duration::from_secs(9);
 /// The same if that time has passed, or if no stop had begun.
@@ -510,6 +514,7 @@ fn finish(
     tracing::info!(why, "stopping");
     notify_systemd(&[NotifyState::Stopping]);
     let ended = drain(node, threads, receiver);
+    archive::store_last_writes(node, ARCHIVE_TIMEOUT.saturating_sub(begun.elapsed()));
     let seconds = begun.elapsed().as_secs_f32();
     match &ended {
         Ok(()) => tracing::info!(why, seconds, "stopped"),

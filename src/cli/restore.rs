@@ -7,9 +7,10 @@ use std::io::Write as _;
 use std::rc::Rc;
 
 use annulus_backup::chain::has_newer_writes;
+use annulus_backup::heads::plan_for;
 use annulus_backup::manifest::{format_time, unix_ms};
 use annulus_backup::nodes::name_nodes;
-use annulus_backup::plan::{Plan, RestoreOptions, plan};
+use annulus_backup::plan::{Plan, RestoreOptions};
 use annulus_backup::restore::{Restored, restore};
 use annulus_backup::selection::Point;
 use annulus_backup::settings::UnappliedSettings;
@@ -40,7 +41,7 @@ pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {
     }
     let (bar, signals) = (bar(false), Signals::catch()?);
     let restoring = async {
-        let plan = plan(&target, &options).await?;
+        let plan = plan_for(&connector, &target, &options).await?;
         // The note comes first, so that the user can stop a long restore. A damaged archive does
         // not keep a backup from being restored.
         let has_newer = match options.point == Point::Backup {

@@ -23,7 +23,7 @@ use crate::server::node::{FilesStep, Node};
 use crate::server::service_error::ServiceError;
 use crate::server::services::{Reply, SNAPSHOT_DIR, Services, on_a_thread, request_files};
 use crate::server::thread::dir_name;
-use crate::server::{backup_readers, journal};
+use crate::server::{backup_readers, journal, outdated_backup};
 
 /// The directories of backups have names that begin with this.
 pub(super) const PREFIX: &str = "backup@";
@@ -78,6 +78,7 @@ pub(super) async fn release(node: &Node, name: &str, dir: PathBuf) -> Result<(),
 impl Services {
     pub(super) async fn begin_backup(&self, of: &BackupBegin) -> Reply {
         let dir = directory_of(&self.node, of.node, &of.name)?;
+        outdated_backup::check_begin(&self.node)?;
         let created = dir.clone();
         on_a_thread(move || {
             std::fs::create_dir_all(created.parent().unwrap_or(Path::new(".")))?;

@@ -34,7 +34,7 @@ use crate::server::node::{Node, State};
 /// Timeout of a read of a file's part, which may wait for the disk.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
-const THREAD_NAME: &str = "annulus-backup";
+pub(super) const THREAD_NAME: &str = "annulus-backup";
 
 /// Starts the thread, if backups are configured.
 pub(super) fn start(node: &Arc<Node>) -> Option<JoinHandle<()>> {
@@ -113,6 +113,10 @@ impl<'a> Scheduler<'a> {
 
     async fn run(&self) {
         let session = &*self.session;
+        if self.backups.archive {
+            // The journals must outlast a target that is down when this node starts.
+            self.node.backups().progress.resumed.iter().for_each(|series| session.lease(series));
+        }
         let backing_up = async {
             while !session.is_stopped() {
                 wait(
@@ -145,11 +149,7 @@ impl<'a> Scheduler<'a> {
         let target = match &mut *self.target.borrow_mut() {
             Some(target) => target.clone(),
             none => {
-                let key = self.backups.key_file.as_deref().map(Key::read).transpose();
-                let key = key.map_err(|why| {
-                    BackupError::Usage(format!("cannot use backup-key-file: {why}"))
-                })?;
-                none.insert(Target::open(&self.backups.target, key, true)?).clone()
+                none.insert(Target::open(&self.backups.target, key(self.backups)?, true)?).clone()
             }
         };
         let config = self.node.live_config();
@@ -230,6 +230,11 @@ impl<'a> Scheduler<'a> {
             }
         }
     }
+}
+
+pub(super) fn key(backups: &Backups) -> Result<Option<Key>, BackupError> {
+    let key = backups.key_file.as_deref().map(Key::read).transpose();
+    key.map_err(|why| BackupError::Usage(format!("cannot use backup-key-file: {why}")))
 }
 
 /// Reaches the cluster as its operator.

@@ -22,6 +22,7 @@ use crate::admin::Source as _;
 use crate::server::backup::{directory_of, list_snapshot};
 use crate::server::leases::renew;
 use crate::server::node::{FilesStep, Node, ShardRequest};
+use crate::server::outdated_backup;
 use crate::server::service_error::ServiceError;
 use crate::server::services::{Reply, Services, on_a_thread, request_files};
 
@@ -101,7 +102,11 @@ pub(super) async fn execute(services: &Services, request: &JournalRequest) -> Re
             request_files(node, FilesStep::Make, &dir).await?;
             json!({})
         }
-        JournalStep::Collect { sequence } => json!(collect(node, name, sequence, sequence).await?),
+        JournalStep::Collect { sequence } => {
+            let collected = collect(node, name, sequence, sequence).await?;
+            node.update_backups(|health| health.progress.note_collected(name, sequence));
+            json!(collected)
+        }
         JournalStep::Finish { sequence } => {
             let mut collected = collect(node, name, 1, sequence).await?;
             stop(node, name).await?;
@@ -111,11 +116,13 @@ pub(super) async fn execute(services: &Services, request: &JournalRequest) -> Re
             json!(collected)
         }
         JournalStep::Discard { sequence } => {
+            node.update_backups(|health| health.progress.note_stored(name, sequence));
             on_all_shards(node, name, |reply| RecorderRequest::Discard { sequence, reply }).await?;
             on_a_thread(move || delete_files(&dir, sequence).map_err(ServiceError::Io)).await?;
             json!({})
         }
         JournalStep::Renew => {
+            outdated_backup::note_report(node, name);
             let exists = on_a_thread(move || Ok(renew(&dir).is_ok())).await?;
             json!({ "exists": exists })
         }

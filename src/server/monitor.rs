@@ -18,8 +18,8 @@ use annulus_node::metadata::namespaces::Schema;
 use annulus_node::units::off_by;
 
 use crate::admin::HealthReport;
-use crate::server::conflict;
 use crate::server::node::{FULL, Node, State};
+use crate::server::{archive, conflict};
 
 /// How long a node that has started waits for its connections to all members before it reports that it is ready.
 const CONNECTING_MAX: Duration = Duration::from_secs(10);
@@ -76,6 +76,13 @@ impl Monitor {
                 when(!can_serve, "no quorum: this node reaches too few working replicas")
             })
             .or_else(|| when(self.is_connecting(), "connecting to the other nodes"))
+            .or_else(|| {
+                let serving = self.serving_since.get().map_or(Duration::ZERO, Instant::elapsed);
+                when(
+                    archive::is_awaited(node, serving),
+                    "waiting for the archive to include this node",
+                )
+            })
     }
 
     /// Records that the node has begun to serve.

@@ -75,6 +75,11 @@ pub(crate) enum ServiceError {
     InvalidSnapshotName(String),
     #[error("{} is not a backup file", .0.escape_debug())]
     NotBackupFile(String),
+    #[error(
+        "cannot back up: this backup program is too old for the cluster's data. It cannot store {0}; use the \
+         release that the nodes run"
+    )]
+    OutdatedBackup(String),
     #[error("invalid pause of {pause_ms} ms: expected at most {PAUSE_MS_MAX}")]
     InvalidPause { pause_ms: u32 },
 }

@@ -292,6 +292,8 @@ impl Services {
                 details.io = Some(IoBackend::current().name().to_owned());
                 details.io_fallback = fallback_reason().map(str::to_owned);
                 details.backup_error = self.node.backup_metrics().error;
+                details.outdated_backup = super::outdated_backup::warning(&self.node);
+                details.archived = self.node.backups().progress.stored;
                 details.created_us = Some(identity.created.0);
                 details.is_standalone = identity.is_standalone;
                 details.faults = self.node.monitor().faults(&self.node);

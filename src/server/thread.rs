@@ -5,6 +5,7 @@ mod turn;
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
 
+use annulus_backup::recorder::Recorder;
 use annulus_cluster::message::MESSAGE_SIZE_MAX;
 use annulus_cluster::rebalance::plan::Rules;
 use annulus_cluster::{NodeId, NodeInfo, Topology};
@@ -29,7 +30,6 @@ use annulus_node::{
     ShardServer, ShardServerOptions,
 };
 
-use crate::server::MainEvent;
 use crate::server::claim::{self, random_numbers};
 use crate::server::error::NodeError;
 use crate::server::health::{Phase, ShardHealth};
@@ -38,6 +38,7 @@ use crate::server::map::ClientEndpoint;
 use crate::server::node::{Inbox, Node, NodeIdentity, ShardMessage};
 use crate::server::services::Services;
 use crate::server::thread::turn::{Envelopes, Served, Waiting};
+use crate::server::{MainEvent, archive};
 
 /// Lower bound of the limit for a connection's long replies, in bytes; from a quarter of the limit on it is
 /// throttled.
@@ -230,6 +231,7 @@ pub(crate) async fn run(
         ClientEndpoint { address: node.client_address(), shard_count: node_identity.shard_count };
     node.note_client(own, client);
     server.set_waker(runtime.waker().clone());
+    let recorder = archive::resume(&node, &runtime, server.shard());
     let health = &node.health()[index as usize];
     health.set_phase(Phase::Serving);
     // The main thread waits for it.
@@ -248,7 +250,7 @@ pub(crate) async fn run(
         index: index as usize,
         runtime: runtime.clone(),
         waiting: Waiting::default(),
-        recorder: annulus_backup::recorder::Recorder::new(runtime.clone()),
+        recorder,
         changes: 0,
         clients_known: 0,
         addresses_known: 0,
@@ -267,8 +269,12 @@ pub(crate) async fn run(
     // It may have been reopened since the start: see the shard server's `revive`.
     let shard = served.server.shard().clone();
     tracing::debug!(shard = index, idle = served.server.is_idle(), "drained");
+    let recorder = std::mem::replace(&mut served.recorder, Recorder::new(runtime.clone()));
     drop(served);
     let closed = drive(&ring, &runtime, close(&shard, health, &runtime)).await;
+    if closed.is_ok() {
+        drive(&ring, &runtime, archive::suspend(&node, recorder, &shard)).await;
+    }
     runtime.shut_down();
     health.note_ring(ring.in_flight());
     Ok(closed?)

@@ -378,7 +378,7 @@ fn restore_stops_at_the_given_time() {
     }
     // What was written while nobody archived may be missing, so there is a new backup at once.
     let backups = count();
-    let node = node.terminate().0.start();
+    let node = node.kill_nine().start();
     eventually("there is a backup after the gap", Duration::from_secs(120), || count() > backups);
     drop(node);
 }

@@ -4,6 +4,7 @@
 //! All tests share one process. A test must not change the environment, the current directory or
 //! any limit of that process. [`support::schedule`] decides which tests run at the same time.
 
+mod archive;
 mod backup;
 mod backup_target;
 mod bench;

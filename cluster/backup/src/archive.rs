@@ -8,7 +8,8 @@
 //!
 //! Invariant: the last document names the open journal, so any process can continue the archive. A
 //! node deletes a journal only after its document is stored. Consecutive documents without writes
-//! are replaced by one.
+//! are replaced by one. A step that would leave a gap is repeated for a while, because a node that
+//! restarts cleanly returns with its journals.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,15 +21,15 @@ use indicatif::ProgressBar;
 use serde_json::Value;
 
 use super::catalog::Summary;
-use super::cluster::{ClusterInfo, micros};
+use super::cluster::{ClusterInfo, micros, monotonic_now};
 use super::copy::{Copying, NodeFiles, copy};
-use super::interval::{Interval, Position};
+use super::interval::{Interval, NodeReport, Position};
 use super::manifest::{ARCHIVE, Backup, Entry, Link, list, list_after, load};
 use super::nodes::{Node, REPLY_TIMEOUT, Rotation, name_nodes, reach, rotate};
-use super::recorder::{ARCHIVE_PREFIX, PASSED};
+use super::recorder::{ARCHIVE_PREFIX, NOT_RECORDED, PASSED};
 use super::session::{Leases, release};
 use super::target::Target;
-use super::{BackupError, Connector, Result, random_number};
+use super::{BackupError, Connector, Result, heads, random_number, stops};
 
 /// Time between two steps: the writes of this time may be lost with the cluster.
 pub const INTERVAL: Duration = Duration::from_secs(10);
@@ -36,6 +37,16 @@ pub const INTERVAL: Duration = Duration::from_secs(10);
 const RECENT: Duration = Duration::from_secs(600);
 /// How long a step waits for a node whose files it is reading.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the archive waits for nodes without which it would have a gap.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
+const DISAPPEARED: &str =
+    "the last documents of the archive have disappeared; starting a new archive";
+/// Part of the error for a document in a future format.
+const NEWER_RELEASE: &str = "a newer release";
+/// Steps between two deletions of obsolete stops.
+const STEPS_PER_SWEEP: u64 = 30;
+/// The format version of the first release that reads backups and archives with journals.
+pub(super) const JOURNALS_LEVEL: u16 = 3;
 
 /// The end of the archive's last gap.
 #[derive(Clone, PartialEq, Eq)]
@@ -70,8 +81,24 @@ pub(super) async fn step(
         )));
     }
     let nodes = &reached.nodes;
-    let last_entry = find_last(target, cluster).await?;
-    let mut last = load_own(target, last_entry.as_ref(), cluster).await?;
+    // The head is read first, so that it is never ahead of a complete list.
+    let head = heads::of_archive(target, &cluster.id).await?;
+    let last_entry = find_last(target, cluster.now_us()).await?;
+    let mut last = load_own(target, last_entry.as_ref(), &cluster.id).await?;
+    if last.is_none() && cluster.level < JOURNALS_LEVEL {
+        return Err(BackupError::Failed(
+            "the archive cannot start, because the previous release could not restore it after a rollback; run \
+             `annulus finalize`"
+                .to_owned(),
+        ));
+    }
+    let listed = last_entry.as_ref().and_then(Entry::moment);
+    let lost = head.filter(|head| Some(head.moment) > listed);
+    if let Some(head) = &lost {
+        tracing::warn!(missing = head.path, "{DISAPPEARED}");
+        last = None;
+    }
+    let lost = lost.map(|head| head.moment);
     let (mut position, mut rotation) = advance(connector, nodes, last.as_ref()).await?;
     if rotation
         .replies
@@ -79,9 +106,7 @@ pub(super) async fn step(
         .any(|it| it.as_ref().is_err_and(|it| it.to_string().contains(PASSED)))
     {
         check_unchanged(target, cluster, last_entry.as_ref()).await?;
-        tracing::warn!(
-            "the last documents of the archive have disappeared; starting a new archive"
-        );
+        tracing::warn!("{DISAPPEARED}");
         release(connector, Leases::Archive).await;
         last = None;
         (position, rotation) = advance(connector, nodes, None).await?;
@@ -91,20 +116,28 @@ pub(super) async fn step(
         return Err(rotation.replies.into_iter().find_map(Result::err).unwrap_or(unreachable));
     }
 
-    let after_last =
-        last_entry.as_ref().and_then(Entry::moment).map_or(0, |moment| moment.saturating_add(1));
+    let after_last = lost.or(listed).map_or(0, |moment| moment.saturating_add(1));
     let moment = rotation.moment().max(after_last);
     let mut document = Backup::new(format!("{moment:016x}"));
     (document.moment, document.cluster) = (moment, cluster.id.clone());
     let bar = ProgressBar::hidden();
     let copying = Copying::new(connector, target, &bar, rate, READ_TIMEOUT);
-    let mut interval = store_journals(&copying, nodes, &rotation, &position, &mut document).await?;
     let previous = last.as_ref().and_then(|last| last.interval.as_ref());
+    let (mut interval, failed) =
+        store_journals(&copying, nodes, &rotation, (previous, &position), &mut document).await?;
     interval.continue_from(previous);
     let mut link = link(last.as_ref(), &interval, moment);
+    let has_gap = link.unbroken_from > position.sequence;
+    if has_gap && previous.is_some() {
+        wait_for(connector, &[&reached.unreachable[..], &failed].concat())?;
+    } else {
+        connector.session.incomplete_since.set(None);
+    }
     let absorbed = last.as_ref().filter(|last| !last.has_files() && !document.has_files());
     let absorbed = absorbed.filter(|_| previous.is_some_and(|previous| interval.absorb(previous)));
     link.since = absorbed.and_then(|last| last.link.as_ref()).map_or(link.since, |it| it.since);
+    // A reader learns from this that a document is missing.
+    link.since = lost.unwrap_or(link.since);
     let gap_end = GapEnd {
         position: Position { sequence: link.unbroken_from, ..position.clone() },
         moment: link.unbroken_since,
@@ -112,7 +145,7 @@ pub(super) async fn step(
     document.link = Some(link);
     document.set_interval(interval);
     check_unchanged(target, cluster, last_entry.as_ref()).await?;
-    document.store(target, ARCHIVE).await?;
+    heads::store(target, ARCHIVE, heads::ARCHIVE_HEAD, &document).await?;
 
     let discard = JournalStep::Discard { sequence: position.sequence };
     // A node that misses this discards the journal with the next one.
@@ -122,7 +155,30 @@ pub(super) async fn step(
         // It does no harm if it stays, as under Object Lock. Retention deletes it later.
         let _ = target.delete(&entry.path).await;
     }
+    if !has_gap
+        && position.sequence % STEPS_PER_SWEEP == 0
+        && let Err(error) = stops::sweep(target, &cluster.id, &position).await
+    {
+        tracing::info!(%error, "cannot delete the obsolete journals of stopped nodes");
+    }
     Ok(gap_end)
+}
+
+/// Fails the step while it is worth repeating for nodes that may return with their journals.
+fn wait_for(connector: &Connector, nodes: &[u32]) -> Result<()> {
+    if nodes.is_empty() {
+        return Ok(());
+    }
+    let since = connector.session.incomplete_since.get().unwrap_or_else(monotonic_now);
+    connector.session.incomplete_since.set(Some(since));
+    if since.elapsed() >= RETURN_TIMEOUT {
+        return Ok(());
+    }
+    Err(BackupError::Failed(format!(
+        "waiting up to {} s for {}, without which the archive would have a gap",
+        RETURN_TIMEOUT.as_secs(),
+        name_nodes(nodes)
+    )))
 }
 
 /// Ends the journal that follows the document `last`, and returns its position. Without a document
@@ -149,19 +205,24 @@ async fn advance(
 }
 
 /// Copies the journal at `position` from the nodes that have it, and adds the files to `document`.
+/// Also returns the nodes that have failed, but may have the journal.
 async fn store_journals(
     copying: &Copying<'_>,
     nodes: &[Node],
     rotation: &Rotation,
-    position: &Position,
+    (previous, position): (Option<&Interval>, &Position),
     document: &mut Backup,
-) -> Result<Interval> {
+) -> Result<(Interval, Vec<u32>)> {
     let Position { series, sequence } = position;
     let collected =
         rotation.collect(nodes, series, JournalStep::Collect { sequence: *sequence }).await;
     let (mut reports, mut sources, mut lost) = (Vec::new(), Vec::new(), BTreeMap::new());
     for (node, collected) in nodes.iter().zip(collected) {
         match collected {
+            Ok((report, _)) if previous.is_some_and(|it| is_rolled_back(&report, it)) => {
+                let what = format!("node {}: {NOT_RECORDED}: its data is an older copy", node.id);
+                lost.insert(node.id, BackupError::Failed(what));
+            }
             Ok((report, files)) => {
                 reports.push(report);
                 sources.push((node, NodeFiles::from(files)));
@@ -177,7 +238,15 @@ async fn store_journals(
     }
     reports.retain(|report| !lost.contains_key(&report.node));
     document.shards.retain(|shard| !shard.files.is_empty() && !lost.contains_key(&shard.node));
-    Ok(Interval::new(position.clone(), &reports, rotation.round_us))
+    lost.retain(|_, error| !error.to_string().contains(NOT_RECORDED));
+    Ok((Interval::new(position.clone(), &reports, rotation.round_us), lost.into_keys().collect()))
+}
+
+/// Whether a node has resumed a journal that `previous` already contains. Its data directory was then
+/// replaced by an older copy, and the archive has writes that the node no longer has.
+fn is_rolled_back(report: &NodeReport, previous: &Interval) -> bool {
+    let mut opened_as = report.shards.iter().filter_map(|shard| shard.opened_as);
+    previous.nodes.contains(&report.node) && opened_as.any(|it| it <= previous.position.sequence)
 }
 
 /// Whether the archive continues from `last` without a gap in any namespace.
@@ -200,8 +269,8 @@ fn link(last: Option<&Backup>, interval: &Interval, moment: u64) -> Link {
 
 /// The last document of the archive. There may be a hundred thousand, so those of the last minutes
 /// are listed first.
-async fn find_last(target: &Target, cluster: &ClusterInfo) -> Result<Option<Entry>> {
-    let since = Timestamp::new(WallMicros(cluster.now_us().saturating_sub(micros(RECENT))), 0);
+async fn find_last(target: &Target, now_us: u64) -> Result<Option<Entry>> {
+    let since = Timestamp::new(WallMicros(now_us.saturating_sub(micros(RECENT))), 0);
     let last = |entries: Vec<Entry>| entries.into_iter().rfind(|entry| entry.moment().is_some());
     match last(list_after(target, ARCHIVE, &format!("{:016x}", since.0)).await?) {
         None => Ok(last(list(target, ARCHIVE).await?)),
@@ -211,19 +280,31 @@ async fn find_last(target: &Target, cluster: &ClusterInfo) -> Result<Option<Entr
 
 /// Whether this cluster has written an archive in the current format to the target.
 pub(super) async fn exists(target: &Target, cluster: &ClusterInfo) -> Result<bool> {
-    Ok(load_own(target, find_last(target, cluster).await?.as_ref(), cluster).await?.is_some())
+    Ok(next_position(target, &cluster.id, cluster.now_us()).await?.is_some())
+}
+
+/// The first journal that the cluster's archive lacks; `None` if the target has no such archive.
+pub(super) async fn next_position(
+    target: &Target,
+    cluster: &str,
+    now_us: u64,
+) -> Result<Option<Position>> {
+    let last = load_own(target, find_last(target, now_us).await?.as_ref(), cluster).await?;
+    Ok(last.and_then(|last| Some(last.interval?.next_position())))
 }
 
 /// The document, if this cluster can continue from it.
-async fn load_own(
-    target: &Target,
-    entry: Option<&Entry>,
-    cluster: &ClusterInfo,
-) -> Result<Option<Backup>> {
+async fn load_own(target: &Target, entry: Option<&Entry>, cluster: &str) -> Result<Option<Backup>> {
     let Some(entry) = entry else { return Ok(None) };
     match load(target, entry).await {
         Ok(document) => {
-            Ok(Some(document).filter(|it| it.cluster == cluster.id && it.interval.is_some()))
+            Ok(Some(document).filter(|it| it.cluster == cluster && it.interval.is_some()))
+        }
+        Err(newer) if newer.to_string().contains(NEWER_RELEASE) => {
+            Err(BackupError::Usage(format!(
+                "cannot continue the archive in {target}: this program is too old for its format; use the release \
+             that wrote it, or choose another target"
+            )))
         }
         Err(damaged @ BackupError::Negative(_)) => {
             tracing::warn!(%damaged, "the archive has a gap");
@@ -238,7 +319,7 @@ async fn check_unchanged(
     cluster: &ClusterInfo,
     last: Option<&Entry>,
 ) -> Result<()> {
-    if find_last(target, cluster).await?.as_ref() == last {
+    if find_last(target, cluster.now_us()).await?.as_ref() == last {
         return Ok(());
     }
     Err(BackupError::Failed(

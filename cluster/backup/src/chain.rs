@@ -1,16 +1,17 @@
 //! Reads the documents of the archive that continue a backup.
 //!
 //! Invariant: the documents of a chain are consecutive, belong to the backup's cluster, and begin
-//! with the journal that was open when the backup ended.
+//! with the journal that was open when the backup ended. The journals of stopped nodes may complete its end.
 
 use annulus_engine::journal::decode_file;
 use futures_util::{StreamExt as _, stream};
 
+use super::heads::{self, Head};
 use super::interval::{Interval, Position};
 use super::manifest::{ARCHIVE, Backup, Entry, list, load};
 use super::selection::{Point, Refusal, select};
 use super::target::Target;
-use super::{BackupError, Result, legacy, verify};
+use super::{BackupError, Result, legacy, stops, verify};
 
 /// Documents that are loaded at once.
 const LOADS_MAX: usize = 16;
@@ -29,6 +30,8 @@ pub(super) struct Chain {
     rest: Vec<Entry>,
     /// The first document that is missing or could not be read.
     pub(super) damage: Option<BackupError>,
+    /// Whether `damage` is the loss of newer writes than the chain has.
+    pub(super) has_lost_end: bool,
 }
 
 impl Chain {
@@ -46,6 +49,7 @@ impl Chain {
                 Some(entry) if listings < LISTINGS_MAX && !target.contains(&entry.path).await? => {
                     listings += 1
                 }
+                None if listings < LISTINGS_MAX && chain.has_lost_end => listings += 1,
                 _ => return Ok(chain),
             }
         }
@@ -56,10 +60,12 @@ impl Chain {
         backup: &Backup,
         is_enough: impl Fn(&Interval, &mut Backup) -> bool,
     ) -> Result<(Chain, Option<Entry>)> {
+        // The heads are read first, so that they are never ahead of a complete list.
+        let heads = heads::all(target, &backup.cluster).await?;
         let mut entries = entries(target).await?;
         let before = entries.partition_point(|entry| entry.moment() <= Some(backup.moment));
         entries.drain(..before.saturating_sub(OVERLAPPING_MAX));
-        let (mut chain, mut damaged) = (Chain::default(), None);
+        let (mut chain, mut damaged, mut is_last) = (Chain::default(), None, false);
         let mut used = before.min(OVERLAPPING_MAX);
         let loads = stream::iter(&entries).map(|entry| load(target, entry)).buffered(LOADS_MAX);
         let mut loads = std::pin::pin!(loads.enumerate());
@@ -97,15 +103,17 @@ impl Chain {
                 }
                 _ if index < used => continue,
                 Some(wanted) if wanted.series == interval.position.series => {
-                    let next = &entries[index].path;
-                    let missing = format!("a document of the archive is missing before {next}");
-                    chain.damage.get_or_insert(BackupError::Negative(missing));
+                    chain.damage.get_or_insert(missing_before(&entries[index]));
+                    break;
+                }
+                _ if follows_lost_document(&document, backup, &entries) => {
+                    chain.damage.get_or_insert(missing_before(&entries[index]));
                     break;
                 }
                 _ => break,
             }
             (used, chain.damage, damaged) = (used.max(index + 1), None, None);
-            let is_last = is_enough(&interval, &mut document);
+            is_last = is_enough(&interval, &mut document);
             document.namespaces = Vec::new();
             chain.documents.push(document);
             chain.intervals.push(interval);
@@ -114,7 +122,46 @@ impl Chain {
             }
         }
         chain.rest = entries[used..].to_vec();
+        if !is_last && chain.rest.is_empty() {
+            let listed = entries.last().and_then(Entry::moment).unwrap_or(0);
+            chain.check_end(target, backup, &heads, listed).await?;
+        }
         Ok((chain, damaged))
+    }
+
+    /// Looks for signs that newer documents have existed than the last one in the list, whose moment is `listed`.
+    /// Without any, adds the journals of stopped nodes.
+    async fn check_end(
+        &mut self,
+        target: &Target,
+        backup: &Backup,
+        heads: &[Head],
+        listed: u64,
+    ) -> Result<()> {
+        let Some(base) = &backup.interval else { return Ok(()) };
+        let end = listed.max(backup.moment);
+        let lost = match heads.iter().find(|head| head.is_of_archive() && head.moment >= listed) {
+            Some(head) => (head.moment > end).then(|| head.missing()),
+            // An earlier release writes no head.
+            None => heads::find_orphans(target, self.next_positions(base)).await?,
+        };
+        if lost.is_some() {
+            (self.damage, self.has_lost_end) = (lost, true);
+            return Ok(());
+        }
+        let (stops, damage) = stops::load_all(target, backup, heads, end).await?;
+        let is_completed = stops::complete(self, base, stops);
+        self.has_lost_end = damage.is_some() && !is_completed;
+        self.damage = self.damage.take().or(damage);
+        Ok(())
+    }
+
+    /// The journals that may continue the chain after the backup `base`.
+    pub(super) fn next_positions(&self, base: &Interval) -> Vec<Position> {
+        match self.intervals.last() {
+            Some(last) => vec![last.next_position()],
+            None => base.anchors.iter().map(|anchor| anchor.position.clone()).collect(),
+        }
     }
 
     /// Whether a document of the cluster follows the chain, and `matches` or is damaged.
@@ -139,6 +186,17 @@ impl Chain {
         }
         Ok(false)
     }
+}
+
+fn missing_before(next: &Entry) -> BackupError {
+    BackupError::Negative(format!("a document of the archive is missing before {}", next.path))
+}
+
+/// Whether the first document of a new series names a predecessor that follows the backup and is not listed.
+fn follows_lost_document(document: &Backup, backup: &Backup, entries: &[Entry]) -> bool {
+    document.link.as_ref().is_some_and(|link| {
+        link.since > backup.moment && entries.iter().all(|it| it.moment() != Some(link.since))
+    })
 }
 
 /// Whether another cluster's document shows that the target was transferred. Only earlier releases
@@ -214,7 +272,9 @@ pub async fn has_newer_writes(target: &Target, backup: &Backup) -> Result<bool> 
     if chain.is_followed(target, &backup.cluster, Backup::has_files).await? {
         return Ok(true);
     }
-    let shards = chain.documents.iter().rev().flat_map(|document| &document.shards);
+    let (stops, _) = stops::load_all(target, backup, &[], backup.moment).await?;
+    let stops = stops.iter().filter(|stop| stop.moment > backup.moment);
+    let shards = stops.chain(chain.documents.iter().rev()).flat_map(|document| &document.shards);
     for (shard, file) in
         shards.flat_map(|shard| shard.files.iter().rev().map(move |it| (shard, it)))
     {

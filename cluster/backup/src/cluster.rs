@@ -7,13 +7,18 @@ use std::time::{Duration, Instant};
 
 use annulus_net::client::{Client, Error};
 use annulus_net::wire::Status;
-use annulus_node::commands::{AdminCommand, ClusterStatus, Command};
+use annulus_node::commands::{AdminCommand, ClusterStatus, Command, JournalRequest, JournalStep};
 use annulus_node::health::Outage;
+use annulus_node::metadata::upgrade::LEVELS;
 use serde::{Deserialize, Serialize};
 
+use super::interval::Position;
 use super::{BackupError, Connector, Result, backup_error, parse_reply};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
+/// A program that is too old for a cluster renews the series of this name, followed by its highest format version.
+/// The node then warns in `annulus status`.
+pub const OUTDATED_PREFIX: &str = "outdated-";
 
 /// What one node has reported about its cluster.
 pub(super) struct ClusterInfo {
@@ -27,6 +32,8 @@ pub(super) struct ClusterInfo {
     pub(super) rebuilding: BTreeSet<u32>,
     /// The format version that the cluster has finalized.
     pub(super) level: u16,
+    /// The last journals that the archive has stored, according to the nodes.
+    pub(super) archived: Vec<Position>,
     /// Why the nodes that have replied refuse data requests, if all of them do.
     outage: Option<Outage>,
     wall_us: u64,
@@ -47,6 +54,14 @@ impl ClusterInfo {
             error => backup_error(error),
         };
         let cluster = ClusterInfo::fetch_with(connector, explain).await?;
+        if cluster.level > LEVELS.highest {
+            report_outdated(connector).await;
+            return Err(BackupError::Failed(format!(
+                "cannot back up: this program is too old for the cluster's data. It supports format versions up to {}, \
+                 and the cluster uses {}; use the release that the nodes run",
+                LEVELS.highest, cluster.level
+            )));
+        }
         match cluster.outage {
             Some(it) => Err(BackupError::Failed(format!("cannot back up: {}", it.message()))),
             None => Ok(cluster),
@@ -76,7 +91,19 @@ impl ClusterInfo {
         let outages: Option<Vec<Outage>> = replied.map(|it| it.faults.outage()).collect();
         let outage = outages.and_then(|all| all.first().copied());
         let (id, level) = (status.reply.cluster, status.reply.level);
-        Ok(ClusterInfo { id, level, first_up, directories, rebuilding, outage, wall_us, received })
+        let archived = status.details.into_values().filter_map(|it| it.archived);
+        let archived = archived.map(|(series, sequence)| Position { series, sequence }).collect();
+        Ok(ClusterInfo {
+            id,
+            level,
+            first_up,
+            directories,
+            rebuilding,
+            archived,
+            outage,
+            wall_us,
+            received,
+        })
     }
 
     /// The cluster's time when the client connected, in microseconds since 2024.
@@ -89,6 +116,16 @@ impl ClusterInfo {
     pub(super) fn now_us(&self) -> u64 {
         self.wall_us.saturating_add(micros(self.received.elapsed()))
     }
+}
+
+/// Reports to one node that this program is too old. The caller's error matters more than a failure here.
+async fn report_outdated(connector: &Connector) {
+    let Ok(client) = connector.connect(None).await else { return };
+    let Some(node) = client.welcome().map(|welcome| welcome.node.0) else { return };
+    let name = format!("{OUTDATED_PREFIX}{}", LEVELS.highest);
+    let command =
+        AdminCommand::BackupJournal(JournalRequest { node, name, step: JournalStep::Renew });
+    let _ = client.admin(command.name(), &command.arguments(), Some(STATUS_TIMEOUT)).await;
 }
 
 /// The data directories of a cluster, which tell clusters with the same ID apart.

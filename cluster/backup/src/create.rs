@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
-use annulus_node::metadata::upgrade::LEVELS;
 use indicatif::ProgressBar;
 
 use super::catalog::{Catalog, Listing};
@@ -21,9 +20,6 @@ use super::session::{Leases, release};
 use super::snapshots::{Format, RESTART_TIMEOUT, make};
 use super::target::Target;
 use super::{BackupError, Connector, Result, archive, marker, retention};
-
-/// The format version of the first release that reads backups with journals.
-const JOURNALS_LEVEL: u16 = 3;
 
 /// What is wanted.
 #[derive(Clone, Debug, Default)]
@@ -82,7 +78,7 @@ pub async fn create(
         copying
             .tables
             .replace(partial.into_iter().filter(|it| known.contains_key(&it.object)).collect());
-        let format = choose_format(target, &cluster, &listing).await?;
+        let format = choose_format(target, &cluster).await?;
         let making = make(connector, &copying, &name, &known, format);
         let summary = connector.session.unless_stopped(making).await;
         release(connector, Leases::Backups).await;
@@ -215,17 +211,9 @@ async fn known_tables(
 }
 
 /// Until an upgrade is finalized, the cluster may return to a release that reads only the earlier format.
-/// An archive can continue only the current format, so it takes precedence.
-async fn choose_format(
-    target: &Target,
-    cluster: &ClusterInfo,
-    listing: &Listing,
-) -> Result<Format> {
-    // This release starts a cluster at the lowest or the highest format version, so any other one, or
-    // a backup in the earlier format, shows that the cluster was upgraded.
-    let is_upgraded = cluster.level > LEVELS.lowest
-        || listing.of_cluster(&cluster.id).next_back().is_some_and(|newest| newest.is_legacy);
-    let may_roll_back = cluster.level < JOURNALS_LEVEL && is_upgraded;
+/// An archive can continue only the current format, so one that already exists takes precedence.
+async fn choose_format(target: &Target, cluster: &ClusterInfo) -> Result<Format> {
+    let may_roll_back = cluster.level < archive::JOURNALS_LEVEL;
     let is_legacy = may_roll_back && !archive::exists(target, cluster).await?;
     Ok(if is_legacy { Format::Legacy } else { Format::Current })
 }

@@ -7,6 +7,8 @@
 //!   logs/2026-12-22T12-00-00Z/n1-s0/...          what belongs to one backup only
 //!   archive/..., tails/...                       the writes between backups, if they are wanted
 //!   users/9c2f01ab/...                           the changes of users between backups
+//!   stops/...                                    the last writes of nodes that were stopped
+//!   heads/...                                    the names of the newest documents in archive/ and stops/
 //!   ANNULUS-CLUSTER                              the cluster that may write here
 //!   ANNULUS-CATALOG                              a cache of what is needed to choose among the backups
 //!   LOCK                                         the process that is making a backup
@@ -43,6 +45,8 @@ pub mod delete;
 mod destination;
 mod directory;
 mod expiry;
+#[doc(hidden)]
+pub mod heads;
 #[doc(hidden)]
 pub mod history;
 #[doc(hidden)]
@@ -87,6 +91,8 @@ mod snapshots;
 pub mod sorter;
 mod source;
 mod spool;
+#[doc(hidden)]
+pub mod stops;
 mod table;
 #[doc(hidden)]
 pub mod target;

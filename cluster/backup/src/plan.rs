@@ -193,6 +193,7 @@ async fn plan_from(
         let is_complete =
             |it: &Interval| !it.nodes.is_empty() && it.check(&it.namespaces()).is_ok();
         if after_gap().any(|(document, interval)| document.has_files() || is_complete(interval))
+            || chain.has_lost_end
             || chain.is_followed(target, &backup.cluster, |_| true).await?
         {
             return Err(explain(&refusal, &backup, &chain, point));

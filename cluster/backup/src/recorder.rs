@@ -3,6 +3,7 @@
 //!
 //! Invariant: within a series, each journal begins exactly where the previous one ends. Times
 //! inside a journal come from the monotonic clock, and are anchored to the wall clock at its end.
+//! An archive's series continues across a clean restart: see [`Recorder::suspend`].
 //! The server and the simulation drive the same recorder. Off the hot path.
 
 use std::collections::BTreeMap;
@@ -17,12 +18,16 @@ use annulus_engine::{Error, Result};
 use annulus_node::metadata::namespaces::Schema;
 use serde::{Deserialize, Serialize};
 
-use super::history::{Change, Namespaces, Quorum, add_quorum, namespaces_of, quorums_of};
+use super::history::{
+    Change, Namespaces, Quorum, add_quorum, namespaces_at, namespaces_of, quorums_of,
+};
 
 /// The names of archives' series begin with this.
 pub const ARCHIVE_PREFIX: &str = "archive-";
 /// The error of a rotation that comes too late begins with this.
 pub(super) const PASSED: &str = "the node has already passed journal";
+/// The error of a node that replies, but has not recorded a journal, begins with this.
+pub(super) const NOT_RECORDED: &str = "the journal does not exist";
 /// A step of the wall clock is taken for a correction when it has lasted this long, in microseconds.
 const STEP_TRUSTED_US: u64 = 600_000_000;
 /// Most changes of the namespaces in one journal.
@@ -63,6 +68,54 @@ pub struct ShardReport {
     /// One history for each journal. Only shard 0 records these and the quorums.
     pub(super) histories: Vec<Vec<Change>>,
     pub(super) quorums: Vec<Quorum>,
+    /// The number under which the last of them was opened. Earlier releases do not report it.
+    #[serde(default)]
+    pub(super) opened_as: Option<u64>,
+}
+
+impl ShardReport {
+    /// Extends this report back over that of the preceding journals.
+    pub(super) fn prepend(&mut self, earlier: ShardReport) {
+        self.began_us = earlier.began_us;
+        self.histories.splice(0..0, earlier.histories);
+        earlier.quorums.into_iter().for_each(|it| add_quorum(&mut self.quorums, it));
+    }
+}
+
+/// The journals of a series on a shard that has been closed.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Suspended {
+    /// The last record of the shard's log.
+    pub(super) log_end: u64,
+    /// When the shard's directory was created, in microseconds since 2024.
+    pub(super) created_us: u64,
+    /// A timestamp that is not below any that the shard has used or reported.
+    pub(super) moment: u64,
+    /// The consecutive journals before `open` that have not been discarded, oldest first.
+    pub(super) ended: Vec<SuspendedJournal>,
+    pub(super) open: SuspendedJournal,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct SuspendedJournal {
+    pub(super) sequence: u64,
+    pub(super) report: ShardReport,
+    /// Names, and sizes in bytes.
+    pub(super) files: Vec<(String, u64)>,
+}
+
+impl SuspendedJournal {
+    async fn new<D: Disk, R: Runtime>(
+        sequence: u64,
+        (journal, report): (EndedJournal<D, R>, ShardReport),
+    ) -> Result<SuspendedJournal> {
+        let files = files_of(&journal, &report).await?.into_iter().map(|it| (it.name, it.size));
+        Ok(SuspendedJournal { sequence, report, files: files.collect() })
+    }
+
+    fn files(&self) -> Vec<JournalFile> {
+        self.files.iter().map(|(name, size)| JournalFile::new(name.clone(), *size)).collect()
+    }
 }
 
 /// See the module.
@@ -73,7 +126,6 @@ pub struct Recorder<D: Disk, R: Runtime> {
 }
 
 struct Series<D: Disk, R: Runtime> {
-    sequence: u64,
     instance: u64,
     open: OpenPart<D, R>,
     ended: BTreeMap<u64, (EndedJournal<D, R>, ShardReport)>,
@@ -88,6 +140,9 @@ struct OpenPart<D: Disk, R: Runtime> {
     quorums: Vec<Quorum>,
     /// The node's ID, on the shard that records the schema.
     node: Option<u32>,
+    sequence: u64,
+    /// If an earlier process opened it: when, and whether that process believed its clock.
+    resumed: Option<(u64, bool)>,
 }
 
 impl<D: Disk, R: Runtime> Recorder<D, R> {
@@ -113,7 +168,7 @@ impl<D: Disk, R: Runtime> Recorder<D, R> {
         sequence: u64,
     ) -> Result<Rotated> {
         let clocks = Clocks::read(&self.runtime);
-        let current = self.series.get(name).map(|series| series.sequence);
+        let current = self.series.get(name).map(|series| series.open.sequence);
         if sequence == 0 || current > Some(sequence) {
             let what = format!("{PASSED} {sequence} of `{name}`");
             return Err(Error::Invalid { what });
@@ -122,10 +177,9 @@ impl<D: Disk, R: Runtime> Recorder<D, R> {
             let open = OpenPart::new(shard, schema, dir, sequence);
             let archives = self.open_archives(name, clocks);
             let series = match self.series.remove(name) {
-                Some(series) => series.advance(shard, (open, sequence), archives, clocks),
+                Some(series) => series.advance(shard, open, archives, clocks),
                 None => Series {
                     instance: clocks.wall_us ^ clocks.monotonic_us.rotate_left(32),
-                    sequence,
                     open,
                     ended: BTreeMap::new(),
                     clock: ClockTrust::new(clocks),
@@ -143,7 +197,7 @@ impl<D: Disk, R: Runtime> Recorder<D, R> {
         let archives = self.series.iter().filter(|(name, _)| name.starts_with(ARCHIVE_PREFIX));
         let open = archives.filter(|(name, _)| *name != except).map(|(name, series)| OpenArchive {
             series: name.clone(),
-            sequence: series.sequence,
+            sequence: series.open.sequence,
             instance: series.instance,
             is_timed: series.clock.agrees(clocks),
         });
@@ -163,18 +217,13 @@ impl<D: Disk, R: Runtime> Recorder<D, R> {
         let parts: Option<Vec<_>> = sequences.map(|it| ended?.get(&it).cloned()).collect();
         async move {
             let missing = || Error::Invalid {
-                what: "the journal does not exist: the node has restarted or joined".to_owned(),
+                what: format!("{NOT_RECORDED}: the node has crashed or joined"),
             };
             let (mut whole, mut files) = (None::<ShardReport>, Vec::new());
             for (journal, mut report) in parts.ok_or_else(missing)? {
-                if report.histories.iter().any(|history| history.len() > CHANGES_MAX) {
-                    return Err(Error::Busy { what: "too many changes of namespaces" });
-                }
-                files.extend(journal.files().await?);
+                files.extend(files_of(&journal, &report).await?);
                 if let Some(earlier) = whole.take() {
-                    report.began_us = earlier.began_us;
-                    report.histories.splice(0..0, earlier.histories);
-                    earlier.quorums.into_iter().for_each(|it| add_quorum(&mut report.quorums, it));
+                    report.prepend(earlier);
                 }
                 whole = Some(report);
             }
@@ -193,6 +242,89 @@ impl<D: Disk, R: Runtime> Recorder<D, R> {
     pub fn stop(&mut self, name: &str) {
         self.series.remove(name);
     }
+
+    /// Ends the series of all archives, after `shard` has been closed. Returns each by its name, or why its
+    /// open journal is incomplete.
+    pub async fn suspend(self, shard: &Shard<D, R>) -> Vec<(String, Result<Suspended>)> {
+        let (clocks, mut all) = (Clocks::read(&self.runtime), Vec::new());
+        let now = Timestamp::new(annulus_engine::model::WallMicros(clocks.wall_us), 0);
+        let moment = (self.moment + 1).max(shard.clock_last().max(now).0);
+        for (name, series) in self.series {
+            if name.starts_with(ARCHIVE_PREFIX) {
+                all.push((name, series.suspend(shard, clocks, moment).await));
+            }
+        }
+        all
+    }
+
+    /// Continues a suspended series whose files are in `dir`. Call it before the shard accepts writes.
+    ///
+    /// # Errors
+    /// The journals may lack writes, or their times would be out of order.
+    pub fn resume(
+        &mut self,
+        shard: &Shard<D, R>,
+        schema: &Schema,
+        (name, dir): (&str, &Path),
+        Suspended { log_end, ended, open: last, .. }: Suspended,
+    ) -> Result<()> {
+        let clocks = Clocks::read(&self.runtime);
+        let refuse = |what: &str| Err(Error::Invalid { what: what.to_owned() });
+        if log_end != shard.recovered().0 {
+            return refuse("the commit log has changed since the journal was suspended");
+        }
+        if clocks.wall_us < last.report.ended_us {
+            return refuse("the clock was set back while the node was stopped");
+        }
+        let (files, report) = (last.files(), last.report);
+        let elapsed_us = clocks.wall_us.saturating_sub(report.began_us);
+        let mut history = report.histories.into_iter().next().unwrap_or_default();
+        history.iter_mut().for_each(|it| it.at_us = it.at_us.saturating_sub(report.began_us));
+        let mut open = OpenPart {
+            journal: shard.resume_journal(
+                dir,
+                file_prefix(shard, last.sequence),
+                files,
+                elapsed_us,
+            ),
+            namespaces: namespaces_at(&history, u64::MAX).unwrap_or_default().1,
+            history,
+            quorums: report.quorums,
+            node: recording_node(shard),
+            sequence: last.sequence,
+            resumed: Some((report.began_us, report.is_timed)),
+        };
+        open.note_schema(schema);
+        let ended = ended.into_iter().map(|it| {
+            let journal = shard.resume_journal(dir, String::new(), it.files(), 0).end(shard);
+            (it.sequence, (journal, it.report))
+        });
+        let (instance, clock) = (report.instance, ClockTrust::new(clocks));
+        self.series
+            .insert(name.to_owned(), Series { instance, open, ended: ended.collect(), clock });
+        Ok(())
+    }
+}
+
+/// The files of an ended journal, if it is complete.
+async fn files_of<D: Disk, R: Runtime>(
+    journal: &EndedJournal<D, R>,
+    report: &ShardReport,
+) -> Result<Vec<JournalFile>> {
+    if report.histories.iter().any(|history| history.len() > CHANGES_MAX) {
+        return Err(Error::Busy { what: "too many changes of namespaces" });
+    }
+    journal.files().await
+}
+
+fn file_prefix<D: Disk, R: Runtime>(shard: &Shard<D, R>, sequence: u64) -> String {
+    // The time keeps apart the files of two starts of the node.
+    format!("{sequence}-{}-{:x}", shard.identity().shard, shard.clock_last().0)
+}
+
+/// The node's ID, on the shard that records the schema.
+fn recording_node<D: Disk, R: Runtime>(shard: &Shard<D, R>) -> Option<u32> {
+    (shard.identity().shard == 0).then_some(shard.identity().node.0)
 }
 
 /// The number of the journal to which a file belongs.
@@ -205,41 +337,76 @@ impl<D: Disk, R: Runtime> Series<D, R> {
     fn advance(
         mut self,
         shard: &Shard<D, R>,
-        (next, sequence): (OpenPart<D, R>, u64),
+        next: OpenPart<D, R>,
         archives: Vec<OpenArchive>,
         clocks: Clocks,
     ) -> Series<D, R> {
-        let OpenPart { journal, mut history, quorums, node, .. } = self.open;
-        let began_us = clocks.wall_us.saturating_sub(journal.elapsed_us());
-        history.iter_mut().for_each(|change| change.at_us += began_us);
-        let report = ShardReport {
-            began_us,
-            ended_us: clocks.wall_us,
-            instance: self.instance,
-            is_timed: self.clock.check(clocks),
-            archives,
-            histories: node.map(|_| history).into_iter().collect(),
-            quorums,
-        };
-        self.ended.insert(sequence - 1, (journal.end(shard), report));
-        Series { sequence, open: next, ..self }
+        let (journal, report) = self.open.end(shard, self.instance, &mut self.clock, clocks);
+        self.ended.insert(next.sequence - 1, (journal, ShardReport { archives, ..report }));
+        Series { open: next, ..self }
+    }
+
+    async fn suspend(
+        mut self,
+        shard: &Shard<D, R>,
+        clocks: Clocks,
+        moment: u64,
+    ) -> Result<Suspended> {
+        let (sequence, mut ended) = (self.open.sequence, Vec::new());
+        let open = self.open.end(shard, self.instance, &mut self.clock, clocks);
+        let open = SuspendedJournal::new(sequence, open).await?;
+        for earlier in (0..sequence).rev() {
+            let Some(journal) = self.ended.remove(&earlier) else { break };
+            // The archiver finds out that the node lacks an incomplete one.
+            let Ok(journal) = SuspendedJournal::new(earlier, journal).await else { break };
+            ended.push(journal);
+        }
+        ended.reverse();
+        let (log_end, created_us) = (shard.durable().0, shard.identity().created.0);
+        Ok(Suspended { log_end, created_us, moment, ended, open })
     }
 }
 
 impl<D: Disk, R: Runtime> OpenPart<D, R> {
     fn new(shard: &Shard<D, R>, schema: &Schema, dir: &Path, sequence: u64) -> OpenPart<D, R> {
-        let identity = shard.identity();
-        // The time keeps apart the files of two starts of the node.
-        let prefix = format!("{sequence}-{}-{:x}", identity.shard, shard.clock_last().0);
         let mut part = OpenPart {
-            journal: shard.open_journal(dir, prefix),
+            journal: shard.open_journal(dir, file_prefix(shard, sequence)),
             namespaces: Namespaces::new(),
             history: Vec::new(),
             quorums: Vec::new(),
-            node: (identity.shard == 0).then_some(identity.node.0),
+            node: recording_node(shard),
+            sequence,
+            resumed: None,
         };
         part.note_schema(schema);
         part
+    }
+
+    fn end(
+        self,
+        shard: &Shard<D, R>,
+        instance: u64,
+        clock: &mut ClockTrust,
+        clocks: Clocks,
+    ) -> (EndedJournal<D, R>, ShardReport) {
+        let OpenPart { journal, mut history, quorums, node, sequence, resumed, .. } = self;
+        let began_us = clocks.wall_us.saturating_sub(journal.elapsed_us());
+        history.iter_mut().for_each(|change| change.at_us += began_us);
+        // The wall clock has measured the downtime, and may have been corrected since.
+        let is_anchored = resumed.is_none_or(|(first_us, was_timed)| {
+            was_timed && first_us.abs_diff(began_us) <= CLOCK_OFFSET_MAX_US
+        });
+        let report = ShardReport {
+            began_us,
+            ended_us: clocks.wall_us,
+            instance,
+            is_timed: clock.check(clocks) && is_anchored,
+            archives: Vec::new(),
+            histories: node.map(|_| history).into_iter().collect(),
+            quorums,
+            opened_as: Some(sequence),
+        };
+        (journal.end(shard), report)
     }
 
     fn note_schema(&mut self, schema: &Schema) {

@@ -4,7 +4,7 @@
 //! Invariant: a lease is recorded here before any node creates files for it, and is renewed until
 //! it is released. If the process dies, the nodes release the files when the lease ends.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -32,6 +32,8 @@ pub struct Session {
     pub(super) addresses: RefCell<Vec<String>>,
     /// When the rate limit allows the next read: from a node, or with `None` from any node.
     next_reads: RefCell<BTreeMap<Option<u32>, Instant>>,
+    /// Since when the archive lacks a node that it needs and that may return.
+    pub(super) incomplete_since: Cell<Option<Instant>>,
     is_stopped: Option<Box<dyn Fn() -> bool>>,
 }
 
@@ -79,7 +81,8 @@ impl Session {
         }
     }
 
-    pub(super) fn lease(&self, name: &str) {
+    /// Renews the files of this series from now on.
+    pub fn lease(&self, name: &str) {
         self.leases.borrow_mut().insert(name.to_owned());
     }
 

@@ -52,6 +52,7 @@ pub use crate::commands::compact::{CompactReply, CompactRequest};
 pub use crate::commands::feed::FeedChange;
 pub use crate::commands::hot::{GroupRow, HotKeyRow, HotPartitionRow, HotReply, HotReport};
 pub use crate::commands::items::ItemsCreation;
+pub(crate) use crate::commands::items::list_for_older_client;
 pub use crate::commands::journal::{JOURNAL_DIR, JournalRequest, JournalStep, PAUSE_MS_MAX};
 pub use crate::commands::namespaces::{NsOutcome, apply_named_to_namespaces, apply_to_namespaces};
 pub use crate::commands::permissions::{LAST_ADMINISTRATOR, PermissionChange};

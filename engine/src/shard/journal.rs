@@ -38,6 +38,15 @@ pub struct JournalFile {
     pub size: u64,
 }
 
+impl JournalFile {
+    /// A file that an earlier process has written.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(name: String, size: u64) -> JournalFile {
+        JournalFile { name, size }
+    }
+}
+
 /// An open journal. Dropping it stops the copying; the owner of the directory removes the files.
 pub struct Journal<D: Disk, R: Runtime> {
     writer: Rc<Writer<D, R>>,
@@ -52,14 +61,29 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// Starts to copy records to the files `PREFIX-N.jnl` in `dir`, which must exist.
     #[must_use]
     pub fn open_journal(&self, dir: &Path, prefix: String) -> Journal<D, R> {
-        let state = &*self.state;
+        self.resume_journal(dir, prefix, Vec::new(), 0)
+    }
+
+    /// Continues a journal that an earlier process opened `elapsed_us` ago, and of which it wrote `files`.
+    /// The caller checks that no record has become visible since that process ended the journal.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn resume_journal(
+        &self,
+        dir: &Path,
+        prefix: String,
+        files: Vec<JournalFile>,
+        elapsed_us: u64,
+    ) -> Journal<D, R> {
+        let (state, size) = (&*self.state, files.iter().map(|file| file.size).sum());
         let writer = Rc::new(Writer {
             disk: state.disk.clone(),
             runtime: state.runtime.clone(),
             dir: dir.to_owned(),
             prefix,
             opened: state.runtime.now(),
-            progress: RefCell::default(),
+            earlier_us: elapsed_us,
+            progress: RefCell::new(Progress { files, size, ..Progress::default() }),
             written: Notify::default(),
         });
         state.journals.open.borrow_mut().push(Rc::clone(&writer));
@@ -161,6 +185,8 @@ struct Writer<D: Disk, R: Runtime> {
     dir: PathBuf,
     prefix: String,
     opened: Instant,
+    /// The journal's age at `opened`, in microseconds; 0 unless it was resumed.
+    earlier_us: u64,
     progress: RefCell<Progress>,
     /// Notified when a file has been written.
     written: Notify,
@@ -187,7 +213,7 @@ impl Progress {
 
 impl<D: Disk, R: Runtime> Writer<D, R> {
     fn elapsed_us(&self) -> u64 {
-        self.runtime.now().nanos_since(self.opened) / 1000
+        self.earlier_us + self.runtime.now().nanos_since(self.opened) / 1000
     }
 
     fn append(self: &Rc<Self>, record: RecordRef<'_>) {

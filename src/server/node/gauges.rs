@@ -11,6 +11,7 @@ use annulus_node::disk_level;
 use annulus_node::metrics::DiskLevel;
 use annulus_node::units::Size;
 
+use crate::server::archive::ArchiveProgress;
 use crate::server::certificates;
 use crate::server::health::ShardHealth;
 use crate::server::monitor::Monitor;
@@ -30,7 +31,7 @@ pub(super) struct Gauges {
     monitor: Monitor,
 }
 
-/// What the backup thread last reported.
+/// The state of backups and of the archive on this node.
 #[derive(Clone, Default)]
 pub(in crate::server) struct BackupHealth {
     /// When this cluster's newest backup was begun; 0 if there is none.
@@ -40,6 +41,9 @@ pub(in crate::server) struct BackupHealth {
     pub(in crate::server) backup_error: Option<String>,
     pub(in crate::server) archive_error: Option<String>,
     pub(in crate::server) retention_error: Option<String>,
+    pub(in crate::server) progress: ArchiveProgress,
+    /// When a program that is too old last tried to make a backup, and what it cannot store.
+    pub(in crate::server) outdated: Option<(Instant, String)>,
 }
 
 impl Node {
@@ -58,7 +62,7 @@ impl Node {
         update(&mut self.gauges.backups.write().unwrap_or_else(PoisonError::into_inner));
     }
 
-    fn backups(&self) -> BackupHealth {
+    pub(in crate::server) fn backups(&self) -> BackupHealth {
         self.gauges.backups.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 

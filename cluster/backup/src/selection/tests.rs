@@ -46,6 +46,7 @@ fn report(node: u32, began_us: u64, ended_us: u64) -> NodeReport {
         }],
         histories: vec![vec![Change::between(&Namespaces::new(), &all, 1, began_us)]],
         quorums: [(0, 2), (8, 1)].map(quorum).to_vec(),
+        opened_as: None,
     };
     NodeReport {
         node,

@@ -138,6 +138,9 @@ impl ClusterStatus {
             let error = details.backup_error.as_ref().filter(|error| errors.insert(*error))?;
             Some(Attention::new(format!("backups fail on node {id}"), error))
         });
+        let outdated = self.details.values().find_map(|it| it.outdated_backup.as_ref());
+        let remedy = "upgrade `annulus` on the host that makes the backups";
+        let backups = backups.chain(outdated.map(|what| Attention::new(what, remedy)));
         let conflicts = self.details.iter().filter_map(|(id, details)| {
             details.membership.as_ref().filter(|membership| membership.has_conflict)?;
             let what = format!("cluster conflict: node {id} {}", Membership::CONFLICT);
@@ -244,6 +247,7 @@ mod tests {
             (json!({ "disk_level": "refuse" }), "disk of node 2 is full", "annulus invite"),
             (json!({ "clock_off_us": 5_000_000 }), "clock of node 2", "chronyc"),
             (json!({ "backup_error": "run transfer" }), "backups fail on node 2", "transfer"),
+            (json!({ "outdated_backup": "too old" }), "too old", "upgrade `annulus`"),
             (json!({ "faults": ["disk_stalled"] }), "node 2 has a stalled disk", "dmesg"),
             (json!({ "state": "down", "drained": true }), "node 2 is drained", "start it"),
             (json!({ "state": "down" }), "node 2 is down", "annulus replace 2"),

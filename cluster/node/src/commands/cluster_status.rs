@@ -33,6 +33,12 @@ pub struct NodeDetails {
     /// Why its configured backups fail; absent if they do not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup_error: Option<String>,
+    /// What a backup program that recently contacted it is too old to store; absent if there was none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outdated_backup: Option<String>,
+    /// The series and the number of the last journal that the archive has stored since the node started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archived: Option<(String, u64)>,
     /// When its data directory was created, in microseconds since 2024.
     #[serde(default)]
     pub created_us: Option<u64>,

@@ -2,11 +2,13 @@
 //!
 //! Invariant: the namespace is created with its kind and its quota in one change, or not at all.
 
+use annulus_engine::model::NamespaceId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::commands::change::SchemaChange;
-use crate::commands::{Command, NsChange, NsOutcome, QuotaChange};
+use crate::commands::{Command, NsChange, NsOutcome, QuotaChange, apply_to_namespaces};
+use crate::metadata::compression::Compression;
 use crate::metadata::namespaces::{QuotaSettings, Refusal, Schema, Settings, enable_items};
 
 /// Arguments of `ns.create` that include the field `items`. Earlier releases refuse them.
@@ -93,4 +95,18 @@ pub(super) fn add_to_list(schema: &Schema, reply: &mut Value) {
             row["items"] = json!(true);
         }
     }
+}
+
+/// The reply of `ns.list` without the field `items`, if the client does not support one of the namespaces. A backup
+/// program that is so old fails on that field, before a node can tell it that it is too old.
+pub(crate) fn list_for_older_client(
+    schema: &Schema,
+    supports: impl Fn(NamespaceId) -> bool,
+) -> Option<Value> {
+    schema.iter().find(|namespace| !supports(namespace.id))?;
+    let mut reply = apply_to_namespaces(&Command::NsList, schema, Compression::None)?.ok()?.reply;
+    for row in reply["namespaces"].as_array_mut()? {
+        row.as_object_mut()?.remove("items");
+    }
+    Some(reply)
 }

@@ -147,6 +147,12 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         let action = command.as_ref().map_or(Action::InvalidCommand, Action::Command);
         match admit(self.cx, Port::Native, replies.user(), action) {
             Ok(()) => {
+                if matches!(command, Ok(AdminCommand::Base(commands::Command::NsList)))
+                    && let Some(list) =
+                        commands::list_for_older_client(&self.cx.schema, |id| replies.supports(id))
+                {
+                    return replies.json(ticket, list.to_string().into());
+                }
                 let client = AuditedClient::of(Port::Native, replies.user(), replies.client_ip());
                 let origin = Origin::Connection(connection, ticket);
                 self.route_audited_command(client, origin, deadline, command);

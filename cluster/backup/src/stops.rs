@@ -1,0 +1,288 @@
+//! The last writes of nodes that were stopped cleanly.
+//!
+//! A stopping node stores a *stop*: a document with its journals that the archive lacks. It needs no other node for
+//! that, so all nodes can stop together or in any order. A restore joins the stops into one last interval.
+//!
+//! ```text
+//! node 1  |-- 7 --|-- 8 --|--stop
+//! node 2  |-- 7 --|-- 8 --|------stop
+//! node 3  |-- 7 --|-- 8 --|-- 9 --|--stop       step 9 has a gap; joined with the stops, it has none
+//! ```
+//!
+//! Invariant: a stop only adds a copy. The node keeps its journals, and the archive takes them after the restart as
+//! usual. Stops are used only where they make the end of the archive complete, and earlier releases ignore them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+
+use annulus_node::commands::JOURNAL_DIR;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+
+use super::chain::Chain;
+use super::heads::{self, Head};
+use super::history::{StoredNamespace, add_quorum, combine};
+use super::interval::{Interval, NodeReport, Position, Times};
+use super::manifest::{Backup, StoredFile, StoredShard, list, load};
+use super::recorder::{Rotated, Suspended};
+use super::target::Target;
+use super::{BackupError, Result, archive};
+
+const STOPS: &str = "stops";
+/// Journal files that are stored at once. Each has about 4 MiB.
+const UPLOADS_MAX: usize = 8;
+
+/// One series of a node whose shards have all been closed.
+#[non_exhaustive]
+pub struct StoppedNode {
+    cluster: String,
+    node: u32,
+    series: String,
+    /// Contains the journal files.
+    dir: PathBuf,
+    shards: Vec<Suspended>,
+}
+
+impl StoppedNode {
+    /// `dir` is the directory of the series, and `shards` are in the order of their numbers.
+    #[must_use]
+    pub fn new(
+        cluster: u128,
+        node: u32,
+        series: String,
+        dir: &Path,
+        shards: Vec<Suspended>,
+    ) -> Self {
+        let (cluster, dir) = (format!("{cluster:032x}"), dir.join(JOURNAL_DIR));
+        StoppedNode { cluster, node, series, dir, shards }
+    }
+
+    /// Stores the journals that the archive lacks. Returns false if the target's archive is not this series, which
+    /// also keeps a node from writing to the target of another cluster.
+    pub async fn store(&self, target: &Target) -> Result<bool> {
+        let latest = |of: fn(&Suspended) -> u64| self.shards.iter().map(of).max().unwrap_or(0);
+        let (moment, wall_us) = (latest(|it| it.moment), latest(|it| it.open.report.ended_us));
+        let next = archive::next_position(target, &self.cluster, wall_us).await?;
+        let Some(next) = next.filter(|next| next.series == self.series) else { return Ok(false) };
+        let mut document = Backup::new(format!("{moment:016x}-n{}", self.node));
+        (document.moment, document.cluster) = (moment, self.cluster.clone());
+        let (mut reports, mut first) = (Vec::new(), 0);
+        for (shard, suspended) in (0..).zip(&self.shards) {
+            let ended = suspended.ended.iter().filter(|it| it.sequence >= next.sequence);
+            let mut report = suspended.open.report.clone();
+            ended.clone().rev().for_each(|it| report.prepend(it.report.clone()));
+            reports.push(report);
+            first = first.max(ended.clone().next().unwrap_or(&suspended.open).sequence);
+            for journal in ended.chain([&suspended.open]).filter(|it| !it.files.is_empty()) {
+                let describe = |(name, size): &(String, u64)| StoredFile {
+                    name: format!("{JOURNAL_DIR}/{name}"),
+                    object: format!("tails/stop-{}/{name}.gz", document.name),
+                    size: *size,
+                    crc32c: 0,
+                };
+                let files = journal.files.iter().map(describe).collect();
+                let (created, began_us) = (suspended.created_us, journal.report.began_us);
+                document.shards.push(StoredShard {
+                    node: self.node,
+                    shard,
+                    created,
+                    began_us,
+                    files,
+                });
+            }
+        }
+        let files = document.shards.iter_mut().flat_map(|shard| &mut shard.files);
+        let uploads = stream::iter(files).map(|file| self.upload(target, file));
+        uploads.buffer_unordered(UPLOADS_MAX).try_collect::<()>().await?;
+
+        let report = NodeReport::new(self.node, Rotated { moment, wall_us, age_us: 0 }, reports);
+        let position = Position::new(next.series, latest(|it| it.open.sequence));
+        document.set_interval(Interval { first, ..Interval::new(position, &[report], 0) });
+        heads::store(target, STOPS, &format!("stop-n{}", self.node), &document).await?;
+        Ok(true)
+    }
+
+    /// Copies a file, and fills in its checksum.
+    async fn upload(&self, target: &Target, file: &mut StoredFile) -> Result<()> {
+        let path = self.dir.join(Path::new(&file.name).file_name().unwrap_or_default());
+        let size = file.size;
+        let pack = move |_: &str| {
+            let bytes = std::fs::read(&path)?;
+            if bytes.len() as u64 != size {
+                return Err(std::io::Error::other(format!("{} is incomplete", path.display())));
+            }
+            let mut packed = GzEncoder::new(Vec::new(), Compression::fast());
+            packed.write_all(&bytes)?;
+            Ok((packed.finish()?, crc32c::crc32c(&bytes)))
+        };
+        let (packed, crc32c) = target.blocking(&file.object, pack).await?;
+        file.crc32c = crc32c;
+        target.put(&file.object, packed).await
+    }
+}
+
+/// The stops of the backup's cluster, oldest first, and the first one after the moment `end` that is missing or
+/// damaged.
+pub(super) async fn load_all(
+    target: &Target,
+    backup: &Backup,
+    heads: &[Head],
+    end: u64,
+) -> Result<(Vec<Backup>, Option<BackupError>)> {
+    let entries = list(target, STOPS).await?;
+    let is_listed = |head: &Head| entries.iter().any(|it| it.path.starts_with(&head.path));
+    let lost = heads.iter().find(|it| !it.is_of_archive() && it.moment > end && !is_listed(it));
+    let (mut stops, mut damage) = (Vec::new(), lost.map(Head::missing));
+    for entry in &entries {
+        let moment = entry.name.get(..16).and_then(|it| u64::from_str_radix(it, 16).ok());
+        match load(target, entry).await {
+            Ok(stop) if stop.cluster == backup.cluster => stops.push(stop),
+            Err(error @ BackupError::Negative(_)) if moment > Some(end) => {
+                damage.get_or_insert(error);
+            }
+            Ok(_) | Err(BackupError::Negative(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok((stops, damage))
+}
+
+/// Deletes the stops that the archive has passed. Its step at `position` has no gap.
+pub(super) async fn sweep(target: &Target, cluster: &str, position: &Position) -> Result<()> {
+    for entry in list(target, STOPS).await? {
+        let stop = match load(target, &entry).await {
+            Err(BackupError::Negative(_)) => continue,
+            stop => stop?,
+        };
+        let is_passed = stop.interval.as_ref().is_some_and(|it| {
+            it.position.series != position.series || it.position.sequence < position.sequence
+        });
+        if stop.cluster != cluster || !is_passed {
+            continue;
+        }
+        // No restore reads this stop any more, so the document goes last and an interrupted sweep is completed later.
+        let dir = format!("tails/stop-{}/", entry.name);
+        for file in stop.files().filter(|file| file.object.starts_with(&dir)) {
+            target.delete(&file.object).await?;
+        }
+        target.delete(&entry.path).await?;
+    }
+    Ok(())
+}
+
+/// Extends a chain that has reached the end of the archive by the stops, if the result has no new gap. The last
+/// intervals are joined with the stops if they have gaps. Returns whether the chain has changed.
+pub(super) fn complete(chain: &mut Chain, base: &Interval, stops: Vec<Backup>) -> bool {
+    let intervals = &chain.intervals;
+    let is_complete = |index: &usize| {
+        let (interval, namespaces) = (&intervals[*index], intervals[*index].namespaces());
+        let previous = index.checked_sub(1).map(|index| &intervals[index]);
+        !interval.nodes.is_empty()
+            && previous.unwrap_or(interval).check_until(interval, &namespaces).is_ok()
+    };
+    let first_gap = (0..intervals.len()).rfind(is_complete).map_or(0, |index| index + 1);
+    let join_from = |cut| Some((cut, join(base, intervals.split_at(cut), &stops)?));
+    let Some((cut, (interval, used))) = join_from(first_gap).or_else(|| join_from(intervals.len()))
+    else {
+        return false;
+    };
+    let mut document = Backup::new(STOPS.to_owned());
+    document.shards.extend(chain.documents.drain(cut..).flat_map(|it| it.shards));
+    document.shards.extend(used.into_iter().flat_map(|it| it.shards.iter().cloned()));
+    chain.documents.push(document);
+    chain.intervals.truncate(cut);
+    chain.intervals.push(interval);
+    true
+}
+
+/// One interval in place of `joined` that also contains the stops, and the stops that it uses. `None` unless it is
+/// complete for the namespaces for which the last of `kept` is.
+fn join<'a>(
+    base: &Interval,
+    (kept, joined): (&[Interval], &[Interval]),
+    stops: &'a [Backup],
+) -> Option<(Interval, Vec<&'a Backup>)> {
+    let newest = stops.last()?.interval.as_ref()?;
+    let (previous, next, instances) = match kept.last() {
+        Some(last) => (last, last.next_position(), &last.instances),
+        None => {
+            let anchor = base.anchor(&joined.first().unwrap_or(newest).position.series)?;
+            (base, anchor.position.clone(), &anchor.instances)
+        }
+    };
+    // A later stop of a node contains all that the archive lacks of an earlier one.
+    let mut by_node = BTreeMap::new();
+    for stop in stops {
+        let own = stop.interval.as_ref()?;
+        if own.position.series == next.series && own.position.sequence >= next.sequence {
+            by_node.insert(*own.nodes.first()?, (stop, own));
+        }
+    }
+    let parts: Vec<&Interval> = by_node.values().map(|(_, own)| *own).chain(joined).collect();
+    let own_of = |node| by_node.get(node).map(|(_, own)| *own);
+    let ends = instances.iter().filter_map(|(node, instance)| {
+        Some((*node, last_part((*node, *instance), next.sequence, joined, own_of(node))?))
+    });
+    let ends: BTreeMap<u32, &Interval> = ends.collect();
+    let histories: Vec<_> = parts.iter().map(|it| it.history.clone()).collect();
+    let mut interval = Interval {
+        position: Position { sequence: parts.iter().map(|it| it.position.sequence).max()?, ..next },
+        first: next.sequence,
+        nodes: ends.keys().copied().collect(),
+        instances: ends.keys().map(|node| (*node, instances[node])).collect(),
+        untimed: parts.iter().flat_map(|it| &it.untimed).copied().collect(),
+        times: None,
+        round_us: parts.iter().map(|it| it.round_us).max()?,
+        history: combine(&histories),
+        quorums: Vec::new(),
+        anchors: Vec::new(),
+        periods: Vec::new(),
+    };
+    let quorums = parts.iter().flat_map(|it| &it.quorums);
+    quorums.for_each(|it| add_quorum(&mut interval.quorums, it.clone()));
+
+    let mut wanted: Vec<StoredNamespace> = interval.namespaces();
+    wanted.retain(|it| previous.check(std::slice::from_ref(it)).is_ok());
+    let are_enough = |nodes: &BTreeSet<u32>| {
+        interval.check_with(nodes, &wanted).and(previous.check_with(nodes, &wanted)).is_ok()
+    };
+    if by_node.is_empty() || wanted.is_empty() || !are_enough(&interval.nodes) {
+        return None;
+    }
+    // The interval is complete for as long as enough nodes were still recording.
+    let recording = |time_us: u64| {
+        let ends = ends.iter().filter(|(_, end)| end.complete_us() >= Some(time_us));
+        ends.map(|(node, _)| *node).collect()
+    };
+    let ends_us = ends.values().filter_map(|end| end.complete_us());
+    let complete_us = ends_us.filter(|time_us| are_enough(&recording(*time_us))).max();
+    let times = || parts.iter().filter_map(|it| it.times);
+    let times = complete_us.map(|complete_us| Times {
+        began_us: previous.times.map_or(0, |it| it.ended_us),
+        complete_us,
+        ended_us: times().map(|it| it.ended_us).max().unwrap_or(complete_us),
+    });
+    Some((Interval { times, ..interval }, by_node.values().map(|(stop, _)| *stop).collect()))
+}
+
+/// Where the unbroken record of a node ends that begins with journal `next`: at its stop, or at the last of `joined`.
+/// `None` if the record is broken or empty.
+fn last_part<'a>(
+    (node, instance): (u32, u64),
+    mut next: u64,
+    joined: &'a [Interval],
+    stop: Option<&'a Interval>,
+) -> Option<&'a Interval> {
+    let has_node = |it: &&Interval| it.instances.get(&node) == Some(&instance);
+    let count = joined.iter().take_while(has_node).count();
+    if let Some(last) = joined[..count].last() {
+        next = last.next_position().sequence;
+    }
+    let stop = stop.filter(has_node).filter(|it| (it.first..=it.position.sequence).contains(&next));
+    stop.or(joined.last().filter(|_| count == joined.len()))
+}
+
+#[cfg(test)]
+mod tests;

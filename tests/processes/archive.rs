@@ -1,0 +1,209 @@
+//! The archive while nodes stop, restart and are upgraded, and backup programs of other releases.
+
+#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
+#![expect(clippy::disallowed_methods, reason = "processes take real time")]
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use crate::support::nodes::free_ports;
+use crate::support::schedule;
+use crate::support::server::{
+    CommandOutput, Server, Setup, annulus, eventually, release, run_with_input, scratch,
+};
+
+const LONG: Duration = Duration::from_secs(120);
+
+fn text(path: &Path) -> &str {
+    path.to_str().unwrap()
+}
+
+/// A node that keeps its addresses when it restarts.
+fn setup(dir: &Path, name: &str) -> Setup {
+    let port = free_ports(1, 2);
+    Setup::new(dir.join(name))
+        .with("listen", &format!("127.0.0.1:{port}"))
+        .with("peer-listen", &format!("127.0.0.1:{}", port + 1))
+        .with("partition-bits", "6")
+        .with("shards", "2")
+}
+
+fn archiving(setup: Setup, target: &Path) -> Setup {
+    setup.with("backup", text(target)).with("backup-archive", "true")
+}
+
+fn documents(target: &Path, dir: &str) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(target.join(dir)).into_iter().flatten().flatten();
+    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+    paths.retain(|path| path.extension().is_some_and(|it| it == "json"));
+    paths.sort();
+    paths
+}
+
+fn wait_for_backup(target: &Path) {
+    eventually("a backup is made", LONG, || !documents(target, "backups").is_empty());
+}
+
+fn put(node: &Server, key: &str) {
+    eventually("the key is written", LONG, || node.cli(&["put", key, "v"]).code == 0);
+}
+
+fn restore(node: &Server, target: &Path, at: &str, name: &str) -> CommandOutput {
+    node.cli(&["restore", text(target), "--at", at, "--ns", &format!("default={name}")])
+}
+
+/// The keys that a restore to this time yields, sorted.
+fn restored(node: &Server, target: &Path, at: &str, name: &str) -> Vec<String> {
+    let _ = restore(node, target, at, name).expect_code(0);
+    let scanned = node.cli(&["scan", "--ns", name]).expect_code(0);
+    let mut keys: Vec<String> = scanned.text().lines().map(str::to_owned).collect();
+    keys.sort();
+    keys
+}
+
+fn run_release(program: &Path, node: &Server, arguments: &[&str]) -> CommandOutput {
+    let address = node.client.to_string();
+    run_with_input(program, [arguments, &["--addr", &address]].concat(), b"")
+}
+
+#[test]
+fn single_node_archives_its_last_writes_and_restarts_without_a_gap() {
+    let dir = scratch();
+    let (target, away) = (dir.path().join("target"), dir.path().join("away"));
+    let other = setup(dir.path(), "other").start();
+    let node = archiving(setup(dir.path(), "a"), &target).start();
+    wait_for_backup(&target);
+    put(&node, "a");
+    let stopped = node.terminate().0;
+    assert_eq!(restored(&other, &target, "latest", "stopped"), ["a"]);
+    let _ = annulus(["inspect", text(stopped.data_dir()), "--verify"]).expect_code(0);
+    let while_down = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
+
+    // Without its target the node says so, and keeps the writes for its next start.
+    let mut node = stopped.start();
+    put(&node, "b");
+    eventually("a step is stored", LONG, || node.status()["nodes"][0]["archived"].is_array());
+    std::fs::rename(&target, &away).unwrap();
+    put(&node, "c");
+    node.signal(libc::SIGTERM);
+    assert!(node.wait(LONG).unwrap().success());
+    eventually("the log says so", LONG, || node.stderr().contains("are not archived"));
+    std::fs::rename(&away, &target).unwrap();
+    let steps = documents(&target, "archive");
+    let node = stopped.start();
+    eventually("a step is stored", LONG, || node.status()["nodes"][0]["archived"].is_array());
+    assert_eq!(restored(&other, &target, "latest", "restarted"), ["a", "b", "c"]);
+    assert_eq!(restored(&other, &target, &while_down, "down"), ["a"]);
+    assert_eq!(documents(&target, "backups").len(), 1, "a gap would cause another backup");
+
+    // A copy of the target that lacks the last step: only the cluster can show that.
+    node.signal(libc::SIGSTOP);
+    let copied = std::process::Command::new("cp").arg("-r").args([&target, &away]).status();
+    node.signal(libc::SIGCONT);
+    assert!(copied.unwrap().success());
+    for newer in documents(&away, "archive")
+        .iter()
+        .filter(|it| it.file_name() > steps.last().unwrap().file_name())
+    {
+        std::fs::remove_file(newer).unwrap();
+    }
+    assert!(annulus(["backup", "verify", text(&away)]).expect_code(1).text().contains("missing"));
+    std::fs::remove_dir_all(away.join("heads")).unwrap();
+    let refusal = restore(&node, &away, "latest", "short").expect_code(1).stderr;
+    assert!(refusal.contains("of the archive are missing"), "{refusal}");
+}
+
+/// Three nodes that archive. With `program`, they run that release.
+fn three_nodes(dir: &Path, target: &Path, program: Option<&Path>) -> Vec<Server> {
+    let setups = ["1", "2", "3"].map(|name| setup(dir, name).with("shards", "1").running(program));
+    let mut nodes = vec![setups[0].start()];
+    for setup in &setups[1..] {
+        nodes.push(setup.clone().with("join", &nodes[0].client.to_string()).start());
+        eventually("the node has its share", LONG, || nodes[0].is_settled(nodes.len()));
+    }
+    // Joins leave gaps, so the archive begins afterwards. Node 1 writes it, and therefore restarts last.
+    for index in (0..3).rev() {
+        let stopped = nodes.remove(index).terminate().0;
+        nodes.insert(index, archiving(stopped, target).start());
+        eventually("the node is back", LONG, || nodes[index].is_settled(3));
+    }
+    wait_for_backup(target);
+    schedule::release_slot();
+    nodes
+}
+
+#[test]
+fn rolling_upgrade_and_full_stop_leave_no_gap() {
+    let dir = scratch();
+    let target = dir.path().join("target");
+    let mut nodes = three_nodes(dir.path(), &target, release(3).as_deref());
+    // The first backup may precede the archive of node 1.
+    eventually("the archive continues a backup", LONG, || {
+        let list = annulus(["backup", "list", text(&target), "--json"]).expect_code(0).json();
+        list["backups"].as_array().unwrap().last().unwrap()["archive_until_unix_ms"].is_u64()
+    });
+    let backups = documents(&target, "backups");
+    for index in (0..3).rev() {
+        put(&nodes[index], &format!("before-{index}"));
+        let stopped = nodes.remove(index).terminate().0;
+        nodes.insert(index, stopped.running(None).start());
+        eventually("the node is ready", LONG, || {
+            nodes[index].http("GET /ready HTTP/1.0\r\n\r\n").0 == 200
+        });
+    }
+    put(&nodes[0], "last");
+    nodes.iter().for_each(|node| node.signal(libc::SIGTERM));
+    nodes.iter_mut().for_each(|node| assert!(node.wait(LONG).unwrap().success()));
+    assert_eq!(documents(&target, "backups"), backups, "a gap would cause another backup");
+    let other = setup(dir.path(), "other").start();
+    assert_eq!(
+        restored(&other, &target, "latest", "all"),
+        ["before-0", "before-1", "before-2", "last"]
+    );
+    let Some(released) = release(3) else { return };
+    let _ = run_release(&released, &other, &["restore", text(&target), "--at", "latest"])
+        .expect_code(0);
+    let _ = other.cli(&["get", "before-1"]).expect_code(0);
+}
+
+#[test]
+fn backup_program_that_is_too_old_is_refused_and_reported() {
+    let dir = scratch();
+    let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
+    if let Some(released) = release(2) {
+        let back_up = || run_release(&released, &node, &["backup", text(&target)]);
+        let _ = node.cli(&["ns", "create", "orders", "--changes", "1h"]).expect_code(0);
+        let _ = back_up().expect_code(0);
+        assert!(node.cli(&["status"]).text().contains("cannot store the change feed"));
+        let _ = node.cli(&["ns", "create", "chat", "--items"]).expect_code(0);
+        let refusal = back_up().expect_code(4).stderr;
+        assert!(refusal.contains("too old") && refusal.contains("`chat`"), "{refusal}");
+        assert!(node.cli(&["status"]).text().contains("cannot store the ordered items"));
+    }
+    let node = node.terminate().0.with_next_level().start();
+    eventually("the cluster is finalized", LONG, || node.cli(&["finalize"]).code == 0);
+    let refusal = node.cli(&["backup", text(&target)]).expect_code(4).stderr;
+    assert!(refusal.contains("too old"), "{refusal}");
+    assert!(node.cli(&["status"]).text().contains("cannot store data of format version"));
+}
+
+#[test]
+fn archive_and_new_backup_format_wait_for_finalize() {
+    let (Some(first), Some(second)) = (release(1), release(2)) else { return };
+    let dir = scratch();
+    let target = dir.path().join("target");
+    let old = setup(dir.path(), "a").running(Some(&first)).start();
+    put(&old, "a");
+    let node = archiving(old.terminate().0.running(None), &target).start();
+    wait_for_backup(&target);
+    assert!(node.cli(&["status"]).text().contains("the archive cannot start"));
+    let line = ["restore", text(&target), "--ns", "default=again"];
+    let _ = run_release(&second, &node, &line).expect_code(0);
+    let _ = node.cli(&["get", "a", "--ns", "again"]).expect_code(0);
+    let _ = node.cli(&["finalize"]).expect_code(0);
+    schedule::release_slot();
+    eventually("the archive starts with a backup", LONG, || {
+        documents(&target, "backups").len() > 1
+    });
+    assert!(!documents(&target, "archive").is_empty());
+}

@@ -19,6 +19,10 @@ fn run(scenario: &RedisScenario) -> Vec<Call> {
 
 /// Running nodes without faults. They have one shard, because the simulation refuses some messages between shards.
 fn start(nodes: u32, redis: RedisOptions) -> SimCluster {
+    start_with(nodes, redis, |_| {})
+}
+
+fn start_with(nodes: u32, redis: RedisOptions, adjust: fn(&mut ClusterOptions)) -> SimCluster {
     let mix = CallMix {
         targets: Vec::new(),
         levels: vec![Level::Default],
@@ -28,7 +32,9 @@ fn start(nodes: u32, redis: RedisOptions) -> SimCluster {
         contexts_of_writes: false,
         deadline_ms: (2_000, 2_000),
     };
-    let mut cluster = SimCluster::new(&ClusterOptions::plain(1, nodes, mix));
+    let mut options = ClusterOptions::plain(1, nodes, mix);
+    adjust(&mut options);
+    let mut cluster = SimCluster::new(&options);
     cluster.serve_redis(redis);
     (0..nodes).for_each(|node| cluster.start(node));
     cluster.drive(6 * SECOND);
@@ -200,6 +206,130 @@ fn watch_notices_a_key_that_one_change_creates_and_deletes() {
         let reply = last_reply(cluster, one, "MULTI|INCR k|EXEC");
         assert_eq!(reply, Reply::Array(vec![Reply::Integer(1)]));
     }
+}
+
+/// One node and three, finalized, in both modes. The first node has a connection, and the last node has another.
+fn each_cluster(mut test: impl FnMut(&mut SimCluster, ConnectionKey, ConnectionKey)) {
+    for (nodes, mode) in
+        [1, 3].into_iter().flat_map(|it| [(it, Mode::Lww), (it, Mode::Linearizable)])
+    {
+        println!("{nodes} nodes, {mode:?}");
+        let mut options = RedisOptions::default();
+        options.mode = Some(mode);
+        let cluster = &mut start_with(nodes, options, |it| it.finalized = true);
+        let (one, other) = (cluster.connect_redis(0), cluster.connect_redis(nodes - 1));
+        assert_eq!(last_reply(cluster, one, "GET k"), Reply::Null);
+        test(cluster, one, other);
+    }
+}
+
+#[test]
+fn watch_notices_a_key_that_a_flush_has_removed() {
+    each_cluster(|cluster, one, other| {
+        for (flush, command) in [("FLUSHDB", "SET k 2"), ("FLUSHALL", "GET k"), ("FLUSHDB", "PING")]
+        {
+            last_reply(cluster, one, "WATCH k");
+            last_reply(cluster, other, &format!("SET k 1|{flush}"));
+            assert_eq!(last_reply(cluster, one, &format!("MULTI|{command}|EXEC")), Reply::Null);
+        }
+        // The database does not exist yet.
+        last_reply(cluster, one, "SELECT 1|WATCH k");
+        last_reply(cluster, other, "SELECT 1|SET k 1|FLUSHDB");
+        assert_eq!(last_reply(cluster, one, "MULTI|SET k 2|EXEC"), Reply::Null);
+        let reply = last_reply(cluster, one, "FLUSHDB|WATCH k|MULTI|INCR k|EXEC");
+        assert_eq!(reply, Reply::Array(vec![Reply::Integer(1)]));
+    });
+}
+
+#[test]
+fn watch_notices_a_key_whose_tombstone_was_purged() {
+    let compact = |cluster: &mut SimCluster, nodes: u32| {
+        cluster.drive(3 * SECOND);
+        for node in (0..cluster.node_count()).filter(|node| nodes >> node & 1 == 1) {
+            cluster.shard(node, 0).request_compaction(None, cluster.now());
+        }
+        cluster.drive(3 * SECOND);
+    };
+    each_cluster(|cluster, one, other| {
+        // Each bit selects a node that compacts.
+        for (nodes, command) in
+            [(7, "INCR"), (7, "GET"), (1, "INCR"), (6, "INCR"), (6, "GET"), (2, "INCR")]
+        {
+            let key = format!("{command}{nodes}");
+            last_reply(cluster, one, &format!("WATCH {key}"));
+            last_reply(cluster, other, &format!("SET {key} 1|DEL {key}"));
+            compact(cluster, nodes);
+            let reply = last_reply(cluster, one, &format!("MULTI|{command} {key}|EXEC"));
+            assert_eq!(reply, Reply::Null, "{key}");
+        }
+        // Neither earlier purges nor that of a deletion before WATCH abort a transaction.
+        last_reply(cluster, one, "SET k 1|DEL k|WATCH k");
+        compact(cluster, 7);
+        let committed = Reply::Array(vec![Reply::Integer(1)]);
+        assert_eq!(last_reply(cluster, one, "MULTI|INCR k|EXEC"), committed);
+        for key in ["INCR7", "GET7", "INCR1", "INCR6"] {
+            let reply = last_reply(cluster, other, &format!("WATCH {key}|MULTI|INCR {key}|EXEC"));
+            assert_eq!(reply, committed, "{key}");
+        }
+    });
+}
+
+/// `as_of` stands still while a node is down, and a restarted node does not know what it has purged.
+#[test]
+fn watch_of_an_absent_key_is_exact_after_a_restart_while_another_node_is_down() {
+    each_cluster(|cluster, one, _| {
+        if cluster.node_count() == 1 {
+            return;
+        }
+        (0..20).for_each(|key| drop(last_reply(cluster, one, &format!("SET k{key} 1|DEL k{key}"))));
+        cluster.drive(3 * SECOND);
+        (0..3).for_each(|node| cluster.shard(node, 0).request_compaction(None, cluster.now()));
+        cluster.drive(3 * SECOND);
+        cluster.crash(2);
+        cluster.drive(5 * SECOND);
+        cluster.crash(1);
+        cluster.start(1);
+        cluster.drive(10 * SECOND);
+        let connections = [0, 1].map(|node| cluster.connect_redis(node));
+        for key in 0..20 {
+            let (one, other) = (connections[key % 2], connections[1 - key % 2]);
+            let exec = format!("MULTI|INCR k{key}|EXEC");
+            if key >= 10 {
+                last_reply(cluster, one, &format!("WATCH k{key}"));
+                last_reply(cluster, other, &format!("MULTI|SET k{key} 1|DEL k{key}|EXEC"));
+                assert_eq!(last_reply(cluster, one, &exec), Reply::Null, "k{key}");
+            }
+            let reply = last_reply(cluster, one, &format!("WATCH k{key}|{exec}"));
+            assert_eq!(reply, Reply::Array(vec![Reply::Integer(1)]), "k{key}");
+        }
+    });
+}
+
+#[test]
+fn transaction_on_one_key_is_discarded_if_a_script_hits_a_limit() {
+    // Tabs keep each script in one argument. This one takes nine tenths of the steps that it may take.
+    let long =
+        "EVAL for\ti=1,72\tdo\tlocal\t_=('a'):rep(1e6)\tend\treturn\tredis.call('incr',KEYS[1]) 1";
+    let other_key = "EVAL return\tredis.call('get','other') 1";
+    each_cluster(|cluster, one, _| {
+        let cases = [
+            (long, 6, "", "steps in total"),
+            (other_key, 1, "", "another key"),
+            (other_key, 1, "|PING", "another key"),
+        ];
+        for (number, (script, count, rest, reason)) in cases.into_iter().enumerate() {
+            let (key, scripts) =
+                (format!("k{number}"), format!("|{script} k{number}").repeat(count));
+            let commands = format!("SET {key} 1|MULTI|INCR {key}{scripts}|INCR {key}{rest}|EXEC");
+            let reply = last_reply(cluster, one, &commands);
+            let is_discarded = |it: &str| it.starts_with("EXECABORT ") && it.contains(reason);
+            assert!(matches!(&reply, Reply::Error(it) if is_discarded(it)), "{reply:?}");
+            assert_eq!(last_reply(cluster, one, &format!("GET {key}")), Reply::text("1"));
+        }
+        // As in Redis, an error of the script itself does not undo the other commands.
+        last_reply(cluster, one, "MULTI|INCR n|EVAL error('x') 1 n|INCR n|EXEC");
+        assert_eq!(last_reply(cluster, one, "GET n"), Reply::text("2"));
+    });
 }
 
 #[test]

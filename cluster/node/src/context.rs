@@ -3,6 +3,7 @@
 //! Invariant: no decisions are made here. A service borrows it for a call, beside its own state, which no
 //! other service touches.
 
+pub(crate) mod absence;
 pub(crate) mod admin;
 pub(crate) mod admission;
 pub(crate) mod answer;

@@ -30,6 +30,13 @@ pub struct Dot {
     pub sequence: u64,
 }
 
+impl Dot {
+    /// The dot of no write. A condition on a version with this dot requires that the key has no live value, and has not
+    /// been written above the version's timestamp.
+    #[doc(hidden)]
+    pub const ABSENT: Dot = Dot { origin: OriginId(u32::MAX), sequence: 0 };
+}
+
 /// The greatest sequence seen of each origin, sorted by origin.
 ///
 /// The order is partial: less is an ancestor, greater a descendant, neither means siblings.

@@ -299,6 +299,14 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         self.state.keep.set_floor(partition, floor, self.state.log.visible(), released);
     }
 
+    /// The newest timestamp of a tombstone or expired value that this replica may have purged from the token's
+    /// partition. It is never above the purge floor, and zero without replicas.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn purged_up_to(&self, token: Token) -> Timestamp {
+        self.state.keep.purged_up_to(token, self.floor())
+    }
+
     /// Declares that every replica of the partition has merged these writes: deleted key states
     /// among them may be purged.
     pub fn set_stable(&self, partition: PartitionId, stable: VersionVector) {

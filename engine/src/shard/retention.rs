@@ -35,6 +35,8 @@ struct Floor {
     bounds: [Bound; 4],
     /// The writes that every replica has seen.
     stable: Rc<VersionVector>,
+    /// The newest plain record that was found purgeable since the shard was opened.
+    purged: Cell<Timestamp>,
 }
 
 impl Floor {
@@ -149,6 +151,14 @@ impl RetentionRules {
         floors[token.partition(bits).0 as usize].stable.descends(writes)
     }
 
+    /// See `Shard::purged_up_to`. The records from before the shard was opened are at or below `opened`.
+    pub(crate) fn purged_up_to(&self, token: Token, opened: Timestamp) -> Timestamp {
+        let floors = self.floors.borrow();
+        let Some(bits) = floors.len().checked_ilog2() else { return Timestamp::ZERO };
+        let floor = &floors[token.partition(bits).0 as usize];
+        floor.purged.get().max(opened.min(floor.bounds[3].0))
+    }
+
     /// Whether a memtable has a newer record of the same key.
     pub(crate) fn has_newer_in_memory(&self, record: &RecordRef<'_>) -> bool {
         let memory = self.memory.borrow();
@@ -211,7 +221,11 @@ impl Retention for RetentionRules {
         let Some(bits) = floors.len().checked_ilog2() else { return true };
         let floor = &floors[record.token.partition(bits).0 as usize];
         if record.kind != Kind::Siblings {
-            return record.timestamp <= floor.of(released);
+            let is_purgeable = record.timestamp <= floor.of(released);
+            if is_purgeable {
+                floor.purged.set(floor.purged.get().max(record.timestamp));
+            }
+            return is_purgeable;
         }
         // The entries that its vector was stripped of are in this replica's base, and need no
         // record.

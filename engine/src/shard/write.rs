@@ -117,7 +117,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         if !Self::needs_read(mutation) {
             return self.apply(mutation, wall).map(|applied| Some(Outcome::Applied(applied)));
         }
-        if mutation.merge == Merge::Siblings {
+        if mutation.merge == Merge::Siblings
+            || matches!(mutation.condition, Condition::Version(_, Dot::ABSENT))
+        {
             return Ok(None);
         }
         self.admit_mutation(mutation)?;
@@ -165,7 +167,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         }
     }
 
-    /// Applies a write to a key whose live version is known. `current` is its record, which only siblings need.
+    /// Applies a write to a key whose live version is known. Only siblings and [`Dot::ABSENT`] need its record, `current`.
     fn apply_to(
         &self,
         mutation: &Mutation<'_>,
@@ -176,6 +178,10 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let holds = match mutation.condition {
             Condition::None => true,
             Condition::Absent => version.is_none(),
+            Condition::Version(since, Dot::ABSENT) => {
+                let written = current.map(|record| record.as_ref().timestamp);
+                version.is_none() && written.unwrap_or(self.purged_up_to(mutation.token)) <= since
+            }
             Condition::Version(timestamp, dot) => {
                 version == Some((timestamp, dot)) && !has_unread_delete(mutation, dot, current)
             }

@@ -188,7 +188,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
             Ok(namespace) => namespace.mode,
             Err(failure) => return target.answer(&Answer::Failure(failure)),
         };
-        let (wall, secret) = (self.wall, self.secret);
+        let wall = self.wall;
         let trace = if get.flags.has(OperationFlags::TRACE) {
             self.store.explain(get.token, get.namespace, get.key).into_bytes()
         } else {
@@ -197,7 +197,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         let mut target = Some(target);
         let shard = &self.store;
         let Get { namespace, token, flags, .. } = *get;
-        let key = ReadKey { secret, namespace, token, flags };
+        let key = ReadKey::new(self, namespace, token, flags);
         let probe = shard.probe(token, namespace, get.key, |found| {
             let info = ReadInfo { as_of, answers: 1, primaries: 1, context: &[], trace: &trace };
             let context = |state: &KeyState<'_>| context_of(state, &shard.base(token));

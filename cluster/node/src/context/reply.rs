@@ -151,6 +151,8 @@ pub(crate) struct ReadKey {
     pub(crate) namespace: NamespaceId,
     pub(crate) token: Token,
     pub(crate) flags: OperationFlags,
+    /// The timestamp of the context if the key has no record.
+    pub(crate) purged: Timestamp,
 }
 
 impl ReadKey {
@@ -199,7 +201,7 @@ pub(crate) fn with_values<T>(
 ) -> T {
     let version_only = key.flags.has(OperationFlags::VERSION_ONLY);
     match record {
-        None => key.with_context(Timestamp::ZERO, |context| show(Ok((&[], context)))),
+        None => key.with_context(key.purged, |context| show(Ok((&[], context)))),
         Some(record) if record.kind == Kind::Siblings => {
             // The checksum of its block is correct, so this is a bug. An empty answer would look like data
             // loss.

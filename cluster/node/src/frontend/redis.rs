@@ -45,6 +45,7 @@ mod step;
 pub(crate) mod transaction;
 mod transfer;
 pub(crate) mod walk;
+mod watch;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -537,7 +538,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 }
                 begin(self, &Operation::Get(get))
             }
-            Step::Watch { keys, at } | Step::Verify { keys, at } => {
+            Step::Watch { keys, at, .. } | Step::Verify { keys, at } => {
                 let (key, database) = (&keys[*at].key, keys[*at].database);
                 match self.connections.redis.databases[usize::from(database)] {
                     Some(namespace) => {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: plain values; nothing here decides.
 
-use annulus_engine::model::{Timestamp, WallMicros};
+use annulus_engine::model::{Dot, Timestamp, WallMicros};
 use annulus_net::wire::fields::OnceId;
 
 use crate::linearizable::{Head, Version};
@@ -28,6 +28,9 @@ impl Expect {
         match self {
             Expect::Always => true,
             Expect::Absent => live.is_none(),
+            Expect::Version((since, Dot::ABSENT)) => {
+                live.is_none() && head.is_none_or(|head| head.version.0 <= since)
+            }
             Expect::Version(version) => live == Some(version),
         }
     }

@@ -5,7 +5,7 @@
 //! result of a read by its own connection.
 //!
 //! Invariant: [`Change::apply`] has no effect besides the entry and the reply, so a change can be applied again to a
-//! newer value.
+//! newer value. A transaction in which Annulus aborts or refuses a script leaves the entry as it was.
 
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{NamespaceId, Timestamp};
@@ -21,11 +21,17 @@ use annulus_net::wire::response::{ReadInfo, ValueRef};
 
 use crate::context::Context;
 use crate::frontend::redis::key_command::KeyCommand;
+use crate::frontend::redis::script::{self, Ending};
+use crate::frontend::redis::watch;
 
 /// Most bytes of one reply, which is held in memory as a whole.
 pub(super) const REPLY_BYTES_MAX: usize = 32 << 20;
 /// Most pipelined commands that are combined in one change.
 const COMBINED_MAX: usize = 256;
+/// The format version from which on every node discards a transaction whose script it has aborted or refused.
+pub(super) const WHOLE_TRANSACTION_LEVEL: u16 = 4;
+/// With [`Framing::Sized`], this takes the place of the first size if the rest is an error for the whole transaction.
+pub(super) const DISCARDED: [u8; 4] = [0xff; 4];
 
 /// What commands need besides their key.
 #[derive(Clone, Copy, Debug)]
@@ -79,7 +85,7 @@ pub(crate) struct Change {
     pub(super) is_resp3: bool,
     /// Whether it is a [`BlindSet`].
     pub(super) is_blind: bool,
-    /// The result of [`version_of`] when the client began to watch the key.
+    /// The state of the key when the client began to watch it: see `watch.rs`.
     pub(super) watched: Option<Version>,
 }
 
@@ -123,6 +129,11 @@ impl Change {
 
     pub(super) fn has_script(&self) -> bool {
         self.commands.iter().any(|(command, _)| matches!(command, KeyCommand::Script(_)))
+    }
+
+    /// Whether it is a transaction that a script can end after other commands have changed the value.
+    pub(super) fn may_be_discarded(&self) -> bool {
+        self.framing != Framing::Plain && self.has_script() && self.writes()
     }
 
     /// Bytes of its key and arguments.
@@ -171,7 +182,7 @@ impl Change {
         out: &mut Vec<u8>,
     ) {
         let (begin, reply) = (out.len(), &mut Reply { out, is_resp3: self.is_resp3 });
-        if self.watched.is_some_and(|watched| entry.is_changed || watched != version) {
+        if self.watched.is_some_and(|watched| entry.is_changed || !watch::holds(watched, version)) {
             if self.framing != Framing::Sized {
                 reply.null_array();
             }
@@ -181,6 +192,7 @@ impl Change {
             reply.array(self.commands.len());
         }
         let ReplyContext { now_ms, random, size_max } = moment;
+        let before = self.may_be_discarded().then(|| (entry.clone(), script::must_yield()));
         for (command, arguments) in &self.commands {
             let arguments = arguments.as_ref();
             if self.framing == Framing::Sized {
@@ -193,7 +205,22 @@ impl Change {
                 reply.array(repeats);
             }
             for _ in 0..repeats {
-                command.apply(entry, Call { arguments, now_ms, chance: random, size_max, reply });
+                let ending = command
+                    .apply(entry, Call { arguments, now_ms, chance: random, size_max, reply });
+                if ending != Ending::Completed
+                    && let Some((unchanged, was_busy)) = before
+                {
+                    *entry = unchanged;
+                    let error = match ending {
+                        Ending::NotStarted if was_busy => script::NOT_STARTED.to_owned(),
+                        ending => discarded(ending, &reply.out[start..]),
+                    };
+                    reply.out.truncate(begin);
+                    if self.framing == Framing::Sized {
+                        reply.out.extend_from_slice(&DISCARDED);
+                    }
+                    return reply.error(&error);
+                }
                 if reply.out.len() - begin > REPLY_BYTES_MAX {
                     reply.out.truncate(start);
                     reply.error("ERR the command was executed, but the reply would exceed 32 MiB");
@@ -209,6 +236,17 @@ impl Change {
             }
         }
     }
+}
+
+/// The reply to EXEC after one of its scripts has ended like this, with this error.
+fn discarded(ending: Ending, error: &[u8]) -> String {
+    let reason = if ending == Ending::NotStarted {
+        let steps = script::ITERATION_STEPS_MAX;
+        format!("its scripts exceed {steps} steps in total; split it into smaller transactions")
+    } else {
+        String::from_utf8_lossy(error).trim_start_matches("-ERR ").trim_end().to_owned()
+    };
+    format!("EXECABORT Transaction discarded because of: {reason}")
 }
 
 /// Whether the reply to a command may be as long as a value.
@@ -246,7 +284,7 @@ fn has_short_reply(verb: Verb) -> bool {
 }
 
 /// Identifies the state of a key that a read has found. An absent key has the timestamp of its deletion or of its
-/// expired value, so that WATCH notices a key that was created and deleted. The read must request a context.
+/// expired value, or a later one if that may have been purged. The read must request a context.
 pub(super) fn version_of(info: &ReadInfo<'_>, values: &[ValueRef<'_>]) -> Version {
     if let Some(value) = values.first() {
         return value.version;

@@ -13,6 +13,7 @@ use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
 use annulus_net::redis::table::{self, COMMANDS, Class, Command, Verb};
 
+use crate::context::absence::ABSENCE_LEVEL;
 use crate::frontend::access::{NO_LOGIN, RedisRule, redis_rule};
 use crate::frontend::audit::{AuditedClient, Port};
 use crate::frontend::redis::change::{Change, Framing, returns_data};
@@ -26,7 +27,7 @@ use crate::frontend::redis::step::{ChangeStep, Step};
 use crate::frontend::redis::transaction::{
     Replay, TableEntry, Transaction, Watched, keys_to_watch,
 };
-use crate::frontend::redis::{Begun, RedisHandler, cluster, permissions, quota, scripting};
+use crate::frontend::redis::{Begun, RedisHandler, cluster, permissions, quota, refuse, scripting};
 
 pub(super) const LOG_IN: &str = "NOAUTH Authentication required.";
 const WRONG: &str = "WRONGPASS invalid username-password pair or user is disabled.";
@@ -261,14 +262,21 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         if !session.is_idle() || !session.ready.is_empty() || self.awaits_schema(session) {
             return Begun::Later;
         }
+        let namespace = match self.database(session, session.client.database) {
+            Ok(Some(namespace)) => namespace,
+            Ok(None) => return Begun::Later,
+            Err(what) => return refuse(session, out, &what.to_string()),
+        };
         if let Some(outcome) = quota::check_watch(self, session, out) {
             return outcome;
         }
-        match keys_to_watch(&session.watched, session.client.database, arguments.from(1)) {
+        let tracks_absence = self.cx.schema.level() >= ABSENCE_LEVEL;
+        match keys_to_watch(&session.watched, session.client.database, namespace, arguments.from(1))
+        {
             Err(what) => session.reply(out, |reply| reply.error(&what.to_string())),
             Ok(keys) if keys.is_empty() => session.reply(out, |reply| reply.simple("OK")),
             // A later UNWATCH, DISCARD or write of this connection must not overtake the reads.
-            Ok(keys) => session.enter_alone(Step::Watch { keys, at: 0 }),
+            Ok(keys) => session.enter_alone(Step::Watch { keys, at: 0, tracks_absence }),
         }
         Begun::Yes
     }
@@ -311,6 +319,16 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         if plan.writes && session.watched.iter().any(|it| it.database == database && !is_own(it)) {
             let what = "EXECABORT a transaction that writes after WATCH must watch and access one key only";
             return discard(session, out, what);
+        }
+        let databases = &self.connections.redis.databases;
+        if session
+            .watched
+            .iter()
+            .any(|it| databases[usize::from(it.database)] != Some(it.namespace))
+        {
+            (session.transaction, session.watched) = (None, Vec::new());
+            session.reply(out, |reply| reply.null_array());
+            return Begun::Yes;
         }
         // Only a transaction that is nothing but a change can run beside other commands.
         let is_change = plan.key.is_some() && plan.accesses.iter().all(Option::is_some);

@@ -10,7 +10,7 @@ use annulus_net::redis::table::{self, COMMANDS, Verb};
 
 use crate::frontend::redis::compare;
 use crate::frontend::redis::extended::{self, ExtendedVerb};
-use crate::frontend::redis::script::{self, Writes};
+use crate::frontend::redis::script::{self, Ending, Writes};
 
 /// Replaces the name `eval` while the database is over its storage quota. Clients cannot send it.
 pub(super) const EVAL_WITHOUT_GROWTH: &[u8] = b"eval_without_growth";
@@ -69,12 +69,13 @@ impl KeyCommand {
 
     /// Executes the command on the value of its key, and appends one reply.
     #[inline]
-    pub(super) fn apply(&self, entry: &mut Entry, call: Call<'_, '_>) {
+    pub(super) fn apply(&self, entry: &mut Entry, call: Call<'_, '_>) -> Ending {
         match self {
             KeyCommand::Plain(Verb::Set) => compare::set(entry, call),
             KeyCommand::Plain(verb) => apply(*verb, entry, call),
             KeyCommand::Delifeq => compare::delete(entry, call),
-            KeyCommand::Script(writes) => script::run(writes, entry, call),
+            KeyCommand::Script(writes) => return script::run(writes, entry, call),
         }
+        Ending::Completed
     }
 }

@@ -18,7 +18,7 @@ use std::collections::{BTreeSet, VecDeque};
 use ahash::AHashMap;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::rng::Rng;
-use annulus_engine::model::{Instant, NamespaceId, Token, Value};
+use annulus_engine::model::{Instant, NamespaceId, Timestamp, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::redis::change::{Data, Entry};
 use annulus_net::wire::fields::{Condition, OperationFlags, Version};
@@ -27,6 +27,7 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
+use crate::context::absence::ABSENCE_LEVEL;
 use crate::context::answer::{Answer, ConnectionKey, Origin, RedisOperationId};
 use crate::context::reply::Target;
 use crate::frontend::entry::RequestHandler;
@@ -35,7 +36,7 @@ use crate::frontend::redis::operation::{
     Expected, UNEXPECTED, Write, condition_level, get, is_exact, with_decoded,
 };
 use crate::frontend::redis::route::FORWARDED_BYTES_MAX;
-use crate::frontend::redis::script;
+use crate::frontend::redis::{script, watch};
 
 /// Takes the place of a connection in the origin of a queue's own operations.
 pub(super) const QUEUES: ConnectionKey = ConnectionKey(u64::MAX);
@@ -88,6 +89,8 @@ impl Finished {
 struct Base {
     entry: Entry,
     version: Version,
+    /// That of the read; zero if there was none.
+    as_of: Timestamp,
     /// Size of the stored value, in bytes.
     size: usize,
 }
@@ -114,6 +117,7 @@ impl Outcome {
             Answer::Read(info, values) => Outcome::Found(Base {
                 entry: entry_of(values),
                 version: version_of(info, values),
+                as_of: info.as_of,
                 size: values.first().map_or(0, |found| found.value.len()),
             }),
             Answer::Written(info) => Outcome::Written(info.version),
@@ -330,7 +334,8 @@ impl Queue {
                     write.expiry_ms == 0 || write.expiry_ms > requests.cx.wall.as_millis();
                 let value = write.value.filter(|_| is_live && !is_blind)?;
                 let size = value.len();
-                Some(Base { entry: Entry::stored(value, write.expiry_ms), version, size })
+                let entry = Entry::stored(value, write.expiry_ms);
+                Some(Base { entry, version, as_of: Timestamp::ZERO, size })
             });
             if is_blind {
                 self.apply(requests, None, 1, BATCH_MAX, finished);
@@ -377,12 +382,20 @@ impl Queue {
         finished: &mut Vec<Finished>,
     ) -> Batch {
         let (token, namespace) = self.id;
+        let schema = &requests.cx.schema;
+        let is_absent = base.as_ref().is_some_and(|base| base.entry.data == Data::Absent);
+        let is_watched = || self.batch(count_max).any(|it| it.change.watched.is_some());
         let condition = match &base {
             None => Condition::Always,
-            Some(base) if base.entry.data == Data::Absent => Condition::IfAbsent,
+            Some(base) if is_absent && schema.level() >= ABSENCE_LEVEL && is_watched() => {
+                Condition::IfVersion(watch::version_to_watch(base.version, base.as_of))
+            }
+            Some(_) if is_absent => Condition::IfAbsent,
             Some(base) => Condition::IfVersion(base.version),
         };
-        let Base { mut entry, version, size } = base.unwrap_or_default();
+        let Base { mut entry, version, size, .. } = base.unwrap_or_default();
+        let version =
+            if schema.current_id(namespace) == namespace { version } else { watch::FLUSHED };
         let moment = ReplyContext::of(requests.cx);
         let default_ttl_ms = requests.cx.schema.resolve(namespace).map_or(0, |it| it.ttl_ms);
         let (count_max, mut count) = (self.batch(count_max).count(), 0);
@@ -412,7 +425,7 @@ impl Queue {
         let write = match entry.into_stored() {
             // The batch has created the key and deleted it again. WATCH notices that only by a new version. A delete
             // cannot have this condition, so an expired value takes the place of the tombstone.
-            None if condition == Condition::IfAbsent => {
+            None if is_absent => {
                 Write { value: Some(Vec::new()), expiry_ms: EXPIRED_MS, condition }
             }
             value => Write { value, expiry_ms, condition },

@@ -27,13 +27,26 @@ use std::time::Duration;
 use annulus_net::hex;
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
-pub(crate) use crate::frontend::redis::script::interpreter::{begin_iteration, must_yield, run};
+pub(crate) use crate::frontend::redis::script::interpreter::{
+    ITERATION_STEPS_MAX, NOT_STARTED, begin_iteration, must_yield, run,
+};
 
 /// Largest script. The compiler cannot be interrupted, and its time is quadratic for some expressions.
 const SOURCE_SIZE_MAX: usize = 64 << 10;
 
 /// Returns the CPU time that the calling thread has used.
 pub type CpuClock = fn() -> Duration;
+
+/// How a command has ended. Only a script can end in a way that Redis does not know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ending {
+    /// As in Redis, with a result or an error.
+    Completed,
+    /// Annulus has ended the script. Its reply is an error with the reason.
+    Aborted,
+    /// The scripts of this loop iteration have taken [`ITERATION_STEPS_MAX`] steps.
+    NotStarted,
+}
 
 /// The SHA-1 of a script, by which clients name it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

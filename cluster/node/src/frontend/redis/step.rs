@@ -14,12 +14,13 @@ use annulus_net::wire::status::Status;
 use crate::commands::AdminCommand;
 use crate::context::answer::Answer;
 use crate::frontend::redis::change::{
-    Change, Framing, ReplyContext, entry_of, returns_data, version_of,
+    Change, DISCARDED, Framing, ReplyContext, entry_of, returns_data, version_of,
 };
 use crate::frontend::redis::operation::{Expected, UNEXPECTED, error_of, with_decoded};
 use crate::frontend::redis::transaction::{Replay, Watched};
 use crate::frontend::redis::transfer::Transfer;
 use crate::frontend::redis::walk::Walk;
+use crate::frontend::redis::watch;
 
 /// See the module.
 #[derive(Debug)]
@@ -39,6 +40,8 @@ pub(crate) enum Step {
     Watch {
         keys: Vec<Watched>,
         at: usize,
+        /// Whether all nodes know the version that `watch.rs` gives an absent key.
+        tracks_absence: bool,
     },
     /// Reads them again before EXEC. It replies in place of EXEC if one has changed, and not at all otherwise.
     Verify {
@@ -150,6 +153,9 @@ impl ChangeStep {
         if replies.is_empty() {
             return reply.null_array();
         }
+        if let Some(error) = replies.strip_prefix(&DISCARDED) {
+            return reply.out.extend_from_slice(error);
+        }
         let mut reader = Reader::new(replies);
         let mut next = || {
             let size = reader.u32().ok()? as usize;
@@ -209,15 +215,20 @@ impl Step {
             (Step::Change(step), answer) => return step.take(answer, reply, moment, after),
             (Step::Transfer(transfer), answer) => return transfer.take(answer, reply),
             (Step::Verify { keys, at }, Answer::Read(info, values)) => {
-                if keys[*at].version != version_of(info, values) {
+                if !watch::holds(keys[*at].version, version_of(info, values)) {
                     reply.null_array();
                     return true;
                 }
                 (*at, after.has_answered_exec) = (*at + 1, false);
                 return *at == keys.len();
             }
-            (Step::Watch { keys, at }, Answer::Read(info, values)) => {
-                keys[*at].version = version_of(info, values);
+            (Step::Watch { keys, at, tracks_absence }, Answer::Read(info, values)) => {
+                let found = version_of(info, values);
+                keys[*at].version = if *tracks_absence {
+                    watch::version_to_watch(found, info.as_of)
+                } else {
+                    found
+                };
                 *at += 1;
                 if *at < keys.len() {
                     return false;

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use annulus_engine::model::NamespaceId;
 use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
 use annulus_net::redis::table::{self, Class, Command, Verb};
@@ -41,6 +42,8 @@ pub(crate) struct Transaction {
 #[derive(Debug)]
 pub(crate) struct Watched {
     pub(super) database: u8,
+    /// The ID that the database had at WATCH. FLUSHDB changes it.
+    pub(super) namespace: NamespaceId,
     pub(super) key: Vec<u8>,
     pub(super) version: Version,
 }
@@ -58,6 +61,7 @@ impl Watched {
 pub(super) fn keys_to_watch(
     watched: &[Watched],
     database: u8,
+    namespace: NamespaceId,
     keys: Arguments<'_>,
 ) -> Result<Vec<Watched>, CommandError> {
     let mut new = BTreeSet::new();
@@ -71,7 +75,10 @@ pub(super) fn keys_to_watch(
         }
     }
     let version = Version::default();
-    Ok(new.into_iter().map(|key| Watched { database, key: key.to_vec(), version }).collect())
+    Ok(new
+        .into_iter()
+        .map(|key| Watched { database, namespace, key: key.to_vec(), version })
+        .collect())
 }
 
 /// Adds the result of [`keys_to_watch`], whose versions have been read.

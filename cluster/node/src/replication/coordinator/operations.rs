@@ -291,7 +291,7 @@ impl Operations {
                 let nanos = cx.now.nanos_since(began);
                 cx.count_read(nanos);
                 let record = state.as_ref().map(Record::as_ref);
-                let key = ReadKey { secret: cx.secret, namespace, token, flags };
+                let key = ReadKey::new(cx, namespace, token, flags);
                 let info = ReadInfo {
                     as_of: info.as_of,
                     answers: info.answers,

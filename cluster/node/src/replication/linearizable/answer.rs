@@ -5,7 +5,7 @@
 
 use annulus_cluster::linearizable::{Ended, Head};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Record, RecordRef, Timestamp, Value};
+use annulus_engine::model::{Record, RecordRef, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::{self, OperationFlags};
 use annulus_net::wire::response::{Failure, ReadInfo, ValueRef, WriteInfo};
@@ -36,9 +36,8 @@ pub(super) fn answer<D: Disk, R: Runtime>(
             let found = operation.whole.get(&from).and_then(Option::as_ref);
             let Operation { namespace, token, .. } = operation;
             let flags = OperationFlags::default();
-            let key = ReadKey { secret: cx.secret, namespace, token, flags };
-            let version =
-                found.map_or(Timestamp::ZERO, |found| Head::of(&found.as_ref()).version.0);
+            let key = ReadKey::new(cx, namespace, token, flags);
+            let version = found.map_or(key.purged, |found| Head::of(&found.as_ref()).version.0);
             let context = &key.context_of(version);
             let info =
                 ReadInfo { as_of: operation.as_of, answers, primaries: answers, context, trace };

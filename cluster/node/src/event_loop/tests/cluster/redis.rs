@@ -1,6 +1,9 @@
-//! Which node gets the changes of a Redis client.
+//! Which node gets the changes of a Redis client, and how they meet the writes of native clients.
+
+use annulus_net::wire::operation::Delete;
 
 use super::*;
+use crate::context::absence::ABSENCE_LEVEL;
 use crate::context::mesh::REDIS_CHANGE;
 
 const CONNECTION: ConnectionKey = ConnectionKey(1);
@@ -64,6 +67,64 @@ fn unsent_redis_change_does_not_count_against_its_node() {
     assert_eq!(status, Status::OK, "the script has run");
     assert_eq!(receivers(&mut cluster, &format!("INCR {key}")), [2]);
     assert_eq!(first, [0; 0], "the first node has queued the script itself");
+}
+
+/// A node of format version 3 would apply the other commands after it has aborted a script.
+#[test]
+fn transaction_with_a_script_is_not_forwarded_before_finalization() {
+    let (mut cluster, key) = cluster_and_key();
+    let transaction = format!("MULTI\r\nINCR {key}\r\nEVAL 'return 1' 1 {key}\r\nEXEC");
+    assert_eq!(receivers(&mut cluster, &transaction), [0; 0]);
+    assert_eq!(receivers(&mut cluster, &format!("MULTI\r\nINCR {key}\r\nEXEC")), [2]);
+}
+
+/// The delete stands for a put and a delete. It either follows the transaction or aborts it, so the key is absent.
+#[test]
+fn watch_notices_a_native_delete_in_any_step_of_exec() {
+    for mode in [namespaces::Mode::Lww, namespaces::Mode::Linearizable] {
+        let mut cluster = Cluster::new(3);
+        for node in &cluster.nodes {
+            let mut schema = node.services.schema();
+            schema.raise(ABSENCE_LEVEL);
+            node.services.set(schema);
+        }
+        let (_, reply) =
+            cluster.create(1, "redis-0", Settings { mode: Some(mode), ..Settings::default() });
+        cluster.run(3_000 * MS);
+        let id = u32::try_from(reply["id"].as_u64().unwrap()).unwrap();
+        cluster.nodes[0].server.accepted_redis(CONNECTION, None, false);
+        let send = |cluster: &mut Cluster, lines: String| {
+            cluster.nodes[0].server.received_redis(
+                CONNECTION,
+                lines.as_bytes(),
+                &mut Vec::new(),
+                0,
+            );
+        };
+        // Without a delete, the transaction is applied.
+        for turns in (0..10).map(Some).chain([None]) {
+            let (key, namespace) = (format!("key{turns:?}"), NamespaceId(id));
+            let token = Token::of(namespace, key.as_bytes(), 3);
+            let first =
+                cluster.nodes[0].server.cx.network.topology.replicas(token.partition(BITS))[0];
+            send(&mut cluster, format!("WATCH {key}\r\n"));
+            cluster.run(20 * MS);
+            send(&mut cluster, format!("MULTI\r\nSET {key} 1\r\nEXEC\r\n"));
+            if let Some(turns) = turns {
+                (0..turns).for_each(|_| cluster.turn());
+                let options = WriteOptions::default();
+                let delete = Delete { token, namespace, key: key.as_bytes(), options };
+                assert_eq!(cluster.operation(first.0, &Operation::Delete(delete)).0, Status::OK);
+            }
+            cluster.run(100 * MS);
+            let expected = if turns.is_some() { Status::NOT_FOUND } else { Status::OK };
+            assert_eq!(
+                cluster.get(1, id, &key, OperationFlags::default()).0,
+                expected,
+                "{mode:?} {turns:?}"
+            );
+        }
+    }
 }
 
 /// Pauses node 2 while a change for its key waits there, resumes it, and returns the status of a read of that key.

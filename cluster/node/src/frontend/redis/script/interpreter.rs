@@ -21,7 +21,9 @@ use crate::frontend::redis::script::library::{CHUNK_NAME, RAISED_VALUE, State, e
 use crate::frontend::redis::script::meter::{Abort, STEPS_MAX};
 use crate::frontend::redis::script::reply::{self, text_field};
 use crate::frontend::redis::script::sandbox::Sandbox;
-use crate::frontend::redis::script::{CpuClock, Digest, SourceError, Writes, split_shebang};
+use crate::frontend::redis::script::{
+    CpuClock, Digest, Ending, SourceError, Writes, split_shebang,
+};
 
 /// Instructions between two calls of the hook that counts them.
 pub(super) const HOOK_INTERVAL_STEPS: u8 = 32;
@@ -35,7 +37,9 @@ const VALUES_IN_MEMORY: usize = 8;
 /// After scripts have taken so many steps in one loop iteration, further scripts wait for the next iteration.
 const ITERATION_STEPS: usize = 500_000;
 /// Scripts that cannot wait, such as those of one transaction, are refused after so many steps in one iteration.
-const ITERATION_STEPS_MAX: usize = 4 * STEPS_MAX;
+pub(crate) const ITERATION_STEPS_MAX: usize = 4 * STEPS_MAX;
+pub(crate) const NOT_STARTED: &str =
+    "TRYAGAIN the script was not started: earlier scripts have used up the shard's time";
 /// Cost of starting a script.
 const START_STEPS: usize = 100;
 /// Cost of compiling one byte.
@@ -74,26 +78,28 @@ pub(super) fn compile(digest: Digest, text: &[u8]) -> Result<(), SourceError> {
 }
 
 /// Runs `EVAL text count key... argument...` on the entry of its first key, and appends one reply.
-pub(crate) fn run(writes: &Writes, entry: &mut Entry, mut call: Call<'_, '_>) {
+pub(crate) fn run(writes: &Writes, entry: &mut Entry, mut call: Call<'_, '_>) -> Ending {
     if STEPS.get() >= ITERATION_STEPS_MAX {
-        return call.reply.error(
-            "TRYAGAIN the script was not started: earlier scripts have used up the shard's time",
-        );
+        call.reply.error(NOT_STARTED);
+        return Ending::NotStarted;
     }
     let keys = match script_keys(call.arguments) {
         Ok(keys) => keys,
-        Err(error) => return call.reply.error(&error.to_string()),
+        Err(error) => {
+            call.reply.error(&error.to_string());
+            return Ending::Completed;
+        }
     };
     let text = call.arguments.get(1);
     let digest = Digest::of(text);
     let ran = with_interpreter(|interpreter| {
         let function = interpreter.function(digest, text)?;
-        interpreter.run(&Invocation { function, digest, keys, writes }, entry, &mut call);
-        Ok(())
+        Ok(interpreter.run(&Invocation { function, digest, keys, writes }, entry, &mut call))
     });
-    if let Err(error) = ran {
+    ran.unwrap_or_else(|error| {
         call.reply.error(&format!("ERR cannot start the script: {error}"));
-    }
+        Ending::Aborted
+    })
 }
 
 /// One run of a script.
@@ -154,7 +160,12 @@ impl Interpreter {
         Ok(function)
     }
 
-    fn run(&self, invocation: &Invocation<'_>, entry: &mut Entry, call: &mut Call<'_, '_>) {
+    fn run(
+        &self,
+        invocation: &Invocation<'_>,
+        entry: &mut Entry,
+        call: &mut Call<'_, '_>,
+    ) -> Ending {
         let state = &self.state;
         state.meter.reset(CLOCK.get());
         state.random.set(call.chance);
@@ -180,8 +191,10 @@ impl Interpreter {
                 call.reply.out.truncate(begin);
                 let text = format!("ERR {abort}; nothing was written.");
                 self.reply_error(&text, invocation.digest, call.reply);
+                return Ending::Aborted;
             }
         }
+        Ending::Completed
     }
 
     fn execute(&self, invocation: &Invocation<'_>, call: &mut Call<'_, '_>) -> mlua::Result<()> {

@@ -151,8 +151,8 @@ impl PageFormat {
             if flags & READS != 0 {
                 let flags = OperationFlags::default()
                     .with_if(flags & KEYS_ONLY != 0, OperationFlags::VERSION_ONLY);
-                let key =
-                    ReadKey { secret, namespace: record.namespace, token: record.token, flags };
+                let RecordRef { namespace, token, timestamp: purged, .. } = *record;
+                let key = ReadKey { secret, namespace, token, flags, purged };
                 return push_read(page, shard, key, record, wall);
             }
             if record.kind == Kind::Siblings && !shows_all {

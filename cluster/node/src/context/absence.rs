@@ -1,0 +1,34 @@
+//! What a read of a Redis database reports for a key without a record, so that WATCH notices a purged deletion.
+//!
+//! Invariant: other namespaces are unaffected. With siblings, the timestamp of a context would cover values.
+
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{NamespaceId, Timestamp, Token};
+use annulus_engine::runtime::Runtime;
+use annulus_net::wire::fields::OperationFlags;
+
+use crate::context::Context;
+use crate::context::reply::ReadKey;
+use crate::metadata::namespaces::{Mode, Namespace};
+
+/// The format version from which on reads report purged deletions, and all nodes evaluate conditions with `Dot::ABSENT`.
+pub(crate) const ABSENCE_LEVEL: u16 = 4;
+
+impl ReadKey {
+    /// For a read of which this shard is a replica.
+    #[inline]
+    pub(crate) fn new<D: Disk, R: Runtime>(
+        cx: &Context<D, R>,
+        namespace: NamespaceId,
+        token: Token,
+        flags: OperationFlags,
+    ) -> ReadKey {
+        let is_database =
+            |it: &Namespace| it.name.starts_with("redis-") && it.mode != Mode::Siblings;
+        let is_reported = !flags.has(OperationFlags::NO_CONTEXT)
+            && cx.schema.level() >= ABSENCE_LEVEL
+            && cx.schema.get(namespace).is_some_and(is_database);
+        let purged = if is_reported { cx.store.purged_up_to(token) } else { Timestamp::ZERO };
+        ReadKey { secret: cx.secret, namespace, token, flags, purged }
+    }
+}

@@ -16,7 +16,9 @@ use serde_json::Value;
 use crate::cli::arguments::{
     NsArguments, NsChangeArguments, NsCommand, NsCreateArguments, NsRemoveArguments, Server,
 };
-use crate::cli::output::{Output, Table, confirm, finish, is_interactive, print_notice};
+use crate::cli::output::{
+    Output, Table, confirm, finish, is_interactive, print_error, print_notice,
+};
 use crate::cli::{Exit, Failure, Outcome, remote};
 
 pub(super) fn run(arguments: NsArguments) -> Outcome {
@@ -29,7 +31,11 @@ pub(super) fn run(arguments: NsArguments) -> Outcome {
                 false => to_command(create),
             };
             let command = with_feed(command, change.changes);
-            change_by(&change.server, &command, &format!("created {}", change.name))
+            let exit = change_by(&change.server, &command, &format!("created {}", change.name))?;
+            if change.mode.is_none() {
+                change.name.split(',').for_each(warn_of_redis_default);
+            }
+            Ok(exit)
         }
         NsCommand::Set(change) => {
             if change.items {
@@ -58,6 +64,17 @@ pub(super) fn run(arguments: NsArguments) -> Outcome {
             let reply: Value = remote::command(&only.server, &Command::NsList)?;
             if only.server.json { print_reply(reply, true) } else { list(reply, only.wide) }
         }
+    }
+}
+
+/// Warns if a namespace that was created without `--mode` is a Redis database, whose first use selects a safer mode.
+fn warn_of_redis_default(name: &str) {
+    if (0..16).any(|database| name == format!("redis-{database}")) {
+        print_error(&format!(
+            "warning: the Redis database `{name}` has the default mode `lww`, in which a cluster can lose increments \
+             and grant a lock twice. For counters and locks, drop it and create it with `--mode linearizable`; \
+             `--mode lww` avoids this warning"
+        ));
     }
 }
 

@@ -2,9 +2,9 @@
 
 use std::io::{Read as _, Write as _};
 
-use super::{Client, start};
+use super::{Client, PATIENCE, start};
 use crate::support::nodes::free_ports;
-use crate::support::server::{Setup, scratch};
+use crate::support::server::{Setup, eventually, scratch};
 
 #[test]
 fn commands_and_replies_keep_their_order() {
@@ -78,6 +78,37 @@ fn new_database_is_linearizable_unless_configured_otherwise() {
         let found = server.cli(&["get", "k", "--ns", "redis-0"]).expect_code(0);
         assert_eq!(found.text().trim_end(), "vw");
     }
+}
+
+#[test]
+fn database_that_is_created_without_a_mode_gets_a_warning() {
+    let dir = scratch();
+    let (server, _) = start(&dir);
+    for (line, is_warned) in [("redis-1", true), ("redis-2 --mode lww", false), ("redis-16", false)]
+    {
+        let words: Vec<&str> = ["ns", "create"].into_iter().chain(line.split(' ')).collect();
+        let created = server.cli(&words).expect_code(0);
+        assert_eq!(created.stderr.contains("--mode linearizable"), is_warned, "{created:?}");
+    }
+}
+
+#[test]
+fn info_counts_the_keys_that_have_a_ttl() {
+    let dir = scratch();
+    let (server, address) = start(&dir);
+    let _ = server.cli(&["ns", "create", "redis-1", "--mode", "lww"]).expect_code(0);
+    let mut client = Client::new(address);
+    for database in 0..2 {
+        let lines = format!("SELECT {database}|SET a 1|SET b 1 EX 1000|SET c 1|EXPIRE c 3000");
+        client.expect_replies(&lines, "+OK|+OK|+OK|+OK|:1");
+    }
+    eventually("both databases are counted", PATIENCE, || {
+        let size: usize = client.line("INFO keyspace")[1..].parse().unwrap();
+        let info = client.read(size + 2);
+        let ttls = info.lines().filter_map(|line| line.split_once(":keys=3,expires=2,avg_ttl="));
+        ttls.filter(|(_, ms)| (1_800_000..=2_000_000).contains(&ms.parse::<u64>().unwrap())).count()
+            == 2
+    });
 }
 
 #[test]

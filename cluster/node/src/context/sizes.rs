@@ -62,9 +62,18 @@ struct TallyKey {
     is_replica: bool,
 }
 
+/// The keys of a namespace that have a TTL.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Expiring {
+    pub(crate) keys: u64,
+    /// The sum of their expiry times, in seconds since 2024-01-01.
+    pub(crate) expiry_seconds: u64,
+}
+
 /// The result of a count.
 pub(crate) struct Counted {
     stored: BTreeMap<NamespaceId, StoredSize>,
+    expiring: BTreeMap<NamespaceId, Expiring>,
     cluster_bytes: BTreeMap<NamespaceId, StoredBytes>,
     groups: Vec<GroupSize>,
     /// When it began.
@@ -83,6 +92,7 @@ pub(crate) struct Sizes {
     seen: Option<ShardState>,
     expires: Option<u64>,
     pub(crate) stored: BTreeMap<NamespaceId, StoredSize>,
+    pub(crate) expiring: BTreeMap<NamespaceId, Expiring>,
     /// The largest groups of items of each namespace.
     pub(crate) groups: Vec<GroupSize>,
     /// This shard's part of the node's estimate for the whole cluster.
@@ -236,13 +246,14 @@ pub(crate) fn turn<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
             }
         }
         let (mut stored, mut cluster_bytes) = (BTreeMap::new(), BTreeMap::new());
-        let mut factors = BTreeMap::new();
+        let (mut expiring, mut factors) = (BTreeMap::new(), BTreeMap::new());
         for (TallyKey { namespace, is_replica }, tally) in &tallies {
             let StoredSize { keys, bytes } = tally.size();
             if keys > 0 {
                 let sum: &mut StoredSize = stored.entry(*namespace).or_default();
                 *sum = StoredSize { keys: sum.keys + keys, bytes: sum.bytes + bytes };
             }
+            tally.add_expiring_to(expiring.entry(*namespace).or_default());
             if *is_replica {
                 let factor = factors.entry(namespace.placement_group());
                 let factor = *factor.or_insert_with_key(|it| cluster_factor(&topology, *it));
@@ -251,14 +262,14 @@ pub(crate) fn turn<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
         }
         let expires = tallies.values().filter_map(|tally| tally.changes_at_ms).min();
         let groups = census.finish();
-        Done::Sized(Counted { stored, cluster_bytes, groups, seen, expires, began })
+        Done::Sized(Counted { stored, expiring, cluster_bytes, groups, seen, expires, began })
     });
 }
 
 /// A count has ended.
 pub(crate) fn counted<D: Disk, R: Runtime>(cx: &mut Context<D, R>, counted: Counted) {
     assert!(cx.watched.sizes.is_counting, "one count runs at a time");
-    let Counted { stored, cluster_bytes, groups, seen, expires, began } = counted;
+    let Counted { stored, expiring, cluster_bytes, groups, seen, expires, began } = counted;
     warn_of_growth(&cx.schema, &cx.watched.sizes.groups, &groups);
     let pause = pause_nanos(cx, cx.now.nanos_since(began));
     let next = cx.watched.sizes.next.map(|_| cx.now.after_nanos(pause));
@@ -269,6 +280,7 @@ pub(crate) fn counted<D: Disk, R: Runtime>(cx: &mut Context<D, R>, counted: Coun
         seen: Some(seen),
         expires,
         stored,
+        expiring,
         groups,
         cluster_bytes,
     };

@@ -11,6 +11,7 @@ use annulus_engine::model::items::GroupSize;
 use annulus_engine::model::{Kind, NamespaceId, RecordRef, WallMicros};
 
 use crate::context::quotas::StoredBytes;
+use crate::context::sizes::Expiring;
 use crate::metadata::namespaces::{Mode, Schema};
 use crate::metrics::StoredSize;
 
@@ -23,6 +24,9 @@ pub(super) struct Tally {
     keys: f64,
     live_bytes: f64,
     tombstone_bytes: f64,
+    /// The live keys with a TTL, and the sum of their expiry times in seconds.
+    expiring_keys: f64,
+    expiry_seconds: f64,
     /// When the first of the records stops counting as it does now, in milliseconds.
     pub(super) changes_at_ms: Option<u64>,
 }
@@ -41,6 +45,16 @@ impl Tally {
 
     pub(super) fn size(&self) -> StoredSize {
         StoredSize { keys: rounded(self.keys), bytes: rounded(self.live_bytes) }
+    }
+
+    pub(super) fn add_expiring_to(&self, sum: &mut Expiring) {
+        let keys = rounded(self.expiring_keys);
+        if keys > 0 {
+            // The sum must match the rounded count, because their quotient is shown.
+            let mean = rounded(self.expiry_seconds / self.expiring_keys);
+            sum.keys += keys;
+            sum.expiry_seconds = sum.expiry_seconds.saturating_add(mean.saturating_mul(keys));
+        }
     }
 
     pub(super) fn stored_bytes(&self, factor: f64) -> StoredBytes {
@@ -89,6 +103,14 @@ impl CountingRules {
         if is_live {
             tally.keys += weight;
             tally.live_bytes += weight * (record.key.len() + value_size) as f64;
+            let expiry_ms = match self.registers.contains(&record.namespace) {
+                true => Head::of(record).expiry_ms,
+                false => record.expiry_ms,
+            };
+            if expiry_ms != 0 {
+                tally.expiring_keys += weight;
+                tally.expiry_seconds += weight * (expiry_ms / 1000) as f64;
+            }
             if record.expiry_ms != 0 {
                 tally.note_change(record.expiry_ms);
             }

@@ -25,7 +25,7 @@ pub(super) const VERSION: &str = "7.2.4";
 /// Shortest time between two updates of the totals by one shard, in nanoseconds.
 const PUBLISH_NANOS: u64 = 100_000_000;
 
-/// The index of each figure. The key counts of the databases begin at `Keys`.
+/// The index of each figure. Those of the databases begin at `Databases`.
 #[derive(Clone, Copy)]
 enum Figure {
     Clients,
@@ -36,15 +36,33 @@ enum Figure {
     ReceivedBytes,
     SentBytes,
     MemoryBytes,
-    Keys,
+    Databases,
 }
 
-const FIGURES: usize = Figure::Keys as usize + DATABASES as usize;
+/// The figures of one database: its keys, those with a TTL, and the sum of their expiry times in seconds.
+const DATABASE_FIGURES: usize = 3;
+const FIGURES: usize = Figure::Databases as usize + DATABASE_FIGURES * DATABASES as usize;
 
 /// The figures that the Redis command `INFO` shows, summed over the shards of a node, which share this.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 #[non_exhaustive]
 pub struct RedisTotals([AtomicU64; FIGURES]);
+
+impl Default for RedisTotals {
+    fn default() -> RedisTotals {
+        RedisTotals([const { AtomicU64::new(0) }; FIGURES])
+    }
+}
+
+/// The figures of one shard.
+#[derive(Debug)]
+struct Figures([u64; FIGURES]);
+
+impl Default for Figures {
+    fn default() -> Figures {
+        Figures([0; FIGURES])
+    }
+}
 
 /// The part of one shard in the totals.
 #[derive(Debug, Default)]
@@ -52,7 +70,7 @@ pub(crate) struct Statistics {
     /// `None` on a node without a Redis port.
     totals: Option<Arc<RedisTotals>>,
     pub(super) commands: u64,
-    published: [u64; FIGURES],
+    published: Figures,
     next_publish: Instant,
     started: Instant,
 }
@@ -64,12 +82,14 @@ impl Statistics {
 
     /// When the totals must be updated, if they lack commands of this shard.
     pub(super) fn next_timeout(&self) -> Option<Instant> {
-        let is_behind = self.commands != self.published[Figure::Commands as usize];
+        let is_behind = self.commands != self.published.0[Figure::Commands as usize];
         (is_behind && self.totals.is_some()).then_some(self.next_publish)
     }
 
     fn total(&self, index: usize) -> u64 {
-        self.totals.as_ref().map_or(self.published[index], |it| it.0[index].load(Ordering::Relaxed))
+        self.totals
+            .as_ref()
+            .map_or(self.published.0[index], |it| it.0[index].load(Ordering::Relaxed))
     }
 }
 
@@ -96,11 +116,15 @@ fn publish<D: Disk, R: Runtime>(cx: &Context<D, R>, redis: &mut RedisConnections
     ] {
         figures[figure as usize] = value;
     }
-    for (keys, namespace) in figures[Figure::Keys as usize..].iter_mut().zip(redis.databases) {
-        *keys = namespace.and_then(|id| cx.watched.sizes.stored.get(&id)).map_or(0, |it| it.keys);
+    let (databases, _) = figures[Figure::Databases as usize..].as_chunks_mut::<DATABASE_FIGURES>();
+    for (figures, namespace) in databases.iter_mut().zip(redis.databases) {
+        let (Some(id), sizes) = (namespace, &cx.watched.sizes) else { continue };
+        let expiring = sizes.expiring.get(&id).copied().unwrap_or_default();
+        *figures =
+            [sizes.stored.get(&id).map_or(0, |it| it.keys), expiring.keys, expiring.expiry_seconds];
     }
     let statistics = &mut redis.statistics;
-    let before = std::mem::replace(&mut statistics.published, figures);
+    let before = std::mem::replace(&mut statistics.published.0, figures);
     for (index, total) in statistics.totals.iter().flat_map(|it| it.0.iter().enumerate()) {
         total.fetch_add(figures[index].wrapping_sub(before[index]), Ordering::Relaxed);
     }
@@ -215,9 +239,14 @@ fn keyspace<D: Disk, R: Runtime>(
     let mut text = String::new();
     for (database, id) in redis.databases.iter().enumerate() {
         let Some(namespace) = id.and_then(|id| cx.schema.get(id)) else { continue };
-        let stored = redis.statistics.total(Figure::Keys as usize + database);
-        let keys = stored * shares / nodes.min(u64::from(namespace.n));
-        write!(text, "db{database}:keys={keys},expires=0,avg_ttl=0\r\n")
+        let first = Figure::Databases as usize + DATABASE_FIGURES * database;
+        let [keys, expires, expiry_seconds]: [u64; DATABASE_FIGURES] =
+            std::array::from_fn(|index| redis.statistics.total(first + index));
+        let mean_expiry_ms = expiry_seconds.checked_div(expires).unwrap_or(0).saturating_mul(1000);
+        let ttl_ms = mean_expiry_ms.saturating_sub(cx.wall.as_millis());
+        let [keys, expires] =
+            [keys, expires].map(|it| it * shares / nodes.min(u64::from(namespace.n)));
+        write!(text, "db{database}:keys={keys},expires={expires},avg_ttl={ttl_ms}\r\n")
             .expect("a string takes all");
     }
     text

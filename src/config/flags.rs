@@ -40,7 +40,7 @@ pub enum Durability {
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum RedisMode {
-    /// Linearizable if this node has `durability` sync and all nodes are in one data centre, otherwise lww.
+    /// Linearizable if a node has `durability` sync and all nodes are in one data centre, otherwise lww.
     #[default]
     Auto,
     /// Counters, locks and transactions are exact. A key needs a majority of its replicas.
@@ -268,12 +268,11 @@ options! {
     peer_listen: String, "ANNULUS_PEER_LISTEN", "H:P";
     /// Address for Redis clients, such as 127.0.0.1:6379, or `off` [default: off]
     redis_listen: String, "ANNULUS_REDIS_LISTEN", "H:P";
-    /// Address for Redis Cluster clients, which discover the other nodes automatically. The
-    /// difference between this port and the `listen` port must be the same on all nodes [default:
-    /// off]
+    /// Address for Redis Cluster clients, which discover the other nodes automatically. Set it on
+    /// every node [default: off]
     redis_cluster_listen: String, "ANNULUS_REDIS_CLUSTER_LISTEN", "H:P";
-    /// Mode of a Redis database that this node creates on first use. Existing databases keep their
-    /// mode [default: auto]
+    /// Mode of a Redis database that is created on first use. If nodes differ, `linearizable` takes
+    /// precedence, then `lww`. Existing databases keep their mode [default: auto]
     redis_mode: RedisMode, "ANNULUS_REDIS_MODE", "MODE";
     /// Run the Lua scripts of Redis clients. With `false`, this node refuses EVAL, its variants and
     /// SCRIPT [default: true]

@@ -350,7 +350,7 @@ fn watch_counts_each_key_once_up_to_its_limit() {
     assert_eq!(call("SET k7 2|MULTI|PING|EXEC"), Reply::Array(vec![Reply::text("PONG")]));
 }
 
-/// `auto` knows only the durability of the node that creates the database.
+/// One node with `sync` makes a database linearizable, whichever node receives the first command.
 #[test]
 fn default_database_survives_a_power_failure_of_periodic_nodes() {
     let mut options = RedisOptions::default();
@@ -360,7 +360,7 @@ fn default_database_survives_a_power_failure_of_periodic_nodes() {
     assert_eq!(last_reply(cluster, synced, "GET k"), Reply::Null);
     assert_eq!(last_reply(cluster, periodic, "SELECT 1|GET k"), Reply::Null);
     let mode = |name| cluster.schemas()[1].by_name(name).map(|it| it.mode);
-    assert_eq!([mode("redis-0"), mode("redis-1")], [Some(Mode::Linearizable), Some(Mode::Lww)]);
+    assert_eq!([mode("redis-0"), mode("redis-1")], [Some(Mode::Linearizable); 2]);
     cluster.crash(0);
     cluster.drive(5 * SECOND);
     for value in 1..=20 {

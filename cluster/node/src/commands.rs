@@ -26,6 +26,7 @@ mod namespaces;
 mod permissions;
 mod quota;
 pub mod recovery;
+pub(crate) mod redis;
 mod repair;
 mod ring;
 mod status;

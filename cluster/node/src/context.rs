@@ -382,6 +382,8 @@ pub(crate) struct Network {
     pub(crate) fence: Fence,
     /// Which nodes have switched to the new IDs of truncated namespaces.
     pub(crate) truncations: Truncations,
+    /// The configured Redis options of this node, which other nodes request.
+    pub(crate) redis: crate::commands::redis::RedisOptions,
     next_id: u64,
 }
 
@@ -394,6 +396,7 @@ impl Network {
             outbox: Outbox::default(),
             fence,
             truncations: Truncations::default(),
+            redis: Default::default(),
             next_id: first_id,
         }
     }

@@ -46,6 +46,7 @@ pub(crate) mod membership;
 pub(crate) mod messages;
 pub(crate) mod rebalance;
 pub(crate) mod recovery;
+pub(crate) mod redis_options;
 pub(crate) mod replica;
 pub(crate) mod settings;
 mod status;

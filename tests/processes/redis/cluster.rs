@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{Client, PATIENCE};
 use crate::support::nodes::free_ports;
-use crate::support::server::{Server, Setup, eventually, scratch};
+use crate::support::server::{Server, Setup, eventually, release, scratch};
 
 /// Clients of Redis do not retry. A node that started accepted forwarded requests before it could reply, and one
 /// that stopped was forwarded requests until it exited.
@@ -126,8 +126,10 @@ fn three_with(
 ) -> ([Server; 3], [String; 3], [String; 3]) {
     let base = free_ports(3, 4);
     let address = |index: u16, port: u16| format!("127.0.0.1:{}", base + 4 * index + port);
-    let [peers, redis, listen, cluster] =
+    let [peers, redis, listen, mut cluster] =
         [0, 1, 2, 3].map(|port| [0, 1, 2].map(|index| address(index, port)));
+    // Each node has another distance between its ports.
+    cluster.reverse();
     let mut setups = [0, 1, 2].map(|index: usize| {
         let setup = Setup::new(dir.path().join(format!("node-{index}"))).with("shards", "1");
         let setup = setup.with("peer-listen", &peers[index]).with("join", &peers.join(","));
@@ -345,6 +347,70 @@ fn cluster_listing_is_not_divided_with_a_node_that_has_just_paused() {
     third.signal(libc::SIGCONT);
     wait_for_slot_map(&cluster, 3);
     assert_eq!(clients.iter_mut().map(count_keys).sum::<usize>(), 200);
+}
+
+#[test]
+fn slot_map_has_the_port_of_each_node_and_a_minority_lists_nothing() {
+    let dir = scratch();
+    let ([first, second, third], _, cluster) = three(&dir);
+    let connect = |node: usize| Client::new(cluster[node].parse().unwrap());
+    let create = ["ns", "create", "redis-0", "--mode", "lww", "--r", "one"];
+    eventually("the namespace is created", PATIENCE, || first.cli(&create).code == 0);
+    wait_for_slot_map(&cluster, 3);
+    for mut client in [0, 1, 2].map(connect) {
+        eventually("the map has all ports", PATIENCE, || {
+            let size: usize = client.line("CLUSTER NODES")[1..].parse().unwrap();
+            let map = client.read(size + 2);
+            cluster.iter().all(|address| map.contains(&format!(" {address}@")))
+        });
+    }
+    second.kill_nine();
+    third.kill_nine();
+    wait_for_slot_map(&cluster[..1], 1);
+    let mut client = connect(0);
+    for line in ["DBSIZE", "KEYS *", "SCAN 0"] {
+        let reply = client.line(line);
+        assert!(
+            reply.starts_with("-CLUSTERDOWN ") && reply.contains("majority"),
+            "{line}: {reply}"
+        );
+    }
+}
+
+/// The second release divides the keys differently, and scans only its own replica.
+#[test]
+fn listing_that_depends_on_the_second_release_is_refused() {
+    let Some(old) = release(2) else { return };
+    let (dir, base) = (scratch(), free_ports(2, 3));
+    let address = |node: u16, offset| format!("127.0.0.1:{}", base + 3 * node + offset);
+    let both = [0, 1].map(|node| address(node, 0)).join(",");
+    let start = |node: u16| {
+        let setup = Setup::new(dir.path().join(format!("node-{node}"))).with("shards", "1");
+        let setup = setup.with("partition-bits", "6").with("join", &both);
+        let setup =
+            setup.with("peer-listen", &address(node, 0)).with("redis-listen", &address(node, 1));
+        let setup = setup.with("redis-cluster-listen", &address(node, 2));
+        setup.running((node == 1).then_some(old.as_path())).start()
+    };
+    let [new, _old] = std::thread::scope(|scope| {
+        [0, 1].map(|node| scope.spawn(move || start(node))).map(|it| it.join().unwrap())
+    });
+    for (name, replicas) in [("redis-0", "3"), ("redis-1", "1")] {
+        let create = ["ns", "create", name, "--mode", "lww", "--n", replicas];
+        eventually("the namespace is created", PATIENCE, || new.cli(&create).code == 0);
+    }
+    let [mut plain, mut cluster] =
+        [1, 2].map(|offset| Client::new(address(0, offset).parse().unwrap()));
+    eventually("the new node lists its own replicas", PATIENCE, || plain.line("DBSIZE") == ":0");
+    plain.expect_replies("SELECT 1", "+OK");
+    for (client, reason) in [(&mut plain, "could miss writes"), (&mut cluster, "divides the keys")]
+    {
+        eventually("the listing is refused", PATIENCE, || {
+            let reply = client.line("DBSIZE");
+            assert!(reply.starts_with('-'), "{reason}: {reply}");
+            reply.contains(reason)
+        });
+    }
 }
 
 /// What a client was told of its changes.

@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
 use crate::commands::recovery::Recover;
+use crate::commands::redis::REDIS_OPTIONS;
 use crate::commands::{
     Command, CompactRequest, FeedChange, ItemsCreation, JournalRequest, JournalStep, Named,
     PermissionChange, QuotaChange, UserChange, UserSet, read,
@@ -39,6 +40,8 @@ pub enum AdminCommand {
     /// FLUSHDB and FLUSHALL: like `ns.truncate`, but also works before the cluster is finalized. It has no name of its
     /// own in the native protocol.
     RedisFlush(Named),
+    /// `ns.create` for a Redis database, in the mode that the nodes' options select.
+    RedisCreate(Named),
     /// `compact`: starts to rewrite this node's tables without their deleted, overwritten and expired records.
     Compact(CompactRequest),
     /// `compact.status`: the progress of that.
@@ -91,6 +94,8 @@ pub enum PeerCommand {
     AcceptLoss,
     /// `members.live`: returns a checksum of the nodes that the receiving shard considers up.
     LiveNodes,
+    /// `members.redis`: returns this node's options for Redis clients.
+    RedisOptions,
 }
 
 /// Why a command could not be parsed.
@@ -179,6 +184,7 @@ impl AdminCommand {
             STOP_BEFORE => PeerCommand::StopBefore(read(arguments)?),
             ACCEPT_LOSS => PeerCommand::AcceptLoss,
             LIVE_NODES => PeerCommand::LiveNodes,
+            REDIS_OPTIONS => PeerCommand::RedisOptions,
             _ => return AdminCommand::parse(name, arguments),
         }))
     }
@@ -191,7 +197,7 @@ impl AdminCommand {
             AdminCommand::Stats => "stats",
             AdminCommand::NsQuota(change) if change.creates => "ns.create",
             AdminCommand::NsQuota(_) => "ns.set",
-            AdminCommand::NsCreateItems(_) => "ns.create",
+            AdminCommand::NsCreateItems(_) | AdminCommand::RedisCreate(_) => "ns.create",
             AdminCommand::NsFeed(change) => change.rest().name(),
             AdminCommand::NsTruncate(_) | AdminCommand::RedisFlush(_) => "ns.truncate",
             AdminCommand::Compact(_) => "compact",
@@ -216,6 +222,7 @@ impl AdminCommand {
             AdminCommand::Peer(PeerCommand::StopBefore(_)) => STOP_BEFORE,
             AdminCommand::Peer(PeerCommand::AcceptLoss) => ACCEPT_LOSS,
             AdminCommand::Peer(PeerCommand::LiveNodes) => LIVE_NODES,
+            AdminCommand::Peer(PeerCommand::RedisOptions) => REDIS_OPTIONS,
         }
     }
 
@@ -233,12 +240,14 @@ impl AdminCommand {
                 PeerCommand::Stopping
                 | PeerCommand::Location
                 | PeerCommand::StoredBytes
-                | PeerCommand::LiveNodes,
+                | PeerCommand::LiveNodes
+                | PeerCommand::RedisOptions,
             ) => json!({}),
             AdminCommand::NsQuota(change) => json!(change),
             AdminCommand::NsCreateItems(creation) => json!(creation),
             AdminCommand::NsFeed(change) => change.arguments(),
             AdminCommand::NsTruncate(named) | AdminCommand::RedisFlush(named) => json!(named),
+            AdminCommand::RedisCreate(named) => json!(named),
             AdminCommand::Compact(request) => json!(request),
             AdminCommand::CompactStatus => json!({}),
             AdminCommand::MembersRecover(request) => json!(request),
@@ -264,7 +273,7 @@ impl AdminCommand {
             AdminCommand::Peer(PeerCommand::StopBefore(_) | PeerCommand::AcceptLoss) => true,
             AdminCommand::CompactStatus => false,
             AdminCommand::MembersRecover(request) => request.confirmed,
-            AdminCommand::MembersPeers => false,
+            AdminCommand::MembersPeers | AdminCommand::Peer(PeerCommand::RedisOptions) => false,
             AdminCommand::UserImport(set) => !set.users_base64.is_empty(),
             AdminCommand::BackupJournal(request) => request.step == JournalStep::Snapshot,
             AdminCommand::Stats
@@ -277,6 +286,7 @@ impl AdminCommand {
             | AdminCommand::NsCreateItems(_)
             | AdminCommand::NsFeed(_)
             | AdminCommand::RedisFlush(_)
+            | AdminCommand::RedisCreate(_)
             | AdminCommand::MembersJoin(_)
             | AdminCommand::MembersRejoin(_)
             | AdminCommand::MembersAddress(_)

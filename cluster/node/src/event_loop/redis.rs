@@ -20,10 +20,10 @@ use crate::frontend::redis::session::RedisSession;
 use crate::metadata::namespaces::Mode;
 
 impl<D: Disk, R: Runtime> ShardServer<D, R> {
-    /// Sets the mode of the Redis databases that this node creates. With `None`, it is chosen from the durability and
-    /// the topology.
+    /// Sets the mode of new Redis databases. If all nodes have `None`, it is chosen from their durability and the
+    /// topology.
     pub fn set_redis_mode(&mut self, mode: Option<Mode>) {
-        self.connections.redis.mode = mode;
+        self.cx.network.redis.mode = mode;
     }
 
     /// Adds this shard's figures to those that `INFO` shows from now on. All shards of a node get the same `totals`.
@@ -40,7 +40,8 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     pub fn serve_redis_cluster(&mut self, port: u16, client_address: &str) {
         let client_port = address::split(client_address).and_then(|(_, port)| port);
         let distance = i32::from(port) - i32::from(client_port.unwrap_or(address::CLIENT_PORT));
-        self.connections.redis.port_distance = distance;
+        self.connections.redis.ports.distance = distance;
+        self.cx.network.redis.cluster_port = Some(port);
     }
 
     /// Records there which clients read the slot map. All shards of a node get the same `readers`.

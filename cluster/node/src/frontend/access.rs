@@ -452,6 +452,7 @@ fn check_command(
         // A quota protects other namespaces, so those who govern this one cannot change it.
         | AdminCommand::NsQuota(_)
         | AdminCommand::NsCreateItems(_)
+        | AdminCommand::RedisCreate(_)
         | AdminCommand::Compact(_)
         | AdminCommand::CompactStatus
         | AdminCommand::MembersAddress(_)

@@ -29,8 +29,8 @@ use crate::frontend::native::batch_quota::BatchQuota;
 use crate::frontend::native::connections::BatchInProgress;
 use crate::frontend::native::in_order::{OperationTiming, ParentRequest};
 use crate::frontend::native::order::KeyOrder;
+use crate::frontend::redis::lateness;
 use crate::frontend::redis::route::{receive_from_shard, relay_from_shard};
-use crate::frontend::redis::{database, lateness};
 use crate::replication::Replication;
 use crate::replication::coordinator::scan::start_scan;
 
@@ -78,9 +78,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             }
             Request::Admin(Admin { command, json }) => {
                 let command = match command {
-                    REDIS_CREATE => commands::read(json).map(|named| {
-                        database::creation(self.cx, self.connections.redis.mode, named)
-                    }),
+                    REDIS_CREATE => commands::read(json).map(AdminCommand::RedisCreate),
                     _ => AdminCommand::parse(command, json),
                 };
                 return self.handle_command(connection, replies, ticket, deadline, command);

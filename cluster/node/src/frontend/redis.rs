@@ -8,8 +8,9 @@
 //!                                (route.rs, message.rs, queue.rs)
 //! ```
 //! `step.rs` has the state of an operation and `operation.rs` its reads and writes. `connection.rs` has the commands
-//! that need no key, `transaction.rs` plans EXEC, `database.rs` has the commands on whole databases, `walk.rs` their
-//! pages, `cluster.rs` what clients of clusters ask, `info.rs` INFO, `output.rs` the memory for replies,
+//! that need no key, `transaction.rs` plans EXEC, `watch.rs` compares watched keys, `database.rs` has the commands on
+//! whole databases, `walk.rs` their pages, `ports.rs` the other nodes' ports,
+//! `cluster.rs` what clients of clusters ask, `info.rs` INFO, `output.rs` the memory for replies,
 //! `memory.rs` the connections that wait for memory, `permissions.rs` who may run what, `quota.rs` how much,
 //! `error.rs` why a command is
 //! refused. `scripting.rs` begins the commands of `extended.rs`, and `script.rs` runs Lua scripts.
@@ -34,6 +35,7 @@ mod message;
 mod operation;
 pub(crate) mod output;
 mod permissions;
+pub(crate) mod ports;
 pub(crate) mod queue;
 mod quota;
 pub(crate) mod route;
@@ -80,12 +82,12 @@ use crate::frontend::redis::input::InputMemory;
 use crate::frontend::redis::map_readers::RedisMapReaders;
 use crate::frontend::redis::operation::{condition_level, get};
 use crate::frontend::redis::permissions::authorize;
+use crate::frontend::redis::ports::ClusterPorts;
 use crate::frontend::redis::queue::{ChangeQueues, QUEUES};
 use crate::frontend::redis::script::cache::ShardScripts;
 use crate::frontend::redis::session::{OPERATIONS_MAX, RedisSession};
 use crate::frontend::redis::step::Step;
 use crate::frontend::redis::transaction::Replay;
-use crate::metadata::namespaces::Mode;
 use crate::replication::Replication;
 
 /// Operations of all connections of a shard above which each connection has only one in flight. That keeps long
@@ -114,15 +116,12 @@ pub(crate) struct RedisConnections {
     pub(crate) queues: ChangeQueues,
     /// The namespace of each database, as far as this shard knows it.
     pub(crate) databases: [Option<NamespaceId>; DATABASES as usize],
-    /// The configured mode of new databases.
-    pub(crate) mode: Option<Mode>,
     /// `None` if scripts are turned off.
     pub(crate) scripts: Option<ShardScripts>,
     pub(crate) statistics: Statistics,
     pub(crate) next_id: u64,
     pub(crate) is_draining: bool,
-    /// Port for clients of clusters less that for other clients, the same on all nodes.
-    pub(crate) port_distance: i32,
+    pub(crate) ports: ClusterPorts,
     pub(crate) map_readers: Arc<RedisMapReaders>,
 }
 
@@ -141,11 +140,10 @@ impl RedisConnections {
             ranges: Vec::new(),
             queues: ChangeQueues::default(),
             databases: [None; DATABASES as usize],
-            mode: None,
             statistics: Statistics::default(),
             next_id: 0,
             is_draining: false,
-            port_distance: 0,
+            ports: ClusterPorts::default(),
             map_readers: Arc::default(),
         }
     }
@@ -511,6 +509,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 admit(self.cx, Port::Redis, user, Action::Scan(scan.namespace))
                     .map(|()| self.requests().route_scan(origin, deadline, &scan))
                     .map_err(Denial::failure)
+            }
+            Step::Ports => {
+                ports::request(self, origin);
+                Ok(())
             }
             Step::Create(command) | Step::Flush(command) => {
                 admit(self.cx, Port::Redis, user, Action::Command(command))

@@ -53,7 +53,7 @@ use crate::replication::rebalance::places::location_report;
 use crate::replication::recovery::{self, PendingStatus};
 use crate::replication::settings::Settings;
 use crate::replication::truncation::quorum::check_reachable;
-use crate::replication::{conditions, stop, stored_bytes};
+use crate::replication::{conditions, redis_options, stop, stored_bytes};
 
 /// The JSON of a reply, or why there is none.
 type Reply = Result<Vec<u8>, AdminError>;
@@ -165,6 +165,12 @@ impl Commands<'_> {
             AdminCommand::NsFeed(change) => MetadataChange::Feed(change, cx.wall),
             AdminCommand::NsTruncate(named) => MetadataChange::Truncate(named.name),
             AdminCommand::RedisFlush(named) => MetadataChange::Flush(named.name),
+            AdminCommand::RedisCreate(named) => {
+                let Commands { health, forwards, .. } = self;
+                return redis_options::create_database(
+                    cx, health, forwards, origin, deadline, named,
+                );
+            }
             AdminCommand::UserGrant(change) => MetadataChange::Grant(change),
             AdminCommand::UserRevoke(change) => MetadataChange::Revoke(change),
             AdminCommand::UserChange(change) => MetadataChange::User(change, cx.wall),
@@ -269,6 +275,10 @@ impl Commands<'_> {
                 let checksum = to_json(&LiveNodes::of(cx, self.health).checksum());
                 reply(cx, origin, checksum);
             }
+            Ok(AdminCommand::Peer(PeerCommand::RedisOptions)) => {
+                let options = to_json(&redis_options::own(cx));
+                reply(cx, origin, options);
+            }
             Ok(AdminCommand::Peer(PeerCommand::PlannedStop(planned))) => {
                 self.absent.note_planned(cx, planned);
                 reply(cx, origin, Ok(b"{}".to_vec()));
@@ -303,6 +313,7 @@ impl Commands<'_> {
                 | AdminCommand::NsFeed(_)
                 | AdminCommand::NsTruncate(_)
                 | AdminCommand::RedisFlush(_)
+                | AdminCommand::RedisCreate(_)
                 | AdminCommand::Compact(_)
                 | AdminCommand::CompactStatus
                 | AdminCommand::MembersJoin(_)

@@ -39,6 +39,13 @@ impl LiveNodes {
         self.0.binary_search(&node).is_ok()
     }
 
+    /// Whether these are more than half of the members, or half with the lowest ID. Any two such sets share a node.
+    pub(crate) fn is_majority_of(&self, members: impl Iterator<Item = NodeId> + Clone) -> bool {
+        let live = members.clone().filter(|node| self.contains(*node)).count();
+        let has_lowest = members.clone().min().is_some_and(|node| self.contains(node));
+        2 * live + usize::from(has_lowest) > members.count()
+    }
+
     /// The reply to [`LIVE_NODES`]. Its size does not grow with the cluster.
     pub(super) fn checksum(&self) -> u32 {
         self.0.iter().fold(0, |sum, node| crc::append(sum, &node.0.to_le_bytes()))
@@ -59,14 +66,22 @@ impl LiveNodes {
             .collect();
         cx.spawn(async move {
             for (node, pending) in requests {
-                let is_confirmed = match pending {
-                    Some(pending) => pending.await.is_ok_and(|reply| agrees(&reply, checksum)),
-                    None => false,
+                let reply = match pending {
+                    Some(pending) => pending.await.ok(),
+                    None => None,
                 };
-                if !is_confirmed {
-                    let reply = Err(AdminError::LiveNodesUnconfirmed(node));
-                    return Done::Admin { origin, reply };
-                }
+                let error = match reply {
+                    Some(reply) if agrees(&reply, checksum) => continue,
+                    Some((Status::UNSUPPORTED, _)) => AdminError::Reported {
+                        status: Status::UNAVAILABLE,
+                        message: format!(
+                            "cannot list keys: node {node} runs an earlier release, which divides the keys \
+                             differently; upgrade it, or use an ordinary client on the `redis-listen` port"
+                        ),
+                    },
+                    _ => AdminError::LiveNodesUnconfirmed(node),
+                };
+                return Done::Admin { origin, reply: Err(error) };
             }
             Done::Admin { origin, reply: Ok(Vec::new()) }
         });
@@ -74,12 +89,7 @@ impl LiveNodes {
 }
 
 fn agrees((status, body): &PeerReply, checksum: u32) -> bool {
-    match *status {
-        Status::OK => serde_json::from_slice(body).is_ok_and(|it: u32| it == checksum),
-        // An earlier release. Its refusal still shows that it is running.
-        Status::UNSUPPORTED => true,
-        _ => false,
-    }
+    *status == Status::OK && serde_json::from_slice(body).is_ok_and(|it: u32| it == checksum)
 }
 
 #[cfg(test)]
@@ -97,6 +107,21 @@ mod tests {
         assert!(!agrees(&reply(&[2, 3]), own));
         assert!(!agrees(&(Status::OK, b"{}".to_vec()), own));
         assert!(!agrees(&(Status::MAY_BE_APPLIED, reply(&[1, 2]).1), own));
-        assert!(agrees(&(Status::UNSUPPORTED, Vec::new()), own));
+        assert!(!agrees(&(Status::UNSUPPORTED, Vec::new()), own));
+    }
+
+    #[test]
+    fn exactly_one_side_of_a_partition_is_a_majority() {
+        for count in 1..=6 {
+            let members = (1..=count).map(NodeId);
+            let is_majority = |side: u32| {
+                let nodes = members.clone().filter(|node| side >> (node.0 - 1) & 1 == 1);
+                LiveNodes(nodes.collect()).is_majority_of(members.clone())
+            };
+            assert!(is_majority(u32::MAX));
+            for side in 0..1 << count {
+                assert_ne!(is_majority(side), is_majority(!side), "{side:b} of {count}");
+            }
+        }
     }
 }

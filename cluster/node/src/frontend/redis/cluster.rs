@@ -6,6 +6,7 @@
 //! listing of a connection after the map has changed, with an error that makes clients reload the map.
 //! `map_readers.rs` covers connections that were opened after the change. A client may also keep the replies that it
 //! received before the error, so a node replies to a listing only after all nodes of the map have confirmed the map.
+//! Those nodes must be a majority, so that the two sides of a partition cannot both divide all slots.
 //!
 //! Invariant: the shares of one map contain each key exactly once.
 
@@ -69,13 +70,12 @@ pub(super) fn live_nodes<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) 
 /// The nodes that are up.
 pub(super) fn members<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> Vec<Member> {
     let (welcome, live) = (&handler.cx.server_info.welcome, live_nodes(handler));
-    let distance = handler.connections.redis.port_distance;
+    let ports = &handler.connections.redis.ports;
     let member = |node: &Node| {
         let (host, port) = address::split(&node.address)?;
-        let port = i32::from(port.unwrap_or(address::CLIENT_PORT)) + distance;
-        let is_own = node.id == welcome.node;
-        let port = u16::try_from(port).ok().filter(|_| live.contains(NodeId(node.id.0)))?;
-        Some(Member { id: node.id.0, host: host.to_owned(), port, is_own })
+        let (id, is_own) = (NodeId(node.id.0), node.id == welcome.node);
+        let port = ports.of(id, port.unwrap_or(address::CLIENT_PORT));
+        live.contains(id).then(|| Member { id: id.0, host: host.to_owned(), port, is_own })
     };
     let mut members: Vec<Member> = welcome.nodes.iter().filter_map(member).collect();
     members.sort_by_key(|member| member.id);
@@ -89,10 +89,10 @@ pub(super) fn own_share<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -
     Some(Share { index, count: members.len() })
 }
 
-/// A hash of the slot map, which all shards of the node can compare.
+/// A hash of the slot map, which all shards of the node can compare. It omits the ports, which a shard may not know yet.
 fn map_hash<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> u64 {
     let mut hasher = DefaultHasher::new();
-    members(handler).hash(&mut hasher);
+    members(handler).iter().for_each(|member| (member.id, &member.host).hash(&mut hasher));
     hasher.finish()
 }
 
@@ -112,11 +112,16 @@ pub(super) fn note_map_read<D: Disk, R: Runtime>(
 ///
 /// # Errors
 /// The client must reload its map. A connection gets this error once for a change, because the client may reload
-/// the map through any other connection.
+/// the map through any other connection. Also fails while this node is in a minority.
 pub(super) fn listing_share<D: Disk, R: Runtime>(
     handler: &RedisHandler<'_, D, R>,
     session: &mut RedisSession,
 ) -> Result<Share, CommandError> {
+    if !live_nodes(handler)
+        .is_majority_of(handler.cx.network.topology.nodes().iter().map(|it| it.id))
+    {
+        return Err(CommandError::Minority);
+    }
     let (client, version) = (&mut session.client, map_version(handler));
     let mut is_current = std::mem::replace(&mut client.map_version, version) == version;
     let is_first = !std::mem::replace(&mut client.is_map_checked, true);
@@ -133,7 +138,7 @@ pub(super) fn returns_map(arguments: Arguments<'_>) -> bool {
 }
 
 /// A node that is up.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Member {
     pub(super) id: u32,
     pub(super) host: String,

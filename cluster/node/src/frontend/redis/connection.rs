@@ -27,7 +27,9 @@ use crate::frontend::redis::step::{ChangeStep, Step};
 use crate::frontend::redis::transaction::{
     Replay, TableEntry, Transaction, Watched, keys_to_watch,
 };
-use crate::frontend::redis::{Begun, RedisHandler, cluster, permissions, quota, refuse, scripting};
+use crate::frontend::redis::{
+    Begun, RedisHandler, cluster, permissions, ports, quota, refuse, scripting,
+};
 
 pub(super) const LOG_IN: &str = "NOAUTH Authentication required.";
 const WRONG: &str = "WRONGPASS invalid username-password pair or user is disabled.";
@@ -178,6 +180,16 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let result = match verb {
             // Commands under way belong to the old database, user and protocol version.
             Verb::Auth | Verb::Hello | Verb::Reset if !session.is_idle() => return Begun::Later,
+            Verb::Cluster
+                if session.client.is_of_cluster
+                    && cluster::returns_map(arguments)
+                    && !ports::are_current(self) =>
+            {
+                if session.is_idle() {
+                    session.enter_alone(Step::Ports);
+                }
+                return Begun::Later;
+            }
             Verb::Exec => return self.exec(session, out),
             Verb::Watch => return self.watch(session, arguments, out),
             Verb::Auth => self.auth(session, arguments).map(|()| "OK"),

@@ -10,8 +10,7 @@ use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::request::Arguments;
 use annulus_net::redis::table::{Command, Verb};
 
-use crate::commands::{self, AdminCommand, Named, NsChange};
-use crate::context::Context;
+use crate::commands::{AdminCommand, Named};
 use crate::frontend::access::Action;
 use crate::frontend::audit::Port;
 use crate::frontend::entry;
@@ -24,31 +23,13 @@ use crate::frontend::redis::step::Step;
 use crate::frontend::redis::transfer::Transfer;
 use crate::frontend::redis::walk::{Kind, Walk};
 use crate::frontend::redis::{Begun, RedisHandler, cluster, refuse};
-use crate::metadata::namespaces::{Level, Mode, Namespace, Schema, Settings};
+use crate::metadata::namespaces::{Level, Mode, Namespace, Schema};
 
 /// Number of databases.
 pub(super) const DATABASES: u8 = 16;
 
 pub(super) fn name_of(database: u8) -> String {
     format!("redis-{database}")
-}
-
-/// The command that creates the namespace of a database, both on its first use and for `annulus import`.
-///
-/// Unless a mode is configured, the database is linearizable where that does not make writes wait for a disk or for
-/// another data centre that they otherwise do not wait for. Nodes do not exchange their durability, so this node's
-/// stands for all. That is safe: a `periodic` node of a cluster syncs its votes on linearizable keys.
-pub(crate) fn creation<D: Disk, R: Runtime>(
-    cx: &Context<D, R>,
-    configured: Option<Mode>,
-    Named { name }: Named,
-) -> AdminCommand {
-    let topology = &cx.network.topology;
-    let is_cheap = cx.store.durability_window_ms() == 0
-        && topology.nodes().iter().all(|node| topology.is_near(node.id));
-    let mode = configured.unwrap_or(if is_cheap { Mode::Linearizable } else { Mode::Lww });
-    let change = NsChange { name, settings: Settings { mode: Some(mode), ..Settings::default() } };
-    AdminCommand::Base(commands::Command::NsCreate(change))
 }
 
 /// The namespaces of all databases. One that keeps siblings cannot be a database: its writes are not final.
@@ -137,7 +118,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         database: u8,
     ) -> Result<AdminCommand, CommandError> {
         let name = name_of(database);
-        let create = creation(self.cx, self.connections.redis.mode, Named { name: name.clone() });
+        let create = AdminCommand::RedisCreate(Named { name: name.clone() });
         let user = session.client.user.as_ref();
         if entry::authorize(self.cx, Port::Redis, user, Action::Command(&create)).is_err() {
             return Err(CommandError::MayNotCreate { database, namespace: name });

@@ -42,6 +42,11 @@ pub(super) enum CommandError {
          on all nodes"
     )]
     OutdatedSlotMap,
+    #[error(
+        "CLUSTERDOWN cannot list keys: this node does not reach a majority of the nodes; retry later, or use an \
+         ordinary client on the `redis-listen` port"
+    )]
+    Minority,
     /// The reply to the failed creation of the database.
     #[error("{0}")]
     CreationFailed(String),

@@ -52,6 +52,8 @@ pub(crate) enum Step {
     Transfer(Box<Transfer>),
     /// Creates the namespace for the next command. It has no reply of its own.
     Create(Box<AdminCommand>),
+    /// Requests the other nodes' ports for the next command. It has no reply of its own.
+    Ports,
     /// Empties namespaces.
     Flush(Box<AdminCommand>),
 }
@@ -204,6 +206,7 @@ impl Step {
         match (self, answer) {
             (Step::Get { is_loose }, Answer::Read(_, values)) => get(values, *is_loose, reply),
             (Step::Set, Answer::Written(_) | Answer::Raw(..)) => reply.simple("OK"),
+            (Step::Ports, _) => {}
             // Another client was faster.
             (Step::Create(_), Answer::Failure(failure)) if failure.status == Status::FAILED => {}
             (Step::Create(_), Answer::Failure(failure)) => after.failure = Some(error_of(failure)),
@@ -235,6 +238,12 @@ impl Step {
                 }
                 after.watched = std::mem::take(keys);
                 reply.simple("OK");
+            }
+            (Step::Walk(_), Answer::Failure(failure)) if failure.status == Status::UNSUPPORTED => {
+                reply.error(
+                    "ERR cannot list keys: a node of an earlier release would read only its own replica, and could \
+                     miss writes; finish the upgrade, or use `annulus scan`",
+                );
             }
             (_, Answer::Failure(failure)) => reply.error(&error_of(failure)),
             (Step::Walk(walk), Answer::Raw(_, body)) => {

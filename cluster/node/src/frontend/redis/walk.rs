@@ -19,7 +19,7 @@ use annulus_net::redis::reply::Reply;
 use annulus_net::redis::table::Verb;
 use annulus_net::redis::{glob, hash};
 use annulus_net::wire::response::PageRef;
-use annulus_net::wire::scan::{KEYS_ONLY, Scan};
+use annulus_net::wire::scan::{KEYS_ONLY, QUORUM_REQUIRED, Scan};
 
 use crate::frontend::redis::cluster::Share;
 use crate::replication::live_nodes::LiveNodes;
@@ -173,11 +173,13 @@ impl Walk {
             Verb::Randomkey => 1,
             _ => 0,
         };
+        // RANDOMKEY does not promise to see every key.
+        let quorum = if self.verb == Verb::Randomkey { 0 } else { QUORUM_REQUIRED };
         Scan {
             namespace: self.namespace,
             count_max,
             bytes_max: 0,
-            flags: if self.kind.is_some() { 0 } else { KEYS_ONLY },
+            flags: quorum | if self.kind.is_some() { 0 } else { KEYS_ONLY },
             range: self.range,
             after: &self.after,
         }

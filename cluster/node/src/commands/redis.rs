@@ -1,0 +1,55 @@
+//! The Redis options of a node that other nodes must know, and the mode of a new database that follows from them.
+//!
+//! Invariant: the mode depends on the set of the nodes' options, not on which node evaluates them.
+
+use serde::{Deserialize, Serialize};
+
+use crate::metadata::namespaces::Mode;
+
+/// Between nodes only: requests the [`RedisOptions`]; no arguments. Earlier releases reply that they do not support it.
+pub(crate) const REDIS_OPTIONS: &str = "members.redis";
+
+/// See the module.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RedisOptions {
+    /// `redis-mode`; `None` is `auto`.
+    pub(crate) mode: Option<Mode>,
+    /// Whether `durability` is `sync`.
+    pub(crate) is_synced: bool,
+    /// The port of `redis-cluster-listen`.
+    pub(crate) cluster_port: Option<u16>,
+}
+
+/// The mode of a new database. If the nodes differ, the mode that loses no updates wins.
+///
+/// Unless a mode is configured, the database is linearizable where that does not make writes wait for a disk or for
+/// another data centre that they otherwise do not wait for.
+pub(crate) fn database_mode(nodes: &[RedisOptions], is_one_data_centre: bool) -> Mode {
+    let is_configured = |mode: &Mode| nodes.iter().any(|it| it.mode == Some(*mode));
+    let is_cheap = is_one_data_centre && nodes.iter().any(|it| it.is_synced);
+    let automatic = if is_cheap { Mode::Linearizable } else { Mode::Lww };
+    [Mode::Linearizable, Mode::Lww].into_iter().find(is_configured).unwrap_or(automatic)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn database_mode_is_the_same_in_any_order_of_the_nodes() {
+        let node = |mode, is_synced| RedisOptions { mode, is_synced, cluster_port: None };
+        let (exact, lww) = (Mode::Linearizable, Mode::Lww);
+        for (one, other, is_one_data_centre, expected) in [
+            (node(None, true), node(None, false), true, exact),
+            (node(None, false), node(None, false), true, lww),
+            (node(None, true), node(None, true), false, lww),
+            (node(Some(lww), true), node(None, true), true, lww),
+            (node(Some(exact), false), node(None, false), false, exact),
+            (node(Some(exact), true), node(Some(lww), true), true, exact),
+        ] {
+            for nodes in [[one, other], [other, one]] {
+                assert_eq!(database_mode(&nodes, is_one_data_centre), expected, "{nodes:?}");
+            }
+        }
+    }
+}

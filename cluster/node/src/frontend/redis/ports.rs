@@ -1,0 +1,78 @@
+//! The ports on which the other nodes serve Redis Cluster clients. A shard requests them before it returns the slot map.
+//!
+//! Invariant: a port affects only the address in the map, never which slots a node has.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use annulus_cluster::NodeId;
+use annulus_engine::disk::Disk;
+use annulus_engine::model::Instant;
+use annulus_engine::runtime::Runtime;
+
+use crate::context::answer::Origin;
+use crate::context::done::Done;
+use crate::frontend::redis::RedisHandler;
+use crate::frontend::redis::cluster::{MapVersion, map_version};
+use crate::replication::Replication;
+use crate::replication::redis_options::{self, OPTIONS_NANOS};
+
+/// How long the replies are reused while the map stays the same, in nanoseconds.
+const REUSE_NANOS: u64 = 1_000_000_000;
+/// Longest wait if every node has replied before, in nanoseconds. Clients read the map when a node has gone silent.
+const REFRESH_NANOS: u64 = 250_000_000;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct ClusterPorts {
+    /// This node's port for cluster clients less its port for native clients.
+    pub(crate) distance: i32,
+    reported: Rc<RefCell<ReportedPorts>>,
+}
+
+#[derive(Debug, Default)]
+struct ReportedPorts {
+    /// The last reply of each node.
+    by_node: BTreeMap<NodeId, Option<u16>>,
+    /// The map for which the last request was sent, and until when its replies are reused.
+    valid: Option<(MapVersion, Instant)>,
+}
+
+impl ClusterPorts {
+    /// The port of a node. One that has reported none, such as an earlier release, is assumed to have the same distance
+    /// from its `client_port` as this node.
+    pub(super) fn of(&self, node: NodeId, client_port: u16) -> u16 {
+        let reported = self.reported.borrow().by_node.get(&node).copied().flatten();
+        let assumed = u16::try_from(i32::from(client_port) + self.distance).ok();
+        reported.or(assumed).unwrap_or(client_port)
+    }
+}
+
+/// Whether the slot map can be returned without a [`request`].
+pub(super) fn are_current<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> bool {
+    let valid = handler.connections.redis.ports.reported.borrow().valid;
+    handler.cx.network.topology.is_alone()
+        || valid.is_some_and(|(map, until)| map == map_version(handler) && handler.cx.now < until)
+}
+
+/// Requests the ports, and answers `origin` when all nodes have replied or the time is up.
+pub(super) fn request<D: Disk, R: Runtime>(handler: &mut RedisHandler<'_, D, R>, origin: Origin) {
+    let (map, reported) =
+        (map_version(handler), Rc::clone(&handler.connections.redis.ports.reported));
+    let (cx, Replication { operations, forwards, .. }) =
+        (&mut *handler.cx, &mut *handler.replication);
+    let are_known =
+        cx.network.peers.keys().all(|node| reported.borrow().by_node.contains_key(node));
+    let deadline = cx.now.after_nanos(if are_known { REFRESH_NANOS } else { OPTIONS_NANOS });
+    let replies = redis_options::request(cx, operations.health(), forwards, deadline);
+    let runtime = cx.runtime.clone();
+    cx.spawn(async move {
+        let ports =
+            replies.await.into_iter().map(|(node, it)| (node, it.and_then(|it| it.cluster_port)));
+        let mut reported = reported.borrow_mut();
+        reported.by_node.extend(ports);
+        reported.valid = Some((map, runtime.now().after_nanos(REUSE_NANOS)));
+        Done::Admin { origin, reply: Ok(Vec::new()) }
+    });
+}

@@ -349,13 +349,21 @@ fn cluster_listing_is_not_divided_with_a_node_that_has_just_paused() {
     assert_eq!(clients.iter_mut().map(count_keys).sum::<usize>(), 200);
 }
 
+/// Repeats `ns create` until the namespace exists. In a new cluster, an attempt can fail and still take effect.
+fn create_namespace(node: &Server, command: &[&str]) {
+    eventually("the namespace is created", PATIENCE, || {
+        let output = node.cli(command);
+        output.code == 0 || output.stderr.contains("exists")
+    });
+}
+
 #[test]
 fn slot_map_has_the_port_of_each_node_and_a_minority_lists_nothing() {
     let dir = scratch();
     let ([first, second, third], _, cluster) = three(&dir);
     let connect = |node: usize| Client::new(cluster[node].parse().unwrap());
     let create = ["ns", "create", "redis-0", "--mode", "lww", "--r", "one"];
-    eventually("the namespace is created", PATIENCE, || first.cli(&create).code == 0);
+    create_namespace(&first, &create);
     wait_for_slot_map(&cluster, 3);
     for mut client in [0, 1, 2].map(connect) {
         eventually("the map has all ports", PATIENCE, || {
@@ -397,7 +405,7 @@ fn listing_that_depends_on_the_second_release_is_refused() {
     });
     for (name, replicas) in [("redis-0", "3"), ("redis-1", "1")] {
         let create = ["ns", "create", name, "--mode", "lww", "--n", replicas];
-        eventually("the namespace is created", PATIENCE, || new.cli(&create).code == 0);
+        create_namespace(&new, &create);
     }
     let [mut plain, mut cluster] =
         [1, 2].map(|offset| Client::new(address(0, offset).parse().unwrap()));

@@ -228,7 +228,7 @@ impl Step {
             (Step::Watch { keys, at, tracks_absence }, Answer::Read(info, values)) => {
                 let found = version_of(info, values);
                 keys[*at].version = if *tracks_absence {
-                    watch::version_to_watch(found, info.as_of)
+                    watch::version_to_watch(found, watch::seen_up_to(info.as_of, moment.now_ms))
                 } else {
                     found
                 };

@@ -11,11 +11,25 @@
 //!
 //! Invariant: in doubt, the key counts as changed.
 
-use annulus_engine::model::{Dot, Timestamp};
+use annulus_engine::model::{Dot, Timestamp, WallMicros};
 use annulus_net::wire::fields::Version;
 
 /// Stands for the result of a read if the database was emptied after WATCH. No watched version holds for it.
 pub(super) const FLUSHED: Version = Version { timestamp: Timestamp(u64::MAX), dot: Dot::ABSENT };
+
+/// Twice the allowed skew between clocks, in milliseconds.
+const SKEW_MARGIN_MS: u64 = 1_000;
+
+/// A timestamp below those of all writes that follow a read with this `as_of`.
+///
+/// A replica that has started while another is down has no `as_of`. With zero, every earlier purge on another replica
+/// would abort the transaction, on each retry too.
+pub(super) fn seen_up_to(as_of: Timestamp, now_ms: u64) -> Timestamp {
+    match as_of == Timestamp::ZERO {
+        true => Timestamp::new(WallMicros(now_ms.saturating_sub(SKEW_MARGIN_MS) * 1000), 0),
+        false => as_of,
+    }
+}
 
 /// The version to watch, given the `version_of` a read and its `as_of`.
 pub(super) fn version_to_watch(found: Version, as_of: Timestamp) -> Version {

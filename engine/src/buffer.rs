@@ -38,9 +38,13 @@ unsafe impl Sync for AlignedBuf {}
 
 impl AlignedBuf {
     /// An empty buffer that can hold `capacity` bytes without reallocation.
+    ///
+    /// # Panics
+    /// If the capacity does not fit the address space, like `Vec`.
     #[must_use]
     pub fn with_capacity(capacity: usize) -> AlignedBuf {
-        let capacity = capacity.next_multiple_of(BUFFER_ALIGNMENT);
+        let rounded = capacity.checked_next_multiple_of(BUFFER_ALIGNMENT);
+        let capacity = rounded.expect("capacity fits the address space");
         if capacity <= POOLED_SIZE_MAX {
             return AlignedBuf { memory: allocate_small(capacity), capacity, len: 0, padding: 0 };
         }
@@ -316,6 +320,13 @@ mod tests {
         }
         assert!(live.iter().all(|(buf, salt)| buf.iter().all(|byte| byte == salt)));
         assert!(POOL.with_borrow(|pool| pool.bytes) <= POOL_SIZE);
+    }
+
+    /// The message shows that no overflow check of a debug build caught it.
+    #[test]
+    #[should_panic(expected = "capacity fits the address space")]
+    fn size_that_wraps_around_is_refused() {
+        let _ = AlignedBuf::zeroed(usize::MAX);
     }
 
     #[test]

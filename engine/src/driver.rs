@@ -4,6 +4,7 @@
 //! `net`) all sockets go through it; glommio provides thread pinning and background tasks.
 //!
 //! - [`ring`]: the ring, operations as futures. [`buffers`]: receive buffers provided to the kernel.
+//!   `ledger`: which of them the kernel still uses.
 //! - [`signal`]: wakes a sleeping shard, from any thread. [`refusal`]: why the kernel refused a ring.
 //! - [`files`]: [`crate::disk::Disk`]. [`executor`]: [`crate::runtime::Runtime`].
 //! - [`host`](mod@host): the loop that iterates, spins, and sleeps. `spin`: when to spin.
@@ -19,6 +20,7 @@ pub mod executor;
 mod fallback;
 pub mod files;
 pub mod host;
+mod ledger;
 pub mod refusal;
 pub mod ring;
 pub mod signal;

@@ -2,15 +2,19 @@
 //! hold none.
 //!
 //! Invariant: each buffer is owned either by the kernel (in the ring of entries) or by us (`held`),
-//! and only held buffers are read. Buffers are returned with [`BufferRing::publish`], once per loop
+//! and only held buffers are read. A buffer becomes ours only when the ring collects the completion
+//! that names it (`ledger.rs`). Buffers are returned with [`BufferRing::publish`], once per loop
 //! iteration. On the read path: before the frame decoder.
 
+use std::cell::Cell;
 use std::io;
 use std::ptr::{self, NonNull};
+use std::rc::Rc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use io_uring::types::BufRingEntry;
 
+use super::ledger::Held;
 use super::ring::{Ring, WeakRing};
 use crate::error::{Error, Result};
 
@@ -52,7 +56,7 @@ pub struct BufferRing {
     count: u16,
     size: usize,
     tail: u16,
-    held: Vec<bool>,
+    held: Held,
     entries: Mapping,
     buffers: Mapping,
 }
@@ -68,17 +72,19 @@ impl BufferRing {
         let size_usize = size as usize;
         let entries_len = usize::from(count) * size_of::<BufRingEntry>();
         let entries = Mapping::new(entries_len).map_err(refused)?;
-        let buffers = Mapping::new(usize::from(count) * size_usize).map_err(refused)?;
+        let buffers = Mapping::new(size_usize.saturating_mul(count.into())).map_err(refused)?;
+        let held: Held = (0..count).map(|_| Cell::new(true)).collect();
+        let address = entries.memory.as_ptr() as u64;
         // SAFETY: both mappings live in `Self`, whose `drop` unregisters before they go.
-        let group = unsafe { ring.register_buffers(entries.memory.as_ptr() as u64, count) }
-            .map_err(refused)?;
+        let group =
+            unsafe { ring.register_buffers(address, count, Rc::clone(&held)) }.map_err(refused)?;
         let mut this = BufferRing {
             ring: ring.downgrade(),
             group,
             count,
             size: size_usize,
             tail: 0,
-            held: vec![true; usize::from(count)],
+            held,
             entries,
             buffers,
         };
@@ -96,27 +102,32 @@ impl BufferRing {
     }
 
     /// The first `len` bytes of a buffer named by a completion; it is ours until recycled.
+    ///
+    /// # Panics
+    /// As [`BufferRing::filled`].
     pub fn claim(&mut self, id: u16, len: usize) -> &mut [u8] {
-        assert!(id < self.count && len <= self.size, "the kernel names buffers of this group");
-        self.held[usize::from(id)] = true;
-        // SAFETY: inside the mapping, which is zeroed and so initialised; the kernel writes to a
-        // buffer only while it is in the ring of entries, and this one has been taken out.
-        unsafe {
-            let start = self.buffers.memory.as_ptr().add(usize::from(id) * self.size);
-            std::slice::from_raw_parts_mut(start, len)
-        }
+        // SAFETY: as in `filled`, and `self` is borrowed mutably.
+        unsafe { std::slice::from_raw_parts_mut(self.held_start(id, len), len) }
     }
 
     /// Reads the first `len` bytes of a buffer that a completion has named and that has not been
     /// recycled since.
+    ///
+    /// # Panics
+    /// For any other buffer, because the kernel may write to it, and if `len` exceeds its size.
     #[must_use]
     pub fn filled(&self, id: u16, len: usize) -> &[u8] {
+        // SAFETY: inside the mapping, which is zeroed and so initialised. The kernel does not write
+        // to a held buffer, and only `recycle` gives it back, which ends this borrow.
+        unsafe { std::slice::from_raw_parts(self.held_start(id, len), len) }
+    }
+
+    /// The start of a buffer, after a check that it is held and contains `len` bytes.
+    #[inline]
+    fn held_start(&self, id: u16, len: usize) -> *mut u8 {
         assert!(id < self.count && len <= self.size, "the kernel names buffers of this group");
-        // SAFETY: as in `claim`: a named buffer is out of the ring of entries.
-        unsafe {
-            let start = self.buffers.memory.as_ptr().add(usize::from(id) * self.size);
-            std::slice::from_raw_parts(start, len)
-        }
+        assert!(self.held[usize::from(id)].get(), "the kernel owns receive buffer {id}");
+        self.buffers.memory.as_ptr().wrapping_add(usize::from(id) * self.size)
     }
 
     /// Former name of [`Self::filled`].
@@ -128,9 +139,8 @@ impl BufferRing {
 
     /// Returns a held buffer, visible to the kernel after [`BufferRing::publish`].
     pub fn recycle(&mut self, id: u16) {
-        let held = &mut self.held[usize::from(id)];
-        assert!(*held, "only a held buffer goes back, else two receives would share it");
-        *held = false;
+        let was_held = self.held[usize::from(id)].replace(false);
+        assert!(was_held, "only a held buffer goes back, else two receives would share it");
         let slot = usize::from(self.tail & (self.count - 1));
         // SAFETY: `slot < count` entries lie in the mapping, and the kernel does not read an
         // entry at or after the published tail. The address is inside the buffers' mapping.

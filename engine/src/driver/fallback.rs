@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use io_uring::{opcode, squeue};
 
+pub(super) use self::entry::selected_group;
 use self::entry::{Entry, completion};
 use self::sockets::Sockets;
 use self::workers::Workers;

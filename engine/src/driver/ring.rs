@@ -26,7 +26,8 @@ use io_uring::{EnterFlags, IoUring, cqueue, opcode, squeue, types};
 
 use super::bulk::BulkWork;
 use super::executor::monotonic;
-use super::fallback::Fallback;
+use super::fallback::{Fallback, selected_group};
+use super::ledger::{Held, Ledger};
 use super::refusal;
 use super::signal::{RingWaker, Signal};
 use crate::error::{Error, Result};
@@ -139,7 +140,7 @@ struct Inner {
     wake_polled: Cell<bool>,
     /// Memory of closed sockets that the kernel may still use.
     retained: RefCell<Vec<Box<dyn Any>>>,
-    groups: Cell<u16>,
+    ledger: RefCell<Ledger>,
 }
 
 enum Slot {
@@ -235,7 +236,7 @@ impl Ring {
             bulk: BulkWork::default(),
             wake_polled: Cell::new(false),
             retained: RefCell::default(),
-            groups: Cell::new(0),
+            ledger: RefCell::default(),
         }))
     }
 
@@ -256,12 +257,24 @@ impl Ring {
     /// [`Ring::retain`] helps an owner that is dropped earlier.
     pub unsafe fn push(&self, entry: squeue::Entry) {
         let inner = &*self.0;
-        let count = match entry.get_user_data() & NETWORK {
-            0 => &inner.files_in_flight,
-            _ => &inner.network_in_flight,
+        let tag = entry.get_user_data();
+        let count = if tag & NETWORK == 0 {
+            &inner.files_in_flight
+        } else {
+            inner.ledger.borrow_mut().note_entry(tag, selected_group(&entry));
+            &inner.network_in_flight
         };
         count.set(count.get() + 1);
         inner.enqueue(entry);
+    }
+
+    /// Whether a network entry with this tag still awaits its last completion. Anyone can construct
+    /// a [`Completion`], so only this proves that the kernel has released the entry's memory.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn is_in_flight(&self, user_data: u64) -> bool {
+        self.0.ledger.borrow().is_in_flight(user_data)
     }
 
     /// Starts an operation; the future returns its result (or negated errno) and `keep`.
@@ -388,8 +401,13 @@ impl Ring {
     /// # Safety
     /// `entries` points to `count` entries of a buffer ring that stay valid until unregistered,
     /// as do the buffers that they will point to.
-    pub(crate) unsafe fn register_buffers(&self, entries: u64, count: u16) -> io::Result<u16> {
-        let group = self.0.groups.get();
+    pub(crate) unsafe fn register_buffers(
+        &self,
+        entries: u64,
+        count: u16,
+        held: Held,
+    ) -> io::Result<u16> {
+        let group = self.0.ledger.borrow().next_group().ok_or(io::ErrorKind::OutOfMemory)?;
         match &mut *self.0.io.borrow_mut() {
             // SAFETY: promised by the caller.
             Io::Uring(io) => unsafe {
@@ -398,11 +416,12 @@ impl Ring {
             // SAFETY: promised by the caller.
             Io::Threads(fallback) => unsafe { fallback.register_buffers(entries, count, group) },
         }
-        self.0.groups.set(group + 1);
+        self.0.ledger.borrow_mut().add_group(held);
         Ok(group)
     }
 
     pub(crate) fn unregister_buffers(&self, group: u16) -> io::Result<()> {
+        self.0.ledger.borrow_mut().remove_group(group);
         match &mut *self.0.io.borrow_mut() {
             Io::Uring(io) => return io.submitter().unregister_buf_ring(group),
             Io::Threads(fallback) => fallback.unregister_buffers(group),
@@ -501,13 +520,15 @@ impl Inner {
         let mut count = 0;
         {
             let mut slots = self.slots.borrow_mut();
-            let mut handle = |Completion { user_data, result, flags }| {
+            let mut ledger = self.ledger.borrow_mut();
+            let mut handle = |completion @ Completion { user_data, result, flags }| {
                 count += 1;
                 if user_data & NETWORK != 0 {
+                    ledger.note_completion(&completion);
                     if !cqueue::more(flags) {
                         self.network_in_flight.set(self.network_in_flight.get() - 1);
                     }
-                    network.push(Completion { user_data, result, flags });
+                    network.push(completion);
                     return;
                 }
                 if user_data == WAKE {
@@ -584,6 +605,7 @@ impl Inner {
                 cancelled = true;
                 let all = opcode::AsyncCancel2::new(types::CancelBuilder::any()).build();
                 self.network_in_flight.set(self.network_in_flight.get() + 1);
+                self.ledger.borrow_mut().note_entry(NETWORK, None);
                 self.enqueue(all.user_data(NETWORK));
                 continue;
             }
@@ -651,6 +673,8 @@ impl<K: KeepAlive> Future for Operation<K> {
     type Output = (i32, K);
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<(i32, K)> {
+        // The slot may belong to another operation by now.
+        assert!(self.keep.is_some(), "polled after it was ready");
         let index = self.slot;
         let result = {
             let mut slots = self.ring.0.slots.borrow_mut();
@@ -667,7 +691,7 @@ impl<K: KeepAlive> Future for Operation<K> {
                     }
                     return Poll::Pending;
                 }
-                _ => unreachable!("polled after it was ready"),
+                _ => unreachable!("the slot is reserved until the result is returned"),
             }
         };
         let keep = self.keep.take().expect("given out once, with the result");

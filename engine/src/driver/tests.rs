@@ -14,6 +14,7 @@ use crate::model::Instant;
 use crate::runtime::{Class, Runtime};
 
 mod allocations;
+mod buffers;
 mod sleeping;
 
 const MS: u64 = 1_000_000;

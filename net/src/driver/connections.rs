@@ -303,6 +303,11 @@ impl Connections {
         Ok(id)
     }
 
+    /// The ring on which the connections send and receive.
+    pub(super) fn ring(&self) -> &Ring {
+        &self.ring
+    }
+
     /// The peer's address.
     ///
     /// # Errors

@@ -315,6 +315,9 @@ impl Parts {
         let (purpose, id) = untag(completion.user_data);
         match purpose {
             Some(Purpose::Receive) => self.receive(id, completion, handler),
+            // Callers can construct or repeat a completion, but the memory is still in use.
+            Some(Purpose::Send | Purpose::Connect)
+                if self.connections.ring().is_in_flight(completion.user_data) => {}
             Some(Purpose::Send) => self.connections.send_ended(id, completion.result),
             Some(Purpose::Connect) => self.connections.connect_ended(id, completion.result),
             Some(Purpose::Accept) => self.accepted(ring, id, completion, handler),
@@ -447,10 +450,12 @@ fn listener_id(index: usize) -> ConnId {
 impl Drop for Sockets {
     fn drop(&mut self) {
         self.stop_accepting();
-        if let Some(mut parts) = self.parts.take() {
-            parts.connections.close_all();
-            // Sends and receives in flight may still use the buffers.
-            self.ring.retain(Box::new(parts) as Box<dyn Any>);
+        if let Some(Parts { mut connections, buffers, listeners, tick, .. }) = self.parts.take() {
+            connections.close_all();
+            // Sends and receives in flight may still use the buffers. The connections name their
+            // own ring, because callers can swap them between two `Sockets`.
+            connections.ring().clone().retain(Box::new(connections) as Box<dyn Any>);
+            self.ring.retain(Box::new((buffers, listeners, tick)));
         }
     }
 }

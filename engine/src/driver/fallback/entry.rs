@@ -28,7 +28,7 @@ pub(super) const BUFFER_SHIFT: u32 = 16;
 pub(super) struct Entry {
     pub(super) opcode: u8,
     /// Ordering and selection of buffers. Annulus orders no entries, and all its receives select a buffer.
-    _entry_flags: u8,
+    entry_flags: u8,
     /// `ioprio`.
     pub(super) options: u16,
     pub(super) fd: RawFd,
@@ -65,6 +65,14 @@ impl Entry {
     pub(super) fn cancelled_tag(&self) -> Option<u64> {
         (self.flags & CANCEL_ANY == 0).then_some(self.address)
     }
+}
+
+/// The group from which an entry selects its buffers, if it does.
+#[inline]
+pub(in crate::driver) fn selected_group(entry: &squeue::Entry) -> Option<u16> {
+    // SAFETY: only two numbers are read, and no pointer of the entry is followed.
+    let entry = unsafe { Entry::new(entry.clone()) };
+    (entry.entry_flags & squeue::Flags::BUFFER_SELECT.bits() != 0).then_some(entry.buffer_group)
 }
 
 /// The pointer in a field of an entry.

@@ -204,6 +204,26 @@ fn dial_can_be_cancelled_and_its_slot_reused() {
 }
 
 #[test]
+fn constructed_completion_does_not_end_a_dial() {
+    use annulus_engine::driver::Completion;
+    use annulus_engine::model::Instant;
+
+    use crate::driver::connection::{Purpose, tag};
+
+    let (_listener, _queued, address) = silent();
+    let thread = start_shard(Default::default(), move |ring, _| async move {
+        let mut sockets = Sockets::new(&ring, None, Limits::default()).unwrap();
+        let id = sockets.connections().dial(address).unwrap();
+        // The kernel has not read the address yet, which a completion would free.
+        let completion = Completion { user_data: tag(Purpose::Connect, id), result: 0, flags: 0 };
+        let mut events = 0;
+        sockets.turn(Instant(0), &[completion], |_, _| events += 1);
+        events
+    });
+    assert_eq!(thread.unwrap().join().unwrap().unwrap(), 0);
+}
+
+#[test]
 fn sockets_can_be_dropped_during_a_dial() {
     let (_listener, _queued, address) = silent();
     let thread = start_shard(Default::default(), move |ring, _| async move {

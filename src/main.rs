@@ -1,5 +1,7 @@
 //! The `annulus` program: server and operator's tool. `src/cli/` has the commands.
 
+#![forbid(unsafe_code)]
+
 use std::process::ExitCode;
 
 fn main() -> ExitCode {

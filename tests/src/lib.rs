@@ -3,6 +3,8 @@
 //! Invariant: everything that a test does follows from a seed, which it prints when it fails. Read
 //! `model.rs` first: it defines correct replies in the simplest possible code.
 
+#![forbid(unsafe_code)]
+
 pub mod calls;
 pub mod checker;
 pub mod cluster;

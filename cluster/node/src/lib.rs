@@ -15,6 +15,8 @@
 //!
 //! Invariant: a module imports only the modules below it in this list.
 
+#![forbid(unsafe_code)]
+
 pub mod commands;
 mod context;
 #[doc(hidden)]

@@ -4,6 +4,8 @@
 //! Invariant: a scenario is a function of its kind and its seed, so the printed line suffices to
 //! replay it. The exit code is 1 when any scenario failed.
 
+#![forbid(unsafe_code)]
+
 use std::cell::Cell;
 use std::num::NonZero;
 use std::panic::{AssertUnwindSafe, catch_unwind};

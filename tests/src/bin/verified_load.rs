@@ -5,6 +5,8 @@
 //!
 //! Invariant: only the driver retries, so the output shows what an application would see.
 
+#![forbid(unsafe_code)]
+
 use std::error::Error;
 use std::process::ExitCode;
 use std::sync::mpsc::{self, RecvTimeoutError};

@@ -3,7 +3,8 @@
 //! Production: `driver/files.rs` (io_uring, direct I/O). Simulation: `sim/disk.rs`.
 //!
 //! # Contract
-//! - Offsets, lengths and memory of reads and writes are multiples of [`File::alignment`].
+//! - Offsets, lengths and memory of reads and writes are multiples of [`File::alignment`]. It is
+//!   512 to 4,096 bytes, and can differ each time that a file is opened.
 //! - A write is visible to reads at once. It is durable only after a [`File::sync`] that began
 //!   later has returned, or, with [`WriteMode::Durable`], when the write itself has returned.
 //! - At a crash each write that is not durable is kept, dropped, or torn at 512 bytes,

@@ -47,6 +47,7 @@ pub mod writer;
 
 pub use format::{Control, LogIdentity, ReplayItem};
 pub use loss::{Loss, OnDamage, keep_aside, remove_damaged};
+pub(crate) use replay::first_kept;
 pub use replay::{Relief, ReplayEnd, replay, replay_with};
 pub use writer::{CommitLog, LogStats, Sink};
 

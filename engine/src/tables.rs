@@ -25,6 +25,7 @@ pub mod metadata;
 mod pool;
 pub mod ranges;
 mod residency;
+pub(crate) mod salvage;
 pub mod set;
 pub mod store;
 

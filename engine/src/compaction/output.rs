@@ -11,7 +11,7 @@ use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::{Instant, RecordRef, WallMicros};
 use crate::runtime::Runtime;
-use crate::sstable::{Table, TableId, TableMeta, TableOptions, TableWriter};
+use crate::sstable::{Table, TableId, TableOptions, TableWriter};
 use crate::tables::edit::{AddedTable, Level, TableSummary};
 use crate::tables::store::Tables;
 
@@ -205,7 +205,10 @@ impl<D: Disk> Output<D> {
         let meta = writer.finish().await?;
         // Read back from the disk: filter and index are verified before they are used.
         self.opened.push(self.tables.open_file(meta.id).await?);
-        self.added.push(AddedTable { level: self.level, summary: summary(&meta, self.written_at) });
+        self.added.push(AddedTable {
+            level: self.level,
+            summary: TableSummary::of(&meta, self.written_at),
+        });
         Ok(())
     }
 
@@ -223,20 +226,5 @@ impl<D: Disk> Output<D> {
         self.current = None;
         self.opened.clear();
         self.tables.abandon(&self.begun).await;
-    }
-}
-
-fn summary(meta: &TableMeta, written_at: WallMicros) -> TableSummary {
-    TableSummary {
-        id: meta.id,
-        size: meta.size,
-        span: crate::model::TokenRange { first: meta.first_token, last: meta.last_token },
-        record_count: meta.record_count,
-        tombstone_count: meta.tombstone_count,
-        expiring_count: meta.expiring_count,
-        min_expiry_ms: meta.min_expiry_ms,
-        max_expiry_ms: meta.max_expiry_ms,
-        max_timestamp: meta.max_timestamp,
-        written_ms: written_at.as_millis(),
     }
 }

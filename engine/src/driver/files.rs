@@ -26,7 +26,7 @@ use io_uring::{opcode, types};
 use super::bulk;
 use super::descriptors::note_shortage;
 use super::ring::{KeepAlive, Ring, Weight};
-use crate::buffer::AlignedBuf;
+use crate::buffer::{AlignedBuf, BUFFER_ALIGNMENT};
 use crate::disk::{Disk, File, OpenMode, Space, WriteMode};
 use crate::error::{Error, Result};
 use crate::model::limits::DISK_ALIGNMENT;
@@ -156,7 +156,7 @@ impl Disk for RingDisk {
         // Enabled after opening: where it is refused, an O_CREAT | O_DIRECT open would create the
         // file and then fail.
         if !self.buffered.get()
-            && let Err(why) = open.set_direct()
+            && let Err(why) = open.set_direct(open.query_alignment())
         {
             warn_buffered(path, &why);
         }
@@ -320,15 +320,19 @@ impl Drop for OpenFile {
 }
 
 impl OpenFile {
-    /// Enables direct I/O and determines its alignment.
-    fn set_direct(&mut self) -> io::Result<()> {
+    /// Enables direct I/O, which requires this alignment. Identities and log segments are laid out
+    /// in pages, so a larger alignment is left to the page cache.
+    fn set_direct(&mut self, alignment: usize) -> io::Result<()> {
+        if alignment > BUFFER_ALIGNMENT {
+            return Err(io::Error::other(format!("it requires an alignment of {alignment} bytes")));
+        }
         // SAFETY: an open descriptor and no memory, both calls.
         let flags = unsafe { libc::fcntl(self.fd, libc::F_GETFL) };
         check_errno(flags)?;
         // SAFETY: as above.
         check_errno(unsafe { libc::fcntl(self.fd, libc::F_SETFL, flags | libc::O_DIRECT) })?;
         self.direct.set(true);
-        self.alignment = self.query_alignment();
+        self.alignment = alignment;
         Ok(())
     }
 
@@ -650,6 +654,24 @@ async fn write(
 mod tests {
     use super::*;
     use crate::driver::{ThreadOptions, drive, start_shard};
+
+    #[test]
+    fn alignment_above_a_page_is_left_to_the_page_cache() {
+        let test = |ring: Ring, runtime| async move {
+            let folder = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+            let (disk, path) = (RingDisk::new(&ring), folder.path().join("a"));
+            let written = async {
+                let mut open = disk.open_flags(&path, libc::O_RDWR | libc::O_CREAT).await.unwrap();
+                Rc::get_mut(&mut open).unwrap().set_direct(16 << 10).unwrap_err();
+                let file = RingFile(open);
+                file.write_at(4096, AlignedBuf::zeroed(4096), WriteMode::Durable).await.1.unwrap();
+                (file.is_direct(), file.len().await.unwrap())
+            };
+            drive(&ring, &runtime, written).await
+        };
+        let thread = start_shard(ThreadOptions::default(), test).unwrap();
+        assert_eq!(thread.join().unwrap().unwrap(), (false, 8192));
+    }
 
     /// A file system that supports direct I/O refuses a misaligned length with the same error with
     /// which others refuse all direct I/O.

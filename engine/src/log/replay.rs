@@ -225,6 +225,23 @@ pub async fn replay_with<D: Disk>(
     Ok(end)
 }
 
+/// The first record that the segments in `dir` still contain, needed or not.
+pub(crate) async fn first_kept<D: Disk>(
+    disk: &D,
+    dir: &Path,
+    identity: LogIdentity,
+) -> Result<Option<Lsn>> {
+    let mut ids: Vec<u64> =
+        disk.list(dir).await?.iter().filter_map(|name| parse_name(name)).collect();
+    ids.sort_unstable();
+    for id in ids {
+        if let Some(first) = Found::open(disk, dir, identity, id).await?.first {
+            return Ok(Some(first));
+        }
+    }
+    Ok(None)
+}
+
 /// A segment found on disk, with a valid header.
 pub(super) struct Found<F> {
     pub(super) path: PathBuf,

@@ -102,7 +102,7 @@ impl<D: Disk> SegmentMaker<D> {
         len: u64,
         give_up: &dyn Fn() -> bool,
     ) -> Result<Segment<D::File>> {
-        let alignment = file.alignment().max(BATCH_ALIGNMENT_MIN);
+        let alignment = file.alignment();
         if !SEGMENT_HEADER_SIZE.is_multiple_of(alignment) {
             return Err(Error::Mismatch {
                 path: temporary.to_path_buf(),
@@ -113,7 +113,8 @@ impl<D: Disk> SegmentMaker<D> {
         if len < self.size {
             zero(&file, len / ZERO_SIZE as u64 * ZERO_SIZE as u64, self.size, give_up).await?;
         }
-        let capacity = len.max(self.size);
+        // A crash may have torn an extension at a smaller alignment than the present one.
+        let capacity = (len - len % SEGMENT_HEADER_SIZE as u64).max(self.size);
         let BootEpoch { number, after, first } = self.boot_epoch;
         // Beyond `size` the file was extended for a long record, and the sync of that may have failed.
         let header = SegmentHeader::new(self.identity, id, number, after, first, self.size);
@@ -127,6 +128,7 @@ impl<D: Disk> SegmentMaker<D> {
         // Reopened so that errors report the current name.
         drop(file);
         let file = self.disk.open(&path, OpenMode::Write).await?;
+        let alignment = file.alignment().max(BATCH_ALIGNMENT_MIN);
         let salt = self.identity.segment_salt(id, number);
         Ok(Segment { id, file, path, capacity, salt, alignment })
     }
@@ -199,7 +201,9 @@ pub(super) async fn make_durable<D: Disk>(disk: &D, extents: &[Extent]) -> Resul
             let start = first.offset / alignment * alignment;
             let size = usize::try_from(end.next_multiple_of(alignment) - start)
                 .expect("a batch that was read fits the memory");
-            let bytes = file.read_at(start, size).await?;
+            let mut bytes = file.read_at(start, size).await?;
+            // The file may end before that alignment.
+            bytes.resize(size);
             file.write_at(start, bytes, WriteMode::Cached).await.1?;
             ours = &ours[count..];
         }

@@ -108,8 +108,8 @@ impl Memory {
         }
     }
 
-    /// After a hole in the log: if a record has a later partition generation than known, the record
-    /// that dropped the partition is among the lost ones.
+    /// During replay: if a record has a later partition generation than known, the drop of the
+    /// partition was lost with a part of the log or of the manifest.
     pub(crate) fn follow_incarnation(&mut self, record: &RecordRef<'_>) {
         let partition = self.replicas.partition(record.token);
         if let Some(incarnation) = record.incarnation.checked_sub(1)

@@ -32,6 +32,7 @@ use crate::shard::{
 };
 use crate::sstable::{Codec, TableOptions};
 use crate::tables::metadata::{EditMetadata, LOG, Lost};
+use crate::tables::salvage::Salvage;
 use crate::tables::{Layout, Owner, TableLimits, TablePool, TableSet, TableSetEdit, Tables};
 use crate::{Error, Result};
 
@@ -223,14 +224,33 @@ async fn prepare_with<D: Disk, R: Runtime>(
     options.validate()?;
     let identity = Identity::open_or_create(&disk, dir, wanted).await?;
     let owner = Owner::of(&identity);
-    let tables = open_tables(&disk, dir, owner, &pool).await?;
+    let log_dir = dir.join(LOG_DIR);
+    let tables = match open_tables(&disk, dir, owner, &pool).await {
+        Err(error @ Error::Corrupt { .. }) => {
+            let has_others = options.replicated && !options.alone;
+            let (identity, now) = (&identity, runtime.wall());
+            let salvage = Salvage {
+                disk: &disk,
+                dir,
+                log_dir: &log_dir,
+                identity,
+                on_damage,
+                has_others,
+                now,
+            };
+            if !salvage.run().await? {
+                return Err(error);
+            }
+            open_tables(&disk, dir, owner, &pool).await?
+        }
+        opened => opened?,
+    };
     let set = tables.current();
     let released = set.layout().released;
     let replicas = Replicas::new(identity.partition_bits, set.layout());
     // Tables are split at partition boundaries, whatever the options say.
     let options = Options { partition_bits: replicas.bits(), ..options };
     let memory = Rc::new(RefCell::new(Memory::new(options.memtable_size, replicas)));
-    let log_dir = dir.join(LOG_DIR);
     disk.create_dir(&log_dir).await?;
     disk.sync_dir(dir).await?;
 
@@ -260,9 +280,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
             }
             ReplayItem::Record(record) => {
                 found.greatest = found.greatest.max(record.timestamp);
-                if on_damage == OnDamage::Accept {
-                    memory.borrow_mut().follow_incarnation(&record);
-                }
+                memory.borrow_mut().follow_incarnation(&record);
             }
             ReplayItem::Control(Control::Ceiling { timestamp, sequence }) => {
                 found.ceiling = found.ceiling.max(timestamp);

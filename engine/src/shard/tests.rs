@@ -10,6 +10,7 @@ use crate::model::{
 };
 use crate::sim::{SimDisk, SimDiskOptions, SimExecutor, SimRuntime};
 
+mod alignment;
 mod closing;
 mod damage;
 mod full;

@@ -34,6 +34,9 @@ impl SimDisk {
         let survivor = SimDisk::with_names(runtime, options, names, self.shared.next_inode.get());
         survivor.set_capacity(self.shared.capacity.get());
         survivor.set_quota(self.shared.quota.get());
+        if self.shared.alignments.borrow().is_some() {
+            survivor.vary_alignment();
+        }
         survivor
     }
 
@@ -42,7 +45,26 @@ impl SimDisk {
     #[must_use]
     pub fn fork_onto(&self, runtime: &SimRuntime) -> SimDisk {
         let names = self.shared.names.borrow().copy();
-        SimDisk::with_names(runtime, self.shared.options, names, self.shared.next_inode.get())
+        let next_inode = self.shared.next_inode.get();
+        let fork = SimDisk::with_names(runtime, self.shared.options, names, next_inode);
+        fork.shared.alignments.replace(self.shared.alignments.borrow().clone());
+        fork
+    }
+
+    /// From now on, each open reports a random alignment from 512 to 4,096 bytes, also after a
+    /// crash or a fork.
+    #[doc(hidden)]
+    pub fn vary_alignment(&self) {
+        let seed = self.shared.options.seed ^ 0xA116;
+        self.shared.alignments.borrow_mut().get_or_insert_with(|| Rng::new(seed));
+    }
+
+    /// As [`SimDisk::fork_onto`], on a device with this alignment.
+    #[cfg(test)]
+    pub(crate) fn moved_to(&self, alignment: usize) -> SimDisk {
+        let (shared, names) = (&self.shared, self.shared.names.borrow().copy());
+        let options = SimDiskOptions { alignment, ..shared.options };
+        SimDisk::with_names(&shared.runtime, options, names, shared.next_inode.get())
     }
 
     /// Calls `observer` just before and just after each change of the disk takes effect. So one

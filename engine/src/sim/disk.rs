@@ -59,6 +59,8 @@ impl SimDiskOptions {
 pub(super) struct Shared {
     pub(super) runtime: SimRuntime,
     pub(super) options: SimDiskOptions,
+    /// Draws the alignment of each opened file, instead of that in the options.
+    pub(super) alignments: RefCell<Option<Rng>>,
     pub(super) capacity: Cell<u64>,
     /// Bytes that may be written, whatever [`Disk::space`] reports.
     pub(super) quota: Cell<u64>,
@@ -136,6 +138,7 @@ impl SimDisk {
             shared: Rc::new(Shared {
                 runtime: runtime.clone(),
                 options,
+                alignments: RefCell::default(),
                 capacity: Cell::new(options.capacity),
                 quota: Cell::new(u64::MAX),
                 rng: RefCell::new(Rng::new(options.seed ^ 0x0D15_C000_0000_0001)),
@@ -342,7 +345,9 @@ impl Disk for SimDisk {
             let writable = mode != OpenMode::Read;
             let path = Rc::new(path.to_owned());
             disk.shared.descriptors.borrow_mut().push(Rc::downgrade(&path));
-            Ok(SimFile { disk: disk.clone(), inode, path, writable })
+            let drawn = disk.shared.alignments.borrow_mut().as_mut().map(|rng| rng.below(4));
+            let alignment = drawn.map_or(disk.shared.options.alignment, |shift| SECTOR << shift);
+            Ok(SimFile { disk: disk.clone(), inode, path, writable, alignment })
         })
     }
 

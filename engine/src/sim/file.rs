@@ -22,6 +22,7 @@ pub struct SimFile {
     pub(super) inode: InodeRef,
     pub(super) path: Rc<PathBuf>,
     pub(super) writable: bool,
+    pub(super) alignment: usize,
 }
 
 impl SimFile {
@@ -168,7 +169,7 @@ impl SimFile {
 
 impl File for SimFile {
     fn alignment(&self) -> usize {
-        self.disk.shared.options.alignment
+        self.alignment
     }
 
     fn read_at(

@@ -24,8 +24,8 @@
 
 use super::metadata::EditMetadata;
 use crate::log::Lsn;
-use crate::model::{Timestamp, Token, TokenRange};
-use crate::sstable::TableId;
+use crate::model::{Timestamp, Token, TokenRange, WallMicros};
+use crate::sstable::{TableId, TableMeta};
 
 /// Version of the encoding, and that of edits which include splits.
 const VERSION: u16 = 2;
@@ -72,6 +72,24 @@ pub struct TableSummary {
     pub max_timestamp: Timestamp,
     /// When it was written, ms since 2024-01-01.
     pub written_ms: u64,
+}
+
+impl TableSummary {
+    /// The summary of a table with these properties.
+    pub(crate) fn of(meta: &TableMeta, written_at: WallMicros) -> TableSummary {
+        TableSummary {
+            id: meta.id,
+            size: meta.size,
+            span: meta.token_range(),
+            record_count: meta.record_count,
+            tombstone_count: meta.tombstone_count,
+            expiring_count: meta.expiring_count,
+            min_expiry_ms: meta.min_expiry_ms,
+            max_expiry_ms: meta.max_expiry_ms,
+            max_timestamp: meta.max_timestamp,
+            written_ms: written_at.as_millis(),
+        }
+    }
 }
 
 /// A table that an edit adds.

@@ -18,6 +18,11 @@
 //! | 20     | 4    | part     | which 488 bytes of it these are, from 0                      |
 //! | 24     | 488  | payload  | part of the edit, then zeros                                 |
 //!
+//! Zeros pad each edit to the alignment of the file when it was written. Reading does not depend on
+//! that alignment. A file is appended to only if its padding is that of the present alignment, and
+//! is rolled otherwise: an append then shares no sector of the device with an earlier edit, and
+//! releases up to format 3, which compute the end of the file from the alignment, can continue it.
+//!
 //! # Torn or damaged
 //! A crash leaves each sector of the last write whole or zero. So a last edit that lacks sectors is
 //! a torn tail, which was never acknowledged; a sector that is neither valid nor zero is damage.
@@ -27,10 +32,13 @@
 //! Invariant: an edit for which `append` returned `Ok` is in every later state; and a state is
 //! always a prefix of the appended edits.
 
-use std::collections::BTreeMap;
+mod sectors;
+
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+pub(super) use self::sectors::Remains;
+use self::sectors::{Place, Sectors};
 use super::edit::TableSetEdit;
 use super::layout::Layout;
 use crate::buffer::AlignedBuf;
@@ -47,9 +55,6 @@ const NAME: &str = "MANIFEST-";
 const TEMPORARY: &str = ".tmp";
 /// A file is rolled when it is longer than this and than four full states.
 const ROLL_SIZE: u64 = 1 << 20;
-/// Maximum length of a manifest: 16 million tables.
-const FILE_SIZE_MAX: u64 = 8 << 30;
-const READ_SIZE: usize = 1 << 20;
 
 /// Name of manifest file `id`.
 #[must_use]
@@ -153,7 +158,8 @@ impl<D: Disk> Manifest<D> {
     }
 
     /// Opens the newest manifest of a directory and replays it. Removes what a crash has left of
-    /// other manifests; rolls when the tail is torn or a sector had to be repaired.
+    /// other manifests; rolls when the tail is torn, a sector had to be repaired, or the file was
+    /// written with another alignment.
     ///
     /// # Errors
     /// `Corrupt` when there is no manifest or a damaged sector has no intact copy; `Io` of the
@@ -165,16 +171,19 @@ impl<D: Disk> Manifest<D> {
         };
         let path = dir.join(manifest_name(id));
         let file = disk.open(&path, OpenMode::Write).await?;
-        let replay = replay_file(&file, &path, owner, id).await?;
+        let sectors = Sectors::read(&file, &path, owner, id).await?;
+        let replay = sectors.replay(&path)?;
+        let alignment = file.alignment();
+        let last = sectors.last_place(alignment);
         let mut manifest = Manifest {
             disk,
             dir: dir.to_owned(),
             owner,
             file,
             id,
-            end: replay.end,
+            end: last.map_or(0, |last| last.padded_end),
             sequence: replay.sequence,
-            whole_size: replay.whole_size,
+            whole_size: extent(replay.whole_size, alignment) as u64,
             doubtful: false,
             stale: Vec::new(),
         };
@@ -184,10 +193,14 @@ impl<D: Disk> Manifest<D> {
                 manifest.disk.remove(&dir.join(name)).await?;
             }
         }
-        if replay.torn || replay.repaired > 0 {
-            manifest.roll(&replay.layout).await?;
-        } else {
-            manifest.confirm(&replay.edits).await?;
+        match last {
+            _ if replay.torn || replay.repaired > 0 => manifest.roll(&replay.layout).await?,
+            Some(last) => manifest.confirm(&replay.edits, last).await?,
+            None => match manifest.roll(&replay.layout).await {
+                // The file is intact, so reads can be served. The next append rolls again.
+                Err(error) if error.is_full() => manifest.file.sync().await?,
+                rolled => rolled?,
+            },
         }
         Ok((manifest, replay.layout))
     }
@@ -195,12 +208,12 @@ impl<D: Disk> Manifest<D> {
     /// Writes the last edit again in place, durably. If the append that wrote it failed, it may be
     /// readable and still be lost later, which must not happen once other edits follow. Needs no
     /// space, and a crash tears nothing: the bytes are the same.
-    async fn confirm(&self, edits: &[(u64, TableSetEdit)]) -> Result<()> {
+    async fn confirm(&self, edits: &[(u64, TableSetEdit)], place: Place) -> Result<()> {
         // The first edit has the full state, and was durable before the file was renamed.
-        let [_, .., (at, last)] = edits else { return Ok(()) };
+        let [_, .., (_, last)] = edits else { return Ok(()) };
         let salt = file_salt(self.owner.cluster, self.owner.shard, self.id);
-        let buf = encode(last, salt, self.sequence - 1, *at, self.file.alignment());
-        self.file.write_at(*at, buf, WriteMode::Durable).await.1
+        let buf = encode(last, salt, self.sequence - 1, place.start, self.file.alignment());
+        self.file.write_at(place.start, buf, WriteMode::Durable).await.1
     }
 
     /// Makes an edit durable; `after` is the resulting layout. One write, or a roll when the file
@@ -276,9 +289,9 @@ pub struct Replay {
     pub repaired: usize,
     /// Whether the file ends in an incomplete edit.
     pub torn: bool,
-    end: u64,
     sequence: u64,
-    whole_size: u64,
+    /// Bytes of the first edit, as encoded.
+    whole_size: usize,
 }
 
 /// Reads a manifest file, for [`Manifest::open`] and for tools.
@@ -286,21 +299,30 @@ pub struct Replay {
 /// # Errors
 /// `Corrupt` with the offset of the first damage without an intact copy; `Io` of the file.
 pub async fn replay_file<F: File>(file: &F, path: &Path, owner: Owner, id: u64) -> Result<Replay> {
-    let len = file.len().await?;
-    if len > FILE_SIZE_MAX {
-        return Err(Error::corrupt(path, FILE_SIZE_MAX, "the manifest exceeds the maximum size"));
-    }
-    let mut sectors = Sectors::new(file_salt(owner.cluster, owner.shard, id));
-    let mut offset = 0;
-    while offset < len {
-        let buf = file.read_at(offset, READ_SIZE).await?;
-        if buf.is_empty() {
-            break;
-        }
-        sectors.read(offset, &buf);
-        offset += buf.len() as u64;
-    }
-    sectors.replay(file.alignment(), path)
+    Sectors::read(file, path, owner, id).await?.replay(path)
+}
+
+/// The newest manifest of a directory, if later edits have overwritten earlier ones in it.
+pub(super) async fn read_overwritten<D: Disk>(
+    disk: &D,
+    dir: &Path,
+    owner: Owner,
+) -> Result<Option<(u64, Remains)>> {
+    let Some(id) = newest(&disk.list(dir).await?) else { return Ok(None) };
+    let path = dir.join(manifest_name(id));
+    let file = disk.open(&path, OpenMode::Read).await?;
+    Ok(Sectors::read(&file, &path, owner, id).await?.remains().map(|remains| (id, remains)))
+}
+
+/// Supersedes manifest `id` by a file with the state `layout`. The next open removes the old file.
+pub(super) async fn supersede<D: Disk>(
+    disk: &D,
+    dir: &Path,
+    owner: Owner,
+    id: u64,
+    layout: &Layout,
+) -> Result<()> {
+    write_whole(disk, dir, owner, id + 1, 1, layout).await.map(drop)
 }
 
 /// An edit as stored in the file: both copies, padded.
@@ -366,121 +388,6 @@ fn newest(names: &[String]) -> Option<u64> {
     names.iter().filter_map(|name| parse_manifest_name(name)).max()
 }
 
-/// An edit being assembled from its sectors.
-struct Assembly {
-    offset: u64,
-    size: usize,
-    parts: BTreeMap<usize, [u8; PAYLOAD]>,
-}
-
-impl Assembly {
-    fn is_complete(&self) -> bool {
-        self.parts.len() == self.size.div_ceil(PAYLOAD)
-    }
-
-    fn bytes(&self) -> Vec<u8> {
-        let mut bytes: Vec<u8> = self.parts.values().flatten().copied().collect();
-        bytes.truncate(self.size);
-        bytes
-    }
-}
-
-/// All sectors of a file, by edit.
-struct Sectors {
-    salt: u64,
-    assemblies: BTreeMap<u64, Assembly>,
-    damaged: Vec<u64>,
-}
-
-impl Sectors {
-    fn new(salt: u64) -> Sectors {
-        Sectors { salt, assemblies: BTreeMap::new(), damaged: Vec::new() }
-    }
-
-    fn read(&mut self, offset: u64, bytes: &[u8]) {
-        for (at, sector) in (offset..).step_by(SECTOR).zip(bytes.chunks(SECTOR)) {
-            if sector.iter().any(|&byte| byte != 0) && self.take(at, sector).is_none() {
-                self.damaged.push(at);
-            }
-        }
-    }
-
-    /// Adds a sector to its edit; `None` when it is damaged.
-    fn take(&mut self, offset: u64, sector: &[u8]) -> Option<()> {
-        let sector: &[u8; SECTOR] = sector.try_into().ok()?;
-        let u32_at = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|byte| sector[at + byte]));
-        if u32_at(0) != checksum::salted(self.salt, offset, &sector[4..]) || sector[4..8] != MAGIC {
-            return None;
-        }
-        let sequence = u64::from(u32_at(8)) | u64::from(u32_at(12)) << 32;
-        let size = usize::try_from(u32_at(16)).ok()?;
-        let part = usize::try_from(u32_at(20)).ok()?;
-        let assembly = self.assemblies.entry(sequence);
-        let assembly =
-            assembly.or_insert_with(|| Assembly { offset, size, parts: BTreeMap::new() });
-        if assembly.size != size || part >= size.div_ceil(PAYLOAD) {
-            return None;
-        }
-        let payload = sector.last_chunk::<PAYLOAD>().expect("a sector is longer than its payload");
-        assembly.parts.entry(part).or_insert(*payload);
-        Some(())
-    }
-
-    fn replay(self, alignment: usize, path: &Path) -> Result<Replay> {
-        let corrupt = |offset, what: String| Err(Error::corrupt(path, offset, what));
-        let mut layout = Layout::default();
-        let mut edits = Vec::new();
-        let (mut end, mut sequence, mut whole_size, mut torn) = (0, 0, 0, false);
-        let mut damaged = self.damaged.iter().copied().peekable();
-        let mut repaired = 0;
-        for (&number, assembly) in &self.assemblies {
-            if torn || (sequence != 0 && number != sequence) {
-                return corrupt(end, format!("edit {sequence} is missing, later ones follow"));
-            }
-            if !assembly.is_complete() {
-                // Torn, if it is the last and only lacks sectors; other cases are detected below.
-                torn = true;
-                continue;
-            }
-            let bytes = assembly.bytes();
-            let after = end + extent(bytes.len(), alignment) as u64;
-            while damaged.next_if(|&offset| offset < after).is_some() {
-                repaired += 1;
-            }
-            let applied = TableSetEdit::decode(&bytes).and_then(|edit| {
-                if edit.whole != edits.is_empty() {
-                    return Err(
-                        "the file does not begin with a full snapshot of the state".to_owned()
-                    );
-                }
-                let next = std::mem::take(&mut layout).edited(&edit);
-                Ok((next.map_err(|error| error.to_string())?, edit))
-            });
-            match applied {
-                Ok((next, edit)) => {
-                    layout = next;
-                    edits.push((assembly.offset, edit));
-                }
-                Err(what) => return corrupt(assembly.offset, what),
-            }
-            (end, sequence) = (after, number + 1);
-            if edits.len() == 1 {
-                whole_size = end;
-            }
-        }
-        if let Some(offset) = damaged.next() {
-            return corrupt(offset, "a sector is damaged, and its copy is missing".to_owned());
-        }
-        if edits.is_empty() {
-            return corrupt(
-                0,
-                "no complete edit; the file is truncated or was never finished".to_owned(),
-            );
-        }
-        Ok(Replay { layout, edits, repaired, torn, end, sequence, whole_size })
-    }
-}
-
 #[cfg(test)]
 #[cfg(feature = "sim")]
-mod tests;
+pub(crate) mod tests;

@@ -37,7 +37,7 @@ const OPENS_IN_FLIGHT: usize = 16;
 /// Most tables that one call of [`Tables::balance_memory`] loads parts of.
 const LOADS_PER_ROUND: usize = 4;
 /// Suffix of a quarantined table's file name.
-const QUARANTINED: &str = ".damaged";
+pub(super) const QUARANTINED: &str = ".damaged";
 
 /// What to free once no reader can reach it. In the order of the edits.
 enum Garbage<F> {
@@ -592,7 +592,7 @@ impl<D: Disk> Tables<D> {
     }
 }
 
-fn identity(table_dir: &Path, owner: Owner, id: TableId) -> TableIdentity {
+pub(super) fn identity(table_dir: &Path, owner: Owner, id: TableId) -> TableIdentity {
     let salt = file_salt(owner.cluster, owner.shard, id);
     TableIdentity { id, salt, path: table_dir.join(id.file_name()) }
 }

@@ -110,6 +110,109 @@ fn reopened_manifest_contains_the_appended_edits() {
     }
 }
 
+/// The end of a manifest as releases up to format 3 compute it.
+fn end_in_format_3(replay: &Replay, alignment: usize) -> u64 {
+    replay.edits.iter().map(|(_, edit)| extent(edit.encode().len(), alignment) as u64).sum()
+}
+
+/// Rewrites the manifest of a shard as a release up to format 3 leaves it if it rolls the file
+/// before edit `padded.start`, and the alignment falls from 4,096 to 512 bytes before edit
+/// `padded.end`. Returns whether an edit is lost.
+pub(crate) fn overwrite_as_format_3(
+    executor: &SimExecutor,
+    disk: &SimDisk,
+    dir: &Path,
+    owner: Owner,
+    padded: std::ops::Range<usize>,
+) -> bool {
+    let id = newest(&executor.run(disk.list(dir)).unwrap()).unwrap();
+    let path = dir.join(manifest_name(id));
+    let replay = || {
+        let file = executor.run(disk.open(&path, OpenMode::Read)).unwrap();
+        executor.run(replay_file(&file, &path, owner, id))
+    };
+    let salt = file_salt(owner.cluster, owner.shard, id);
+    let (mut bytes, mut ends) = (Vec::new(), [(0, 4096), (0, 512)]);
+    let mut edits: Vec<_> = replay().unwrap().edits.into_iter().map(|(_, edit)| edit).collect();
+    let rolled = edits[..padded.start].iter().try_fold(Layout::default(), Layout::edited);
+    edits[padded.start - 1] = rolled.unwrap().to_edit();
+    for (index, edit) in edits.iter().enumerate().skip(padded.start - 1) {
+        let (at, alignment) = ends[usize::from(index >= padded.end)];
+        let buf = encode(edit, salt, index as u64 + 1, at as u64, alignment);
+        bytes.resize(bytes.len().max(at + buf.len()), 0);
+        bytes[at..at + buf.len()].copy_from_slice(&buf);
+        ends.iter_mut().for_each(|(end, unit)| *end += extent(edit.encode().len(), *unit));
+    }
+    disk.write_file(&path, &bytes);
+    replay().is_err()
+}
+
+#[test]
+fn manifest_grows_after_any_change_of_alignment() {
+    let (history, alignments) = (history(12), [512, 1024, 2048, 4096]);
+    for (from, to) in alignments.into_iter().flat_map(|from| alignments.map(|to| (from, to))) {
+        for period in [1, 4] {
+            let mut world = World::new(7, from);
+            let mut manifest = world.create();
+            for number in 0..12 {
+                world.append(&mut manifest, &history, number);
+                if (number + 1) % period > 0 {
+                    continue;
+                }
+                let alignment = [to, from][number / period % 2];
+                world.disk = world.disk.moved_to(alignment);
+                let layout;
+                (manifest, layout) = world.open().unwrap();
+                assert_eq!(layout, history.layouts[number + 1], "{from} to {to}");
+                let (path, id) = (world.path(manifest.id()), manifest.id());
+                let replay = world.executor.run(replay_file(&manifest.file, &path, OWNER, id));
+                let end = end_in_format_3(&replay.unwrap(), alignment);
+                assert_eq!(end, manifest.size(), "{from} to {to}: format 3 continues the file");
+                let bytes = world.disk.read_file(&path).unwrap();
+                assert!(bytes.iter().skip(usize::try_from(end).unwrap()).all(|byte| *byte == 0));
+            }
+        }
+    }
+}
+
+#[test]
+fn manifest_of_another_alignment_opens_on_a_full_disk() {
+    let (mut world, history) = (World::new(8, 512), history(4));
+    let mut manifest = world.create();
+    (0..3).for_each(|number| world.append(&mut manifest, &history, number));
+    world.disk = world.disk.moved_to(4096);
+    world.disk.set_capacity(world.disk.used());
+    let (mut manifest, layout) = world.open().unwrap();
+    assert_eq!(layout, history.layouts[3]);
+    world.disk.set_capacity(1 << 20);
+    world.append(&mut manifest, &history, 3);
+    assert_eq!(world.open().unwrap().1, history.layouts[4]);
+}
+
+#[test]
+fn damage_is_classified_alike_at_every_alignment() {
+    let (world, history) = (World::new(9, 4096), history(3));
+    let mut manifest = world.create();
+    (0..3).for_each(|number| world.append(&mut manifest, &history, number));
+    let whole = world.disk.read_file(&world.path(1)).unwrap();
+    for sector in (0..whole.len() as u64).step_by(SECTOR) {
+        let (_, layout) =
+            damaged_copy(&world, &whole, |disk, path| disk.flip_bit(path, sector * 8));
+        assert_eq!(layout.unwrap(), history.layouts[3], "offset {sector}");
+    }
+}
+
+#[test]
+fn edit_without_its_first_sector_is_confirmed_in_place() {
+    let (world, history) = (World::new(10, 4096), history(2));
+    let mut manifest = world.create();
+    world.append(&mut manifest, &history, 0);
+    world.disk.overwrite(&world.path(1), 4096, &[0; SECTOR]);
+    let (mut manifest, _) = world.open().unwrap();
+    world.append(&mut manifest, &history, 1);
+    assert_eq!((manifest.id(), world.open().unwrap().1), (1, history.layouts[2].clone()));
+}
+
 #[test]
 fn long_manifest_is_rolled_and_the_old_file_deleted() {
     let (world, history) = (World::new(2, 4096), history(30));

@@ -32,6 +32,7 @@ pub(crate) fn new_store(seed: u64) -> Store {
 fn new_store_with(seed: u64, options: Options) -> Store {
     let executor = SimExecutor::new(seed);
     let disk = SimDisk::new(&executor.runtime(), SimDiskOptions::seeded(seed));
+    disk.vary_alignment();
     // The node's directory exists, and is locked, before its shards are opened.
     executor.run(async {
         disk.create_dir(Path::new("data")).await.unwrap();

@@ -215,6 +215,7 @@ pub fn run_scenario(scenario: LogScenario) {
     let mut rng = Rng::new(seed ^ 0x10C);
     let known = Rc::new(Known { periodic, ..Known::default() });
     let mut disk = SimDisk::new(&runtime, SimDiskOptions::seeded(seed));
+    disk.vary_alignment();
     executor.run(async {
         disk.create_dir(Path::new("shard")).await.unwrap();
         disk.sync_dir(Path::new("")).await.unwrap();

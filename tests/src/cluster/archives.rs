@@ -242,7 +242,8 @@ async fn read_files(
     let mut read = Vec::new();
     for (path, size) in files {
         let file = disk.open(&path, OpenMode::Read).await?;
-        read.push(file.read_at(0, usize::try_from(size).expect("a small file")).await?.to_vec());
+        let size = usize::try_from(size).expect("a small file");
+        read.push(file.read_at(0, size.next_multiple_of(file.alignment())).await?[..size].to_vec());
     }
     Ok(read)
 }

@@ -66,6 +66,7 @@ impl SimCluster {
         let seed = self.rng.next_u64();
         for (index, host) in (0..).zip(&mut self.nodes[node as usize].hosts) {
             host.disk = host.disk.crash_onto(&host.runtime, seed ^ index);
+            host.disk.vary_alignment();
         }
     }
 
@@ -82,6 +83,7 @@ impl SimCluster {
         self.end(node);
         for host in &mut self.nodes[node as usize].hosts {
             host.disk = host.disk.fork_onto(&host.runtime);
+            host.disk.vary_alignment();
         }
     }
 

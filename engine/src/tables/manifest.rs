@@ -38,7 +38,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 pub(super) use self::sectors::Remains;
-use self::sectors::{Place, Sectors};
+use self::sectors::{EditSpan, Sectors};
 use super::edit::TableSetEdit;
 use super::layout::Layout;
 use crate::buffer::AlignedBuf;
@@ -174,7 +174,7 @@ impl<D: Disk> Manifest<D> {
         let sectors = Sectors::read(&file, &path, owner, id).await?;
         let replay = sectors.replay(&path)?;
         let alignment = file.alignment();
-        let last = sectors.last_place(alignment);
+        let last = sectors.last_span(alignment);
         let mut manifest = Manifest {
             disk,
             dir: dir.to_owned(),
@@ -208,12 +208,12 @@ impl<D: Disk> Manifest<D> {
     /// Writes the last edit again in place, durably. If the append that wrote it failed, it may be
     /// readable and still be lost later, which must not happen once other edits follow. Needs no
     /// space, and a crash tears nothing: the bytes are the same.
-    async fn confirm(&self, edits: &[(u64, TableSetEdit)], place: Place) -> Result<()> {
+    async fn confirm(&self, edits: &[(u64, TableSetEdit)], span: EditSpan) -> Result<()> {
         // The first edit has the full state, and was durable before the file was renamed.
         let [_, .., (_, last)] = edits else { return Ok(()) };
         let salt = file_salt(self.owner.cluster, self.owner.shard, self.id);
-        let buf = encode(last, salt, self.sequence - 1, place.start, self.file.alignment());
-        self.file.write_at(place.start, buf, WriteMode::Durable).await.1
+        let buf = encode(last, salt, self.sequence - 1, span.start, self.file.alignment());
+        self.file.write_at(span.start, buf, WriteMode::Durable).await.1
     }
 
     /// Makes an edit durable; `after` is the resulting layout. One write, or a roll when the file

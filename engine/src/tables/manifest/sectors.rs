@@ -20,7 +20,7 @@ const ALIGNMENTS: [usize; 4] = [512, 1024, 2048, 4096];
 
 /// Where an edit is in its file.
 #[derive(Clone, Copy)]
-pub(super) struct Place {
+pub(super) struct EditSpan {
     pub(super) start: u64,
     /// End of the second copy.
     end: u64,
@@ -55,10 +55,10 @@ impl Assembly {
         (self.size.div_ceil(PAYLOAD) * SECTOR) as u64
     }
 
-    fn decode(&self) -> std::result::Result<TableSetEdit, String> {
+    fn bytes(&self) -> Vec<u8> {
         let mut bytes: Vec<u8> = self.parts.values().flatten().copied().collect();
         bytes.truncate(self.size);
-        TableSetEdit::decode(&bytes)
+        bytes
     }
 }
 
@@ -128,19 +128,19 @@ impl Sectors {
             .map(|((number, assembly), _)| (*number, assembly))
     }
 
-    /// The place of the last edit of the prefix, if all its edits are where a writer with this
+    /// The span of the last edit of the prefix, if all its edits are where a writer with this
     /// alignment puts them.
-    pub(super) fn last_place(&self, alignment: usize) -> Option<Place> {
-        let mut place: Option<Place> = None;
+    pub(super) fn last_span(&self, alignment: usize) -> Option<EditSpan> {
+        let mut span: Option<EditSpan> = None;
         for (_, assembly) in self.prefix() {
-            let (start, copy_size) = (place.map_or(0, |it| it.padded_end), assembly.copy_size());
+            let (start, copy_size) = (span.map_or(0, |it| it.padded_end), assembly.copy_size());
             if assembly.copies.iter().any(|copy| ![start, start + copy_size].contains(copy)) {
                 return None;
             }
             let padded_end = start + extent(assembly.size, alignment) as u64;
-            place = Some(Place { start, end: start + 2 * copy_size, padded_end });
+            span = Some(EditSpan { start, end: start + 2 * copy_size, padded_end });
         }
-        place
+        span
     }
 
     pub(super) fn replay(&self, path: &Path) -> Result<Replay> {
@@ -150,7 +150,8 @@ impl Sectors {
         let (mut end, mut sequence, mut whole_size) = (0, 0, 0);
         for (number, assembly) in self.prefix() {
             let offset = assembly.copies[0];
-            let edit = assembly.decode().map_err(|what| corrupt(offset, what))?;
+            let edit =
+                TableSetEdit::decode(&assembly.bytes()).map_err(|what| corrupt(offset, what))?;
             if edit.whole != edits.is_empty() {
                 let what = "the file does not begin with a full snapshot of the state";
                 return Err(corrupt(offset, what.to_owned()));
@@ -162,8 +163,8 @@ impl Sectors {
             edits.push((offset, edit));
             (end, sequence) = (offset + 2 * assembly.copy_size(), number + 1);
         }
-        let places = ALIGNMENTS.map(|alignment| self.last_place(alignment));
-        let end = places.iter().flatten().next().map_or(end, |place| place.end);
+        let spans = ALIGNMENTS.map(|alignment| self.last_span(alignment));
+        let end = spans.iter().flatten().next().map_or(end, |span| span.end);
         // Only the edit after the prefix may be torn.
         let torn = self.assemblies.len() > edits.len();
         let last = self.assemblies.keys().next_back().copied();
@@ -178,7 +179,7 @@ impl Sectors {
             });
         }
         let is_padding = |offset| {
-            places.iter().flatten().any(|place| (offset + 1..=self.len).contains(&place.padded_end))
+            spans.iter().flatten().any(|span| (offset + 1..=self.len).contains(&span.padded_end))
         };
         match self.damaged[self.damaged.partition_point(|&offset| offset < end)..] {
             [] => {}
@@ -204,12 +205,11 @@ impl Sectors {
         let overlaps = pairs.any(|(old, new)| new.copies[0] < old.copies[1] + old.copy_size());
         // The lost edits may have left no sector: the first of them followed a padded edit.
         let displaces = || {
-            let (Some(place), Some((last, _))) = (self.last_place(4096), self.prefix().last())
-            else {
+            let (Some(span), Some((last, _))) = (self.last_span(4096), self.prefix().last()) else {
                 return false;
             };
             let mut later = self.assemblies.range(last.saturating_add(2)..);
-            later.any(|(_, assembly)| assembly.copies[0] <= place.padded_end)
+            later.any(|(_, assembly)| assembly.copies[0] <= span.padded_end)
         };
         self.damaged.is_empty() && (overlaps || displaces())
     }
@@ -225,7 +225,8 @@ impl Sectors {
         let last_lost = (last_intact + 1..=last).rev().find(|number| !is_complete(number))?;
         let edits = |numbers: std::ops::Range<u64>| {
             let left = self.assemblies.range(numbers).filter(|(_, it)| it.is_complete());
-            left.map(|(_, assembly)| assembly.decode().ok()).collect::<Option<Vec<_>>>()
+            left.map(|(_, assembly)| TableSetEdit::decode(&assembly.bytes()).ok())
+                .collect::<Option<Vec<_>>>()
         };
         let remains = Remains {
             before: edits(0..last_intact + 1)?,

@@ -19,11 +19,15 @@ use std::rc::Rc;
 
 use annulus_engine::model::{Instant, NamespaceId, Pieces};
 
+#[doc(hidden)]
+pub use budget::{Charge, LinePosition, Overdraft, Purpose, ReadEstimate};
 pub use budget::{Holding, MemoryBudget};
 pub use replies::{Replies, Ticket};
 
 use crate::wire::decoder::{Frame, FrameDecoder};
-use crate::wire::frame::{FRAME_BODY_MAX, FrameError, FrameHeader, HEADER_SIZE, Opcode, REPLY};
+use crate::wire::frame::{
+    FRAME_BODY_MAX, FrameError, FrameHeader, HEADER_SIZE, Opcode, REPLY, flag,
+};
 use crate::wire::hello::{self, Hello, Welcome};
 use crate::wire::request::{DecodeContext, Request};
 use crate::wire::response::{self, Failure};
@@ -219,6 +223,8 @@ pub struct ServerConnection {
     used_at: Instant,
     /// End of its last wait for memory: until then the client could not continue to send.
     resumed_at: Instant,
+    /// Received bytes that are not decoded yet: see [`Replies::defer_input`].
+    deferred: Vec<u8>,
 }
 
 impl ServerConnection {
@@ -253,8 +259,9 @@ impl ServerConnection {
                 window: limits.in_flight_max.max(1),
                 long_reply_bytes_max: options.long_reply_bytes_max,
                 budget,
-                held: 0,
-                long_request_bytes: 0,
+                long_requests: Charge::default(),
+                defers_input: false,
+                queued: Some(Charge::default()),
                 waiting: None,
                 follows_map: false,
                 supports_items: false,
@@ -263,7 +270,7 @@ impl ServerConnection {
                 hot: false,
                 deadlines: Default::default(),
                 longs: LongRequests::default(),
-                read_size: limits.value_size_max as usize,
+                read_size: ReadEstimate::new(limits.value_size_max as usize),
                 user: None,
                 caller: Caller::default(),
             },
@@ -276,6 +283,7 @@ impl ServerConnection {
             stalled_since: None,
             used_at: now,
             resumed_at: now,
+            deferred: Vec::new(),
         }
     }
 
@@ -304,6 +312,10 @@ impl ServerConnection {
         let mut input = bytes;
         let mut took_frame = false;
         loop {
+            if self.state.defers_input {
+                self.deferred.extend_from_slice(input);
+                break;
+            }
             let frame = match self.decoder.next(&mut input) {
                 Ok(Some(frame)) => frame,
                 Ok(None) => break,
@@ -313,6 +325,9 @@ impl ServerConnection {
             let header = frame.header;
             if header.opcode & REPLY != 0 {
                 return Err(self.close(out, Close::of(FrameError::WrongDirection)));
+            }
+            if header.flags & flag::ABSOLUTE != 0 && !self.state.deadlines.reports_clock {
+                return Err(self.close(out, Close::of(FrameError::UnknownFlags)));
             }
             let mut replies = Replies { state: &mut self.state, out };
             if !self.greeted {
@@ -381,7 +396,7 @@ impl ServerConnection {
     pub fn fill_output(&mut self, out: &mut Vec<u8>, until: usize) {
         if self.state.writer.queued_bytes() > 0 {
             self.state.writer.flush_slices(out, until);
-            self.state.settle();
+            self.state.charge_queued();
         }
     }
 
@@ -425,6 +440,36 @@ impl ServerConnection {
     pub fn wants_pause(&self, info: &ServerInfo, unsent: usize) -> bool {
         unsent + self.state.writer.queued_bytes() >= info.options.pause_bytes
             || self.state.waiting.is_some()
+            || self.state.defers_input
+    }
+
+    /// Whether [`Replies::defer_input`] is in effect.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn defers_input(&self) -> bool {
+        self.state.defers_input
+    }
+
+    /// Ends [`Replies::defer_input`]. Returns the bytes that must be passed to
+    /// [`ServerConnection::receive`] before any others.
+    #[doc(hidden)]
+    pub fn take_deferred(&mut self, now: Instant) -> Vec<u8> {
+        (self.state.defers_input, self.resumed_at) = (false, now);
+        std::mem::take(&mut self.deferred)
+    }
+
+    /// The owner charges all answers to the budget from now on, so the connection must not charge its long ones.
+    #[doc(hidden)]
+    pub fn leave_answers_uncharged(&mut self) {
+        self.state.queued = None;
+    }
+
+    /// Bytes of long answers that wait for [`ServerConnection::fill_output`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn queued_bytes(&self) -> usize {
+        self.state.writer.queued_bytes()
     }
 
     /// Takes the memory for which the connection waits, if there is enough. Until then no timeout
@@ -439,7 +484,7 @@ impl ServerConnection {
                 return;
             }
             // All arriving requests wait: see `ReplyState::begin_long`.
-            self.state.leave_line();
+            self.state.waiting = None;
             while let Some(FrameHeader { request_id, opcode, .. }) = self.reassembly.forget_any() {
                 self.state.longs.end(request_id);
                 let ticket = Ticket::new(request_id, opcode);
@@ -544,7 +589,7 @@ impl ServerConnection {
     /// Bytes of memory held apart from the output: for tests of the limits and for metrics.
     #[must_use]
     pub fn memory(&self) -> usize {
-        self.decoder.memory() + self.reassembly.bytes() + self.state.writer.queued_bytes()
+        self.decoder.memory() + self.deferred.len() + self.reassembly.bytes() + self.queued_bytes()
     }
 
     fn timeouts(&self, info: &ServerInfo) -> [Option<(Instant, &'static str)>; 6] {
@@ -552,7 +597,7 @@ impl ServerConnection {
         let due = |since: Instant, ms: u64, reason| {
             (since.after_nanos(ms.saturating_mul(NANOS_PER_MS)), reason)
         };
-        let is_received = self.state.waiting.is_none();
+        let is_received = self.state.waiting.is_none() && !self.state.defers_input;
         let sent_since = |since: Instant| is_received.then(|| since.max(self.resumed_at));
         let oldest_slices = self.state.longs.oldest().and_then(sent_since);
         let waits_for_hello = !self.greeted && self.denied.is_none();
@@ -587,15 +632,6 @@ impl ServerConnection {
         self.closed = true;
         self.replies(out).push_close(close.status, &close.reason);
         close
-    }
-}
-
-impl Drop for ServerConnection {
-    fn drop(&mut self) {
-        self.state.leave_line();
-        self.state.budget.end_requests(self.state.long_request_bytes);
-        let shrunk = self.state.budget.resize(&mut self.state.held, 0);
-        debug_assert!(shrunk, "giving back always succeeds");
     }
 }
 

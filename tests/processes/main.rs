@@ -29,6 +29,7 @@ mod kill_nine;
 mod loopback;
 mod manual;
 mod members;
+mod memory;
 mod migrate;
 mod operate;
 mod overload;

@@ -16,6 +16,7 @@ pub(crate) mod hot;
 pub(crate) mod late;
 pub(crate) mod links;
 pub(crate) mod local;
+pub(crate) mod memory;
 pub(crate) mod mesh;
 pub(crate) mod outbox;
 pub(crate) mod pause;
@@ -48,7 +49,7 @@ use annulus_engine::model::{
 };
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Shard};
-use annulus_net::server_connection::ServerInfo;
+use annulus_net::server_connection::{MemoryBudget, ServerInfo};
 use annulus_net::wire::fields::Version;
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::response::{Failure, WriteInfo};
@@ -88,6 +89,8 @@ pub(crate) struct Watched {
     pub(crate) sizes: Sizes,
     pub(crate) quotas: Quotas,
     pub(crate) serving: ServingState,
+    /// The memory of requests and replies.
+    pub(crate) memory: MemoryBudget,
 }
 
 /// See the module.
@@ -133,6 +136,12 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     #[inline]
     pub(crate) fn pauses(&self) -> &Rc<PauseDetector> {
         &self.watched.serving.pauses
+    }
+
+    /// The shard's account of the memory that clients cause it to use.
+    #[inline]
+    pub(crate) fn memory(&self) -> &MemoryBudget {
+        &self.watched.memory
     }
 
     /// Runs a task in the background. Its result is handled in a later loop iteration.

@@ -37,7 +37,7 @@ use annulus_engine::model::causality::ContextSecret;
 use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Shard;
-use annulus_net::server_connection::{Gate, ServerInfo};
+use annulus_net::server_connection::{Gate, MemoryBudget, Purpose, ServerInfo};
 use annulus_net::wire::hello::{Node as WireNode, Run};
 use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
@@ -64,6 +64,7 @@ use crate::frontend::clients::Clients;
 use crate::frontend::entry::RequestHandler;
 use crate::frontend::native::connections::Connections;
 use crate::frontend::prefetch::PrefetchBatch;
+use crate::frontend::slow_readers::disconnect_slow_readers;
 use crate::health::{Faults, NodeCondition, Traffic};
 use crate::metadata::namespaces::Schema;
 use crate::metrics::{NamespaceNumbers, ShardSnapshot};
@@ -122,7 +123,7 @@ pub struct ShardServerOptions {
     pub secret: ContextSecret,
     /// The namespaces.
     pub schema: Rc<Schema>,
-    /// Memory for long messages of all connections, in bytes.
+    /// Memory for the requests and replies of all connections, in bytes.
     pub message_memory: usize,
     /// Handles ADMIN and STATS.
     pub services: Rc<dyn NodeServices>,
@@ -159,6 +160,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let gate = Rc::new(Authenticator::new(Rc::clone(&options.schema), options.secret));
         let quotas = Quotas::new(Arc::default(), &options.schema);
         let replication = Replication::new(options.replication, cluster, map, clock, floor, now);
+        let memory = MemoryBudget::new(options.message_memory);
         ShardServer {
             cx: Context {
                 store: shard,
@@ -186,12 +188,13 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                     sizes: Sizes::default(),
                     quotas,
                     serving: Default::default(),
+                    memory: memory.clone(),
                 },
                 late: replication.late_records(),
                 merging: Rc::default(),
                 damage_met: false,
             },
-            connections: Connections::new(options.message_memory, gate),
+            connections: Connections::new(memory, gate),
             replication: Box::new(replication),
             revival: Reopener::default(),
             prefetch_batch: PrefetchBatch::default(),
@@ -340,11 +343,14 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             worked |= self.expire(wires);
             self.stored_bytes.turn(&mut self.cx, &mut self.replication);
         }
+        self.connections.settle_closed(wires);
         if self.cx.now >= self.next_session_sweep {
             self.next_session_sweep = self.cx.now.after_nanos(SESSION_SWEEP_NANOS);
             worked |= self.connections.sweep(&self.cx, wires);
+            worked |= disconnect_slow_readers(&mut self.connections, &self.cx, wires);
         }
         worked |= self.requests().resume(wires) | self.redis().resume(wires);
+        worked |= self.receive_deferred(wires);
         let ShardServer { cx, connections, replication, .. } = self;
         let clients = &mut Clients { connections, wires };
         worked |= replication.turn(cx, clients, links);
@@ -426,7 +432,8 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let waits = !self.cx.writes.is_empty()
             || !self.cx.tasks.is_empty()
             || self.cx.mesh.waiting() > 0
-            || !self.connections.holding.is_empty();
+            || !self.connections.holding.is_empty()
+            || self.cx.memory().has_line(Purpose::Expected);
         if waits {
             let held = self.cx.writes.held_until(self.cx.store.visible());
             return replication.into_iter().chain(held).chain([self.next_sweep]).min();

@@ -12,6 +12,8 @@ pub(crate) mod handler;
 pub(crate) mod native;
 pub(crate) mod prefetch;
 pub(crate) mod redis;
+pub(crate) mod reply_memory;
+pub(crate) mod slow_readers;
 pub(crate) mod throttle;
 
 use annulus_engine::model::Instant;
@@ -35,6 +37,10 @@ pub trait Wires {
     fn resume(&mut self, connection: ConnectionKey);
     /// Sends the pending output, then closes the connection.
     fn close(&mut self, connection: ConnectionKey);
+    /// Discards the pending output, and closes the connection.
+    fn abort(&mut self, connection: ConnectionKey) {
+        self.close(connection);
+    }
 }
 
 /// What to do with a connection after its bytes were processed.

@@ -1,12 +1,11 @@
 //! Answers of one connection: tickets, the accounting of requests in flight, and the encoding of answers.
 //!
 //! Invariant: a request is counted when it is admitted and released by its one answer; data that
-//! waits for the client, in frames or in long messages, is limited per connection and, for long
-//! messages, per shard.
+//! waits for the client, in frames or in long messages, is limited per connection and per shard.
 
 use annulus_engine::model::{Instant, NamespaceId, Pieces, Token, Value};
 
-use super::budget::MemoryBudget;
+use super::budget::{Charge, LinePosition, MemoryBudget, Purpose, ReadEstimate};
 use super::deadlines::Deadlines;
 use super::long_requests::LongRequests;
 use super::{Arrival, Caller, NANOS_PER_MS, ServerInfo, User};
@@ -106,10 +105,12 @@ pub(super) struct ReplyState {
     pub(super) window: u32,
     pub(super) long_reply_bytes_max: usize,
     pub(super) budget: MemoryBudget,
-    /// Taken from the budget, for long requests and long replies.
-    pub(super) held: usize,
-    /// Bytes of long requests, from their first slice until they are answered.
-    pub(super) long_request_bytes: usize,
+    /// Long requests, from their first slice until they are answered.
+    pub(super) long_requests: Charge,
+    /// Long answers that wait for the client; `None` if the owner charges them.
+    pub(super) queued: Option<Charge>,
+    /// No further request is decoded.
+    pub(super) defers_input: bool,
     /// Long requests that have begun and for which there is no memory yet; all others are complete.
     pub(super) waiting: Option<Waiting>,
     /// The client's requests carry a hint of its partition map.
@@ -125,13 +126,13 @@ pub(super) struct ReplyState {
     pub(super) longs: LongRequests,
     /// Expected size of the next answer to a read, in bytes, from those before it. Starts at the
     /// maximum, so that no client starts more reads at once than it can receive.
-    pub(super) read_size: usize,
+    pub(super) read_size: ReadEstimate,
 }
 
 /// A connection in the queue for memory.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(super) struct Waiting {
-    number: u64,
+    place: LinePosition,
     /// Bytes that it needs.
     size: usize,
 }
@@ -223,7 +224,7 @@ impl Replies<'_> {
     pub fn read(&mut self, ticket: Ticket, info: &ReadInfo<'_>, values: &[ValueRef<'_>]) {
         let size = response::read_size(info, values);
         self.note_read(size);
-        if !self.has_room(size) {
+        if !self.has_room(&ticket, size) {
             return self.failure(ticket, &self.no_room(size));
         }
         if size > FRAME_BODY_MAX {
@@ -262,7 +263,9 @@ impl Replies<'_> {
         if ticket.opcode == Opcode::Get.request() {
             self.note_read(body.len());
         }
-        if !self.has_room(body.len()) {
+        // Any other request may have had an effect.
+        let is_read = matches!(ticket.opcode(), Some(Opcode::Get | Opcode::Scan | Opcode::Changes));
+        if is_read && !self.has_room(&ticket, body.len()) {
             return self.failure(ticket, &self.no_room(body.len()));
         }
         if body.len() > FRAME_BODY_MAX {
@@ -273,6 +276,9 @@ impl Replies<'_> {
 
     /// Answers STATS or ADMIN.
     pub fn json(&mut self, ticket: Ticket, json: Vec<u8>) {
+        if ticket.opcode == Opcode::Stats.request() && !self.has_room(&ticket, json.len()) {
+            return self.failure(ticket, &self.no_room(json.len()));
+        }
         self.owned(ticket, json);
     }
 
@@ -283,7 +289,11 @@ impl Replies<'_> {
 
     /// Answers a SCAN. `next`: token and key of the last record seen, `None` at the end.
     pub fn page(&mut self, ticket: Ticket, page: Page, next: Option<(Token, &[u8])>) {
-        self.owned(ticket, page.into_body(next));
+        let body = page.into_body(next);
+        if !self.has_room(&ticket, body.len()) {
+            return self.failure(ticket, &self.no_room(body.len()));
+        }
+        self.owned(ticket, body);
     }
 
     /// Marks the key as hot in the next answer.
@@ -296,7 +306,7 @@ impl Replies<'_> {
         self.state.release(&ticket);
         let head = self.head(&ticket, Status::OK);
         self.state.writer.owned_message(self.out, head, body);
-        self.state.settle();
+        self.state.charge_queued();
     }
 
     /// An answer longer than a frame, which waits in pieces until the client reads it.
@@ -304,7 +314,7 @@ impl Replies<'_> {
         self.state.release(ticket);
         let head = self.head(ticket, status);
         self.state.writer.long_message(head, body);
-        self.state.settle();
+        self.state.charge_queued();
     }
 
     /// An answer to a request that was admitted.
@@ -320,7 +330,7 @@ impl Replies<'_> {
         let head = self.head(ticket, status);
         self.state.writer.message(self.out, head, size, fill);
         if size > FRAME_BODY_MAX {
-            self.state.settle();
+            self.state.charge_queued();
         }
     }
 
@@ -351,7 +361,30 @@ impl Replies<'_> {
     /// Records the size of an answer to a read.
     #[inline]
     pub fn note_read(&mut self, size: usize) {
-        self.state.read_size = size.max(self.state.read_size / 2);
+        self.state.read_size.note(size);
+    }
+
+    /// The expected size of the next answer to a read.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn read_estimate(&self) -> ReadEstimate {
+        self.state.read_size
+    }
+
+    /// Bytes of the requests in flight that came in one frame.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn in_flight_bytes(&self) -> usize {
+        self.state.in_flight_bytes
+    }
+
+    /// Decodes no further request until [`super::ServerConnection::take_deferred`]. Meanwhile the
+    /// connection wants a pause, and no timeout for sending runs against the client.
+    #[doc(hidden)]
+    pub fn defer_input(&mut self) {
+        self.state.defers_input = true;
     }
 
     /// Whether another read should wait until the client has read earlier answers, with this many
@@ -364,7 +397,7 @@ impl Replies<'_> {
         if queued == 0 && reads_under_way == 0 {
             return false;
         }
-        let coming = (reads_under_way as usize + 1).saturating_mul(state.read_size);
+        let coming = (reads_under_way as usize + 1).saturating_mul(state.read_size.size());
         // A quarter of the limit, so that answers longer than expected still fit.
         queued.saturating_add(coming) > state.long_reply_bytes_max / 4
     }
@@ -382,12 +415,18 @@ impl Replies<'_> {
 
     /// Whether a body of this size may wait for the client to read it.
     #[inline]
-    fn has_room(&self, size: usize) -> bool {
+    fn has_room(&self, ticket: &Ticket, size: usize) -> bool {
+        // A refusal would not be much shorter.
+        if size <= SHORT_REPLY_SIZE || self.output_size() + size <= MemoryBudget::ALLOWANCE {
+            return true;
+        }
         let state = &self.state;
         let queued = state.writer.queued_bytes();
-        size <= FRAME_BODY_MAX
-            || ((queued == 0 || queued + size <= state.long_reply_bytes_max)
-                && size <= state.budget.left())
+        // The memory of a page was reserved for that page.
+        let is_limited = size > FRAME_BODY_MAX && ticket.opcode == Opcode::Get.request();
+        let fits = (queued == 0 || queued + size <= state.long_reply_bytes_max)
+            && size <= state.budget.total();
+        (fits || !is_limited) && state.budget.keeps_reply(size)
     }
 
     pub(super) fn welcome(&mut self, request_id: u32, hello: &Hello<'_>, info: &ServerInfo) {
@@ -544,6 +583,8 @@ impl Replies<'_> {
     }
 }
 
+const SHORT_REPLY_SIZE: usize = 512;
+
 const NO_REPLY_ROOM: Failure<'static> = Failure {
     status: Status::BUSY,
     retry_after_ms: 10,
@@ -578,23 +619,18 @@ impl ReplyState {
         self.in_flight_bytes = self.in_flight_bytes.saturating_sub(cost);
     }
 
-    /// Adjusts what is taken from the shared budget to what is held.
-    pub(super) fn settle(&mut self) -> bool {
-        let wanted = self.long_request_bytes + self.writer.queued_bytes();
-        self.budget.resize(&mut self.held, wanted)
-    }
-
     /// Takes memory for a request of this size, whose first slice has arrived; or waits for it, if
     /// all other long requests that are arriving wait too: one that has its memory must continue to
     /// arrive. Returns whether the request may continue. `is_alone`: no other is arriving.
     pub(super) fn begin_long(&mut self, size: usize, is_alone: bool) -> bool {
-        if !self.budget.has_line() && self.take_long(size) {
+        if !self.budget.has_line(Purpose::LongRequests) && self.take_long(size) {
             return true;
         }
         match &mut self.waiting {
             Some(waiting) if waiting.size + size <= self.budget.total() => waiting.size += size,
             None if is_alone => {
-                self.waiting = Some(Waiting { number: self.budget.enter_line(), size });
+                self.waiting =
+                    Some(Waiting { place: self.budget.enter_line(Purpose::LongRequests), size });
             }
             _ => return false,
         }
@@ -604,26 +640,31 @@ impl ReplyState {
     /// Takes the memory for which the connection waits, if it is first in the queue and there is
     /// enough. Returns whether it no longer waits.
     pub(super) fn claim_long(&mut self) -> bool {
-        let Some(Waiting { number, size }) = self.waiting else { return true };
-        if !self.budget.is_first(number) || !self.take_long(size) {
+        let Some(Waiting { place, size }) = &self.waiting else { return true };
+        let size = *size;
+        if !place.is_first() || !self.take_long(size) {
             return false;
         }
-        self.leave_line();
+        self.waiting = None;
         true
     }
 
     fn take_long(&mut self, size: usize) -> bool {
-        if !self.budget.takes_request(size) {
-            return false;
+        let is_taken = self.budget.takes_request(size);
+        if is_taken {
+            self.charge_longs(self.long_requests.bytes() + size);
         }
-        self.long_request_bytes += size;
-        let taken = self.settle();
-        if taken {
-            self.budget.begin_request(size);
-        } else {
-            self.long_request_bytes -= size;
+        is_taken
+    }
+
+    pub(super) fn charge_queued(&mut self) {
+        if let Some(charge) = &mut self.queued {
+            charge.set(&self.budget, Purpose::Output, self.writer.queued_bytes());
         }
-        taken
+    }
+
+    fn charge_longs(&mut self, bytes: usize) {
+        self.long_requests.set(&self.budget, Purpose::LongRequests, bytes);
     }
 
     /// All slices of a request have arrived. If it still waited for memory, the bytes received
@@ -631,25 +672,16 @@ impl ReplyState {
     pub(super) fn note_whole(&mut self, size: usize) {
         if let Some(waiting) = &mut self.waiting {
             waiting.size -= size;
-            self.long_request_bytes += size;
-            self.budget.begin_request(size);
             if waiting.size == 0 {
-                self.leave_line();
+                self.waiting = None;
             }
+            self.charge_longs(self.long_requests.bytes() + size);
         }
     }
 
     /// A long request was answered or discarded.
     #[cold]
     pub(super) fn end_long(&mut self, size: usize) {
-        self.long_request_bytes -= size;
-        self.budget.end_requests(size);
-        self.settle();
-    }
-
-    pub(super) fn leave_line(&mut self) {
-        if let Some(waiting) = self.waiting.take() {
-            self.budget.leave_line(waiting.number);
-        }
+        self.charge_longs(self.long_requests.bytes() - size);
     }
 }

@@ -458,6 +458,13 @@ impl Page {
         self.count >= self.count_max || self.records.len() >= self.bytes_max
     }
 
+    /// Bytes of its records.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn size(&self) -> usize {
+        self.records.len()
+    }
+
     /// Records on the page.
     #[must_use]
     pub fn count(&self) -> u32 {

@@ -107,6 +107,10 @@ impl Wires for SocketWires<'_> {
     fn close(&mut self, connection: ConnectionKey) {
         self.0.close(id_of(connection));
     }
+
+    fn abort(&mut self, connection: ConnectionKey) {
+        self.0.abort(id_of(connection));
+    }
 }
 
 /// [`Peers`] over the mesh.

@@ -14,9 +14,10 @@ use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::digest;
 use annulus_engine::model::items::Direction;
 use annulus_engine::model::{Instant, Kind, NamespaceId, RecordRef, Token, TokenRange, Value};
+use annulus_net::server_connection::Charge;
 use annulus_net::wire::fields::{Level, Version};
 use annulus_net::wire::response::{Page, PageMark, PageRef, ReadReply};
-use annulus_net::wire::scan::{READS, Scan, TOMBSTONES};
+use annulus_net::wire::scan::{KEYS_ONLY, READS, SINGLE_REPLICA, Scan, TOMBSTONES};
 use annulus_net::wire::status::Status;
 
 use crate::context::answer::Origin;
@@ -25,6 +26,9 @@ use crate::context::answer::Origin;
 const KEYS_MAX: usize = 16_384;
 /// Most bytes of those keys.
 const KEY_BYTES_MAX: usize = 4 << 20;
+/// Memory of a page without records, and of the comparison of one key apart from the key itself, in bytes.
+const PAGE_BYTES_MIN: usize = 8 << 10;
+const COMPARED_KEY_BYTES: usize = 256;
 
 /// Where the next page begins: after this key, or at the token if the key is empty.
 pub(crate) type Position = (Token, Vec<u8>);
@@ -44,6 +48,8 @@ pub(crate) struct PageRequest {
     pub(crate) failed: Vec<NodeId>,
     /// Replicas that run an earlier release.
     pub(crate) older: Vec<NodeId>,
+    /// The memory of the page; none until its first attempt begins.
+    pub(crate) memory: Charge,
 }
 
 impl PageRequest {
@@ -60,12 +66,28 @@ impl PageRequest {
             after: after.to_vec(),
             failed: Vec::new(),
             older: Vec::new(),
+            memory: Charge::default(),
         }
     }
 
     pub(crate) fn scan(&self) -> Scan<'_> {
         let PageRequest { namespace, count_max, bytes_max, flags, range, .. } = *self;
         Scan { namespace, count_max, bytes_max, flags, range, after: &self.after }
+    }
+
+    /// Whether this is how another replica requests its part of a quorum.
+    pub(crate) fn is_part_of_quorum(&self) -> bool {
+        matches!(self.origin, Origin::Forward { .. })
+            && self.flags & SINGLE_REPLICA != 0
+            && self.flags & TOMBSTONES != 0
+    }
+
+    /// The memory to reserve before the page is read, in bytes. `size_max` is the server's limit for a page.
+    pub(crate) fn expected_memory(&self, size_max: u32) -> usize {
+        let record_size = if self.flags & KEYS_ONLY == 0 { 1024 } else { 128 };
+        let limits = [self.bytes_max, self.count_max.saturating_mul(record_size)];
+        let size = limits.into_iter().filter(|it| *it > 0).fold(size_max, u32::min);
+        PAGE_BYTES_MIN + 2 * size as usize
     }
 
     /// The requested consistency level. Only a range read can name one.
@@ -136,6 +158,13 @@ impl LocalPage {
 
     pub(crate) fn is_full(&self) -> bool {
         self.page.is_full() || self.keys.len() >= KEYS_MAX || self.key_bytes >= KEY_BYTES_MAX
+    }
+
+    /// Bytes that the page needs until its reply is complete, which is a second copy of it.
+    pub(crate) fn memory(&self) -> usize {
+        PAGE_BYTES_MIN
+            + 2 * (self.page.size() + self.key_bytes)
+            + self.keys.len() * COMPARED_KEY_BYTES
     }
 
     /// Number of listed keys.
@@ -319,6 +348,8 @@ pub(crate) type RawReply = (Status, Vec<u8>);
 /// What a page has waited for.
 #[derive(Debug)]
 pub(crate) enum PageStep {
+    /// The wait for memory has ended; `None` if the deadline passed first.
+    Reserved(Option<Charge>),
     /// The local replica was read.
     LocalRead { local: annulus_engine::Result<LocalPage>, quorum: Quorum, began: Instant },
     /// The other replicas have replied for the tokens up to `last`; `None` if the request could not be sent.

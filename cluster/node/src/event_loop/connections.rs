@@ -10,9 +10,9 @@ use annulus_net::wire::request::Request;
 
 use crate::context::answer::ConnectionKey;
 use crate::event_loop::ShardServer;
-use crate::frontend::Verdict;
 use crate::frontend::native::connections::Connections;
 use crate::frontend::native::sessions::Session;
+use crate::frontend::{Verdict, Wires};
 
 impl<D: Disk, R: Runtime> ShardServer<D, R> {
     /// Adds an accepted connection.
@@ -26,7 +26,8 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             // It has not sent HELLO, so there is nothing to send yet.
             wire.drain(&mut Vec::new());
         }
-        self.connections.sessions.insert(connection, Session::new(wire));
+        let session = Session::new(wire, self.connections.budget.clone());
+        self.connections.sessions.insert(connection, session);
         self.cx.metrics.borrow_mut().counters.connections_accepted += 1;
     }
 
@@ -98,30 +99,68 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         out: &mut Vec<u8>,
         unsent: usize,
     ) -> Verdict {
+        self.cx.metrics.borrow_mut().counters.received_bytes += bytes.len() as u64;
+        self.decode(connection, bytes, out, unsent)
+    }
+
+    /// Continues the connections whose input has waited for memory. Returns whether there were any.
+    #[inline]
+    pub(super) fn receive_deferred(&mut self, wires: &mut dyn Wires) -> bool {
+        let undeferred = std::mem::take(&mut self.connections.undeferred);
+        for &connection in &undeferred {
+            let Some(session) = self.connections.sessions.get_mut(connection) else { continue };
+            let unsent = wires.unsent(connection);
+            let Some(out) = wires.out(connection) else { continue };
+            let bytes = session.wire.take_deferred(self.cx.now);
+            // A socket that is paused stays so until the next check of its output.
+            if self.decode(connection, &bytes, out, unsent) == Verdict::Close {
+                wires.close(connection);
+            }
+        }
+        !undeferred.is_empty()
+    }
+
+    #[inline]
+    fn decode(
+        &mut self,
+        connection: ConnectionKey,
+        bytes: &[u8],
+        out: &mut Vec<u8>,
+        unsent: usize,
+    ) -> Verdict {
         // The session is taken out for the call, so that the handler may use the rest of `self`. There is none
         // if the connection was closed here.
         let Some(mut session) = self.connections.sessions.take(connection) else {
             return Verdict::Close;
         };
-        self.cx.metrics.borrow_mut().counters.received_bytes += bytes.len() as u64;
         let now = self.cx.now;
         let info = Rc::clone(&self.cx.server_info);
         session.wire.set_window(self.cx.admission.window(&mut session.interval));
         session.wire.set_backlog_nanos(self.cx.pauses().backlog_nanos(now));
         let others_before = self.unlimited_requests();
-        let Session { wire, order, .. } = &mut *session;
+        let Session { wire, work, .. } = &mut *session;
+        work.socket_bytes = unsent.saturating_sub(out.len());
         let mut requests = self.requests();
+        if work.waiting_batch.is_some() {
+            requests.begin_waiting_batch(connection, work, &mut wire.replies(out));
+        }
+        // Another connection may have taken the memory since this one was listed.
+        if !work.may_decode() {
+            wire.replies(out).defer_input();
+        }
         let mut handler = |replies: &mut Replies<'_>, arrival: Arrival, request: Request<'_>| {
-            requests.handle(connection, order, replies, arrival, request);
+            requests.handle(connection, work, replies, arrival, request);
         };
         let received = wire.receive(now, bytes, &info, out, &mut handler);
         drop(info);
-        if session.order.held() > 0 {
-            session.order.recheck_longs();
-            if session.order.has_ready() {
+        work.order.recheck_longs();
+        work.settle_requests(&mut wire.replies(out));
+        work.settle_replies(&wire.replies(out));
+        if session.has_held() {
+            if session.work.order.has_ready() {
                 self.connections.unblocked.push(connection);
             }
-            self.connections.note_held(connection, &mut session);
+            Connections::note_held(&mut self.connections.holding, connection, &mut session);
         }
         let is_throttled = (self.cx.watched.quotas.refusals | session.refusal_streak) != 0 && {
             let count = std::mem::take(&mut self.cx.watched.quotas.refusals);
@@ -143,7 +182,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                 tracing::debug!(connection = connection.0, %close, "connection closed");
                 self.cx.metrics.borrow_mut().counters.connections_shed += 1;
                 // No event reports the end of a connection that is closed here; answers to it are dropped.
-                self.connections.forget(*session);
+                self.connections.forget(connection, *session);
                 return Verdict::Close;
             }
         };

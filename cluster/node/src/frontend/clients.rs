@@ -5,20 +5,22 @@
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Token, Value};
 use annulus_engine::runtime::Runtime;
+use annulus_net::server_connection::{Replies, Ticket};
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::response::{Failure, Page};
 use annulus_net::wire::status::Status;
 
 use crate::commands::error::AdminError;
 use crate::context::Context;
-use crate::context::admission::Admission;
-use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::answer::{Answer, ConnectionKey, Origin, QueueNumber, Responder};
 use crate::context::mesh::Message;
-use crate::frontend::handler::results_too_big;
-use crate::frontend::native::connections::Connections;
+use crate::frontend::Wires;
+use crate::frontend::handler::refusal_of_batch_read;
+use crate::frontend::native::connections::{BatchInProgress, Connections};
+use crate::frontend::native::in_order::OperationTiming;
+use crate::frontend::native::order::{Held, Kind};
 use crate::frontend::redis::change::ReplyContext;
 use crate::frontend::redis::route::receive_from_node;
-use crate::frontend::{BATCH_RESULT_BYTES_MAX, Wires};
 
 /// The connections and their sockets, which are both needed to answer.
 pub(crate) struct Clients<'a> {
@@ -42,42 +44,19 @@ impl Responder for Clients<'_> {
                 if ticket.account() != 0 {
                     cx.watched.quotas.charge_response(ticket.account(), answer.read_size());
                 }
+                if matches!(ticket.opcode(), Some(Opcode::Scan | Opcode::Changes)) {
+                    let size = answer.read_size();
+                    self.end_page(connection, &ticket, size);
+                }
                 // The connection may have been closed since the request began.
                 let Some(session) = self.connections.sessions.get_mut(connection) else { return };
-                if session.order.finish(ticket.tag()) {
+                if session.work.order.finish(ticket.tag()) {
                     self.connections.unblocked.push(connection);
                 }
-                if let Some(out) = self.wires.out(connection) {
-                    answer.to_connection(&mut session.wire.replies(out), ticket);
-                    Connections::watch_output(&mut self.connections.attention, connection, session);
-                }
+                self.reply(connection, |replies| answer.to_connection(replies, ticket));
             }
             Origin::Batch { batch, index, verb, place } => {
-                // Closing a connection removes its batches that have held operations.
-                let Some(waiting) = self.connections.batches.get_mut(&batch) else { return };
-                if let Some(session) = self.connections.sessions.get_mut(waiting.connection)
-                    && session.order.finish(place)
-                {
-                    self.connections.unblocked.push(waiting.connection);
-                }
-                if let Ok(at) = waiting.charged_reads.binary_search_by_key(&index, |it| it.0) {
-                    cx.watched
-                        .quotas
-                        .charge_response(waiting.charged_reads[at].1, answer.read_size());
-                }
-                let size = waiting.results.size();
-                match verb == Opcode::Get && size > BATCH_RESULT_BYTES_MAX {
-                    true => waiting.results.failure(index, verb, &results_too_big()),
-                    false => answer.to_batch(&mut waiting.results, index, verb),
-                }
-                if verb == Opcode::Get
-                    && let Some(session) = self.connections.sessions.get_mut(waiting.connection)
-                {
-                    session.wire.note_read(waiting.results.size() - size);
-                }
-                if waiting.results.is_complete() {
-                    self.finish_batch(&mut cx.admission, batch);
-                }
+                self.answer_in_batch(cx, batch, (index, verb, place), answer);
             }
             Origin::Shard { shard, id } => {
                 let (status, body) = answer.to_pieces();
@@ -120,12 +99,8 @@ impl Responder for Clients<'_> {
         match origin {
             Origin::Connection(connection, ticket) if ticket.account() == 0 => {
                 cx.admission.answered();
-                if let Some(session) = self.connections.sessions.get_mut(connection)
-                    && let Some(out) = self.wires.out(connection)
-                {
-                    session.wire.replies(out).page(ticket, page, next);
-                    Connections::watch_output(&mut self.connections.attention, connection, session);
-                }
+                self.end_page(connection, &ticket, page.size());
+                self.reply(connection, |replies| replies.page(ticket, page, next));
             }
             origin => {
                 let body = page.into_body(next);
@@ -136,16 +111,79 @@ impl Responder for Clients<'_> {
 }
 
 impl Clients<'_> {
-    fn finish_batch(&mut self, admission: &mut Admission, batch: usize) {
-        let mut done =
-            self.connections.batches.remove(&batch).expect("it just got its last result");
-        admission.answered();
-        if let Some(ticket) = done.ticket.take()
-            && let Some(session) = self.connections.sessions.get_mut(done.connection)
-            && let Some(out) = self.wires.out(done.connection)
+    /// Writes a reply to a native connection, unless that is closed, and charges it.
+    #[inline]
+    fn reply(&mut self, connection: ConnectionKey, write: impl FnOnce(&mut Replies<'_>)) {
+        let Some(session) = self.connections.sessions.get_mut(connection) else { return };
+        let unsent = session.attended.then(|| self.wires.unsent(connection));
+        let Some(out) = self.wires.out(connection) else { return };
+        session.work.socket_bytes = unsent.map_or(0, |unsent| unsent.saturating_sub(out.len()));
+        let replies = &mut session.wire.replies(out);
+        write(replies);
+        session.work.settle_replies(replies);
+        Connections::watch_output(&mut self.connections.attention, connection, session);
+    }
+
+    /// A request for a page is about to be answered. `size` is 0 if it has failed.
+    fn end_page(&mut self, connection: ConnectionKey, ticket: &Ticket, size: usize) {
+        self.connections.reservations.release(connection, ticket);
+        if let Some(session) = self.connections.sessions.get_mut(connection).filter(|_| size > 0) {
+            session.work.page_size = Some(size);
+        }
+    }
+
+    fn answer_in_batch<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        batch: usize,
+        (index, verb, place): (u32, Opcode, QueueNumber),
+        answer: &Answer<'_>,
+    ) {
+        // Closing a connection removes its batches.
+        let Some(waiting) = self.connections.batches.get_mut(&batch) else { return };
+        let connection = waiting.connection;
+        let Some(session) = self.connections.sessions.get_mut(connection) else { return };
+        let (work, size) = (&mut session.work, waiting.results.size());
+        if work.order.finish(place) {
+            self.connections.unblocked.push(connection);
+        }
+        let mut nowhere = Vec::new();
+        let replies = &mut session.wire.replies(&mut nowhere);
+        if verb != Opcode::Get {
+            answer.to_batch(&mut waiting.results, index, verb);
+        } else if let Some(failure) = refusal_of_batch_read(&waiting.results, work, cx.memory()) {
+            waiting.results.failure(index, verb, &failure);
+        } else if !work.keeps_result(replies, answer.read_size())
+            && let Some((token, body)) = waiting.reads.get(index)
         {
-            session.wire.replies(out).batch(ticket, done.results);
-            Connections::watch_output(&mut self.connections.attention, done.connection, session);
+            replies.note_read(answer.read_size());
+            let OperationTiming { deadline, longs_before } = waiting.timing;
+            let origin = Origin::Batch { batch, index, verb, place: 0 };
+            let held =
+                Held { origin, deadline, kind: Kind::Read, longs_before, opcode: verb, body };
+            work.order.hold_again(token, held);
+            self.connections.unblocked.push(connection);
+            return Connections::note_held(&mut self.connections.holding, connection, session);
+        } else {
+            if let Ok(at) = waiting.charged_reads.binary_search_by_key(&index, |it| it.0) {
+                cx.watched.quotas.charge_response(waiting.charged_reads[at].1, answer.read_size());
+            }
+            answer.to_batch(&mut waiting.results, index, verb);
+            let added = waiting.results.size() - size;
+            replies.note_read(added);
+            waiting.read_bytes += added;
+            work.batch_bytes += added;
+        }
+        if !waiting.results.is_complete() {
+            work.settle_replies(replies);
+            return Connections::watch_output(&mut self.connections.attention, connection, session);
+        }
+        work.end_batch(waiting.read_bytes);
+        cx.admission.answered();
+        if let Some(BatchInProgress { ticket: Some(ticket), results, .. }) =
+            self.connections.batches.remove(&batch)
+        {
+            self.reply(connection, |replies| replies.batch(ticket, results));
         }
     }
 
@@ -157,12 +195,7 @@ impl Clients<'_> {
     ) {
         match (reply, origin) {
             (Ok(json), Origin::Connection(connection, ticket)) => {
-                if let Some(session) = self.connections.sessions.get_mut(connection)
-                    && let Some(out) = self.wires.out(connection)
-                {
-                    session.wire.replies(out).json(ticket, json);
-                    Connections::watch_output(&mut self.connections.attention, connection, session);
-                }
+                self.reply(connection, |replies| replies.json(ticket, json));
             }
             (Ok(json), origin) => {
                 self.answer(cx, origin, &Answer::Raw(Status::OK, Value::Whole(&json)))

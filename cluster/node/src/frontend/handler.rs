@@ -5,8 +5,8 @@
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Pieces};
 use annulus_engine::runtime::Runtime;
-use annulus_net::server_connection::{Arrival, Replies, Ticket};
-use annulus_net::wire::batch::Batch;
+use annulus_net::server_connection::{Arrival, MemoryBudget, Replies, Ticket};
+use annulus_net::wire::batch::{self, Batch};
 use annulus_net::wire::changes::ChangesRequest;
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::operation::Operation;
@@ -26,9 +26,10 @@ use crate::frontend::access::Action;
 use crate::frontend::audit::{AuditedClient, Port};
 use crate::frontend::entry::{RequestHandler, account, admit, charge, demand_of};
 use crate::frontend::native::batch_quota::BatchQuota;
-use crate::frontend::native::connections::BatchInProgress;
+use crate::frontend::native::connections::{BatchInProgress, BatchReads};
 use crate::frontend::native::in_order::{OperationTiming, ParentRequest};
-use crate::frontend::native::order::KeyOrder;
+use crate::frontend::native::pages::{PageQuery, WaitingPage, request_page};
+use crate::frontend::native::work::{SessionWork, WaitingBatch};
 use crate::frontend::redis::lateness;
 use crate::frontend::redis::route::{receive_from_shard, relay_from_shard};
 use crate::replication::Replication;
@@ -39,7 +40,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     pub(crate) fn handle(
         &mut self,
         connection: ConnectionKey,
-        order: &mut KeyOrder,
+        work: &mut SessionWork,
         replies: &mut Replies<'_>,
         arrival: Arrival,
         request: Request<'_>,
@@ -52,7 +53,15 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             Request::Delete(delete) => Operation::Delete(delete),
             Request::Batch(batch) => {
                 return match admit(self.cx, Port::Native, replies.user(), Action::Batch(&batch)) {
-                    Ok(()) => self.begin_batch(connection, order, replies, ticket, moment, &batch),
+                    Ok(()) if !work.admits_batch(batch.count()) => {
+                        let mut body = Vec::new();
+                        batch::encode(&batch.iter().collect::<Vec<_>>(), &mut body);
+                        let count = batch.count();
+                        work.waiting_batch =
+                            Some(Box::new(WaitingBatch { ticket, timing: moment, count, body }));
+                        replies.defer_input();
+                    }
+                    Ok(()) => self.begin_batch(connection, work, replies, ticket, moment, &batch),
                     Err(denial) => replies.failure(ticket, &denial.failure()),
                 };
             }
@@ -63,13 +72,13 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                     replies.user(),
                     Action::Scan(scan.namespace),
                 ) {
-                    Ok(()) => self.begin_scan(connection, replies, ticket, deadline, scan),
+                    Ok(()) => self.begin_scan(connection, work, replies, ticket, deadline, scan),
                     Err(denial) => replies.failure(ticket, &denial.failure()),
                 };
             }
             Request::Changes(body) => {
                 return super::native::changes::begin(
-                    self, connection, replies, ticket, deadline, body,
+                    self, connection, work, replies, ticket, deadline, body,
                 );
             }
             Request::Stats => {
@@ -106,12 +115,13 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             }
         }
         let parent = ParentRequest::Single(ticket);
-        self.execute_in_order(connection, order, replies, parent, moment, &operation);
+        self.execute_in_order(connection, work, replies, parent, moment, &operation);
     }
 
     fn begin_scan(
         &mut self,
         connection: ConnectionKey,
+        work: &mut SessionWork,
         replies: &mut Replies<'_>,
         mut ticket: Ticket,
         deadline: Instant,
@@ -131,7 +141,8 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             scan.bytes_max =
                 [scan.bytes_max, rate].into_iter().filter(|it| *it > 0).min().unwrap_or(0);
         }
-        self.route_scan(Origin::Connection(connection, ticket), deadline, &scan);
+        let page = WaitingPage { ticket, deadline, query: PageQuery::of_scan(&scan) };
+        request_page(self, connection, work, replies, page);
     }
 
     fn handle_command(
@@ -225,10 +236,26 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         }
     }
 
+    /// Begins the batch that has waited for memory, if there is one and it may begin.
+    pub(crate) fn begin_waiting_batch(
+        &mut self,
+        connection: ConnectionKey,
+        work: &mut SessionWork,
+        replies: &mut Replies<'_>,
+    ) {
+        let is_admitted = work.waiting_batch.as_ref().is_some_and(|it| work.admits_batch(it.count));
+        let Some(waiting) = work.waiting_batch.take_if(|_| is_admitted) else { return };
+        let WaitingBatch { ticket, timing, body, .. } = *waiting;
+        match Batch::decode(&body, &self.cx.server_info.decode_context()) {
+            Ok(batch) => self.begin_batch(connection, work, replies, ticket, timing, &batch),
+            Err(refusal) => replies.failure(ticket, &refusal.into()),
+        }
+    }
+
     fn begin_batch(
         &mut self,
         connection: ConnectionKey,
-        order: &mut KeyOrder,
+        work: &mut SessionWork,
         replies: &mut Replies<'_>,
         ticket: Ticket,
         moment: OperationTiming,
@@ -239,6 +266,8 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         self.connections.next_batch += 1;
         let mut results = BatchResults::new(batch.count());
         let mut quota = BatchQuota::default();
+        let (mut reads, before) = (BatchReads::default(), work.batch_bytes);
+        work.batches += 1;
         for (index, operation) in (0u32..).zip(batch.iter()) {
             let verb = operation.opcode();
             if !replies.supports(operation.namespace()) {
@@ -254,28 +283,59 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             {
                 // Drivers retry a batch that is refused as a whole.
                 if index == 0 && failure.status == Status::RATE_LIMITED {
+                    work.end_batch(0);
                     return replies.failure(ticket, &failure);
                 }
                 results.failure(index, verb, &failure);
                 continue;
             }
+            let remaining = results.remaining();
             let parent = ParentRequest::Batch(&mut results, id, index);
-            self.execute_in_order(connection, order, replies, parent, moment, &operation);
+            self.execute_in_order(connection, work, replies, parent, moment, &operation);
+            if verb == Opcode::Get && results.remaining() == remaining {
+                reads.push(index, &operation);
+            }
         }
+        let read_bytes = work.batch_bytes - before;
         if results.is_complete() {
+            work.end_batch(read_bytes);
             self.cx.admission.answered();
             replies.batch(ticket, results);
         } else {
             let charged_reads = quota.reads;
-            let waiting =
-                BatchInProgress { connection, ticket: Some(ticket), results, charged_reads };
+            let waiting = BatchInProgress {
+                connection,
+                ticket: Some(ticket),
+                results,
+                charged_reads,
+                read_bytes,
+                timing: moment,
+                reads,
+            };
             self.connections.batches.insert(id, waiting);
         }
     }
 }
 
+/// Why a read that has waited may not add to these results.
+pub(crate) fn refusal_of_batch_read(
+    results: &BatchResults,
+    work: &SessionWork,
+    budget: &MemoryBudget,
+) -> Option<Failure<'static>> {
+    if results.size() > BATCH_RESULT_BYTES_MAX {
+        return Some(results_too_big());
+    }
+    // Only batches that began together and found unexpectedly large values get here. None of them could wait for
+    // another to be sent.
+    let what = "the results of concurrent batches on this connection exceed the memory for replies; read the key again";
+    let limit = budget.total().max(2 * BATCH_RESULT_BYTES_MAX);
+    (work.batches > 1 && work.batch_bytes > limit)
+        .then(|| Failure::new(Status::BUSY, what).retry_after(10))
+}
+
 /// The earlier results of the batch have reached the size limit.
-pub(crate) fn results_too_big() -> Failure<'static> {
+fn results_too_big() -> Failure<'static> {
     let what =
         "the results of the batch exceed the size limit: read this key in a separate request";
     Failure::new(Status::TOO_BIG, what).detail(BATCH_RESULT_BYTES_MAX as u64)

@@ -5,4 +5,6 @@ pub(crate) mod changes;
 pub(crate) mod connections;
 pub(crate) mod in_order;
 pub(crate) mod order;
+pub(crate) mod pages;
 pub(crate) mod sessions;
+pub(crate) mod work;

@@ -58,6 +58,7 @@ use annulus_engine::model::{Instant, NamespaceId, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::redis::request::{Arguments, OwnedArguments, Parsed, parse, protocol_error};
 use annulus_net::redis::table::{self, Class, Command, Verb};
+use annulus_net::server_connection::MemoryBudget;
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::operation::{Get, Operation};
 use annulus_net::wire::response::{Failure, ReadInfo};
@@ -126,8 +127,7 @@ pub(crate) struct RedisConnections {
 }
 
 impl RedisConnections {
-    /// `message_memory`: for long messages of all connections, in bytes.
-    pub(crate) fn new(message_memory: usize) -> RedisConnections {
+    pub(crate) fn new(budget: MemoryBudget) -> RedisConnections {
         RedisConnections {
             sessions: Sessions::default(),
             unblocked: Vec::new(),
@@ -135,7 +135,7 @@ impl RedisConnections {
             scripts: None,
             waiting: Vec::new(),
             reading: Vec::new(),
-            memory: InputMemory::new(message_memory),
+            memory: InputMemory::new(budget),
             under_way: 0,
             ranges: Vec::new(),
             queues: ChangeQueues::default(),
@@ -185,7 +185,7 @@ enum Begun {
 /// Replies with an error, which also breaks a transaction that is being gathered.
 fn refuse(session: &mut RedisSession, out: &mut Vec<u8>, what: &str) -> Begun {
     if let Some(transaction) = &mut session.transaction {
-        transaction.is_broken = true;
+        transaction.abort();
     }
     session.reply(out, |reply| reply.error(what));
     Begun::Yes
@@ -250,12 +250,12 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let (mut at, mut ranges) = (start, std::mem::take(&mut self.connections.redis.ranges));
         let others = self.connections.redis.under_way - session.under_way;
         let operations_max = SHARD_OPERATIONS_MAX.saturating_sub(others).clamp(1, OPERATIONS_MAX);
-        let pause_bytes = self.cx.server_info.options.pause_bytes;
+        let pause_bytes = memory::pause_bytes(self.cx);
         (session.is_blocked, session.output.is_waiting) = (false, false);
         session.input.awaits_reader = false;
         loop {
             while let Some(place) =
-                session.next_ready(&self.connections.redis.memory, operations_max)
+                session.next_ready(&self.connections.redis.memory, operations_max, out)
             {
                 self.redis_step(connection, session, place, out);
                 // If it was answered at once, no later answer resumes the command that waits for it.
@@ -328,6 +328,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         }
         let redis = &mut self.connections.redis;
         (redis.ranges, redis.under_way) = (ranges, others + session.under_way);
+        if !session.output.is_waiting {
+            session.output.memory.stop_waiting();
+        }
+        session.settle(&redis.memory, session.output.in_flight + out.len());
         redis.list(connection, session);
     }
 
@@ -455,6 +459,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         if !session.client.is_of_cluster {
             transaction.selected = transaction::selected_database(arguments).or(selected);
         }
+        if !session.try_grow_transaction(self.cx.memory(), 0) {
+            return refuse(session, out, transaction::NO_MEMORY);
+        }
         session.reply(out, |reply| reply.simple("QUEUED"));
         Begun::Yes
     }
@@ -466,10 +473,13 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     /// Whether there is room for the reply of one more read.
     #[inline]
     fn may_read(&self, session: &mut RedisSession, out: &[u8]) -> bool {
-        let unsent = session.unsent(session.output.in_flight + out.len());
-        // The connections that have the memory for replies may be waiting for this one.
-        (session.input.has_overdraft() && unsent.bytes + unsent.commands == 0)
-            || session.output.try_read(&self.connections.budget, unsent)
+        session.try_read(self.cx.memory(), session.next_place().slot, out)
+    }
+
+    /// Whether there is room for a reply of this size.
+    fn may_reply(&self, session: &mut RedisSession, bytes: usize, out: &[u8]) -> bool {
+        session.expect_reply(bytes);
+        bytes <= input::SHORT || self.may_read(session, out)
     }
 
     /// Does the next step of an operation that has several.
@@ -482,6 +492,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     ) {
         let step = session.step(place).expect("an unanswered operation keeps its slot");
         let mut step = std::mem::replace(step, Step::Done);
+        let key = session.key_of_read(place);
         session.under_way += 1;
         let (origin, deadline) = (Origin::Redis(connection, place), self.deadline());
         let user = session.client.user.as_ref();
@@ -568,7 +579,23 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                     Err(Failure::new(Status::UNAVAILABLE, what))
                 }
             },
-            Step::Done | Step::Get { .. } | Step::Set => unreachable!("it has no next step"),
+            // It has waited for memory. Commands that change the database wait for it.
+            Step::Get { .. } => match self.connections.redis.databases
+                [usize::from(session.client.database)]
+            {
+                Some(namespace) => {
+                    let token = self.token(namespace, &key);
+                    begin(
+                        self,
+                        &Operation::Get(get(namespace, token, &key, OperationFlags::NO_CONTEXT)),
+                    )
+                }
+                None => Err(Failure::new(
+                    Status::UNAVAILABLE,
+                    "the database was dropped during the command",
+                )),
+            },
+            Step::Done | Step::Set => unreachable!("it has no next step"),
         };
         let has_read = match &step {
             Step::Walk(walk) => walk.due_confirmation().is_none(),
@@ -578,13 +605,13 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             session.quota.charge(|| Demand { requests: 1, ..Demand::default() });
         }
         *session.step(place).expect("an unanswered operation keeps its slot") = step;
-        let moment = ReplyContext::of(self.cx);
+        let (moment, budget) = (ReplyContext::of(self.cx), self.cx.memory());
         if let Err(failure) = begun {
-            session.answered(place, &Answer::Failure(failure), out, moment);
+            session.answered(place, &Answer::Failure(failure), out, moment, budget);
         } else if is_absent {
-            session.answered(place, &Answer::Read(ReadInfo::default(), &[]), out, moment);
+            session.answered(place, &Answer::Read(ReadInfo::default(), &[]), out, moment, budget);
         } else if let Some((status, body)) = answer {
-            session.answered(place, &Answer::Raw(status, Value::Whole(&body)), out, moment);
+            session.answered(place, &Answer::Raw(status, Value::Whole(&body)), out, moment, budget);
         }
     }
 
@@ -605,6 +632,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             self.redis_work(connection, &mut session, &[], out);
             if session.is_over() {
                 wires.close(connection);
+                self.connections.keep_charged(connection, session.output.memory);
                 continue;
             }
             self.connections.redis.sessions.insert(connection, session);
@@ -639,8 +667,12 @@ impl Clients<'_> {
         // The connection may have been closed since the operation began.
         let Some(session) = redis.sessions.get_mut(connection) else { return };
         let mut nowhere = Vec::new();
+        let unsent = session.output.is_listed.then(|| self.wires.unsent(connection));
         let out = self.wires.out(connection).unwrap_or(&mut nowhere);
-        session.answered(place, answer, out, moment);
+        session.output.in_flight = unsent.map_or(0, |unsent| unsent.saturating_sub(out.len()));
+        session.answered(place, answer, out, moment, &redis.memory.budget);
+        session.settle(&redis.memory, session.output.in_flight + out.len());
+        memory::list_output(&mut redis.reading, connection, session);
         // The answers to one connection often follow each other.
         if session.has_work() && redis.unblocked.last() != Some(&connection) {
             redis.unblocked.push(connection);

@@ -32,6 +32,7 @@ use annulus_engine::log::Lsn;
 use annulus_engine::model::{Instant, NamespaceId, PartitionId, Timestamp, Value, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{KeyRingPosition, SpaceLevel};
+use annulus_net::server_connection::Purpose;
 use annulus_net::wire::changes::{
     ChangesHead, ChangesRequest, OWN_CLOCK, PRESENT, RingPosition, Watermark, divide_ranges,
 };
@@ -43,6 +44,7 @@ use crate::commands::error::AdminError;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::Done;
 use crate::context::feed::{ChangesPage, Poll, PollStep};
+use crate::context::memory::reserve;
 use crate::context::reply::{client_message, failure_of};
 use crate::context::view::View;
 use crate::context::{Context, TASKS_MAX};
@@ -327,8 +329,9 @@ fn serve<D: Disk, R: Runtime>(
     poll.request.bytes_max = page::size(poll.request.bytes_max);
     let reader =
         page::PageReader { shard: cx.store.clone(), served, disabled_rule: feeds.disabled_rule };
+    let memory = reserve(cx, Purpose::Pages, 2 * poll.request.bytes_max as usize, poll.deadline);
     cx.spawn(async move {
-        let page = reader.read(&poll.request, head).await;
+        let page = reader.read(&poll.request, head, memory.await).await;
         Done::Changes(Box::new((poll, PollStep::PageRead { page, incarnations })))
     });
 }

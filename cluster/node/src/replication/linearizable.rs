@@ -39,6 +39,7 @@ use annulus_cluster::message::{KeyRequest, KeyResult, Want, WriteResult};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId, Record, Timestamp, Token};
 use annulus_engine::runtime::Runtime;
+use annulus_net::server_connection::{Charge, Purpose};
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
@@ -46,6 +47,7 @@ use crate::context::admission::WaitStage;
 use crate::context::answer::{Origin, Responder};
 use crate::context::done::{Done, KeyRead};
 use crate::context::late::{LateRecords, RepairQueue};
+use crate::context::memory::UNCHARGED_VALUE_SIZE;
 use crate::context::trace::{self, Subject, Trace};
 use crate::replication::ids::WriteId;
 use crate::replication::linearizable::serve::{Contents, LocalReply};
@@ -85,6 +87,8 @@ struct Operation {
     until: Timestamp,
     /// Full records that replicas returned for it.
     whole: BTreeMap<NodeId, Option<Record>>,
+    /// The memory of those records, including the ones that are still to come.
+    whole_memory: Charge,
     bytes: usize,
     began: Instant,
     /// Its key in `timers`.
@@ -428,6 +432,13 @@ impl Keys {
         if let (Some(true), Some(whole), Some(operation)) =
             (is_new, whole, self.operations.get_mut(&id))
         {
+            let size = whole.as_ref().map_or(0, |record| record.value.len());
+            if size > UNCHARGED_VALUE_SIZE {
+                let partition = operation.token.partition(cx.map.partition_bits());
+                let bytes = size * cx.network.topology.replicas(partition).len();
+                let memory = &mut operation.whole_memory;
+                memory.set(cx.memory(), Purpose::Values, bytes.max(memory.bytes()));
+            }
             operation.whole.insert(from, whole);
         }
     }

@@ -6,23 +6,26 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Replies, Ticket};
 use annulus_net::wire::changes::ChangesRequest;
 
-use crate::context::answer::{ConnectionKey, Origin};
+use crate::context::answer::ConnectionKey;
 use crate::context::quotas::Demand;
 use crate::frontend::access::Action;
 use crate::frontend::audit::Port;
 use crate::frontend::entry::{RequestHandler, account, admit, charge};
-use crate::replication::feed;
+use crate::frontend::native::pages::{PageQuery, WaitingPage, request_page};
+use crate::frontend::native::work::SessionWork;
 
 /// Begins a request of a connection, or refuses it.
 #[inline(never)]
 pub(in crate::frontend) fn begin<D: Disk, R: Runtime>(
-    RequestHandler { cx, replication, .. }: &mut RequestHandler<'_, D, R>,
+    requests: &mut RequestHandler<'_, D, R>,
     connection: ConnectionKey,
+    work: &mut SessionWork,
     replies: &mut Replies<'_>,
     mut ticket: Ticket,
     deadline: Instant,
     body: &[u8],
 ) {
+    let cx = &mut *requests.cx;
     let mut request = match ChangesRequest::decode(body) {
         Ok(request) => request,
         Err(refusal) => return replies.failure(ticket, &refusal.into()),
@@ -41,5 +44,6 @@ pub(in crate::frontend) fn begin<D: Disk, R: Runtime>(
         request.bytes_max =
             [request.bytes_max, rate].into_iter().filter(|it| *it > 0).min().unwrap_or(0);
     }
-    feed::begin(replication, cx, Origin::Connection(connection, ticket), deadline, 0, request);
+    let page = WaitingPage { ticket, deadline, query: PageQuery::Changes(Box::new(request)) };
+    request_page(requests, connection, work, replies, page);
 }

@@ -3,22 +3,28 @@
 //! Invariant: a connection whose output must be watched is listed once. Answers to a closed connection are
 //! dropped.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::rc::Rc;
 
 use annulus_engine::disk::Disk;
-use annulus_engine::model::Instant;
+use annulus_engine::model::{Instant, Pieces, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{MemoryBudget, Ticket};
+use annulus_net::wire::operation::Operation;
 use annulus_net::wire::response::{BatchResults, Failure};
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::context::answer::{ConnectionKey, Origin};
+use crate::context::memory::NO_MEMORY;
 use crate::frontend::Wires;
 use crate::frontend::access::Authenticator;
+use crate::frontend::native::in_order::OperationTiming;
+use crate::frontend::native::pages::Reservations;
 use crate::frontend::native::sessions::{Session, Sessions};
 use crate::frontend::redis::RedisConnections;
+use crate::frontend::reply_memory::{ReplyMemory, Usage};
 use crate::frontend::throttle::Throttle;
 
 /// Most bytes of long answers in the output buffers of all connections together.
@@ -34,6 +40,33 @@ pub(crate) struct BatchInProgress {
     pub(crate) results: BatchResults,
     /// The index and the account number of each read of a limited namespace, by index.
     pub(crate) charged_reads: Vec<(u32, u16)>,
+    /// Bytes of the results of its reads.
+    pub(crate) read_bytes: usize,
+    pub(crate) timing: OperationTiming,
+    pub(crate) reads: BatchReads,
+}
+
+/// The reads of an unfinished batch, so that one whose answer finds no memory can be repeated.
+#[derive(Debug, Default)]
+pub(crate) struct BatchReads {
+    encoded: Vec<u8>,
+    /// The index of each read in the batch, its key, and its part of `encoded`.
+    entries: Vec<(u32, Token, Range<usize>)>,
+}
+
+impl BatchReads {
+    pub(crate) fn push(&mut self, index: u32, read: &Operation<'_>) {
+        let start = self.encoded.len();
+        read.encode(&mut self.encoded);
+        self.entries.push((index, read.key_token(), start..self.encoded.len()));
+    }
+
+    /// The key and the body of a read that was pushed.
+    pub(crate) fn get(&self, index: u32) -> Option<(Token, Pieces)> {
+        let at = self.entries.binary_search_by_key(&index, |it| it.0).ok()?;
+        let (_, token, range) = &self.entries[at];
+        Some((*token, self.encoded[range.clone()].to_vec().into()))
+    }
 }
 
 /// The connections of a shard, and their state between two loop iterations.
@@ -47,7 +80,12 @@ pub(crate) struct Connections {
     pub(crate) holding: Vec<ConnectionKey>,
     /// Connections with held operations that may be able to begin.
     pub(crate) unblocked: Vec<ConnectionKey>,
+    /// Connections whose deferred input may be decoded.
+    pub(crate) undeferred: Vec<ConnectionKey>,
     pub(crate) budget: MemoryBudget,
+    pub(crate) reservations: Reservations,
+    /// Closed connections whose sockets still have replies to send.
+    pub(crate) closed: Vec<(ConnectionKey, ReplyMemory)>,
     pub(crate) batches: BTreeMap<usize, BatchInProgress>,
     pub(crate) next_batch: usize,
     /// Who may connect.
@@ -61,20 +99,22 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    /// `message_memory`: for long messages of all connections, in bytes.
-    pub(crate) fn new(message_memory: usize, gate: Rc<Authenticator>) -> Connections {
+    pub(crate) fn new(budget: MemoryBudget, gate: Rc<Authenticator>) -> Connections {
         Connections {
             sessions: Sessions::default(),
             moving: BTreeMap::new(),
             attention: Vec::new(),
             holding: Vec::new(),
             unblocked: Vec::new(),
-            budget: MemoryBudget::new(message_memory),
+            undeferred: Vec::new(),
+            budget: budget.clone(),
+            reservations: Reservations::default(),
+            closed: Vec::new(),
             batches: BTreeMap::new(),
             next_batch: 0,
             gate,
             keeps_order: true,
-            redis: RedisConnections::new(message_memory),
+            redis: RedisConnections::new(budget),
             throttle: Throttle::default(),
         }
     }
@@ -96,7 +136,7 @@ impl Connections {
         connection: ConnectionKey,
         session: &mut Session,
     ) {
-        if !session.attended && (session.paused || session.wire.has_queued()) {
+        if !session.attended && session.needs_attention() {
             debug_assert!(!attention.contains(&connection), "a connection is listed once");
             session.attended = true;
             attention.push(connection);
@@ -107,43 +147,83 @@ impl Connections {
     pub(crate) fn close(&mut self, connection: ConnectionKey) {
         self.moving.remove(&connection);
         if let Some(session) = self.sessions.take(connection) {
-            self.forget(*session);
-        } else {
-            self.redis.sessions.take(connection);
+            self.forget(connection, *session);
+        } else if let Some(session) = self.redis.sessions.take(connection) {
+            self.keep_charged(connection, session.output.memory);
         }
     }
 
-    pub(crate) fn forget(&mut self, session: Session) {
-        for held in session.order.into_held() {
-            if let Origin::Batch { batch, .. } = held.origin {
-                self.batches.remove(&batch);
-            }
+    /// Drops what a closed connection was waiting for.
+    pub(crate) fn forget(&mut self, connection: ConnectionKey, session: Session) {
+        if session.work.batches > 0 {
+            self.batches.retain(|_, batch| batch.connection != connection);
         }
+        self.keep_charged(connection, session.work.replies);
+    }
+
+    /// Keeps the replies of a closed connection charged until its socket has sent or dropped them.
+    pub(crate) fn keep_charged(&mut self, connection: ConnectionKey, mut memory: ReplyMemory) {
+        memory.stop_waiting();
+        if memory.needs_checks() {
+            self.closed.push((connection, memory));
+        }
+    }
+
+    /// Gives back the memory that the sockets of closed connections no longer hold.
+    #[inline]
+    pub(crate) fn settle_closed(&mut self, wires: &dyn Wires) {
+        self.closed.retain_mut(|(connection, memory)| {
+            memory.settle(
+                &self.budget,
+                Usage { unsent: wires.unsent(*connection), ..Usage::default() },
+            );
+            memory.needs_checks()
+        });
     }
 
     /// Lists a connection if some of its operations are held.
-    pub(crate) fn note_held(&mut self, connection: ConnectionKey, session: &mut Session) {
-        if session.order.held() > 0 && !std::mem::replace(&mut session.is_holding, true) {
-            self.holding.push(connection);
+    pub(crate) fn note_held(
+        holding: &mut Vec<ConnectionKey>,
+        connection: ConnectionKey,
+        session: &mut Session,
+    ) {
+        if session.has_held() && !std::mem::replace(&mut session.is_holding, true) {
+            holding.push(connection);
         }
     }
 
     /// Removes held operations whose deadline has passed, and returns their failures.
     pub(crate) fn expire_held(&mut self, now: Instant) -> Vec<(Origin, Failure<'static>)> {
-        let mut expired = Vec::new();
+        let (mut expired, mut starved) = (Vec::new(), Vec::new());
         let (sessions, unblocked) = (&mut self.sessions, &mut self.unblocked);
         self.holding.retain(|connection| {
             let Some(session) = sessions.get_mut(*connection) else { return false };
-            expired.extend(session.order.expire(now));
-            if session.order.has_ready() {
+            expired.extend(session.work.order.expire(now));
+            if session.work.order.has_ready() {
                 unblocked.push(*connection);
             }
-            session.is_holding = session.order.held() > 0;
+            let work = &mut session.work;
+            if work.pages.iter().any(|page| page.deadline <= now) {
+                let pages = std::mem::take(&mut work.pages).into_iter();
+                let (late, pages) = pages.partition::<VecDeque<_>, _>(|page| page.deadline <= now);
+                work.pages = pages;
+                if work.pages.is_empty() {
+                    work.replies.stop_waiting();
+                }
+                starved.extend(
+                    late.into_iter().map(|page| Origin::Connection(*connection, page.ticket)),
+                );
+            }
+            let batch = work.waiting_batch.take_if(|batch| batch.timing.deadline <= now);
+            starved.extend(batch.map(|batch| Origin::Connection(*connection, batch.ticket)));
+            session.is_holding = session.has_held();
             session.is_holding
         });
-        let what = "the deadline passed while the request waited for earlier requests";
+        let what =
+            "the deadline passed while the request waited for earlier requests or for memory";
         let failure = Failure::new(Status::EXPIRED, what);
-        expired.into_iter().map(|origin| (origin, failure)).collect()
+        let starved = starved.into_iter().map(|it| (it, Failure::new(Status::EXPIRED, NO_MEMORY)));
+        expired.into_iter().map(|origin| (origin, failure)).chain(starved).collect()
     }
 
     /// Serves connections whose output could not be sent at once: splits long answers into frames as the
@@ -176,8 +256,16 @@ impl Connections {
                         session.wire.fill_output(out, until);
                         session.unsent = wires.unsent(connection);
                     }
-                    if session.order.has_ready() {
+                    // The output buffer is counted with the socket here.
+                    session.work.socket_bytes = session.unsent;
+                    if session.work.check(&mut session.wire.replies(&mut Vec::new())) {
                         self.unblocked.push(connection);
+                    }
+                    if session.wire.defers_input() {
+                        let work = &session.work;
+                        let may_continue = (work.waiting_batch.as_ref())
+                            .map_or_else(|| work.may_decode(), |it| work.admits_batch(it.count));
+                        self.undeferred.extend(may_continue.then_some(connection));
                     }
                     if session.paused
                         && let Some(out) = wires.out(connection)
@@ -189,7 +277,7 @@ impl Connections {
                         worked = true;
                         wires.resume(connection);
                     }
-                    session.attended = session.paused || session.wire.has_queued();
+                    session.attended = session.needs_attention();
                     session.attended
                 }
             };
@@ -213,6 +301,13 @@ impl Connections {
         let mut ending = Vec::new();
         for (connection, session) in self.sessions.iter_mut() {
             session.wire.note_use(cx.now);
+            session.work.order.shrink();
+            // First reads reserve the largest value. Those that hang must not keep new connections waiting.
+            if session.work.order.reads() > 0
+                && session.wire.replies(&mut Vec::new()).read_estimate().is_unknown()
+            {
+                session.wire.note_read(0);
+            }
             if session.wire.waits_for_client() {
                 // The last of the output may have been sent since the last check.
                 let unsent = wires.unsent(connection);

@@ -18,9 +18,12 @@ use crate::context::mesh::with_operation;
 use crate::context::reply::Target;
 use crate::frontend::Wires;
 use crate::frontend::entry::{RequestHandler, account};
+use crate::frontend::handler::refusal_of_batch_read;
 use crate::frontend::native::connections::Connections;
-use crate::frontend::native::order::{Access, Held, KeyOrder, Kind};
+use crate::frontend::native::order::{Access, Held, Kind};
+use crate::frontend::native::pages::begin_pages;
 use crate::frontend::native::sessions::Session;
+use crate::frontend::native::work::SessionWork;
 use crate::metadata::namespaces::Mode;
 
 /// The request that an operation belongs to.
@@ -32,7 +35,7 @@ pub(crate) enum ParentRequest<'a> {
 }
 
 /// The deadline of an operation, and its position among long requests.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct OperationTiming {
     pub(crate) deadline: Instant,
     /// How many long requests had begun on the connection before it.
@@ -44,26 +47,31 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     pub(crate) fn execute_in_order(
         &mut self,
         connection: ConnectionKey,
-        order: &mut KeyOrder,
+        work: &mut SessionWork,
         replies: &mut Replies<'_>,
         parent: ParentRequest<'_>,
         moment: OperationTiming,
         operation: &Operation<'_>,
     ) {
         if !self.connections.keeps_order {
-            self.begin(connection, replies, parent, 0, moment.deadline, operation);
+            self.begin((connection, work), replies, parent, 0, moment.deadline, operation);
             return;
         }
         let token = operation.key_token();
-        let number = order.find(token);
+        let number = work.order.find(token);
         let is_behind_long = replies.is_behind_long(moment.longs_before, token);
-        let is_crowded = is_crowded(order, replies, operation.opcode());
+        let is_crowded = operation.opcode() == Opcode::Get && !work.try_read(replies);
         if is_behind_long
             || is_crowded
-            || (!order.is_free(number, token)
-                && !order.admits(number, token, self.access_of(operation), moment.longs_before))
+            || (!work.order.is_free(number, token)
+                && !work.order.admits(
+                    number,
+                    token,
+                    self.access_of(operation),
+                    moment.longs_before,
+                ))
         {
-            let is_full = order.is_full() && (is_behind_long || order.waits_for_longs());
+            let is_full = work.order.is_full() && (is_behind_long || work.order.waits_for_longs());
             if is_full {
                 let what =
                     "too many requests are queued behind a large request that is still arriving";
@@ -85,23 +93,23 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 opcode: verb,
                 body: operation.to_pieces(),
             };
-            order.hold(number, token, held);
+            work.order.hold(number, token, held);
             if is_behind_long {
-                order.note_behind_long(number);
+                work.order.note_behind_long(number);
             } else if is_crowded {
-                order.note_crowded(number);
+                work.order.note_crowded(number);
             }
-            return;
+            return work.settle_requests(replies);
         }
-        if self.begin(connection, replies, parent, number, moment.deadline, operation) {
-            order.enter(number, token, self.access_of(operation));
+        if self.begin((connection, work), replies, parent, number, moment.deadline, operation) {
+            work.order.enter(number, token, self.access_of(operation));
         }
     }
 
     /// Begins an operation. Returns whether it is under way; if not, it was answered.
     fn begin(
         &mut self,
-        connection: ConnectionKey,
+        (connection, work): (ConnectionKey, &mut SessionWork),
         replies: &mut Replies<'_>,
         parent: ParentRequest<'_>,
         number: QueueNumber,
@@ -128,6 +136,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 self.route(target, deadline, operation);
                 if verb == Opcode::Get && results.remaining() != before {
                     replies.note_read(results.size() - size);
+                    work.batch_bytes += results.size() - size;
                     if let Some(account) = account(self.cx, operation.namespace()) {
                         account.charge_response(results.size() - size);
                     }
@@ -186,17 +195,22 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             let Some(mut session) = self.connections.sessions.take(connection) else { continue };
             // The socket may be closed already; received operations may be executed all the same.
             let mut nowhere = Vec::new();
+            let unsent = wires.unsent(connection);
             let out = wires.out(connection).unwrap_or(&mut nowhere);
-            let Session { wire, order, .. } = &mut *session;
+            let Session { wire, work, .. } = &mut *session;
+            work.socket_bytes = unsent.saturating_sub(out.len());
             let replies = &mut wire.replies(out);
-            while let Some(number) = order.next_ready() {
-                worked |= self.resume_key(connection, order, replies, number);
+            worked |= begin_pages(self, connection, work, replies);
+            while let Some(number) = work.order.next_ready() {
+                worked |= self.resume_key(connection, work, replies, number);
             }
-            while !is_crowded(order, replies, Opcode::Get)
-                && let Some(number) = order.next_crowded()
+            while work.order.has_crowded()
+                && work.try_read(replies)
+                && let Some(number) = work.order.next_crowded()
             {
-                worked |= self.resume_key(connection, order, replies, number);
+                worked |= self.resume_key(connection, work, replies, number);
             }
+            work.settle_replies(replies);
             Connections::watch_output(&mut self.connections.attention, connection, &mut session);
             self.connections.sessions.insert(connection, session);
         }
@@ -207,26 +221,27 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     fn resume_key(
         &mut self,
         connection: ConnectionKey,
-        order: &mut KeyOrder,
+        work: &mut SessionWork,
         replies: &mut Replies<'_>,
         number: QueueNumber,
     ) -> bool {
         let mut worked = false;
-        while let Some((token, held)) = order.first(number) {
+        while let Some((token, held)) = work.order.first(number) {
             if replies.is_behind_long(held.longs_before, token) {
-                order.note_behind_long(number);
+                work.order.note_behind_long(number);
                 break;
             }
-            if is_crowded(order, replies, held.opcode) {
-                order.note_crowded(number);
+            let (opcode, kind) = (held.opcode, held.kind);
+            if opcode == Opcode::Get && !work.try_read(replies) {
+                work.order.note_crowded(number);
                 break;
             }
-            let access = self.access(held.kind, token);
+            let access = self.access(kind, token);
             // An earlier operation on the key still blocks it.
-            let Some(held) = order.take(number, access) else { break };
+            let Some(held) = work.order.take(number, access) else { break };
             worked = true;
-            let is_under_way = self.begin_held(connection, replies, number, held);
-            order.began(number, is_under_way.then_some(access));
+            let is_under_way = self.begin_held(connection, work, replies, number, held);
+            work.order.began(number, is_under_way.then_some(access));
         }
         worked
     }
@@ -234,6 +249,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     fn begin_held(
         &mut self,
         connection: ConnectionKey,
+        work: &mut SessionWork,
         replies: &mut Replies<'_>,
         number: QueueNumber,
         held: Held,
@@ -247,31 +263,41 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                     // `Connections::forget` removes a batch only together with its held operations.
                     let waiting = self.connections.batches.remove(&batch);
                     let mut waiting = waiting.expect("a batch outlives its held operations");
+                    let before = work.batch_bytes;
+                    let refusal = refusal_of_batch_read(&waiting.results, work, self.cx.memory());
                     let parent = ParentRequest::Batch(&mut waiting.results, batch, index);
-                    let is_under_way =
-                        self.begin(connection, replies, parent, number, deadline, &operation);
+                    let is_under_way = match refusal.filter(|_| opcode == Opcode::Get) {
+                        Some(failure) => {
+                            answer_at_once(replies, parent, &operation, &Answer::Failure(failure));
+                            false
+                        }
+                        None => self.begin(
+                            (connection, work),
+                            replies,
+                            parent,
+                            number,
+                            deadline,
+                            &operation,
+                        ),
+                    };
+                    waiting.read_bytes += work.batch_bytes - before;
                     if !waiting.results.is_complete() {
                         self.connections.batches.insert(batch, waiting);
                     } else if let Some(ticket) = waiting.ticket {
                         self.cx.admission.answered();
+                        work.end_batch(waiting.read_bytes);
                         replies.batch(ticket, waiting.results);
                     }
                     is_under_way
                 }
                 Origin::Connection(_, ticket) => {
                     let parent = ParentRequest::Single(ticket);
-                    self.begin(connection, replies, parent, number, deadline, &operation)
+                    self.begin((connection, work), replies, parent, number, deadline, &operation)
                 }
                 _ => unreachable!("only requests of connections are held"),
             }
         })
     }
-}
-
-/// Whether an operation is a read that must wait until the client has received earlier answers.
-#[inline]
-fn is_crowded(order: &KeyOrder, replies: &Replies<'_>, opcode: Opcode) -> bool {
-    opcode == Opcode::Get && replies.is_crowded(order.reads())
 }
 
 fn answer_at_once(

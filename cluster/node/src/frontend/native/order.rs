@@ -6,8 +6,8 @@
 //! blind writes behind blind writes          concurrent, where one log keeps their order
 //! anything else                             held until those before it are answered
 //! ```
-//! Reads are also held while long answers wait for the client: this slows it down instead of refusing
-//! requests. An operation is entered here if it is not answered at once, and removed with its answer. So a
+//! Reads are also held while there is no memory for their answers: this slows the client down instead of
+//! refusing requests. An operation is entered here if it is not answered at once, and removed with its answer. So a
 //! held operation sees what it would see if the client had waited for the earlier answer. The position of a
 //! long request is that of its first slice (see [`Replies::is_behind_long`]).
 //!
@@ -26,6 +26,8 @@ use crate::context::answer::{Origin, QueueNumber};
 
 /// Bytes of held requests at which a connection stops receiving.
 const HELD_BYTES_MAX: usize = 8 << 20;
+/// Most queues that [`KeyOrder::shrink`] keeps.
+const IDLE_QUEUES_MAX: usize = 64;
 
 /// Which other operations on the key may run at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -267,7 +269,25 @@ impl KeyOrder {
         // Others may have arrived since its first slice.
         let later = queue.held.iter().rev().take_while(|it| it.longs_before > held.longs_before);
         let at = queue.held.len() - later.count();
+        // Most keys hold one operation, and the default would make room for four.
+        queue.held.reserve_exact(usize::from(queue.held.is_empty()));
         queue.held.insert(at, held);
+    }
+
+    /// Holds a read again that has just ended without an answer. It stays before the later operations on its key.
+    pub(crate) fn hold_again(&mut self, token: Token, held: Held) {
+        self.held += 1;
+        self.held_bytes += held.body.len();
+        let number = self.find(token);
+        self.queue_or_new(number, token).held.push_front(held);
+        self.note_crowded(number);
+    }
+
+    /// Frees the memory of a burst of operations, once all have ended.
+    pub(crate) fn shrink(&mut self) {
+        if self.used == 0 && self.queues.len() > IDLE_QUEUES_MAX {
+            *self = KeyOrder::default();
+        }
     }
 
     /// Checks the operations behind long requests again, as those may have arrived or been refused.
@@ -283,6 +303,12 @@ impl KeyOrder {
     #[inline]
     pub(crate) fn has_ready(&self) -> bool {
         !self.ready.is_empty() || !self.crowded.is_empty()
+    }
+
+    /// Whether reads wait for space for their answers.
+    #[inline]
+    pub(crate) fn has_crowded(&self) -> bool {
+        !self.crowded.is_empty()
     }
 
     /// The number of reads that are under way.
@@ -395,11 +421,6 @@ impl KeyOrder {
             }
         }
         expired
-    }
-
-    /// The held operations of a closed connection.
-    pub(crate) fn into_held(self) -> impl Iterator<Item = Held> {
-        self.queues.into_iter().flat_map(|queue| queue.held)
     }
 }
 

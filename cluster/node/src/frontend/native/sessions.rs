@@ -3,10 +3,10 @@
 //! Invariant: a key finds only the connection it was given for; the low half is a small number that sockets
 //! reuse, the high half distinguishes the uses.
 
-use annulus_net::server_connection::{ServerConnection, ServerInfo};
+use annulus_net::server_connection::{MemoryBudget, ServerConnection, ServerInfo};
 
 use crate::context::answer::ConnectionKey;
-use crate::frontend::native::order::KeyOrder;
+use crate::frontend::native::work::SessionWork;
 
 /// One connection.
 #[derive(Debug)]
@@ -20,8 +20,8 @@ pub(crate) struct Session {
     pub(crate) unsent: usize,
     /// The interval of admission control in which it last sent something.
     pub(crate) interval: u32,
-    /// Its unfinished operations, by key.
-    pub(crate) order: KeyOrder,
+    /// Its unfinished requests.
+    pub(crate) work: SessionWork,
     /// In the shard server's list of connections with held operations.
     pub(crate) is_holding: bool,
     /// Requests that a quota has refused since it last used a namespace without limits.
@@ -29,24 +29,42 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    pub(crate) fn new(wire: ServerConnection) -> Box<Session> {
+    pub(crate) fn new(mut wire: ServerConnection, budget: MemoryBudget) -> Box<Session> {
+        wire.leave_answers_uncharged();
         Box::new(Session {
             wire,
             paused: false,
             attended: false,
             unsent: 0,
             interval: 0,
-            order: KeyOrder::default(),
+            work: SessionWork::new(budget),
             is_holding: false,
             refusal_streak: 0,
         })
     }
 
+    /// Whether it must be checked in each loop iteration.
+    #[inline]
+    pub(crate) fn needs_attention(&self) -> bool {
+        self.paused
+            || self.wire.has_queued()
+            || self.wire.defers_input()
+            || self.work.needs_checks()
+    }
+
+    /// Whether requests wait that have not begun.
+    #[inline]
+    pub(crate) fn has_held(&self) -> bool {
+        self.work.order.held() > 0
+            || !self.work.pages.is_empty()
+            || self.work.waiting_batch.is_some()
+    }
+
     /// Whether no more bytes should be received until answers have been sent.
     #[inline]
     pub(crate) fn wants_pause(&self, info: &ServerInfo, unsent: usize) -> bool {
-        let is_full = self.order.is_full() && !self.order.waits_for_longs();
-        is_full || self.wire.wants_pause(info, unsent)
+        let is_full = self.work.order.is_full() && !self.work.order.waits_for_longs();
+        is_full || self.work.must_drain(unsent) || self.wire.wants_pause(info, unsent)
     }
 }
 

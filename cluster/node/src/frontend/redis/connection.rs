@@ -25,7 +25,7 @@ use crate::frontend::redis::permissions::authorize_read;
 use crate::frontend::redis::session::{Access, RedisSession};
 use crate::frontend::redis::step::{ChangeStep, Step};
 use crate::frontend::redis::transaction::{
-    Replay, TableEntry, Transaction, Watched, keys_to_watch,
+    NO_MEMORY, Replay, TableEntry, Transaction, Watched, keys_to_watch,
 };
 use crate::frontend::redis::{
     Begun, RedisHandler, cluster, permissions, ports, quota, refuse, scripting,
@@ -190,6 +190,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 }
                 return Begun::Later;
             }
+            Verb::Ping | Verb::Echo if !self.may_reply(session, arguments.get(1).len(), out) => {
+                return Begun::Later;
+            }
             Verb::Exec => return self.exec(session, out),
             Verb::Watch => return self.watch(session, arguments, out),
             Verb::Auth => self.auth(session, arguments).map(|()| "OK"),
@@ -288,7 +291,12 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Err(what) => session.reply(out, |reply| reply.error(&what.to_string())),
             Ok(keys) if keys.is_empty() => session.reply(out, |reply| reply.simple("OK")),
             // A later UNWATCH, DISCARD or write of this connection must not overtake the reads.
-            Ok(keys) => session.enter_alone(Step::Watch { keys, at: 0, tracks_absence }),
+            Ok(keys) if session.try_grow_transaction(self.cx.memory(), Watched::memory(&keys)) => {
+                session.input.watched_bytes =
+                    Watched::memory(&session.watched) + Watched::memory(&keys);
+                session.enter_alone(Step::Watch { keys, at: 0, tracks_absence });
+            }
+            Ok(_) => session.reply(out, |reply| reply.error(NO_MEMORY)),
         }
         Begun::Yes
     }

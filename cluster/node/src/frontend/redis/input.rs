@@ -10,10 +10,10 @@
 
 use annulus_engine::model::Instant;
 use annulus_net::redis::request::Skip;
-use annulus_net::server_connection::{ConnectionOptions, Holding, MemoryBudget};
+use annulus_net::server_connection::{Charge, ConnectionOptions, Holding, MemoryBudget, Purpose};
 
 /// Bytes that every connection may hold or write; for more it needs a part of the shard's memory.
-pub(super) const SHORT: usize = 16 << 10;
+pub(super) const SHORT: usize = MemoryBudget::ALLOWANCE;
 /// Bytes that wait for earlier commands, above which no more are received from a client that reads its replies.
 const WAITING_BYTES_MAX: usize = 64 << 10;
 /// The same for a client that does not read its replies.
@@ -28,23 +28,28 @@ const PIPELINE_TOO_LONG: &str = "ERR the pipeline is too long: 64 MiB of command
 const TIMED_OUT: &str = "ERR timeout: the client has stopped in the middle of a large command or pipeline. This command \
     and all later ones were not executed";
 
-/// The memory of a shard for the input of Redis connections. It is separate from the memory for replies, because
-/// waiting commands need that to finish.
+/// The memory of a shard for the input of Redis connections.
 #[derive(Debug)]
 pub(super) struct InputMemory {
-    buffers: MemoryBudget,
-    writes: MemoryBudget,
-    /// One unit: the right to exceed `buffers`.
+    pub(super) budget: MemoryBudget,
+    /// One unit: the right to exceed the memory for input.
     overdraft: MemoryBudget,
 }
 
 impl InputMemory {
-    pub(super) fn new(message_memory: usize) -> InputMemory {
-        InputMemory {
-            buffers: MemoryBudget::new(message_memory / 2),
-            writes: MemoryBudget::new((message_memory / 2).min(WRITES_BYTES_MAX)),
-            overdraft: MemoryBudget::new(1),
+    pub(super) fn new(budget: MemoryBudget) -> InputMemory {
+        InputMemory { budget, overdraft: MemoryBudget::new(1) }
+    }
+
+    /// Changes a charge if the account admits that. A very large command does not wait until it would be alone, which
+    /// might never happen.
+    fn try_set(&self, charge: &mut Charge, purpose: Purpose, bytes: usize) -> bool {
+        let more = bytes.saturating_sub(charge.bytes()).min(self.budget.total() / 4);
+        let fits = more == 0 || self.budget.admits(purpose, more);
+        if fits {
+            charge.set(&self.budget, purpose, bytes);
         }
+        fits
     }
 }
 
@@ -67,9 +72,15 @@ pub(crate) struct Input {
     start: usize,
     /// What is left of a request that is too long.
     pub(super) skip: Option<Skip>,
-    holding: Option<Holding>,
+    holding: Charge,
     overdraft: Option<Holding>,
-    writing: Option<Holding>,
+    writing: Charge,
+    /// The commands that have been entered and are not complete, and the size that one more is waiting for.
+    commands: Charge,
+    wanted_commands: Option<usize>,
+    /// The commands of a transaction and the watched keys, and the bytes of the latter.
+    pub(super) transaction: Charge,
+    pub(super) watched_bytes: usize,
     /// Size of the large write that waits for memory.
     wanted_write: Option<usize>,
     /// When bytes were last received or consumed, or receiving was resumed.
@@ -107,10 +118,11 @@ impl Input {
     pub(super) fn may_receive(&mut self, memory: &InputMemory, obstacle: Obstacle) -> bool {
         let size = self.len();
         if size <= SHORT {
-            (self.holding, self.overdraft) = (None, None);
+            (self.holding, self.overdraft) = (Charge::default(), None);
             return true;
         }
-        let is_covered = self.holding.get_or_insert_with(|| memory.buffers.holding()).resize(size);
+        let is_covered = size.saturating_sub(self.holding.bytes()) <= memory.budget.total() / 2
+            && self.holding.try_set(&memory.budget, Purpose::Input, size);
         if is_covered {
             self.overdraft = None;
         }
@@ -155,20 +167,42 @@ impl Input {
 
     /// Takes the memory for this many bytes of writes in flight, or notes that the connection waits for it.
     pub(super) fn try_write(&mut self, memory: &InputMemory, bytes: usize) -> bool {
-        let holding = self.writing.get_or_insert_with(|| memory.writes.holding());
-        let fits = holding.resize(bytes.min(memory.writes.total()));
+        let others = memory.budget.used(Purpose::Writes) - self.writing.bytes();
+        let fits = others + bytes.min(WRITES_BYTES_MAX / 2) <= WRITES_BYTES_MAX
+            && memory.try_set(&mut self.writing, Purpose::Writes, bytes);
         self.wanted_write = (!fits).then_some(bytes);
         fits
     }
 
     /// Gives back the memory of writes, which have all been answered.
     pub(super) fn end_writes(&mut self) {
-        self.writing = None;
+        self.writing = Charge::default();
     }
 
-    /// Takes the memory for the write that waits for it. Returns whether there is such a write and it may begin.
-    pub(super) fn retry_write(&mut self, memory: &InputMemory) -> bool {
+    /// Takes the memory for entered commands of this size in all, or notes that the connection waits for it.
+    #[inline]
+    pub(super) fn try_enter(&mut self, memory: &InputMemory, bytes: usize) -> bool {
+        let fits = bytes <= SHORT || memory.try_set(&mut self.commands, Purpose::Requests, bytes);
+        self.wanted_commands = (!fits).then_some(bytes);
+        fits
+    }
+
+    /// Gives back the memory of completed commands. Those that remain have this size.
+    #[inline]
+    pub(super) fn settle_commands(&mut self, memory: &InputMemory, bytes: usize) {
+        if bytes < self.commands.bytes() {
+            self.commands.set(
+                &memory.budget,
+                Purpose::Requests,
+                if bytes > SHORT { bytes } else { 0 },
+            );
+        }
+    }
+
+    /// Takes the memory for the command that waits for it. Returns whether there is such a command and it may begin.
+    pub(super) fn retry_command(&mut self, memory: &InputMemory) -> bool {
         self.wanted_write.is_some_and(|bytes| self.try_write(memory, bytes))
+            | self.wanted_commands.is_some_and(|bytes| self.try_enter(memory, bytes))
     }
 
     /// Whether it waits for something that no answer reports, or has memory that must be given back.
@@ -177,8 +211,9 @@ impl Input {
         self.is_paused
             || self.awaits_reader
             || self.is_abandoned
-            || self.holding.is_some()
-            || self.writing.is_some()
+            || self.holding.bytes() + self.writing.bytes() + self.commands.bytes() > 0
+            || self.overdraft.is_some()
+            || self.wanted_commands.is_some()
             || self.wanted_write.is_some()
     }
 }
@@ -195,7 +230,8 @@ mod tests {
 
     #[test]
     fn one_connection_exceeds_the_memory_until_it_times_out() {
-        let (memory, options) = (InputMemory::new(200_000), ConnectionOptions::default());
+        let (memory, options) =
+            (InputMemory::new(MemoryBudget::new(200_000)), ConnectionOptions::default());
         let [mut first, mut second, mut third] = [60_000; 3].map(with_bytes);
         assert!(first.may_receive(&memory, Obstacle::None) && !first.has_overdraft());
         assert!(second.may_receive(&memory, Obstacle::None) && second.has_overdraft());

@@ -17,7 +17,7 @@ use crate::frontend::redis::change::{BlindSet, Change};
 use crate::frontend::redis::operation::get;
 use crate::frontend::redis::permissions::authorize_read;
 use crate::frontend::redis::session::{
-    Access, OPERATIONS_MAX, RedisSession, Shape, WRITTEN_BYTES_MAX,
+    Access, OPERATIONS_MAX, PART_BYTES, RedisSession, Shape, WRITTEN_BYTES_MAX,
 };
 use crate::frontend::redis::step::{ChangeStep, Step};
 use crate::frontend::redis::{Begun, RedisHandler, refuse, route, single_key};
@@ -91,8 +91,11 @@ pub(super) fn on_keys<D: Disk, R: Runtime>(
         && (verb == Verb::Mget
             || (verb == Verb::Mset && !route::needs_consensus(handler.cx, &set(1))));
     let access = if access == Access::Write && !is_direct { Access::Change } else { access };
+    let cost = keys.len() * PART_BYTES + 2 * arguments.iter().map(<[u8]>::len).sum::<usize>()
+        - written_bytes;
     if !keys.iter().all(|(_, token)| session.admits(*token, access, is_alone))
         || (verb == Verb::Mget && !handler.may_read(session, out))
+        || !session.try_enter(&handler.connections.redis.memory, cost)
         || !session.try_write(&handler.connections.redis.memory, written_bytes)
     {
         return Begun::Later;
@@ -112,13 +115,21 @@ pub(super) fn on_keys<D: Disk, R: Runtime>(
         }
     };
     let operations = keys.iter().map(|(at, token)| (step(*at), *token, access));
-    let slot = session.enter_all(shape, operations);
+    let slot = session.enter_all(shape, cost, operations);
+    let (earlier, mut has_memory) = (session.ready.len(), true);
     for (part, (at, token)) in (0u32..).zip(keys) {
         let place = RedisOperationId { slot, part };
         match verb {
             Verb::Mget if is_direct => {
                 let get = get(namespace, token, arguments.get(at), OperationFlags::NO_CONTEXT);
-                single_key::redis_get(handler, connection, session, place, get, out);
+                has_memory = has_memory && session.try_read(handler.cx.memory(), slot, out);
+                if has_memory {
+                    single_key::redis_get(handler, connection, session, place, get, out);
+                } else {
+                    session.postpone_read(place);
+                    session.keep_read(place, get.key);
+                    session.track(place);
+                }
             }
             Verb::Mset if is_direct => {
                 single_key::redis_set(handler, connection, session, place, token, set(at), out);
@@ -128,6 +139,10 @@ pub(super) fn on_keys<D: Disk, R: Runtime>(
                 session.ready.push(place);
             }
         }
+    }
+    if verb == Verb::Mget {
+        // The last ready operation begins first, and the limit of the reply should leave out the last keys.
+        session.ready[earlier..].reverse();
     }
     Begun::Yes
 }

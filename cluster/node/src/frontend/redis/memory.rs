@@ -6,12 +6,13 @@
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 
+use crate::context::Context;
 use crate::context::answer::ConnectionKey;
 use crate::frontend::Wires;
 use crate::frontend::native::connections::Connections;
 use crate::frontend::redis::session::RedisSession;
 use crate::frontend::redis::transaction::Replay;
-use crate::frontend::redis::{RedisConnections, RedisHandler};
+use crate::frontend::redis::{RedisConnections, RedisHandler, input};
 
 impl RedisConnections {
     /// Whether a connection that has just received bytes must stop receiving. It is resumed later.
@@ -32,14 +33,30 @@ impl RedisConnections {
     /// Lists a connection for the checks that it needs.
     #[inline]
     pub(super) fn list(&mut self, connection: ConnectionKey, session: &mut RedisSession) {
-        let RedisSession { input, output, .. } = session;
+        let input = &mut session.input;
         if input.needs_checks() && !std::mem::replace(&mut input.is_listed, true) {
             self.waiting.push(connection);
         }
-        if output.needs_checks() && !std::mem::replace(&mut output.is_listed, true) {
-            self.reading.push(connection);
-        }
+        list_output(&mut self.reading, connection, session);
     }
+}
+
+/// Lists a connection if it has memory for replies or waits for it.
+#[inline]
+pub(super) fn list_output(
+    reading: &mut Vec<ConnectionKey>,
+    connection: ConnectionKey,
+    session: &mut RedisSession,
+) {
+    if session.output.needs_checks() && !std::mem::replace(&mut session.output.is_listed, true) {
+        reading.push(connection);
+    }
+}
+
+/// Unsent bytes of a connection above which its next command waits for the client to read.
+#[inline]
+pub(super) fn pause_bytes<D: Disk, R: Runtime>(cx: &Context<D, R>) -> usize {
+    if cx.memory().keeps_reply(0) { cx.server_info.options.pause_bytes } else { input::SHORT }
 }
 
 /// Checks the connections whose input waits for the client or for memory. Returns whether one has changed.
@@ -55,12 +72,13 @@ pub(super) fn check_inputs<D: Disk, R: Runtime>(
         }
     }
     let (now, options, mut worked) = (handler.cx.now, &handler.cx.server_info.options, false);
+    let pause_bytes = pause_bytes(handler.cx);
     waiting.retain(|&connection| {
         let Some(session) = sessions.get_mut(connection) else { return false };
         let unsent = wires.unsent(connection);
         let obstacle = session.obstacle(unsent);
-        let mut goes_on = session.input.retry_write(memory)
-            || (session.input.awaits_reader && unsent <= options.pause_bytes);
+        let mut goes_on = session.input.retry_command(memory)
+            || (session.input.awaits_reader && unsent <= pause_bytes);
         if let Some(error) = session.input.expire(now, obstacle, options) {
             let reply = format!("-{error}\r\n").into_bytes();
             session.replay.push_back(Replay::Reply(reply));
@@ -91,13 +109,13 @@ pub(super) fn pass_on_reply_memory<D: Disk, R: Runtime>(
     let Connections { redis, budget, .. } = handler.connections;
     for connection in &redis.reading {
         if let Some(session) = redis.sessions.get_mut(*connection) {
-            session.output.settle(session.unsent(wires.unsent(*connection)));
+            session.settle(&redis.memory, wires.unsent(*connection));
         }
     }
     redis.reading.retain(|connection| {
         let Some(session) = redis.sessions.get_mut(*connection) else { return false };
-        let unsent = session.unsent(wires.unsent(*connection));
-        let goes_on = session.output.is_waiting && session.output.try_read(budget, unsent);
+        let usage = session.output.usage(wires.unsent(*connection));
+        let goes_on = session.output.is_waiting && session.output.memory.retry(budget, usage);
         if goes_on {
             redis.unblocked.push(*connection);
         }

@@ -1,22 +1,32 @@
-//! Memory for the replies of a connection that speaks the Redis protocol: they are copied whole into its output.
+//! The replies of a Redis connection that are not sent, and what is needed to repeat its reads.
 //!
-//! Invariant: a read begins only if the replies that the connection has not sent, and those expected from the size
-//! of its last ones, are short or have their part of the shard's memory for messages. Otherwise it waits.
+//! `reply_memory.rs` decides when a read begins, from the size of the connection's last replies. If a value turns out
+//! to be larger and there is no memory for it, it is dropped and read again later.
+//!
+//! Invariant: the key of a GET is kept from the end of its first attempt to begin until its reply is sent.
 
-use annulus_net::server_connection::{Holding, MemoryBudget};
+use std::collections::VecDeque;
+use std::ops::Range;
 
-/// Bytes of replies that every connection may have; for more it needs a part of the shard's memory.
-const SHORT: usize = 64 << 10;
-/// Most bytes of replies of a connection, unless it is one reply.
-const BYTES_MAX: usize = 1 << 20;
+use annulus_net::server_connection::{MemoryBudget, ReadEstimate};
+
+use crate::frontend::reply_memory::{ReplyMemory, Usage};
 
 /// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct Output {
-    /// Expected size of the next reply to a read.
-    read_size: usize,
-    holding: Option<Holding>,
-    /// The next command is a read for which there was no room.
+    pub(crate) memory: ReplyMemory,
+    pub(super) estimate: ReadEstimate,
+    /// Reads that are under way.
+    pub(super) reads: u32,
+    /// Bytes of replies that wait for other parts or for earlier replies.
+    pub(super) partial: usize,
+    /// Bytes of the names that a listing has gathered.
+    pub(super) names: usize,
+    /// The keys of unfinished GETs, in the order of their commands, and how many bytes were removed before them.
+    keys: VecDeque<u8>,
+    keys_start: usize,
+    /// A read has found no room.
     pub(super) is_waiting: bool,
     /// The connection is among those that are checked in each loop iteration.
     pub(super) is_listed: bool,
@@ -24,94 +34,48 @@ pub(crate) struct Output {
     pub(crate) in_flight: usize,
 }
 
-/// What a connection has not sent.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Unsent {
-    /// Bytes of complete replies.
-    pub(super) bytes: usize,
-    /// Commands whose replies are still to come.
-    pub(super) commands: usize,
-}
-
 impl Output {
-    /// The first reply is expected to be the longest value.
     pub(super) fn new(value_size_max: usize) -> Output {
-        Output { read_size: value_size_max, ..Output::default() }
+        Output { estimate: ReadEstimate::new(value_size_max), ..Output::default() }
     }
 
-    /// Records the size of a reply to a read.
+    /// `unsent`: the bytes in the socket and in the output buffer.
     #[inline]
-    pub(super) fn note_read(&mut self, size: usize) {
-        self.read_size = size.max(self.read_size / 2);
-    }
-
-    /// Takes the memory for one more read, or notes that it waits.
-    #[inline]
-    pub(super) fn try_read(&mut self, budget: &MemoryBudget, unsent: Unsent) -> bool {
-        let earlier = self.bytes_of(unsent);
-        let all = earlier + self.read_size;
-        let fits = all <= SHORT
-            || ((earlier == 0 || all <= BYTES_MAX)
-                && self
-                    .holding
-                    .get_or_insert_with(|| budget.holding())
-                    .resize(all.min(budget.total())));
-        if fits && all > SHORT {
-            let held = self.holding.as_ref().map(|holding| holding.most() - budget.left());
-            assert_eq!(held, Some(all.min(budget.total())), "a large read has its memory");
+    pub(super) fn usage(&self, unsent: usize) -> Usage {
+        Usage {
+            unsent,
+            partial: self.partial + self.names,
+            expected: Usage::of_reads(self.reads, self.estimate),
         }
-        self.is_waiting = !fits;
-        fits
     }
 
-    /// Gives back the memory of replies that were sent, and takes it for those that were longer than expected.
-    pub(super) fn settle(&mut self, unsent: Unsent) {
-        match (self.bytes_of(unsent), &mut self.holding) {
-            (bytes, Some(holding)) if bytes > SHORT => {
-                let is_resized = holding.resize(bytes.min(holding.most()));
-                assert!(is_resized, "a connection takes no more memory than is available");
+    /// Keeps a key of the newest command. Allocates only while the buffer grows.
+    #[inline]
+    pub(super) fn push_key(&mut self, key: &[u8]) -> Range<usize> {
+        let start = self.keys_start + self.keys.len();
+        self.keys.extend(key);
+        start..start + key.len()
+    }
+
+    pub(super) fn key(&self, at: &Range<usize>) -> Vec<u8> {
+        self.keys.range(at.start - self.keys_start..at.end - self.keys_start).copied().collect()
+    }
+
+    /// Removes the keys of the oldest command, which have this many bytes.
+    #[inline]
+    pub(super) fn pop_keys(&mut self, bytes: usize) {
+        if bytes > 0 {
+            self.keys.drain(..bytes);
+            self.keys_start += bytes;
+            if self.keys.is_empty() {
+                self.keys.shrink_to(MemoryBudget::ALLOWANCE);
             }
-            _ => self.holding = None,
         }
     }
 
     /// Whether it has memory or waits for it.
     #[inline]
     pub(super) fn needs_checks(&self) -> bool {
-        self.is_waiting || self.holding.is_some()
-    }
-
-    fn bytes_of(&self, unsent: Unsent) -> usize {
-        unsent.bytes + unsent.commands * self.read_size
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const NOTHING: Unsent = Unsent { bytes: 0, commands: 0 };
-
-    #[test]
-    fn large_reads_wait_for_earlier_replies_and_for_memory() {
-        let budget = MemoryBudget::new(1_500_000);
-        let [mut first, mut second] = [(); 2].map(|()| Output::new(1_000_000));
-        assert!(first.try_read(&budget, NOTHING));
-        assert!(!first.try_read(&budget, Unsent { commands: 1, ..NOTHING }));
-        assert!(!second.try_read(&budget, NOTHING));
-        first.settle(Unsent { bytes: 400_000, ..NOTHING });
-        assert!(second.try_read(&budget, NOTHING));
-        [first, second].iter_mut().for_each(|output| output.settle(NOTHING));
-        assert_eq!(budget.left(), budget.total());
-    }
-
-    #[test]
-    fn small_reads_skip_the_budget_and_oversized_read_takes_it_all() {
-        let (budget, mut output) = (MemoryBudget::new(100_000), Output::new(1_000_000));
-        assert!(output.try_read(&budget, NOTHING));
-        output.settle(NOTHING);
-        (0..20).for_each(|_| output.note_read(100));
-        assert!(output.try_read(&budget, Unsent { bytes: 10_000, commands: 100 }));
-        assert!(!output.needs_checks());
+        self.is_waiting || self.memory.needs_checks()
     }
 }

@@ -21,6 +21,7 @@ use annulus_engine::model::rng::Rng;
 use annulus_engine::model::{Instant, NamespaceId, Timestamp, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::redis::change::{Data, Entry};
+use annulus_net::server_connection::{Charge, Purpose};
 use annulus_net::wire::fields::{Condition, OperationFlags, Version};
 use annulus_net::wire::operation::{Get, Operation};
 use annulus_net::wire::response::Failure;
@@ -148,6 +149,8 @@ pub(crate) struct ChangeQueues {
     paused: BTreeSet<(Instant, QueueId)>,
     count: usize,
     bytes: usize,
+    /// The memory of the changes, whether or not their clients still wait.
+    memory: Charge,
 }
 
 impl ChangeQueues {
@@ -236,6 +239,7 @@ pub(super) fn run<D: Disk, R: Runtime>(
     }
     all.count -= finished.len() - before;
     all.bytes -= finished[before..].iter().map(|it| it.size).sum::<usize>();
+    all.memory.set(requests.cx.memory(), Purpose::Writes, all.bytes);
     debug_assert_eq!(all.count == 0, all.queues.is_empty());
     requests.connections.redis.queues = all;
     worked
@@ -268,7 +272,8 @@ impl Queue {
         let (now, namespace) = (requests.cx.now, self.id.1);
         loop {
             let is_waiting = self.in_flight.is_some() && self.outcome.is_none();
-            if script::must_yield()
+            // The reply of a script may have any size, and cannot be dropped once the script has written.
+            if (script::must_yield() || !requests.cx.memory().keeps_reply(0))
                 && !is_waiting
                 && self.changes.front().is_some_and(|it| it.change.has_script())
             {

@@ -11,20 +11,22 @@
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
 use std::net::IpAddr;
+use std::ops::Range;
 
 use ahash::AHashMap;
-use annulus_engine::model::{NamespaceId, Token};
+use annulus_engine::model::{Instant, NamespaceId, Token};
 use annulus_net::redis::reply::Reply;
-use annulus_net::server_connection::{Caller, User};
+use annulus_net::server_connection::{Caller, MemoryBudget, Purpose, User};
 
 use crate::context::answer::{Answer, RedisOperationId};
 use crate::frontend::redis::change::{Change, REPLY_BYTES_MAX, ReplyContext};
 use crate::frontend::redis::cluster::MapVersion;
 use crate::frontend::redis::input::{self, Input, InputMemory, Obstacle};
-use crate::frontend::redis::output::{Output, Unsent};
+use crate::frontend::redis::output::Output;
 use crate::frontend::redis::quota::SessionQuota;
 use crate::frontend::redis::step::{ChangeStep, SessionEffects, Step, reply_to_get};
 use crate::frontend::redis::transaction::{Replay, Transaction, Watched, add_watched};
+use crate::frontend::reply_memory::{Demand, Turn, WINDOW_BYTES};
 
 /// Most commands that are under way.
 const COMMANDS_MAX: usize = 1024;
@@ -33,6 +35,10 @@ pub(super) const OPERATIONS_MAX: u32 = 1024;
 /// Most bytes of values that a connection writes at a time, unless it is one value. A shard slows writers down by late
 /// answers; all at once may be more than it can ever take. Held commands have the same limit.
 pub(super) const WRITTEN_BYTES_MAX: usize = 512 << 10;
+/// Memory of one operation of a command, apart from its key and arguments, in bytes.
+pub(super) const PART_BYTES: usize = 512;
+/// A client that has sent nothing for this long is not in the middle of a pipeline, in nanoseconds.
+const SENDING_NANOS: u64 = 3_000_000_000;
 
 /// Which operations on the same key may be under way at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,8 +68,20 @@ enum Tracking {
     Counted,
 }
 
+/// Whether an operation is in the count of the reads under way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reading {
+    No,
+    Counted,
+    /// No: it is among the ready operations, and waits for memory.
+    Waiting,
+}
+
 #[derive(Debug)]
 struct Part {
+    reading: Reading,
+    /// Where the output keeps the key of a GET.
+    key: Range<usize>,
     step: Step,
     token: Token,
     access: Access,
@@ -74,7 +92,15 @@ struct Part {
 impl Part {
     #[inline]
     fn new(step: Step, token: Token, access: Access) -> Part {
-        Part { step, token, access, tracking: Tracking::Untracked, reply: Vec::new() }
+        Part {
+            reading: Reading::No,
+            key: 0..0,
+            step,
+            token,
+            access,
+            tracking: Tracking::Untracked,
+            reply: Vec::new(),
+        }
     }
 }
 
@@ -87,9 +113,18 @@ struct Slot {
     waiting: u32,
     /// Size of the replies of its operations so far.
     bytes: usize,
+    /// Bytes of its keys in the output.
+    key_bytes: usize,
+    /// Memory of a command on several keys, in bytes.
+    cost: usize,
 }
 
 impl Slot {
+    #[inline]
+    fn new(first: Part, waiting: u32) -> Slot {
+        Slot { first, others: Vec::new(), shape: None, waiting, bytes: 0, key_bytes: 0, cost: 0 }
+    }
+
     fn part(&mut self, index: u32) -> Option<&mut Part> {
         match index {
             0 => Some(&mut self.first),
@@ -156,8 +191,8 @@ pub(crate) struct RedisSession {
     pub(crate) under_way: u32,
     /// Bytes of the values that were written since no operation was under way.
     written_bytes: usize,
-    /// Bytes of the held commands.
-    held_bytes: usize,
+    /// Bytes of the held commands, and of the commands on several keys.
+    entered_bytes: usize,
     /// Operations that have their next step to do.
     pub(crate) ready: Vec<RedisOperationId>,
     /// The rest of a transaction, which is carried out one command after the other.
@@ -216,29 +251,154 @@ impl RedisSession {
         }
     }
 
-    /// What is to be sent: these bytes, and the replies to the commands under way.
-    #[inline]
-    pub(super) fn unsent(&self, bytes: usize) -> Unsent {
-        Unsent { bytes, commands: self.slots.len() }
+    /// Whether the client keeps memory by not reading its replies, and is not busy sending a pipeline.
+    pub(crate) fn is_slow_reader(&mut self, now: Instant) -> bool {
+        self.output.memory.is_slow() && now.nanos_since(self.input.progress_at) >= SENDING_NANOS
     }
 
-    /// The next operation with a step to do, unless too much is under way.
+    #[inline]
+    fn turn(&self, slot: u64) -> Turn {
+        if slot == self.first { Turn::Next } else { Turn::Later }
+    }
+
+    /// Whether a read needs no memory, because the connections that have that memory may be waiting for this one to
+    /// give back its input.
+    #[inline]
+    fn is_exempt(&self, turn: Turn, unsent: usize) -> bool {
+        self.input.has_overdraft() && turn == Turn::Next && unsent + self.output.reads as usize == 0
+    }
+
+    /// Takes the memory for the reply of one more read of the command in this slot, or notes that it waits. `out` is
+    /// the output buffer.
+    #[inline]
+    pub(super) fn try_read(&mut self, budget: &MemoryBudget, slot: u64, out: &[u8]) -> bool {
+        let (turn, unsent) = (self.turn(slot), self.output.in_flight + out.len());
+        let (usage, demand) = (self.output.usage(unsent), Demand::of(self.output.estimate, turn));
+        let fits =
+            self.is_exempt(turn, unsent) || self.output.memory.try_read(budget, usage, demand);
+        self.output.is_waiting |= !fits;
+        fits
+    }
+
+    /// The next reply is known to have up to this many bytes.
+    pub(super) fn expect_reply(&mut self, bytes: usize) {
+        if bytes > self.output.estimate.size() {
+            self.output.estimate.note(bytes);
+        }
+    }
+
+    /// Whether the answer to a read may be kept. If not, the estimate makes the next attempt wait for enough memory.
+    #[inline]
+    fn keeps(&mut self, budget: &MemoryBudget, slot: u64, size: usize, out: &[u8]) -> bool {
+        let (turn, unsent) = (self.turn(slot), self.output.in_flight + out.len());
+        let keeps = self.output.memory.keeps(budget, self.output.usage(unsent), size, turn)
+            || self.is_exempt(turn, unsent);
+        if !keeps {
+            self.output.estimate.note(size);
+        }
+        keeps
+    }
+
+    /// Takes the memory for a command of this size that cannot complete at once, or notes that it waits.
+    #[inline]
+    pub(super) fn try_enter(&mut self, memory: &InputMemory, bytes: usize) -> bool {
+        self.input.try_enter(memory, self.entered_bytes + bytes)
+    }
+
+    /// Takes the memory for the open transaction and the watched keys, with this many more bytes. Returns false if
+    /// the transactions of the shard would exceed their share.
+    pub(super) fn try_grow_transaction(&mut self, budget: &MemoryBudget, more: usize) -> bool {
+        let bytes = self.transaction_bytes() + more;
+        bytes <= input::SHORT
+            || self.input.transaction.try_set(budget, Purpose::Transactions, bytes)
+    }
+
+    fn transaction_bytes(&self) -> usize {
+        let watched = if self.watched.is_empty() { 0 } else { self.input.watched_bytes };
+        watched + self.transaction.as_ref().map_or(0, Transaction::memory)
+    }
+
+    /// Charges the replies, given the bytes that the socket has not accepted, and gives back what commands no longer
+    /// need.
+    #[inline]
+    pub(super) fn settle(&mut self, memory: &InputMemory, unsent: usize) {
+        self.output.memory.settle(&memory.budget, self.output.usage(unsent));
+        self.input.settle_commands(memory, self.entered_bytes);
+        // EXEC and WATCH move the commands and keys elsewhere until they are complete.
+        if self.input.transaction.bytes() > 0 && self.replay.is_empty() && !self.is_exclusive {
+            let bytes = Some(self.transaction_bytes()).filter(|it| *it > input::SHORT);
+            self.input.transaction.set(&memory.budget, Purpose::Transactions, bytes.unwrap_or(0));
+        }
+    }
+
+    /// The next operation with a step to do, unless too much is under way or there is no memory for it.
     #[inline]
     pub(super) fn next_ready(
         &mut self,
         memory: &InputMemory,
         operations_max: u32,
+        out: &[u8],
     ) -> Option<RedisOperationId> {
-        let place = *self.ready.last()?;
-        let bytes = match self.step(place) {
-            Some(Step::Change(step)) if step.writes => step.size(),
-            _ => 0,
-        };
-        if self.under_way < operations_max && self.try_write(memory, bytes) {
-            self.ready.pop()
-        } else {
-            None
+        let place = *self.ready.last().filter(|_| self.under_way < operations_max)?;
+        if self.try_begin(memory, place, out) {
+            return self.ready.pop();
         }
+        // Later commands may be waiting for the memory of the first one.
+        let first = self.first;
+        let at =
+            (place.slot != first).then(|| self.ready.iter().rposition(|it| it.slot == first))??;
+        self.try_begin(memory, self.ready[at], out).then(|| self.ready.remove(at))
+    }
+
+    fn try_begin(&mut self, memory: &InputMemory, place: RedisOperationId, out: &[u8]) -> bool {
+        let (is_read, written, page_size) = match self.step(place) {
+            Some(Step::Change(step)) => {
+                (step.returns_data, if step.writes { step.size() } else { 0 }, 0)
+            }
+            Some(Step::Get { .. }) => (true, 0, 0),
+            Some(Step::Walk(walk)) => (true, 0, walk.expected_bytes()),
+            _ => (false, 0, 0),
+        };
+        self.expect_reply(page_size);
+        if (is_read && !self.try_read(&memory.budget, place.slot, out))
+            || !self.try_write(memory, written)
+        {
+            return false;
+        }
+        if is_read && let Some(part) = self.part(place) {
+            part.reading = Reading::Counted;
+            self.output.reads += 1;
+        }
+        true
+    }
+
+    /// Keeps the key of a GET of the newest command, unless the GET is complete, and counts it if it is under way.
+    #[inline]
+    pub(super) fn keep_read(&mut self, place: RedisOperationId, key: &[u8]) {
+        let is_newest = place.slot + 1 == self.first + self.slots.len() as u64;
+        let Some(slot) = self.slots.back_mut().filter(|_| is_newest) else { return };
+        let Some(part) = slot.part(place.part).filter(|it| !matches!(it.step, Step::Done)) else {
+            return;
+        };
+        part.key = self.output.push_key(key);
+        if part.reading == Reading::No {
+            part.reading = Reading::Counted;
+            self.output.reads += 1;
+        }
+        slot.key_bytes += key.len();
+    }
+
+    /// Makes a read begin later, when there is memory for its reply.
+    pub(super) fn postpone_read(&mut self, place: RedisOperationId) {
+        self.part(place).expect("an unanswered operation keeps its slot").reading =
+            Reading::Waiting;
+        self.ready.push(place);
+    }
+
+    /// The key that [`Self::keep_read`] has kept; empty for other operations.
+    pub(super) fn key_of_read(&mut self, place: RedisOperationId) -> Vec<u8> {
+        let at = self.part(place).map(|part| part.key.clone()).filter(|at| !at.is_empty());
+        at.map_or_else(Vec::new, |at| self.output.key(&at))
     }
 
     /// Counts values of this size that are about to be written, unless they have to wait for those under way.
@@ -246,7 +406,7 @@ impl RedisSession {
     pub(super) fn try_write(&mut self, memory: &InputMemory, bytes: usize) -> bool {
         let all = if self.under_way == 0 { bytes } else { self.written_bytes + bytes };
         let fits = (self.under_way == 0 || all <= WRITTEN_BYTES_MAX)
-            && (bytes <= input::SHORT || self.input.try_write(memory, all));
+            && (bytes == 0 || all <= input::SHORT || self.input.try_write(memory, all));
         if fits {
             self.written_bytes = all;
         }
@@ -256,7 +416,7 @@ impl RedisSession {
     /// Whether another command may begin at all.
     #[inline]
     pub(crate) fn has_room(&self) -> bool {
-        self.slots.len() < COMMANDS_MAX && !self.is_exclusive
+        self.slots.len() < COMMANDS_MAX && !self.is_exclusive && self.output.partial <= WINDOW_BYTES
     }
 
     /// Whether an operation on this key may begin. `is_alone`: writes without a condition keep their order.
@@ -279,7 +439,7 @@ impl RedisSession {
     #[inline]
     pub(super) fn enter(&mut self, step: Step, token: Token, access: Access) -> RedisOperationId {
         let (first, place) = (Part::new(step, token, access), self.next_place());
-        self.slots.push_back(Slot { first, others: Vec::new(), shape: None, waiting: 1, bytes: 0 });
+        self.slots.push_back(Slot::new(first, 1));
         place
     }
 
@@ -311,7 +471,11 @@ impl RedisSession {
     ) -> bool {
         match self.admits(token, access, false) {
             true => size <= input::SHORT || self.try_write(memory, size),
-            false => size <= input::SHORT && self.held_bytes + size <= WRITTEN_BYTES_MAX,
+            false => {
+                size <= input::SHORT
+                    && self.entered_bytes + size <= WRITTEN_BYTES_MAX
+                    && self.try_enter(memory, size)
+            }
         }
     }
 
@@ -328,27 +492,34 @@ impl RedisSession {
         {
             let before = last.size();
             if last.combine(&mut change) {
-                self.held_bytes += last.size() - before;
+                self.entered_bytes += last.size() - before;
                 return;
             }
         }
-        self.held_bytes += change.size();
+        self.entered_bytes += change.size();
         let place = self.enter(Step::Change(ChangeStep::new(change)), token, access);
         self.part(place).expect("it was just entered").tracking = Tracking::Held;
         self.busy.get_mut(&token).expect("the key is busy").held.push_back(place.slot);
     }
 
-    /// Begins a command with an operation for each key, at least one.
+    /// Begins a command with an operation for each key, at least one. `cost` has passed [`Self::try_enter`].
     pub(super) fn enter_all(
         &mut self,
         shape: Shape,
+        cost: usize,
         operations: impl Iterator<Item = (Step, Token, Access)>,
     ) -> u64 {
         let mut parts: Vec<Part> =
             operations.map(|(step, token, access)| Part::new(step, token, access)).collect();
         let waiting = u32::try_from(parts.len()).unwrap_or(u32::MAX);
         let first = parts.remove(0);
-        self.slots.push_back(Slot { first, others: parts, shape: Some(shape), waiting, bytes: 0 });
+        self.entered_bytes += cost;
+        self.slots.push_back(Slot {
+            others: parts,
+            shape: Some(shape),
+            cost,
+            ..Slot::new(first, waiting)
+        });
         self.first + self.slots.len() as u64 - 1
     }
 
@@ -368,7 +539,9 @@ impl RedisSession {
         }
         let mut first = Part::new(Step::Done, Token::MIN, Access::Read);
         fill(&mut Reply { out: &mut first.reply, is_resp3 });
-        self.slots.push_back(Slot { first, others: Vec::new(), shape: None, waiting: 0, bytes: 0 });
+        let bytes = first.reply.len();
+        self.output.partial += bytes;
+        self.slots.push_back(Slot { bytes, ..Slot::new(first, 0) });
     }
 
     #[inline]
@@ -389,14 +562,34 @@ impl RedisSession {
         answer: &Answer<'_>,
         out: &mut Vec<u8>,
         moment: ReplyContext,
+        budget: &MemoryBudget,
     ) {
         assert!(self.under_way > 0, "an operation gets one answer");
         self.under_way -= 1;
+        let part = self.part(place).expect("a reply is not sent before all of its answers");
+        let was_counted = std::mem::replace(&mut part.reading, Reading::No) == Reading::Counted;
+        let repeatable_size = match &part.step {
+            Step::Get { .. } => answer.read_size(),
+            // The reply of a script does not depend on the size of the value.
+            Step::Change(step) if !step.writes => {
+                match step.change.as_ref().is_some_and(Change::has_script) {
+                    true => answer.read_size().max(input::SHORT + 1),
+                    false => answer.read_size(),
+                }
+            }
+            _ => 0,
+        };
+        self.output.reads -= u32::from(was_counted);
+        if !self.keeps(budget, place.slot, repeatable_size, out) {
+            return self.postpone_read(place);
+        }
         let is_resp3 = self.client.is_resp3;
         let index = place.slot.checked_sub(self.first).and_then(|it| usize::try_from(it).ok());
         let index = index.expect("a reply is not sent before all of its answers");
         let slot = &mut self.slots[index];
         let is_next = index == 0 && slot.shape.is_none();
+        // A value that the limit of a reply leaves out was read all the same.
+        let answer_size = if slot.shape.is_some() { repeatable_size } else { 0 };
         let (is_list, earlier) = (slot.shape == Some(Shape::List), slot.bytes);
         let part = slot.part(place.part).expect("the place is one of this command");
         assert!(!matches!(part.step, Step::Done), "a complete operation gets no answer");
@@ -407,7 +600,11 @@ impl RedisSession {
         }
         let reply = &mut Reply { out: if is_next { out } else { &mut part.reply }, is_resp3 };
         let (begin, mut after) = (reply.out.len(), SessionEffects::default());
-        if !part.step.take(answer, reply, moment, &mut after) {
+        let is_complete = part.step.take(answer, reply, moment, &mut after);
+        if let Step::Walk(walk) = &part.step {
+            self.output.names = if is_complete { 0 } else { walk.memory() };
+        }
+        if !is_complete {
             return self.ready.push(place);
         }
         if is_list && earlier + reply.out.len() > REPLY_BYTES_MAX {
@@ -420,8 +617,9 @@ impl RedisSession {
         part.step = Step::Done;
         let (token, access, tracking) = (part.token, part.access, part.tracking);
         (slot.waiting, slot.bytes) = (slot.waiting - 1, bytes);
-        if slot.waiting == 0 && is_read {
-            self.output.note_read(bytes);
+        self.output.partial += bytes - earlier;
+        if is_read {
+            self.output.estimate.note(answer_size.max(bytes - earlier));
         }
         if self.is_exclusive {
             self.take_effects(after);
@@ -434,16 +632,25 @@ impl RedisSession {
         }
     }
 
-    /// Handles the immediate answer to a GET that has not been entered.
+    /// Handles the immediate answer to a GET that has not been entered. Returns false if there is no memory for it.
     #[inline]
-    pub(super) fn answered_without_slot(&mut self, answer: &Answer<'_>, out: &mut Vec<u8>) {
+    pub(super) fn answered_without_slot(
+        &mut self,
+        answer: &Answer<'_>,
+        out: &mut Vec<u8>,
+        budget: &MemoryBudget,
+    ) -> bool {
         assert!(self.is_idle(), "no earlier reply is pending");
+        if !self.keeps(budget, self.first, answer.read_size(), out) {
+            return false;
+        }
         if let Some(account) = &self.quota.account {
             account.charge_response(answer.read_size());
         }
         let begin = out.len();
         reply_to_get(answer, &mut Reply { out, is_resp3: self.client.is_resp3 });
-        self.output.note_read(out.len() - begin);
+        self.output.estimate.note(out.len() - begin);
+        true
     }
 
     fn take_effects(&mut self, after: SessionEffects) {
@@ -474,21 +681,23 @@ impl RedisSession {
             unreachable!("only changes are held");
         };
         let size = step.size();
-        self.held_bytes -= size;
+        self.entered_bytes -= size;
         self.track(place);
         self.ready.push(place);
     }
 
     /// Appends the replies that are complete and next.
     fn send(&mut self, out: &mut Vec<u8>) {
-        while let Some(slot) = self.slots.front().filter(|slot| slot.waiting == 0) {
+        while let Some(slot) = self.slots.pop_front_if(|slot| slot.waiting == 0) {
+            self.output.partial -= slot.bytes;
+            self.output.pop_keys(slot.key_bytes);
+            self.entered_bytes -= slot.cost;
             gather(slot, out);
-            self.slots.pop_front();
             self.first += 1;
         }
         if self.slots.is_empty() {
             assert!(self.under_way == 0, "an unanswered operation keeps its slot");
-            debug_assert!(self.busy.is_empty() && self.held_bytes == 0, "no key is busy");
+            debug_assert!(self.busy.is_empty() && self.entered_bytes == 0, "no key is busy");
             self.is_exclusive = false;
             // Only a command with very many keys needs more.
             if self.busy.capacity() > 4 * COMMANDS_MAX {
@@ -499,20 +708,23 @@ impl RedisSession {
 }
 
 /// Joins the replies of a command's operations.
-fn gather(slot: &Slot, out: &mut Vec<u8>) {
+fn gather(slot: Slot, out: &mut Vec<u8>) {
     let Some(shape) = slot.shape else { return out.extend_from_slice(&slot.first.reply) };
-    let parts = std::iter::once(&slot.first).chain(&slot.others).map(|part| part.reply.as_slice());
     let reply = &mut Reply { out, is_resp3: false };
+    if shape == Shape::List {
+        reply.array(slot.others.len() + 1);
+        reply.out.reserve(slot.bytes);
+        // Each part is freed once it is copied, so that a long list is not in memory twice.
+        let parts = std::iter::once(slot.first).chain(slot.others);
+        return parts.for_each(|part| reply.out.extend_from_slice(&part.reply));
+    }
+    let parts = std::iter::once(&slot.first).chain(&slot.others).map(|part| part.reply.as_slice());
     let is_error = |part: &[u8]| part.starts_with(b"-");
     let may_have_written = |part: &[u8]| match is_error(part) {
         true => part.starts_with(b"-UNCERTAIN"),
         false => slot.first.access != Access::Read && part != b":0\r\n",
     };
     match (shape, parts.clone().find(|part| is_error(part))) {
-        (Shape::List, _) => {
-            reply.array(slot.others.len() + 1);
-            parts.for_each(|part| reply.out.extend_from_slice(part));
-        }
         // Any other error tells the client that the command has had no effect.
         (_, Some(error)) if !may_have_written(error) && parts.clone().any(may_have_written) => {
             let error = String::from_utf8_lossy(&error[1..]);
@@ -521,7 +733,7 @@ fn gather(slot: &Slot, out: &mut Vec<u8>) {
         }
         (_, Some(error)) => reply.out.extend_from_slice(error),
         (Shape::AllOk, None) => reply.simple("OK"),
-        (Shape::Sum, None) => reply.count(parts.filter(|part| *part == b":1\r\n").count()),
+        (_, None) => reply.count(parts.filter(|part| *part == b":1\r\n").count()),
     }
 }
 
@@ -546,10 +758,7 @@ mod tests {
                 ..Part::new(Step::Done, Token::MIN, access)
             };
             let (first, others, mut out) = (part(DOWN), vec![part(other)], Vec::new());
-            gather(
-                &Slot { first, others, shape: Some(Shape::Sum), waiting: 0, bytes: 0 },
-                &mut out,
-            );
+            gather(Slot { others, shape: Some(Shape::Sum), ..Slot::new(first, 0) }, &mut out);
             assert_eq!(String::from_utf8(out).unwrap(), expected, "{access:?} {other}");
         }
     }

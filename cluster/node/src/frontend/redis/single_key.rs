@@ -129,16 +129,19 @@ fn redis_first_get<D: Disk, R: Runtime>(
 ) {
     let (place, token, deadline) = (session.next_place(), get.token, handler.deadline());
     handler.cx.admission.took();
-    let mut is_answered = false;
+    let (mut is_kept, budget) = (None, handler.cx.memory().clone());
     let mut answer = |answer: &Answer<'_>| {
-        is_answered = true;
-        session.answered_without_slot(answer, out);
+        is_kept = Some(session.answered_without_slot(answer, out, &budget));
     };
     let target = Target::Redis(&mut answer, connection, place);
     handler.requests().route(target, deadline, &Operation::Get(get));
-    if !is_answered {
+    if is_kept != Some(true) {
         session.enter(Step::Get { is_loose: false }, token, Access::Read);
-        session.under_way += 1;
+        match is_kept {
+            None => session.under_way += 1,
+            Some(_) => session.postpone_read(place),
+        }
+        session.keep_read(place, get.key);
         session.track(place);
     }
 }
@@ -156,9 +159,11 @@ pub(super) fn redis_get<D: Disk, R: Runtime>(
     let (moment, deadline) = (ReplyContext::of(handler.cx), handler.deadline());
     session.under_way += 1;
     handler.cx.admission.took();
-    let mut answer = |answer: &Answer<'_>| session.answered(place, answer, out, moment);
+    let budget = handler.cx.memory().clone();
+    let mut answer = |answer: &Answer<'_>| session.answered(place, answer, out, moment, &budget);
     let target = Target::Redis(&mut answer, connection, place);
     handler.requests().route(target, deadline, &Operation::Get(get));
+    session.keep_read(place, get.key);
     session.track(place);
 }
 
@@ -177,7 +182,8 @@ pub(super) fn redis_set<D: Disk, R: Runtime>(
     session.under_way += 1;
     handler.cx.admission.took();
     let is_late = session.lateness.is_late(place);
-    let mut answer = |answer: &Answer<'_>| session.answered(place, answer, out, moment);
+    let budget = handler.cx.memory().clone();
+    let mut answer = |answer: &Answer<'_>| session.answered(place, answer, out, moment, &budget);
     if is_late {
         return answer(&Answer::Failure(lateness::refusal()));
     }

@@ -22,6 +22,9 @@ const BYTES_MAX: usize = 64 << 20;
 const COMMAND_BYTES: usize = 64;
 pub(super) const TOO_LARGE: &str =
     "ERR the transaction exceeds 64 MiB: split it into smaller transactions";
+pub(super) const NO_MEMORY: &str = "ERR not enough memory: the open transactions and watched keys on this shard have \
+reached their share of `memory`; use smaller or fewer transactions, or raise `memory`";
+
 /// Most keys that a connection watches: 16 MiB if all have the largest size.
 pub(super) const WATCHED_MAX: usize = 4096;
 
@@ -49,6 +52,11 @@ pub(crate) struct Watched {
 }
 
 impl Watched {
+    /// Memory of these keys, in bytes.
+    pub(super) fn memory(keys: &[Watched]) -> usize {
+        keys.iter().map(|it| it.key.len() + 2 * size_of::<Watched>()).sum()
+    }
+
     fn id(&self) -> (u8, &[u8]) {
         (self.database, &self.key)
     }
@@ -130,10 +138,20 @@ impl Transaction {
     pub(super) fn push(&mut self, arguments: Arguments<'_>) -> bool {
         let size: usize = arguments.iter().map(|argument| argument.len() + 8).sum();
         self.bytes = self.bytes.saturating_add(COMMAND_BYTES + size);
-        if self.bytes <= BYTES_MAX {
+        if self.bytes <= BYTES_MAX && !self.is_broken {
             self.commands.push(arguments.to_owned());
         }
         self.bytes <= BYTES_MAX
+    }
+
+    /// Memory of the queued commands, in bytes.
+    pub(super) fn memory(&self) -> usize {
+        if self.is_broken { 0 } else { self.bytes + self.commands.len() * COMMAND_BYTES }
+    }
+
+    /// A command was refused, so EXEC fails and the others are not needed.
+    pub(super) fn abort(&mut self) {
+        (self.is_broken, self.commands) = (true, Vec::new());
     }
 
     /// `database` is the one that is selected at EXEC. `may_select` is whether SELECT can change it.

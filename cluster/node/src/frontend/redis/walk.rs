@@ -162,6 +162,20 @@ impl Walk {
         (self.count, self.kind) = (count, kind);
     }
 
+    /// Memory of the names that it has gathered, in bytes.
+    pub(super) fn memory(&self) -> usize {
+        self.names_size + self.names.capacity() * size_of::<(Token, Vec<u8>)>()
+    }
+
+    /// About how many bytes of names the next page adds.
+    pub(super) fn expected_bytes(&self) -> usize {
+        match self.verb {
+            Verb::Keys => 1 << 20,
+            Verb::Scan => (self.count as usize * 128).min(1 << 20),
+            _ => 0,
+        }
+    }
+
     /// The next page to read.
     pub(crate) fn scan(&self) -> Scan<'_> {
         let count_max = match self.verb {

@@ -13,6 +13,7 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::{NamespaceId, Record, Token};
 use annulus_engine::runtime::Runtime;
+use annulus_net::server_connection::Charge;
 use annulus_net::wire::fields::{OperationFlags, Version};
 use annulus_net::wire::response::{Failure, ReadInfo, WriteInfo};
 use annulus_net::wire::status::Status;
@@ -54,6 +55,8 @@ pub(super) enum OperationKind {
     Read {
         key: SmallVec<[u8; 32]>,
         flags: OperationFlags,
+        /// The memory of a large value that has been read.
+        value: Charge,
     },
 }
 

@@ -4,7 +4,9 @@
 //! Invariant: a reply counts only if it is for the requested key.
 
 use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::{Action, Failure as Lack, Freshness, OpId, ReadRequest};
+use annulus_cluster::coordinator::{
+    Action, Coordinator, Failure as Lack, Freshness, OpId, ReadRequest,
+};
 use annulus_cluster::message::{ReadResult, Want};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
@@ -13,6 +15,7 @@ use annulus_engine::model::{
 };
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Found, Probe};
+use annulus_net::server_connection::{Charge, MemoryBudget, Purpose};
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::operation::Get;
 use annulus_net::wire::status::Status;
@@ -21,6 +24,7 @@ use smallvec::SmallVec;
 use crate::context::Context;
 use crate::context::admission::WaitStage;
 use crate::context::done::Reader;
+use crate::context::memory::UNCHARGED_VALUE_SIZE;
 use crate::context::reply::Target;
 use crate::context::trace::{Step, Subject, Trace};
 use crate::context::view::ReplicaStatus;
@@ -75,7 +79,11 @@ impl Operations {
             token: get.token,
             namespace: get.namespace,
             epoch: cx.network.topology.generation(),
-            what: OperationKind::Read { key: SmallVec::from_slice(get.key), flags: get.flags },
+            what: OperationKind::Read {
+                key: SmallVec::from_slice(get.key),
+                flags: get.flags,
+                value: Charge::default(),
+            },
             trace: Trace::wanted(get.flags, cx.now),
         };
         let (earlier, actions) = (self.actions.len(), &mut self.actions);
@@ -137,6 +145,7 @@ impl Operations {
             }
             ReadResult::Full { as_of, is_primary, record } => {
                 let record = record.as_ref();
+                charge_value(coordinator, cx.memory(), op, record);
                 coordinator.full(moment, op, from, *as_of, *is_primary, record, actions);
             }
             ReadResult::Digest { as_of, is_primary, digest } => {
@@ -177,6 +186,7 @@ impl Operations {
             let record = found.as_ref().map(|record| record.as_ref());
             debug_assert!(record.is_none_or(|it| it.key == key), "only the requested key counts");
             found_here = Some(record.is_some());
+            charge_value(coordinator, cx.memory(), op, record.as_ref());
             coordinator.full(moment, op, own, as_of, is_primary, record.as_ref(), actions);
         });
         if found_here.is_some() {
@@ -214,6 +224,7 @@ impl Operations {
                 let found = found.record();
                 let found = found.map(|record| replica::shown_by(&shard, base, &record));
                 let record = found.as_ref().map(|record| record.as_ref());
+                charge_value(coordinator, cx.memory(), op, record.as_ref());
                 coordinator.full(moment, op, own, as_of, is_primary, record.as_ref(), actions);
             }
             Err(error) => {
@@ -223,5 +234,21 @@ impl Operations {
                 coordinator.failed(moment, op, own, lack, actions);
             }
         }
+    }
+}
+
+/// Charges a large value that a read keeps until the other replicas have replied.
+#[inline]
+fn charge_value(
+    coordinator: &mut Coordinator<Operation>,
+    budget: &MemoryBudget,
+    op: OpId,
+    record: Option<&RecordRef<'_>>,
+) {
+    if let Some(size) = record.map(|it| it.value.len()).filter(|it| *it > UNCHARGED_VALUE_SIZE)
+        && let Some(Operation { what: OperationKind::Read { value, .. }, .. }) =
+            coordinator.payload_mut(op)
+    {
+        value.set(budget, Purpose::Values, size.max(value.bytes()));
     }
 }

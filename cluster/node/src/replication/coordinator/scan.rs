@@ -14,6 +14,7 @@ use annulus_cluster::coordinator::Health;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
+use annulus_net::server_connection::Purpose;
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::response::Page;
 use annulus_net::wire::scan::{SINGLE_REPLICA, Scan};
@@ -25,6 +26,7 @@ use crate::commands::error::AdminError;
 use crate::context::admission::WaitStage;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
+use crate::context::memory::{reserve, try_reserve};
 use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, Quorum};
 use crate::context::truncation::HeldRequest;
 use crate::context::{Context, TASKS_MAX};
@@ -116,7 +118,7 @@ pub(in crate::replication) fn read_page<D: Disk, R: Runtime>(
     read_local_page(cx, health, forwards, PageRequest::new(origin, deadline, scan));
 }
 
-/// Starts a page again after one of its replicas has failed.
+/// Starts a page again after one of its replicas has failed, or after it has waited for memory.
 fn retry_page<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     health: &Health,
@@ -135,7 +137,7 @@ fn read_local_page<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     health: &Health,
     forwards: &mut Forwards,
-    request: PageRequest,
+    mut request: PageRequest,
 ) {
     let deadline = request.deadline;
     let chosen = match cx.namespace(request.namespace) {
@@ -156,6 +158,19 @@ fn read_local_page<D: Disk, R: Runtime>(
         Ok(chosen) => chosen,
         Err((status, message)) => return forwards.refuse_later(request.origin, status, message),
     };
+    if request.memory.bytes() == 0 {
+        let purpose =
+            if request.is_part_of_quorum() { Purpose::ReplicaPages } else { Purpose::Pages };
+        let bytes = request.expected_memory(cx.server_info.welcome.limits.message_size_max);
+        let Some(memory) = try_reserve(cx.memory(), purpose, bytes) else {
+            // The replicas are chosen again afterwards, because the topology may change meanwhile.
+            let memory = reserve(cx, purpose, bytes, deadline);
+            return cx.spawn(async move {
+                Done::Scan(Box::new((request, PageStep::Reserved(memory.await))))
+            });
+        };
+        request.memory = memory;
+    }
     let format = PageFormat { flags: request.flags, is_register, secret: cx.secret, wall: cx.wall };
     let page = page_of(cx, &request.scan());
     let (shard, began) = (cx.store.clone(), cx.now);

@@ -12,12 +12,14 @@ use annulus_engine::model::items::split_item_key;
 use annulus_engine::model::{RecordRef, Timestamp, Token, TokenRange};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{ChangedKeys, KeyRingPosition, Probe, ScanRequest, Shard};
+use annulus_net::server_connection::Charge;
 use annulus_net::wire::changes::{ChangesHead, ChangesRequest};
 use annulus_net::wire::response::Page;
 use annulus_net::wire::scan::Scan;
 
 use super::FeedRule;
 use crate::context::feed::ChangesPage;
+use crate::context::memory::NO_MEMORY;
 
 /// Largest target size of a page, in bytes.
 const PAGE_SIZE_MAX: u32 = 1 << 20;
@@ -67,7 +69,9 @@ impl<D: Disk, R: Runtime> PageReader<D, R> {
         &self,
         request: &ChangesRequest,
         head: ChangesHead,
+        memory: Option<Charge>,
     ) -> Result<ChangesPage> {
+        let mut memory = memory.ok_or(annulus_engine::Error::Busy { what: NO_MEMORY })?;
         let is_current = request.since.timestamp > Timestamp::ZERO
             && !request.continues_pass()
             && request.position.is_in_ring_of(&head.position);
@@ -85,6 +89,7 @@ impl<D: Disk, R: Runtime> PageReader<D, R> {
             Some(keys) => self.look_up(request, &keys, &mut page).await?,
             None => self.scan(request, &mut page).await?,
         }
+        memory.adjust(page.records.size());
         if page.records.count() > 0 && self.disabled_rule != Some(FeedRule::Durability) {
             self.shard.wait_durable(self.shard.visible()).await?;
         }

@@ -14,6 +14,7 @@ use annulus_engine::model::limits::VALUE_SIZE_CEILING;
 use annulus_engine::model::{Instant, Timestamp};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Condition;
+use annulus_net::server_connection::Charge;
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::operation::Operation as Request;
 use annulus_net::wire::response::Failure;
@@ -144,6 +145,7 @@ impl Keys {
             record: None,
             until: Timestamp::ZERO,
             whole: BTreeMap::new(),
+            whole_memory: Charge::default(),
             bytes,
             began: now,
             due: deadline,
@@ -153,7 +155,15 @@ impl Keys {
         self.timers.insert((deadline, id));
         let replaced = self.operations.insert(id, operation);
         assert!(replaced.is_none(), "an operation ID is used once");
+        let earlier = self.steps.len();
         self.drive(id, |machine, out| machine.begin(out));
+        // The own replica is read at once, so that a large value is charged before the next read is admitted.
+        let is_own_read = |(_, step): &(u64, Step)| matches!(step, Step::Ask { to, ballot, .. } if *to == own && *ballot == Timestamp::ZERO);
+        if let Some(at) = self.steps[earlier..].iter().position(is_own_read)
+            && let (_, Step::Ask { to, ballot, want }) = self.steps.remove(earlier + at)
+        {
+            return self.send_to_replica(cx, to, id, ballot, want);
+        }
         // A later write that bypasses the protocol must find this one in the queue.
         if topology.is_alone() && self.steps.last() == Some(&(id, Step::Line)) {
             self.steps.pop();

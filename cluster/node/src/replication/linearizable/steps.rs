@@ -120,7 +120,7 @@ impl Keys {
         }
     }
 
-    fn send_to_replica<D: Disk, R: Runtime>(
+    pub(super) fn send_to_replica<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         to: NodeId,

@@ -21,6 +21,7 @@ use crate::context::Context;
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::Done;
+use crate::context::memory::NO_MEMORY;
 use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, Quorum, QuorumPage, RawReply};
 use crate::context::reply::{Target, client_message, failure_of};
 use crate::metadata::namespaces::Mode;
@@ -58,6 +59,14 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
     step: PageStep,
 ) {
     match step {
+        PageStep::Reserved(None) => {
+            let failure = Failure::new(Status::EXPIRED, NO_MEMORY);
+            clients.answer(cx, request.origin, &Answer::Failure(failure));
+        }
+        PageStep::Reserved(Some(memory)) => {
+            request.memory = memory;
+            retry_page(cx, replication.operations.health(), &mut replication.forwards, request);
+        }
         PageStep::LocalRead { local, quorum, began } => {
             let nanos = cx.now.nanos_since(began);
             cx.admission.record_wait(WaitStage::Read, nanos);
@@ -67,6 +76,7 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
                     clients.answer_page(cx, request.origin, local.page, next);
                 }
                 Ok(local) => {
+                    request.memory.adjust(local.memory());
                     request_versions(cx, &mut replication.forwards, request, local, &quorum, nanos);
                 }
                 Err(error) => {

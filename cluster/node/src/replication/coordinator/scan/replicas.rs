@@ -12,7 +12,7 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::{PartitionId, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Shard;
-use annulus_net::wire::scan::{SINGLE_REPLICA, TOMBSTONES};
+use annulus_net::wire::scan::SINGLE_REPLICA;
 
 use crate::context::Context;
 use crate::context::answer::Origin;
@@ -51,12 +51,8 @@ impl PageReplicas {
             _ => Some(read_level),
         };
         let (own, first) = (topology.own(), request.range.first.partition(partition_bits));
-        // This is how another replica requests its part of a quorum.
-        let is_part_of_quorum = matches!(request.origin, Origin::Forward { .. })
-            && request.flags & SINGLE_REPLICA != 0
-            && request.flags & TOMBSTONES != 0;
         let requires_complete = (namespace.mode == Mode::Linearizable || cx.may_lack_data())
-            && (level.is_some() || is_part_of_quorum);
+            && (level.is_some() || request.is_part_of_quorum());
         let counts_own = !requires_complete || cx.store.is_founded(first);
         if !counts_own && level.is_none() {
             return None;

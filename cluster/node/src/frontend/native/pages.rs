@@ -1,0 +1,142 @@
+//! Requests for pages of scans, range reads and change feeds: each waits here until there is memory for its reply.
+//!
+//! While memory is plentiful, a page may have the size that its client requests. Otherwise it is limited to twice the
+//! size of the connection's last page, so that many short reads do not each reserve a full page.
+//!
+//! Invariant: a reservation lasts until the page is answered, even if its connection is closed before.
+
+use std::collections::BTreeMap;
+
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{Instant, Timestamp};
+use annulus_engine::runtime::Runtime;
+use annulus_net::server_connection::{Charge, Purpose, Replies, Ticket};
+use annulus_net::wire::changes::ChangesRequest;
+use annulus_net::wire::scan::Scan;
+
+use crate::context::answer::{ConnectionKey, Origin};
+use crate::frontend::entry::RequestHandler;
+use crate::frontend::native::work::SessionWork;
+use crate::frontend::reply_memory::{Demand, Turn};
+use crate::replication::feed;
+
+/// A page is never limited to fewer bytes than this.
+const PAGE_SIZE_MIN: usize = 32 << 10;
+
+/// An admitted request for a page.
+#[derive(Debug)]
+pub(crate) enum PageQuery {
+    /// The scan without its field `after`, and that field.
+    Scan(Scan<'static>, Vec<u8>),
+    Changes(Box<ChangesRequest>),
+}
+
+impl PageQuery {
+    pub(crate) fn of_scan(scan: &Scan<'_>) -> PageQuery {
+        let Scan { namespace, count_max, bytes_max, flags, range, after } = *scan;
+        PageQuery::Scan(
+            Scan { namespace, count_max, bytes_max, flags, range, after: &[] },
+            after.to_vec(),
+        )
+    }
+
+    fn bytes_max(&mut self) -> &mut u32 {
+        match self {
+            PageQuery::Scan(scan, _) => &mut scan.bytes_max,
+            PageQuery::Changes(request) => &mut request.bytes_max,
+        }
+    }
+
+    /// Whether it may wait seconds for a change. It must not keep memory from other requests meanwhile.
+    fn may_idle(&self) -> bool {
+        matches!(self, PageQuery::Changes(it)
+            if it.wait_ms > 0 && it.since.timestamp > Timestamp::ZERO && !it.continues_pass())
+    }
+}
+
+/// A page that has not begun.
+#[derive(Debug)]
+pub(crate) struct WaitingPage {
+    pub(crate) ticket: Ticket,
+    pub(crate) deadline: Instant,
+    pub(crate) query: PageQuery,
+}
+
+/// The memory that is reserved for the replies of pages under way, by connection, request ID and sequence number.
+#[derive(Debug, Default)]
+pub(crate) struct Reservations {
+    charges: BTreeMap<(ConnectionKey, u32, u64), Charge>,
+    next: u64,
+}
+
+impl Reservations {
+    /// Ends the reservation of a page that is answered. A client may use one ID for several requests.
+    pub(crate) fn release(&mut self, connection: ConnectionKey, ticket: &Ticket) {
+        let id = ticket.request_id();
+        let of_request = (connection, id, 0)..(connection, id, u64::MAX);
+        self.charges.extract_if(of_request, |_, _| true).next();
+    }
+}
+
+/// Begins a page, or keeps it behind the connection's earlier ones until there is memory.
+pub(crate) fn request_page<D: Disk, R: Runtime>(
+    requests: &mut RequestHandler<'_, D, R>,
+    connection: ConnectionKey,
+    work: &mut SessionWork,
+    replies: &mut Replies<'_>,
+    page: WaitingPage,
+) {
+    work.pages.push_back(page);
+    begin_pages(requests, connection, work, replies);
+    if !work.pages.is_empty() {
+        work.settle_requests(replies);
+    }
+}
+
+/// Begins the waiting pages of a connection for which there is memory. Returns whether there were any.
+pub(super) fn begin_pages<D: Disk, R: Runtime>(
+    requests: &mut RequestHandler<'_, D, R>,
+    connection: ConnectionKey,
+    work: &mut SessionWork,
+    replies: &Replies<'_>,
+) -> bool {
+    let count = work.pages.len();
+    let usage = work.usage(replies);
+    while let Some(mut page) = work.pages.pop_front() {
+        let budget = requests.cx.memory();
+        let size_max = requests.cx.server_info.welcome.limits.message_size_max;
+        let requested = Some(*page.query.bytes_max())
+            .filter(|it| *it > 0)
+            .map_or(size_max, |it| it.min(size_max));
+        let is_plentiful = budget.left() >= budget.total() / 2 + requested as usize;
+        let last = work.page_size.filter(|_| !is_plentiful && !page.query.may_idle());
+        let limit = last.and_then(|it| u32::try_from((2 * it).max(PAGE_SIZE_MIN)).ok());
+        let size = limit.map_or(requested, |it| it.min(requested));
+        // A page contains at least one record, whatever its size.
+        let bytes = (size as usize).max(work.page_size.unwrap_or(0));
+        let is_precaution = work.page_size.is_none_or(|it| it <= PAGE_SIZE_MIN);
+        if !work.replies.try_read(budget, usage, Demand { bytes, is_precaution, turn: Turn::Page })
+        {
+            work.pages.push_front(page);
+            break;
+        }
+        work.settle_replies(replies);
+        if !page.query.may_idle() {
+            let Reservations { charges, next } = &mut requests.connections.reservations;
+            *next += 1;
+            let charge = charges.entry((connection, page.ticket.request_id(), *next)).or_default();
+            charge.set(budget, Purpose::Expected, bytes);
+        }
+        *page.query.bytes_max() = size;
+        let (origin, deadline) = (Origin::Connection(connection, page.ticket), page.deadline);
+        match page.query {
+            PageQuery::Scan(scan, after) => {
+                requests.route_scan(origin, deadline, &Scan { after: &after, ..scan })
+            }
+            PageQuery::Changes(request) => {
+                feed::begin(requests.replication, requests.cx, origin, deadline, 0, *request)
+            }
+        }
+    }
+    work.pages.len() < count
+}

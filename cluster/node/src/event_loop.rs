@@ -433,6 +433,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             || !self.cx.tasks.is_empty()
             || self.cx.mesh.waiting() > 0
             || !self.connections.holding.is_empty()
+            || !self.connections.closed.is_empty()
             || self.cx.memory().has_line(Purpose::Expected);
         if waits {
             let held = self.cx.writes.held_until(self.cx.store.visible());

@@ -101,7 +101,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         session.output.in_flight = unsent.saturating_sub(out.len());
         self.redis().redis_work(connection, &mut session, bytes, out);
         if session.is_over() {
-            self.connections.keep_charged(connection, session.output.memory);
+            self.connections.keep_charged(connection, session.output.memory, 0);
             return Verdict::Close;
         }
         let unsent = session.output.in_flight + out.len();

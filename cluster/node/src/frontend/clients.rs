@@ -49,7 +49,9 @@ impl Responder for Clients<'_> {
                     self.end_page(connection, &ticket, size);
                 }
                 // The connection may have been closed since the request began.
-                let Some(session) = self.connections.sessions.get_mut(connection) else { return };
+                let Some(session) = self.connections.sessions.get_mut(connection) else {
+                    return self.connections.note_abandoned(connection);
+                };
                 if session.work.order.finish(ticket.tag()) {
                     self.connections.unblocked.push(connection);
                 }

@@ -632,7 +632,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             self.redis_work(connection, &mut session, &[], out);
             if session.is_over() {
                 wires.close(connection);
-                self.connections.keep_charged(connection, session.output.memory);
+                self.connections.keep_charged(connection, session.output.memory, 0);
                 continue;
             }
             self.connections.redis.sessions.insert(connection, session);
@@ -665,7 +665,9 @@ impl Clients<'_> {
         }
         redis.under_way = redis.under_way.saturating_sub(1);
         // The connection may have been closed since the operation began.
-        let Some(session) = redis.sessions.get_mut(connection) else { return };
+        let Some(session) = redis.sessions.get_mut(connection) else {
+            return self.connections.note_abandoned(connection);
+        };
         let mut nowhere = Vec::new();
         let unsent = session.output.is_listed.then(|| self.wires.unsent(connection));
         let out = self.wires.out(connection).unwrap_or(&mut nowhere);

@@ -173,6 +173,11 @@ impl ReplyMemory {
         is_admitted
     }
 
+    /// The expected bytes of the reads under way, as they were last charged.
+    pub(crate) fn expected_bytes(&self) -> usize {
+        self.last.expected
+    }
+
     /// No read waits any more.
     pub(crate) fn stop_waiting(&mut self) {
         (self.waiting, self.place) = (None, None);

@@ -26,8 +26,8 @@ pub(crate) fn disconnect_slow_readers<D: Disk, R: Runtime>(
     for (connection, session) in redis.sessions.iter_mut() {
         slow.extend(session.is_slow_reader(cx.now).then_some(connection));
     }
-    for (connection, memory) in closed {
-        slow.extend(memory.is_slow().then_some(*connection));
+    for closed in closed {
+        slow.extend(closed.memory.is_slow().then_some(closed.connection));
     }
     if !is_needed || slow.is_empty() {
         return false;

@@ -32,6 +32,9 @@ const OUTPUT_BYTES: usize = 16 << 20;
 /// Minimum share of one connection: a frame.
 const OUTPUT_BYTES_MIN: usize = 32 << 10;
 
+/// Checks after which a closed connection's reads count as ended: the answers of its batches no longer find it.
+const CLOSED_SWEEPS_MAX: u32 = 2;
+
 /// A batch with unfinished operations.
 #[derive(Debug)]
 pub(crate) struct BatchInProgress {
@@ -44,6 +47,16 @@ pub(crate) struct BatchInProgress {
     pub(crate) read_bytes: usize,
     pub(crate) timing: OperationTiming,
     pub(crate) reads: BatchReads,
+}
+
+/// A closed connection whose replies still take memory.
+pub(crate) struct ClosedConnection {
+    pub(crate) connection: ConnectionKey,
+    pub(crate) memory: ReplyMemory,
+    /// Its reads that are still under way. Their replies stay reserved.
+    reads: u32,
+    /// Checks of the connections since it was closed.
+    sweeps: u32,
 }
 
 /// The reads of an unfinished batch, so that one whose answer finds no memory can be repeated.
@@ -84,8 +97,8 @@ pub(crate) struct Connections {
     pub(crate) undeferred: Vec<ConnectionKey>,
     pub(crate) budget: MemoryBudget,
     pub(crate) reservations: Reservations,
-    /// Closed connections whose sockets still have replies to send.
-    pub(crate) closed: Vec<(ConnectionKey, ReplyMemory)>,
+    /// Closed connections whose reads are under way, or whose sockets still have replies to send.
+    pub(crate) closed: Vec<ClosedConnection>,
     pub(crate) batches: BTreeMap<usize, BatchInProgress>,
     pub(crate) next_batch: usize,
     /// Who may connect.
@@ -149,7 +162,7 @@ impl Connections {
         if let Some(session) = self.sessions.take(connection) {
             self.forget(connection, *session);
         } else if let Some(session) = self.redis.sessions.take(connection) {
-            self.keep_charged(connection, session.output.memory);
+            self.keep_charged(connection, session.output.memory, session.output.reads);
         }
     }
 
@@ -158,24 +171,40 @@ impl Connections {
         if session.work.batches > 0 {
             self.batches.retain(|_, batch| batch.connection != connection);
         }
-        self.keep_charged(connection, session.work.replies);
+        let reads = session.work.order.reads();
+        self.keep_charged(connection, session.work.replies, reads);
     }
 
-    /// Keeps the replies of a closed connection charged until its socket has sent or dropped them.
-    pub(crate) fn keep_charged(&mut self, connection: ConnectionKey, mut memory: ReplyMemory) {
+    /// Keeps the replies of a closed connection charged until its reads have ended and its socket is empty.
+    pub(crate) fn keep_charged(
+        &mut self,
+        connection: ConnectionKey,
+        mut memory: ReplyMemory,
+        reads: u32,
+    ) {
         memory.stop_waiting();
         if memory.needs_checks() {
-            self.closed.push((connection, memory));
+            self.closed.push(ClosedConnection { connection, memory, reads, sweeps: 0 });
         }
     }
 
-    /// Gives back the memory that the sockets of closed connections no longer hold.
+    /// A request of a closed connection has ended.
+    #[cold]
+    pub(crate) fn note_abandoned(&mut self, connection: ConnectionKey) {
+        if let Some(closed) = self.closed.iter_mut().find(|it| it.connection == connection) {
+            closed.reads = closed.reads.saturating_sub(1);
+        }
+    }
+
+    /// Gives back the memory that closed connections no longer need.
     #[inline]
     pub(crate) fn settle_closed(&mut self, wires: &dyn Wires) {
-        self.closed.retain_mut(|(connection, memory)| {
+        self.closed.retain_mut(|ClosedConnection { connection, memory, reads, sweeps }| {
+            let is_reading = *reads > 0 && *sweeps < CLOSED_SWEEPS_MAX;
+            let expected = if is_reading { memory.expected_bytes() } else { 0 };
             memory.settle(
                 &self.budget,
-                Usage { unsent: wires.unsent(*connection), ..Usage::default() },
+                Usage { unsent: wires.unsent(*connection), partial: 0, expected },
             );
             memory.needs_checks()
         });
@@ -298,6 +327,7 @@ impl Connections {
     ) -> bool {
         let mut worked = false;
         cx.metrics.borrow_mut().counters.logins_refused = self.gate.refused();
+        self.closed.iter_mut().for_each(|closed| closed.sweeps += 1);
         let mut ending = Vec::new();
         for (connection, session) in self.sessions.iter_mut() {
             session.wire.note_use(cx.now);

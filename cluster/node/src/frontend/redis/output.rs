@@ -18,7 +18,7 @@ pub(crate) struct Output {
     pub(crate) memory: ReplyMemory,
     pub(super) estimate: ReadEstimate,
     /// Reads that are under way.
-    pub(super) reads: u32,
+    pub(crate) reads: u32,
     /// Bytes of replies that wait for other parts or for earlier replies.
     pub(super) partial: usize,
     /// Bytes of the names that a listing has gathered.

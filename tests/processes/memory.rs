@@ -66,7 +66,7 @@ const LOADS: [Load; 15] = [
     Load::Redis("KEYS *\r\n", 1),
     Load::Redis("SCAN 0 COUNT 1000\r\n", 1),
     Load::Redis(
-        "EVAL \"return {redis.call('get', KEYS[1]), redis.call('get', KEYS[1])}\" 1 big0\r\n",
+        "EVAL_RO \"return {redis.call('get', KEYS[1]), redis.call('get', KEYS[1])}\" 1 big0\r\n",
         1,
     ),
     Load::Transaction,

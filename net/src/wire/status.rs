@@ -94,8 +94,8 @@ statuses! {
     /// The request does not fit the kind of its namespace: a key in a namespace of ordered items is not a
     /// group and an item, the client does not support items, or a range was requested from another namespace.
     ITEMS_MISMATCH = 75;
-    /// The cursor is older than the retention of the change feed, or the feed was turned off in between.
-    /// Deletes may be missing: discard the copy and begin a new one.
+    /// The cursor is older than the retention of the change feed, the feed was turned off in between, or
+    /// data was rolled back or lost. Changes may be missing: discard the copy and begin a new one.
     CURSOR_TOO_OLD = 76;
     /// The cursor belongs to another cluster.
     CURSOR_OTHER_CLUSTER = 77;
@@ -111,7 +111,7 @@ statuses! {
     /// The namespace has exceeded its requests or bytes per second; try again after `retry_after_ms`.
     RATE_LIMITED = 98;
     /// Too little disk space is free for new data, or the namespace has reached its storage quota;
-    /// reads and deletes still work.
+    /// reads, and deletes of existing keys, still work.
     FULL = 99;
     /// Reserved for an outdated partition map. No node sends this status.
     STALE_EPOCH = 100;

@@ -36,6 +36,7 @@ use annulus_cluster::linearizable::{
     Ended, Goal, Head, Kept, KeyOp, Promises, Recent, Step, Version, value,
 };
 use annulus_cluster::message::{KeyRequest, KeyResult, Want, WriteResult};
+use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId, Record, Timestamp, Token};
 use annulus_engine::runtime::Runtime;
@@ -94,11 +95,17 @@ struct Operation {
     /// Its key in `timers`.
     due: Instant,
     trace: Option<Box<Trace>>,
-    /// The error message, if this shard had no space for the proposed record.
-    disk_full: Option<String>,
+    /// The error of the own log, if it was full or busy.
+    log_refusal: Option<Error>,
 }
 
 impl Operation {
+    /// Keeps an error of the own log that tells the client more than a missing majority would.
+    fn note_log_error(&mut self, error: Error) {
+        self.log_refusal =
+            matches!(error, Error::Full { .. } | Error::Busy { .. }).then_some(error);
+    }
+
     /// Whether a client's operation may have failed only because its partition moves: its topology is outdated,
     /// a replica has another one, or a new replica does not vote yet.
     fn should_resume<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) -> bool {

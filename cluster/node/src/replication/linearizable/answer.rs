@@ -13,6 +13,7 @@ use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::context::answer::{Answer, Responder};
+use crate::context::reply::failure_of;
 use crate::context::reply::{ReadKey, with_client_record};
 use crate::context::writes::WriteSample;
 use crate::replication::linearizable::{Operation, serve};
@@ -77,9 +78,9 @@ pub(super) fn answer<D: Disk, R: Runtime>(
             clients.answer(cx, origin, &Answer::ConditionFalse(info));
         }
         Ended::NotStarted { answered, is_late } => {
-            if let Some(what) = &operation.disk_full {
-                let failure = Failure::new(Status::FULL, what);
-                return clients.answer(cx, origin, &Answer::Failure(failure));
+            if let Some(error) = &operation.log_refusal {
+                let what = error.to_string();
+                return clients.answer(cx, origin, &Answer::Failure(failure_of(error, &what)));
             }
             let when = if is_late { " in time" } else { "" };
             let what = format!(

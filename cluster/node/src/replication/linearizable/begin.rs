@@ -150,7 +150,7 @@ impl Keys {
             began: now,
             due: deadline,
             trace: Trace::wanted(flags, now),
-            disk_full: None,
+            log_refusal: None,
         };
         self.timers.insert((deadline, id));
         let replaced = self.operations.insert(id, operation);

@@ -7,7 +7,6 @@ use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::Moment;
 use annulus_cluster::linearizable::{Goal, Step, Version, value};
 use annulus_cluster::message::{KeyRequest, PeerMessage, Want};
-use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Kind, Record, Timestamp, WallMicros};
 use annulus_engine::runtime::Runtime;
@@ -174,9 +173,13 @@ impl Keys {
             return;
         }
         let drawn = shard.reserve_version(operation.token, wall);
-        let Ok(version) = drawn else {
-            self.drive(id, |machine, out| machine.not_balloted(out));
-            return;
+        let version = match drawn {
+            Ok(version) => version,
+            Err(error) => {
+                operation.note_log_error(error);
+                self.drive(id, |machine, out| machine.not_balloted(out));
+                return;
+            }
         };
         assert!(operation.version.is_none(), "the previous version was voided");
         operation.version = Some(version);
@@ -186,7 +189,10 @@ impl Keys {
                 let is_drawn = shard.wait_durable(lsn).await.is_ok();
                 Done::KeyBalloted { id, version, is_drawn }
             }),
-            Err(_) => self.balloted(id, version, false),
+            Err(error) => {
+                operation.note_log_error(error);
+                self.balloted(id, version, false);
+            }
         }
     }
 
@@ -235,8 +241,7 @@ impl Keys {
             Ok(lsn) => lsn,
             Err(error) => {
                 tracing::debug!(%error, "cannot append a linearizable write to the log");
-                operation.disk_full =
-                    matches!(error, Error::Full { .. }).then(|| error.to_string());
+                operation.note_log_error(error);
                 self.drive(id, |machine, out| machine.not_proposed(moment, false, out));
                 return;
             }

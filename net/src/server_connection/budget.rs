@@ -26,6 +26,8 @@ pub enum Purpose {
     Requests,
     /// The values of Redis writes that are under way.
     Writes,
+    /// Stored values that Redis commands are changing.
+    Changes,
     /// Queued commands and watched keys. Only their client can release them.
     Transactions,
     /// Reserved for replies that do not exist yet.
@@ -245,7 +247,9 @@ impl MemoryBudget {
             // They cannot wait, so what else is under way must not decide whether they are refused.
             Purpose::Transactions => return used + bytes <= total,
             Purpose::Expected => (used + self.used(Purpose::Output), total / 4 * 3),
-            Purpose::Input | Purpose::Requests | Purpose::Writes => (used, total / 2),
+            Purpose::Input | Purpose::Requests | Purpose::Writes | Purpose::Changes => {
+                (used, total / 2)
+            }
             _ => (used, total),
         };
         used == 0 || used + bytes <= total / 8 || (used + bytes <= share && bytes <= self.left())

@@ -21,7 +21,7 @@ use annulus_engine::model::rng::Rng;
 use annulus_engine::model::{Instant, NamespaceId, Timestamp, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::redis::change::{Data, Entry};
-use annulus_net::server_connection::{Charge, Purpose};
+use annulus_net::server_connection::{Charge, MemoryBudget, Purpose};
 use annulus_net::wire::fields::{Condition, OperationFlags, Version};
 use annulus_net::wire::operation::{Get, Operation};
 use annulus_net::wire::response::Failure;
@@ -254,12 +254,23 @@ struct Queue {
     outcome: Option<Outcome>,
     /// Attempts for the first change that had no effect.
     retries: u32,
+    /// Size of the value that was last read, in bytes, and the memory for changing it.
+    value_size: usize,
+    memory: Charge,
 }
 
 impl Queue {
     fn new(id: QueueId) -> Queue {
         let changes = VecDeque::new();
-        Queue { id, changes, in_flight: None, outcome: None, retries: 0 }
+        let memory = Charge::default();
+        Queue { id, changes, in_flight: None, outcome: None, retries: 0, value_size: 0, memory }
+    }
+
+    /// Takes the memory for changing a value of this size: the changed value, and its copy in the write.
+    fn reserve(&mut self, budget: &MemoryBudget, value_size: usize) -> bool {
+        self.value_size = value_size;
+        let bytes = if value_size > MemoryBudget::ALLOWANCE { 2 * value_size } else { 0 };
+        self.memory.try_set(budget, Purpose::Changes, bytes)
     }
 
     /// Continues until an operation is in flight or no change is left. Returns the end of a pause instead, if it needs
@@ -289,6 +300,12 @@ impl Queue {
                 }
                 // A late change must not share the write of changes that still have time.
                 (_, Some(Outcome::Found(_))) if self.changes[0].deadline <= now => {}
+                // The value is dropped, and read again when there is memory for changing it.
+                (_, Some(Outcome::Found(base)))
+                    if !self.reserve(requests.cx.memory(), base.size) =>
+                {
+                    return Some(self.pause(requests.cx));
+                }
                 (Some(InFlight::Read { count, has_value }), Some(Outcome::Found(base))) => {
                     let count_max = if has_value { BATCH_MAX } else { count };
                     if self.apply(requests, Some(base), count, count_max, finished)
@@ -347,6 +364,12 @@ impl Queue {
             } else if base.is_none()
                 || self.apply(requests, base, 0, BATCH_MAX, finished) == Batch::Unchanged
             {
+                let budget = requests.cx.memory();
+                if budget.used(Purpose::Values) > budget.total()
+                    || !self.reserve(budget, self.value_size)
+                {
+                    return Some(self.pause(requests.cx));
+                }
                 self.read(requests);
             }
         }

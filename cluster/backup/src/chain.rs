@@ -32,6 +32,8 @@ pub(super) struct Chain {
     pub(super) damage: Option<BackupError>,
     /// Whether `damage` is the loss of newer writes than the chain has.
     pub(super) has_lost_end: bool,
+    /// Whether stopped nodes have stored later writes than the chain has, but too few nodes to extend it.
+    pub(super) has_unused_stops: bool,
 }
 
 impl Chain {
@@ -67,12 +69,17 @@ impl Chain {
         entries.drain(..before.saturating_sub(OVERLAPPING_MAX));
         let (mut chain, mut damaged, mut is_last) = (Chain::default(), None, false);
         let mut used = before.min(OVERLAPPING_MAX);
+        // The documents before a transfer of the target, or all.
+        let mut own_count = entries.len();
         let loads = stream::iter(&entries).map(|entry| load(target, entry)).buffered(LOADS_MAX);
         let mut loads = std::pin::pin!(loads.enumerate());
         while let Some((index, loaded)) = loads.next().await {
             let mut document = match loaded {
                 Ok(document) if document.cluster == backup.cluster => document,
-                Ok(other) if index >= used && is_after_transfer(&other) => break,
+                Ok(other) if index >= used && is_after_transfer(&other) => {
+                    own_count = index;
+                    break;
+                }
                 Ok(_) => continue,
                 Err(damage @ BackupError::Negative(_)) => {
                     if index >= used && damaged.is_none() {
@@ -122,8 +129,8 @@ impl Chain {
             }
         }
         chain.rest = entries[used..].to_vec();
-        if !is_last && chain.rest.is_empty() {
-            let listed = entries.last().and_then(Entry::moment).unwrap_or(0);
+        if !is_last && used == own_count {
+            let listed = entries[..own_count].last().and_then(Entry::moment).unwrap_or(0);
             chain.check_end(target, backup, &heads, listed).await?;
         }
         Ok((chain, damaged))
@@ -149,8 +156,13 @@ impl Chain {
             (self.damage, self.has_lost_end) = (lost, true);
             return Ok(());
         }
-        let (stops, damage) = stops::load_all(target, backup, heads, end).await?;
+        let (stops, mut damage) = stops::load_all(target, backup, heads, end).await?;
+        if heads.is_empty() && damage.is_none() {
+            damage = stops::find_loss(target, &stops, &self.next_positions(base), end).await?;
+        }
+        let has_later_writes = stops.iter().any(|stop| stop.moment > end && stop.has_files());
         let is_completed = stops::complete(self, base, stops);
+        self.has_unused_stops = has_later_writes && !is_completed;
         self.has_lost_end = damage.is_some() && !is_completed;
         self.damage = self.damage.take().or(damage);
         Ok(())

@@ -60,6 +60,16 @@ impl Plan {
     pub fn namespace_names(&self) -> Vec<String> {
         self.namespaces.iter().map(|(_, name)| name.clone()).collect()
     }
+
+    /// Whether the target shows that the cluster went on after the restored time, but too few nodes were archived.
+    #[must_use]
+    pub fn omits_later_writes(&self) -> bool {
+        self.ends_at_gap || self.has_unused_stops()
+    }
+
+    fn has_unused_stops(&self) -> bool {
+        matches!(&self.writes, Writes::Journals(chain, Point::Latest) if chain.has_unused_stops)
+    }
 }
 
 /// The writes that follow the backup's tables.
@@ -98,12 +108,23 @@ pub async fn plan(target: &Target, options: &RestoreOptions) -> Result<Plan> {
     }
     let backup = manifest::find(target, options.backup.as_deref()).await?;
     let name = backup.name.clone();
-    plan_from(target, backup, options).await.map_err(|unfit| match unfit {
+    let plan = plan_from(target, backup, options).await.map_err(|unfit| match unfit {
         UnusableBackup::TryOlder(error) | UnusableBackup::Final(error) => error,
         UnusableBackup::IsLater => BackupError::Negative(format!(
             "cannot restore that time from the backup {name}: it was made later"
         )),
-    })
+    })?;
+    if options.backup.is_some() || !plan.has_unused_stops() {
+        return Ok(plan);
+    }
+    // A backup requires the nodes of the time before it. After a node has left, the archive may require fewer.
+    let listing = Catalog::default().read(target).await?;
+    let older = listing.of_cluster(&plan.backup.cluster).rev().filter(|it| it.entry.name != name);
+    match plan_newest(target, older.take(1), options).await {
+        Ok(Some(other)) if other.time_us > plan.time_us => Ok(other),
+        Ok(_) | Err(BackupError::Negative(_)) => Ok(plan),
+        Err(error) => Err(error),
+    }
 }
 
 /// Plans with the one cluster that has a backup from before the time.

@@ -149,6 +149,35 @@ pub(super) async fn load_all(
     Ok((stops, damage))
 }
 
+/// Looks for signs of lost documents in a target whose heads are lost too. The archive seems to end at the moment `end`,
+/// before one of the journals `next`.
+pub(super) async fn find_loss(
+    target: &Target,
+    stops: &[Backup],
+    next: &[Position],
+    end: u64,
+) -> Result<Option<BackupError>> {
+    let missing = |what: String| {
+        BackupError::Negative(format!("the newest writes of the archive are missing: {what}"))
+    };
+    // A node may have begun the next journal before the document of this one was stored.
+    let is_ahead = |own: &Interval| {
+        next.iter().any(|it| it.series == own.position.series && own.first > it.sequence + 1)
+    };
+    if let Some(stop) = stops.iter().find(|stop| stop.interval.as_ref().is_some_and(is_ahead)) {
+        return Ok(Some(missing(format!(
+            "the documents before {STOPS}/{} do not exist",
+            stop.name
+        ))));
+    }
+    if !list(target, STOPS).await?.is_empty() {
+        return Ok(None);
+    }
+    let later = target.list_after("tails", &format!("stop-{end:016x}.")).await?;
+    let orphan = later.iter().find(|it| it.path.starts_with("tails/stop-"));
+    Ok(orphan.map(|it| missing(format!("no document describes {}", it.path))))
+}
+
 /// Deletes the stops that the archive has passed. Its step at `position` has no gap.
 pub(super) async fn sweep(target: &Target, cluster: &str, position: &Position) -> Result<()> {
     for entry in list(target, STOPS).await? {

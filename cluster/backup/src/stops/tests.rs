@@ -126,6 +126,49 @@ fn stops_extend_the_archive_while_enough_nodes_were_recording() {
 }
 
 #[test]
+fn stops_that_cannot_be_used_are_reported() {
+    run(async {
+        let fixture = Fixture::new(&[&ALL]).await;
+        let options = RestoreOptions::new(None, Point::Latest, Vec::new());
+        for (node, omits) in [(1, true), (2, false)] {
+            fixture.stop(node, 2, 12).await;
+            assert_eq!(plan(&fixture.target, &options).await.unwrap().omits_later_writes(), omits);
+        }
+    });
+}
+
+#[test]
+fn stops_are_restored_after_a_transfer_of_the_target() {
+    run(async {
+        let fixture = Fixture::new(&[&ALL]).await;
+        fixture.stop(1, 2, 12).await;
+        fixture.stop(2, 2, 14).await;
+        let position = Position::new("archive-2".to_owned(), 1);
+        let mut step = document(format!("{:016x}", moment(60)), position, &ALL, (50, 60));
+        step.cluster = format!("{:032x}", 2);
+        heads::store(&fixture.target, ARCHIVE, heads::ARCHIVE_HEAD, &step).await.unwrap();
+        assert_eq!(fixture.latest().await, Ok(time(12)));
+    });
+}
+
+#[test]
+fn stops_reveal_missing_documents_without_the_heads() {
+    run(async {
+        for lost in [ARCHIVE, STOPS] {
+            let fixture = Fixture::new(&[&ALL, &ALL, &ALL]).await;
+            fixture.stop(1, 4, 32).await;
+            fixture.stop(2, 4, 34).await;
+            for dir in ["heads", lost] {
+                for listed in fixture.target.list(dir).await.unwrap() {
+                    fixture.target.delete(&listed.path).await.unwrap();
+                }
+            }
+            fixture.assert_end_is_missing().await;
+        }
+    });
+}
+
+#[test]
 fn stops_close_the_gap_of_a_cluster_that_was_stopped_node_by_node() {
     run(async {
         let fixture = Fixture::new(&[&ALL, &[2, 3], &[3], &[3]]).await;

@@ -42,9 +42,10 @@ pub(super) fn inspect<W: Write>(dir: &Path, report: &mut Report<'_, W>) -> io::R
         Some(id) => inspect_manifest(&dir.join(manifest_name(id)), owner, id, report)?,
     };
     inspect_tables(&dir.join(TABLE_DIR), owner, replayed.as_ref(), report)?;
-    let released = replayed.map_or(Lsn::ZERO, |replayed| replayed.layout.released);
+    let (released, logged) =
+        replayed.map_or((Lsn::ZERO, Lsn::ZERO), |it| (it.layout.released, it.layout.logged));
     let of = LogIdentity { cluster: identity.cluster, shard: identity.shard };
-    inspect_log(&dir.join(LOG_DIR), of, released.next(), report)
+    inspect_log(&dir.join(LOG_DIR), of, released.next(), logged, report)
 }
 
 fn list<W: Write>(dir: &Path, report: &mut Report<'_, W>) -> io::Result<Vec<String>> {
@@ -159,11 +160,12 @@ fn inspect_tables<W: Write>(
     Ok(())
 }
 
-/// Prints the log's records from `from` on, as replay at a start would read them.
+/// Prints the log's records from `from` on, as replay at a start would read them. The log must reach `logged`.
 fn inspect_log<W: Write>(
     dir: &Path,
     identity: LogIdentity,
     from: Lsn,
+    logged: Lsn,
     report: &mut Report<'_, W>,
 ) -> io::Result<()> {
     if !report.verifies() && !report.shows_records() {
@@ -192,6 +194,13 @@ fn inspect_log<W: Write>(
                     "clean": end.clean,
                 }),
             )?;
+            if end.last < logged {
+                let what = format!(
+                    "the log ends with record {}, but records up to {} had been synced",
+                    end.last.0, logged.0
+                );
+                report.damage(&Error::corrupt(dir, 0, what))?;
+            }
             match end.torn {
                 Some(torn) => {
                     let what = format!("torn tail at offset {}: never acknowledged", torn.offset);

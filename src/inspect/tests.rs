@@ -26,6 +26,14 @@ struct Store {
 
 impl Store {
     fn new() -> Store {
+        Store::with_flushed_keys(KEYS)
+    }
+
+    fn without_tables() -> Store {
+        Store::with_flushed_keys(0)
+    }
+
+    fn with_flushed_keys(count: usize) -> Store {
         let executor = SimExecutor::new(5);
         let disk = SimDisk::new(&executor.runtime(), SimDiskOptions::default());
         let mut options = annulus_engine::options::Options {
@@ -69,13 +77,18 @@ impl Store {
             let applied = shard.apply(&mutation, executor.runtime().wall()).unwrap();
             executor.run(shard.wait_visible(applied.lsn)).unwrap();
         };
-        for i in 0..KEYS {
+        for i in 0..count {
             write(&format!("key-{i}"), Some(format!("value {i}").repeat(9).as_bytes()));
         }
-        executor.run(shard.flush()).unwrap();
+        if count > 0 {
+            executor.run(shard.flush()).unwrap();
+        }
         write("key-7", None);
         write("late", Some(b"in the log only"));
-        // Not closed: the log is as a killed process leaves it.
+        // With tables it is not closed: the log is as a killed process leaves it.
+        if count == 0 {
+            executor.run(shard.close()).unwrap();
+        }
         executor.run(Schema::new(Compression::Lz4).save(&disk, Path::new(""))).unwrap();
         let dir = tempfile::tempdir().unwrap();
         for (path, _) in disk.files() {
@@ -145,6 +158,14 @@ fn intact_directory_passes_inspection() {
     for kind in ["identity", "manifest", "table", "log", "namespaces", "no damage found"] {
         assert!(text.contains(kind), "{kind} is missing: {text}");
     }
+}
+
+#[test]
+fn missing_log_is_damage() {
+    let store = Store::without_tables();
+    store.files(&format!("{SHARD}/log"), ".log").iter().for_each(|it| fs::remove_file(it).unwrap());
+    let (whole, text) = verify(store.dir.path());
+    assert!(!whole && text.contains("had been synced"), "{text}");
 }
 
 #[test]

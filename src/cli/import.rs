@@ -322,6 +322,7 @@ fn key_name(database: u64, key: &[u8]) -> String {
 
 struct Import {
     tally: Tally,
+    namespace: BlockingNamespace,
     pipeline: Pipeline<Sent>,
     /// Number of writes in the pipeline.
     under_way: usize,
@@ -347,6 +348,7 @@ impl Import {
     fn new(namespace: &BlockingNamespace, arguments: &ImportArguments, bar: ProgressBar) -> Import {
         Import {
             tally: Tally::default(),
+            namespace: namespace.clone(),
             pipeline: namespace.pipeline(DEPTH_MAX),
             under_way: 0,
             depth: DEPTH_MAX,
@@ -374,7 +376,10 @@ impl Import {
             match (line, &mut checkpoint) {
                 (Ok(line), None) => self.write(Origin::Line(number), line),
                 (Ok(line), Some(checkpoint)) => {
-                    if !checkpoint.begin(&line)? {
+                    if checkpoint.begin(&line)? {
+                        checkpoint.skip(&self.namespace, line);
+                    } else {
+                        checkpoint.check_skipped()?;
                         self.write(Origin::Line(number), line);
                     }
                     self.end_record(checkpoint)?;

@@ -79,6 +79,9 @@ fn killed_import_continues_from_its_checkpoint() {
     assert_eq!((count(&server, "a"), checkpoint.exists()), (600, false));
 
     interrupt();
+    let data = server.client().namespace("a").unwrap();
+    (0..600).for_each(|it| _ = data.delete(format!("k{it}").as_bytes()).unwrap());
+    assert!(server.cli(&arguments).expect_code(2).stderr.contains("no longer exists"));
     let _ = server.cli(&["ns", "truncate", "a"]).expect_code(0);
     assert!(server.cli(&arguments).expect_code(2).stderr.contains("truncated"));
 }

@@ -11,13 +11,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
-use annulus_net::client::{BlockingClient, Error};
-use annulus_net::wire::Status;
+use annulus_net::client::{BlockingClient, BlockingNamespace, Error, ReadOptions};
+use annulus_net::wire::{OperationFlags, Status};
 use annulus_node::commands::Command;
 use serde::{Deserialize, Serialize};
 
-use crate::cli::Failure;
-use crate::cli::remote;
+use crate::cli::lines::{Expiry, Line};
+use crate::cli::output::print_error;
+use crate::cli::{Failure, remote};
 
 /// Minimum time between two saves. Each waits for all writes in flight.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,6 +62,8 @@ pub(super) struct Checkpoint {
     sent: Position,
     /// Number of records that earlier imports have stored.
     resumed: u64,
+    /// The last skipped line whose key should still exist, until it is checked.
+    witness: Option<(BlockingNamespace, Line)>,
 }
 
 #[expect(clippy::disallowed_methods, reason = "a tool saves its progress by the real clock")]
@@ -95,6 +98,7 @@ impl Checkpoint {
             saved_at: Instant::now(),
             read: Position::default(),
             sent: Position::default(),
+            witness: None,
         };
         if checkpoint.saved.destination != destination {
             return Err(checkpoint.mismatch("it belongs to another cluster or namespace"));
@@ -122,6 +126,36 @@ impl Checkpoint {
         Ok(self.read.records <= self.resumed)
     }
 
+    /// Takes a line that an earlier import has stored.
+    pub(super) fn skip(&mut self, namespace: &BlockingNamespace, line: Line) {
+        let is_lasting =
+            line.expiry == Expiry::Default || line.expiry == Expiry::After(Default::default());
+        if line.value.is_some() && is_lasting {
+            self.witness = Some((namespace.clone(), line));
+        } else {
+            self.witness.take_if(|(_, witness)| witness.key == line.key);
+        }
+    }
+
+    /// Checks once that the cluster has not lost the end of the skipped lines, as a return to older data would do.
+    pub(super) fn check_skipped(&mut self) -> Result<(), Failure> {
+        let Some((namespace, line)) = self.witness.take() else { return Ok(()) };
+        let flags = OperationFlags::default().with_if(line.is_hashed, OperationFlags::HASHED);
+        match namespace.read(&line.key, &ReadOptions { flags, ..ReadOptions::default() }) {
+            Ok(read) if read.values.is_empty() => {
+                Err(self.mismatch("a key that the earlier import stored no longer exists"))
+            }
+            Ok(_) => Ok(()),
+            Err(Error::Refused { status: Status::DENIED, .. }) => {
+                print_error(
+                    "warning: cannot check that the keys of the earlier import still exist: no permission to read them",
+                );
+                Ok(())
+            }
+            Err(error) => Err(remote::failure(error)),
+        }
+    }
+
     /// Ends the current record. Returns whether it is time to [save](Checkpoint::save).
     pub(super) fn end(&mut self) -> bool {
         self.sent = self.read;
@@ -139,7 +173,8 @@ impl Checkpoint {
     }
 
     /// Deletes the file after the whole input has been stored.
-    pub(super) fn complete(&self) -> Result<(), Failure> {
+    pub(super) fn complete(&mut self) -> Result<(), Failure> {
+        self.check_skipped()?;
         if self.read.records < self.resumed {
             return Err(self.mismatch("the input has become shorter"));
         }

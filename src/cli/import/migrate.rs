@@ -339,9 +339,14 @@ impl Migration<'_> {
             if self.arguments.fail_on_warning && self.report.has_warnings() {
                 return Err(fatal_warning());
             }
-            let import = self.writer(database)?;
-            if !is_stored {
-                import.write(Origin::Database(database), line);
+            self.select_database(database)?;
+            let (_, import) = self.import.as_mut().expect("a database is selected");
+            match &mut self.checkpoint {
+                Some(checkpoint) if is_stored => checkpoint.skip(&import.namespace, line),
+                checkpoint => {
+                    checkpoint.as_mut().map(Checkpoint::check_skipped).transpose()?;
+                    import.write(Origin::Database(database), line);
+                }
             }
             import.check_connection()?;
             if import.tally.is_denied {
@@ -361,8 +366,8 @@ impl Migration<'_> {
         self.chosen.get(&database).cloned().unwrap_or_else(|| namespace_of(database))
     }
 
-    /// The writer, switched to the namespace of this database.
-    fn writer(&mut self, database: u64) -> Result<&mut Import, Failure> {
+    /// Switches the writer to the namespace of this database.
+    fn select_database(&mut self, database: u64) -> Result<(), Failure> {
         if self.import.as_ref().is_none_or(|(current, _)| *current != database) {
             self.finish_database();
             let name = self.namespace_name(database);
@@ -376,7 +381,7 @@ impl Migration<'_> {
             }
             self.import = Some((database, import));
         }
-        Ok(&mut self.import.as_mut().expect("the writer was just created").1)
+        Ok(())
     }
 
     /// Waits for the writes in flight, and counts the current database's keys.

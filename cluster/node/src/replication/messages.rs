@@ -330,6 +330,13 @@ impl Replication {
                 }
             }
             Some(write) if let Ok((timing, rest)) = Timing::decode(body) => {
+                // A report that is sent before the link to the sender is up may be lost.
+                if may_wait
+                    && self.settings.has_just_started(cx.now)
+                    && !cx.network.peers.contains_key(&from.node)
+                {
+                    return Some(Early::of(message));
+                }
                 let until = timing.deadline(cx.now, left_nanos, write, cx.pauses());
                 let report = ClockReport { clock: cx.now, is_late: until.is_none() };
                 if report.is_late || timing.wants_report {

@@ -144,7 +144,7 @@ fn report(
             name_nodes(&plan.missing_nodes)
         ));
     }
-    if plan.omits_later_writes() {
+    if plan.ends_at_gap {
         let time = format_time(plan.time_us);
         print_error(&format!(
             "too few nodes were archived after {time}; writes after that time are not restored"

@@ -124,7 +124,7 @@ pub(super) async fn suspend(
 /// Copies the suspended journals to the target after the shards have ended, and logs the outcome.
 pub(super) fn store_last_writes(node: &Node, timeout: Duration) {
     let (Some(identity), all) = (node.identity(), series_of(node)) else { return };
-    if all.is_empty() {
+    if all.is_empty() && !node.config().backup.as_ref().is_some_and(|it| it.archive) {
         return;
     }
     let stopped = all.into_iter().filter_map(|(name, dir)| {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cluster::ClusterInfo;
 use super::interval::Position;
-use super::manifest::{ARCHIVE, Backup, format_time};
+use super::manifest::{ARCHIVE, Backup};
 use super::plan::{Plan, RestoreOptions, Writes, plan};
 use super::selection::Point;
 use super::target::Target;
@@ -70,10 +70,7 @@ pub async fn plan_for(
     if !chain.next_positions(base).iter().any(was_stored) {
         return Ok(plan);
     }
-    let advice = match chain.intervals.is_empty() {
-        true => format!("`--backup {}` in place of --at", plan.backup.name),
-        false => format!("`--at {}`", format_time(plan.time_us)),
-    };
+    let advice = plan.advice();
     Err(BackupError::Negative(format!(
         "cannot restore the latest state: the newest files of the archive are missing. The cluster has archived \
          more than {target} contains. The last state in this target is restored with {advice}"

@@ -61,10 +61,14 @@ impl Plan {
         self.namespaces.iter().map(|(_, name)| name.clone()).collect()
     }
 
-    /// Whether the target shows that the cluster went on after the restored time, but too few nodes were archived.
-    #[must_use]
-    pub fn omits_later_writes(&self) -> bool {
-        self.ends_at_gap || self.has_unused_stops()
+    /// How to request this state explicitly.
+    pub(super) fn advice(&self) -> String {
+        match &self.writes {
+            Writes::Journals(chain, _) if chain.intervals.is_empty() => {
+                format!("`--backup {}` in place of --at", self.backup.name)
+            }
+            _ => format!("`--at {}`", format_time(self.time_us)),
+        }
     }
 
     fn has_unused_stops(&self) -> bool {
@@ -114,17 +118,27 @@ pub async fn plan(target: &Target, options: &RestoreOptions) -> Result<Plan> {
             "cannot restore that time from the backup {name}: it was made later"
         )),
     })?;
-    if options.backup.is_some() || !plan.has_unused_stops() {
+    if !plan.has_unused_stops() {
         return Ok(plan);
     }
-    // A backup requires the nodes of the time before it. After a node has left, the archive may require fewer.
-    let listing = Catalog::default().read(target).await?;
-    let older = listing.of_cluster(&plan.backup.cluster).rev().filter(|it| it.entry.name != name);
-    match plan_newest(target, older.take(1), options).await {
-        Ok(Some(other)) if other.time_us > plan.time_us => Ok(other),
-        Ok(_) | Err(BackupError::Negative(_)) => Ok(plan),
-        Err(error) => Err(error),
+    if options.backup.is_none() {
+        // A backup requires the nodes of the time before it. After a node has left, the archive may require fewer.
+        let listing = Catalog::default().read(target).await?;
+        let older =
+            listing.of_cluster(&plan.backup.cluster).rev().filter(|it| it.entry.name != name);
+        match plan_newest(target, older.take(1), options).await {
+            Ok(Some(other)) if other.time_us > plan.time_us && !other.has_unused_stops() => {
+                return Ok(other);
+            }
+            Ok(_) | Err(BackupError::Negative(_)) => {}
+            Err(error) => return Err(error),
+        }
     }
+    Err(BackupError::Negative(format!(
+        "cannot restore the latest state: stopped nodes have stored later writes, but the writes of other nodes are \
+         missing. Run the cluster for 20 s to archive them. The last complete state is restored with {}",
+        plan.advice()
+    )))
 }
 
 /// Plans with the one cluster that has a backup from before the time.

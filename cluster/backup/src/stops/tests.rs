@@ -6,7 +6,7 @@ use indicatif::ProgressBar;
 
 use super::*;
 use crate::history::{Change, Quorum};
-use crate::manifest::{ARCHIVE, BACKUPS};
+use crate::manifest::{ARCHIVE, BACKUPS, format_time};
 use crate::plan::{RestoreOptions, plan};
 use crate::recorder::{OpenArchive, ShardReport, SuspendedJournal};
 use crate::selection::Point;
@@ -106,6 +106,13 @@ impl Fixture {
         self.target.delete(&newest.path).await.unwrap();
     }
 
+    /// `--at latest` is refused, and the refusal names the state at this second.
+    async fn assert_stops_are_too_few(&self, complete: u64) {
+        let refusal = self.latest().await.unwrap_err().to_string();
+        let advice = format!("`--at {}`", format_time(time(complete)));
+        assert!(refusal.contains("stopped nodes") && refusal.ends_with(&advice), "{refusal}");
+    }
+
     async fn assert_end_is_missing(&self) {
         let refusal = self.latest().await.unwrap_err().to_string();
         assert!(refusal.contains("newest writes of the archive are missing"), "{refusal}");
@@ -117,23 +124,13 @@ impl Fixture {
 fn stops_extend_the_archive_while_enough_nodes_were_recording() {
     run(async {
         let fixture = Fixture::new(&[&ALL]).await;
-        for (node, ended, latest) in [(1, 12, 10), (2, 14, 12), (3, 16, 14)] {
+        fixture.stop(1, 2, 12).await;
+        fixture.assert_stops_are_too_few(10).await;
+        for (node, ended, latest) in [(2, 14, 12), (3, 16, 14)] {
             fixture.stop(node, 2, ended).await;
             assert_eq!(fixture.latest().await, Ok(time(latest)), "after node {node}");
         }
         assert_eq!(fixture.verify().await, (3, Vec::new()));
-    });
-}
-
-#[test]
-fn stops_that_cannot_be_used_are_reported() {
-    run(async {
-        let fixture = Fixture::new(&[&ALL]).await;
-        let options = RestoreOptions::new(None, Point::Latest, Vec::new());
-        for (node, omits) in [(1, true), (2, false)] {
-            fixture.stop(node, 2, 12).await;
-            assert_eq!(plan(&fixture.target, &options).await.unwrap().omits_later_writes(), omits);
-        }
     });
 }
 
@@ -174,7 +171,8 @@ fn stops_close_the_gap_of_a_cluster_that_was_stopped_node_by_node() {
         let fixture = Fixture::new(&[&ALL, &[2, 3], &[3], &[3]]).await;
         fixture.stop(1, 2, 12).await;
         fixture.stop(3, 5, 45).await;
-        assert_eq!(fixture.latest().await, Ok(time(20)), "node 2 may have crashed");
+        // Node 2 may have crashed.
+        fixture.assert_stops_are_too_few(20).await;
         fixture.stop(2, 3, 27).await;
         assert_eq!(fixture.latest().await, Ok(time(27)));
     });
@@ -192,7 +190,7 @@ fn stops_are_deleted_once_the_archive_has_passed_them() {
             let left = fixture.target.list(dir).await.unwrap();
             assert!(left.len() == 1 && left[0].path.contains("-n2"), "{dir}");
         }
-        assert_eq!(fixture.latest().await, Ok(time(30)));
+        fixture.assert_stops_are_too_few(30).await;
     });
 }
 

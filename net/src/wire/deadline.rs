@@ -4,7 +4,7 @@
 //! deadlines" in `docs/reference/protocol.md`.
 //!
 //! Invariant: the estimate of a remote clock is never ahead of that clock, unless their rates differ by more than
-//! [`DRIFT_DIVISOR`] allows. A converted deadline can therefore be early, but not late.
+//! `DRIFT_DIVISOR` allows. A converted deadline can therefore be early, but not late.
 
 use annulus_engine::model::Instant;
 

@@ -171,12 +171,14 @@ fn backup_program_that_is_too_old_is_refused_and_reported() {
     let dir = scratch();
     let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
     if let Some(released) = release(2) {
-        let back_up = || run_release(&released, &node, &["backup", text(&target)]);
+        // That release refuses a second backup to a target within the same second.
+        let back_up =
+            |name| run_release(&released, &node, &["backup", text(&dir.path().join(name))]);
         let _ = node.cli(&["ns", "create", "orders", "--changes", "1h"]).expect_code(0);
-        let _ = back_up().expect_code(0);
+        let _ = back_up("target").expect_code(0);
         assert!(node.cli(&["status"]).text().contains("cannot store the change feed"));
         let _ = node.cli(&["ns", "create", "chat", "--items"]).expect_code(0);
-        let refusal = back_up().expect_code(4).stderr;
+        let refusal = back_up("second").expect_code(4).stderr;
         assert!(refusal.contains("too old") && refusal.contains("`chat`"), "{refusal}");
         assert!(node.cli(&["status"]).text().contains("cannot store the ordered items"));
     }

@@ -3,6 +3,7 @@
 //! ```text
 //! stop    each shard suspends its journals in a file; the node stores a copy of them in the target
 //! start   each shard resumes its journals; `/ready` fails until the archive has stored one of them
+//! join    the next step opens the node's first journal; `/ready` fails until the archive has stored it
 //! ```
 //!
 //! Invariant: a suspended series is resumed at most once, before the shard accepts a write. Neither a stop nor
@@ -16,21 +17,21 @@ use std::time::Duration;
 
 use annulus_backup::BackupError;
 use annulus_backup::recorder::{ARCHIVE_PREFIX, Recorder, Suspended};
-use annulus_backup::stops::StoppedNode;
+use annulus_backup::stops::{StoppedNode, store_without_journal};
 use annulus_backup::target::Target;
-use annulus_engine::driver::{RingDisk, ShardRuntime};
+use annulus_engine::driver::{RingDisk, ShardRuntime, host_clocks};
 use annulus_engine::shard::Shard;
 use annulus_node::commands::JOURNAL_DIR;
 use serde::{Deserialize, Serialize};
 
-use crate::config::Backups;
 use crate::durable;
 use crate::server::backup::PREFIX;
 use crate::server::backups::{THREAD_NAME, key};
 use crate::server::node::Node;
 use crate::server::services::SNAPSHOT_DIR;
 
-/// How long a node that has started waits for the archive before it is ready anyway. After a crash it needs two steps.
+/// How long a node that has started waits for the archive before it is ready anyway. After a crash or a join, that
+/// takes two steps.
 const READY_TIMEOUT: Duration = Duration::from_secs(40);
 /// The least time for storing the last writes, even after a slow drain.
 const STORE_TIMEOUT_MIN: Duration = Duration::from_millis(300);
@@ -38,8 +39,10 @@ const STORE_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 /// How far the archive has come with this node since its start.
 #[derive(Clone, Default)]
 pub(super) struct ArchiveProgress {
-    /// The node was recording before its start, and the archive has stored none of its journals since.
+    /// The node has joined or was recording before its start, and the archive has stored none of its journals since.
     is_awaited: bool,
+    /// The target was found to belong to this cluster, and not to an earlier one with the same ID.
+    pub(super) owns_target: bool,
     /// The series that were resumed.
     pub(super) resumed: BTreeSet<String>,
     collected: Option<(String, u64)>,
@@ -71,9 +74,15 @@ struct SuspendedFile {
 
 /// Whether stopping another node now could leave a gap. `serving` is the time since this node's start.
 pub(super) fn is_awaited(node: &Node, serving: Duration) -> bool {
-    serving < READY_TIMEOUT
-        && node.backups().progress.is_awaited
-        && node.schema().map().is_some_and(|map| map.members.len() > 1)
+    serving < READY_TIMEOUT && node.backups().progress.is_awaited && has_other_members(node)
+}
+
+fn has_other_members(node: &Node) -> bool {
+    node.schema().map().is_some_and(|map| map.members.len() > 1)
+}
+
+fn is_configured(node: &Node) -> bool {
+    node.config().backup.as_ref().is_some_and(|it| it.archive)
 }
 
 /// The recorder of a shard that has just been opened, with the series that it suspended at its last stop.
@@ -83,6 +92,10 @@ pub(super) fn resume(
     shard: &Shard<RingDisk, ShardRuntime>,
 ) -> Recorder<RingDisk, ShardRuntime> {
     let (mut recorder, number) = (Recorder::new(runtime.clone()), shard.identity().shard);
+    let has_joined = shard.recovered().0 == 0 && has_other_members(node);
+    if has_joined && is_configured(node) {
+        node.update_backups(|health| health.progress.is_awaited = true);
+    }
     for (name, dir) in series_of(node) {
         node.update_backups(|health| health.progress.is_awaited = !is_standalone(node));
         let Some(suspended) = read(node, &dir, number) else { continue };
@@ -124,7 +137,7 @@ pub(super) async fn suspend(
 /// Copies the suspended journals to the target after the shards have ended, and logs the outcome.
 pub(super) fn store_last_writes(node: &Node, timeout: Duration) {
     let (Some(identity), all) = (node.identity(), series_of(node)) else { return };
-    if all.is_empty() && !node.config().backup.as_ref().is_some_and(|it| it.archive) {
+    if all.is_empty() && !is_configured(node) {
         return;
     }
     let stopped = all.into_iter().filter_map(|(name, dir)| {
@@ -133,15 +146,26 @@ pub(super) fn store_last_writes(node: &Node, timeout: Duration) {
         Some(StoppedNode::new(identity.cluster, identity.node.0, name, &dir, shards))
     });
     let stopped: Vec<StoppedNode> = stopped.collect();
+    let timeout = timeout.max(STORE_TIMEOUT_MIN);
     if stopped.is_empty() {
-        return tracing::warn!(
-            "the last writes of this node are not archived: it has no complete journal"
-        );
+        tracing::warn!("the last writes of this node are not archived: it has no complete journal");
+        if is_configured(node) && node.backups().progress.owns_target {
+            let (cluster, id, now) = (identity.cluster, identity.node.0, host_clocks().wall);
+            let store = async move |target| store_without_journal(&target, cluster, id, now).await;
+            if let Err(error) = store_within(node, timeout, store) {
+                tracing::warn!(%error, "cannot record that in the target; a restore will not report it");
+            }
+        }
+        return;
     }
-    let stored = match node.config().backup.clone() {
-        Some(backups) => store_within(backups, stopped, timeout.max(STORE_TIMEOUT_MIN)),
-        None => Err(BackupError::Usage("this node has no `backup` option".to_owned())),
-    };
+    let stored = store_within(node, timeout, async move |target| {
+        for series in &stopped {
+            if series.store(&target).await? {
+                return Ok(());
+            }
+        }
+        Err(BackupError::Negative(format!("{target} does not contain this node's archive")))
+    });
     match stored {
         Ok(()) => tracing::info!("archived the last writes of this node"),
         Err(error) => tracing::warn!(
@@ -153,22 +177,16 @@ pub(super) fn store_last_writes(node: &Node, timeout: Duration) {
 
 /// Stores on a thread of its own, which is abandoned at the timeout: a file system can block for ever.
 fn store_within(
-    backups: Backups,
-    stopped: Vec<StoppedNode>,
+    node: &Node,
     timeout: Duration,
+    store: impl AsyncFnOnce(Target) -> Result<(), BackupError> + Send + 'static,
 ) -> Result<(), BackupError> {
+    let no_option = || BackupError::Usage("this node has no `backup` option".to_owned());
+    let backups = node.config().backup.clone().ok_or_else(no_option)?;
     let failed = |error: io::Error| BackupError::Failed(error.to_string());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let (runtime, (sender, receiver)) = (runtime.map_err(failed)?, mpsc::channel());
-    let store = async move || {
-        let target = Target::open(&backups.target, key(&backups)?, false)?;
-        for series in &stopped {
-            if series.store(&target).await? {
-                return Ok(());
-            }
-        }
-        Err(BackupError::Negative(format!("{target} does not contain this node's archive")))
-    };
+    let store = async move || store(Target::open(&backups.target, key(&backups)?, false)?).await;
     let work = move || _ = sender.send(runtime.block_on(store()));
     std::thread::Builder::new().name(THREAD_NAME.into()).spawn(work).map_err(failed)?;
     let late = format!("the target did not accept them within {:.1} s", timeout.as_secs_f32());

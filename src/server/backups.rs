@@ -183,6 +183,7 @@ impl<'a> Scheduler<'a> {
     fn record(&self, event: Event) {
         match event {
             Event::Newest(begun) => self.node.update_backups(|health| {
+                health.progress.owns_target = true;
                 let begun_unix_us =
                     begun.map_or(0, |begun| begun.0.saturating_add(EPOCH_UNIX_MICROS));
                 if health.begun_unix_us != begun_unix_us {

@@ -167,6 +167,33 @@ fn rolling_upgrade_and_full_stop_leave_no_gap() {
 }
 
 #[test]
+fn joined_node_is_ready_once_archived_and_its_earlier_stop_is_not_silent() {
+    let dir = scratch();
+    let target = dir.path().join("target");
+    let archiving = |name| archiving(setup(dir.path(), name).with("shards", "1"), &target);
+    let first = archiving("1").start();
+    wait_for_backup(&target);
+    let join = |name| archiving(name).with("join", &first.client.to_string()).start();
+    let second = join("2");
+    schedule::release_slot();
+    eventually("the node is ready", LONG, || second.http("GET /ready HTTP/1.0\r\n\r\n").0 == 200);
+    let archived = &second.status()["nodes"][1]["archived"];
+    assert!(archived.is_array() && first.is_settled(2), "{archived}");
+
+    // A step has just ended, so the third node records nothing for ten seconds.
+    let third = join("3");
+    eventually("the node has its share", LONG, || first.is_settled(3));
+    second.signal(libc::SIGKILL);
+    put(&third, "a");
+    first.signal(libc::SIGKILL);
+    let _ = third.terminate();
+    let other = setup(dir.path(), "other").start();
+    let restore = restore(&other, &target, "latest", "all");
+    let is_restored = other.cli(&["get", "a", "--ns", "all"]).code == 0;
+    assert_eq!(restore.code, i32::from(!is_restored), "{}", restore.stderr);
+}
+
+#[test]
 fn backup_program_that_is_too_old_is_refused_and_reported() {
     let dir = scratch();
     let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));

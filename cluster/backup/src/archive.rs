@@ -157,7 +157,7 @@ pub(super) async fn step(
     }
     if !has_gap
         && position.sequence % STEPS_PER_SWEEP == 0
-        && let Err(error) = stops::sweep(target, &cluster.id, &position).await
+        && let Err(error) = stops::sweep(target, &cluster.id, &position, moment).await
     {
         tracing::info!(%error, "cannot delete the obsolete journals of stopped nodes");
     }
@@ -323,6 +323,8 @@ async fn check_unchanged(
         return Ok(());
     }
     Err(BackupError::Failed(
-        "another process is also archiving to this target; stop one of them".to_owned(),
+        "another node or process has just added to the archive. If this recurs, two of them archive to this target; \
+         stop one"
+            .to_owned(),
     ))
 }

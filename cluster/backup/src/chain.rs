@@ -160,7 +160,7 @@ impl Chain {
         if heads.is_empty() && damage.is_none() {
             damage = stops::find_loss(target, &stops, &self.next_positions(base), end).await?;
         }
-        let has_later_writes = stops.iter().any(|stop| stop.moment > end && stop.has_files());
+        let has_later_writes = stops.iter().any(|stop| stops::has_writes_after(stop, end));
         let is_completed = stops::complete(self, base, stops);
         self.has_unused_stops = has_later_writes && !is_completed;
         self.has_lost_end = damage.is_some() && !is_completed;

@@ -135,8 +135,8 @@ pub async fn plan(target: &Target, options: &RestoreOptions) -> Result<Plan> {
         }
     }
     Err(BackupError::Negative(format!(
-        "cannot restore the latest state: stopped nodes have stored later writes, but the writes of other nodes are \
-         missing. Run the cluster for 20 s to archive them. The last complete state is restored with {}",
+        "cannot restore the latest state: stopped nodes may have later writes than the archive, and too few of them \
+         have stored those writes. Run the cluster for 20 s to archive them. The last complete state is restored with {}",
         plan.advice()
     )))
 }

@@ -9,6 +9,9 @@
 //! node 3  |-- 7 --|-- 8 --|-- 9 --|--stop       step 9 has a gap; joined with the stops, it has none
 //! ```
 //!
+//! A node that has just joined or crashed has no journal. Its stop has no interval, and only shows that the archive may
+//! lack later writes.
+//!
 //! Invariant: a stop only adds a copy. The node keeps its journals, and the archive takes them after the restart as
 //! usual. Stops are used only where they make the end of the archive complete, and earlier releases ignore them.
 
@@ -16,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
+use annulus_engine::model::{Timestamp, WallMicros};
 use annulus_node::commands::JOURNAL_DIR;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -25,7 +29,7 @@ use super::chain::Chain;
 use super::heads::{self, Head};
 use super::history::{StoredNamespace, add_quorum, combine};
 use super::interval::{Interval, NodeReport, Position, Times};
-use super::manifest::{Backup, StoredFile, StoredShard, list, load};
+use super::manifest::{Backup, StoredFile, StoredShard, list, load, load_intact};
 use super::recorder::{Rotated, Suspended};
 use super::target::Target;
 use super::{BackupError, Result, archive};
@@ -66,8 +70,7 @@ impl StoppedNode {
         let (moment, wall_us) = (latest(|it| it.moment), latest(|it| it.open.report.ended_us));
         let next = archive::next_position(target, &self.cluster, wall_us).await?;
         let Some(next) = next.filter(|next| next.series == self.series) else { return Ok(false) };
-        let mut document = Backup::new(format!("{moment:016x}-n{}", self.node));
-        (document.moment, document.cluster) = (moment, self.cluster.clone());
+        let mut document = new_stop(&self.cluster, self.node, moment);
         let (mut reports, mut first) = (Vec::new(), 0);
         for (shard, suspended) in (0..).zip(&self.shards) {
             let ended = suspended.ended.iter().filter(|it| it.sequence >= next.sequence);
@@ -121,6 +124,33 @@ impl StoppedNode {
         file.crc32c = crc32c;
         target.put(&file.object, packed).await
     }
+}
+
+/// Stores the stop of a node that has no journal, if the target has an archive of its cluster. The caller has checked
+/// that the target belongs to that cluster.
+#[doc(hidden)]
+pub async fn store_without_journal(
+    target: &Target,
+    cluster: u128,
+    node: u32,
+    now: WallMicros,
+) -> Result<()> {
+    let cluster = format!("{cluster:032x}");
+    if archive::next_position(target, &cluster, now.0).await?.is_none() {
+        return Ok(());
+    }
+    new_stop(&cluster, node, Timestamp::new(now, 0).0).store(target, STOPS).await
+}
+
+fn new_stop(cluster: &str, node: u32, moment: u64) -> Backup {
+    let mut document = Backup::new(format!("{moment:016x}-n{node}"));
+    (document.moment, document.cluster) = (moment, cluster.to_owned());
+    document
+}
+
+/// Whether the node of this stop may have acknowledged writes after the moment `end`.
+pub(super) fn has_writes_after(stop: &Backup, end: u64) -> bool {
+    stop.moment > end && (stop.has_files() || stop.interval.is_none())
 }
 
 /// The stops of the backup's cluster, oldest first, and the first one after the moment `end` that is missing or
@@ -178,14 +208,16 @@ pub(super) async fn find_loss(
     Ok(orphan.map(|it| missing(format!("no document describes {}", it.path))))
 }
 
-/// Deletes the stops that the archive has passed. Its step at `position` has no gap.
-pub(super) async fn sweep(target: &Target, cluster: &str, position: &Position) -> Result<()> {
+/// Deletes the stops that the archive has passed. Its step at `position` has no gap, and ended at `moment`.
+pub(super) async fn sweep(
+    target: &Target,
+    cluster: &str,
+    position: &Position,
+    moment: u64,
+) -> Result<()> {
     for entry in list(target, STOPS).await? {
-        let stop = match load(target, &entry).await {
-            Err(BackupError::Negative(_)) => continue,
-            stop => stop?,
-        };
-        let is_passed = stop.interval.as_ref().is_some_and(|it| {
+        let Some(stop) = load_intact(target, &entry).await? else { continue };
+        let is_passed = stop.interval.as_ref().map_or(stop.moment < moment, |it| {
             it.position.series != position.series || it.position.sequence < position.sequence
         });
         if stop.cluster != cluster || !is_passed {
@@ -203,7 +235,8 @@ pub(super) async fn sweep(target: &Target, cluster: &str, position: &Position) -
 
 /// Extends a chain that has reached the end of the archive by the stops, if the result has no new gap. The last
 /// intervals are joined with the stops if they have gaps. Returns whether the chain has changed.
-pub(super) fn complete(chain: &mut Chain, base: &Interval, stops: Vec<Backup>) -> bool {
+pub(super) fn complete(chain: &mut Chain, base: &Interval, mut stops: Vec<Backup>) -> bool {
+    stops.retain(|stop| stop.interval.is_some());
     let intervals = &chain.intervals;
     let is_complete = |index: &usize| {
         let (interval, namespaces) = (&intervals[*index], intervals[*index].namespaces());

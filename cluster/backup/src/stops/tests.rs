@@ -91,6 +91,10 @@ impl Fixture {
         assert!(stopped.store(&self.target).await.unwrap());
     }
 
+    async fn stop_without_journal(&self, node: u32, ended: u64) {
+        store_without_journal(&self.target, 1, node, WallMicros(time(ended))).await.unwrap();
+    }
+
     /// The time that `--at latest` restores.
     async fn latest(&self) -> Result<u64> {
         let options = RestoreOptions::new(None, Point::Latest, Vec::new());
@@ -179,13 +183,29 @@ fn stops_close_the_gap_of_a_cluster_that_was_stopped_node_by_node() {
 }
 
 #[test]
+fn stop_without_a_journal_shows_later_writes_until_other_nodes_have_stored_them() {
+    run(async {
+        let fixture = Fixture::new(&[&ALL, &ALL]).await;
+        fixture.stop_without_journal(3, 15).await;
+        assert_eq!(fixture.latest().await, Ok(time(20)), "the archive has passed that stop");
+        fixture.stop_without_journal(3, 28).await;
+        fixture.assert_stops_are_too_few(20).await;
+        fixture.stop(1, 3, 26).await;
+        fixture.stop(2, 3, 27).await;
+        assert_eq!(fixture.latest().await, Ok(time(26)));
+        assert_eq!(fixture.verify().await.1, [""; 0]);
+    });
+}
+
+#[test]
 fn stops_are_deleted_once_the_archive_has_passed_them() {
     run(async {
         let fixture = Fixture::new(&[&ALL, &ALL, &ALL]).await;
         fixture.stop(1, 2, 12).await;
         fixture.stop(2, 4, 32).await;
+        fixture.stop_without_journal(3, 13).await;
         let position = Position::new(SERIES.to_owned(), 3);
-        sweep(&fixture.target, &fixture.backup.cluster, &position).await.unwrap();
+        sweep(&fixture.target, &fixture.backup.cluster, &position, moment(30)).await.unwrap();
         for dir in [STOPS, "tails"] {
             let left = fixture.target.list(dir).await.unwrap();
             assert!(left.len() == 1 && left[0].path.contains("-n2"), "{dir}");

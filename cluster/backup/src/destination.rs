@@ -146,8 +146,14 @@ pub(super) async fn inspect(
             )));
         }
         let options = ScanOptions { count_max: 1, ..ScanOptions::default() };
-        let first_page = async || namespace.scan(options).next_page().await;
-        let is_empty = patience.retry(name, first_page).await?.is_none();
+        let mut scanner = namespace.scan(options);
+        let is_empty = patience.retry(name, async || scanner.next_page().await).await?.is_none();
+        if is_empty && scanner.has_met_older_node() {
+            patience.observer.notice(&format!(
+                "warning: the namespace `{name}` seems empty, but a node of an earlier release has read only its own \
+                 replica; finish the upgrade to be certain"
+            ));
+        }
         let markers = read_marker(&namespace, patience).await?.values;
         created_earlier
             .extend(markers.iter().flat_map(|it| created_names(&it.value)).map(str::to_owned));

@@ -169,7 +169,13 @@ impl Preparation<'_> {
                 if number == 0 { dir.to_owned() } else { dir.join(format!("later-{number}")) };
             std::fs::create_dir_all(own.join(LOG_DIR)).map_err(write_error)?;
             for file in part.files.iter().filter(|file| is_short(file) && !file.is_journal()) {
-                let bytes = verify::load(self.target, file).await?;
+                let bytes = verify::load(self.target, file).await.map_err(|error| match error {
+                    BackupError::Negative(cause) => BackupError::Negative(format!(
+                        "cannot restore: {cause}. Recover that file, or choose another backup with `--backup NAME`; \
+                         `annulus backup list` shows them"
+                    )),
+                    error => error,
+                })?;
                 std::fs::write(own.join(&file.name), bytes).map_err(write_error)?;
             }
             dirs.push(own);

@@ -28,7 +28,9 @@ pub(super) async fn load(target: &Target, file: &StoredFile) -> Result<Vec<u8>> 
         Ok(read.map(is_intact).map(|is_intact| is_intact.then_some(bytes)))
     };
     let unpacked = target.blocking(&file.object, unpack).await?;
-    unpacked.map_err(|error| damaged(&error.to_string()))?.ok_or_else(|| damaged("it is damaged"))
+    unpacked
+        .map_err(|error| damaged(&format!("it is damaged ({error})")))?
+        .ok_or_else(|| damaged("it is damaged"))
 }
 
 /// Checks the files of a backup, and of the archive that continues it. Returns their number, and what is wrong.

@@ -158,9 +158,14 @@ impl ReplyMemory {
             .place
             .as_ref()
             .map_or_else(|| !budget.has_line(Purpose::Expected), LinePosition::is_first);
-        let replies = budget.used(Purpose::Expected) + budget.used(Purpose::Output);
-        (has_room && is_next)
-            || (demand.is_precaution && !has_earlier && replies + bytes <= budget.total() / 4 * 5)
+        // Unread replies must not hold up a read that is probably small. If it is large, `keeps` drops it.
+        let is_cheap = demand.is_precaution && !has_earlier && {
+            let (expected, total) = (budget.used(Purpose::Expected), budget.total());
+            expected == 0
+                || expected + bytes <= total / 4
+                || expected + budget.used(Purpose::Output) + bytes <= total / 4 * 5
+        };
+        (has_room && is_next) || is_cheap
     }
 
     /// Tries again for the read that waits, if there is one. If that succeeds, the read must begin before the next
@@ -186,7 +191,7 @@ impl ReplyMemory {
     /// Whether the answer to a read may be kept. If not, it is dropped and the read waits like a new one.
     #[inline]
     pub(crate) fn keeps(
-        &self,
+        &mut self,
         budget: &MemoryBudget,
         usage: Usage,
         size: usize,
@@ -196,8 +201,13 @@ impl ReplyMemory {
             return true;
         }
         let earlier = turn.behind(usage);
-        (earlier <= ALLOWANCE || earlier + size <= UNEXPECTED_BYTES_MAX)
-            && ((turn == Turn::Next && self.overdraft.is_some()) || budget.keeps_reply(size))
+        let keeps = (earlier <= ALLOWANCE || earlier + size <= UNEXPECTED_BYTES_MAX)
+            && ((turn == Turn::Next && self.overdraft.is_some()) || budget.keeps_reply(size));
+        if !keeps {
+            // With its reservation, the read would be admitted and dropped again without end.
+            self.settle(budget, usage);
+        }
+        keeps
     }
 
     /// Charges what the connection has now, and gives back the rest.
@@ -280,6 +290,18 @@ mod tests {
         assert!(second.retry(&budget, IDLE));
         drop((first, second, third));
         assert!(budget.charged() == 0 && !budget.has_line(Purpose::Expected));
+    }
+
+    #[test]
+    fn first_read_does_not_wait_for_unread_replies() {
+        let budget = MemoryBudget::new(8 * MIB);
+        let [mut stalled, mut waiting, mut new] = [(); 3].map(|()| ReplyMemory::default());
+        stalled.settle(&budget, Usage { unsent: 12 * MIB, ..IDLE });
+        assert!(!waiting.try_read(&budget, IDLE, LARGE));
+        assert!(new.try_read(&budget, IDLE, Demand { is_precaution: true, ..LARGE }));
+        assert!(new.keeps(&budget, IDLE, 100, Turn::Next));
+        assert!(!new.keeps(&budget, IDLE, MIB, Turn::Next));
+        assert!(!new.try_read(&budget, IDLE, LARGE), "a dropped read waits");
     }
 
     #[test]

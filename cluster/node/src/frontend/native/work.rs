@@ -84,7 +84,7 @@ impl SessionWork {
     }
 
     /// Whether a batch may keep this answer to one of its reads.
-    pub(crate) fn keeps_result(&self, replies: &Replies<'_>, size: usize) -> bool {
+    pub(crate) fn keeps_result(&mut self, replies: &Replies<'_>, size: usize) -> bool {
         self.replies.keeps(&self.budget, self.usage(replies), size, Turn::Next)
     }
 

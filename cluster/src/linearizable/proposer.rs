@@ -13,7 +13,8 @@
 //!
 //! Invariant: an operation ends once, unless the caller resumes it instead of reporting the end. It ends
 //! as not started only if no ACCEPT with its write was ever sent; if one was sent and overruled, it
-//! checks whether its write is the key's record: then it is made, else it may be applied.
+//! checks the key's record: its own write is made, the one that it built upon is still to be replaced, and after any
+//! other the write may be applied.
 //! A write with an id is looked up in what the key remembers, before
 //! its condition is evaluated: if an earlier attempt was made, its version is the answer; if none was,
 //! the write is proposed, again if necessary. Operations on one key are queued at their proposer; the
@@ -140,6 +141,8 @@ pub struct KeyOp {
     is_resumable: bool,
     /// The version under which the write was sent and overruled, or that of an earlier attempt.
     sent: Option<Version>,
+    /// The key's version when the write was last proposed.
+    base: Option<Version>,
     conflicts: u32,
     /// Request values as well: a record may have to be put again.
     want_whole: bool,
@@ -177,6 +180,7 @@ impl KeyOp {
             is_accepted: false,
             is_resumable: false,
             sent: None,
+            base: None,
             conflicts: 0,
             want_whole: matches!(goal, Goal::Mend(_)),
             answered: 0,
@@ -229,6 +233,22 @@ impl KeyOp {
         assert!(std::mem::take(&mut self.is_resumable), "its outcome is final");
         (self.voters, self.sizes, self.kept) = (voters_of(groups), sizes_of(groups), None);
         self.phase = Phase::Pausing(moment.now.after_nanos(RESUME_NANOS));
+    }
+
+    /// Whether it may have to propose or merge a record that a replica returns from now on.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn needs_records(&self) -> bool {
+        self.want_whole
+    }
+
+    /// Whether the proposal of this ballot was sent to the replica, and still lacks its vote.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaits_acceptance(&self, node: NodeId, ballot: Timestamp) -> bool {
+        let is_awaited = |it: &Voter| it.node == node && matches!(it.vote, Vote::Replied(_));
+        matches!(self.phase, Phase::Accepting(it) if it.version.0 == ballot)
+            && self.voters.iter().any(is_awaited)
     }
 
     /// How often it was overruled.
@@ -314,7 +334,7 @@ impl KeyOp {
         match self.kept.as_ref().filter(|kept| version.0 <= kept.until) {
             Some(kept) => {
                 let shown = Shown { purged: Timestamp::ZERO, head: Some(kept.head) };
-                self.memory = kept.memory.clone();
+                (self.memory, self.base) = (kept.memory.clone(), Some(kept.head.version));
                 self.voters.iter_mut().for_each(|voter| voter.vote = Vote::Replied(shown));
                 let then = Ended::Written(version, 0);
                 self.phase = Phase::Proposing(Proposal { version, then, is_own: true });

@@ -95,6 +95,56 @@ fn outlives_a_promise_of_a_lost_disk(broken: Broken) -> bool {
 }
 
 #[test]
+fn write_that_a_repair_has_overruled_is_proposed_again() {
+    use annulus_engine::model::{Dot, Instant, Timestamp, WallMicros};
+
+    let version = |time| (Timestamp(time), Dot::default());
+    let head = |stored, made| {
+        let (stored, version) = (version(stored), version(made));
+        Head { stored, version, is_put: true, expiry_ms: 0, kept_until_ms: u64::MAX }
+    };
+    let moment = crate::clock::Moment { now: Instant(0), wall: WallMicros(0) };
+    let nodes = [1, 2, 3].map(crate::NodeId);
+    let last_step = |found: Head| {
+        let goal = Goal::Write(Expect::Version(version(1)), None);
+        let (mut op, mut out) =
+            (KeyOp::new(nodes[0], &[nodes], goal, 0, Instant(u64::MAX), 1), Vec::new());
+        let prepare = |op: &mut KeyOp, ballot, heads: [Head; 2], out: &mut Vec<Step>| {
+            op.balloted(version(ballot), out);
+            for (node, head) in nodes.into_iter().zip(heads) {
+                let shown = Shown { purged: Timestamp::ZERO, head: Some(head) };
+                op.handle_reply(
+                    moment,
+                    node,
+                    Timestamp(ballot),
+                    (shown, Memory::default(), true),
+                    out,
+                );
+            }
+        };
+        op.begin_after_queue(moment, None, &mut out);
+        prepare(&mut op, 2, [head(1, 1); 2], &mut out);
+        op.proposed(&mut out);
+        assert!(
+            op.awaits_acceptance(nodes[1], Timestamp(2))
+                && !op.awaits_acceptance(nodes[2], Timestamp(2))
+        );
+        nodes[1..]
+            .iter()
+            .for_each(|it| op.refused(moment, *it, Timestamp(2), Timestamp(3), &mut out));
+        op.handle_timeout(crate::clock::Moment { now: op.next_timeout(), ..moment }, &mut out);
+        prepare(&mut op, 4, [head(2, 2), found], &mut out);
+        out.pop()
+    };
+    assert_eq!(last_step(head(3, 1)), Some(Step::ProposeOwn));
+    assert_eq!(
+        last_step(head(3, 3)),
+        Some(Step::End(Ended::MayBeApplied(0))),
+        "another write may have replaced it"
+    );
+}
+
+#[test]
 fn promise_from_a_lost_disk_is_not_trusted() {
     assert!(outlives_a_promise_of_a_lost_disk(Broken::Nothing));
     assert!(!outlives_a_promise_of_a_lost_disk(Broken::Bar));

@@ -122,6 +122,7 @@ impl KeyOp {
                     }
                     Earlier::Forgotten => return self.forget(out),
                     Earlier::Never if expect.holds(shown.head.as_ref(), moment.wall) => {
+                        self.base = shown.head.map(|head| head.version);
                         let then = Ended::Written(version, 0);
                         (Step::ProposeOwn, Proposal { version, then, is_own: true })
                     }
@@ -142,13 +143,17 @@ impl KeyOp {
         out.push(step);
     }
 
-    /// Result of an earlier attempt. Without an id it is recognized only while its record is the key's.
+    /// Result of an earlier attempt. Without an id it is known only while the key has its record or the one before.
     fn earlier(&self, once: Option<OnceId>, head: Option<Head>) -> Earlier {
         match (once, self.sent) {
             (Some(once), _) => self.memory.earlier(once),
             (None, None) => Earlier::Never,
             (None, Some(sent)) if head.is_some_and(|head| head.version == sent) => {
                 Earlier::Made(sent)
+            }
+            // A read or repair has put the earlier record again. Versions never return, so the write was not chosen.
+            (None, Some(_)) if head.is_some_and(|head| Some(head.version) == self.base) => {
+                Earlier::Never
             }
             (None, Some(_)) => Earlier::Forgotten,
         }

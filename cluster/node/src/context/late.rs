@@ -22,26 +22,38 @@ const WANTED_MAX: usize = 1024;
 
 type Key = (Token, NamespaceId, Vec<u8>);
 
-/// Keys to repair, each once, with the timestamp of the newest late record.
+/// The newest late record of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LateRecord {
+    pub(crate) timestamp: Timestamp,
+    pub(crate) value_size: usize,
+}
+
+/// Keys to repair, each once.
 #[derive(Debug, Default)]
 pub(crate) struct RepairQueue {
     line: VecDeque<Key>,
-    known: BTreeMap<Key, Timestamp>,
+    known: BTreeMap<Key, LateRecord>,
 }
 
 impl RepairQueue {
     fn push(&mut self, record: &RecordRef<'_>) {
         let key = (record.token, record.namespace, record.key.to_vec());
+        let new = LateRecord { timestamp: record.timestamp, value_size: record.value.len() };
         if let Some(late) = self.known.get_mut(&key) {
-            *late = record.timestamp.max(*late);
+            *late = new.max(*late);
         } else if self.line.len() < WANTED_MAX {
-            self.known.insert(key.clone(), record.timestamp);
+            self.known.insert(key.clone(), new);
             self.line.push_back(key);
         }
         assert_eq!(self.line.len(), self.known.len(), "a key is queued once");
     }
 
-    pub(crate) fn take(&mut self) -> Option<(Key, Timestamp)> {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.line.is_empty()
+    }
+
+    pub(crate) fn take(&mut self) -> Option<(Key, LateRecord)> {
         let key = self.line.pop_front()?;
         let late = self.known.remove(&key).expect("every queued key is known");
         Some((key, late))

@@ -54,8 +54,10 @@ use crate::replication::ids::WriteId;
 use crate::replication::linearizable::serve::{Contents, LocalReply};
 use crate::replication::linearizable::single::SingleNode;
 
-/// For how long after its start an operation is resumed while its partition moves, in nanoseconds.
+/// For how long after its start an operation is resumed while its partition moves or a replica is busy, in nanoseconds.
 const RESUMING_NANOS_MAX: u64 = 3_000_000_000;
+/// Pause before a proposal is sent again to a replica that was busy, in nanoseconds.
+const RESEND_NANOS: u64 = 25_000_000;
 
 /// A put or delete.
 #[derive(Debug)]
@@ -97,27 +99,60 @@ struct Operation {
     trace: Option<Box<Trace>>,
     /// The error of the own log, if it was full or busy.
     log_refusal: Option<Error>,
+    /// A replica or the own log was busy in the current round.
+    has_met_busy: bool,
+}
+
+/// A key under repair.
+struct Repair {
+    namespace: NamespaceId,
+    key: Vec<u8>,
+    /// Of its late record. Each replica will probably return as many bytes.
+    value_size: usize,
+}
+
+/// A proposal that a busy replica has refused. A new round would write it to the own log again.
+struct Resend {
+    due: Instant,
+    id: u64,
+    to: NodeId,
+    ballot: Timestamp,
 }
 
 impl Operation {
     /// Keeps an error of the own log that tells the client more than a missing majority would.
     fn note_log_error(&mut self, error: Error) {
+        self.has_met_busy |= matches!(error, Error::Busy { .. });
         self.log_refusal =
             matches!(error, Error::Full { .. } | Error::Busy { .. }).then_some(error);
     }
 
-    /// Whether a client's operation may have failed only because its partition moves: its topology is outdated,
-    /// a replica has another one, or a new replica does not vote yet.
-    fn should_resume<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) -> bool {
+    /// Drops a large value that the operation neither returns nor proposes, so that it holds no memory while it waits.
+    fn needed_part(&self, record: Record) -> Record {
+        let is_returned = self.machine.goal() == Goal::Read && !self.version_only;
+        if record.value.len() <= UNCHARGED_VALUE_SIZE || is_returned || self.machine.needs_records()
+        {
+            return record;
+        }
+        let record = value::with_header(&record.as_ref()).unwrap_or(record);
+        value::without_value(&record.as_ref(), &mut Vec::new()).to_owned()
+    }
+
+    /// Whether a client's operation may have failed only because a replica is busy, or because its partition moves: its
+    /// topology is outdated, a replica has another one, or a new replica does not vote yet.
+    fn should_resume<D: Disk, R: Runtime>(&self, cx: &Context<D, R>, ended: Ended) -> bool {
         if !self.machine.is_resumable() || self.origin.is_none() {
             return false;
         }
         let topology = &cx.network.topology;
         let partition = self.token.partition(topology.partition_bits());
+        let is_recent = cx.now.nanos_since(self.began) < RESUMING_NANOS_MAX;
         let is_moving = topology.other_replicas(partition).is_some()
             && self.machine.has_failed_replicas()
-            && cx.now.nanos_since(self.began) < RESUMING_NANOS_MAX;
-        (is_moving || self.epoch != topology.generation())
+            && is_recent;
+        // A client cannot simply repeat a write with an unknown outcome, so that one waits until its deadline.
+        let is_busy = self.has_met_busy && (is_recent || matches!(ended, Ended::MayBeApplied(_)));
+        (is_moving || is_busy || self.epoch != topology.generation())
             && topology.is_replica_of(partition, topology.own())
     }
 }
@@ -140,7 +175,9 @@ pub(crate) struct Keys {
     operations: BTreeMap<u64, Operation>,
     lines: BTreeMap<Token, VecDeque<u64>>,
     timers: BTreeSet<(Instant, u64)>,
-    repairing: BTreeMap<u64, (NamespaceId, Vec<u8>)>,
+    /// In the order in which they are due; at most one for each operation and replica.
+    resends: VecDeque<Resend>,
+    repairing: BTreeMap<u64, Repair>,
     /// Steps to carry out at the end of the loop iteration.
     steps: Vec<(u64, Step)>,
     bytes: usize,
@@ -158,6 +195,7 @@ impl Keys {
             operations: BTreeMap::new(),
             lines: BTreeMap::new(),
             timers: BTreeSet::new(),
+            resends: VecDeque::new(),
             repairing: BTreeMap::new(),
             steps: Vec::new(),
             bytes: 0,
@@ -167,7 +205,8 @@ impl Keys {
     }
 
     pub(super) fn next_timeout(&self) -> Option<Instant> {
-        self.timers.first().map(|(due, _)| *due)
+        let resend = self.resends.front().map(|it| it.due);
+        self.timers.first().map(|(due, _)| *due).into_iter().chain(resend).min()
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -302,7 +341,9 @@ impl Keys {
             LocalReply::Conflict(seen) => {
                 self.promised_to_another(cx.moment(), own, id, ballot, seen)
             }
-            LocalReply::Refused => self.replica_failed(cx, own, id),
+            LocalReply::Refused(status) => {
+                self.handle_reply(cx, own, id, ballot, &KeyResult::Refused(status))
+            }
         }
     }
 
@@ -337,7 +378,12 @@ impl Keys {
             KeyResult::Conflict(seen) => {
                 self.promised_to_another(moment, from, id, ballot, *seen);
             }
-            KeyResult::Refused(_) => self.replica_failed(cx, from, id),
+            KeyResult::Refused(status) => {
+                if let Some(operation) = self.operations.get_mut(&id) {
+                    operation.has_met_busy |= *status == Status::BUSY.0;
+                }
+                self.replica_failed(cx, from, id);
+            }
         }
     }
 
@@ -365,7 +411,7 @@ impl Keys {
         // It has ended already, or was resumed under another ID.
         let Some(operation) = self.operations.remove(&id) else { return };
         self.timers.remove(&(operation.due, id));
-        if operation.should_resume(cx) {
+        if operation.should_resume(cx, ended) {
             return self.resume(cx, id, operation);
         }
         assert!(operation.version.is_none(), "a drawn version ends as a record or as a void");
@@ -407,7 +453,7 @@ impl Keys {
         let topology = &cx.network.topology;
         let partition = operation.token.partition(topology.partition_bits());
         operation.machine.resume(cx.moment(), &topology.voters(partition));
-        operation.epoch = topology.generation();
+        (operation.epoch, operation.has_met_busy) = (topology.generation(), false);
         operation.due = operation.machine.next_timeout();
         self.next_id += 1;
         let line = self.lines.get_mut(&operation.token);
@@ -439,6 +485,7 @@ impl Keys {
         if let (Some(true), Some(whole), Some(operation)) =
             (is_new, whole, self.operations.get_mut(&id))
         {
+            let whole = whole.map(|record| operation.needed_part(record));
             let size = whole.as_ref().map_or(0, |record| record.value.len());
             if size > UNCHARGED_VALUE_SIZE {
                 let partition = operation.token.partition(cx.map.partition_bits());
@@ -467,6 +514,12 @@ impl Keys {
                 trace.add(moment.now, trace::Step::Refused { node: from.0 });
             }
         });
+        if matches!(result, WriteResult::Refused(status, _) if status == Status::BUSY.0)
+            && self.awaits_acceptance(id, from, ballot)
+        {
+            let due = moment.now.after_nanos(RESEND_NANOS);
+            return self.resends.push_back(Resend { due, id, to: from, ballot });
+        }
         self.drive(id, |machine, out| match result {
             WriteResult::Durable => machine.accepted(moment, from, ballot, out),
             WriteResult::Refused(status, _) if status == Status::CONDITION_FALSE.0 => {
@@ -511,6 +564,10 @@ impl Keys {
             let result = if is_stored { WriteResult::Durable } else { WriteResult::Accepted(0) };
             self.accepted(cx, own, id, result);
         }
+    }
+
+    fn awaits_acceptance(&self, id: u64, from: NodeId, ballot: Timestamp) -> bool {
+        self.operations.get(&id).is_some_and(|it| it.machine.awaits_acceptance(from, ballot))
     }
 
     /// The ballot of the operation's latest proposal.

@@ -126,11 +126,14 @@ impl Replica {
             Ok(MergedIn::Applied(lsn)) => {
                 self.hints.keep(hint);
                 let applied = Applied { lsn, timestamp: record.timestamp, dot: record.dot };
+                // The other replicas can be a quorum, so the coordinator's own delay would slow no client down.
+                let sample = WriteSample::of_record(cx.now, record);
+                let not_before = cx.throttle(sample.bytes);
                 cx.writes.push(Waiting {
                     applied,
                     deadline,
-                    not_before: cx.now,
-                    sample: WriteSample::of_record(cx.now, record),
+                    not_before,
+                    sample,
                     namespace: record.namespace,
                     origin: origin.map(|PeerRequest { from, id }| {
                         WriteOrigin::Request(Origin::Replica { from, id })

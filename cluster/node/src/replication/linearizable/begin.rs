@@ -128,9 +128,6 @@ impl Keys {
         let value = begun.write.as_ref().and_then(|write| write.value.as_ref());
         let bytes = begun.key.len() + value.map_or(0, Vec::len);
         self.bytes += bytes;
-        if matches!(begun.goal, Goal::Mend(_)) {
-            self.repairing.insert(id, (begun.namespace, begun.key.clone()));
-        }
         let operation = Operation {
             machine,
             origin,
@@ -151,6 +148,7 @@ impl Keys {
             due: deadline,
             trace: Trace::wanted(flags, now),
             log_refusal: None,
+            has_met_busy: false,
         };
         self.timers.insert((deadline, id));
         let replaced = self.operations.insert(id, operation);

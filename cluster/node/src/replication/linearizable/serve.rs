@@ -37,7 +37,8 @@ pub(super) enum LocalReply {
     Shown(Contents, Option<Record>),
     /// It has promised this ballot to another proposer.
     Conflict(Timestamp),
-    Refused,
+    /// With this status.
+    Refused(u16),
 }
 
 /// What a replica holds, and the recent writes that the record remembers.
@@ -219,7 +220,8 @@ fn reply_to_proposer<D: Disk, R: Runtime>(
     let Some(from) = from else {
         return Some(match result {
             KeyResult::Conflict(seen) => LocalReply::Conflict(*seen),
-            KeyResult::Refused(_) | KeyResult::Shown { .. } => LocalReply::Refused,
+            KeyResult::Refused(status) => LocalReply::Refused(*status),
+            KeyResult::Shown { .. } => unreachable!("`read_done` returns the own record itself"),
         });
     };
     let message = PeerMessage::KeySaid { id, ballot, result: *result };
@@ -275,11 +277,14 @@ pub(in crate::replication) fn accept<D: Disk, R: Runtime>(
             Done::AcceptSynced { from, id, synced: shard.wait_durable(lsn).await }
         });
     }
+    // Two other replicas are a majority, so delaying only the proposer's own vote would slow no client down.
+    let sample = WriteSample::of_record(cx.now, record);
+    let not_before = cx.throttle(sample.bytes);
     cx.writes.push(Waiting {
         applied: Applied { lsn, timestamp: record.timestamp, dot: record.dot },
         deadline: annulus_engine::model::Instant(u64::MAX),
-        not_before: cx.now,
-        sample: WriteSample::of_record(cx.now, record),
+        not_before,
+        sample,
         namespace: record.namespace,
         origin: Some(WriteOrigin::Request(Origin::Replica { from, id })),
         trace: false,

@@ -19,12 +19,14 @@ use crate::context::done::Done;
 use crate::context::links::Lane;
 use crate::context::trace::{self, Subject};
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
-use crate::replication::linearizable::{Begun, Keys, Operation, Write};
+use crate::replication::linearizable::{Begun, Keys, Operation, Repair, Resend, Write};
 use crate::replication::replica::Replica;
 
 /// Most keys under repair at a time, and the timeout of a repair in nanoseconds.
 const KEY_REPAIRS_MAX: usize = 64;
 const KEY_REPAIR_NANOS: u64 = 2_000_000_000;
+/// No further repair starts while the values under repair have this many bytes.
+const KEY_REPAIR_BYTES_MAX: usize = 1 << 20;
 /// How long replicas promise a key to its last writer, in microseconds: further writes within that time need
 /// one round. A proposer that overrules it uses timestamps that are this much further ahead.
 const PROMISED_US: u64 = 150_000;
@@ -53,6 +55,13 @@ impl Keys {
                 }
             }
         }
+        while let Some(Resend { id, to, ballot, .. }) =
+            self.resends.pop_front_if(|it| it.due <= moment.now)
+        {
+            if self.awaits_acceptance(id, to, ballot) {
+                self.send_accept(cx, to, id);
+            }
+        }
         let mut worked = self.start_key_repairs(cx, replica);
         while !self.steps.is_empty() {
             worked = true;
@@ -77,21 +86,27 @@ impl Keys {
     ) -> bool {
         let deadline = cx.now.after_nanos(KEY_REPAIR_NANOS);
         let mut worked = false;
-        while self.repairing.len() < KEY_REPAIRS_MAX {
+        while !self.wanted.borrow().is_empty() && self.has_room_for_repair() {
             let wanted = self.wanted.borrow_mut().take();
-            // No more keys wait for repair.
-            let Some(((token, namespace, key), late)) = wanted else { break };
+            let ((token, namespace, key), late) = wanted.expect("the queue is not empty");
             // The key is being repaired already.
-            if self.repairing.values().any(|(other, name)| *other == namespace && *name == key) {
+            if self.repairing.values().any(|it| it.namespace == namespace && it.key == key) {
                 continue;
             }
             worked = true;
             cx.metrics.borrow_mut().counters.keys_mended += 1;
-            let (goal, write) = (Goal::Mend(late), None);
-            let begun = Begun { token, namespace, key, goal, write, needed: 0 };
+            let (goal, write) = (Goal::Mend(late.timestamp), None);
+            let begun = Begun { token, namespace, key: key.clone(), goal, write, needed: 0 };
             self.begin(cx, replica, begun, OperationFlags::default(), deadline, None);
+            self.repairing
+                .insert(self.next_id, Repair { namespace, key, value_size: late.value_size });
         }
         worked
+    }
+
+    fn has_room_for_repair(&self) -> bool {
+        self.repairing.len() < KEY_REPAIRS_MAX
+            && self.repairing.values().map(|it| it.value_size).sum::<usize>() < KEY_REPAIR_BYTES_MAX
     }
 
     fn step<D: Disk, R: Runtime>(

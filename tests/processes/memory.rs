@@ -52,7 +52,7 @@ enum Load {
     Watch,
 }
 
-const LOADS: [Load; 15] = [
+const LOADS: [Load; 16] = [
     Load::Range,
     Load::Scan,
     Load::Changes,
@@ -63,6 +63,8 @@ const LOADS: [Load; 15] = [
     Load::Redis("GET big0\r\nGET big1\r\n", 2),
     Load::Redis("MGET big0 big1 big2 big3\r\n", 1),
     Load::Redis("HGETALL hash\r\nHGETALL hash\r\n", 2),
+    // The replies are short, but the values are read.
+    Load::Redis("WATCH big0 big1\r\nSTRLEN big2\r\nEXISTS big3 big4 big5 big6\r\n", 3),
     Load::Redis("KEYS *\r\n", 1),
     Load::Redis("SCAN 0 COUNT 1000\r\n", 1),
     Load::Redis(
@@ -126,6 +128,34 @@ fn every_request_type_stays_within_the_memory_budget() {
     // Reads that are under way when their size turns out to be unexpected can take more than the share of requests.
     run(&LOADS, Clients { stalled_max: 90, has_unexpected: true }, [256 * MIB * 11 / 10; 3]);
     assert!(excesses.is_empty(), "{excesses:#?}");
+}
+
+/// The memtables fill up faster than they are flushed, so replicas are busy and repairs compete with the writes.
+#[test]
+fn concurrent_changes_of_large_values_wait_instead_of_failing() {
+    schedule::run_alone();
+    let dir = scratch();
+    let nodes = start(dir.path());
+    let create = ["ns", "create", "redis-0", "--mode", "linearizable"];
+    eventually("the namespace is created", PATIENCE, || nodes[0].server.cli(&create).code == 0);
+    let value = "x".repeat(VALUE_SIZE);
+    let clients: Vec<(usize, Redis)> = (0..45)
+        .map(|key| {
+            let (mut client, set) =
+                (Redis::connect(nodes[key % 3].redis), command(&["SET", &key.to_string(), &value]));
+            eventually("the key is written", PATIENCE, || client.call(&set).is_none());
+            (key, client)
+        })
+        .collect();
+    std::thread::scope(|scope| {
+        for (key, mut client) in clients {
+            scope.spawn(move || {
+                for _ in 0..6 {
+                    assert_eq!(client.call(&format!("APPEND {key} y\r\n")), None);
+                }
+            });
+        }
+    });
 }
 
 /// The share of a `memory` of 256 MiB is about 20 MB.

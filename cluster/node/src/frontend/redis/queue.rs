@@ -140,6 +140,22 @@ enum Batch {
     Unchanged,
 }
 
+/// What a queue waits for, other than an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Wait {
+    Until(Instant),
+    /// Other queues to give back their memory.
+    Memory,
+}
+
+/// Where a queue stands in the line for memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Line {
+    Empty,
+    First,
+    Behind,
+}
+
 /// The queues of a shard.
 #[derive(Debug, Default)]
 pub(crate) struct ChangeQueues {
@@ -147,6 +163,8 @@ pub(crate) struct ChangeQueues {
     /// Queues that can continue.
     ready: Vec<QueueId>,
     paused: BTreeSet<(Instant, QueueId)>,
+    /// Queues that wait for memory, and hold none, in the order of their arrival.
+    starved: VecDeque<QueueId>,
     count: usize,
     bytes: usize,
     /// The memory of the changes, whether or not their clients still wait.
@@ -192,6 +210,27 @@ impl ChangeQueues {
         Ok(())
     }
 
+    /// Continues a queue. Returns whether it waits for memory.
+    fn advance<D: Disk, R: Runtime>(
+        &mut self,
+        id: QueueId,
+        line: Line,
+        requests: &mut RequestHandler<'_, D, R>,
+        finished: &mut Vec<Finished>,
+    ) -> bool {
+        let queue = self.queues.get_mut(&id).expect("a queue is removed only here");
+        match queue.advance(line, requests, finished) {
+            Some(Wait::Memory) => return true,
+            Some(Wait::Until(until)) => _ = self.paused.insert((until, id)),
+            None if queue.in_flight.is_some() => {}
+            None => {
+                assert!(queue.changes.is_empty(), "a queue with changes waits for something");
+                self.queues.remove(&id);
+            }
+        }
+        false
+    }
+
     /// Takes the answer to an operation whose origin is [`QUEUES`].
     pub(super) fn answered(&mut self, place: RedisOperationId, answer: &Answer<'_>) {
         let id = (Token(place.slot), NamespaceId(place.part));
@@ -227,15 +266,21 @@ pub(super) fn run<D: Disk, R: Runtime>(
         all.paused.pop_first();
         all.ready.push(id);
     }
-    let (worked, before) = (!all.ready.is_empty(), finished.len());
-    for id in all.ready.drain(..) {
-        let queue = all.queues.get_mut(&id).expect("a queue is removed only here");
-        if let Some(until) = queue.advance(requests, finished) {
-            all.paused.insert((until, id));
-        } else if queue.in_flight.is_none() {
-            assert!(queue.changes.is_empty(), "a queue with changes waits for something");
-            all.queues.remove(&id);
+    let (mut worked, before) = (!all.ready.is_empty(), finished.len());
+    let mut ready = std::mem::take(&mut all.ready);
+    for id in ready.drain(..) {
+        let line = if all.starved.is_empty() { Line::Empty } else { Line::Behind };
+        if all.advance(id, line, requests, finished) {
+            all.starved.push_back(id);
         }
+    }
+    all.ready = ready;
+    // The first queue is admitted at the latest when the others have given back their memory, which they do above.
+    while let Some(id) = all.starved.front().copied()
+        && !all.advance(id, Line::First, requests, finished)
+    {
+        all.starved.pop_front();
+        worked = true;
     }
     all.count -= finished.len() - before;
     all.bytes -= finished[before..].iter().map(|it| it.size).sum::<usize>();
@@ -267,19 +312,24 @@ impl Queue {
     }
 
     /// Takes the memory for changing a value of this size: the changed value, and its copy in the write.
-    fn reserve(&mut self, budget: &MemoryBudget, value_size: usize) -> bool {
+    fn reserve(&mut self, budget: &MemoryBudget, value_size: usize, line: Line) -> bool {
         self.value_size = value_size;
         let bytes = if value_size > MemoryBudget::ALLOWANCE { 2 * value_size } else { 0 };
-        self.memory.try_set(budget, Purpose::Changes, bytes)
+        let has_turn = line != Line::Behind || bytes == 0 || self.memory.bytes() > 0;
+        let is_reserved = has_turn && self.memory.try_set(budget, Purpose::Changes, bytes);
+        if !is_reserved {
+            self.memory = Charge::default();
+        }
+        is_reserved
     }
 
-    /// Continues until an operation is in flight or no change is left. Returns the end of a pause instead, if it needs
-    /// one.
+    /// Continues until an operation is in flight, no change is left, or it has to wait.
     fn advance<D: Disk, R: Runtime>(
         &mut self,
+        line: Line,
         requests: &mut RequestHandler<'_, D, R>,
         finished: &mut Vec<Finished>,
-    ) -> Option<Instant> {
+    ) -> Option<Wait> {
         let (now, namespace) = (requests.cx.now, self.id.1);
         loop {
             let is_waiting = self.in_flight.is_some() && self.outcome.is_none();
@@ -302,9 +352,9 @@ impl Queue {
                 (_, Some(Outcome::Found(_))) if self.changes[0].deadline <= now => {}
                 // The value is dropped, and read again when there is memory for changing it.
                 (_, Some(Outcome::Found(base)))
-                    if !self.reserve(requests.cx.memory(), base.size) =>
+                    if !self.reserve(requests.cx.memory(), base.size, line) =>
                 {
-                    return Some(self.pause(requests.cx));
+                    return Some(Wait::Memory);
                 }
                 (Some(InFlight::Read { count, has_value }), Some(Outcome::Found(base))) => {
                     let count_max = if has_value { BATCH_MAX } else { count };
@@ -316,8 +366,11 @@ impl Queue {
                 }
                 (Some(InFlight::Write { count, write }), Some(Outcome::Written(version))) => {
                     let key_of = |index: usize| self.changes.get(index).map(|it| &it.change.key);
-                    // With last-write-wins, only a new read shows what other replicas have accepted meanwhile.
-                    if key_of(count) == key_of(0) && is_exact(requests.cx, namespace) {
+                    if line == Line::Behind && self.memory.bytes() > 0 {
+                        // A busy key must not keep the memory from the others.
+                        self.memory = Charge::default();
+                    } else if key_of(count) == key_of(0) && is_exact(requests.cx, namespace) {
+                        // With last-write-wins, only a new read shows what other replicas have accepted meanwhile.
                         written = Some((write, version));
                     }
                     self.finish(count, None, finished);
@@ -365,9 +418,10 @@ impl Queue {
                 || self.apply(requests, base, 0, BATCH_MAX, finished) == Batch::Unchanged
             {
                 let budget = requests.cx.memory();
-                if budget.used(Purpose::Values) > budget.total()
-                    || !self.reserve(budget, self.value_size)
-                {
+                if !self.reserve(budget, self.value_size, line) {
+                    return Some(Wait::Memory);
+                }
+                if budget.used(Purpose::Values) > budget.total() {
                     return Some(self.pause(requests.cx));
                 }
                 self.read(requests);
@@ -375,11 +429,11 @@ impl Queue {
         }
     }
 
-    fn pause<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>) -> Instant {
+    fn pause<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>) -> Wait {
         let bound = PAUSE_NANOS << self.retries.min(PAUSE_DOUBLINGS_MAX);
         self.retries = self.retries.saturating_add(1);
         let seed = cx.now.0 ^ self.id.0.0 ^ u64::from(cx.network.topology.own().0);
-        cx.now.after_nanos(1 + Rng::new(seed).below(bound))
+        Wait::Until(cx.now.after_nanos(1 + Rng::new(seed).below(bound)))
     }
 
     /// The changes at the front that can share a batch.

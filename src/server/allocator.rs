@@ -16,12 +16,12 @@ use annulus_node::metrics::Process;
 
 use crate::server::node::{Node, State};
 
-/// Interval of the checks.
+/// Interval of the checks, and the same while the process is within `CLOSE_BYTES` of its budget.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Free memory that is worth returning, in bytes.
+const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const CLOSE_BYTES: u64 = 128 << 20;
+/// Free memory that is worth returning, in bytes. Above a small budget, a 32nd of that budget is.
 const TRIM_BYTES_MIN: u64 = 64 << 20;
-/// Most CPU time of a calm process between two checks, in microseconds.
-const IDLE_CPU_US_MAX: u64 = 200_000;
 
 /// Buffers of at least this size are mapped individually, and unmapped when they are freed.
 #[cfg(target_env = "gnu")]
@@ -47,7 +47,7 @@ pub(super) fn watch(node: &Arc<Node>) -> std::io::Result<()> {
         let memory = node.config().memory;
         let mut watch = TrimWatch::default();
         while node.state() != State::Draining {
-            crate::server::pause(CHECK_INTERVAL);
+            crate::server::pause(watch.interval);
             let process = Process::probe();
             if watch.is_due(&process, memory) {
                 trim();
@@ -69,6 +69,8 @@ fn trim() {
 /// Decides when free memory is returned.
 #[derive(Debug, Default)]
 struct TrimWatch {
+    /// The time until the next check.
+    interval: Duration,
     cpu_micros: u64,
     /// The lowest resident size since memory was last returned, in bytes.
     left: u64,
@@ -80,7 +82,11 @@ impl TrimWatch {
         self.cpu_micros = process.cpu_micros;
         self.left = self.left.min(process.resident_bytes);
         let grown = process.resident_bytes - self.left;
-        grown >= TRIM_BYTES_MIN && (spent <= IDLE_CPU_US_MAX || process.resident_bytes > memory)
+        let is_calm = Duration::from_micros(spent) <= self.interval / 10;
+        let is_close = process.resident_bytes + CLOSE_BYTES > memory;
+        self.interval = if is_close { CLOSE_CHECK_INTERVAL } else { CHECK_INTERVAL };
+        (is_calm && grown >= TRIM_BYTES_MIN)
+            || (process.resident_bytes > memory && grown >= TRIM_BYTES_MIN.min(memory / 32))
     }
 
     fn trimmed(&mut self, left: u64) {
@@ -105,10 +111,15 @@ mod tests {
             };
             watch.is_due(&process, 1 << 30)
         };
-        assert!(!due(&mut watch, 2000, 900), "busy, and within its memory");
-        assert!(due(&mut watch, 100, 900), "calm");
+        assert!(!due(&mut watch, 2000, 800), "busy, and within its memory");
+        assert!(due(&mut watch, 100, 800), "calm");
         watch.trimmed(500 << 20);
         assert!(!due(&mut watch, 100, 510), "nothing to gain");
         assert!(due(&mut watch, 2000, 1100), "too much");
+        watch.trimmed(1000 << 20);
+        assert!(
+            due(&mut watch, 100, 1040) && watch.interval == CLOSE_CHECK_INTERVAL,
+            "too much again"
+        );
     }
 }

@@ -84,4 +84,10 @@ fn killed_import_continues_from_its_checkpoint() {
     assert!(server.cli(&arguments).expect_code(2).stderr.contains("no longer exists"));
     let _ = server.cli(&["ns", "truncate", "a"]).expect_code(0);
     assert!(server.cli(&arguments).expect_code(2).stderr.contains("truncated"));
+
+    // The skipped keys may have expired.
+    fs::remove_file(&checkpoint).unwrap();
+    let _ = server.cli(&["ns", "set", "a", "--ttl", "1ms"]).expect_code(0);
+    interrupt();
+    assert_ne!(server.cli(&arguments).expect_code(0).json()["resumed"], 0);
 }

@@ -64,6 +64,8 @@ pub(super) struct Checkpoint {
     resumed: u64,
     /// The last skipped line whose key should still exist, until it is checked.
     witness: Option<(BlockingNamespace, Line)>,
+    /// A namespace is known to have a default TTL.
+    has_default_ttl: bool,
 }
 
 #[expect(clippy::disallowed_methods, reason = "a tool saves its progress by the real clock")]
@@ -99,6 +101,7 @@ impl Checkpoint {
             read: Position::default(),
             sent: Position::default(),
             witness: None,
+            has_default_ttl: false,
         };
         if checkpoint.saved.destination != destination {
             return Err(checkpoint.mismatch("it belongs to another cluster or namespace"));
@@ -109,7 +112,9 @@ impl Checkpoint {
 
     /// Checks that a namespace still is the one that earlier imports wrote to.
     pub(super) fn bind(&mut self, client: &BlockingClient, name: &str) -> Result<(), Failure> {
-        let id = current_id(client, name)?;
+        let found = describe(client, name)?;
+        let id = found.as_ref().map(|it| it.id);
+        self.has_default_ttl |= found.is_some_and(|it| it.ttl_ms > Some(0));
         match *self.saved.namespaces.entry(name.to_owned()).or_insert(id) == id {
             true => Ok(()),
             false => Err(self.mismatch(format_args!("`{name}` has been dropped or truncated"))),
@@ -128,8 +133,8 @@ impl Checkpoint {
 
     /// Takes a line that an earlier import has stored.
     pub(super) fn skip(&mut self, namespace: &BlockingNamespace, line: Line) {
-        let is_lasting =
-            line.expiry == Expiry::Default || line.expiry == Expiry::After(Default::default());
+        let is_lasting = (line.expiry == Expiry::Default && !self.has_default_ttl)
+            || line.expiry == Expiry::After(Default::default());
         if line.value.is_some() && is_lasting {
             self.witness = Some((namespace.clone(), line));
         } else {
@@ -203,14 +208,16 @@ impl Checkpoint {
     }
 }
 
-/// The ID of a namespace, which changes with each truncation. A user without the `observe` permission receives only its
-/// first ID.
-fn current_id(client: &BlockingClient, name: &str) -> Result<Option<u32>, Failure> {
-    #[derive(Deserialize)]
-    struct Namespace {
-        name: String,
-        id: u32,
-    }
+#[derive(Deserialize)]
+struct Namespace {
+    name: String,
+    /// Changes with each truncation.
+    id: u32,
+    ttl_ms: Option<u64>,
+}
+
+/// A user without the `observe` permission receives only the first ID of the namespace, and no TTL.
+fn describe(client: &BlockingClient, name: &str) -> Result<Option<Namespace>, Failure> {
     #[derive(Deserialize)]
     struct Reply {
         namespaces: Vec<Namespace>,
@@ -219,11 +226,15 @@ fn current_id(client: &BlockingClient, name: &str) -> Result<Option<u32>, Failur
         Err(Error::Refused { status: Status::DENIED, .. }) => {
             let welcome = client.welcome();
             let mut known = welcome.iter().flat_map(|welcome| &welcome.namespaces);
-            Ok(known.find(|it| it.name == name).map(|it| it.id.0))
+            Ok(known.find(|it| it.name == name).map(|it| Namespace {
+                name: it.name.clone(),
+                id: it.id.0,
+                ttl_ms: None,
+            }))
         }
         reply => {
             let Reply { namespaces } = remote::parse(&reply.map_err(remote::failure)?)?;
-            Ok(namespaces.iter().find(|it| it.name == name).map(|it| it.id))
+            Ok(namespaces.into_iter().find(|it| it.name == name))
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Lists the backups of a target in the order in which they were created, and chooses among them.
 //!
 //! A backup's document lists all its files, so it is large. The object `ANNULUS-CATALOG` therefore caches the
-//! summaries. It only saves reads: the documents that exist decide which backups there are.
+//! summaries. The documents that exist decide which backups there are. The cache saves reads, and shows if the newest
+//! documents have been lost.
 //!
 //! Invariant: the order does not depend on a clock, except among the backups of earlier releases. No backup is chosen
 //! implicitly if the target contains backups of several clusters.
@@ -99,19 +100,20 @@ impl Catalog {
     pub async fn read(&self, target: &Target) -> Result<Listing> {
         let entries = manifest::list(target, BACKUPS).await?;
         let earlier = entries.split_last().map_or(&[][..], |(_, earlier)| earlier);
-        if earlier.iter().any(|entry| !self.by_path.borrow().contains_key(&entry.path)) {
-            let cached = load_cache(target).await?.into_iter();
-            let by_path = &mut *self.by_path.borrow_mut();
-            for summary in cached.filter(|it| Some(&it.entry) != entries.last()) {
-                by_path.entry(summary.entry.path.clone()).or_insert(summary);
-            }
+        let is_known = |entry: &Entry| self.by_path.borrow().contains_key(&entry.path);
+        let needs_cache = self.by_path.borrow().is_empty() || !earlier.iter().all(is_known);
+        let cached = if needs_cache { load_cache(target).await? } else { Vec::new() };
+        for summary in cached.iter().filter(|it| Some(&it.entry) != entries.last()) {
+            self.by_path.borrow_mut().entry(summary.entry.path.clone()).or_insert(summary.clone());
         }
-        self.read_entries(target, entries).await
+        self.read_entries(target, entries).await?.with_lost(target, cached).await
     }
 
     /// Lists the backups, and checks all their documents for damage.
     pub async fn read_checked(target: &Target) -> Result<Listing> {
-        Catalog::default().read_entries(target, manifest::list(target, BACKUPS).await?).await
+        let entries = manifest::list(target, BACKUPS).await?;
+        let listing = Catalog::default().read_entries(target, entries).await?;
+        listing.with_lost(target, load_cache(target).await?).await
     }
 
     async fn read_entries(&self, target: &Target, entries: Vec<Entry>) -> Result<Listing> {
@@ -157,6 +159,22 @@ async fn load_cache(target: &Target) -> Result<Vec<Summary>> {
 }
 
 impl Listing {
+    /// Counts the newest cached backup as damaged if its document is gone, and no later backup exists.
+    async fn with_lost(mut self, target: &Target, mut cached: Vec<Summary>) -> Result<Listing> {
+        let order = |it: &Summary| (it.sequence, it.moment);
+        if let Some(newest) = cached.pop()
+            && self.backups.last().is_none_or(|last| order(last) < order(&newest))
+            && !target.contains(&newest.entry.path).await?
+        {
+            let Entry { name, path, .. } = &newest.entry;
+            let lost = format!(
+                "the backup {name} is missing: {path} no longer exists. Recover that file, or make a new backup"
+            );
+            self.damaged.push((newest.entry, BackupError::Negative(lost)));
+        }
+        Ok(self)
+    }
+
     /// Replaces the target's cache. The caller holds the target's lock.
     pub(super) async fn store_cache(&self, target: &Target) -> Result<()> {
         let json = serde_json::to_string(&self.backups).expect("text and numbers");
@@ -261,6 +279,35 @@ mod tests {
             let altered = cache.replace("\"sequence\":3", "\"sequence\":9");
             target.put(CACHE, altered.into_bytes()).await.unwrap();
             assert_eq!(days().await, [3, 4]);
+        });
+    }
+
+    #[test]
+    fn lost_newest_document_is_reported_unless_its_backup_was_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = open_target(dir.path(), false);
+        let name = |day: u64| format!("2026-01-0{day}T00-00-00Z");
+        let back_up = async |day| {
+            let mut backup = Backup::new(name(day));
+            backup.sequence = Some(day);
+            backup.store(&target, BACKUPS).await.unwrap();
+            Catalog::default().read(&target).await.unwrap().store_cache(&target).await.unwrap();
+        };
+        let newest = async || manifest::find(&target, None).await.map(|backup| backup.name);
+        run(async {
+            back_up(1).await;
+            back_up(2).await;
+            target
+                .delete(&manifest::find_entry(&target, &name(2)).await.unwrap().path)
+                .await
+                .unwrap();
+            let refusal = newest().await.unwrap_err().to_string();
+            assert!(refusal.contains("is missing") && refusal.contains(&name(1)), "{refusal}");
+            assert_eq!(Catalog::read_checked(&target).await.unwrap().damaged.len(), 1);
+            back_up(3).await;
+            assert_eq!(newest().await, Ok(name(3)));
+            crate::delete::delete(&target, &name(3)).await.unwrap();
+            assert_eq!(newest().await, Ok(name(1)));
         });
     }
 

@@ -150,6 +150,8 @@ pub(super) async fn discard(
     let mut pending = Pending::load(target, owner).await?;
     pending.discarded.extend(objects);
     pending.store(target).await?;
+    // The cache would show the backup as lost. The next backup writes it again.
+    target.delete(CACHE).await?;
     target.delete(&entry.path).await?;
     let mut removal = Removal::default();
     let sweep = async {

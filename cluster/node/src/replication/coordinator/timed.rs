@@ -7,7 +7,7 @@
 
 use annulus_engine::model::Instant;
 use annulus_net::wire::codec::{Malformed, Reader, Write as _};
-use annulus_net::wire::frame::{FRAME_BODY_MAX, Opcode};
+use annulus_net::wire::frame::Opcode;
 
 use crate::context::mesh::REDIS_CHANGE;
 use crate::context::pause::{LONG_PAUSE_NANOS_MIN, PAUSE_NANOS_MIN, PauseDetector};
@@ -22,6 +22,8 @@ pub(in crate::replication) const CLOCK_REPORT: u16 = 0xffff;
 pub(super) const REPORT_NANOS: u64 = 1_000_000_000;
 /// A send time further in the future than this belongs to a clock that has since stood still or restarted.
 const FUTURE_NANOS_MAX: u64 = 50_000_000;
+/// A large write may just be slow to transmit. This allows for 2 MB/s.
+const TRANSMIT_NANOS_PER_BYTE: u64 = 500;
 
 /// Whether a forwarded request with this opcode writes a key.
 pub(in crate::replication) fn is_write(opcode: Opcode) -> bool {
@@ -86,13 +88,14 @@ impl ForwardedWrite {
         now: Instant,
         pauses: &PauseDetector,
     ) -> bool {
-        match pauses.backlog_nanos(now) > 0 {
-            // The sender executes a refused change itself if its client is still connected.
-            true if self.opcode == REDIS_CHANGE => waited_nanos >= PAUSE_NANOS_MIN,
-            // A large write may just be slow to transmit.
-            false if self.size > FRAME_BODY_MAX => false,
-            _ => waited_nanos >= LONG_PAUSE_NANOS_MIN,
-        }
+        let is_after_pause = pauses.backlog_nanos(now) > 0;
+        // The sender executes a refused change itself if its client is still connected.
+        let waited_nanos_max = match (self.opcode == REDIS_CHANGE, is_after_pause) {
+            (true, true) => PAUSE_NANOS_MIN,
+            (true, false) | (false, true) => LONG_PAUSE_NANOS_MIN,
+            (false, false) => LONG_PAUSE_NANOS_MIN + self.size as u64 * TRANSMIT_NANOS_PER_BYTE,
+        };
+        waited_nanos >= waited_nanos_max
     }
 }
 
@@ -119,5 +122,20 @@ impl ClockReport {
     pub(super) fn decode(body: &[u8]) -> Result<ClockReport, Malformed> {
         let mut reader = Reader::new(body);
         Ok(ClockReport { clock: Instant(reader.u64()?), is_late: reader.u8()? != 0 })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_write_is_late_after_a_pause_of_its_sender() {
+        let is_late = |opcode, size, waited_ms: u64| {
+            let write = ForwardedWrite { opcode, size };
+            write.has_waited_too_long(waited_ms * 1_000_000, Instant(0), &PauseDetector::default())
+        };
+        assert!(is_late(REDIS_CHANGE, 900_000, 1_500) && !is_late(REDIS_CHANGE, 900_000, 1_400));
+        assert!(is_late(Opcode::Put, 900_000, 2_000) && !is_late(Opcode::Put, 16 << 20, 9_000));
     }
 }

@@ -13,11 +13,13 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Kind, NamespaceId, Record, RecordRef, Token, VersionVector};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Found, MergedIn, Probe, Shard};
+use annulus_net::server_connection::{Charge, Purpose};
 use annulus_net::wire::status::Status;
 
 use crate::context::answer::{Origin, PeerRequest};
 use crate::context::done::{Done, Reader};
 use crate::context::links::Lane;
+use crate::context::memory::UNCHARGED_VALUE_SIZE;
 use crate::context::reply::failure_of;
 use crate::context::view::{ReplicaStatus, View};
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
@@ -170,14 +172,18 @@ impl Replica {
         }
         self.hints.keep(hint);
         let (shard, record) = (cx.store.clone(), record.to_owned());
-        let token = cx.merge_token();
+        let (token, mut memory) = (cx.merge_token(), Charge::default());
+        if record.value.len() > UNCHARGED_VALUE_SIZE {
+            // The task also holds the stored record and the result. New reads wait while such values fill the account.
+            memory.set(cx.memory(), Purpose::Values, 3 * record.value.len());
+        }
         cx.spawn(async move {
             let merged = match shard.merge_in_state(&record.as_ref()).await {
                 Ok(MergedIn::Applied(lsn)) if origin.is_some() => shard.wait_visible(lsn).await,
                 // Nothing waits for a read repair.
                 merged => merged.map(drop),
             };
-            drop(token);
+            drop((token, memory));
             Done::Merged { origin, merged }
         });
     }

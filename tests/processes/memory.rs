@@ -52,7 +52,7 @@ enum Load {
     Watch,
 }
 
-const LOADS: [Load; 16] = [
+const LOADS: [Load; 17] = [
     Load::Range,
     Load::Scan,
     Load::Changes,
@@ -65,6 +65,8 @@ const LOADS: [Load; 16] = [
     Load::Redis("HGETALL hash\r\nHGETALL hash\r\n", 2),
     // The replies are short, but the values are read.
     Load::Redis("WATCH big0 big1\r\nSTRLEN big2\r\nEXISTS big3 big4 big5 big6\r\n", 3),
+    // The reply of a write cannot be dropped and read again.
+    Load::Redis("GETEX big0 PERSIST\r\n", 1),
     Load::Redis("KEYS *\r\n", 1),
     Load::Redis("SCAN 0 COUNT 1000\r\n", 1),
     Load::Redis(
@@ -156,6 +158,24 @@ fn concurrent_changes_of_large_values_wait_instead_of_failing() {
             });
         }
     });
+}
+
+#[test]
+fn short_commands_that_create_large_values_stay_within_the_memory_budget() {
+    schedule::run_alone();
+    let dir = scratch();
+    let nodes = start(dir.path());
+    let create = ["ns", "create", "redis-0", "--mode", "linearizable"];
+    eventually("the namespace is created", PATIENCE, || nodes[0].server.cli(&create).code == 0);
+    let mut clients: Vec<Redis> =
+        (0..CONNECTIONS).map(|_| Redis::connect(nodes[0].redis)).collect();
+    eventually("Redis writes", PATIENCE, || clients[0].call("SET a 1\r\n").is_none());
+    for (key, client) in clients.iter_mut().enumerate() {
+        client.0.get_mut().write_all(format!("SETRANGE {key} 1000000 x\r\n").as_bytes()).unwrap();
+    }
+    clients.iter_mut().for_each(|client| assert_eq!(client.reply(), None));
+    let peaks = nodes.each_ref().map(|node| node.server.resident_peak() / MIB);
+    assert!(peaks.iter().all(|peak| *peak <= 256 * 11 / 10), "{peaks:?} MiB");
 }
 
 /// The share of a `memory` of 256 MiB is about 20 MB.

@@ -126,3 +126,44 @@ fn large_pipelined_replies_stay_within_memory() {
     (0..33).for_each(|_| assert!(client.read(reply.len()) == reply));
     (33..35).for_each(|_| assert!(client.reply().unwrap().contains("request fewer keys")));
 }
+
+#[test]
+fn transactions_that_return_a_value_many_times_stay_within_memory() {
+    let dir = scratch();
+    let (server, address) = start(&dir);
+    let (mut client, value) = (Client::new(address), "x".repeat(1_000_000));
+    assert_eq!(client.line(&format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1000000\r\n{value}")), "+OK");
+    let before = server.resident_peak();
+    for write in ["", "EXPIRE k 1000\r\n"] {
+        let transaction = format!("MULTI\r\n{}{write}EXEC\r\n", "GET k\r\n".repeat(15));
+        let mut stalled: Vec<Client> = (0..60).map(|_| Client::new(address)).collect();
+        stalled.iter_mut().for_each(|it| it.0.write_all(transaction.as_bytes()).unwrap());
+        // This write waits behind those of the transactions that have begun.
+        eventually("the key is changed", PATIENCE, || client.line("PERSIST k").starts_with(':'));
+    }
+    let held = server.resident_peak() - before;
+    assert!(held < 150 << 20, "{} MiB", held >> 20);
+}
+
+/// Each stalled reader keeps the memory for three seconds before it is disconnected.
+#[test]
+fn read_behind_many_stalled_readers_ends_by_its_deadline() {
+    let dir = scratch();
+    let address = format!("127.0.0.1:{}", free_ports(1, 1));
+    let setup = Setup::new(dir.path().join("data")).with("redis-listen", &address);
+    let _server = setup.with("shards", "1").with("request-timeout", "2s").start();
+    let connect = || Client::new(address.parse().unwrap());
+    let (mut client, value) = (connect(), "x".repeat(1_000_000));
+    let set = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1000000\r\n{value}");
+    eventually("it is written", PATIENCE, || client.line(&set) == "+OK");
+    let mut stalled: Vec<Client> = (0..100).map(|_| connect()).collect();
+    let mget = format!("MGET{}\r\n", " k".repeat(30));
+    stalled.iter_mut().for_each(|it| it.0.write_all(mget.as_bytes()).unwrap());
+    // Without a deadline, the second read would wait for five minutes.
+    for _ in 0..3 {
+        let first = client.line("GET k");
+        assert!(first == "$1000000" || first.contains("waited for memory"), "{first}");
+        client.read(if first == "$1000000" { 1_000_002 } else { 0 });
+    }
+    connect().expect_replies("SET a 1|GET a", "+OK|$1|1");
+}

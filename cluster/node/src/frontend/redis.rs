@@ -89,6 +89,7 @@ use crate::frontend::redis::script::cache::ShardScripts;
 use crate::frontend::redis::session::{OPERATIONS_MAX, RedisSession};
 use crate::frontend::redis::step::Step;
 use crate::frontend::redis::transaction::Replay;
+use crate::frontend::reply_memory::ReplyKind;
 use crate::replication::Replication;
 
 /// Operations of all connections of a shard above which each connection has only one in flight. That keeps long
@@ -261,6 +262,13 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 // If it was answered at once, no later answer resumes the command that waits for it.
                 session.is_blocked = false;
             }
+            if let Some(place) = session.next_overdue() {
+                let (answer, moment) =
+                    (Answer::Failure(memory::overdue()), ReplyContext::of(self.cx));
+                session.answered(place, &answer, out, moment, self.cx.memory());
+                (session.is_blocked, session.output.is_waiting) = (false, false);
+                continue;
+            }
             let has_more = at < bytes.len() || !session.replay.is_empty();
             session.input.awaits_reader =
                 has_more && session.output.in_flight + out.len() > pause_bytes;
@@ -328,6 +336,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         }
         let redis = &mut self.connections.redis;
         (redis.ranges, redis.under_way) = (ranges, others + session.under_way);
+        session.output.is_overdue = false;
         if !session.output.is_waiting {
             session.output.memory.stop_waiting();
         }
@@ -378,7 +387,30 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         (begun == Begun::Yes).then_some(used)
     }
 
+    /// Begins a command, or refuses it if it has waited too long for the memory of its reply.
+    #[inline]
     fn redis_command(
+        &mut self,
+        connection: ConnectionKey,
+        session: &mut RedisSession,
+        arguments: Arguments<'_>,
+        out: &mut Vec<u8>,
+    ) -> Begun {
+        let begun = self.dispatch(connection, session, arguments, out);
+        let output = &mut session.output;
+        if begun == Begun::Yes || !(output.is_overdue && output.is_waiting) {
+            return begun;
+        }
+        output.is_waiting = false;
+        let what = operation::error_of(&memory::overdue());
+        // Of the commands of an open transaction, only EXEC waits.
+        match session.transaction {
+            Some(_) => connection::discard(session, out, &what),
+            None => refuse(session, out, &what),
+        }
+    }
+
+    fn dispatch(
         &mut self,
         connection: ConnectionKey,
         session: &mut RedisSession,
@@ -472,14 +504,14 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
 
     /// Whether there is room for the reply of one more read.
     #[inline]
-    fn may_read(&self, session: &mut RedisSession, out: &[u8]) -> bool {
-        session.try_read(self.cx.memory(), session.next_place().slot, out)
+    fn may_read(&self, session: &mut RedisSession, kind: ReplyKind, out: &[u8]) -> bool {
+        session.try_read(self.cx.memory(), session.next_place().slot, kind, out)
     }
 
     /// Whether there is room for a reply of this size.
     fn may_reply(&self, session: &mut RedisSession, bytes: usize, out: &[u8]) -> bool {
         session.expect_reply(bytes);
-        bytes <= input::SHORT || self.may_read(session, out)
+        bytes <= input::SHORT || self.may_read(session, ReplyKind::Final, out)
     }
 
     /// Does the next step of an operation that has several.

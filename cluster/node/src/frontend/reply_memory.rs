@@ -55,13 +55,23 @@ pub(crate) struct Demand {
     pub(crate) bytes: usize,
     /// The reply will probably be much smaller, so it need not wait behind large ones.
     pub(crate) is_precaution: bool,
+    pub(crate) kind: ReplyKind,
     pub(crate) turn: Turn,
+}
+
+/// What becomes of a reply that is larger than expected when there is no memory for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReplyKind {
+    /// It is dropped, and read again later.
+    Droppable,
+    /// It is kept, for example because its command has written.
+    Final,
 }
 
 impl Demand {
     #[inline]
-    pub(crate) fn of(estimate: ReadEstimate, turn: Turn) -> Demand {
-        Demand { bytes: estimate.size(), is_precaution: estimate.is_precaution(), turn }
+    pub(crate) fn of(estimate: ReadEstimate, kind: ReplyKind, turn: Turn) -> Demand {
+        Demand { bytes: estimate.size(), is_precaution: estimate.is_precaution(), kind, turn }
     }
 }
 
@@ -132,7 +142,7 @@ impl ReplyMemory {
         if has_place {
             let place = self.place.take();
             self.waiting = Some(demand);
-            if !is_held_back && !has_earlier {
+            if !has_earlier {
                 self.place = place.or_else(|| Some(budget.enter_line(Purpose::Expected)));
             }
         }
@@ -158,14 +168,11 @@ impl ReplyMemory {
             .place
             .as_ref()
             .map_or_else(|| !budget.has_line(Purpose::Expected), LinePosition::is_first);
-        // Unread replies must not hold up a read that is probably small. If it is large, `keeps` drops it.
-        let is_cheap = demand.is_precaution && !has_earlier && {
-            let (expected, total) = (budget.used(Purpose::Expected), budget.total());
-            expected == 0
-                || expected + bytes <= total / 4
-                || expected + budget.used(Purpose::Output) + bytes <= total / 4 * 5
-        };
-        (has_room && is_next) || is_cheap
+        let (expected, total) = (budget.used(Purpose::Expected), budget.total());
+        // Unread replies must not hold up a read that is probably small, and is dropped if it is not.
+        let is_cheap = expected + budget.used(Purpose::Output) + bytes <= total / 4 * 5
+            || (demand.kind == ReplyKind::Droppable && expected <= total / 2 * 3);
+        (has_room && is_next) || (demand.is_precaution && !has_earlier && is_cheap)
     }
 
     /// Tries again for the read that waits, if there is one. If that succeeds, the read must begin before the next
@@ -181,6 +188,11 @@ impl ReplyMemory {
     /// The expected bytes of the reads under way, as they were last charged.
     pub(crate) fn expected_bytes(&self) -> usize {
         self.last.expected
+    }
+
+    /// Whether a read waits for memory that other connections hold.
+    pub(crate) fn is_in_line(&self) -> bool {
+        self.place.is_some()
     }
 
     /// No read waits any more.
@@ -269,7 +281,8 @@ mod tests {
     use super::*;
 
     const MIB: usize = 1 << 20;
-    const LARGE: Demand = Demand { bytes: MIB, is_precaution: false, turn: Turn::Next };
+    const LARGE: Demand =
+        Demand { bytes: MIB, is_precaution: false, kind: ReplyKind::Final, turn: Turn::Next };
     const IDLE: Usage = Usage { unsent: 0, partial: 0, expected: 0 };
 
     #[test]
@@ -298,7 +311,9 @@ mod tests {
         let [mut stalled, mut waiting, mut new] = [(); 3].map(|()| ReplyMemory::default());
         stalled.settle(&budget, Usage { unsent: 12 * MIB, ..IDLE });
         assert!(!waiting.try_read(&budget, IDLE, LARGE));
-        assert!(new.try_read(&budget, IDLE, Demand { is_precaution: true, ..LARGE }));
+        let first = Demand { is_precaution: true, ..LARGE };
+        assert!(!new.try_read(&budget, IDLE, first));
+        assert!(new.try_read(&budget, IDLE, Demand { kind: ReplyKind::Droppable, ..first }));
         assert!(new.keeps(&budget, IDLE, 100, Turn::Next));
         assert!(!new.keeps(&budget, IDLE, MIB, Turn::Next));
         assert!(!new.try_read(&budget, IDLE, LARGE), "a dropped read waits");

@@ -17,7 +17,7 @@ use annulus_net::wire::scan::Scan;
 use crate::context::answer::{ConnectionKey, Origin};
 use crate::frontend::entry::RequestHandler;
 use crate::frontend::native::work::SessionWork;
-use crate::frontend::reply_memory::{Demand, Turn};
+use crate::frontend::reply_memory::{Demand, ReplyKind, Turn};
 use crate::replication::feed;
 
 /// A page is never limited to fewer bytes than this.
@@ -115,8 +115,11 @@ pub(super) fn begin_pages<D: Disk, R: Runtime>(
         // A page contains at least one record, whatever its size.
         let bytes = (size as usize).max(work.page_size.unwrap_or(0));
         let is_precaution = work.page_size.is_none_or(|it| it <= PAGE_SIZE_MIN);
-        if !work.replies.try_read(budget, usage, Demand { bytes, is_precaution, turn: Turn::Page })
-        {
+        if !work.replies.try_read(
+            budget,
+            usage,
+            Demand { bytes, is_precaution, kind: ReplyKind::Final, turn: Turn::Page },
+        ) {
             work.pages.push_front(page);
             break;
         }

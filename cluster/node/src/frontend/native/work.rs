@@ -13,7 +13,7 @@ use annulus_net::server_connection::{Charge, MemoryBudget, Purpose, Replies, Tic
 use crate::frontend::native::in_order::OperationTiming;
 use crate::frontend::native::order::KeyOrder;
 use crate::frontend::native::pages::WaitingPage;
-use crate::frontend::reply_memory::{Demand, ReplyMemory, Turn, Usage, WINDOW_BYTES};
+use crate::frontend::reply_memory::{Demand, ReplyKind, ReplyMemory, Turn, Usage, WINDOW_BYTES};
 
 /// Memory of a request or an operation of a batch that waits, apart from its body, in bytes.
 const HELD_BYTES: usize = 384;
@@ -73,7 +73,7 @@ impl SessionWork {
     /// Takes the memory for the reply of one more read, or notes that it waits.
     #[inline]
     pub(crate) fn try_read(&mut self, replies: &Replies<'_>) -> bool {
-        let mut demand = Demand::of(replies.read_estimate(), Turn::Next);
+        let mut demand = Demand::of(replies.read_estimate(), ReplyKind::Final, Turn::Next);
         // A batch cannot drop a value that it finds in memory, so none may be a surprise now.
         if self.batches > 0 && !self.budget.keeps_reply(0) {
             demand =

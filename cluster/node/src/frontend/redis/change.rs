@@ -22,7 +22,7 @@ use annulus_net::wire::response::{ReadInfo, ValueRef};
 use crate::context::Context;
 use crate::frontend::redis::key_command::KeyCommand;
 use crate::frontend::redis::script::{self, Ending};
-use crate::frontend::redis::watch;
+use crate::frontend::redis::{input, watch};
 
 /// Most bytes of one reply, which is held in memory as a whole.
 pub(super) const REPLY_BYTES_MAX: usize = 32 << 20;
@@ -90,6 +90,13 @@ pub(crate) struct Change {
 }
 
 impl Change {
+    /// The probable size of the replies of a change that only reads a value of this size.
+    pub(super) fn expected_reply_size(&self, value_size: usize) -> usize {
+        let size = value_size.saturating_mul(self.commands.len()).min(REPLY_BYTES_MAX);
+        // The reply of a script does not depend on the size of the value.
+        if self.has_script() { size.max(input::SHORT + 1) } else { size }
+    }
+
     /// A change without commands.
     pub(super) fn new(namespace: NamespaceId, key: &[u8], is_resp3: bool) -> Change {
         Change {

@@ -57,7 +57,7 @@ fn is(argument: &[u8], word: &str) -> bool {
 }
 
 /// Ends the transaction with an error as the reply to EXEC.
-fn discard(session: &mut RedisSession, out: &mut Vec<u8>, what: &str) -> Begun {
+pub(super) fn discard(session: &mut RedisSession, out: &mut Vec<u8>, what: &str) -> Begun {
     (session.transaction, session.watched) = (None, Vec::new());
     session.reply(out, |reply| reply.error(what));
     Begun::Yes
@@ -375,13 +375,17 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let (token, memory) = (self.token(namespace, key), &self.connections.redis.memory);
         let access = if plan.writes { Access::Change } else { Access::Read };
         let commands = session.transaction.iter().flat_map(|it| &it.commands);
-        let is_read = commands.zip(&plan.accesses).any(|(arguments, command)| {
+        let reads = commands.zip(&plan.accesses).filter(|(arguments, command)| {
             command.is_some_and(|command| match command {
                 TableEntry::Plain(it) => returns_data(it.verb, arguments.as_ref()),
                 TableEntry::Extended => true,
             })
         });
-        if (is_read && !self.may_read(session, out))
+        let reads = reads.count();
+        if plan.writes {
+            session.expect_values(reads);
+        }
+        if (reads > 0 && !self.may_read(session, access.reply_kind(), out))
             || !session.has_room_for_change(memory, token, access, size)
         {
             return Begun::Later;

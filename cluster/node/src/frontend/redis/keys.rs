@@ -21,6 +21,7 @@ use crate::frontend::redis::session::{
 };
 use crate::frontend::redis::step::{ChangeStep, Step};
 use crate::frontend::redis::{Begun, RedisHandler, refuse, route, single_key};
+use crate::frontend::reply_memory::ReplyKind;
 
 /// Most arguments of a command on several keys, each of which is an operation.
 const KEYS_MAX: usize = 1 << 17;
@@ -94,7 +95,7 @@ pub(super) fn on_keys<D: Disk, R: Runtime>(
     let cost = keys.len() * PART_BYTES + 2 * arguments.iter().map(<[u8]>::len).sum::<usize>()
         - written_bytes;
     if !keys.iter().all(|(_, token)| session.admits(*token, access, is_alone))
-        || (verb == Verb::Mget && !handler.may_read(session, out))
+        || (verb == Verb::Mget && !handler.may_read(session, ReplyKind::Droppable, out))
         || !session.try_enter(&handler.connections.redis.memory, cost)
         || !session.try_write(&handler.connections.redis.memory, written_bytes)
     {
@@ -122,7 +123,8 @@ pub(super) fn on_keys<D: Disk, R: Runtime>(
         match verb {
             Verb::Mget if is_direct => {
                 let get = get(namespace, token, arguments.get(at), OperationFlags::NO_CONTEXT);
-                has_memory = has_memory && session.try_read(handler.cx.memory(), slot, out);
+                has_memory = has_memory
+                    && session.try_read(handler.cx.memory(), slot, ReplyKind::Droppable, out);
                 if has_memory {
                     single_key::redis_get(handler, connection, session, place, get, out);
                 } else {

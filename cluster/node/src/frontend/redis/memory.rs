@@ -5,9 +5,12 @@
 
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
+use annulus_net::wire::response::Failure;
+use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::context::answer::ConnectionKey;
+use crate::context::memory::NO_MEMORY;
 use crate::frontend::Wires;
 use crate::frontend::native::connections::Connections;
 use crate::frontend::redis::session::RedisSession;
@@ -59,6 +62,11 @@ pub(super) fn pause_bytes<D: Disk, R: Runtime>(cx: &Context<D, R>) -> usize {
     if cx.memory().keeps_reply(0) { cx.server_info.options.pause_bytes } else { input::SHORT }
 }
 
+/// The answer to a read that has waited for memory until its deadline.
+pub(super) fn overdue() -> Failure<'static> {
+    Failure::new(Status::EXPIRED, NO_MEMORY)
+}
+
 /// Checks the connections whose input waits for the client or for memory. Returns whether one has changed.
 pub(super) fn check_inputs<D: Disk, R: Runtime>(
     handler: &mut RedisHandler<'_, D, R>,
@@ -101,11 +109,13 @@ pub(super) fn check_inputs<D: Disk, R: Runtime>(
     worked
 }
 
-/// Gives back the memory of replies that were sent, and lets the reads go on that have waited longest.
+/// Gives back the memory of replies that were sent, and lets the reads go on that have waited longest. Reads that
+/// have waited for `request-timeout` go on too, and fail.
 pub(super) fn pass_on_reply_memory<D: Disk, R: Runtime>(
     handler: &mut RedisHandler<'_, D, R>,
     wires: &dyn Wires,
 ) {
+    let (now, timeout_nanos) = (handler.cx.now, handler.deadline().nanos_since(handler.cx.now));
     let Connections { redis, budget, .. } = handler.connections;
     for connection in &redis.reading {
         if let Some(session) = redis.sessions.get_mut(*connection) {
@@ -115,7 +125,13 @@ pub(super) fn pass_on_reply_memory<D: Disk, R: Runtime>(
     redis.reading.retain(|connection| {
         let Some(session) = redis.sessions.get_mut(*connection) else { return false };
         let usage = session.output.usage(wires.unsent(*connection));
-        let goes_on = session.output.is_waiting && session.output.memory.retry(budget, usage);
+        let output = &mut session.output;
+        let is_admitted = output.is_waiting && output.memory.retry(budget, usage);
+        output.in_line_since =
+            output.memory.is_in_line().then(|| output.in_line_since.unwrap_or(now));
+        output.is_overdue =
+            output.in_line_since.take_if(|it| now.nanos_since(*it) >= timeout_nanos).is_some();
+        let goes_on = is_admitted || output.is_overdue;
         if goes_on {
             redis.unblocked.push(*connection);
         }

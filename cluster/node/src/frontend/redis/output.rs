@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use annulus_engine::model::Instant;
 use annulus_net::server_connection::{MemoryBudget, ReadEstimate};
 
 use crate::frontend::reply_memory::{ReplyMemory, Usage};
@@ -28,6 +29,9 @@ pub(crate) struct Output {
     keys_start: usize,
     /// A read has found no room.
     pub(super) is_waiting: bool,
+    /// Since when that read has waited for other connections, and whether that is longer than `request-timeout`.
+    pub(super) in_line_since: Option<Instant>,
+    pub(super) is_overdue: bool,
     /// The connection is among those that are checked in each loop iteration.
     pub(super) is_listed: bool,
     /// Bytes that the socket has not taken, besides those in the output buffer.

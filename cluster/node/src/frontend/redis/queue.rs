@@ -138,6 +138,8 @@ enum Batch {
     Discarded,
     /// It needs no write.
     Unchanged,
+    /// Its result is larger than the memory that the queue could get, and was dropped.
+    Starved,
 }
 
 /// What a queue waits for, other than an answer.
@@ -299,16 +301,27 @@ struct Queue {
     outcome: Option<Outcome>,
     /// Attempts for the first change that had no effect.
     retries: u32,
-    /// Size of the value that was last read, in bytes, and the memory for changing it.
+    /// The greatest size of the value before or after the current batch, in bytes, and the memory for changing it.
     value_size: usize,
     memory: Charge,
+    /// The replies of the current batch are much larger than the value.
+    has_large_replies: bool,
 }
 
 impl Queue {
     fn new(id: QueueId) -> Queue {
         let changes = VecDeque::new();
         let memory = Charge::default();
-        Queue { id, changes, in_flight: None, outcome: None, retries: 0, value_size: 0, memory }
+        Queue {
+            id,
+            changes,
+            in_flight: None,
+            outcome: None,
+            retries: 0,
+            value_size: 0,
+            memory,
+            has_large_replies: false,
+        }
     }
 
     /// Takes the memory for changing a value of this size: the changed value, and its copy in the write.
@@ -334,9 +347,11 @@ impl Queue {
         loop {
             let is_waiting = self.in_flight.is_some() && self.outcome.is_none();
             // The reply of a script may have any size, and cannot be dropped once the script has written.
-            if (script::must_yield() || !requests.cx.memory().keeps_reply(0))
-                && !is_waiting
-                && self.changes.front().is_some_and(|it| it.change.has_script())
+            let is_full = !requests.cx.memory().keeps_reply(0);
+            let has_script = self.changes.front().is_some_and(|it| it.change.has_script());
+            if !is_waiting
+                && ((has_script && (is_full || script::must_yield()))
+                    || (is_full && self.has_large_replies && self.in_flight.is_none()))
             {
                 // The random pause lets the queues take turns.
                 return Some(self.pause(requests.cx));
@@ -352,16 +367,20 @@ impl Queue {
                 (_, Some(Outcome::Found(_))) if self.changes[0].deadline <= now => {}
                 // The value is dropped, and read again when there is memory for changing it.
                 (_, Some(Outcome::Found(base)))
-                    if !self.reserve(requests.cx.memory(), base.size, line) =>
+                    if !self.reserve(
+                        requests.cx.memory(),
+                        base.size.max(self.value_size),
+                        line,
+                    ) =>
                 {
                     return Some(Wait::Memory);
                 }
                 (Some(InFlight::Read { count, has_value }), Some(Outcome::Found(base))) => {
                     let count_max = if has_value { BATCH_MAX } else { count };
-                    if self.apply(requests, Some(base), count, count_max, finished)
-                        != Batch::Unchanged
-                    {
-                        continue;
+                    match self.apply(requests, Some(base), (count, count_max), line, finished) {
+                        Batch::Unchanged => {}
+                        Batch::Starved => return Some(Wait::Memory),
+                        Batch::Writing | Batch::Discarded => continue,
                     }
                 }
                 (Some(InFlight::Write { count, write }), Some(Outcome::Written(version))) => {
@@ -412,15 +431,18 @@ impl Queue {
                 let entry = Entry::stored(value, write.expiry_ms);
                 Some(Base { entry, version, as_of: Timestamp::ZERO, size })
             });
-            if is_blind {
-                self.apply(requests, None, 1, BATCH_MAX, finished);
-            } else if base.is_none()
-                || self.apply(requests, base, 0, BATCH_MAX, finished) == Batch::Unchanged
-            {
+            let batch = match base {
+                // A queue that has waited for memory takes it before it repeats the work.
+                _ if !self.reserve(requests.cx.memory(), self.value_size, line) => Batch::Starved,
+                _ if is_blind => self.apply(requests, None, (1, BATCH_MAX), line, finished),
+                Some(base) => self.apply(requests, Some(base), (0, BATCH_MAX), line, finished),
+                None => Batch::Unchanged,
+            };
+            if batch == Batch::Starved {
+                return Some(Wait::Memory);
+            }
+            if batch == Batch::Unchanged && !is_blind {
                 let budget = requests.cx.memory();
-                if !self.reserve(budget, self.value_size, line) {
-                    return Some(Wait::Memory);
-                }
                 if budget.used(Purpose::Values) > budget.total() {
                     return Some(self.pause(requests.cx));
                 }
@@ -459,8 +481,8 @@ impl Queue {
         &mut self,
         requests: &mut RequestHandler<'_, D, R>,
         base: Option<Base>,
-        valid: usize,
-        count_max: usize,
+        (valid, count_max): (usize, usize),
+        line: Line,
         finished: &mut Vec<Finished>,
     ) -> Batch {
         let (token, namespace) = self.id;
@@ -499,6 +521,16 @@ impl Queue {
                 break;
             }
         }
+        // A transaction or script can return the value many times, and its replies stay once it has written.
+        if reply_bytes > 2 * BATCH_REPLY_BYTES.max(size) {
+            let budget = requests.cx.memory();
+            self.has_large_replies = true;
+            if !budget.keeps_reply(0) || !self.reserve(budget, reply_bytes / 2, line) {
+                self.memory = Charge::default();
+                self.changes.iter_mut().take(count).for_each(|it| it.reply = Vec::new());
+                return Batch::Starved;
+            }
+        }
         if !entry.is_changed {
             self.finish(count.min(valid), None, finished);
             return Batch::Unchanged;
@@ -512,6 +544,12 @@ impl Queue {
             }
             value => Write { value, expiry_ms, condition },
         };
+        // A short command can create a large value. The arguments of a long one are charged already.
+        let arguments: usize = self.batch(count).map(|it| it.change.size()).sum();
+        let size = write.value.as_ref().map_or(0, Vec::len).saturating_sub(arguments);
+        if size > self.value_size && !self.reserve(requests.cx.memory(), size, line) {
+            return Batch::Starved;
+        }
         let operation = write.operation(namespace, token, &self.changes[0].change.key);
         self.outcome = self.begin(requests, count, &operation);
         self.in_flight = Some(InFlight::Write { count, write });
@@ -551,7 +589,7 @@ impl Queue {
     /// Ends the first `count` changes, with their replies or with a failure.
     fn finish(&mut self, count: usize, failure: Option<Failure<'_>>, finished: &mut Vec<Finished>) {
         if count > 0 {
-            self.retries = 0;
+            (self.retries, self.has_large_replies) = (0, false);
         }
         finished.extend(self.changes.drain(..count).map(
             |Queued { change, origin, reply, .. }| {

@@ -26,6 +26,7 @@ use crate::frontend::redis::script::cache::{Origin, ShardScripts};
 use crate::frontend::redis::script::{self, Digest, Reader, SourceError, Writes};
 use crate::frontend::redis::session::{Access, RedisSession};
 use crate::frontend::redis::{Begun, RedisHandler, check_key, info, quota, refuse};
+use crate::frontend::reply_memory::ReplyKind;
 
 /// Why a command has not begun. The text of each error is its reply.
 #[derive(Debug, thiserror::Error)]
@@ -185,8 +186,9 @@ fn execute<D: Disk, R: Runtime>(
     let key = command.keys(arguments)?.next().map(|at| arguments.get(at));
     key.map(check_key).transpose()?;
     let access = if key_command.writes() && key.is_some() { Access::Change } else { Access::Read };
+    let kind = key.map_or(ReplyKind::Final, |_| access.reply_kind());
     // A script that only reads runs as soon as its value arrives, so a connection has only one in flight.
-    if (access == Access::Read && !session.is_idle()) || !handler.may_read(session, out) {
+    if (access == Access::Read && !session.is_idle()) || !handler.may_read(session, kind, out) {
         return Ok(Begun::Later);
     }
     let Some(key) = key else {

@@ -26,7 +26,7 @@ use crate::frontend::redis::output::Output;
 use crate::frontend::redis::quota::SessionQuota;
 use crate::frontend::redis::step::{ChangeStep, SessionEffects, Step, reply_to_get};
 use crate::frontend::redis::transaction::{Replay, Transaction, Watched, add_watched};
-use crate::frontend::reply_memory::{Demand, Turn, WINDOW_BYTES};
+use crate::frontend::reply_memory::{Demand, ReplyKind, Turn, WINDOW_BYTES};
 
 /// Most commands that are under way.
 const COMMANDS_MAX: usize = 1024;
@@ -47,6 +47,13 @@ pub(crate) enum Access {
     /// Does not depend on the value.
     Write,
     Change,
+}
+
+impl Access {
+    /// Only a read can be repeated.
+    pub(super) fn reply_kind(self) -> ReplyKind {
+        if self == Access::Read { ReplyKind::Droppable } else { ReplyKind::Final }
+    }
 }
 
 /// How the replies of a command's operations become one.
@@ -271,9 +278,16 @@ impl RedisSession {
     /// Takes the memory for the reply of one more read of the command in this slot, or notes that it waits. `out` is
     /// the output buffer.
     #[inline]
-    pub(super) fn try_read(&mut self, budget: &MemoryBudget, slot: u64, out: &[u8]) -> bool {
+    pub(super) fn try_read(
+        &mut self,
+        budget: &MemoryBudget,
+        slot: u64,
+        kind: ReplyKind,
+        out: &[u8],
+    ) -> bool {
         let (turn, unsent) = (self.turn(slot), self.output.in_flight + out.len());
-        let (usage, demand) = (self.output.usage(unsent), Demand::of(self.output.estimate, turn));
+        let (usage, demand) =
+            (self.output.usage(unsent), Demand::of(self.output.estimate, kind, turn));
         let fits =
             self.is_exempt(turn, unsent) || self.output.memory.try_read(budget, usage, demand);
         self.output.is_waiting |= !fits;
@@ -284,6 +298,13 @@ impl RedisSession {
     pub(super) fn expect_reply(&mut self, bytes: usize) {
         if bytes > self.output.estimate.size() {
             self.output.estimate.note(bytes);
+        }
+    }
+
+    /// The next reply contains up to this many values. Unless earlier replies show their size, each may be the largest.
+    pub(super) fn expect_values(&mut self, count: usize) {
+        if self.output.estimate.is_unknown() {
+            self.expect_reply((count * self.output.estimate.size()).min(REPLY_BYTES_MAX));
         }
     }
 
@@ -350,7 +371,25 @@ impl RedisSession {
         self.try_begin(memory, self.ready[at], out).then(|| self.ready.remove(at))
     }
 
+    /// Takes the read for which [`Self::next_ready`] has found no memory, if the connection has waited too long. It
+    /// counts as under way, and the caller answers it.
+    pub(super) fn next_overdue(&mut self) -> Option<RedisOperationId> {
+        let place =
+            *self.ready.last().filter(|_| self.output.is_overdue && self.output.is_waiting)?;
+        let is_read = match self.step(place)? {
+            Step::Change(step) => step.returns_data,
+            step => matches!(step, Step::Get { .. } | Step::Walk(_)),
+        };
+        self.under_way += u32::from(is_read);
+        self.ready.pop_if(|_| is_read)
+    }
+
     fn try_begin(&mut self, memory: &InputMemory, place: RedisOperationId, out: &[u8]) -> bool {
+        let kind = match self.step(place) {
+            Some(Step::Get { .. }) => ReplyKind::Droppable,
+            Some(Step::Change(step)) if !step.writes => ReplyKind::Droppable,
+            _ => ReplyKind::Final,
+        };
         let (is_read, written, page_size) = match self.step(place) {
             Some(Step::Change(step)) => {
                 (step.returns_data, if step.writes { step.size() } else { 0 }, 0)
@@ -360,7 +399,7 @@ impl RedisSession {
             _ => (false, 0, 0),
         };
         self.expect_reply(page_size);
-        if (is_read && !self.try_read(&memory.budget, place.slot, out))
+        if (is_read && !self.try_read(&memory.budget, place.slot, kind, out))
             || !self.try_write(memory, written)
         {
             return false;
@@ -569,13 +608,10 @@ impl RedisSession {
         let part = self.part(place).expect("a reply is not sent before all of its answers");
         let was_counted = std::mem::replace(&mut part.reading, Reading::No) == Reading::Counted;
         let repeatable_size = match &part.step {
+            _ if matches!(answer, Answer::Failure(_)) => 0,
             Step::Get { .. } => answer.read_size(),
-            // The reply of a script does not depend on the size of the value.
             Step::Change(step) if !step.writes => {
-                match step.change.as_ref().is_some_and(Change::has_script) {
-                    true => answer.read_size().max(input::SHORT + 1),
-                    false => answer.read_size(),
-                }
+                step.change.as_ref().map_or(0, |it| it.expected_reply_size(answer.read_size()))
             }
             _ => 0,
         };
@@ -618,7 +654,7 @@ impl RedisSession {
         let (token, access, tracking) = (part.token, part.access, part.tracking);
         (slot.waiting, slot.bytes) = (slot.waiting - 1, bytes);
         self.output.partial += bytes - earlier;
-        if is_read {
+        if is_read && !matches!(answer, Answer::Failure(_)) {
             self.output.estimate.note(answer_size.max(bytes - earlier));
         }
         if self.is_exclusive {

@@ -23,6 +23,7 @@ use crate::frontend::redis::permissions::authorize_read;
 use crate::frontend::redis::session::{Access, RedisSession};
 use crate::frontend::redis::step::Step;
 use crate::frontend::redis::{Begun, RedisHandler, lateness, refuse, route};
+use crate::frontend::reply_memory::ReplyKind;
 
 /// The options of a valid command that stores a string and does not return or keep anything of the old value, and
 /// the index of the string.
@@ -63,7 +64,7 @@ pub(super) fn on_key<D: Disk, R: Runtime>(
     let token = handler.token(namespace, key);
     let is_alone = handler.cx.network.topology.is_alone();
     if command.verb == Verb::Get && session.admits(token, Access::Read, is_alone) {
-        if !handler.may_read(session, out) {
+        if !handler.may_read(session, ReplyKind::Droppable, out) {
             return Begun::Later;
         }
         let get = get(namespace, token, key, OperationFlags::NO_CONTEXT);
@@ -101,7 +102,8 @@ pub(super) fn on_key<D: Disk, R: Runtime>(
     }
     let access = if command.writes() { Access::Change } else { Access::Read };
     let size = arguments.iter().map(<[u8]>::len).sum();
-    if (returns_data(command.verb, arguments) && !handler.may_read(session, out))
+    if (returns_data(command.verb, arguments)
+        && !handler.may_read(session, access.reply_kind(), out))
         || !session.has_room_for_change(&handler.connections.redis.memory, token, access, size)
     {
         return Begun::Later;

@@ -114,9 +114,13 @@ fn report(
     let mut output = Output::stdout();
     let printed = if output.is_terminal() && !arguments.server.json {
         let (names, bytes) = (done.namespaces.join(", "), Size(done.bytes).rounded());
+        // The end of the archive can contain later writes, whose times are not certain.
+        let is_latest =
+            arguments.at.as_deref().is_some_and(|at| matches!(parse_point(at), Ok(Point::Latest)));
+        let extent = if is_latest { "complete at least until" } else { "as of" };
         writeln!(
             output,
-            "restored {names}: {} keys, {bytes}, as of {}",
+            "restored {names}: {} keys, {bytes}, {extent} {}",
             done.keys,
             format_time(plan.time_us)
         )

@@ -135,8 +135,9 @@ pub async fn plan(target: &Target, options: &RestoreOptions) -> Result<Plan> {
         }
     }
     Err(BackupError::Negative(format!(
-        "cannot restore the latest state: stopped nodes may have later writes than the archive, and too few of them \
-         have stored those writes. Run the cluster for 20 s to archive them. The last complete state is restored with {}",
+        "cannot restore the latest state: stopped nodes may have later writes, but too few of them have stored those \
+         writes, or a gap separates them from the backup. If the cluster still exists, run it until it has archived \
+         them or made a new backup. The last complete state is restored with {}",
         plan.advice()
     )))
 }

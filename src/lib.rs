@@ -1,23 +1,19 @@
-//! The annulus process: command line, configuration, threads, sockets and logs.
+//! The command line of the `annulus` program.
 //!
-//! The database node is in `annulus-node`, and backups are in `annulus-backup`. This crate re-exports their released
-//! paths.
+//! The other parts of the program are crates of their own, and this crate re-exports their released paths. Hidden items
+//! serve only the workspace, and are not offered to programs.
 
-pub mod admin;
-pub mod boots;
 pub mod cli;
-pub mod cluster_key;
-mod cluster_secret;
-pub mod config;
-mod durable;
 pub mod inspect;
-pub mod logging;
-#[cfg(feature = "uring")]
-pub mod server;
 
+pub use annulus_admin as admin;
 pub use annulus_backup as backup;
+pub use annulus_config as config;
+pub use annulus_config::{boots, cluster_key, logging};
 pub use annulus_node::metadata::compression;
 pub use annulus_node::{commands, health, metadata, metrics, units};
+#[cfg(feature = "uring")]
+pub use annulus_server as server;
 
 // The names of the first release.
 pub use metadata::{acceptor as registers, member_commands, members, namespaces};

@@ -14,7 +14,7 @@ use axum::http::{HeaderMap, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::admin::Source;
+use crate::Source;
 
 /// The client's address, as an extension of each request.
 #[derive(Clone, Copy, Debug)]

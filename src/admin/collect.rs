@@ -11,7 +11,7 @@ use futures_channel::{mpsc, oneshot};
 use futures_util::StreamExt;
 use tokio::time::{Instant, timeout};
 
-use crate::admin::source::{Detail, Source};
+use crate::source::{Detail, Source};
 
 /// Shortest interval between two requests to the shards; replies in between repeat the last result.
 pub const COLLECT_INTERVAL: Duration = Duration::from_millis(100);
@@ -50,7 +50,7 @@ pub(super) async fn collect(
 }
 
 /// The counters of a node, from the shards that reply in time.
-pub(crate) async fn counters_of(source: &dyn Source) -> NodeSnapshot {
+pub async fn counters_of(source: &dyn Source) -> NodeSnapshot {
     collect_once(source, Detail::Counters).await.node
 }
 

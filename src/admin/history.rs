@@ -11,7 +11,7 @@ use annulus_node::health::{HealthState, Traffic};
 use annulus_node::metrics::{Latency, NodeSnapshot};
 use serde_json::{Value, json};
 
-use crate::admin::{Source, TRAFFIC_INTERVAL, counters_of};
+use crate::{Source, TRAFFIC_INTERVAL, counters_of};
 
 /// Time that a sample stands for.
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);

@@ -20,10 +20,10 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 
-use crate::admin::collect::COLLECT_TIMEOUT;
-use crate::admin::shared::Shared;
-use crate::admin::source::Source;
-use crate::admin::{access, probes};
+use crate::collect::COLLECT_TIMEOUT;
+use crate::shared::Shared;
+use crate::source::Source;
+use crate::{access, probes};
 
 /// Shortest interval between two requests to all nodes.
 const CLUSTER_INTERVAL: Duration = Duration::from_secs(1);

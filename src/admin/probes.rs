@@ -11,9 +11,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, options};
 use serde_json::json;
 
-use crate::admin::access;
-use crate::admin::shared::Shared;
-use crate::admin::source::Source;
+use crate::access;
+use crate::shared::Shared;
+use crate::source::Source;
 
 /// The paths of the probes.
 pub(super) const PATHS: [&str; 3] = ["/health", "/ready", "/safe-to-stop"];

@@ -8,10 +8,10 @@ use futures_channel::{mpsc, oneshot};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::admin::collect::{Collected, collect};
-use crate::admin::history::{self, History};
-use crate::admin::hosts::Hosts;
-use crate::admin::source::Source;
+use crate::collect::{Collected, collect};
+use crate::history::{self, History};
+use crate::hosts::Hosts;
+use crate::source::Source;
 
 #[derive(Clone)]
 pub(super) struct Shared {

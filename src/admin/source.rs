@@ -39,6 +39,18 @@ pub struct HealthReport {
 }
 
 impl HealthReport {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(
+        cluster: ClusterHealth,
+        faults: Faults,
+        stop_blocker: Option<String>,
+        drained: Vec<u32>,
+        traffic: Traffic,
+    ) -> HealthReport {
+        HealthReport { cluster, faults, stop_blocker, drained, traffic }
+    }
+
     pub(super) fn into_metrics(self, is_ready: bool) -> HealthMetrics {
         let mut metrics = HealthMetrics::default();
         metrics.state = self.cluster.state as u8;

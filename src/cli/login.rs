@@ -25,8 +25,8 @@ use crate::cli::output::print_notice;
 use crate::cli::user::secret_file::read_text;
 use crate::cli::{Exit, Failure, Outcome, remote, user_file};
 use crate::cluster_key::read_secret;
-use crate::cluster_secret;
 use crate::inspect::files::{Files, now};
+use annulus_config::cluster_secret;
 
 /// Variable with a login.
 pub(crate) const VARIABLE: &str = "ANNULUS_LOGIN";

@@ -10,10 +10,10 @@ use annulus_tuning::host::Host;
 
 use crate::cli::arguments::ServeArguments;
 use crate::cli::{Exit, Failure, Outcome};
-use crate::cluster_secret;
 use crate::config::Config;
 use crate::logging;
 use crate::server::Source;
+use annulus_config::cluster_secret;
 
 pub(super) fn run(arguments: ServeArguments) -> Outcome {
     if std::env::args().any(|argument| argument.contains(LOGIN_SCHEME)) {

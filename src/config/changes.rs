@@ -6,7 +6,7 @@ use annulus_tuning::host::Host;
 use clap::{Args as _, Command, FromArgMatches as _};
 use serde::{Deserialize, Serialize};
 
-use crate::config::{Backups, Config, Flags, Scale};
+use crate::{Backups, Config, Flags, Scale};
 
 /// The options that change while a node runs.
 pub const CHANGEABLE: &[&str] = &[

@@ -8,7 +8,7 @@ use annulus_engine::model::limits::DISK_ALIGNMENT;
 use annulus_node::units::Size;
 use annulus_tuning::budget::BudgetError;
 
-use crate::config::{FILE_SIZE_LIMIT_MIN, LISTEN_DEFAULT};
+use crate::{FILE_SIZE_LIMIT_MIN, LISTEN_DEFAULT};
 
 /// A text that does not have the form `HOST:PORT`.
 #[derive(Debug, thiserror::Error)]

@@ -9,12 +9,13 @@ use annulus_engine::io_backend::IoMode;
 use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
 use annulus_net::login::{LOGIN_SCHEME, Login};
 use annulus_node::metadata::compression::Compression;
+use annulus_node::metadata::namespaces::Mode;
 use annulus_node::units::{Part, Size, Span};
 use annulus_tuning::host::parse_core_list;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use serde::{Deserialize, Serialize};
 
-use crate::config::error::InvalidAddress;
+use crate::error::InvalidAddress;
 use crate::logging::LogFormat;
 
 /// Default address for clients.
@@ -47,6 +48,19 @@ pub enum RedisMode {
     Linearizable,
     /// Last write wins. Counters, locks and transactions can lose updates when a node pauses or is cut off.
     Lww,
+}
+
+impl RedisMode {
+    /// The mode, unless it is chosen automatically.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fixed(self) -> Option<Mode> {
+        match self {
+            RedisMode::Auto => None,
+            RedisMode::Linearizable => Some(Mode::Linearizable),
+            RedisMode::Lww => Some(Mode::Lww),
+        }
+    }
 }
 
 /// Parses an [`IoMode`] on the command line, and lists its values in the help.

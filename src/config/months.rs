@@ -9,10 +9,10 @@ use annulus_node::units::Span;
 use annulus_tuning::months;
 use clap::Args as _;
 
-use crate::config::flags::Flags;
+use crate::flags::Flags;
 
 /// The warning for this value of an option, if the option takes a duration.
-pub(crate) fn in_option(name: &str, value: &str) -> Option<String> {
+pub fn in_option(name: &str, value: &str) -> Option<String> {
     let warning = months::warning(name, value)?;
     let options = Flags::augment_args(clap::Command::new("serve"));
     let option = options.get_arguments().find(|option| option.get_long() == Some(name))?;
@@ -20,7 +20,7 @@ pub(crate) fn in_option(name: &str, value: &str) -> Option<String> {
 }
 
 /// The warnings for a configuration file.
-pub(crate) fn in_file(path: &Path) -> Vec<String> {
+pub fn in_file(path: &Path) -> Vec<String> {
     // A pipe can be read only once.
     let file = path.is_file().then(|| std::fs::File::open(path).ok()).flatten();
     let text = file.and_then(|file| bounded::read_text(file, SMALL_FILE_SIZE_MAX).ok());

@@ -13,7 +13,7 @@ use std::time::Duration;
 use annulus_cluster::NodeId;
 use annulus_cluster::rebalance::ClusterMap;
 
-use crate::server::node::{Node, State};
+use crate::node::{Node, State};
 
 /// Shortest time between two lookups of a name.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -33,14 +33,14 @@ use annulus_node::metadata::namespaces::Schema;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, StreamOwned};
 
-use crate::boots::Boots;
-use crate::server::MainEvent;
-use crate::server::conflict::Conflict;
-use crate::server::error::NodeError;
-use crate::server::exclusion::Exclusion;
-use crate::server::node::Node;
-use crate::server::replacement::Replacement;
-use crate::server::security::Security;
+use crate::MainEvent;
+use crate::conflict::Conflict;
+use crate::error::NodeError;
+use crate::exclusion::Exclusion;
+use crate::node::Node;
+use crate::replacement::Replacement;
+use crate::security::Security;
+use annulus_config::boots::Boots;
 
 /// Timeout for a member's reply.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -300,7 +300,7 @@ fn query_members(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(
             Some((_, Answer::Strange)) => {}
             _ => return Ok(()),
         }
-        crate::server::pause(Duration::from_millis(PAUSE_MS.into()));
+        crate::pause(Duration::from_millis(PAUSE_MS.into()));
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use annulus_node::metrics::Process;
 
-use crate::server::node::{Node, State};
+use crate::node::{Node, State};
 
 /// Interval of the checks, and the same while the process is within `CLOSE_BYTES` of its budget.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -47,7 +47,7 @@ pub(super) fn watch(node: &Arc<Node>) -> std::io::Result<()> {
         let memory = node.config().memory;
         let mut watch = TrimWatch::default();
         while node.state() != State::Draining {
-            crate::server::pause(watch.interval);
+            crate::pause(watch.interval);
             let process = Process::probe();
             if watch.is_due(&process, memory) {
                 trim();

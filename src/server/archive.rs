@@ -24,11 +24,11 @@ use annulus_engine::shard::Shard;
 use annulus_node::commands::JOURNAL_DIR;
 use serde::{Deserialize, Serialize};
 
-use crate::durable;
-use crate::server::backup::PREFIX;
-use crate::server::backups::{THREAD_NAME, key};
-use crate::server::node::Node;
-use crate::server::services::SNAPSHOT_DIR;
+use crate::backup::PREFIX;
+use crate::backups::{THREAD_NAME, key};
+use crate::node::Node;
+use crate::services::SNAPSHOT_DIR;
+use annulus_config::durable;
 
 /// How long a node that has started waits for the archive before it is ready anyway. After a crash or a join, that
 /// takes two steps.

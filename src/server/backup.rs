@@ -17,13 +17,13 @@ use annulus_node::commands::{
 };
 use serde_json::json;
 
-use crate::admin::Source as _;
-use crate::server::leases::renew;
-use crate::server::node::{FilesStep, Node};
-use crate::server::service_error::ServiceError;
-use crate::server::services::{Reply, SNAPSHOT_DIR, Services, on_a_thread, request_files};
-use crate::server::thread::dir_name;
-use crate::server::{backup_readers, journal, outdated_backup};
+use crate::leases::renew;
+use crate::node::{FilesStep, Node};
+use crate::service_error::ServiceError;
+use crate::services::{Reply, SNAPSHOT_DIR, Services, on_a_thread, request_files};
+use crate::thread::dir_name;
+use crate::{backup_readers, journal, outdated_backup};
+use annulus_admin::Source as _;
 
 /// The directories of backups have names that begin with this.
 pub(super) const PREFIX: &str = "backup@";

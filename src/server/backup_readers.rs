@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use annulus_backup::lower_thread_priority;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::server::service_error::ServiceError;
+use crate::service_error::ServiceError;
 
 /// Most reads that run at once. Further ones wait.
 const THREADS_MAX: usize = 32;

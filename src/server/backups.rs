@@ -27,9 +27,9 @@ use annulus_node::metadata::users::operators;
 use annulus_node::units::Size;
 use futures_util::future::{join, select};
 
-use crate::config::Backups;
-use crate::server::error::NodeError;
-use crate::server::node::{Node, State};
+use crate::error::NodeError;
+use crate::node::{Node, State};
+use annulus_config::Backups;
 
 /// Timeout of a read of a file's part, which may wait for the disk.
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -14,8 +14,8 @@ use annulus_cluster::map::PLACEMENT_VERSION;
 use annulus_cluster::rebalance::ClusterMap;
 use annulus_node::health::Outage;
 
-use crate::server::node::Node;
-use crate::server::{MainEvent, pause};
+use crate::node::Node;
+use crate::{MainEvent, pause};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest wait.

@@ -17,7 +17,7 @@ use rustls::SignatureAlgorithm::RSA;
 use rustls::crypto::aws_lc_rs;
 use rustls::sign::CertifiedKey;
 
-use crate::server::certificates::expiry::{Invalidity, invalidity};
+use crate::certificates::expiry::{Invalidity, invalidity};
 
 /// How often the files are read. Their modification times are not used: copies and symbolic links can keep them.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -196,7 +196,7 @@ impl Reloader {
                 let file = self.certificates.cert.display();
                 tracing::warn!(%file, days, "the certificate expires soon; replace tls-cert and tls-key");
             }
-            crate::server::pause(CHECK_INTERVAL);
+            crate::pause(CHECK_INTERVAL);
             let checked = self.check(now()).map_err(|error| error.to_string());
             match &checked {
                 Ok(true) => tracing::info!("reloaded the certificate for new connections"),

@@ -25,17 +25,17 @@ use annulus_node::metadata::namespaces::{self, Schema};
 use annulus_node::metadata::secret::ClusterSecret;
 use annulus_node::metadata::upgrade;
 
-use crate::boots::{self, Boots};
-use crate::cluster_key::{ClusterKey, SECRET_NAME, random_bytes, read_secret};
-use crate::config::Config;
-use crate::durable;
-use crate::server::error::NodeError;
-use crate::server::node::{Node, NodeIdentity};
-use crate::server::replacement::{self, Replacement};
-use crate::server::service_error::ServiceError;
-use crate::server::thread::dir_name;
-use crate::server::unattended::{self, Start, recycle};
-use crate::server::{admission, directory, exclusion, join, loopback, single_node};
+use crate::error::NodeError;
+use crate::node::{Node, NodeIdentity};
+use crate::replacement::{self, Replacement};
+use crate::service_error::ServiceError;
+use crate::thread::dir_name;
+use crate::unattended::{self, Start, recycle};
+use crate::{admission, directory, exclusion, join, loopback, single_node};
+use annulus_config::Config;
+use annulus_config::boots::{self, Boots};
+use annulus_config::cluster_key::{ClusterKey, SECRET_NAME, random_bytes, read_secret};
+use annulus_config::durable;
 
 /// File of the boot epoch, as text.
 const BOOT_EPOCH_NAME: &str = "LIFE";
@@ -245,7 +245,7 @@ fn refuse_foreign(dir: &Path) -> Result<(), NodeError> {
         .contains(&name)
             || name.starts_with("shard-")
             || recycle::is_set_aside(name)
-            || name == crate::server::services::SNAPSHOT_DIR
+            || name == crate::services::SNAPSHOT_DIR
     };
     let entries = std::fs::read_dir(dir).map_err(NodeError::file(dir))?;
     for entry in entries {

@@ -8,8 +8,8 @@ use futures_channel::mpsc;
 use futures_util::StreamExt as _;
 use serde_json::json;
 
-use crate::server::node::{Node, NodeIdentity, ShardRequest};
-use crate::server::service_error::ServiceError;
+use crate::node::{Node, NodeIdentity, ShardRequest};
+use crate::service_error::ServiceError;
 
 /// Starts a compaction.
 pub(super) async fn start(

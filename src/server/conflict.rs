@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use annulus_engine::driver::host_clocks;
 use annulus_node::commands::recovery::Membership;
 
-use crate::server::node::Node;
+use crate::node::Node;
 
 /// How long a conflict lasts after the last contact, in microseconds. Peers dial again within 2 s.
 const QUIET_US: u64 = 30_000_000;

@@ -15,8 +15,8 @@ use annulus_engine::error::means_full;
 use annulus_engine::shard::BALLAST_NAME;
 use annulus_engine::{Error, identity};
 
-use crate::server::error::NodeError;
-use crate::server::thread::dir_name;
+use crate::error::NodeError;
+use crate::thread::dir_name;
 
 /// Creates the directory if it is missing, and locks it for this process.
 ///

@@ -12,10 +12,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::server::monitor::DiskState;
-use crate::server::node::{Node, State};
-use crate::server::pause;
-use crate::server::thread::dir_name;
+use crate::monitor::DiskState;
+use crate::node::{Node, State};
+use crate::pause;
+use crate::thread::dir_name;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const BLOCK_SIZE: usize = 4096;

@@ -21,7 +21,7 @@ use std::sync::{PoisonError, RwLock};
 use annulus_engine::model::{Timestamp, WallMicros};
 use annulus_node::metadata::namespaces::Schema;
 
-use crate::durable;
+use annulus_config::durable;
 
 const FILE_NAME: &str = "DOWNTIME";
 const FIRST_LINE: &str = "annulus downtime 1";

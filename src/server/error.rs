@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use annulus_cluster::NodeId;
 use annulus_node::metadata::authority::AuthorityError;
 
-use crate::cluster_key::RandomError;
-use crate::cluster_secret::SecretFileError;
-use crate::server::certificates::CertificateError;
-use crate::server::join::JoinError;
-use crate::server::loopback::LoopbackError;
+use crate::certificates::CertificateError;
+use crate::join::JoinError;
+use crate::loopback::LoopbackError;
+use annulus_config::cluster_key::RandomError;
+use annulus_config::cluster_secret::SecretFileError;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NodeError {

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use annulus_cluster::NodeId;
 
-use crate::durable;
-use crate::server::error::NodeError;
+use crate::error::NodeError;
+use annulus_config::durable;
 
 /// Name of the file in the data directory.
 const FILE_NAME: &str = "EXCLUDED";

@@ -19,10 +19,10 @@ use annulus_node::metadata::upgrade::MIXED_SHARDS_LEVEL;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::server::claim::Begun;
-use crate::server::error::NodeError;
-use crate::server::loopback::{self, LoopbackError};
-use crate::server::node::Node;
+use crate::claim::Begun;
+use crate::error::NodeError;
+use crate::loopback::{self, LoopbackError};
+use crate::node::Node;
 
 /// Timeout for the members' replies.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -145,7 +145,7 @@ pub(super) fn join_as(
         }
         let command = if members.contains(&join.peer) { REJOIN } else { JOIN };
         if command == REJOIN {
-            crate::server::pause(REJOIN_PAUSE);
+            crate::pause(REJOIN_PAUSE);
         }
         match request(&client, command, &serde_json::to_string(&join)?) {
             Ok(reply) => Ok((reply, shards)),
@@ -192,7 +192,7 @@ pub(super) fn finds_cluster(node: &Node) -> bool {
         })
     };
     (0..SEARCH_TRIES).any(|attempt| {
-        crate::server::pause(PAUSE * attempt);
+        crate::pause(PAUSE * attempt);
         search()
     })
 }
@@ -220,7 +220,7 @@ fn request(
             }
             reply => return reply,
         }
-        crate::server::pause(PAUSE);
+        crate::pause(PAUSE);
     }
     client.admin(command, join, None)
 }
@@ -235,7 +235,7 @@ fn reach(options: &ClientOptions, access: &Access) -> annulus_net::client::Resul
             Err(error) if error.to_string().contains("DENIED") => return Err(error),
             Err(error) => tracing::info!(%error, "waiting for a node of the cluster to respond"),
         }
-        crate::server::pause(PAUSE);
+        crate::pause(PAUSE);
     }
     connect()
 }

@@ -18,13 +18,13 @@ use futures_channel::oneshot;
 use futures_util::future::join;
 use serde_json::json;
 
-use crate::admin::Source as _;
-use crate::server::backup::{directory_of, list_snapshot};
-use crate::server::leases::renew;
-use crate::server::node::{FilesStep, Node, ShardRequest};
-use crate::server::outdated_backup;
-use crate::server::service_error::ServiceError;
-use crate::server::services::{Reply, Services, on_a_thread, request_files};
+use crate::backup::{directory_of, list_snapshot};
+use crate::leases::renew;
+use crate::node::{FilesStep, Node, ShardRequest};
+use crate::outdated_backup;
+use crate::service_error::ServiceError;
+use crate::services::{Reply, Services, on_a_thread, request_files};
+use annulus_admin::Source as _;
 
 type Responder<T> = oneshot::Sender<Result<T, ServiceError>>;
 

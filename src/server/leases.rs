@@ -16,9 +16,9 @@ use annulus_net::client::block_on;
 use annulus_node::commands::JOURNAL_DIR;
 use annulus_node::metadata::namespaces::FILE_NAME;
 
-use crate::server::backup::{PREFIX, release};
-use crate::server::node::{FilesStep, Node, State};
-use crate::server::services::{SNAPSHOT_DIR, request_files};
+use crate::backup::{PREFIX, release};
+use crate::node::{FilesStep, Node, State};
+use crate::services::{SNAPSHOT_DIR, request_files};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// `annulus backup` renews its leases several times within this time.

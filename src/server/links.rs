@@ -36,16 +36,16 @@ use annulus_net::peer_connection::{LocalPeerInfo, PeerTarget};
 use annulus_net::wire::boots::{BOOTS_MAX, Boot, BootInfo, BootList};
 use annulus_net::wire::peer::PeerRefusal;
 
-use crate::server::links::delay::Delay;
-pub(crate) use crate::server::links::incoming::IncomingSet;
+use crate::links::delay::Delay;
+pub(crate) use crate::links::incoming::IncomingSet;
 #[cfg(test)]
-use crate::server::links::incoming::IncomingStats;
+use crate::links::incoming::IncomingStats;
 use annulus_node::{Lane, LinkDown, Links};
 
-use crate::server::links::link::{Ended, Link, State};
-use crate::server::links::slots::Slots;
-pub(crate) use crate::server::links::sockets::PeerSockets;
-use crate::server::links::source::Source;
+use crate::links::link::{Ended, Link, State};
+use crate::links::slots::Slots;
+pub(crate) use crate::links::sockets::PeerSockets;
+use crate::links::source::Source;
 
 const NANOS_PER_MS: u64 = 1_000_000;
 /// The refusal that a node receives that was removed while it was away.

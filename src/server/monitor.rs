@@ -17,9 +17,9 @@ use annulus_node::metadata::member_commands::Planned;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::units::off_by;
 
-use crate::admin::HealthReport;
-use crate::server::node::{FULL, Node, State};
-use crate::server::{archive, conflict};
+use crate::node::{FULL, Node, State};
+use crate::{archive, conflict};
+use annulus_admin::HealthReport;
 
 /// How long a node that has started waits for its connections to all members before it reports that it is ready.
 const CONNECTING_MAX: Duration = Duration::from_secs(10);
@@ -115,13 +115,15 @@ impl Monitor {
         let (view, assessment) = self.assess(node)?;
         let drained = view.nodes.iter().filter(|it| it.is_drained).map(|it| it.node.0).collect();
         let peers = Traffic::decode(self.peer_traffic.load(Ordering::Relaxed)).unwrap_or_default();
-        Some(HealthReport {
-            stop_blocker: assessment.stop_blockers.get(&view.topology.own()).cloned(),
-            cluster: assessment.health.clone(),
-            faults: self.faults(node),
+        let stop_blocker = assessment.stop_blockers.get(&view.topology.own()).cloned();
+        let traffic = peers.merge(self.own_traffic().unwrap_or_default());
+        Some(HealthReport::new(
+            assessment.health.clone(),
+            self.faults(node),
+            stop_blocker,
             drained,
-            traffic: peers.merge(self.own_traffic().unwrap_or_default()),
-        })
+            traffic,
+        ))
     }
 
     /// Logs the health of the cluster if it differs from the last one.

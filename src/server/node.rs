@@ -27,14 +27,14 @@ use annulus_node::{Load, Message};
 use futures_channel::{mpsc, oneshot};
 use rustls::ServerConfig;
 
-use crate::admin::{Detail, HealthReport, Source};
-use crate::config::Config;
-use crate::server::admission::Admission;
-use crate::server::error::NodeError;
-use crate::server::health::ShardHealth;
-use crate::server::security::Security;
-use crate::server::service_error::ServiceError;
-use crate::server::settings::{self, Settings};
+use crate::admission::Admission;
+use crate::error::NodeError;
+use crate::health::ShardHealth;
+use crate::security::Security;
+use crate::service_error::ServiceError;
+use crate::settings::{self, Settings};
+use annulus_admin::{Detail, HealthReport, Source};
+use annulus_config::Config;
 
 mod contacts;
 mod gauges;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use annulus_backup::cluster::{OUTDATED_PREFIX, monotonic_now};
 
-use crate::server::node::Node;
-use crate::server::service_error::ServiceError;
+use crate::node::Node;
+use crate::service_error::ServiceError;
 
 /// How long `annulus status` warns after an attempt: a little longer than between daily backups.
 const WARNING_TIME: Duration = Duration::from_secs(25 * 3600);

@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 
 use annulus_tuning::host::Host;
 
-use crate::config::Config;
+use annulus_config::Config;
 
 /// The cores of a node's shards.
 pub(super) struct Pinning {
@@ -57,7 +57,7 @@ impl Pinning {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{CoreList, Flags};
+    use annulus_config::{CoreList, Flags};
 
     fn cores_of(shards: u32, cores: Option<&[usize]>, quota: Option<f64>) -> Option<Vec<usize>> {
         let host = Host { cores_allowed: vec![2, 3, 4], cpu_quota_cores: quota, ..Host::default() };

@@ -27,9 +27,9 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Shard;
 use annulus_node::metadata::namespaces::Schema;
 
-use crate::durable;
-use crate::server::error::NodeError;
-use crate::server::links::Remembered;
+use crate::error::NodeError;
+use crate::links::Remembered;
+use annulus_config::durable;
 
 /// Name of the file in the data directory.
 pub(super) const FILE_NAME: &str = "INCOMPLETE";

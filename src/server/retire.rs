@@ -10,7 +10,7 @@ use annulus_cluster::NodeId;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metadata::{acceptor, namespaces};
 
-use crate::server::node::Node;
+use crate::node::Node;
 
 /// Erases the secret if the node was removed. Logs the result, and a warning after a forced removal.
 pub(super) fn erase_secret_if_removed(node: &Node) {

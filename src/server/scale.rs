@@ -20,10 +20,10 @@ use annulus_cluster::scale::{Busy, Options, Recommendation, Scaler};
 use annulus_engine::model::Instant;
 use annulus_node::metrics::{Latency, NodeSnapshot};
 
-use crate::admin::counters_of;
-use crate::config::Scale;
-use crate::server::hook::Hook;
-use crate::server::node::{Node, State};
+use crate::hook::Hook;
+use crate::node::{Node, State};
+use annulus_admin::counters_of;
+use annulus_config::Scale;
 
 /// Interval of the measurements.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -37,10 +37,10 @@ use rustls::{
     SignatureScheme,
 };
 
-use crate::config::Config;
-use crate::server::certificates::Certificates;
-use crate::server::error::NodeError;
-use crate::server::security::tickets::Tickets;
+use crate::certificates::Certificates;
+use crate::error::NodeError;
+use crate::security::tickets::Tickets;
+use annulus_config::Config;
 
 const NO_TLS: &str = "this cluster requires TLS and a login; set ANNULUS_LOGIN to the login that `annulus user \
      add` printed, and use a driver that supports logins";
@@ -423,7 +423,7 @@ mod tests {
     use annulus_tuning::host::Host;
 
     use super::*;
-    use crate::config::Flags;
+    use annulus_config::Flags;
 
     fn of(secrets: &[u8]) -> Security {
         let config = Config::resolve(Flags::default(), &Host::probe()).unwrap();

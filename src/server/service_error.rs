@@ -11,7 +11,7 @@ use annulus_node::health::Outage;
 use annulus_node::metadata::authority::AuthorityError;
 use annulus_node::metadata::namespaces::Refusal;
 
-use crate::server::settings::SettingsError;
+use crate::settings::SettingsError;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ServiceError {

@@ -35,13 +35,13 @@ use futures_util::StreamExt as _;
 use futures_util::future::{Either, select};
 use serde_json::json;
 
-use crate::admin::{Detail, Source as _};
-use crate::cluster_key::random_bytes;
-use crate::server::conflict;
-use crate::server::map::ClientEndpoint;
-use crate::server::monitor::outage_faults;
-use crate::server::node::{FilesStep, Node, NodeIdentity, ShardRequest, State};
-use crate::server::service_error::ServiceError;
+use crate::conflict;
+use crate::map::ClientEndpoint;
+use crate::monitor::outage_faults;
+use crate::node::{FilesStep, Node, NodeIdentity, ShardRequest, State};
+use crate::service_error::ServiceError;
+use annulus_admin::{Detail, Source as _};
+use annulus_config::cluster_key::random_bytes;
 
 /// Directory of the snapshots inside the data directory.
 pub(crate) const SNAPSHOT_DIR: &str = "snapshots";
@@ -448,7 +448,7 @@ impl Services {
         request_files(&self.node, FilesStep::Make, dir).await?;
         self.node.schema().save(&self.disk, dir).await?;
         let (from, to) = (data_dir.to_owned(), dir.to_owned());
-        on_a_thread(move || crate::server::claim::copy_secret(&from, &to)).await
+        on_a_thread(move || crate::claim::copy_secret(&from, &to)).await
     }
 }
 
@@ -463,7 +463,7 @@ pub(super) async fn request_files(
     let shard_count = node.send_to_all(|shard| {
         let (reply, replied) = oneshot::channel();
         replies.push(replied);
-        ShardRequest::Files(step, dir.join(crate::server::thread::dir_name(shard)), reply)
+        ShardRequest::Files(step, dir.join(crate::thread::dir_name(shard)), reply)
     });
     if shard_count < shards {
         return Err(ServiceError::ShardNotServing);

@@ -9,8 +9,8 @@ use annulus_engine::options::CompactionOptions;
 use annulus_node::Changes;
 use annulus_node::metadata::namespaces::Mode;
 
-use crate::config::{Config, Flags, RedisMode, Setting, months};
-use crate::logging;
+use annulus_config::logging;
+use annulus_config::{Config, Flags, Setting, months};
 
 /// Where the options of a node come from.
 #[derive(Clone, Debug, Default)]
@@ -62,11 +62,7 @@ impl Settings {
 
     /// The mode of new Redis databases, unless it is chosen automatically. [`Config`] has no field for this option.
     pub(super) fn redis_mode(&self) -> Option<Mode> {
-        match self.now.read().unwrap_or_else(PoisonError::into_inner).0.redis_mode? {
-            RedisMode::Auto => None,
-            RedisMode::Linearizable => Some(Mode::Linearizable),
-            RedisMode::Lww => Some(Mode::Lww),
-        }
+        self.now.read().unwrap_or_else(PoisonError::into_inner).0.redis_mode?.fixed()
     }
 
     /// Whether this node runs Redis scripts. The released [`Config`] has no field for this option.

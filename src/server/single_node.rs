@@ -14,10 +14,10 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Condition, Merge, Mutation, ScanRequest, Shard};
 use annulus_node::metadata::namespaces::{Mode, Schema};
 
-use crate::server::claim::{bootstrap_single_node, random_numbers};
-use crate::server::error::NodeError;
-use crate::server::node::Node;
-use crate::server::thread::dir_name;
+use crate::claim::{bootstrap_single_node, random_numbers};
+use crate::error::NodeError;
+use crate::node::Node;
+use crate::thread::dir_name;
 
 /// Records that are scanned between two writes.
 const PAGE: usize = 256;

@@ -30,15 +30,15 @@ use annulus_node::{
     ShardServer, ShardServerOptions,
 };
 
-use crate::server::claim::{self, random_numbers};
-use crate::server::error::NodeError;
-use crate::server::health::{Phase, ShardHealth};
-use crate::server::links::{IncomingSet, LinkOptions, LinkSet, PeerAddress, PeerSockets};
-use crate::server::map::ClientEndpoint;
-use crate::server::node::{Inbox, Node, NodeIdentity, ShardMessage};
-use crate::server::services::Services;
-use crate::server::thread::turn::{Envelopes, Served, Waiting};
-use crate::server::{MainEvent, archive};
+use crate::claim::{self, random_numbers};
+use crate::error::NodeError;
+use crate::health::{Phase, ShardHealth};
+use crate::links::{IncomingSet, LinkOptions, LinkSet, PeerAddress, PeerSockets};
+use crate::map::ClientEndpoint;
+use crate::node::{Inbox, Node, NodeIdentity, ShardMessage};
+use crate::services::Services;
+use crate::thread::turn::{Envelopes, Served, Waiting};
+use crate::{MainEvent, archive};
 
 /// Lower bound of the limit for a connection's long replies, in bytes; from a quarter of the limit on it is
 /// throttled.
@@ -147,7 +147,7 @@ pub(crate) async fn run(
             node.config().descriptors(node_identity.shard_count).clients_below,
         )
         .unwrap_or(i32::MAX),
-        reserve: crate::server::links::CONNECTIONS_MAX,
+        reserve: crate::links::CONNECTIONS_MAX,
         ..SocketLimits::default()
     };
     let mut sockets = Sockets::new(&ring, listener, limits)?;

@@ -8,8 +8,8 @@ use annulus_node::health::Traffic;
 use annulus_node::metrics::{Latency, ShardSnapshot};
 use futures_channel::mpsc;
 
-use crate::admin::{Detail, TRAFFIC_INTERVAL};
-use crate::server::node::{Node, ShardRequest};
+use crate::node::{Node, ShardRequest};
+use annulus_admin::{Detail, TRAFFIC_INTERVAL};
 
 #[derive(Default)]
 pub(super) struct TrafficMeter {

@@ -22,12 +22,12 @@ use annulus_net::client::{Access, BlockingClient, ClientOptions};
 use annulus_node::metadata::members::Members;
 use annulus_node::metadata::secret::ClusterSecret;
 
-use crate::cluster_secret;
-use crate::server::claim::Begun;
-use crate::server::error::NodeError;
-use crate::server::node::{Node, State};
-use crate::server::unattended::confirmation::{Confirmer, Contact};
-use crate::server::{join, pause};
+use crate::claim::Begun;
+use crate::error::NodeError;
+use crate::node::{Node, State};
+use crate::unattended::confirmation::{Confirmer, Contact};
+use crate::{join, pause};
+use annulus_config::cluster_secret;
 
 /// Pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(500);

@@ -5,9 +5,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::server::health::ShardHealth;
-use crate::server::node::Node;
-use crate::server::traffic::TrafficMeter;
+use crate::health::ShardHealth;
+use crate::node::Node;
+use crate::traffic::TrafficMeter;
 
 /// Interval of the checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -19,6 +19,21 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("annulus-node", &["annulus-engine", "annulus-net", "annulus-cluster"]),
     ("annulus-backup", &["annulus-engine", "annulus-net", "annulus-cluster", "annulus-node"]),
     ("annulus-tuning", &["annulus-engine"]),
+    ("annulus-admin", &["annulus-engine", "annulus-net", "annulus-node"]),
+    ("annulus-config", &["annulus-engine", "annulus-net", "annulus-node", "annulus-tuning"]),
+    (
+        "annulus-server",
+        &[
+            "annulus-engine",
+            "annulus-net",
+            "annulus-cluster",
+            "annulus-node",
+            "annulus-backup",
+            "annulus-tuning",
+            "annulus-admin",
+            "annulus-config",
+        ],
+    ),
     (
         "annulus",
         // The load generator is only a second program of the package.
@@ -29,6 +44,9 @@ const LAYERS: &[(&str, &[&str])] = &[
             "annulus-node",
             "annulus-backup",
             "annulus-tuning",
+            "annulus-admin",
+            "annulus-config",
+            "annulus-server",
             "annulus-bench",
             // Only the tests with real processes use it.
             "annulus-client",
@@ -38,8 +56,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 
 /// Places that may name the executor and the kernel interface. `bench/src/bare/` measures the kernel
 /// without our drivers, whose overhead would otherwise be part of the limit.
-const URING_PATHS: &[&str] =
-    &["engine/src/driver/", "net/src/driver/", "src/serve.rs", "src/main.rs", "bench/src/bare/"];
+const URING_PATHS: &[&str] = &["engine/src/driver/", "net/src/driver/", "bench/src/bare/"];
 
 const NODE: &str = "cluster/node/src/";
 const BACKUP: &str = "cluster/backup/src/";
@@ -256,7 +273,7 @@ fn executor_dependency_is_limited_to_driver_crates() {
             if dependency != "glommio" && dependency != "io-uring" {
                 continue;
             }
-            let allowed = ["annulus", "annulus-engine", "annulus-net"].contains(&name.as_str())
+            let allowed = ["annulus-engine", "annulus-net"].contains(&name.as_str())
                 || (name == "annulus-bench" && dependency == "io-uring");
             assert!(allowed, "{path}: {dependency}");
             let optional = how.get("optional").and_then(toml::Value::as_bool);
@@ -434,8 +451,17 @@ fn simulator_does_not_import_the_program() {
 /// Whoever reads a module has to know those below it, and none above.
 #[test]
 fn modules_of_a_crate_have_no_import_cycles() {
-    let crates =
-        ["src/", "engine/src/", "net/src/", "cluster/src/", NODE, "tuning/src/", "bench/src/"];
+    let crates = [
+        "src/",
+        "src/admin/",
+        "src/config/",
+        "engine/src/",
+        "net/src/",
+        "cluster/src/",
+        NODE,
+        "tuning/src/",
+        "bench/src/",
+    ];
     let mut found = Vec::new();
     for layer in crates {
         let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
@@ -718,13 +744,13 @@ const RELEASED_TEXT_ERRORS: &[(&str, &str)] = &[
     ("net/src/client/types.rs", "from_str"),
     ("net/src/wire/fields.rs", "from_str from_str"),
     ("src/admin/source.rs", "ready"),
-    ("src/boots.rs", "decode load save"),
-    ("src/cluster_key.rs", "read_secret read"),
-    ("src/config.rs", "resolve cluster_key check_room engine_options budget"),
+    ("src/config/boots.rs", "decode load save"),
+    ("src/config/cluster_key.rs", "read_secret read"),
+    ("src/config/lib.rs", "resolve cluster_key check_room engine_options budget"),
     ("src/config/changes.rs", "set changed_by"),
     ("src/config/flags.rs", "from_str from_str from_str from_toml over_file"),
-    ("src/logging.rs", "set_levels start audit_to"),
-    ("src/server.rs", "Thread"),
+    ("src/config/logging.rs", "set_levels start audit_to"),
+    ("src/server/lib.rs", "Thread"),
     ("src/server/node.rs", "ready"),
     ("src/server/services.rs", "apply"),
 ];

@@ -17,7 +17,7 @@ use annulus_net::wire::boots::{BootInfo, LastSeen};
 use annulus_net::wire::peer::{PeerHello, PeerRefusal};
 use annulus_node::Lane;
 
-use crate::server::links::slots::Slots;
+use crate::links::slots::Slots;
 
 /// Most connections with an unfinished handshake.
 const HALF_OPEN_MAX: usize = 1000;

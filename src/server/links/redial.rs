@@ -9,9 +9,9 @@ use annulus_net::driver::Connections;
 use annulus_net::peer_connection::PeerMember;
 use annulus_node::Lane;
 
-use crate::server::links::link::{Ended, State};
-use crate::server::links::source::Source;
-use crate::server::links::{LinkSet, Peer, PeerAddress};
+use crate::links::link::{Ended, State};
+use crate::links::source::Source;
+use crate::links::{LinkSet, Peer, PeerAddress};
 
 impl LinkSet {
     /// Applies a change of the members. Links to new ones are dialled; those to removed ones are not dialled

@@ -6,7 +6,7 @@ use annulus_engine::model::Instant;
 use annulus_net::driver::{ConnId, Connections, Detached, Event, ListenerKind};
 use annulus_net::wire::peer::PeerHello;
 
-use crate::server::links::{IncomingSet, LinkSet};
+use crate::links::{IncomingSet, LinkSet};
 
 /// See the module.
 #[derive(Debug)]

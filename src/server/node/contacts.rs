@@ -10,10 +10,10 @@ use std::sync::{OnceLock, RwLock};
 use annulus_cluster::NodeId;
 use annulus_net::address;
 
-use crate::config::Config;
-use crate::server::addresses::Addresses;
-use crate::server::map::ClientEndpoint;
-use crate::server::node::Node;
+use crate::addresses::Addresses;
+use crate::map::ClientEndpoint;
+use crate::node::Node;
+use annulus_config::Config;
 
 pub(super) struct Contacts {
     /// The addresses that the node is bound to.
@@ -83,7 +83,7 @@ impl Node {
     }
 
     /// Records where clients reach another node.
-    pub(in crate::server) fn note_client(&self, node: NodeId, identity: ClientEndpoint) {
+    pub(crate) fn note_client(&self, node: NodeId, identity: ClientEndpoint) {
         if identity.shard_count == 0 || identity.address.is_empty() {
             return;
         }
@@ -97,21 +97,21 @@ impl Node {
     }
 
     /// Counts changes of [`Node::clients`].
-    pub(in crate::server) fn clients_known(&self) -> u64 {
+    pub(crate) fn clients_known(&self) -> u64 {
         self.contacts.clients_known.load(Ordering::Acquire)
     }
 
     /// Where clients reach the nodes, as far as these have reported it.
-    pub(in crate::server) fn clients(&self) -> BTreeMap<NodeId, ClientEndpoint> {
+    pub(crate) fn clients(&self) -> BTreeMap<NodeId, ClientEndpoint> {
         self.contacts.clients.read().expect("no holder of this lock panics").clone()
     }
 
-    pub(in crate::server) fn read_addresses<T>(&self, read: impl FnOnce(&Addresses) -> T) -> T {
+    pub(crate) fn read_addresses<T>(&self, read: impl FnOnce(&Addresses) -> T) -> T {
         read(&self.contacts.addresses.read().expect("no holder of this lock panics"))
     }
 
     /// `change` returns whether an address has changed; then the shards read them again.
-    pub(in crate::server) fn change_addresses(&self, change: impl FnOnce(&mut Addresses) -> bool) {
+    pub(crate) fn change_addresses(&self, change: impl FnOnce(&mut Addresses) -> bool) {
         if change(&mut self.contacts.addresses.write().expect("no holder of this lock panics")) {
             self.contacts.addresses_known.fetch_add(1, Ordering::AcqRel);
             self.changed();
@@ -119,27 +119,27 @@ impl Node {
     }
 
     /// Counts changes of the peer addresses.
-    pub(in crate::server) fn addresses_known(&self) -> u64 {
+    pub(crate) fn addresses_known(&self) -> u64 {
         self.contacts.addresses_known.load(Ordering::Acquire)
     }
 
     /// Requests another lookup of the members' names, which may have new addresses.
-    pub(in crate::server) fn want_names(&self) {
+    pub(crate) fn want_names(&self) {
         self.contacts.names_wanted.store(true, Ordering::Release);
     }
 
-    pub(in crate::server) fn take_names_wanted(&self) -> bool {
+    pub(crate) fn take_names_wanted(&self) -> bool {
         self.contacts.names_wanted.swap(false, Ordering::AcqRel)
     }
 
     /// Records the node's peer address, which differs from the one in the topology.
-    pub(in crate::server) fn note_new_peer_address(&self, address: String) {
+    pub(crate) fn note_new_peer_address(&self, address: String) {
         // Once, at the start.
         let _ = self.contacts.new_peer.set(address);
     }
 
     /// The node's peer address, if the topology had another one at the start; else empty.
-    pub(in crate::server) fn new_peer_address(&self) -> &str {
+    pub(crate) fn new_peer_address(&self) -> &str {
         self.contacts.new_peer.get().map_or("", String::as_str)
     }
 }

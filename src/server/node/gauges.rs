@@ -11,14 +11,14 @@ use annulus_node::disk_level;
 use annulus_node::metrics::DiskLevel;
 use annulus_node::units::Size;
 
-use crate::server::archive::ArchiveProgress;
-use crate::server::certificates;
-use crate::server::health::ShardHealth;
-use crate::server::monitor::Monitor;
-use crate::server::node::Node;
+use crate::archive::ArchiveProgress;
+use crate::certificates;
+use crate::health::ShardHealth;
+use crate::monitor::Monitor;
+use crate::node::Node;
 
 /// What a full disk means.
-pub(in crate::server) const FULL: &str =
+pub(crate) const FULL: &str =
     "new data is refused, but reads and deletes still work; free space or add a node";
 
 #[derive(Default)]
@@ -33,36 +33,36 @@ pub(super) struct Gauges {
 
 /// The state of backups and of the archive on this node.
 #[derive(Clone, Default)]
-pub(in crate::server) struct BackupHealth {
+pub(crate) struct BackupHealth {
     /// When this cluster's newest backup was begun; 0 if there is none.
-    pub(in crate::server) begun_unix_us: u64,
+    pub(crate) begun_unix_us: u64,
     /// When the last successful step of the archive began, if this node is the archiver.
-    pub(in crate::server) archived: Option<Instant>,
-    pub(in crate::server) backup_error: Option<String>,
-    pub(in crate::server) archive_error: Option<String>,
-    pub(in crate::server) retention_error: Option<String>,
-    pub(in crate::server) progress: ArchiveProgress,
+    pub(crate) archived: Option<Instant>,
+    pub(crate) backup_error: Option<String>,
+    pub(crate) archive_error: Option<String>,
+    pub(crate) retention_error: Option<String>,
+    pub(crate) progress: ArchiveProgress,
     /// When a program that is too old last tried to make a backup, and what it cannot store.
-    pub(in crate::server) outdated: Option<(Instant, String)>,
+    pub(crate) outdated: Option<(Instant, String)>,
 }
 
 impl Node {
     /// Its faults and its view of the cluster's health.
-    pub(in crate::server) fn monitor(&self) -> &Monitor {
+    pub(crate) fn monitor(&self) -> &Monitor {
         &self.gauges.monitor
     }
 
     /// Records the node's load, in thousandths of its capacity, and how many nodes should be added.
-    pub(in crate::server) fn note_scale(&self, load_milli: u64, wanted: i32) {
+    pub(crate) fn note_scale(&self, load_milli: u64, wanted: i32) {
         self.gauges.load_milli.store(load_milli, Ordering::Relaxed);
         self.gauges.scale_wanted.store(wanted, Ordering::Relaxed);
     }
 
-    pub(in crate::server) fn update_backups(&self, update: impl FnOnce(&mut BackupHealth)) {
+    pub(crate) fn update_backups(&self, update: impl FnOnce(&mut BackupHealth)) {
         update(&mut self.gauges.backups.write().unwrap_or_else(PoisonError::into_inner));
     }
 
-    pub(in crate::server) fn backups(&self) -> BackupHealth {
+    pub(crate) fn backups(&self) -> BackupHealth {
         self.gauges.backups.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -84,7 +84,7 @@ impl Node {
     }
 
     /// The node's load, in thousandths of its capacity.
-    pub(in crate::server) fn load_milli(&self) -> u64 {
+    pub(crate) fn load_milli(&self) -> u64 {
         self.gauges.load_milli.load(Ordering::Relaxed)
     }
 
@@ -119,7 +119,7 @@ impl Node {
         }
     }
 
-    pub(in crate::server) fn disk_level(&self) -> DiskLevel {
+    pub(crate) fn disk_level(&self) -> DiskLevel {
         DiskLevel::of(self.gauges.disk_level.load(Ordering::Acquire))
     }
 }

@@ -16,7 +16,7 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use rustls::server::ProducesTickets;
 
 use super::State;
-use crate::server::certificates;
+use crate::certificates;
 
 /// How long clients may keep a ticket, in seconds.
 const DAY: u32 = 86_400;

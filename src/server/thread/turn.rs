@@ -20,16 +20,16 @@ use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metrics::ShardSnapshot;
 use annulus_node::{ConnectionKey, Message, NoLinks, Peers, ShardServer, Verdict, Wires};
 
-use crate::admin::Detail;
-use crate::config::Config;
-use crate::server::exclusion::Exclusion;
-use crate::server::health::{self, Load, Phase, ShardHealth};
-use crate::server::links::{LinkChange, LinkSet, PeerSockets};
-use crate::server::monitor::outage_faults;
-use crate::server::node::{FilesStep, Node, ShardMessage, ShardRequest, State};
-use crate::server::service_error::ServiceError;
-use crate::server::thread::{hold_back, peer_members, peers_of, use_tls};
-use crate::server::{admission, conflict, map, settings};
+use crate::exclusion::Exclusion;
+use crate::health::{self, Load, Phase, ShardHealth};
+use crate::links::{LinkChange, LinkSet, PeerSockets};
+use crate::monitor::outage_faults;
+use crate::node::{FilesStep, Node, ShardMessage, ShardRequest, State};
+use crate::service_error::ServiceError;
+use crate::thread::{hold_back, peer_members, peers_of, use_tls};
+use crate::{admission, conflict, map, settings};
+use annulus_admin::Detail;
+use annulus_config::Config;
 
 /// Interval at which the node's metrics are refreshed, in nanoseconds.
 const NOTE_NANOS: u64 = 250_000_000;

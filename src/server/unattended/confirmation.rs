@@ -19,9 +19,9 @@ use std::time::Duration;
 use annulus_net::hex;
 use annulus_node::metadata::secret::ClusterSecret;
 
-use crate::cluster_key::random_bytes;
-use crate::cluster_secret;
-use crate::server::pause;
+use crate::pause;
+use annulus_config::cluster_key::random_bytes;
+use annulus_config::cluster_secret;
 
 const MAGIC: [u8; 16] = *b"annulus-empty-1\n";
 /// Takes the place of the address in the second part of a reply.

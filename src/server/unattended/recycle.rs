@@ -16,31 +16,31 @@ use annulus_engine::driver::RingDisk;
 use annulus_engine::identity::Identity;
 use annulus_node::metadata::namespaces::Schema;
 
-use crate::boots::Boots;
-use crate::durable;
-use crate::server::error::NodeError;
-use crate::server::exclusion;
-use crate::server::node::Node;
-use crate::server::thread::dir_name;
+use crate::error::NodeError;
+use crate::exclusion;
+use crate::node::Node;
+use crate::thread::dir_name;
+use annulus_config::boots::Boots;
+use annulus_config::durable;
 
 const PREFIX: &str = "removed-";
 /// This file shows that the node has completed its decommissioning.
 const DECOMMISSIONED: &str = "DECOMMISSIONED";
 
 /// Whether this entry of a data directory contains the files of a removed node.
-pub(in crate::server) fn is_set_aside(name: &str) -> bool {
+pub(crate) fn is_set_aside(name: &str) -> bool {
     name.strip_prefix(PREFIX).is_some_and(|rest| rest.starts_with(|it: char| it.is_ascii_digit()))
 }
 
 /// Records that other nodes have all data of this directory. After a failure the data is merely kept.
-pub(in crate::server) fn mark_decommissioned(dir: &Path) {
+pub(crate) fn mark_decommissioned(dir: &Path) {
     if let Err(error) = durable::replace(dir, DECOMMISSIONED, b"", durable::READABLE) {
         tracing::warn!(%error, "cannot mark the data directory as decommissioned");
     }
 }
 
 /// Empties the locked directory if its node was removed and can join again unattended.
-pub(in crate::server) async fn run(node: &Node, disk: &RingDisk) -> Result<(), NodeError> {
+pub(crate) async fn run(node: &Node, disk: &RingDisk) -> Result<(), NodeError> {
     let (config, dir) = (node.config(), &node.config().data_dir);
     if node.settings.cluster_secret_file().is_none() || config.join.is_empty() || config.standalone
     {

@@ -26,10 +26,12 @@ impl std::fmt::Debug for ClusterKey {
 /// The system's random number generator cannot be read.
 #[derive(Debug, thiserror::Error)]
 #[error("/dev/urandom: {0}")]
-pub(crate) struct RandomError(std::io::Error);
+#[doc(hidden)]
+pub struct RandomError(std::io::Error);
 
 /// Random bytes from the system's generator.
-pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N], RandomError> {
+#[doc(hidden)]
+pub fn random_bytes<const N: usize>() -> Result<[u8; N], RandomError> {
     use std::io::Read as _;
     let mut bytes = [0; N];
     std::fs::File::open("/dev/urandom")

@@ -4,10 +4,18 @@
 //! `ANNULUS_DATA_DIR` and the key `data-dir` of the TOML file. Every [`Config`] is valid. Unit, default and
 //! purpose of an option are documented only in [`Flags`], whose comments are the `--help` texts.
 
+pub mod boots;
 mod changes;
+pub mod cluster_key;
+#[doc(hidden)]
+pub mod cluster_secret;
+#[doc(hidden)]
+pub mod durable;
 mod error;
 mod flags;
-pub(crate) mod months;
+pub mod logging;
+#[doc(hidden)]
+pub mod months;
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
@@ -19,7 +27,6 @@ use annulus_engine::model::limits::{
 use annulus_engine::model::placement_group::PLACEMENT_GROUP_BITS;
 use annulus_engine::model::token::PARTITION_BITS_MAX;
 use annulus_engine::options::{self, CompactionOptions, LogOptions, Options, SpaceOptions};
-#[cfg(feature = "uring")]
 use annulus_engine::tables::TableLimits;
 use annulus_net::address;
 use annulus_net::login::Login;
@@ -32,11 +39,11 @@ use annulus_node::units::{Part, Size, Span};
 use annulus_tuning::host::Host;
 use annulus_tuning::{Budget, BudgetInput, Descriptors};
 
+pub use crate::changes::{CHANGEABLE, Setting};
 use crate::cluster_key::ClusterKey;
-pub use crate::config::changes::{CHANGEABLE, Setting};
-use crate::config::error::ConfigError;
-use crate::config::flags::check_address;
-pub use crate::config::flags::{
+use crate::error::ConfigError;
+use crate::flags::check_address;
+pub use crate::flags::{
     ADMIN_LISTEN_DEFAULT, AddressList, CoreList, Durability, Flags, HostList, LISTEN_DEFAULT,
     PEER_LISTEN_DEFAULT, RedisMode,
 };
@@ -619,8 +626,8 @@ impl Config {
     }
 
     /// The limits on the tables of each shard.
-    #[cfg(feature = "uring")]
-    pub(crate) fn table_limits(&self, budget: &Budget) -> TableLimits {
+    #[doc(hidden)]
+    pub fn table_limits(&self, budget: &Budget) -> TableLimits {
         let mut limits = TableLimits::default();
         let (shards, memory) = (budget.shards, budget.pinned_per_shard());
         limits.memory_size = usize::try_from(memory).unwrap_or(usize::MAX);

@@ -14,11 +14,11 @@ use annulus_node::metadata::authority::{Authority, AuthorityError};
 use annulus_node::metadata::secret::ClusterSecret;
 
 /// The environment variable of the option.
-pub(crate) const VARIABLE: &str = "ANNULUS_CLUSTER_SECRET_FILE";
+pub const VARIABLE: &str = "ANNULUS_CLUSTER_SECRET_FILE";
 
 /// Why the file cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SecretFileError {
+pub enum SecretFileError {
     #[error("cluster-secret-file: cannot read {}: {source}", path.display())]
     Read { path: PathBuf, source: io::Error },
     #[error(
@@ -29,7 +29,7 @@ pub(crate) enum SecretFileError {
 }
 
 /// Reads the secret. White space around it is ignored.
-pub(crate) fn read(path: &Path) -> Result<ClusterSecret, SecretFileError> {
+pub fn read(path: &Path) -> Result<ClusterSecret, SecretFileError> {
     let text = File::open(path)
         .and_then(|file| bounded::read_text(file, SMALL_FILE_SIZE_MAX))
         .map_err(|source| SecretFileError::Read { path: path.to_owned(), source })?;
@@ -38,10 +38,7 @@ pub(crate) fn read(path: &Path) -> Result<ClusterSecret, SecretFileError> {
 }
 
 /// The login of `operator`, which also verifies the nodes.
-pub(crate) fn operator(
-    secret: &ClusterSecret,
-    addresses: Vec<String>,
-) -> Result<Login, AuthorityError> {
+pub fn operator(secret: &ClusterSecret, addresses: Vec<String>) -> Result<Login, AuthorityError> {
     let authority = Some(Authority::of(secret)?.fingerprint()?);
     Ok(Login { authority, ..secret.operator(addresses) })
 }

@@ -34,15 +34,17 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-pub(crate) use crate::admin::collect::counters_of;
-pub use crate::admin::collect::{COLLECT_INTERVAL, COLLECT_TIMEOUT};
-use crate::admin::hosts::{Host, Hosts};
-use crate::admin::pages::router;
-use crate::admin::shared::Shared;
-pub use crate::admin::source::{Detail, HealthReport, Source};
+#[doc(hidden)]
+pub use crate::collect::counters_of;
+pub use crate::collect::{COLLECT_INTERVAL, COLLECT_TIMEOUT};
+use crate::hosts::{Host, Hosts};
+use crate::pages::router;
+use crate::shared::Shared;
+pub use crate::source::{Detail, HealthReport, Source};
 
 /// The interval over which a node measures its traffic, and between two points of the console's charts.
-pub(crate) const TRAFFIC_INTERVAL: Duration = Duration::from_secs(5);
+#[doc(hidden)]
+pub const TRAFFIC_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for the complete head of a request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum lifetime of a connection.

@@ -12,6 +12,8 @@
 //! Invariant: `ready` is printed only after every shard has opened and listens; after a drain has begun, only
 //! writes that are durable when the process ends are acknowledged.
 
+#![cfg(feature = "uring")]
+
 mod addresses;
 mod admission;
 mod allocator;
@@ -68,16 +70,16 @@ use sd_notify::NotifyState;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::Signals;
 
-use crate::admin::Admin;
-use crate::config::Config;
-use crate::logging;
-use crate::server::error::NodeError;
-use crate::server::health::Phase;
-use crate::server::node::{Node, NodeIdentity, State};
-use crate::server::pinning::Pinning;
-pub use crate::server::settings::Source;
-use crate::server::thread::ShardStart;
-use crate::server::watch::{StopWatch, Watch, describe};
+use crate::error::NodeError;
+use crate::health::Phase;
+use crate::node::{Node, NodeIdentity, State};
+use crate::pinning::Pinning;
+pub use crate::settings::Source;
+use crate::thread::ShardStart;
+use crate::watch::{StopWatch, Watch, describe};
+use annulus_admin::Admin;
+use annulus_config::Config;
+use annulus_config::logging;
 
 /// Most messages that may wait from one shard to another. The memory budget counts the inboxes that result.
 const MESH_CAPACITY: usize = 4096;
@@ -156,7 +158,8 @@ pub fn serve_from(config: Config, source: Source) -> Result<(), ServeError> {
 
 /// The same, for a process that exits when this returns. After `members.stop`, the peer port accepts connections until
 /// the exit, so that `annulus drain` can wait for it from another host.
-pub(crate) fn serve_until_exit(config: Config, source: Source) -> Result<(), ServeError> {
+#[doc(hidden)]
+pub fn serve_until_exit(config: Config, source: Source) -> Result<(), ServeError> {
     let mut exit_listener = None;
     let served = serve_and_log(config, source, &mut exit_listener);
     std::mem::forget(exit_listener);
@@ -314,7 +317,7 @@ fn serve_until_stopped(
         None => None,
         Some(address) => {
             let names = config.admin_hosts.iter().chain(&config.advertise).cloned().collect();
-            let source = Arc::clone(&node) as Arc<dyn crate::admin::Source>;
+            let source = Arc::clone(&node) as Arc<dyn annulus_admin::Source>;
             let admin = Admin::start(address, names, source).map_err(|error| {
                 ServeError::new(match error.kind() {
                     std::io::ErrorKind::AddrInUse => in_use(address, "admin-listen"),
@@ -601,7 +604,8 @@ fn watch_signals(sender: mpsc::Sender<MainEvent>) -> Result<(), ServeError> {
 /// that write only. Also ignored are a terminal that closes (SIGHUP), one that lets only its foreground write
 /// (SIGTTOU, which would stop the whole process: `stty tostop`), and the signals by which other servers
 /// reopen their logs. To be called before the first line of the log.
-pub(crate) fn ignore_signals() {
+#[doc(hidden)]
+pub fn ignore_signals() {
     let all = [libc::SIGPIPE, libc::SIGXFSZ, libc::SIGTTOU, SIGHUP, SIGUSR1, SIGUSR2];
     for signal in all {
         // SAFETY: ignoring a signal installs no handler and touches no memory of ours.
@@ -627,7 +631,7 @@ mod tests {
 
     #[test]
     fn budget_covers_the_inboxes_between_shards() {
-        for shards in 2..=crate::config::SHARDS_MAX {
+        for shards in 2..=annulus_config::SHARDS_MAX {
             let mesh = Mesh::<node::ShardMessage>::new(shards as usize, MESH_CAPACITY);
             let (used, counted) =
                 (mesh.bytes_per_shard() as u64, annulus_tuning::budget::inbox_bytes(shards));

@@ -23,10 +23,17 @@ const MOVED_TARGETS: [(&str, &str); 11] = [
     ("annulus::replication", "annulus_node::replication"),
     ("annulus::replication::gossip", "annulus_node::replication::membership"),
     ("annulus::replication::proposer", "annulus_node::replication::consensus"),
-    ("annulus::server::shard", "annulus::server::thread"),
+    ("annulus::server::shard", "annulus_server::thread"),
     ("annulus::shard", "annulus_node::event_loop"),
     ("annulus::shard", "annulus_node::frontend"),
     ("annulus::shard::context", "annulus_node::context"),
+];
+
+/// Log targets that the log still shows, each with the module that contains its code.
+const KEPT_TARGETS: [(&str, &str); 3] = [
+    ("annulus::admin", "annulus_admin"),
+    ("annulus::logging", "annulus_config::logging"),
+    ("annulus::server", "annulus_server"),
 ];
 
 fn is_level(text: &str) -> bool {
@@ -89,7 +96,7 @@ pub(super) fn with_moved_targets(text: &str) -> String {
     let mut added = Vec::new();
     for directive in text.split(',') {
         let (module, level) = directive.split_at(directive.find('=').unwrap_or(directive.len()));
-        for (old, new) in MOVED_TARGETS {
+        for (old, new) in MOVED_TARGETS.into_iter().chain(KEPT_TARGETS) {
             if let Some(rest) = module.strip_prefix(old) {
                 added.push((module.len(), format!("{new}{rest}{level}")));
             } else if old.starts_with(module) && !new.starts_with(module) {
@@ -101,6 +108,12 @@ pub(super) fn with_moved_targets(text: &str) -> String {
     added.sort_by_key(|(len, _)| *len);
     let added = added.iter().map(|(_, directive)| directive.as_str());
     added.chain([text]).collect::<Vec<_>>().join(",")
+}
+
+/// The target that the log shows for a module.
+pub(super) fn shown_target(module: &str) -> String {
+    let kept = |(old, new): (&str, &str)| Some(format!("{old}{}", module.strip_prefix(new)?));
+    KEPT_TARGETS.into_iter().find_map(kept).unwrap_or_else(|| module.to_owned())
 }
 
 /// Modules in a text that passed which log nothing, because they are not of this program.
@@ -158,11 +171,14 @@ mod tests {
                 "annulus_node::event_loop::connections",
                 true,
             ),
-            ("info,annulus::server::shard=debug", "annulus::server::thread::turn", true),
+            ("info,annulus::server::shard=debug", "annulus_server::thread::turn", true),
+            ("info,annulus::server::links=debug", "annulus_server::links", true),
+            ("info,annulus::server::links=debug", "annulus_server::join", false),
             ("info,annulus::backup=debug", "annulus_backup::create", true),
         ] {
             assert_eq!(logs_debug(text, target), expected, "{text}: {target}");
         }
+        assert_eq!(shown_target("annulus_server::links"), "annulus::server::links");
         assert_eq!(with_moved_targets("info,annulus=debug"), "info,annulus=debug");
         assert!(unknown_modules("annulus_node=debug,annulus_backup=debug").is_empty());
     }

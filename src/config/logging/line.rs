@@ -12,6 +12,8 @@ use tracing::{Level, Metadata};
 
 use crate::logging::repeats::Key;
 
+use crate::logging::levels::shown_target;
+
 /// How lines of the log are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, clap::ValueEnum, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -118,7 +120,7 @@ impl Line {
         let mut text = format!(
             "{dim}{time}{plain} {level}{:>5}{plain} {dim}{}:{plain}",
             self.level.as_str(),
-            self.target
+            shown_target(self.target)
         );
         if !self.message.is_empty() {
             text.push(' ');
@@ -141,7 +143,7 @@ impl Line {
             "{{\"timestamp\":{},\"level\":\"{}\",\"target\":{},\"message\":{}",
             quote(time),
             self.level,
-            quote(self.target),
+            quote(&shown_target(self.target)),
             quote(&self.message)
         );
         for (name, value) in &self.fields {

@@ -10,19 +10,17 @@ use std::path::Path;
 use annulus_node::durable::aside;
 
 /// Permissions of a file that other users may read, before the umask.
-pub(crate) const READABLE: u32 = 0o666;
+pub const READABLE: u32 = 0o666;
 /// Permissions of a secret.
-#[cfg(feature = "uring")]
-pub(crate) const SECRET: u32 = 0o600;
+pub const SECRET: u32 = 0o600;
 
 /// If `name` is the temporary file of an interrupted replacement: the name of the file to replace.
-#[cfg(feature = "uring")]
-pub(crate) fn replaced_by(name: &str) -> Option<&str> {
+pub fn replaced_by(name: &str) -> Option<&str> {
     name.strip_suffix(".new")
 }
 
 /// Replaces a file. On a full disk the old one is overwritten in place.
-pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8], mode: u32) -> io::Result<()> {
+pub fn replace(dir: &Path, name: &str, bytes: &[u8], mode: u32) -> io::Result<()> {
     let (path, new) = (dir.join(name), aside(dir, name));
     let write = || -> io::Result<()> {
         let mut options = std::fs::File::options();
@@ -48,7 +46,7 @@ pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8], mode: u32) -> io::Re
     }
 }
 
-#[cfg(all(test, feature = "uring"))]
+#[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use annulus_engine::model::{Timestamp, WallMicros};
 use annulus_node::commands::JournalStep;
+use futures_util::future::LocalBoxFuture;
 use futures_util::future::join_all;
 use indicatif::ProgressBar;
 use serde_json::Value;
@@ -66,7 +67,16 @@ impl GapEnd {
 }
 
 /// Rotates the journals of all nodes and stores the ended ones.
-pub(super) async fn step(
+pub(super) fn step<'a>(
+    connector: &'a Connector,
+    target: &'a Target,
+    cluster: &'a ClusterInfo,
+    rate: Option<u64>,
+) -> LocalBoxFuture<'a, Result<GapEnd>> {
+    Box::pin(store_next(connector, target, cluster, rate))
+}
+
+async fn store_next(
     connector: &Connector,
     target: &Target,
     cluster: &ClusterInfo,

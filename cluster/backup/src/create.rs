@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
+use futures_util::future::LocalBoxFuture;
 use indicatif::ProgressBar;
 
 use super::catalog::{Catalog, Listing};
@@ -51,7 +52,16 @@ pub struct BackupSummary {
 }
 
 /// Makes a backup and removes those that are too old.
-pub async fn create(
+pub fn create<'a>(
+    connector: &'a Connector,
+    target: &'a Target,
+    options: &'a BackupOptions,
+    bar: &'a ProgressBar,
+) -> LocalBoxFuture<'a, Result<BackupSummary>> {
+    Box::pin(back_up(connector, target, options, bar))
+}
+
+async fn back_up(
     connector: &Connector,
     target: &Target,
     options: &BackupOptions,

@@ -25,6 +25,9 @@
 //!
 //! Invariant: a backup is in the list only when all its files are in the target. Neither secrets nor identities of nodes are
 //! stored, only what the files need to be read.
+//!
+//! A future is compiled in the crate that polls it. The largest ones are therefore returned in a box, so that they are
+//! compiled once, with this crate's optimization.
 
 #[doc(hidden)]
 pub mod archive;

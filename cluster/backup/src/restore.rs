@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use annulus_engine::model::{NamespaceId, WallMicros};
 use annulus_net::client::Client;
+use futures_util::future::LocalBoxFuture;
 use futures_util::future::try_join_all;
 use indicatif::ProgressBar;
 
@@ -78,7 +79,18 @@ pub struct SurplusValue<'a> {
 }
 
 /// Carries out a plan. `dir` is for temporary files.
-pub async fn restore(
+pub fn restore<'a>(
+    connector: &'a Connector,
+    target: &'a Target,
+    plan: &'a Plan,
+    dir: &'a Path,
+    bar: &'a ProgressBar,
+    observer: Rc<dyn Observer>,
+) -> LocalBoxFuture<'a, Result<Restored>> {
+    Box::pin(carry_out(connector, target, plan, dir, bar, observer))
+}
+
+async fn carry_out(
     connector: &Connector,
     target: &Target,
     plan: &Plan,

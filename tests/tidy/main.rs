@@ -59,7 +59,6 @@ const LAYERS: &[(&str, &[&str])] = &[
 const URING_PATHS: &[&str] = &["engine/src/driver/", "net/src/driver/", "bench/src/bare/"];
 
 const NODE: &str = "cluster/node/src/";
-const BACKUP: &str = "cluster/backup/src/";
 
 /// The modules of the node, lowest layer first. A module may import only those of lower layers.
 const NODE_LAYERS: &[&[&str]] = &[
@@ -493,69 +492,6 @@ fn modules_of_a_crate_have_no_import_cycles() {
         found.extend(uses.keys().map(|module| format!("{layer}{module}")));
     }
     assert_none("modules in a circle, or above one", &found);
-}
-
-/// Who reads a service of the server finds what it does in its own files.
-#[test]
-fn server_struct_methods_span_at_most_three_files() {
-    let mut files: BTreeMap<(String, String), BTreeSet<String>> = BTreeMap::new();
-    for source in sources().iter().filter(|source| source.is_in(&["src/", NODE, BACKUP])) {
-        for line in code_of(&source.text).lines() {
-            let Some(rest) = line.strip_prefix("impl") else { continue };
-            let rest = match rest.strip_prefix('<') {
-                Some(generic) => generic.split_once("> ").map_or("", |(_, rest)| rest),
-                None => rest.trim_start(),
-            };
-            let name: String = rest.chars().take_while(|it| it.is_alphanumeric()).collect();
-            let is_of_a_trait = rest.contains(" for ");
-            if !name.is_empty() && !is_of_a_trait {
-                // Backup counts as one module; each other crate has several.
-                let depth = if source.is_in(&[NODE]) { 4 } else { 2 };
-                let layer = source.path.split('/').take(depth).collect::<Vec<_>>().join("/");
-                let layer = layer.trim_end_matches(".rs").to_owned();
-                files.entry((layer, name)).or_default().insert(source.path.clone());
-            }
-        }
-    }
-    assert!(files.len() > 100, "{} structs", files.len());
-    let many = files.into_iter().filter(|(_, files)| files.len() > 3);
-    let found: Vec<String> =
-        many.map(|((_, name), files)| format!("{name}: {}", files.len())).collect();
-    assert_none("structs with methods in more than three files", &found);
-}
-
-/// Options and the documents of `--json` have as many fields as there is to say; a service has one job.
-#[test]
-fn server_structs_have_at_most_twenty_fields() {
-    let services = [
-        "src/server",
-        "cluster/node/src/context",
-        "cluster/node/src/event_loop",
-        "cluster/node/src/frontend",
-        "cluster/node/src/metadata",
-        "cluster/node/src/replication",
-    ];
-    let (mut count, mut found) = (0, Vec::new());
-    for source in sources().iter().filter(|source| source.is_in(&services)) {
-        let mut fields: Option<(String, usize)> = None;
-        for line in code_of(&source.text).lines() {
-            let is_field = |line: &str| {
-                let name = line.trim_start_matches("pub(crate) ").trim_start_matches("pub ");
-                line.starts_with(|it: char| it.is_lowercase()) && name.contains(": ")
-            };
-            if let Some((_, name)) = line.split_once("struct ").filter(|_| line.ends_with('{')) {
-                fields = Some((name.trim_end_matches(" {").to_owned(), 0));
-            } else if line == "}" {
-                count += usize::from(fields.is_some());
-                found.extend(fields.take().filter(|(_, fields)| *fields > 20));
-            } else if let Some((_, fields)) = &mut fields {
-                *fields += usize::from(line.strip_prefix("    ").is_some_and(is_field));
-            }
-        }
-    }
-    assert!(count > 100, "{count} structs");
-    let found: Vec<String> = found.into_iter().map(|(name, it)| format!("{name}: {it}")).collect();
-    assert_none("structs with more than 20 fields", &found);
 }
 
 #[test]

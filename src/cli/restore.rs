@@ -175,11 +175,16 @@ fn report(
             "the namespace `{name}` is incomplete: at the restored time, another restore was still filling it"
         ));
     }
-    for node in &done.damaged_nodes {
+    if !done.damaged_nodes.is_empty() {
+        let effect = match done.damaged_namespaces.join("`, `").as_str() {
+            "" => "other nodes had every write that was acknowledged at its namespace's consistency level".to_owned(),
+            names => format!(
+                "these namespaces may be incomplete, and keep the key `annulus:restore-in-progress`: `{names}`"
+            ),
+        };
+        let nodes = name_nodes(&Vec::from_iter(done.damaged_nodes.iter().copied()));
         print_error(&format!(
-            "backup files of node {node} are damaged, so data that only this node stored is \
-             missing; run `annulus backup verify` for details. Namespaces that may be incomplete \
-             contain the key `annulus:restore-in-progress`"
+            "backup files of {nodes} are damaged; {effect}. Run `annulus backup verify` for details"
         ));
     }
     let is_complete = done.half_restored.is_empty()

@@ -41,6 +41,8 @@ pub struct Restored {
     pub bytes: u64,
     /// Nodes some of whose files are damaged: what only they had is missing.
     pub damaged_nodes: BTreeSet<u32>,
+    /// Namespaces that may lack writes because of those files.
+    pub damaged_namespaces: Vec<String>,
     /// Namespaces that an earlier restore was still filling at the restored time.
     pub half_restored: Vec<String>,
     /// By namespace, up to 100 keys that have more siblings than a client may write. The [`Observer`] has the values
@@ -153,6 +155,9 @@ async fn carry_out(
     };
     let unapplied_settings = finish.await.map_err(with_resume_advice)?;
     let half_restored = plan.namespaces.iter().filter(|(stored, _)| marked.contains(&stored.id));
+    let damaged =
+        plan.namespaces.iter().filter(|(it, _)| !survives_damage(plan, it, &damaged_nodes));
+    let damaged_namespaces = damaged.map(|(_, name)| name.clone()).collect();
     let namespaces = plan.namespace_names();
     let without_data_centres = (plan.namespaces.iter()).filter(|(stored, name)| {
         created.contains(name) && lacks_data_centre(&client, &stored.settings)
@@ -165,6 +170,7 @@ async fn carry_out(
         overfull_keys: named(|it| &it.overfull_keys),
         client_keys: named(|it| &it.client_keys),
         damaged_nodes,
+        damaged_namespaces,
         without_data_centres: without_data_centres.map(|(_, name)| name.clone()).collect(),
         unapplied_settings,
     })

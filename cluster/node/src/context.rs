@@ -30,6 +30,7 @@ pub(crate) mod trace;
 pub(crate) mod truncation;
 pub(crate) mod view;
 pub(crate) mod waiting;
+pub(crate) mod write_ids;
 pub(crate) mod writes;
 
 use std::cell::RefCell;
@@ -393,6 +394,7 @@ pub(crate) struct Network {
     pub(crate) truncations: Truncations,
     /// The configured Redis options of this node, which other nodes request.
     pub(crate) redis: crate::commands::redis::RedisOptions,
+    pub(crate) write_ids: write_ids::WriteIds,
     next_id: u64,
 }
 
@@ -400,6 +402,9 @@ impl Network {
     /// Ids of requests begin at `first_id`.
     pub(crate) fn new(topology: Rc<Topology>, fence: Fence, first_id: u64) -> Network {
         Network {
+            write_ids: write_ids::WriteIds::new(
+                first_id ^ u64::from(topology.own().0).rotate_right(16),
+            ),
             topology,
             peers: BTreeMap::new(),
             outbox: Outbox::default(),

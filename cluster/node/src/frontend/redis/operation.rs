@@ -5,7 +5,7 @@
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{NamespaceId, Token, Value};
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::fields::{Condition, Level, OperationFlags, Ttl};
+use annulus_net::wire::fields::{Condition, Level, OnceId, OperationFlags, Ttl};
 use annulus_net::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
 use annulus_net::wire::response::{self, Failure, ReadReply};
 use annulus_net::wire::status::{Class, Status};
@@ -16,6 +16,8 @@ use crate::metadata::namespaces::Mode;
 
 /// The message for a response that does not fit its request.
 pub(super) const UNEXPECTED: &str = "unexpected response from another shard or node";
+/// The format version from which on the writes of queues can have idempotency keys.
+const WRITE_IDS_LEVEL: u16 = 4;
 
 /// A put or delete.
 #[derive(Debug)]
@@ -33,8 +35,9 @@ impl Write {
         namespace: NamespaceId,
         token: Token,
         key: &'a [u8],
+        once: Option<OnceId>,
     ) -> Operation<'a> {
-        let options = WriteOptions { condition: self.condition, ..WriteOptions::default() };
+        let options = WriteOptions { condition: self.condition, once, ..WriteOptions::default() };
         let ttl = if self.expiry_ms == 0 { Ttl::Never } else { Ttl::At(self.expiry_ms) };
         match &self.value {
             Some(value) => {
@@ -67,6 +70,21 @@ pub(super) fn condition_level<D: Disk, R: Runtime>(
         Some(it) if it.mode == Mode::Lww && it.r.of(it.n) <= it.n / 2 => Level::Quorum,
         _ => Level::Default,
     }
+}
+
+/// The idempotency key for the next write of a queue, if it needs one.
+pub(super) fn idempotency_key<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    namespace: NamespaceId,
+) -> Option<OnceId> {
+    if cx.network.topology.is_alone()
+        || !is_exact(cx, namespace)
+        || cx.schema.level() < WRITE_IDS_LEVEL
+    {
+        return None;
+    }
+    let time = cx.store.clock_last().wall().max(cx.wall);
+    cx.network.write_ids.next(cx.now, time)
 }
 
 /// Whether the conditions of writes are exact in this namespace.

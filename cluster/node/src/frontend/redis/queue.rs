@@ -34,7 +34,7 @@ use crate::context::reply::Target;
 use crate::frontend::entry::RequestHandler;
 use crate::frontend::redis::change::{Change, ReplyContext, entry_of, version_of};
 use crate::frontend::redis::operation::{
-    Expected, UNEXPECTED, Write, condition_level, get, is_exact, with_decoded,
+    Expected, UNEXPECTED, Write, condition_level, get, idempotency_key, is_exact, with_decoded,
 };
 use crate::frontend::redis::route::FORWARDED_BYTES_MAX;
 use crate::frontend::redis::{script, watch};
@@ -550,7 +550,8 @@ impl Queue {
         if size > self.value_size && !self.reserve(requests.cx.memory(), size, line) {
             return Batch::Starved;
         }
-        let operation = write.operation(namespace, token, &self.changes[0].change.key);
+        let once = idempotency_key(requests.cx, namespace);
+        let operation = write.operation(namespace, token, &self.changes[0].change.key, once);
         self.outcome = self.begin(requests, count, &operation);
         self.in_flight = Some(InFlight::Write { count, write });
         Batch::Writing

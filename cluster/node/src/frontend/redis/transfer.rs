@@ -110,7 +110,7 @@ impl Transfer {
             }
             Stage::WriteTarget(write, _) | Stage::DeleteSource(write) => {
                 assert_ne!(self.from, self.to, "deleting the old key must not delete the new one");
-                write.operation(namespace, token, key)
+                write.operation(namespace, token, key, None)
             }
         }
     }

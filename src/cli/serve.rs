@@ -39,7 +39,7 @@ pub(super) fn run(arguments: ServeArguments) -> Outcome {
         logging::audit_to(file).map_err(Failure::of_option)?;
     }
     logging::start(&config.log_level, config.log_format).map_err(Failure::of_option)?;
-    // Child processes get the old limit again: see `server/hook.rs`.
+    // Child processes get the old limit again: see `server/watch/hook.rs`.
     match raise_limit() {
         Ok(raised) => config.open_files = Some(raised.now),
         Err(error) => tracing::warn!(%error, "cannot raise the limit on open files"),

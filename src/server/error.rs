@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use annulus_cluster::NodeId;
 use annulus_node::metadata::authority::AuthorityError;
 
-use crate::certificates::CertificateError;
-use crate::join::JoinError;
 use crate::loopback::LoopbackError;
+use crate::start::join::JoinError;
+use crate::tls::certificates::CertificateError;
 use annulus_config::cluster_key::RandomError;
 use annulus_config::cluster_secret::SecretFileError;
 

@@ -14,47 +14,20 @@
 
 #![cfg(feature = "uring")]
 
-mod addresses;
-mod admission;
-mod allocator;
-mod archive;
 mod backup;
-mod backup_readers;
-mod backups;
-mod bootstrap;
-mod certificates;
-mod claim;
-mod compact;
-mod conflict;
 mod cpu_time;
-mod directory;
-mod disk_probe;
-mod downtime;
 mod error;
-mod exclusion;
-mod health;
-mod hook;
-mod join;
-mod journal;
-mod leases;
 mod links;
 mod loopback;
 mod map;
-mod monitor;
 mod node;
-mod outdated_backup;
 mod pinning;
-mod replacement;
-mod retire;
-mod scale;
-mod security;
 mod service_error;
 mod services;
 mod settings;
-mod single_node;
+mod start;
 mod thread;
-mod traffic;
-mod unattended;
+mod tls;
 mod watch;
 
 use std::fmt;
@@ -70,13 +43,17 @@ use sd_notify::NotifyState;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::Signals;
 
+use crate::backup::{archive, leases, schedule};
 use crate::error::NodeError;
-use crate::health::Phase;
+use crate::node::health::Phase;
 use crate::node::{Node, NodeIdentity, State};
+use crate::node::{addresses, admission};
 use crate::pinning::Pinning;
 pub use crate::settings::Source;
+use crate::start::{bootstrap, retire, unattended};
 use crate::thread::ShardStart;
 use crate::watch::{StopWatch, Watch, describe};
+use crate::watch::{allocator, disk_probe, scale};
 use annulus_admin::Admin;
 use annulus_config::Config;
 use annulus_config::logging;
@@ -343,7 +320,7 @@ fn serve_until_stopped(
     if let Err(error) = disk_probe::start(&node) {
         tracing::warn!(%error, "cannot start the thread that detects a stalled disk");
     }
-    let backup_thread = backups::start(&node);
+    let backup_thread = schedule::start(&node);
     if let Err(error) = leases::start(&node) {
         tracing::warn!(%error, "the files of abandoned backups will not be released");
     }
@@ -398,7 +375,7 @@ fn serve_until_stopped(
         unattended::recycle::mark_decommissioned(&config.data_dir);
     }
     drop(admin);
-    backup_thread.iter().for_each(backups::finish);
+    backup_thread.iter().for_each(schedule::finish);
     match ended {
         Err(what) => Err(ServeError::new(what)),
         Ok(_) => finished,

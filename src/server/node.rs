@@ -27,17 +27,25 @@ use annulus_node::{Load, Message};
 use futures_channel::{mpsc, oneshot};
 use rustls::ServerConfig;
 
-use crate::admission::Admission;
 use crate::error::NodeError;
-use crate::health::ShardHealth;
-use crate::security::Security;
+use crate::node::admission::Admission;
+use crate::node::health::ShardHealth;
 use crate::service_error::ServiceError;
 use crate::settings::{self, Settings};
+use crate::tls::security::Security;
 use annulus_admin::{Detail, HealthReport, Source};
 use annulus_config::Config;
 
+pub(crate) mod addresses;
+pub(crate) mod admission;
+pub(crate) mod conflict;
 mod contacts;
+pub(crate) mod downtime;
+pub(crate) mod exclusion;
 mod gauges;
+pub(crate) mod health;
+pub(crate) mod monitor;
+pub(crate) mod replacement;
 
 use contacts::Contacts;
 pub(super) use gauges::FULL;
@@ -114,7 +122,7 @@ pub(crate) enum ShardRequest {
     /// A snapshot of its files in this directory. The reply has the greatest timestamp that it has used.
     Files(FilesStep, std::path::PathBuf, oneshot::Sender<Result<Timestamp, ServiceError>>),
     /// A step of the series of journals with this name.
-    Recorder(String, super::journal::RecorderRequest),
+    Recorder(String, crate::backup::journal::RecorderRequest),
 }
 
 /// What to do with a snapshot.

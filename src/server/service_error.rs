@@ -37,7 +37,7 @@ pub(crate) enum ServiceError {
          `annulus export` and `annulus import`"
     )]
     Standalone,
-    #[error("{}", super::conflict::message())]
+    #[error("{}", crate::node::conflict::message())]
     Conflict,
     #[error("{}", .0.message())]
     Outage(Outage),

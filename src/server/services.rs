@@ -2,6 +2,8 @@
 //!
 //! Invariant: a change is answered when it is durable and all shards have been notified.
 
+pub(crate) mod compact;
+
 use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -35,9 +37,9 @@ use futures_util::StreamExt as _;
 use futures_util::future::{Either, select};
 use serde_json::json;
 
-use crate::conflict;
 use crate::map::ClientEndpoint;
-use crate::monitor::outage_faults;
+use crate::node::conflict;
+use crate::node::monitor::outage_faults;
 use crate::node::{FilesStep, Node, NodeIdentity, ShardRequest, State};
 use crate::service_error::ServiceError;
 use annulus_admin::{Detail, Source as _};
@@ -272,11 +274,15 @@ impl Services {
             AdminCommand::UserExport => {
                 Ok(json!(export_users(&self.node.schema())).to_string().into())
             }
-            AdminCommand::BackupJournal(request) => super::journal::execute(self, request).await,
-            AdminCommand::Compact(request) => {
-                super::compact::start(&self.node, identity, request).await
+            AdminCommand::BackupJournal(request) => {
+                crate::backup::journal::execute(self, request).await
             }
-            AdminCommand::CompactStatus => super::compact::status(&self.node, identity).await,
+            AdminCommand::Compact(request) => {
+                crate::services::compact::start(&self.node, identity, request).await
+            }
+            AdminCommand::CompactStatus => {
+                crate::services::compact::status(&self.node, identity).await
+            }
             // The shard server executes all others.
             other => Err(ServiceError::NotLocal(other.name())),
         }
@@ -292,7 +298,7 @@ impl Services {
                 details.io = Some(IoBackend::current().name().to_owned());
                 details.io_fallback = fallback_reason().map(str::to_owned);
                 details.backup_error = self.node.backup_metrics().error;
-                details.outdated_backup = super::outdated_backup::warning(&self.node);
+                details.outdated_backup = crate::backup::outdated::warning(&self.node);
                 details.archived = self.node.backups().progress.stored;
                 details.created_us = Some(identity.created.0);
                 details.is_standalone = identity.is_standalone;
@@ -448,7 +454,7 @@ impl Services {
         request_files(&self.node, FilesStep::Make, dir).await?;
         self.node.schema().save(&self.disk, dir).await?;
         let (from, to) = (data_dir.to_owned(), dir.to_owned());
-        on_a_thread(move || crate::claim::copy_secret(&from, &to)).await
+        on_a_thread(move || crate::start::claim::copy_secret(&from, &to)).await
     }
 }
 
@@ -520,7 +526,7 @@ fn list_snapshots(dir: &Path) -> io::Result<Vec<SnapshotRow>> {
     for entry in entries {
         let entry = entry?;
         // The directories of running backups come and go, and operators cannot delete them.
-        if !entry.file_name().to_string_lossy().starts_with(super::backup::PREFIX) {
+        if !entry.file_name().to_string_lossy().starts_with(crate::backup::files::PREFIX) {
             rows.push(row_of(&entry.path())?);
         }
     }

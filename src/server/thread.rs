@@ -30,15 +30,16 @@ use annulus_node::{
     ShardServer, ShardServerOptions,
 };
 
-use crate::claim::{self, random_numbers};
+use crate::MainEvent;
+use crate::backup::archive;
 use crate::error::NodeError;
-use crate::health::{Phase, ShardHealth};
 use crate::links::{IncomingSet, LinkOptions, LinkSet, PeerAddress, PeerSockets};
 use crate::map::ClientEndpoint;
+use crate::node::health::{Phase, ShardHealth};
 use crate::node::{Inbox, Node, NodeIdentity, ShardMessage};
 use crate::services::Services;
+use crate::start::claim::{self, random_numbers};
 use crate::thread::turn::{Envelopes, Served, Waiting};
-use crate::{MainEvent, archive};
 
 /// Lower bound of the limit for a connection's long replies, in bytes; from a quarter of the limit on it is
 /// throttled.
@@ -139,7 +140,7 @@ pub(crate) async fn run(
     shard.share_space(space);
     let opened = shard.stats().counters;
     let has_lost_writes = opened.log_losses > 0;
-    let start = super::downtime::Start { floor: shard.floor(), wall, has_lost_writes };
+    let start = crate::node::downtime::Start { floor: shard.floor(), wall, has_lost_writes };
     node.admission.downtime.record(index, &dir, start, &node.schema());
     let limits = SocketLimits {
         connections: budget.connections_max as usize,

@@ -3,11 +3,17 @@
 //!
 //! Invariant: it only observes, wakes and reports, and never touches the disk, so it continues when the disk stalls.
 
+pub(crate) mod allocator;
+pub(crate) mod disk_probe;
+pub(crate) mod hook;
+pub(crate) mod scale;
+pub(crate) mod traffic;
+
 use std::time::{Duration, Instant};
 
-use crate::health::ShardHealth;
 use crate::node::Node;
-use crate::traffic::TrafficMeter;
+use crate::node::health::ShardHealth;
+use crate::watch::traffic::TrafficMeter;
 
 /// Interval of the checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -29,10 +29,32 @@ const MOVED_TARGETS: [(&str, &str); 11] = [
     ("annulus::shard::context", "annulus_node::context"),
 ];
 
-/// Log targets that the log still shows, each with the module that contains its code.
-const KEPT_TARGETS: [(&str, &str); 3] = [
+/// Log targets that the log still shows, each with the module that contains its code. The first match applies.
+const KEPT_TARGETS: [(&str, &str); 25] = [
     ("annulus::admin", "annulus_admin"),
     ("annulus::logging", "annulus_config::logging"),
+    ("annulus::server::addresses", "annulus_server::node::addresses"),
+    ("annulus::server::admission", "annulus_server::node::admission"),
+    ("annulus::server::archive", "annulus_server::backup::archive"),
+    ("annulus::server::backups", "annulus_server::backup::schedule"),
+    ("annulus::server::bootstrap", "annulus_server::start::bootstrap"),
+    ("annulus::server::certificates", "annulus_server::tls::certificates"),
+    ("annulus::server::claim", "annulus_server::start::claim"),
+    ("annulus::server::conflict", "annulus_server::node::conflict"),
+    ("annulus::server::directory", "annulus_server::start::directory"),
+    ("annulus::server::disk_probe", "annulus_server::watch::disk_probe"),
+    ("annulus::server::downtime", "annulus_server::node::downtime"),
+    ("annulus::server::exclusion", "annulus_server::node::exclusion"),
+    ("annulus::server::hook", "annulus_server::watch::hook"),
+    ("annulus::server::join", "annulus_server::start::join"),
+    ("annulus::server::leases", "annulus_server::backup::leases"),
+    ("annulus::server::monitor", "annulus_server::node::monitor"),
+    ("annulus::server::outdated_backup", "annulus_server::backup::outdated"),
+    ("annulus::server::replacement", "annulus_server::node::replacement"),
+    ("annulus::server::retire", "annulus_server::start::retire"),
+    ("annulus::server::scale", "annulus_server::watch::scale"),
+    ("annulus::server::security", "annulus_server::tls::security"),
+    ("annulus::server::unattended", "annulus_server::start::unattended"),
     ("annulus::server", "annulus_server"),
 ];
 

@@ -10,9 +10,9 @@ use std::sync::{OnceLock, RwLock};
 use annulus_cluster::NodeId;
 use annulus_net::address;
 
-use crate::addresses::Addresses;
 use crate::map::ClientEndpoint;
 use crate::node::Node;
+use crate::node::addresses::Addresses;
 use annulus_config::Config;
 
 pub(super) struct Contacts {

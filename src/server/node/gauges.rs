@@ -11,11 +11,11 @@ use annulus_node::disk_level;
 use annulus_node::metrics::DiskLevel;
 use annulus_node::units::Size;
 
-use crate::archive::ArchiveProgress;
-use crate::certificates;
-use crate::health::ShardHealth;
-use crate::monitor::Monitor;
+use crate::backup::archive::ArchiveProgress;
 use crate::node::Node;
+use crate::node::health::ShardHealth;
+use crate::node::monitor::Monitor;
+use crate::tls::certificates;
 
 /// What a full disk means.
 pub(crate) const FULL: &str =

@@ -20,14 +20,17 @@ use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metrics::ShardSnapshot;
 use annulus_node::{ConnectionKey, Message, NoLinks, Peers, ShardServer, Verdict, Wires};
 
-use crate::exclusion::Exclusion;
-use crate::health::{self, Load, Phase, ShardHealth};
 use crate::links::{LinkChange, LinkSet, PeerSockets};
-use crate::monitor::outage_faults;
+use crate::map;
+use crate::node::admission;
+use crate::node::conflict;
+use crate::node::exclusion::Exclusion;
+use crate::node::health::{self, Load, Phase, ShardHealth};
+use crate::node::monitor::outage_faults;
 use crate::node::{FilesStep, Node, ShardMessage, ShardRequest, State};
 use crate::service_error::ServiceError;
+use crate::settings;
 use crate::thread::{hold_back, peer_members, peers_of, use_tls};
-use crate::{admission, conflict, map, settings};
 use annulus_admin::Detail;
 use annulus_config::Config;
 

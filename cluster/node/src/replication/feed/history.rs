@@ -1,7 +1,7 @@
 //! Refuses a cursor that was issued from data which the nodes no longer have.
 //!
 //! The timestamp of a cursor is a promise that some member has made. A data directory that was rolled back to an older copy
-//! has no record of the time after the copy, so that time looks like downtime (`src/server/downtime.rs`). A member that
+//! has no record of the time after the copy, so that time looks like downtime (`src/server/node/downtime.rs`). A member that
 //! finds a cursor in its downtime, or in its future, asks the other members.
 //!
 //! Invariant: a cursor is refused only if no member was running at its time and has kept its data since, or if its

@@ -1,0 +1,235 @@
+//! Keeps the archive complete while this node stops and starts.
+//!
+//! ```text
+//! stop    each shard suspends its journals in a file; the node stores a copy of them in the target
+//! start   each shard resumes its journals; `/ready` fails until the archive has stored one of them
+//! join    the next step opens the node's first journal; `/ready` fails until the archive has stored it
+//! ```
+//!
+//! Invariant: a suspended series is resumed at most once, before the shard accepts a write. Neither a stop nor
+//! readiness waits for the target without a limit.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::Duration;
+
+use annulus_backup::BackupError;
+use annulus_backup::recorder::{ARCHIVE_PREFIX, Recorder, Suspended};
+use annulus_backup::stops::{StoppedNode, store_without_journal};
+use annulus_backup::target::Target;
+use annulus_engine::driver::{RingDisk, ShardRuntime, host_clocks};
+use annulus_engine::shard::Shard;
+use annulus_node::commands::JOURNAL_DIR;
+use serde::{Deserialize, Serialize};
+
+use crate::backup::files::PREFIX;
+use crate::backup::schedule::{THREAD_NAME, key};
+use crate::node::Node;
+use crate::services::SNAPSHOT_DIR;
+use annulus_config::durable;
+
+/// How long a node that has started waits for the archive before it is ready anyway. After a crash or a join, that
+/// takes two steps.
+const READY_TIMEOUT: Duration = Duration::from_secs(40);
+/// The least time for storing the last writes, even after a slow drain.
+const STORE_TIMEOUT_MIN: Duration = Duration::from_millis(300);
+
+/// How far the archive has come with this node since its start.
+#[derive(Clone, Default)]
+pub(crate) struct ArchiveProgress {
+    /// The node has joined or was recording before its start, and the archive has stored none of its journals since.
+    is_awaited: bool,
+    /// The target was found to belong to this cluster, and not to an earlier one with the same ID.
+    pub(crate) owns_target: bool,
+    /// The series that were resumed.
+    pub(crate) resumed: BTreeSet<String>,
+    collected: Option<(String, u64)>,
+    /// The series and the number of the last step that was stored, with or without this node.
+    pub(crate) stored: Option<(String, u64)>,
+}
+
+impl ArchiveProgress {
+    /// Records that all shards have offered this journal.
+    pub(crate) fn note_collected(&mut self, series: &str, sequence: u64) {
+        if series.starts_with(ARCHIVE_PREFIX) {
+            self.collected = Some((series.to_owned(), sequence));
+        }
+    }
+
+    pub(crate) fn note_stored(&mut self, series: &str, sequence: u64) {
+        self.stored = Some((series.to_owned(), sequence));
+        self.is_awaited &= self.collected != self.stored;
+    }
+}
+
+/// The content of a shard's file in the directory of a series.
+#[derive(Serialize, Deserialize)]
+struct SuspendedFile {
+    /// A copy that is opened apart from its cluster must not continue that cluster's archive.
+    is_standalone: bool,
+    series: Suspended,
+}
+
+/// Whether stopping another node now could leave a gap. `serving` is the time since this node's start.
+pub(crate) fn is_awaited(node: &Node, serving: Duration) -> bool {
+    serving < READY_TIMEOUT && node.backups().progress.is_awaited && has_other_members(node)
+}
+
+fn has_other_members(node: &Node) -> bool {
+    node.schema().map().is_some_and(|map| map.members.len() > 1)
+}
+
+fn is_configured(node: &Node) -> bool {
+    node.config().backup.as_ref().is_some_and(|it| it.archive)
+}
+
+/// The recorder of a shard that has just been opened, with the series that it suspended at its last stop.
+pub(crate) fn resume(
+    node: &Node,
+    runtime: &ShardRuntime,
+    shard: &Shard<RingDisk, ShardRuntime>,
+) -> Recorder<RingDisk, ShardRuntime> {
+    let (mut recorder, number) = (Recorder::new(runtime.clone()), shard.identity().shard);
+    let has_joined = shard.recovered().0 == 0 && has_other_members(node);
+    if has_joined && is_configured(node) {
+        node.update_backups(|health| health.progress.is_awaited = true);
+    }
+    for (name, dir) in series_of(node) {
+        node.update_backups(|health| health.progress.is_awaited = !is_standalone(node));
+        let Some(suspended) = read(node, &dir, number) else { continue };
+        let journals = dir.join(JOURNAL_DIR);
+        let resumed = std::fs::remove_file(dir.join(file_name(number)))
+            .map_err(|error| annulus_engine::Error::io("remove", &dir, error))
+            .and_then(|()| recorder.resume(shard, &node.schema(), (&name, &journals), suspended));
+        match resumed {
+            Ok(()) => node.update_backups(|health| _ = health.progress.resumed.insert(name)),
+            Err(error) => {
+                tracing::warn!(shard = number, %error, "cannot continue the archive's journal");
+            }
+        }
+    }
+    recorder
+}
+
+/// Saves the series of a shard that has been closed. The thread has no other work, so it may block.
+pub(crate) async fn suspend(
+    node: &Node,
+    recorder: Recorder<RingDisk, ShardRuntime>,
+    shard: &Shard<RingDisk, ShardRuntime>,
+) {
+    let number = shard.identity().shard;
+    for (name, suspended) in recorder.suspend(shard).await {
+        let dir = node.config().data_dir.join(SNAPSHOT_DIR).join(format!("{PREFIX}{name}"));
+        let saved = suspended.map_err(|it| io::Error::other(it.to_string())).and_then(|series| {
+            // The journal files are durable, but their names are not yet.
+            std::fs::File::open(dir.join(JOURNAL_DIR))?.sync_all()?;
+            let file = SuspendedFile { is_standalone: is_standalone(node), series };
+            durable::replace(&dir, &file_name(number), &serde_json::to_vec(&file)?, durable::SECRET)
+        });
+        if let Err(error) = saved {
+            tracing::warn!(shard = number, %error, "cannot keep this shard's last writes for the archive");
+        }
+    }
+}
+
+/// Copies the suspended journals to the target after the shards have ended, and logs the outcome.
+pub(crate) fn store_last_writes(node: &Node, timeout: Duration) {
+    let (Some(identity), all) = (node.identity(), series_of(node)) else { return };
+    if all.is_empty() && !is_configured(node) {
+        return;
+    }
+    let stopped = all.into_iter().filter_map(|(name, dir)| {
+        let shards = (0..identity.shard_count).map(|shard| read(node, &dir, shard));
+        let shards = shards.collect::<Option<_>>()?;
+        Some(StoppedNode::new(identity.cluster, identity.node.0, name, &dir, shards))
+    });
+    let stopped: Vec<StoppedNode> = stopped.collect();
+    let timeout = timeout.max(STORE_TIMEOUT_MIN);
+    if stopped.is_empty() {
+        tracing::warn!("the last writes of this node are not archived: it has no complete journal");
+        if is_configured(node) && node.backups().progress.owns_target {
+            let (cluster, id, now) = (identity.cluster, identity.node.0, host_clocks().wall);
+            let store = async move |target| store_without_journal(&target, cluster, id, now).await;
+            if let Err(error) = store_within(node, timeout, store) {
+                tracing::warn!(%error, "cannot record that in the target; a restore will not report it");
+            }
+        }
+        return;
+    }
+    let stored = store_within(node, timeout, async move |target| {
+        for series in &stopped {
+            if series.store(&target).await? {
+                return Ok(());
+            }
+        }
+        Err(BackupError::Negative(format!("{target} does not contain this node's archive")))
+    });
+    match stored {
+        Ok(()) => tracing::info!("archived the last writes of this node"),
+        Err(error) => tracing::warn!(
+            %error,
+            "the last writes of this node are not archived; they stay in its data directory until its next start"
+        ),
+    }
+}
+
+/// Stores on a thread of its own, which is abandoned at the timeout: a file system can block for ever.
+fn store_within(
+    node: &Node,
+    timeout: Duration,
+    store: impl AsyncFnOnce(Target) -> Result<(), BackupError> + Send + 'static,
+) -> Result<(), BackupError> {
+    let no_option = || BackupError::Usage("this node has no `backup` option".to_owned());
+    let backups = node.config().backup.clone().ok_or_else(no_option)?;
+    let failed = |error: io::Error| BackupError::Failed(error.to_string());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let (runtime, (sender, receiver)) = (runtime.map_err(failed)?, mpsc::channel());
+    let store = async move || store(Target::open(&backups.target, key(&backups)?, false)?).await;
+    let work = move || _ = sender.send(runtime.block_on(store()));
+    std::thread::Builder::new().name(THREAD_NAME.into()).spawn(work).map_err(failed)?;
+    let late = format!("the target did not accept them within {:.1} s", timeout.as_secs_f32());
+    receiver.recv_timeout(timeout).unwrap_or(Err(BackupError::Failed(late)))
+}
+
+/// The names and directories of the archives' series on this node's disk.
+fn series_of(node: &Node) -> Vec<(String, PathBuf)> {
+    let entries = std::fs::read_dir(node.config().data_dir.join(SNAPSHOT_DIR));
+    let series = entries.into_iter().flatten().flatten().filter_map(|entry| {
+        let name = entry.file_name().to_str()?.strip_prefix(PREFIX)?.to_owned();
+        name.starts_with(ARCHIVE_PREFIX).then(|| (name, entry.path()))
+    });
+    series.collect()
+}
+
+/// `None` after a crash, or if the file is damaged: the archive then counts the node as missing.
+fn read(node: &Node, dir: &Path, shard: u32) -> Option<Suspended> {
+    let bytes = std::fs::read(dir.join(file_name(shard))).ok()?;
+    let file: SuspendedFile = serde_json::from_slice(&bytes).ok()?;
+    (file.is_standalone == is_standalone(node)).then_some(file.series)
+}
+
+fn file_name(shard: u32) -> String {
+    format!("SUSPENDED-{shard}")
+}
+
+fn is_standalone(node: &Node) -> bool {
+    node.identity().is_some_and(|identity| identity.is_standalone)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn archive_is_awaited_until_it_stores_a_journal_of_this_node() {
+        let mut progress = ArchiveProgress { is_awaited: true, ..ArchiveProgress::default() };
+        progress.note_stored("archive-1", 7);
+        progress.note_collected("archive-1", 8);
+        progress.note_collected("a-full-backup", 1);
+        assert!(progress.is_awaited, "step 7 lacks the node, and step 8 may still fail");
+        progress.note_stored("archive-1", 8);
+        assert!(!progress.is_awaited);
+    }
+}

@@ -1,0 +1,118 @@
+//! Releases the snapshots and journals of backups whose process has died.
+//!
+//! A backup's directory is leased: each request for it changes its modification time. Only changes
+//! of that time count, so a step of the wall clock ends no lease.
+//!
+//! Invariant: only directories that a backup created are deleted. Their names contain `@`, which
+//! the name of an operator's snapshot cannot.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use annulus_net::client::block_on;
+use annulus_node::commands::JOURNAL_DIR;
+use annulus_node::metadata::namespaces::FILE_NAME;
+
+use crate::backup::files::{PREFIX, release};
+use crate::node::{FilesStep, Node, State};
+use crate::services::{SNAPSHOT_DIR, request_files};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// `annulus backup` renews its leases several times within this time.
+const LEASE: Duration = Duration::from_secs(90);
+/// Earlier releases of `annulus backup` renew nothing. They end a tail within this time,
+const OLD_TAIL_LEASE: Duration = Duration::from_secs(300);
+/// and read a snapshot within this time.
+const OLD_SNAPSHOT_LEASE: Duration = Duration::from_secs(86_400);
+
+/// Renews the lease of a backup's directory.
+#[expect(clippy::disallowed_methods, reason = "files have the host's time")]
+pub(crate) fn renew(dir: &Path) -> io::Result<()> {
+    std::fs::File::open(dir)?.set_modified(SystemTime::now())
+}
+
+/// Starts the thread that ends leases.
+#[expect(clippy::disallowed_methods, reason = "this thread is no shard")]
+pub(crate) fn start(node: &Arc<Node>) -> io::Result<()> {
+    let node = Arc::clone(node);
+    let work = move || {
+        let mut renewals = BTreeMap::new();
+        while node.state() != State::Draining {
+            renewals = check(&node, &renewals, Instant::now());
+            std::thread::sleep(CHECK_INTERVAL);
+        }
+    };
+    std::thread::Builder::new().name("annulus-leases".into()).spawn(work).map(drop)
+}
+
+/// By directory: its modification time, and since when it has had that time.
+type Renewals = BTreeMap<String, (SystemTime, Instant)>;
+
+fn check(node: &Node, before: &Renewals, now: Instant) -> Renewals {
+    let mut renewals = Renewals::new();
+    let entries = std::fs::read_dir(node.config().data_dir.join(SNAPSHOT_DIR));
+    for entry in entries.into_iter().flatten().flatten() {
+        let (dir, file_name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+        let name = file_name.strip_prefix(PREFIX);
+        let modified = entry.metadata().and_then(|metadata| metadata.modified());
+        let (Ok(modified), true) = (modified, name.is_some() || is_of_earlier_release(&dir)) else {
+            continue;
+        };
+        let unchanged = before.get(&file_name).filter(|(known, _)| *known == modified);
+        let since = unchanged.map_or(now, |(_, since)| *since);
+        let lease = if dir.join(JOURNAL_DIR).exists() { LEASE } else { OLD_SNAPSHOT_LEASE };
+        if now - since > lease {
+            let released = block_on(release(node, name.unwrap_or_default(), dir));
+            let error = released.err().map(|error| error.to_string());
+            tracing::warn!(
+                snapshot = file_name,
+                error,
+                "releasing the files of an abandoned backup"
+            );
+            continue;
+        }
+        if now - since > OLD_TAIL_LEASE {
+            // It fails only while the node stops.
+            let _ = block_on(request_files(node, FilesStep::Abandon, &dir));
+        }
+        renewals.insert(file_name, (modified, since));
+    }
+    renewals
+}
+
+/// Whether an earlier release left this directory for a backup. An operator's snapshot may have
+/// such a name too, but contains the schema.
+fn is_of_earlier_release(dir: &Path) -> bool {
+    let name = dir.file_name().and_then(|name| name.to_str()?.strip_prefix("backup-"));
+    let is_generated = |name: &str| match name.strip_prefix("tail-") {
+        Some(millis) => u64::from_str_radix(millis, 16).is_ok(),
+        None => name.replace(|it: char| it.is_ascii_digit(), "0") == "0000-00-00T00-00-00Z",
+    };
+    name.is_some_and(is_generated) && !dir.join(FILE_NAME).exists()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leases_never_apply_to_operator_snapshots() {
+        let root = tempfile::tempdir().unwrap();
+        for (name, has_schema, is_leftover) in [
+            ("backup-tail-19b3f0a1c2d", false, true),
+            ("backup-2026-12-22T12-00-00Z", false, true),
+            ("backup-2026-12-23T12-00-00Z", true, false),
+            ("backup-monday", false, false),
+        ] {
+            let dir = root.path().join(name);
+            std::fs::create_dir(&dir).unwrap();
+            if has_schema {
+                std::fs::write(dir.join(FILE_NAME), b"").unwrap();
+            }
+            assert_eq!(is_of_earlier_release(&dir), is_leftover, "{name}");
+        }
+    }
+}

@@ -1,0 +1,254 @@
+//! Runs the configured backups and the archive on their own thread.
+//!
+//! Invariant: the node keeps serving whatever is wrong with the target, the key file or the credentials. The error is
+//! logged, appears in `status` and the metrics until it is resolved, and the work is retried.
+
+use std::cell::RefCell;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use annulus_backup::archive::INTERVAL;
+use annulus_backup::catalog::Catalog;
+use annulus_backup::cluster::monotonic_now;
+use annulus_backup::create::BackupOptions;
+use annulus_backup::schedule::{
+    Archiver, CHECK_INTERVAL, Event, Plan, UnbrokenFrom, pause_after, wait,
+};
+use annulus_backup::session::{Session, keep_leases};
+use annulus_backup::target::{Key, Target};
+use annulus_backup::{BackupError, Connector, lower_thread_priority};
+use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
+use annulus_net::client::{Access, ClientOptions};
+use annulus_node::metadata::authority::Authority;
+use annulus_node::metadata::users::operators;
+use annulus_node::units::Size;
+use futures_util::future::{join, select};
+
+use crate::error::NodeError;
+use crate::node::{Node, State};
+use annulus_config::Backups;
+
+/// Timeout of a read of a file's part, which may wait for the disk.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const THREAD_NAME: &str = "annulus-backup";
+
+/// Starts the thread, if backups are configured.
+pub(crate) fn start(node: &Arc<Node>) -> Option<JoinHandle<()>> {
+    let backups = node.config().backup.clone()?;
+    node.update_backups(|health| health.archived = backups.archive.then(monotonic_now));
+    contain_panics(node);
+    let own = Arc::clone(node);
+    let started =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().and_then(|runtime| {
+            std::thread::Builder::new().name(THREAD_NAME.into()).spawn(move || {
+                lower_thread_priority();
+                runtime.block_on(Scheduler::new(&own, &backups).run());
+            })
+        });
+    started.inspect_err(|error| report_stop(node, &error.to_string())).ok()
+}
+
+/// Gives an interrupted backup the time to release its lock, and the files on the other nodes.
+#[expect(clippy::disallowed_methods, reason = "the shards have ended")]
+pub(crate) fn finish(thread: &JoinHandle<()>) {
+    let began = monotonic_now();
+    while !thread.is_finished() && began.elapsed() < STOP_TIMEOUT {
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// The storage library panics on some malformed responses and tokens, and a panic aborts the process as soon as the hook
+/// returns. On the backup thread, which holds no state of the shards, the hook therefore never returns.
+fn contain_panics(node: &Arc<Node>) {
+    let (node, log) = (Arc::downgrade(node), std::panic::take_hook());
+    std::panic::set_hook(Box::new(move |panic| {
+        log(panic);
+        if std::thread::current().name() != Some(THREAD_NAME) {
+            return;
+        }
+        if let Some(node) = node.upgrade() {
+            report_stop(
+                &node,
+                "internal error; see the log, and check the bucket's credentials and endpoint",
+            );
+        }
+        loop {
+            std::thread::park();
+        }
+    }));
+}
+
+fn report_stop(node: &Node, cause: &str) {
+    let error = format!("backups have stopped until this node is restarted: {cause}");
+    tracing::error!("{error}");
+    node.update_backups(|health| health.backup_error = Some(error));
+}
+
+struct Scheduler<'a> {
+    node: &'a Node,
+    backups: &'a Backups,
+    /// `None` until it could be opened, and after a failed backup: the key file or a credentials file may have been fixed.
+    target: RefCell<Option<Target>>,
+    catalog: Rc<Catalog>,
+    session: Rc<Session>,
+    unbroken_from: Option<UnbrokenFrom>,
+}
+
+impl<'a> Scheduler<'a> {
+    fn new(node: &'a Arc<Node>, backups: &'a Backups) -> Scheduler<'a> {
+        let own = Arc::clone(node);
+        Scheduler {
+            node,
+            backups,
+            target: RefCell::default(),
+            catalog: Rc::default(),
+            session: Rc::new(Session::stopped_by(move || own.state() == State::Draining)),
+            unbroken_from: backups.archive.then(Rc::default),
+        }
+    }
+
+    async fn run(&self) {
+        let session = &*self.session;
+        if self.backups.archive {
+            // The journals must outlast a target that is down when this node starts.
+            self.node.backups().progress.resumed.iter().for_each(|series| session.lease(series));
+        }
+        let backing_up = async {
+            while !session.is_stopped() {
+                wait(
+                    session,
+                    self.unbroken_from.as_ref(),
+                    self.back_up().await.min(CHECK_INTERVAL),
+                )
+                .await;
+            }
+        };
+        let archiving = async {
+            while self.backups.archive && !session.is_stopped() {
+                wait(session, None, INTERVAL).await;
+                self.archive().await;
+            }
+        };
+        let work = async {
+            // The archive continues only backups that were begun after it.
+            if self.backups.archive {
+                self.archive().await;
+            }
+            join(backing_up, archiving).await;
+        };
+        // The archive's journals stay open when this node stops: the next node continues them.
+        select(pin!(work), pin!(keep_leases(|| connector(self.node, &self.session).ok()))).await;
+    }
+
+    /// Built for each use: options and the cluster's secret may have changed.
+    fn plan(&self) -> Result<Plan, BackupError> {
+        let target = match &mut *self.target.borrow_mut() {
+            Some(target) => target.clone(),
+            none => {
+                none.insert(Target::open(&self.backups.target, key(self.backups)?, true)?).clone()
+            }
+        };
+        let config = self.node.live_config();
+        let backups = config.backup.as_ref().unwrap_or(self.backups);
+        let connector = connector(self.node, &self.session)
+            .map_err(|error| BackupError::Failed(error.to_string()))?;
+        let mut options = BackupOptions::default();
+        (options.keep, options.rate) = (backups.keep, backups.rate);
+        options.users = self.node.settings.backup_users();
+        let mut plan =
+            Plan::new(connector, target, Rc::clone(&self.catalog), options, backups.every);
+        plan.own = self.node.identity().map(|identity| identity.node.0);
+        plan.unbroken_from.clone_from(&self.unbroken_from);
+        Ok(plan)
+    }
+
+    /// Makes a backup if one is due. Returns when to check again.
+    async fn back_up(&self) -> Duration {
+        let due =
+            async { self.plan()?.back_up_if_due(&mut |event| self.record(event)).await }.await;
+        self.node.update_backups(|health| {
+            health.backup_error = due.as_ref().err().map(BackupError::to_string)
+        });
+        due.unwrap_or_else(|error| {
+            tracing::warn!(trouble = %error, "backup failed; retrying");
+            self.target.take();
+            pause_after(&error)
+        })
+    }
+
+    fn record(&self, event: Event) {
+        match event {
+            Event::Newest(begun) => self.node.update_backups(|health| {
+                health.progress.owns_target = true;
+                let begun_unix_us =
+                    begun.map_or(0, |begun| begun.0.saturating_add(EPOCH_UNIX_MICROS));
+                if health.begun_unix_us != begun_unix_us {
+                    (health.begun_unix_us, health.retention_error) = (begun_unix_us, None);
+                }
+            }),
+            Event::Made(summary) => {
+                tracing::info!(
+                    backup = summary.backup.name,
+                    size = %Size(summary.backup.bytes()).rounded(),
+                    copied = %Size(summary.copied).rounded(),
+                    "a backup was made"
+                );
+                if let Some(spread_ms) = summary.backup.spread_ms {
+                    tracing::warn!(
+                        spread_ms,
+                        "the nodes replied too slowly to be backed up at a single instant"
+                    );
+                }
+                let error = summary.retention_error.map(|error| error.to_string());
+                error.iter().for_each(|error| tracing::warn!("{error}"));
+                self.node.update_backups(|health| health.retention_error = error);
+            }
+            _ => {}
+        }
+    }
+
+    async fn archive(&self) {
+        if self.session.is_stopped() {
+            return;
+        }
+        let began = monotonic_now();
+        match async { self.plan()?.archive().await }.await {
+            Ok(archiver) => self.node.update_backups(|health| {
+                health.archived = (archiver == Archiver::ThisProcess).then_some(began);
+                health.archive_error = None;
+            }),
+            Err(error) => {
+                tracing::warn!(trouble = %error, "the archive is missing the final writes");
+                self.node.update_backups(|health| {
+                    health.archived.get_or_insert(began);
+                    health.archive_error =
+                        Some(format!("the archive is missing the latest writes: {error}"));
+                });
+            }
+        }
+    }
+}
+
+pub(crate) fn key(backups: &Backups) -> Result<Option<Key>, BackupError> {
+    let key = backups.key_file.as_deref().map(Key::read).transpose();
+    key.map_err(|why| BackupError::Usage(format!("cannot use backup-key-file: {why}")))
+}
+
+/// Reaches the cluster as its operator.
+fn connector(node: &Node, session: &Rc<Session>) -> Result<Connector, NodeError> {
+    let (schema, identity) = (node.schema(), node.identity().ok_or(NodeError::Starting)?);
+    let mut login = operators(schema.secrets(), identity.secret).swap_remove(0);
+    if let Some(secret) = schema.secrets().first() {
+        login.authority = Some(Authority::of(secret)?.fingerprint()?);
+    }
+    let options = ClientOptions {
+        timeout: TIMEOUT,
+        name: "annulus-backup".to_owned(),
+        ..ClientOptions::new([node.client_address()])
+    };
+    Ok(Connector::new(options, Access { tls: None, login: Some(login) }, Rc::clone(session)))
+}

@@ -1,0 +1,58 @@
+//! The `EXCLUDED` file: another node has reported that this node was removed, or that its data directory is a copy.
+//!
+//! Invariant: once the file exists, the directory opens only with `--standalone`. Several such directories could
+//! otherwise form a majority and serve old data whenever the node that knows better is down.
+
+use std::path::Path;
+
+use annulus_cluster::NodeId;
+
+use crate::error::NodeError;
+use annulus_config::durable;
+
+/// Name of the file in the data directory.
+const FILE_NAME: &str = "EXCLUDED";
+
+/// Why a data directory may not take part in its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Exclusion {
+    Removed,
+    /// This node has seen a later state than the directory has.
+    Copy(NodeId),
+}
+
+impl Exclusion {
+    /// Stores the exclusion. A failure is only logged, because the process ends either way.
+    pub(crate) fn record(self, dir: &Path) {
+        let text = match self {
+            Exclusion::Removed => "removed\n".to_owned(),
+            Exclusion::Copy(by) => format!("copy {by}\n"),
+        };
+        if let Err(error) = durable::replace(dir, FILE_NAME, text.as_bytes(), durable::READABLE) {
+            tracing::warn!(%error, "cannot mark the data directory as excluded from its cluster");
+        }
+    }
+
+    /// The error with which the node `own` ends.
+    pub(crate) fn error(self, dir: &Path, own: NodeId) -> NodeError {
+        let dir = dir.to_owned();
+        match self {
+            Exclusion::Removed => NodeError::Removed { dir, node: own },
+            Exclusion::Copy(by) => {
+                let reason = format!("node {by} has seen a later state of the node");
+                NodeError::Copy { dir, node: own, reason }
+            }
+        }
+    }
+}
+
+/// Refuses a directory that was excluded in an earlier start.
+pub(crate) fn check(dir: &Path, own: NodeId) -> Result<(), NodeError> {
+    let path = dir.join(FILE_NAME);
+    let text = match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        read => read.map_err(NodeError::file(&path))?,
+    };
+    let by = text.trim().strip_prefix("copy ").and_then(|by| by.parse().ok());
+    Err(by.map_or(Exclusion::Removed, |by| Exclusion::Copy(NodeId(by))).error(dir, own))
+}

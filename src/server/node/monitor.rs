@@ -1,0 +1,255 @@
+//! The node's faults, its readiness, and its view of the cluster's health, for the probes, the metrics and the log.
+//!
+//! Shard 0 publishes what it knows about the members. The admin thread or the main thread computes the health from
+//! that, and only when it has changed.
+//!
+//! Invariant: reading never waits for a shard, another node or the disk, so a stall cannot hide itself.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::time::{Duration, Instant};
+
+use annulus_cluster::Topology;
+use annulus_node::health::{
+    Assessment, Fault, Faults, HealthState, NodeCondition, Reach, Traffic, assess,
+};
+use annulus_node::metadata::member_commands::Planned;
+use annulus_node::metadata::namespaces::Schema;
+use annulus_node::units::off_by;
+
+use crate::backup::archive;
+use crate::node::conflict;
+use crate::node::{FULL, Node, State};
+use annulus_admin::HealthReport;
+
+/// How long a node that has started waits for its connections to all members before it reports that it is ready.
+const CONNECTING_MAX: Duration = Duration::from_secs(10);
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct Monitor {
+    pub(crate) disk: DiskState,
+    view: RwLock<Option<ClusterView>>,
+    /// The last assessment, with the view that it is of.
+    assessed: RwLock<Option<(ClusterView, Arc<Assessment>)>>,
+    logged: RwLock<HealthState>,
+    /// As `Traffic::encode`.
+    own_traffic: AtomicU64,
+    peer_traffic: AtomicU64,
+    planned_stops: RwLock<Vec<Planned>>,
+    serving_since: OnceLock<Instant>,
+    /// Whether all members were reachable at some time since the start.
+    has_reached_all: AtomicBool,
+}
+
+/// What the disk probe and the main thread have found out about the disk.
+#[derive(Default)]
+pub(crate) struct DiskState {
+    /// Counts the beginnings and the ends of probes, so it is odd during one.
+    probe_steps: AtomicU64,
+    is_stalled: AtomicBool,
+    has_failed: AtomicBool,
+}
+
+/// The arguments of [`assess`].
+#[derive(Clone)]
+struct ClusterView {
+    topology: Arc<Topology>,
+    schema: Arc<Schema>,
+    nodes: Vec<NodeCondition>,
+}
+
+impl Monitor {
+    /// Why the node cannot serve clients; `None` if it can. The first reason that applies is reported.
+    pub(crate) fn unready_reason(&self, node: &Node) -> Option<String> {
+        let (state, faults) = (node.state(), self.faults(node));
+        let when = |applies: bool, reason: &str| applies.then(|| reason.to_owned());
+        when(state == State::Starting, "starting")
+            .or_else(|| when(state == State::Draining, "draining"))
+            .or_else(|| conflict::exists(node).then(conflict::message))
+            .or_else(|| faults.breakdown().map(|it| format!("this node has {}", it.description())))
+            .or_else(|| {
+                faults.contains(Fault::DiskFull).then(|| format!("the disk is full: {FULL}"))
+            })
+            .or_else(|| clock_reason(node.clock_off_us()))
+            .or_else(|| {
+                let can_serve = self.assess(node).is_none_or(|(_, it)| it.can_serve);
+                when(!can_serve, "no quorum: this node reaches too few working replicas")
+            })
+            .or_else(|| when(self.is_connecting(), "connecting to the other nodes"))
+            .or_else(|| {
+                let serving = self.serving_since.get().map_or(Duration::ZERO, Instant::elapsed);
+                when(
+                    archive::is_awaited(node, serving),
+                    "waiting for the archive to include this node",
+                )
+            })
+    }
+
+    /// Records that the node has begun to serve.
+    #[expect(clippy::disallowed_methods, reason = "no shard's thread")]
+    pub(crate) fn note_serving(&self) {
+        self.serving_since.get_or_init(Instant::now);
+    }
+
+    /// A quorum is not enough after a start: a rolling restart stops the next node when this one is ready, and that
+    /// node may be the only one that this one has reached so far.
+    fn is_connecting(&self) -> bool {
+        !self.has_reached_all.load(Ordering::Relaxed)
+            && cloned(&self.view).is_some()
+            && self.serving_since.get().is_some_and(|since| since.elapsed() < CONNECTING_MAX)
+    }
+
+    /// The faults of the whole node.
+    pub(crate) fn faults(&self, node: &Node) -> Faults {
+        let shards = node.health().iter();
+        let shards = shards.map(|it| it.faults().with(Fault::ShardStalled, it.is_stalled()));
+        let disk = self.disk.faults() | Faults::of_disk_level(node.disk_level());
+        shards
+            .fold(disk | outage_faults(node, &node.schema()), |all, it| all | it)
+            .with(Fault::ClockWrong, node.clock_off_us() != 0)
+            .with(Fault::Stopping, node.state() == State::Draining)
+    }
+
+    /// `None` until shard 0 has published its view.
+    pub(crate) fn report(&self, node: &Node) -> Option<HealthReport> {
+        let (view, assessment) = self.assess(node)?;
+        let drained = view.nodes.iter().filter(|it| it.is_drained).map(|it| it.node.0).collect();
+        let peers = Traffic::decode(self.peer_traffic.load(Ordering::Relaxed)).unwrap_or_default();
+        let stop_blocker = assessment.stop_blockers.get(&view.topology.own()).cloned();
+        let traffic = peers.merge(self.own_traffic().unwrap_or_default());
+        Some(HealthReport::new(
+            assessment.health.clone(),
+            self.faults(node),
+            stop_blocker,
+            drained,
+            traffic,
+        ))
+    }
+
+    /// Logs the health of the cluster if it differs from the last one.
+    pub(crate) fn log_change(&self, node: &Node) {
+        if node.state() != State::Serving {
+            return;
+        }
+        let Some((_, assessment)) = self.assess(node) else { return };
+        let health = &assessment.health;
+        if std::mem::replace(&mut *write(&self.logged), health.state) == health.state {
+            return;
+        }
+        let reasons = health.reasons.join("; ");
+        match health.state {
+            HealthState::Healthy => tracing::info!("the cluster is healthy"),
+            HealthState::Degraded => tracing::info!(reasons, "the cluster is degraded"),
+            _ => tracing::warn!(reasons, "the cluster is unavailable"),
+        }
+    }
+
+    /// Records the view of shard 0. The topology is copied only after a change.
+    pub(crate) fn publish(
+        &self,
+        topology: &Topology,
+        schema: &Arc<Schema>,
+        nodes: Vec<NodeCondition>,
+        peer_traffic: Traffic,
+    ) {
+        self.peer_traffic.store(peer_traffic.encode(), Ordering::Relaxed);
+        if nodes.iter().all(|it| it.reach != Reach::Unreachable) {
+            self.has_reached_all.store(true, Ordering::Relaxed);
+        }
+        let mut view = write(&self.view);
+        let known = view.take().filter(|it| {
+            Arc::ptr_eq(&it.schema, schema) && it.topology.generation() == topology.generation()
+        });
+        let topology = known.map_or_else(|| Arc::new(topology.clone()), |it| it.topology);
+        *view = Some(ClusterView { topology, schema: Arc::clone(schema), nodes });
+    }
+
+    pub(crate) fn note_traffic(&self, traffic: Traffic) {
+        self.own_traffic.store(traffic.encode(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn own_traffic(&self) -> Option<Traffic> {
+        Traffic::decode(self.own_traffic.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn set_planned_stops(&self, stops: Vec<Planned>) {
+        *write(&self.planned_stops) = stops;
+    }
+
+    pub(crate) fn planned_stops(&self) -> Vec<Planned> {
+        cloned(&self.planned_stops)
+    }
+
+    fn assess(&self, node: &Node) -> Option<(ClusterView, Arc<Assessment>)> {
+        let mut view = cloned(&self.view)?;
+        // A stalled shard 0 cannot publish its own stall.
+        if let Some(own) = view.nodes.iter_mut().find(|it| it.node == view.topology.own()) {
+            own.faults = self.faults(node);
+        }
+        let mut assessed = write(&self.assessed);
+        let known = assessed.take().filter(|(before, _)| {
+            Arc::ptr_eq(&before.topology, &view.topology) && before.nodes == view.nodes
+        });
+        let current = known.unwrap_or_else(|| {
+            let assessment = Arc::new(assess(&view.topology, &view.schema, &view.nodes));
+            (view, assessment)
+        });
+        Some(assessed.insert(current).clone())
+    }
+}
+
+impl DiskState {
+    /// Runs a probe, which is pending until it returns.
+    pub(crate) fn while_probing<T>(&self, probe: impl FnOnce() -> T) -> T {
+        self.probe_steps.fetch_add(1, Ordering::Relaxed);
+        let result = probe();
+        self.probe_steps.fetch_add(1, Ordering::Relaxed);
+        result
+    }
+
+    /// A number that identifies the pending probe, if there is one.
+    pub(crate) fn pending_probe(&self) -> Option<u64> {
+        Some(self.probe_steps.load(Ordering::Relaxed)).filter(|steps| steps % 2 == 1)
+    }
+
+    /// Returns the previous value.
+    pub(crate) fn set_stalled(&self, is_stalled: bool) -> bool {
+        self.is_stalled.swap(is_stalled, Ordering::Relaxed)
+    }
+
+    /// Returns the previous value.
+    pub(crate) fn set_failed(&self, has_failed: bool) -> bool {
+        self.has_failed.swap(has_failed, Ordering::Relaxed)
+    }
+
+    pub(crate) fn faults(&self) -> Faults {
+        Faults::default()
+            .with(Fault::DiskStalled, self.is_stalled.load(Ordering::Relaxed))
+            .with(Fault::DiskFailed, self.has_failed.load(Ordering::Relaxed))
+    }
+}
+
+/// The faults for which the node refuses data requests while it has this schema.
+pub(crate) fn outage_faults(node: &Node, schema: &Schema) -> Faults {
+    Faults::default()
+        .with(Fault::Conflict, conflict::stops_requests(node))
+        .with(Fault::AwaitingNodes, node.admission.replacement.awaits_nodes(schema))
+}
+
+fn clock_reason(off_us: i64) -> Option<String> {
+    (off_us != 0).then(|| {
+        format!(
+            "this host's clock is {}: reads are served, but writes are refused until it is corrected",
+            off_by(off_us)
+        )
+    })
+}
+
+fn cloned<T: Clone>(lock: &RwLock<T>) -> T {
+    lock.read().unwrap_or_else(PoisonError::into_inner).clone()
+}
+
+fn write<T>(lock: &RwLock<T>) -> std::sync::RwLockWriteGuard<'_, T> {
+    lock.write().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,9 @@
+//! The start of a node, from the lock on its data directory to its admission to the cluster.
+
+pub(crate) mod bootstrap;
+pub(crate) mod claim;
+pub(crate) mod directory;
+pub(crate) mod join;
+pub(crate) mod retire;
+pub(crate) mod single_node;
+pub(crate) mod unattended;

@@ -1,0 +1,146 @@
+//! Empties the data directory of a removed node, so that it joins as a new node, as after a scale-down and a scale-up.
+//!
+//! The contents move into the subdirectory `removed-ID-CREATED`. They are deleted only if the node had handed over all
+//! its partitions. A node that was removed by force may have the only copy of some writes.
+//!
+//! Invariant: the subdirectory has the suffix `.new` until everything has moved, so the next start completes an
+//! interrupted move.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use annulus_backup::volume::is_of_volume;
+use annulus_cluster::NodeId;
+use annulus_engine::driver::RingDisk;
+use annulus_engine::identity::Identity;
+use annulus_node::metadata::namespaces::Schema;
+
+use crate::error::NodeError;
+use crate::node::Node;
+use crate::node::exclusion;
+use crate::thread::dir_name;
+use annulus_config::boots::Boots;
+use annulus_config::durable;
+
+const PREFIX: &str = "removed-";
+/// This file shows that the node has completed its decommissioning.
+const DECOMMISSIONED: &str = "DECOMMISSIONED";
+
+/// Whether this entry of a data directory contains the files of a removed node.
+pub(crate) fn is_set_aside(name: &str) -> bool {
+    name.strip_prefix(PREFIX).is_some_and(|rest| rest.starts_with(|it: char| it.is_ascii_digit()))
+}
+
+/// Records that other nodes have all data of this directory. After a failure the data is merely kept.
+pub(crate) fn mark_decommissioned(dir: &Path) {
+    if let Err(error) = durable::replace(dir, DECOMMISSIONED, b"", durable::READABLE) {
+        tracing::warn!(%error, "cannot mark the data directory as decommissioned");
+    }
+}
+
+/// Empties the locked directory if its node was removed and can join again unattended.
+pub(crate) async fn run(node: &Node, disk: &RingDisk) -> Result<(), NodeError> {
+    let (config, dir) = (node.config(), &node.config().data_dir);
+    if node.settings.cluster_secret_file().is_none() || config.join.is_empty() || config.standalone
+    {
+        return Ok(());
+    }
+    let target = match interrupted(dir).map_err(NodeError::file(dir))? {
+        Some(target) => target,
+        None => {
+            // The caller reports why the identity cannot be read.
+            let Ok(found) = Identity::open(disk, &dir.join(dir_name(0)), None).await else {
+                return Ok(());
+            };
+            if !is_removed(disk, dir, NodeId(found.node.0)).await? {
+                return Ok(());
+            }
+            dir.join(format!("{PREFIX}{}-{}.new", found.node.0, found.created.0))
+        }
+    };
+    match set_aside(dir, &target).map_err(NodeError::file(&target))? {
+        true => tracing::info!("deleted the data of a decommissioned node; joining as a new node"),
+        false => tracing::warn!(
+            kept = %target.with_extension("").display(),
+            "this node was removed from its cluster, and joins as a new node; delete its old files unless you \
+             need writes that only this node had"
+        ),
+    }
+    Ok(())
+}
+
+async fn is_removed(disk: &RingDisk, dir: &Path, own: NodeId) -> Result<bool, NodeError> {
+    if Boots::load(dir)?.is_some_and(|boots| boots.is_standalone) {
+        return Ok(false);
+    }
+    let schema = Schema::load(disk, dir).await?;
+    Ok(schema.as_ref().and_then(Schema::map).is_some_and(|map| map.is_removed(own))
+        || matches!(exclusion::check(dir, own), Err(NodeError::Removed { .. })))
+}
+
+/// The names in a directory.
+fn names(dir: &Path) -> io::Result<Vec<String>> {
+    fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+}
+
+fn interrupted(dir: &Path) -> io::Result<Option<PathBuf>> {
+    let is_partial = |name: &String| durable::replaced_by(name).is_some_and(is_set_aside);
+    Ok(names(dir)?.into_iter().find(is_partial).map(|name| dir.join(name)))
+}
+
+/// Moves the node's files to `target`. Returns whether its data was deleted.
+fn set_aside(dir: &Path, target: &Path) -> io::Result<bool> {
+    let sync = |dir: &Path| File::open(dir)?.sync_all();
+    fs::create_dir_all(target)?;
+    sync(dir)?;
+    for name in names(dir)? {
+        let path = dir.join(&name);
+        if name != "LOCK" && !is_set_aside(&name) && !is_of_volume(&name, path.is_dir()) {
+            fs::rename(path, target.join(name))?;
+        }
+    }
+    sync(target)?;
+    let is_handed_over = target.join(DECOMMISSIONED).exists();
+    if is_handed_over {
+        // Snapshots and the small files remain.
+        for name in names(target)?.iter().filter(|name| name.starts_with("shard-")) {
+            fs::remove_dir_all(target.join(name))?;
+        }
+    }
+    sync(dir)?;
+    fs::rename(target, target.with_extension(""))?;
+    sync(dir)?;
+    Ok(is_handed_over)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interrupted_move_is_completed_and_deletes_only_data_that_was_handed_over() {
+        for is_decommissioned in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let dir = dir.path();
+            for name in ["removed-4-9.new/shard-000", "shard-001", "snapshots", "lost+found"] {
+                fs::create_dir_all(dir.join(name)).unwrap();
+            }
+            fs::write(dir.join("LOCK"), "").unwrap();
+            if is_decommissioned {
+                mark_decommissioned(dir);
+            }
+            let target = interrupted(dir).unwrap().unwrap();
+            assert_eq!(set_aside(dir, &target).unwrap(), is_decommissioned);
+            let sorted = |dir: &Path| {
+                let mut names = names(dir).unwrap();
+                names.sort();
+                names.join(" ")
+            };
+            assert_eq!(sorted(dir), "LOCK lost+found removed-4-9");
+            let kept = if is_decommissioned { DECOMMISSIONED } else { "shard-000 shard-001" };
+            assert_eq!(sorted(&dir.join("removed-4-9")), format!("{kept} snapshots"));
+            assert_eq!(interrupted(dir).unwrap(), None);
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Writes and syncs one block on each file system of the data directory at an interval, so that a stalled or failed
+//! disk is noticed on an idle node too. `watch.rs` decides when a probe has taken too long.
+//!
+//! Invariant: the probe has its own thread, for which nothing waits. Its file has no name, so it never appears in the
+//! data directory.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::node::monitor::DiskState;
+use crate::node::{Node, State};
+use crate::pause;
+use crate::thread::dir_name;
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+const BLOCK_SIZE: usize = 4096;
+/// The errors that mean a failed disk. A lack of space, memory or file descriptors is reported elsewhere.
+const DISK_ERRORS: [i32; 8] = [
+    libc::EIO,
+    libc::EROFS,
+    libc::ENOENT,
+    libc::ENODEV,
+    libc::ENXIO,
+    libc::ESTALE,
+    libc::ENOTCONN,
+    libc::EUCLEAN,
+];
+
+/// Starts the thread; it ends when the node drains.
+pub(crate) fn start(node: &Arc<Node>) -> io::Result<()> {
+    let (node, mut probes) = (Arc::clone(node), probes_of(node));
+    let work = move || {
+        while node.state() != State::Draining {
+            probe_all(&mut probes, &node.monitor().disk);
+            pause(PROBE_INTERVAL);
+        }
+    };
+    std::thread::Builder::new().name("annulus-disk".into()).spawn(work).map(drop)
+}
+
+/// One probe for each file system, because a shard's directory may be a mount point.
+fn probes_of(node: &Node) -> Vec<Probe> {
+    let data_dir = &node.config().data_dir;
+    let shards = (0..node.health().len()).map(|shard| data_dir.join(dir_name(shard)));
+    let with_device = |dir: PathBuf| Some((dir.metadata().ok()?.dev(), dir));
+    let dirs: BTreeMap<u64, PathBuf> =
+        shards.chain([data_dir.clone()]).filter_map(with_device).collect();
+    dirs.into_values().map(|dir| Probe { dir, file: None }).collect()
+}
+
+fn probe_all(probes: &mut [Probe], disk: &DiskState) {
+    let is_disk_error =
+        |error: &io::Error| error.raw_os_error().is_some_and(|code| DISK_ERRORS.contains(&code));
+    let error = disk.while_probing(|| {
+        probes.iter_mut().filter_map(|probe| probe.write().err()).find(is_disk_error)
+    });
+    match (disk.set_failed(error.is_some()), error) {
+        (false, Some(error)) => {
+            tracing::error!(%error, "the disk has failed: a test write was refused")
+        }
+        (true, None) => tracing::info!("the disk accepts writes again"),
+        _ => {}
+    }
+}
+
+struct Probe {
+    dir: PathBuf,
+    /// `None` until it could be created.
+    file: Option<File>,
+}
+
+impl Probe {
+    fn write(&mut self) -> io::Result<()> {
+        // The open file stays writable when the directory is deleted.
+        self.dir.metadata()?;
+        let file = match &self.file {
+            Some(file) => file,
+            None => self.file.insert(tempfile::tempfile_in(&self.dir)?),
+        };
+        file.write_all_at(&[0xa5; BLOCK_SIZE], 0)?;
+        file.sync_data()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_node::health::Fault;
+
+    use super::*;
+
+    #[test]
+    fn probe_leaves_no_file_and_reports_a_lost_directory() {
+        let (root, disk) = (tempfile::tempdir().unwrap(), DiskState::default());
+        let dir = root.path().join("data");
+        let mut probes = [Probe { dir: dir.clone(), file: None }];
+        std::fs::create_dir(&dir).unwrap();
+        probe_all(&mut probes, &disk);
+        assert!(disk.faults().is_empty() && disk.pending_probe().is_none());
+        // This fails unless the directory is empty.
+        std::fs::remove_dir(&dir).unwrap();
+        probe_all(&mut probes, &disk);
+        assert!(disk.faults().contains(Fault::DiskFailed));
+        std::fs::create_dir(&dir).unwrap();
+        probe_all(&mut probes, &disk);
+        assert!(disk.faults().is_empty());
+    }
+}

@@ -7,3 +7,4 @@ pub(crate) mod leases;
 pub(crate) mod outdated;
 pub(crate) mod readers;
 pub(crate) mod schedule;
+mod snapshots;

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 
 use annulus_cluster::NodeId;
 use annulus_node::metadata::authority::AuthorityError;
+use annulus_node::metadata::upgrade::MIXED_SHARDS_LEVEL;
 
 use crate::loopback::LoopbackError;
-use crate::start::join::JoinError;
-use crate::tls::certificates::CertificateError;
+use crate::tls::security::TlsError;
 use annulus_config::cluster_key::RandomError;
 use annulus_config::cluster_secret::SecretFileError;
 
@@ -104,15 +104,11 @@ pub(crate) enum NodeError {
     #[error("cannot place partitions on the nodes of the cluster: {0}")]
     Placement(String),
     #[error(transparent)]
-    Certificate(#[from] CertificateError),
+    Tls(#[from] TlsError),
     #[error(transparent)]
     Authority(#[from] AuthorityError),
     #[error(transparent)]
     Random(#[from] RandomError),
-    #[error("tls: {0}")]
-    Tls(#[from] rustls::Error),
-    #[error("tls: {0}")]
-    Verifier(#[from] rustls::server::VerifierBuilderError),
     #[error("the node is starting")]
     Starting,
     #[error("exited during startup")]
@@ -139,5 +135,49 @@ impl From<annulus_engine::Error> for NodeError {
 impl From<String> for NodeError {
     fn from(message: String) -> NodeError {
         NodeError::Message(message)
+    }
+}
+
+/// Why a new node cannot join a cluster.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum JoinError {
+    #[error("ANNULUS_LOGIN: {0}")]
+    Login(&'static str),
+    #[error("ANNULUS_TLS_CA: {0}")]
+    Authority(String),
+    #[error(transparent)]
+    Request(#[from] annulus_net::client::Error),
+    #[error(transparent)]
+    Loopback(#[from] LoopbackError),
+    #[error(transparent)]
+    Refused(annulus_net::client::Error),
+    #[error(
+        "{0}. Start the nodes that are down; if they are lost, run `annulus recover` on a remaining node. Then \
+         start this node again"
+    )]
+    NoMajority(annulus_net::client::Error),
+    #[error("the node sent no HELLO reply")]
+    NoHello,
+    #[error(
+        "its nodes have {0} shards each, and another number requires format version {MIXED_SHARDS_LEVEL}; run \
+         `annulus finalize` once every node runs this version, or start this node with --shards {0}"
+    )]
+    ShardCount(u32),
+    #[error("invalid JSON: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error("invalid response: {0}")]
+    Base64(#[from] base64::DecodeError),
+    #[error("invalid response: {0}")]
+    Schema(String),
+    #[error("cannot start a thread: {0}")]
+    Thread(#[from] std::io::Error),
+    #[error("the thread panicked")]
+    Panicked,
+}
+
+impl JoinError {
+    /// Whether the cause lies with the cluster, so that a later attempt with the same options can succeed.
+    pub(crate) fn may_pass(&self) -> bool {
+        matches!(self, JoinError::Request(_) | JoinError::Refused(_) | JoinError::NoMajority(_))
     }
 }

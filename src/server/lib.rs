@@ -17,10 +17,13 @@
 mod backup;
 mod cpu_time;
 mod error;
+mod event;
+mod layout;
 mod links;
 mod loopback;
 mod map;
 mod node;
+mod pause;
 mod pinning;
 mod service_error;
 mod services;
@@ -45,12 +48,14 @@ use signal_hook::iterator::Signals;
 
 use crate::backup::{archive, leases, schedule};
 use crate::error::NodeError;
+use crate::event::MainEvent;
+use crate::node::addresses;
 use crate::node::health::Phase;
-use crate::node::{Node, NodeIdentity, State};
-use crate::node::{addresses, admission};
+use crate::node::{Node, State};
+use crate::pause::pause;
 use crate::pinning::Pinning;
 pub use crate::settings::Source;
-use crate::start::{bootstrap, retire, unattended};
+use crate::start::{bootstrap, retire, roll_call, unattended};
 use crate::thread::ShardStart;
 use crate::watch::{StopWatch, Watch, describe};
 use crate::watch::{allocator, disk_probe, scale};
@@ -94,28 +99,6 @@ impl fmt::Display for ServeError {
 }
 
 impl std::error::Error for ServeError {}
-
-/// A message to the main thread.
-pub(crate) enum MainEvent {
-    /// Shard 0 has opened the data directory; this is the node.
-    Identity(Box<NodeIdentity>),
-    /// The shard serves.
-    Ready {
-        /// What it has replayed from its log.
-        records: u64,
-        bytes: u64,
-    },
-    /// Another task that the start waits for is done.
-    Prepared,
-    /// The shard has ended, normally or with an error.
-    Ended(u32, Result<(), NodeError>),
-    /// The configuration is to be read again.
-    Reload,
-    /// The node must stop, for this reason.
-    Stop(&'static str),
-    /// This process cannot continue in its cluster, for this reason.
-    Outdated(String),
-}
 
 /// Serves until SIGTERM or SIGINT, then drains and returns. An error is also written to the log.
 ///
@@ -270,7 +253,7 @@ fn serve_until_stopped(
                 opening -= 1;
                 replayed = (replayed.0 + records, replayed.1 + bytes);
                 if opening == 0 && has_peers {
-                    admission::start(&node, sender.clone()).map_err(ServeError::new)?;
+                    roll_call::start(&node, sender.clone()).map_err(ServeError::new)?;
                 }
                 if opening == 0 && awaits_bootstrap {
                     bootstrap::start(&node, sender.clone()).map_err(ServeError::new)?;
@@ -411,11 +394,6 @@ fn in_use(address: SocketAddr, option: &str) -> String {
         "{address} is in use, possibly by another node; stop that process, or choose another address with \
          --{option}"
     )
-}
-
-#[expect(clippy::disallowed_methods, reason = "never called on a shard's thread")]
-fn pause(time: Duration) {
-    std::thread::sleep(time);
 }
 
 /// The error is that of the engine, if it could not create the ring.

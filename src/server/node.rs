@@ -30,6 +30,7 @@ use rustls::ServerConfig;
 use crate::error::NodeError;
 use crate::node::admission::Admission;
 use crate::node::health::ShardHealth;
+use crate::node::monitor::Monitor;
 use crate::service_error::ServiceError;
 use crate::settings::{self, Settings};
 use crate::tls::security::Security;
@@ -38,6 +39,7 @@ use annulus_config::Config;
 
 pub(crate) mod addresses;
 pub(crate) mod admission;
+pub(crate) mod archive_progress;
 pub(crate) mod conflict;
 mod contacts;
 pub(crate) mod downtime;
@@ -46,6 +48,7 @@ mod gauges;
 pub(crate) mod health;
 pub(crate) mod monitor;
 pub(crate) mod replacement;
+pub(crate) mod requests;
 
 use contacts::Contacts;
 pub(super) use gauges::FULL;
@@ -122,7 +125,7 @@ pub(crate) enum ShardRequest {
     /// A snapshot of its files in this directory. The reply has the greatest timestamp that it has used.
     Files(FilesStep, std::path::PathBuf, oneshot::Sender<Result<Timestamp, ServiceError>>),
     /// A step of the series of journals with this name.
-    Recorder(String, crate::backup::journal::RecorderRequest),
+    Recorder(String, requests::RecorderRequest),
 }
 
 /// What to do with a snapshot.
@@ -194,6 +197,7 @@ pub(crate) struct Node {
     pub(crate) registers: futures_util::lock::Mutex<Option<Registers>>,
     inboxes: RwLock<Vec<Option<Inbox>>>,
     gauges: Gauges,
+    monitor: Monitor,
     security: Security,
     clock: Arc<NodeClock>,
     started: std::time::Instant,
@@ -228,9 +232,15 @@ impl Node {
             registers: futures_util::lock::Mutex::new(None),
             inboxes: RwLock::default(),
             gauges: Gauges::default(),
+            monitor: Monitor::default(),
             clock: Arc::new(NodeClock::new(host_clocks(), ClockState::Right)),
             started: std::time::Instant::now(),
         })
+    }
+
+    /// Its faults and its view of the cluster's health.
+    pub(crate) fn monitor(&self) -> &Monitor {
+        &self.monitor
     }
 
     /// Its certificates, and whose it accepts.
@@ -355,6 +365,10 @@ impl Node {
     pub(crate) fn set_state(&self, state: State) {
         self.state.store(state as u8, Ordering::Release);
         self.changed();
+    }
+
+    pub(crate) fn has_other_members(&self) -> bool {
+        self.schema().map().is_some_and(|map| map.members.len() > 1)
     }
 
     /// Whether the cluster has never had another member.

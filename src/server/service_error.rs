@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use annulus_net::wire::status::Status;
 use annulus_node::commands::PAUSE_MS_MAX;
+use annulus_node::commands::recovery::Membership;
 use annulus_node::health::Outage;
 use annulus_node::metadata::authority::AuthorityError;
 use annulus_node::metadata::namespaces::Refusal;
@@ -37,7 +38,7 @@ pub(crate) enum ServiceError {
          `annulus export` and `annulus import`"
     )]
     Standalone,
-    #[error("{}", crate::node::conflict::message())]
+    #[error("{}", conflict_message())]
     Conflict,
     #[error("{}", .0.message())]
     Outage(Outage),
@@ -108,4 +109,9 @@ impl From<ServiceError> for (Status, String) {
     fn from(error: ServiceError) -> (Status, String) {
         (error.status(), error.to_string())
     }
+}
+
+/// A conflict with another cluster, and its remedy.
+pub(crate) fn conflict_message() -> String {
+    format!("cluster conflict: this node {}; {}", Membership::CONFLICT, Membership::CONFLICT_REMEDY)
 }

@@ -37,20 +37,19 @@ use futures_util::StreamExt as _;
 use futures_util::future::{Either, select};
 use serde_json::json;
 
+use crate::backup::{files, journal, outdated};
+use crate::layout::SNAPSHOT_DIR;
 use crate::map::ClientEndpoint;
 use crate::node::conflict;
 use crate::node::monitor::outage_faults;
+use crate::node::requests::{Reply, on_a_thread, request_files};
 use crate::node::{FilesStep, Node, NodeIdentity, ShardRequest, State};
 use crate::service_error::ServiceError;
 use annulus_admin::{Detail, Source as _};
 use annulus_config::cluster_key::random_bytes;
 
-/// Directory of the snapshots inside the data directory.
-pub(crate) const SNAPSHOT_DIR: &str = "snapshots";
 /// How often a command that waits for other shards checks whether they are stalled, in nanoseconds.
 const STALL_CHECK_NANOS: u64 = 250_000_000;
-
-pub(super) type Reply = Result<Vec<u8>, ServiceError>;
 
 /// The node's services, as one shard uses them.
 #[derive(Clone)]
@@ -275,14 +274,10 @@ impl Services {
                 Ok(json!(export_users(&self.node.schema())).to_string().into())
             }
             AdminCommand::BackupJournal(request) => {
-                crate::backup::journal::execute(self, request).await
+                journal::execute(&self.node, &self.disk, request).await
             }
-            AdminCommand::Compact(request) => {
-                crate::services::compact::start(&self.node, identity, request).await
-            }
-            AdminCommand::CompactStatus => {
-                crate::services::compact::status(&self.node, identity).await
-            }
+            AdminCommand::Compact(request) => compact::start(&self.node, identity, request).await,
+            AdminCommand::CompactStatus => compact::status(&self.node, identity).await,
             // The shard server executes all others.
             other => Err(ServiceError::NotLocal(other.name())),
         }
@@ -298,7 +293,7 @@ impl Services {
                 details.io = Some(IoBackend::current().name().to_owned());
                 details.io_fallback = fallback_reason().map(str::to_owned);
                 details.backup_error = self.node.backup_metrics().error;
-                details.outdated_backup = crate::backup::outdated::warning(&self.node);
+                details.outdated_backup = outdated::warning(&self.node);
                 details.archived = self.node.backups().progress.stored;
                 details.created_us = Some(identity.created.0);
                 details.is_standalone = identity.is_standalone;
@@ -363,10 +358,10 @@ impl Services {
                 }
                 Ok(reply.to_string().into())
             }
-            Command::BackupBegin(of) => self.begin_backup(of).await,
-            Command::BackupEnd(end) => self.end_backup(end).await,
-            Command::BackupRead(read) => self.read_backup(read).await,
-            Command::BackupDrop(of) => self.drop_backup(of).await,
+            Command::BackupBegin(of) => files::begin_backup(&self.node, of).await,
+            Command::BackupEnd(end) => files::end_backup(&self.node, &self.disk, end).await,
+            Command::BackupRead(read) => files::read_backup(&self.node, read).await,
+            Command::BackupDrop(of) => files::drop_backup(&self.node, of).await,
             Command::Hot => Ok(json!(self.load_by_key().await).to_string().into()),
             Command::ConfigShow => {
                 Ok(json!({ "settings": self.node.settings.shown() }).to_string().into())
@@ -458,29 +453,6 @@ impl Services {
     }
 }
 
-/// Takes a step of a snapshot in every shard, whose directory is inside this one. Returns the greatest timestamp that
-/// each has used.
-pub(super) async fn request_files(
-    node: &Node,
-    step: FilesStep,
-    dir: &Path,
-) -> Result<Vec<Timestamp>, ServiceError> {
-    let (mut replies, shards) = (Vec::new(), node.shard_count());
-    let shard_count = node.send_to_all(|shard| {
-        let (reply, replied) = oneshot::channel();
-        replies.push(replied);
-        ShardRequest::Files(step, dir.join(crate::thread::dir_name(shard)), reply)
-    });
-    if shard_count < shards {
-        return Err(ServiceError::ShardNotServing);
-    }
-    let mut stamps = Vec::new();
-    for replied in replies {
-        stamps.push(replied.await.map_err(|_| ServiceError::ShardStopped)??);
-    }
-    Ok(stamps)
-}
-
 /// What was counted, a second.
 fn rates_of(load: &Load, schema: &Schema) -> HotReply {
     let rate = |count: u64| count as f64 * 1e9 / load.nanos.max(1) as f64;
@@ -503,19 +475,6 @@ fn rates_of(load: &Load, schema: &Schema) -> HotReply {
     }
 }
 
-/// Runs blocking work on a thread of its own, so that the shard continues.
-pub(super) async fn on_a_thread<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, ServiceError> + Send + 'static,
-) -> Result<T, ServiceError> {
-    let (sender, receiver) = oneshot::channel();
-    let thread = std::thread::Builder::new().name("annulus-node".into()).spawn(move || {
-        // The receiver may be gone; the work is done all the same.
-        let _ = sender.send(work());
-    });
-    thread?;
-    receiver.await.map_err(|_| ServiceError::WorkerEnded)?
-}
-
 fn list_snapshots(dir: &Path) -> io::Result<Vec<SnapshotRow>> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
@@ -526,7 +485,7 @@ fn list_snapshots(dir: &Path) -> io::Result<Vec<SnapshotRow>> {
     for entry in entries {
         let entry = entry?;
         // The directories of running backups come and go, and operators cannot delete them.
-        if !entry.file_name().to_string_lossy().starts_with(crate::backup::files::PREFIX) {
+        if !entry.file_name().to_string_lossy().starts_with(crate::layout::BACKUP_PREFIX) {
             rows.push(row_of(&entry.path())?);
         }
     }

@@ -30,15 +30,17 @@ use annulus_node::{
     ShardServer, ShardServerOptions,
 };
 
-use crate::MainEvent;
 use crate::backup::archive;
 use crate::error::NodeError;
+use crate::event::MainEvent;
+use crate::layout::dir_name;
 use crate::links::{IncomingSet, LinkOptions, LinkSet, PeerAddress, PeerSockets};
 use crate::map::ClientEndpoint;
 use crate::node::health::{Phase, ShardHealth};
 use crate::node::{Inbox, Node, NodeIdentity, ShardMessage};
 use crate::services::Services;
-use crate::start::claim::{self, random_numbers};
+use crate::start::claim;
+use crate::start::initial::random_numbers;
 use crate::thread::turn::{Envelopes, Served, Waiting};
 
 /// Lower bound of the limit for a connection's long replies, in bytes; from a quarter of the limit on it is
@@ -75,11 +77,6 @@ fn use_tls(node: &Node, connections: &mut Connections) {
             connections.set_tls(listener_kind, tls);
         }
     }
-}
-
-/// Directory of a shard inside the data directory.
-pub(crate) fn dir_name(shard: usize) -> String {
-    format!("shard-{shard:03}")
 }
 
 /// Runs the shard until it is stopped.

@@ -9,7 +9,6 @@
 //! Invariant: a suspended series is resumed at most once, before the shard accepts a write. Neither a stop nor
 //! readiness waits for the target without a limit.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
@@ -24,45 +23,14 @@ use annulus_engine::shard::Shard;
 use annulus_node::commands::JOURNAL_DIR;
 use serde::{Deserialize, Serialize};
 
-use crate::backup::files::PREFIX;
 use crate::backup::schedule::{THREAD_NAME, key};
+use crate::layout::BACKUP_PREFIX;
+use crate::layout::SNAPSHOT_DIR;
 use crate::node::Node;
-use crate::services::SNAPSHOT_DIR;
 use annulus_config::durable;
 
-/// How long a node that has started waits for the archive before it is ready anyway. After a crash or a join, that
-/// takes two steps.
-const READY_TIMEOUT: Duration = Duration::from_secs(40);
 /// The least time for storing the last writes, even after a slow drain.
 const STORE_TIMEOUT_MIN: Duration = Duration::from_millis(300);
-
-/// How far the archive has come with this node since its start.
-#[derive(Clone, Default)]
-pub(crate) struct ArchiveProgress {
-    /// The node has joined or was recording before its start, and the archive has stored none of its journals since.
-    is_awaited: bool,
-    /// The target was found to belong to this cluster, and not to an earlier one with the same ID.
-    pub(crate) owns_target: bool,
-    /// The series that were resumed.
-    pub(crate) resumed: BTreeSet<String>,
-    collected: Option<(String, u64)>,
-    /// The series and the number of the last step that was stored, with or without this node.
-    pub(crate) stored: Option<(String, u64)>,
-}
-
-impl ArchiveProgress {
-    /// Records that all shards have offered this journal.
-    pub(crate) fn note_collected(&mut self, series: &str, sequence: u64) {
-        if series.starts_with(ARCHIVE_PREFIX) {
-            self.collected = Some((series.to_owned(), sequence));
-        }
-    }
-
-    pub(crate) fn note_stored(&mut self, series: &str, sequence: u64) {
-        self.stored = Some((series.to_owned(), sequence));
-        self.is_awaited &= self.collected != self.stored;
-    }
-}
 
 /// The content of a shard's file in the directory of a series.
 #[derive(Serialize, Deserialize)]
@@ -70,15 +38,6 @@ struct SuspendedFile {
     /// A copy that is opened apart from its cluster must not continue that cluster's archive.
     is_standalone: bool,
     series: Suspended,
-}
-
-/// Whether stopping another node now could leave a gap. `serving` is the time since this node's start.
-pub(crate) fn is_awaited(node: &Node, serving: Duration) -> bool {
-    serving < READY_TIMEOUT && node.backups().progress.is_awaited && has_other_members(node)
-}
-
-fn has_other_members(node: &Node) -> bool {
-    node.schema().map().is_some_and(|map| map.members.len() > 1)
 }
 
 fn is_configured(node: &Node) -> bool {
@@ -92,7 +51,7 @@ pub(crate) fn resume(
     shard: &Shard<RingDisk, ShardRuntime>,
 ) -> Recorder<RingDisk, ShardRuntime> {
     let (mut recorder, number) = (Recorder::new(runtime.clone()), shard.identity().shard);
-    let has_joined = shard.recovered().0 == 0 && has_other_members(node);
+    let has_joined = shard.recovered().0 == 0 && node.has_other_members();
     if has_joined && is_configured(node) {
         node.update_backups(|health| health.progress.is_awaited = true);
     }
@@ -121,7 +80,7 @@ pub(crate) async fn suspend(
 ) {
     let number = shard.identity().shard;
     for (name, suspended) in recorder.suspend(shard).await {
-        let dir = node.config().data_dir.join(SNAPSHOT_DIR).join(format!("{PREFIX}{name}"));
+        let dir = node.config().data_dir.join(SNAPSHOT_DIR).join(format!("{BACKUP_PREFIX}{name}"));
         let saved = suspended.map_err(|it| io::Error::other(it.to_string())).and_then(|series| {
             // The journal files are durable, but their names are not yet.
             std::fs::File::open(dir.join(JOURNAL_DIR))?.sync_all()?;
@@ -197,7 +156,7 @@ fn store_within(
 fn series_of(node: &Node) -> Vec<(String, PathBuf)> {
     let entries = std::fs::read_dir(node.config().data_dir.join(SNAPSHOT_DIR));
     let series = entries.into_iter().flatten().flatten().filter_map(|entry| {
-        let name = entry.file_name().to_str()?.strip_prefix(PREFIX)?.to_owned();
+        let name = entry.file_name().to_str()?.strip_prefix(BACKUP_PREFIX)?.to_owned();
         name.starts_with(ARCHIVE_PREFIX).then(|| (name, entry.path()))
     });
     series.collect()

@@ -18,38 +18,12 @@ use futures_channel::oneshot;
 use futures_util::future::join;
 use serde_json::json;
 
-use crate::backup::files::{directory_of, list_snapshot};
-use crate::backup::leases::renew;
 use crate::backup::outdated;
+use crate::backup::snapshots::{directory_of, list_snapshot, renew};
+use crate::node::requests::{RecorderRequest, Reply, Responder, on_a_thread, request_files};
 use crate::node::{FilesStep, Node, ShardRequest};
 use crate::service_error::ServiceError;
-use crate::services::{Reply, Services, on_a_thread, request_files};
 use annulus_admin::Source as _;
-
-type Responder<T> = oneshot::Sender<Result<T, ServiceError>>;
-
-/// A request to the recorder of one shard.
-pub(crate) enum RecorderRequest {
-    Rotate {
-        dir: PathBuf,
-        sequence: u64,
-        pause: Duration,
-        reply: Responder<Rotated>,
-    },
-    /// The journals from `first` to `last`. The reply also has the creation time of the shard.
-    Collect {
-        first: u64,
-        last: u64,
-        reply: Responder<(u64, ShardReport, Vec<JournalFile>)>,
-    },
-    Discard {
-        sequence: u64,
-        reply: Responder<()>,
-    },
-    Stop {
-        reply: Responder<()>,
-    },
-}
 
 impl RecorderRequest {
     /// Runs on the shard's thread. The requester may have timed out, so replies can fail.
@@ -91,8 +65,8 @@ impl RecorderRequest {
 }
 
 /// Executes a step for the whole node.
-pub(crate) async fn execute(services: &Services, request: &JournalRequest) -> Reply {
-    let (node, name) = (&*services.node, request.name.as_str());
+pub(crate) async fn execute(node: &Node, disk: &RingDisk, request: &JournalRequest) -> Reply {
+    let name = request.name.as_str();
     let dir = directory_of(node, request.node, name)?;
     let reply = match request.step {
         JournalStep::Rotate { sequence, pause_ms } => {
@@ -111,7 +85,7 @@ pub(crate) async fn execute(services: &Services, request: &JournalRequest) -> Re
             let mut collected = collect(node, name, 1, sequence).await?;
             stop(node, name).await?;
             for (index, shard) in collected.shards.iter_mut().enumerate() {
-                shard.files.extend(list_snapshot(&services.disk, &dir, index).await?);
+                shard.files.extend(list_snapshot(disk, &dir, index).await?);
             }
             json!(collected)
         }

@@ -16,9 +16,10 @@ use annulus_net::client::block_on;
 use annulus_node::commands::JOURNAL_DIR;
 use annulus_node::metadata::namespaces::FILE_NAME;
 
-use crate::backup::files::{PREFIX, release};
+use crate::backup::files::release;
+use crate::layout::{BACKUP_PREFIX, SNAPSHOT_DIR};
+use crate::node::requests::request_files;
 use crate::node::{FilesStep, Node, State};
-use crate::services::{SNAPSHOT_DIR, request_files};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// `annulus backup` renews its leases several times within this time.
@@ -27,12 +28,6 @@ const LEASE: Duration = Duration::from_secs(90);
 const OLD_TAIL_LEASE: Duration = Duration::from_secs(300);
 /// and read a snapshot within this time.
 const OLD_SNAPSHOT_LEASE: Duration = Duration::from_secs(86_400);
-
-/// Renews the lease of a backup's directory.
-#[expect(clippy::disallowed_methods, reason = "files have the host's time")]
-pub(crate) fn renew(dir: &Path) -> io::Result<()> {
-    std::fs::File::open(dir)?.set_modified(SystemTime::now())
-}
 
 /// Starts the thread that ends leases.
 #[expect(clippy::disallowed_methods, reason = "this thread is no shard")]
@@ -56,7 +51,7 @@ fn check(node: &Node, before: &Renewals, now: Instant) -> Renewals {
     let entries = std::fs::read_dir(node.config().data_dir.join(SNAPSHOT_DIR));
     for entry in entries.into_iter().flatten().flatten() {
         let (dir, file_name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
-        let name = file_name.strip_prefix(PREFIX);
+        let name = file_name.strip_prefix(BACKUP_PREFIX);
         let modified = entry.metadata().and_then(|metadata| metadata.modified());
         let (Ok(modified), true) = (modified, name.is_some() || is_of_earlier_release(&dir)) else {
             continue;

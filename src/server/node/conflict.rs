@@ -11,9 +11,9 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_engine::driver::host_clocks;
-use annulus_node::commands::recovery::Membership;
 
 use crate::node::Node;
+use crate::service_error::conflict_message;
 
 /// How long a conflict lasts after the last contact, in microseconds. Peers dial again within 2 s.
 const QUIET_US: u64 = 30_000_000;
@@ -36,7 +36,7 @@ pub(crate) fn note_contact(node: &Node) {
     let until_us = if age_us < NEW_DIRECTORY_US { u64::MAX } else { now_us + QUIET_US };
     if node.admission.conflict.until_us.fetch_max(until_us, Ordering::AcqRel) <= now_us {
         node.changed();
-        tracing::error!("{}", message());
+        tracing::error!("{}", conflict_message());
     }
 }
 
@@ -49,9 +49,4 @@ pub(crate) fn exists(node: &Node) -> bool {
 /// Whether the conflict began while the data directory was new.
 pub(crate) fn stops_requests(node: &Node) -> bool {
     node.admission.conflict.until_us.load(Ordering::Acquire) == u64::MAX && node.was_always_alone()
-}
-
-/// The conflict and its remedy.
-pub(crate) fn message() -> String {
-    format!("cluster conflict: this node {}; {}", Membership::CONFLICT, Membership::CONFLICT_REMEDY)
 }

@@ -11,10 +11,9 @@ use annulus_node::disk_level;
 use annulus_node::metrics::DiskLevel;
 use annulus_node::units::Size;
 
-use crate::backup::archive::ArchiveProgress;
 use crate::node::Node;
+use crate::node::archive_progress::ArchiveProgress;
 use crate::node::health::ShardHealth;
-use crate::node::monitor::Monitor;
 use crate::tls::certificates;
 
 /// What a full disk means.
@@ -28,7 +27,6 @@ pub(super) struct Gauges {
     load_milli: AtomicU64,
     pub(super) scale_wanted: AtomicI32,
     backups: RwLock<BackupHealth>,
-    monitor: Monitor,
 }
 
 /// The state of backups and of the archive on this node.
@@ -47,11 +45,6 @@ pub(crate) struct BackupHealth {
 }
 
 impl Node {
-    /// Its faults and its view of the cluster's health.
-    pub(crate) fn monitor(&self) -> &Monitor {
-        &self.gauges.monitor
-    }
-
     /// Records the node's load, in thousandths of its capacity, and how many nodes should be added.
     pub(crate) fn note_scale(&self, load_milli: u64, wanted: i32) {
         self.gauges.load_milli.store(load_milli, Ordering::Relaxed);

@@ -17,9 +17,9 @@ use annulus_node::metadata::member_commands::Planned;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::units::off_by;
 
-use crate::backup::archive;
 use crate::node::conflict;
 use crate::node::{FULL, Node, State};
+use crate::service_error::conflict_message;
 use annulus_admin::HealthReport;
 
 /// How long a node that has started waits for its connections to all members before it reports that it is ready.
@@ -66,7 +66,7 @@ impl Monitor {
         let when = |applies: bool, reason: &str| applies.then(|| reason.to_owned());
         when(state == State::Starting, "starting")
             .or_else(|| when(state == State::Draining, "draining"))
-            .or_else(|| conflict::exists(node).then(conflict::message))
+            .or_else(|| conflict::exists(node).then(conflict_message))
             .or_else(|| faults.breakdown().map(|it| format!("this node has {}", it.description())))
             .or_else(|| {
                 faults.contains(Fault::DiskFull).then(|| format!("the disk is full: {FULL}"))
@@ -80,7 +80,7 @@ impl Monitor {
             .or_else(|| {
                 let serving = self.serving_since.get().map_or(Duration::ZERO, Instant::elapsed);
                 when(
-                    archive::is_awaited(node, serving),
+                    node.backups().progress.delays_readiness(serving) && node.has_other_members(),
                     "waiting for the archive to include this node",
                 )
             })

@@ -14,9 +14,9 @@ use annulus_cluster::map::PLACEMENT_VERSION;
 use annulus_cluster::rebalance::ClusterMap;
 use annulus_node::health::Outage;
 
-use crate::MainEvent;
+use crate::event::MainEvent;
 use crate::node::Node;
-use crate::pause;
+use crate::pause::pause;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest wait.

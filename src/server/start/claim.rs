@@ -8,9 +8,9 @@ use std::net::TcpListener;
 use std::path::Path;
 
 use annulus_backup::volume::is_of_volume;
+use annulus_cluster::NodeId;
 use annulus_cluster::linearizable::value::SINGLE_NODE;
-use annulus_cluster::rebalance::{ClusterMap, MemberLocation};
-use annulus_cluster::{NodeId, NodeInfo};
+use annulus_cluster::rebalance::ClusterMap;
 use annulus_engine::disk::Disk;
 use annulus_engine::driver::RingDisk;
 use annulus_engine::identity::{self, Identity};
@@ -26,17 +26,18 @@ use annulus_node::metadata::secret::ClusterSecret;
 use annulus_node::metadata::upgrade;
 
 use crate::error::NodeError;
+use crate::layout::dir_name;
 use crate::loopback;
-use crate::node::admission;
 use crate::node::exclusion;
 use crate::node::replacement::{self, Replacement};
 use crate::node::{Node, NodeIdentity};
 use crate::service_error::ServiceError;
 use crate::start::directory;
+use crate::start::initial::{Begun, bootstrap_single_node, initial_members, random_numbers};
 use crate::start::join;
 use crate::start::single_node;
+use crate::start::standalone;
 use crate::start::unattended::{self, Start, recycle};
-use crate::thread::dir_name;
 use annulus_config::Config;
 use annulus_config::boots::{self, Boots};
 use annulus_config::cluster_key::{ClusterKey, SECRET_NAME, random_bytes, read_secret};
@@ -98,7 +99,7 @@ pub(crate) async fn claim(
     let kept = match (kept, &existing) {
         (Some(kept), Some(found)) if config.standalone || boots.is_standalone => {
             let own = NodeId(found.node.0);
-            Some(admission::open_apart(disk, dir, kept, own, node.peer_name(), &mut boots).await?)
+            Some(standalone::open_apart(disk, dir, kept, own, node.peer_name(), &mut boots).await?)
         }
         (_, None) if config.standalone => {
             return Err(NodeError::EmptyStandalone(dir.clone()));
@@ -107,7 +108,7 @@ pub(crate) async fn claim(
     };
     if let (Some(map), Some(found), None) = (kept.as_ref().and_then(Schema::map), &existing, starts)
     {
-        admission::refuse_snapshot(dir, map, NodeId(found.node.0))?;
+        standalone::refuse_snapshot(dir, map, NodeId(found.node.0))?;
     }
     if let Some(found) = existing.as_ref().filter(|_| !boots.is_standalone) {
         exclusion::check(dir, NodeId(found.node.0))?;
@@ -250,7 +251,7 @@ fn refuse_foreign(dir: &Path) -> Result<(), NodeError> {
         .contains(&name)
             || name.starts_with("shard-")
             || recycle::is_set_aside(name)
-            || name == crate::services::SNAPSHOT_DIR
+            || name == crate::layout::SNAPSHOT_DIR
     };
     let entries = std::fs::read_dir(dir).map_err(NodeError::file(dir))?;
     for entry in entries {
@@ -283,25 +284,6 @@ fn secret(dir: &Path, must_exist: bool, key: &ClusterKey) -> Result<ContextSecre
     durable::replace(dir, SECRET_NAME, &bytes, durable::SECRET)
         .map_err(NodeError::file(&dir.join(SECRET_NAME)))?;
     Ok(ContextSecret(secret))
-}
-
-/// Random numbers from the system's generator.
-pub(crate) fn random_numbers() -> Result<[u64; 3], NodeError> {
-    let bytes: [u8; 24] = random_bytes()?;
-    let number = |at: usize| {
-        let mut part = [0; 8];
-        part.copy_from_slice(&bytes[at..at + 8]);
-        u64::from_le_bytes(part)
-    };
-    Ok([number(0), number(8), number(16)])
-}
-
-/// The initial state of a node.
-pub(crate) struct Begun {
-    pub(crate) schema: Schema,
-    pub(crate) own: OriginId,
-    /// The number of shards that it has joined with, if it has joined.
-    pub(crate) shard_count: Option<u32>,
 }
 
 /// The initial schema of a new directory, and the id of its node: it founds a cluster, alone or with the
@@ -338,37 +320,6 @@ fn begin(node: &Node, listener: Option<&TcpListener>, disk_free: u64) -> Result<
     }
     let own = OriginId(members.own().0);
     Ok(Begun { schema: schema.founded(map), own, shard_count: None })
-}
-
-/// The members that found a cluster. All of them must begin with the same topology, so configured locations
-/// take effect with its first change (`replication/rebalance/places.rs`), unless the node is the only one.
-fn initial_members(node: &Node, members: &Members) -> Vec<NodeInfo> {
-    node.note_bootstrap();
-    let mut nodes = members.nodes().to_vec();
-    if let [only] = nodes.as_mut_slice() {
-        let MemberLocation { dc, rack, weight, .. } = node.wanted_place().or_as_in(only);
-        *only = NodeInfo { dc, rack, weight, ..only.clone() };
-    }
-    nodes
-}
-
-/// Creates a cluster with this node as the only one, which others can join.
-pub(crate) fn bootstrap_single_node(
-    node: &Node,
-    schema: Schema,
-    cluster: u128,
-    partition_bits: u32,
-) -> Result<Schema, NodeError> {
-    // A wildcard address is not in the list, so the node is found by its name.
-    let name = node.peer_name();
-    let members = Members::resolve(std::slice::from_ref(&name), node.peer_address(), Some(&name))?;
-    let nodes = initial_members(node, &members);
-    let mut map = ClusterMap::found(cluster, schema.origin(), partition_bits, nodes);
-    if schema.level() >= upgrade::PLACEMENT_LEVEL {
-        let shard_count = node.config().shard_count(None);
-        map = map.with_newest_placement(&[(members.own(), shard_count)].into());
-    }
-    Ok(schema.founded(map))
 }
 
 /// A node with data cannot join another cluster: fails if one that was always alone is configured to.

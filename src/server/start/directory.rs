@@ -16,7 +16,7 @@ use annulus_engine::shard::BALLAST_NAME;
 use annulus_engine::{Error, identity};
 
 use crate::error::NodeError;
-use crate::thread::dir_name;
+use crate::layout::dir_name;
 
 /// Creates the directory if it is missing, and locks it for this process.
 ///

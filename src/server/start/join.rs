@@ -19,10 +19,10 @@ use annulus_node::metadata::upgrade::MIXED_SHARDS_LEVEL;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::error::NodeError;
-use crate::loopback::{self, LoopbackError};
+use crate::error::{JoinError, NodeError};
+use crate::loopback;
 use crate::node::Node;
-use crate::start::claim::Begun;
+use crate::start::initial::Begun;
 
 /// Timeout for the members' replies.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -39,50 +39,6 @@ const REPLACE_TRIES: u32 = 60;
 const REJOIN_PAUSE: Duration = Duration::from_secs(1);
 /// Attempts to find a cluster before `bootstrap` creates one.
 const SEARCH_TRIES: u32 = 3;
-
-/// Why a new node cannot join a cluster.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum JoinError {
-    #[error("ANNULUS_LOGIN: {0}")]
-    Login(&'static str),
-    #[error("ANNULUS_TLS_CA: {0}")]
-    Authority(String),
-    #[error(transparent)]
-    Request(#[from] annulus_net::client::Error),
-    #[error(transparent)]
-    Loopback(#[from] LoopbackError),
-    #[error(transparent)]
-    Refused(annulus_net::client::Error),
-    #[error(
-        "{0}. Start the nodes that are down; if they are lost, run `annulus recover` on a remaining node. Then \
-         start this node again"
-    )]
-    NoMajority(annulus_net::client::Error),
-    #[error("the node sent no HELLO reply")]
-    NoHello,
-    #[error(
-        "its nodes have {0} shards each, and another number requires format version {MIXED_SHARDS_LEVEL}; run \
-         `annulus finalize` once every node runs this version, or start this node with --shards {0}"
-    )]
-    ShardCount(u32),
-    #[error("invalid JSON: {0}")]
-    Json(#[from] serde_json::Error),
-    #[error("invalid response: {0}")]
-    Base64(#[from] base64::DecodeError),
-    #[error("invalid response: {0}")]
-    Schema(String),
-    #[error("cannot start a thread: {0}")]
-    Thread(#[from] std::io::Error),
-    #[error("the thread panicked")]
-    Panicked,
-}
-
-impl JoinError {
-    /// Whether the cause lies with the cluster, so that a later attempt with the same options can succeed.
-    pub(crate) fn may_pass(&self) -> bool {
-        matches!(self, JoinError::Request(_) | JoinError::Refused(_) | JoinError::NoMajority(_))
-    }
-}
 
 /// Joins the cluster, with `disk_free` free bytes on its disk. Returns the schema with the topology, and the
 /// id.
@@ -145,7 +101,7 @@ pub(crate) fn join_as(
         }
         let command = if members.contains(&join.peer) { REJOIN } else { JOIN };
         if command == REJOIN {
-            crate::pause(REJOIN_PAUSE);
+            crate::pause::pause(REJOIN_PAUSE);
         }
         match request(&client, command, &serde_json::to_string(&join)?) {
             Ok(reply) => Ok((reply, shards)),
@@ -192,7 +148,7 @@ pub(crate) fn finds_cluster(node: &Node) -> bool {
         })
     };
     (0..SEARCH_TRIES).any(|attempt| {
-        crate::pause(PAUSE * attempt);
+        crate::pause::pause(PAUSE * attempt);
         search()
     })
 }
@@ -220,7 +176,7 @@ fn request(
             }
             reply => return reply,
         }
-        crate::pause(PAUSE);
+        crate::pause::pause(PAUSE);
     }
     client.admin(command, join, None)
 }
@@ -235,7 +191,7 @@ fn reach(options: &ClientOptions, access: &Access) -> annulus_net::client::Resul
             Err(error) if error.to_string().contains("DENIED") => return Err(error),
             Err(error) => tracing::info!(%error, "waiting for a node of the cluster to respond"),
         }
-        crate::pause(PAUSE);
+        crate::pause::pause(PAUSE);
     }
     connect()
 }

@@ -15,9 +15,9 @@ use annulus_engine::shard::{Condition, Merge, Mutation, ScanRequest, Shard};
 use annulus_node::metadata::namespaces::{Mode, Schema};
 
 use crate::error::NodeError;
+use crate::layout::dir_name;
 use crate::node::Node;
-use crate::start::claim::{bootstrap_single_node, random_numbers};
-use crate::thread::dir_name;
+use crate::start::initial::{bootstrap_single_node, random_numbers};
 
 /// Records that are scanned between two writes.
 const PAGE: usize = 256;

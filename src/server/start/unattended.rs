@@ -24,8 +24,8 @@ use annulus_node::metadata::secret::ClusterSecret;
 
 use crate::error::NodeError;
 use crate::node::{Node, State};
-use crate::pause;
-use crate::start::claim::Begun;
+use crate::pause::pause;
+use crate::start::initial::Begun;
 use crate::start::join;
 use crate::start::unattended::confirmation::{Confirmer, Contact};
 use annulus_config::cluster_secret;

@@ -196,7 +196,7 @@ impl Reloader {
                 let file = self.certificates.cert.display();
                 tracing::warn!(%file, days, "the certificate expires soon; replace tls-cert and tls-key");
             }
-            crate::pause(CHECK_INTERVAL);
+            crate::pause::pause(CHECK_INTERVAL);
             let checked = self.check(now()).map_err(|error| error.to_string());
             match &checked {
                 Ok(true) => tracing::info!("reloaded the certificate for new connections"),

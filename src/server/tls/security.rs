@@ -21,7 +21,7 @@ use annulus_net::server_connection::refusal_frame;
 use annulus_net::tls::{self, NODE_NAME, any_time, provider};
 use annulus_net::wire::peer::PeerRefusal;
 use annulus_net::wire::status::Status;
-use annulus_node::metadata::authority::{Authority, certify};
+use annulus_node::metadata::authority::{Authority, AuthorityError, certify};
 use annulus_node::metadata::secret::ClusterSecret;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption, WebPkiServerVerifier};
@@ -37,8 +37,7 @@ use rustls::{
     SignatureScheme,
 };
 
-use crate::error::NodeError;
-use crate::tls::certificates::Certificates;
+use crate::tls::certificates::{CertificateError, Certificates};
 use crate::tls::security::tickets::Tickets;
 use annulus_config::Config;
 
@@ -48,7 +47,20 @@ const NO_TLS: &str = "this cluster requires TLS and a login; set ANNULUS_LOGIN t
 /// [`tls::ALPN`] as text.
 const CLIENTS: &str = "annulus";
 
-/// See the module.
+/// Why TLS cannot be set up.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TlsError {
+    #[error(transparent)]
+    Certificate(#[from] CertificateError),
+    #[error(transparent)]
+    Authority(#[from] AuthorityError),
+    #[error("tls: {0}")]
+    Library(#[from] rustls::Error),
+    #[error("tls: {0}")]
+    Verifier(#[from] rustls::server::VerifierBuilderError),
+}
+
+/// The TLS settings of each port, which follow the cluster's secrets.
 #[derive(Debug)]
 pub(crate) struct Security {
     state: Arc<State>,
@@ -94,7 +106,7 @@ struct Trust {
 }
 
 impl Trust {
-    fn new(secrets: &[ClusterSecret], names: &[String]) -> Result<Trust, NodeError> {
+    fn new(secrets: &[ClusterSecret], names: &[String]) -> Result<Trust, TlsError> {
         let mut roots = RootCertStore::empty();
         for secret in secrets {
             let root = Authority::of(secret)?.certificate()?;
@@ -287,7 +299,7 @@ impl Security {
     ///
     /// # Errors
     /// The operator's files cannot be used.
-    pub(crate) fn new(config: &Config, names: Vec<String>) -> Result<Security, NodeError> {
+    pub(crate) fn new(config: &Config, names: Vec<String>) -> Result<Security, TlsError> {
         let files = config.tls.as_ref().map(|(cert, key)| Certificates::serve(cert, key));
         let files = files.transpose()?;
         let state = Arc::new(State {
@@ -305,7 +317,7 @@ impl Security {
             config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
             config.ignore_client_order = true;
             config.ticketer = Arc::new(Tickets { port: protocol, state: Arc::clone(&state) });
-            Ok::<_, NodeError>(Arc::new(config))
+            Ok::<_, TlsError>(Arc::new(config))
         };
         let for_peers = || Arc::new(ForPeers(Arc::clone(&state)));
         let peers = server()?.with_client_cert_verifier(for_peers());

@@ -47,7 +47,7 @@ pub(crate) fn watch(node: &Arc<Node>) -> std::io::Result<()> {
         let memory = node.config().memory;
         let mut watch = TrimWatch::default();
         while node.state() != State::Draining {
-            crate::pause(watch.interval);
+            crate::pause::pause(watch.interval);
             let process = Process::probe();
             if watch.is_due(&process, memory) {
                 trim();

@@ -12,10 +12,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::layout::dir_name;
 use crate::node::monitor::DiskState;
 use crate::node::{Node, State};
-use crate::pause;
-use crate::thread::dir_name;
+use crate::pause::pause;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const BLOCK_SIZE: usize = 4096;

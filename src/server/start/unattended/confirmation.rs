@@ -19,7 +19,7 @@ use std::time::Duration;
 use annulus_net::hex;
 use annulus_node::metadata::secret::ClusterSecret;
 
-use crate::pause;
+use crate::pause::pause;
 use annulus_config::cluster_key::random_bytes;
 use annulus_config::cluster_secret;
 

@@ -17,9 +17,9 @@ use annulus_engine::identity::Identity;
 use annulus_node::metadata::namespaces::Schema;
 
 use crate::error::NodeError;
+use crate::layout::dir_name;
 use crate::node::Node;
 use crate::node::exclusion;
-use crate::thread::dir_name;
 use annulus_config::boots::Boots;
 use annulus_config::durable;
 

@@ -1,0 +1,11 @@
+//! The names of the subdirectories of a data directory.
+
+/// Directory of the snapshots.
+pub(crate) const SNAPSHOT_DIR: &str = "snapshots";
+/// The snapshots of backups have names that begin with this.
+pub(crate) const BACKUP_PREFIX: &str = "backup@";
+
+/// Directory of a shard.
+pub(crate) fn dir_name(shard: usize) -> String {
+    format!("shard-{shard:03}")
+}

@@ -1,0 +1,43 @@
+//! What the archive has stored of this node since its start. Readiness depends on it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use annulus_backup::recorder::ARCHIVE_PREFIX;
+
+/// How long a node that has started waits for the archive before it is ready anyway. After a crash or a join, that
+/// takes two steps.
+const READY_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// How far the archive has come with this node since its start.
+#[derive(Clone, Default)]
+pub(crate) struct ArchiveProgress {
+    /// The node has joined or was recording before its start, and the archive has stored none of its journals since.
+    pub(crate) is_awaited: bool,
+    /// The target was found to belong to this cluster, and not to an earlier one with the same ID.
+    pub(crate) owns_target: bool,
+    /// The series that were resumed.
+    pub(crate) resumed: BTreeSet<String>,
+    collected: Option<(String, u64)>,
+    /// The series and the number of the last step that was stored, with or without this node.
+    pub(crate) stored: Option<(String, u64)>,
+}
+
+impl ArchiveProgress {
+    /// Records that all shards have offered this journal.
+    pub(crate) fn note_collected(&mut self, series: &str, sequence: u64) {
+        if series.starts_with(ARCHIVE_PREFIX) {
+            self.collected = Some((series.to_owned(), sequence));
+        }
+    }
+
+    pub(crate) fn note_stored(&mut self, series: &str, sequence: u64) {
+        self.stored = Some((series.to_owned(), sequence));
+        self.is_awaited &= self.collected != self.stored;
+    }
+
+    /// Whether stopping another node now could leave a gap. `serving` is the time since this node's start.
+    pub(super) fn delays_readiness(&self, serving: Duration) -> bool {
+        self.is_awaited && serving < READY_TIMEOUT
+    }
+}

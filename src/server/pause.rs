@@ -1,0 +1,8 @@
+//! Sleeping, for threads that run no shard yet.
+
+use std::time::Duration;
+
+#[expect(clippy::disallowed_methods, reason = "never called on a shard's thread")]
+pub(crate) fn pause(time: Duration) {
+    std::thread::sleep(time);
+}

@@ -1,0 +1,228 @@
+//! Asks the other members whether this data directory is the one that its node has used last, or a copy of it
+//! (`annulus_net::wire::boots`). The shards accept connections meanwhile, but dial no node.
+//!
+//! Members that do not reply at the start are asked by the links later (`links/`). Invariant: a copy is
+//! refused before it can have any effect: no message, no vote. So is a node that a member reports as removed. A node
+//! is never refused because others run on copies. Off every hot path.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use annulus_cluster::NodeId;
+use annulus_engine::model::{Instant, OriginId};
+use annulus_net::peer_connection::{LocalPeerInfo, PeerDialer, PeerTarget};
+use annulus_net::tls::NODE_NAME;
+use annulus_net::wire::peer::PeerRefusal;
+use rustls::pki_types::ServerName;
+use rustls::{ClientConnection, StreamOwned};
+
+use crate::error::NodeError;
+use crate::event::MainEvent;
+use crate::node::Node;
+use crate::node::admission::refusal;
+use crate::node::exclusion::Exclusion;
+use crate::tls::security::Security;
+
+/// Timeout for a member's reply.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pause between two rounds, in milliseconds.
+const PAUSE_MS: u32 = 250;
+/// Most rounds while another process of the node seems to run, or other nodes run on copies. The connections of a
+/// dead host time out within 5 s.
+const ROUNDS_MAX: u32 = 32;
+/// Another process has sent something since this one began to ask, if its silence is shorter than that by
+/// this margin, in milliseconds; earlier messages may still have been under way.
+const MARGIN_MS: u32 = 300;
+/// Most members that are asked: each of them remembers the node.
+const QUERIED_MEMBERS_MAX: usize = 32;
+
+/// Asks the other members on a thread of its own. The main thread receives a message when the node may take
+/// part; if it may not, the reason is recorded in the node.
+pub(crate) fn start(node: &Arc<Node>, sender: mpsc::Sender<MainEvent>) -> std::io::Result<()> {
+    let node = Arc::clone(node);
+    let work = move || match node
+        .admission
+        .admit(&node.config().data_dir, |shards| query_members(&node, shards))
+    {
+        Ok(()) => {
+            node.changed();
+            // The main thread waits for it.
+            let _ = sender.send(MainEvent::Prepared);
+        }
+        // A node that learns of its removal ends normally, as it does while it serves.
+        Err(error @ NodeError::Removed { .. }) => {
+            tracing::warn!("{error}");
+            node.note_removed();
+        }
+        Err(error) => node.note_outdated(&error.to_string()),
+    };
+    std::thread::Builder::new().name("annulus-admission".into()).spawn(work).map(drop)
+}
+
+/// What a member replies about this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Answer {
+    /// No reply in time.
+    Silent,
+    /// It accepts only TLS.
+    NoTls,
+    /// It knows of no reason against this node.
+    Fine,
+    /// The member's own directory is a copy, as far as this node knows.
+    Strange,
+    /// It is connected with another process of this node, which was silent for this many milliseconds.
+    Running(u32),
+    /// It remembers a later state of this node.
+    Copy,
+    /// It has removed this node from the cluster.
+    Removed,
+}
+
+/// Asks the other members.
+fn query_members(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(), NodeError> {
+    let schema = node.schema();
+    let (Some(map), Some(identity)) = (schema.map(), node.identity()) else { return Ok(()) };
+    let own = NodeId(identity.node.0);
+    if map.members.len() == 1 {
+        return Ok(());
+    }
+    // If this node has moved, another process of it may still run at the old address.
+    let has_moved = !node.new_peer_address().is_empty();
+    let members = map.members.iter().map(|member| &member.info);
+    let members = members.filter(|info| !map.is_excluded(info.id));
+    let queried = members.filter(|info| info.id != own || has_moved).take(QUERIED_MEMBERS_MAX);
+    let queried: Vec<(NodeId, String)> = queried.map(|it| (it.id, it.peer.clone())).collect();
+    let refuse = |what: &str| Err(refusal(&node.config().data_dir, own, what));
+    let excluded = |exclusion: Exclusion| {
+        exclusion.record(&node.config().data_dir);
+        Err(exclusion.error(&node.config().data_dir, own))
+    };
+    let (security, mut active_rounds) = (node.security(), 0);
+    for round in 0..ROUNDS_MAX {
+        let answers: Vec<(NodeId, Answer)> = std::thread::scope(|scope| {
+            let query = |(id, peer): &(NodeId, String)| {
+                let (id, peer) = (*id, peer.clone());
+                (id, scope.spawn(move || query_member(security, id, &peer, shards)))
+            };
+            let queries: Vec<_> = queried.iter().map(query).collect();
+            let answered = queries.into_iter();
+            answered.map(|(id, it)| (id, it.join().unwrap_or(Answer::Silent))).collect()
+        });
+        tracing::debug!(
+            round,
+            ?answers,
+            "checked with the other nodes whether this directory is a copy"
+        );
+        match answers.iter().max_by_key(|(_, answer)| *answer) {
+            Some((_, Answer::Removed)) => return excluded(Exclusion::Removed),
+            Some((by, Answer::Copy)) => return excluded(Exclusion::Copy(*by)),
+            Some((by, Answer::Running(_))) => {
+                let silent = answers.iter().filter_map(|(_, answer)| match answer {
+                    Answer::Running(silent_ms) => Some(*silent_ms),
+                    _ => None,
+                });
+                let silent_ms = silent.min().unwrap_or(u32::MAX);
+                active_rounds += u32::from(silent_ms.saturating_add(MARGIN_MS) < round * PAUSE_MS);
+                if active_rounds >= 2 || round + 1 == ROUNDS_MAX {
+                    return refuse(&format!(
+                        "the node is already running and connected to node {by}"
+                    ));
+                }
+            }
+            // It stops when it next dials this node, within 2 s. Until then it may serve old data.
+            Some((copy, Answer::Strange)) if round == 0 => tracing::warn!(
+                node = copy.0,
+                "another node runs on an outdated copy of its data directory; waiting for it to stop"
+            ),
+            Some((_, Answer::Strange)) => {}
+            _ => return Ok(()),
+        }
+        crate::pause::pause(Duration::from_millis(PAUSE_MS.into()));
+    }
+    Ok(())
+}
+
+fn query_member(
+    security: &Security,
+    id: NodeId,
+    peer: &str,
+    shards: &BTreeMap<u32, LocalPeerInfo>,
+) -> Answer {
+    let Ok(Some(address)) = peer.to_socket_addrs().map(|mut found| found.next()) else {
+        return Answer::Silent;
+    };
+    let (mut worst, mut by_tls) = (Answer::Silent, security.dials_by_tls());
+    for (shard, identity) in shards {
+        let target = PeerTarget { node: OriginId(id.0), shard: *shard, lane: 0 };
+        let query = |by_tls: bool| {
+            query_shard(by_tls.then_some(security), address, identity, target)
+                .unwrap_or(Answer::Silent)
+        };
+        let mut answer = query(by_tls);
+        if answer == Answer::NoTls {
+            by_tls = true;
+            answer = query(by_tls);
+        }
+        worst = worst.max(answer);
+        if matches!(answer, Answer::Silent | Answer::Copy | Answer::Removed) {
+            break;
+        }
+    }
+    worst
+}
+
+/// Completes the handshake, with TLS if its settings are given, and disconnects.
+fn query_shard(
+    tls: Option<&Security>,
+    address: SocketAddr,
+    identity: &LocalPeerInfo,
+    target: PeerTarget,
+) -> io::Result<Answer> {
+    let stream = TcpStream::connect_timeout(&address, ANSWER_TIMEOUT)?;
+    stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
+    stream.set_nodelay(true)?;
+    let Some(security) = tls else { return handshake(stream, identity, target) };
+    let name = ServerName::try_from(NODE_NAME).map_err(io::Error::other)?;
+    let session = ClientConnection::new(security.for_dialling(), name).map_err(io::Error::other)?;
+    handshake(StreamOwned::new(session, stream), identity, target)
+}
+
+fn handshake(
+    mut stream: impl Read + Write,
+    identity: &LocalPeerInfo,
+    target: PeerTarget,
+) -> io::Result<Answer> {
+    let mut out = Vec::new();
+    let mut dialer = PeerDialer::new(Instant(0), identity, target, &mut out);
+    stream.write_all(&out)?;
+    out.clear();
+    let mut buffer = [0; 4096];
+    loop {
+        let size = stream.read(&mut buffer)?;
+        if size == 0 {
+            return Ok(Answer::Silent);
+        }
+        let refusal = match dialer.receive(&buffer[..size], identity, &mut out) {
+            Ok(false) => continue,
+            Ok(true) => return Ok(Answer::Fine),
+            Err(refusal) => refusal,
+        };
+        if dialer.is_copy() {
+            // So that the member logs it, too.
+            let _ = stream.write_all(&out);
+            return Ok(Answer::Copy);
+        }
+        return Ok(match refusal {
+            PeerRefusal::Running => {
+                Answer::Running(dialer.other_process().map_or(0, |other| other.silent_ms))
+            }
+            PeerRefusal::Life => Answer::Strange,
+            PeerRefusal::Removed => Answer::Removed,
+            PeerRefusal::NoTls => Answer::NoTls,
+            _ => Answer::Silent,
+        });
+    }
+}

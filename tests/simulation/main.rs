@@ -16,4 +16,5 @@ mod log_crash;
 mod redis;
 mod repair;
 mod replica_counts;
+mod start;
 mod table_faults;

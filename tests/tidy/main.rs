@@ -62,7 +62,7 @@ const NODE: &str = "cluster/node/src/";
 
 /// The modules of the node, lowest layer first. A module may import only those of lower layers.
 const NODE_LAYERS: &[&[&str]] = &[
-    &["durable", "units"],
+    &["durable", "start", "units"],
     &["metadata", "metrics"],
     &["health"],
     &["commands"],

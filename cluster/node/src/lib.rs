@@ -10,6 +10,7 @@
 //! context             state that the services share: the store, tasks, queues and outboxes
 //! commands            admin commands and their replies
 //! health              the health of the cluster, from the conditions of its nodes
+//! start               the decision whether a node opens its directory, joins a cluster or creates one
 //! metadata, metrics   the schema, users and members; counters and latencies
 //! ```
 //!
@@ -27,6 +28,8 @@ pub mod health;
 pub mod metadata;
 pub mod metrics;
 mod replication;
+#[doc(hidden)]
+pub mod start;
 pub mod units;
 
 pub use crate::context::admin::{AdminJob, NodeServices, Recalled, Vote, disk_level};

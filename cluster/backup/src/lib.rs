@@ -65,6 +65,8 @@ pub mod marker;
 pub mod merge;
 mod merger;
 #[doc(hidden)]
+pub mod mounts;
+#[doc(hidden)]
 pub mod nodes;
 mod pacing;
 mod patience;

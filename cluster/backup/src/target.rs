@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use super::bucket::{self, describe};
 use super::directory::{Deletion, Directory, READ_SIZE_CEILING};
 use super::location::{Location, without_password};
+use super::mounts::{Mount, mount_of};
 pub use super::seal::Key;
 use super::seal::{CHUNK_SIZE, Encryptor, HEAD_SIZE, Seal, chunk_offset, is_sealed, sealed_size};
 use super::upload::Upload;
@@ -80,6 +81,15 @@ impl Target {
                 Store::Bucket(bucket::open(&url).map_err(|why| invalid(&why))?)
             }
             Ok(Location::Directory(dir)) => {
+                let is_empty = || !std::fs::read_dir(&dir).is_ok_and(|mut it| it.next().is_some());
+                if let Mount::Missing(point) = mount_of(&dir)
+                    && is_empty()
+                {
+                    let point = point.display();
+                    return Err(invalid(&format!(
+                        "/etc/fstab lists a volume at {point}, which is not mounted; mount it"
+                    )));
+                }
                 match std::fs::metadata(&dir) {
                     Ok(metadata) if metadata.is_dir() => {}
                     Ok(_) => return Err(invalid(&"it is not a directory")),

@@ -22,6 +22,7 @@ mod help;
 mod hot;
 mod http;
 mod import;
+mod init;
 mod lines;
 mod login;
 mod months;
@@ -243,6 +244,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Serve(arguments) => serve::run(*arguments),
         #[cfg(feature = "uring")]
         Command::Dev(arguments) => dev::run(arguments),
+        Command::Init(arguments) => init::run(arguments),
         Command::Doctor(arguments) => doctor::run(*arguments),
         Command::Probe(arguments) => probe::run(arguments),
         Command::PreStop(arguments) => pre_stop::run(&arguments),

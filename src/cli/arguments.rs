@@ -43,7 +43,7 @@ pub(crate) use crate::cli::arguments::namespace::{
 };
 #[cfg(feature = "uring")]
 pub(crate) use crate::cli::arguments::node::{DevArguments, ServeArguments};
-pub(crate) use crate::cli::arguments::node::{DoctorArguments, InspectArguments};
+pub(crate) use crate::cli::arguments::node::{DoctorArguments, InitArguments, InspectArguments};
 pub(crate) use crate::cli::arguments::operate::{
     CompactArguments, CompletionsArguments, ConfigArguments, ConfigCommand, ConfigSetArguments,
     ConfigShowArguments, ExtrasArguments, HotArguments, PlanArguments, TopArguments,
@@ -85,6 +85,14 @@ pub(crate) enum Command {
         When the node is ready, it prints one line to stdout: `annulus ready client=... peer=... \
         admin=... shards=N data=...`")]
     Serve(Box<ServeArguments>),
+    /// Create a named cluster, once its nodes have started.
+    #[command(after_help = "Examples:\n  \
+        annulus init --config /etc/annulus.toml\n  \
+        annulus init --data-dir /srv/annulus --replace\n\n\
+        Run it on the host of the node that is listed first in `join`, as root or as the node's \
+        user. It creates nothing unless every other node in `join` is running without data, and \
+        changes nothing if the node already belongs to the cluster.")]
+    Init(InitArguments),
     /// Run a test cluster on this machine, one process per node.
     #[cfg(feature = "uring")]
     #[command(after_help = "Examples:\n  \

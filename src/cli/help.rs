@@ -13,7 +13,7 @@ use crate::cli::output::{Output, finish, print_to_stderr};
 
 /// The headings of `annulus --help`, each with its commands.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
-    ("Run a node", &["serve", "dev", "doctor", "config"]),
+    ("Run a node", &["serve", "init", "dev", "doctor", "config"]),
     (
         "Read and write data",
         &["put", "get", "del", "range", "scan", "shell", "import", "export", "changes", "ns"],

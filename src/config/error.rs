@@ -40,6 +40,10 @@ pub(super) enum ConfigError {
         "cluster-secret-file: cannot be combined with {0}; set only `join`, to the client addresses of the nodes"
     )]
     SecretConflict(&'static str),
+    #[error("cluster-name: invalid name `{0}`: expected 1 to 64 letters, digits, `-`, `_` and `.`")]
+    ClusterName(String),
+    #[error("insecure-public: cannot be combined with cluster-name, which requires TLS and logins")]
+    NamedButInsecure,
     #[error("{option}: required when {given} is set")]
     Required { option: &'static str, given: &'static str },
     #[error(

@@ -319,10 +319,15 @@ options! {
         [num_args = 0..=1, default_missing_value = "true", require_equals = true];
     /// File with the cluster secret, from `openssl rand -hex 32`, for a cluster that starts
     /// unattended. Give all nodes the same file, and the same client addresses in `join`. A node
-    /// with an empty data directory, or with that of a removed node, waits until it can join. The
-    /// node that advertises the first address creates the cluster once all listed nodes are running
+    /// with an empty data directory, or with that of a removed node, waits until it can join. Without
+    /// `cluster-name`, the node that advertises the first address creates the cluster once all listed nodes are running
     /// without data [default: none; the secret is random]
     cluster_secret_file: PathBuf, "ANNULUS_CLUSTER_SECRET_FILE", "FILE";
+    /// Name of the cluster that this node belongs to: 1 to 64 letters, digits, `-`, `_` and `.`.
+    /// Requires `cluster-secret-file`. The node then always requires a login, refuses the data and
+    /// the nodes of other clusters, and creates a cluster only when you run `annulus init`
+    /// [default: none]
+    cluster_name: String, "ANNULUS_CLUSTER_NAME", "NAME";
     /// File with a secret of at least 16 bytes that all nodes share. The cluster's identity is
     /// derived from it. Required to create a cluster from a `join` list with `insecure-public`
     /// [default: none; the identity is random, or derived from the `join` list]

@@ -8,11 +8,15 @@ pub mod boots;
 mod changes;
 pub mod cluster_key;
 #[doc(hidden)]
+pub mod cluster_name;
+#[doc(hidden)]
 pub mod cluster_secret;
 #[doc(hidden)]
 pub mod durable;
 mod error;
 mod flags;
+#[doc(hidden)]
+pub mod init;
 pub mod logging;
 #[doc(hidden)]
 pub mod months;
@@ -29,7 +33,7 @@ use annulus_engine::model::token::PARTITION_BITS_MAX;
 use annulus_engine::options::{self, CompactionOptions, LogOptions, Options, SpaceOptions};
 use annulus_engine::tables::TableLimits;
 use annulus_net::address;
-use annulus_net::login::Login;
+use annulus_net::login::{Login, is_user_name};
 use annulus_net::wire::Versions;
 use annulus_net::wire::peer::PEER_VERSIONS;
 pub use annulus_node::metadata::compression::{Compression, ZSTD_LEVEL};
@@ -48,6 +52,10 @@ pub use crate::flags::{
     PEER_LISTEN_DEFAULT, RedisMode,
 };
 use crate::logging::{LogFormat, check_levels};
+
+/// Default data directory.
+#[doc(hidden)]
+pub const DATA_DIR_DEFAULT: &str = "./annulus-data";
 
 /// When to recommend more or fewer nodes: the options that begin with `scale-`.
 #[derive(Clone, Debug, PartialEq)]
@@ -248,6 +256,18 @@ impl Config {
                 return Err(ConfigError::SecretConflict("`bootstrap`").into());
             }
         }
+        if let Some(name) = &flags.cluster_name {
+            if !is_user_name(name) {
+                return Err(ConfigError::ClusterName(name.escape_debug().to_string()).into());
+            }
+            if flags.cluster_secret_file.is_none() {
+                let (option, given) = ("cluster-secret-file", "cluster-name");
+                return Err(ConfigError::Required { option, given }.into());
+            }
+            if flags.insecure_public == Some(true) {
+                return Err(ConfigError::NamedButInsecure.into());
+            }
+        }
         let every = time("backup-every", flags.backup_every, "24h", "10s", "365days")?;
         if flags.backup_users == Some(true) && flags.backup_key_file.is_none() {
             return Err(
@@ -266,7 +286,7 @@ impl Config {
         let config = Config {
             place,
             backup,
-            data_dir: flags.data_dir.unwrap_or_else(|| PathBuf::from("./annulus-data")),
+            data_dir: flags.data_dir.unwrap_or_else(|| DATA_DIR_DEFAULT.into()),
             listen,
             peer_listen,
             admin_listen,

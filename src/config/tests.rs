@@ -243,3 +243,12 @@ fn cluster_secret_file_excludes_other_ways_to_create_or_join() {
         refusal(&format!("--cluster-secret-file s --join {invitation}")).contains("invitation")
     );
 }
+
+#[test]
+fn cluster_name_requires_a_secret_and_logins() {
+    resolve("--cluster-name shop.eu-1 --cluster-secret-file s").unwrap();
+    assert!(refusal("--cluster-name shop").contains("cluster-secret-file: required"));
+    assert!(refusal("--cluster-name a/b --cluster-secret-file s").contains("invalid name `a/b`"));
+    let insecure = refusal("--cluster-name shop --cluster-secret-file s --insecure-public");
+    assert!(insecure.contains("insecure-public"), "{insecure}");
+}

@@ -71,6 +71,40 @@ pub(crate) enum NodeError {
         dir.display()
     )]
     Removed { dir: PathBuf, node: NodeId },
+    #[error(
+        "cannot open {}: /etc/fstab lists a volume at {}, which is not mounted; mount it, and start the node again",
+        dir.display(),
+        point.display()
+    )]
+    NotMounted { dir: PathBuf, point: PathBuf },
+    #[error(
+        "{} belongs to the cluster `{found}`, but cluster-name is `{wanted}`; correct cluster-name or data-dir. To \
+         rename the cluster, stop all its nodes, and delete the file CLUSTER in each data directory",
+        dir.display()
+    )]
+    DirectoryName { dir: PathBuf, found: String, wanted: String },
+    #[error(
+        "cannot join: a node in `join` belongs to the cluster `{found}`, but cluster-name is `{wanted}`; correct \
+         cluster-name or join"
+    )]
+    MemberName { found: String, wanted: String },
+    #[error(
+        "{0} contains the data of a single node that has another cluster secret. To build the cluster on this data, \
+         give every node the secret file from `annulus cert secret --data-dir {0}`. Otherwise, choose an empty \
+         data-dir"
+    )]
+    UnnamedCluster(String),
+    #[error(
+        "{} was separated from its cluster with --standalone; pass that flag again to read its data, or choose an \
+         empty data-dir to join the cluster",
+        .0.display()
+    )]
+    Separated(PathBuf),
+    #[error(
+        "cluster-name: this cluster has no certificates yet; start the node without cluster-name, and run `annulus \
+         finalize` once every node runs this version"
+    )]
+    NamedWithoutSecret,
     #[error("node {0} is not a member of its cluster")]
     NotMember(NodeId),
     #[error(
@@ -120,6 +154,17 @@ pub(crate) enum NodeError {
 }
 
 impl NodeError {
+    /// The error of a join through these addresses.
+    pub(super) fn join(addresses: &[String], source: JoinError) -> NodeError {
+        let addresses = addresses.join(",");
+        match source {
+            JoinError::Loopback(_) | JoinError::Refused(_) | JoinError::NoMajority(_) => {
+                NodeError::JoinRefused { addresses, source }
+            }
+            source => NodeError::Join { addresses, source },
+        }
+    }
+
     /// For `map_err` after an operation on `path`.
     pub(super) fn file(path: &Path) -> impl Fn(io::Error) -> NodeError {
         move |source| NodeError::File { path: path.to_owned(), source }
@@ -146,7 +191,9 @@ pub(crate) enum JoinError {
     #[error("ANNULUS_TLS_CA: {0}")]
     Authority(String),
     #[error(transparent)]
-    Request(#[from] annulus_net::client::Error),
+    Unreachable(annulus_net::client::Error),
+    #[error(transparent)]
+    Request(annulus_net::client::Error),
     #[error(transparent)]
     Loopback(#[from] LoopbackError),
     #[error(transparent)]
@@ -169,10 +216,6 @@ pub(crate) enum JoinError {
     Base64(#[from] base64::DecodeError),
     #[error("invalid response: {0}")]
     Schema(String),
-    #[error("cannot start a thread: {0}")]
-    Thread(#[from] std::io::Error),
-    #[error("the thread panicked")]
-    Panicked,
 }
 
 impl JoinError {

@@ -15,6 +15,7 @@
 #![cfg(feature = "uring")]
 
 mod backup;
+mod compat;
 mod cpu_time;
 mod error;
 mod event;
@@ -55,7 +56,7 @@ use crate::node::{Node, State};
 use crate::pause::pause;
 use crate::pinning::Pinning;
 pub use crate::settings::Source;
-use crate::start::{bootstrap, retire, roll_call, unattended};
+use crate::start::{bootstrap, recycle, retire, roll_call};
 use crate::thread::ShardStart;
 use crate::watch::{StopWatch, Watch, describe};
 use crate::watch::{allocator, disk_probe, scale};
@@ -355,7 +356,7 @@ fn serve_until_stopped(
     node.admission.save_new_boots(&config.data_dir);
     retire::erase_secret_if_removed(&node);
     if node.is_decommissioned() && node.settings.cluster_secret_file().is_some() {
-        unattended::recycle::mark_decommissioned(&config.data_dir);
+        recycle::mark_decommissioned(&config.data_dir);
     }
     drop(admin);
     backup_thread.iter().for_each(schedule::finish);

@@ -212,10 +212,10 @@ impl Node {
         peer: SocketAddr,
     ) -> Result<Node, NodeError> {
         let schema = Schema::new(config.compression);
-        let contacts = Contacts::new(client, peer);
+        let (contacts, settings) = (Contacts::new(client, peer), Settings::new(&config, source));
         Ok(Node {
-            security: Security::new(&config, contacts.names(&config))?,
-            settings: Settings::new(&config, source),
+            security: Security::new(&settings, contacts.names(&config))?,
+            settings,
             config,
             contacts,
             client_slots: Arc::default(),
@@ -502,7 +502,7 @@ impl Source for Node {
     }
 
     fn is_guarded(&self) -> bool {
-        self.config.admin_listen.is_some_and(|address| self.config.is_guarded(address))
+        self.config.admin_listen.is_some_and(|address| self.settings.is_guarded(address))
     }
 
     fn may_observe(&self, login: Credential<'_>) -> bool {
@@ -586,7 +586,8 @@ impl Source for Node {
         ]
         .into_iter()
         .flatten();
-        let is_open = !self.schema().requires_login() && !addresses.any(|it| config.is_guarded(it));
+        let is_open =
+            !self.schema().requires_login() && !addresses.any(|it| self.settings.is_guarded(it));
         is_open || login.is_some_and(|it| self.has_permission(it, users::cluster_right::ADMIN))
     }
 }

@@ -13,7 +13,7 @@ use annulus_cluster::consensus::{Acceptor, RegisterId};
 use annulus_cluster::{KnownRings, NodeId, Partitioning};
 use annulus_engine::driver::{RingDisk, ShardRuntime};
 use annulus_engine::io_backend::{IoBackend, fallback_reason};
-use annulus_engine::model::{Timestamp, WallMicros};
+use annulus_engine::model::WallMicros;
 use annulus_engine::runtime::Runtime as _;
 use annulus_net::wire::status::Status;
 use annulus_node::commands::change::SchemaChange;
@@ -32,7 +32,7 @@ use annulus_node::metrics::{CursorLag, NodeSnapshot};
 use annulus_node::{AdminJob, HotKey, Load, NodeServices, Recalled, Vote};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use futures_channel::{mpsc, oneshot};
+use futures_channel::mpsc;
 use futures_util::StreamExt as _;
 use futures_util::future::{Either, select};
 use serde_json::json;
@@ -46,7 +46,7 @@ use crate::node::requests::{Reply, on_a_thread, request_files};
 use crate::node::{FilesStep, Node, NodeIdentity, ShardRequest, State};
 use crate::service_error::ServiceError;
 use annulus_admin::{Detail, Source as _};
-use annulus_config::cluster_key::random_bytes;
+use annulus_config::cluster_key::{SECRET_NAME, random_bytes};
 
 /// How often a command that waits for other shards checks whether they are stalled, in nanoseconds.
 const STALL_CHECK_NANOS: u64 = 250_000_000;
@@ -449,7 +449,7 @@ impl Services {
         request_files(&self.node, FilesStep::Make, dir).await?;
         self.node.schema().save(&self.disk, dir).await?;
         let (from, to) = (data_dir.to_owned(), dir.to_owned());
-        on_a_thread(move || crate::start::claim::copy_secret(&from, &to)).await
+        on_a_thread(move || copy_secret(&from, &to)).await
     }
 }
 
@@ -491,6 +491,13 @@ fn list_snapshots(dir: &Path) -> io::Result<Vec<SnapshotRow>> {
     }
     rows.sort_by(|a: &SnapshotRow, b| a.name.cmp(&b.name));
     Ok(rows)
+}
+
+/// Copies the secret into a snapshot.
+fn copy_secret(from: &Path, to: &Path) -> Result<(), ServiceError> {
+    std::fs::copy(from.join(SECRET_NAME), to.join(SECRET_NAME))
+        .map(drop)
+        .map_err(|source| ServiceError::File { path: SECRET_NAME.into(), source })
 }
 
 fn row_of(dir: &Path) -> io::Result<SnapshotRow> {

@@ -2,6 +2,7 @@
 //!
 //! Invariant: what is invalid changes nothing. A change holds until the file is read again, at a start or a reload.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -78,6 +79,16 @@ impl Settings {
     /// The option `cluster-secret-file`. [`Config`] has no field for it.
     pub(super) fn cluster_secret_file(&self) -> Option<PathBuf> {
         self.now.read().unwrap_or_else(PoisonError::into_inner).0.cluster_secret_file.clone()
+    }
+
+    /// The option `cluster-name`. [`Config`] has no field for it.
+    pub(super) fn cluster_name(&self) -> Option<String> {
+        self.now.read().unwrap_or_else(PoisonError::into_inner).0.cluster_name.clone()
+    }
+
+    /// Whether a listener requires a login, and TLS from other hosts. In a named cluster, all listeners do.
+    pub(super) fn is_guarded(&self, address: SocketAddr) -> bool {
+        self.cluster_name().is_some() || self.config().is_guarded(address)
     }
 
     /// Whether the option `cores` was given. [`Config`] contains the cores, but not where they came from.

@@ -1,12 +1,27 @@
 //! The start of a node, from the lock on its data directory to its admission to the cluster.
+//!
+//! `annulus_node::start` makes the decisions. These modules collect its evidence and execute its steps:
+//!
+//! ```text
+//! claim       locks the directory, and acts on each decision
+//! survey      reads the directory
+//! formation   with an empty directory: creates a cluster, joins one, or waits
+//! probe       asks the nodes in `join`
+//! roll_call   after the shards have opened: asks the members whether the directory is a copy
+//! ```
 
 pub(crate) mod bootstrap;
 pub(crate) mod claim;
-pub(crate) mod directory;
+mod confirmation;
+mod directory;
+mod formation;
 pub(crate) mod initial;
-pub(crate) mod join;
+mod join;
+mod options;
+mod probe;
+pub(crate) mod recycle;
 pub(crate) mod retire;
 pub(crate) mod roll_call;
-pub(crate) mod single_node;
+mod single_node;
 mod standalone;
-pub(crate) mod unattended;
+mod survey;

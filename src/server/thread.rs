@@ -220,7 +220,7 @@ pub(crate) async fn run(
     if [Some(config.listen), config.redis_listen, config.redis_cluster_listen]
         .into_iter()
         .flatten()
-        .any(|address| config.is_guarded(address))
+        .any(|address| node.settings.is_guarded(address))
     {
         server.require_login();
     }

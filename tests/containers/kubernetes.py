@@ -32,6 +32,8 @@ def check(host):
     pods[0].wait_for_log("annulus-1.annulus.shop.svc:7301 to confirm")
     assert not pods[0].is_ready()
     create(1)
+    pods[0].wait_for_log("waiting for `annulus init`")
+    pods[0].container.succeed("annulus init")
     wait_for("all pods to be ready", lambda: all(pod.is_ready() for pod in pods.values()))
     cluster = wait_for_members(pods[1].container, 3)["cluster"]
     address = ["--addr", "annulus-0.annulus.shop.svc"]

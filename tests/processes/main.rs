@@ -31,6 +31,7 @@ mod manual;
 mod members;
 mod memory;
 mod migrate;
+mod named_cluster;
 mod operate;
 mod overload;
 mod partitions;

@@ -47,7 +47,8 @@ install -D -m 644 -t "$tree/usr/lib/systemd/system" "$here/annulus.service"
 install -D -m 644 -t "$tree/usr/share/doc/annulus" "$out"/doc/* "$root/tuning/alerts.yml" "$root/tuning/dashboard.json"
 # Only an example: neither unpacking nor dpkg may replace /etc/annulus.toml.
 mkdir "$tree/usr/share/annulus"
-sed 's|^#data-dir = .*|data-dir = "/var/lib/annulus"|' "$work/extras/annulus.toml" >"$tree/usr/share/annulus/annulus.toml"
+sed 's|^#data-dir = .*|data-dir = "/var/lib/annulus"|' "$here/cluster.toml" "$work/extras/annulus.toml" \
+    >"$tree/usr/share/annulus/annulus.toml"
 tar -C "$tree" --owner=0 --group=0 -czf "$out/annulus-$version-$machine.tar.gz" .
 
 if command -v dpkg-deb >/dev/null; then

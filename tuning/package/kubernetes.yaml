@@ -2,6 +2,7 @@
 #
 #   openssl rand -hex 32 | kubectl create secret generic annulus --from-file=cluster-secret=/dev/stdin
 #   kubectl apply -f tuning/package/kubernetes.yaml
+#   kubectl exec annulus-0 -- annulus init
 #   kubectl exec annulus-0 -- annulus status
 apiVersion: v1
 kind: ServiceAccount
@@ -59,7 +60,7 @@ spec:
   serviceName: annulus
   # At least 3.
   replicas: 3
-  # The first pod creates the cluster only after the next two have confirmed that they have no data.
+  # `annulus init` creates the cluster only after the next two have confirmed that they have no data.
   podManagementPolicy: Parallel
   # Clients must see a pod's new address before the next pod stops. CoreDNS caches records for up to 30 s.
   minReadySeconds: 30
@@ -103,6 +104,9 @@ spec:
                 annulus-1.annulus.$(POD_NAMESPACE).svc:7301,
                 annulus-2.annulus.$(POD_NAMESPACE).svc:7301,
                 annulus.$(POD_NAMESPACE).svc:7301
+            # With a name, pods that have lost their volumes never create another cluster.
+            - name: ANNULUS_CLUSTER_NAME
+              value: annulus
             - name: ANNULUS_CLUSTER_SECRET_FILE
               value: /etc/annulus/cluster-secret
             # One for each requested CPU. It cannot be changed for an existing volume.

@@ -4,12 +4,28 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-#[cfg(feature = "uring")]
 use annulus_node::units::Span;
 use clap::Args;
 
 use crate::cli::arguments::PlanArguments;
 use crate::config::Flags;
+
+#[derive(Debug, Args)]
+pub(crate) struct InitArguments {
+    /// The node's data directory [default: ./annulus-data].
+    #[arg(long, env = "ANNULUS_DATA_DIR", value_name = "DIR")]
+    pub(crate) data_dir: Option<PathBuf>,
+    /// The node's configuration file, if that sets `data-dir`.
+    #[arg(long, env = "ANNULUS_CONFIG", value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// Do not create a cluster. Confirm instead that this node's data is lost, so that the node
+    /// replaces itself. Only a data directory on the root file system requires this.
+    #[arg(long)]
+    pub(crate) replace: bool,
+    /// How long to wait for this node and for the other nodes in `join`.
+    #[arg(long, value_name = "TIME", default_value = "1m")]
+    pub(crate) wait: Span,
+}
 
 /// Options of `dev`.
 #[cfg(feature = "uring")]

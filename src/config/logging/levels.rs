@@ -30,11 +30,11 @@ const MOVED_TARGETS: [(&str, &str); 11] = [
 ];
 
 /// Log targets that the log still shows, each with the module that contains its code. The first match applies.
-const KEPT_TARGETS: [(&str, &str); 25] = [
+const KEPT_TARGETS: [(&str, &str); 27] = [
     ("annulus::admin", "annulus_admin"),
     ("annulus::logging", "annulus_config::logging"),
     ("annulus::server::addresses", "annulus_server::node::addresses"),
-    ("annulus::server::admission", "annulus_server::node::admission"),
+    ("annulus::server::admission", "annulus_server::start::roll_call"),
     ("annulus::server::archive", "annulus_server::backup::archive"),
     ("annulus::server::backups", "annulus_server::backup::schedule"),
     ("annulus::server::bootstrap", "annulus_server::start::bootstrap"),
@@ -54,7 +54,9 @@ const KEPT_TARGETS: [(&str, &str); 25] = [
     ("annulus::server::retire", "annulus_server::start::retire"),
     ("annulus::server::scale", "annulus_server::watch::scale"),
     ("annulus::server::security", "annulus_server::tls::security"),
-    ("annulus::server::unattended", "annulus_server::start::unattended"),
+    ("annulus::server::unattended", "annulus_server::start::formation"),
+    ("annulus::server::unattended::confirmation", "annulus_server::start::confirmation"),
+    ("annulus::server::unattended::recycle", "annulus_server::start::recycle"),
     ("annulus::server", "annulus_server"),
 ];
 

@@ -22,6 +22,17 @@ pub(crate) enum Exclusion {
 }
 
 impl Exclusion {
+    /// The exclusion that an earlier start has stored.
+    pub(crate) fn load(dir: &Path) -> Result<Option<Exclusion>, NodeError> {
+        let path = dir.join(FILE_NAME);
+        let text = match std::fs::read_to_string(&path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            read => read.map_err(NodeError::file(&path))?,
+        };
+        let by = text.trim().strip_prefix("copy ").and_then(|by| by.parse().ok());
+        Ok(Some(by.map_or(Exclusion::Removed, |by| Exclusion::Copy(NodeId(by)))))
+    }
+
     /// Stores the exclusion. A failure is only logged, because the process ends either way.
     pub(crate) fn record(self, dir: &Path) {
         let text = match self {
@@ -44,15 +55,4 @@ impl Exclusion {
             }
         }
     }
-}
-
-/// Refuses a directory that was excluded in an earlier start.
-pub(crate) fn check(dir: &Path, own: NodeId) -> Result<(), NodeError> {
-    let path = dir.join(FILE_NAME);
-    let text = match std::fs::read_to_string(&path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-        read => read.map_err(NodeError::file(&path))?,
-    };
-    let by = text.trim().strip_prefix("copy ").and_then(|by| by.parse().ok());
-    Err(by.map_or(Exclusion::Removed, |by| Exclusion::Copy(NodeId(by))).error(dir, own))
 }

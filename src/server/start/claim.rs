@@ -1,139 +1,115 @@
 //! Opening of the data directory: the identity of this node comes from its contents, or, if it is new, from
-//! the system's random generator or the cluster key.
+//! the cluster that it creates or joins.
 //!
-//! Invariant: a directory with data never gets another identity; an interrupted first start is completed by
-//! the next.
+//! Invariant: an interrupted first start is completed by the next.
 
 use std::net::TcpListener;
 use std::path::Path;
 
-use annulus_backup::volume::is_of_volume;
 use annulus_cluster::NodeId;
-use annulus_cluster::linearizable::value::SINGLE_NODE;
-use annulus_cluster::rebalance::ClusterMap;
+use annulus_config::boots::Boots;
+use annulus_config::cluster_key::{ClusterKey, SECRET_NAME, read_secret};
+use annulus_config::{cluster_name, durable};
 use annulus_engine::disk::Disk;
 use annulus_engine::driver::RingDisk;
-use annulus_engine::identity::{self, Identity};
+use annulus_engine::identity::Identity;
+use annulus_engine::model::WallMicros;
 use annulus_engine::model::causality::ContextSecret;
 use annulus_engine::model::limits::MEMBER_SEQUENCE_MIN;
-use annulus_engine::model::{OriginId, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::boots::Boot;
-use annulus_node::metadata::acceptor::{self, Registers};
-use annulus_node::metadata::members::{Members, new_address};
-use annulus_node::metadata::namespaces::{self, Schema};
-use annulus_node::metadata::secret::ClusterSecret;
-use annulus_node::metadata::upgrade;
+use annulus_node::metadata::acceptor::Registers;
+use annulus_node::metadata::members::new_address;
+use annulus_node::metadata::namespaces::Schema;
+use annulus_node::start::{Refusal, Start, decide};
 
 use crate::error::NodeError;
-use crate::layout::dir_name;
 use crate::loopback;
-use crate::node::exclusion;
-use crate::node::replacement::{self, Replacement};
+use crate::node::admission::refusal;
+use crate::node::exclusion::Exclusion;
+use crate::node::replacement::Replacement;
 use crate::node::{Node, NodeIdentity};
-use crate::service_error::ServiceError;
-use crate::start::directory;
-use crate::start::initial::{Begun, bootstrap_single_node, initial_members, random_numbers};
-use crate::start::join;
-use crate::start::single_node;
-use crate::start::standalone;
-use crate::start::unattended::{self, Start, recycle};
-use annulus_config::Config;
-use annulus_config::boots::{self, Boots};
-use annulus_config::cluster_key::{ClusterKey, SECRET_NAME, random_bytes, read_secret};
-use annulus_config::durable;
+use crate::start::directory::{self, Inode};
+use crate::start::formation::{self, EmptyDirectory};
+use crate::start::initial::{Begun, random_numbers};
+use crate::start::survey::{self, BOOT_EPOCH_NAME, Survey};
+use crate::start::{options, recycle, single_node, standalone};
 
-/// File of the boot epoch, as text.
-const BOOT_EPOCH_NAME: &str = "LIFE";
-
-/// Copies the secret into a snapshot.
-pub(crate) fn copy_secret(from: &Path, to: &Path) -> Result<(), ServiceError> {
-    std::fs::copy(from.join(SECRET_NAME), to.join(SECRET_NAME))
-        .map(drop)
-        .map_err(|source| ServiceError::File { path: SECRET_NAME.into(), source })
-}
-
-/// Opens the data directory: lock, identity, secret, namespaces. Creates what a new one lacks.
+/// Locks the data directory and executes the decisions of the start, until the directory belongs to a node.
 pub(crate) async fn claim(
     node: &Node,
     disk: &RingDisk,
     runtime: &impl Runtime,
     listener: Option<&TcpListener>,
 ) -> Result<(<RingDisk as Disk>::Lock, NodeIdentity), NodeError> {
-    let config = node.config();
-    let dir = &config.data_dir;
+    let dir = &node.config().data_dir;
+    loop {
+        let lock = directory::take(disk, dir).await?;
+        if let Some(identity) = claim_locked(node, disk, runtime, listener).await? {
+            return Ok((lock, identity));
+        }
+        tracing::info!(dir = %dir.display(), "the data directory was replaced; opening the new one");
+    }
+}
 
-    let lock = directory::take(disk, dir).await?;
-    recycle::run(node, disk).await?;
-    let first = dir.join(dir_name(0));
-    let existing = match Identity::open(disk, &first, None).await {
-        Ok(identity) => Some(identity),
-        Err(error) if error.is_not_found() => None,
-        Err(error) => return Err(NodeError::Directory(directory::explain(dir, &error))),
-    };
-    if let (Some(found), Some(wanted)) = (&existing, config.shards)
-        && found.shard_count != wanted
+/// Returns `None` if the directory was replaced while the node waited.
+async fn claim_locked(
+    node: &Node,
+    disk: &RingDisk,
+    runtime: &impl Runtime,
+    listener: Option<&TcpListener>,
+) -> Result<Option<NodeIdentity>, NodeError> {
+    let (config, dir, options) = (node.config(), &node.config().data_dir, options::of(node));
+    let (inode, total) =
+        (Inode::of(dir).map_err(NodeError::file(dir))?, disk.space(dir).await?.total);
+    recycle::complete(dir)?;
+    let mut survey = survey::read(node, disk, runtime, total).await?;
+    let mut start = decide(survey.evidence, options, None);
+    if let (Start::SetAside, Some((found, _)), Some(stored)) =
+        (start, &survey.stored, survey.evidence.stored)
     {
-        return Err(NodeError::ShardCount { dir: dir.clone(), found: found.shard_count, wanted });
+        recycle::run(dir, found, stored.standing)?;
+        survey = survey::read(node, disk, runtime, total).await?;
+        start = decide(survey.evidence, options, None);
     }
-    let space = disk.space(dir).await?;
-    if existing.is_none() {
-        refuse_foreign(dir)?;
-        config.check_room(space.free, space.total)?;
+    if let Start::Refuse(why) = start {
+        return Err(explain(node, &survey, why));
     }
-    let kept = Schema::load(disk, dir).await?;
-    if kept.is_none() && has_data(&first) {
-        return Err(NodeError::MissingSchema(dir.join(namespaces::FILE_NAME)));
+    if let Some(point) = &survey.missing_mount {
+        tracing::warn!(
+            "/etc/fstab lists a volume at {}, which is not mounted; with `cluster-name`, the node would not start",
+            point.display()
+        );
     }
-    if let Some(kept) = &kept {
-        upgrade::check(kept.level(), config.levels())
-            .map_err(|what| format!("{}: {what}", dir.display()))?;
-    }
-    let (starts, new_boots) = (read_boot_epoch(dir)?, || Boots::new(runtime.wall().0 / 1_000_000));
-    let mut boots = match (Boots::load(dir)?, starts) {
-        (Some(boots), _) => boots,
-        // From a release without this file.
-        (None, Some(_)) => Boots::default(),
-        (None, None) => new_boots(),
-    };
-    let kept = match (kept, &existing) {
-        (Some(kept), Some(found)) if config.standalone || boots.is_standalone => {
-            let own = NodeId(found.node.0);
-            Some(standalone::open_apart(disk, dir, kept, own, node.peer_name(), &mut boots).await?)
-        }
-        (_, None) if config.standalone => {
-            return Err(NodeError::EmptyStandalone(dir.clone()));
-        }
-        (kept, _) => kept,
-    };
-    if let (Some(map), Some(found), None) = (kept.as_ref().and_then(Schema::map), &existing, starts)
-    {
-        standalone::refuse_snapshot(dir, map, NodeId(found.node.0))?;
-    }
-    if let Some(found) = existing.as_ref().filter(|_| !boots.is_standalone) {
-        exclusion::check(dir, NodeId(found.node.0))?;
-    }
-    let Begun { schema, own, shard_count } = match (kept, &existing) {
-        (Some(kept), Some(found)) => {
-            let stored = kept.encode();
-            let schema = match kept.map() {
-                // It belongs to a cluster already.
-                Some(_) => kept,
-                None => single_node::convert(node, disk, runtime, found, kept, space.total).await?,
-            };
-            refuse_to_join(node, &schema)?;
-            let schema = move_alone(node, schema);
-            // A usual start needs no free space. The last process may have ended before it synced the name.
-            let saved = match schema.encode() == stored {
-                true => disk.sync_dir(dir).await,
-                false => schema.save(disk, dir).await,
-            };
-            saved.map_err(|error| NodeError::Directory(directory::explain(dir, &error)))?;
+    let (stored, starts) = (survey.stored, survey.starts);
+    let existing = stored.as_ref().map(|(found, _)| *found);
+    // A release without `BOOTS` has counted its starts in `LIFE` only.
+    let new_boots = || Boots::new(runtime.wall().0 / 1_000_000);
+    let mut boots =
+        survey.boots.unwrap_or_else(|| starts.map_or_else(new_boots, |_| Boots::default()));
+    let begun = match stored {
+        Some((found, mut schema)) => {
+            if let Some(wanted) = config.shards.filter(|wanted| *wanted != found.shard_count) {
+                return Err(NodeError::ShardCount {
+                    dir: dir.clone(),
+                    found: found.shard_count,
+                    wanted,
+                });
+            }
+            if start == Start::OpenStandalone {
+                let (own, peer) = (NodeId(found.node.0), node.peer_name());
+                schema = standalone::open_apart(disk, dir, schema, own, peer, &mut boots).await?;
+            }
+            let schema = update_schema(node, disk, runtime, &found, schema, total).await?;
             Begun { schema, own: found.node, shard_count: None }
         }
-        // An interrupted start that had no identity yet begins again.
-        _ => {
-            let begun = begin(node, listener, space.free)?;
+        None => {
+            let free_bytes = disk.space(dir).await?.free;
+            config.check_room(free_bytes, total)?;
+            let empty = EmptyDirectory { evidence: survey.evidence, inode, free_bytes };
+            let Some(begun) = formation::run(node, empty, options, listener)? else {
+                return Ok(None);
+            };
             begun.schema.save(disk, dir).await?;
             if starts.is_none() {
                 // A join may have waited for a later second.
@@ -142,69 +118,142 @@ pub(crate) async fn claim(
             begun
         }
     };
-    let founding = schema.origin();
+    if let Some(name) =
+        node.settings.cluster_name().filter(|it| survey.cluster_name.as_ref() != Some(it))
+        && !boots.is_standalone
+    {
+        check_guard(node, &begun.schema)?;
+        cluster_name::save(dir, &name)
+            .map_err(NodeError::file(&dir.join(cluster_name::FILE_NAME)))?;
+    }
+    let boot = BootState { boots, starts, now: runtime.wall(), disk_total: total };
+    begin_boot(node, disk, existing, begun, boot).await.map(Some)
+}
+
+/// The error for a refused directory.
+fn explain(node: &Node, survey: &Survey, why: Refusal) -> NodeError {
+    let dir = node.config().data_dir.clone();
+    let own = NodeId(survey.stored.as_ref().map_or(0, |(found, _)| found.node.0));
+    let wanted = node.settings.cluster_name();
+    match why {
+        Refusal::NotMounted => {
+            NodeError::NotMounted { dir, point: survey.missing_mount.clone().unwrap_or_default() }
+        }
+        Refusal::EmptyStandalone => NodeError::EmptyStandalone(dir),
+        Refusal::Standalone => NodeError::Separated(dir),
+        Refusal::Snapshot => refusal(&dir, own, "it is a snapshot"),
+        Refusal::Copy(by) => Exclusion::Copy(by).error(&dir, own),
+        Refusal::Removed => Exclusion::Removed.error(&dir, own),
+        Refusal::OwnCluster if wanted.is_some() => {
+            NodeError::UnnamedCluster(dir.display().to_string())
+        }
+        Refusal::OwnCluster => {
+            NodeError::AlreadyBootstrapped { dir, address: node.client_address() }
+        }
+        Refusal::DirectoryName | Refusal::MemberName => NodeError::DirectoryName {
+            dir,
+            found: survey.cluster_name.clone().unwrap_or_default(),
+            wanted: wanted.unwrap_or_default(),
+        },
+    }
+}
+
+/// Converts a schema of the first release, and updates the address of a node that is alone.
+async fn update_schema(
+    node: &Node,
+    disk: &RingDisk,
+    runtime: &impl Runtime,
+    found: &Identity,
+    kept: Schema,
+    disk_total: u64,
+) -> Result<Schema, NodeError> {
+    let (dir, stored) = (&node.config().data_dir, kept.encode());
+    let schema = match kept.map() {
+        // It belongs to a cluster already.
+        Some(_) => kept,
+        None => single_node::convert(node, disk, runtime, found, kept, disk_total).await?,
+    };
+    let schema = move_alone(node, schema);
+    // A usual start needs no free space. The last process may have ended before it synced the name.
+    let saved = match schema.encode() == stored {
+        true => disk.sync_dir(dir).await,
+        false => schema.save(disk, dir).await,
+    };
+    saved.map_err(|error| NodeError::Directory(directory::explain(dir, &error)))?;
+    Ok(schema)
+}
+
+/// What a boot is counted from.
+struct BootState {
+    boots: Boots,
+    /// The last boot epoch.
+    starts: Option<u64>,
+    now: WallMicros,
+    disk_total: u64,
+}
+
+/// Checks the options against the cluster, counts the boot, and gives the node its schema and votes.
+async fn begin_boot(
+    node: &Node,
+    disk: &RingDisk,
+    existing: Option<Identity>,
+    Begun { schema, own, shard_count }: Begun,
+    BootState { mut boots, starts, now, disk_total }: BootState,
+) -> Result<NodeIdentity, NodeError> {
+    let (config, dir, founding) = (node.config(), &node.config().data_dir, schema.origin());
     if schema.map().is_some_and(|map| map.members.len() > 1) {
         // Before the first timestamp: the clock must be compared with those of the others.
         node.clock().doubt();
     }
     let key = config.cluster_key(founding, schema.is_origin_drawn())?;
     if let Some(found) = &existing {
-        check_member(found, &key, &schema, dir)?;
+        check_key(found, &key, &schema, dir)?;
     }
-    check_guard(config, &schema)?;
+    check_guard(node, &schema)?;
     let new_peer = check_peer_address(node, &schema, NodeId::from(own))?;
     if node.is_new_list_member() {
         Replacement::mark_new(dir)?;
     }
-    if !boots.is_standalone {
+    let is_standalone = boots.is_standalone;
+    if !is_standalone {
         node.admission.replacement.load(dir)?;
     }
     let secret = secret(dir, existing.is_some(), &key)?;
-    let shards = existing.as_ref().map_or(0, |found| found.shard_count);
-    let boot_epoch = boots.count_start(starts, shards);
+    let boot_epoch = boots.count_start(starts, existing.map_or(0, |found| found.shard_count));
     boots.save(dir)?;
     write_boot_epoch(dir, boot_epoch)?;
-    let is_standalone = boots.is_standalone;
     node.admission.begin(boots, Boot { epoch: boot_epoch, number: random_numbers()?[0] | 1 });
-    let node_identity = match existing {
-        Some(found) => NodeIdentity {
-            cluster: found.cluster,
-            node: found.node,
-            hash_seed: found.hash_seed,
-            partition_bits: found.partition_bits,
-            shard_count: found.shard_count,
-            created: found.created,
-            secret,
-            disk_total: space.total,
-            founding,
-            boot_epoch,
-            is_standalone,
-        },
-        None => NodeIdentity {
-            cluster: key.cluster(),
-            node: own,
-            hash_seed: key.hash_seed(),
-            partition_bits: schema
-                .map()
-                .map_or(config.partition_bits, |map| map.partition_bits - map.splits),
-            shard_count: shard_count.unwrap_or_else(|| config.shard_count(None)),
-            // The clock may be years behind; sequences of members begin here.
-            created: runtime.wall().max(WallMicros(MEMBER_SEQUENCE_MIN)),
-            secret,
-            disk_total: space.total,
-            founding,
-            boot_epoch,
-            is_standalone,
-        },
-    };
+    let identity = existing.unwrap_or_else(|| Identity {
+        cluster: key.cluster(),
+        node: own,
+        shard: 0,
+        shard_count: shard_count.unwrap_or_else(|| config.shard_count(None)),
+        hash_seed: key.hash_seed(),
+        partition_bits: schema
+            .map()
+            .map_or(config.partition_bits, |map| map.partition_bits - map.splits),
+        // The clock may be years behind; sequences of members begin here.
+        created: now.max(WallMicros(MEMBER_SEQUENCE_MIN)),
+    });
     if let Some(address) = new_peer {
         node.note_new_peer_address(address);
     }
     node.set_schema(schema);
-    let own = NodeId::from(node_identity.node);
-    let registers = Registers::load(disk, dir, own).await?;
-    *node.registers.lock().await = Some(registers.unwrap_or_else(|| Registers::new(own)));
-    Ok((lock, node_identity))
+    let registers = Registers::load(disk, dir, NodeId::from(own)).await?;
+    *node.registers.lock().await = Some(registers.unwrap_or_else(|| Registers::new(own.into())));
+    Ok(NodeIdentity {
+        cluster: identity.cluster,
+        node: identity.node,
+        hash_seed: identity.hash_seed,
+        partition_bits: identity.partition_bits,
+        shard_count: identity.shard_count,
+        created: identity.created,
+        secret,
+        disk_total,
+        founding,
+        boot_epoch,
+        is_standalone,
+    })
 }
 
 /// The peer address of this node, if the topology has another one. Refuses one that other members cannot reach.
@@ -227,48 +276,14 @@ fn check_peer_address(
     Ok(now)
 }
 
-/// An address that strangers may reach needs certificates, which follow from the cluster's secret.
-fn check_guard(config: &Config, schema: &Schema) -> Result<(), NodeError> {
-    let Some((option, address)) = config.guarded().filter(|_| schema.secrets().is_empty()) else {
-        return Ok(());
-    };
-    Err(NodeError::Unprotected { option, address })
-}
-
-/// A directory without identity may contain only the files of an interrupted first start.
-fn refuse_foreign(dir: &Path) -> Result<(), NodeError> {
-    let ours = |name: &str| {
-        let name = durable::replaced_by(name).unwrap_or(name);
-        [
-            SECRET_NAME,
-            "LOCK",
-            namespaces::FILE_NAME,
-            BOOT_EPOCH_NAME,
-            acceptor::FILE_NAME,
-            boots::FILE_NAME,
-            replacement::FILE_NAME,
-        ]
-        .contains(&name)
-            || name.starts_with("shard-")
-            || recycle::is_set_aside(name)
-            || name == crate::layout::SNAPSHOT_DIR
-    };
-    let entries = std::fs::read_dir(dir).map_err(NodeError::file(dir))?;
-    for entry in entries {
-        let entry = entry.map_err(NodeError::file(dir))?;
-        let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
-        let name = entry.file_name();
-        let name = name.to_string_lossy();
-        if !ours(&name) && !is_of_volume(&name, is_dir) {
-            return Err(NodeError::ForeignFile { dir: dir.to_owned(), name: name.into_owned() });
-        }
+/// A node that requires logins needs certificates, which follow from the cluster's secret.
+fn check_guard(node: &Node, schema: &Schema) -> Result<(), NodeError> {
+    match node.config().guarded() {
+        _ if !schema.secrets().is_empty() => Ok(()),
+        Some((option, address)) => Err(NodeError::Unprotected { option, address }),
+        None if node.settings.cluster_name().is_some() => Err(NodeError::NamedWithoutSecret),
+        None => Ok(()),
     }
-    Ok(())
-}
-
-/// Whether the first shard's directory contains more than an interrupted first start leaves.
-fn has_data(first: &Path) -> bool {
-    first.join(identity::FILE_NAME).exists()
 }
 
 /// Reads the secret, or creates it in a new directory.
@@ -286,58 +301,6 @@ fn secret(dir: &Path, must_exist: bool, key: &ClusterKey) -> Result<ContextSecre
     Ok(ContextSecret(secret))
 }
 
-/// The initial schema of a new directory, and the id of its node: it founds a cluster, alone or with the
-/// others of its list, or joins an existing one.
-fn begin(node: &Node, listener: Option<&TcpListener>, disk_free: u64) -> Result<Begun, NodeError> {
-    let mut secret = None;
-    if let Some(file) = node.settings.cluster_secret_file() {
-        match unattended::start(node, &file, listener, disk_free)? {
-            Start::Joined(begun) => return Ok(*begun),
-            Start::Create(given) => secret = Some(given),
-        }
-    }
-    let config = node.config();
-    let (join, advertise) = (config.join.as_slice(), config.advertise.as_deref());
-    let schema = Schema::new(config.compression);
-    let is_listed = !join.is_empty() && Members::names(join, node.peer_address(), advertise);
-    let finds_none = || !is_listed && node.settings.may_bootstrap() && !join::finds_cluster(node);
-    if secret.is_some() || join.is_empty() || finds_none() {
-        let schema = schema.with_origin(random_numbers()?[0] | 1);
-        let schema = schema.with_secret(secret.unwrap_or(ClusterSecret(random_bytes()?)));
-        let cluster = config.cluster_key(schema.origin(), true)?.cluster();
-        let schema = bootstrap_single_node(node, schema, cluster, config.partition_bits)?;
-        return Ok(Begun { schema, own: SINGLE_NODE, shard_count: None });
-    }
-    if !is_listed {
-        return join::join(node, disk_free);
-    }
-    let members = Members::resolve(join, node.peer_address(), advertise)?;
-    let key = config.cluster_key(members.digest(), false)?;
-    let nodes = initial_members(node, &members);
-    let map = ClusterMap::found(key.cluster(), members.digest(), config.partition_bits, nodes);
-    if map.members.len() > 1 {
-        node.note_list_member();
-    }
-    let own = OriginId(members.own().0);
-    Ok(Begun { schema: schema.founded(map), own, shard_count: None })
-}
-
-/// A node with data cannot join another cluster: fails if one that was always alone is configured to.
-fn refuse_to_join(node: &Node, schema: &Schema) -> Result<(), NodeError> {
-    let config = node.config();
-    let was_alone = schema.map().is_some_and(|map| map.members.len() == 1 && map.next_id == 2);
-    let names_others =
-        !Members::names(&config.join, node.peer_address(), config.advertise.as_deref());
-    let may_bootstrap = node.settings.may_bootstrap() || unattended::is_first(node);
-    if config.join.is_empty() || may_bootstrap || !was_alone || !names_others {
-        return Ok(());
-    }
-    Err(NodeError::AlreadyBootstrapped {
-        dir: config.data_dir.clone(),
-        address: node.client_address(),
-    })
-}
-
 /// Updates the peer address of a node that is alone, which needs no agreement.
 fn move_alone(node: &Node, mut schema: Schema) -> Schema {
     let advertised = node.config().advertise.as_ref().map(|_| node.peer_name());
@@ -351,8 +314,8 @@ fn move_alone(node: &Node, mut schema: Schema) -> Schema {
     schema
 }
 
-/// Refuses a directory of another cluster, or of a removed node.
-fn check_member(
+/// Refuses a directory that was created with another cluster key.
+fn check_key(
     found: &Identity,
     key: &ClusterKey,
     schema: &Schema,
@@ -367,20 +330,7 @@ fn check_member(
     } else if is_other {
         return Err(NodeError::ClusterKey(dir.to_owned()));
     }
-    if schema.map().is_some_and(|map| map.member(NodeId(found.node.0)).is_none()) {
-        return Err(NodeError::Removed { dir: dir.to_owned(), node: NodeId(found.node.0) });
-    }
     Ok(())
-}
-
-/// The last boot epoch; `None` in a new directory, and in a snapshot.
-fn read_boot_epoch(dir: &Path) -> Result<Option<u64>, NodeError> {
-    let path = dir.join(BOOT_EPOCH_NAME);
-    match std::fs::read_to_string(&path) {
-        Ok(text) => text.trim().parse::<u64>().map(Some).map_err(|_| NodeError::BootEpoch(path)),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(NodeError::File { path, source }),
-    }
 }
 
 /// Stores the boot epoch of this start. Durable when it returns, so that no two starts have the same one. The

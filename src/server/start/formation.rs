@@ -1,192 +1,275 @@
-//! The first start of a node with `cluster-secret-file`. All nodes have the same options and start in any order.
+//! The start of a node with an empty data directory: rounds of a probe and a decision, until the node has created a
+//! cluster or joined one.
 //!
-//! A node with an empty directory waits until it can join a node in `join`, as `operator`. The node that is listed
-//! first creates the cluster instead, once every other listed node has confirmed that it has no data either.
-//!
-//! An entry of `join` that is the parent domain of the first entry, such as a headless Service of Kubernetes, stands for
-//! all nodes that it resolves to.
-//!
-//! Invariant: a node that does not reply is assumed to have data. So the loss of the first node's disk never creates a
-//! second cluster, however long the other nodes are unreachable. Runs before any shard serves.
+//! Invariant: nothing is stored while the node waits, and no round acts on a directory other than the locked one.
+//! Runs before any shard serves, and blocks the thread.
 
-mod confirmation;
-pub(crate) mod recycle;
-
-use std::io;
-use std::net::{TcpListener, ToSocketAddrs as _, UdpSocket};
+use std::net::TcpListener;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use annulus_net::client::{Access, BlockingClient, ClientOptions};
-use annulus_node::metadata::members::Members;
+use annulus_config::cluster_secret;
+use annulus_config::init::{self, Outcome};
+use annulus_net::client::{Access, Tls};
 use annulus_node::metadata::secret::ClusterSecret;
+use annulus_node::start::{
+    Directory, Formation, Options, Position, Refusal, Reply, Request, Start, Wait, decide,
+};
 
-use crate::error::NodeError;
+use crate::error::{JoinError, NodeError};
 use crate::node::{Node, State};
 use crate::pause::pause;
-use crate::start::initial::Begun;
-use crate::start::join;
-use crate::start::unattended::confirmation::{Confirmer, Contact};
-use annulus_config::cluster_secret;
+use crate::start::confirmation::Confirmer;
+use crate::start::directory::Inode;
+use crate::start::initial::{self, Begun};
+use crate::start::probe::{self, Probe};
+use crate::start::{join, options};
 
-/// Pause between two attempts.
-const PAUSE: Duration = Duration::from_millis(500);
-/// An unchanged reason for waiting is logged again after this many attempts.
-const LOG_INTERVAL_ATTEMPTS: u32 = 60;
-/// Attempts for which a DNS record that leads to another host counts as outdated.
-const OUTDATED_RECORD_ATTEMPTS: u32 = 60;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Pause between two rounds.
+const PAUSE: Duration = Duration::from_millis(250);
+/// An unchanged reason for waiting is logged again after this time.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+/// Attempts to find a cluster before `bootstrap` creates one.
+const SEARCH_TRIES: u32 = 3;
 
-/// How a node with an empty directory begins.
-pub(crate) enum Start {
-    /// It creates a cluster with this secret.
-    Create(ClusterSecret),
-    Joined(Box<Begun>),
+/// A locked data directory that contains no node.
+#[derive(Clone, Copy)]
+pub(super) struct EmptyDirectory {
+    pub(super) evidence: Directory,
+    pub(super) inode: Inode,
+    pub(super) free_bytes: u64,
 }
 
-/// The result of one attempt.
-enum Attempt {
-    Done(Start),
+/// The result of a round.
+enum Round {
+    Created(Begun),
+    Joined(Begun),
     /// The reason, for the log.
-    Wait(String),
+    Waiting(String),
 }
 
-/// Whether this node may create the cluster although it has `join`.
-pub(crate) fn is_first(node: &Node) -> bool {
-    node.settings.cluster_secret_file().is_some()
-        && join::contacts(node).first() == Some(&node.client_address())
+/// A node that has no cluster yet.
+struct Newcomer<'a> {
+    node: &'a Node,
+    directory: EmptyDirectory,
+    options: Options,
+    /// With a cluster secret.
+    confirmer: Option<&'a Confirmer<'a>>,
+    /// Whether this process has asked to join, so that a member with its address may be the node itself.
+    has_requested_join: bool,
 }
 
-/// Waits until this node has joined the cluster, or may create it. `listener` is the client port, which no shard uses
-/// yet.
-pub(crate) fn start(
+/// Waits until the node has created a cluster or joined one. Returns `None` if the directory has been replaced
+/// meanwhile, as by a mount. `listener` is the client port, which no shard uses yet.
+pub(super) fn run(
     node: &Node,
-    file: &Path,
+    directory: EmptyDirectory,
+    options: Options,
     listener: Option<&TcpListener>,
-    disk_free: u64,
-) -> Result<Start, NodeError> {
-    let (config, contacts) = (node.config(), join::contacts(node));
-    let Some(first) = contacts.first() else {
-        return Ok(Start::Create(cluster_secret::read(file)?));
-    };
-    if Members::names(&config.join, node.peer_address(), config.advertise.as_deref()) {
+) -> Result<Option<Begun>, NodeError> {
+    let (file, contacts) = (node.settings.cluster_secret_file(), options::contacts(node));
+    if file.is_some() && options::lists_own_peer_address(node) {
         return Err(NodeError::SecretWithPeerList);
     }
-    let confirmer = Confirmer::new(file, node.client_address(), first);
-    let is_done = AtomicBool::new(false);
+    let first = contacts.first().map_or("", String::as_str);
+    let confirmer = file.as_deref().map(|file| Confirmer::new(file, node.client_address(), first));
+    let (confirmer, is_done) = (confirmer.as_ref(), AtomicBool::new(false));
     std::thread::scope(|scope| {
-        if let Some(listener) = listener {
+        if let Some((confirmer, listener)) = confirmer.zip(listener) {
             scope.spawn(|| confirmer.serve(listener, &is_done));
         }
-        let start = wait(node, |number| attempt(node, file, &confirmer, disk_free, number));
+        let begun =
+            Newcomer { node, directory, options, confirmer, has_requested_join: false }.wait();
         is_done.store(true, Ordering::Release);
-        start
+        begun
     })
 }
 
-fn wait(
-    node: &Node,
-    attempt: impl Fn(u32) -> Result<Attempt, NodeError>,
-) -> Result<Start, NodeError> {
-    let (mut logged, mut repeats) = (String::new(), 0);
-    let mut number = 0_u32;
-    while node.state() != State::Draining {
-        match attempt(number)? {
-            Attempt::Done(start) => return Ok(start),
-            Attempt::Wait(reason) if reason == logged && repeats < LOG_INTERVAL_ATTEMPTS => {
-                repeats += 1;
+impl Newcomer<'_> {
+    #[expect(clippy::disallowed_methods, reason = "the shard does not run yet")]
+    fn wait(mut self) -> Result<Option<Begun>, NodeError> {
+        let dir = &self.node.config().data_dir;
+        let socket = self.options.formation.is_named().then(|| init::Listener::bind(dir));
+        let socket = socket.transpose().map_err(NodeError::file(&dir.join(init::SOCKET_NAME)))?;
+        let (begin, mut logged) = (Instant::now(), None);
+        let inode = self.directory.inode;
+        let is_in_place = || Inode::of(dir).is_ok_and(|it| it == inode);
+        while self.node.state() != State::Draining {
+            if !is_in_place() {
+                return Ok(None);
             }
-            Attempt::Wait(reason) => {
-                tracing::info!("{reason}");
-                (logged, repeats) = (reason, 0);
+            let caller = socket.as_ref().and_then(init::Listener::accept);
+            let request = caller.as_ref().map(|caller| caller.request);
+            let round = self.round(request, begin.elapsed());
+            if let Some(caller) = caller {
+                caller.reply(&self.outcome(&round, request));
             }
-        }
-        number = number.saturating_add(1);
-        pause(PAUSE);
-    }
-    Err(NodeError::Starting)
-}
-
-/// The nodes that `contacts` stands for, except the one that is listed as `own`.
-fn other_nodes(contacts: &[String], own: &str) -> io::Result<Vec<Contact>> {
-    let domain = contacts.first().and_then(|first| Some(first.split_once('.')?.1));
-    let mut others = Vec::new();
-    for address in contacts.iter().filter(|address| *address != own) {
-        if Some(address.as_str()) != domain {
-            others.push(Contact::Listed(address.clone()));
-            continue;
-        }
-        let found = address.to_socket_addrs().map_err(|error| {
-            io::Error::other(format!("waiting for the DNS records of {address}: {error}"))
-        })?;
-        others.extend(found.map(|it| Contact::Discovered(it.to_string())));
-    }
-    Ok(others)
-}
-
-fn attempt(
-    node: &Node,
-    file: &Path,
-    confirmer: &Confirmer<'_>,
-    disk_free: u64,
-    number: u32,
-) -> Result<Attempt, NodeError> {
-    // Read each time, so that a corrected file takes effect without a restart.
-    let secret = cluster_secret::read(file)?;
-    let own = node.client_address();
-    // The other nodes could not reach the new member. Behind NAT, the name never leads to this host.
-    match own
-        .to_socket_addrs()
-        .map(|mut found| found.any(|it| UdpSocket::bind((it.ip(), 0)).is_ok()))
-    {
-        Err(error) => {
-            return Ok(Attempt::Wait(format!("waiting for the DNS record of {own}: {error}")));
-        }
-        Ok(false) if number < OUTDATED_RECORD_ATTEMPTS => {
-            return Ok(Attempt::Wait(format!(
-                "waiting up to 30 s for the DNS record of {own} to lead to this host"
-            )));
-        }
-        Ok(_) => {}
-    }
-    let others = match other_nodes(&join::contacts(node), &own) {
-        Ok(others) => others,
-        Err(reason) => return Ok(Attempt::Wait(reason.to_string())),
-    };
-    let addresses: Vec<String> = others.iter().map(|it| it.address().to_owned()).collect();
-    let login = cluster_secret::operator(&secret, Vec::new())?;
-    let options =
-        ClientOptions { connect_timeout: CONNECT_TIMEOUT, ..ClientOptions::new(&addresses) };
-    let access = Access { tls: None, login: Some(login.clone()) };
-    let reason = match BlockingClient::connect_with(options, access).map(drop) {
-        Ok(()) => {
-            match confirmer.suspended(|| join::join_as(node, addresses, disk_free, Some(login))) {
-                Ok(begun) => return Ok(Attempt::Done(Start::Joined(Box::new(begun)))),
-                Err(NodeError::Join { source, .. } | NodeError::JoinRefused { source, .. })
-                    if source.may_pass() =>
-                {
-                    format!("cannot join the cluster yet, and will try again: {source}")
+            match round? {
+                Round::Created(begun) | Round::Joined(begun) => {
+                    return Ok(is_in_place().then_some(begun));
                 }
-                Err(error) => return Err(error),
+                Round::Waiting(reason) => {
+                    let is_recent = |(last, at): &(String, Instant)| {
+                        *last == reason && at.elapsed() < LOG_INTERVAL
+                    };
+                    if !logged.as_ref().is_some_and(is_recent) {
+                        tracing::info!("{reason}");
+                        logged = Some((reason, Instant::now()));
+                    }
+                }
+            }
+            pause(PAUSE);
+        }
+        Err(NodeError::Starting)
+    }
+
+    /// What `annulus init` is told about a round.
+    fn outcome(&self, round: &Result<Round, NodeError>, request: Option<Request>) -> Outcome {
+        let can_create = self.options.formation.position() != Some(Position::Other);
+        match round {
+            Ok(Round::Created(_)) => Outcome::Created,
+            Ok(Round::Joined(_)) => Outcome::Joined,
+            Ok(Round::Waiting(_)) if request == Some(Request::Create) && !can_create => {
+                Outcome::Refused(format!(
+                    "cannot create the cluster on {}: only the node that advertises the first address in `join` \
+                     can; run `annulus init` there",
+                    self.node.client_address()
+                ))
+            }
+            Ok(Round::Waiting(reason)) => Outcome::Waiting(reason.clone()),
+            Err(error) => Outcome::Refused(error.to_string()),
+        }
+    }
+
+    fn round(&mut self, request: Option<Request>, waited: Duration) -> Result<Round, NodeError> {
+        let node = self.node;
+        let request = request.or(self.has_requested_join.then_some(Request::Replace));
+        let (evidence, options) = (self.directory.evidence, Options { request, ..self.options });
+        // Read each time, so that a corrected file takes effect without a restart.
+        let secret = node.settings.cluster_secret_file().map(|file| cluster_secret::read(&file));
+        let secret = secret.transpose()?;
+        let (mut start, mut addresses, mut detail) =
+            (decide(evidence, options, None), Vec::new(), String::new());
+        if start == Start::Probe {
+            let others = match secret.map(|_| probe::discovered_nodes(node, waited)) {
+                None => probe::listed_nodes(node),
+                Some(Ok(others)) => others,
+                Some(Err(reason)) => return Ok(Round::Waiting(reason.to_string())),
+            };
+            addresses = others.iter().map(|it| it.address().to_owned()).collect();
+            let mut probe = match options.formation {
+                Formation::JoinOrCreate => search(node, &addresses),
+                _ => probe::find_member(node, &addresses, access(node, secret.as_ref())?),
+            };
+            if let Some((confirmer, secret)) = self.confirmer.zip(secret.as_ref())
+                && options.formation.position() == Some(Position::First)
+            {
+                probe.confirm(&others, confirmer, secret);
+            }
+            (start, detail) = (decide(evidence, options, Some(&probe.replies)), probe.detail);
+        }
+        match start {
+            Start::Create => {
+                if !addresses.is_empty() {
+                    tracing::info!("no node in `join` has data; creating the cluster");
+                }
+                initial::create(node, secret).map(Round::Created)
+            }
+            Start::CreateFromList => initial::create_from_list(node).map(Round::Created),
+            Start::Join => self.join(&addresses, access(node, secret.as_ref())?),
+            Start::Wait(wait) => Ok(Round::Waiting(self.reason(wait, &detail))),
+            Start::Refuse(Refusal::MemberName) => Err(NodeError::MemberName {
+                found: detail,
+                wanted: node.settings.cluster_name().unwrap_or_default(),
+            }),
+            Start::Open
+            | Start::OpenStandalone
+            | Start::SetAside
+            | Start::Probe
+            | Start::Refuse(_) => {
+                unreachable!("{start:?} is decided before the nodes are asked")
             }
         }
-        Err(error) if is_first(node) => {
-            let Some((other, why)) = others
-                .iter()
-                .find_map(|it| Some((it.address(), confirmer.request(&secret, it).err()?)))
-            else {
-                tracing::info!("no node in `join` has data; creating the cluster");
-                return Ok(Attempt::Done(Start::Create(secret)));
-            };
-            format!(
-                "waiting to join the cluster ({error}), or for {other} to confirm that it has no data ({why})"
-            )
+    }
+
+    fn join(&mut self, addresses: &[String], access: Access) -> Result<Round, NodeError> {
+        self.has_requested_join = true;
+        let join = || join::join(self.node, addresses, access, self.directory.free_bytes);
+        let joined = match self.confirmer {
+            Some(confirmer) => confirmer.suspended(join),
+            None => join(),
+        };
+        match joined {
+            Ok(begun) => Ok(Round::Joined(begun)),
+            Err(error)
+                if matches!(error, JoinError::Unreachable(_))
+                    || (self.confirmer.is_some() && error.may_pass()) =>
+            {
+                Ok(Round::Waiting(format!(
+                    "waiting to try again, because the join failed: {error}"
+                )))
+            }
+            Err(source) => Err(NodeError::join(addresses, source)),
         }
-        Err(error) => format!(
-            "waiting to join the cluster ({error}). If it is new, the node that advertises the first address \
-             in `join` creates it once all listed nodes are running"
-        ),
+    }
+
+    fn reason(&self, wait: Wait, detail: &str) -> String {
+        match (wait, self.options.formation) {
+            (Wait::Member, Formation::Named(_)) => format!(
+                "waiting to join the cluster ({detail}). If it is new, start all nodes in `join`, and run \
+                 `annulus init` on the first one"
+            ),
+            (Wait::Member, Formation::Secret(_)) => format!(
+                "waiting to join the cluster ({detail}). If it is new, the node that advertises the first address \
+                 in `join` creates it once all listed nodes are running"
+            ),
+            (Wait::Member, _) => format!(
+                "waiting for a node of the cluster to respond ({detail}). To join a cluster, set `join` to the \
+                 client address of any node. To bootstrap one, list the peer addresses of all its nodes, including \
+                 this one"
+            ),
+            (Wait::Confirmations, _) => format!("waiting to join the cluster {detail}"),
+            (Wait::CreateRequest, _) => {
+                "waiting for `annulus init`, because no node in `join` has data. Run it \
+                 on this node only if the cluster is new, or if all its data is lost"
+                    .to_owned()
+            }
+            (Wait::ReplaceRequest, _) => format!(
+                "waiting for the data of the node at {}, because {} is empty and on the root file system. If its \
+                 volume is not mounted, mount it. If the data is lost, run `annulus init --replace`",
+                self.node.peer_name(),
+                self.node.config().data_dir.display()
+            ),
+        }
+    }
+}
+
+/// Looks for any cluster, without a login: one that does not accept this node's login exists too.
+fn search(node: &Node, addresses: &[String]) -> Probe {
+    let mut probe = probe::find_member(node, addresses, Access::default());
+    for attempt in 1..SEARCH_TRIES {
+        if probe.replies.iter().all(|reply| *reply == Reply::Silent) {
+            pause(PAUSE * attempt);
+            probe = probe::find_member(node, addresses, Access::default());
+        }
+    }
+    probe
+}
+
+/// How the node logs in: as `operator`, with its invitation, or as the environment specifies.
+fn access(node: &Node, secret: Option<&ClusterSecret>) -> Result<Access, NodeError> {
+    let failed = |source| NodeError::join(&options::contacts(node), source);
+    let login = match (secret, &node.config().invitation) {
+        (Some(secret), _) => Some(cluster_secret::operator(secret, Vec::new())?),
+        (None, Some(invitation)) => Some(invitation.clone()),
+        (None, None) => {
+            let login = std::env::var("ANNULUS_LOGIN").ok().filter(|text| !text.is_empty());
+            login.map(|text| text.parse()).transpose().map_err(|it| failed(JoinError::Login(it)))?
+        }
     };
-    Ok(Attempt::Wait(reason))
+    let authority = std::env::var_os("ANNULUS_TLS_CA").filter(|file| !file.is_empty());
+    let tls = authority.map(|file| Tls::trusting(Path::new(&file))).transpose();
+    let tls = tls.map_err(|error| failed(JoinError::Authority(error.to_string())))?;
+    Ok(Access { tls, login })
 }

@@ -1,11 +1,13 @@
 //! The first schema of a new data directory.
 
 use annulus_cluster::NodeInfo;
+use annulus_cluster::linearizable::value::SINGLE_NODE;
 use annulus_cluster::rebalance::{ClusterMap, MemberLocation};
 use annulus_config::cluster_key::random_bytes;
 use annulus_engine::model::OriginId;
 use annulus_node::metadata::members::Members;
 use annulus_node::metadata::namespaces::Schema;
+use annulus_node::metadata::secret::ClusterSecret;
 use annulus_node::metadata::upgrade;
 
 use crate::error::NodeError;
@@ -30,9 +32,33 @@ pub(crate) struct Begun {
     pub(crate) shard_count: Option<u32>,
 }
 
+/// Creates a cluster of this node alone. Its secret is random unless one is given.
+pub(super) fn create(node: &Node, secret: Option<ClusterSecret>) -> Result<Begun, NodeError> {
+    let config = node.config();
+    let schema = Schema::new(config.compression).with_origin(random_numbers()?[0] | 1);
+    let schema = schema.with_secret(secret.unwrap_or(ClusterSecret(random_bytes()?)));
+    let cluster = config.cluster_key(schema.origin(), true)?.cluster();
+    let schema = bootstrap_single_node(node, schema, cluster, config.partition_bits)?;
+    Ok(Begun { schema, own: SINGLE_NODE, shard_count: None })
+}
+
+/// Creates the cluster of the bootstrap list, as every node in the list does.
+pub(super) fn create_from_list(node: &Node) -> Result<Begun, NodeError> {
+    let config = node.config();
+    let members = Members::resolve(&config.join, node.peer_address(), config.advertise.as_deref())?;
+    let key = config.cluster_key(members.digest(), false)?;
+    let nodes = initial_members(node, &members);
+    let map = ClusterMap::found(key.cluster(), members.digest(), config.partition_bits, nodes);
+    if map.members.len() > 1 {
+        node.note_list_member();
+    }
+    let (schema, own) = (Schema::new(config.compression).founded(map), OriginId(members.own().0));
+    Ok(Begun { schema, own, shard_count: None })
+}
+
 /// The members that found a cluster. All of them must begin with the same topology, so configured locations
 /// take effect with its first change (`replication/rebalance/places.rs`), unless the node is the only one.
-pub(super) fn initial_members(node: &Node, members: &Members) -> Vec<NodeInfo> {
+fn initial_members(node: &Node, members: &Members) -> Vec<NodeInfo> {
     node.note_bootstrap();
     let mut nodes = members.nodes().to_vec();
     if let [only] = nodes.as_mut_slice() {

@@ -1,4 +1,5 @@
 //! Empties the data directory of a removed node, so that it joins as a new node, as after a scale-down and a scale-up.
+//! The same is done with a cluster of one node that was never used.
 //!
 //! The contents move into the subdirectory `removed-ID-CREATED`. They are deleted only if the node had handed over all
 //! its partitions. A node that was removed by force may have the only copy of some writes.
@@ -11,17 +12,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use annulus_backup::volume::is_of_volume;
-use annulus_cluster::NodeId;
-use annulus_engine::driver::RingDisk;
+use annulus_config::durable;
 use annulus_engine::identity::Identity;
-use annulus_node::metadata::namespaces::Schema;
+use annulus_node::start::Standing;
 
 use crate::error::NodeError;
-use crate::layout::dir_name;
-use crate::node::Node;
-use crate::node::exclusion;
-use annulus_config::boots::Boots;
-use annulus_config::durable;
 
 const PREFIX: &str = "removed-";
 /// This file shows that the node has completed its decommissioning.
@@ -39,44 +34,34 @@ pub(crate) fn mark_decommissioned(dir: &Path) {
     }
 }
 
-/// Empties the locked directory if its node was removed and can join again unattended.
-pub(crate) async fn run(node: &Node, disk: &RingDisk) -> Result<(), NodeError> {
-    let (config, dir) = (node.config(), &node.config().data_dir);
-    if node.settings.cluster_secret_file().is_none() || config.join.is_empty() || config.standalone
-    {
-        return Ok(());
-    }
-    let target = match interrupted(dir).map_err(NodeError::file(dir))? {
-        Some(target) => target,
-        None => {
-            // The caller reports why the identity cannot be read.
-            let Ok(found) = Identity::open(disk, &dir.join(dir_name(0)), None).await else {
-                return Ok(());
-            };
-            if !is_removed(disk, dir, NodeId(found.node.0)).await? {
-                return Ok(());
-            }
-            dir.join(format!("{PREFIX}{}-{}.new", found.node.0, found.created.0))
+/// Empties the locked directory of the node `found`, which has this standing.
+pub(super) fn run(dir: &Path, found: &Identity, standing: Standing) -> Result<(), NodeError> {
+    let target = dir.join(format!("{PREFIX}{}-{}.new", found.node.0, found.created.0));
+    let kept = target.with_extension("");
+    match (set_aside(dir, &target).map_err(NodeError::file(&target))?, standing) {
+        (true, _) => {
+            tracing::info!("deleted the data of a decommissioned node; joining as a new node");
         }
-    };
-    match set_aside(dir, &target).map_err(NodeError::file(&target))? {
-        true => tracing::info!("deleted the data of a decommissioned node; joining as a new node"),
-        false => tracing::warn!(
-            kept = %target.with_extension("").display(),
+        (false, Standing::Removed) => tracing::warn!(
+            kept = %kept.display(),
             "this node was removed from its cluster, and joins as a new node; delete its old files unless you \
              need writes that only this node had"
+        ),
+        (false, _) => tracing::info!(
+            kept = %kept.display(),
+            "set aside the files of an unused single node, which contain no keys; you can delete them"
         ),
     }
     Ok(())
 }
 
-async fn is_removed(disk: &RingDisk, dir: &Path, own: NodeId) -> Result<bool, NodeError> {
-    if Boots::load(dir)?.is_some_and(|boots| boots.is_standalone) {
-        return Ok(false);
+/// Completes a move that an earlier start has begun.
+pub(super) fn complete(dir: &Path) -> Result<(), NodeError> {
+    if let Some(target) = interrupted(dir).map_err(NodeError::file(dir))? {
+        set_aside(dir, &target).map_err(NodeError::file(&target))?;
+        tracing::info!(kept = %target.with_extension("").display(), "set aside the files of a former node");
     }
-    let schema = Schema::load(disk, dir).await?;
-    Ok(schema.as_ref().and_then(Schema::map).is_some_and(|map| map.is_removed(own))
-        || matches!(exclusion::check(dir, own), Err(NodeError::Removed { .. })))
+    Ok(())
 }
 
 /// The names in a directory.

@@ -16,6 +16,7 @@ use annulus_engine::model::{Instant, OriginId};
 use annulus_net::peer_connection::{LocalPeerInfo, PeerDialer, PeerTarget};
 use annulus_net::tls::NODE_NAME;
 use annulus_net::wire::peer::PeerRefusal;
+use annulus_node::start::roll_call::{Answer, ROUND_PAUSE_MS, RollCall, Verdict};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, StreamOwned};
 
@@ -28,14 +29,8 @@ use crate::tls::security::Security;
 
 /// Timeout for a member's reply.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause between two rounds, in milliseconds.
-const PAUSE_MS: u32 = 250;
-/// Most rounds while another process of the node seems to run, or other nodes run on copies. The connections of a
-/// dead host time out within 5 s.
-const ROUNDS_MAX: u32 = 32;
-/// Another process has sent something since this one began to ask, if its silence is shorter than that by
-/// this margin, in milliseconds; earlier messages may still have been under way.
-const MARGIN_MS: u32 = 300;
+/// The error of a handshake with a member that accepts only TLS.
+const REQUIRES_TLS: io::ErrorKind = io::ErrorKind::Unsupported;
 /// Most members that are asked: each of them remembers the node.
 const QUERIED_MEMBERS_MAX: usize = 32;
 
@@ -62,25 +57,6 @@ pub(crate) fn start(node: &Arc<Node>, sender: mpsc::Sender<MainEvent>) -> std::i
     std::thread::Builder::new().name("annulus-admission".into()).spawn(work).map(drop)
 }
 
-/// What a member replies about this node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Answer {
-    /// No reply in time.
-    Silent,
-    /// It accepts only TLS.
-    NoTls,
-    /// It knows of no reason against this node.
-    Fine,
-    /// The member's own directory is a copy, as far as this node knows.
-    Strange,
-    /// It is connected with another process of this node, which was silent for this many milliseconds.
-    Running(u32),
-    /// It remembers a later state of this node.
-    Copy,
-    /// It has removed this node from the cluster.
-    Removed,
-}
-
 /// Asks the other members.
 fn query_members(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(), NodeError> {
     let schema = node.schema();
@@ -100,8 +76,8 @@ fn query_members(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(
         exclusion.record(&node.config().data_dir);
         Err(exclusion.error(&node.config().data_dir, own))
     };
-    let (security, mut active_rounds) = (node.security(), 0);
-    for round in 0..ROUNDS_MAX {
+    let (security, mut roll_call, mut has_warned) = (node.security(), RollCall::default(), false);
+    loop {
         let answers: Vec<(NodeId, Answer)> = std::thread::scope(|scope| {
             let query = |(id, peer): &(NodeId, String)| {
                 let (id, peer) = (*id, peer.clone());
@@ -111,38 +87,26 @@ fn query_members(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(
             let answered = queries.into_iter();
             answered.map(|(id, it)| (id, it.join().unwrap_or(Answer::Silent))).collect()
         });
-        tracing::debug!(
-            round,
-            ?answers,
-            "checked with the other nodes whether this directory is a copy"
-        );
-        match answers.iter().max_by_key(|(_, answer)| *answer) {
-            Some((_, Answer::Removed)) => return excluded(Exclusion::Removed),
-            Some((by, Answer::Copy)) => return excluded(Exclusion::Copy(*by)),
-            Some((by, Answer::Running(_))) => {
-                let silent = answers.iter().filter_map(|(_, answer)| match answer {
-                    Answer::Running(silent_ms) => Some(*silent_ms),
-                    _ => None,
-                });
-                let silent_ms = silent.min().unwrap_or(u32::MAX);
-                active_rounds += u32::from(silent_ms.saturating_add(MARGIN_MS) < round * PAUSE_MS);
-                if active_rounds >= 2 || round + 1 == ROUNDS_MAX {
-                    return refuse(&format!(
-                        "the node is already running and connected to node {by}"
-                    ));
-                }
+        tracing::debug!(?answers, "checked with the other nodes whether this directory is a copy");
+        match roll_call.judge(&answers) {
+            Verdict::Admitted => return Ok(()),
+            Verdict::Removed => return excluded(Exclusion::Removed),
+            Verdict::Copy(by) => return excluded(Exclusion::Copy(by)),
+            Verdict::Running(by) => {
+                return refuse(&format!("the node is already running and connected to node {by}"));
             }
-            // It stops when it next dials this node, within 2 s. Until then it may serve old data.
-            Some((copy, Answer::Strange)) if round == 0 => tracing::warn!(
+            Verdict::Undecided => {}
+        }
+        if let Some((copy, _)) = answers.iter().find(|(_, answer)| *answer == Answer::Outdated)
+            && !std::mem::replace(&mut has_warned, true)
+        {
+            tracing::warn!(
                 node = copy.0,
                 "another node runs on an outdated copy of its data directory; waiting for it to stop"
-            ),
-            Some((_, Answer::Strange)) => {}
-            _ => return Ok(()),
+            );
         }
-        crate::pause::pause(Duration::from_millis(PAUSE_MS.into()));
+        crate::pause::pause(Duration::from_millis(ROUND_PAUSE_MS.into()));
     }
-    Ok(())
 }
 
 fn query_member(
@@ -157,15 +121,14 @@ fn query_member(
     let (mut worst, mut by_tls) = (Answer::Silent, security.dials_by_tls());
     for (shard, identity) in shards {
         let target = PeerTarget { node: OriginId(id.0), shard: *shard, lane: 0 };
-        let query = |by_tls: bool| {
-            query_shard(by_tls.then_some(security), address, identity, target)
-                .unwrap_or(Answer::Silent)
-        };
+        let query =
+            |by_tls: bool| query_shard(by_tls.then_some(security), address, identity, target);
         let mut answer = query(by_tls);
-        if answer == Answer::NoTls {
+        if answer.as_ref().is_err_and(|error| error.kind() == REQUIRES_TLS) {
             by_tls = true;
             answer = query(by_tls);
         }
+        let answer = answer.unwrap_or(Answer::Silent);
         worst = worst.max(answer);
         if matches!(answer, Answer::Silent | Answer::Copy | Answer::Removed) {
             break;
@@ -219,9 +182,9 @@ fn handshake(
             PeerRefusal::Running => {
                 Answer::Running(dialer.other_process().map_or(0, |other| other.silent_ms))
             }
-            PeerRefusal::Life => Answer::Strange,
+            PeerRefusal::Life => Answer::Outdated,
             PeerRefusal::Removed => Answer::Removed,
-            PeerRefusal::NoTls => Answer::NoTls,
+            PeerRefusal::NoTls => return Err(REQUIRES_TLS.into()),
             _ => Answer::Silent,
         });
     }

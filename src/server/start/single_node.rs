@@ -1,5 +1,5 @@
 //! Conversion of data directories of the first release, whose single nodes had no cluster: each becomes the
-//! first node of its own.
+//! first node of its own. Also finds out whether a single node has ever been used.
 //!
 //! Invariant: no stored data is lost or changes its meaning; an interrupted conversion is completed by the
 //! next start. The directory is converted when its `NAMESPACES` lists the node as a member.
@@ -58,16 +58,9 @@ async fn convert_registers(
     registers: &[NamespaceId],
     disk_total: u64,
 ) -> Result<(), NodeError> {
-    let config = node.config();
-    let options = config.engine_options(found.shard_count, disk_total)?;
     for shard in 0..found.shard_count {
-        let dir = config.data_dir.join(dir_name(shard as usize));
-        let identity = Identity { shard, ..*found };
-        let mut open = OpenOptions::default();
-        open.limits = config.table_limits(&config.budget(found.shard_count)?);
-        let opening =
-            Shard::open_with_options(disk.clone(), runtime.clone(), &dir, &identity, options, open);
-        let shard = opening.await?;
+        let shard =
+            open(node, disk, runtime, &Identity { shard, ..*found }, disk_total, false).await?;
         let issued = shard.issued(Token::MIN, found.node);
         if issued.is_some_and(|sequence| sequence >= MEMBER_SEQUENCE_MIN) {
             for namespace in registers {
@@ -77,6 +70,56 @@ async fn convert_registers(
         shard.close().await?;
     }
     Ok(())
+}
+
+/// Opens a shard before the node runs. A member's shard `is_replicated`, that of the first release's single node is not.
+async fn open<R: Runtime>(
+    node: &Node,
+    disk: &RingDisk,
+    runtime: &R,
+    identity: &Identity,
+    disk_total: u64,
+    is_replicated: bool,
+) -> Result<Shard<RingDisk, R>, NodeError> {
+    let config = node.config();
+    let mut options = config.engine_options(identity.shard_count, disk_total)?;
+    if is_replicated {
+        (options.replicated, options.alone) = (true, true);
+    }
+    let dir = config.data_dir.join(dir_name(identity.shard as usize));
+    let mut open = OpenOptions::default();
+    open.limits = config.table_limits(&config.budget(identity.shard_count)?);
+    Ok(Shard::open_with_options(disk.clone(), runtime.clone(), &dir, identity, options, open)
+        .await?)
+}
+
+/// Whether a node that was always alone has no user, no namespace except `default`, and no record.
+pub(super) async fn is_unused(
+    node: &Node,
+    disk: &RingDisk,
+    runtime: &impl Runtime,
+    found: &Identity,
+    schema: &Schema,
+    disk_total: u64,
+) -> Result<bool, NodeError> {
+    let mut is_used = schema.requires_login() || schema.iter().any(|it| it.name != "default");
+    let range = TokenRange { first: Token::MIN, last: Token::MAX };
+    let request = ScanRequest { range, after: None, namespace: None, newer_than: Timestamp::ZERO };
+    for shard in 0..found.shard_count {
+        if is_used {
+            break;
+        }
+        let shard =
+            open(node, disk, runtime, &Identity { shard, ..*found }, disk_total, true).await?;
+        let mut visit = |_: &annulus_engine::model::RecordRef<'_>| {
+            is_used = true;
+            false
+        };
+        let rest = shard.scan(&request, &mut visit).await?;
+        is_used |= rest.is_some();
+        shard.close().await?;
+    }
+    Ok(!is_used)
 }
 
 async fn add_headers<R: Runtime>(

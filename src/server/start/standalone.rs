@@ -5,22 +5,12 @@
 use std::path::Path;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::rebalance::ClusterMap;
 use annulus_config::boots::Boots;
 use annulus_engine::driver::RingDisk;
 use annulus_node::metadata::acceptor;
 use annulus_node::metadata::namespaces::Schema;
 
 use crate::error::NodeError;
-use crate::node::admission::refusal;
-
-/// Refuses a snapshot of one of several members. It has no boot epoch, as no node has ever used it.
-pub(crate) fn refuse_snapshot(dir: &Path, map: &ClusterMap, own: NodeId) -> Result<(), NodeError> {
-    match map.members.len() {
-        0 | 1 => Ok(()),
-        _ => Err(refusal(dir, own, "it is a snapshot")),
-    }
-}
 
 /// Opens a copy of a member's directory apart from its cluster. If interrupted, this is completed by the next
 /// start.

@@ -37,9 +37,9 @@ use rustls::{
     SignatureScheme,
 };
 
+use crate::settings::Settings;
 use crate::tls::certificates::{CertificateError, Certificates};
 use crate::tls::security::tickets::Tickets;
-use annulus_config::Config;
 
 const NO_TLS: &str = "this cluster requires TLS and a login; set ANNULUS_LOGIN to the login that `annulus user \
      add` printed, and use a driver that supports logins";
@@ -299,7 +299,8 @@ impl Security {
     ///
     /// # Errors
     /// The operator's files cannot be used.
-    pub(crate) fn new(config: &Config, names: Vec<String>) -> Result<Security, TlsError> {
+    pub(crate) fn new(settings: &Settings, names: Vec<String>) -> Result<Security, TlsError> {
+        let config = settings.config();
         let files = config.tls.as_ref().map(|(cert, key)| Certificates::serve(cert, key));
         let files = files.transpose()?;
         let state = Arc::new(State {
@@ -338,12 +339,12 @@ impl Security {
             peers: Arc::new(peers),
             dialling: Arc::new(dialling),
             guards: Guards {
-                clients: config.is_guarded(config.listen),
-                peers: config.is_guarded(config.peer_listen),
+                clients: settings.is_guarded(config.listen),
+                peers: settings.is_guarded(config.peer_listen),
                 redis: [config.redis_listen, config.redis_cluster_listen]
                     .into_iter()
                     .flatten()
-                    .any(|address| config.is_guarded(address)),
+                    .any(|address| settings.is_guarded(address)),
             },
             state,
         })

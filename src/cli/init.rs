@@ -1,0 +1,94 @@
+//! `annulus init`: tells the waiting node of this host to create its cluster, or to replace its lost predecessor.
+//!
+//! Invariant: exit code 0 means that the data directory belongs to a named cluster.
+
+use std::io::ErrorKind;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use annulus_config::init::{self, Outcome as NodeOutcome};
+use annulus_config::{DATA_DIR_DEFAULT, cluster_name};
+use annulus_engine::identity;
+use annulus_node::start::Request;
+
+use crate::cli::arguments::InitArguments;
+use crate::cli::output::print_to_stderr;
+use crate::cli::{Exit, Failure, Outcome};
+use crate::config::Flags;
+
+const PAUSE: Duration = Duration::from_millis(100);
+
+#[expect(clippy::disallowed_methods, reason = "a command, on no shard's thread")]
+pub(super) fn run(arguments: InitArguments) -> Outcome {
+    let flags = Flags { data_dir: arguments.data_dir, ..Flags::default() };
+    let flags = flags.over_file(arguments.config.as_deref()).map_err(Failure::usage)?;
+    let dir = flags.data_dir.unwrap_or_else(|| DATA_DIR_DEFAULT.into());
+    let request = if arguments.replace { Request::Replace } else { Request::Create };
+    let (begin, place) = (Instant::now(), dir.display());
+    let (mut done, mut reason) = (None, None);
+    loop {
+        if let Some(name) = stored_name(&dir)? {
+            print_to_stderr(&match done {
+                Some(NodeOutcome::Created) => format!("created the cluster `{name}`\n"),
+                Some(_) => format!("the node has joined the existing cluster `{name}`\n"),
+                None => format!("{place} already belongs to the cluster `{name}`\n"),
+            });
+            return Ok(Exit::Success);
+        }
+        let Some(left) = arguments.wait.0.checked_sub(begin.elapsed()) else { break };
+        match init::request(&dir, request, left.max(PAUSE)) {
+            Ok(NodeOutcome::Refused(why)) => return Err(Failure::new(Exit::NotStarted, why)),
+            Ok(NodeOutcome::Waiting(why)) if reason.as_ref() != Some(&why) => {
+                print_to_stderr(&format!("{why}\n"));
+                reason = Some(why);
+            }
+            Ok(NodeOutcome::Waiting(_)) => {}
+            Ok(outcome) => done = Some(outcome),
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => return Err(denied(&dir)),
+            // The node may be deciding with this request.
+            Err(error) if error.kind() == ErrorKind::WouldBlock && reason.is_none() => {
+                return Err(Failure::new(
+                    Exit::MayBeApplied,
+                    "the node has not replied in time; check its log, and run the command again",
+                ));
+            }
+            // The node may be starting.
+            Err(_) => {}
+        }
+        std::thread::sleep(PAUSE);
+    }
+    Err(match (done, reason) {
+        (Some(_), _) => Failure::new(
+            Exit::MayBeApplied,
+            "the node has accepted the request, but has not opened its data directory; check its log",
+        ),
+        (None, Some(reason)) => {
+            Failure::new(Exit::NotStarted, format!("timed out, and the node is still {reason}"))
+        }
+        (None, None) => Failure::new(
+            Exit::Unreachable,
+            format!(
+                "no node is waiting in {place}; start a node with `cluster-name` on this host, and pass its \
+                 --config or --data-dir to this command"
+            ),
+        ),
+    })
+}
+
+/// The cluster name of a directory that contains a node.
+fn stored_name(dir: &Path) -> Result<Option<String>, Failure> {
+    let has_node = dir.join("shard-000").join(identity::FILE_NAME).try_exists();
+    let name =
+        has_node.and_then(|has_node| if has_node { cluster_name::load(dir) } else { Ok(None) });
+    name.map_err(|error| match error.kind() {
+        ErrorKind::PermissionDenied => denied(dir),
+        _ => Failure::usage(format!("{}: {error}", dir.display())),
+    })
+}
+
+fn denied(dir: &Path) -> Failure {
+    Failure::usage(format!(
+        "{}: permission denied; run this command as root, or as the node's user",
+        dir.display()
+    ))
+}

@@ -1,0 +1,176 @@
+//! Reads a locked data directory, and reduces it to the evidence from which the start is decided.
+//!
+//! Invariant: a directory with foreign or missing files is refused before any decision.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use annulus_backup::mounts::{Mount, mount_of};
+use annulus_backup::volume::is_of_volume;
+use annulus_cluster::NodeId;
+use annulus_config::boots::{self, Boots};
+use annulus_config::cluster_key::SECRET_NAME;
+use annulus_config::{cluster_name, cluster_secret, durable, init};
+use annulus_engine::driver::RingDisk;
+use annulus_engine::identity::Identity;
+use annulus_engine::runtime::Runtime;
+use annulus_node::metadata::acceptor;
+use annulus_node::metadata::namespaces::{self, Schema};
+use annulus_node::metadata::upgrade;
+use annulus_node::start::{Directory, History, Name, Standing, Stored, Volume};
+
+use crate::error::NodeError;
+use crate::layout::{SNAPSHOT_DIR, dir_name};
+use crate::node::exclusion::Exclusion;
+use crate::node::{Node, replacement};
+use crate::start::{directory, options, recycle, single_node};
+
+/// File of the boot epoch, as text.
+pub(super) const BOOT_EPOCH_NAME: &str = "LIFE";
+
+/// The contents of a data directory.
+pub(super) struct Survey {
+    pub(super) evidence: Directory,
+    /// The identity and the schema of its node.
+    pub(super) stored: Option<(Identity, Schema)>,
+    pub(super) boots: Option<Boots>,
+    /// The last boot epoch; `None` in a new directory, and in a snapshot.
+    pub(super) starts: Option<u64>,
+    pub(super) cluster_name: Option<String>,
+    /// The mount point above the directory, if its volume is not mounted.
+    pub(super) missing_mount: Option<PathBuf>,
+}
+
+/// Reads the directory of the node, on a disk of `disk_total` bytes.
+pub(super) async fn read(
+    node: &Node,
+    disk: &RingDisk,
+    runtime: &impl Runtime,
+    disk_total: u64,
+) -> Result<Survey, NodeError> {
+    let (config, dir) = (node.config(), &node.config().data_dir);
+    let identity = match Identity::open(disk, &dir.join(dir_name(0)), None).await {
+        Ok(identity) => Some(identity),
+        Err(error) if error.is_not_found() => None,
+        Err(error) => return Err(NodeError::Directory(directory::explain(dir, &error))),
+    };
+    if identity.is_none() {
+        refuse_foreign(dir)?;
+    }
+    let schema = Schema::load(disk, dir).await?;
+    if let Some(schema) = &schema {
+        upgrade::check(schema.level(), config.levels())
+            .map_err(|what| format!("{}: {what}", dir.display()))?;
+    }
+    let stored = match (identity, schema) {
+        (Some(_), None) => return Err(NodeError::MissingSchema(dir.join(namespaces::FILE_NAME))),
+        // An interrupted start that had no identity yet begins again.
+        (identity, schema) => identity.zip(schema),
+    };
+    let (volume, missing_mount) = match mount_of(dir) {
+        Mount::Volume => (Volume::Mounted, None),
+        Mount::Root => (Volume::Root, None),
+        Mount::Missing(point) => (Volume::NotMounted, Some(point)),
+    };
+    let name_file = dir.join(cluster_name::FILE_NAME);
+    let mut survey = Survey {
+        evidence: Directory { stored: None, volume },
+        stored,
+        starts: read_boot_epoch(dir)?,
+        boots: Boots::load(dir)?,
+        cluster_name: cluster_name::load(dir).map_err(NodeError::file(&name_file))?,
+        missing_mount,
+    };
+    if let Some((identity, schema)) = &survey.stored {
+        let name = match options::compare_name(node, survey.cluster_name.as_deref()) {
+            Name::Unknown if has_configured_secret(node, schema)? => Name::Same,
+            name => name,
+        };
+        let standing = survey.standing(dir, NodeId(identity.node.0), schema)?;
+        let history = match schema.map() {
+            Some(map) if map.members.len() > 1 || map.next_id > 2 => History::Shared,
+            // Finding out opens every shard, so it is done only where it changes the decision.
+            Some(_)
+                if node.settings.cluster_name().is_some()
+                    && (name, standing) == (Name::Unknown, Standing::Member)
+                    && single_node::is_unused(
+                        node, disk, runtime, identity, schema, disk_total,
+                    )
+                    .await? =>
+            {
+                History::Unused
+            }
+            _ => History::Alone,
+        };
+        survey.evidence.stored = Some(Stored { standing, history, name });
+    }
+    Ok(survey)
+}
+
+impl Survey {
+    fn standing(&self, dir: &Path, own: NodeId, schema: &Schema) -> Result<Standing, NodeError> {
+        if self.boots.as_ref().is_some_and(|boots| boots.is_standalone) {
+            return Ok(Standing::Standalone);
+        }
+        Ok(match (Exclusion::load(dir)?, schema.map()) {
+            (Some(Exclusion::Removed), _) => Standing::Removed,
+            (_, Some(map)) if map.member(own).is_none() => Standing::Removed,
+            (Some(Exclusion::Copy(by)), _) => Standing::Copy(by),
+            // A snapshot has no boot epoch, because no node has ever used it.
+            (None, Some(map)) if self.starts.is_none() && map.members.len() > 1 => {
+                Standing::Snapshot
+            }
+            (None, _) => Standing::Member,
+        })
+    }
+}
+
+/// Whether a directory without a name has the secret of the named cluster, and so belongs to it.
+fn has_configured_secret(node: &Node, schema: &Schema) -> Result<bool, NodeError> {
+    match node.settings.cluster_name().and(node.settings.cluster_secret_file()) {
+        Some(file) => Ok(schema.secrets().contains(&cluster_secret::read(&file)?)),
+        None => Ok(false),
+    }
+}
+
+/// A directory without identity may contain only the files of an interrupted first start.
+fn refuse_foreign(dir: &Path) -> Result<(), NodeError> {
+    let ours = |name: &str| {
+        let name = durable::replaced_by(name).unwrap_or(name);
+        [
+            SECRET_NAME,
+            "LOCK",
+            namespaces::FILE_NAME,
+            BOOT_EPOCH_NAME,
+            acceptor::FILE_NAME,
+            boots::FILE_NAME,
+            replacement::FILE_NAME,
+            cluster_name::FILE_NAME,
+            init::SOCKET_NAME,
+        ]
+        .contains(&name)
+            || name.starts_with("shard-")
+            || recycle::is_set_aside(name)
+            || name == SNAPSHOT_DIR
+    };
+    let entries = std::fs::read_dir(dir).map_err(NodeError::file(dir))?;
+    for entry in entries {
+        let entry = entry.map_err(NodeError::file(dir))?;
+        let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
+        let name = entry.file_name();
+        let name = name.to_string_lossy();
+        if !ours(&name) && !is_of_volume(&name, is_dir) {
+            return Err(NodeError::ForeignFile { dir: dir.to_owned(), name: name.into_owned() });
+        }
+    }
+    Ok(())
+}
+
+fn read_boot_epoch(dir: &Path) -> Result<Option<u64>, NodeError> {
+    let path = dir.join(BOOT_EPOCH_NAME);
+    match std::fs::read_to_string(&path) {
+        Ok(text) => text.trim().parse::<u64>().map(Some).map_err(|_| NodeError::BootEpoch(path)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(source) => Err(NodeError::File { path, source }),
+    }
+}

@@ -1,0 +1,164 @@
+//! Nodes with `cluster-name`: `annulus init`, lost and unmounted volumes, and directories of other clusters.
+//! `tests/simulation/start.rs` covers the combinations of these accidents.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::Duration;
+
+use annulus_backup::mounts::{Mount, mount_of};
+
+use crate::support::nodes::free_ports;
+use crate::support::schedule::release_slot;
+use crate::support::server::{
+    CommandOutput, Server, Setup, annulus, eventually, run_with_input, scratch,
+};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The options of three nodes of the cluster `shop`.
+struct Named {
+    setups: Vec<Setup>,
+    secret: PathBuf,
+}
+
+impl Named {
+    fn new(dir: &Path) -> Named {
+        let (base, secret) = (free_ports(3, 2), dir.join("cluster-secret"));
+        fs::write(&secret, "5a".repeat(32)).unwrap();
+        let address = |at: u16, offset| format!("127.0.0.1:{}", base + 2 * at + offset);
+        let setup = |at: u16| {
+            Setup::new(dir.join(format!("node-{at}")))
+                .with("spin", "0s")
+                .with("partition-bits", "7")
+                .with("listen", &address(at, 0))
+                .with("peer-listen", &address(at, 1))
+                .with("join", &[0, 1, 2].map(|it| address(it, 0)).join(","))
+                .with("cluster-secret-file", secret.to_str().unwrap())
+                .with("cluster-name", "shop")
+        };
+        let setups = vec![setup(0).with("shards", "1"), setup(1), setup(2).with("shards", "1")];
+        // Most of each test is a wait for timers.
+        release_slot();
+        Named { setups, secret }
+    }
+
+    fn init(&self, at: usize, more: &[&str]) -> CommandOutput {
+        let dir = self.setups[at].data_dir().to_str().unwrap();
+        annulus(["init", "--data-dir", dir].iter().chain(more))
+    }
+
+    /// Starts these nodes, and runs `meanwhile` while they wait.
+    fn start(&self, nodes: &[usize], meanwhile: impl FnOnce()) -> Vec<Server> {
+        for at in nodes {
+            fs::write(self.log(*at), "").unwrap();
+        }
+        thread::scope(|scope| {
+            let start = |&at: &usize| scope.spawn(move || self.setups[at].start());
+            let starting: Vec<_> = nodes.iter().map(start).collect();
+            meanwhile();
+            starting.into_iter().map(|it| it.join().unwrap()).collect()
+        })
+    }
+
+    fn log(&self, at: usize) -> PathBuf {
+        self.setups[at].data_dir().with_extension("stderr")
+    }
+
+    #[track_caller]
+    fn await_log(&self, at: usize, text: &str) {
+        eventually(text, TIMEOUT, || fs::read_to_string(self.log(at)).unwrap().contains(text));
+    }
+
+    /// Repeats a command as `operator` until it succeeds, and returns what it printed.
+    #[track_caller]
+    fn succeed(&self, node: &Server, arguments: &[&str]) -> String {
+        let secret = format!("ANNULUS_CLUSTER_SECRET_FILE={}", self.secret.display());
+        let (program, address) = (crate::support::server::binary(), node.client.to_string());
+        let words =
+            [&[&secret, program.to_str().unwrap()], arguments, &["--addr", &address]].concat();
+        let mut text = String::new();
+        eventually(&arguments.join(" "), TIMEOUT, || {
+            let output = run_with_input(Path::new("env"), &words, b"");
+            text = output.text().to_owned();
+            output.code == 0 || output.stderr.contains("exists")
+        });
+        text
+    }
+}
+
+fn lose_disk(node: Server) {
+    fs::remove_dir_all(node.kill_nine().data_dir()).unwrap();
+}
+
+#[test]
+fn named_cluster_is_created_only_on_request_also_after_losing_every_disk() {
+    let dir = scratch();
+    let named = Named::new(dir.path());
+    let _ = named.init(0, &["--wait", "100ms"]).expect_code(3);
+    for _ in 0..2 {
+        let nodes = named.start(&[0, 1, 2], || {
+            named.await_log(0, "waiting for `annulus init`");
+            let refusal = named.init(1, &[]).expect_code(4).stderr;
+            assert!(refusal.contains("first address in `join`"), "{refusal}");
+            assert!(!named.setups[0].data_dir().join("shard-000").exists());
+            assert!(
+                named.init(0, &[]).expect_code(0).stderr.contains("created the cluster `shop`")
+            );
+        });
+        assert!(named.init(2, &[]).expect_code(0).stderr.contains("already belongs"));
+        let _ = nodes[1].cli(&["get", "k"]).expect_code(3);
+        let cores = thread::available_parallelism().unwrap().get();
+        assert!(nodes[1].shards > 1 || cores == 1, "the node is sized for its own host");
+        named.succeed(&nodes[1], &["put", "k", "v"]);
+        nodes.into_iter().for_each(lose_disk);
+    }
+}
+
+#[test]
+fn named_node_waits_for_its_volume_and_replaces_itself_on_request() {
+    let dir = scratch();
+    let named = Named::new(dir.path());
+    // The host has started once before its options were edited.
+    let (data, volume) = (named.setups[2].data_dir(), dir.path().join("volume"));
+    let single = Setup::new(data).with("shards", "1").start().terminate().0;
+    let mut nodes = named.start(&[0, 1, 2], || drop(named.init(0, &[]).expect_code(0)));
+    named.succeed(&nodes[0], &["status", "--wait"]);
+    named.succeed(&nodes[0], &["ns", "create", "cache", "--n", "1"]);
+    named.succeed(&nodes[0], &["put", "k", "v", "--w", "all"]);
+
+    let setup = nodes.remove(2).kill_nine();
+    let refusal = setup.clone().with("cluster-name", "staging").refusal().stderr;
+    assert!(refusal.contains("belongs to the cluster `shop`"), "{refusal}");
+    fs::rename(data, &volume).unwrap();
+    let refusal = setup.clone().with("cluster-name", "staging").refusal().stderr;
+    assert!(refusal.contains("a node in `join` belongs to the cluster `shop`"), "{refusal}");
+
+    let used = single.start();
+    let _ = used.cli(&["put", "own", "data"]).expect_code(0);
+    drop(used.kill_nine());
+    assert!(setup.refusal().stderr.contains("single node that has another cluster secret"));
+    fs::remove_dir_all(data).unwrap();
+
+    // On a volume of its own, an empty directory proves the loss.
+    let is_on_root = mount_of(data) == Mount::Root;
+    let await_wait = || named.await_log(2, "annulus init --replace");
+    if is_on_root {
+        let mounted = named.start(&[2], || {
+            await_wait();
+            fs::rename(data, dir.path().join("mount-point")).unwrap();
+            fs::rename(&volume, data).unwrap();
+        });
+        assert!(!mounted[0].stderr().contains("joined the cluster"));
+        assert_eq!(named.succeed(&mounted[0], &["get", "k"]), "v");
+        mounted.into_iter().for_each(lose_disk);
+    }
+    let replaced = named.start(&[2], || {
+        if is_on_root {
+            await_wait();
+            let _ = named.init(2, &["--replace"]).expect_code(0);
+        }
+    });
+    assert!(replaced[0].stderr().contains("namespaces=\"cache\""), "{}", replaced[0].stderr());
+    assert_eq!(named.succeed(&replaced[0], &["get", "k"]), "v");
+}

@@ -1,7 +1,7 @@
 //! The replication factor of a namespace, in total and by data centre: the input of a ring.
 //!
 //! Invariant: the namespaces of a placement group have equal [`Copies`], so all records of a partition have
-//! the same replicas (`engine/src/model/placement_group.rs` has why).
+//! the same replicas (`engine/model/src/placement_group.rs` has why).
 
 use std::collections::BTreeMap;
 

@@ -5,7 +5,7 @@
 //! pure function of both.
 //!
 //! Namespaces with the same replication are in the same placement group
-//! (`engine/src/model/placement_group.rs`), so a partition has the same replicas for all its records, and
+//! (`engine/model/src/placement_group.rs`), so a partition has the same replicas for all its records, and
 //! each placement group is balanced by itself.
 
 use std::borrow::Cow;

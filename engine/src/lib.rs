@@ -5,7 +5,6 @@
 //! production driver (`driver/`, feature `uring`) and a simulated one (`sim/`). Start reading at
 //! `shard.rs`.
 
-pub mod buffer;
 pub mod cache;
 pub mod checksum;
 pub mod compaction;
@@ -19,10 +18,8 @@ pub mod journal;
 pub mod kernel;
 pub mod log;
 pub mod memtable;
-pub mod model;
 pub mod options;
 mod pooled;
-mod prefetch;
 mod replicas;
 pub mod runtime;
 pub mod shard;
@@ -31,5 +28,9 @@ pub mod sim;
 pub mod sstable;
 pub mod tables;
 
+use annulus_model::prefetch;
+
+pub use annulus_model as model;
+pub use annulus_model::buffer;
 pub use error::{Error, Result};
 pub use shard::recover;

@@ -3,9 +3,6 @@
 //! Production: `driver/executor.rs` (a glommio executor). Simulation: `sim/executor.rs`.
 //! Everything here belongs to one thread; nothing is `Send`.
 
-#[doc(hidden)]
-pub mod exit;
-
 use std::future::Future;
 
 use crate::model::{HostClocks, Instant, NodeClock, WallMicros};

@@ -12,7 +12,7 @@
 //! them; none is sent or handled before the handshake has succeeded; a listener holds at most a
 //! frame and one unfinished message. The listener chooses the stream position of the first message
 //! at random, so frames recorded on one connection fail their checksum on every other. Neither end
-//! does I/O, reads a clock, or generates random numbers. The bytes are defined in `wire/peer.rs`.
+//! does I/O, reads a clock, or generates random numbers. The bytes are defined in `wire::peer`.
 
 mod dialer;
 mod listener;

@@ -4,7 +4,7 @@
 //! Invariants: whatever a client sends or does not send, a connection uses a bounded amount of
 //! memory, and incomplete messages time out; every request is answered once, by its [`Ticket`]. It
 //! does no I/O and reads no clock: the shard server passes it the bytes and calls
-//! [`ServerConnection::next_timeout`]. On the read path between `wire/decoder.rs` and the shard
+//! [`ServerConnection::next_timeout`]. On the read path between `wire::decoder` and the shard
 //! server.
 
 mod budget;
@@ -806,4 +806,4 @@ fn gather(
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

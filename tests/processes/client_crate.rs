@@ -32,7 +32,7 @@ fn dependencies_include_neither_glommio_nor_io_uring() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let tree = String::from_utf8(output.stdout).unwrap();
     let packages: BTreeSet<&str> = tree.lines().filter_map(|line| line.split(' ').next()).collect();
-    assert!(packages.contains("annulus-net"), "{tree}");
+    assert!(packages.contains("annulus-wire"), "{tree}");
     assert!(!packages.contains("glommio") && !packages.contains("io-uring"), "{tree}");
 }
 

@@ -12,9 +12,12 @@ use std::path::{Path, PathBuf};
 
 /// Which crates of the workspace a crate may depend on. `tests` and `bench` may use all.
 const LAYERS: &[(&str, &[&str])] = &[
-    ("annulus-engine", &[]),
-    ("annulus-net", &["annulus-engine"]),
-    ("annulus-client", &["annulus-engine", "annulus-net"]),
+    ("annulus-model", &[]),
+    ("annulus-wire", &["annulus-model"]),
+    // Only its tests use `annulus-net`, for the server's side of a connection.
+    ("annulus-client", &["annulus-model", "annulus-wire", "annulus-net"]),
+    ("annulus-engine", &["annulus-model"]),
+    ("annulus-net", &["annulus-wire", "annulus-client", "annulus-engine"]),
     ("annulus-cluster", &["annulus-engine", "annulus-net"]),
     ("annulus-node", &["annulus-engine", "annulus-net", "annulus-cluster"]),
     ("annulus-backup", &["annulus-engine", "annulus-net", "annulus-cluster", "annulus-node"]),
@@ -57,6 +60,9 @@ const LAYERS: &[(&str, &[&str])] = &[
 /// Places that may name the executor and the kernel interface. `bench/src/bare/` measures the kernel
 /// without our drivers, whose overhead would otherwise be part of the limit.
 const URING_PATHS: &[&str] = &["engine/src/driver/", "net/src/driver/", "bench/src/bare/"];
+
+/// The sources of `annulus-net` and of the two crates that it exports.
+const NET_PATHS: &[&str] = &["net/src/", "net/wire/src/", "net/client/src/"];
 
 const NODE: &str = "cluster/node/src/";
 
@@ -264,6 +270,41 @@ fn crates_depend_downwards_only() {
     assert_none("a crate may use only what lies below it", &found);
 }
 
+/// A lock file lists what any feature or target needs, so the result is an upper bound.
+#[test]
+fn clients_build_neither_the_engine_nor_zstd() {
+    // The lock file of the workspace mixes the dependencies of a member with those of its tests.
+    let mut members = BTreeMap::new();
+    for (_, manifest) in member_manifests() {
+        let built = dependencies(&manifest).into_iter().filter(|it| it.0 != "dev-dependencies");
+        members.insert(package_name(&manifest), built.map(|it| it.1).collect::<Vec<_>>());
+    }
+    for (path, client) in
+        [("Cargo.lock", "annulus-client"), ("net/python/Cargo.lock", "annulus-python")]
+    {
+        let mut uses: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for package in manifest(path)["package"].as_array().unwrap() {
+            let entries = package.get("dependencies").and_then(toml::Value::as_array);
+            // An entry is a name, followed by a version if the file contains several.
+            let names =
+                entries.into_iter().flatten().filter_map(|it| it.as_str()?.split(' ').next());
+            let name = package["name"].as_str().unwrap().to_owned();
+            uses.entry(name).or_default().extend(names.map(str::to_owned));
+        }
+        uses.extend(members.clone());
+        let (mut built, mut unvisited) = (BTreeSet::new(), vec![client]);
+        while let Some(name) = unvisited.pop() {
+            if built.insert(name) {
+                unvisited.extend(uses.get(name).into_iter().flatten().map(String::as_str));
+            }
+        }
+        assert!(built.contains("annulus-model") && built.contains("aws-lc-sys"), "{built:?}");
+        for name in ["annulus-engine", "zstd-sys", "glommio", "io-uring"] {
+            assert!(!built.contains(name), "{path}: {client} builds {name}");
+        }
+    }
+}
+
 #[test]
 fn executor_dependency_is_limited_to_driver_crates() {
     for (path, manifest) in member_manifests() {
@@ -337,25 +378,28 @@ fn pure_crates_use_no_clock_randomness_or_io() {
 #[test]
 fn net_opens_no_file_and_awaits_only_in_allowed_files() {
     let found = violations(
-        |source| source.is_in(&["net/src/"]) && !source.is_in(&["net/src/driver/"]),
+        |source| source.is_in(NET_PATHS) && !source.is_in(&["net/src/driver/"]),
         &["std::fs", "SystemTime::now", "Instant::now"],
         // The blocking client is its own runtime, in its own threads.
-        |source, _| source.is_in(&["net/src/client"]),
+        |source, _| source.is_in(&["net/client/src/client/"]),
     );
     assert_none("net's logic is sans-I/O", &found);
-    let paths = ["net/src/driver/", "net/src/transport.rs", "net/src/client"];
+    let paths = ["net/src/driver/", "net/client/src/client.rs", "net/client/src/client/"];
     let found = violations(
-        |source| source.is_in(&["net/src/"]) && !source.is_in(&paths),
+        |source| source.is_in(NET_PATHS) && !source.is_in(&paths),
         &["async", "await"],
         |_, _| false,
     );
-    assert_none("net awaits in client, transport and drivers only", &found);
+    assert_none("net awaits in the client and the I/O drivers only", &found);
 }
 
 #[test]
 fn engine_uses_no_sockets_clocks_or_files() {
     let found = violations(
-        |source| source.is_in(&["engine/src/"]) && !source.is_in(&["engine/src/driver/"]),
+        |source| {
+            source.is_in(&["engine/src/", "engine/model/"])
+                && !source.is_in(&["engine/src/driver/"])
+        },
         &["std::net", "std::fs", "std::thread", "Instant::now", "SystemTime", "thread_rng"],
         |_, _| false,
     );
@@ -369,7 +413,7 @@ fn net_and_cluster_import_only_allowed_lower_modules() {
         let allowed: &[(&str, &[&str])] = if source.is_in(&["net/src/driver/"]) {
             continue;
         } else if source.is_in(&["net/src/"]) {
-            &[("annulus_engine", &["model", "runtime"])]
+            &[("annulus_engine", &["model"])]
         } else if source.is_in(&["cluster/src/"]) {
             &[("annulus_engine", &["model"]), ("annulus_net", &["wire"])]
         } else {
@@ -456,6 +500,7 @@ fn modules_of_a_crate_have_no_import_cycles() {
         "src/config/",
         "engine/src/",
         "net/src/",
+        "net/client/src/",
         "cluster/src/",
         NODE,
         "tuning/src/",
@@ -676,9 +721,9 @@ const RELEASED_TEXT_ERRORS: &[(&str, &str)] = &[
     ("engine/src/identity.rs", "copies"),
     ("engine/src/tables/edit.rs", "decode"),
     ("engine/src/tables/layout.rs", "apply"),
-    ("net/src/address.rs", "of_server"),
-    ("net/src/client/types.rs", "from_str"),
-    ("net/src/wire/fields.rs", "from_str from_str"),
+    ("net/client/src/client/types.rs", "from_str"),
+    ("net/wire/src/address.rs", "of_server"),
+    ("net/wire/src/fields.rs", "from_str from_str"),
     ("src/admin/source.rs", "ready"),
     ("src/config/boots.rs", "decode load save"),
     ("src/config/cluster_key.rs", "read_secret read"),
@@ -781,9 +826,10 @@ fn markdown_links_point_to_existing_files() {
 #[test]
 fn net_has_no_unsafe_outside_its_drivers() {
     let found = violations(
-        |source| source.is_in(&["net/src/"]) && !source.is_in(&["net/src/driver/"]),
+        |source| source.is_in(NET_PATHS) && !source.is_in(&["net/src/driver/"]),
         &["unsafe"],
-        |_, _| false,
+        // It declares one function of the C library.
+        |source, _| source.path == "net/client/src/client/at_exit.rs",
     );
     assert_none("unsafe outside net's drivers", &found);
 }

@@ -4,7 +4,7 @@
 //! may be set back between two starts of a node. So a proposer is a node and a *session*, a number
 //! that is durable before it is used and never used again; and within a session counters grow.
 //!
-//! Counters are readings of the hybrid clock (`engine/src/model/timestamp.rs`), or one more than
+//! Counters are readings of the hybrid clock (`engine/model/src/timestamp.rs`), or one more than
 //! the greatest seen: so the first ballot of a new proposer is not refused by every acceptor.
 
 use std::fmt;

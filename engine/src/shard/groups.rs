@@ -48,8 +48,10 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let mut sums = BTreeMap::new();
         let mut add = |size: GroupSize| {
             let key = (size.token, size.namespace, size.group.clone());
-            let sum = sums.entry(key).or_insert(GroupSize { items: 0, bytes: 0, ..size });
-            (sum.items, sum.bytes) = (sum.items + size.items, sum.bytes + size.bytes);
+            let add = |sum: &mut GroupSize| {
+                (sum.items, sum.bytes) = (sum.items + size.items, sum.bytes + size.bytes);
+            };
+            sums.entry(key).and_modify(add).or_insert(size);
         };
         let set = self.state.tables.current();
         for memtable in self.state.memory.borrow().newest_first() {

@@ -53,35 +53,72 @@
 //! [timeout](ClientOptions::timeout). After [`Error::MayBeApplied`], the write is applied once or not at
 //! all. After any other [`Error`], it was not applied.
 //!
+//! With several nodes, the client tolerates nodes that fail or do not answer: new requests go to
+//! other nodes, requests that are safe to repeat are resent once, and late reads are hedged, all
+//! within a retry budget ([`ClientOptions::retry_percent`]). See `docs/using/rust.md`.
+//!
+//! A client can be used after a fork: the child process opens its own connections. A [`Namespace`]
+//! follows its name when the namespace is dropped and created again.
+//!
 //! # Conditional writes
 //!
 //! [`Namespace::update`] performs a read-modify-write, and [`WriteOptions::if_unchanged`] a
 //! compare-and-set. Use them in a linearizable namespace (`annulus ns create NAME --mode linearizable`).
 //! In a last-write-wins namespace, such as `default`, conditions can lose updates when a node pauses.
 //!
+//! ```no_run
+//! use annulus_client::{BlockingClient, ClientOptions, WriteOptions};
+//!
+//! # fn main() -> Result<(), annulus_client::Error> {
+//! let client = BlockingClient::connect(ClientOptions::new(["127.0.0.1:7301"]))?;
+//! // After `annulus ns create bookings --mode linearizable`.
+//! let bookings = client.namespace("bookings")?;
+//!
+//! // Compare-and-set: applied only if the key has not changed since it was read.
+//! let read = bookings.read(b"seat:12A", &Default::default())?;
+//! bookings.put_with(b"seat:12A", b"Ada", &WriteOptions::default().if_unchanged(&read))?;
+//!
+//! // The same in a loop that reads again after a conflict.
+//! bookings.update(b"waiting", |names| Some([names.unwrap_or_default(), b"Grace\n"].concat()))?;
+//! # Ok(()) }
+//! ```
+//!
 //! # Authentication and TLS
 //!
 //! Parse the line that `annulus user add` prints into a [`Login`], and pass it in an [`Access`] to
 //! [`Client::connect_with`] or [`BlockingClient::connect_with`].
+//!
+//! Items that this documentation does not show serve the other crates of Annulus, and are not offered to programs.
 
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 
-pub use annulus_engine::model::{
+// Hidden only while rustdoc runs, so that the compiler still reports missing documentation.
+#[cfg_attr(doc, doc(hidden))]
+pub mod bounded;
+#[cfg_attr(doc, doc(hidden))]
+pub mod changes_reader;
+mod client;
+#[cfg_attr(doc, doc(hidden))]
+pub mod client_connection;
+#[cfg_attr(doc, doc(hidden))]
+pub mod tls;
+
+pub use annulus_model::{
     Dot, Kind, NamespaceId, OriginId, PartitionId, Record, Timestamp, Token, TokenRange, WallMicros,
 };
-pub use annulus_net::client::{
+pub use annulus_wire::hello::{
+    Limits, Mode, NamespaceInfo, Node, NodeLocation, Replica, Run, Welcome,
+};
+pub use annulus_wire::{Class, Condition, Level, OperationFlags, Status, Ttl, Version};
+#[doc(hidden)]
+pub use client::pem;
+pub use client::{
     Access, BatchAnswer, BatchOperation, BlockingClient, BlockingNamespace, Client, ClientOptions,
     Context, DeleteRangeError, Error, Item, Items, Login, Namespace, Pipeline, Preset,
     RangeOptions, RangeReader, Read, ReadOptions, Records, Resolver, Result, ScanOptions, Scanner,
     Sibling, Tls, WriteOptions, Written, block_on, item_key, split_item_key,
 };
-pub use annulus_net::client::{
-    ChangeBatch, ChangeBatches, ChangeFeed, ChangesOptions, Cursor, InvalidCursor,
-};
-pub use annulus_net::wire::hello::{
-    Limits, Mode, NamespaceInfo, Node, NodeLocation, Replica, Run, Welcome,
-};
-pub use annulus_net::wire::{Class, Condition, Level, OperationFlags, Status, Ttl, Version};
+pub use client::{ChangeBatch, ChangeBatches, ChangeFeed, ChangesOptions, Cursor, InvalidCursor};
 
 /// Compiles the examples of the Rust guide.
 #[cfg(doctest)]

@@ -4,12 +4,12 @@ use std::borrow::Cow;
 use std::path::Path;
 use std::time::Duration;
 
-use annulus_net::client::{
+use annulus_client::{
     Access, Client, ClientOptions, Context, Error, Login, Namespace, RangeOptions, ReadOptions,
     Tls, WriteOptions,
 };
-use annulus_net::login::LOGIN_SCHEME;
-use annulus_net::wire::fields::{Condition, Level, OperationFlags, Ttl};
+use annulus_wire::login::LOGIN_SCHEME;
+use annulus_wire::fields::{Condition, Level, OperationFlags, Ttl};
 use pyo3::exceptions::{PyOSError, PyRuntimeWarning, PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes, PyDelta, PyDict, PyMapping, PyMemoryView, PyString};

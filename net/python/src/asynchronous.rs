@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use annulus_net::client::{self, BatchOperation, Error, block_on};
+use annulus_client::{self as client, BatchOperation, Error, block_on};
 use pyo3::exceptions::{PyRuntimeError, PyStopAsyncIteration};
 use pyo3::prelude::*;
 use pyo3::types::PyDict;

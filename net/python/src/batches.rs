@@ -1,6 +1,6 @@
 //! Calls with several keys: builds their batches, and converts the results for Python.
 
-use annulus_net::client::{
+use annulus_client::{
     BatchAnswer, BatchOperation, Error, Namespace, ReadOptions, WriteOptions,
 };
 use pyo3::prelude::*;

@@ -2,7 +2,7 @@
 //!
 //! They hold no lock of their own. The driver reconnects in a forked process.
 
-use annulus_net::client::{self, Error, block_on};
+use annulus_client::{self as client, Error, block_on};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList};
 

@@ -4,12 +4,12 @@
 
 use std::sync::{Arc, Mutex};
 
-use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
-use annulus_engine::model::{Kind, Record};
-use annulus_net::client::{
+use annulus_model::timestamp::EPOCH_UNIX_MICROS;
+use annulus_model::{Kind, Record};
+use annulus_client::{
     ChangeBatch, ChangeFeed, ChangesOptions, Error, InvalidCursor, Namespace,
 };
-use annulus_net::wire::fields::{self, OperationFlags};
+use annulus_wire::fields::{self, OperationFlags};
 use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;

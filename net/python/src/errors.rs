@@ -1,6 +1,6 @@
 //! The driver's errors as exceptions, by what has happened: nothing yet, nothing at all, or perhaps the write.
 
-use annulus_net::client;
+use annulus_client as client;
 use pyo3::IntoPyObjectExt as _;
 use pyo3::create_exception;
 use pyo3::exceptions::PyException;

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use annulus_net::client::{Namespace, split_item_key};
+use annulus_client::{Namespace, split_item_key};
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyTuple};

@@ -6,7 +6,7 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use annulus_net::client::{Error, Item, Namespace, RangeReader, ScanOptions, Scanner};
+use annulus_client::{Error, Item, Namespace, RangeReader, ScanOptions, Scanner};
 use pyo3::exceptions::PyRuntimeWarning;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;

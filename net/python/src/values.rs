@@ -1,10 +1,10 @@
 //! Results of the driver as Python objects. They are immutable, compare by value, and can be pickled.
 
-use annulus_engine::model::causality::KeyState;
-use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
-use annulus_engine::model::{Kind, Record, WallMicros};
-use annulus_net::client;
-use annulus_net::wire::fields;
+use annulus_model::causality::KeyState;
+use annulus_model::timestamp::EPOCH_UNIX_MICROS;
+use annulus_model::{Kind, Record, WallMicros};
+use annulus_client as client;
+use annulus_wire::fields;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyTuple, PyType};

@@ -1,15 +1,17 @@
 //! Tests of the server's side of a connection, with a fixture that sends the frames of a client.
 
+mod fixtures;
+mod with_client;
+
 use std::collections::BTreeMap;
 
 use annulus_engine::model::{Dot, NamespaceId, OriginId, Timestamp, Token, TokenRange};
 use proptest::prelude::*;
 
+use self::fixtures::{server_info, version};
 use super::*;
-
-use crate::wire::fields::{Level, Ttl, Version};
+use crate::wire::fields::{Level, Ttl};
 use crate::wire::frame::flag;
-use crate::wire::hello::{Limits, Mode, NamespaceInfo, Node, NodeLocation, Replica, Run};
 use crate::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
 use crate::wire::request::{Admin, Outgoing};
 use crate::wire::response::{BatchResults, Page, ReadInfo, ValueRef, WriteInfo};
@@ -17,49 +19,7 @@ use crate::wire::response::{PageRef, ReadReply, decode_batch, decode_failure, de
 use crate::wire::scan::Scan;
 use crate::wire::slices::Head;
 
-/// Facts of a node with two shards, of which this is the first.
-pub(crate) fn server_info() -> ServerInfo {
-    let replica = |shard| Replica { node: OriginId(1), shard };
-    ServerInfo {
-        welcome: Welcome {
-            version: hello::VERSION,
-            partition_bits: 4,
-            shard_count: 2,
-            shard: 0,
-            node: OriginId(1),
-            features: 0,
-            cluster: 0xc1u128,
-            hash_seed: 42,
-            map_version: 1,
-            wall_us: 1_000_000,
-            limits: Limits { value_size_max: 300_000, ..Limits::default() },
-            runs: vec![
-                Run { length: 3, replicas: vec![replica(0)] },
-                Run { length: 13, replicas: vec![replica(1)] },
-            ]
-            .into(),
-            nodes: vec![Node {
-                id: OriginId(1),
-                shard_count: 2,
-                address: "127.0.0.1:7301".into(),
-                place: NodeLocation::default(),
-            }],
-            namespaces: vec![NamespaceInfo {
-                id: NamespaceId(1),
-                mode: Mode::Lww,
-                name: "default".into(),
-            }],
-        },
-        options: ConnectionOptions::default(),
-        gate: None,
-    }
-}
-
-pub(crate) fn version(n: u64) -> Version {
-    Version { timestamp: Timestamp(n << 12), dot: Dot { origin: OriginId(1), sequence: n } }
-}
-
-pub(crate) fn get(key: &[u8]) -> Operation<'_> {
+fn get(key: &[u8]) -> Operation<'_> {
     Operation::Get(Get {
         token: Token::MIN,
         namespace: NamespaceId(1),
@@ -71,7 +31,7 @@ pub(crate) fn get(key: &[u8]) -> Operation<'_> {
     })
 }
 
-pub(crate) fn put<'a>(key: &'a [u8], value: &'a [u8]) -> Operation<'a> {
+fn put<'a>(key: &'a [u8], value: &'a [u8]) -> Operation<'a> {
     Operation::Put(Put {
         token: Token::MIN,
         namespace: NamespaceId(1),
@@ -82,7 +42,7 @@ pub(crate) fn put<'a>(key: &'a [u8], value: &'a [u8]) -> Operation<'a> {
     })
 }
 
-pub(crate) fn delete(key: &[u8]) -> Operation<'_> {
+fn delete(key: &[u8]) -> Operation<'_> {
     Operation::Delete(Delete {
         token: Token::MIN,
         namespace: NamespaceId(1),

@@ -15,7 +15,7 @@
 //! with a known outcome. So an overloaded shard holds requests back where nothing has been done for them yet
 //! and where they can still be reordered: at the clients. Each answer carries the window, the number of
 //! requests of its connection that may be unanswered; all windows together allow what the shard completes
-//! within the longest acceptable wait. The driver (`net/src/client/link.rs`) serves requests that wait for a
+//! within the longest acceptable wait. The driver (`net/client/src/client/link.rs`) serves requests that wait for a
 //! window in order, and newest first once the oldest has waited too long; those that wait beyond their
 //! deadline are never sent. Requests that arrive all the same, from many connections or from other nodes, are
 //! refused before any work is done for them if the stage cannot reach them in time.

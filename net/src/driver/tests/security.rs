@@ -1,11 +1,14 @@
 //! Connections by TLS: real sockets on loopback, and the driver's own end.
 
+#[path = "../../../client/src/tls/tests/fixtures.rs"]
+mod fixtures;
+
 use rustls::pki_types::ServerName;
 
+use self::fixtures::configs;
 use super::*;
 use crate::client::Tls;
 use crate::tls::TlsSession;
-use crate::tls::tests::configs;
 
 /// The client's end of a connection by TLS.
 struct Secure {

@@ -2,7 +2,7 @@
 //!
 //! Replicas of a partition exchange which writes they have seen, whatever their namespace. So all namespaces
 //! in a partition have the same replicas, and a new replica of one is a replica of all: each placement group
-//! of the ring has one placement rule (`engine/src/model/placement_group.rs`). When the rule changes, its
+//! of the ring has one placement rule (`engine/model/src/placement_group.rs`). When the rule changes, its
 //! partitions move, as they do when members change.
 //!
 //! The group is part of a namespace's ID and of its tokens, so a namespace never leaves it. Namespaces with the same

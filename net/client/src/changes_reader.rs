@@ -1,0 +1,318 @@
+//! The state of a reader of a change feed: which tokens are requested together, and how far each has come. Pure.
+//!
+//! A *lane* is a set of tokens that one shard serves. The reader begins with one lane of all tokens. The tokens that a reply
+//! does not cover become a new lane, and lanes that one shard serves are merged again. So the reader needs no partition map,
+//! and follows failovers, moves and splits. A *pass* consists of the pages that cover all tokens of a lane once.
+//!
+//! Invariant: each token is in exactly one lane. A lane's watermark rises only at the end of a pass, to the least watermark
+//! of its pages, whichever replicas have sent them. The cursor is the least watermark of all lanes.
+
+use std::collections::BTreeMap;
+
+use annulus_model::{NamespaceId, RecordRef, Timestamp, Token, TokenRange};
+use annulus_wire::changes::{
+    ChangesHead, ChangesRequest, PRESENT, RANGES_MAX, RingPosition, Watermark, divide_ranges,
+    push_range,
+};
+use annulus_wire::codec::Malformed;
+
+/// How long a server may wait for a change, in milliseconds.
+pub const WAIT_MS: u32 = 1_000;
+/// Target size of the pages of all lanes together, in bytes.
+const PAGES_SIZE: u32 = 32 << 20;
+/// Limits of the target size of one page, in bytes.
+const PAGE_SIZE_MIN: u32 = 16 << 10;
+const PAGE_SIZE_MAX: u32 = 1 << 20;
+
+/// Identifies the lane of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LaneId(u64);
+
+/// When a reader ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Until {
+    /// When its cursor covers every write that was acknowledged before its first request.
+    CaughtUp,
+    /// Never.
+    Stopped,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LaneState {
+    Ready,
+    InFlight,
+    /// It is merged into this lane when that has its reply.
+    Joining(LaneId),
+}
+
+#[derive(Clone, Debug)]
+struct Lane {
+    state: LaneState,
+    ranges: Vec<TokenRange>,
+    since: Watermark,
+    /// Where the pass began in the ring of the shard that has sent all its pages; otherwise zero.
+    position: RingPosition,
+    pass: Option<Pass>,
+    lacks_present: bool,
+    slowest_node: u32,
+}
+
+/// A pass of several pages.
+#[derive(Clone, Debug)]
+struct Pass {
+    from: Token,
+    after: Vec<u8>,
+    /// The least watermark of its pages.
+    watermark: Watermark,
+}
+
+impl Lane {
+    /// Whether both are between two passes, and read from the same ring.
+    fn can_merge(&self, other: &Lane) -> bool {
+        self.pass.is_none()
+            && other.pass.is_none()
+            && self.position.is_in_ring_of(&other.position)
+            && self.ranges.len() + other.ranges.len() <= RANGES_MAX
+    }
+
+    fn merge(&mut self, other: Lane) {
+        let mut ranges = [std::mem::take(&mut self.ranges), other.ranges].concat();
+        ranges.sort_unstable_by_key(|range| range.first);
+        ranges.into_iter().for_each(|range| push_range(&mut self.ranges, range));
+        self.since = self.since.least(other.since);
+        self.position.offset = self.position.offset.min(other.position.offset);
+    }
+
+    fn advance(&mut self, head: &ChangesHead, next: Option<(Token, &[u8])>) {
+        let watermark = match self.pass.take() {
+            None => {
+                self.position = head.position;
+                head.watermark
+            }
+            Some(pass) => {
+                // The ring of one shard does not contain what only another shard's pages have missed.
+                if !self.position.is_in_ring_of(&head.position) {
+                    self.position = RingPosition::default();
+                }
+                pass.watermark.least(head.watermark)
+            }
+        };
+        match next {
+            Some((from, after)) => {
+                self.pass = Some(Pass { from, after: after.to_vec(), watermark })
+            }
+            None => self.since = watermark,
+        }
+        (self.lacks_present, self.slowest_node) = (false, head.slowest_node);
+    }
+}
+
+/// See the module.
+#[derive(Debug)]
+pub struct ChangesReader {
+    namespace: NamespaceId,
+    prefix: Vec<u8>,
+    until: Until,
+    page_size_max: u32,
+    lanes: BTreeMap<LaneId, Lane>,
+    last_id: u64,
+    /// The greatest `present` of the replies.
+    present: Timestamp,
+}
+
+impl ChangesReader {
+    /// A reader of the changes above `since`. The default watermark begins a full copy.
+    #[must_use]
+    pub fn new(
+        namespace: NamespaceId,
+        since: Watermark,
+        prefix: Vec<u8>,
+        until: Until,
+    ) -> ChangesReader {
+        let lane = Lane {
+            state: LaneState::Ready,
+            ranges: vec![namespace.placement_group().range()],
+            since,
+            position: RingPosition::default(),
+            pass: None,
+            lacks_present: until == Until::CaughtUp,
+            slowest_node: 0,
+        };
+        ChangesReader {
+            namespace,
+            prefix,
+            until,
+            page_size_max: PAGE_SIZE_MAX,
+            lanes: [(LaneId(0), lane)].into(),
+            last_id: 0,
+            present: Timestamp::ZERO,
+        }
+    }
+
+    /// Lowers the target size of pages, in bytes.
+    pub fn limit_pages(&mut self, size: u32) {
+        self.page_size_max = size.clamp(1, PAGE_SIZE_MAX);
+    }
+
+    /// The least watermark of all tokens; `None` until a full copy has covered them all.
+    #[must_use]
+    pub fn cursor(&self) -> Option<Watermark> {
+        let least = self.lanes.values().map(|lane| lane.since).reduce(Watermark::least);
+        least.filter(|it| it.timestamp > Timestamp::ZERO)
+    }
+
+    /// Whether the reader has ended: see [`Until`].
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        self.lanes.values().all(|lane| self.has_reached_present(lane))
+    }
+
+    /// The node for which the cursor waits, according to the last reply of the slowest lane.
+    #[must_use]
+    pub fn slowest_node(&self) -> u32 {
+        let slowest = self.lanes.values().min_by_key(|lane| lane.since.timestamp);
+        slowest.map_or(0, |lane| lane.slowest_node)
+    }
+
+    /// The number of lanes, and so the most requests in flight.
+    #[must_use]
+    pub fn lane_count(&self) -> usize {
+        self.lanes.len()
+    }
+
+    /// Whether the request of a lane continues a pass of several pages.
+    #[must_use]
+    pub fn is_in_pass(&self, id: LaneId) -> bool {
+        self.lanes.get(&id).is_some_and(|lane| lane.pass.is_some())
+    }
+
+    /// A request to send. Its end must be reported to [`ChangesReader::accept`] or [`ChangesReader::retry`].
+    pub fn next_request(&mut self) -> Option<(LaneId, ChangesRequest)> {
+        let is_due =
+            |lane: &Lane| lane.state == LaneState::Ready && !self.has_reached_present(lane);
+        let id = *self.lanes.iter().find(|(_, lane)| is_due(lane))?.0;
+        let share = PAGES_SIZE / u32::try_from(self.lanes.len()).unwrap_or(u32::MAX);
+        let lane = self.lanes.get_mut(&id)?;
+        lane.state = LaneState::InFlight;
+        let (from, after) =
+            lane.pass.as_ref().map_or((Token::MIN, Vec::new()), |it| (it.from, it.after.clone()));
+        let request = ChangesRequest {
+            namespace: self.namespace,
+            wait_ms: WAIT_MS,
+            bytes_max: share.max(PAGE_SIZE_MIN).min(self.page_size_max),
+            flags: if lane.lacks_present { PRESENT } else { 0 },
+            since: lane.since,
+            position: lane.position,
+            from,
+            ranges: lane.ranges.clone(),
+            prefix: self.prefix.clone(),
+            after,
+        };
+        Some((id, request))
+    }
+
+    /// Applies the body of a successful reply, and returns its records. They must reach the application before the next
+    /// [`ChangesReader::cursor`] does.
+    ///
+    /// # Errors
+    /// [`Malformed`]; the reply was not applied, and the lane repeats its request.
+    pub fn accept<'a>(
+        &mut self,
+        id: LaneId,
+        body: &'a [u8],
+    ) -> Result<Vec<RecordRef<'a>>, Malformed> {
+        let accepted = self.apply(id, body);
+        if accepted.is_err() {
+            self.retry_elsewhere(id);
+        }
+        accepted
+    }
+
+    /// Repeats the request of a lane, preferably at the same shard.
+    pub fn retry(&mut self, id: LaneId) {
+        for (other, lane) in &mut self.lanes {
+            if *other == id || lane.state == LaneState::Joining(id) {
+                lane.state = LaneState::Ready;
+            }
+        }
+    }
+
+    /// Repeats the request of a lane at any replica.
+    pub fn retry_elsewhere(&mut self, id: LaneId) {
+        if let Some(lane) = self.lanes.get_mut(&id) {
+            lane.position = RingPosition::default();
+        }
+        self.retry(id);
+    }
+
+    fn has_reached_present(&self, lane: &Lane) -> bool {
+        self.until == Until::CaughtUp
+            && !lane.lacks_present
+            && lane.since.timestamp >= self.present.max(Timestamp(1))
+    }
+
+    fn apply<'a>(&mut self, id: LaneId, body: &'a [u8]) -> Result<Vec<RecordRef<'a>>, Malformed> {
+        let (head, page) = ChangesHead::decode(body, self.namespace)?;
+        let lane = self.lanes.get_mut(&id).ok_or(Malformed("reply without a request"))?;
+        let (unserved, served) = divide_ranges(&lane.ranges, &head.unserved);
+        let feed_of = |it: &Watermark| (it.cluster, it.namespace, it.feed);
+        if head.watermark.timestamp < lane.since.timestamp.max(Timestamp(1))
+            || (lane.since.names_a_feed() && feed_of(&lane.since) != feed_of(&head.watermark))
+        {
+            return Err(Malformed("the cursor moved backwards or to another feed"));
+        }
+        let start = lane.pass.as_ref().map_or((Token::MIN, &[][..]), |it| (it.from, &it.after[..]));
+        if served.is_empty() || page.next.is_some_and(|next| next <= start) {
+            return Err(Malformed("the page of changes made no progress"));
+        }
+        if !lane.since.names_a_feed() {
+            // All further pages of the full copy must be of this feed.
+            lane.since = Watermark { timestamp: Timestamp::ZERO, ..head.watermark };
+        }
+        lane.state = LaneState::Ready;
+        let mut split: Vec<Lane> = Vec::new();
+        for ranges in unserved.chunks(RANGES_MAX) {
+            split.push(Lane {
+                ranges: ranges.to_vec(),
+                position: RingPosition::default(),
+                ..lane.clone()
+            });
+        }
+        lane.advance(&head, page.next);
+        lane.ranges = served;
+        while lane.ranges.len() > RANGES_MAX {
+            let ranges = lane.ranges.split_off(lane.ranges.len() - RANGES_MAX);
+            split.push(Lane { ranges, ..lane.clone() });
+        }
+        for lane in split {
+            self.last_id += 1;
+            self.lanes.insert(LaneId(self.last_id), lane);
+        }
+        self.present = self.present.max(head.present);
+        self.merge_lanes(id);
+        Ok(page.records)
+    }
+
+    /// Merges the lanes that wait for this one. Then it waits for another lane of its shard, if there is one.
+    fn merge_lanes(&mut self, id: LaneId) {
+        let Some(mut lane) = self.lanes.remove(&id) else { return };
+        let joining = self.lanes.extract_if(.., |_, other| other.state == LaneState::Joining(id));
+        for (other_id, other) in joining.collect::<Vec<_>>() {
+            match lane.can_merge(&other) {
+                true => lane.merge(other),
+                false => {
+                    drop(self.lanes.insert(other_id, Lane { state: LaneState::Ready, ..other }))
+                }
+            }
+        }
+        let is_partner =
+            |other: &Lane| other.state == LaneState::InFlight && other.can_merge(&lane);
+        // A reader that ends soon gains nothing by waiting.
+        let partner =
+            self.lanes.iter().find(|(_, it)| self.until == Until::Stopped && is_partner(it));
+        if let Some((partner, _)) = partner {
+            lane.state = LaneState::Joining(*partner);
+        }
+        self.lanes.insert(id, lane);
+    }
+}

@@ -1,0 +1,363 @@
+//! The client driver: pooled, pipelined, shard-aware, with deadlines and safe retries.
+//!
+//! [`Client`] is asynchronous and runs on any executor: its own threads do the I/O and wake its
+//! futures. [`BlockingClient`] is the same without `async`. Both are cheap to clone and share
+//! their connections. A client uses three threads whatever the size of the cluster, and opens
+//! connections on demand, up to [a limit](Client::set_connections_max).
+//!
+//! Invariants: a request that may have been applied is never resent unless that is harmless; no
+//! operation outlives its deadline; every error reports whether the request may have been applied
+//! ([`Error::class`]).
+
+mod at_exit;
+mod blocking;
+mod budget;
+mod changes;
+mod choice;
+mod conditional;
+mod connect;
+mod cursor;
+mod dialer;
+mod dns;
+mod exit;
+mod fork;
+mod handshake;
+mod health;
+mod hedge;
+mod identity;
+mod items;
+mod link;
+mod map;
+mod namespace;
+mod nodes;
+mod once;
+mod order;
+#[doc(hidden)]
+pub mod pem;
+mod poller;
+mod pool;
+mod race;
+mod range;
+mod reactor;
+mod retry;
+mod scan;
+mod slots;
+mod stream;
+mod target;
+#[cfg(test)]
+mod tests;
+mod threads;
+mod timer;
+mod tls;
+mod types;
+mod update;
+mod workers;
+
+use std::io::Write as _;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context as TaskContext, Poll, Wake, Waker};
+use std::time::Duration;
+
+use annulus_model::{Instant, Token};
+use annulus_wire::fields::Version;
+use annulus_wire::hello::Welcome;
+use annulus_wire::request::{Admin, Outgoing};
+use futures_channel::oneshot;
+
+pub use blocking::{BlockingClient, BlockingNamespace, Pipeline, Records};
+pub use changes::{ChangeBatch, ChangeBatches, ChangeFeed, ChangesOptions};
+pub use cursor::{Cursor, InvalidCursor};
+pub use items::{DeleteRangeError, Items, item_key, split_item_key};
+pub use namespace::{Namespace, Resolver};
+pub use range::{Item, RangeOptions, RangeReader};
+pub use scan::{ScanOptions, Scanner};
+pub use tls::Tls;
+pub use types::{
+    BatchAnswer, BatchOperation, ClientOptions, Context, Error, Preset, Read, ReadOptions, Result,
+    Sibling, WriteOptions, Written,
+};
+
+pub use annulus_wire::login::Login;
+use fork::Owner;
+use health::Kind;
+use identity::Identity;
+use link::{Answer, Flush};
+use pool::Pool;
+use race::{Attempts, RequestSpec};
+use target::too_big;
+
+/// How a client proves who it is, and whom it trusts.
+#[derive(Clone, Debug, Default)]
+pub struct Access {
+    /// Connections by TLS; `None`: without it.
+    pub tls: Option<Tls>,
+    /// The user. Its secret is sent through TLS and to loopback addresses only.
+    pub login: Option<Login>,
+}
+
+impl Access {
+    /// The same by TLS, if the login has the fingerprint of the cluster's authority and nothing else is said.
+    ///
+    /// # Errors
+    /// TLS cannot be used here.
+    pub fn secured(self) -> std::io::Result<Access> {
+        let authority = self.login.as_ref().and_then(|login| login.authority);
+        let tls = match (self.tls, authority) {
+            (None, Some(authority)) => Some(Tls::of_cluster(authority)?),
+            (tls, _) => tls,
+        };
+        Ok(Access { tls, ..self })
+    }
+}
+
+/// An asynchronous client of one cluster. Cheap to clone.
+#[derive(Clone)]
+pub struct Client {
+    pool: Arc<Pool>,
+    flush: Flush,
+    owner: Arc<Owner>,
+}
+
+/// Effect of executing a request twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Effect {
+    /// None: reads.
+    None,
+    /// None: writes with a once-id, which are applied once.
+    Once,
+    /// As `Once`, with the condition that the key is absent. If it is not, that does not settle an
+    /// earlier copy: the key may be deleted before that one is executed.
+    OnceIfAbsent,
+    /// As `Again`, with the condition that the key has this version. The answer of a node that has
+    /// not received that version yet does not count.
+    Versioned(Version),
+    /// It would be applied again.
+    Again,
+}
+
+impl Client {
+    /// Connects to the first address that answers.
+    ///
+    /// # Errors
+    /// [`Error::Unreachable`] when none does in time.
+    pub async fn connect(options: ClientOptions) -> Result<Client> {
+        Client::connect_with(options, Access::default()).await
+    }
+
+    /// As [`Client::connect`], by TLS and with a login, to this and all other nodes.
+    ///
+    /// # Errors
+    /// [`Error::Unreachable`] when none answers in time, has a certificate that is accepted, and accepts the
+    /// login.
+    pub async fn connect_with(options: ClientOptions, access: Access) -> Result<Client> {
+        let unreachable = |error: std::io::Error| Error::Unreachable { what: error.to_string() };
+        let access = access.secured().map_err(unreachable)?;
+        let pool = Pool::start(options.normalized(), access, slots::LIMIT_DEFAULT)?;
+        let client = Client { owner: Owner::new(Arc::clone(&pool)), pool, flush: Flush::Writer };
+        client.refresh().await?;
+        Ok(client)
+    }
+
+    /// The same client for executors that block a thread on each future: the thread that polls an
+    /// operation also writes its request to the socket. That saves a thread switch, but costs a
+    /// system call per request.
+    #[must_use]
+    pub fn with_inline_writes(self) -> Client {
+        Client { flush: Flush::Caller, ..self }
+    }
+
+    /// Limits the connections of this client and its clones. The default is 256, and a `count` below
+    /// 4 counts as 4. Connections above a new limit close when their requests have ended.
+    ///
+    /// A request for a shard without a connection is forwarded by another shard or node. To avoid
+    /// that, allow one connection per shard of the cluster.
+    pub fn set_connections_max(&self, count: usize) {
+        // A client that is closed, or cannot be used after a fork, opens no connections.
+        if let Ok(client) = self.local() {
+            client.pool.set_connections_max(count);
+        }
+    }
+
+    /// Closes the connections of this client, its clones and its namespaces. Operations in flight
+    /// keep their connections until they end; later operations fail with [`Error::Unreachable`].
+    ///
+    /// Dropping the last of these handles closes the connections too.
+    pub async fn close(&self) {
+        let closing: Vec<_> = self.owner.pools().flat_map(Pool::close).collect();
+        for socket in closing {
+            let _ = socket.await;
+        }
+    }
+
+    /// A handle of the namespace with this name.
+    ///
+    /// # Errors
+    /// [`Error::NoNamespace`] if there is none, also after a [`Client::refresh`].
+    pub async fn namespace(&self, name: &str) -> Result<Namespace> {
+        let client = self.local()?;
+        let find = || Identity::find(&*client.pool.welcome()?, name);
+        if find().is_none() {
+            client.refresh().await?;
+        }
+        if find().is_none() {
+            // The refresh may have joined one that began before the namespace was created.
+            let listed = pin!(client.list_namespaces(client.connect_deadline()));
+            client.in_this_process(Effect::None, listed).await??;
+        }
+        let identity = find().ok_or_else(|| Error::NoNamespace { name: name.to_owned() })?;
+        Ok(Namespace::new(self.clone(), identity))
+    }
+
+    /// Requests the current namespaces, nodes and partition map from a server.
+    ///
+    /// # Errors
+    /// [`Error::Unreachable`] when no server answers in time.
+    pub async fn refresh(&self) -> Result<()> {
+        let client = self.local()?;
+        let introduced = pin!(client.introduce(client.connect_deadline()));
+        client.in_this_process(Effect::None, introduced).await?
+    }
+
+    /// The information last received from a server: limits, hash seed, partition map, namespaces.
+    /// `None` if the client is closed, or has not been used since the process was forked.
+    #[must_use]
+    pub fn welcome(&self) -> Option<Arc<Welcome>> {
+        self.local().ok()?.pool.welcome()
+    }
+
+    /// Sends a ping to a server and returns the round-trip time.
+    ///
+    /// # Errors
+    /// [`Error`] if it is not answered.
+    pub async fn ping(&self) -> Result<Duration> {
+        let start = self.pool.timer.clock.now();
+        self.call(None, Kind::Long, &Outgoing::Ping(b"ping"), Effect::None, None).await?;
+        Ok(Duration::from_nanos(self.pool.timer.clock.now().nanos_since(start)))
+    }
+
+    /// Counters of a node, as JSON.
+    ///
+    /// # Errors
+    /// [`Error`]
+    pub async fn stats(&self) -> Result<String> {
+        let answer = self.call(None, Kind::Long, &Outgoing::Stats, Effect::None, None).await?;
+        json(answer)
+    }
+
+    /// Runs an admin command; arguments and result are JSON documents.
+    ///
+    /// # Errors
+    /// [`Error`]; a command that may have been executed is not retried.
+    pub async fn admin(
+        &self,
+        command: &str,
+        json_arguments: &str,
+        timeout: Option<Duration>,
+    ) -> Result<String> {
+        if command.len() > annulus_wire::request::COMMAND_SIZE_MAX {
+            return Err(too_big("command", annulus_wire::request::COMMAND_SIZE_MAX));
+        }
+        let request = Outgoing::Admin(Admin { command, json: json_arguments });
+        json(self.call(None, Kind::Long, &request, Effect::Again, timeout).await?)
+    }
+
+    /// As [`Client::admin`], for commands that change nothing and answer with bytes.
+    ///
+    /// # Errors
+    /// [`Error`]
+    pub async fn fetch(
+        &self,
+        command: &str,
+        json_arguments: &str,
+        timeout: Option<Duration>,
+    ) -> Result<Vec<u8>> {
+        let request = Outgoing::Admin(Admin { command, json: json_arguments });
+        Ok(self.call(None, Kind::Long, &request, Effect::None, timeout).await?.body)
+    }
+
+    fn deadline(&self, timeout: Option<Duration>) -> Instant {
+        self.pool.timer.clock.after(timeout.unwrap_or(self.pool.options.timeout))
+    }
+
+    fn connect_deadline(&self) -> Instant {
+        self.deadline(Some(self.pool.options.connect_timeout.saturating_mul(2)))
+    }
+
+    async fn introduce(&self, deadline: Instant) -> Result<()> {
+        let introduced = self.pool.introduce();
+        match self.within(deadline, introduced).await {
+            Some(outcome) => outcome,
+            None => {
+                let addresses = self.pool.options.addresses.join(", ");
+                Err(Error::Unreachable { what: format!("none of {addresses} responded in time") })
+            }
+        }
+    }
+
+    /// Waits for the receiver or the deadline.
+    async fn within<T>(
+        &self,
+        deadline: Instant,
+        receiver: impl Future<Output = std::result::Result<T, oneshot::Canceled>>,
+    ) -> Option<T> {
+        let mut receiver = pin!(receiver);
+        let mut timer = pin!(self.pool.timer.wait_until(deadline));
+        std::future::poll_fn(|context| {
+            if let Poll::Ready(outcome) = receiver.as_mut().poll(context) {
+                return Poll::Ready(outcome.ok());
+            }
+            timer.as_mut().poll(context).map(|_| None)
+        })
+        .await
+    }
+
+    /// Sends a request and waits for its answer.
+    async fn call(
+        &self,
+        token: Option<Token>,
+        kind: Kind,
+        request: &Outgoing<'_>,
+        effect: Effect,
+        timeout: Option<Duration>,
+    ) -> Result<Answer> {
+        let client = self.local()?;
+        let spec = RequestSpec { token, request, effect, kind, deadline: client.deadline(timeout) };
+        client.in_this_process(effect, pin!(client.settle(&spec, Attempts::default()))).await?
+    }
+}
+
+fn json(answer: Answer) -> Result<String> {
+    String::from_utf8(answer.body)
+        .map_err(|_| Error::Protocol { what: "JSON is not UTF-8".to_owned() })
+}
+
+/// Reports something that no result can carry: through `tracing`, or on standard error if the program does not use that.
+fn warn(message: std::fmt::Arguments<'_>) {
+    if tracing::dispatcher::get_default(tracing::Dispatch::is::<tracing::subscriber::NoSubscriber>)
+    {
+        let _ = writeln!(std::io::stderr(), "annulus: warning: {message}");
+    } else {
+        // Programs select this released target in their log filters.
+        tracing::warn!(target: "annulus_net::client", "{message}");
+    }
+}
+
+/// Runs a future on the calling thread.
+pub fn block_on<F: Future>(future: F) -> F::Output {
+    struct Unpark(std::thread::Thread);
+    impl Wake for Unpark {
+        fn wake(self: Arc<Self>) {
+            self.0.unpark();
+        }
+    }
+    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+    let mut context = TaskContext::from_waker(&waker);
+    let mut future = pin!(future);
+    loop {
+        match future.as_mut().poll(&mut context) {
+            Poll::Ready(output) => return output,
+            Poll::Pending => std::thread::park(),
+        }
+    }
+}

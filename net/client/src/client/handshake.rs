@@ -1,0 +1,166 @@
+//! The steps from a resolved address to an open connection: TCP, TLS, and the HELLO with the login.
+//! The dialer drives them; none blocks.
+//!
+//! Invariant: the HELLO is sent only after the server's certificate was accepted, and a login
+//! without TLS is sent only to a loopback address.
+
+use std::io::{self, ErrorKind};
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use annulus_model::Instant;
+use annulus_wire::hello::{Hello, Welcome};
+
+use super::Access;
+use super::exit::seed_thread;
+use super::stream::{Input, Output, ReadBuffer, Stream};
+use super::tls;
+use crate::client_connection::{ClientConnection, Event, Lost, detect_protocol};
+
+/// How many of the server's first bytes are kept to identify another protocol.
+const FIRST_SIZE_MAX: usize = 64;
+
+/// A connection whose HELLO was answered.
+pub(super) struct Opened {
+    pub(super) stream: Stream,
+    pub(super) connection: ClientConnection,
+    pub(super) welcome: Welcome,
+}
+
+/// A HELLO, and the connection that expects its reply.
+pub(super) struct Greeting {
+    connection: ClientConnection,
+    unsent: Vec<u8>,
+}
+
+/// A connected socket whose HELLO is not answered yet.
+pub(super) struct Handshake {
+    stream: Stream,
+    greeting: Greeting,
+    output: Output,
+    first: Vec<u8>,
+}
+
+/// The result of [`Handshake::step`].
+pub(super) enum Step {
+    Progress,
+    WouldBlock,
+    Done(Box<Welcome>),
+}
+
+impl Greeting {
+    pub(super) fn new(hello: &Hello<'_>, deadline: Instant) -> Greeting {
+        let mut unsent = Vec::new();
+        Greeting { connection: ClientConnection::new(hello, deadline, &mut unsent), unsent }
+    }
+}
+
+/// Starts to connect a non-blocking socket.
+pub(super) fn connect(address: SocketAddr) -> io::Result<TcpStream> {
+    Ok(mio::net::TcpStream::connect(address)?.into())
+}
+
+/// Whether a socket from [`connect`] is connected yet.
+pub(super) fn is_connected(socket: &TcpStream) -> io::Result<bool> {
+    if let Some(error) = socket.take_error()? {
+        return Err(error);
+    }
+    match socket.peer_addr() {
+        Err(error) if error.kind() == ErrorKind::NotConnected => Ok(false),
+        result => result.map(|_| true),
+    }
+}
+
+/// Prepares a connected socket, and returns the TLS session to `host` if the client uses TLS.
+pub(super) fn secure(
+    socket: &TcpStream,
+    host: &str,
+    access: &Access,
+) -> io::Result<Option<crate::tls::TlsSession>> {
+    socket.set_nodelay(true)?;
+    let Some(tls) = &access.tls else {
+        if access.login.is_some() && !socket.peer_addr()?.ip().is_loopback() {
+            let what = "a login requires TLS (`--tls-ca`), except on localhost";
+            return Err(io::Error::other(what));
+        }
+        return Ok(None);
+    };
+    seed_thread(tls)?;
+    tls.session(host).map(Some)
+}
+
+impl Handshake {
+    pub(super) fn new(stream: Stream, greeting: Greeting) -> Handshake {
+        Handshake { stream, greeting, output: Output::default(), first: Vec::new() }
+    }
+
+    pub(super) fn socket(&self) -> &TcpStream {
+        self.stream.socket()
+    }
+
+    /// Writes or reads once.
+    pub(super) fn step(&mut self, buffer: &mut ReadBuffer) -> io::Result<Step> {
+        let is_handshaking = self.stream.is_handshaking();
+        if self.output.is_empty() {
+            if !is_handshaking {
+                self.output.take_from(&mut self.greeting.unsent);
+            }
+            self.stream.encode(&mut self.output)?;
+        }
+        if !self.output.is_empty() {
+            let is_written = self.stream.write(&mut self.output)?;
+            return Ok(if is_written { Step::Progress } else { Step::WouldBlock });
+        }
+        let plain = match self.stream.read(buffer) {
+            Ok(Input::Bytes { plain, .. }) => plain,
+            Ok(Input::WouldBlock) => return Ok(Step::WouldBlock),
+            Ok(Input::Closed) if is_handshaking => return Err(tls::closed_in_handshake()),
+            Ok(Input::Closed) => {
+                let closed = "the server closed the connection during the handshake";
+                return Err(self.other_protocol().unwrap_or_else(|| io::Error::other(closed)));
+            }
+            Err(error) if is_handshaking => return Err(self.reject(error)),
+            Err(error) => return Err(error),
+        };
+        self.first.extend(plain.iter().take(FIRST_SIZE_MAX - self.first.len()));
+        let mut step = Step::Progress;
+        let received = self.greeting.connection.receive(plain, &mut |event| {
+            if let Event::Welcome(welcome) = event {
+                step = Step::Done(Box::new(welcome));
+            }
+        });
+        received.map(|()| step).map_err(io::Error::other)
+    }
+
+    /// The open connection, after [`Step::Done`].
+    pub(super) fn finish(self, welcome: Welcome) -> Opened {
+        Opened { stream: self.stream, connection: self.greeting.connection, welcome }
+    }
+
+    /// Why a server that accepted the connection has not answered within `timeout`.
+    pub(super) fn timed_out(&self, timeout: Duration) -> io::Error {
+        if self.stream.is_handshaking() {
+            return ErrorKind::TimedOut.into();
+        }
+        self.other_protocol().unwrap_or_else(|| {
+            io::Error::other(format!(
+                "timed out: connected, but received no response in {timeout:?}. The node is stopped or overloaded, \
+                 or this is not its client port (`--listen`) but, for example, its peer port (`--peer-listen`)"
+            ))
+        })
+    }
+
+    fn other_protocol(&self) -> Option<io::Error> {
+        detect_protocol(&self.first).map(|who| io::Error::other(Lost::Stranger(who.to_owned())))
+    }
+
+    /// Explains a failed TLS handshake, and sends the alert for the server's log.
+    fn reject(&mut self, error: io::Error) -> io::Error {
+        let Some(cause) = error.get_ref().and_then(|it| it.downcast_ref::<rustls::Error>()) else {
+            return error;
+        };
+        let _ = self.stream.encode(&mut self.output);
+        let _ = self.stream.write(&mut self.output);
+        tls::rejected(cause)
+    }
+}

@@ -1,0 +1,331 @@
+//! A namespace of a cluster: the operations on keys, and batches.
+//!
+//! Each operation waits for earlier ones on its keys, is sent by `target.rs`, and is resent if
+//! `identity.rs` finds a new namespace under the name.
+//!
+//! Invariant: a batch returns one result for each of its operations, in their order.
+
+use std::borrow::Cow;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_model::limits::TTL_MS_MAX;
+use annulus_model::{Instant, NamespaceId, Token};
+use annulus_wire::fields::{Condition, OperationFlags, Ttl};
+use annulus_wire::hello::Mode;
+use annulus_wire::status::Status;
+
+use super::identity::{Follower, Identity, may_be_outdated};
+use super::order::{Intent, KeyUse, OrderGuard};
+use super::scan::{ScanOptions, Scanner};
+use super::target::{Target, check_absent};
+use super::types::{
+    BatchAnswer, BatchOperation, Error, Read, ReadOptions, Result, Sibling, WriteOptions, Written,
+};
+use super::update::ttl_of;
+use super::{Client, Effect};
+
+/// Reconciles concurrent values of a key into one.
+pub type Resolver = Arc<dyn Fn(&[Sibling]) -> Vec<u8> + Send + Sync>;
+
+/// A namespace of a cluster: reads and writes its keys. Cheap to clone.
+///
+/// The handle follows its name. If the namespace is dropped, operations are refused with
+/// `NO_NAMESPACE`; once it is created again, they use the new namespace, whatever its mode. A new
+/// handle is needed only if one of the two has ordered items and the other does not.
+#[derive(Clone)]
+pub struct Namespace {
+    pub(super) client: Client,
+    pub(super) identity: Arc<Identity>,
+    pub(super) resolver: Option<Resolver>,
+    /// An update that holds the turn of its key uses this handle, so reads and writes do not wait for one.
+    pub(super) has_turn: bool,
+}
+
+impl Namespace {
+    pub(super) fn new(client: Client, identity: Identity) -> Namespace {
+        Namespace { client, identity: Arc::new(identity), resolver: None, has_turn: false }
+    }
+
+    /// The same namespace with a resolver: when [`Namespace::get`] finds concurrent values, it
+    /// merges them with this function and writes the result back, unless the key has changed or the write
+    /// is refused. The result expires when the last of the values would have.
+    #[must_use]
+    pub fn with_resolver(
+        mut self,
+        resolver: impl Fn(&[Sibling]) -> Vec<u8> + Send + Sync + 'static,
+    ) -> Namespace {
+        self.resolver = Some(Arc::new(resolver));
+        self
+    }
+
+    /// Its id on the wire, as far as known. It changes when the namespace is created again.
+    #[must_use]
+    pub fn id(&self) -> NamespaceId {
+        self.identity.latest().0
+    }
+
+    /// How it handles concurrent writes.
+    #[must_use]
+    pub fn mode(&self) -> Mode {
+        self.identity.latest().1
+    }
+
+    /// Its name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.identity.name
+    }
+
+    /// The client it belongs to.
+    #[must_use]
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// The value of a key; `None` when absent.
+    ///
+    /// # Errors
+    /// [`Error::Siblings`] when there are several and no resolver is set; otherwise see [`Error`].
+    pub async fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        // Only a resolver needs the context, to write the result back.
+        let nothing = OperationFlags::default();
+        let flags = nothing.with_if(self.resolver.is_none(), OperationFlags::NO_CONTEXT);
+        let mut read = self.read(key, &ReadOptions { flags, ..ReadOptions::default() }).await?;
+        match (read.values.len(), &self.resolver) {
+            (0 | 1, _) => Ok(read.values.pop().map(|sibling| sibling.value)),
+            (count, None) => Err(Error::Siblings { count }),
+            (_, Some(resolver)) => {
+                let value = resolver(&read.values);
+                // Without the condition, the write would bring back values that were deleted after the read.
+                let options = WriteOptions { ttl: ttl_of(&read), ..WriteOptions::default() }
+                    .if_unchanged(&read);
+                match self.put_with(key, &value, &options).await {
+                    Ok(_) | Err(Error::ConditionFailed { .. } | Error::Refused { .. }) => {
+                        Ok(Some(value))
+                    }
+                    Err(error) => Err(error),
+                }
+            }
+        }
+    }
+
+    /// Reads a key with all details: live values, context, freshness.
+    ///
+    /// # Errors
+    /// [`Error`]
+    pub async fn read(&self, key: &[u8], options: &ReadOptions) -> Result<Read> {
+        let client = self.client.local()?;
+        let deadline = client.deadline(options.timeout);
+        let reading = pin!(async {
+            let _turn = self.turn(&client, key, Intent::Read, deadline).await?;
+            self.connect_after_fork(&client, deadline).await?;
+            let mut follower = Follower::new(&self.identity, &client, deadline);
+            loop {
+                let target = self.target(&client);
+                match target.read(key, options, deadline).await {
+                    Err(error) if follower.should_resend(target.id, &error).await => {}
+                    result => return result,
+                }
+            }
+        });
+        client.in_this_process(Effect::None, reading).await?
+    }
+
+    /// Writes a value.
+    ///
+    /// # Errors
+    /// [`Error`]
+    pub async fn put(&self, key: &[u8], value: &[u8]) -> Result<Written> {
+        self.put_with(key, value, &WriteOptions::default()).await
+    }
+
+    /// Writes a value, under conditions. In a last-write-wins namespace, conditions can lose updates
+    /// when a node pauses; use a linearizable one.
+    ///
+    /// # Errors
+    /// [`Error::ConditionFailed`] when the condition is false; otherwise see [`Error`].
+    pub async fn put_with(
+        &self,
+        key: &[u8],
+        value: &[u8],
+        options: &WriteOptions,
+    ) -> Result<Written> {
+        self.write(key, Some(value), options).await
+    }
+
+    /// Deletes a key. It is no error if the key is absent.
+    ///
+    /// # Errors
+    /// [`Error`]
+    pub async fn delete(&self, key: &[u8]) -> Result<Written> {
+        self.delete_with(key, &WriteOptions::default()).await
+    }
+
+    /// Deletes a key, under conditions as for [`Namespace::put_with`]. With [`Condition::IfAbsent`]
+    /// there is nothing to delete: the condition is checked by a read, and the result is all zero.
+    ///
+    /// # Errors
+    /// [`Error::ConditionFailed`] when the condition is false; otherwise see [`Error`].
+    pub async fn delete_with(&self, key: &[u8], options: &WriteOptions) -> Result<Written> {
+        if options.condition != Condition::IfAbsent {
+            return self.write(key, None, options).await;
+        }
+        check_absent(self.read(key, &options.of_read()).await?)
+    }
+
+    /// Executes several operations, each with its own result, in order. The batch is split by
+    /// shard; operations on one key take effect in their order, and there is no guarantee across
+    /// keys. A part with writes that may have been applied is not resent.
+    ///
+    /// # Errors
+    /// None as a whole: each operation has its own result.
+    pub async fn batch(
+        &self,
+        operations: &[BatchOperation],
+        timeout: Option<Duration>,
+    ) -> Vec<Result<BatchAnswer>> {
+        let mut results: Vec<Option<Result<BatchAnswer>>> = vec![None; operations.len()];
+        let outcome = match self.client.local() {
+            Ok(client) => {
+                let deadline = client.deadline(timeout);
+                let running = pin!(self.run_batch(&client, operations, deadline, &mut results));
+                client.in_this_process(Effect::Again, running).await.flatten()
+            }
+            Err(error) => Err(error),
+        };
+        let missing = || match &outcome {
+            Err(error) => Err(error.clone()),
+            Ok(()) => Err(Error::Protocol { what: "an operation has no result".to_owned() }),
+        };
+        results.into_iter().map(|result| result.unwrap_or_else(missing)).collect()
+    }
+
+    /// The records of the namespace in `(token, key)` order, page by page.
+    ///
+    /// A scan reads one namespace. If that is dropped after the first page, the scan fails with
+    /// `NO_NAMESPACE`, also when a new namespace has the name by then.
+    #[must_use]
+    pub fn scan(&self, options: ScanOptions) -> Scanner {
+        Scanner::new(self.clone(), options)
+    }
+
+    /// Token of a key, as this cluster hashes it.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] when `flags` has `HASHED` and the key is shorter than 8 bytes.
+    pub fn token(&self, key: &[u8], flags: OperationFlags) -> Result<Token> {
+        self.target(&self.client).token(key, flags)
+    }
+
+    /// Waits for the client's earlier operations on the key.
+    async fn turn(
+        &self,
+        client: &Client,
+        key: &[u8],
+        intent: Intent,
+        deadline: Instant,
+    ) -> Result<Option<OrderGuard>> {
+        if self.has_turn {
+            return Ok(None);
+        }
+        client.turn(self.identity.order_key(key), intent, deadline).await.map(Some)
+    }
+
+    fn target<'a>(&self, client: &'a Client) -> Target<'a> {
+        let (id, mode) = self.identity.latest();
+        Target { client, id, mode, hash_seed: self.identity.hash_seed }
+    }
+
+    /// Requests are built from the server's limits, which a forked process must request again.
+    pub(super) async fn connect_after_fork(&self, local: &Client, deadline: Instant) -> Result<()> {
+        if !Arc::ptr_eq(&local.pool, &self.client.pool) && local.pool.welcome().is_none() {
+            local.introduce(deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes a value, or deletes the key.
+    async fn write(
+        &self,
+        key: &[u8],
+        value: Option<&[u8]>,
+        options: &WriteOptions,
+    ) -> Result<Written> {
+        let client = self.client.local()?;
+        let deadline = client.deadline(options.timeout);
+        let writing = pin!(async {
+            let _turn = self.turn(&client, key, Intent::Write, deadline).await?;
+            self.connect_after_fork(&client, deadline).await?;
+            let mut follower = Follower::new(&self.identity, &client, deadline);
+            let mut options = Cow::Borrowed(options);
+            loop {
+                let target = self.target(&client);
+                let error = match target.write(key, value, &options, deadline).await {
+                    Ok(written) => return Ok(written),
+                    Err(error) => error,
+                };
+                match (&error, options.ttl) {
+                    // Forwarded to an older node that does not support `Ttl::At`, during an upgrade.
+                    (
+                        Error::Refused { status: Status::TOO_BIG, detail: TTL_MS_MAX, .. },
+                        Ttl::At(moment),
+                    ) => options.to_mut().ttl = target.time_left(moment),
+                    // The context is from the dropped namespace. The condition alone decides.
+                    (Error::Refused { status: Status::BAD_CONTEXT, .. }, _)
+                        if target.id != self.identity.first_id
+                            && options.condition != Condition::Always
+                            && options.context.is_some() =>
+                    {
+                        options.to_mut().context = None;
+                    }
+                    _ if follower.should_resend(target.id, &error).await => {}
+                    _ => return Err(error),
+                }
+            }
+        });
+        client.in_this_process(Effect::Again, writing).await?
+    }
+
+    /// Fills in `results`. An error applies to the operations that have no result.
+    async fn run_batch(
+        &self,
+        client: &Client,
+        operations: &[BatchOperation],
+        deadline: Instant,
+        results: &mut [Option<Result<BatchAnswer>>],
+    ) -> Result<()> {
+        let key_use = |operation: &BatchOperation| match operation {
+            BatchOperation::Get { key, .. } => {
+                KeyUse { token: self.identity.order_key(key), intent: Intent::Read }
+            }
+            BatchOperation::Put { key, .. } | BatchOperation::Delete { key, .. } => {
+                KeyUse { token: self.identity.order_key(key), intent: Intent::Write }
+            }
+        };
+        let mut keys: Vec<KeyUse> = operations.iter().map(key_use).collect();
+        // A key that is both read and written counts as written: a write sorts first.
+        keys.sort_unstable();
+        keys.dedup_by_key(|key| key.token);
+        let repeats_a_key = keys.len() < operations.len();
+        let _turn = client.turn_of_all(keys, deadline).await?;
+        self.connect_after_fork(client, deadline).await?;
+        let mut follower = Follower::new(&self.identity, client, deadline);
+        loop {
+            let target = self.target(client);
+            target.batch(operations, deadline, results).await;
+            let mut errors = results.iter().flatten().filter_map(|result| result.as_ref().err());
+            let Some(error) = errors.find(|error| may_be_outdated(error)) else { return Ok(()) };
+            // Within one namespace, a resent operation could overtake a later one on its key.
+            let resend = follower.should_resend(target.id, error).await
+                && (self.id() != target.id || !repeats_a_key);
+            if !resend {
+                return Ok(());
+            }
+            for result in &mut *results {
+                result.take_if(|result| result.as_ref().is_err_and(may_be_outdated));
+            }
+        }
+    }
+}

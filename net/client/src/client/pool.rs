@@ -1,0 +1,251 @@
+//! State shared by the clones of a client: the partition map, the connections and the threads.
+//! `nodes.rs` chooses the connection of a request, `connect.rs` opens connections, and `map.rs`
+//! updates the map.
+//!
+//! Invariant: a request never waits for the connection to a particular shard while another one
+//! could carry it, because every shard forwards once. A conditional write waits for the connection
+//! to its node (`conditional.rs`).
+
+#![expect(
+    clippy::disallowed_types,
+    reason = "client threads share state; shards never run this code"
+)]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+
+use annulus_model::{NamespaceId, OriginId};
+use annulus_wire::hello::{
+    FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_ITEMS, FEATURE_MAP, FEATURE_MOMENT,
+    FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_READS, Hello, Mode, Welcome,
+};
+use annulus_wire::login::Login;
+use futures_channel::oneshot;
+
+use super::Access;
+use super::connect::Discovery;
+use super::dialer::Settings;
+use super::fork::Process;
+use super::hedge::Hedge;
+use super::link::Link;
+use super::map::{MapRequest, Routes};
+use super::nodes::Watched;
+use super::once::Ids;
+use super::order::KeyOrder;
+use super::retry::Retry;
+use super::slots::{LIMIT_MIN, Slots};
+use super::timer::Timer;
+use super::types::{ClientOptions, Error, Result};
+use super::workers::Workers;
+
+pub(crate) struct Pool {
+    pub(crate) options: ClientOptions,
+    pub(super) settings: Arc<Settings>,
+    /// Of each HELLO; empty without a login.
+    credential: Vec<u8>,
+    pub(crate) timer: Timer,
+    pub(super) workers: Arc<Workers>,
+    /// The process in which its threads run.
+    pub(super) process: Process,
+    /// The cluster of the first connection. Outside `state`, because a forked process reads it.
+    pub(super) cluster: OnceLock<u128>,
+    /// The limit of `State::slots`. Outside `state` for the same reason.
+    connections_max: AtomicUsize,
+    is_closed: AtomicBool,
+    state: Mutex<State>,
+    retry: Mutex<Retry>,
+    /// Operations in flight on each key.
+    pub(super) order: Arc<KeyOrder>,
+    /// There is more than one node: their health is tracked, and requests fail over.
+    many: AtomicBool,
+    /// Derived from the seed; spreads clients over shards.
+    pub(crate) client_id: u64,
+    /// For the closures of links and of attempts to connect.
+    pub(super) this: Weak<Pool>,
+}
+
+pub(super) struct State {
+    pub(super) welcome: Option<Arc<Welcome>>,
+    pub(super) routes: Arc<Routes>,
+    pub(super) question: MapRequest,
+    pub(super) addresses: BTreeMap<OriginId, String>,
+    /// Nodes in another data centre than the client.
+    pub(super) far: BTreeSet<OriginId>,
+    /// Data centre of the client; empty if not known.
+    pub(super) data_centre: String,
+    /// Addresses from the caller that worked: preferred to those that nodes advertise.
+    pub(super) reached: BTreeMap<OriginId, String>,
+    pub(super) slots: Slots<Arc<Link>>,
+    /// Conditional writes that wait until an attempt to connect to the node has ended.
+    pub(super) awaited: BTreeMap<OriginId, Vec<oneshot::Sender<Option<Arc<Link>>>>>,
+    pub(super) watched: BTreeMap<OriginId, Watched>,
+    /// The nodes that may need a probe, or have one in flight. Ticks visit only these.
+    pub(super) probed: BTreeSet<OriginId>,
+    pub(super) hedge: Hedge,
+    /// Counts requests, to alternate among nodes that are no replicas.
+    pub(super) turn: usize,
+    /// The standby nodes were chosen for the current map.
+    pub(super) is_spread: bool,
+    pub(super) discovery: Discovery,
+    pub(super) ids: Ids,
+}
+
+impl Pool {
+    /// A pool without connections.
+    pub(crate) fn start(
+        options: ClientOptions,
+        access: Access,
+        connections_max: usize,
+    ) -> Result<Arc<Pool>> {
+        let workers =
+            Workers::get().map_err(|error| Error::Unreachable { what: error.to_string() })?;
+        // Never derived from the caller's seed or from memory that a fork copies: servers would
+        // take a write of one client for a retry of the other's, and acknowledge it unapplied.
+        let first_once_id = system_random()?;
+        let seed = options.seed.map_or_else(system_random, Ok)?;
+        let mut retry =
+            Retry::new(options.retry_percent, options.backoff, options.backoff_max, seed);
+        let client_id = retry.random();
+        let pool = Arc::new_cyclic(|this| Pool {
+            state: Mutex::new(State {
+                welcome: None,
+                routes: Arc::default(),
+                question: MapRequest::default(),
+                addresses: BTreeMap::new(),
+                far: BTreeSet::new(),
+                data_centre: String::new(),
+                reached: BTreeMap::new(),
+                slots: Slots::new(connections_max),
+                awaited: BTreeMap::new(),
+                watched: BTreeMap::new(),
+                probed: BTreeSet::new(),
+                hedge: Hedge::new(options.hedge_percent, options.hedge_after_min),
+                turn: 0,
+                is_spread: false,
+                discovery: Discovery::default(),
+                ids: Ids::new(first_once_id),
+            }),
+            credential: access.login.as_ref().map(Login::credential).unwrap_or_default(),
+            settings: Arc::new(Settings { access, timeout: options.connect_timeout }),
+            options,
+            timer: workers.timer.clone(),
+            workers,
+            process: Process::current(),
+            cluster: OnceLock::new(),
+            connections_max: AtomicUsize::new(connections_max),
+            is_closed: AtomicBool::new(false),
+            retry: Mutex::new(retry),
+            order: Arc::default(),
+            many: AtomicBool::new(false),
+            client_id,
+            this: this.clone(),
+        });
+        let weak = Arc::downgrade(&pool);
+        pool.timer.register(weak);
+        Ok(pool)
+    }
+
+    /// A pool with the same options for the current process. Takes no lock of this one.
+    ///
+    /// It accepts only the same cluster: inherited handles keep that cluster's namespace IDs.
+    pub(super) fn unconnected_copy(&self) -> Result<Arc<Pool>> {
+        let options = ClientOptions { cluster: self.cluster(), ..self.options.clone() };
+        Pool::start(options, self.settings.access.clone(), self.connections_max())
+    }
+
+    /// The cluster that every connection must belong to; 0 accepts any.
+    pub(super) fn cluster(&self) -> u128 {
+        self.cluster.get().copied().unwrap_or(self.options.cluster)
+    }
+
+    /// Refuses further operations, and releases the connections unless they belong to another
+    /// process. Each receiver completes when the socket of an idle connection is closed.
+    pub(super) fn close(&self) -> Vec<oneshot::Receiver<()>> {
+        self.is_closed.store(true, Ordering::Relaxed);
+        if !self.process.is_current() {
+            return Vec::new();
+        }
+        let mut state = self.lock();
+        let links = state.slots.take_nodes(|_| true);
+        // A PING in flight would keep its connection open.
+        state.watched.clear();
+        drop(state);
+        links.into_iter().filter_map(Arc::into_inner).filter_map(Link::close).collect()
+    }
+
+    pub(super) fn connections_max(&self) -> usize {
+        self.connections_max.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_connections_max(&self, count: usize) {
+        let count = count.max(LIMIT_MIN);
+        let mut state = self.lock();
+        self.connections_max.store(count, Ordering::Relaxed);
+        state.slots.set_limit(count);
+        state.is_spread = false;
+    }
+
+    pub(super) fn check_open(&self) -> Result<()> {
+        match self.is_closed.load(Ordering::Relaxed) {
+            true => Err(Error::Unreachable { what: "this client is closed".to_owned() }),
+            false => Ok(()),
+        }
+    }
+
+    /// Whether there is more than one node.
+    pub(crate) fn is_many(&self) -> bool {
+        self.many.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// See [`Process::lock_for_drop`].
+    pub(super) fn lock_for_drop(&self) -> Option<MutexGuard<'_, State>> {
+        self.process.lock_for_drop(&self.state)
+    }
+
+    pub(crate) fn retry(&self) -> MutexGuard<'_, Retry> {
+        self.retry.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The welcome last received from a server.
+    pub(crate) fn welcome(&self) -> Option<Arc<Welcome>> {
+        self.lock().welcome.clone()
+    }
+
+    /// The namespace of this name, as far as known.
+    pub(crate) fn namespace(&self, name: &str) -> Option<(NamespaceId, Mode)> {
+        let welcome = self.welcome()?;
+        let entry = welcome.namespaces.iter().find(|entry| entry.name == name)?;
+        Some((entry.id, entry.mode))
+    }
+
+    /// A HELLO that requests the full welcome.
+    pub(super) fn hello(&self) -> Hello<'_> {
+        let features = FEATURE_ONCE
+            | FEATURE_ITEMS
+            | annulus_wire::hello::FEATURE_CHANGES
+            | FEATURE_DEADLINE
+            | FEATURE_MAP
+            | FEATURE_MOMENT
+            | FEATURE_NO_CONTEXT
+            | FEATURE_GROWTH
+            | FEATURE_READS;
+        let (name, credential) = (self.options.name.as_str(), self.credential.as_slice());
+        Hello { features, name, credential, ..Hello::default() }
+    }
+
+    /// Records whether there is more than one node.
+    pub(super) fn note_many(&self, state: &State) {
+        self.many.store(state.addresses.len() > 1, Ordering::Relaxed);
+    }
+}
+
+fn system_random() -> Result<u64> {
+    getrandom::u64().map_err(|error| Error::Unreachable {
+        what: format!("cannot get random bytes from the system: {error}"),
+    })
+}

@@ -1,0 +1,450 @@
+//! Runs one request until it is answered: sends it, sends it to another node when the answer is
+//! overdue, hedges late reads, and retries after a pause when that is safe.
+//!
+//! Invariants: a request that may have been applied is resent only if that is harmless; all copies
+//! of a request share its deadline; each copy after the first is taken from a budget, unless it only
+//! corrects that deadline. The first answer wins; later ones are dropped on arrival, and their connections stay open.
+
+use std::pin::Pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use annulus_model::{Instant, OriginId, Token};
+use annulus_wire::deadline::ARRIVED_LATE;
+use annulus_wire::fields::Version;
+use annulus_wire::request::Outgoing;
+use annulus_wire::response::{decode_failure, decode_write};
+use annulus_wire::status::{Class, Status};
+use futures_channel::oneshot;
+
+use super::choice::Need;
+use super::health::Kind;
+use super::link::{Answer, Ended, Link, Outcome};
+use super::nodes::Chosen;
+use super::slots::Pooled as _;
+use super::types::{Error, Result};
+use super::{Client, Effect};
+use crate::client_connection::Unsent;
+
+/// Maximum copies of a request in flight.
+const FLIGHTS_MAX: usize = 3;
+/// How often a request is resent because the estimate of a server's clock was missing or wrong.
+const CLOCK_RESENDS_MAX: u32 = 2;
+
+/// A request, and what decides how it may be resent.
+pub(super) struct RequestSpec<'a> {
+    pub(super) token: Option<Token>,
+    pub(super) request: &'a Outgoing<'a>,
+    pub(super) effect: Effect,
+    pub(super) kind: Kind,
+    pub(super) deadline: Instant,
+}
+
+/// A copy of a request in flight. It holds its connection, which would otherwise close when another
+/// one replaces it in its slot.
+struct InFlightAttempt {
+    receiver: oneshot::Receiver<Outcome>,
+    link: std::sync::Arc<Link>,
+    node: OriginId,
+    sent: Instant,
+    /// When to check it again.
+    alarm: Instant,
+    is_overdue: bool,
+}
+
+/// State of a request's attempts.
+#[derive(Default)]
+pub(super) struct Attempts {
+    flights: Vec<InFlightAttempt>,
+    tried: Vec<OriginId>,
+    /// When the first copy was sent, and when a hedge is due.
+    began: Instant,
+    hedge_at: Option<Instant>,
+    rounds: u32,
+    clock_resends: u32,
+    /// A copy of a write ended without an answer: it may be applied.
+    unsure: bool,
+    /// The condition was false at a node with stale data: the answer if no other node has a better one.
+    stale: Option<Answer>,
+    /// The last node that could not reach enough replicas.
+    unavailable: Option<OriginId>,
+}
+
+enum Event {
+    Ended(InFlightAttempt, std::result::Result<Outcome, oneshot::Canceled>),
+    Alarm,
+}
+
+impl Attempts {
+    /// Sends the first copy.
+    pub(super) async fn begin(client: &Client, spec: &RequestSpec<'_>) -> Result<Attempts> {
+        let mut tries = Attempts::default();
+        client.start(spec, &mut tries).await?;
+        Ok(tries)
+    }
+
+    fn add(&mut self, flight: InFlightAttempt) {
+        if !self.tried.contains(&flight.node) {
+            self.tried.push(flight.node);
+        }
+        self.flights.push(flight);
+    }
+
+    fn next_alarm(&self) -> Option<Instant> {
+        self.flights.iter().map(|flight| flight.alarm).chain(self.hedge_at).min()
+    }
+
+    /// Whether a request that may have been applied can be resent.
+    fn may_repeat(&self, effect: Effect) -> bool {
+        match effect {
+            Effect::None | Effect::Once | Effect::OnceIfAbsent => true,
+            Effect::Versioned(_) | Effect::Again => false,
+        }
+    }
+
+    /// Whether a copy may still be applied although this answer reports a false condition.
+    fn is_open(&self, effect: Effect, answer: &Answer) -> bool {
+        effect == Effect::OnceIfAbsent
+            && answer.status == Status::CONDITION_FALSE
+            && (self.unsure || !self.flights.is_empty())
+    }
+
+    /// The error to return: "not started" holds for the last copy only, not for those before it.
+    fn final_error(&self, error: Error) -> Error {
+        match error {
+            Error::MayBeApplied { .. } => error,
+            _ if self.unsure => Error::may_be_applied(format!(
+                "an earlier attempt has an unknown outcome; the \
+                 retry failed: {error}"
+            )),
+            _ => error,
+        }
+    }
+}
+
+/// Whether the server has refused the request because of its absolute deadline.
+fn has_arrived_late(answer: &Answer) -> bool {
+    answer.status == Status::EXPIRED
+        && decode_failure(answer.status, &answer.body).is_ok_and(|it| it.detail == ARRIVED_LATE)
+}
+
+impl Client {
+    /// Waits for the answer, trying again while that is safe, the budget lasts and there is time.
+    pub(super) async fn settle(
+        &self,
+        spec: &RequestSpec<'_>,
+        mut tries: Attempts,
+    ) -> Result<Answer> {
+        loop {
+            let error = match self.round(spec, &mut tries).await {
+                Ok(answer) if tries.is_open(spec.effect, &answer) => {
+                    let what = "the key exists now, but an earlier attempt may still be applied";
+                    return Err(Error::may_be_applied(what));
+                }
+                Ok(answer) => {
+                    self.pool.retry().succeeded();
+                    return Ok(answer);
+                }
+                Err(error) => error,
+            };
+            let Some(until) = self.next_round(spec, &tries, &error) else {
+                return match tries.stale.take() {
+                    Some(answer) if !tries.unsure => Ok(answer),
+                    _ => Err(tries.final_error(error)),
+                };
+            };
+            // A dropped timer releases its waits: the client is being dropped.
+            let _ = self.pool.timer.wait_until(until).await;
+            tries.rounds += 1;
+        }
+    }
+
+    /// When to try again after this error; `None` when not at all.
+    fn next_round(
+        &self,
+        spec: &RequestSpec<'_>,
+        tries: &Attempts,
+        error: &Error,
+    ) -> Option<Instant> {
+        let at_least = match error {
+            Error::NotStarted { retry_after, .. } => *retry_after,
+            Error::MayBeApplied { .. } if !tries.may_repeat(spec.effect) => return None,
+            Error::Unreachable { .. } | Error::MayBeApplied { .. } => Duration::ZERO,
+            _ => return None,
+        };
+        // Three nodes have not seen the version: it may not exist.
+        if tries.stale.is_some() && tries.rounds >= 2 {
+            return None;
+        }
+        let wait = self.pool.retry().next(tries.rounds, at_least)?;
+        let until = self.pool.timer.clock.after(wait);
+        (until < spec.deadline).then_some(until)
+    }
+
+    /// Sends the request, unless it is in flight, and waits until a copy is answered or none is left.
+    async fn round(&self, spec: &RequestSpec<'_>, tries: &mut Attempts) -> Result<Answer> {
+        if tries.flights.is_empty() {
+            self.start(spec, tries).await?;
+        }
+        loop {
+            let (flight, outcome) = match self.event(tries).await {
+                Event::Ended(flight, outcome) => (flight, outcome),
+                Event::Alarm => {
+                    self.ring(spec, tries);
+                    continue;
+                }
+            };
+            if tries.clock_resends < CLOCK_RESENDS_MAX
+                && matches!(&outcome, Ok(Ok(answer)) if has_arrived_late(answer))
+                && self.pool.timer.clock.now() < spec.deadline
+            {
+                // The refusal came with the node's clock. The node is not at fault, so it may be chosen again.
+                tries.clock_resends += 1;
+                if tries.flights.is_empty() {
+                    tries.tried.retain(|node| *node != flight.node);
+                    self.start(spec, tries).await?;
+                }
+                continue;
+            }
+            let error = match self.finish_attempt(spec, tries, &flight, outcome) {
+                Ok(answer) => {
+                    if !self.is_behind(spec, &answer) {
+                        // Another node has reached the replicas, so that one is cut off from them. Retrying each
+                        // of its requests would exhaust the budget.
+                        if let Some(node) = tries.unavailable.filter(|node| *node != flight.node) {
+                            self.pool.behind(node);
+                        }
+                        self.leave(tries);
+                        return Ok(answer);
+                    }
+                    self.pool.behind(flight.node);
+                    tries.stale = Some(answer);
+                    let what = "the node has not seen the specified version";
+                    Error::not_started(Status::STALE_UNAVAILABLE, what)
+                }
+                Err(error) => {
+                    let is_unsure = matches!(error, Error::MayBeApplied { .. });
+                    tries.unsure |= is_unsure && spec.effect != Effect::None;
+                    if matches!(error, Error::NotStarted { status: Status::UNAVAILABLE, .. }) {
+                        tries.unavailable = Some(flight.node);
+                    }
+                    error
+                }
+            };
+            if tries.flights.is_empty() {
+                return Err(error);
+            }
+        }
+    }
+
+    /// Interprets the end of one copy.
+    fn finish_attempt(
+        &self,
+        spec: &RequestSpec<'_>,
+        tries: &mut Attempts,
+        flight: &InFlightAttempt,
+        outcome: std::result::Result<Outcome, oneshot::Canceled>,
+    ) -> Result<Answer> {
+        let unsure = |what: &str| match spec.effect {
+            Effect::None => Error::not_started(Status::UNAVAILABLE, what),
+            _ => Error::may_be_applied(what),
+        };
+        match outcome {
+            Ok(Ok(answer)) if answer.status.class() == Class::Answered => {
+                let is_first_round = spec.kind == Kind::Read && tries.rounds == 0;
+                let took = self.pool.timer.clock.now().nanos_since(tries.began);
+                let took = is_first_round.then_some(took);
+                self.pool.answered(flight.node, spec.kind, flight.sent, took);
+                Ok(answer)
+            }
+            Ok(Ok(answer)) => {
+                match answer.status {
+                    Status::BUSY => self.pool.busy(),
+                    // It accepts no writes until its clock is correct: other nodes are preferred.
+                    Status::CLOCK_SKEW if self.pool.is_many() => self.pool.behind(flight.node),
+                    _ => {}
+                }
+                Err(match decode_failure(answer.status, &answer.body) {
+                    // Earlier releases return this for reads that timed out between nodes.
+                    Ok(failure) if failure.status.class() == Class::MayBeApplied => {
+                        match spec.effect {
+                            Effect::None => unsure(failure.message),
+                            _ => Error::of(&failure),
+                        }
+                    }
+                    Ok(failure) => Error::of(&failure),
+                    Err(malformed) => unsure(malformed.0),
+                })
+            }
+            Ok(Err(Ended::TimedOut)) => Err(unsure("no response before the deadline")),
+            Ok(Err(Ended::Lost)) | Err(oneshot::Canceled) => {
+                self.pool.lost(flight.node);
+                Err(unsure("the connection was lost before the response"))
+            }
+        }
+    }
+
+    /// Whether a node found a condition false because it has not received the named version yet:
+    /// the version of a key never decreases.
+    fn is_behind(&self, spec: &RequestSpec<'_>, answer: &Answer) -> bool {
+        if answer.status != Status::CONDITION_FALSE {
+            return false;
+        }
+        let (Effect::Versioned(named), Ok(info)) = (spec.effect, decode_write(&answer.body)) else {
+            return false;
+        };
+        let live = info.version;
+        self.pool.is_many() && live != Version::default() && live.timestamp < named.timestamp
+    }
+
+    /// After the answer: nodes whose copies are still unanswered become doubtful, and are probed.
+    fn leave(&self, tries: &Attempts) {
+        for flight in &tries.flights {
+            let _ = self.pool.overdue(flight.node, &flight.link, Kind::Long, flight.sent);
+        }
+    }
+
+    /// Waits for the end of a copy, or for the next alarm.
+    async fn event(&self, tries: &mut Attempts) -> Event {
+        let next = if self.pool.is_many() { tries.next_alarm() } else { None };
+        let mut alarm = next.map(|at| self.pool.timer.alarm(at));
+        std::future::poll_fn(|context| {
+            for at in 0..tries.flights.len() {
+                if let Poll::Ready(outcome) =
+                    Pin::new(&mut tries.flights[at].receiver).poll(context)
+                {
+                    return Poll::Ready(Event::Ended(tries.flights.swap_remove(at), outcome));
+                }
+            }
+            match alarm.as_mut().map(|alarm| Pin::new(alarm).poll(context)) {
+                Some(Poll::Ready(Ok(()))) => Poll::Ready(Event::Alarm),
+                // The client is being dropped.
+                Some(Poll::Ready(Err(oneshot::Canceled))) => {
+                    alarm = None;
+                    Poll::Pending
+                }
+                _ => Poll::Pending,
+            }
+        })
+        .await
+    }
+
+    /// Handles an alarm: sends a hedge, or a copy to another node.
+    fn ring(&self, spec: &RequestSpec<'_>, tries: &mut Attempts) {
+        let now = self.pool.timer.clock.now();
+        if tries.hedge_at.is_some_and(|at| at <= now) {
+            tries.hedge_at = None;
+            self.send_another(spec, tries, || self.pool.take_hedge());
+        }
+        for flight in &mut tries.flights {
+            if flight.alarm <= now {
+                let overdue = self.pool.overdue(flight.node, &flight.link, spec.kind, flight.sent);
+                flight.alarm = now.after_nanos(overdue.must_recheck);
+                flight.is_overdue = overdue.elsewhere;
+            }
+        }
+        if tries.flights.iter().all(|flight| flight.is_overdue) {
+            self.send_another(spec, tries, || self.pool.retry().take());
+        }
+    }
+
+    /// Sends one more copy, to a healthy node that has none, if that is harmless and the budget allows it.
+    fn send_another(
+        &self,
+        spec: &RequestSpec<'_>,
+        tries: &mut Attempts,
+        pay: impl FnOnce() -> bool,
+    ) {
+        // A node that is only slow, or was suspended and resumed, executes its copy as well: a
+        // condition that it checks against its own data does not prevent that.
+        let harmless = spec.token.is_some() && tries.may_repeat(spec.effect);
+        if !harmless || tries.flights.len() >= FLIGHTS_MAX {
+            return;
+        }
+        let chosen = self.pool.choose(spec.token, spec.kind, &tries.tried, Need::Another);
+        if let Some(chosen) = chosen
+            && pay()
+            && let Ok(flight) = self.send(spec, &chosen)
+        {
+            tries.add(flight);
+        }
+    }
+
+    fn send(
+        &self,
+        spec: &RequestSpec<'_>,
+        chosen: &Chosen,
+    ) -> std::result::Result<InFlightAttempt, Unsent> {
+        let sent = self.pool.timer.clock.now();
+        let receiver = chosen.link.send(spec.deadline, chosen.known, spec.request, self.flush)?;
+        Ok(InFlightAttempt {
+            receiver,
+            link: std::sync::Arc::clone(&chosen.link),
+            node: chosen.node,
+            sent,
+            alarm: sent.after_nanos(chosen.bound).after_nanos(spec.request.wait_nanos()),
+            is_overdue: false,
+        })
+    }
+
+    /// Sends a request, after waiting for a connection and for room. On errors nothing was sent.
+    async fn start(&self, spec: &RequestSpec<'_>, tries: &mut Attempts) -> Result<()> {
+        loop {
+            let choose = || self.pool.choose(spec.token, spec.kind, &tries.tried, Need::Best);
+            let required = match spec.depends_on_replica() && self.pool.is_many() {
+                true => self.first_healthy_replica(spec, &tries.tried).await?,
+                false => None,
+            };
+            let Some(chosen) = required.or_else(choose) else {
+                self.introduce(spec.deadline).await?;
+                if choose().is_none() {
+                    return Err(Error::Unreachable { what: "the connection was lost".to_owned() });
+                }
+                continue;
+            };
+            match self.send(spec, &chosen) {
+                Ok(flight) => {
+                    if tries.tried.is_empty() {
+                        tries.began = flight.sent;
+                        let is_read = spec.kind == Kind::Read && spec.token.is_some();
+                        let after = chosen.hedge_after.filter(|_| is_read);
+                        tries.hedge_at = after.map(|after| flight.sent.after_nanos(after));
+                    }
+                    tries.add(flight);
+                    return Ok(());
+                }
+                Err(Unsent::WindowFull) => self.wait_for_room(spec, &chosen).await?,
+                Err(Unsent::TooBig { limit }) => {
+                    return Err(Error::Refused {
+                        status: Status::TOO_BIG,
+                        detail: limit,
+                        message: "request".to_owned(),
+                    });
+                }
+                // The next choice excludes it.
+                Err(Unsent::Closing | Unsent::NotOpen) => {}
+            }
+        }
+    }
+
+    /// Waits until there may be room in the window of a connection, or the request should go to another node.
+    async fn wait_for_room(&self, spec: &RequestSpec<'_>, chosen: &Chosen) -> Result<()> {
+        let clock = &self.pool.timer.clock;
+        let mut room = chosen.link.wait_for_room(spec.deadline);
+        loop {
+            // The request keeps its place in the queue while the node is healthy.
+            let until = match self.pool.is_many() {
+                true => spec.deadline.min(clock.now().after_nanos(chosen.bound)),
+                false => spec.deadline,
+            };
+            let is_woken = self.within(until, &mut room).await.is_some();
+            if clock.now() >= spec.deadline {
+                let what = "the server did not accept the request before the deadline";
+                return Err(Error::not_started(Status::BUSY, what));
+            }
+            if is_woken || !chosen.link.is_usable() || !self.pool.is_healthy(chosen.node) {
+                return Ok(());
+            }
+        }
+    }
+}

@@ -1,0 +1,438 @@
+//! Builds the requests on the keys of one namespace ID, sends them, and decodes the answers.
+//!
+//! Invariant: a request that exceeds a limit of the server is refused before it is sent.
+
+use std::sync::Arc;
+
+use annulus_model::limits::TTL_MS_MAX;
+use annulus_model::{Instant, NamespaceId, OriginId, Token};
+use annulus_wire::codec::Malformed;
+use annulus_wire::fields::{Condition, OnceId, OperationFlags, Ttl};
+use annulus_wire::hello::{FEATURE_MOMENT, FEATURE_ONCE, Mode};
+use annulus_wire::operation::{self, Delete, Get, Operation, Put};
+use annulus_wire::request::{Outgoing, Refusal};
+use annulus_wire::response::{Failure, ReadReply, decode_batch, decode_failure, decode_write};
+use annulus_wire::status::{Class, Status};
+
+use super::health::Kind;
+use super::link::Answer;
+use super::once::Once;
+use super::race::{Attempts, RequestSpec};
+use super::types::{
+    BatchAnswer, BatchOperation, Error, Read, ReadOptions, Result, WriteOptions, Written,
+};
+use super::{Client, Effect};
+
+/// Writes above this size, in bytes, are `Kind::Long`: their latency depends on their size.
+const LONG_SIZE_MIN: usize = 32 << 10;
+
+/// The operations of a batch that go to one shard in one request.
+struct Part<'a> {
+    /// The node and the shard of their first replica.
+    replica: Option<(OriginId, u32)>,
+    /// The index of each operation in the batch.
+    indexes: Vec<usize>,
+    operations: Vec<Operation<'a>>,
+}
+
+/// A part whose response is outstanding.
+struct SentPart<'a> {
+    part: &'a Part<'a>,
+    spec: RequestSpec<'a>,
+    tries: Result<Attempts>,
+}
+
+/// One namespace, by its ID, and the client of the current process: builds and sends requests.
+pub(super) struct Target<'c> {
+    pub(super) client: &'c Client,
+    pub(super) id: NamespaceId,
+    pub(super) mode: Mode,
+    pub(super) hash_seed: u64,
+}
+
+impl Target<'_> {
+    pub(super) async fn read(
+        &self,
+        key: &[u8],
+        options: &ReadOptions,
+        deadline: Instant,
+    ) -> Result<Read> {
+        let get = self.get_operation(key, options)?;
+        let request = Outgoing::Operation(get);
+        let (token, kind, effect) = (Some(get.token()), Kind::Read, Effect::None);
+        let spec = RequestSpec { token, request: &request, effect, kind, deadline };
+        let answer = self.client.settle(&spec, Attempts::default()).await?;
+        read_of(&answer.body)
+    }
+
+    /// Executes the operations that have no result yet.
+    pub(super) async fn batch(
+        &self,
+        operations: &[BatchOperation],
+        deadline: Instant,
+        results: &mut [Option<Result<BatchAnswer>>],
+    ) {
+        let parts = self.split(operations, results);
+        let requests: Vec<Outgoing<'_>> =
+            parts.iter().map(|part| Outgoing::Batch(&part.operations)).collect();
+        let mut sent: Vec<SentPart<'_>> = Vec::new();
+        for (part, request) in parts.iter().zip(&requests) {
+            let wire = &part.operations;
+            // Only the parts of one shard can have a key in common, and they are adjacent.
+            let is_of_shard = |earlier: &&SentPart<'_>| earlier.part.replica == part.replica;
+            let mut of_shard = sent.iter().rev().take_while(is_of_shard);
+            if of_shard.any(|earlier| share_a_key(&earlier.part.operations, wire)) {
+                self.settle_parts(std::mem::take(&mut sent), results).await;
+            }
+            let only_reads = wire.iter().all(|operation| matches!(operation, Operation::Get(_)));
+            let effect = if only_reads { Effect::None } else { Effect::Again };
+            let token = wire.first().map(Operation::token);
+            let spec = RequestSpec { token, request, effect, kind: Kind::Long, deadline };
+            let tries = Attempts::begin(self.client, &spec).await;
+            sent.push(SentPart { part, spec, tries });
+        }
+        self.settle_parts(sent, results).await;
+        for (operation, result) in operations.iter().zip(results) {
+            if let BatchOperation::Delete { .. } = operation
+                && let Some(Ok(BatchAnswer::Read(read))) =
+                    result.take_if(|result| matches!(result, Ok(BatchAnswer::Read(_))))
+            {
+                *result = Some(check_absent(read).map(BatchAnswer::Written));
+            }
+        }
+    }
+
+    /// Waits for the answers to parts of a batch.
+    async fn settle_parts(
+        &self,
+        sent: Vec<SentPart<'_>>,
+        results: &mut [Option<Result<BatchAnswer>>],
+    ) {
+        for SentPart { part, spec, tries } in sent {
+            let answer = match tries {
+                Ok(tries) => self.client.settle(&spec, tries).await,
+                Err(error) => Err(error),
+            };
+            fill_results(part, answer, results);
+        }
+    }
+
+    /// A once-id for a write, if the namespace and the server support them.
+    fn once(&self) -> Option<Once<'_>> {
+        let pool = &self.client.pool;
+        let features = pool.welcome().map_or(0, |welcome| welcome.features);
+        let is_remembered = self.mode == Mode::Linearizable && features & FEATURE_ONCE != 0;
+        is_remembered.then(|| Once::begin(pool))
+    }
+
+    fn supports_absolute_ttl(&self) -> bool {
+        self.client.pool.welcome().is_some_and(|welcome| welcome.features & FEATURE_MOMENT != 0)
+    }
+
+    /// The time to live until `moment`, for servers that do not support `Ttl::At`.
+    pub(super) fn time_left(&self, moment: u64) -> Ttl {
+        let pool = &self.client.pool;
+        let now = pool.lock().ids.wall_us(pool.timer.clock.now()) / 1000;
+        Ttl::Millis(moment.saturating_sub(now).max(1))
+    }
+
+    /// Sends a put, or a delete if there is no value, with a once-id if that is supported.
+    pub(super) async fn write(
+        &self,
+        key: &[u8],
+        value: Option<&[u8]>,
+        options: &WriteOptions,
+        deadline: Instant,
+    ) -> Result<Written> {
+        let operation = |once| match value {
+            Some(value) => self.put_operation(key, value, options, once),
+            None => self.delete_operation(key, options, once),
+        };
+        if let Some(once) = self.once() {
+            let effect = match options.condition {
+                Condition::IfAbsent => Effect::OnceIfAbsent,
+                Condition::IfVersion(_) | Condition::Always => Effect::Once,
+            };
+            match self.send(operation(Some(once.id))?, effect, deadline).await {
+                // No copy was applied, or the error would be `MayBeApplied`.
+                Err(Error::Refused { status: Status::OLD_ID, .. }) => {}
+                result => return result,
+            }
+        }
+        let effect = match options.condition {
+            Condition::IfVersion(version) => Effect::Versioned(version),
+            // An absent key can have been written and deleted in between.
+            Condition::IfAbsent | Condition::Always => Effect::Again,
+        };
+        self.send(operation(None)?, effect, deadline).await
+    }
+
+    async fn send(
+        &self,
+        operation: Operation<'_>,
+        effect: Effect,
+        deadline: Instant,
+    ) -> Result<Written> {
+        let kind = if operation.size() > LONG_SIZE_MIN { Kind::Long } else { Kind::Write };
+        let request = Outgoing::Operation(operation);
+        let token = Some(operation.token());
+        let spec = RequestSpec { token, request: &request, effect, kind, deadline };
+        let answer = self.client.settle(&spec, Attempts::default()).await?;
+        written_of(answer.status, &answer.body)
+    }
+
+    fn get_operation<'a>(&self, key: &'a [u8], options: &ReadOptions) -> Result<Operation<'a>> {
+        check_key(key)?;
+        let staleness = options.max_staleness.map_or(0, |bound| bound.as_millis().max(1));
+        Ok(Operation::Get(Get {
+            token: self.token(key, options.flags)?,
+            namespace: self.id,
+            key,
+            level: options.level,
+            primary: options.primary,
+            max_staleness_ms: u32::try_from(staleness).unwrap_or(u32::MAX),
+            flags: options.flags,
+        }))
+    }
+
+    fn put_operation<'a>(
+        &self,
+        key: &'a [u8],
+        value: &'a [u8],
+        options: &'a WriteOptions,
+        once: Option<OnceId>,
+    ) -> Result<Operation<'a>> {
+        let ttl = match options.ttl {
+            Ttl::At(moment) if !self.supports_absolute_ttl() => self.time_left(moment),
+            ttl => ttl,
+        };
+        if matches!(ttl, Ttl::Millis(0) | Ttl::At(0)) {
+            return Err(Error::Refused {
+                status: Status::BAD_REQUEST,
+                detail: 0,
+                message: "ttl of zero".to_owned(),
+            });
+        }
+        // The largest numbers have another meaning on the wire, and the server refuses a whole batch for the others.
+        if matches!(ttl, Ttl::Millis(millis) if millis > TTL_MS_MAX)
+            || matches!(ttl, Ttl::At(moment) if moment >= Ttl::MOMENT - 1)
+        {
+            return Err(Error::of(&Failure {
+                detail: TTL_MS_MAX,
+                ..Failure::new(Status::TOO_BIG, "ttl")
+            }));
+        }
+        let limit = self.client.pool.welcome().map_or(0, |welcome| welcome.limits.value_size_max);
+        if value.len() > limit as usize {
+            return Err(too_big("value", limit as usize));
+        }
+        let token = self.write_token(key, options)?;
+        let options = write_options(options, once);
+        let value = value.into();
+        Ok(Operation::Put(Put { token, namespace: self.id, key, value, ttl, options }))
+    }
+
+    fn delete_operation<'a>(
+        &self,
+        key: &'a [u8],
+        options: &'a WriteOptions,
+        once: Option<OnceId>,
+    ) -> Result<Operation<'a>> {
+        let token = self.write_token(key, options)?;
+        let options = write_options(options, once);
+        Ok(Operation::Delete(Delete { token, namespace: self.id, key, options }))
+    }
+
+    pub(super) fn token(&self, key: &[u8], flags: OperationFlags) -> Result<Token> {
+        if self.id.has_items() {
+            operation::check_item_key(key, flags).map_err(refused)?;
+        }
+        if flags.has(OperationFlags::HASHED) {
+            return Token::of_hashed(self.id, key).ok_or_else(|| Error::Refused {
+                status: Status::BAD_REQUEST,
+                detail: 0,
+                message: "hashed key is shorter than 8 bytes".to_owned(),
+            });
+        }
+        Ok(Token::of(self.id, key, self.hash_seed))
+    }
+
+    fn write_token(&self, key: &[u8], options: &WriteOptions) -> Result<Token> {
+        check_key(key)?;
+        let context = options.context.as_ref().map_or(0, |context| context.0.len());
+        if context > operation::CONTEXT_SIZE_MAX {
+            return Err(too_big("context", operation::CONTEXT_SIZE_MAX));
+        }
+        self.token(key, options.flags)
+    }
+
+    /// Groups the operations without a result by the shard that they go to, within the server's limits.
+    fn split<'a>(
+        &self,
+        operations: &'a [BatchOperation],
+        results: &mut [Option<Result<BatchAnswer>>],
+    ) -> Vec<Part<'a>> {
+        let Some(welcome) = self.client.pool.welcome() else { return Vec::new() };
+        let routes = Arc::clone(&self.client.pool.lock().routes);
+        let mut keyed = Vec::new();
+        for (index, operation) in operations.iter().enumerate() {
+            if results[index].is_some() {
+                continue;
+            }
+            let made = match operation {
+                BatchOperation::Get { key, options } => self.get_operation(key, options),
+                BatchOperation::Put { key, value, options } => {
+                    self.put_operation(key, value, options, None)
+                }
+                // The protocol has no such delete: a read checks the condition.
+                BatchOperation::Delete { key, options }
+                    if options.condition == Condition::IfAbsent =>
+                {
+                    self.get_operation(key, &options.of_read())
+                }
+                BatchOperation::Delete { key, options } => {
+                    self.delete_operation(key, options, None)
+                }
+            };
+            match made {
+                Ok(operation) => {
+                    let replica = routes.replicas(operation.token()).first().copied();
+                    keyed.push((
+                        replica.map(|replica| (replica.node, replica.shard)),
+                        index,
+                        operation,
+                    ));
+                }
+                Err(error) => results[index] = Some(Err(error)),
+            }
+        }
+        keyed.sort_by_key(|&(replica, index, _)| (replica, index));
+        let mut parts: Vec<Part<'a>> = Vec::new();
+        let mut bytes = 0;
+        for (replica, index, operation) in keyed {
+            let size = operation.size();
+            match parts.last_mut() {
+                Some(part)
+                    if part.replica == replica
+                        && part.operations.len() < welcome.limits.batch_count_max as usize
+                        && bytes + size <= welcome.limits.message_size_max as usize =>
+                {
+                    part.indexes.push(index);
+                    part.operations.push(operation);
+                    bytes += size;
+                }
+                _ => {
+                    parts.push(Part { replica, indexes: vec![index], operations: vec![operation] });
+                    bytes = annulus_wire::batch::BATCH_HEADER_SIZE + size;
+                }
+            }
+        }
+        parts
+    }
+}
+
+fn share_a_key(one: &[Operation<'_>], other: &[Operation<'_>]) -> bool {
+    let mut tokens: Vec<Token> = one.iter().map(Operation::key_token).collect();
+    tokens.sort_unstable();
+    other.iter().any(|operation| tokens.binary_search(&operation.key_token()).is_ok())
+}
+
+/// Distributes the answer to one part of a batch.
+fn fill_results(
+    Part { indexes, operations, .. }: &Part<'_>,
+    answer: Result<Answer>,
+    results: &mut [Option<Result<BatchAnswer>>],
+) {
+    let answer = match answer {
+        Ok(answer) => answer,
+        Err(error) => {
+            for &index in indexes {
+                results[index] = Some(Err(error.clone()));
+            }
+            return;
+        }
+    };
+    // A malformed answer leaves operations without a result, which the caller reports.
+    let _ = decode_batch(&answer.body, &mut |result| {
+        let at = result.index as usize;
+        if let (Some(&index), Some(operation)) = (indexes.get(at), operations.get(at)) {
+            let answered = result.status.class() == Class::Answered;
+            let outcome = match operation {
+                _ if !answered => Err(decode_failure(result.status, result.body).map_or_else(
+                    |broken| Error::may_be_applied(broken.0),
+                    |failure| Error::of(&failure),
+                )),
+                Operation::Get(_) => read_of(result.body).map(BatchAnswer::Read),
+                _ => written_of(result.status, result.body).map(BatchAnswer::Written),
+            };
+            results[index] = Some(outcome);
+        }
+        Ok(())
+    });
+}
+
+/// The result of a delete with [`Condition::IfAbsent`], given a read of its key.
+pub(super) fn check_absent(read: Read) -> Result<Written> {
+    match read.values.iter().map(|sibling| sibling.version).max() {
+        None => Ok(Written { context: read.context, ..Written::default() }),
+        Some(current) => Err(Error::ConditionFailed { current, context: read.context }),
+    }
+}
+
+fn check_key(key: &[u8]) -> Result<()> {
+    let limit = annulus_model::limits::KEY_SIZE_MAX;
+    match key.len() {
+        0 => Err(Error::Refused {
+            status: Status::BAD_REQUEST,
+            detail: 0,
+            message: "key is empty".to_owned(),
+        }),
+        size if size > limit => Err(too_big("key", limit)),
+        _ => Ok(()),
+    }
+}
+
+/// A request that the server would refuse.
+pub(super) fn refused(refusal: Refusal) -> Error {
+    Error::Refused {
+        status: refusal.status,
+        detail: refusal.detail,
+        message: refusal.reason.to_owned(),
+    }
+}
+
+pub(super) fn too_big(what: &str, limit: usize) -> Error {
+    Error::Refused { status: Status::TOO_BIG, detail: limit as u64, message: what.to_owned() }
+}
+
+fn write_options(options: &WriteOptions, once: Option<OnceId>) -> operation::WriteOptions<'_> {
+    operation::WriteOptions {
+        level: options.level,
+        primary: options.primary,
+        durable: options.durable,
+        condition: options.condition,
+        context: options.context.as_ref().map(|context| context.0.as_slice()),
+        once,
+        flags: options.flags,
+    }
+}
+
+pub(super) fn broken(malformed: Malformed) -> Error {
+    Error::Protocol { what: malformed.0.to_owned() }
+}
+
+fn read_of(body: &[u8]) -> Result<Read> {
+    ReadReply::decode(body).map(|reply| Read::of(&reply)).map_err(broken)
+}
+
+fn written_of(status: Status, body: &[u8]) -> Result<Written> {
+    // The write was answered, but the answer is malformed.
+    let info = decode_write(body).map_err(|malformed| Error::may_be_applied(malformed.0))?;
+    let written = Written::of(&info);
+    match status {
+        Status::CONDITION_FALSE => {
+            Err(Error::ConditionFailed { current: written.version, context: written.context })
+        }
+        _ => Ok(written),
+    }
+}

@@ -63,22 +63,26 @@ impl AlignedBuf {
     }
 
     /// Bytes it can hold without reallocation.
+    #[inline]
     #[must_use]
     pub fn capacity(&self) -> usize {
         self.capacity
     }
 
     /// Removes the content, keeps the memory.
+    #[inline]
     pub fn clear(&mut self) {
         self.len = 0;
     }
 
     /// Keeps the first `len` bytes.
+    #[inline]
     pub fn truncate(&mut self, len: usize) {
         self.len = self.len.min(len);
     }
 
     /// Extends with zeros or truncates to `len` bytes.
+    #[inline]
     pub fn resize(&mut self, len: usize) {
         if len > self.len {
             self.reserve(len - self.len);
@@ -89,6 +93,7 @@ impl AlignedBuf {
     }
 
     /// Reserves space for `additional` more bytes; may move the content.
+    #[inline]
     pub fn reserve(&mut self, additional: usize) {
         let needed = self.len.checked_add(additional).expect("a buffer fits the address space");
         if needed > self.capacity {
@@ -115,12 +120,14 @@ impl AlignedBuf {
     }
 
     /// Appends zeros until the length is a multiple of `alignment`.
+    #[inline]
     pub fn pad_to(&mut self, alignment: usize) {
         self.resize(self.len.next_multiple_of(alignment));
     }
 
     /// Pointer to the memory, for the driver to pass to the kernel.
     #[doc(hidden)]
+    #[inline]
     pub fn as_mut_ptr(&mut self) -> *mut u8 {
         self.memory.as_ptr()
     }
@@ -130,6 +137,7 @@ impl AlignedBuf {
     /// # Safety
     /// `len <= capacity`, and the first `len` bytes have been written.
     #[doc(hidden)]
+    #[inline]
     pub unsafe fn set_len(&mut self, len: usize) {
         debug_assert!(len <= self.capacity);
         self.len = len;
@@ -230,6 +238,7 @@ impl Drop for AlignedBuf {
 
 impl Deref for AlignedBuf {
     type Target = [u8];
+    #[inline]
     fn deref(&self) -> &[u8] {
         // SAFETY: the first `len` bytes are initialised and owned by us.
         unsafe { std::slice::from_raw_parts(self.memory.as_ptr(), self.len) }
@@ -237,6 +246,7 @@ impl Deref for AlignedBuf {
 }
 
 impl DerefMut for AlignedBuf {
+    #[inline]
     fn deref_mut(&mut self) -> &mut [u8] {
         // SAFETY: as in `deref`, and we are borrowed mutably.
         unsafe { std::slice::from_raw_parts_mut(self.memory.as_ptr(), self.len) }

@@ -123,12 +123,14 @@ impl ItemRange {
     }
 
     /// The least stored key that the range may contain.
+    #[inline]
     #[must_use]
     pub fn first(&self) -> &[u8] {
         &self.first
     }
 
     /// The least stored key above the range.
+    #[inline]
     #[must_use]
     pub fn end(&self) -> &[u8] {
         &self.end
@@ -142,6 +144,7 @@ impl ItemRange {
     }
 
     /// Whether the range contains no key.
+    #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.first >= self.end
@@ -186,6 +189,7 @@ impl GroupSize {
     }
 
     /// Whether the key belongs to this group.
+    #[inline]
     #[must_use]
     pub fn has_key(&self, namespace: NamespaceId, key: &[u8]) -> bool {
         self.namespace == namespace && split_item_key(key).is_some_and(|it| it.0 == self.group)

@@ -34,6 +34,7 @@ impl PlacementGroup {
     }
 
     /// The index of the group.
+    #[inline]
     #[must_use]
     pub fn index(self) -> usize {
         usize::from(self.0)
@@ -107,6 +108,7 @@ impl Token {
     /// Whether this token is valid for the key, that is, readers look for the key there. Accepts
     /// the token for both ways of hashing, because the record does not store which one its writer
     /// used.
+    #[inline]
     #[must_use]
     pub fn is_of(self, namespace: NamespaceId, key: &[u8], seed: u64) -> bool {
         if namespace.has_items() && split_item_key(key).is_none() {

@@ -27,6 +27,7 @@ pub enum Kind {
 
 impl Kind {
     /// Decodes a kind.
+    #[inline]
     #[must_use]
     pub fn from_u8(byte: u8) -> Option<Kind> {
         match byte {
@@ -111,6 +112,7 @@ impl RecordRef<'_> {
     }
 
     /// A copy that owns its bytes.
+    #[inline]
     #[must_use]
     pub fn to_owned(&self) -> Record {
         Record {
@@ -144,6 +146,7 @@ pub struct Record {
 
 impl Record {
     /// The record, borrowed.
+    #[inline]
     #[must_use]
     pub fn as_ref(&self) -> RecordRef<'_> {
         RecordRef {

@@ -87,6 +87,7 @@ pub struct SeenSet {
 
 impl SeenOrigin {
     /// All dots from 1 to here have been seen.
+    #[inline]
     #[must_use]
     pub fn base(&self) -> u64 {
         self.base
@@ -105,6 +106,7 @@ impl SeenOrigin {
     }
 
     /// The greatest dot seen.
+    #[inline]
     #[must_use]
     pub fn last(&self) -> u64 {
         self.above.last_key_value().map_or(self.base, |(_, run)| run.last)
@@ -297,6 +299,7 @@ impl SeenSet {
     }
 
     /// What has been seen of this origin.
+    #[inline]
     #[must_use]
     pub fn of(&self, origin: OriginId) -> &SeenOrigin {
         match self.position_of(origin) {
@@ -307,6 +310,7 @@ impl SeenSet {
 
     /// Adds a write; returns whether it is new. Adding dots in order does not allocate. Beyond
     /// [`RUNS_MAX`] gaps a new write is not recorded; catch-up repairs that.
+    #[inline]
     pub fn see(&mut self, dot: Dot, stamp: Timestamp) -> bool {
         if dot.sequence == 0 || self.contains(dot) {
             return false;
@@ -483,6 +487,7 @@ impl SeenSet {
         Ok(SeenSet { origins, unnoted: 0 })
     }
 
+    #[inline]
     fn position_of(&self, origin: OriginId) -> Result<usize, usize> {
         self.origins.binary_search_by_key(&origin, |entry| entry.0)
     }

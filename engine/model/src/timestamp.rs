@@ -19,6 +19,7 @@ pub struct WallMicros(pub u64);
 
 impl WallMicros {
     /// The same time in milliseconds since 2024-01-01, the unit of expiry.
+    #[inline]
     #[must_use]
     pub fn as_millis(self) -> u64 {
         self.0 / 1000
@@ -32,12 +33,14 @@ pub struct Instant(pub u64);
 
 impl Instant {
     /// This instant moved forward, saturating.
+    #[inline]
     #[must_use]
     pub fn after_nanos(self, nanos: u64) -> Instant {
         Instant(self.0.saturating_add(nanos))
     }
 
     /// Nanoseconds from `earlier` to this instant; 0 when `earlier` is later.
+    #[inline]
     #[must_use]
     pub fn nanos_since(self, earlier: Instant) -> u64 {
         self.0.saturating_sub(earlier.0)
@@ -56,6 +59,7 @@ impl Timestamp {
     pub const MAX: Timestamp = Timestamp(u64::MAX);
 
     /// From wall time and counter (0..4096).
+    #[inline]
     #[must_use]
     pub fn new(wall: WallMicros, counter: u64) -> Timestamp {
         debug_assert!(counter <= COUNTER_MAX);
@@ -63,6 +67,7 @@ impl Timestamp {
     }
 
     /// The wall part.
+    #[inline]
     #[must_use]
     pub fn wall(self) -> WallMicros {
         WallMicros(self.0 >> COUNTER_BITS)
@@ -124,6 +129,7 @@ impl HybridClock {
     /// [`ClockSkew`] when the timestamp is above this clock's last one and more than `limit_us`
     /// ahead of `now`; it is not merged. A timestamp that this clock has passed is never too far
     /// ahead: after a restart the clock itself runs ahead of wall time for a while.
+    #[inline]
     pub fn observe(
         &mut self,
         seen: Timestamp,
@@ -148,6 +154,7 @@ impl HybridClock {
 
     /// The reference time for checking received timestamps: wall time, or the time of this clock if
     /// it runs further ahead than `limit_us`.
+    #[inline]
     #[must_use]
     pub fn horizon(&self, now: WallMicros, limit_us: u64) -> WallMicros {
         let last = WallMicros(self.last.wall().0.saturating_sub(limit_us));
@@ -155,6 +162,7 @@ impl HybridClock {
     }
 
     /// The greatest timestamp issued or observed.
+    #[inline]
     #[must_use]
     pub fn last(&self) -> Timestamp {
         self.last

@@ -119,6 +119,7 @@ pub struct PartitionId(pub u32);
 
 impl PartitionId {
     /// The tokens of this partition on a ring of `2^bits`. Inverse of [`Token::partition`].
+    #[inline]
     #[must_use]
     pub fn range(self, bits: u32) -> TokenRange {
         debug_assert!(bits <= PARTITION_BITS_MAX && u64::from(self.0) < (1u64 << bits));
@@ -163,6 +164,7 @@ impl TokenRange {
     }
 
     /// Whether the two ranges share a token.
+    #[inline]
     #[must_use]
     pub fn overlaps(&self, other: &TokenRange) -> bool {
         self.first <= other.last && other.first <= self.last

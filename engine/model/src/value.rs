@@ -121,12 +121,14 @@ impl Pieces {
     }
 
     /// Whether there are no bytes.
+    #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
     /// The pieces.
+    #[inline]
     #[must_use]
     pub fn list(&self) -> &[Piece] {
         &self.list
@@ -226,6 +228,7 @@ impl<'a> Value<'a> {
     }
 
     /// The bytes as one contiguous slice; pieces are copied. Not for latency-sensitive paths.
+    #[inline]
     #[must_use]
     pub fn side_by_side(&self) -> Cow<'a, [u8]> {
         match self {
@@ -255,6 +258,7 @@ impl<'a> Value<'a> {
 }
 
 impl Default for Value<'_> {
+    #[inline]
     fn default() -> Self {
         Value::EMPTY
     }
@@ -268,12 +272,14 @@ impl<'a> From<&'a [u8]> for Value<'a> {
 }
 
 impl<'a, const N: usize> From<&'a [u8; N]> for Value<'a> {
+    #[inline]
     fn from(bytes: &'a [u8; N]) -> Value<'a> {
         Value::Whole(bytes)
     }
 }
 
 impl<'a> From<&'a Vec<u8>> for Value<'a> {
+    #[inline]
     fn from(bytes: &'a Vec<u8>) -> Value<'a> {
         Value::Whole(bytes)
     }
@@ -321,30 +327,35 @@ impl PartialEq for Value<'_> {
 impl Eq for Value<'_> {}
 
 impl PartialEq<[u8]> for Value<'_> {
+    #[inline]
     fn eq(&self, other: &[u8]) -> bool {
         *self == Value::Whole(other)
     }
 }
 
 impl PartialEq<&[u8]> for Value<'_> {
+    #[inline]
     fn eq(&self, other: &&[u8]) -> bool {
         *self == Value::Whole(other)
     }
 }
 
 impl<const N: usize> PartialEq<&[u8; N]> for Value<'_> {
+    #[inline]
     fn eq(&self, other: &&[u8; N]) -> bool {
         *self == Value::Whole(*other)
     }
 }
 
 impl<const N: usize> PartialEq<[u8; N]> for Value<'_> {
+    #[inline]
     fn eq(&self, other: &[u8; N]) -> bool {
         *self == Value::Whole(other)
     }
 }
 
 impl PartialEq<Vec<u8>> for Value<'_> {
+    #[inline]
     fn eq(&self, other: &Vec<u8>) -> bool {
         *self == Value::Whole(other)
     }

@@ -85,6 +85,7 @@ impl NodeClock {
     }
 
     /// Wall time at this reading of the host's monotonic clock.
+    #[inline]
     #[must_use]
     pub fn wall_at(&self, steady_us: u64) -> WallMicros {
         WallMicros(steady_us.saturating_add_signed(self.offset_us.load(Ordering::Relaxed)))

@@ -91,12 +91,14 @@ impl FrameDecoder {
     }
 
     /// Whether a frame has begun but is incomplete.
+    #[inline]
     #[must_use]
     pub fn is_inside_frame(&self) -> bool {
         !self.partial.is_empty() && !self.handed_out
     }
 
     /// Bytes of memory held for an unfinished frame.
+    #[inline]
     #[must_use]
     pub fn memory(&self) -> usize {
         self.partial.capacity()

@@ -131,6 +131,7 @@ impl Version {
     pub const SIZE: usize = 20;
 
     /// Whether there is no version: the key was never written.
+    #[inline]
     #[must_use]
     pub fn is_none(&self) -> bool {
         *self == Version::default()

@@ -187,6 +187,7 @@ impl FrameHeader {
     }
 
     /// The status of a reply.
+    #[inline]
     #[must_use]
     pub fn status(&self) -> Status {
         Status(self.code)

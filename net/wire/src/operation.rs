@@ -150,6 +150,7 @@ impl<'a> Operation<'a> {
     }
 
     /// The operation's opcode.
+    #[inline]
     #[must_use]
     pub fn opcode(&self) -> Opcode {
         match self {
@@ -160,6 +161,7 @@ impl<'a> Operation<'a> {
     }
 
     /// Namespace of the key.
+    #[inline]
     #[must_use]
     pub fn namespace(&self) -> NamespaceId {
         match self {
@@ -204,6 +206,7 @@ impl<'a> Operation<'a> {
     }
 
     /// The key and its namespace.
+    #[inline]
     #[must_use]
     pub fn key(&self) -> (NamespaceId, &'a [u8]) {
         match self {
@@ -214,6 +217,7 @@ impl<'a> Operation<'a> {
     }
 
     /// Bytes that [`Operation::encode`] appends.
+    #[inline]
     #[must_use]
     pub fn size(&self) -> usize {
         let options = |options: &WriteOptions<'_>| {
@@ -238,6 +242,7 @@ impl<'a> Operation<'a> {
 
     /// The operation without the flag `NO_CONTEXT`, for a receiver that may not support it. It
     /// answers with a context.
+    #[inline]
     #[must_use]
     pub fn for_any_receiver(mut self) -> Operation<'a> {
         if let Operation::Get(get) = &mut self {

@@ -35,6 +35,7 @@ pub struct DecodeContext {
 
 impl DecodeContext {
     /// Largest message that any request may need, in bytes.
+    #[inline]
     #[must_use]
     pub fn request_size_max(&self) -> usize {
         let put = OPERATION_HEADER_SIZE
@@ -246,6 +247,7 @@ pub enum Outgoing<'a> {
 
 impl Outgoing<'_> {
     /// The opcode of the request.
+    #[inline]
     #[must_use]
     pub fn opcode(&self) -> Opcode {
         match self {
@@ -262,6 +264,7 @@ impl Outgoing<'_> {
 
     /// How long the server may hold the request on purpose, in nanoseconds.
     #[doc(hidden)]
+    #[inline]
     pub fn wait_nanos(&self) -> u64 {
         match self {
             Outgoing::Changes(body) => u64::from(super::changes::peek(body).1) * 1_000_000,
@@ -270,6 +273,7 @@ impl Outgoing<'_> {
     }
 
     /// Bytes that [`Outgoing::encode`] appends.
+    #[inline]
     #[must_use]
     pub fn size(&self) -> usize {
         match self {
@@ -284,6 +288,7 @@ impl Outgoing<'_> {
     }
 
     /// Appends the body.
+    #[inline]
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Outgoing::Hello(hello) => hello.encode(out),

@@ -245,6 +245,7 @@ fn put_value_head(out: &mut Vec<u8>, value: &ValueRef<'_>) {
 }
 
 /// Bytes that [`encode_write`] appends.
+#[inline]
 #[must_use]
 pub fn write_size(info: &WriteInfo<'_>) -> usize {
     WRITE_HEADER_SIZE + info.context.len() + info.trace.len()

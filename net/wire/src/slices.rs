@@ -105,6 +105,7 @@ impl FrameWriter {
 
     /// Appends slices of the queued messages, one of each in turn, until `out` has `until` bytes or
     /// nothing is queued. Call whenever `out` runs low.
+    #[inline]
     pub fn flush_slices(&mut self, out: &mut Vec<u8>, until: usize) {
         while out.len() < until {
             let Some(message) = self.queue.pop_front() else { return };
@@ -138,6 +139,7 @@ impl FrameWriter {
     }
 
     /// Bytes of long messages not yet turned into frames.
+    #[inline]
     #[must_use]
     pub fn queued_bytes(&self) -> usize {
         self.queued_bytes
@@ -272,18 +274,21 @@ impl Reassembly {
     }
 
     /// Bytes that have arrived of unfinished messages.
+    #[inline]
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Number of incomplete messages.
+    #[inline]
     #[must_use]
     pub fn count(&self) -> usize {
         self.messages.len()
     }
 
     /// Whether no message is incomplete.
+    #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.messages.is_empty()

@@ -1,5 +1,4 @@
-//! Sockets and the shard mesh on the shard's io_uring. With `client`, the only part of this crate that makes
-//! system calls.
+//! Sockets and the shard mesh on the shard's io_uring. The only part of this crate that makes system calls.
 //!
 //! - [`tcp`]: listeners, and the loop iteration that turns completions into events.
 //! - [`connections`]: the table of connections: output buffers, back-pressure, dialling, closing, moving
@@ -19,13 +18,7 @@ pub use mesh::{Mesh, MeshPort};
 pub use tcp::{Event, Sockets, listen, listen_for_peers};
 
 #[doc(hidden)]
-pub use self::ListenerTls as DoorTls;
-
-#[doc(hidden)]
-pub use self::ListenerKind as Door;
-
-#[doc(hidden)]
-pub use self::ClientSlots as Seats;
+pub use crate::compat::driver::*;
 
 #[cfg(test)]
 mod tests;

@@ -11,6 +11,7 @@
 #![cfg_attr(not(feature = "uring"), forbid(unsafe_code))]
 
 pub mod client;
+mod compat;
 // Hidden only while rustdoc runs, so that the compiler still reports missing documentation.
 #[cfg(feature = "uring")]
 #[cfg_attr(doc, doc(hidden))]

@@ -30,6 +30,8 @@ use crate::wire::peer::{
 use crate::wire::slices::{FrameWriter, Head};
 use crate::wire::version::Versions;
 
+pub use crate::compat::peer_connection::*;
+
 /// Maximum bytes that a connection holds before its handshake has succeeded.
 pub const HANDSHAKE_BYTES_MAX: usize = 8 << 10;
 
@@ -103,21 +105,12 @@ pub struct LocalPeerInfo {
     pub options: PeerOptions,
 }
 
-#[doc(hidden)]
-pub use self::LocalPeerInfo as PeerFacts;
-
 impl LocalPeerInfo {
     /// Records the boot epoch that a node has sent.
     pub fn note_boot_epoch(&mut self, node: OriginId, boot_epoch: u64) {
         if let Some(member) = self.members.iter_mut().find(|member| member.node == node) {
             member.life = member.life.max(boot_epoch);
         }
-    }
-
-    /// Former name of [`Self::note_boot_epoch`].
-    #[deprecated(note = "renamed to `note_boot_epoch`")]
-    pub fn note_life(&mut self, node: OriginId, boot_epoch: u64) {
-        self.note_boot_epoch(node, boot_epoch)
     }
 
     /// Replaces the other nodes; the known boot epochs of those that stay are kept.
@@ -189,13 +182,6 @@ pub fn refusal_frame(refusal: PeerRefusal) -> Vec<u8> {
     let mut out = Vec::new();
     push_close(&mut FrameWriter::default(), &mut out, refusal, refusal.to_string());
     out
-}
-
-/// Former name of [`refusal_frame`].
-#[deprecated(note = "renamed to `refusal_frame`")]
-#[must_use]
-pub fn farewell(refusal: PeerRefusal) -> Vec<u8> {
-    refusal_frame(refusal)
 }
 
 /// Appends the last frame of a listener: the reason.

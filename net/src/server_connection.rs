@@ -37,6 +37,8 @@ use crate::wire::version::Versions;
 use long_requests::LongRequests;
 use replies::{ReplyState, TOO_MANY, Timing};
 
+pub use crate::compat::server_connection::*;
+
 /// Largest body of a HELLO, in bytes: an unknown client costs little memory.
 const HELLO_BODY_MAX: usize =
     hello::HELLO_HEADER_SIZE + hello::NAME_SIZE_MAX + hello::CREDENTIAL_SIZE_MAX;
@@ -148,9 +150,6 @@ pub struct ServerInfo {
     /// Who may connect; without it anybody may, and credentials are refused.
     pub gate: Option<Rc<dyn Gate>>,
 }
-
-#[doc(hidden)]
-pub use self::ServerInfo as ServerFacts;
 
 impl ServerInfo {
     /// What the decoder needs.
@@ -421,12 +420,6 @@ impl ServerConnection {
         self.stalled_since = self.stalled_since.map(|since| since.max(at));
     }
 
-    /// Former name of [`Self::note_send_progress`].
-    #[deprecated(note = "renamed to `note_send_progress`")]
-    pub fn took_some(&mut self, at: Instant) {
-        self.note_send_progress(at)
-    }
-
     /// Called periodically: a connection with waiting requests or answers counts as in use.
     pub fn note_use(&mut self, now: Instant) {
         if self.state.in_flight > 0 || self.has_queued() || self.stalled_since.is_some() {
@@ -663,13 +656,6 @@ pub fn refusal_frame(status: Status, reason: &str) -> Vec<u8> {
         response::encode_failure(out, &failure);
     });
     out
-}
-
-/// Former name of [`refusal_frame`].
-#[deprecated(note = "renamed to `refusal_frame`")]
-#[must_use]
-pub fn farewell(status: Status, reason: &str) -> Vec<u8> {
-    refusal_frame(status, reason)
 }
 
 /// Result of the first frame.

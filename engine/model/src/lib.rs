@@ -5,6 +5,7 @@
 
 pub mod buffer;
 pub mod causality;
+mod compat;
 pub mod context;
 pub mod crc;
 pub mod items;
@@ -33,6 +34,5 @@ pub use token::{PartitionId, Token, TokenRange};
 pub use value::{Piece, Pieces, Value};
 pub use wall_clock::{ClockState, HostClocks, NodeClock};
 
-// Released name of a module.
 #[doc(hidden)]
-pub use rng as chance;
+pub use compat::root::*;

@@ -4,12 +4,12 @@
 //! bugs that were found. `SplitMix64` (Steele, Lea, Flood, "Fast splittable pseudorandom number
 //! generators", 2014); not for secrets.
 
+#[doc(hidden)]
+pub use crate::compat::rng::*;
+
 /// SplitMix64 generator.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
-
-#[doc(hidden)]
-pub use self::Rng as Chance;
 
 impl Rng {
     /// Creates a generator. Use different seeds for things that must not act in step.

@@ -13,6 +13,9 @@ use annulus_engine::model::Instant;
 use super::connections::HANDSHAKE_BYTES_MAX;
 use crate::tls::TlsSession;
 
+#[doc(hidden)]
+pub use crate::compat::connection::*;
+
 /// Limits of a shard's sockets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
@@ -56,9 +59,6 @@ impl Default for Limits {
 /// Counts the clients' connections of all shards of a node.
 #[derive(Debug, Default)]
 pub struct ClientSlots(AtomicUsize);
-
-#[doc(hidden)]
-pub use self::ClientSlots as Seats;
 
 impl ClientSlots {
     /// Takes one if fewer than `max` are taken.
@@ -119,9 +119,6 @@ pub enum ListenerKind {
     /// The address for those of them that know clusters.
     RedisCluster,
 }
-
-#[doc(hidden)]
-pub use self::ListenerKind as Door;
 
 /// What ended a connection that its owner did not end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

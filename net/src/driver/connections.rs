@@ -33,7 +33,8 @@ pub(super) use receiving::BUFFER_SIZE;
 pub use security::ListenerTls;
 
 #[doc(hidden)]
-pub use self::ListenerTls as DoorTls;
+pub use crate::compat::connections::*;
+
 pub(super) use security::HANDSHAKE_BYTES_MAX;
 
 /// Longest piece of one send, so that a slow reader's progress is visible.
@@ -124,12 +125,6 @@ impl Connections {
         debug_assert_eq!(self.stats.open - self.reserved, 0, "before the first client");
         (self.client_slots, self.shares_client_slots, self.refusal_frame) =
             (client_slots, true, refusal_frame);
-    }
-
-    /// Former name of [`Self::share_client_slots`].
-    #[deprecated(note = "renamed to `share_client_slots`")]
-    pub fn share_seats(&mut self, client_slots: Arc<ClientSlots>, refusal_frame: Vec<u8>) {
-        self.share_client_slots(client_slots, refusal_frame)
     }
 
     /// When the peer last accepted bytes of the send in flight, to a second; `None` when there is none.

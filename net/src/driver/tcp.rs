@@ -212,12 +212,6 @@ impl Sockets {
         }
     }
 
-    /// Former name of [`Self::peek_received`].
-    #[deprecated(note = "renamed to `peek_received`")]
-    pub fn foresee(&self, completions: &[Completion], visit: impl FnMut(&[u8])) {
-        self.peek_received(completions, visit)
-    }
-
     /// Handles the completions of one loop iteration; `handler` gets the connections to answer
     /// with. Replies are sent at [`Connections::flush`]. Returns whether anything happened.
     pub fn turn(

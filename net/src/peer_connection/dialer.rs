@@ -103,13 +103,6 @@ impl PeerDialer {
         &self.close_reason
     }
 
-    /// Former name of [`Self::close_reason`].
-    #[deprecated(note = "renamed to `close_reason`")]
-    #[must_use]
-    pub fn farewell(&self) -> &str {
-        self.close_reason()
-    }
-
     /// Whether the other end has seen a later state of this node than its directory has: then that is a copy.
     #[must_use]
     pub fn is_copy(&self) -> bool {

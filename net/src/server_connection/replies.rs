@@ -46,23 +46,10 @@ impl Ticket {
         self.place
     }
 
-    /// Former name of [`Self::tag`].
-    #[deprecated(note = "renamed to `tag`")]
-    #[must_use]
-    pub fn place(&self) -> u32 {
-        self.tag()
-    }
-
     /// Changes that number.
     #[inline]
     pub fn set_tag(&mut self, place: u32) {
         self.place = place;
-    }
-
-    /// Former name of [`Self::set_tag`].
-    #[deprecated(note = "renamed to `set_tag`")]
-    pub fn set_place(&mut self, place: u32) {
-        self.set_tag(place)
     }
 
     /// The number of the account to which the holder charges the response; 0 is none.

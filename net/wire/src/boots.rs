@@ -17,6 +17,9 @@ use annulus_model::OriginId;
 use super::codec::{Malformed, Reader, Write};
 use super::peer::PeerRefusal;
 
+#[doc(hidden)]
+pub use crate::compat::boots::*;
+
 /// Maximum boots in a list; the oldest ones are dropped.
 pub const BOOTS_MAX: usize = 32;
 
@@ -145,9 +148,6 @@ pub struct BootInfo {
     /// Nodes that are connected.
     pub connected: BTreeMap<OriginId, Connected>,
 }
-
-#[doc(hidden)]
-pub use self::BootInfo as BootFacts;
 
 impl BootInfo {
     /// Records the state seen of a shard of another node. Returns whether its boot is new.

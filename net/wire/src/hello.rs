@@ -27,6 +27,9 @@ use annulus_model::{NamespaceId, OriginId, PartitionId, Token};
 use super::codec::{Malformed, Reader, Write, size_u16, size_u32};
 use super::version::Versions;
 
+#[doc(hidden)]
+pub use crate::compat::hello::*;
+
 /// First bytes of every HELLO.
 pub const MAGIC: [u8; 8] = *b"ANNULUS\0";
 /// The newest supported version of the protocol.
@@ -235,9 +238,6 @@ pub struct GrowthLimits {
     pub idle_ms: u64,
 }
 
-#[doc(hidden)]
-pub use self::GrowthLimits as More;
-
 impl GrowthLimits {
     const SIZE: u32 = 32;
 
@@ -278,9 +278,6 @@ pub struct NodeLocation {
     /// Its rack there.
     pub rack: String,
 }
-
-#[doc(hidden)]
-pub use self::NodeLocation as Place;
 
 /// A node that clients can reach.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -330,9 +327,6 @@ pub struct NamespaceInfo {
     /// Its name.
     pub name: String,
 }
-
-#[doc(hidden)]
-pub use self::NamespaceInfo as NamespaceFact;
 
 /// The server's answer to HELLO.
 ///

@@ -20,6 +20,7 @@ pub mod boots;
 pub mod changes;
 #[cfg_attr(doc, doc(hidden))]
 pub mod codec;
+mod compat;
 #[cfg_attr(doc, doc(hidden))]
 pub mod deadline;
 #[cfg_attr(doc, doc(hidden))]

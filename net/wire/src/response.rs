@@ -57,6 +57,9 @@ use super::frame::Opcode;
 use super::request::Refusal;
 use super::status::Status;
 
+#[doc(hidden)]
+pub use crate::compat::response::*;
+
 /// Longest message of an error, in bytes.
 pub const MESSAGE_SIZE_MAX: usize = 1024;
 const READ_HEADER_SIZE: usize = 16;
@@ -78,9 +81,6 @@ pub struct ReadInfo<'a> {
     /// JSON, if requested.
     pub trace: &'a [u8],
 }
-
-#[doc(hidden)]
-pub use self::ReadInfo as ReadFacts;
 
 /// One live value of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,9 +122,6 @@ pub struct WriteInfo<'a> {
     /// JSON, if requested.
     pub trace: &'a [u8],
 }
-
-#[doc(hidden)]
-pub use self::WriteInfo as WriteFacts;
 
 /// An error reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -100,6 +100,7 @@ pub mod changes_reader;
 mod client;
 #[cfg_attr(doc, doc(hidden))]
 pub mod client_connection;
+mod compat;
 #[cfg_attr(doc, doc(hidden))]
 pub mod tls;
 
@@ -119,6 +120,8 @@ pub use client::{
     Sibling, Tls, WriteOptions, Written, block_on, item_key, split_item_key,
 };
 pub use client::{ChangeBatch, ChangeBatches, ChangeFeed, ChangesOptions, Cursor, InvalidCursor};
+#[doc(hidden)]
+pub use compat::UnreachableCause;
 
 /// Compiles the examples of the Rust guide.
 #[cfg(doctest)]

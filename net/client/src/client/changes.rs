@@ -19,6 +19,7 @@ use super::race::{Attempts, RequestSpec};
 use super::target::{broken, too_big};
 use super::types::{Error, Result};
 use super::{Effect, Namespace, block_on};
+use crate::UnreachableCause;
 use crate::changes_reader::{ChangesReader, LaneId, Until, WAIT_MS};
 
 /// Time for one request after the server's wait. A lost request is repeated then.
@@ -294,7 +295,7 @@ impl ChangeFeed {
 /// A client never connects to another cluster than its first. If a new one has replaced that, the feed cannot continue.
 fn as_cursor_error(error: Error) -> Error {
     match &error {
-        Error::Unreachable { what } if what.contains(Status::WRONG_CLUSTER.name()) => {
+        Error::Unreachable { what } if error.has_cause(UnreachableCause::WrongCluster) => {
             let message = format!(
                 "another cluster now runs at these addresses ({what}); connect again, discard the copy and \
                  begin a new one"

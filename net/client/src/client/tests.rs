@@ -3,6 +3,7 @@
 
 #![expect(clippy::disallowed_types, reason = "threads of the test share the store")]
 
+mod causes;
 pub(super) mod failover;
 #[path = "../../../src/server_connection/tests/fixtures.rs"]
 mod fixtures;

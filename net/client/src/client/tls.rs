@@ -22,6 +22,7 @@ use rustls::{
 };
 
 use crate::client::pem::{PemFile, certified_key};
+use crate::compat::is_ca_certificate;
 use crate::tls::{ALPN, NODE_NAME, TlsSession, any_time, fingerprint, provider, verify_signature};
 
 /// Connections by TLS 1.3, to servers whose certificates the client accepts.
@@ -221,9 +222,7 @@ fn explain(error: &Error) -> String {
             "the server's certificate is not signed by a trusted certificate authority"
                 .to_owned()
         }
-        Error::InvalidCertificate(CertificateError::Other(other))
-            if format!("{other:?}").contains("CaUsedAsEndEntity") =>
-        {
+        Error::InvalidCertificate(error) if is_ca_certificate(error) => {
             "the server presented a CA certificate (CA:TRUE); issue a server certificate with CA:FALSE"
                 .to_owned()
         }

@@ -107,7 +107,7 @@ impl Lane {
     }
 }
 
-/// See the module.
+/// The state machine that chooses the requests of a change feed, and computes its cursor from the replies.
 #[derive(Debug)]
 pub struct ChangesReader {
     namespace: NamespaceId,
@@ -290,7 +290,17 @@ impl ChangesReader {
         }
         self.present = self.present.max(head.present);
         self.merge_lanes(id);
+        debug_assert!(self.has_each_token_once(), "{:?}", self.lanes);
         Ok(page.records)
+    }
+
+    /// Whether the lanes cover the tokens of the namespace without a gap or an overlap.
+    fn has_each_token_once(&self) -> bool {
+        let mut ranges: Vec<_> = self.lanes.values().flat_map(|lane| &lane.ranges).collect();
+        ranges.sort_unstable_by_key(|range| range.first);
+        let mut joined = Vec::new();
+        ranges.into_iter().for_each(|range| push_range(&mut joined, *range));
+        joined == [self.namespace.placement_group().range()]
     }
 
     /// Merges the lanes that wait for this one. Then it waits for another lane of its shard, if there is one.

@@ -22,8 +22,8 @@ use sha2::{Digest as _, Sha256};
 pub const ALPN: &[u8] = b"annulus";
 /// The same for the protocol between nodes.
 pub const PEER_ALPN: &[u8] = b"annulus-peer";
-/// A name in the certificate that each node has from the authority of its cluster. Who asks for this name gets
-/// that certificate, whatever others are configured.
+/// A name in the certificate that each node has from the authority of its cluster. A client that requests this name
+/// receives that certificate, whatever others are configured.
 pub const NODE_NAME: &str = "node.annulus.internal";
 
 /// A time at which certificates of a cluster's authority are valid. They never expire, as all nodes can make new
@@ -65,10 +65,10 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::clone(&PROVIDER)
 }
 
-/// Checks that whoever shows a certificate has its key.
+/// Checks that the sender of a certificate holds its private key.
 ///
 /// # Errors
-/// He has not.
+/// The signature is invalid.
 pub fn verify_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,

@@ -15,7 +15,7 @@ pub const MAGIC: [u8; 16] = [
     0x9d, 0x4e, 0xf1, 0x27, 0xb8, 0x03, 0x6c, 0xda, 0x51, 0xee, 0x90, 0x7a, 0x3b, 0xc5, 0x18, 0xf6,
 ];
 
-/// See the module.
+/// The fields of a Redis hash with their values, in the order of their insertion.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Hash(Vec<(Vec<u8>, Vec<u8>)>);
 

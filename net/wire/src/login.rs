@@ -1,4 +1,4 @@
-//! How a user proves who he is: a name and a secret, which `annulus user add` makes.
+//! Logins: the name and the secret of a user, which `annulus user add` creates.
 //!
 //! ```text
 //! annulus://shop:3f0c..e1@db1:7301,db2:7301/?ca=9a..    text for people, files and the environment

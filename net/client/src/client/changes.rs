@@ -16,7 +16,7 @@ use super::cursor::Cursor;
 use super::health::Kind;
 use super::identity::Follower;
 use super::race::{Attempts, RequestSpec};
-use super::target::{broken, too_big};
+use super::target::{protocol_error, too_big};
 use super::types::{Error, Result};
 use super::{Effect, Namespace, block_on};
 use crate::UnreachableCause;
@@ -216,7 +216,7 @@ impl ChangeFeed {
 
     fn accept(&mut self, lane: LaneId, body: &[u8]) -> Result<ChangeBatch> {
         let was_in_pass = self.reader.is_in_pass(lane);
-        let records = self.reader.accept(lane, body).map_err(broken)?;
+        let records = self.reader.accept(lane, body).map_err(protocol_error)?;
         self.has_reply = true;
         self.failing.retain(|(failing, _)| *failing != lane);
         let cursor = self.reader.cursor().map(|it| Cursor::new(it, &self.options.prefix));

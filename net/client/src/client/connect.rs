@@ -4,7 +4,7 @@
 //!
 //! Invariants: at most one introduction at a time, and a pause after failed attempts to a node, so
 //! that a node that recovers is not flooded. Attempts outside the slots are few: an introduction
-//! starts one per quarter of their timeout, and [`MEETINGS_MAX`] identify unlisted addresses.
+//! starts one per quarter of their timeout, and [`IDENTIFICATIONS_MAX`] identify unlisted addresses.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,7 +25,7 @@ use super::types::{Error, Result};
 /// the others together.
 const STANDBY_MAX: usize = 16;
 /// Most attempts at a time to addresses that no server listed.
-const MEETINGS_MAX: usize = 4;
+const IDENTIFICATIONS_MAX: usize = 4;
 /// Most failed addresses that an error lists.
 const FAILURES_LISTED_MAX: usize = 16;
 /// Bound of the pause after failed attempts to a node, in nanoseconds; doubles up to 2^7 times.
@@ -38,8 +38,8 @@ pub(super) struct Discovery {
     /// Identifies the latest introduction, so that late results of earlier ones are ignored.
     generation: u64,
     /// Addresses from the caller that are still to be identified.
-    unmet: Vec<String>,
-    meetings: usize,
+    unidentified: Vec<String>,
+    identifications: usize,
 }
 
 /// Tries addresses in turn; the next one also when the previous one takes long.
@@ -199,28 +199,28 @@ impl Pool {
         if state.addresses.len() < given.len() {
             let known: BTreeSet<&String> = state.addresses.values().collect();
             let unlisted = given.iter().rev().filter(|address| !known.contains(address));
-            state.discovery.unmet = unlisted.cloned().collect();
-            self.meet(state);
+            state.discovery.unidentified = unlisted.cloned().collect();
+            self.identify(state);
         }
     }
 
     /// Connects to addresses from the caller that no server listed, to find out which nodes they
     /// belong to.
-    fn meet(&self, state: &mut State) {
-        while state.discovery.meetings < MEETINGS_MAX
-            && let Some(address) = state.discovery.unmet.pop()
+    fn identify(&self, state: &mut State) {
+        while state.discovery.identifications < IDENTIFICATIONS_MAX
+            && let Some(address) = state.discovery.unidentified.pop()
         {
             let dialed = address.clone();
-            let done = move |pool: &Pool, opened| pool.met(dialed, opened);
-            state.discovery.meetings +=
+            let done = move |pool: &Pool, opened| pool.identified(dialed, opened);
+            state.discovery.identifications +=
                 usize::from(self.dial(&address, ANY_SHARD, 0, done).is_ok());
         }
     }
 
-    fn met(&self, address: String, opened: io::Result<Opened>) {
+    fn identified(&self, address: String, opened: io::Result<Opened>) {
         let mut state = self.lock();
-        state.discovery.meetings -= 1;
-        self.meet(&mut state);
+        state.discovery.identifications -= 1;
+        self.identify(&mut state);
         let Some(opened) = opened.ok().filter(|it| state.may_be_member(it.welcome.node)) else {
             return;
         };

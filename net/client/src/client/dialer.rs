@@ -256,7 +256,7 @@ impl Attempts {
                         let session = handshake::secure(&socket, host, &settings.access)
                             .inspect_err(|_| self.poller.remove(&socket))?;
                         let handshake = Handshake::new(Stream::new(socket, session), *greeting);
-                        return self.shake_hands(id, Box::new(handshake));
+                        return self.advance_handshake(id, Box::new(handshake));
                     }
                     Err(error) => {
                         self.poller.remove(&socket);
@@ -264,7 +264,7 @@ impl Attempts {
                     }
                 }
             }
-            (Stage::Handshake(handshake), _) => return self.shake_hands(id, handshake),
+            (Stage::Handshake(handshake), _) => return self.advance_handshake(id, handshake),
         };
         Ok(Advanced::Waiting(stage))
     }
@@ -289,7 +289,11 @@ impl Attempts {
         Err(last_error.unwrap_or_else(|| io::Error::other("the host name does not resolve")))
     }
 
-    fn shake_hands(&mut self, id: usize, mut handshake: Box<Handshake>) -> io::Result<Advanced> {
+    fn advance_handshake(
+        &mut self,
+        id: usize,
+        mut handshake: Box<Handshake>,
+    ) -> io::Result<Advanced> {
         for _ in 0..STEPS_MAX {
             let ended = match handshake.step(&mut self.buffer) {
                 Ok(Step::Progress) => continue,

@@ -81,7 +81,8 @@ impl Shared {
             };
             drop(state);
             let resolved = (self.resolve)(&name);
-            lock(&self.state).pending.remove(&name);
+            let was_pending = lock(&self.state).pending.remove(&name);
+            debug_assert!(was_pending, "`{name}` was resolved twice at once");
             (self.report)(name, resolved);
         }
     }

@@ -11,7 +11,7 @@ use annulus_wire::fields::OnceId;
 use super::pool::Pool;
 
 /// Allocates once-ids, and estimates the server's time.
-pub(super) struct Ids {
+pub(super) struct OnceIds {
     /// The first `client`, from the system's random generator; the others count up from it.
     first: u64,
     count: u64,
@@ -21,9 +21,9 @@ pub(super) struct Ids {
     server_time: (u64, Instant),
 }
 
-impl Ids {
-    pub(super) fn new(first: u64) -> Ids {
-        Ids {
+impl OnceIds {
+    pub(super) fn new(first: u64) -> OnceIds {
+        OnceIds {
             first,
             count: 0,
             free: Vec::new(),
@@ -55,21 +55,22 @@ impl Ids {
 }
 
 /// The id of a write in flight; free again when this is dropped.
-pub(super) struct Once<'a> {
+pub(super) struct OnceGuard<'a> {
     pool: &'a Pool,
     pub(super) id: OnceId,
 }
 
-impl<'a> Once<'a> {
-    pub(super) fn begin(pool: &'a Pool) -> Once<'a> {
+impl<'a> OnceGuard<'a> {
+    pub(super) fn begin(pool: &'a Pool) -> OnceGuard<'a> {
         let id = pool.lock().ids.take(pool.timer.clock.now());
-        Once { pool, id }
+        OnceGuard { pool, id }
     }
 }
 
-impl Drop for Once<'_> {
+impl Drop for OnceGuard<'_> {
     fn drop(&mut self) {
         if let Some(mut state) = self.pool.lock_for_drop() {
+            debug_assert!(!state.ids.free.contains(&self.id.client), "two writes shared an ID");
             state.ids.free.push(self.id.client);
         }
     }
@@ -81,7 +82,7 @@ mod tests {
 
     #[test]
     fn ids_carry_server_time_increase_and_are_unique_in_flight() {
-        let mut ids = Ids::new(u64::MAX);
+        let mut ids = OnceIds::new(u64::MAX);
         ids.set_server_time(5_000, Instant(1_000_000));
         let first = ids.take(Instant(3_000_000));
         assert_eq!(first.number, 7_000);

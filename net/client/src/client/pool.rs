@@ -31,7 +31,7 @@ use super::hedge::Hedge;
 use super::link::Link;
 use super::map::{MapRequest, Routes};
 use super::nodes::Watched;
-use super::once::Ids;
+use super::once::OnceIds;
 use super::order::KeyOrder;
 use super::retry::Retry;
 use super::slots::{LIMIT_MIN, Slots};
@@ -88,7 +88,7 @@ pub(super) struct State {
     /// The standby nodes were chosen for the current map.
     pub(super) is_spread: bool,
     pub(super) discovery: Discovery,
-    pub(super) ids: Ids,
+    pub(super) ids: OnceIds,
 }
 
 impl Pool {
@@ -124,7 +124,7 @@ impl Pool {
                 turn: 0,
                 is_spread: false,
                 discovery: Discovery::default(),
-                ids: Ids::new(first_once_id),
+                ids: OnceIds::new(first_once_id),
             }),
             credential: access.login.as_ref().map(Login::credential).unwrap_or_default(),
             settings: Arc::new(Settings { access, timeout: options.connect_timeout }),

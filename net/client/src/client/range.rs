@@ -15,7 +15,7 @@ use annulus_wire::response::{PageRef, ReadPageRef};
 use annulus_wire::scan::{self, Scan};
 
 use super::Namespace;
-use super::target::{broken, refused};
+use super::target::{protocol_error, refused};
 use super::types::{Context, Error, Read, Result, Sibling};
 
 /// Options of a range read. By default, it returns all items of the group in ascending order, with their values.
@@ -248,7 +248,7 @@ impl RangeReader {
             self.begun_in = Some(id);
             // Otherwise the namespace was created again with another mode, which needs another kind of page.
             if self.namespace.mode() == mode {
-                return self.decode(&answer.body, scan.flags).map_err(broken);
+                return self.decode(&answer.body, scan.flags).map_err(protocol_error);
             }
         }
     }

@@ -16,7 +16,7 @@ use super::health::Kind;
 use super::identity::Follower;
 use super::link::Answer;
 use super::race::{Attempts, RequestSpec};
-use super::target::broken;
+use super::target::protocol_error;
 use super::types::{Error, Read, Result};
 use super::{Effect, Namespace};
 
@@ -181,7 +181,7 @@ impl Scanner {
                 answer => answer?,
             };
             self.begun_in = Some(id);
-            let Page { items, next } = decode(id, &answer.body).map_err(broken)?;
+            let Page { items, next } = decode(id, &answer.body).map_err(protocol_error)?;
             let stuck = next == self.next && items.is_empty();
             if stuck || next.as_ref().is_some_and(|next| next.first < *first) {
                 return Err(Error::Protocol {

@@ -16,7 +16,7 @@ use annulus_wire::status::{Class, Status};
 
 use super::health::Kind;
 use super::link::Answer;
-use super::once::Once;
+use super::once::OnceGuard;
 use super::race::{Attempts, RequestSpec};
 use super::types::{
     BatchAnswer, BatchOperation, Error, Read, ReadOptions, Result, WriteOptions, Written,
@@ -118,11 +118,11 @@ impl Target<'_> {
     }
 
     /// A once-id for a write, if the namespace and the server support them.
-    fn once(&self) -> Option<Once<'_>> {
+    fn once(&self) -> Option<OnceGuard<'_>> {
         let pool = &self.client.pool;
         let features = pool.welcome().map_or(0, |welcome| welcome.features);
         let is_remembered = self.mode == Mode::Linearizable && features & FEATURE_ONCE != 0;
-        is_remembered.then(|| Once::begin(pool))
+        is_remembered.then(|| OnceGuard::begin(pool))
     }
 
     fn supports_absolute_ttl(&self) -> bool {
@@ -359,7 +359,7 @@ fn fill_results(
             let answered = result.status.class() == Class::Answered;
             let outcome = match operation {
                 _ if !answered => Err(decode_failure(result.status, result.body).map_or_else(
-                    |broken| Error::may_be_applied(broken.0),
+                    |malformed| Error::may_be_applied(malformed.0),
                     |failure| Error::of(&failure),
                 )),
                 Operation::Get(_) => read_of(result.body).map(BatchAnswer::Read),
@@ -417,12 +417,12 @@ fn write_options(options: &WriteOptions, once: Option<OnceId>) -> operation::Wri
     }
 }
 
-pub(super) fn broken(malformed: Malformed) -> Error {
+pub(super) fn protocol_error(malformed: Malformed) -> Error {
     Error::Protocol { what: malformed.0.to_owned() }
 }
 
 fn read_of(body: &[u8]) -> Result<Read> {
-    ReadReply::decode(body).map(|reply| Read::of(&reply)).map_err(broken)
+    ReadReply::decode(body).map(|reply| Read::of(&reply)).map_err(protocol_error)
 }
 
 fn written_of(status: Status, body: &[u8]) -> Result<Written> {

@@ -25,14 +25,14 @@ pub struct ListenerTls {
     pub server: Arc<ServerConfig>,
     /// For connections that are dialled by TLS.
     pub client: Option<Arc<ClientConfig>>,
-    /// Whoever begins without TLS is sent this and closed; if it is empty, served.
+    /// Sent to a connection without TLS before it is closed. If this is empty, such connections are served.
     pub refusal: Vec<u8>,
     /// Whether connections from this host are served without TLS in any case.
     pub spares_own_host: bool,
 }
 
 impl ListenerTls {
-    /// For those who want TLS; others are served as they are.
+    /// Accepts connections with and without TLS.
     #[must_use]
     pub fn optional(server: Arc<ServerConfig>) -> ListenerTls {
         ListenerTls { server, client: None, refusal: Vec::new(), spares_own_host: true }

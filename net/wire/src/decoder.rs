@@ -33,6 +33,7 @@ pub struct FrameDecoder {
 }
 
 impl Default for FrameDecoder {
+    #[inline]
     fn default() -> FrameDecoder {
         FrameDecoder {
             position: 0,

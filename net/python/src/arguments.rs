@@ -8,8 +8,8 @@ use annulus_client::{
     Access, Client, ClientOptions, Context, Error, Login, Namespace, RangeOptions, ReadOptions,
     Tls, WriteOptions,
 };
-use annulus_wire::login::LOGIN_SCHEME;
 use annulus_wire::fields::{Condition, Level, OperationFlags, Ttl};
+use annulus_wire::login::LOGIN_SCHEME;
 use pyo3::exceptions::{PyOSError, PyRuntimeWarning, PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes, PyDelta, PyDict, PyMapping, PyMemoryView, PyString};

@@ -260,8 +260,9 @@ impl AsyncNamespace {
             (stored(&self.namespace, key)?.into_owned(), arguments::update(options)?);
         let change = Change::new(function)?.in_current_context(py)?;
         let namespace = Arc::clone(&self.namespace);
-        let updated =
-            async move { namespace.update_in_order(&key, &options, |value| change.apply(value)).await };
+        let updated = async move {
+            namespace.update_in_order(&key, &options, |value| change.apply(value)).await
+        };
         self.runner.start_write(py, updated, |py, value| Ok(optional(py, value.as_deref())))
     }
 
@@ -392,7 +393,8 @@ impl AsyncNamespace {
             (bytes(group)?.into_owned(), arguments::delete_range(options)?);
         let namespace = Arc::clone(&self.namespace);
         let deleted = async move { namespace.delete_range(&group, range, &options).await };
-        self.runner.start_write(py, deleted, |py, count| Ok(count.into_pyobject(py)?.into_any().unbind()))
+        self.runner
+            .start_write(py, deleted, |py, count| Ok(count.into_pyobject(py)?.into_any().unbind()))
     }
 
     fn __repr__(&self) -> String {
@@ -472,7 +474,9 @@ impl AsyncItems {
         };
         self.runner.start(py, next, |py, next| match next {
             (pages, Some(pair)) => pages.item(py, &pair),
-            (pages, None) => pages.warn_of_older_node(py).and(Err(PyStopAsyncIteration::new_err(()))),
+            (pages, None) => {
+                pages.warn_of_older_node(py).and(Err(PyStopAsyncIteration::new_err(())))
+            }
         })
     }
 }

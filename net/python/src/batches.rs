@@ -1,8 +1,6 @@
 //! Calls with several keys: builds their batches, and converts the results for Python.
 
-use annulus_client::{
-    BatchAnswer, BatchOperation, Error, Namespace, ReadOptions, WriteOptions,
-};
+use annulus_client::{BatchAnswer, BatchOperation, Error, Namespace, ReadOptions, WriteOptions};
 use pyo3::prelude::*;
 use pyo3::types::PyList;
 

@@ -4,11 +4,9 @@
 
 use std::sync::{Arc, Mutex};
 
+use annulus_client::{ChangeBatch, ChangeFeed, ChangesOptions, Error, InvalidCursor, Namespace};
 use annulus_model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_model::{Kind, Record};
-use annulus_client::{
-    ChangeBatch, ChangeFeed, ChangesOptions, Error, InvalidCursor, Namespace,
-};
 use annulus_wire::fields::{self, OperationFlags};
 use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::prelude::*;

@@ -106,9 +106,18 @@ impl Pages {
     }
 
     fn of(source: Source, yields: Yield, splits_keys: bool) -> Pages {
-        let position =
-            Position { source: Some(source), page: Vec::new().into_iter(), page_number: 0, has_met_older_node: false };
-        Pages { position: Mutex::new(position), yields, splits_keys, may_warn: AtomicBool::new(false) }
+        let position = Position {
+            source: Some(source),
+            page: Vec::new().into_iter(),
+            page_number: 0,
+            has_met_older_node: false,
+        };
+        Pages {
+            position: Mutex::new(position),
+            yields,
+            splits_keys,
+            may_warn: AtomicBool::new(false),
+        }
     }
 
     /// Warns once if a node of an earlier release may have served a page.

@@ -109,7 +109,8 @@ impl Runner {
 
     /// The futures of the unfinished writes on the running loop.
     pub(crate) fn writes(&self, py: Python<'_>) -> Vec<Py<PyAny>> {
-        let is_running = |event_loop: &Bound<'_, PyAny>| running_loop(py).is_ok_and(|it| it.is(event_loop));
+        let is_running =
+            |event_loop: &Bound<'_, PyAny>| running_loop(py).is_ok_and(|it| it.is(event_loop));
         let Some((_, tasks)) = self.attached(py).into_iter().find(|(it, _)| is_running(it)) else {
             return Vec::new();
         };

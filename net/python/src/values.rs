@@ -1,9 +1,9 @@
 //! Results of the driver as Python objects. They are immutable, compare by value, and can be pickled.
 
+use annulus_client as client;
 use annulus_model::causality::KeyState;
 use annulus_model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_model::{Kind, Record, WallMicros};
-use annulus_client as client;
 use annulus_wire::fields;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;

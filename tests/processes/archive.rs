@@ -133,10 +133,21 @@ fn three_nodes(dir: &Path, target: &Path, program: Option<&Path>) -> Vec<Server>
 }
 
 #[test]
+fn rolling_restart_and_full_stop_leave_no_gap() {
+    restart_and_stop_without_a_gap(None);
+}
+
+#[test]
+#[ignore = "needs the released programs in ANNULUS_RELEASED"]
 fn rolling_upgrade_and_full_stop_leave_no_gap() {
+    restart_and_stop_without_a_gap(Some(&release(3)));
+}
+
+/// The nodes first run the released program, if there is one. That program also restores their archive.
+fn restart_and_stop_without_a_gap(released: Option<&Path>) {
     let dir = scratch();
     let target = dir.path().join("target");
-    let mut nodes = three_nodes(dir.path(), &target, release(3).as_deref());
+    let mut nodes = three_nodes(dir.path(), &target, released);
     // The first backup may precede the archive of node 1.
     eventually("the archive continues a backup", LONG, || {
         let list = annulus(["backup", "list", text(&target), "--json"]).expect_code(0).json();
@@ -160,10 +171,11 @@ fn rolling_upgrade_and_full_stop_leave_no_gap() {
         restored(&other, &target, "latest", "all"),
         ["before-0", "before-1", "before-2", "last"]
     );
-    let Some(released) = release(3) else { return };
-    let _ = run_release(&released, &other, &["restore", text(&target), "--at", "latest"])
-        .expect_code(0);
-    let _ = other.cli(&["get", "before-1"]).expect_code(0);
+    if let Some(released) = released {
+        let line = ["restore", text(&target), "--at", "latest"];
+        let _ = run_release(released, &other, &line).expect_code(0);
+        let _ = other.cli(&["get", "before-1"]).expect_code(0);
+    }
 }
 
 #[test]
@@ -194,21 +206,25 @@ fn joined_node_is_ready_once_archived_and_its_earlier_stop_is_not_silent() {
 }
 
 #[test]
+#[ignore = "needs the released programs in ANNULUS_RELEASED"]
+fn released_backup_program_that_lacks_a_feature_is_refused_and_reported() {
+    let (released, dir) = (release(2), scratch());
+    let node = setup(dir.path(), "a").start();
+    // That release refuses a second backup to a target within the same second.
+    let back_up = |name| run_release(&released, &node, &["backup", text(&dir.path().join(name))]);
+    let _ = node.cli(&["ns", "create", "orders", "--changes", "1h"]).expect_code(0);
+    let _ = back_up("target").expect_code(0);
+    assert!(node.cli(&["status"]).text().contains("cannot store the change feed"));
+    let _ = node.cli(&["ns", "create", "chat", "--items"]).expect_code(0);
+    let refusal = back_up("second").expect_code(4).stderr;
+    assert!(refusal.contains("too old") && refusal.contains("`chat`"), "{refusal}");
+    assert!(node.cli(&["status"]).text().contains("cannot store the ordered items"));
+}
+
+#[test]
 fn backup_program_that_is_too_old_is_refused_and_reported() {
     let dir = scratch();
     let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
-    if let Some(released) = release(2) {
-        // That release refuses a second backup to a target within the same second.
-        let back_up =
-            |name| run_release(&released, &node, &["backup", text(&dir.path().join(name))]);
-        let _ = node.cli(&["ns", "create", "orders", "--changes", "1h"]).expect_code(0);
-        let _ = back_up("target").expect_code(0);
-        assert!(node.cli(&["status"]).text().contains("cannot store the change feed"));
-        let _ = node.cli(&["ns", "create", "chat", "--items"]).expect_code(0);
-        let refusal = back_up("second").expect_code(4).stderr;
-        assert!(refusal.contains("too old") && refusal.contains("`chat`"), "{refusal}");
-        assert!(node.cli(&["status"]).text().contains("cannot store the ordered items"));
-    }
     let node = node.terminate().0.with_next_level().start();
     eventually("the cluster is finalized", LONG, || node.cli(&["finalize"]).code == 0);
     let refusal = node.cli(&["backup", text(&target)]).expect_code(4).stderr;
@@ -217,8 +233,9 @@ fn backup_program_that_is_too_old_is_refused_and_reported() {
 }
 
 #[test]
+#[ignore = "needs the released programs in ANNULUS_RELEASED"]
 fn archive_and_new_backup_format_wait_for_finalize() {
-    let (Some(first), Some(second)) = (release(1), release(2)) else { return };
+    let (first, second) = (release(1), release(2));
     let dir = scratch();
     let target = dir.path().join("target");
     let old = setup(dir.path(), "a").running(Some(&first)).start();

@@ -310,8 +310,9 @@ fn removed_node_opens_as_a_standalone_node() {
 }
 
 #[test]
+#[ignore = "needs the released programs in ANNULUS_RELEASED"]
 fn finalize_fails_while_all_nodes_run_an_older_release() {
-    let Some(released) = release(2) else { return };
+    let released = release(2);
     let dir = scratch();
     let node = Setup::new(dir.path().join("data")).running(Some(&released)).start();
     let refused = node.cli(&["finalize"]).expect_code(1).stderr;

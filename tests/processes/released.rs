@@ -2,7 +2,7 @@
 //! upgrade. The data of the first release opens with every key, and its commands and names still exist.
 //!
 //! `released/make.sh` created `released/format-1` with that release. Tests that need released programs
-//! are skipped unless `ANNULUS_RELEASED` lists them.
+//! run only with `--include-ignored`, and find the programs in `ANNULUS_RELEASED`.
 
 #![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "real processes are waited for in real time")]
@@ -249,10 +249,8 @@ fn old_client(program: &Path, server: &Server, name: &str) {
 }
 
 #[test]
+#[ignore = "needs the released programs in ANNULUS_RELEASED"]
 fn released_clusters_upgrade_under_writes_and_can_roll_back() {
-    if release(1).is_none() {
-        return;
-    }
     let releases = releases();
     // In parallel, because they mostly wait. A failure names its thread.
     thread::scope(|scope| {
@@ -350,8 +348,9 @@ fn upgrade_from(old: &Path) {
 }
 
 #[test]
+#[ignore = "needs the released programs in ANNULUS_RELEASED"]
 fn list_with_a_node_of_the_second_release_keeps_its_formats_and_placement() {
-    let Some(old) = release(2) else { return };
+    let old = release(2);
     let (dir, base) = (scratch(), free_ports(3, 1));
     let peers = [0, 1, 2].map(|node| format!("127.0.0.1:{}", base + node));
     let start = |node: usize, program| {
@@ -372,9 +371,10 @@ fn list_with_a_node_of_the_second_release_keeps_its_formats_and_placement() {
 
 /// Each release plans moves from the reports of the other.
 #[test]
+#[ignore = "needs the released programs in ANNULUS_RELEASED"]
 fn partitions_move_between_this_release_and_earlier_ones() {
-    let Some(old) = release(2) else { return };
-    let Some(previous) = release(3) else { return };
+    let old = release(2);
+    let previous = release(3);
     for (planner, other) in [(Some(&*old), None), (None, Some(&*old)), (Some(&*previous), None)] {
         let dir = scratch();
         let node = |name: &str, program| {
@@ -402,8 +402,9 @@ fn partitions_move_between_this_release_and_earlier_ones() {
 /// After losing a part of its log, a single node of that release numbered its writes like those of
 /// a cluster member. So nothing shows that their values have no header.
 #[test]
+#[ignore = "needs the released programs in ANNULUS_RELEASED"]
 fn single_node_registers_are_intact_after_partial_log_loss() {
-    let Some(old) = release(1) else { return };
+    let old = release(1);
     let dir = scratch();
     let alone = setup(dir.path().join("one")).with("shards", "1").running(Some(&old));
     let server = alone.start();

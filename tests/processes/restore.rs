@@ -628,8 +628,9 @@ fn backup_survives_the_restart_of_a_node_while_it_copies() {
 
 /// Release 2 is the last one without journals.
 #[test]
+#[ignore = "needs the released programs in ANNULUS_RELEASED"]
 fn archive_of_the_released_command_is_restored() {
-    let Some(released) = release(2) else { return };
+    let released = release(2);
     let dir = scratch();
     let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
     run(&node, "put before 1");
@@ -651,8 +652,9 @@ fn archive_of_the_released_command_is_restored() {
 }
 
 #[test]
+#[ignore = "needs the released programs in ANNULUS_RELEASED"]
 fn backup_of_a_released_node_is_restored() {
-    let Some(released) = release(2) else { return };
+    let released = release(2);
     let dir = scratch();
     let (node, target) =
         (setup(dir.path(), "a").running(Some(&released)).start(), dir.path().join("target"));
@@ -728,8 +730,9 @@ fn signal_ends_a_restore_and_removes_its_temporary_directory() {
 }
 
 #[test]
+#[ignore = "needs the released programs in ANNULUS_RELEASED"]
 fn backup_before_finalize_is_restored_after_a_rollback() {
-    let Some(released) = release(2) else { return };
+    let released = release(2);
     let dir = scratch();
     let old = setup(dir.path(), "a").running(Some(&released)).start();
     let (node, target) = (old.terminate().0.running(None).start(), dir.path().join("target"));

@@ -559,7 +559,12 @@ fn sources_have_no_todo_ignore_or_allow() {
     // Compiled into each bench, which uses a part of it: what is unused differs from one to the
     // next, and `expect` would fail where nothing is.
     let shared = ["bench/benches/common/"];
-    let found = violations(|source| !source.is_in(&shared), &words, |_, _| false);
+    // `.ci/run` runs these with `--include-ignored`.
+    let is_upgrade_test = |source: &Source, line: usize| {
+        let mark = "#[ignore = \"needs the released programs in ANNULUS_RELEASED\"]";
+        source.is_in(&["tests/processes/"]) && source.text.lines().nth(line - 1) == Some(mark)
+    };
+    let found = violations(|source| !source.is_in(&shared), &words, is_upgrade_test);
     assert_none("forbidden", &found);
 }
 

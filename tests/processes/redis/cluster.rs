@@ -387,8 +387,9 @@ fn slot_map_has_the_port_of_each_node_and_a_minority_lists_nothing() {
 
 /// The second release divides the keys differently, and scans only its own replica.
 #[test]
+#[ignore = "needs the released programs in ANNULUS_RELEASED"]
 fn listing_that_depends_on_the_second_release_is_refused() {
-    let Some(old) = release(2) else { return };
+    let old = release(2);
     let (dir, base) = (scratch(), free_ports(2, 3));
     let address = |node: u16, offset| format!("127.0.0.1:{}", base + 3 * node + offset);
     let both = [0, 1].map(|node| address(node, 0)).join(",");

@@ -30,6 +30,9 @@ pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// left little. The product's default refuses new data below 1 GiB.
 pub(crate) const DISK_RESERVE: &str = "4MiB";
 
+const MISSING: &str = "a released program is missing; set ANNULUS_RELEASED to the paths of the \
+    released programs, oldest first, separated by colons";
+
 /// The program under test.
 pub(crate) fn binary() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
@@ -44,25 +47,18 @@ pub(crate) fn binary() -> &'static Path {
 }
 
 /// The released programs, for tests of old clients and of rolling upgrades. `ANNULUS_RELEASED` lists
-/// their paths, the oldest first, separated by colons. Empty if it is not set.
+/// their paths, the oldest first, separated by colons. Fails the test if it lists none.
 pub(crate) fn releases() -> Vec<PathBuf> {
-    let list = std::env::var_os("ANNULUS_RELEASED").unwrap_or_default();
-    let paths = std::env::split_paths(&list).filter(|path| !path.as_os_str().is_empty());
+    let list = std::env::var_os("ANNULUS_RELEASED").filter(|list| !list.is_empty()).expect(MISSING);
     let check =
         |path: &PathBuf| assert!(path.is_file(), "ANNULUS_RELEASED: {} not found", path.display());
-    paths.inspect(check).collect()
+    std::env::split_paths(&list).inspect(check).collect()
 }
 
-/// The program of the first (1) or a later release. Reports the test as skipped if it is missing.
-pub(crate) fn release(number: usize) -> Option<PathBuf> {
-    let program = releases().into_iter().nth(number - 1);
-    if program.is_none() {
-        skip(&format!(
-            "it needs the `annulus` program of release {number}; set ANNULUS_RELEASED to the paths \
-             of the released programs, oldest first, separated by colons"
-        ));
-    }
-    program
+/// The program of the first (1) or a later release. A test that calls this function must be marked as
+/// ignored, because a fresh clone lacks the programs.
+pub(crate) fn release(number: usize) -> PathBuf {
+    releases().into_iter().nth(number - 1).unwrap_or_else(|| panic!("release {number}: {MISSING}"))
 }
 
 /// The load generator: the one beside the program under test, or else the one that cargo built.

@@ -43,13 +43,6 @@ fn concurrent_namespace_changes_never_fork() {
     assert!(changes > 100, "{changes}");
 }
 
-/// The proposer lost its disk after its reply, and the other node of the majority was killed before it received the
-/// schema: the change is only in the register until the planner reads that.
-#[test]
-fn acknowledged_change_survives_loss_of_its_proposer() {
-    run_seeds(43_000_030..43_000_031, ClusterScenario::draw_with_operators);
-}
-
 /// While nodes are cut off and killed, a user gets and loses the right to write. All others have logins too, and
 /// keep all other promises.
 #[test]
@@ -60,12 +53,6 @@ fn revoked_permission_is_refused_by_every_informed_node() {
         .map(|it| it.restricted_writes)
         .fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
     assert!(accepted > 500 && refused > 500, "{accepted} {refused}");
-}
-
-/// A write was accepted in the loop iteration at whose end the right was taken.
-#[test]
-fn permission_holds_until_its_revocation_is_stored() {
-    run_seeds(42_000_037..42_000_038, ClusterScenario::draw_with_users);
 }
 
 /// A lost disk takes a metadata replica's acceptor state with it: if the replica then votes as a
@@ -177,28 +164,6 @@ fn retry_with_a_different_id_is_applied_twice() {
     assert!(missed > 5, "{missed}");
 }
 
-/// Two of three replicas were replaced shortly after one another, and a new one had crashed: no key
-/// had a quorum, so a partition's move never ended.
-#[test]
-fn partition_moves_although_most_replicas_are_replaced() {
-    run_seeds(800_229..800_230, ClusterScenario::draw_registers);
-}
-
-/// A node was paused past the deadline of a write that it was about to append: it replied that nothing was
-/// done, and then appended the write.
-#[test]
-fn finished_write_is_not_appended_later() {
-    run_seeds(32_000_123..32_000_124, ClusterScenario::draw_registers);
-}
-
-/// A node lost its disks, and its clock was set back. Its new writes had lower timestamps than its
-/// earlier ones, and two of three replicas never fetched them.
-#[test]
-fn writes_of_a_node_with_new_disks_reach_all_replicas() {
-    let seed = 1_885_172_919_175_867;
-    run_seeds(seed..seed + 1, ClusterScenario::draw);
-}
-
 /// Nodes join, leave and are replaced, with all other faults. Of these seeds, seed 19 lost a delete
 /// and seed 10 a value when a new owner was filled by a node that did not consider it a replica;
 /// seed 2 waited forever for a force-removed node.
@@ -298,13 +263,6 @@ fn guarantees_fail_if_new_replicas_are_read_too_early() {
     assert_eq!(ClusterScenario::draw_with_copies_that_move(seed).run().err(), None);
 }
 
-/// All replicas of a partition were lost for good, and the node that was to take it over held hints
-/// for them: the hints could not be delivered, so the partition waited forever.
-#[test]
-fn hints_for_removed_replicas_do_not_block_a_move() {
-    assert_eq!(ClusterScenario::draw_with_few_copies(700_000_197).run().err(), None);
-}
-
 /// On a node with several shards, each shard considered the writes of the others lost, so `as_of`
 /// was never known and no tombstone was ever purged.
 #[test]
@@ -338,13 +296,6 @@ fn guarantees_hold_with_mixed_shard_counts() {
     let stats = run_seeds(0..16, ClusterScenario::draw_with_mixed_shard_counts);
     let answered: u64 = stats.iter().map(|it| it.answered).sum();
     assert!(answered > 2_000, "{answered}");
-}
-
-/// A force-removed node kept running, and alone had writes that a new replica had once coordinated. The new replica
-/// waited for those writes, and the node was to be removed only after the move.
-#[test]
-fn running_force_removed_node_does_not_block_a_move() {
-    run_seeds(12_000_595..12_000_596, ClusterScenario::draw_with_mixed_shard_counts);
 }
 
 #[test]

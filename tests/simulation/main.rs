@@ -14,6 +14,7 @@ mod hints;
 mod items;
 mod log_crash;
 mod redis;
+mod regressions;
 mod repair;
 mod replica_counts;
 mod start;

@@ -66,7 +66,7 @@ pub use redis::RedisOptions;
 use restores::DiskCopy;
 use wires::Streams;
 
-use crate::calls::CallMix;
+use crate::calls::{CallMix, PlannedCall};
 use crate::checker::Violation;
 use crate::history::{History, Mark, Mode, Rules};
 use crate::network::{Network, ShardAddress};
@@ -452,6 +452,25 @@ impl SimCluster {
         self.resume_clients()
     }
 
+    /// Adds a client that makes these calls on this node, one after another and without retries.
+    pub fn begin_calls(&mut self, node: u32, calls: Vec<PlannedCall>) {
+        let client = self.new_auditor(node).with_calls(calls);
+        self.clients.push(client);
+    }
+
+    /// Whether no client has a call in progress or will begin one.
+    #[must_use]
+    pub fn are_clients_idle(&self) -> bool {
+        self.clients.iter().all(|client| client.next_at().is_none())
+    }
+
+    fn new_auditor(&mut self, node: u32) -> Client {
+        let number = u32::try_from(self.clients.len()).expect("a few clients");
+        let mut auditor = Client::auditor(number, node, self.rng.next_u64(), &self.mix, self.now());
+        auditor.credential.clone_from(&self.credential);
+        auditor
+    }
+
     /// Reads every key from every node, at every level of the mix, and waits for the replies.
     ///
     /// # Errors
@@ -460,10 +479,7 @@ impl SimCluster {
         let now = self.now();
         let drivers = self.clients.len();
         for node in self.member_numbers() {
-            let number = u32::try_from(self.clients.len()).expect("a few clients");
-            let seed = self.rng.next_u64();
-            let mut auditor = Client::auditor(number, node, seed, &self.mix, now);
-            auditor.credential.clone_from(&self.credential);
+            let auditor = self.new_auditor(node);
             self.clients.push(auditor);
         }
         let until = now.after_nanos(AUDIT_NANOS);

@@ -347,7 +347,10 @@ impl ClusterScenario {
     }
 
     /// Ends all faults, waits, reads every key from every node, and runs the checkers.
-    fn heal(&self, cluster: &mut SimCluster) -> Result<(), String> {
+    ///
+    /// # Errors
+    /// A description of the violations.
+    pub fn heal(&self, cluster: &mut SimCluster) -> Result<(), String> {
         cluster.end_changes();
         cluster.quiet();
         cluster.heal();

@@ -83,6 +83,8 @@ pub(super) struct Client {
     calls: Calls,
     /// If set, only these calls are made, on one node.
     script: Option<(u32, Vec<PlannedCall>)>,
+    /// Whether it repeats a call of its script that got no result, and sometimes a write whose reply is slow.
+    repeats: bool,
     /// Longest pause between two calls, in nanoseconds.
     pause_max: u64,
     connection: Option<Connection>,
@@ -126,6 +128,7 @@ impl Client {
             rng,
             calls,
             script: None,
+            repeats: true,
             pause_max,
             connection: None,
             connections_made: 0,
@@ -156,6 +159,13 @@ impl Client {
         client.connections_made = now.0 >> 32;
         client.script = Some((node, mix.reads_of_all()));
         client
+    }
+
+    /// Replaces the reads of an auditor by these calls, which it makes in order and without retries.
+    pub(super) fn with_calls(mut self, mut calls: Vec<PlannedCall>) -> Client {
+        calls.reverse();
+        self.script = self.script.map(|(node, _)| (node, calls));
+        Client { repeats: false, ..self }
     }
 
     pub(super) fn next_at(&self) -> Option<Instant> {
@@ -311,7 +321,7 @@ impl Client {
                 connection.wire.fill_output(&mut out, usize::MAX);
                 actions.push(ClientAction::Send(connection.key, out));
                 let over = deadline.after_nanos(GRACE_NANOS);
-                let times_out = request.once.is_some() && self.rng.one_in(8);
+                let times_out = request.once.is_some() && self.repeats && self.rng.one_in(8);
                 let patience = match times_out {
                     true => now.after_nanos(self.rng.between(MS, 40 * MS)),
                     false => Instant(u64::MAX),
@@ -364,7 +374,7 @@ impl Client {
 
     /// A script ends only when each of its calls got a result.
     fn try_again(&mut self, plan: PlannedCall) {
-        if let Some((_, script)) = &mut self.script {
+        if let Some((_, script)) = self.script.as_mut().filter(|_| self.repeats) {
             script.push(plan);
         }
     }

@@ -129,6 +129,11 @@ impl SimCluster {
         self.common.disabled_feed_rule = options.disabled_rule;
     }
 
+    /// Turns off a rule of the change feed on the nodes that start from now on.
+    pub fn disable_feed_rule(&mut self, rule: FeedRule) {
+        self.common.disabled_feed_rule = Some(rule);
+    }
+
     /// Starts the members one after another. A simulated node that starts at the same time as another may lose that node's
     /// first notice of the schema, and then issues no cursor until the notice is repeated after 10 s.
     pub fn start_in_turn(&mut self) {

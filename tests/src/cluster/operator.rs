@@ -79,7 +79,7 @@ pub(super) struct Operator {
     /// For the operator that changes membership: the changes still to be requested.
     script: Option<VecDeque<(&'static str, String)>>,
     pub(super) credential: Vec<u8>,
-    is_restricted: bool,
+    pub(super) is_restricted: bool,
     ledger: Vec<(OperatorRequest, RequestOutcome)>,
     next_at: Instant,
     pub(super) is_quiet: bool,
@@ -199,7 +199,8 @@ impl Operator {
         }
     }
 
-    fn change(&mut self, now: Instant, actions: &mut Vec<ClientAction>) {
+    /// Sends its next request on the open connection.
+    pub(super) fn change(&mut self, now: Instant, actions: &mut Vec<ClientAction>) {
         let request = self.draw();
         let Some(connection) = &mut self.connection else { return };
         let value =

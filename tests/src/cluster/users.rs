@@ -11,6 +11,7 @@ use annulus_node::metadata::compression::Compression;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metadata::users::{SecretHash, right};
 
+use super::operator::Operator;
 use super::{LWW, SimCluster};
 
 /// The user of all others.
@@ -50,6 +51,22 @@ pub(super) fn restricted_may_write(schema: &Schema) -> bool {
 }
 
 impl SimCluster {
+    /// Stops the restricted user from beginning writes. Its connection stays open.
+    pub fn quiet_restricted_user(&mut self) {
+        self.restricted_user().is_quiet = true;
+    }
+
+    /// Makes the restricted user send one write now.
+    pub fn write_as_restricted_user(&mut self) {
+        let (now, mut actions) = (self.now(), Vec::new());
+        self.restricted_user().change(now, &mut actions);
+        self.grant(&mut actions, now);
+    }
+
+    fn restricted_user(&mut self) -> &mut Operator {
+        self.operators.iter_mut().find(|it| it.is_restricted).expect("a cluster with users")
+    }
+
     /// Lets an operator give the restricted user the right to write, or take it.
     pub fn change_rights(&mut self, may_write: bool) {
         let drop = Command::UserDrop(Named { name: RESTRICTED.to_owned() });

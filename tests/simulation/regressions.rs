@@ -1,0 +1,294 @@
+//! Rare bugs that random scenarios have found, each reproduced by a script.
+//!
+//! A seed that once showed a bug stops showing it as soon as the nodes send one message more. Each
+//! test therefore causes its faults at a state that it waits for, asserts that it has reached the
+//! dangerous case, and runs with several seeds.
+
+use std::cell::Cell;
+use std::ops::Range;
+
+use annulus_engine::model::NamespaceId;
+use annulus_net::wire::fields::{Level, OperationFlags};
+use annulus_node::FeedRule;
+use annulus_tests::calls::{CallMix, PlannedCall, Target, Verb};
+use annulus_tests::cluster::{ClusterOptions, FEW, LWW, REGISTERS, SimCluster};
+use annulus_tests::cluster_scenario::ClusterScenario;
+use annulus_tests::history::{Answer, Event};
+
+const MS: u64 = 1_000_000;
+const SECOND: u64 = 1_000 * MS;
+const SEEDS: Range<u64> = 0..4;
+/// Enough keys to fill every partition of a namespace.
+const KEYS: u32 = 48;
+
+/// A cluster without faults or clients. The final reads cover the keys of this namespace.
+fn options(seed: u64, nodes: u32, namespace: NamespaceId) -> ClusterOptions {
+    let mix = CallMix {
+        targets: vec![Target { namespace, keys: KEYS, weights: [1; 5], ttl_one_in: 0 }],
+        levels: vec![Level::Default],
+        primary: Level::Default,
+        flags: vec![OperationFlags::default()],
+        context_one_in: 0,
+        contexts_of_writes: false,
+        deadline_ms: (1_000, 1_000),
+    };
+    ClusterOptions::plain(seed, nodes, mix)
+}
+
+/// Starts the nodes, and waits until they have met. Operators stay quiet.
+fn start(options: &ClusterOptions) -> SimCluster {
+    println!("seed {}", options.seed);
+    let mut cluster = SimCluster::new(options);
+    cluster.quiet();
+    cluster.start_in_turn();
+    cluster.drive(5 * SECOND);
+    cluster
+}
+
+#[track_caller]
+fn wait(cluster: &mut SimCluster, what: &str, done: impl Fn(&SimCluster) -> bool) {
+    let until = cluster.now().after_nanos(30 * SECOND);
+    assert!(cluster.drive_until(until, done), "timeout: {what}\n{}", cluster.describe_moves());
+}
+
+/// Ends the faults, and applies the checks of a random scenario.
+#[track_caller]
+fn check(cluster: &mut SimCluster, options: ClusterOptions) {
+    let drawn = ClusterScenario::draw(options.seed);
+    ClusterScenario { options, ..drawn }.heal(cluster).unwrap_or_else(|found| panic!("{found}"));
+}
+
+fn put(namespace: NamespaceId) -> PlannedCall {
+    PlannedCall {
+        namespace,
+        key: 0,
+        verb: Verb::Put,
+        ttl_ms: 0,
+        level: Level::Default,
+        primary: Level::Default,
+        flags: OperationFlags::default(),
+        with_context: false,
+        deadline_ms: 1_000,
+    }
+}
+
+fn events(cluster: &SimCluster, namespace: NamespaceId) -> &[Event] {
+    let history = cluster.histories().find(|(id, _)| *id == namespace);
+    &history.expect("the namespace exists").1.events
+}
+
+/// Writes these keys through a node, which must acknowledge them.
+#[track_caller]
+fn write(cluster: &mut SimCluster, node: u32, keys: Range<u32>, call: PlannedCall) {
+    let before = events(cluster, call.namespace).len();
+    cluster.begin_calls(node, keys.map(|key| PlannedCall { key, ..call }).collect());
+    wait(cluster, "the writes end", SimCluster::are_clients_idle);
+    for event in &events(cluster, call.namespace)[before..] {
+        assert!(event.receipt().is_some(), "{event:?} {:?}", cluster.answers());
+    }
+}
+
+/// Waits until a force-removed node has no partitions left and is no longer a member.
+#[track_caller]
+fn wait_for_removal(cluster: &mut SimCluster, node: u32) {
+    wait(cluster, "the partitions move", |it| !it.member_numbers().contains(&node));
+}
+
+/// The proposer loses its disk after its reply, and no other node has received the schema: the
+/// change is only in the register until the planner reads that.
+#[test]
+fn acknowledged_change_survives_loss_of_its_proposer() {
+    for seed in SEEDS {
+        let options = ClusterOptions { operators: 1, ..options(seed, 3, LWW) };
+        let mut cluster = start(&options);
+        let count = cluster.schemas()[0].iter().count();
+        let with_change = |cluster: &SimCluster| -> Vec<u32> {
+            let nodes = (0..).zip(cluster.schemas());
+            nodes.filter(|(_, schema)| schema.iter().count() > count).map(|it| it.0).collect()
+        };
+        cluster.resume_clients();
+        wait(&mut cluster, "the proposer stores the change", |it| !with_change(it).is_empty());
+        let proposer = with_change(&cluster)[0];
+        cluster.quiet();
+        cluster.network().partition(&[proposer].into(), 3);
+        wait(&mut cluster, "the change is acknowledged", |it| it.changes_of_namespaces().0 == 1);
+        assert_eq!(with_change(&cluster), [proposer]);
+        cluster.lose_disks(proposer);
+        // A planner that has just started reads the register early. That read must fail.
+        cluster.start(proposer);
+        cluster.drive(6 * SECOND);
+        assert!(with_change(&cluster).is_empty());
+        check(&mut cluster, options);
+        assert_eq!(with_change(&cluster), [0, 1, 2]);
+    }
+}
+
+/// A write arrives in the loop iteration at whose end the revocation of its permission is stored.
+/// The checker took its acceptance for a violation.
+#[test]
+fn permission_holds_until_its_revocation_is_stored() {
+    for seed in SEEDS {
+        let options = ClusterOptions { users: true, ..options(seed, 1, LWW) };
+        let begin_revocation = || {
+            let mut cluster = start(&options);
+            cluster.resume_clients();
+            wait(&mut cluster, "the user writes", |it| it.restricted_writes().0 == 1);
+            cluster.quiet_restricted_user();
+            cluster.change_rights(false);
+            cluster
+        };
+        // A first run counts the steps of the simulation. The second is identical until the last one.
+        let mut first = begin_revocation();
+        let generation = first.schemas()[0].generation();
+        let is_revoked = |cluster: &SimCluster| cluster.schemas()[0].generation() > generation;
+        let steps = Cell::new(0);
+        wait(&mut first, "the revocation is stored", |it| {
+            steps.set(steps.get() + 1);
+            is_revoked(it)
+        });
+        let mut cluster = begin_revocation();
+        wait(&mut cluster, "one step is left", |_| {
+            steps.set(steps.get() - 1);
+            steps.get() == 1
+        });
+        cluster.pause(0);
+        cluster.drive(10 * MS);
+        cluster.write_as_restricted_user();
+        cluster.drive(10 * MS);
+        assert!(!is_revoked(&cluster));
+        cluster.resume(0);
+        wait(&mut cluster, "the last iteration runs", |it| it.turns() == first.turns());
+        assert!(is_revoked(&cluster));
+        wait(&mut cluster, "the write is accepted", |it| it.restricted_writes().0 == 2);
+        check(&mut cluster, options);
+    }
+}
+
+/// A node is paused past the deadline of a write, and then finds the promises for it. It replied
+/// that nothing was done, and appended the write in the same loop iteration.
+#[test]
+fn finished_write_is_not_appended_later() {
+    for seed in SEEDS {
+        let options = options(seed, 3, REGISTERS);
+        let mut cluster = start(&options);
+        write(&mut cluster, 0, 0..1, put(REGISTERS));
+        let receipt = events(&cluster, REGISTERS)[0].receipt().expect("it was acknowledged");
+        let proposer = receipt.version.dot.origin.0 - 1;
+        let acceptors = || (0..3).filter(|node| *node != proposer);
+        // The promise that came with the first write expires.
+        cluster.drive(SECOND);
+        acceptors().for_each(|node| cluster.pause(node));
+        cluster.begin_calls(proposer, vec![PlannedCall { deadline_ms: 100, ..put(REGISTERS) }]);
+        cluster.drive(20 * MS);
+        cluster.pause(proposer);
+        acceptors().for_each(|node| cluster.resume(node));
+        cluster.drive(120 * MS);
+        cluster.resume(proposer);
+        wait(&mut cluster, "the write ends", SimCluster::are_clients_idle);
+        assert_eq!(events(&cluster, REGISTERS)[1].answer, Answer::NotStarted);
+        check(&mut cluster, options);
+    }
+}
+
+/// A new replica that has restarted must repair each linearizable key by consensus. The old replicas
+/// that were not force-removed were no majority, so the move never ended. Three replicas get into
+/// that state only by `annulus recover --force`; two get there when one is replaced.
+#[test]
+fn partition_moves_although_its_remaining_replicas_are_no_majority() {
+    for seed in SEEDS {
+        let options = ClusterOptions { replicas: 2, spares: 1, ..options(seed, 3, REGISTERS) };
+        let mut cluster = start(&options);
+        write(&mut cluster, 0, 0..KEYS, put(REGISTERS));
+        for node in 0..2 {
+            cluster.crash(node);
+            cluster.start(node);
+            cluster.drive(3 * SECOND);
+        }
+        cluster.crash(2);
+        cluster.resume_clients();
+        cluster.replace(2);
+        wait_for_removal(&mut cluster, 2);
+        assert!((0..2).any(|node| cluster.numbers(node, 0).metrics.counters.keys_mended > 0));
+        check(&mut cluster, options);
+    }
+}
+
+/// A node loses its disks, and its clock is set back. Its new writes have lower timestamps than its
+/// earlier ones, and the other replicas never fetched them.
+#[test]
+fn writes_of_a_node_with_new_disks_reach_all_replicas() {
+    for seed in SEEDS {
+        let options = ClusterOptions { checks_clocks: false, ..options(seed, 3, LWW) };
+        let mut cluster = start(&options);
+        let call = PlannedCall { level: Level::ONE, ..put(LWW) };
+        write(&mut cluster, 0, 0..KEYS / 2, PlannedCall { level: Level::All, ..call });
+        cluster.lose_disks(0);
+        // A node that is cut off does not learn that it has lost a directory, and so does not wait.
+        cluster.disable_feed_rule(FeedRule::EarlierPromises);
+        cluster.network().partition(&[0].into(), 3);
+        cluster.set_clock(0, -20_000_000);
+        cluster.start(0);
+        cluster.drive(10 * SECOND);
+        write(&mut cluster, 0, KEYS / 2..KEYS, call);
+        let receipts = events(&cluster, LWW).iter().filter_map(Event::receipt);
+        let timestamps: Vec<_> = receipts.map(|it| it.version.timestamp).collect();
+        assert!(timestamps.last() < timestamps.first(), "{timestamps:?}");
+        check(&mut cluster, options);
+    }
+}
+
+/// Four nodes and a namespace with one replica. Node 3 is down, and each other node has coordinated
+/// writes to its partitions and keeps hints for them.
+fn with_hints_for_node_3(seed: u64) -> (SimCluster, ClusterOptions) {
+    let options = ClusterOptions { replicas_few: 1, spares: 1, ..options(seed, 4, FEW) };
+    let mut cluster = start(&options);
+    cluster.crash(3);
+    cluster.drive(SECOND);
+    for node in 0..3 {
+        let call = PlannedCall { primary: Level::None, flags: OperationFlags::SLOPPY, ..put(FEW) };
+        write(&mut cluster, node, 0..KEYS, call);
+    }
+    assert!(hint_bytes(&cluster) > 0);
+    cluster.resume_clients();
+    (cluster, options)
+}
+
+fn hint_bytes(cluster: &SimCluster) -> u64 {
+    (0..3).map(|node| cluster.numbers(node, 0).gauges.hint_bytes).sum()
+}
+
+/// The only replica of a partition is lost for good, and the node that takes the partition over
+/// holds hints for it. They could not be delivered, so the move never began.
+#[test]
+fn hints_for_removed_replicas_do_not_block_a_move() {
+    for seed in SEEDS {
+        let (mut cluster, options) = with_hints_for_node_3(seed);
+        cluster.replace(3);
+        wait_for_removal(&mut cluster, 3);
+        check(&mut cluster, options);
+    }
+}
+
+/// A force-removed node keeps running, and alone has writes that a new replica once coordinated.
+/// After a restart, the new replica waited for those writes, which it never fetches from that node.
+#[test]
+fn running_force_removed_node_does_not_block_a_move() {
+    for seed in SEEDS {
+        let (mut cluster, options) = with_hints_for_node_3(seed);
+        cluster.start(3);
+        cluster.drive(5 * SECOND);
+        assert_eq!(hint_bytes(&cluster), 0);
+        cluster.replace(3);
+        wait(&mut cluster, "all nodes have begun the move", |cluster| {
+            let schemas = cluster.schemas();
+            let mut maps = schemas.iter().filter_map(|schema| schema.map());
+            maps.all(|map| map.places.iter().any(|place| place.at != place.to))
+        });
+        for node in 0..3 {
+            cluster.kill(node);
+            cluster.start(node);
+        }
+        wait_for_removal(&mut cluster, 3);
+        check(&mut cluster, options);
+    }
+}

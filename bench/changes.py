@@ -21,13 +21,13 @@ import tempfile
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from items import count_instructions
+from launcher import ENVIRONMENT, Node, output_of, run_main
 
 LIMITS = {"latency": 10.0, "cpu": 1.25, "instructions": 1.01, "catch-up": 0.10}
 # Timestamps count microseconds since 2024-01-01 in their upper 52 bits.
@@ -59,52 +59,29 @@ def parse_arguments() -> argparse.Namespace:
     return options
 
 
-@dataclass
-class Node:
-    options: argparse.Namespace
-    address: str
-    pid: int
+def load(options: argparse.Namespace, node: Node, namespace: str, *arguments: object) -> Any:
+    common = ["--addr", node.address, "--ns", namespace, "--cores", options.load_core, "--json"]
+    return json.loads(output_of(options.bin / "annulus-bench", "run", *common, "--workload", "put", *arguments))
 
-    def command(self, *arguments: str) -> list[str]:
-        return [f"{self.options.bin}/annulus", *arguments, "--addr", self.address]
 
-    def run(self, *arguments: str) -> bytes:
-        return subprocess.check_output(self.command(*arguments))
-
-    def load(self, namespace: str, *arguments: object) -> dict[str, Any]:
-        common = ["--addr", self.address, "--ns", namespace, "--cores", self.options.load_core, "--json"]
-        words = map(str, [*common, "--workload", "put", *arguments])
-        return dict(json.loads(subprocess.check_output([f"{self.options.bin}/annulus-bench", "run", *words])))
-
-    def cpu_seconds(self) -> float:
-        fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-    def bytes_read(self) -> int:
-        return int(Path(f"/proc/{self.pid}/io").read_text().split("read_bytes:")[1].split()[0])
+def bytes_read(node: Node) -> int:
+    return int(Path(f"/proc/{node.pid}/io").read_text().split("read_bytes:")[1].split()[0])
 
 
 @contextmanager
-def serve(options: argparse.Namespace, program: Sequence[str], *extra: str) -> Iterator[Node]:
+def serve(options: argparse.Namespace, *extra: str) -> Iterator[Node]:
     client, peer = (f"127.0.0.1:{options.port + offset}" for offset in range(2))
+    # A spinning shard would hide its real work.
+    shard = ["--shards", 1, "--cores", options.server_core, "--spin", "0s"]
+    ports = ["--listen", client, "--peer-listen", peer, "--admin-listen", "off", "--log-level", "error"]
     with tempfile.TemporaryDirectory(dir=options.dir, prefix="changes-bench-") as directory:
-        # A spinning shard would hide its real work.
-        shard = ["--data-dir", directory, "--shards", "1", "--cores", str(options.server_core), "--spin", "0s"]
-        ports = ["--listen", client, "--peer-listen", peer, "--admin-listen", "off", "--log-level", "error"]
-        with subprocess.Popen([*program, "serve", *shard, *ports, *extra], stdout=subprocess.DEVNULL) as process:
-            try:
-                node = Node(options, client, process.pid)
-                while subprocess.run(node.command("put", "ready", "1"), capture_output=True).returncode != 0:
-                    if process.poll() is not None:
-                        sys.exit("the node did not start")
-                    time.sleep(0.2)
-                yield node
-            finally:
-                process.terminate()
+        with Node(options.bin / "annulus", Path(directory, "node"), [*shard, *ports, *extra]) as node:
+            yield node
 
 
 def last_cursor(node: Node, *arguments: str) -> str:
-    with subprocess.Popen(node.command("changes", "--ns", "feed", *arguments), stdout=subprocess.PIPE) as feed:
+    command = node.command("changes", "--ns", "feed", *arguments)
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=ENVIRONMENT) as feed:
         last = deque(feed.stdout or [], maxlen=1)
     if feed.returncode != 0:
         sys.exit("annulus changes failed")
@@ -112,13 +89,14 @@ def last_cursor(node: Node, *arguments: str) -> str:
 
 
 @contextmanager
-def live_reader(node: Node, delays_us: list[float]) -> Iterator[None]:
+def live_reader(options: argparse.Namespace, node: Node, delays_us: list[float]) -> Iterator[None]:
     """Follows the namespace `feed`, and collects samples of the delay of its records."""
     command = node.command("changes", "--ns", "feed", "--follow", "--since", last_cursor(node))
-    with subprocess.Popen(["taskset", "-c", str(node.options.reader_core), *command], stdout=subprocess.PIPE) as feed:
+    pinned = ["taskset", "-c", str(options.reader_core), *command]
+    with subprocess.Popen(pinned, stdout=subprocess.PIPE, env=ENVIRONMENT) as feed:
 
         def sample(descriptor: int) -> None:
-            os.sched_setaffinity(0, {node.options.reader_core})
+            os.sched_setaffinity(0, {options.reader_core})
             offset = 0
             while chunk := os.read(descriptor, 1 << 20):
                 now_us = time.time() * 1e6 - EPOCH_US
@@ -145,24 +123,24 @@ def under_load(options: argparse.Namespace) -> dict[str, float]:
 
     def at_rate(node: Node, namespace: str, rate: int) -> tuple[float, float]:
         before = node.cpu_seconds()
-        report = node.load(namespace, "--rate", rate, "--depth", 16, *duration)
+        report = load(options, node, namespace, "--rate", rate, "--depth", 16, *duration)
         puts = report["throughput_ops"] * report["seconds"]
         return (node.cpu_seconds() - before) / puts * 1e6, report["latency_us"]["p99"]
 
     latency, cpu = [], []
-    with serve(options, [f"{options.bin}/annulus"]) as node:
-        rate = int(node.load("default", "--depth", 16, *duration)["throughput_ops"] / 2)
+    with serve(options) as node:
+        rate = int(load(options, node, "default", "--depth", 16, *duration)["throughput_ops"] / 2)
     print(f"half of the peak: {rate} PUTs/s")
     print("CPU/PUT without a feed (us)  with a reader (us)  p99 of a put (us)  p99 of delivery (us)")
     for _ in range(options.rounds):
         # Each side starts empty, so that both flush and compact alike.
-        with serve(options, [f"{options.bin}/annulus"]) as node:
+        with serve(options) as node:
             node.run("ns", "create", "plain")
             plain_us, _ = at_rate(node, "plain", rate)
-        with serve(options, [f"{options.bin}/annulus"]) as node:
+        with serve(options) as node:
             node.run("ns", "create", "feed", "--changes", "1h")
             delays_us: list[float] = []
-            with live_reader(node, delays_us):
+            with live_reader(options, node, delays_us):
                 feed_us, put_p99 = at_rate(node, "feed", rate)
         delivery_p99 = statistics.quantiles(delays_us, n=100)[-1]
         print(f"{plain_us:27.2f}  {feed_us:18.2f}  {put_p99:17.0f}  {delivery_p99:20.0f}")
@@ -180,17 +158,18 @@ def instructions(options: argparse.Namespace) -> float:
 def catch_up(options: argparse.Namespace) -> float:
     # The changes fill about two memtables, so most of them are read from tables.
     memtable = f"{max(64, options.keys // 1000)}KiB"
-    with serve(options, [f"{options.bin}/annulus"], "--memtable-size", memtable) as node:
+    with serve(options, "--memtable-size", memtable) as node:
         node.run("ns", "create", "feed", "--changes", "1h", "--compression", "none")
-        node.load("feed", "--keys", options.keys, "--preload", "--depth", 64, "--ops", 1)
+        load(options, node, "feed", "--keys", options.keys, "--preload", "--depth", 64, "--ops", 1)
         node.run("compact")
-        start = node.bytes_read()
+        start = bytes_read(node)
         cursor = last_cursor(node)
-        whole = node.bytes_read() - start
-        node.load("feed", "--keys", options.keys, "--dist", "uniform", "--ops", options.keys // 100, "--seed", 2)
-        start = node.bytes_read()
+        whole = bytes_read(node) - start
+        changes = ("--dist", "uniform", "--ops", options.keys // 100, "--seed", 2)
+        load(options, node, "feed", "--keys", options.keys, *changes)
+        start = bytes_read(node)
         last_cursor(node, "--since", cursor)
-        part = node.bytes_read() - start
+        part = bytes_read(node) - start
     print(f"bytes read: full copy {whole}, catch-up {part}")
     return part / whole
 
@@ -208,4 +187,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_main(main)

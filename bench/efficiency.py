@@ -9,22 +9,18 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import random
 import shlex
 import shutil
-import signal
-import socket
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
-import urllib.request
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+
+from launcher import IDLE_SECONDS, BenchmarkError, DevCluster, free_base_port, run_main, running, wait_until
 
 Json = dict[str, Any]
 # The result of each round, by server.
@@ -41,99 +37,15 @@ CACHE_MIB_PER_MILLION_KEYS = 16
 MEMORY_MIB_MIN = 128
 # The workloads from memory and the cluster use at most this many keys, with 100-byte values.
 CACHED_KEYS_MAX = 1_000_000
-WAIT_SECONDS_MAX = 300
-# A node starts to compact two seconds after the last write.
-IDLE_SECONDS = 2.5
-# No address, login or option of the user's own cluster may apply.
-ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("ANNULUS_")}
 
 
-class BenchmarkError(Exception):
-    """A process has failed."""
-
-
-@contextmanager
-def running(command: Sequence[object], **options: Any) -> Iterator[subprocess.Popen[bytes]]:
-    """Starts a program, and stops it together with its children when the block ends."""
-    words = [str(word) for word in command]
-    process = subprocess.Popen(words, env=ENVIRONMENT, stdin=subprocess.DEVNULL, start_new_session=True, **options)
-    try:
-        yield process
-    finally:
-        try:
-            process.send_signal(signal.SIGINT)
-            process.wait(30)
-        except subprocess.TimeoutExpired:
-            os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
-
-
-def wait_until(what: str, is_done: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + WAIT_SECONDS_MAX
-    while not is_done():
-        if time.monotonic() > deadline:
-            raise BenchmarkError(f"timed out waiting until {what}")
-        time.sleep(0.1)
-
-
-def free_base_port() -> int:
-    """The first of 30 free ports, below those that the kernel assigns to clients."""
-    for base in random.sample(range(10_001, 30_000, 30), 20):
-        with ExitStack() as probes:
-            try:
-                for port in range(base, base + 30):
-                    probes.enter_context(socket.socket()).bind(("127.0.0.1", port))
-            except OSError:
-                continue
-            return base
-    raise BenchmarkError("cannot find 30 consecutive free ports")
-
-
-@dataclass
-class Cluster:
-    """Three nodes that `annulus dev` runs."""
-
-    base_port: int
-    pids: list[str]
-
-    @property
-    def addresses(self) -> str:
-        return ",".join(f"127.0.0.1:{self.base_port + 10 * node}" for node in range(3))
-
-    def cpu_seconds(self) -> float:
-        stats = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in self.pids]
-        return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
-
-    def is_repaired(self) -> bool:
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        for node in range(3):
-            with opener.open(f"http://127.0.0.1:{self.base_port + 10 * node + 2}/metrics", timeout=60) as page:
-                lines = page.read().decode().splitlines()
-            names = ("annulus_partitions_behind{", "annulus_partitions_ahead{")
-            if any(float(line.split()[-1]) for line in lines if line.startswith(names)):
-                return False
-        return True
-
-    def is_idle(self) -> bool:
-        before = self.cpu_seconds()
+def settle(cluster: DevCluster) -> None:
+    def is_idle() -> bool:
+        before = cluster.cpu_seconds()
         time.sleep(IDLE_SECONDS)
-        return self.cpu_seconds() - before < 0.15 * IDLE_SECONDS
+        return cluster.cpu_seconds() - before < 0.15 * IDLE_SECONDS
 
-    def settle(self) -> None:
-        wait_until("the cluster is idle", lambda: self.is_repaired() and self.is_idle())
-
-
-@contextmanager
-def three_nodes(program: Path, directory: Path) -> Iterator[Cluster]:
-    port, log = free_base_port(), directory.with_suffix(".log")
-    command = [program, "dev", "--nodes", 3, "--data-dir", directory, "--base-port", port, "--"]
-    with log.open("wb") as out, running([*command, "--durability", "periodic"], stdout=out, stderr=out) as process:
-        wait_until("the cluster is ready", lambda: "cluster ready" in log.read_text() or process.poll() is not None)
-        lists = Path(f"/proc/{process.pid}/task").glob("*/children")
-        pids = [pid for children in lists for pid in children.read_text().split()]
-        if len(pids) != 3:
-            raise BenchmarkError(f"the cluster of {program} did not start:\n{log.read_text()[-2000:]}")
-        yield Cluster(port, pids)
+    wait_until("the cluster is idle", lambda: cluster.is_repaired() and is_idle())
 
 
 class Benchmark:
@@ -202,7 +114,7 @@ class Benchmark:
     def in_cluster(self) -> dict[str, Rounds]:
         """The CPU time in these results is that of all three nodes."""
 
-        def load(cluster: Cluster, *flags: object) -> Json:
+        def load(cluster: DevCluster, *flags: object) -> Json:
             shape = ("--keys", self.cached_keys, "--conns", CONNECTIONS, "--depth", 16)
             before = cluster.cpu_seconds()
             run: Json = self.bench("run", "--addr", cluster.addresses, *shape, *flags)
@@ -214,10 +126,11 @@ class Benchmark:
             clusters = {}
             for server in ("annulus", "baseline"):
                 program = getattr(self.arguments, server)
-                cluster = clusters[server] = stack.enter_context(three_nodes(program, self.directory / server))
-                cluster.settle()
+                cluster = DevCluster(program, self.directory / server, free_base_port(), ("--durability", "periodic"))
+                clusters[server] = stack.enter_context(cluster)
+                settle(cluster)
                 load(cluster, "--workload", "put", "--preload", "--ops", 1)
-                cluster.settle()
+                settle(cluster)
                 # Fills the caches of all replicas.
                 load(cluster, "--workload", "get", "--r", "all", "--duration", self.duration)
             for name, rounds in results.items():
@@ -229,7 +142,7 @@ class Benchmark:
                         for reason, count in run.get("reasons", {}).items():
                             self.warnings.append(f"{name}, {server}: {count} requests failed: {reason}")
                         if run["writes_us"]["count"]:
-                            cluster.settle()
+                            settle(cluster)
                 # One command for each workload is enough.
                 self.commands[listed:] = self.commands[-1:]
                 listed += 1
@@ -345,18 +258,12 @@ def parse_arguments() -> argparse.Namespace:
 
 def main() -> None:
     arguments = parse_arguments()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        with tempfile.TemporaryDirectory(prefix="annulus-efficiency-", dir=arguments.dir) as directory:
-            benchmark = Benchmark(arguments, Path(directory).absolute())
-            limits = benchmark.limits()
-            results = {**benchmark.from_disk(), **benchmark.from_memory(), **benchmark.in_cluster()}
-            print(report(benchmark, limits, results))
-    except (BenchmarkError, OSError) as error:
-        sys.exit(f"error: {error}")
-    except KeyboardInterrupt:
-        sys.exit(130)
+    with tempfile.TemporaryDirectory(prefix="annulus-efficiency-", dir=arguments.dir) as directory:
+        benchmark = Benchmark(arguments, Path(directory).absolute())
+        limits = benchmark.limits()
+        results = {**benchmark.from_disk(), **benchmark.from_memory(), **benchmark.in_cluster()}
+        print(report(benchmark, limits, results))
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

@@ -29,65 +29,25 @@ lost is told below the figures, and tails above 1 % of it are the host's.
 
 import argparse
 import concurrent.futures
+import contextlib
 import json
 import operator
 import os
 import pathlib
 import shutil
 import signal
-import socket
 import statistics
 import subprocess
 import sys
 import time
-import urllib.request
+
+from launcher import DevCluster, Node, Redis, Server, run_main, wait_until
 
 HERE = pathlib.Path(__file__).resolve().parent
 BIN = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", HERE.parent / "target")) / "release"
 ANNULUS, BENCH = str(BIN / "annulus"), str(BIN / "annulus-bench")
 RIVALS = os.environ.get("ANNULUS_RIVALS", str(HERE / "rivals/target/release/annulus-rivals"))
 KEYS = 1_000_000
-
-
-class Server:
-    """A process that is stopped when the block ends."""
-
-    def __init__(self, command, ready, log):
-        self.command, self.ready, self.log = command, ready, log
-
-    def __enter__(self):
-        with open(self.log, "w") as log:
-            self.process = subprocess.Popen(self.command, stdout=log, stderr=log)
-        for _ in range(300):
-            if self.ready(self):
-                return self
-            if self.process.poll() is not None:
-                break
-            time.sleep(0.1)
-        sys.exit(f"{self.command[0]} did not get ready; see {self.log}")
-
-    def __exit__(self, *_):
-        self.process.send_signal(signal.SIGTERM)
-        try:
-            self.process.wait(30)
-        except subprocess.TimeoutExpired:
-            self.process.kill()
-            self.process.wait()
-
-    @property
-    def pid(self):
-        return str(self.process.pid)
-
-
-def says(text):
-    return lambda server: text in open(server.log).read()
-
-
-def listens(port):
-    def ready(_):
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
-    return ready
 
 
 def fresh(name):
@@ -102,19 +62,16 @@ def builds():
     return [ANNULUS, ARGS.baseline] if ARGS.baseline else [ANNULUS]
 
 
+PORTS = ["--listen", "127.0.0.1:7801", "--peer-listen", "127.0.0.1:7802", "--admin-listen", "127.0.0.1:7803"]
+
+
 def annulus(*options, keep=None, program=ANNULUS):
     path = keep or fresh("annulus")
-    command = [program, "serve", "--data-dir", str(path / "data"), "--listen", "127.0.0.1:7801",
-               "--peer-listen", "127.0.0.1:7802", "--admin-listen", "127.0.0.1:7803",
-               "--cores", "0", "--shards", "1", *options]
-    return Server(command, says("annulus ready"), path / "log")
+    return Node(program, path / "data", [*PORTS, "--cores", "0", "--shards", "1", *options])
 
 
 def redis(*options):
-    path = fresh("redis")
-    command = ["taskset", "-c", "0", "redis-server", "--port", "7800", "--bind", "127.0.0.1",
-               "--save", "", "--dir", str(path), "--auto-aof-rewrite-percentage", "0", *options]
-    return Server(command, listens(7800), path / "log")
+    return Redis(["taskset", "-c", "0", "redis-server"], fresh("redis"), 7800, options)
 
 
 def stolen():
@@ -128,7 +85,7 @@ def bench(*options, cores="1", server=None, allowed=(0,)):
     if cores:
         command += ["--cores", cores]
     if server:
-        command += ["--server-pid", server.pid]
+        command += ["--server-pid", str(server.pid)]
     before = stolen()
     done = subprocess.run(command, capture_output=True, text=True, timeout=900)
     lost = stolen() - before
@@ -229,21 +186,14 @@ def section_sync():
                   {"CPU us": cpu, "ops/s": rate, "p50 us": p50}, preload=FILLS[fill])
 
 
-def spent(pid):
-    """Seconds of the cores that a process has used."""
-    with open(f"/proc/{pid}/stat") as stat:
-        fields = stat.read().rsplit(")", 1)[1].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
 def section_resp():
     def ask(server, port, test, pipeline, count):
-        began, before, lost = time.monotonic(), spent(server.pid), stolen()
+        began, before, lost = time.monotonic(), server.cpu_seconds(), stolen()
         subprocess.run(["taskset", "-c", "1", "redis-benchmark", "-p", str(port), "-q", "-c", "50",
                         "-r", str(KEYS), "-d", "100", "-t", test, "-P", str(pipeline),
                         "-n", str(count)], check=True, capture_output=True, timeout=300)
         seconds = time.monotonic() - began
-        return {"server": {"cpu_us_per_op": (spent(server.pid) - before) / count * 1e6},
+        return {"server": {"cpu_us_per_op": (server.cpu_seconds() - before) / count * 1e6},
                 "throughput_ops": count / seconds,
                 "stolen": (stolen() - lost) / os.cpu_count() / seconds}
 
@@ -371,24 +321,12 @@ def section_values():
 
 
 def dev(*options, program=ANNULUS):
-    path = fresh("dev")
-    command = [program, "dev", "--nodes", "3", "--data-dir", str(path / "data"), "--base-port",
-               "7811", "--", *options]
-    return Server(command, says("cluster ready"), path / "log")
+    return DevCluster(program, fresh("dev") / "data", 7811, options)
 
 
-def converged(ports=(7813, 7823, 7833), seconds=90):
+def converged(cluster):
     """Waits until the nodes have fetched what they missed while a fill overran them."""
-    def lacking(port):
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as page:
-            lines = page.read().decode().splitlines()
-        names = ("annulus_partitions_behind{", "annulus_partitions_ahead{")
-        return sum(float(line.split()[-1]) for line in lines if line.startswith(names))
-    for _ in range(seconds * 4):
-        if not any(lacking(port) for port in ports):
-            return
-        time.sleep(0.25)
-    sys.exit("the nodes do not converge")
+    wait_until("the nodes converge", cluster.is_repaired)
 
 
 THREE = ["--addr", "127.0.0.1:7811,127.0.0.1:7821,127.0.0.1:7831"]
@@ -409,17 +347,14 @@ def section_cluster():
     for workload in ("put", "get"):
         one, three = [], {program: [] for program in builds()}
         for _ in range(ARGS.runs):
-            with Server([ANNULUS, "serve", "--data-dir", str(fresh("one") / "data"), "--listen",
-                         "127.0.0.1:7801", "--peer-listen", "127.0.0.1:7802", "--admin-listen",
-                         "127.0.0.1:7803", "--shards", "1"], says("annulus ready"),
-                        ARGS.dir / "one.log"):
+            with Node(ANNULUS, fresh("one") / "data", [*PORTS, "--shards", "1"]):
                 bench(*OURS, *fill, cores=None)
                 one.append(bench(*OURS, "--workload", workload, *shape, cores=None))
             for program, runs in three.items():
-                with dev(program=program):
+                with dev(program=program) as cluster:
                     settle()
                     bench(*THREE, *fill, cores=None)
-                    converged()
+                    converged(cluster)
                     runs.append(bench(*THREE, "--workload", workload, *shape, "--w", "2", "--r", "2",
                                       cores=None))
         pair(f"{workload}, 16 connections, three nodes against one", three[ANNULUS], one, columns,
@@ -432,21 +367,19 @@ def costs_of_three(program):
     with dev("--durability", "periodic", program=program) as cluster:
         settle()
         bench(*THREE, "--workload", "put", "--keys", str(KEYS), "--preload", "--ops", "1")
-        converged()
-        found = subprocess.run(["pgrep", "-P", str(cluster.pid)], capture_output=True, text=True)
-        nodes = found.stdout.split()
+        converged(cluster)
         # The nodes merge the tables of the fill.
         settle(15)
-        before = sum(map(spent, nodes))
+        before = cluster.cpu_seconds()
         settle(15)
-        costs = {"idle, % of a core": (sum(map(spent, nodes)) - before) / 15 * 100}
+        costs = {"idle, % of a core": (cluster.cpu_seconds() - before) / 15 * 100}
         # Until the caches have every block.
         bench(*THREE, *load("get", 50, 16), "--r", "all", cores=None)
         for workload in ("get", "put"):
             for depth in (1, 16):
-                before = sum(map(spent, nodes))
+                before = cluster.cpu_seconds()
                 run = bench(*THREE, *load(workload, 50, depth), "--r", "2", "--w", "2", cores=None)
-                cost = (sum(map(spent, nodes)) - before) / run["ops"] * 1e6
+                cost = (cluster.cpu_seconds() - before) / run["ops"] * 1e6
                 costs[f"{workload}, 50 connections, depth {depth}, us"] = cost
         return costs
 
@@ -498,12 +431,12 @@ def section_linear():
     fill = ["--workload", "put", "--keys", "20000", "--preload", "--ops", "1"]
     runs = {}
     for _ in range(ARGS.runs):
-        with dev():
+        with dev() as cluster:
             settle()
             linearizable()
             for namespace in ("default", "linear"):
                 bench(*TO_REPLICAS, *fill, "--ns", namespace, cores=None)
-            converged()
+            converged(cluster)
             cas = bench(*TO_REPLICAS, "--workload", "cas", "--keys", "20000", "--conns", "1", "--ns", "linear",
                         "--duration", f"{ARGS.seconds}s", cores=None)
             runs.setdefault("cas", []).append(cas)
@@ -526,11 +459,11 @@ def section_join():
     shape = ["--workload", "mixed", "--reads", "0.5", "--keys", "1250000", "--value-size", "1024",
              "--conns", "16"]
     with dev() as server:
-        data = server.command[server.command.index("--data-dir") + 1]
+        data = server.directory
         keeper = [ANNULUS, "dev", "--data-dir", data, "--base-port", "7811"]
         settle()
         bench(*THREE, *shape, "--depth", "8", "--preload", "--ops", "1", cores=None, allowed=(0, 5))
-        converged(seconds=300)
+        converged(server)
         half = str(int(rate(bench(*THREE, *shape, "--duration", "5s", cores=None)) / 2))
         for part in ("before", "during", "after"):
             joining = subprocess.Popen([*keeper, "--add"]) if part == "during" else None
@@ -557,37 +490,36 @@ def is_settled():
     return status.get("partitions_left") == 0 and len(status["nodes"]) == 4
 
 
+@contextlib.contextmanager
 def etcd():
     path = fresh("etcd")
     members = ",".join(f"n{i}=http://127.0.0.1:784{i}" for i in (1, 2, 3))
-    servers = []
-    for i in (1, 2, 3):
+
+    def member(i):
         client = f"http://127.0.0.1:785{i}"
-        servers.append(Server(
+        return Server(
             ["etcd", "--name", f"n{i}", "--data-dir", str(path / f"{i}"), "--log-level", "error",
              "--listen-client-urls", client, "--advertise-client-urls", client,
              "--listen-peer-urls", f"http://127.0.0.1:784{i}", "--initial-advertise-peer-urls",
              f"http://127.0.0.1:784{i}", "--initial-cluster", members, "--initial-cluster-state",
-             "new"], lambda _: True, path / f"{i}.log"))
-    return servers
+             "new"], path / f"{i}.log")
+
+    with member(1) as first, member(2) as second, member(3) as third:
+        yield first, second, third
 
 
 def section_etcd():
     """Durable puts of 50 clients: a quorum's and linearizable ones, against etcd."""
     ours, strict, theirs = [], [], []
     for _ in range(ARGS.runs):
-        servers = etcd()
-        for server in servers:
-            server.__enter__()
-        time.sleep(5)
-        pids = ",".join(server.pid for server in servers)
-        done = subprocess.run([ARGS.etcdload, ",".join(f"http://127.0.0.1:785{i}" for i in (1, 2, 3)),
-                               "50", str(ARGS.seconds), "100", "put", pids],
-                              capture_output=True, text=True, timeout=120)
+        with etcd() as servers:
+            time.sleep(5)
+            pids = ",".join(str(server.pid) for server in servers)
+            done = subprocess.run([ARGS.etcdload, ",".join(f"http://127.0.0.1:785{i}" for i in (1, 2, 3)),
+                                   "50", str(ARGS.seconds), "100", "put", pids],
+                                  capture_output=True, text=True, timeout=120)
         say("    etcd:", done.stdout.strip(), done.stderr.strip()[-300:])
         theirs.append(done.stdout)
-        for server in servers:
-            server.__exit__()
         with dev():
             settle()
             linearizable()
@@ -604,7 +536,7 @@ def section_kill():
     """p99 at half the peak while one of three nodes is killed and returns."""
     shape = ["--workload", "mixed", "--reads", "0.5", "--keys", "100000", "--conns", "16"]
     with dev() as server:
-        data = server.command[server.command.index("--data-dir") + 1]
+        data = server.directory
         settle()
         bench(*THREE, "--workload", "put", "--keys", "100000", "--preload", "--ops", "1", cores=None)
         peak = rate(bench(*THREE, *shape, "--duration", "3s", cores=None))
@@ -634,7 +566,7 @@ def section_catchup():
              "5000"]
     two = ["--addr", "127.0.0.1:7811,127.0.0.1:7821"]
     with dev() as server:
-        data = server.command[server.command.index("--data-dir") + 1]
+        data = server.directory
         settle()
         quiet = bench(*two, *shape, "--duration", "8s", cores=None)
         subprocess.run([ANNULUS, "dev", "--data-dir", data, "--base-port", "7811", "--stop", "3"],
@@ -697,9 +629,9 @@ def section_backup():
         latency = bench(*THREE, *mix, "--rate", half, "--duration", "10s", cores=None)["latency_us"]
         say(f"| half the peak, {name} | p50 {latency['p50']:.0f} us | p99 {latency['p99']:.0f} |")
 
-    with dev("--memory", "2GiB"):
+    with dev("--memory", "2GiB") as cluster:
         bench(*THREE, "--workload", "put", *values, "--preload", "--ops", "1", cores=None)
-        converged()
+        converged(cluster)
         half = str(int(rate(bench(*THREE, *mix, "--duration", "6s", cores=None)) / 2))
         clients("no backup", half)
         with concurrent.futures.ThreadPoolExecutor() as pool:
@@ -735,6 +667,13 @@ def section_overload():
 
 SECTIONS = {name[8:]: run for name, run in globals().items() if name.startswith("section_")}
 
+
+def main():
+    for name in ARGS.sections:
+        say(f"== {name} ({time.strftime('%H:%M:%S')}, load {os.getloadavg()[0]:.1f})")
+        SECTIONS[name]()
+
+
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__,
                                      formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -746,6 +685,4 @@ if __name__ == "__main__":
     parser.add_argument("--etcdload", default="etcdload",
                         help="a program: ENDPOINTS CLIENTS SECONDS VALUE_SIZE put PIDS")
     ARGS = parser.parse_args()
-    for name in ARGS.sections:
-        say(f"== {name} ({time.strftime('%H:%M:%S')}, load {os.getloadavg()[0]:.1f})")
-        SECTIONS[name]()
+    run_main(main)

@@ -12,7 +12,6 @@ from __future__ import annotations
 import argparse
 import json
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -23,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from efficiency import ENVIRONMENT, IDLE_SECONDS, BenchmarkError, free_base_port, running, wait_until
+from launcher import IDLE_SECONDS, BenchmarkError, Node, output_of, run_main
 
 PAGE = ("--workload", "get", "--page", 50)
 SMALL_GROUP = 1000
@@ -40,36 +39,23 @@ class Figure:
         return self.value <= self.limit if self.is_upper_limit else self.value >= self.limit
 
 
-def output_of(*words: object) -> str:
-    done = subprocess.run([str(word) for word in words], env=ENVIRONMENT, capture_output=True, text=True)
-    if done.returncode != 0:
-        raise BenchmarkError(f"`{' '.join(done.args)}` exited with code {done.returncode}: {done.stderr}")
-    return done.stdout
-
-
 @dataclass
-class Node:
-    options: argparse.Namespace
-    program: Path
-    port: int
-    pid: int
+class Target:
+    """A node, and the load generator for it."""
 
-    def command(self, *words: object) -> list[str]:
-        return [str(word) for word in (self.program, *words, "--addr", f"127.0.0.1:{self.port}")]
-
-    def is_ready(self) -> bool:
-        return subprocess.run(self.command("status"), env=ENVIRONMENT, capture_output=True).returncode == 0
+    bench: Path
+    node: Node
 
     def load(self, *flags: object) -> Any:
-        target = ("--addr", f"127.0.0.1:{self.port}", "--admin", f"127.0.0.1:{self.port + 2}", "--server-pid", self.pid)
-        report = json.loads(output_of(self.options.bin / "annulus-bench", "run", *target, *flags, "--json"))
+        target = ("--addr", self.node.address, "--admin", self.node.addresses["admin"], "--server-pid", self.node.pid)
+        report = json.loads(output_of(self.bench, "run", *target, *flags, "--json"))
         if report["errors"]:
             raise BenchmarkError(f"{report['errors']} requests failed: {report.get('reasons')}")
         return report
 
     def fill(self, namespace: str, keys: int, group_items: int) -> tuple[object, ...]:
         """Creates and fills a namespace, and returns the flags that address its items."""
-        output_of(*self.command("ns", "create", namespace, "--items"))
+        self.node.run("ns", "create", namespace, "--items")
         flags = ("--ns", namespace, "--group-items", group_items, "--conns", 8, "--depth", 4)
         self.load(*flags, "--keys", keys, "--workload", "put", "--preload", "--ops", 1)
         return flags
@@ -78,16 +64,11 @@ class Node:
 @contextmanager
 def node(
     options: argparse.Namespace, flags: Sequence[object], program: Path | None = None, wrapper: Sequence[object] = ()
-) -> Iterator[Node]:
-    program, port = program or options.bin / "annulus", free_base_port()
-    ports = [f"--{name}=127.0.0.1:{port + i}" for i, name in enumerate(["listen", "peer-listen", "admin-listen"])]
-    settings = ("--shards", 1, "--durability", "periodic", "--spin", 0, "--log-level", "error", *ports, *flags)
+) -> Iterator[Target]:
+    settings = ("--shards", 1, "--durability", "periodic", "--spin", 0, "--log-level", "error", *flags)
     with tempfile.TemporaryDirectory(dir=options.dir, prefix="items-bench-") as directory:
-        command = [*wrapper, program, "serve", "--data-dir", directory, *settings]
-        with running(command, stdout=subprocess.DEVNULL) as process:
-            started = Node(options, program, port, process.pid)
-            wait_until("the node is ready", lambda: process.poll() is not None or started.is_ready())
-            yield started
+        with Node(program or options.bin / "annulus", Path(directory, "node"), settings, wrapper) as started:
+            yield Target(options.bin / "annulus-bench", started)
 
 
 def position(options: argparse.Namespace) -> Iterator[Figure]:
@@ -202,4 +183,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_main(main)

@@ -10,9 +10,11 @@ import json
 import os
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
+from pathlib import Path
+
+from launcher import Node, output_of, run_main, running
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -32,28 +34,20 @@ def parse_arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def measure(options: argparse.Namespace, address: str) -> float:
-    def annulus(*arguments: str) -> "subprocess.CompletedProcess[bytes]":
-        return subprocess.run([f"{options.bin}/annulus", *arguments, "--addr", address], capture_output=True)
-
+def measure(options: argparse.Namespace, node: Node) -> float:
     def load(namespace: str, core: int, *arguments: object) -> list[str]:
-        common = ["--addr", address, "--ns", namespace, "--keys", 10000, "--cores", core, "--json"]
+        common = ["--addr", node.address, "--ns", namespace, "--keys", 10000, "--cores", core, "--json"]
         return [f"{options.bin}/annulus-bench", "run", *map(str, [*common, *arguments])]
 
     def quiet_p99() -> float:
         shape = ["--workload", options.workload, "--rate", options.rate, "--conns", 4, "--depth", 16]
         command = load("quiet", options.quiet_core, *shape, "--duration", f"{options.seconds}s")
-        return float(json.loads(subprocess.check_output(command))["latency_us"]["p99"])
+        return float(json.loads(output_of(*command))["latency_us"]["p99"])
 
-    deadline = time.monotonic() + 60
-    while annulus("status").returncode != 0:
-        if time.monotonic() > deadline:
-            sys.exit("the node did not start")
-        time.sleep(0.1)
     for namespace in ["quiet", "noisy"]:
-        annulus("ns", "create", namespace).check_returncode()
-        subprocess.check_output(load(namespace, options.quiet_core, "--preload", "--workload", "get", "--ops", 1000))
-    annulus("ns", "set", "noisy", "--max-requests-per-second", str(options.quota)).check_returncode()
+        node.run("ns", "create", namespace)
+        output_of(*load(namespace, options.quiet_core, "--preload", "--workload", "get", "--ops", 1000))
+    node.run("ns", "set", "noisy", "--max-requests-per-second", options.quota)
 
     offered = ["--rate", options.quota * options.factor] if options.factor else []
     shape = ["--workload", options.workload, "--conns", 16, "--depth", 64, *offered]
@@ -63,7 +57,7 @@ def measure(options: argparse.Namespace, address: str) -> float:
     print("p99 alone (us)  p99 with neighbour (us)  neighbour: admitted/s  refused/s")
     for _ in range(options.rounds):
         alone.append(quiet_p99())
-        with subprocess.Popen(flood, stdout=subprocess.PIPE) as neighbour:
+        with running(flood, stdout=subprocess.PIPE) as neighbour:
             # Its burst is used up by then.
             time.sleep(1.5)
             together.append(quiet_p99())
@@ -77,16 +71,13 @@ def main() -> int:
     options = parse_arguments()
     client, peer, admin = (f"127.0.0.1:{options.port + offset}" for offset in range(3))
     with tempfile.TemporaryDirectory(dir=".", prefix="quota-bench-") as directory:
-        serve = ["serve", "--data-dir", directory, "--shards", "1", "--cores", str(options.server_core)]
+        shard = ["--shards", 1, "--cores", options.server_core]
         ports = ["--listen", client, "--peer-listen", peer, "--admin-listen", admin, "--log-level", "error"]
-        with subprocess.Popen([f"{options.bin}/annulus", *serve, *ports], stdout=subprocess.DEVNULL) as node:
-            try:
-                ratio = measure(options, client)
-            finally:
-                node.terminate()
+        with Node(f"{options.bin}/annulus", Path(directory, "node"), [*shard, *ports]) as node:
+            ratio = measure(options, node)
     print(f"ratio of the medians: {ratio:.2f}")
     return 0 if ratio <= 2 else 1
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_main(main)

@@ -12,23 +12,22 @@ from __future__ import annotations
 import argparse
 import ctypes
 import os
-import socket
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
+
+from launcher import Node, Redis, free_base_port, run_main, wait_until
 
 CLIENTS = "50"
 KEYS = 200_000
 COUNTER_INCREMENTS = 40_000
-START_SECONDS_MAX = 60
-# No address, login or option of the user's own cluster may apply.
-ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("ANNULUS_")}
+COMMAND_SECONDS_MAX = 60
 
 
 @dataclass
@@ -45,7 +44,7 @@ class Server:
 
     def command(self, *words: str) -> str:
         command = ["redis-cli", "-h", "127.0.0.1", "-p", str(self.port), *words]
-        return subprocess.run(command, capture_output=True, text=True, timeout=START_SECONDS_MAX).stdout.strip()
+        return subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_SECONDS_MAX).stdout.strip()
 
     def load(self, *options: str, launcher: Sequence[str] = ()) -> float:
         """Runs redis-benchmark and returns its requests/s. The program fails at the first error reply."""
@@ -56,26 +55,11 @@ class Server:
         return float(result.stdout.splitlines()[-1].split(",")[1].strip('"'))
 
 
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
-
-
-@contextmanager
-def serve(command: Sequence[str], port: int, directory: Path) -> Iterator[Server]:
-    """Runs a server until the block ends. The block begins when the server has accepted a write."""
-    log = directory / f"{port}.log"
-    with log.open("wb") as output, subprocess.Popen(command, stdout=output, stderr=output, env=ENVIRONMENT) as process:
-        try:
-            server, deadline = Server(port, process.pid), time.monotonic() + START_SECONDS_MAX
-            while server.command("SET", "ready", "1") != "OK":
-                if process.poll() is not None or time.monotonic() > deadline:
-                    sys.exit(f"{command[0]} did not start:\n{log.read_text()[-2000:]}")
-                time.sleep(0.1)
-            yield server
-        finally:
-            process.kill()
+def writable(port: int, pid: int) -> Server:
+    """Returns the server when it has accepted a write."""
+    server = Server(port, pid)
+    wait_until(f"port {port} accepts a write", lambda: server.command("SET", "ready", "1") == "OK")
+    return server
 
 
 class Servers(ExitStack):
@@ -84,28 +68,27 @@ class Servers(ExitStack):
     def __init__(self, program: Path, directory: Path) -> None:
         super().__init__()
         self._program, self._directory = program, directory
+        self._nodes: list[Node] = []
 
     def rival(self, command: Sequence[str], fsync: str) -> Server:
-        port = free_port()
-        options = ["--bind", "127.0.0.1", "--port", str(port), "--dir", str(self._directory), "--save", ""]
-        options += ["--appendonly", "yes", "--appendfsync", fsync, "--auto-aof-rewrite-percentage", "0"]
-        return self.enter_context(serve([*command, *options], port, self._directory))
+        options = ["--appendonly", "yes", "--appendfsync", fsync]
+        server = self.enter_context(Redis(command, self._directory, free_base_port(), options))
+        return writable(server.port, server.pid)
 
     def annulus(self, *options: str, nodes: int = 1, program: Path | None = None) -> Server:
         """Starts a cluster and returns its first node."""
-        program = program or self._program
-        first = f"127.0.0.1:{free_port()}"
-        started = []
-        for index in range(nodes):
-            port = free_port()
-            command = [str(program), "serve", "--data-dir", str(self._directory / str(port)), *options]
-            command += ["--memory", "1GiB", "--admin-listen", "off"]
-            command += ["--redis-listen", f"127.0.0.1:{port}", "--peer-listen", f"127.0.0.1:{free_port()}"]
-            command += ["--listen", f"127.0.0.1:{free_port()}", "--join", first] if index else ["--listen", first]
-            started.append(self.enter_context(serve(command, port, self._directory)))
-        wait = [str(program), "status", "--wait", "--addr", first]
-        subprocess.run(wait, capture_output=True, check=True, env=ENVIRONMENT, timeout=START_SECONDS_MAX)
-        return started[0]
+        flags = [*options, "--memory", "1GiB", "--admin-listen", "off", "--redis-listen", "127.0.0.1:0"]
+
+        def start(*join: str) -> Node:
+            directory = self._directory / f"node-{len(self._nodes)}"
+            self._nodes.append(self.enter_context(Node(program or self._program, directory, [*flags, *join])))
+            return self._nodes[-1]
+
+        first = start()
+        for _ in range(1, nodes):
+            start("--join", first.address)
+        first.run("status", "--wait")
+        return writable(int(first.addresses["redis"].rpartition(":")[2]), first.pid)
 
 
 def compare(title: str, servers: dict[str, Server], rounds: int, measure: Callable[[Server], float]) -> None:
@@ -187,4 +170,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

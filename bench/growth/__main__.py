@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import argparse
 import os
-import signal
 import sys
 import tempfile
 from pathlib import Path
 
+# The launcher is in the parent directory.
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+
 import comparison
 import trial
-from nodes import BenchmarkError, Lab
+from launcher import run_main
+from nodes import Lab
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -52,33 +55,24 @@ def parse_arguments() -> argparse.Namespace:
     return arguments
 
 
-def main() -> int:
+def main() -> None:
     arguments = parse_arguments()
-    # Unwinds the stack, which stops the processes and removes the data.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    try:
-        with tempfile.TemporaryDirectory(prefix="annulus-growth-", dir=arguments.dir) as directory:
-            with Lab(arguments.bin, Path(directory)) as lab:
-                if arguments.check:
-                    comparison.check(lab)
-                elif arguments.modes == ["trial"]:
-                    options = trial.Options(
-                        arguments.gigabytes,
-                        arguments.overwrite,
-                        arguments.shards,
-                        arguments.memory,
-                        arguments.full_checks,
-                    )
-                    trial.run(lab, options)
-                else:
-                    comparison.compare(lab, arguments.modes or list(comparison.DIMENSIONS), arguments.keys)
-    except (BenchmarkError, OSError) as error:
-        print(f"error: {error}", file=sys.stderr)
-        return 1
-    except KeyboardInterrupt:
-        return 130
-    return 0
+    with tempfile.TemporaryDirectory(prefix="annulus-growth-", dir=arguments.dir) as directory:
+        with Lab(arguments.bin, Path(directory)) as lab:
+            if arguments.check:
+                comparison.check(lab)
+            elif arguments.modes == ["trial"]:
+                options = trial.Options(
+                    arguments.gigabytes,
+                    arguments.overwrite,
+                    arguments.shards,
+                    arguments.memory,
+                    arguments.full_checks,
+                )
+                trial.run(lab, options)
+            else:
+                comparison.compare(lab, arguments.modes or list(comparison.DIMENSIONS), arguments.keys)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_main(main)

@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
 import operations
-from nodes import BenchmarkError, Lab
+from launcher import BenchmarkError
+from nodes import Lab
 from operations import KIB, MEMORY_BYTES, Measurement, Size
 from table import Table, number
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import http.client
 import os
 import shutil
 import subprocess
@@ -15,11 +14,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, TypeVar
 
+import launcher
+from launcher import BenchmarkError, Node
 from meter import Meter, counters
 
 T = TypeVar("T")
 
-POLL_SECONDS = 0.05
 QUIET_SECONDS = 1
 # An idle node compacts if its upper tables exceed this share of the last level
 # (`settle_start` in engine/src/compaction/plan.rs).
@@ -29,39 +29,6 @@ WAIT_SECONDS_MAX = 3600
 REQUEST_TIMEOUT = "120s"
 # Lifts the default rate limit of backups.
 UNLIMITED_RATE = "1000GB"
-
-
-class BenchmarkError(Exception):
-    """A process has failed, or a result is wrong."""
-
-
-@dataclass
-class Node:
-    directory: Path
-    options: Sequence[str]
-    process: subprocess.Popen[bytes]
-    addresses: dict[str, str]
-
-    @property
-    def address(self) -> str:
-        return self.addresses["client"]
-
-    def metrics(self) -> dict[str, float]:
-        """The metrics without the prefix `annulus_`, each summed over its labels."""
-        connection = http.client.HTTPConnection(self.addresses["admin"], timeout=120)
-        try:
-            connection.request("GET", "/metrics")
-            response = connection.getresponse()
-            text = response.read().decode()
-        finally:
-            connection.close()
-        if response.status != 200:
-            raise BenchmarkError(f"cannot read the metrics of {self.directory.name}: {text}")
-        sums: dict[str, float] = defaultdict(float)
-        for line in text.splitlines():
-            if line.startswith("annulus_"):
-                sums[line.split()[0].partition("{")[0].removeprefix("annulus_")] += float(line.split()[-1])
-        return dict(sums)
 
 
 @dataclass
@@ -91,12 +58,7 @@ class Result:
 
 
 def wait_until(what: str, is_done: Callable[[], bool]) -> None:
-    began = time.monotonic()
-    while not is_done():
-        waited = time.monotonic() - began
-        if waited > WAIT_SECONDS_MAX:
-            raise BenchmarkError(f"timed out waiting until {what}")
-        time.sleep(min(1.0, POLL_SECONDS + waited / 100))
+    launcher.wait_until(what, is_done, WAIT_SECONDS_MAX)
 
 
 class Lab:
@@ -107,9 +69,8 @@ class Lab:
         self.nodes: list[Node] = []
         self._meter: Meter | None = None
         self._started = 0
-        # No address, login or option of the user's own cluster may apply.
-        self._environment = {name: value for name, value in os.environ.items() if not name.startswith("ANNULUS_")}
-        self._environment.update(HOME=str(directory), XDG_CONFIG_HOME=str(directory), TMPDIR=str(directory))
+        homes = {name: str(directory) for name in ("HOME", "XDG_CONFIG_HOME", "TMPDIR")}
+        self._environment = {**launcher.ENVIRONMENT, **homes}
 
     def __enter__(self) -> Lab:
         return self
@@ -121,25 +82,16 @@ class Lab:
         """Starts a node, by default with a new data directory, and waits until it serves."""
         self._started += 1
         directory = directory or self.directory / f"node-{self._started}"
-        output, log = directory.with_suffix(".out"), directory.with_suffix(".log")
-        command = [str(self.programs / "annulus"), "serve", "--data-dir", str(directory), "--spin", "0s", *options]
-        for port in ("--listen", "--peer-listen", "--admin-listen", "--redis-listen"):
-            command += [port, "127.0.0.1:0"]
-        with output.open("wb") as stdout, log.open("ab") as stderr:
-            process = subprocess.Popen(command, stdout=stdout, stderr=stderr, env=self._environment)
-        node = Node(directory, options, process, {})
+        options = ["--spin", "0s", *options, "--redis-listen", "127.0.0.1:0"]
+        node = Node(self.programs / "annulus", directory, options, environment=self._environment)
         self.nodes.append(node)
         if self._meter:
-            self._meter.watch(process.pid, is_tool=False, is_new=True)
-        wait_until("a node is ready", lambda: output.read_text().endswith("\n") or process.poll() is not None)
-        if process.poll() is not None:
-            raise BenchmarkError(f"a node did not start:\n{log.read_text()[-2000:]}")
-        node.addresses = dict(word.split("=", 1) for word in output.read_text().split() if "=" in word)
+            self._meter.watch(node.pid, is_tool=False, is_new=True)
+        node.wait_until_ready(WAIT_SECONDS_MAX)
         return node
 
     def kill(self, node: Node) -> None:
-        node.process.kill()
-        node.process.wait()
+        node.kill()
         self.nodes.remove(node)
 
     def remove_nodes(self) -> None:
@@ -207,7 +159,7 @@ class Lab:
 
         def is_quiet() -> bool:
             nonlocal last, since
-            usages = [counters(node.process.pid, is_tool=False) for node in self.nodes]
+            usages = [counters(node.pid, is_tool=False) for node in self.nodes]
             # In units that ignore the few sectors which an idle node writes to its log.
             total = sum(usage.read_bytes + usage.written_bytes for usage in usages) >> 18
             if total != last:
@@ -228,10 +180,10 @@ class Lab:
     @contextmanager
     def measure(self) -> Iterator[Result]:
         """Measures all nodes, and the processes that start within the block. The result is complete after it."""
-        before = {node.process.pid: node.metrics() for node in self.nodes}
+        before = {node.pid: node.metrics() for node in self.nodes}
         result = Result(Meter())
         for node in self.nodes:
-            result.meter.watch(node.process.pid, is_tool=False, is_new=False)
+            result.meter.watch(node.pid, is_tool=False, is_new=False)
         self._meter = result.meter
         try:
             yield result
@@ -239,7 +191,7 @@ class Lab:
             self._meter = None
             result.meter.stop()
         for node in self.nodes:
-            pid = node.process.pid
+            pid = node.pid
             added = {name: value - before.get(pid, {}).get(name, 0.0) for name, value in node.metrics().items()}
             for name, value in added.items():
                 result.metrics[name] += value

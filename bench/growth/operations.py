@@ -8,7 +8,8 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from nodes import UNLIMITED_RATE, BenchmarkError, Lab, Result, wait_until
+from launcher import BenchmarkError
+from nodes import UNLIMITED_RATE, Lab, Result, wait_until
 from records import KEY_BYTES, Dataset
 
 KIB = 1024

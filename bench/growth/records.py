@@ -17,7 +17,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import IO
 
-from nodes import BenchmarkError, Lab, Node
+from launcher import BenchmarkError, Node
+from nodes import Lab
 
 KEY_BYTES = 16
 VALUE_BYTES = 1024

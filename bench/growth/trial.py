@@ -13,7 +13,8 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from nodes import UNLIMITED_RATE, BenchmarkError, Lab, Node, Result
+from launcher import BenchmarkError, Node
+from nodes import UNLIMITED_RATE, Lab, Result
 from records import RECORD_BYTES, Dataset, Digest
 from table import Table
 

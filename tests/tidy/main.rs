@@ -6,6 +6,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot read the sources fails")]
 
+mod cycles;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -490,54 +492,6 @@ fn simulator_does_not_import_the_program() {
         |_, _| false,
     );
     assert_none("the simulator imports annulus_node and annulus_backup", &found);
-}
-
-/// Whoever reads a module has to know those below it, and none above.
-#[test]
-fn modules_of_a_crate_have_no_import_cycles() {
-    let crates = [
-        "src/",
-        "src/admin/",
-        "src/config/",
-        "engine/src/",
-        "net/src/",
-        "net/client/src/",
-        "cluster/src/",
-        NODE,
-        "tuning/src/",
-        "bench/src/",
-    ];
-    let mut found = Vec::new();
-    for layer in crates {
-        let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-        for source in sources().iter().filter(|source| source.is_in(&[layer])) {
-            let path = source.path.trim_start_matches(layer);
-            let is_test = path.split('/').any(|part| ["tests", "tests.rs", "sim"].contains(&part));
-            let module = path.split('/').next().unwrap_or(path).trim_end_matches(".rs").to_owned();
-            if is_test || ["lib", "main", "bin", "sim", "compat"].contains(&module.as_str()) {
-                continue;
-            }
-            let code = code_of(&source.text);
-            let code = code.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
-            let names = code.split("crate::").skip(1).map(|rest| {
-                rest.chars().take_while(|it| it.is_alphanumeric() || *it == '_').collect::<String>()
-            });
-            let others = names.filter(|name| {
-                *name != module && root().join(format!("{layer}{name}.rs")).exists()
-            });
-            uses.entry(module.clone()).or_default().extend(others);
-        }
-        // What uses nothing that is left is removed, until only circles are left.
-        loop {
-            let left: BTreeSet<String> = uses.keys().cloned().collect();
-            uses.retain(|_, others| others.iter().any(|other| left.contains(other)));
-            if uses.len() == left.len() {
-                break;
-            }
-        }
-        found.extend(uses.keys().map(|module| format!("{layer}{module}")));
-    }
-    assert_none("modules in a circle, or above one", &found);
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod backup;
 mod cert;
 mod changes;
 mod compact;
+mod compat;
 mod config;
 mod data;
 #[cfg(feature = "uring")]
@@ -55,6 +56,8 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use annulus_cluster::NodeId;
+use annulus_cluster::map::MemberState;
 use clap::FromArgMatches;
 use clap::error::{ContextKind, ContextValue};
 
@@ -106,12 +109,42 @@ impl From<Exit> for ExitCode {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
     exit: Exit,
+    cause: Cause,
     message: String,
+}
+
+/// The causes of a [`Failure`] that a command handles in a special way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    /// No address could be reached. Each field is set if it applies to at least one address.
+    Unreachable {
+        has_closed_port: bool,
+        has_bad_certificate: bool,
+    },
+    /// `has_advice`: the node's message explains how to log in.
+    LoginRefused {
+        has_advice: bool,
+    },
+    PermissionDenied,
+    /// The node does not know the command, because it runs an earlier release.
+    UnknownCommand,
+    /// The node does not know an argument, usually for the same reason.
+    UnknownArgument,
+    /// The change would leave the cluster without an administrator.
+    LastAdministrator,
+    /// The node cannot determine yet whether other nodes are lost.
+    NotYetLost,
+    /// An earlier command has begun to remove this node.
+    AlreadyRemoved {
+        node: NodeId,
+        state: MemberState,
+    },
+    Other,
 }
 
 impl Failure {
     fn new(exit: Exit, message: impl Into<String>) -> Failure {
-        Failure { exit, message: message.into() }
+        Failure { exit, cause: Cause::Other, message: message.into() }
     }
 
     fn usage(message: impl Into<String>) -> Failure {
@@ -127,10 +160,10 @@ impl Failure {
         Failure::new(Exit::MayBeApplied, format!("the change was applied, but: {}", self.message))
     }
 
-    /// The failure of an invalid option, from an error of the form `option: reason`.
+    /// The failure of an invalid option, from an error of the configuration.
     #[cfg(feature = "uring")]
     fn of_option(error: String) -> Failure {
-        match error.split_once(": ") {
+        match compat::option_of(&error) {
             Some((option, what)) if variable_of(option).is_some() => {
                 Failure::usage(format!("{}: {what}", name_of(option)))
             }

@@ -33,7 +33,7 @@ use crate::cli::data::{format_time, key};
 use crate::cli::output::{Output, Table, finish, format_micros, many, print_error, print_notice};
 use crate::cli::remote::{self, TIMEOUT_LONG, connect, failure};
 use crate::cli::wait::{progress_text, wait_until, wait_until_complete};
-use crate::cli::{Exit, Failure, Outcome, handover};
+use crate::cli::{Cause, Exit, Failure, Outcome, handover};
 
 pub(super) fn print_json(document: &impl serde::Serialize) -> Outcome {
     let mut output = Output::stdout();
@@ -344,9 +344,10 @@ fn begin_removal(
         return Err(refusal);
     };
     // The row of a node that is down does not show its removal, so the refusal counts too.
-    let repeated = Refused::State { node: NodeId(node), state: state.name() }.to_string();
+    let is_repeated = refusal.cause == Cause::AlreadyRemoved { node: NodeId(node), state };
     let removal = match status.nodes.iter().find(|row| row.id == node) {
-        Some(row) if row.state == state.name() || refusal.message == repeated => {
+        Some(row) if row.state == state.name() || is_repeated => {
+            let repeated = Refused::State { node: NodeId(node), state: state.name() };
             print_error(&format!("{repeated}; waiting until it has left the cluster"));
             Removal::InProgress
         }

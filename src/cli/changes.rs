@@ -14,7 +14,7 @@ use crate::cli::arguments::ChangesArguments;
 use crate::cli::export::{LineOptions, ServerClock, lines_of};
 use crate::cli::output::{Output, finish, print_error};
 use crate::cli::remote::{TIMEOUT_LONG, connect, failure, namespace};
-use crate::cli::{Exit, Failure, Outcome};
+use crate::cli::{Cause, Exit, Failure, Outcome, compat};
 
 pub(super) fn run(arguments: ChangesArguments) -> Outcome {
     let client = connect(&arguments.server, TIMEOUT_LONG)?;
@@ -49,11 +49,9 @@ pub(super) fn run(arguments: ChangesArguments) -> Outcome {
 
 /// A login that has expired or was replaced does not become valid again, nor does the certificate of another cluster.
 fn is_temporary(error: &Error) -> bool {
-    match error {
-        Error::Unreachable { what } => {
-            [Status::DENIED.name(), "certificate"].iter().all(|cause| !what.contains(cause))
-        }
-        error => matches!(error, Error::NotStarted { .. }),
+    match compat::cause_of(error) {
+        Cause::Unreachable { has_bad_certificate, .. } => !has_bad_certificate,
+        _ => matches!(error, Error::NotStarted { .. }),
     }
 }
 

@@ -6,7 +6,6 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use annulus_net::client::{BlockingClient, Login};
-use annulus_net::wire::Status;
 use annulus_node::commands::{
     AdminCommand, Command, CompactReply, CompactRequest, NodeRow, StatusReply,
 };
@@ -17,7 +16,7 @@ use crate::cli::arguments::{CompactArguments, Server};
 use crate::cli::output::{Output, finish, many, print_error, print_to_stderr};
 use crate::cli::remote::{TIMEOUT_LONG, command_by, connect_as, logged_in};
 use crate::cli::wait::{bar, pause};
-use crate::cli::{Exit, Failure, Outcome};
+use crate::cli::{Cause, Exit, Failure, Outcome};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Without a terminal, the progress is printed once in this many checks.
@@ -82,7 +81,7 @@ pub(super) fn run(arguments: CompactArguments) -> Outcome {
     let command = AdminCommand::Compact(request);
     let status: StatusReply = match command_by(&client, &Command::Status) {
         // This user may not compact either. That refusal names the right permission, and is audited.
-        Err(denial) if denial.message.contains(Status::DENIED.name()) => {
+        Err(denial) if denial.cause == Cause::PermissionDenied => {
             return Err(command_by::<CompactReply>(&client, &command).err().unwrap_or(denial));
         }
         status => status?,

@@ -1,12 +1,11 @@
 //! All nodes of a cluster, one by one, for commands that add up what each of them knows.
 
 use annulus_net::client::{BlockingClient, Login};
-use annulus_net::wire::Status;
 use annulus_node::commands::{ClusterStatus, Command, StatusReply};
 
-use crate::cli::Failure;
 use crate::cli::arguments::Server;
 use crate::cli::remote::{TIMEOUT_LONG, command_by, connect_as, logged_in};
+use crate::cli::{Cause, Failure};
 
 /// See the module.
 pub(super) struct Nodes {
@@ -46,7 +45,7 @@ impl Nodes {
     /// No node answers, or the user lacks the permission.
     pub(super) fn status_for(&mut self, command: &Command) -> Result<ClusterStatus, Failure> {
         match self.status() {
-            Err(denial) if denial.message.contains(Status::DENIED.name()) => {
+            Err(denial) if denial.cause == Cause::PermissionDenied => {
                 let client = connect_as(&self.server, TIMEOUT_LONG, self.login.clone())?;
                 Err(command_by::<serde_json::Value>(&client, command).err().unwrap_or(denial))
             }

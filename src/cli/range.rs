@@ -115,7 +115,7 @@ pub(super) fn delete(
             Error::Refused { .. } => "",
             _ => "; run the command again to delete them",
         };
-        let Failure { exit, message } = failure(error);
+        let Failure { exit, message, .. } = failure(error);
         let message = format!("{summary}, and others may be left: {message}{advice}");
         return Err(Failure::new(exit, message));
     }

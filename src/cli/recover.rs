@@ -7,13 +7,13 @@ use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use annulus_backup::nodes::name_nodes;
-use annulus_node::commands::recovery::{NOT_YET_LOST, NamespaceLoss, Recover, RecoveryPlan};
+use annulus_node::commands::recovery::{NamespaceLoss, Recover, RecoveryPlan};
 use annulus_node::commands::{AdminCommand, ClusterStatus};
 
 use crate::cli::arguments::{RecoverArguments, Server};
 use crate::cli::output::{Output, confirm, finish, print_error, print_to_stderr};
 use crate::cli::wait::{pause, wait_until};
-use crate::cli::{Exit, Failure, Outcome, remote};
+use crate::cli::{Cause, Exit, Failure, Outcome, remote};
 
 /// Attempts while the node cannot tell yet whether the others are lost, and the pause between them.
 const TRIES: u32 = 40;
@@ -73,7 +73,7 @@ fn send(server: &Server, request: Recover) -> Result<RecoveryPlan, Failure> {
     let command = AdminCommand::MembersRecover(request);
     for _ in 1..TRIES {
         match remote::command(server, &command) {
-            Err(failure) if failure.message.contains(NOT_YET_LOST) => pause(PAUSE),
+            Err(failure) if failure.cause == Cause::NotYetLost => pause(PAUSE),
             reply => return reply,
         }
     }

@@ -16,7 +16,7 @@ use annulus_node::commands::AdminCommand;
 use serde::de::DeserializeOwned;
 
 use crate::cli::arguments::{InNamespace, Server};
-use crate::cli::{Exit, Failure, is_flag_given, login, name_of, variable_of};
+use crate::cli::{Cause, Exit, Failure, compat, is_flag_given, login, name_of, variable_of};
 
 /// Default timeout of a single get, put or delete.
 pub(crate) const TIMEOUT_SHORT: Duration = Duration::from_secs(1);
@@ -146,55 +146,44 @@ pub(crate) fn parse<T: DeserializeOwned>(reply: &str) -> Result<T, Failure> {
 }
 
 fn command_failure(command: &AdminCommand, error: Error) -> Failure {
-    match &error {
-        Error::Refused { status: Status::FAILED, message, .. } => {
-            Failure::negative(message.clone())
+    let cause = compat::cause_of(&error);
+    let (exit, message) = match error {
+        Error::Refused { status: Status::FAILED, message, .. } => (Exit::Negative, message),
+        Error::Refused { message, .. } if cause == Cause::UnknownArgument => {
+            (Exit::Usage, format!("{message}; the node may run an older version, so upgrade it"))
         }
-        Error::Refused { status: Status::BAD_REQUEST, message, .. }
-            if message.contains("unknown field") =>
-        {
-            Failure::usage(format!("{message}; the node may run an older version, so upgrade it"))
-        }
-        Error::Refused { status: Status::BAD_REQUEST, message, .. } => {
-            Failure::usage(message.clone())
-        }
-        Error::Refused { status: Status::UNSUPPORTED, message, .. }
-            if message.starts_with("unknown command") =>
-        {
+        Error::Refused { status: Status::BAD_REQUEST, message, .. } => (Exit::Usage, message),
+        _ if cause == Cause::UnknownCommand => {
             let advice = "the node runs an older version; upgrade it, or use --addr to connect to an \
                  upgraded node";
-            Failure::new(exit_of(&error), format!("{error}: {advice}"))
+            (exit_of(&error), format!("{error}: {advice}"))
         }
         // A read-only command has no effect, even if its reply is lost.
-        Error::MayBeApplied { message, .. } if !command.changes() => {
-            Failure::new(Exit::Unreachable, message.clone())
-        }
-        _ => failure(error),
-    }
+        Error::MayBeApplied { message, .. } if !command.changes() => (Exit::Unreachable, message),
+        _ => return failure(error),
+    };
+    Failure { exit, cause, message }
 }
 
 /// Converts an error of the client driver.
 pub(crate) fn failure(error: Error) -> Failure {
-    let exit = exit_of(&error);
-    // The driver reports a refused login as a failed connection, with the status in its text.
-    if let Error::Unreachable { what } = &error
-        && what.contains(Status::DENIED.name())
-    {
-        let advice = match what.contains(login::VARIABLE) {
-            // The node has already said what to do.
-            true => "",
-            false => "; set ANNULUS_LOGIN to a valid login, or save one with `annulus login`",
-        };
-        return Failure::new(exit, format!("login refused: {what}{advice}"));
-    }
-    let is_refused = |what: &str| what.contains("Connection refused");
-    let tip = match &error {
-        Error::Unreachable { what } if is_refused(what) => {
+    let cause = compat::cause_of(&error);
+    let advice = match cause {
+        Cause::LoginRefused { has_advice: false } => {
+            "; set ANNULUS_LOGIN to a valid login, or save one with `annulus login`"
+        }
+        Cause::Unreachable { has_closed_port: true, .. } => {
             "; start a node with `annulus serve`, or use --addr to connect to a running node"
         }
         _ => "",
     };
-    Failure::new(exit, format!("{error}{tip}"))
+    let message = match (&error, cause) {
+        (Error::Unreachable { what }, Cause::LoginRefused { .. }) => {
+            format!("login refused: {what}{advice}")
+        }
+        _ => format!("{error}{advice}"),
+    };
+    Failure { exit: exit_of(&error), cause, message }
 }
 
 /// Whether a rate limit of the namespace has refused the request. If so, waits until it is worth another attempt.

@@ -108,7 +108,7 @@ async fn apply(
     let given = remote::addresses(&server.addr)?;
     let warning = prepared.warning.clone();
     let result = prepared.apply(connector, restored).await.map_err(|error| {
-        let Failure { exit, message } = error.into();
+        let Failure { exit, message, .. } = error.into();
         let advice = retry_advice(backup);
         let what = format!(
             "restoring the users failed: {message}. Restored data is kept. Correct the cause (--ns selects the namespaces \

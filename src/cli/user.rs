@@ -13,8 +13,8 @@ use annulus_net::client::pem::PemFile;
 use annulus_net::hex;
 use annulus_net::login::Login;
 use annulus_node::commands::{
-    AdminCommand, Command, GuardedDrop, LAST_ADMINISTRATOR, Named, PermissionChange, Renewal,
-    UserAdd, UserChange, UserRotate,
+    AdminCommand, Command, GuardedDrop, Named, PermissionChange, Renewal, UserAdd, UserChange,
+    UserRotate,
 };
 use annulus_node::metadata::users::{OPERATOR, SecretHash};
 use serde::Deserialize;
@@ -28,7 +28,7 @@ use crate::cli::login::are_local;
 use crate::cli::output::{
     Output, Table, confirm, finish, is_interactive, print_error, print_notice,
 };
-use crate::cli::{Exit, Failure, Outcome, remote};
+use crate::cli::{Cause, Exit, Failure, Outcome, remote};
 use crate::cluster_key::random_bytes;
 
 /// Most addresses in a login.
@@ -88,9 +88,9 @@ fn drop_user(arguments: &UserDropArguments) -> Outcome {
     let guarded = AdminCommand::UserChange(UserChange::Drop(guarded));
     let reply: Value = match remote::command_by(&client, &guarded) {
         // A node of an earlier release does not have the check.
-        Err(failure) if failure.message.contains("unknown field `keep_admin`") => unguarded()?,
+        Err(failure) if failure.cause == Cause::UnknownArgument => unguarded()?,
         // The operator keeps all permissions, and earlier scripts rely on this drop.
-        Err(failure) if is_operator && failure.message.contains(LAST_ADMINISTRATOR) => {
+        Err(failure) if is_operator && failure.cause == Cause::LastAdministrator => {
             print_error(&format!(
                 "{name} is the last administrator; without that user, only `{OPERATOR}` has permanent \
                  access to administer the cluster"

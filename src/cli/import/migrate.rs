@@ -48,7 +48,7 @@ use crate::cli::import::{
 use crate::cli::lines::Line;
 use crate::cli::output::print_error;
 use crate::cli::remote::{self, TIMEOUT_LONG};
-use crate::cli::{Exit, Failure, Outcome, is_flag_given, name_of};
+use crate::cli::{Cause, Exit, Failure, Outcome, is_flag_given, name_of};
 
 /// Number of databases of the Redis port.
 const DATABASES: u64 = 16;
@@ -439,10 +439,9 @@ fn create_database(client: &BlockingClient, name: &str) -> Result<(), Error> {
 
 /// Explains why a database can be neither opened nor created.
 fn creation_failure(name: &str, error: Error) -> Failure {
-    let is_denied = matches!(error, Error::Refused { status: Status::DENIED, .. });
-    let Failure { exit, message } = remote::failure(error);
+    let Failure { exit, cause, message } = remote::failure(error);
     // A namespace on which the user has no permission looks like a missing one.
-    let reason = match is_denied {
+    let reason = match cause == Cause::PermissionDenied {
         true => format!(
             "permission denied. An administrator can grant the `write` permission with `annulus user grant USER \
              --write {name}`. If the namespace does not exist yet, an administrator must also create it, or run \
@@ -460,7 +459,7 @@ mod tests {
     #[test]
     fn denied_database_advises_for_an_existing_and_a_missing_namespace() {
         let refused = |status| Error::Refused { status, detail: 0, message: "because".into() };
-        let Failure { exit, message } = creation_failure("redis-3", refused(Status::DENIED));
+        let Failure { exit, message, .. } = creation_failure("redis-3", refused(Status::DENIED));
         assert_eq!(exit, Exit::NotStarted);
         assert!(message.contains("--write redis-3") && message.contains("`admin`"), "{message}");
         let message = creation_failure("redis-3", refused(Status::FAILED)).message;

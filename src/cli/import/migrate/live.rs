@@ -14,6 +14,7 @@
 mod address;
 mod connection;
 mod counters;
+mod reply_error;
 mod server;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -26,6 +27,7 @@ use crate::cli::Failure;
 use crate::cli::import::migrate::entry::{Entry, FIELD_OVERHEAD, Item, Limits, Notice, Value};
 use crate::cli::import::migrate::live::address::Endpoint;
 use crate::cli::import::migrate::live::connection::{Connection, Reply, invalid_reply};
+use crate::cli::import::migrate::live::reply_error::ReplyErrorKind;
 use crate::cli::import::migrate::live::server::{SlotRange, SourceError};
 use crate::cli::import::migrate::now_unix_ms;
 
@@ -346,12 +348,12 @@ impl Scan {
                     }
                 }
                 // Servers before Redis 7.4 and Valkey 9 have no TTLs on fields.
-                Reply::Error(error) if error.starts_with("ERR unknown command") => {
+                Reply::Error(error) if error.kind() == ReplyErrorKind::UnknownCommand => {
                     self.checks_field_ttls = false;
                 }
                 Reply::Error(error) => {
                     self.checks_field_ttls = false;
-                    ready.push_back(Item::Notice(Notice::HiddenFieldTtls(code_of(&error))));
+                    ready.push_back(Item::Notice(Notice::HiddenFieldTtls(error.code().to_owned())));
                 }
                 _ => return Err(invalid_reply().into()),
             }
@@ -360,19 +362,12 @@ impl Scan {
     }
 }
 
-/// The first word of an error, such as `NOPERM`.
-fn code_of(error: &str) -> String {
-    error.split(' ').next().unwrap_or_default().to_owned()
-}
-
 /// The value for an error that concerns one key. Any other error ends the copy.
 fn unreadable(command: &'static str, reply: Reply) -> Result<Value, SourceError> {
-    if let Reply::Error(error) = &reply {
-        let code = code_of(error);
-        let is_forbidden_key = code == "NOPERM" && !error.contains("to run the");
-        if is_forbidden_key || ["WRONGTYPE", "MOVED", "ASK"].contains(&code.as_str()) {
-            return Ok(Value::Unreadable(code));
+    match reply {
+        Reply::Error(error) if error.kind() == ReplyErrorKind::UnreadableKey => {
+            Ok(Value::Unreadable(error.code().to_owned()))
         }
+        reply => Err(SourceError::of_reply(command, reply)),
     }
-    Err(SourceError::of_reply(command, reply))
 }

@@ -17,6 +17,7 @@ use crate::cli::Failure;
 use crate::cli::arguments::RedisSourceArguments;
 use crate::cli::import::migrate::entry::{Field, HashBuilder, Limits, Value};
 use crate::cli::import::migrate::live::address::Endpoint;
+use crate::cli::import::migrate::live::reply_error::ReplyError;
 
 /// Maximum length of a status, an error or a size.
 const LINE_SIZE_MAX: u64 = 64 << 10;
@@ -30,7 +31,7 @@ const DEPTH_MAX: u8 = 8;
 pub(super) enum Reply {
     /// A status or a string. A string above the caller's limit is cut off one byte beyond it.
     Text(Vec<u8>),
-    Error(String),
+    Error(ReplyError),
     Integer(i64),
     Array(Vec<Reply>),
     Null,
@@ -201,7 +202,7 @@ fn read_nested(
     let element = read_element(reader, size_max)?;
     let size = match &element {
         Element::Single(Reply::Text(text)) => text.len(),
-        Element::Single(Reply::Error(text)) => text.len(),
+        Element::Single(Reply::Error(error)) => error.0.len(),
         _ => 0,
     };
     *budget = budget.checked_sub(size + size_of::<Reply>()).ok_or_else(invalid_reply)?;
@@ -224,7 +225,7 @@ fn read_element(reader: &mut impl BufRead, size_max: usize) -> io::Result<Elemen
     let number = std::str::from_utf8(text).ok().and_then(|text| text.parse::<i64>().ok());
     Ok(Element::Single(match (kind, number) {
         (b'+', _) => Reply::Text(text.to_vec()),
-        (b'-', _) => Reply::Error(String::from_utf8_lossy(text).into_owned()),
+        (b'-', _) => Reply::Error(ReplyError(String::from_utf8_lossy(text).into_owned())),
         (b':', Some(number)) => Reply::Integer(number),
         (b'$' | b'*', Some(-1)) => Reply::Null,
         (b'*', Some(count @ 0..)) => return Ok(Element::Array(count.unsigned_abs())),
@@ -252,7 +253,10 @@ mod tests {
         let mut bytes = &b"*3\r\n$7\r\na\r\ndefg\r\n$-1\r\n:-2\r\n-ERR no\r\n"[..];
         let expected = vec![Reply::Text(b"a\r\nd".to_vec()), Reply::Null, Reply::Integer(-2)];
         assert_eq!(read_reply(&mut bytes, 3).unwrap(), Reply::Array(expected));
-        assert_eq!(read_reply(&mut bytes, 3).unwrap(), Reply::Error("ERR no".to_owned()));
+        assert_eq!(
+            read_reply(&mut bytes, 3).unwrap(),
+            Reply::Error(ReplyError("ERR no".to_owned()))
+        );
     }
 
     #[test]

@@ -14,6 +14,7 @@ use crate::cli::arguments::RedisSourceArguments;
 use crate::cli::import::migrate::entry::Notice;
 use crate::cli::import::migrate::live::address::{Endpoint, SourceUrl};
 use crate::cli::import::migrate::live::connection::{Connection, Reply, invalid_reply, tls_config};
+use crate::cli::import::migrate::live::reply_error::{ReplyError, ReplyErrorKind};
 use crate::cli::{Exit, Failure};
 
 /// The variable with the source's password, if the URL has none.
@@ -33,7 +34,7 @@ pub(super) enum SourceError {
     )]
     Login(String),
     #[error("{command} was refused: {error}")]
-    Refused { command: &'static str, error: String },
+    Refused { command: &'static str, error: ReplyError },
     #[error("it is a Sentinel; use the address of the primary, which `SENTINEL MASTERS` lists")]
     Sentinel,
 }
@@ -42,7 +43,9 @@ impl SourceError {
     /// The error for a reply that this command does not have when it succeeds.
     pub(super) fn of_reply(command: &'static str, reply: Reply) -> SourceError {
         match reply {
-            Reply::Error(error) if error.starts_with("NOAUTH") => SourceError::Login(error),
+            Reply::Error(error) if error.kind() == ReplyErrorKind::LoginRequired => {
+                SourceError::Login(error.0)
+            }
             Reply::Error(error) => SourceError::Refused { command, error },
             _ => invalid_reply().into(),
         }
@@ -117,10 +120,10 @@ impl Dialer {
         };
         match reply {
             // A server without AUTH repeats the arguments in its error.
-            Reply::Error(error) if error.starts_with("ERR unknown") => {
+            Reply::Error(error) if error.kind() == ReplyErrorKind::UnknownCommand => {
                 Err(SourceError::Login("the server does not support AUTH".to_owned()))
             }
-            Reply::Error(error) => Err(SourceError::Login(error)),
+            Reply::Error(error) => Err(SourceError::Login(error.0)),
             _ => Ok(connection),
         }
     }
@@ -143,7 +146,7 @@ pub(super) fn examine(
     // HELLO needs no permission. Servers before Redis 6 do not have it.
     let hello = match connection.call(&[b"HELLO", b"2"])? {
         Reply::Array(pairs) => pairs,
-        Reply::Error(error) if error.starts_with("NOAUTH") => {
+        Reply::Error(error) if error.kind() == ReplyErrorKind::LoginRequired => {
             return Err(SourceError::Login("the server requires a password".to_owned()));
         }
         _ => Vec::new(),
@@ -234,8 +237,8 @@ pub(super) fn databases(
     for &database in if wanted.is_empty() { all.as_slice() } else { wanted } {
         match select(connection, database) {
             Err(SourceError::Refused { error, .. }) if wanted.is_empty() => {
-                if !error.contains("out of range") && !error.contains("cluster mode") {
-                    notices.push(Notice::HiddenDatabases { database, error });
+                if error.kind() != ReplyErrorKind::NoDatabase {
+                    notices.push(Notice::HiddenDatabases { database, error: error.0 });
                 }
                 break;
             }

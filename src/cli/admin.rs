@@ -13,8 +13,8 @@ use annulus_cluster::NodeId;
 use annulus_cluster::map::{MemberState, PLACEMENT_VERSION, Refused};
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_node::commands::{
-    AdminCommand, ClusterStatus, Command, Named, NodeRow, RepairQuery, RepairReply, Replica,
-    RingQuery, RingReport, SnapshotReply, SnapshotRow, check_snapshot_name,
+    AdminRequest, ClusterStatus, Named, NodeRow, RepairQuery, RepairReply, Replica, RingQuery,
+    RingReport, SnapshotReply, SnapshotRow, check_snapshot_name,
 };
 use annulus_node::metadata::member_commands::{MemberArgs, Rebalanced, WeightArgs};
 use annulus_node::metadata::members::weight_of;
@@ -56,7 +56,7 @@ pub(super) fn ring(arguments: RingArguments) -> Outcome {
     };
     let query =
         RingQuery { partition: arguments.partition, key_base64, ns: Some(arguments.namespace.ns) };
-    let report: RingReport = remote::command(&arguments.server, &Command::Ring(query))?;
+    let report: RingReport = remote::command(&arguments.server, &AdminRequest::Ring(query))?;
     let reply = &report.reply;
     if arguments.server.json {
         let Some(text) = &arguments.key else { return print_json(&report) };
@@ -180,7 +180,7 @@ pub(super) fn status(arguments: StatusArguments) -> Outcome {
     if arguments.wait {
         wait_until_complete(&arguments.server)?;
     }
-    let reply: ClusterStatus = remote::command(&arguments.server, &Command::Status)?;
+    let reply: ClusterStatus = remote::command(&arguments.server, &AdminRequest::Status)?;
     if arguments.server.json {
         return print_json(&reply);
     }
@@ -262,7 +262,7 @@ pub(super) fn status(arguments: StatusArguments) -> Outcome {
 type Changed = serde_json::Map<String, serde_json::Value>;
 
 pub(super) fn decommission(arguments: MemberArguments) -> Outcome {
-    let command = Command::MembersLeave(MemberArgs { node: arguments.node });
+    let command = AdminRequest::MembersLeave(MemberArgs { node: arguments.node });
     let done = format!(
         "decommissioning node {}: it moves its partitions to the other nodes, then exits",
         arguments.node
@@ -275,12 +275,13 @@ pub(super) fn decommission(arguments: MemberArguments) -> Outcome {
 }
 
 pub(super) fn replace(arguments: MemberArguments) -> Outcome {
-    let command = Command::MembersReplace(MemberArgs { node: arguments.node });
+    let command = AdminRequest::MembersReplace(MemberArgs { node: arguments.node });
     let done = format!("replacing node {}: the other nodes rebuild its replicas", arguments.node);
     if begin_removal(&arguments, &command, MemberState::Dead, &done)? == Removal::Complete {
         return Ok(Exit::Success);
     }
-    let listed: Value = remote::command(&arguments.server, &Command::NsList).unwrap_or_default();
+    let listed: Value =
+        remote::command(&arguments.server, &AdminRequest::NsList).unwrap_or_default();
     let rows = listed["namespaces"].as_array().into_iter().flatten();
     for name in rows.filter(|row| row["n"] == 1).filter_map(|row| row["name"].as_str()) {
         print_error(&format!(
@@ -294,7 +295,7 @@ pub(super) fn replace(arguments: MemberArguments) -> Outcome {
 
 pub(super) fn weight(arguments: WeightArguments) -> Outcome {
     let weight = weight_of(arguments.weight).0;
-    let command = Command::MembersWeigh(WeightArgs { node: arguments.node, weight });
+    let command = AdminRequest::MembersWeigh(WeightArgs { node: arguments.node, weight });
     let done = format!("changed the weight of node {}; partitions are moving", arguments.node);
     change_cluster(&arguments.server, &command, &done)?;
     if arguments.wait {
@@ -304,7 +305,7 @@ pub(super) fn weight(arguments: WeightArguments) -> Outcome {
 }
 
 pub(super) fn rebalance(arguments: RebalanceArguments) -> Outcome {
-    let reply: Rebalanced = remote::command(&arguments.server, &AdminCommand::Rebalance)?;
+    let reply: Rebalanced = remote::command(&arguments.server, &AdminRequest::Rebalance)?;
     let version = reply.placement_version;
     print_notice(&match reply.changed {
         true => format!("rebalancing with placement version {version}; partitions are moving"),
@@ -330,7 +331,7 @@ enum Removal {
 /// accepted too, so that an interrupted wait can be repeated.
 fn begin_removal(
     arguments: &MemberArguments,
-    command: &Command,
+    command: &AdminRequest,
     state: MemberState,
     done: &str,
 ) -> Result<Removal, Failure> {
@@ -340,7 +341,7 @@ fn begin_removal(
         Err(failure) if arguments.wait && failure.exit == Exit::Negative => failure,
         Err(failure) => return Err(failure),
     };
-    let Ok(status) = remote::command::<ClusterStatus>(server, &Command::Status) else {
+    let Ok(status) = remote::command::<ClusterStatus>(server, &AdminRequest::Status) else {
         return Err(refusal);
     };
     // The row of a node that is down does not show its removal, so the refusal counts too.
@@ -386,12 +387,12 @@ fn wait_for_end(arguments: &MemberArguments) -> Outcome {
 /// is newer than all of them, as it is when a package was upgraded and no node was restarted.
 pub(super) fn finalize(arguments: StatusArguments) -> Outcome {
     let server = &arguments.server;
-    let reply: Changed = remote::command(server, &Command::Finalize)?;
+    let reply: Changed = remote::command(server, &AdminRequest::Finalize)?;
     if server.json {
         print_json(&reply).map_err(Failure::after_change)?;
     }
     // The status only adds the releases to the messages.
-    let status = remote::command::<ClusterStatus>(server, &Command::Status).ok();
+    let status = remote::command::<ClusterStatus>(server, &AdminRequest::Status).ok();
     let releases = releases_of(status.as_ref().map_or(&[], |status| &status.nodes));
     let level = reply.get("level").and_then(Value::as_u64);
     if let Some(level) = level.filter(|level| *level < u64::from(LEVELS.highest)) {
@@ -429,7 +430,7 @@ fn releases_of(rows: &[NodeRow]) -> Vec<String> {
 }
 
 pub(super) fn split(arguments: StatusArguments) -> Outcome {
-    let reply: Changed = remote::command(&arguments.server, &Command::Split)?;
+    let reply: Changed = remote::command(&arguments.server, &AdminRequest::Split)?;
     if arguments.wait {
         wait_until_complete(&arguments.server).map_err(Failure::after_change)?;
     }
@@ -440,7 +441,7 @@ pub(super) fn split(arguments: StatusArguments) -> Outcome {
     printed.map_err(Failure::after_change)
 }
 
-fn change_cluster(server: &Server, command: &Command, done: &str) -> Result<(), Failure> {
+fn change_cluster(server: &Server, command: &AdminRequest, done: &str) -> Result<(), Failure> {
     let reply: Changed = remote::command(server, command)?;
     print_notice(done);
     if server.json {
@@ -451,12 +452,14 @@ fn change_cluster(server: &Server, command: &Command, done: &str) -> Result<(), 
 
 pub(super) fn repair(arguments: RepairArguments) -> Outcome {
     let command = match arguments.status {
-        true => Command::RepairStatus,
-        false => Command::Repair(RepairQuery { namespace: arguments.ns, scrub: arguments.scrub }),
+        true => AdminRequest::RepairStatus,
+        false => {
+            AdminRequest::Repair(RepairQuery { namespace: arguments.ns, scrub: arguments.scrub })
+        }
     };
     // One connection, so that both replies come from the same node.
     let client = connect(&arguments.server, TIMEOUT_LONG)?;
-    let status: ClusterStatus = remote::command_by(&client, &Command::Status)?;
+    let status: ClusterStatus = remote::command_by(&client, &AdminRequest::Status)?;
     let reply: RepairReply = remote::command_by(&client, &command)?;
     let printed = match arguments.server.json {
         true => print_json(&reply),
@@ -598,7 +601,7 @@ pub(super) fn snapshot(arguments: SnapshotArguments) -> Outcome {
         SnapshotCommand::Create(create) => {
             let name = create.name.unwrap_or_else(name_of_now);
             check_snapshot_name(&name).map_err(Failure::usage)?;
-            let command = Command::SnapshotCreate(Named { name });
+            let command = AdminRequest::SnapshotCreate(Named { name });
             let row: SnapshotRow = remote::command(&create.server, &command)?;
             let printed = match create.server.json {
                 true => print_json(&row),
@@ -607,7 +610,7 @@ pub(super) fn snapshot(arguments: SnapshotArguments) -> Outcome {
             printed.map_err(Failure::after_change)
         }
         SnapshotCommand::List(only) => {
-            let reply: SnapshotReply = remote::command(&only.server, &Command::SnapshotList)?;
+            let reply: SnapshotReply = remote::command(&only.server, &AdminRequest::SnapshotList)?;
             if only.server.json {
                 return print_json(&reply);
             }
@@ -616,7 +619,7 @@ pub(super) fn snapshot(arguments: SnapshotArguments) -> Outcome {
         SnapshotCommand::Delete(named) => {
             check_snapshot_name(&named.name).map_err(Failure::usage)?;
             let done = format!("deleted {}", named.name);
-            let command = Command::SnapshotDelete(Named { name: named.name });
+            let command = AdminRequest::SnapshotDelete(Named { name: named.name });
             let reply: Value = remote::command(&named.server, &command)?;
             print_notice(&done);
             match named.server.json {

@@ -6,7 +6,7 @@
 use std::io::Write as _;
 
 use annulus_net::hex;
-use annulus_node::commands::{CertRotate, Command, NodeRow, StatusReply};
+use annulus_node::commands::{AdminRequest, CertRotate, NodeRow, StatusReply};
 use annulus_node::metadata::upgrade::USERS_LEVEL;
 use serde_json::Value;
 
@@ -17,7 +17,7 @@ use crate::cli::{Exit, Failure, Outcome, login, remote};
 pub(super) fn run(arguments: CertArguments) -> Outcome {
     match arguments.command {
         CertCommand::Ca(server) => {
-            let reply: Value = remote::command(&server, &Command::CertCa)?;
+            let reply: Value = remote::command(&server, &AdminRequest::CertCa)?;
             let mut output = Output::stdout();
             let printed = match server.json {
                 true => output.json(&reply),
@@ -42,9 +42,9 @@ pub(super) fn run(arguments: CertArguments) -> Outcome {
 
 fn rotate(arguments: &CertRotateArguments) -> Outcome {
     let client = remote::connect(&arguments.server, remote::TIMEOUT_LONG)?;
-    let authority: Value = remote::command_by(&client, &Command::CertCa)?;
+    let authority: Value = remote::command_by(&client, &AdminRequest::CertCa)?;
     // A user who may not see the status may not rotate either, and gets that refusal below.
-    let status = remote::command_by::<StatusReply>(&client, &Command::Status);
+    let status = remote::command_by::<StatusReply>(&client, &AdminRequest::Status);
     let nodes = status.map(|status| status.nodes).unwrap_or_default();
     let previous = authority["previous_ca"].as_str();
     warnings(arguments.revoke, previous, &nodes).iter().for_each(|warning| print_error(warning));
@@ -59,7 +59,7 @@ fn rotate(arguments: &CertRotateArguments) -> Outcome {
         }
     }
 
-    let command = Command::CertRotate(CertRotate { revoke: arguments.revoke });
+    let command = AdminRequest::CertRotate(CertRotate { revoke: arguments.revoke });
     let reply: Value = remote::command_by(&client, &command)?;
     match (arguments.revoke, reply["ended_invitations"].as_array()) {
         (false, _) => print_notice(

@@ -6,9 +6,7 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use annulus_net::client::{BlockingClient, Login};
-use annulus_node::commands::{
-    AdminCommand, Command, CompactReply, CompactRequest, NodeRow, StatusReply,
-};
+use annulus_node::commands::{AdminRequest, CompactReply, CompactRequest, NodeRow, StatusReply};
 use annulus_node::units::Size;
 use serde_json::json;
 
@@ -43,7 +41,7 @@ impl Job {
         Job { server, client: None, silences: 0, reply }
     }
 
-    fn send(&mut self, command: &AdminCommand, login: Option<&Login>) -> Result<(), Failure> {
+    fn send(&mut self, command: &AdminRequest, login: Option<&Login>) -> Result<(), Failure> {
         let down = || Failure::negative("the node is down; run the command again when it is back");
         let client = match self.client.take() {
             Some(client) => client,
@@ -60,7 +58,7 @@ impl Job {
     }
 
     fn check(&mut self, login: Option<&Login>) {
-        if let Err(failure) = self.send(&AdminCommand::CompactStatus, login) {
+        if let Err(failure) = self.send(&AdminRequest::CompactStatus, login) {
             self.silences += 1;
             if self.silences == SILENCES_MAX {
                 self.fail(&failure);
@@ -78,8 +76,8 @@ pub(super) fn run(arguments: CompactArguments) -> Outcome {
     let client = connect_as(&server, TIMEOUT_LONG, login.clone())?;
     let mut request = CompactRequest::default();
     request.namespace = arguments.ns;
-    let command = AdminCommand::Compact(request);
-    let status: StatusReply = match command_by(&client, &Command::Status) {
+    let command = AdminRequest::Compact(request);
+    let status: StatusReply = match command_by(&client, &AdminRequest::Status) {
         // This user may not compact either. That refusal names the right permission, and is audited.
         Err(denial) if denial.cause == Cause::PermissionDenied => {
             return Err(command_by::<CompactReply>(&client, &command).err().unwrap_or(denial));
@@ -126,7 +124,7 @@ pub(super) fn run(arguments: CompactArguments) -> Outcome {
 }
 
 /// Starts all jobs. Fails if none has started, as for an unknown namespace or a missing permission.
-fn start(jobs: &mut [Job], command: &AdminCommand, login: Option<&Login>) -> Result<(), Failure> {
+fn start(jobs: &mut [Job], command: &AdminRequest, login: Option<&Login>) -> Result<(), Failure> {
     let mut failures = Vec::new();
     for job in jobs.iter_mut() {
         if let Err(failure) = job.send(command, login) {

@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 
-use annulus_node::commands::{Command, ConfigSet};
+use annulus_node::commands::{AdminRequest, ConfigSet};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -29,7 +29,8 @@ pub(super) fn run(arguments: ConfigArguments) -> Outcome {
 }
 
 fn show(arguments: &ConfigShowArguments) -> Outcome {
-    let ConfigReply { mut settings } = remote::command(&arguments.server, &Command::ConfigShow)?;
+    let ConfigReply { mut settings } =
+        remote::command(&arguments.server, &AdminRequest::ConfigShow)?;
     if let Some(name) = &arguments.name {
         settings.retain(|setting| setting.name == *name);
         if settings.is_empty() {
@@ -63,7 +64,7 @@ fn show(arguments: &ConfigShowArguments) -> Outcome {
 
 fn set(arguments: ConfigSetArguments) -> Outcome {
     let ConfigSetArguments { name, value, all, server } = arguments;
-    let command = Command::ConfigSet(ConfigSet { name: name.clone(), value: value.clone() });
+    let command = AdminRequest::ConfigSet(ConfigSet { name: name.clone(), value: value.clone() });
     let changed = match all {
         false => vec![remote::command::<Value>(&server, &command)?],
         true => {

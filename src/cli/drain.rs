@@ -8,7 +8,7 @@ use std::io::{ErrorKind, Read as _};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
 use std::time::{Duration, Instant};
 
-use annulus_node::commands::{ClusterStatus, Command};
+use annulus_node::commands::{AdminRequest, ClusterStatus};
 use annulus_node::metadata::member_commands::{Drain, MemberArgs};
 use serde_json::{Value, json};
 
@@ -36,7 +36,7 @@ pub(super) fn run(arguments: DrainArguments) -> Outcome {
     let Some(time) = time.filter(|_| !check) else { return report_safety(&server, node) };
     let drain = Drain { node, for_ms: u64::try_from(time.0.as_millis()).unwrap_or(u64::MAX) };
     let (status, reply) = match force {
-        true => (status(&server)?, remote::command(&server, &Command::MembersDrain(drain))?),
+        true => (status(&server)?, remote::command(&server, &AdminRequest::MembersDrain(drain))?),
         false => announce_if_safe(&server, drain)?,
     };
     if keep_running {
@@ -44,7 +44,7 @@ pub(super) fn run(arguments: DrainArguments) -> Outcome {
         return report(&server, &reply, &done);
     }
     let watched = exit_address(&status, node);
-    let stop = Command::MembersStop(MemberArgs { node });
+    let stop = AdminRequest::MembersStop(MemberArgs { node });
     let reply = remote::command(&server, &stop).map_err(|failure| Failure {
         message: format!(
             "cannot stop node {node}, although it will not be replaced for {time}: {}",
@@ -65,7 +65,7 @@ pub(super) fn run(arguments: DrainArguments) -> Outcome {
 }
 
 fn status(server: &Server) -> Result<ClusterStatus, Failure> {
-    remote::command(server, &Command::Status)
+    remote::command(server, &AdminRequest::Status)
 }
 
 fn report(server: &Server, reply: &Value, done: &str) -> Outcome {
@@ -110,7 +110,7 @@ fn announce_if_safe(server: &Server, drain: Drain) -> Result<(ClusterStatus, Val
                 (blocker, attempts > 1 || before.nodes.iter().any(|it| it.state == "slow"))
             }
             None => {
-                let reply = remote::command(server, &Command::MembersDrain(drain))?;
+                let reply = remote::command(server, &AdminRequest::MembersDrain(drain))?;
                 let after = status(server).map_err(Failure::after_change)?;
                 let Some(blocker) = stop_blocker(&after, node) else { return Ok((after, reply)) };
                 if !before.details.get(&node).is_some_and(|it| it.is_drained) {
@@ -132,7 +132,7 @@ fn announce_if_safe(server: &Server, drain: Drain) -> Result<(ClusterStatus, Val
 
 /// Replaces the announcement with one that ends at once.
 fn withdraw(server: &Server, node: u32) -> Result<Value, Failure> {
-    remote::command(server, &Command::MembersDrain(Drain { node, for_ms: 1 }))
+    remote::command(server, &AdminRequest::MembersDrain(Drain { node, for_ms: 1 }))
 }
 
 /// Why the node cannot be stopped safely. An earlier release does not report that, so all other nodes must be up.

@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::time::Duration;
 
-use annulus_node::commands::{Command, GroupRow, HotReply, HotReport};
+use annulus_node::commands::{AdminRequest, GroupRow, HotReply, HotReport};
 use annulus_node::units::Size;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -34,8 +34,8 @@ fn shown(key_base64: &str) -> String {
 pub(super) fn run(arguments: HotArguments) -> Outcome {
     let mut nodes = Nodes::new(&arguments.server)?;
     loop {
-        let status = nodes.status_for(&Command::Hot)?;
-        let answers = nodes.each(&status, |client| Ok(command_by(client, &Command::Hot)));
+        let status = nodes.status_for(&AdminRequest::Hot)?;
+        let answers = nodes.each(&status, |client| Ok(command_by(client, &AdminRequest::Hot)));
         let replies: Vec<HotReport> =
             answers.into_iter().map(|(_, answer)| answer).collect::<Result<_, Failure>>()?;
         let groups = replies.iter().flat_map(|reply| reply.groups.clone()).collect();

@@ -15,7 +15,7 @@ use annulus_net::address;
 use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
 use annulus_net::client::BlockingClient;
 use annulus_net::login::Login;
-use annulus_node::commands::{Command, StatusReply};
+use annulus_node::commands::{AdminRequest, StatusReply};
 use annulus_node::metadata::authority::Authority;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metadata::users::operators;
@@ -138,7 +138,7 @@ pub(super) fn node_of(dir: &Path) -> Option<u32> {
 /// prevents a mistake; only a revocation stops somebody who reads the secret by other means.
 fn check_membership(dir: &Path, client: &BlockingClient) -> Result<(), Failure> {
     // The operator must be able to log in to a cluster that is too broken to report its status.
-    let status = client.admin(Command::Status.name(), "{}", Some(STATUS_TIMEOUT)).ok();
+    let status = client.admin(AdminRequest::Status.name(), "{}", Some(STATUS_TIMEOUT)).ok();
     let status = status.and_then(|json| remote::parse::<StatusReply>(&json).ok());
     let (Some(node), Some(status)) = (node_of(dir), status) else { return Ok(()) };
     match status.nodes.iter().any(|row| row.id == node && row.state != "replaced") {

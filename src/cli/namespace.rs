@@ -5,9 +5,7 @@
 use std::collections::BTreeMap;
 
 use annulus_net::client::Error;
-use annulus_node::commands::{
-    AdminCommand, Command, FeedChange, ItemsCreation, Named, NsChange, QuotaChange,
-};
+use annulus_node::commands::{AdminRequest, Named, NamespaceChange};
 use annulus_node::metadata::namespaces::{Quota, QuotaSettings, Settings};
 use annulus_node::units::{Size, Span};
 use serde::Deserialize;
@@ -24,13 +22,12 @@ use crate::cli::{Exit, Failure, Outcome, remote};
 pub(super) fn run(arguments: NsArguments) -> Outcome {
     match arguments.command {
         NsCommand::Create(NsCreateArguments { separate, change }) => {
-            let mut create = to_change(&change)?;
-            (create.creates, create.separate) = (true, separate);
-            let command = match change.items {
-                true => AdminCommand::NsCreateItems(ItemsCreation::from(create)),
-                false => to_command(create),
-            };
-            let command = with_feed(command, change.changes);
+            let command = AdminRequest::NsChange(NamespaceChange {
+                creates: true,
+                items: change.items.then_some(true),
+                separate: separate.then_some(true),
+                ..to_change(&change)?
+            });
             let exit = change_by(&change.server, &command, &format!("created {}", change.name))?;
             if change.mode.is_none() {
                 change.name.split(',').for_each(warn_of_redis_default);
@@ -43,25 +40,25 @@ pub(super) fn run(arguments: NsArguments) -> Outcome {
                     "--items cannot be changed later; create another namespace with `annulus ns create NAME --items`",
                 ));
             }
-            let command = with_feed(to_command(to_change(&change)?), change.changes);
+            let command = AdminRequest::NsChange(to_change(&change)?);
             change_by(&change.server, &command, &format!("changed {}", change.name))
         }
         NsCommand::Drop(named) => {
             let question = format!("Drop `{}` and delete all its keys?", named.name);
             confirm_removal(&named, [named.name.as_str()], &question)?;
             let done = format!("dropped {} and all its keys", named.name);
-            let command = Command::NsDrop(Named { name: named.name });
+            let command = AdminRequest::NsDrop(Named { name: named.name });
             change_by(&named.server, &command, &done)
         }
         NsCommand::Truncate(named) => {
             let question = format!("Delete all keys of `{}`?", named.name);
             confirm_removal(&named, named.name.split(','), &question)?;
             let done = format!("deleted all keys of {}", named.name);
-            let command = AdminCommand::NsTruncate(Named { name: named.name });
+            let command = AdminRequest::NsTruncate(Named { name: named.name });
             change_by(&named.server, &command, &done)
         }
         NsCommand::List(only) => {
-            let reply: Value = remote::command(&only.server, &Command::NsList)?;
+            let reply: Value = remote::command(&only.server, &AdminRequest::NsList)?;
             if only.server.json { print_reply(reply, true) } else { list(reply, only.wide) }
         }
     }
@@ -103,32 +100,14 @@ fn confirm_removal<'a>(
     }
 }
 
-fn change_by(server: &Server, command: &(impl Clone + Into<AdminCommand>), done: &str) -> Outcome {
+fn change_by(server: &Server, command: &AdminRequest, done: &str) -> Outcome {
     let reply = remote::command(server, command)?;
     print_notice(done);
     print_reply(reply, server.json).map_err(Failure::after_change)
 }
 
-/// `ns.create` or `ns.set`. Without a quota or `separate`, it is the command that earlier releases know too.
-fn to_command(change: QuotaChange) -> AdminCommand {
-    if change.separate || change.quota != QuotaSettings::default() {
-        return AdminCommand::NsQuota(change);
-    }
-    let command = if change.creates { Command::NsCreate } else { Command::NsSet };
-    command(NsChange { name: change.name, settings: change.settings }).into()
-}
-
-/// Adds the retention of the change feed to `ns.create` or `ns.set`.
-fn with_feed(command: AdminCommand, retention: Option<Span>) -> AdminCommand {
-    let Some(retention) = retention else { return command };
-    // Less than a millisecond must not turn the feed off.
-    let retention_ms = retention.as_millis().max(u64::from(!retention.0.is_zero()));
-    AdminCommand::NsFeed(
-        FeedChange::new(command, retention_ms).expect("it creates or changes a namespace"),
-    )
-}
-
-fn to_change(arguments: &NsChangeArguments) -> Result<QuotaChange, Failure> {
+/// The arguments of `ns.set`, which `ns.create` accepts too.
+fn to_change(arguments: &NsChangeArguments) -> Result<NamespaceChange, Failure> {
     let mut quota = QuotaSettings::default();
     quota.requests_per_second = arguments.max_requests_per_second;
     quota.bytes_per_second = arguments.max_bytes_per_second.map(|size| size.0);
@@ -144,7 +123,12 @@ fn to_change(arguments: &NsChangeArguments) -> Result<QuotaChange, Failure> {
         ttl_ms: arguments.ttl.map(Span::as_millis),
         dc,
     };
-    Ok(QuotaChange::new(NsChange { name: arguments.name.clone(), settings }, quota))
+    // Less than a millisecond must not turn the feed off.
+    let changes_ms =
+        arguments.changes.map(|span| span.as_millis().max(u64::from(!span.0.is_zero())));
+    let (name, quota) =
+        (arguments.name.clone(), Some(quota).filter(|it| *it != QuotaSettings::default()));
+    Ok(NamespaceChange { name, settings, quota, changes_ms, ..NamespaceChange::default() })
 }
 
 /// Parses `NAME=N` parts.

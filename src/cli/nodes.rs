@@ -1,7 +1,7 @@
 //! All nodes of a cluster, one by one, for commands that add up what each of them knows.
 
 use annulus_net::client::{BlockingClient, Login};
-use annulus_node::commands::{ClusterStatus, Command, StatusReply};
+use annulus_node::commands::{AdminRequest, ClusterStatus, StatusReply};
 
 use crate::cli::arguments::Server;
 use crate::cli::remote::{TIMEOUT_LONG, command_by, connect_as, logged_in};
@@ -29,7 +29,7 @@ impl Nodes {
     /// No node answers.
     pub(super) fn status(&mut self) -> Result<ClusterStatus, Failure> {
         let client = connect_as(&self.server, TIMEOUT_LONG, self.login.clone())?;
-        let status: ClusterStatus = command_by(&client, &Command::Status)?;
+        let status: ClusterStatus = command_by(&client, &AdminRequest::Status)?;
         for address in status.nodes.iter().filter_map(|node| node.address.as_ref()) {
             if !self.server.addr.contains(address) {
                 self.server.addr.push(address.clone());
@@ -43,7 +43,7 @@ impl Nodes {
     ///
     /// # Errors
     /// No node answers, or the user lacks the permission.
-    pub(super) fn status_for(&mut self, command: &Command) -> Result<ClusterStatus, Failure> {
+    pub(super) fn status_for(&mut self, command: &AdminRequest) -> Result<ClusterStatus, Failure> {
         match self.status() {
             Err(denial) if denial.cause == Cause::PermissionDenied => {
                 let client = connect_as(&self.server, TIMEOUT_LONG, self.login.clone())?;

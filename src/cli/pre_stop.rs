@@ -13,7 +13,7 @@ mod stateful_set;
 
 use std::time::{Duration, Instant};
 
-use annulus_node::commands::{ClusterStatus, Command};
+use annulus_node::commands::{AdminRequest, ClusterStatus};
 use annulus_node::metadata::member_commands::MemberArgs;
 use serde_json::Value;
 
@@ -95,7 +95,7 @@ fn announce(arguments: &PreStopArguments, node: u32) -> Outcome {
 /// Decommissions the node. It exits when that is complete, which ends the container and this process.
 fn leave(arguments: &PreStopArguments, node: u32, position: Option<u64>) -> Outcome {
     let server = &arguments.server;
-    let status: ClusterStatus = remote::command(server, &Command::Status)?;
+    let status: ClusterStatus = remote::command(server, &AdminRequest::Status)?;
     let membership = status.details.get(&node).and_then(|it| it.membership.as_ref());
     let replicas = membership.map_or(0, |it| u64::from(it.replicas_max));
     // The cluster refuses to shrink below its replicas, so the first pods must not use up the permitted removals.
@@ -106,7 +106,7 @@ fn leave(arguments: &PreStopArguments, node: u32, position: Option<u64>) -> Outc
         return announce(arguments, node);
     }
     if status.nodes.iter().any(|row| row.id == node && row.state != "leaving") {
-        remote::command::<Value>(server, &Command::MembersLeave(MemberArgs { node }))?;
+        remote::command::<Value>(server, &AdminRequest::MembersLeave(MemberArgs { node }))?;
     }
     // A stop during the move would leave a dead member, so only the pod's grace period limits this wait.
     while is_listening(arguments) {
@@ -124,7 +124,7 @@ fn leave(arguments: &PreStopArguments, node: u32, position: Option<u64>) -> Outc
 
 /// Whether the node reaches no other node. Its stop then takes no quorum away.
 fn is_cut_off(arguments: &PreStopArguments, node: u32) -> bool {
-    remote::command::<ClusterStatus>(&arguments.server, &Command::Status).is_ok_and(|status| {
+    remote::command::<ClusterStatus>(&arguments.server, &AdminRequest::Status).is_ok_and(|status| {
         status
             .nodes
             .iter()

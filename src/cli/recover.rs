@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use annulus_backup::nodes::name_nodes;
 use annulus_node::commands::recovery::{NamespaceLoss, Recover, RecoveryPlan};
-use annulus_node::commands::{AdminCommand, ClusterStatus};
+use annulus_node::commands::{AdminRequest, ClusterStatus};
 
 use crate::cli::arguments::{RecoverArguments, Server};
 use crate::cli::output::{Output, confirm, finish, print_error, print_to_stderr};
@@ -70,7 +70,7 @@ pub(super) fn run(arguments: RecoverArguments) -> Outcome {
 }
 
 fn send(server: &Server, request: Recover) -> Result<RecoveryPlan, Failure> {
-    let command = AdminCommand::MembersRecover(request);
+    let command = AdminRequest::MembersRecover(request);
     for _ in 1..TRIES {
         match remote::command(server, &command) {
             Err(failure) if failure.cause == Cause::NotYetLost => pause(PAUSE),

@@ -12,7 +12,7 @@ use annulus_net::client::{
     Access, BlockingClient, BlockingNamespace, ClientOptions, Error, Login, Tls,
 };
 use annulus_net::wire::Status;
-use annulus_node::commands::AdminCommand;
+use annulus_node::commands::AdminRequest;
 use serde::de::DeserializeOwned;
 
 use crate::cli::arguments::{InNamespace, Server};
@@ -119,7 +119,7 @@ pub(crate) fn connect_to_namespace(
 /// Sends an admin command to the node and parses its reply.
 pub(crate) fn command<T: DeserializeOwned>(
     server: &Server,
-    command: &(impl Clone + Into<AdminCommand>),
+    command: &AdminRequest,
 ) -> Result<T, Failure> {
     command_by(&connect(server, TIMEOUT_LONG)?, command)
 }
@@ -127,9 +127,8 @@ pub(crate) fn command<T: DeserializeOwned>(
 /// The same by a client that is connected.
 pub(crate) fn command_by<T: DeserializeOwned>(
     client: &BlockingClient,
-    command: &(impl Clone + Into<AdminCommand>),
+    command: &AdminRequest,
 ) -> Result<T, Failure> {
-    let command: &AdminCommand = &command.clone().into();
     let reply = client
         .admin(command.name(), &command.arguments(), None)
         .map_err(|error| command_failure(command, error))?;
@@ -145,7 +144,7 @@ pub(crate) fn parse<T: DeserializeOwned>(reply: &str) -> Result<T, Failure> {
     })
 }
 
-fn command_failure(command: &AdminCommand, error: Error) -> Failure {
+fn command_failure(command: &AdminRequest, error: Error) -> Failure {
     let cause = compat::cause_of(&error);
     let (exit, message) = match error {
         Error::Refused { status: Status::FAILED, message, .. } => (Exit::Negative, message),
@@ -267,7 +266,7 @@ mod tests {
 
     #[test]
     fn commands_distinguish_absence_from_invalid_input() {
-        let fail = |error| command_failure(&AdminCommand::Stats, error).exit;
+        let fail = |error| command_failure(&AdminRequest::Stats, error).exit;
         assert_eq!(fail(refused(Status::FAILED, 0)), Exit::Negative);
         assert_eq!(fail(refused(Status::DENIED, 0)), Exit::NotStarted);
         assert_eq!(fail(refused(Status::BAD_REQUEST, 0)), Exit::Usage);

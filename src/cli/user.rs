@@ -13,8 +13,7 @@ use annulus_net::client::pem::PemFile;
 use annulus_net::hex;
 use annulus_net::login::Login;
 use annulus_node::commands::{
-    AdminCommand, Command, GuardedDrop, Named, PermissionChange, Renewal, UserAdd, UserChange,
-    UserRotate,
+    AdminRequest, GuardedDrop, Named, PermissionChange, Renewal, UserAdd, UserRotate,
 };
 use annulus_node::metadata::users::{OPERATOR, SecretHash};
 use serde::Deserialize;
@@ -38,9 +37,9 @@ pub(super) fn run(arguments: UserArguments) -> Outcome {
     match arguments.command {
         UserCommand::Add(user) => add(&user),
         UserCommand::List(only) => list(&only),
-        UserCommand::Grant(user) => change_permissions(&user, AdminCommand::UserGrant),
+        UserCommand::Grant(user) => change_permissions(&user, AdminRequest::UserGrant),
         UserCommand::Revoke(user) => change_permissions(&user.permissions, |change| {
-            AdminCommand::UserRevoke(PermissionChange { force: user.force, ..change })
+            AdminRequest::UserRevoke(PermissionChange { force: user.force, ..change })
         }),
         UserCommand::Rotate(user) => rotate(&user),
         UserCommand::Drop(user) => drop_user(&user),
@@ -55,14 +54,14 @@ fn rotate(user: &UserRotateArguments) -> Outcome {
     }
     let rotate = |secret_sha256| match for_ms.or(user.no_expiry.then_some(0)) {
         None => {
-            Command::UserRotate(UserRotate { name, secret_sha256, old_for_ms, until_us: 0 }).into()
+            AdminRequest::UserRotate(UserRotate { name, secret_sha256, old_for_ms, until_us: 0 })
         }
         Some(for_ms) => {
             let mut renewal = Renewal::default();
             (renewal.name, renewal.secret_sha256) = (name, secret_sha256);
             (renewal.old_for_ms, renewal.for_ms, renewal.keep_admin) =
                 (old_for_ms, for_ms, !user.force);
-            AdminCommand::UserChange(UserChange::Renew(renewal))
+            AdminRequest::UserRenew(renewal)
         }
     };
     let (login, reply) = make(&user.name, user.secret_file.as_deref(), &user.server, rotate)?;
@@ -82,10 +81,10 @@ fn drop_user(arguments: &UserDropArguments) -> Outcome {
     let is_operator = login.as_ref().is_some_and(|login| login.name == OPERATOR);
     let client = remote::connect_as(&server, remote::TIMEOUT_LONG, login)?;
     let unguarded =
-        || remote::command_by(&client, &Command::UserDrop(Named { name: name.clone() }));
+        || remote::command_by(&client, &AdminRequest::UserDrop(Named { name: name.clone() }));
     let mut guarded = GuardedDrop::default();
     (guarded.name, guarded.keep_admin) = (name.clone(), !arguments.force);
-    let guarded = AdminCommand::UserChange(UserChange::Drop(guarded));
+    let guarded = AdminRequest::UserDropGuarded(guarded);
     let reply: Value = match remote::command_by(&client, &guarded) {
         // A node of an earlier release does not have the check.
         Err(failure) if failure.cause == Cause::UnknownArgument => unguarded()?,
@@ -137,7 +136,7 @@ fn cluster_permissions(flags: [bool; 3]) -> Vec<String> {
 /// Sends a grant or a revoke, and prints the user's resulting permissions.
 fn change_permissions(
     user: &PermissionArguments,
-    command: impl FnOnce(PermissionChange) -> AdminCommand,
+    command: impl FnOnce(PermissionChange) -> AdminRequest,
 ) -> Outcome {
     let namespaces = namespace_permissions([&user.read, &user.write, &user.govern]);
     let cluster = cluster_permissions([user.observe, user.join, user.admin]);
@@ -175,14 +174,20 @@ fn add(user: &UserAddArguments) -> Outcome {
     let for_ms = user.valid_for.map_or(0, |span| span.as_millis());
     let add = |secret_sha256| {
         let name = user.name.clone();
-        Command::UserAdd(UserAdd { name, secret_sha256, cluster, namespaces, for_ms, added_us: 0 })
-            .into()
+        AdminRequest::UserAdd(UserAdd {
+            name,
+            secret_sha256,
+            cluster,
+            namespaces,
+            for_ms,
+            added_us: 0,
+        })
     };
     let (login, reply) = match &user.certificate {
         None => make(&user.name, user.secret_file.as_deref(), &user.server, add)
             .map(|(login, reply)| (Some(login), reply))?,
         Some(file) => {
-            let command: AdminCommand = add(hex::encode(&key_of(file)?));
+            let command: AdminRequest = add(hex::encode(&key_of(file)?));
             (None, remote::command(&user.server, &command)?)
         }
     };
@@ -218,8 +223,14 @@ pub(super) fn invite(arguments: &InviteArguments) -> Outcome {
     let add = |secret_sha256| {
         let (name, cluster) = (name.clone(), vec!["join".to_owned()]);
         let (for_ms, namespaces) = (arguments.valid_for.as_millis(), BTreeMap::new());
-        Command::UserAdd(UserAdd { name, secret_sha256, cluster, namespaces, for_ms, added_us: 0 })
-            .into()
+        AdminRequest::UserAdd(UserAdd {
+            name,
+            secret_sha256,
+            cluster,
+            namespaces,
+            for_ms,
+            added_us: 0,
+        })
     };
     let (login, reply) = make(&name, None, &arguments.server, add)?;
     print_error(&format!(
@@ -235,7 +246,7 @@ fn make(
     name: &str,
     secret_file: Option<&Path>,
     server: &Server,
-    command: impl FnOnce(String) -> AdminCommand,
+    command: impl FnOnce(String) -> AdminRequest,
 ) -> Result<(Login, Value), Failure> {
     let secret = match secret_file {
         None => random_bytes().map_err(|error| Failure::usage(error.to_string()))?,
@@ -297,7 +308,7 @@ fn list(arguments: &ListArguments) -> Outcome {
     struct Reply {
         users: Vec<Row>,
     }
-    let reply: Value = remote::command(&arguments.server, &Command::UserList)?;
+    let reply: Value = remote::command(&arguments.server, &AdminRequest::UserList)?;
     let mut output = Output::stdout();
     if arguments.server.json {
         let printed = output.json(&reply);

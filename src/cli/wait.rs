@@ -6,7 +6,7 @@ use std::cell::Cell;
 use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
-use annulus_node::commands::{ClusterStatus, Command, MovesRow};
+use annulus_node::commands::{AdminRequest, ClusterStatus, MovesRow};
 use annulus_node::health::HealthState;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
@@ -70,7 +70,7 @@ pub(super) fn wait_until(
     let (mut server, bar) = (server.clone(), bar("{wide_bar} {pos}/{len} {msg}"));
     let (mut silences, mut checks) = (0, 0u32);
     loop {
-        match remote::command::<ClusterStatus>(&server, &Command::Status) {
+        match remote::command::<ClusterStatus>(&server, &AdminRequest::Status) {
             Ok(status) => {
                 silences = 0;
                 let moves = &status.moves;

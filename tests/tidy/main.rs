@@ -442,7 +442,10 @@ fn node_modules_import_only_lower_layers() {
     let (mut count, mut found) = (0, Vec::new());
     for source in sources() {
         let Some(path) = source.path.strip_prefix(NODE) else { continue };
-        if path == "lib.rs" || path.split('/').any(|part| ["tests", "tests.rs"].contains(&part)) {
+        if path == "lib.rs"
+            || path.starts_with("compat")
+            || path.split('/').any(|part| ["tests", "tests.rs"].contains(&part))
+        {
             continue;
         }
         let module = path.split(['/', '.']).next().unwrap();
@@ -453,7 +456,9 @@ fn node_modules_import_only_lower_layers() {
             let name = rest.split(|it: char| !it.is_alphanumeric() && it != '_').next().unwrap();
             count += 1;
             // A name that `lib.rs` re-exports has no layer, so it is reported too.
-            if name != module && layer_of(name).is_none_or(|layer| layer >= own) {
+            if ![module, "compat"].contains(&name)
+                && layer_of(name).is_none_or(|layer| layer >= own)
+            {
                 found.push(format!("{}: crate::{name}", source.path));
             }
         }
@@ -667,11 +672,11 @@ const RELEASED_TEXT_ERRORS: &[(&str, &str)] = &[
     ("bench/src/page.rs", "runs_of"),
     ("bench/src/resp.rs", "receive"),
     ("bench/src/target.rs", "check_sizes receive Parsed receive"),
-    ("cluster/node/src/commands.rs", "parse check_snapshot_name"),
-    ("cluster/node/src/commands/change.rs", "parse apply"),
+    ("cluster/node/src/commands.rs", "check_snapshot_name"),
+    ("cluster/node/src/commands/change.rs", "apply"),
     ("cluster/node/src/commands/finalize.rs", "agree"),
-    ("cluster/node/src/commands/namespaces.rs", "apply_named_to_namespaces"),
     ("cluster/node/src/commands/ring.rs", "answer"),
+    ("cluster/node/src/compat/commands.rs", "parse parse apply_named_to_namespaces"),
     ("cluster/node/src/context/admin.rs", "AdminJob Vote Recalled apply"),
     ("cluster/node/src/metadata/members.rs", "resolve"),
     ("cluster/node/src/metadata/namespaces/level.rs", "from_str"),

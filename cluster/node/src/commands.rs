@@ -1,9 +1,8 @@
 //! The named commands of an ADMIN request, with arguments and replies: what `annulus ns`, `ring`, `status`
 //! and `snapshot` send. Client and server share this file, so they cannot disagree.
 //!
-//! `admin.rs` has [`AdminCommand`], the type of all commands. This file has the closed set [`Command`] that it
-//! wraps, and the arguments. `namespaces.rs` carries out those on namespaces, `status.rs`, `repair.rs` and
-//! `ring.rs` have the longer replies.
+//! `admin.rs` contains the table of all commands, and this file their short arguments. `namespaces.rs` carries out
+//! the commands on namespaces. `status.rs`, `repair.rs` and `ring.rs` contain the longer replies.
 //!
 //! Invariant: pure. A command that changes something returns the new state; the server stores it durably
 //! before it replies. Arguments and replies are JSON.
@@ -22,6 +21,7 @@ mod hot;
 mod items;
 mod journal;
 pub(crate) mod loss;
+mod namespace_change;
 mod namespaces;
 mod permissions;
 mod quota;
@@ -38,9 +38,8 @@ use std::collections::BTreeMap;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
-pub use crate::commands::admin::{AdminCommand, ParseError, PeerCommand};
+pub use crate::commands::admin::{AdminRequest, ParseError};
 pub use crate::commands::attention::Attention;
 pub use crate::commands::backup::is_file_of_backup;
 pub use crate::commands::backup::{
@@ -50,14 +49,12 @@ pub use crate::commands::backup::{
 pub(crate) use crate::commands::cluster_status::MemberReport;
 pub use crate::commands::cluster_status::{ClusterStatus, NodeDetails};
 pub use crate::commands::compact::{CompactReply, CompactRequest};
-pub use crate::commands::feed::FeedChange;
 pub use crate::commands::hot::{GroupRow, HotKeyRow, HotPartitionRow, HotReply, HotReport};
-pub use crate::commands::items::ItemsCreation;
 pub(crate) use crate::commands::items::list_for_older_client;
 pub use crate::commands::journal::{JOURNAL_DIR, JournalRequest, JournalStep, PAUSE_MS_MAX};
-pub use crate::commands::namespaces::{NsOutcome, apply_named_to_namespaces, apply_to_namespaces};
+pub use crate::commands::namespace_change::NamespaceChange;
+pub use crate::commands::namespaces::{NsOutcome, apply_to_namespaces};
 pub use crate::commands::permissions::{LAST_ADMINISTRATOR, PermissionChange};
-pub use crate::commands::quota::QuotaChange;
 pub use crate::commands::repair::RepairReply;
 pub use crate::commands::ring::{Copies, Imbalance, Replica, RingReply, RingReport, RingRow};
 pub use crate::commands::status::{
@@ -67,12 +64,12 @@ pub use crate::commands::user_change::{GuardedDrop, Renewal, UserChange};
 pub use crate::commands::user_set::{
     InvalidUserSet, UserSet, UsersImported, export as export_users,
 };
+pub use crate::compat::commands::{AdminCommand, COMMANDS, PeerCommand, apply_named_to_namespaces};
+pub use crate::compat::namespaces::{FeedChange, ItemsCreation, QuotaChange};
 
 #[doc(hidden)]
 pub use self::MemberInfo as MemberFacts;
-use crate::metadata::member_commands::{
-    DRAIN, Drain, LEAVE, MemberArgs, REPLACE, SPLIT, STOP, WEIGH, WeightArgs,
-};
+use crate::metadata::member_commands::{Drain, MemberArgs, WeightArgs};
 use crate::metadata::namespaces::Settings;
 
 /// Maximum length of a snapshot's name, in bytes.
@@ -81,43 +78,8 @@ pub const SNAPSHOT_NAME_SIZE_MAX: usize = 64;
 /// The name of `ns.create` with the settings that the node chooses for a Redis database. Its argument is [`Named`].
 pub const REDIS_CREATE: &str = "redis.create";
 
-/// The names of all variants of [`Command`].
-pub const COMMANDS: &[&str] = &[
-    "ns.list",
-    "ns.create",
-    "ns.set",
-    "ns.drop",
-    "status",
-    "ring",
-    "repair",
-    "repair.status",
-    LEAVE,
-    REPLACE,
-    WEIGH,
-    DRAIN,
-    STOP,
-    "finalize",
-    SPLIT,
-    "user.list",
-    "user.add",
-    "user.rotate",
-    "user.drop",
-    "cert.ca",
-    "cert.rotate",
-    "snapshot.create",
-    "snapshot.list",
-    "snapshot.delete",
-    "backup.begin",
-    "backup.end",
-    "backup.read",
-    "backup.drop",
-    "hot",
-    "config.show",
-    "config.set",
-];
-
-/// A command with its arguments. This set is closed, because programs match on it exhaustively: add new commands to
-/// [`AdminCommand`].
+/// A command of the first release, as [`crate::NodeServices`] receives it. This set is closed, because programs match
+/// on it exhaustively.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// `ns.list`: all namespaces.
@@ -284,165 +246,10 @@ pub struct RepairQuery {
     pub scrub: bool,
 }
 
-impl Command {
-    /// Parses a received command.
-    ///
-    /// # Errors
-    /// The reason why it is invalid; nothing was done.
-    pub fn parse(command: &str, arguments: &str) -> Result<Command, String> {
-        Command::decode(command, arguments).map_err(|error| error.to_string())
-    }
-
-    fn decode(command: &str, arguments: &str) -> Result<Command, ParseError> {
-        Ok(match command {
-            "ns.list" => Command::NsList,
-            "ns.create" => Command::NsCreate(read(arguments)?),
-            "ns.set" => Command::NsSet(read(arguments)?),
-            "ns.drop" => Command::NsDrop(read(arguments)?),
-            "status" => Command::Status,
-            "ring" => Command::Ring(read(arguments)?),
-            "repair" => Command::Repair(read(arguments)?),
-            "repair.status" => Command::RepairStatus,
-            LEAVE => Command::MembersLeave(read(arguments)?),
-            REPLACE => Command::MembersReplace(read(arguments)?),
-            WEIGH => Command::MembersWeigh(read(arguments)?),
-            DRAIN => Command::MembersDrain(read(arguments)?),
-            STOP => Command::MembersStop(read(arguments)?),
-            "finalize" => Command::Finalize,
-            SPLIT => Command::Split,
-            "user.list" => Command::UserList,
-            "user.add" => Command::UserAdd(read(arguments)?),
-            "user.rotate" => Command::UserRotate(read(arguments)?),
-            "user.drop" => Command::UserDrop(read(arguments)?),
-            "cert.ca" => Command::CertCa,
-            "cert.rotate" => Command::CertRotate(read(arguments)?),
-            "snapshot.create" => Command::SnapshotCreate(snapshot_name(arguments)?),
-            "snapshot.list" => Command::SnapshotList,
-            "snapshot.delete" => Command::SnapshotDelete(snapshot_name(arguments)?),
-            "backup.begin" => Command::BackupBegin(read(arguments)?),
-            "backup.end" => Command::BackupEnd(read(arguments)?),
-            "backup.read" => Command::BackupRead(read(arguments)?),
-            "backup.drop" => Command::BackupDrop(read(arguments)?),
-            "hot" => Command::Hot,
-            "config.show" => Command::ConfigShow,
-            "config.set" => Command::ConfigSet(read(arguments)?),
-            _ => {
-                let (name, arguments) = (command.to_owned(), arguments.to_owned());
-                return Err(ParseError::Unknown { name, arguments });
-            }
-        })
-    }
-
-    /// The command's name.
-    #[must_use]
-    pub fn name(&self) -> &'static str {
-        match self {
-            Command::NsList => "ns.list",
-            Command::NsCreate(_) => "ns.create",
-            Command::NsSet(_) => "ns.set",
-            Command::NsDrop(_) => "ns.drop",
-            Command::Status => "status",
-            Command::Ring(_) => "ring",
-            Command::Repair(_) => "repair",
-            Command::RepairStatus => "repair.status",
-            Command::MembersLeave(_) => LEAVE,
-            Command::MembersReplace(_) => REPLACE,
-            Command::MembersWeigh(_) => WEIGH,
-            Command::MembersDrain(_) => DRAIN,
-            Command::MembersStop(_) => STOP,
-            Command::Finalize => "finalize",
-            Command::Split => SPLIT,
-            Command::UserList => "user.list",
-            Command::UserAdd(_) => "user.add",
-            Command::UserRotate(_) => "user.rotate",
-            Command::UserDrop(_) => "user.drop",
-            Command::CertCa => "cert.ca",
-            Command::CertRotate(_) => "cert.rotate",
-            Command::SnapshotCreate(_) => "snapshot.create",
-            Command::SnapshotList => "snapshot.list",
-            Command::SnapshotDelete(_) => "snapshot.delete",
-            Command::BackupBegin(_) => "backup.begin",
-            Command::BackupEnd(_) => "backup.end",
-            Command::BackupRead(_) => "backup.read",
-            Command::BackupDrop(_) => "backup.drop",
-            Command::Hot => "hot",
-            Command::ConfigShow => "config.show",
-            Command::ConfigSet(_) => "config.set",
-        }
-    }
-
-    /// The command's arguments.
-    #[must_use]
-    pub fn arguments(&self) -> String {
-        let value = match self {
-            Command::NsList
-            | Command::UserList
-            | Command::CertCa
-            | Command::Status
-            | Command::RepairStatus
-            | Command::Finalize
-            | Command::Split
-            | Command::Hot
-            | Command::ConfigShow
-            | Command::SnapshotList => json!({}),
-            Command::NsCreate(change) | Command::NsSet(change) => json!(change),
-            Command::UserAdd(user) => json!(user),
-            Command::UserRotate(user) => json!(user),
-            Command::CertRotate(rotate) => json!(rotate),
-            Command::NsDrop(named)
-            | Command::UserDrop(named)
-            | Command::SnapshotCreate(named)
-            | Command::SnapshotDelete(named) => json!(named),
-            Command::Ring(query) => json!(query),
-            Command::Repair(query) => json!(query),
-            Command::MembersLeave(which)
-            | Command::MembersReplace(which)
-            | Command::MembersStop(which) => json!(which),
-            Command::ConfigSet(set) => json!(set),
-            Command::MembersWeigh(weigh) => json!(weigh),
-            Command::MembersDrain(drain) => json!(drain),
-            Command::BackupBegin(begin) => json!(begin),
-            Command::BackupDrop(of) => json!(of),
-            Command::BackupEnd(end) => json!(end),
-            Command::BackupRead(read) => json!(read),
-        };
-        value.to_string()
-    }
-
-    /// Whether the command changes something, so that a lost reply leaves its outcome unknown.
-    #[must_use]
-    pub fn changes(&self) -> bool {
-        !matches!(
-            self,
-            Command::NsList
-                | Command::UserList
-                | Command::CertCa
-                | Command::Status
-                | Command::RepairStatus
-                | Command::Repair(_)
-                | Command::Ring(_)
-                | Command::Hot
-                | Command::ConfigShow
-                | Command::SnapshotList
-                | Command::BackupBegin(BackupBegin { tables: false, .. })
-                | Command::BackupEnd(_)
-                | Command::BackupRead(_)
-                | Command::BackupDrop(_)
-        )
-    }
-}
-
 pub(crate) fn read<T: DeserializeOwned>(arguments: &str) -> Result<T, ParseError> {
     let arguments = if arguments.trim().is_empty() { "{}" } else { arguments };
     serde_json::from_str(arguments)
         .map_err(|error| ParseError::Arguments(format!("invalid arguments: {error}")))
-}
-
-/// A snapshot's name is also that of its directory, so it is validated like one.
-fn snapshot_name(arguments: &str) -> Result<Named, ParseError> {
-    let named: Named = read(arguments)?;
-    check_snapshot_name(&named.name).map_err(ParseError::Arguments)?;
-    Ok(named)
 }
 
 /// Validates the name of a snapshot.
@@ -482,56 +289,4 @@ pub struct SnapshotRow {
 pub struct SnapshotReply {
     /// All snapshots by name.
     pub snapshots: Vec<SnapshotRow>,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn commands_round_trip() {
-        let settings = Settings { n: Some(5), ttl_ms: Some(9), ..Settings::default() };
-        for command in [
-            Command::NsList,
-            Command::NsCreate(NsChange { name: "a".into(), settings: settings.clone() }),
-            Command::NsSet(NsChange { name: "a".into(), settings }),
-            Command::NsDrop(Named { name: "a".into() }),
-            Command::Status,
-            Command::Ring(RingQuery { partition: Some(3), ..RingQuery::default() }),
-            Command::MembersDrain(Drain { node: 3, for_ms: 7_200_000 }),
-            Command::SnapshotCreate(Named { name: "monday".into() }),
-            Command::SnapshotList,
-            Command::UserDrop(Named { name: "shop".into() }),
-            Command::SnapshotDelete(Named { name: "monday".into() }),
-            Command::BackupDrop(BackupOf { node: 3, name: "monday".into() }),
-        ] {
-            assert_eq!(Command::parse(command.name(), &command.arguments()), Ok(command));
-        }
-    }
-
-    #[test]
-    fn every_command_is_known_and_documented() {
-        let page = include_str!("../../../docs/reference/protocol.md");
-        for name in COMMANDS {
-            let refused = Command::parse(name, "{").err();
-            assert!(!refused.is_some_and(|what| what.starts_with("unknown")), "{name}");
-            assert!(page.contains(&format!("| `{name}` |")), "{name} is not in the protocol");
-        }
-    }
-
-    #[test]
-    fn invalid_commands_are_refused() {
-        for (command, arguments) in [
-            ("ns.explode", "{}"),
-            ("ns.create", ""),
-            ("ns.create", "{\"name\":1}"),
-            ("ns.create", "{\"name\":\"a\",\"settings\":{\"nn\":1}}"),
-            ("ns.drop", "[["),
-            ("snapshot.create", "{\"name\":\"../x\"}"),
-            ("snapshot.create", "{\"name\":\".hidden\"}"),
-            ("snapshot.delete", "{\"name\":\"\"}"),
-        ] {
-            assert!(Command::parse(command, arguments).is_err(), "{command} {arguments}");
-        }
-    }
 }

@@ -42,7 +42,7 @@ use annulus_net::wire::hello::{Node as WireNode, Run};
 use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
 
-use crate::commands::AdminCommand;
+use crate::commands::AdminRequest;
 use crate::context::admin::{self, NodeServices};
 use crate::context::admission::Admission;
 use crate::context::answer::{Answer, Origin, Responder};
@@ -584,7 +584,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             cx,
             Origin::Task(sender),
             deadline,
-            AdminCommand::parse(command, "{}"),
+            AdminRequest::parse(command, "{}"),
         );
     }
 

@@ -19,6 +19,7 @@
 #![forbid(unsafe_code)]
 
 pub mod commands;
+mod compat;
 mod context;
 #[doc(hidden)]
 pub mod durable;

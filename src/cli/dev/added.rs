@@ -12,7 +12,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
-use annulus_node::commands::{Command, StatusReply};
+use annulus_node::commands::{AdminRequest, StatusReply};
 use annulus_node::metadata::member_commands::MemberArgs;
 use serde_json::Value;
 
@@ -81,11 +81,12 @@ impl Cluster {
         let address = fs::read_to_string(&marker).map_err(|error| io_failure(&marker, &error))?;
         let server =
             Server { addr: vec![address.clone()], timeout: None, tls_ca: None, json: false };
-        let status: StatusReply = remote::command(&server, &Command::Status)?;
+        let status: StatusReply = remote::command(&server, &AdminRequest::Status)?;
         let row = status.nodes.iter().find(|row| row.address.as_ref() == Some(&address));
         let id =
             row.ok_or_else(|| Failure::negative("the node is missing from the cluster status"))?.id;
-        let _: Value = remote::command(&server, &Command::MembersLeave(MemberArgs { node: id }))?;
+        let _: Value =
+            remote::command(&server, &AdminRequest::MembersLeave(MemberArgs { node: id }))?;
         wait::wait_until(&server, |status| status.nodes.iter().all(|row| row.id != id))?;
         wait_until("the node did not exit in time", || self.pid(node).is_none())?;
         fs::remove_file(&marker).map_err(|error| io_failure(&marker, &error))?;

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
 use annulus_net::client::{BlockingClient, BlockingNamespace, Error, ReadOptions};
 use annulus_net::wire::{OperationFlags, Status};
-use annulus_node::commands::Command;
+use annulus_node::commands::AdminRequest;
 use serde::{Deserialize, Serialize};
 
 use crate::cli::lines::{Expiry, Line};
@@ -222,7 +222,7 @@ fn describe(client: &BlockingClient, name: &str) -> Result<Option<Namespace>, Fa
     struct Reply {
         namespaces: Vec<Namespace>,
     }
-    match client.admin(Command::NsList.name(), &Command::NsList.arguments(), None) {
+    match client.admin(AdminRequest::NsList.name(), &AdminRequest::NsList.arguments(), None) {
         Err(Error::Refused { status: Status::DENIED, .. }) => {
             let welcome = client.welcome();
             let mut known = welcome.iter().flat_map(|welcome| &welcome.namespaces);

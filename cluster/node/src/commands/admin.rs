@@ -1,9 +1,10 @@
-//! [`AdminCommand`], the type into which every admin command is parsed once, where it arrives.
+//! [`AdminRequest`], the type into which every admin command is parsed once, where it arrives.
 //!
-//! Permissions (`frontend/access.rs`) and execution (`replication/commands.rs`) match on it without a wildcard, so a
-//! new command does not compile until each has a rule for it.
+//! One row of the table below defines a command's variant, arguments, name and effect. Permissions
+//! (`frontend/access.rs`) and execution (`replication/commands.rs`) match on the type without a wildcard, so a new
+//! command does not compile until each has a rule for it.
 //!
-//! Invariant: [`AdminCommand::parse`], which parses the commands of clients, never returns a [`PeerCommand`].
+//! Invariant: [`AdminRequest::parse`], which parses the commands of clients, never returns a command between nodes.
 
 use annulus_net::wire::status::Status;
 use base64::Engine as _;
@@ -13,89 +14,199 @@ use serde_json::json;
 use crate::commands::recovery::Recover;
 use crate::commands::redis::REDIS_OPTIONS;
 use crate::commands::{
-    Command, CompactRequest, FeedChange, ItemsCreation, JournalRequest, JournalStep, Named,
-    PermissionChange, QuotaChange, UserChange, UserSet, read,
+    BackupBegin, BackupEnd, BackupOf, BackupRead, CertRotate, CompactRequest, ConfigSet,
+    GuardedDrop, JournalRequest, JournalStep, Named, NamespaceChange, PermissionChange, Renewal,
+    RepairQuery, RingQuery, UserAdd, UserRotate, UserSet, check_snapshot_name, read,
 };
 use crate::metadata::member_commands::{
-    ACCEPT_LOSS, ADOPT, GET_LOCATION, JOIN, Join, LIVE_NODES, PEERS, PLANNED, Planned, READDRESS,
-    REBALANCE, RECOVER, REJOIN, Readdress, STOP_BEFORE, STOPPING, STORED_BYTES,
+    ACCEPT_LOSS, ADOPT, DRAIN, Drain, GET_LOCATION, JOIN, Join, LEAVE, LIVE_NODES, MemberArgs,
+    PEERS, PLANNED, Planned, READDRESS, REBALANCE, RECOVER, REJOIN, REPLACE, Readdress, SPLIT,
+    STOP, STOP_BEFORE, STOPPING, STORED_BYTES, WEIGH, WeightArgs,
 };
 
-/// An admin command with its arguments.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum AdminCommand {
-    /// A command of the closed set [`Command`].
-    Base(Command),
-    /// `stats`: the metrics of this node. The STATS request is this command.
-    Stats,
-    /// `ns.create` or `ns.set` with a quota, or `ns.create` with `separate`.
-    NsQuota(QuotaChange),
-    /// `ns.create` for a namespace of ordered items.
-    NsCreateItems(ItemsCreation),
-    /// `ns.create` or `ns.set` with the retention of a change feed.
-    NsFeed(FeedChange),
-    /// `ns.truncate`: deletes all records of a namespace, or of several whose names are separated by commas.
-    NsTruncate(Named),
-    /// FLUSHDB and FLUSHALL: like `ns.truncate`, but also works before the cluster is finalized. It has no name of its
-    /// own in the native protocol.
-    RedisFlush(Named),
-    /// `ns.create` for a Redis database, in the mode that the nodes' options select.
-    RedisCreate(Named),
-    /// `compact`: starts to rewrite this node's tables without their deleted, overwritten and expired records.
-    Compact(CompactRequest),
-    /// `compact.status`: the progress of that.
-    CompactStatus,
-    /// `members.join`: adds a node.
-    MembersJoin(Join),
-    /// `members.address`: changes the peer address of a node.
-    MembersAddress(Readdress),
-    /// `members.rejoin`: adds a node in place of the lost node that has its address.
-    MembersRejoin(Join),
-    /// `members.peers`: lists the peer addresses of the nodes.
-    MembersPeers,
-    /// `members.recover`: removes a lost majority of the nodes.
-    MembersRecover(Recover),
-    /// `map.rebalance`: moves partitions to the newest placement version.
-    Rebalance,
-    /// `user.grant`: adds permissions to a user.
-    UserGrant(PermissionChange),
-    /// `user.revoke`: removes permissions from a user.
-    UserRevoke(PermissionChange),
-    /// `user.drop` that keeps the last administrator, or `user.rotate` with a new expiry.
-    UserChange(UserChange),
-    /// `user.export`: the users with the hashes of their secrets, for a backup.
-    UserExport,
-    /// `user.import`: adds the exported users that do not exist.
-    UserImport(UserSet),
-    /// `backup.journal`: a step of recording this node's writes for a backup or the archive.
-    BackupJournal(JournalRequest),
-    /// A command that only other nodes may send.
-    Peer(PeerCommand),
+/// Defines [`AdminRequest`] from rows of the form `Variant(binding: Arguments) = NAME, changes: CONDITION;`. The name
+/// alone selects a row of `clients` or `peers`. The rows of `other` are parsed explicitly, or never.
+macro_rules! admin_requests {
+    (clients { $($clients:tt)* } peers { $($peers:tt)* } other { $($other:tt)* }) => {
+        admin_requests!(@define $($clients)* $($peers)* $($other)*);
+        admin_requests!(@parse parse_client_row $($clients)*);
+        admin_requests!(@parse parse_peer_row $($peers)*);
+    };
+    (@define $(
+        $(#[$doc:meta])* $variant:ident $(($it:ident: $type:ty))? = $name:expr, changes: $changes:expr;
+    )*) => {
+        /// An admin command with its arguments.
+        #[doc(hidden)]
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub enum AdminRequest {
+            $($(#[$doc])* $variant $(($type))?,)*
+        }
+
+        impl AdminRequest {
+            /// The command's name in the protocol.
+            #[must_use]
+            pub fn name(&self) -> &'static str {
+                match self {
+                    $(AdminRequest::$variant $(($it))? => { $(let _ = $it;)? $name })*
+                }
+            }
+
+            /// Whether the command changes something, so that a lost reply leaves its outcome unknown.
+            #[must_use]
+            pub fn changes(&self) -> bool {
+                match self {
+                    $(AdminRequest::$variant $(($it))? => { $(let _ = $it;)? $changes })*
+                }
+            }
+
+            fn json(&self) -> Option<serde_json::Value> {
+                match self {
+                    $(AdminRequest::$variant $(($it))? => admin_requests!(@json $($it)?),)*
+                }
+            }
+        }
+    };
+    (@json) => { None };
+    (@json $it:ident) => { Some(json!($it)) };
+    (@parse $function:ident $(
+        $(#[$doc:meta])* $variant:ident $(($it:ident: $type:ty))? = $name:tt, changes: $changes:expr;
+    )*) => {
+        fn $function(name: &str, arguments: &str) -> Result<Option<AdminRequest>, ParseError> {
+            Ok(Some(match name {
+                $($name => AdminRequest::$variant $((read::<$type>(arguments)?))?,)*
+                _ => return Ok(None),
+            }))
+        }
+    };
 }
 
-/// A command between nodes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum PeerCommand {
-    /// `ns.adopt`: adopts this encoded schema if it is newer.
-    AdoptSchema(Vec<u8>),
-    /// `members.stopping`: the sender is about to stop.
-    Stopping,
-    /// `members.planned`: a node will be down for a while.
-    PlannedStop(Planned),
-    /// `members.where`: returns the configured location of this node.
-    Location,
-    /// `ns.stored`: returns this node's estimate of the stored bytes of each namespace that limits them.
-    StoredBytes,
-    /// `members.stop.before`: stops this node, unless this time has passed, in microseconds since 2024.
-    StopBefore(u64),
-    /// `members.loss.accept`: lets this node's replicas become complete although a majority was lost.
-    AcceptLoss,
-    /// `members.live`: returns a checksum of the nodes that the receiving shard considers up.
-    LiveNodes,
-    /// `members.redis`: returns this node's options for Redis clients.
-    RedisOptions,
+admin_requests! {
+    clients {
+        /// Lists the namespaces.
+        NsList = "ns.list", changes: false;
+        /// Deletes a namespace with all its records.
+        NsDrop(it: Named) = "ns.drop", changes: true;
+        /// Deletes all records of a namespace, or of several whose names are separated by commas.
+        NsTruncate(it: Named) = "ns.truncate", changes: true;
+
+        /// Returns one row per node.
+        Status = "status", changes: false;
+        /// Returns the metrics of this node. The STATS request is this command.
+        Stats = "stats", changes: false;
+        /// Lists the keys and partitions with the most load on this node.
+        Hot = "hot", changes: false;
+        /// Lists the replicas of partitions.
+        Ring(it: RingQuery) = "ring", changes: false;
+        /// Lists the options of this node.
+        ConfigShow = "config.show", changes: false;
+        /// Changes an option while the node runs.
+        ConfigSet(it: ConfigSet) = "config.set", changes: true;
+        /// Compares the partitions of this node with their other replicas.
+        Repair(it: RepairQuery) = "repair", changes: false;
+        /// Returns whether the replicas agree, and the progress of repair.
+        RepairStatus = "repair.status", changes: false;
+        /// Starts to rewrite this node's tables without their deleted, overwritten and expired records.
+        Compact(it: CompactRequest) = "compact", changes: true;
+        /// Returns the progress of that compaction.
+        CompactStatus = "compact.status", changes: false;
+
+        /// Adds a node.
+        MembersJoin(it: Join) = JOIN, changes: true;
+        /// Adds a node in place of the lost node that has its address.
+        MembersRejoin(it: Join) = REJOIN, changes: true;
+        /// Changes the peer address of a node.
+        MembersAddress(it: Readdress) = READDRESS, changes: true;
+        /// Lists the peer addresses of the nodes.
+        MembersPeers = PEERS, changes: false;
+        /// Moves a node's partitions to the other nodes, and then removes the node.
+        MembersLeave(it: MemberArgs) = LEAVE, changes: true;
+        /// Removes a node that will not come back.
+        MembersReplace(it: MemberArgs) = REPLACE, changes: true;
+        /// Removes a lost majority of the nodes, or only plans that.
+        MembersRecover(it: Recover) = RECOVER, changes: it.confirmed;
+        /// Changes a node's share of the data.
+        MembersWeigh(it: WeightArgs) = WEIGH, changes: true;
+        /// Announces planned downtime of a node, which is not replaced meanwhile.
+        MembersDrain(it: Drain) = DRAIN, changes: true;
+        /// Stops a node.
+        MembersStop(it: MemberArgs) = STOP, changes: true;
+        /// Enables the formats and messages of a newer version, once all nodes run it.
+        Finalize = "finalize", changes: true;
+        /// Splits each partition in two.
+        Split = SPLIT, changes: true;
+        /// Moves partitions to the newest placement version.
+        Rebalance = REBALANCE, changes: true;
+
+        /// Lists the users with their permissions.
+        UserList = "user.list", changes: false;
+        /// Adds a user.
+        UserAdd(it: UserAdd) = "user.add", changes: true;
+        /// Replaces a user's secret, and keeps its expiry.
+        UserRotate(it: UserRotate) = "user.rotate", changes: true;
+        /// Removes a user, whose connections end.
+        UserDrop(it: Named) = "user.drop", changes: true;
+        /// Adds permissions to a user.
+        UserGrant(it: PermissionChange) = "user.grant", changes: true;
+        /// Removes permissions from a user.
+        UserRevoke(it: PermissionChange) = "user.revoke", changes: true;
+        /// Returns the users with the hashes of their secrets, for a backup.
+        UserExport = "user.export", changes: false;
+        /// Adds the exported users that do not exist.
+        UserImport(it: UserSet) = "user.import", changes: !it.users_base64.is_empty();
+        /// Returns the certificate of the cluster's authority.
+        CertCa = "cert.ca", changes: false;
+        /// Replaces the secret from which the authority is derived.
+        CertRotate(it: CertRotate) = "cert.rotate", changes: true;
+
+        /// Creates hard links to the files of all shards, under a name.
+        SnapshotCreate(it: Named) = "snapshot.create", changes: true;
+        /// Lists the snapshots.
+        SnapshotList = "snapshot.list", changes: false;
+        /// Deletes a snapshot.
+        SnapshotDelete(it: Named) = "snapshot.delete", changes: true;
+        /// Creates a snapshot to which later writes are added.
+        BackupBegin(it: BackupBegin) = "backup.begin", changes: it.tables;
+        /// Ends that snapshot at a timestamp.
+        BackupEnd(it: BackupEnd) = "backup.end", changes: false;
+        /// Returns a part of one of its files.
+        BackupRead(it: BackupRead) = "backup.read", changes: false;
+        /// Removes that snapshot.
+        BackupDrop(it: BackupOf) = "backup.drop", changes: false;
+        /// One step of recording this node's writes for a backup or the archive.
+        BackupJournal(it: JournalRequest) = "backup.journal", changes: it.step == JournalStep::Snapshot;
+    }
+    peers {
+        /// The sender is about to stop.
+        Stopping = STOPPING, changes: true;
+        /// A node will be down for a while.
+        PlannedStop(it: Planned) = PLANNED, changes: true;
+        /// Stops this node, unless this time has passed, in microseconds since 2024.
+        StopBefore(it: u64) = STOP_BEFORE, changes: true;
+        /// Lets this node's replicas become complete although a majority was lost.
+        AcceptLoss = ACCEPT_LOSS, changes: true;
+        /// Returns the configured location of this node.
+        Location = GET_LOCATION, changes: false;
+        /// Returns this node's estimate of the stored bytes of each namespace that limits them.
+        StoredBytes = STORED_BYTES, changes: false;
+        /// Returns a checksum of the nodes that the receiving shard considers up.
+        LiveNodes = LIVE_NODES, changes: false;
+        /// Returns this node's options for Redis clients.
+        RedisOptions = REDIS_OPTIONS, changes: false;
+    }
+    other {
+        /// Creates a namespace, or changes namespaces.
+        NsChange(it: NamespaceChange) = if it.creates { "ns.create" } else { "ns.set" }, changes: true;
+        /// Creates a Redis database, in the mode that the nodes' options select.
+        RedisCreate(it: Named) = "ns.create", changes: true;
+        /// FLUSHDB and FLUSHALL: like `ns.truncate`, but also works before the cluster is finalized.
+        RedisFlush(it: Named) = "ns.truncate", changes: true;
+        /// Removes a user, and can keep the last administrator.
+        UserDropGuarded(it: GuardedDrop) = "user.drop", changes: true;
+        /// Replaces a user's secret and its expiry.
+        UserRenew(it: Renewal) = "user.rotate", changes: true;
+        /// Between nodes: adopts this encoded schema if it is newer.
+        AdoptSchema(it: Vec<u8>) = ADOPT, changes: true;
+    }
 }
 
 /// Why a command could not be parsed.
@@ -116,10 +227,6 @@ pub enum ParseError {
 }
 
 impl ParseError {
-    pub(crate) fn unknown(name: &str) -> ParseError {
-        ParseError::Unknown { name: name.to_owned(), arguments: String::new() }
-    }
-
     /// The status of the reply.
     #[must_use]
     pub fn status(&self) -> Status {
@@ -130,180 +237,48 @@ impl ParseError {
     }
 }
 
-impl AdminCommand {
+impl AdminRequest {
     /// Parses a client's command.
     ///
     /// # Errors
     /// [`ParseError`]. The commands between nodes are unknown to clients.
-    pub fn parse(name: &str, arguments: &str) -> Result<AdminCommand, ParseError> {
-        if let Some(change) = UserChange::parse(name, arguments) {
-            return Ok(AdminCommand::UserChange(change));
-        }
-        if let Some(change) = FeedChange::parse(name, arguments)? {
-            return Ok(AdminCommand::NsFeed(change));
-        }
-        Ok(match name {
-            "stats" => AdminCommand::Stats,
-            "ns.create" if ItemsCreation::is_in(arguments) => {
-                AdminCommand::NsCreateItems(read(arguments)?)
+    pub fn parse(name: &str, arguments: &str) -> Result<AdminRequest, ParseError> {
+        let request = match name {
+            "ns.create" | "ns.set" => {
+                AdminRequest::NsChange(NamespaceChange::parse(name == "ns.create", arguments)?)
             }
-            "ns.create" | "ns.set" if QuotaChange::is_in(arguments) => {
-                AdminCommand::NsQuota(QuotaChange {
-                    creates: name == "ns.create",
-                    ..read(arguments)?
-                })
-            }
-            "ns.truncate" => AdminCommand::NsTruncate(read(arguments)?),
-            "compact" => AdminCommand::Compact(read(arguments)?),
-            "compact.status" => AdminCommand::CompactStatus,
-            JOIN => AdminCommand::MembersJoin(read(arguments)?),
-            READDRESS => AdminCommand::MembersAddress(read(arguments)?),
-            REJOIN => AdminCommand::MembersRejoin(read(arguments)?),
-            PEERS => AdminCommand::MembersPeers,
-            RECOVER => AdminCommand::MembersRecover(read(arguments)?),
-            REBALANCE => AdminCommand::Rebalance,
-            "user.grant" => AdminCommand::UserGrant(read(arguments)?),
-            "user.revoke" => AdminCommand::UserRevoke(read(arguments)?),
-            "user.export" => AdminCommand::UserExport,
-            "user.import" => AdminCommand::UserImport(read(arguments)?),
-            "backup.journal" => AdminCommand::BackupJournal(read(arguments)?),
-            _ => AdminCommand::Base(Command::decode(name, arguments)?),
-        })
+            "user.drop" if let Ok(drop) = read(arguments) => AdminRequest::UserDropGuarded(drop),
+            "user.rotate" if let Ok(renewal) = read(arguments) => AdminRequest::UserRenew(renewal),
+            _ => parse_client_row(name, arguments)?.ok_or_else(|| ParseError::Unknown {
+                name: name.to_owned(),
+                arguments: arguments.to_owned(),
+            })?,
+        };
+        // A snapshot's name is also that of its directory.
+        if let AdminRequest::SnapshotCreate(named) | AdminRequest::SnapshotDelete(named) = &request
+        {
+            check_snapshot_name(&named.name).map_err(ParseError::Arguments)?;
+        }
+        Ok(request)
     }
 
     /// Parses another node's command.
-    pub(crate) fn parse_from_peer(name: &str, arguments: &str) -> Result<AdminCommand, ParseError> {
-        Ok(AdminCommand::Peer(match name {
-            ADOPT => PeerCommand::AdoptSchema(STANDARD.decode(arguments).map_err(|error| {
+    pub(crate) fn parse_from_peer(name: &str, arguments: &str) -> Result<AdminRequest, ParseError> {
+        if name == ADOPT {
+            return STANDARD.decode(arguments).map(AdminRequest::AdoptSchema).map_err(|error| {
                 ParseError::Arguments(format!("invalid base64 of the schema: {error}"))
-            })?),
-            STOPPING => PeerCommand::Stopping,
-            PLANNED => PeerCommand::PlannedStop(read(arguments)?),
-            GET_LOCATION => PeerCommand::Location,
-            STORED_BYTES => PeerCommand::StoredBytes,
-            STOP_BEFORE => PeerCommand::StopBefore(read(arguments)?),
-            ACCEPT_LOSS => PeerCommand::AcceptLoss,
-            LIVE_NODES => PeerCommand::LiveNodes,
-            REDIS_OPTIONS => PeerCommand::RedisOptions,
-            _ => return AdminCommand::parse(name, arguments),
-        }))
-    }
-
-    /// The command's name in the protocol.
-    #[must_use]
-    pub fn name(&self) -> &'static str {
-        match self {
-            AdminCommand::Base(command) => command.name(),
-            AdminCommand::Stats => "stats",
-            AdminCommand::NsQuota(change) if change.creates => "ns.create",
-            AdminCommand::NsQuota(_) => "ns.set",
-            AdminCommand::NsCreateItems(_) | AdminCommand::RedisCreate(_) => "ns.create",
-            AdminCommand::NsFeed(change) => change.rest().name(),
-            AdminCommand::NsTruncate(_) | AdminCommand::RedisFlush(_) => "ns.truncate",
-            AdminCommand::Compact(_) => "compact",
-            AdminCommand::CompactStatus => "compact.status",
-            AdminCommand::MembersJoin(_) => JOIN,
-            AdminCommand::MembersAddress(_) => READDRESS,
-            AdminCommand::MembersRejoin(_) => REJOIN,
-            AdminCommand::MembersPeers => PEERS,
-            AdminCommand::MembersRecover(_) => RECOVER,
-            AdminCommand::Rebalance => REBALANCE,
-            AdminCommand::UserGrant(_) => "user.grant",
-            AdminCommand::UserRevoke(_) => "user.revoke",
-            AdminCommand::UserChange(change) => change.name(),
-            AdminCommand::UserExport => "user.export",
-            AdminCommand::UserImport(_) => "user.import",
-            AdminCommand::BackupJournal(_) => "backup.journal",
-            AdminCommand::Peer(PeerCommand::AdoptSchema(_)) => ADOPT,
-            AdminCommand::Peer(PeerCommand::Stopping) => STOPPING,
-            AdminCommand::Peer(PeerCommand::PlannedStop(_)) => PLANNED,
-            AdminCommand::Peer(PeerCommand::Location) => GET_LOCATION,
-            AdminCommand::Peer(PeerCommand::StoredBytes) => STORED_BYTES,
-            AdminCommand::Peer(PeerCommand::StopBefore(_)) => STOP_BEFORE,
-            AdminCommand::Peer(PeerCommand::AcceptLoss) => ACCEPT_LOSS,
-            AdminCommand::Peer(PeerCommand::LiveNodes) => LIVE_NODES,
-            AdminCommand::Peer(PeerCommand::RedisOptions) => REDIS_OPTIONS,
+            });
         }
+        parse_peer_row(name, arguments)?.map_or_else(|| AdminRequest::parse(name, arguments), Ok)
     }
 
     /// The command's arguments in the protocol.
     #[must_use]
     pub fn arguments(&self) -> String {
-        let value = match self {
-            AdminCommand::Base(command) => return command.arguments(),
-            AdminCommand::Peer(PeerCommand::AdoptSchema(schema)) => return STANDARD.encode(schema),
-            AdminCommand::Stats
-            | AdminCommand::MembersPeers
-            | AdminCommand::Rebalance
-            | AdminCommand::UserExport
-            | AdminCommand::Peer(
-                PeerCommand::Stopping
-                | PeerCommand::Location
-                | PeerCommand::StoredBytes
-                | PeerCommand::LiveNodes
-                | PeerCommand::RedisOptions,
-            ) => json!({}),
-            AdminCommand::NsQuota(change) => json!(change),
-            AdminCommand::NsCreateItems(creation) => json!(creation),
-            AdminCommand::NsFeed(change) => change.arguments(),
-            AdminCommand::NsTruncate(named) | AdminCommand::RedisFlush(named) => json!(named),
-            AdminCommand::RedisCreate(named) => json!(named),
-            AdminCommand::Compact(request) => json!(request),
-            AdminCommand::CompactStatus => json!({}),
-            AdminCommand::MembersRecover(request) => json!(request),
-            AdminCommand::MembersJoin(join) | AdminCommand::MembersRejoin(join) => json!(join),
-            AdminCommand::MembersAddress(address) => json!(address),
-            AdminCommand::UserGrant(change) | AdminCommand::UserRevoke(change) => json!(change),
-            AdminCommand::UserChange(change) => change.arguments(),
-            AdminCommand::UserImport(set) => json!(set),
-            AdminCommand::BackupJournal(request) => json!(request),
-            AdminCommand::Peer(PeerCommand::PlannedStop(planned)) => json!(planned),
-            AdminCommand::Peer(PeerCommand::StopBefore(until_us)) => json!(until_us),
-            AdminCommand::Peer(PeerCommand::AcceptLoss) => json!({}),
-        };
-        value.to_string()
-    }
-
-    /// Whether the command changes something, so that a lost reply leaves its outcome unknown.
-    #[must_use]
-    pub fn changes(&self) -> bool {
         match self {
-            AdminCommand::Base(command) => command.changes(),
-            AdminCommand::Compact(_) => true,
-            AdminCommand::Peer(PeerCommand::StopBefore(_) | PeerCommand::AcceptLoss) => true,
-            AdminCommand::CompactStatus => false,
-            AdminCommand::MembersRecover(request) => request.confirmed,
-            AdminCommand::MembersPeers | AdminCommand::Peer(PeerCommand::RedisOptions) => false,
-            AdminCommand::UserImport(set) => !set.users_base64.is_empty(),
-            AdminCommand::BackupJournal(request) => request.step == JournalStep::Snapshot,
-            AdminCommand::Stats
-            | AdminCommand::UserExport
-            | AdminCommand::Peer(
-                PeerCommand::Location | PeerCommand::StoredBytes | PeerCommand::LiveNodes,
-            ) => false,
-            AdminCommand::NsTruncate(_)
-            | AdminCommand::NsQuota(_)
-            | AdminCommand::NsCreateItems(_)
-            | AdminCommand::NsFeed(_)
-            | AdminCommand::RedisFlush(_)
-            | AdminCommand::RedisCreate(_)
-            | AdminCommand::MembersJoin(_)
-            | AdminCommand::MembersRejoin(_)
-            | AdminCommand::MembersAddress(_)
-            | AdminCommand::Rebalance
-            | AdminCommand::UserGrant(_)
-            | AdminCommand::UserRevoke(_)
-            | AdminCommand::UserChange(_)
-            | AdminCommand::Peer(
-                PeerCommand::AdoptSchema(_) | PeerCommand::Stopping | PeerCommand::PlannedStop(_),
-            ) => true,
+            AdminRequest::AdoptSchema(schema) => STANDARD.encode(schema),
+            _ => self.json().unwrap_or_else(|| json!({})).to_string(),
         }
-    }
-}
-
-impl From<Command> for AdminCommand {
-    fn from(command: Command) -> AdminCommand {
-        AdminCommand::Base(command)
     }
 }
 
@@ -321,18 +296,18 @@ mod tests {
             force: false,
         };
         for command in [
-            AdminCommand::Base(Command::Status),
-            AdminCommand::NsTruncate(Named { name: "a".into() }),
-            AdminCommand::Compact(CompactRequest { namespace: Some("a".into()) }),
-            AdminCommand::CompactStatus,
-            AdminCommand::UserGrant(change.clone()),
-            AdminCommand::UserRevoke(change),
-            AdminCommand::MembersPeers,
-            AdminCommand::MembersRecover(Recover::plan(vec![2, 3])),
-            AdminCommand::Rebalance,
-            AdminCommand::UserExport,
-            AdminCommand::UserImport(UserSet::default()),
-            AdminCommand::BackupJournal(JournalRequest {
+            AdminRequest::Status,
+            AdminRequest::NsTruncate(Named { name: "a".into() }),
+            AdminRequest::Compact(CompactRequest { namespace: Some("a".into()) }),
+            AdminRequest::CompactStatus,
+            AdminRequest::UserGrant(change.clone()),
+            AdminRequest::UserRevoke(change),
+            AdminRequest::MembersPeers,
+            AdminRequest::MembersRecover(Recover::plan(vec![2, 3])),
+            AdminRequest::Rebalance,
+            AdminRequest::UserExport,
+            AdminRequest::UserImport(UserSet::default()),
+            AdminRequest::BackupJournal(JournalRequest {
                 node: 3,
                 name: "monday".into(),
                 step: JournalStep::Rotate { sequence: 2, pause_ms: 5 },
@@ -340,27 +315,27 @@ mod tests {
         ] {
             let name = command.name();
             assert!(page.contains(&format!("| `{name}` |")), "{name} is not in the protocol");
-            assert_eq!(AdminCommand::parse(name, &command.arguments()), Ok(command));
+            assert_eq!(AdminRequest::parse(name, &command.arguments()), Ok(command));
         }
     }
 
     #[test]
     fn peer_commands_are_unknown_to_clients() {
         for command in [
-            PeerCommand::AdoptSchema(vec![1, 2, 3]),
-            PeerCommand::Stopping,
-            PeerCommand::PlannedStop(Planned { node: 2, until_us: 7, starts: None }),
-            PeerCommand::Location,
-            PeerCommand::StoredBytes,
-            PeerCommand::StopBefore(7),
-            PeerCommand::AcceptLoss,
-            PeerCommand::LiveNodes,
+            AdminRequest::AdoptSchema(vec![1, 2, 3]),
+            AdminRequest::Stopping,
+            AdminRequest::PlannedStop(Planned { node: 2, until_us: 7, starts: None }),
+            AdminRequest::Location,
+            AdminRequest::StoredBytes,
+            AdminRequest::StopBefore(7),
+            AdminRequest::AcceptLoss,
+            AdminRequest::LiveNodes,
+            AdminRequest::RedisOptions,
         ] {
-            let command = AdminCommand::Peer(command);
             let (name, arguments) = (command.name(), command.arguments());
-            let refusal = AdminCommand::parse(name, &arguments).unwrap_err();
+            let refusal = AdminRequest::parse(name, &arguments).unwrap_err();
             assert_eq!(refusal.status(), Status::UNSUPPORTED);
-            assert_eq!(AdminCommand::parse_from_peer(name, &arguments), Ok(command));
+            assert_eq!(AdminRequest::parse_from_peer(name, &arguments), Ok(command));
         }
     }
 }

@@ -20,8 +20,8 @@ use crate::commands::error::AdminError;
 use crate::commands::namespaces::emptied;
 use crate::commands::recovery::{self, RecoveryPlan};
 use crate::commands::{
-    AdminCommand, Command, FeedChange, ItemsCreation, NsOutcome, ParseError, PermissionChange,
-    QuotaChange, UserChange, UserSet, apply_to_namespaces, permissions, user_set,
+    Command, NamespaceChange, NsOutcome, PermissionChange, UserChange, UserSet,
+    apply_to_namespaces, permissions, user_set,
 };
 use crate::metadata::compression::Compression;
 use crate::metadata::member_commands::{
@@ -64,12 +64,8 @@ pub enum SchemaChange {
 pub(crate) enum MetadataChange {
     /// Applied by the node's services, which know the node's configuration.
     Base(SchemaChange),
-    /// Create or change namespaces together with their quota.
-    Quota(QuotaChange),
-    /// Create a namespace of ordered items.
-    CreateItems(ItemsCreation),
-    /// Create or change namespaces together with their change feed, as requested at this time.
-    Feed(FeedChange, WallMicros),
+    /// Create or change namespaces, as requested at this time.
+    Namespace(NamespaceChange, WallMicros),
     /// Truncate the namespaces with these names, separated by commas.
     Truncate(String),
     /// The same for FLUSHDB and FLUSHALL. A cluster that is not finalized drops and creates them again.
@@ -164,14 +160,8 @@ impl MetadataChange {
                 return recovery::rejoin(*lost, join, schema, apply_base);
             }
             MetadataChange::Recover(plan) => plan.apply(schema),
-            MetadataChange::Quota(change) => {
-                change.complete(apply_base(&change.without_quota(), schema)?)
-            }
-            MetadataChange::CreateItems(creation) => {
-                creation.complete(apply_base(&creation.ordinary(), schema)?)
-            }
-            MetadataChange::Feed(change, now) => {
-                change.complete(change.rest_as_change().apply(schema, apply_base)?, *now)
+            MetadataChange::Namespace(change, now) => {
+                change.complete(apply_base(&change.base(), schema)?, *now)
             }
             MetadataChange::Flush(names) if schema.level() < upgrade::TRUNCATE_LEVEL => {
                 changed.recreate(names).map(|()| emptied(names, changed))
@@ -267,24 +257,6 @@ fn weight(of_ring: u32) -> Result<Weight, Refusal> {
 }
 
 impl SchemaChange {
-    /// Reads a command as a client sends it.
-    ///
-    /// # Errors
-    /// What is wrong with it.
-    pub fn parse(command: &str, arguments: &str) -> Result<SchemaChange, (Status, String)> {
-        let invalid = |error: ParseError| (Status::BAD_REQUEST, error.to_string());
-        Ok(match AdminCommand::parse(command, arguments).map_err(invalid)? {
-            AdminCommand::MembersJoin(join) => SchemaChange::Join(join),
-            AdminCommand::MembersAddress(address) => SchemaChange::Readdress(address),
-            AdminCommand::Base(Command::MembersLeave(which)) => SchemaChange::Leave(which),
-            AdminCommand::Base(Command::MembersReplace(which)) => SchemaChange::Replace(which),
-            AdminCommand::Base(Command::MembersWeigh(weigh)) => SchemaChange::Weigh(weigh),
-            AdminCommand::Base(Command::Split) => SchemaChange::Split,
-            AdminCommand::Base(command) => SchemaChange::Namespaces(command),
-            _ => return Err(invalid(ParseError::unknown(command))),
-        })
-    }
-
     /// The change, with the time at which this node has received it, where that counts.
     #[must_use]
     pub fn at(mut self, now: WallMicros) -> SchemaChange {

@@ -5,7 +5,6 @@
 use annulus_net::wire::Status;
 use serde_json::{Value, json};
 
-use crate::commands::change::SchemaChange;
 use crate::commands::{Command, feed, items, quota, users};
 use crate::metadata::compression::Compression;
 use crate::metadata::namespaces::{Refusal, Schema};
@@ -95,19 +94,6 @@ pub(super) fn emptied(names: &str, changed: Schema) -> NsOutcome {
         _ => json!({ "truncated": names, "ids": ids }),
     };
     NsOutcome { changed: Some(changed), reply }
-}
-
-/// Carries out a change, given by name and JSON arguments as in a request, on a copy of the schema.
-///
-/// # Errors
-/// Why it is refused; nothing changed.
-pub fn apply_named_to_namespaces(
-    command: &str,
-    arguments: &str,
-    schema: &Schema,
-    compression: Compression,
-) -> Result<NsOutcome, (Status, String)> {
-    SchemaChange::parse(command, arguments)?.apply(schema, compression)
 }
 
 #[cfg(test)]

@@ -5,10 +5,10 @@
 
 use annulus_engine::model::WallMicros;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::commands::permissions::{is_last_admin, is_permanent_admin, last_admin};
-use crate::commands::{read, users};
+use crate::commands::users;
 use crate::metadata::namespaces::{Refusal, Schema};
 
 /// A change of one user.
@@ -52,22 +52,6 @@ pub struct Renewal {
 }
 
 impl UserChange {
-    /// `None` for other commands, and for arguments of the closed set.
-    pub(super) fn parse(name: &str, arguments: &str) -> Option<UserChange> {
-        match name {
-            "user.drop" => read(arguments).ok().map(UserChange::Drop),
-            "user.rotate" => read(arguments).ok().map(UserChange::Renew),
-            _ => None,
-        }
-    }
-
-    pub(super) fn name(&self) -> &'static str {
-        match self {
-            UserChange::Drop(_) => "user.drop",
-            UserChange::Renew(_) => "user.rotate",
-        }
-    }
-
     /// Applies the change, which the node received at `now`.
     pub(super) fn apply(&self, schema: &mut Schema, now: WallMicros) -> Result<Value, Refusal> {
         match self {
@@ -94,14 +78,12 @@ impl UserChange {
             }
         }
     }
-
-    pub(super) fn arguments(&self) -> Value {
-        json!(self)
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::commands::change::{MetadataChange, SchemaChange};
     use crate::commands::{AdminCommand, Command, LAST_ADMINISTRATOR};

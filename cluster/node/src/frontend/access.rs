@@ -21,7 +21,7 @@ use annulus_net::wire::operation::Operation;
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
-use crate::commands::{AdminCommand, Command};
+use crate::commands::AdminRequest;
 use crate::frontend::audit::{AuditedClient, Port, Subject};
 use crate::frontend::redis::extended::{ExtendedCommand, ExtendedVerb};
 use crate::metadata::namespaces::{Namespace, Schema, Settings};
@@ -190,7 +190,7 @@ pub(super) enum Action<'a> {
     Scan(NamespaceId),
     /// A page of the change feed.
     Changes(NamespaceId),
-    Command(&'a AdminCommand),
+    Command(&'a AdminRequest),
     /// An admin command that could not be parsed.
     InvalidCommand,
     /// A whole Redis command in this database.
@@ -385,7 +385,7 @@ fn operation_permission(operation: &Operation<'_>) -> u8 {
 fn check_command(
     schema: &Schema,
     rights: &Rights,
-    command: &AdminCommand,
+    command: &AdminRequest,
 ) -> Result<(), Permission> {
     let on_cluster = |wanted| rights.include_on_cluster(wanted);
     // A missing namespace is refused like any other, so that the user cannot find out which ones exist.
@@ -399,18 +399,18 @@ fn check_command(
     };
     match command {
         // Every client receives this certificate when it connects.
-        AdminCommand::Base(Command::CertCa) => Ok(()),
-        AdminCommand::Stats
-        | AdminCommand::Base(
-            Command::Status
-            | Command::Ring(_)
-            | Command::RepairStatus
-            | Command::SnapshotList
-            | Command::ConfigShow
-            | Command::NsList,
-        ) => require(on_cluster(cluster_right::OBSERVE), Permission::Observe),
-        AdminCommand::MembersJoin(_) | AdminCommand::MembersRejoin(_) | AdminCommand::MembersPeers => require(on_cluster(cluster_right::JOIN), Permission::Join),
-        AdminCommand::Base(Command::NsSet(change)) => {
+        AdminRequest::CertCa => Ok(()),
+        AdminRequest::Stats
+        | AdminRequest::Status
+        | AdminRequest::Ring(_)
+        | AdminRequest::RepairStatus
+        | AdminRequest::SnapshotList
+        | AdminRequest::ConfigShow
+        | AdminRequest::NsList => require(on_cluster(cluster_right::OBSERVE), Permission::Observe),
+        AdminRequest::MembersJoin(_)
+        | AdminRequest::MembersRejoin(_)
+        | AdminRequest::MembersPeers => require(on_cluster(cluster_right::JOIN), Permission::Join),
+        AdminRequest::NsChange(change) if !change.creates && change.quota.is_none() => {
             governs(&change.name)?;
             // A quota counts data and requests before replication, so more replicas would multiply what it allows.
             let multiplies_quota = |name| {
@@ -420,51 +420,55 @@ fn check_command(
             let is_within_quotas = !change.name.split(',').any(multiplies_quota);
             require(is_within_quotas || on_cluster(cluster_right::ADMIN), Permission::Admin)
         }
-        AdminCommand::NsFeed(change) => check_command(schema, rights, change.rest()),
-        AdminCommand::Base(Command::NsDrop(named))
-        | AdminCommand::NsTruncate(named)
-        | AdminCommand::RedisFlush(named) => governs(&named.name),
-        AdminCommand::Base(
-            Command::NsCreate(_)
-            | Command::Repair(_)
-            | Command::MembersLeave(_)
-            | Command::MembersReplace(_)
-            | Command::MembersWeigh(_)
-            | Command::MembersDrain(_)
-            | Command::MembersStop(_)
-            | Command::ConfigSet(_)
-            // It shows keys of all namespaces.
-            | Command::Hot
-            | Command::Finalize
-            | Command::Split
-            | Command::SnapshotCreate(_)
-            | Command::SnapshotDelete(_)
-            | Command::BackupBegin(_)
-            | Command::BackupEnd(_)
-            | Command::BackupRead(_)
-            | Command::BackupDrop(_)
-            | Command::UserList
-            | Command::UserAdd(_)
-            | Command::UserRotate(_)
-            | Command::UserDrop(_)
-            | Command::CertRotate(_),
-        )
+        AdminRequest::NsDrop(named)
+        | AdminRequest::NsTruncate(named)
+        | AdminRequest::RedisFlush(named) => governs(&named.name),
         // A quota protects other namespaces, so those who govern this one cannot change it.
-        | AdminCommand::NsQuota(_)
-        | AdminCommand::NsCreateItems(_)
-        | AdminCommand::RedisCreate(_)
-        | AdminCommand::Compact(_)
-        | AdminCommand::CompactStatus
-        | AdminCommand::MembersAddress(_)
-        | AdminCommand::MembersRecover(_)
-        | AdminCommand::Rebalance
-        | AdminCommand::UserGrant(_)
-        | AdminCommand::UserRevoke(_)
-        | AdminCommand::UserChange(_)
-        | AdminCommand::UserExport
-        | AdminCommand::UserImport(_)
-        | AdminCommand::BackupJournal(_) => require(on_cluster(cluster_right::ADMIN), Permission::Admin),
-        AdminCommand::Peer(_) => Err(Permission::Node),
+        AdminRequest::NsChange(_)
+        | AdminRequest::Repair(_)
+        | AdminRequest::MembersLeave(_)
+        | AdminRequest::MembersReplace(_)
+        | AdminRequest::MembersWeigh(_)
+        | AdminRequest::MembersDrain(_)
+        | AdminRequest::MembersStop(_)
+        | AdminRequest::ConfigSet(_)
+        // It shows keys of all namespaces.
+        | AdminRequest::Hot
+        | AdminRequest::Finalize
+        | AdminRequest::Split
+        | AdminRequest::SnapshotCreate(_)
+        | AdminRequest::SnapshotDelete(_)
+        | AdminRequest::BackupBegin(_)
+        | AdminRequest::BackupEnd(_)
+        | AdminRequest::BackupRead(_)
+        | AdminRequest::BackupDrop(_)
+        | AdminRequest::UserList
+        | AdminRequest::UserAdd(_)
+        | AdminRequest::UserRotate(_)
+        | AdminRequest::UserDrop(_)
+        | AdminRequest::CertRotate(_)
+        | AdminRequest::RedisCreate(_)
+        | AdminRequest::Compact(_)
+        | AdminRequest::CompactStatus
+        | AdminRequest::MembersAddress(_)
+        | AdminRequest::MembersRecover(_)
+        | AdminRequest::Rebalance
+        | AdminRequest::UserGrant(_)
+        | AdminRequest::UserRevoke(_)
+        | AdminRequest::UserDropGuarded(_)
+        | AdminRequest::UserRenew(_)
+        | AdminRequest::UserExport
+        | AdminRequest::UserImport(_)
+        | AdminRequest::BackupJournal(_) => require(on_cluster(cluster_right::ADMIN), Permission::Admin),
+        AdminRequest::AdoptSchema(_)
+        | AdminRequest::Stopping
+        | AdminRequest::PlannedStop(_)
+        | AdminRequest::StopBefore(_)
+        | AdminRequest::AcceptLoss
+        | AdminRequest::Location
+        | AdminRequest::StoredBytes
+        | AdminRequest::LiveNodes
+        | AdminRequest::RedisOptions => Err(Permission::Node),
     }
 }
 

@@ -17,7 +17,7 @@ use annulus_net::server_connection::User;
 use annulus_net::wire::status::Status;
 use serde_json::Value;
 
-use crate::commands::AdminCommand;
+use crate::commands::AdminRequest;
 use crate::commands::error::AdminError;
 pub(super) use crate::frontend::audit::subject::Subject;
 use crate::frontend::audit::subject::{bounded, without_secrets};
@@ -164,12 +164,12 @@ pub(super) struct PendingChange {
     user: String,
     from: Option<IpAddr>,
     port: Port,
-    command: AdminCommand,
+    command: AdminRequest,
     began: WallMicros,
 }
 
 impl PendingChange {
-    pub(super) fn new(client: AuditedClient<'_>, command: AdminCommand, now: WallMicros) -> Self {
+    pub(super) fn new(client: AuditedClient<'_>, command: AdminRequest, now: WallMicros) -> Self {
         let AuditedClient { user, from, port } = client;
         PendingChange { user: user.to_owned(), from, port, command, began: now }
     }

@@ -25,7 +25,7 @@ use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
 
 use crate::commands::error::AdminError;
-use crate::commands::{AdminCommand, ParseError};
+use crate::commands::{AdminRequest, ParseError};
 use crate::context::Context;
 use crate::context::answer::{Answer, Origin};
 use crate::context::done::Done;
@@ -176,7 +176,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         client: AuditedClient<'_>,
         origin: Origin,
         deadline: Instant,
-        command: Result<AdminCommand, ParseError>,
+        command: Result<AdminRequest, ParseError>,
     ) {
         let change = match &command {
             Ok(it) if it.changes() => PendingChange::new(client, it.clone(), self.cx.wall),
@@ -203,7 +203,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         &mut self,
         origin: Origin,
         deadline: Instant,
-        command: Result<AdminCommand, ParseError>,
+        command: Result<AdminRequest, ParseError>,
     ) {
         self.replication.commands().begin(self.cx, origin, deadline, command);
     }

@@ -16,7 +16,7 @@ use annulus_net::wire::response::{BatchResults, Failure};
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
 
-use crate::commands::{self, AdminCommand, ParseError, REDIS_CREATE};
+use crate::commands::{self, AdminRequest, ParseError, REDIS_CREATE};
 use crate::context::answer::{Answer, ConnectionKey, Origin};
 use crate::context::mesh::{REDIS_CHANGE, REDIS_RELAY, with_operation};
 use crate::context::quotas::Demand;
@@ -82,13 +82,13 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 );
             }
             Request::Stats => {
-                let command = Ok(AdminCommand::Stats);
+                let command = Ok(AdminRequest::Stats);
                 return self.handle_command(connection, replies, ticket, deadline, command);
             }
             Request::Admin(Admin { command, json }) => {
                 let command = match command {
-                    REDIS_CREATE => commands::read(json).map(AdminCommand::RedisCreate),
-                    _ => AdminCommand::parse(command, json),
+                    REDIS_CREATE => commands::read(json).map(AdminRequest::RedisCreate),
+                    _ => AdminRequest::parse(command, json),
                 };
                 return self.handle_command(connection, replies, ticket, deadline, command);
             }
@@ -151,12 +151,12 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         replies: &mut Replies<'_>,
         ticket: Ticket,
         deadline: Instant,
-        command: Result<AdminCommand, ParseError>,
+        command: Result<AdminRequest, ParseError>,
     ) {
         let action = command.as_ref().map_or(Action::InvalidCommand, Action::Command);
         match admit(self.cx, Port::Native, replies.user(), action) {
             Ok(()) => {
-                if matches!(command, Ok(AdminCommand::Base(commands::Command::NsList)))
+                if matches!(command, Ok(AdminRequest::NsList))
                     && let Some(list) =
                         commands::list_for_older_client(&self.cx.schema, |id| replies.supports(id))
                 {
@@ -195,7 +195,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             Opcode::Admin => {
                 match Request::decode(opcode.request(), &body.value().side_by_side(), &context) {
                     Ok(Request::Admin(Admin { command, json })) => {
-                        self.route_command(origin, deadline, AdminCommand::parse(command, json));
+                        self.route_command(origin, deadline, AdminRequest::parse(command, json));
                         Ok(())
                     }
                     Ok(_) => Err(Refusal::new(Status::BAD_REQUEST, "invalid ADMIN request")),

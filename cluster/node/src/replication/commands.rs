@@ -33,8 +33,8 @@ use crate::commands::error::AdminError;
 use crate::commands::loss::check_removal;
 use crate::commands::recovery::RecoveryError;
 use crate::commands::{
-    AdminCommand, Command, Copies, Imbalance, MemberInfo, ParseError, PeerCommand, Replica,
-    RingQuery, RingReply, RingReport, StatusReply, finalize,
+    AdminRequest, Command, Copies, Imbalance, MemberInfo, ParseError, Replica, RingQuery,
+    RingReply, RingReport, StatusReply, UserChange, finalize,
 };
 use crate::context::Context;
 use crate::context::admin::AdminJob;
@@ -76,7 +76,7 @@ impl Commands<'_> {
         cx: &mut Context<D, R>,
         origin: Origin,
         deadline: Instant,
-        command: Result<AdminCommand, ParseError>,
+        command: Result<AdminRequest, ParseError>,
     ) {
         let command = match command {
             Ok(command) => command,
@@ -87,57 +87,54 @@ impl Commands<'_> {
             }
             Err(error) => return reply(cx, origin, Err(error.into())),
         };
-        let base = MetadataChange::Base;
+        let (base, wall) = (MetadataChange::Base, cx.wall);
+        let namespaces = |command| base(SchemaChange::Namespaces(command).at(wall));
         let change = match command {
-            AdminCommand::Base(command) => match command {
-                Command::Status => return self.gather_status(cx, origin),
-                Command::Finalize => return self.finalize(cx, origin, deadline),
-                Command::MembersStop(which) => {
-                    return self.stop_member(cx, origin, deadline, which);
-                }
-                Command::MembersDrain(drain) => {
-                    let Commands { absent, gossip, forwards, .. } = self;
-                    return absent.drain_member(cx, gossip, forwards, origin, deadline, drain);
-                }
-                Command::Ring(query) => {
-                    let ring = self.ring(cx, &query);
-                    return reply(cx, origin, ring);
-                }
-                Command::NsList
-                | Command::Repair(_)
-                | Command::RepairStatus
-                | Command::UserList
-                | Command::CertCa
-                | Command::SnapshotCreate(_)
-                | Command::SnapshotList
-                | Command::SnapshotDelete(_)
-                | Command::BackupBegin(_)
-                | Command::BackupEnd(_)
-                | Command::BackupRead(_)
-                | Command::BackupDrop(_)
-                | Command::Hot
-                | Command::ConfigShow
-                | Command::ConfigSet(_) => return execute_locally(cx, origin, command.into()),
-                Command::NsCreate(_)
-                | Command::NsSet(_)
-                | Command::NsDrop(_)
-                | Command::UserAdd(_)
-                | Command::UserRotate(_)
-                | Command::UserDrop(_)
-                | Command::CertRotate(_) => base(SchemaChange::Namespaces(command).at(cx.wall)),
-                Command::MembersLeave(which) => base(SchemaChange::Leave(which)),
-                Command::MembersReplace(which) => base(SchemaChange::Replace(which)),
-                Command::MembersWeigh(weigh) => base(SchemaChange::Weigh(weigh)),
-                Command::Split => base(SchemaChange::Split),
-            },
-            AdminCommand::Stats | AdminCommand::UserExport | AdminCommand::BackupJournal(_) => {
+            AdminRequest::Status => return self.gather_status(cx, origin),
+            AdminRequest::Finalize => return self.finalize(cx, origin, deadline),
+            AdminRequest::MembersStop(which) => {
+                return self.stop_member(cx, origin, deadline, which);
+            }
+            AdminRequest::MembersDrain(drain) => {
+                let Commands { absent, gossip, forwards, .. } = self;
+                return absent.drain_member(cx, gossip, forwards, origin, deadline, drain);
+            }
+            AdminRequest::Ring(query) => {
+                let ring = self.ring(cx, &query);
+                return reply(cx, origin, ring);
+            }
+            AdminRequest::NsList
+            | AdminRequest::Repair(_)
+            | AdminRequest::RepairStatus
+            | AdminRequest::UserList
+            | AdminRequest::CertCa
+            | AdminRequest::SnapshotCreate(_)
+            | AdminRequest::SnapshotList
+            | AdminRequest::SnapshotDelete(_)
+            | AdminRequest::BackupBegin(_)
+            | AdminRequest::BackupEnd(_)
+            | AdminRequest::BackupRead(_)
+            | AdminRequest::BackupDrop(_)
+            | AdminRequest::Hot
+            | AdminRequest::ConfigShow
+            | AdminRequest::ConfigSet(_) => return execute_locally(cx, origin, command),
+            AdminRequest::NsDrop(named) => namespaces(Command::NsDrop(named)),
+            AdminRequest::UserAdd(user) => namespaces(Command::UserAdd(user)),
+            AdminRequest::UserRotate(user) => namespaces(Command::UserRotate(user)),
+            AdminRequest::UserDrop(named) => namespaces(Command::UserDrop(named)),
+            AdminRequest::CertRotate(rotate) => namespaces(Command::CertRotate(rotate)),
+            AdminRequest::MembersLeave(which) => base(SchemaChange::Leave(which)),
+            AdminRequest::MembersReplace(which) => base(SchemaChange::Replace(which)),
+            AdminRequest::MembersWeigh(weigh) => base(SchemaChange::Weigh(weigh)),
+            AdminRequest::Split => base(SchemaChange::Split),
+            AdminRequest::Stats | AdminRequest::UserExport | AdminRequest::BackupJournal(_) => {
                 return execute_locally(cx, origin, command);
             }
-            AdminCommand::Compact(_) | AdminCommand::CompactStatus => {
+            AdminRequest::Compact(_) | AdminRequest::CompactStatus => {
                 return execute_locally(cx, origin, command);
             }
-            AdminCommand::MembersJoin(join) => base(SchemaChange::Join(join)),
-            AdminCommand::MembersRejoin(join) => match recovery::predecessor(cx, &join) {
+            AdminRequest::MembersJoin(join) => base(SchemaChange::Join(join)),
+            AdminRequest::MembersRejoin(join) => match recovery::predecessor(cx, &join) {
                 None => base(SchemaChange::Join(join)),
                 Some(lost) => {
                     return match self.find_lost(cx) {
@@ -146,36 +143,47 @@ impl Commands<'_> {
                     };
                 }
             },
-            AdminCommand::MembersRecover(request) => {
+            AdminRequest::MembersRecover(request) => {
                 return match self.find_lost(cx) {
                     Ok(status) => recovery::recover(cx, origin, deadline, status, request),
                     Err(refusal) => reply(cx, origin, Err(refusal)),
                 };
             }
-            AdminCommand::MembersPeers => {
+            AdminRequest::MembersPeers => {
                 let members = cx.schema.map().into_iter().flat_map(|map| &map.members);
                 let members = members.filter(|member| member.state != MemberState::Dead);
                 let peers = to_json(&members.map(|it| &it.info.peer).collect::<Vec<_>>());
                 return reply(cx, origin, peers);
             }
-            AdminCommand::MembersAddress(address) => base(SchemaChange::Readdress(address)),
-            AdminCommand::Rebalance => MetadataChange::Rebalance(shard_counts(cx).collect()),
-            AdminCommand::NsQuota(change) => MetadataChange::Quota(change),
-            AdminCommand::NsCreateItems(creation) => MetadataChange::CreateItems(creation),
-            AdminCommand::NsFeed(change) => MetadataChange::Feed(change, cx.wall),
-            AdminCommand::NsTruncate(named) => MetadataChange::Truncate(named.name),
-            AdminCommand::RedisFlush(named) => MetadataChange::Flush(named.name),
-            AdminCommand::RedisCreate(named) => {
+            AdminRequest::MembersAddress(address) => base(SchemaChange::Readdress(address)),
+            AdminRequest::Rebalance => MetadataChange::Rebalance(shard_counts(cx).collect()),
+            AdminRequest::NsChange(change) => MetadataChange::Namespace(change, cx.wall),
+            AdminRequest::NsTruncate(named) => MetadataChange::Truncate(named.name),
+            AdminRequest::RedisFlush(named) => MetadataChange::Flush(named.name),
+            AdminRequest::RedisCreate(named) => {
                 let Commands { health, forwards, .. } = self;
                 return redis_options::create_database(
                     cx, health, forwards, origin, deadline, named,
                 );
             }
-            AdminCommand::UserGrant(change) => MetadataChange::Grant(change),
-            AdminCommand::UserRevoke(change) => MetadataChange::Revoke(change),
-            AdminCommand::UserChange(change) => MetadataChange::User(change, cx.wall),
-            AdminCommand::UserImport(set) => MetadataChange::Import(set),
-            AdminCommand::Peer(_) => unreachable!("a client's command is never parsed into this"),
+            AdminRequest::UserGrant(change) => MetadataChange::Grant(change),
+            AdminRequest::UserRevoke(change) => MetadataChange::Revoke(change),
+            AdminRequest::UserDropGuarded(it) => {
+                MetadataChange::User(UserChange::Drop(it), cx.wall)
+            }
+            AdminRequest::UserRenew(it) => MetadataChange::User(UserChange::Renew(it), cx.wall),
+            AdminRequest::UserImport(set) => MetadataChange::Import(set),
+            AdminRequest::AdoptSchema(_)
+            | AdminRequest::Stopping
+            | AdminRequest::PlannedStop(_)
+            | AdminRequest::StopBefore(_)
+            | AdminRequest::AcceptLoss
+            | AdminRequest::Location
+            | AdminRequest::StoredBytes
+            | AdminRequest::LiveNodes
+            | AdminRequest::RedisOptions => {
+                unreachable!("a client's command is never parsed into this")
+            }
         };
         self.propose(cx, origin, deadline, change);
     }
@@ -254,49 +262,47 @@ impl Commands<'_> {
             let failure = Failure::new(Status::BAD_REQUEST, "invalid ADMIN request");
             return clients.answer(cx, origin, &Answer::Failure(failure));
         };
-        match AdminCommand::parse_from_peer(admin.command, admin.json) {
-            Ok(AdminCommand::Peer(PeerCommand::AdoptSchema(schema))) => {
+        match AdminRequest::parse_from_peer(admin.command, admin.json) {
+            Ok(AdminRequest::AdoptSchema(schema)) => {
                 let job = cx.services.adopt_schema(&schema);
                 reply_after(cx, origin, job);
             }
-            Ok(AdminCommand::Peer(PeerCommand::Stopping)) => {
+            Ok(AdminRequest::Stopping) => {
                 self.forwards.targets.stop_announced(cx.now, from.node);
                 clients.answer(cx, origin, &Answer::Raw(Status::OK, b"{}".into()));
             }
-            Ok(AdminCommand::Peer(PeerCommand::Location)) => {
+            Ok(AdminRequest::Location) => {
                 let location = to_json(&location_report(cx));
                 reply(cx, origin, location);
             }
-            Ok(AdminCommand::Peer(PeerCommand::StoredBytes)) => {
+            Ok(AdminRequest::StoredBytes) => {
                 let report = to_json(&stored_bytes::report(cx));
                 reply(cx, origin, report);
             }
-            Ok(AdminCommand::Peer(PeerCommand::LiveNodes)) => {
+            Ok(AdminRequest::LiveNodes) => {
                 let checksum = to_json(&LiveNodes::of(cx, self.health).checksum());
                 reply(cx, origin, checksum);
             }
-            Ok(AdminCommand::Peer(PeerCommand::RedisOptions)) => {
+            Ok(AdminRequest::RedisOptions) => {
                 let options = to_json(&redis_options::own(cx));
                 reply(cx, origin, options);
             }
-            Ok(AdminCommand::Peer(PeerCommand::PlannedStop(planned))) => {
+            Ok(AdminRequest::PlannedStop(planned)) => {
                 self.absent.note_planned(cx, planned);
                 reply(cx, origin, Ok(b"{}".to_vec()));
             }
-            Ok(AdminCommand::Peer(PeerCommand::StopBefore(until_us))) => {
+            Ok(AdminRequest::StopBefore(until_us)) => {
                 stop::stop_before(cx, origin, self.gossip.clock.state, until_us);
             }
-            Ok(AdminCommand::Peer(PeerCommand::AcceptLoss)) => {
+            Ok(AdminRequest::AcceptLoss) => {
                 cx.services.accept_loss();
                 reply(cx, origin, Ok(b"{}".to_vec()));
             }
-            Ok(AdminCommand::Base(Command::Status)) => {
+            Ok(AdminRequest::Status) => {
                 self.report_status(cx, origin);
             }
-            Ok(AdminCommand::Base(Command::Hot)) => {
-                execute_locally(cx, origin, Command::Hot.into())
-            }
-            Ok(AdminCommand::Base(Command::MembersStop(_))) => {
+            Ok(AdminRequest::Hot) => execute_locally(cx, origin, AdminRequest::Hot),
+            Ok(AdminRequest::MembersStop(_)) => {
                 cx.services.stop();
                 reply(cx, origin, Ok(b"{}".to_vec()));
             }
@@ -305,31 +311,7 @@ impl Commands<'_> {
                 let failure = Failure::new(Status::BAD_REQUEST, &what);
                 clients.answer(cx, origin, &Answer::Failure(failure));
             }
-            Ok(
-                AdminCommand::Base(_)
-                | AdminCommand::Stats
-                | AdminCommand::NsQuota(_)
-                | AdminCommand::NsCreateItems(_)
-                | AdminCommand::NsFeed(_)
-                | AdminCommand::NsTruncate(_)
-                | AdminCommand::RedisFlush(_)
-                | AdminCommand::RedisCreate(_)
-                | AdminCommand::Compact(_)
-                | AdminCommand::CompactStatus
-                | AdminCommand::MembersJoin(_)
-                | AdminCommand::MembersRejoin(_)
-                | AdminCommand::MembersAddress(_)
-                | AdminCommand::MembersPeers
-                | AdminCommand::MembersRecover(_)
-                | AdminCommand::Rebalance
-                | AdminCommand::UserGrant(_)
-                | AdminCommand::UserRevoke(_)
-                | AdminCommand::UserChange(_)
-                | AdminCommand::UserExport
-                | AdminCommand::UserImport(_)
-                | AdminCommand::BackupJournal(_),
-            )
-            | Err(ParseError::Unknown { .. }) => {
+            Ok(_) | Err(ParseError::Unknown { .. }) => {
                 let failure = Failure::new(
                     Status::UNSUPPORTED,
                     "this command is not accepted from other nodes",
@@ -460,9 +442,9 @@ fn reply_after<D: Disk, R: Runtime>(cx: &mut Context<D, R>, origin: Origin, job:
 fn execute_locally<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     origin: Origin,
-    command: AdminCommand,
+    command: AdminRequest,
 ) {
-    let job = cx.services.execute(command);
+    let job = cx.services.execute(command.into());
     reply_after(cx, origin, job);
 }
 

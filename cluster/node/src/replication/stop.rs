@@ -12,8 +12,8 @@ use annulus_engine::model::{ClockState, Instant};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
 
+use crate::commands::AdminRequest;
 use crate::commands::error::AdminError;
-use crate::commands::{AdminCommand, Command, PeerCommand};
 use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
@@ -42,10 +42,10 @@ impl Commands<'_> {
         let expires = cx.schema.level() >= EXPIRING_STOP_LEVEL;
         let (command, deadline) = match expires {
             true => (
-                AdminCommand::Peer(PeerCommand::StopBefore(cx.wall.0 + valid_us)),
+                AdminRequest::StopBefore(cx.wall.0 + valid_us),
                 deadline.min(cx.now.after_nanos((valid_us + CLOCK_OFFSET_MAX_US) * 1000)),
             ),
-            false => (Command::MembersStop(which).into(), deadline),
+            false => (AdminRequest::MembersStop(which), deadline),
         };
         let pending = cx.network.peers.contains_key(&node).then(|| {
             self.forwards.send_to_member(cx, node, deadline, command.name(), &command.arguments())

@@ -9,8 +9,8 @@ use annulus_engine::model::NamespaceId;
 use annulus_net::login::SECRET_SIZE;
 use serde_json::{Map, Value};
 
+use crate::commands::AdminRequest;
 use crate::commands::error::AdminError;
-use crate::commands::{AdminCommand, Command};
 use crate::metadata::namespaces::Schema;
 
 /// The object and the arguments of a request.
@@ -33,7 +33,7 @@ impl Subject {
     }
 
     /// For a command that is not known to have succeeded.
-    pub(crate) fn of_command(command: &AdminCommand) -> Subject {
+    pub(crate) fn of_command(command: &AdminRequest) -> Subject {
         let mut arguments = public_arguments(command);
         if is_setting(command) {
             arguments.remove("value");
@@ -42,24 +42,22 @@ impl Subject {
     }
 
     /// For a command that has returned this reply.
-    pub(super) fn of_executed(command: &AdminCommand, reply: &Value) -> Subject {
+    pub(super) fn of_executed(command: &AdminRequest, reply: &Value) -> Subject {
         let mut arguments = public_arguments(command);
         // Only the reply names the objects of these commands.
         let found = match command {
-            AdminCommand::MembersJoin(_) | AdminCommand::MembersRejoin(_) => {
+            AdminRequest::MembersJoin(_) | AdminRequest::MembersRejoin(_) => {
                 Some(("node", &reply["id"]))
             }
-            AdminCommand::UserImport(_) => Some(("name", &reply["added"])),
-            AdminCommand::Base(Command::CertRotate(_)) => {
-                Some(("ended_invitations", &reply["ended_invitations"]))
-            }
+            AdminRequest::UserImport(_) => Some(("name", &reply["added"])),
+            AdminRequest::CertRotate(_) => Some(("ended_invitations", &reply["ended_invitations"])),
             _ => None,
         };
         arguments.extend(found.map(|(name, value)| (name.to_owned(), value.clone())));
         Subject::new(command, arguments)
     }
 
-    fn new(command: &AdminCommand, mut arguments: Map<String, Value>) -> Subject {
+    fn new(command: &AdminRequest, mut arguments: Map<String, Value>) -> Subject {
         remove_nulls(&mut arguments);
         let (kind, field) = match command.name().split('.').next() {
             Some("ns") => ("namespace", "name"),
@@ -81,15 +79,15 @@ impl Subject {
 }
 
 /// Why the command failed. The message about a setting may quote its value, such as a URL with a password.
-pub(super) fn reason(command: &AdminCommand, error: &AdminError) -> String {
+pub(super) fn reason(command: &AdminRequest, error: &AdminError) -> String {
     if is_setting(command) { error.status().name().to_owned() } else { error.to_string() }
 }
 
-fn is_setting(command: &AdminCommand) -> bool {
-    matches!(command, AdminCommand::Base(Command::ConfigSet(_)))
+fn is_setting(command: &AdminRequest) -> bool {
+    matches!(command, AdminRequest::ConfigSet(_))
 }
 
-fn public_arguments(command: &AdminCommand) -> Map<String, Value> {
+fn public_arguments(command: &AdminRequest) -> Map<String, Value> {
     let mut arguments: Map<_, _> = serde_json::from_str(&command.arguments()).unwrap_or_default();
     // The node sets the times in microseconds only later.
     arguments.retain(|name: &String, _| {
@@ -160,14 +158,14 @@ mod tests {
             ("cert.rotate", r#"{"revoke":true}"#, "cluster", Some(r#"{"revoke":true}"#)),
             ("finalize", "", "cluster", None),
         ] {
-            let subject = Subject::of_command(&AdminCommand::parse(name, arguments).unwrap());
+            let subject = Subject::of_command(&AdminRequest::parse(name, arguments).unwrap());
             assert_eq!((&*subject.object, subject.arguments.is_some()), (object, shown.is_some()));
             let found = subject.arguments.unwrap_or_default();
             assert!(found.contains(shown.unwrap_or("")) && !found.contains("SECRET"), "{found}");
         }
         let reply = json!({ "id": 4, "catalogue_base64": "SECRET" });
         let joined =
-            Subject::of_executed(&AdminCommand::parse("members.join", join).unwrap(), &reply);
+            Subject::of_executed(&AdminRequest::parse("members.join", join).unwrap(), &reply);
         assert_eq!(joined.object, "node:4");
         assert!(!joined.arguments.unwrap().contains("SECRET"));
     }

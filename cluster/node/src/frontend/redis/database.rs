@@ -10,7 +10,7 @@ use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::request::Arguments;
 use annulus_net::redis::table::{Command, Verb};
 
-use crate::commands::{AdminCommand, Named};
+use crate::commands::{AdminRequest, Named};
 use crate::frontend::access::Action;
 use crate::frontend::audit::Port;
 use crate::frontend::entry;
@@ -116,9 +116,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         &self,
         session: &RedisSession,
         database: u8,
-    ) -> Result<AdminCommand, CommandError> {
+    ) -> Result<AdminRequest, CommandError> {
         let name = name_of(database);
-        let create = AdminCommand::RedisCreate(Named { name: name.clone() });
+        let create = AdminRequest::RedisCreate(Named { name: name.clone() });
         let user = session.client.user.as_ref();
         if entry::authorize(self.cx, Port::Redis, user, Action::Command(&create)).is_err() {
             return Err(CommandError::MayNotCreate { database, namespace: name });
@@ -159,7 +159,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 Err(what) => refuse(session, out, &what.to_string()),
             };
         }
-        let flush = AdminCommand::RedisFlush(Named { name: names.join(",") });
+        let flush = AdminRequest::RedisFlush(Named { name: names.join(",") });
         session.enter_alone(Step::Flush(Box::new(flush)));
         Begun::Yes
     }

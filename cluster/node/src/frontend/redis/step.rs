@@ -11,7 +11,7 @@ use annulus_net::wire::codec::Reader;
 use annulus_net::wire::response::ValueRef;
 use annulus_net::wire::status::Status;
 
-use crate::commands::AdminCommand;
+use crate::commands::AdminRequest;
 use crate::context::answer::Answer;
 use crate::frontend::redis::change::{
     Change, DISCARDED, Framing, ReplyContext, entry_of, returns_data, version_of,
@@ -51,11 +51,11 @@ pub(crate) enum Step {
     /// A value that gets another key.
     Transfer(Box<Transfer>),
     /// Creates the namespace for the next command. It has no reply of its own.
-    Create(Box<AdminCommand>),
+    Create(Box<AdminRequest>),
     /// Requests the other nodes' ports for the next command. It has no reply of its own.
     Ports,
     /// Empties namespaces.
-    Flush(Box<AdminCommand>),
+    Flush(Box<AdminRequest>),
 }
 
 /// A change, as its connection knows it.

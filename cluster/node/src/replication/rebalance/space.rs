@@ -30,13 +30,9 @@ impl Gossip {
                     |join: &SchemaChange, schema: &_| Ok(join.apply(schema, Compression::None)?);
                 change.apply(known, join).ok()?
             }
-            MetadataChange::Quota(change) => {
-                change.without_quota().apply(known, Compression::None).ok()?
+            MetadataChange::Namespace(change, _) => {
+                change.base().apply(known, Compression::None).ok()?
             }
-            MetadataChange::CreateItems(creation) => {
-                creation.ordinary().apply(known, Compression::None).ok()?
-            }
-            MetadataChange::Feed(change, _) => return self.lacks_room(cx, change.rest_as_change()),
             MetadataChange::Rebalance(shard_counts) => rebalance(shard_counts, known).ok()?,
             // A recovery cannot wait for space, and the others move no data.
             MetadataChange::Recover(_)

@@ -478,7 +478,7 @@ impl Cluster {
         let origin = Origin::Shard { shard: 1, id };
         let deadline = now.after_nanos(5_000 * MS);
         let command: AdminCommand = command.clone().into();
-        let parsed = AdminCommand::parse(command.name(), &command.arguments());
+        let parsed = crate::commands::AdminRequest::parse(command.name(), &command.arguments());
         server.replication.commands().begin(&mut server.cx, origin, deadline, parsed);
         id
     }

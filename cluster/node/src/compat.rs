@@ -1,0 +1,6 @@
+//! Released names and types that the node no longer uses itself, and the causes of errors that exist only as text.
+//!
+//! Each released type is converted to or from its internal counterpart here, where it enters or leaves the node.
+
+pub(crate) mod commands;
+pub(crate) mod namespaces;

@@ -4,3 +4,4 @@
 
 pub(crate) mod commands;
 pub(crate) mod namespaces;
+pub(crate) mod redis;

@@ -12,8 +12,8 @@
 //! whole databases, `walk.rs` their pages, `ports.rs` the other nodes' ports,
 //! `cluster.rs` what clients of clusters ask, `info.rs` INFO, `output.rs` the memory for replies,
 //! `memory.rs` the connections that wait for memory, `permissions.rs` who may run what, `quota.rs` how much,
-//! `error.rs` why a command is
-//! refused. `scripting.rs` begins the commands of `extended.rs`, and `script.rs` runs Lua scripts.
+//! `error.rs` why a command is refused. `table.rs` lists all commands, `scripting.rs` begins those of `extended.rs`,
+//! and `script.rs` runs Lua scripts.
 //!
 //! Invariant: every command gets one reply, in its order. A command that may not begin yet stays in the session.
 
@@ -23,6 +23,7 @@ mod compare;
 mod connection;
 pub(crate) mod database;
 mod error;
+mod error_code;
 pub(crate) mod extended;
 pub(crate) mod info;
 pub(crate) mod input;
@@ -44,6 +45,7 @@ mod scripting;
 pub(crate) mod session;
 mod single_key;
 mod step;
+mod table;
 pub(crate) mod transaction;
 mod transfer;
 pub(crate) mod walk;
@@ -57,7 +59,7 @@ use annulus_engine::model::limits::KEY_SIZE_MAX;
 use annulus_engine::model::{Instant, NamespaceId, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::redis::request::{Arguments, OwnedArguments, Parsed, parse, protocol_error};
-use annulus_net::redis::table::{self, Class, Command, Verb};
+use annulus_net::redis::table::{Class, Command, Verb, unknown};
 use annulus_net::server_connection::MemoryBudget;
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::operation::{Get, Operation};
@@ -88,6 +90,7 @@ use crate::frontend::redis::queue::{ChangeQueues, QUEUES};
 use crate::frontend::redis::script::cache::ShardScripts;
 use crate::frontend::redis::session::{OPERATIONS_MAX, RedisSession};
 use crate::frontend::redis::step::Step;
+use crate::frontend::redis::table::TableEntry;
 use crate::frontend::redis::transaction::Replay;
 use crate::frontend::reply_memory::ReplyKind;
 use crate::replication::Replication;
@@ -417,14 +420,17 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         arguments: Arguments<'_>,
         out: &mut Vec<u8>,
     ) -> Begun {
-        let Some(command) = table::find(arguments.get(0)) else {
-            if let Some(command) = extended::find(arguments.get(0)) {
+        let command = match table::find(arguments.get(0)) {
+            Some(TableEntry::Plain(command)) => command,
+            Some(TableEntry::Extended(command)) => {
                 return scripting::begin(self, connection, session, command, arguments, out);
             }
-            let is_browser = [&b"POST"[..], b"Host:"].contains(&arguments.get(0));
-            // A web page must not write through a browser on this host.
-            session.is_closing |= is_browser;
-            return refuse(session, out, &table::unknown(&arguments));
+            None => {
+                let is_browser = [&b"POST"[..], b"Host:"].contains(&arguments.get(0));
+                // A web page must not write through a browser on this host.
+                session.is_closing |= is_browser;
+                return refuse(session, out, &unknown(&arguments));
+            }
         };
         if !command.takes(arguments.len()) {
             let name = command.name;

@@ -11,7 +11,7 @@ use annulus_net::redis::glob;
 use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
-use annulus_net::redis::table::{self, COMMANDS, Class, Command, Verb};
+use annulus_net::redis::table::{Command, Verb};
 
 use crate::context::absence::ABSENCE_LEVEL;
 use crate::frontend::access::{NO_LOGIN, RedisRule, redis_rule};
@@ -19,14 +19,12 @@ use crate::frontend::audit::{AuditedClient, Port};
 use crate::frontend::redis::change::{Change, Framing, returns_data};
 use crate::frontend::redis::database::DATABASES;
 use crate::frontend::redis::error::CommandError;
-use crate::frontend::redis::extended::{self, EXTENDED_COMMANDS};
 use crate::frontend::redis::info::{self, VERSION};
 use crate::frontend::redis::permissions::authorize_read;
 use crate::frontend::redis::session::{Access, RedisSession};
 use crate::frontend::redis::step::{ChangeStep, Step};
-use crate::frontend::redis::transaction::{
-    NO_MEMORY, Replay, TableEntry, Transaction, Watched, keys_to_watch,
-};
+use crate::frontend::redis::table::{self, TableEntry};
+use crate::frontend::redis::transaction::{NO_MEMORY, Replay, Transaction, Watched, keys_to_watch};
 use crate::frontend::redis::{
     Begun, RedisHandler, cluster, permissions, ports, quota, refuse, scripting,
 };
@@ -378,7 +376,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let reads = commands.zip(&plan.accesses).filter(|(arguments, command)| {
             command.is_some_and(|command| match command {
                 TableEntry::Plain(it) => returns_data(it.verb, arguments.as_ref()),
-                TableEntry::Extended => true,
+                TableEntry::Extended(_) => true,
             })
         });
         let reads = reads.count();
@@ -593,61 +591,32 @@ fn client(session: &mut RedisSession, arguments: Arguments<'_>, out: &mut Vec<u8
     }
 }
 
-/// Appends an entry of COMMAND with the seven fields of Redis 6. Redis 7 adds key specifications, which clients would
-/// prefer to the key positions.
-fn describe(reply: &mut Reply<'_>, command: &Command) {
-    reply.array(7);
-    reply.bulk(command.name.as_bytes());
-    reply.integer(command.arity);
-    reply.array(1);
-    reply.simple(if command.writes() { "write" } else { "readonly" });
-    reply.integer(command.first);
-    reply.integer(command.last);
-    reply.integer(command.step);
-    reply.array(1);
-    reply.simple(match command.class {
-        Class::Connection => "@connection",
-        _ if command.writes() => "@write",
-        _ => "@read",
-    });
-}
-
 fn commands(session: &mut RedisSession, arguments: Arguments<'_>, out: &mut Vec<u8>) {
-    let count = COMMANDS.len() + EXTENDED_COMMANDS.len();
+    let count = table::all().count();
     session.reply(out, |reply| match arguments.get(1) {
         b"" => {
             reply.array(count);
-            COMMANDS.iter().for_each(|command| describe(reply, command));
-            EXTENDED_COMMANDS.iter().for_each(|command| command.describe(reply));
+            table::all().for_each(|command| command.describe(reply));
         }
         part if is(part, "count") => reply.count(count),
         part if is(part, "docs") => reply.map(0),
         part if is(part, "list") => {
             reply.array(count);
-            COMMANDS.iter().for_each(|command| reply.bulk(command.name.as_bytes()));
-            EXTENDED_COMMANDS.iter().for_each(|command| reply.bulk(command.name.as_bytes()));
+            table::all().for_each(|command| reply.bulk(command.name().as_bytes()));
         }
         part if is(part, "info") => {
             reply.array(arguments.len() - 2);
             for name in arguments.from(2).iter() {
-                match (table::find(name), extended::find(name)) {
-                    (Some(command), _) => describe(reply, command),
-                    (_, Some(command)) => command.describe(reply),
-                    (None, None) => reply.null_array(),
+                match table::find(name) {
+                    Some(command) => command.describe(reply),
+                    None => reply.null_array(),
                 }
             }
         }
         part if is(part, "getkeys") && arguments.len() > 2 => {
             let of = arguments.from(2);
-            if let Some(command) = extended::find(of.get(0)) {
-                return command.list_keys(of, reply);
-            }
-            match table::find(of.get(0)).filter(|command| command.first > 0) {
-                Some(command) => {
-                    reply.array(command.keys(of.len()).count());
-                    command.keys(of.len()).for_each(|at| reply.bulk(of.get(at)));
-                }
-                None => reply.error("ERR The command has no key arguments"),
+            if !table::find(of.get(0)).is_some_and(|command| command.list_keys(of, reply)) {
+                reply.error("ERR The command has no key arguments");
             }
         }
         _ => reply.error(&unknown_part(&arguments)),

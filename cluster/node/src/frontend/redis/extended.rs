@@ -1,6 +1,4 @@
-//! The table of the commands that `annulus_net::redis::table` lacks, because its released types cannot gain variants.
-//!
-//! Invariant: no name is in both tables. A name is looked up here only after the other table has failed.
+//! The rows of `table.rs` that `annulus_net::redis::table` lacks, because its released types cannot gain variants.
 
 use std::ops::Range;
 
@@ -42,11 +40,6 @@ pub static EXTENDED_COMMANDS: &[ExtendedCommand] = &[
     ExtendedCommand { verb: ExtendedVerb::Latency, name: "latency", arity: -2 },
     ExtendedCommand { verb: ExtendedVerb::Script, name: "script", arity: -2 },
 ];
-
-/// The command with this name, in any case.
-pub(crate) fn find(name: &[u8]) -> Option<&'static ExtendedCommand> {
-    EXTENDED_COMMANDS.iter().find(|command| name.eq_ignore_ascii_case(command.name.as_bytes()))
-}
 
 /// Why the number of keys of EVAL is invalid. The text of each error is its reply.
 #[derive(Debug, thiserror::Error)]
@@ -130,12 +123,5 @@ impl ExtendedCommand {
             ExtendedVerb::Latency => "@admin",
             _ => "@scripting",
         });
-    }
-
-    /// Appends the reply of COMMAND GETKEYS for these arguments.
-    pub(crate) fn list_keys(&self, arguments: Arguments<'_>, reply: &mut Reply<'_>) {
-        let keys = self.keys(arguments).unwrap_or_default();
-        reply.array(keys.len());
-        keys.for_each(|at| reply.bulk(arguments.get(at)));
     }
 }

@@ -1,4 +1,4 @@
-//! One command of a change, from either command table.
+//! One command of a change.
 //!
 //! Invariant: the arguments of a script are those of EVAL, with its text, and their name is `eval` only if the script
 //! may write. So the arguments are all that another shard or node needs to run it. The exception is the script of a user
@@ -6,11 +6,12 @@
 
 use annulus_net::redis::change::{Call, Entry, apply};
 use annulus_net::redis::request::Arguments;
-use annulus_net::redis::table::{self, COMMANDS, Verb};
+use annulus_net::redis::table::{COMMANDS, Verb};
 
 use crate::frontend::redis::compare;
-use crate::frontend::redis::extended::{self, ExtendedVerb};
+use crate::frontend::redis::extended::ExtendedVerb;
 use crate::frontend::redis::script::{self, Ending, Writes};
+use crate::frontend::redis::table::{self, TableEntry};
 
 /// Replaces the name `eval` while the database is over its storage quota. Clients cannot send it.
 pub(super) const EVAL_WITHOUT_GROWTH: &[u8] = b"eval_without_growth";
@@ -32,14 +33,15 @@ impl From<Verb> for KeyCommand {
 impl KeyCommand {
     /// The command of a change that another shard or node has admitted. `None` if it is unknown or incomplete.
     pub(super) fn decode(arguments: Arguments<'_>) -> Option<KeyCommand> {
-        if let Some(command) = table::find(arguments.get(0)) {
-            return command.takes(arguments.len()).then_some(KeyCommand::Plain(command.verb));
-        }
         if arguments.get(0) == EVAL_WITHOUT_GROWTH {
-            let is_complete = extended::find(b"eval")?.takes(arguments.len());
+            let is_complete = table::find(b"eval")?.takes(arguments.len());
             return is_complete.then_some(KeyCommand::Script(Writes::WithoutGrowth));
         }
-        match extended::find(arguments.get(0)).filter(|it| it.takes(arguments.len()))?.verb {
+        let verb = match table::find(arguments.get(0)).filter(|it| it.takes(arguments.len()))? {
+            TableEntry::Plain(command) => return Some(KeyCommand::Plain(command.verb)),
+            TableEntry::Extended(command) => command.verb,
+        };
+        match verb {
             ExtendedVerb::Delifeq => Some(KeyCommand::Delifeq),
             ExtendedVerb::Eval => Some(KeyCommand::Script(Writes::Allowed)),
             ExtendedVerb::EvalRo => Some(KeyCommand::Script(Writes::ReadOnly)),

@@ -18,7 +18,7 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::NamespaceId;
 use annulus_engine::runtime::Runtime;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
-use annulus_net::redis::table::{self, COMMANDS, Class, Command, Verb};
+use annulus_net::redis::table::{COMMANDS, Class, Command, Verb};
 
 use crate::context::Context;
 use crate::frontend::access::{Action, RedisRule, extended_rule, permits_on_cluster, redis_rule};
@@ -27,9 +27,10 @@ use crate::frontend::entry;
 use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::database::name_of;
 use crate::frontend::redis::error::CommandError;
-use crate::frontend::redis::extended::{self, ExtendedCommand, ExtendedVerb};
+use crate::frontend::redis::extended::{ExtendedCommand, ExtendedVerb};
 use crate::frontend::redis::session::RedisSession;
 use crate::frontend::redis::single_key::plain_set;
+use crate::frontend::redis::table::{self, TableEntry};
 use crate::frontend::redis::transaction::{Transaction, selected_database};
 use crate::metadata::users::right;
 
@@ -132,8 +133,11 @@ pub(super) fn authorize_queued<D: Disk, R: Runtime>(
     if session.client.user.is_none() && !handler.cx.schema.requires_login() {
         return Ok(());
     }
-    let Some(command) = table::find(arguments.get(0)) else {
-        return authorize_queued_extended(handler, session, database, arguments);
+    let command = match table::find(arguments.get(0)).expect("only known commands are queued") {
+        TableEntry::Plain(command) => command,
+        TableEntry::Extended(command) => {
+            return authorize_queued_extended(handler, session, database, command, arguments);
+        }
     };
     if command.class == Class::Connection {
         return Ok(());
@@ -156,9 +160,9 @@ fn authorize_queued_extended<D: Disk, R: Runtime>(
     handler: &RedisHandler<'_, D, R>,
     session: &RedisSession,
     database: u8,
+    command: &ExtendedCommand,
     arguments: Arguments<'_>,
 ) -> Result<(), CommandError> {
-    let command = extended::find(arguments.get(0)).expect("only known commands are queued");
     match command.verb {
         ExtendedVerb::Script if arguments.get(1).eq_ignore_ascii_case(b"flush") => {
             authorize_script_flush(handler.cx, session)

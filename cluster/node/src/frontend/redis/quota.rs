@@ -10,7 +10,7 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::runtime::Runtime;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
-use annulus_net::redis::table::{self, COMMANDS, Class, Command, Verb};
+use annulus_net::redis::table::{COMMANDS, Class, Command, Verb};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
@@ -22,6 +22,7 @@ use crate::frontend::entry;
 use crate::frontend::redis::key_command::EVAL_WITHOUT_GROWTH;
 use crate::frontend::redis::operation::error_of;
 use crate::frontend::redis::session::RedisSession;
+use crate::frontend::redis::table::{self, TableEntry};
 use crate::frontend::redis::transaction::selected_database;
 use crate::frontend::redis::{Begun, RedisHandler, refuse};
 
@@ -145,7 +146,7 @@ pub(super) fn check_transaction<D: Disk, R: Runtime>(
     }
     let (mut database, mut accounts) = (session.client.database, BTreeMap::new());
     for arguments in session.transaction.as_ref()?.commands.iter().map(OwnedArguments::as_ref) {
-        let command = table::find(arguments.get(0));
+        let command = table::find(arguments.get(0)).and_then(TableEntry::plain);
         if command.is_some_and(|it| it.class == Class::Connection) {
             let selected = selected_database(arguments).filter(|_| !session.client.is_of_cluster);
             database = selected.unwrap_or(database);

@@ -21,6 +21,7 @@ use annulus_net::server_connection::{Caller, MemoryBudget, Purpose, User};
 use crate::context::answer::{Answer, RedisOperationId};
 use crate::frontend::redis::change::{Change, REPLY_BYTES_MAX, ReplyContext};
 use crate::frontend::redis::cluster::MapVersion;
+use crate::frontend::redis::error_code::ErrorCode;
 use crate::frontend::redis::input::{self, Input, InputMemory, Obstacle};
 use crate::frontend::redis::output::Output;
 use crate::frontend::redis::quota::SessionQuota;
@@ -755,12 +756,11 @@ fn gather(slot: Slot, out: &mut Vec<u8>) {
         return parts.for_each(|part| reply.out.extend_from_slice(&part.reply));
     }
     let parts = std::iter::once(&slot.first).chain(&slot.others).map(|part| part.reply.as_slice());
-    let is_error = |part: &[u8]| part.starts_with(b"-");
-    let may_have_written = |part: &[u8]| match is_error(part) {
-        true => part.starts_with(b"-UNCERTAIN"),
-        false => slot.first.access != Access::Read && part != b":0\r\n",
+    let may_have_written = |part: &[u8]| match ErrorCode::of(part) {
+        Some(code) => code == ErrorCode::Uncertain,
+        None => slot.first.access != Access::Read && part != b":0\r\n",
     };
-    match (shape, parts.clone().find(|part| is_error(part))) {
+    match (shape, parts.clone().find(|part| ErrorCode::of(part).is_some())) {
         // Any other error tells the client that the command has had no effect.
         (_, Some(error)) if !may_have_written(error) && parts.clone().any(may_have_written) => {
             let error = String::from_utf8_lossy(&error[1..]);

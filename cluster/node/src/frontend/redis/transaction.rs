@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 use annulus_engine::model::NamespaceId;
 use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
-use annulus_net::redis::table::{self, Class, Command, Verb};
+use annulus_net::redis::table::{Class, Verb};
 use annulus_net::wire::fields::Version;
 
 use crate::frontend::redis::check_key;
 use crate::frontend::redis::database::DATABASES;
 use crate::frontend::redis::error::CommandError;
-use crate::frontend::redis::extended;
 use crate::frontend::redis::key_command::KeyCommand;
+use crate::frontend::redis::table::{self, TableEntry};
 
 /// Most bytes of the queued commands, counting [`COMMAND_BYTES`] for each and 8 for each argument.
 const BYTES_MAX: usize = 64 << 20;
@@ -116,13 +116,6 @@ pub(crate) enum Replay {
     Reply(Vec<u8>),
 }
 
-/// An entry of either command table.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum TableEntry {
-    Plain(&'static Command),
-    Extended,
-}
-
 /// What the commands of a transaction access.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
@@ -158,17 +151,20 @@ impl Transaction {
     pub(super) fn plan(&self, mut database: u8, may_select: bool) -> Plan {
         let (mut plan, mut only, mut has_several) = (Plan::default(), None, false);
         for arguments in self.commands.iter().map(OwnedArguments::as_ref) {
-            let Some(command) = table::find(arguments.get(0)) else {
-                let command =
-                    extended::find(arguments.get(0)).expect("only known commands are queued");
-                let first = command.keys(arguments).unwrap_or_default().next();
-                let key = first.map(|at| arguments.get(at)).filter(|key| check_key(key).is_ok());
-                if let Some(key) = key {
-                    has_several |= *only.get_or_insert((database, key)) != (database, key);
-                    plan.writes |= KeyCommand::decode(arguments).is_some_and(|it| it.writes());
+            let entry = table::find(arguments.get(0)).expect("only known commands are queued");
+            let command = match entry {
+                TableEntry::Plain(command) => command,
+                TableEntry::Extended(command) => {
+                    let first = command.keys(arguments).unwrap_or_default().next();
+                    let key =
+                        first.map(|at| arguments.get(at)).filter(|key| check_key(key).is_ok());
+                    if let Some(key) = key {
+                        has_several |= *only.get_or_insert((database, key)) != (database, key);
+                        plan.writes |= KeyCommand::decode(arguments).is_some_and(|it| it.writes());
+                    }
+                    plan.accesses.push(key.map(|_| entry));
+                    continue;
                 }
-                plan.accesses.push(key.map(|_| TableEntry::Extended));
-                continue;
             };
             database = selected_database(arguments).filter(|_| may_select).unwrap_or(database);
             let keys = || command.keys(arguments.len()).map(|at| arguments.get(at));
@@ -182,7 +178,7 @@ impl Transaction {
                 || keys().next().is_none()
                 || keys().any(|key| *only.get_or_insert((database, key)) != (database, key));
             plan.writes |= command.writes();
-            plan.accesses.push(Some(TableEntry::Plain(command)));
+            plan.accesses.push(Some(entry));
         }
         plan.key = only.filter(|_| !has_several).map(|(database, key)| (database, key.to_vec()));
         plan

@@ -15,6 +15,7 @@ use mlua::chunk::ChunkMode;
 use mlua::state::{GcIncParams, GcMode};
 use mlua::{Function, HookTriggers, Lua, LuaOptions, RegistryKey, StdLib, Value, VmState};
 
+use crate::frontend::redis::error_code::ErrorCode;
 use crate::frontend::redis::extended::script_keys;
 use crate::frontend::redis::script::library::redis::Target;
 use crate::frontend::redis::script::library::{CHUNK_NAME, RAISED_VALUE, State, error_value};
@@ -181,7 +182,7 @@ impl Interpreter {
         STEPS.set(STEPS.get().saturating_add(START_STEPS + state.meter.effort()));
         let target = state.target.take();
         let is_over_quota = matches!(invocation.writes, Writes::WithoutGrowth)
-            && call.reply.out[begin..].starts_with(b"-OOM");
+            && ErrorCode::of(&call.reply.out[begin..]) == Some(ErrorCode::OverQuota);
         match state.meter.aborted() {
             // Clients take this error to mean that nothing has changed.
             None if is_over_quota => *entry = target.roll_back(),

@@ -19,6 +19,7 @@ use std::rc::Rc;
 
 use mlua::{BorrowedBytes, Error, IntoLuaMulti, Lua, MultiValue, Result, Table, Value};
 
+use crate::compat::redis::is_lua_out_of_memory;
 use crate::frontend::redis::script::interpreter::HOOK_INTERVAL_STEPS;
 use crate::frontend::redis::script::library::redis::Target;
 use crate::frontend::redis::script::meter::{Abort, Meter};
@@ -33,8 +34,6 @@ const BUFFER_BYTES_MAX: usize = 32 << 20;
 const CALL_STEPS: usize = 8;
 /// Cost of a caught error, for which mlua may have built a traceback.
 const ERROR_STEPS: usize = 256;
-/// The error value of Lua for a failed allocation.
-const OUT_OF_MEMORY: &str = "not enough memory";
 /// The name in the registry of the value that [`Raised::Value`] stands for.
 pub(super) const RAISED_VALUE: &str = "raised";
 
@@ -138,7 +137,7 @@ const INTERNAL: Functions = &[
 pub(super) fn error_value(lua: &Lua, state: &State, value: Value) -> Result<Value> {
     let mut error = match &value {
         Value::Error(error) => &**error,
-        Value::String(text) if *text == OUT_OF_MEMORY => {
+        Value::String(text) if is_lua_out_of_memory(&text.as_bytes()) => {
             return Err(state.meter.abort(Abort::Memory));
         }
         Value::String(text) => {

@@ -8,12 +8,13 @@ use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_net::redis::change::{self, Call, Data, Entry};
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
-use annulus_net::redis::table::{self, Class, Command, Verb};
+use annulus_net::redis::table::{Class, Command, Verb};
 use mlua::{Error, MultiValue, Result, Table, Value};
 
+use crate::compat::redis::is_unsupported_feature;
 use crate::frontend::audit::{AuditedClient, Port};
 use crate::frontend::redis::compare;
-use crate::frontend::redis::extended::{self, ExtendedVerb};
+use crate::frontend::redis::extended::{ExtendedCommand, ExtendedVerb};
 use crate::frontend::redis::quota::may_grow;
 use crate::frontend::redis::script::library::{
     BUFFER_BYTES_MAX, Functions, NativeCall, Raised, field_table, number_of,
@@ -21,6 +22,7 @@ use crate::frontend::redis::script::library::{
 use crate::frontend::redis::script::meter::Abort;
 use crate::frontend::redis::script::reply::{self, format_double, text_field};
 use crate::frontend::redis::script::{Digest, Writes};
+use crate::frontend::redis::table::{self, TableEntry};
 
 /// Cost of a command, besides that of its arguments, its reply and the value.
 const COMMAND_STEPS: usize = 64;
@@ -163,10 +165,21 @@ impl Target {
         if arguments.is_empty() {
             return Err(Refusal::NoArguments.into());
         }
-        let Some(command) = table::find(arguments.get(0)) else { return self.run_extended(call) };
-        if !command.takes(arguments.len()) {
+        let Some(entry) = table::find(arguments.get(0)) else {
+            let name = String::from_utf8_lossy(arguments.get(0)).to_lowercase();
+            return Err(match is_unsupported_feature(arguments) && name.len() < 32 {
+                // Redis would run the command.
+                true => Abort::Unsupported(name).into(),
+                false => Refusal::Unknown.into(),
+            });
+        };
+        if !entry.takes(arguments.len()) {
             return Err(Refusal::Arity.into());
         }
+        let command = match entry {
+            TableEntry::Plain(command) => command,
+            TableEntry::Extended(command) => return self.run_extended(command, call),
+        };
         if command.class == Class::Connection {
             return self.run_keyless(command, call);
         }
@@ -187,22 +200,12 @@ impl Target {
         Ok(())
     }
 
-    fn run_extended(&mut self, call: Call<'_, '_>) -> std::result::Result<(), NotRun> {
+    fn run_extended(
+        &mut self,
+        command: &ExtendedCommand,
+        call: Call<'_, '_>,
+    ) -> std::result::Result<(), NotRun> {
         let arguments = call.arguments;
-        let Some(command) = extended::find(arguments.get(0)) else {
-            let name = String::from_utf8_lossy(arguments.get(0)).to_lowercase();
-            // Redis would run a command on another data type.
-            let is_of_redis =
-                table::unknown(&arguments).contains("': Annulus has no ") && name.len() < 32;
-            return Err(if is_of_redis {
-                Abort::Unsupported(name).into()
-            } else {
-                Refusal::Unknown.into()
-            });
-        };
-        if !command.takes(arguments.len()) {
-            return Err(Refusal::Arity.into());
-        }
         if command.verb != ExtendedVerb::Delifeq {
             return Err(Refusal::NotAllowed.into());
         }

@@ -1,0 +1,119 @@
+//! The table of all Redis commands that the node knows. Every name is looked up here.
+//!
+//! The rows come from `annulus_net::redis::table`, whose released types cannot gain variants, and from `extended.rs`.
+//!
+//! Invariant: no name has two rows.
+
+use annulus_net::redis::reply::Reply;
+use annulus_net::redis::request::Arguments;
+use annulus_net::redis::table::{self as plain, COMMANDS, Class, Command};
+
+use crate::frontend::redis::extended::{EXTENDED_COMMANDS, ExtendedCommand};
+
+/// A row of the table.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum TableEntry {
+    Plain(&'static Command),
+    Extended(&'static ExtendedCommand),
+}
+
+/// The command with this name, in any case.
+#[inline]
+pub(super) fn find(name: &[u8]) -> Option<TableEntry> {
+    plain::find(name)
+        .map(TableEntry::Plain)
+        .or_else(|| find_extended(name).map(TableEntry::Extended))
+}
+
+fn find_extended(name: &[u8]) -> Option<&'static ExtendedCommand> {
+    EXTENDED_COMMANDS.iter().find(|command| name.eq_ignore_ascii_case(command.name.as_bytes()))
+}
+
+/// All commands, in the order in which COMMAND lists them.
+pub(super) fn all() -> impl Iterator<Item = TableEntry> {
+    COMMANDS.iter().map(TableEntry::Plain).chain(EXTENDED_COMMANDS.iter().map(TableEntry::Extended))
+}
+
+impl TableEntry {
+    /// The name, in lower case.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            TableEntry::Plain(command) => command.name,
+            TableEntry::Extended(command) => command.name,
+        }
+    }
+
+    /// Whether the command accepts this number of arguments, including its name.
+    #[inline]
+    pub(super) fn takes(self, count: usize) -> bool {
+        match self {
+            TableEntry::Plain(command) => command.takes(count),
+            TableEntry::Extended(command) => command.takes(count),
+        }
+    }
+
+    pub(super) fn plain(self) -> Option<&'static Command> {
+        match self {
+            TableEntry::Plain(command) => Some(command),
+            TableEntry::Extended(_) => None,
+        }
+    }
+
+    /// Appends an entry of COMMAND with the seven fields of Redis 6. Redis 7 adds key specifications, which clients
+    /// would prefer to the key positions.
+    pub(super) fn describe(self, reply: &mut Reply<'_>) {
+        let command = match self {
+            TableEntry::Plain(command) => command,
+            TableEntry::Extended(command) => return command.describe(reply),
+        };
+        reply.array(7);
+        reply.bulk(command.name.as_bytes());
+        reply.integer(command.arity);
+        reply.array(1);
+        reply.simple(if command.writes() { "write" } else { "readonly" });
+        reply.integer(command.first);
+        reply.integer(command.last);
+        reply.integer(command.step);
+        reply.array(1);
+        reply.simple(match command.class {
+            Class::Connection => "@connection",
+            _ if command.writes() => "@write",
+            _ => "@read",
+        });
+    }
+
+    /// Appends the reply of COMMAND GETKEYS for these arguments. Returns false if the command never has keys.
+    pub(super) fn list_keys(self, arguments: Arguments<'_>, reply: &mut Reply<'_>) -> bool {
+        let mut list = |count, keys: &mut dyn Iterator<Item = usize>| {
+            reply.array(count);
+            keys.for_each(|at| reply.bulk(arguments.get(at)));
+        };
+        match self {
+            TableEntry::Plain(command) if command.first == 0 => return false,
+            TableEntry::Plain(command) => {
+                list(command.keys(arguments.len()).count(), &mut command.keys(arguments.len()));
+            }
+            TableEntry::Extended(command) => {
+                let mut keys = command.keys(arguments).unwrap_or_default();
+                list(keys.len(), &mut keys);
+            }
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn every_command_is_found_under_its_own_name() {
+        let mut names = BTreeSet::new();
+        for name in all().map(TableEntry::name) {
+            assert!(names.insert(name), "{name} has two rows");
+            assert_eq!(find(name.to_uppercase().as_bytes()).map(TableEntry::name), Some(name));
+        }
+    }
+}

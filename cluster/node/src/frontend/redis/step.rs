@@ -21,6 +21,7 @@ use crate::frontend::redis::transaction::{Replay, Watched};
 use crate::frontend::redis::transfer::Transfer;
 use crate::frontend::redis::walk::Walk;
 use crate::frontend::redis::watch;
+use crate::frontend::reply_memory::ReplyKind;
 
 /// See the module.
 #[derive(Debug)]
@@ -71,6 +72,16 @@ pub(crate) struct ChangeStep {
     pub(super) is_forwarded: bool,
     /// With [`Framing::Sized`]: the commands of the transaction, and `None` for each one that is in the change.
     pub(super) transaction: Vec<Option<OwnedArguments>>,
+}
+
+/// The memory that an operation needs before its next step begins.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct StepMemory {
+    /// The kind of its reply, if the reply contains data.
+    pub(super) read: Option<ReplyKind>,
+    /// The size of its reply if that is known in advance, or 0.
+    pub(super) reply_bytes: usize,
+    pub(super) written_bytes: usize,
 }
 
 /// What an operation leaves behind for the commands that follow.
@@ -175,6 +186,20 @@ impl ChangeStep {
 }
 
 impl Step {
+    #[inline]
+    pub(super) fn memory(&self) -> StepMemory {
+        let (read, reply_bytes, written_bytes) = match self {
+            Step::Get { .. } => (Some(ReplyKind::Droppable), 0, 0),
+            Step::Walk(walk) => (Some(ReplyKind::Final), walk.expected_bytes(), 0),
+            Step::Change(step) if step.writes => {
+                (step.returns_data.then_some(ReplyKind::Final), 0, step.size())
+            }
+            Step::Change(step) => (step.returns_data.then_some(ReplyKind::Droppable), 0, 0),
+            _ => (None, 0, 0),
+        };
+        StepMemory { read, reply_bytes, written_bytes }
+    }
+
     /// Takes an answer. Returns whether the operation is complete, with its reply; else it has a next step.
     #[inline]
     pub(super) fn take(

@@ -11,7 +11,7 @@ use crate::context::answer::RedisOperationId;
 use crate::frontend::redis::change::REPLY_BYTES_MAX;
 use crate::frontend::redis::input::{self, InputMemory, Obstacle};
 use crate::frontend::redis::session::{Access, Reading, RedisSession, WRITTEN_BYTES_MAX};
-use crate::frontend::redis::step::Step;
+use crate::frontend::redis::step::{Step, StepMemory};
 use crate::frontend::redis::transaction::Transaction;
 use crate::frontend::reply_memory::{Demand, ReplyKind, Turn};
 
@@ -163,35 +163,23 @@ impl RedisSession {
     pub(in crate::frontend::redis) fn next_overdue(&mut self) -> Option<RedisOperationId> {
         let place =
             *self.ready.last().filter(|_| self.output.is_overdue && self.output.is_waiting)?;
-        let is_read = match self.step(place)? {
-            Step::Change(step) => step.returns_data,
-            step => matches!(step, Step::Get { .. } | Step::Walk(_)),
-        };
+        let is_read = self.step(place)?.memory().read.is_some();
         self.under_way += u32::from(is_read);
         self.ready.pop_if(|_| is_read)
     }
 
     fn try_begin(&mut self, memory: &InputMemory, place: RedisOperationId, out: &[u8]) -> bool {
-        let kind = match self.step(place) {
-            Some(Step::Get { .. }) => ReplyKind::Droppable,
-            Some(Step::Change(step)) if !step.writes => ReplyKind::Droppable,
-            _ => ReplyKind::Final,
-        };
-        let (is_read, written, page_size) = match self.step(place) {
-            Some(Step::Change(step)) => {
-                (step.returns_data, if step.writes { step.size() } else { 0 }, 0)
-            }
-            Some(Step::Get { .. }) => (true, 0, 0),
-            Some(Step::Walk(walk)) => (true, 0, walk.expected_bytes()),
-            _ => (false, 0, 0),
-        };
-        self.expect_reply(page_size);
-        if (is_read && !self.try_read(&memory.budget, place.slot, kind, out))
-            || !self.try_write(memory, written)
+        let StepMemory { read, reply_bytes, written_bytes } =
+            self.step(place).map(|step| step.memory()).unwrap_or_default();
+        self.expect_reply(reply_bytes);
+        if read.is_some_and(|kind| !self.try_read(&memory.budget, place.slot, kind, out))
+            || !self.try_write(memory, written_bytes)
         {
             return false;
         }
-        if is_read && let Some(part) = self.part(place) {
+        if read.is_some()
+            && let Some(part) = self.part(place)
+        {
             part.reading = Reading::Counted;
             self.output.reads += 1;
         }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use annulus_net::client::Error;
 use annulus_node::commands::{AdminRequest, Named, NamespaceChange};
 use annulus_node::metadata::namespaces::{Quota, QuotaSettings, Settings};
+use annulus_node::metadata::redis::database_of;
 use annulus_node::units::{Size, Span};
 use serde::Deserialize;
 use serde_json::Value;
@@ -66,7 +67,7 @@ pub(super) fn run(arguments: NsArguments) -> Outcome {
 
 /// Warns if a namespace that was created without `--mode` is a Redis database, whose first use selects a safer mode.
 fn warn_of_redis_default(name: &str) {
-    if (0..16).any(|database| name == format!("redis-{database}")) {
+    if database_of(name).is_some() {
         print_error(&format!(
             "warning: the Redis database `{name}` has the default mode `lww`, in which a cluster can lose increments \
              and grant a lock twice. For counters and locks, drop it and create it with `--mode linearizable`; \

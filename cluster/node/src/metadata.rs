@@ -15,6 +15,8 @@ pub mod compression;
 pub mod member_commands;
 pub mod members;
 pub mod namespaces;
+#[doc(hidden)]
+pub mod redis;
 pub mod secret;
 pub mod upgrade;
 pub mod users;

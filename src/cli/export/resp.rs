@@ -8,6 +8,8 @@ use std::io::{self, Write};
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_net::redis::hash::Hash;
 
+use annulus_node::metadata::redis::database_of;
+
 use crate::cli::lines::{Expiry, Line};
 
 /// Number of fields per HSET. Redis 6 limits the number of arguments.
@@ -15,11 +17,8 @@ const COMMAND_FIELDS_MAX: usize = 1000;
 
 /// Selects database N for the namespace `redis-N`. Database 0 needs no SELECT, so the user can choose another one.
 pub(super) fn write_select(output: &mut impl Write, namespace: &str) -> io::Result<()> {
-    match (1..16)
-        .map(|it: u8| it.to_string())
-        .find(|it| namespace.strip_prefix("redis-") == Some(it))
-    {
-        Some(database) => write_command(output, &[b"SELECT", database.as_bytes()]),
+    match database_of(namespace).filter(|database| *database > 0) {
+        Some(database) => write_command(output, &[b"SELECT", database.to_string().as_bytes()]),
         None => Ok(()),
     }
 }

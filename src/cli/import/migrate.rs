@@ -27,6 +27,7 @@ use annulus_engine::model::limits::{KEY_SIZE_MAX, VALUE_SIZE_CEILING};
 use annulus_net::client::{BlockingClient, BlockingNamespace, Error};
 use annulus_net::wire::Status;
 use annulus_node::commands::REDIS_CREATE;
+use annulus_node::metadata::redis::{DATABASES, database_of, namespace_of};
 use indicatif::ProgressBar;
 use serde_json::json;
 
@@ -49,9 +50,6 @@ use crate::cli::lines::Line;
 use crate::cli::output::print_error;
 use crate::cli::remote::{self, TIMEOUT_LONG};
 use crate::cli::{Cause, Exit, Failure, Outcome, is_flag_given, name_of};
-
-/// Number of databases of the Redis port.
-const DATABASES: u64 = 16;
 
 /// Returns the next item of a source, or `None` at its end.
 type Source<'a> = Box<dyn FnMut() -> Result<Option<Item>, Failure> + 'a>;
@@ -121,11 +119,6 @@ pub(super) fn now_unix_ms() -> i64 {
     i64::try_from(elapsed.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// The namespace of a database of the Redis port.
-fn namespace_of(database: u64) -> String {
-    format!("redis-{database}")
-}
-
 /// The databases that the user has chosen, each with its namespace. Empty if all are wanted.
 fn choose_databases(
     arguments: &ImportArguments,
@@ -145,7 +138,7 @@ fn choose_databases(
     let given = arguments.redis.db.iter().map(|it| (it.number, it.namespace.clone()));
     let mut chosen = BTreeMap::new();
     for (database, namespace) in given.chain(in_url.map(|database| (database, None))) {
-        if database >= DATABASES && namespace.is_none() {
+        if database >= u64::from(DATABASES) && namespace.is_none() {
             return Err(Failure::usage(format!(
                 "the Redis port has only the databases 0 to 15; choose a namespace, as in --db \
                  {database}=redis-1"
@@ -212,7 +205,7 @@ impl Migration<'_> {
             }
         };
         let database = entry.database;
-        if self.chosen.is_empty() && database >= DATABASES {
+        if self.chosen.is_empty() && database >= u64::from(DATABASES) {
             self.report.skip(Skip::Database, database, &entry.key);
             return None;
         }
@@ -396,7 +389,7 @@ impl Migration<'_> {
 
 /// Opens a namespace. A missing namespace of the Redis port is created, as on the port's first use.
 fn open_namespace(client: &BlockingClient, name: &str) -> Result<BlockingNamespace, Failure> {
-    let is_database = (0..DATABASES).any(|database| namespace_of(database) == name);
+    let is_database = database_of(name).is_some();
     let namespace = match client.namespace(name) {
         Err(Error::NoNamespace { .. }) if is_database => {
             let created = create_database(client, name);

@@ -78,7 +78,6 @@ use crate::frontend::entry::{RequestHandler, admit};
 use crate::frontend::native::connections::Connections;
 use crate::frontend::native::sessions::Sessions;
 use crate::frontend::redis::change::ReplyContext;
-use crate::frontend::redis::database::DATABASES;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::info::Statistics;
 use crate::frontend::redis::input::InputMemory;
@@ -93,6 +92,7 @@ use crate::frontend::redis::step::Step;
 use crate::frontend::redis::table::TableEntry;
 use crate::frontend::redis::transaction::Replay;
 use crate::frontend::reply_memory::ReplyKind;
+use crate::metadata::redis::DATABASES;
 use crate::replication::Replication;
 
 /// Operations of all connections of a shard above which each connection has only one in flight. That keeps long

@@ -17,7 +17,6 @@ use crate::context::absence::ABSENCE_LEVEL;
 use crate::frontend::access::{NO_LOGIN, RedisRule, redis_rule};
 use crate::frontend::audit::{AuditedClient, Port};
 use crate::frontend::redis::change::{Change, Framing, returns_data};
-use crate::frontend::redis::database::DATABASES;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::info::{self, VERSION};
 use crate::frontend::redis::permissions::authorize_read;
@@ -28,6 +27,7 @@ use crate::frontend::redis::transaction::{NO_MEMORY, Replay, Transaction, Watche
 use crate::frontend::redis::{
     Begun, RedisHandler, cluster, permissions, ports, quota, refuse, scripting,
 };
+use crate::metadata::redis::DATABASES;
 
 pub(super) const LOG_IN: &str = "NOAUTH Authentication required.";
 const WRONG: &str = "WRONGPASS invalid username-password pair or user is disabled.";

@@ -24,18 +24,12 @@ use crate::frontend::redis::transfer::Transfer;
 use crate::frontend::redis::walk::{Kind, Walk};
 use crate::frontend::redis::{Begun, RedisHandler, cluster, refuse};
 use crate::metadata::namespaces::{Level, Mode, Namespace, Schema};
-
-/// Number of databases.
-pub(super) const DATABASES: u8 = 16;
-
-pub(super) fn name_of(database: u8) -> String {
-    format!("redis-{database}")
-}
+use crate::metadata::redis::{DATABASES, namespace_of};
 
 /// The namespaces of all databases. One that keeps siblings cannot be a database: its writes are not final.
 pub(crate) fn databases(schema: &Schema) -> [Option<NamespaceId>; DATABASES as usize] {
     std::array::from_fn(|database| {
-        let name = name_of(u8::try_from(database).expect("there are 16"));
+        let name = namespace_of(u8::try_from(database).expect("there are 16"));
         schema.by_name(&name).filter(|found| found.mode != Mode::Siblings).map(|found| found.id)
     })
 }
@@ -102,7 +96,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         session: &mut RedisSession,
         database: u8,
     ) -> Result<(), CommandError> {
-        let name = name_of(database);
+        let name = namespace_of(database);
         if self.cx.schema.by_name(&name).is_some() {
             return Err(CommandError::Siblings { database, namespace: name });
         }
@@ -117,7 +111,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         session: &RedisSession,
         database: u8,
     ) -> Result<AdminRequest, CommandError> {
-        let name = name_of(database);
+        let name = namespace_of(database);
         let create = AdminRequest::RedisCreate(Named { name: name.clone() });
         let user = session.client.user.as_ref();
         if entry::authorize(self.cx, Port::Redis, user, Action::Command(&create)).is_err() {

@@ -15,9 +15,9 @@ use annulus_net::redis::request::Arguments;
 
 use crate::context::Context;
 use crate::frontend::redis::RedisConnections;
-use crate::frontend::redis::database::DATABASES;
 use crate::frontend::redis::permissions::is_permitted_on_cluster;
 use crate::frontend::redis::session::RedisSession;
+use crate::metadata::redis::DATABASES;
 use crate::metadata::users::cluster_right;
 
 /// The version that clients see: below 6 they would leave out RESP3.

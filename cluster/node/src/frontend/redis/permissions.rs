@@ -25,13 +25,13 @@ use crate::frontend::access::{Action, RedisRule, extended_rule, permits_on_clust
 use crate::frontend::audit::Port;
 use crate::frontend::entry;
 use crate::frontend::redis::RedisHandler;
-use crate::frontend::redis::database::name_of;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::extended::{ExtendedCommand, ExtendedVerb};
 use crate::frontend::redis::session::RedisSession;
 use crate::frontend::redis::single_key::plain_set;
 use crate::frontend::redis::table::{self, TableEntry};
 use crate::frontend::redis::transaction::{Transaction, selected_database};
+use crate::metadata::redis::namespace_of;
 use crate::metadata::users::right;
 
 /// Checks that the connection's user may run the command in this database.
@@ -190,7 +190,7 @@ fn existing_database<D: Disk, R: Runtime>(
     database: u8,
 ) -> Result<Option<NamespaceId>, CommandError> {
     let namespace = handler.connections.redis.databases[usize::from(database)];
-    if namespace.is_none() && handler.cx.schema.by_name(&name_of(database)).is_none() {
+    if namespace.is_none() && handler.cx.schema.by_name(&namespace_of(database)).is_none() {
         handler.authorize_creation(session, database)?;
     }
     Ok(namespace)

@@ -12,10 +12,10 @@ use annulus_net::redis::table::{Class, Verb};
 use annulus_net::wire::fields::Version;
 
 use crate::frontend::redis::check_key;
-use crate::frontend::redis::database::DATABASES;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::key_command::KeyCommand;
 use crate::frontend::redis::table::{self, TableEntry};
+use crate::metadata::redis::DATABASES;
 
 /// Most bytes of the queued commands, counting [`COMMAND_BYTES`] for each and 8 for each argument.
 const BYTES_MAX: usize = 64 << 20;

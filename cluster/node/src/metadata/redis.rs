@@ -1,0 +1,16 @@
+//! The namespaces that store the databases of Redis clients: database N is the namespace `redis-N`.
+
+/// Number of databases.
+pub const DATABASES: u8 = 16;
+
+/// The name of a database's namespace.
+#[must_use]
+pub fn namespace_of(database: impl Into<u64>) -> String {
+    format!("redis-{}", database.into())
+}
+
+/// The database that a namespace stores, if any.
+#[must_use]
+pub fn database_of(namespace: &str) -> Option<u8> {
+    (0..DATABASES).find(|database| namespace_of(*database) == namespace)
+}

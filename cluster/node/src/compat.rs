@@ -5,3 +5,4 @@
 pub(crate) mod commands;
 pub(crate) mod namespaces;
 pub(crate) mod redis;
+mod schema;

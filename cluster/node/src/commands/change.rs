@@ -141,7 +141,7 @@ impl MetadataChange {
     ) -> Result<NsOutcome, AdminError> {
         let mut changed = schema.clone();
         let with_reply = |reply, changed: Schema| {
-            let changed = (changed.generation() > schema.generation()).then_some(changed);
+            let changed = (changed.epoch() > schema.epoch()).then_some(changed);
             NsOutcome { changed, reply }
         };
         let outcome = match self {

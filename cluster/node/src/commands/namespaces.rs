@@ -65,7 +65,7 @@ pub fn apply_to_namespaces(
         }
         _ => {
             let outcome = users::apply(command, &mut changed)?;
-            let changed = (changed.generation() > schema.generation()).then_some(changed);
+            let changed = (changed.epoch() > schema.epoch()).then_some(changed);
             return Some(outcome.map(|reply| NsOutcome { changed, reply }));
         }
     };

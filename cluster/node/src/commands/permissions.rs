@@ -207,11 +207,11 @@ mod tests {
         let granted = grant(&permissions, &mut schema).unwrap();
         let expected = json!({ "*": ["admin"], "carts": ["read"], "default": ["read", "write"] });
         assert_eq!((&granted["namespaces"], &granted["changed"]), (&expected, &json!(true)));
-        let generation = schema.generation();
+        let epoch = schema.epoch();
         assert_eq!(grant(&permissions, &mut schema).unwrap()["changed"], false);
         assert_eq!(revoke(&permissions, &mut schema).unwrap()["changed"], true);
         assert_eq!(revoke(&permissions, &mut schema).unwrap()["changed"], false);
-        assert_eq!((schema.users(), schema.generation()), (&before[..], generation + 1));
+        assert_eq!((schema.users(), schema.epoch()), (&before[..], epoch + 1));
     }
 
     #[test]

@@ -80,7 +80,7 @@ pub struct NamespaceLoss {
 #[serde(default)]
 #[non_exhaustive]
 pub struct Membership {
-    /// The generation of its schema.
+    /// The epoch of its schema.
     pub schema_epoch: u64,
     /// The sets of metadata nodes. A change requires a majority of each.
     pub metadata_nodes: Vec<Vec<u32>>,
@@ -120,7 +120,7 @@ impl Membership {
         let members = schema.map().into_iter().flat_map(|map| &map.members);
         let replaced = members.filter(|member| member.state == MemberState::Dead);
         Membership {
-            schema_epoch: schema.generation(),
+            schema_epoch: schema.epoch(),
             metadata_nodes: voters.iter().map(|set| set.iter().map(|it| it.0).collect()).collect(),
             replaced: replaced.map(|member| member.info.id.0).collect(),
             forced_removals: schema.forced_removals().iter().map(|node| node.0).collect(),
@@ -300,7 +300,7 @@ impl Recover {
     ) -> Result<(RecoveryPlan, Method), RecoveryError> {
         let membership = Membership::of(schema);
         let is_newer = |row: &&NodeRow| {
-            status.membership_of(row.id).is_some_and(|it| it.schema_epoch > schema.generation())
+            status.membership_of(row.id).is_some_and(|it| it.schema_epoch > schema.epoch())
         };
         if let Some(row) = status.nodes.iter().find(is_newer) {
             return Err(RecoveryError::Outdated(row.id));

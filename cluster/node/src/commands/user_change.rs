@@ -67,14 +67,14 @@ impl UserChange {
                 if *keep_admin && starts_to_expire && is_last_admin(name, schema) {
                     return Err(last_admin(&format!("let the login of `{name}` expire")));
                 }
-                let (hash, generation) = (users::hash(secret_sha256)?, schema.generation());
+                let (hash, epoch) = (users::hash(secret_sha256)?, schema.epoch());
                 let old_until = WallMicros(now.0.saturating_add(old_for_ms.saturating_mul(1000)));
                 schema.change_user(name, |user| {
                     user.rotate(hash, old_until);
                     let newest = user.secrets.last_mut().expect("a rotation adds a secret");
                     newest.until = users::expiry(now, *for_ms);
                 })?;
-                Ok(users::rotated(name, schema, generation))
+                Ok(users::rotated(name, schema, epoch))
             }
         }
     }

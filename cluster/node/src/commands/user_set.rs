@@ -85,9 +85,9 @@ pub(super) fn import(set: &UserSet, schema: &mut Schema) -> Result<Value, Refusa
             exported.filter_map(|(id, bits)| Some((*ids.get(&id)?, bits))).collect();
     }
     let added = users.iter().map(|user| user.name.clone()).collect();
-    let generation = schema.generation();
+    let epoch = schema.epoch();
     schema.add_users(users)?;
-    assert!(schema.generation() <= generation + 1, "an import is one change of the schema");
+    assert!(schema.epoch() <= epoch + 1, "an import is one change of the schema");
     Ok(json!(UsersImported { added, ca: authority(schema) }))
 }
 

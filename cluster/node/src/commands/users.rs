@@ -108,7 +108,7 @@ fn flags_of(rights: &Rights, except: &Rights, schema: &Schema) -> String {
 }
 
 fn rotate_user(rotate: &UserRotate, schema: &mut Schema) -> Result<Value, Refusal> {
-    let (name, generation) = (&rotate.name, schema.generation());
+    let (name, epoch) = (&rotate.name, schema.epoch());
     let now = WallMicros(rotate.until_us.saturating_sub(rotate.old_for_ms.saturating_mul(1000)));
     if schema.user(name).and_then(|it| it.secrets.last()).is_some_and(|it| !it.is_valid(now)) {
         return Err(Refusal::State(format!(
@@ -117,12 +117,12 @@ fn rotate_user(rotate: &UserRotate, schema: &mut Schema) -> Result<Value, Refusa
         )));
     }
     schema.rotate_user(name, hash(&rotate.secret_sha256)?, WallMicros(rotate.until_us))?;
-    Ok(rotated(name, schema, generation))
+    Ok(rotated(name, schema, epoch))
 }
 
-/// The reply to `user.rotate`, which began at this generation of the schema.
-pub(super) fn rotated(name: &str, schema: &Schema, generation: u64) -> Value {
-    let is_changed = schema.generation() > generation;
+/// The reply to `user.rotate`, which began at this epoch of the schema.
+pub(super) fn rotated(name: &str, schema: &Schema, epoch: u64) -> Value {
+    let is_changed = schema.epoch() > epoch;
     let reply = json!({ "rotated": name, "ca": authority(schema), "changed": is_changed });
     with_expiry(reply, schema.user(name).map_or(WallMicros(0), User::expiry))
 }

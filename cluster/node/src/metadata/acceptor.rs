@@ -148,14 +148,14 @@ impl Registers {
 /// Encodes a schema as a state of the register.
 #[must_use]
 pub fn state_of(schema: &Schema) -> State {
-    State { version: schema.generation(), recent: Vec::new(), value: schema.encode() }
+    State { version: schema.epoch(), recent: Vec::new(), value: schema.encode() }
 }
 
 /// Decodes the schema in a state of the register; `None` if it holds none.
 #[must_use]
 pub fn schema_of(state: &State) -> Option<Schema> {
     let schema = Schema::decode(&state.value, Path::new(FILE_NAME)).ok()?;
-    (schema.generation() == state.version && schema.encode() == state.value).then_some(schema)
+    (schema.epoch() == state.version && schema.encode() == state.value).then_some(schema)
 }
 
 /// Returns the first rule that a state of a register breaks.

@@ -85,7 +85,7 @@ impl std::error::Error for Refusal {}
 /// The schema of a cluster: namespaces, members and placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schema {
-    generation: u64,
+    epoch: u64,
     /// Level of formats and messages that the members have agreed on: `upgrade.rs`.
     level: u16,
     /// All IDs whose [`NamespaceId::serial`] is below it are used; a multiple of [`ID_STEP`].
@@ -130,10 +130,10 @@ impl Schema {
         // The lowest level, because the founders of a cluster may run two releases.
         let level = LEVELS.lowest;
         let (namespaces, users, secrets) = (vec![default], Vec::new(), Vec::new());
-        let (generation, next_id, map, origin) = (1, ID_STEP, None, 0);
+        let (epoch, next_id, map, origin) = (1, ID_STEP, None, 0);
         let (id_ranges, quotas) = (IdRanges::default(), BTreeMap::new());
         Schema {
-            generation,
+            epoch,
             level,
             next_id,
             namespaces,
@@ -169,7 +169,7 @@ impl Schema {
     pub fn retire_secrets(&mut self, revokes: bool) -> Result<(), Refusal> {
         self.check_level("a cluster secret needs")?;
         self.secrets.truncate(if revokes { 0 } else { SECRETS_MAX - 1 });
-        self.generation += 1;
+        self.epoch += 1;
         Ok(())
     }
 
@@ -219,11 +219,12 @@ impl Schema {
         self.origin != 0
     }
 
-    /// Number of changes that led to this schema; a greater one is newer.
+    /// The schema epoch: the number of changes that led to this schema. A greater one is newer.
+    #[doc(hidden)]
     #[inline]
     #[must_use]
-    pub fn generation(&self) -> u64 {
-        self.generation
+    pub fn epoch(&self) -> u64 {
+        self.epoch
     }
 
     /// The level of formats and messages that the members have agreed on.
@@ -237,7 +238,7 @@ impl Schema {
         if level > self.level {
             self.level = level;
             removals::record(self);
-            self.generation += 1;
+            self.epoch += 1;
         }
     }
 
@@ -251,8 +252,8 @@ impl Schema {
     /// The same schema for a new cluster with this topology.
     #[must_use]
     pub fn founded(self, map: ClusterMap) -> Schema {
-        let (placement_groups, generation) = (self.placement_groups().used(), self.generation + 1);
-        Schema { map: Some(ClusterMap { placement_groups, ..map }), generation, ..self }
+        let (placement_groups, epoch) = (self.placement_groups().used(), self.epoch + 1);
+        Schema { map: Some(ClusterMap { placement_groups, ..map }), epoch, ..self }
     }
 
     /// The same schema for one member that is detached from the cluster for good: settings that need several
@@ -269,7 +270,7 @@ impl Schema {
                 }
             }
         }
-        let mut apart = Schema { map, namespaces, generation: self.generation + 1, ..self };
+        let mut apart = Schema { map, namespaces, epoch: self.epoch + 1, ..self };
         renew_feeds(&mut apart, own.0);
         Some(apart)
     }
@@ -278,21 +279,21 @@ impl Schema {
     pub fn set_map(&mut self, map: ClusterMap) {
         self.map = Some(map);
         removals::record(self);
-        self.generation += 1;
+        self.epoch += 1;
     }
 
     /// The same schema with a recovered topology. It is newer than any that the lost metadata nodes can have proposed.
     pub(crate) fn superseding(mut self, map: ClusterMap) -> Schema {
-        const GENERATIONS_SKIPPED: u64 = 1_000_000;
-        let generation = self.generation + GENERATIONS_SKIPPED;
+        const EPOCHS_SKIPPED: u64 = 1_000_000;
+        let epoch = self.epoch + EPOCHS_SKIPPED;
         self.set_map(map);
-        Schema { generation, ..self }
+        Schema { epoch, ..self }
     }
 
     /// Whether this is the schema with which the nodes of a bootstrap list start.
     #[must_use]
     pub fn is_initial(&self) -> bool {
-        self.generation <= 2
+        self.epoch <= 2
     }
 
     /// The greatest number of replicas of a namespace.
@@ -436,7 +437,7 @@ impl Schema {
             "a placement group has one placement"
         );
         next.next_id = next_id;
-        next.generation += 1;
+        next.epoch += 1;
         *self = next;
         Ok(id)
     }
@@ -460,7 +461,7 @@ impl Schema {
         }
         next.check()?;
         next.move_copies(self)?;
-        next.generation += 1;
+        next.epoch += 1;
         *self = next;
         Ok(())
     }
@@ -496,7 +497,7 @@ impl Schema {
             )));
         }
         self.quotas = quotas;
-        self.generation += 1;
+        self.epoch += 1;
         Ok(())
     }
 
@@ -516,7 +517,7 @@ impl Schema {
                  another user first"
             )));
         }
-        self.generation += 1;
+        self.epoch += 1;
         self.users = users;
         self.namespaces.remove(index);
         self.id_ranges.remove(id);
@@ -544,7 +545,7 @@ impl Schema {
             let id = next.id_ranges.advance(next.namespaces[index].id, &mut next.next_id)?;
             next.change_id(index, id);
         }
-        next.generation += 1;
+        next.epoch += 1;
         *self = next;
         Ok(())
     }
@@ -563,7 +564,7 @@ impl Schema {
             next.id_ranges.remove(old);
             next.change_id(index, id);
         }
-        next.generation += 1;
+        next.epoch += 1;
         *self = next;
         Ok(())
     }
@@ -601,13 +602,6 @@ impl Schema {
         self.users.iter().any(|user| !user.is_invitation())
     }
 
-    /// Former name of [`Self::requires_login`].
-    #[deprecated(note = "renamed to `requires_login`")]
-    #[must_use]
-    pub fn asks_for_login(&self) -> bool {
-        self.requires_login()
-    }
-
     /// Adds a user who logs in with this secret, and removes invitations that are over.
     ///
     /// # Errors
@@ -630,7 +624,7 @@ impl Schema {
             Ok(_) => return Err(Refusal::State(format!("user `{name}` exists"))),
             Err(index) => self.users.insert(index, user),
         }
-        self.generation += 1;
+        self.epoch += 1;
         Ok(())
     }
 
@@ -653,7 +647,7 @@ impl Schema {
             return Err(Refusal::State(format!("user `{}` exists", pair[0].name)));
         }
         self.users = users;
-        self.generation += 1;
+        self.epoch += 1;
         Ok(())
     }
 
@@ -670,7 +664,7 @@ impl Schema {
         self.change_user(name, |user| user.rotate(hash, until))
     }
 
-    /// Changes the secrets of a user. The generation stays the same if they do.
+    /// Changes the secrets of a user. The epoch stays the same if they do.
     pub(crate) fn change_user(
         &mut self,
         name: &str,
@@ -679,7 +673,7 @@ impl Schema {
         let index = self.user_index(name)?;
         let mut user = self.users[index].clone();
         change(&mut user);
-        self.generation += u64::from(user != self.users[index]);
+        self.epoch += u64::from(user != self.users[index]);
         self.users[index] = user;
         Ok(())
     }
@@ -693,7 +687,7 @@ impl Schema {
         let user = User { rights, ..self.users[index].clone() };
         user.check()?;
         self.users[index] = user;
-        self.generation += 1;
+        self.epoch += 1;
         Ok(())
     }
 
@@ -704,7 +698,7 @@ impl Schema {
     pub fn drop_user(&mut self, name: &str) -> Result<(), Refusal> {
         let index = self.user_index(name)?;
         self.users.remove(index);
-        self.generation += 1;
+        self.epoch += 1;
         Ok(())
     }
 

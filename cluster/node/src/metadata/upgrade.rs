@@ -27,7 +27,7 @@ pub const USERS_LEVEL: u16 = 2;
 pub const TRUNCATE_LEVEL: u16 = 3;
 /// The level from which on a node sends one report about moving partitions for all its shards.
 pub const NODE_REPORTS_LEVEL: u16 = 3;
-/// The level from which on a `Settings` message may contain the schema's generation without the schema.
+/// The level from which on a `Settings` message may contain the schema epoch without the schema.
 pub const SCHEMA_NOTICE_LEVEL: u16 = 3;
 /// The level from which on a node may join with another number of shards than the members have.
 pub const MIXED_SHARDS_LEVEL: u16 = 3;

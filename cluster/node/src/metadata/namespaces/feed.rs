@@ -1,9 +1,9 @@
 //! The change feed of a namespace in the schema: how long deletes are kept, and for which cursors.
 //!
-//! A cursor names the generation of the schema that all nodes obeyed when it was issued. It is valid for the shortest
+//! A cursor names the epoch of the schema that all nodes obeyed when it was issued. It is valid for the shortest
 //! retention that was set since then: a longer retention cannot bring back the tombstones that a shorter one has purged.
 //!
-//! Invariant: only a last-write-wins namespace has a feed. The steps of a feed ascend in generation and in retention.
+//! Invariant: only a last-write-wins namespace has a feed. The steps of a feed ascend in epoch and in retention.
 
 use annulus_cluster::rebalance::MemberState;
 use annulus_engine::model::WallMicros;
@@ -31,10 +31,10 @@ pub struct Feed {
     steps: Vec<Step>,
 }
 
-/// Cursors of this generation and later ones are valid for this time.
+/// Cursors of this epoch and later ones are valid for this time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Step {
-    generation: u64,
+    epoch: u64,
     retention_ms: u64,
 }
 
@@ -49,18 +49,18 @@ impl Feed {
         self.id
     }
 
-    /// How long a cursor of this generation is valid, in milliseconds; `None` if it is older than the feed.
-    pub(crate) fn retention_ms_of(&self, generation: u64) -> Option<u64> {
-        self.steps.iter().rfind(|step| step.generation <= generation).map(|step| step.retention_ms)
+    /// How long a cursor of this epoch is valid, in milliseconds; `None` if it is older than the feed.
+    pub(crate) fn retention_ms_of(&self, epoch: u64) -> Option<u64> {
+        self.steps.iter().rfind(|step| step.epoch <= epoch).map(|step| step.retention_ms)
     }
 
     /// The generations in which the feed was turned on or its retention was raised, the newest first.
     pub(crate) fn generations(&self) -> impl Iterator<Item = u64> + '_ {
-        self.steps.iter().rev().map(|step| step.generation)
+        self.steps.iter().rev().map(|step| step.epoch)
     }
 
-    fn set_retention(&mut self, generation: u64, retention_ms: u64) {
-        self.steps.push(Step { generation, retention_ms });
+    fn set_retention(&mut self, epoch: u64, retention_ms: u64) {
+        self.steps.push(Step { epoch, retention_ms });
         for step in &mut self.steps {
             step.retention_ms = step.retention_ms.min(retention_ms);
         }
@@ -71,32 +71,29 @@ impl Feed {
     }
 
     /// Invalidates all cursors. `branch` distinguishes the histories that may continue from one schema.
-    fn renew(&mut self, generation: u64, branch: u32) {
-        self.id = self.id.wrapping_add((generation << 40) | (u64::from(branch) << 20)).max(1);
+    fn renew(&mut self, epoch: u64, branch: u32) {
+        self.id = self.id.wrapping_add((epoch << 40) | (u64::from(branch) << 20)).max(1);
     }
 
-    /// ID 8, number of steps 1; for each step: generation 8, retention in milliseconds 8.
+    /// ID 8, number of steps 1; for each step: epoch 8, retention in milliseconds 8.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.id);
         out.put_u8(u8::try_from(self.steps.len()).expect("at most STEPS_MAX"));
         for step in &self.steps {
-            out.put_u64(step.generation);
+            out.put_u64(step.epoch);
             out.put_u64(step.retention_ms);
         }
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Option<Feed> {
         let (id, count) = (reader.u64().ok()?, usize::from(reader.u8().ok()?));
-        let step =
-            |_| Some(Step { generation: reader.u64().ok()?, retention_ms: reader.u64().ok()? });
+        let step = |_| Some(Step { epoch: reader.u64().ok()?, retention_ms: reader.u64().ok()? });
         let steps: Vec<Step> = (0..count).map(step).collect::<Option<_>>()?;
         let is_valid = (1..=STEPS_MAX).contains(&count)
             && steps
                 .iter()
                 .all(|it| (RETENTION_MS_MIN..=RETENTION_MS_MAX).contains(&it.retention_ms))
-            && steps.is_sorted_by(|a, b| {
-                a.generation < b.generation && a.retention_ms < b.retention_ms
-            });
+            && steps.is_sorted_by(|a, b| a.epoch < b.epoch && a.retention_ms < b.retention_ms);
         is_valid.then_some(Feed { id, steps })
     }
 }
@@ -104,7 +101,7 @@ impl Feed {
 /// Invalidates the cursors of all feeds in a schema that was just changed, because readers may have writes that the
 /// remaining nodes lack. `branch`: the node that continues apart from its cluster, or 0.
 pub(crate) fn renew_feeds(schema: &mut Schema, branch: u32) {
-    schema.feeds.values_mut().for_each(|feed| feed.renew(schema.generation, branch));
+    schema.feeds.values_mut().for_each(|feed| feed.renew(schema.epoch, branch));
 }
 
 /// The same after the removal of a lost node, for the namespaces that may have lost a majority of their replicas.
@@ -120,7 +117,7 @@ pub(crate) fn renew_feeds_after_removal(schema: &mut Schema, before: &Schema) {
     }
     for namespace in schema.namespaces.iter().filter(|it| 2 * lost.len() > usize::from(it.n)) {
         if let Some(feed) = schema.feeds.get_mut(&namespace.name) {
-            feed.renew(schema.generation, 0);
+            feed.renew(schema.epoch, 0);
         }
     }
 }
@@ -132,7 +129,7 @@ pub(super) fn set(
     retention_ms: u64,
     now: WallMicros,
 ) -> Result<(), Refusal> {
-    let (mut feeds, generation) = (schema.feeds.clone(), schema.generation + 1);
+    let (mut feeds, epoch) = (schema.feeds.clone(), schema.epoch + 1);
     for name in names.split(',') {
         let mode = schema.namespaces[schema.index(name)?].mode;
         if retention_ms == 0 {
@@ -141,9 +138,9 @@ pub(super) fn set(
         }
         check(schema, name, mode, retention_ms)?;
         let new = || Feed { id: now.0.max(1), steps: Vec::new() };
-        feeds.entry(name.to_owned()).or_insert_with(new).set_retention(generation, retention_ms);
+        feeds.entry(name.to_owned()).or_insert_with(new).set_retention(epoch, retention_ms);
     }
-    (schema.feeds, schema.generation) = (feeds, generation);
+    (schema.feeds, schema.epoch) = (feeds, epoch);
     Ok(())
 }
 

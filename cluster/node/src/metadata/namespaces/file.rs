@@ -167,7 +167,7 @@ impl Schema {
         bytes.extend_from_slice(&MAGIC);
         bytes.extend_from_slice(&format.to_le_bytes());
         bytes.extend_from_slice(&count_u32(body.len()).to_le_bytes());
-        bytes.extend_from_slice(&self.generation.to_le_bytes());
+        bytes.extend_from_slice(&self.epoch.to_le_bytes());
         bytes.extend_from_slice(&self.next_id.to_le_bytes());
         bytes.extend_from_slice(&count_u32(self.namespaces.len()).to_le_bytes());
         bytes.extend_from_slice(&count_u32(map_len).to_le_bytes());
@@ -217,7 +217,7 @@ impl Schema {
                 remedy: "start the version that wrote it, or a newer one",
             });
         }
-        let generation = u64::from(u32_at(16)) | (u64::from(u32_at(20)) << 32);
+        let epoch = u64::from(u32_at(16)) | (u64::from(u32_at(20)) << 32);
         let next_id = u32_at(24);
         let level = u16::from_le_bytes([header[36], header[37]])
             .checked_add(1)
@@ -290,7 +290,7 @@ impl Schema {
             .collect::<Option<Vec<_>>>()
             .ok_or_else(|| corrupt(57, "the list of forced removals is truncated"))?;
         let schema = Schema {
-            generation,
+            epoch,
             level,
             next_id,
             namespaces,

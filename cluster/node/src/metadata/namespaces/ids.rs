@@ -191,7 +191,7 @@ mod tests {
             empty(&mut after, "locks,locks").unwrap();
             let (old, new) = (before.by_name("locks").unwrap(), after.by_name("locks").unwrap());
             assert_eq!((new.id.0, new.settings()), (old.id.0 + ID_STEP, old.settings()));
-            assert_eq!(after.generation(), before.generation() + 1);
+            assert_eq!(after.epoch(), before.epoch() + 1);
             assert_eq!(after.users()[0].rights.namespaces, [(new.id, right::READ)].into());
             assert!(after.is_dropped(old.id) && before.is_future(new.id));
             assert_eq!(after.resolve(old.id).is_some(), level == 3);

@@ -70,7 +70,7 @@ fn ids_are_never_reused() {
     assert!(schema.is_dropped(first) && !schema.is_dropped(second));
     let reread = decode(&schema.encode()).unwrap();
     assert!(reread.is_dropped(first) && !reread.is_dropped(NamespaceId(99)));
-    assert!(reread.generation() == 4);
+    assert!(reread.epoch() == 4);
 }
 
 #[test]

@@ -23,7 +23,7 @@ const POINTS_MAX: usize = 720;
 /// Requests of an interval: its end in seconds of Unix time, and upper ends in microseconds with counts.
 type Sample = (u64, Vec<(f64, u64)>);
 
-/// See the module.
+/// The samples of the last hour that the console draws.
 #[derive(Default)]
 pub(super) struct History {
     samples: VecDeque<Sample>,

@@ -7,6 +7,8 @@
 //! browsers always do. Values are never shown, and keys only by `/hot`, to those who may run `annulus hot`.
 //! Connections that begin with TLS get it; on an address that other hosts may reach, everything but the probes requires
 //! TLS and a login.
+//!
+//! Hidden items serve only the workspace, and are not offered to programs.
 
 mod access;
 mod collect;

@@ -7,7 +7,7 @@ use crate::cli::arguments::Server;
 use crate::cli::remote::{TIMEOUT_LONG, command_by, connect_as, logged_in};
 use crate::cli::{Cause, Failure};
 
-/// See the module.
+/// Connections to the nodes of a cluster, each opened when it is first needed.
 pub(super) struct Nodes {
     server: Server,
     login: Option<Login>,

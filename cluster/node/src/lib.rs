@@ -14,6 +14,8 @@
 //! metadata, metrics   the schema, users and members; counters and latencies
 //! ```
 //!
+//! Hidden items serve only the workspace, and are not offered to programs.
+//!
 //! Invariant: a module imports only the modules below it in this list.
 
 #![forbid(unsafe_code)]

@@ -12,7 +12,7 @@ use crate::commands::recovery::RecoveryError;
 use crate::health::Outage;
 use crate::metadata::namespaces::Refusal;
 
-/// See the module. Fields named `nodes` list node IDs, separated by commas.
+/// Why an admin command was refused or has failed. Fields named `nodes` list node IDs, separated by commas.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AdminError {
     #[error(transparent)]

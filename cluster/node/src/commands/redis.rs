@@ -9,7 +9,7 @@ use crate::metadata::namespaces::Mode;
 /// Between nodes only: requests the [`RedisOptions`]; no arguments. Earlier releases reply that they do not support it.
 pub(crate) const REDIS_OPTIONS: &str = "members.redis";
 
-/// See the module.
+/// The options of one node that affect the Redis clients of other nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RedisOptions {
     /// `redis-mode`; `None` is `auto`.

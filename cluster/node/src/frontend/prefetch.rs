@@ -17,7 +17,7 @@ use crate::context::mesh::ShardMap;
 /// Most keys that are prefetched at once.
 const KEYS_MAX: usize = 1024;
 
-/// See the module.
+/// The keys of received requests whose memory is prefetched together.
 #[derive(Debug, Default)]
 pub(crate) struct PrefetchBatch {
     read: Vec<Token>,

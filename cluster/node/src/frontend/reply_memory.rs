@@ -93,7 +93,7 @@ impl Turn {
     }
 }
 
-/// See the module.
+/// The share of a shard's memory that one connection holds for its replies.
 #[derive(Debug, Default)]
 pub(crate) struct ReplyMemory {
     output: Charge,

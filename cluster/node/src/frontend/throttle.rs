@@ -23,7 +23,7 @@ const PAUSE_NANOS_MAX: u64 = 50_000_000;
 /// Refusals after which a native connection may be paused, unless it has used a namespace without limits in between.
 const STREAK_MIN: u32 = 16;
 
-/// See the module.
+/// A shard's budget of quota refusals, and the connections that are paused for exceeding it.
 #[derive(Debug, Default)]
 pub(crate) struct Throttle {
     /// The refusals so far have used the budget until this time.

@@ -22,7 +22,7 @@ const PKCS8_P256: [u8; 35] = [
     0x01, 0x04, 0x20,
 ];
 
-/// See the module.
+/// The key and the certificate with which a cluster signs its nodes' certificates.
 pub struct Authority {
     params: CertificateParams,
     key: KeyPair,

@@ -11,7 +11,7 @@ use crate::metadata::users::OPERATOR;
 /// Size of a secret, in bytes.
 pub const CLUSTER_SECRET_SIZE: usize = 32;
 
-/// See the module.
+/// The random bytes from which a cluster derives its certificate authority and its operator's login.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ClusterSecret(pub [u8; CLUSTER_SECRET_SIZE]);
 

@@ -12,7 +12,7 @@ use crate::context::Context;
 use crate::context::quotas::Account;
 use crate::frontend::entry;
 
-/// See the module.
+/// The quotas that have admitted the operations of one batch so far.
 #[derive(Debug, Default)]
 pub(crate) struct BatchQuota {
     /// The numbers of the accounts that have admitted an operation.

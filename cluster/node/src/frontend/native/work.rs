@@ -27,7 +27,7 @@ pub(crate) struct WaitingBatch {
     pub(crate) body: Vec<u8>,
 }
 
-/// See the module.
+/// The requests of a native connection that are waiting or in progress.
 #[derive(Debug)]
 pub(crate) struct SessionWork {
     pub(crate) order: KeyOrder,

@@ -75,7 +75,7 @@ pub(super) enum Framing {
     Sized = 2,
 }
 
-/// See the module.
+/// A sequence of commands on one key that is applied as a unit.
 #[derive(Debug)]
 pub(crate) struct Change {
     pub(super) namespace: NamespaceId,

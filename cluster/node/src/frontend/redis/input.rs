@@ -64,7 +64,7 @@ pub(super) enum Obstacle {
     Replies,
 }
 
-/// See the module.
+/// The buffer of bytes that a connection has received and not executed, with its memory account.
 #[derive(Debug, Default)]
 pub(crate) struct Input {
     /// The waiting bytes begin at `start`.

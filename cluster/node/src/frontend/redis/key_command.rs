@@ -16,7 +16,7 @@ use crate::frontend::redis::table::{self, TableEntry};
 /// Replaces the name `eval` while the database is over its storage quota. Clients cannot send it.
 pub(super) const EVAL_WITHOUT_GROWTH: &[u8] = b"eval_without_growth";
 
-/// See the module.
+/// The kind of a command within a change. Its arguments are stored separately.
 #[derive(Clone, Debug)]
 pub(crate) enum KeyCommand {
     Plain(Verb),

@@ -15,7 +15,7 @@ pub(crate) fn refusal() -> Failure<'static> {
     Failure::new(Status::EXPIRED, WAS_PAUSED)
 }
 
-/// See the module.
+/// Tracks whether a connection's next commands were received before a pause of the shard ended.
 #[derive(Debug, Default)]
 pub(crate) struct Lateness {
     checked_at: Instant,

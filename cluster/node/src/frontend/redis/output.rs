@@ -13,7 +13,7 @@ use annulus_net::server_connection::{MemoryBudget, ReadEstimate};
 
 use crate::frontend::reply_memory::{ReplyMemory, Usage};
 
-/// See the module.
+/// The memory account of a connection's unsent replies, and the keys of its unfinished GETs.
 #[derive(Debug, Default)]
 pub(crate) struct Output {
     pub(crate) memory: ReplyMemory,

@@ -23,7 +23,7 @@ const REUSE_NANOS: u64 = 1_000_000_000;
 /// Longest wait if every node has replied before, in nanoseconds. Clients read the map when a node has gone silent.
 const REFRESH_NANOS: u64 = 250_000_000;
 
-/// See the module.
+/// A shard's cache of the other nodes' Redis Cluster ports.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterPorts {
     /// This node's port for cluster clients less its port for native clients.

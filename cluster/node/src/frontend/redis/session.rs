@@ -183,7 +183,7 @@ pub(crate) struct Client {
     pub(crate) caller: Caller,
 }
 
-/// See the module.
+/// The state of one Redis connection: its input, its unfinished commands and their replies.
 #[derive(Debug, Default)]
 pub(crate) struct RedisSession {
     pub(crate) client: Client,
@@ -510,6 +510,7 @@ impl RedisSession {
         }
         if self.slots.is_empty() {
             assert!(self.under_way == 0, "an unanswered operation keeps its slot");
+            debug_assert_eq!(self.output.reads, 0, "a counted read keeps its slot");
             debug_assert!(self.busy.is_empty() && self.entered_bytes == 0, "no key is busy");
             self.is_exclusive = false;
             // Only a command with very many keys needs more.

@@ -23,7 +23,7 @@ use crate::frontend::redis::walk::Walk;
 use crate::frontend::redis::watch;
 use crate::frontend::reply_memory::ReplyKind;
 
-/// See the module.
+/// What one operation of a Redis command does next.
 #[derive(Debug)]
 pub(crate) enum Step {
     /// The reply is there.

@@ -31,7 +31,7 @@ enum Stage {
     DeleteSource(Write),
 }
 
-/// See the module.
+/// The progress of a RENAME, RENAMENX or COPY.
 #[derive(Debug)]
 pub(crate) struct Transfer {
     verb: Verb,

@@ -62,7 +62,7 @@ enum Confirmation {
     Due { nodes: LiveNodes, cursor: Option<u64> },
 }
 
-/// See the module.
+/// The progress of a SCAN, KEYS, DBSIZE or RANDOMKEY through the pages of a database.
 #[derive(Debug)]
 pub(crate) struct Walk {
     pub(crate) verb: Verb,

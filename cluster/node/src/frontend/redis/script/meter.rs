@@ -36,7 +36,7 @@ pub(super) enum Abort {
     Unsupported(String),
 }
 
-/// See the module.
+/// Counts the steps and the CPU time of a running script, and records why it was aborted.
 #[derive(Debug, Default)]
 pub(super) struct Meter {
     steps: Cell<usize>,

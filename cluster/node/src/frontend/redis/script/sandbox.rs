@@ -18,7 +18,7 @@ const PINNED_STRINGS: [&str; 4] = [
     "cannot resume non-suspended coroutine",
 ];
 
-/// See the module.
+/// The read-only global environment in which scripts run.
 pub(super) struct Sandbox {
     /// The read-only proxy that scripts see as `_G`.
     pub(super) environment: Table,

@@ -18,6 +18,8 @@ pub mod journal;
 pub mod kernel;
 pub mod log;
 pub mod memtable;
+#[doc(hidden)]
+pub mod merge;
 pub mod options;
 mod pooled;
 mod replicas;

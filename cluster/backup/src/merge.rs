@@ -32,8 +32,16 @@ pub fn live_values(records: &[Record], mode: Mode, now: WallMicros) -> Vec<Found
         });
         return found.collect();
     }
-    let newest = records.iter().max_by_key(|record| record.as_ref().version());
-    newest.and_then(|newest| live_value(&newest.as_ref(), mode, now)).into_iter().collect()
+    let newest = last_write(records.iter().map(Record::as_ref));
+    newest.and_then(|newest| live_value(&newest, mode, now)).into_iter().collect()
+}
+
+/// The record that wins among those of several shards. Partition generations do not count, because each shard has its
+/// own.
+pub(super) fn last_write<'a>(
+    records: impl Iterator<Item = RecordRef<'a>>,
+) -> Option<RecordRef<'a>> {
+    records.max_by_key(RecordRef::version)
 }
 
 /// The value of a key without siblings, from its newest record.

@@ -1,23 +1,17 @@
 //! Merges the tables and the sorted runs of one token range, key by key, on the calling thread.
 //!
-//! ```text
-//! waiting: nothing is read -> open: in a heap by token -> front: at the lowest token -> ended
-//! ```
-//!
 //! Invariant: a table is open only while the merge is inside one of its live ranges. Each shard
 //! contributes only its newest record of a key, in the current generation of the key's partition.
 
-use std::cmp::{Ordering, Reverse};
-use std::collections::{BinaryHeap, VecDeque};
-
+use annulus_engine::merge::{KeyMerge, newest};
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::{Kind, Record, RecordRef, Token, TokenRange, WallMicros};
 use annulus_node::metadata::namespaces::Mode;
 
 use super::cursor::{FETCHES_MAX, TableCursor};
-use super::merge::{Found, live_value, live_values};
+use super::merge::{Found, last_write, live_value, live_values};
 use super::reader::{Segment, Sources};
-use super::sorter::{Run, RunReader};
+use super::sorter::{Run, RunCursor};
 use super::source::SourceShard;
 use super::spool::read_error;
 use super::table::StoredTable;
@@ -38,22 +32,20 @@ enum InputState<'a> {
     WaitingTable(&'a StoredTable, TokenRange),
     WaitingRun(&'a Run, TokenRange),
     Table(Box<TableCursor<'a>>),
-    /// The current record is the first of the queue.
-    Run(RunReader<'a>, VecDeque<Record>),
+    Run(RunCursor<'a>),
     Ended,
 }
 
-/// See the module.
+/// A cursor over the keys of one segment, in all shards and journals.
 pub(super) struct Merger<'a> {
     sources: &'a Sources,
     /// Grouped by shard, and within a shard from newest to oldest.
     inputs: Vec<Input<'a>>,
-    /// Positions in `inputs` by their next token, which is a lower bound while an input is waiting.
-    heap: BinaryHeap<Reverse<(Token, usize)>>,
-    /// The lowest token, and the inputs that are at it, in ascending order.
+    /// Orders the positions in `inputs`.
+    keys: KeyMerge<usize>,
+    /// The token of the current key.
     token: Token,
-    front: Vec<usize>,
-    /// Those of them that are at the current key.
+    /// The inputs that are at the current key, in ascending order.
     current: Vec<usize>,
     /// Sum of the densities of the open tables.
     density: u128,
@@ -65,9 +57,9 @@ pub(super) struct Merger<'a> {
 impl<'a> Merger<'a> {
     /// A merge before its first key.
     pub(super) fn new(sources: &'a Sources, segment: &Segment) -> Merger<'a> {
-        let (mut inputs, mut heap) = (Vec::new(), BinaryHeap::new());
+        let (mut inputs, mut keys) = (Vec::new(), KeyMerge::default());
         let mut add = |shard, range: TokenRange, state| {
-            heap.push(Reverse((range.first, inputs.len())));
+            keys.push(range.first, inputs.len());
             inputs.push(Input { shard, state });
         };
         for (&index, &range) in &segment.shards {
@@ -85,9 +77,8 @@ impl<'a> Merger<'a> {
         Merger {
             sources,
             inputs,
-            heap,
+            keys,
             token: segment.range.first,
-            front: Vec::new(),
             current: Vec::new(),
             density: 0,
             open_tables: 0,
@@ -97,33 +88,25 @@ impl<'a> Merger<'a> {
 
     /// Moves to the next key. Returns false at the end of the range.
     pub(super) fn next_key(&mut self) -> Result<bool> {
-        let mut current = std::mem::take(&mut self.current);
-        for index in current.drain(..) {
-            let next = self.advance(index)?;
-            if next != Some(self.token) {
-                self.front.retain(|other| *other != index);
-                self.heap.extend(next.map(|token| Reverse((token, index))));
+        self.current.clear();
+        while let Some(index) = self.keys.pop_current() {
+            if let Some(token) = self.advance(index)? {
+                self.keys.push_loaded(token, index);
             }
         }
-        if self.front.is_empty() && !self.gather()? {
-            return Ok(false);
-        }
-        let mut least = self.inputs[self.front[0]].record();
-        current.push(self.front[0]);
-        for &index in &self.front[1..] {
-            let record = self.inputs[index].record();
-            match record.cmp_by_key(&least) {
-                Ordering::Less => {
-                    least = record;
-                    current.clear();
-                }
-                Ordering::Equal => {}
-                Ordering::Greater => continue,
+        while let Some(token) = self.keys.lowest_token() {
+            let (keys, inputs) = (&mut self.keys, &self.inputs);
+            let is_open = |index: &usize| !inputs[*index].is_waiting();
+            let waiting = Vec::from_iter(std::iter::from_fn(|| keys.pop_unloaded(token, is_open)));
+            if waiting.is_empty() {
+                keys.select_key(|index| inputs[*index].record());
+                self.current.extend(keys.current());
+                self.token = token;
+                return Ok(true);
             }
-            current.push(index);
+            self.open(&waiting)?;
         }
-        self.current = current;
-        Ok(true)
+        Ok(false)
     }
 
     /// Any record of the current key.
@@ -133,15 +116,11 @@ impl<'a> Merger<'a> {
 
     /// The live values of the current key.
     pub(super) fn live_values(&self, mode: Mode, now: WallMicros) -> Result<Vec<Found>> {
-        let (mut newest, mut has_siblings) = (None::<RecordRef<'_>>, mode == Mode::Siblings);
-        for (_, record) in self.records() {
-            has_siblings |= record.kind == Kind::Siblings;
-            if newest.is_none_or(|newest| record.version() >= newest.version()) {
-                newest = Some(record);
-            }
-        }
+        let mut has_siblings = mode == Mode::Siblings;
+        let records = self.records().map(|(_, record)| record);
+        let last = last_write(records.inspect(|it| has_siblings |= it.kind == Kind::Siblings));
         if !has_siblings {
-            return Ok(newest.and_then(|it| live_value(&it, mode, now)).into_iter().collect());
+            return Ok(last.and_then(|it| live_value(&it, mode, now)).into_iter().collect());
         }
         let filled = self.records().map(|(shard, record)| fill(shard, &record));
         Ok(live_values(&filled.collect::<Result<Vec<_>>>()?, mode, now))
@@ -157,47 +136,25 @@ impl<'a> Merger<'a> {
             let shard = self.inputs[indexes[0]].shard;
             let incarnation =
                 shard.and_then(|it| it.partition(self.token)).map_or(0, |it| it.incarnation);
-            let records = indexes.iter().map(|index| match &self.inputs[*index].state {
-                // Runs do not store the generation, and contain only current records.
-                InputState::Run(_, records) => RecordRef { incarnation, ..records[0].as_ref() },
-                _ => self.inputs[*index].record(),
+            let versions = indexes.iter().map(|index| &self.inputs[*index]).map(|input| {
+                let record = input.record();
+                match input.state {
+                    // Runs do not store the generation, and contain only current records.
+                    InputState::Run(_) => (shard, RecordRef { incarnation, ..record }),
+                    _ => (shard, record),
+                }
             });
-            // Of equal versions, the one from the newest input counts.
-            let newest = records.min_by_key(|it| Reverse((it.incarnation, it.version())))?;
-            (newest.incarnation >= incarnation).then_some((shard, newest))
+            newest(versions).filter(|(_, record)| record.incarnation >= incarnation)
         })
     }
 
-    /// Fills the front with the inputs at the lowest token. Returns false if all have ended.
-    fn gather(&mut self) -> Result<bool> {
-        loop {
-            let Some(&Reverse((token, _))) = self.heap.peek() else { return Ok(false) };
-            self.token = token;
-            while let Some(&Reverse((next, index))) = self.heap.peek()
-                && next == token
-            {
-                self.heap.pop();
-                self.front.push(index);
-            }
-            if !self.front.iter().any(|index| self.inputs[*index].is_waiting()) {
-                return Ok(true);
-            }
-            let (waiting, open): (Vec<usize>, Vec<usize>) =
-                self.front.drain(..).partition(|index| self.inputs[*index].is_waiting());
-            self.heap.extend(open.into_iter().map(|index| Reverse((token, index))));
-            self.open(&waiting)?;
-        }
-    }
-
-    /// Opens inputs and puts them back into the heap. Their first reads run concurrently.
+    /// Opens inputs and returns them to the merge. Their first reads run concurrently.
     fn open(&mut self, indexes: &[usize]) -> Result<()> {
         let Sources { reader, spool, .. } = self.sources;
         for &index in indexes {
             let input = &mut self.inputs[index];
             input.state = match input.state {
-                InputState::WaitingRun(run, range) => {
-                    InputState::Run(run.read(range), VecDeque::new())
-                }
+                InputState::WaitingRun(run, range) => InputState::Run(RunCursor::new(run, range)),
                 InputState::WaitingTable(table, range) => {
                     let blocks = table.blocks(range, reader, spool);
                     let shard = input.shard.expect("a table belongs to a shard");
@@ -217,8 +174,9 @@ impl<'a> Merger<'a> {
             }
         }
         for &index in indexes {
-            let first = self.advance(index)?;
-            self.heap.extend(first.map(|token| Reverse((token, index))));
+            if let Some(token) = self.advance(index)? {
+                self.keys.push(token, index);
+            }
         }
         Ok(())
     }
@@ -237,13 +195,7 @@ impl<'a> Merger<'a> {
                 }
                 next
             }
-            InputState::Run(run, records) => {
-                records.pop_front();
-                if records.is_empty() {
-                    *records = run.next_page().map_err(read_error)?.unwrap_or_default().into();
-                }
-                records.front().map(|record| record.token)
-            }
+            InputState::Run(cursor) => cursor.advance().map_err(read_error)?,
             _ => unreachable!("only open inputs advance"),
         };
         if next.is_none() {
@@ -261,7 +213,7 @@ impl Input<'_> {
     fn record(&self) -> RecordRef<'_> {
         match &self.state {
             InputState::Table(cursor) => cursor.record(),
-            InputState::Run(_, records) => records[0].as_ref(),
+            InputState::Run(cursor) => cursor.record(),
             _ => unreachable!("only open inputs are at the front"),
         }
     }

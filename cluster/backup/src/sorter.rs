@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use annulus_engine::journal::JournalEntry;
+use annulus_engine::merge::KeyMerge;
 use annulus_engine::model::causality::{Merged, merge_records};
 use annulus_engine::model::{NamespaceId, Record, RecordRef, Token, TokenRange};
 
@@ -22,7 +23,7 @@ const FAN_IN: usize = 16;
 /// Memory of a record besides its key and value, in bytes.
 const RECORD_OVERHEAD: usize = 200;
 
-/// See the module.
+/// An external sort of the records of journals, which yields sorted runs.
 pub struct Sorter {
     dir: PathBuf,
     memory_max: usize,
@@ -51,6 +52,13 @@ pub struct RunReader<'a> {
     run: &'a Run,
     range: TokenRange,
     next_block: usize,
+}
+
+/// A position among the records of a run.
+pub(super) struct RunCursor<'a> {
+    reader: RunReader<'a>,
+    /// The first one is the current record.
+    records: VecDeque<Record>,
 }
 
 impl Sorter {
@@ -114,24 +122,24 @@ fn merge(known: Record, other: &RecordRef<'_>) -> Record {
 }
 
 fn merge_runs(dir: &Path, inputs: &[(Run, u32)]) -> io::Result<Run> {
-    let readers = inputs.iter().map(|(run, _)| (run.read(TokenRange::FULL), VecDeque::new()));
-    let mut inputs: Vec<_> = readers.collect();
-    Run::write(dir, || {
-        for (reader, records) in inputs.iter_mut().filter(|(_, records)| records.is_empty()) {
-            records.extend(reader.next_page()?.unwrap_or_default());
+    let cursors = inputs.iter().map(|(run, _)| RunCursor::new(run, TokenRange::FULL));
+    let (mut cursors, mut keys) = (Vec::from_iter(cursors), KeyMerge::default());
+    for (index, cursor) in cursors.iter_mut().enumerate() {
+        if let Some(token) = cursor.advance()? {
+            keys.push(token, index);
         }
-        let heads = inputs.iter_mut().map(|(_, records)| records).filter(|it| !it.is_empty());
-        let least = heads.min_by(|a, b| a[0].as_ref().cmp_by_key(&b[0].as_ref()));
-        let Some(mut merged) = least.and_then(|records| records.pop_front()) else {
-            return Ok(None);
-        };
-        for (_, records) in &mut inputs {
-            let is_same = |head: &mut Record| head.as_ref().cmp_by_key(&merged.as_ref()).is_eq();
-            if let Some(same) = records.pop_front_if(is_same) {
-                merged = merge(merged, &same.as_ref());
+    }
+    Run::write(dir, || {
+        keys.select_key(|index| cursors[*index].record());
+        let mut merged = None;
+        while let Some(index) = keys.pop_current() {
+            let record = cursors[index].record();
+            merged = Some(merged.map_or_else(|| record.to_owned(), |known| merge(known, &record)));
+            if let Some(token) = cursors[index].advance()? {
+                keys.push_loaded(token, index);
             }
         }
-        Ok(Some(merged))
+        Ok(merged)
     })
 }
 
@@ -200,6 +208,26 @@ impl RunReader<'_> {
         }
         // Each block ends at or after the start of the range, so an empty page is past its end.
         Ok((!records.is_empty()).then_some(records))
+    }
+}
+
+impl<'a> RunCursor<'a> {
+    /// A cursor before the first record of the range.
+    pub(super) fn new(run: &'a Run, range: TokenRange) -> RunCursor<'a> {
+        RunCursor { reader: run.read(range), records: VecDeque::new() }
+    }
+
+    pub(super) fn record(&self) -> RecordRef<'_> {
+        self.records[0].as_ref()
+    }
+
+    /// Moves to the next record and returns its token; `None` at the end of the range.
+    pub(super) fn advance(&mut self) -> io::Result<Option<Token>> {
+        self.records.pop_front();
+        if self.records.is_empty() {
+            self.records = self.reader.next_page()?.unwrap_or_default().into();
+        }
+        Ok(self.records.front().map(|record| record.token))
     }
 }
 

@@ -1,15 +1,13 @@
-//! K-way merge of sorted sources by `(token, namespace, key)`. Pure: it never blocks.
+//! The records that a compaction step keeps, merged from sorted sources. Pure: it never blocks.
 //!
-//! Sources return records from memory; when one runs out, the merge names the source to refill and
-//! resumes afterwards. `supersedes` selects among versions of one key; the sources are ordered
-//! newest first. Invariant: records are returned in strictly ascending order, and each key of any
-//! source exactly once, unless [`Retention`] allows dropping it. Used by compaction only.
-
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+//! Sources are ordered newest first, and return records from memory. When one runs out, the merge
+//! names the source to refill and resumes afterwards.
+//!
+//! Invariant: records are returned in strictly ascending order, and each key of any source exactly
+//! once, unless [`Retention`] allows dropping it.
 
 use crate::log::Lsn;
-use crate::model::merge::supersedes;
+use crate::merge::{KeyMerge, newest};
 use crate::model::siblings::KeyState;
 use crate::model::{Kind, RecordRef, Token, Value, WallMicros};
 use crate::sstable::PartitionRun;
@@ -93,12 +91,10 @@ pub struct MergeStats {
 #[derive(Debug)]
 pub struct Merge<S> {
     sources: Vec<S>,
-    /// First tokens of the sources that have records in memory and are not in `same`.
-    heads: BinaryHeap<Reverse<(Token, usize)>>,
+    /// The sources that have records in memory and are not in `moved`.
+    keys: KeyMerge<usize>,
     /// Sources whose first record must be read again.
     moved: Vec<usize>,
-    /// Sources whose first record has the current key.
-    same: Vec<usize>,
     /// The source that holds the newest record of the current key.
     winner: Option<usize>,
     /// Whether that record has expired, and is returned as a tombstone.
@@ -117,9 +113,8 @@ impl<S: Source> Merge<S> {
     pub fn new(sources: Vec<S>, now: WallMicros, bottom: Option<Lsn>) -> Merge<S> {
         let moved = (0..sources.len()).rev().collect();
         Merge {
-            heads: BinaryHeap::with_capacity(sources.len()),
+            keys: KeyMerge::default(),
             moved,
-            same: Vec::with_capacity(sources.len()),
             winner: None,
             drops_value: false,
             sources,
@@ -148,33 +143,35 @@ impl<S: Source> Merge<S> {
         while let Some(&index) = self.moved.last() {
             let source = &self.sources[index];
             match source.token() {
-                Some(token) => self.heads.push(Reverse((token, index))),
+                Some(token) => self.keys.push_loaded(token, index),
                 None if source.is_finished() => {}
                 None => return Step::Dry(index),
             }
             self.moved.pop();
         }
-        if !self.take_next_key() {
+        let (sources, stats) = (&self.sources, &mut self.stats);
+        if !self.keys.select_key(|index| sources[*index].record()) {
             return Step::Finished;
         }
-        self.merge_versions(retention);
-        let is_kept = match self.winner {
-            None => false,
-            Some(winner) => {
-                let record = self.sources[winner].record();
-                let purged = self.bottom.is_some_and(|released| {
-                    is_dead(&record, self.now) && retention.is_purgeable(&record, released)
-                });
-                self.stats.purged += u64::from(purged);
-                self.drops_value = record.kind == Kind::Put
-                    && record.is_expired(self.now)
-                    && retention.drops_expired_value(&record);
-                !purged
+        let versions = self.keys.current().map(|index| (*index, sources[*index].record()));
+        let versions = versions.filter(|(_, record)| {
+            let is_dropped = retention.is_dropped(record);
+            stats.dropped += u64::from(is_dropped);
+            !is_dropped
+        });
+        if let Some((winner, record)) = newest(versions) {
+            let is_purged = self.bottom.is_some_and(|released| {
+                is_dead(&record, self.now) && retention.is_purgeable(&record, released)
+            });
+            stats.purged += u64::from(is_purged);
+            self.drops_value = record.kind == Kind::Put
+                && record.is_expired(self.now)
+                && retention.drops_expired_value(&record);
+            if !is_purged {
+                stats.kept += 1;
+                self.winner = Some(winner);
+                return Step::Ready;
             }
-        };
-        if is_kept {
-            self.stats.kept += 1;
-            return Step::Ready;
         }
         self.advance();
         Step::Gone
@@ -201,60 +198,10 @@ impl<S: Source> Merge<S> {
     /// Moves past the current key in every source.
     pub fn advance(&mut self) {
         self.winner = None;
-        for index in self.same.drain(..) {
+        while let Some(index) = self.keys.pop_current() {
             self.sources[index].advance();
             self.stats.read += 1;
             self.moved.push(index);
-        }
-    }
-
-    /// Moves the sources that hold the smallest key from `heads` to `same`.
-    fn take_next_key(&mut self) -> bool {
-        let Some(Reverse((token, first))) = self.heads.pop() else { return false };
-        self.same.push(first);
-        while let Some(&Reverse((other, index))) = self.heads.peek()
-            && other == token
-        {
-            self.heads.pop();
-            self.same.push(index);
-        }
-        if self.same.len() > 1 {
-            // Equal tokens usually mean one key; otherwise the greater keys return to the heap.
-            let least = self.same.iter().map(|&index| self.sources[index].record());
-            let least = least.min_by(RecordRef::cmp_by_key).expect("two or more");
-            let (sources, heads) = (&self.sources, &mut self.heads);
-            self.same.retain(|&index| {
-                let is_least = sources[index].record().cmp_by_key(&least).is_eq();
-                if !is_least {
-                    heads.push(Reverse((token, index)));
-                }
-                is_least
-            });
-        }
-        true
-    }
-
-    /// Finds the newest of the first records in `same`; none when all of them were dropped.
-    fn merge_versions<R: Retention + ?Sized>(&mut self, retention: &R) {
-        self.winner = None;
-        for &index in &self.same {
-            let record = self.sources[index].record();
-            if retention.is_dropped(&record) {
-                self.stats.dropped += 1;
-                continue;
-            }
-            let is_newest = self.winner.is_none_or(|best| {
-                let best_record = self.sources[best].record();
-                // The source with the lower index is newer.
-                if index < best {
-                    supersedes(&record, &best_record)
-                } else {
-                    !supersedes(&best_record, &record)
-                }
-            });
-            if is_newest {
-                self.winner = Some(index);
-            }
         }
     }
 }

@@ -7,10 +7,13 @@
 //! The merge runs without an await until a table needs its next block (`cursor.rs`). It then seeks
 //! in the memtables again, because they may have changed. If one was sealed or flushed meanwhile,
 //! the read continues with the current tables.
+//!
+//! This merge is separate from `crate::merge`, which orders inputs by token and only forwards. All
+//! items of a group have one token, so a list sorted by key needs fewer comparisons.
 
 mod cursor;
 
-use std::cmp::{Ordering, Reverse};
+use std::cmp::Ordering;
 
 use cursor::Cursor;
 use smallvec::SmallVec;
@@ -18,6 +21,7 @@ use smallvec::SmallVec;
 use super::Shard;
 use crate::disk::{Disk, File};
 use crate::memtable::Items;
+use crate::model::causality::supersedes;
 use crate::model::items::{Direction, ItemRange};
 use crate::model::{NamespaceId, RecordRef, Token, TokenRange};
 use crate::runtime::Runtime;
@@ -88,7 +92,7 @@ enum Source<'a, F> {
 struct Head<'a, F> {
     record: RecordRef<'a>,
     source: Source<'a, F>,
-    /// 0 for the newest source, which wins among equal versions.
+    /// 0 for the newest source.
     age: usize,
 }
 
@@ -227,9 +231,11 @@ fn pass_first_key<F: File>(heads: &mut Heads<'_, F>, direction: Direction) -> bo
 /// Orders the items of a group in the direction of the read, and the versions of an item from newest to oldest.
 #[inline]
 fn merge_order<F>(a: &Head<'_, F>, b: &Head<'_, F>, direction: Direction) -> Ordering {
-    let rank =
-        |head: &Head<'_, F>| (head.record.incarnation, head.record.version(), Reverse(head.age));
     let by_key = a.record.key.cmp(b.record.key);
     let by_key = if direction == Direction::Forward { by_key } else { by_key.reverse() };
-    by_key.then_with(|| rank(b).cmp(&rank(a)))
+    by_key.then_with(|| {
+        let by_age = a.age.cmp(&b.age);
+        let (newer, older) = if by_age.is_lt() { (a, b) } else { (b, a) };
+        if supersedes(&newer.record, &older.record) { by_age } else { by_age.reverse() }
+    })
 }

@@ -16,14 +16,18 @@ mod cursor;
 mod merge;
 mod position;
 
+use std::cmp::Ordering;
+
 pub(crate) use buffers::ScanBuffers;
-use merge::{TableMerge, merge_order};
+use cursor::Cursor;
+use merge::TableMerge;
 use position::Position;
 
 use super::read::Damage;
 use super::{Memory, Shard};
 use crate::Result;
 use crate::disk::Disk;
+use crate::model::causality::supersedes;
 use crate::model::{NamespaceId, RecordRef, Timestamp, Token, TokenRange};
 use crate::runtime::Runtime;
 use crate::sstable::SHORT_BLOCK_MAX;
@@ -46,11 +50,11 @@ pub struct ScanRequest<'a> {
 }
 
 /// The outcome of one step of a page.
-enum Step {
+enum Step<F> {
     /// A key was passed.
     Passed,
-    /// A table must be read before the next key is known.
-    NeedsBlock,
+    /// This cursor must be loaded before the next key is known.
+    NeedsBlock(Box<Cursor<F>>),
     /// The visitor has ended the page at this key.
     Stopped(Token, Vec<u8>),
     /// No key is left in the range.
@@ -124,8 +128,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 }
                 match self.step(&mut tables, &mut position, rest.last, request.namespace, visit) {
                     Step::Passed => {}
-                    Step::NeedsBlock => {
-                        let loaded = tables.load(&state.scan_buffers, damage).await;
+                    Step::NeedsBlock(cursor) => {
+                        let loaded = tables.load(cursor, &state.scan_buffers, damage).await;
                         loaded.inspect_err(|error| {
                             self.note_damage(error);
                         })?;
@@ -154,20 +158,26 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         last: Token,
         namespace: Option<NamespaceId>,
         visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
-    ) -> Step {
+    ) -> Step<D::File> {
         let memory = self.state.memory.borrow();
         let in_memory = least_in_memory(&memory, position, last);
-        if !tables.gather(in_memory.map_or(last, |record| record.token)) {
-            return Step::NeedsBlock;
+        if let Some(cursor) = tables.gather(in_memory.map_or(last, |record| record.token)) {
+            return Step::NeedsBlock(cursor);
         }
-        let in_tables = (tables.least())
-            .filter(|record| in_memory.is_none_or(|other| merge_order(record, &other).is_lt()));
+        let (in_tables, is_key_in_tables) = match (&in_memory, tables.least()) {
+            (Some(newer), Some(older)) if precedes(newer, &older) => {
+                (None, newer.cmp_by_key(&older).is_eq())
+            }
+            (_, least) => (least, least.is_some()),
+        };
         let Some(least) = in_tables.or(in_memory) else { return Step::Ended };
         if !memory.replicas().is_current(&least)
             || namespace.is_some_and(|wanted| wanted != least.namespace)
         {
             position.pass(&least);
-            tables.advance(position);
+            if is_key_in_tables {
+                tables.advance();
+            }
             return Step::Passed;
         }
         // The visitor may write to the shard, and expects a value in one piece.
@@ -185,7 +195,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         // next page with it. A large value is not worth that memory.
         if stop.is_none() || record.value.len() > SHORT_BLOCK_MAX as usize {
             position.pass(&record);
-            tables.advance(position);
+            if is_key_in_tables {
+                tables.advance();
+            }
         }
         stop.unwrap_or(Step::Passed)
     }
@@ -203,5 +215,14 @@ fn least_in_memory<'a>(
             memtable.sorted_after(position.token, namespace, key, last).next()
         }
     });
-    firsts.min_by(merge_order)
+    firsts.reduce(|newer, older| if precedes(&newer, &older) { newer } else { older })
+}
+
+/// Whether the record of the newer source has the lower key, or wins among the versions of one key.
+#[inline]
+fn precedes(newer: &RecordRef<'_>, older: &RecordRef<'_>) -> bool {
+    match newer.cmp_by_key(older) {
+        Ordering::Equal => supersedes(newer, older),
+        by_key => by_key.is_lt(),
+    }
 }

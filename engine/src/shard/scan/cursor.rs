@@ -4,6 +4,7 @@
 //! token comes from the index, so a block is read only when the scan has reached it.
 
 use std::cell::RefCell;
+use std::cmp::Ordering;
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -15,11 +16,11 @@ use crate::model::{Instant, RecordRef, Token, TokenRange};
 use crate::sstable::{Block, TableId, TableScan};
 use crate::tables::LiveTable;
 
-/// See the module.
+/// The next record of a table in one live range. Cursors sort from the newest table to the oldest.
 pub(super) struct Cursor<F> {
     table: Rc<LiveTable<F>>,
     /// Lower for newer tables.
-    pub(super) age: usize,
+    age: usize,
     pub(super) range: TokenRange,
     token: Option<Token>,
     /// `None` before the first [`Cursor::load`].
@@ -152,6 +153,26 @@ impl<F: File> Cursor<F> {
         buffers.put(id, buffer, now);
     }
 }
+
+impl<F> Ord for Cursor<F> {
+    fn cmp(&self, other: &Cursor<F>) -> Ordering {
+        self.age.cmp(&other.age)
+    }
+}
+
+impl<F> PartialOrd for Cursor<F> {
+    fn partial_cmp(&self, other: &Cursor<F>) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl<F> PartialEq for Cursor<F> {
+    fn eq(&self, other: &Cursor<F>) -> bool {
+        self.age == other.age
+    }
+}
+
+impl<F> Eq for Cursor<F> {}
 
 /// The records of a block that are in the range and after `start`.
 fn records_in(block: &Block, range: TokenRange, start: &Position) -> Range<usize> {

@@ -1,26 +1,25 @@
 //! Merges the tables of a shard in key order for one page of a scan.
 //!
 //! ```text
-//! tables not reached -> waiting: a heap by token -> front: loaded, at the lowest token -> ended
+//! tables not reached -> cursors in a `KeyMerge` -> ended
 //! ```
 //! Invariant: a table gets a cursor only when the scan reaches one of its live ranges. The cost of a
 //! page therefore depends on the tables that overlap its tokens, not on the size of the shard.
 
 use std::cell::RefCell;
-use std::cmp::Ordering;
-use std::collections::BinaryHeap;
 use std::rc::Rc;
 
 use super::buffers::ScanBuffers;
 use super::cursor::Cursor;
 use super::position::Position;
 use crate::disk::File;
+use crate::merge::{KeyMerge, newest};
 use crate::model::{Instant, RecordRef, Timestamp, Token, TokenRange};
 use crate::shard::read::Damage;
 use crate::tables::TableSet;
 use crate::{Error, Result};
 
-/// See the module.
+/// The cursors of the tables that one page of a scan has reached.
 pub(super) struct TableMerge<F> {
     set: Rc<TableSet<F>>,
     start: Position,
@@ -28,9 +27,8 @@ pub(super) struct TableMerge<F> {
     newer_than: Timestamp,
     /// The next token of the range at which a table may begin.
     boundary: Option<Token>,
-    waiting: BinaryHeap<Waiting<F>>,
-    #[expect(clippy::vec_box, reason = "cursors are large, and move for every record")]
-    front: Vec<Box<Cursor<F>>>,
+    /// Boxed, because cursors are large and move for every record.
+    keys: KeyMerge<Box<Cursor<F>>>,
     /// Cursors without records, until the scan has left their range.
     ended: Vec<Cursor<F>>,
 }
@@ -45,40 +43,37 @@ impl<F: File> TableMerge<F> {
         newer_than: Timestamp,
     ) -> TableMerge<F> {
         let boundary = Some(start.token).filter(|first| *first <= last);
-        let (waiting, front, ended) = (BinaryHeap::new(), Vec::new(), Vec::new());
-        TableMerge { set, start, last, newer_than, boundary, waiting, front, ended }
+        let (keys, ended) = (KeyMerge::default(), Vec::new());
+        TableMerge { set, start, last, newer_than, boundary, keys, ended }
     }
 
-    /// Prepares [`TableMerge::least`] for records up to the token `limit`. Returns false if
-    /// [`TableMerge::load`] must be called first.
-    pub(super) fn gather(&mut self, limit: Token) -> bool {
-        loop {
-            let front = self.front.first().and_then(|cursor| cursor.token());
-            let limit = front.map_or(limit, |front| front.min(limit));
-            let next = self.waiting.peek().filter(|next| next.token <= limit);
-            let reached = next.map_or(limit, |next| next.token);
-            match (self.boundary.filter(|boundary| *boundary <= reached), next) {
-                (Some(boundary), _) => self.add_tables_at(boundary),
-                (None, None) => return true,
-                (None, Some(next)) if !next.cursor.is_loaded() => return false,
-                (None, Some(next)) => {
-                    debug_assert!(front.is_none_or(|front| front == next.token));
-                    self.front.extend(self.waiting.pop().map(|next| next.cursor));
-                }
+    /// Prepares [`TableMerge::least`] for records up to the token `limit`, or returns a cursor that
+    /// must be passed to [`TableMerge::load`] first.
+    pub(super) fn gather(&mut self, limit: Token) -> Option<Box<Cursor<F>>> {
+        let token = loop {
+            let token = self.keys.lowest_token().filter(|token| *token <= limit);
+            match self.boundary.filter(|boundary| *boundary <= token.unwrap_or(limit)) {
+                Some(boundary) => self.add_tables_at(boundary),
+                None => break token?,
             }
+        };
+        let unloaded = self.keys.pop_unloaded(token, |cursor| cursor.is_loaded());
+        if unloaded.is_none() {
+            self.keys.select_key(|cursor| cursor.record());
         }
+        unloaded
     }
 
-    /// Advances the cursor that [`TableMerge::gather`] waits for, with at most one block.
+    /// Advances a cursor by at most one block, and returns it to the merge.
     ///
     /// # Errors
     /// Read errors, except for void blocks and for damage that is to be skipped.
     pub(super) async fn load(
         &mut self,
+        mut cursor: Box<Cursor<F>>,
         buffers: &RefCell<ScanBuffers>,
         damage: Damage,
     ) -> Result<()> {
-        let mut cursor = self.waiting.pop().expect("`gather` has found a cursor").cursor;
         match cursor.load(&self.start, buffers).await {
             Ok(()) => {}
             Err(error) if self.set.layout().is_voided(cursor.table_id(), &error) => {}
@@ -92,22 +87,17 @@ impl<F: File> TableMerge<F> {
     /// The newest version of the lowest key. Valid only up to the limit of the last
     /// [`TableMerge::gather`].
     pub(super) fn least(&self) -> Option<RecordRef<'_>> {
-        let records = self.front.iter().map(|cursor| (cursor.record(), cursor.age));
-        let least = records.min_by(|a, b| merge_order(&a.0, &b.0).then(a.1.cmp(&b.1)));
-        least.map(|(record, _)| record)
+        let versions = self.keys.current().map(|cursor| ((), cursor.record()));
+        newest(versions).map(|((), record)| record)
     }
 
-    /// Skips all versions of the key that `position` has just passed.
-    pub(super) fn advance(&mut self, position: &Position) {
-        for index in (0..self.front.len()).rev() {
-            let cursor = &mut self.front[index];
-            if !position.has_passed(&cursor.record()) {
-                continue;
-            }
+    /// Skips all versions of the key of [`TableMerge::least`].
+    pub(super) fn advance(&mut self) {
+        while let Some(mut cursor) = self.keys.pop_current() {
             cursor.advance();
-            if !cursor.is_loaded() || cursor.token() != Some(position.token) {
-                let cursor = self.front.swap_remove(index);
-                self.enqueue(cursor);
+            match cursor.token() {
+                Some(token) if cursor.is_loaded() => self.keys.push_loaded(token, cursor),
+                _ => self.enqueue(cursor),
             }
         }
     }
@@ -115,15 +105,14 @@ impl<F: File> TableMerge<F> {
     /// Leaves what was read for a page that begins at or after `position`.
     pub(super) fn suspend(self, position: &Position, buffers: &mut ScanBuffers, now: Instant) {
         let position = Rc::new(position.clone());
-        let active = self.waiting.into_iter().map(|waiting| waiting.cursor).chain(self.front);
-        for cursor in self.ended.into_iter().chain(active.map(|cursor| *cursor)) {
+        for cursor in self.ended.into_iter().chain(self.keys.into_inputs().map(|cursor| *cursor)) {
             cursor.suspend(&position, buffers, now);
         }
     }
 
     fn enqueue(&mut self, cursor: Box<Cursor<F>>) {
         match cursor.token() {
-            Some(token) => self.waiting.push(Waiting { token, cursor }),
+            Some(token) => self.keys.push(token, cursor),
             None => self.ended.push(*cursor),
         }
     }
@@ -141,42 +130,9 @@ impl<F: File> TableMerge<F> {
                 && !is_old
                 && let Some(range) = entry.live.within(&rest).next()
             {
-                let cursor = Box::new(Cursor::new(Rc::clone(table), age, range));
-                self.waiting.push(Waiting { token, cursor });
+                self.keys.push(token, Box::new(Cursor::new(Rc::clone(table), age, range)));
             }
         }
         self.boundary = self.set.next_boundary(token).filter(|next| *next <= self.last);
     }
 }
-
-/// Orders records by key, and the versions of a key from newest to oldest.
-pub(super) fn merge_order(a: &RecordRef<'_>, b: &RecordRef<'_>) -> Ordering {
-    let rank = |record: &RecordRef<'_>| (record.incarnation, record.version());
-    a.cmp_by_key(b).then_with(|| rank(b).cmp(&rank(a)))
-}
-
-/// A cursor in the heap, where the lowest token is the greatest element.
-struct Waiting<F> {
-    token: Token,
-    cursor: Box<Cursor<F>>,
-}
-
-impl<F> Ord for Waiting<F> {
-    fn cmp(&self, other: &Waiting<F>) -> Ordering {
-        other.token.cmp(&self.token)
-    }
-}
-
-impl<F> PartialOrd for Waiting<F> {
-    fn partial_cmp(&self, other: &Waiting<F>) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl<F> PartialEq for Waiting<F> {
-    fn eq(&self, other: &Waiting<F>) -> bool {
-        self.token == other.token
-    }
-}
-
-impl<F> Eq for Waiting<F> {}

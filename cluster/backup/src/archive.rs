@@ -23,11 +23,12 @@ use serde_json::Value;
 
 use super::catalog::Summary;
 use super::cluster::{ClusterInfo, micros, monotonic_now};
+use super::compat::{JournalRefusal, journal_refusal};
 use super::copy::{Copying, NodeFiles, copy};
 use super::interval::{Interval, NodeReport, Position};
-use super::manifest::{ARCHIVE, Backup, Entry, Link, list, list_after, load};
+use super::manifest::{ARCHIVE, Backup, Entry, Link, list, list_after, load_supported};
 use super::nodes::{Node, REPLY_TIMEOUT, Rotation, name_nodes, reach, rotate};
-use super::recorder::{ARCHIVE_PREFIX, NOT_RECORDED, PASSED};
+use super::recorder::{ARCHIVE_PREFIX, NOT_RECORDED};
 use super::session::{Leases, release};
 use super::target::Target;
 use super::{BackupError, Connector, Result, heads, random_number, stops};
@@ -42,8 +43,6 @@ const READ_TIMEOUT: Duration = Duration::from_secs(20);
 const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 const DISAPPEARED: &str =
     "the last documents of the archive have disappeared; starting a new archive";
-/// Part of the error for a document in a future format.
-const NEWER_RELEASE: &str = "a newer release";
 /// Steps between two deletions of obsolete stops.
 const STEPS_PER_SWEEP: u64 = 30;
 /// The format version of the first release that reads backups and archives with journals.
@@ -110,11 +109,8 @@ async fn store_next(
     }
     let lost = lost.map(|head| head.moment);
     let (mut position, mut rotation) = advance(connector, nodes, last.as_ref()).await?;
-    if rotation
-        .replies
-        .iter()
-        .any(|it| it.as_ref().is_err_and(|it| it.to_string().contains(PASSED)))
-    {
+    let errors = rotation.replies.iter().filter_map(|reply| reply.as_ref().err());
+    if errors.filter_map(journal_refusal).any(|refusal| refusal == JournalRefusal::Passed) {
         check_unchanged(target, cluster, last_entry.as_ref()).await?;
         tracing::warn!("{DISAPPEARED}");
         release(connector, Leases::Archive).await;
@@ -227,17 +223,25 @@ async fn store_journals(
     let collected =
         rotation.collect(nodes, series, JournalStep::Collect { sequence: *sequence }).await;
     let (mut reports, mut sources, mut lost) = (Vec::new(), Vec::new(), BTreeMap::new());
+    // Nodes that certainly lack the journal.
+    let mut lacking = Vec::new();
     for (node, collected) in nodes.iter().zip(collected) {
         match collected {
             Ok((report, _)) if previous.is_some_and(|it| is_rolled_back(&report, it)) => {
                 let what = format!("node {}: {NOT_RECORDED}: its data is an older copy", node.id);
                 lost.insert(node.id, BackupError::Failed(what));
+                lacking.push(node.id);
             }
             Ok((report, files)) => {
                 reports.push(report);
                 sources.push((node, NodeFiles::from(files)));
             }
-            Err(error) => drop(lost.insert(node.id, error)),
+            Err(error) => {
+                if journal_refusal(&error) == Some(JournalRefusal::NotRecorded) {
+                    lacking.push(node.id);
+                }
+                lost.insert(node.id, error);
+            }
         }
     }
     // A step that is repeated overwrites the objects of its first attempt.
@@ -248,7 +252,7 @@ async fn store_journals(
     }
     reports.retain(|report| !lost.contains_key(&report.node));
     document.shards.retain(|shard| !shard.files.is_empty() && !lost.contains_key(&shard.node));
-    lost.retain(|_, error| !error.to_string().contains(NOT_RECORDED));
+    lost.retain(|node, _| !lacking.contains(node));
     Ok((Interval::new(position.clone(), &reports, rotation.round_us), lost.into_keys().collect()))
 }
 
@@ -306,16 +310,14 @@ pub(super) async fn next_position(
 /// The document, if this cluster can continue from it.
 async fn load_own(target: &Target, entry: Option<&Entry>, cluster: &str) -> Result<Option<Backup>> {
     let Some(entry) = entry else { return Ok(None) };
-    match load(target, entry).await {
-        Ok(document) => {
+    match load_supported(target, entry).await {
+        Ok(Some(document)) => {
             Ok(Some(document).filter(|it| it.cluster == cluster && it.interval.is_some()))
         }
-        Err(newer) if newer.to_string().contains(NEWER_RELEASE) => {
-            Err(BackupError::Usage(format!(
-                "cannot continue the archive in {target}: this program is too old for its format; use the release \
+        Ok(None) => Err(BackupError::Usage(format!(
+            "cannot continue the archive in {target}: this program is too old for its format; use the release \
              that wrote it, or choose another target"
-            )))
-        }
+        ))),
         Err(damaged @ BackupError::Negative(_)) => {
             tracing::warn!(%damaged, "the archive has a gap");
             Ok(None)
@@ -337,4 +339,25 @@ async fn check_unchanged(
          stop one"
             .to_owned(),
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{open_target, run};
+
+    #[test]
+    fn archive_restarts_after_a_damaged_document_but_not_after_one_of_a_newer_release() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = open_target(dir.path(), false);
+        let newer = br#"{"version":1000}"#;
+        let path = format!("{ARCHIVE}/{:016x}.{:08x}.json", 1, crc32c::crc32c(newer));
+        run(async {
+            target.put(&path, newer.to_vec()).await.unwrap();
+            let refusal = next_position(&target, "cluster", 0).await;
+            assert!(matches!(refusal, Err(BackupError::Usage(_))), "{refusal:?}");
+            target.put(&path, b"damaged".to_vec()).await.unwrap();
+            assert_eq!(next_position(&target, "cluster", 0).await, Ok(None));
+        });
+    }
 }

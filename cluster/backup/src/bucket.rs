@@ -14,6 +14,8 @@ use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, ObjectStoreScheme, parse_url_opts};
 use url::Url;
 
+use super::compat::{StoreFailure, store_failure};
+
 /// Environment variables by name, in upper case.
 type Variables = BTreeMap<String, String>;
 
@@ -123,8 +125,9 @@ pub(super) fn open(url: &Url) -> Result<Arc<dyn ObjectStore>, BucketError> {
     });
     let provider = Provider::of(url)?;
     let mut options = options(provider, url, &environment.collect())?;
-    let lacks_certificates =
-        |error: &object_store::Error| describe(error).contains("CA certificates");
+    let lacks_certificates = |error: &object_store::Error| {
+        store_failure(&describe(error)) == Some(StoreFailure::NoCertificates)
+    };
     let mut opened = parse_url_opts(url, &options);
     if opened.as_ref().is_err_and(lacks_certificates) && plain_endpoint(&options).is_some() {
         options
@@ -148,7 +151,7 @@ pub(super) fn describe(error: &dyn std::error::Error) -> String {
         }
         next = cause.source();
     }
-    if text.contains("Content-MD5") {
+    if store_failure(&text) == Some(StoreFailure::ChecksumRequired) {
         text.push_str(". For a bucket with Object Lock, set AWS_CHECKSUM_ALGORITHM=sha256");
     }
     text.split_whitespace().collect::<Vec<_>>().join(" ")

@@ -38,6 +38,7 @@ pub mod catalog;
 pub mod chain;
 #[doc(hidden)]
 pub mod cluster;
+mod compat;
 mod copy;
 #[doc(hidden)]
 pub mod create;

@@ -222,6 +222,16 @@ pub(super) async fn list_after(target: &Target, dir: &str, name: &str) -> Result
 
 /// Reads a backup's document.
 pub async fn load(target: &Target, entry: &Entry) -> Result<Backup> {
+    load_supported(target, entry).await?.ok_or_else(|| {
+        BackupError::Negative(format!(
+            "the backup {} was created by a newer release of Annulus; restore it with that release",
+            entry.name
+        ))
+    })
+}
+
+/// As [`load`], but returns `None` if the document has the format of a newer release.
+pub(super) async fn load_supported(target: &Target, entry: &Entry) -> Result<Option<Backup>> {
     #[derive(Deserialize)]
     struct Versioned {
         version: u32,
@@ -243,15 +253,13 @@ pub async fn load(target: &Target, entry: &Entry) -> Result<Backup> {
         |error: serde_json::Error| damaged(&format!("cannot be read: {path}: {error}"));
     let found: Versioned = serde_json::from_slice(&bytes).map_err(unreadable)?;
     if found.version > VERSION {
-        return Err(damaged(
-            "was created by a newer release of Annulus; restore it with that release",
-        ));
+        return Ok(None);
     }
     let backup: Backup = serde_json::from_slice(&bytes).map_err(unreadable)?;
     // They become names of files on this host.
     let foreign = backup.files().find(|file| !is_file_of_backup(&file.name)).cloned();
     match foreign {
-        None => Ok(backup),
+        None => Ok(Some(backup)),
         Some(file) => {
             Err(damaged(&format!("refers to the invalid file name `{}`", file.name.escape_debug())))
         }

@@ -8,6 +8,7 @@
 pub mod cache;
 pub mod checksum;
 pub mod compaction;
+mod compat;
 pub mod disk;
 #[cfg(feature = "uring")]
 pub mod driver;

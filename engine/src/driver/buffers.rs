@@ -130,13 +130,6 @@ impl BufferRing {
         self.buffers.memory.as_ptr().wrapping_add(usize::from(id) * self.size)
     }
 
-    /// Former name of [`Self::filled`].
-    #[deprecated(note = "renamed to `filled`")]
-    #[must_use]
-    pub fn look(&self, id: u16, len: usize) -> &[u8] {
-        self.filled(id, len)
-    }
-
     /// Returns a held buffer, visible to the kernel after [`BufferRing::publish`].
     pub fn recycle(&mut self, id: u16) {
         let was_held = self.held[usize::from(id)].replace(false);

@@ -614,13 +614,14 @@ fn wait(time: Duration) {
     thread::sleep(time);
 }
 
-/// Extracts the kernel's refusal from glommio's error, whose text names the ring.
+/// Extracts the kernel's refusal from glommio's error. [`probe_uring`] has already checked the limit of locked memory,
+/// which glommio reports without an error number.
 fn refused<T>(error: &glommio::GlommioError<T>) -> Error {
-    let text = error.to_string();
-    let memory = text.contains("memlock").then_some(libc::ENOMEM);
-    match memory.or(error.raw_os_error()) {
+    match error.raw_os_error() {
         Some(errno) => refusal::error(&std::io::Error::from_raw_os_error(errno)),
-        None => Error::io("start an executor", files::HERE, std::io::Error::other(text)),
+        None => {
+            Error::io("start an executor", files::HERE, std::io::Error::other(error.to_string()))
+        }
     }
 }
 

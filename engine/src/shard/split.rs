@@ -94,10 +94,4 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let mut others = own.whole(splits).parts(splits).filter(|part| *part != own);
         others.try_for_each(|part| self.adopt_seen(part, &seen).map(drop))
     }
-
-    /// Former name of [`Self::note_pre_split_record`].
-    #[deprecated(note = "renamed to `note_pre_split_record`")]
-    pub fn note_of_whole(&self, record: &RecordRef<'_>, splits: u32) -> Result<()> {
-        self.note_pre_split_record(record, splits)
-    }
 }

@@ -172,12 +172,6 @@ impl SimExecutor {
         self.runtime.shared.advance_slightly();
     }
 
-    /// Former name of [`Self::advance_slightly`].
-    #[deprecated(note = "renamed to `advance_slightly`")]
-    pub fn pass_a_moment(&self) {
-        self.advance_slightly()
-    }
-
     /// Moves the clocks to `then`, unless they are past it, and fires the timers that are due.
     pub fn advance_to(&self, then: Instant) {
         let shared = &self.runtime.shared;

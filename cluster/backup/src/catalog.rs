@@ -74,6 +74,11 @@ impl Summary {
             seen: monotonic_now(),
         }
     }
+
+    /// Sorts backups in the order in which they were created.
+    fn creation_order(&self) -> (u64, u64) {
+        (self.sequence, self.moment)
+    }
 }
 
 /// Reads the list of a target. Documents never change, so each is loaded once.
@@ -136,7 +141,7 @@ impl Catalog {
             }
         }
         // The sort is stable, and the entries were in the order of their names.
-        listing.backups.sort_by_key(|backup| (backup.sequence, backup.moment));
+        listing.backups.sort_by_key(Summary::creation_order);
         let by_path = listing.backups.iter().map(|it| (it.entry.path.clone(), it.clone()));
         self.by_path.replace(by_path.collect());
         Ok(listing)
@@ -161,9 +166,11 @@ async fn load_cache(target: &Target) -> Result<Vec<Summary>> {
 impl Listing {
     /// Counts the newest cached backup as damaged if its document is gone, and no later backup exists.
     async fn with_lost(mut self, target: &Target, mut cached: Vec<Summary>) -> Result<Listing> {
-        let order = |it: &Summary| (it.sequence, it.moment);
         if let Some(newest) = cached.pop()
-            && self.backups.last().is_none_or(|last| order(last) < order(&newest))
+            && self
+                .backups
+                .last()
+                .is_none_or(|last| last.creation_order() < newest.creation_order())
             && !target.contains(&newest.entry.path).await?
         {
             let Entry { name, path, .. } = &newest.entry;

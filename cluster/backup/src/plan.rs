@@ -63,16 +63,21 @@ impl Plan {
 
     /// How to request this state explicitly.
     pub(super) fn advice(&self) -> String {
-        match &self.writes {
-            Writes::Journals(chain, _) if chain.intervals.is_empty() => {
-                format!("`--backup {}` in place of --at", self.backup.name)
-            }
-            _ => format!("`--at {}`", format_time(self.time_us)),
-        }
+        let is_backup =
+            matches!(&self.writes, Writes::Journals(chain, _) if chain.intervals.is_empty());
+        restore_advice(&self.backup, (!is_backup).then_some(self.time_us))
     }
 
     fn has_unused_stops(&self) -> bool {
         matches!(&self.writes, Writes::Journals(chain, Point::Latest) if chain.has_unused_stops)
+    }
+}
+
+/// The option that restores the state at a time, or without a time that of the backup.
+fn restore_advice(backup: &Backup, time_us: Option<u64>) -> String {
+    match time_us {
+        Some(time_us) => format!("`--at {}`", format_time(time_us)),
+        None => format!("`--backup {}` in place of --at", backup.name),
     }
 }
 
@@ -310,10 +315,7 @@ fn explain(refusal: &Refusal, backup: &Backup, chain: &Chain, point: Point) -> U
         |time_us: &u64| !matches!(point, Point::Time(wanted_us) if *time_us >= wanted_us);
     let until_us = usable.iter().rev().filter_map(Interval::complete_us).find(is_before);
     // The time is printed in milliseconds, and must still follow the backup.
-    let advice = match until_us.filter(|until_us| *until_us > backup.wall().0 + 1000) {
-        Some(until_us) => format!("`--at {}`", format_time(until_us)),
-        None => format!("`--backup {}` in place of --at", backup.name),
-    };
+    let advice = restore_advice(backup, until_us.filter(|it| *it > backup.wall().0 + 1000));
     let cause = match (refusal, &chain.damage) {
         (Refusal::Gap(_, gap), _) if gap.nodes.is_empty() => {
             "the archive has a gap, because the cluster restarted or the archiver was stopped"

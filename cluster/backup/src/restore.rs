@@ -141,9 +141,9 @@ async fn carry_out(
         });
         BTreeMap::from_iter(all.filter(|(_, keys)| !keys.is_empty()))
     };
-    let complete = plan.namespaces.iter().filter(|(stored, _)| {
-        !marked.contains(&stored.id) && survives_damage(plan, stored, &damaged_nodes)
-    });
+    let (intact, damaged): (Vec<_>, Vec<_>) =
+        plan.namespaces.iter().partition(|(it, _)| survives_damage(plan, it, &damaged_nodes));
+    let complete = intact.iter().filter(|(stored, _)| !marked.contains(&stored.id));
     let complete = complete.map(|(stored, _)| &destinations[&NamespaceId(stored.id)]);
     let complete = Vec::from_iter(complete.filter(|it| it.state != State::Occupied));
     // The markers go last, so that any interruption can be resumed.
@@ -155,9 +155,7 @@ async fn carry_out(
     };
     let unapplied_settings = finish.await.map_err(with_resume_advice)?;
     let half_restored = plan.namespaces.iter().filter(|(stored, _)| marked.contains(&stored.id));
-    let damaged =
-        plan.namespaces.iter().filter(|(it, _)| !survives_damage(plan, it, &damaged_nodes));
-    let damaged_namespaces = damaged.map(|(_, name)| name.clone()).collect();
+    let damaged_namespaces = damaged.iter().map(|(_, name)| name.clone()).collect();
     let namespaces = plan.namespace_names();
     let without_data_centres = (plan.namespaces.iter()).filter(|(stored, name)| {
         created.contains(name) && lacks_data_centre(&client, &stored.settings)

@@ -44,6 +44,8 @@ use super::{BackupError, Result, verify};
 const MEMTABLE_SIZE: usize = 16 << 20;
 /// Indexes of one shard that are fetched at once.
 const INDEXES_MAX: usize = 8;
+const RECOVER_ADVICE: &str = "recover that file, or choose another backup with `--backup NAME`; \
+     `annulus backup list` shows them";
 
 /// See the module.
 pub(super) struct SourceShard {
@@ -170,10 +172,7 @@ impl Preparation<'_> {
             std::fs::create_dir_all(own.join(LOG_DIR)).map_err(write_error)?;
             for file in part.files.iter().filter(|file| is_short(file) && !file.is_journal()) {
                 let bytes = verify::load(self.target, file).await.map_err(|error| match error {
-                    BackupError::Negative(cause) => BackupError::Negative(format!(
-                        "cannot restore: {cause}. Recover that file, or choose another backup with `--backup NAME`; \
-                         `annulus backup list` shows them"
-                    )),
+                    BackupError::Negative(_) => error.with_advice(RECOVER_ADVICE),
                     error => error,
                 })?;
                 std::fs::write(own.join(&file.name), bytes).map_err(write_error)?;

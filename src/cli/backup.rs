@@ -11,9 +11,7 @@ use annulus_backup::catalog::{Catalog, Listing};
 use annulus_backup::cluster::short_id;
 use annulus_backup::create::{self, BackupSummary, create};
 use annulus_backup::manifest::{self, Backup};
-use annulus_backup::plan::{RestoreOptions, plan};
 use annulus_backup::schedule::{CHECK_INTERVAL, Event, Plan, pause_after, wait};
-use annulus_backup::selection::Point;
 use annulus_backup::session::{Leases, Session, keep_leases, release};
 use annulus_backup::target::{Key, Target};
 use annulus_backup::verify::verify;
@@ -399,12 +397,11 @@ fn check(wanted: &StoredBackupArguments) -> Outcome {
                 manifest::load(&target, &listing.newest()?.entry).await?
             }
         };
-        let (files, wrong) = verify(&target, &backup, &bar).await?;
-        // Intact files can still lack the latest writes.
-        let latest = RestoreOptions::new(None, Point::Latest, Vec::new());
+        let verified = verify(&target, &backup, &bar).await?;
+        let (files, wrong) = (verified.files, verified.wrong.clone());
         if wrong.is_empty()
             && (&wanted.backup, &wanted.cluster) == (&None, &None)
-            && let Err(refusal @ BackupError::Negative(_)) = plan(&target, &latest).await
+            && let Some(refusal) = verified.latest_refusal(&target, &backup).await
         {
             bar.suspend(|| print_error(&format!("warning: {refusal}")));
         }

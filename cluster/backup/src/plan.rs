@@ -116,13 +116,24 @@ pub async fn plan(target: &Target, options: &RestoreOptions) -> Result<Plan> {
         return plan_any_cluster(target, options, time_us).await;
     }
     let backup = manifest::find(target, options.backup.as_deref()).await?;
+    plan_found(target, backup, None, options).await
+}
+
+/// Plans with the backup that the options select. `whole_chain` is its chain, if the caller has loaded all of it.
+pub(super) async fn plan_found(
+    target: &Target,
+    backup: Backup,
+    whole_chain: Option<Chain>,
+    options: &RestoreOptions,
+) -> Result<Plan> {
     let name = backup.name.clone();
-    let plan = plan_from(target, backup, options).await.map_err(|unfit| match unfit {
-        UnusableBackup::TryOlder(error) | UnusableBackup::Final(error) => error,
-        UnusableBackup::IsLater => BackupError::Negative(format!(
-            "cannot restore that time from the backup {name}: it was made later"
-        )),
-    })?;
+    let plan =
+        plan_from(target, backup, whole_chain, options).await.map_err(|unfit| match unfit {
+            UnusableBackup::TryOlder(error) | UnusableBackup::Final(error) => error,
+            UnusableBackup::IsLater => BackupError::Negative(format!(
+                "cannot restore that time from the backup {name}: it was made later"
+            )),
+        })?;
     if !plan.has_unused_stops() {
         return Ok(plan);
     }
@@ -184,7 +195,7 @@ async fn plan_newest(
     for summary in backups {
         let planned = match manifest::load(target, &summary.entry).await {
             Err(damage @ BackupError::Negative(_)) => Err(UnusableBackup::TryOlder(damage)),
-            loaded => plan_from(target, loaded?, options).await,
+            loaded => plan_from(target, loaded?, None, options).await,
         };
         match planned {
             Ok(plan) => return Ok(Some(plan)),
@@ -199,13 +210,17 @@ async fn plan_newest(
 async fn plan_from(
     target: &Target,
     backup: Backup,
+    whole_chain: Option<Chain>,
     options: &RestoreOptions,
 ) -> std::result::Result<Plan, UnusableBackup> {
     let Some(base) = &backup.interval else { return legacy::plan(target, backup, options).await };
     let point = options.point;
     let mut chain = match point {
         Point::Backup => Chain::default(),
-        Point::Latest => Chain::load(target, &backup, |_, _| false).await?,
+        Point::Latest => match whole_chain {
+            Some(chain) => chain,
+            None => Chain::load(target, &backup, |_, _| false).await?,
+        },
         Point::Time(_) if select(base, &[], point) == Err(Refusal::BackupIsLater) => {
             return Err(UnusableBackup::IsLater);
         }

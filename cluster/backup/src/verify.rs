@@ -9,6 +9,8 @@ use indicatif::ProgressBar;
 
 use super::chain::Chain;
 use super::manifest::{Backup, StoredFile};
+use super::plan::{RestoreOptions, plan_found};
+use super::selection::Point;
 use super::target::Target;
 use super::{BackupError, Result};
 
@@ -33,12 +35,28 @@ pub(super) async fn load(target: &Target, file: &StoredFile) -> Result<Vec<u8>> 
         .ok_or_else(|| damaged("it is damaged"))
 }
 
-/// Checks the files of a backup, and of the archive that continues it. Returns their number, and what is wrong.
-pub async fn verify(
-    target: &Target,
-    backup: &Backup,
-    bar: &ProgressBar,
-) -> Result<(usize, Vec<String>)> {
+/// The result of [`verify`].
+#[non_exhaustive]
+pub struct Verified {
+    /// Number of files that were checked.
+    pub files: usize,
+    /// A message for each file or document that is damaged or missing.
+    pub wrong: Vec<String>,
+    chain: Chain,
+}
+
+impl Verified {
+    /// Why the latest state cannot be restored: intact files can still lack the latest writes. `backup` is the one
+    /// that was verified, and the newest of the target.
+    pub async fn latest_refusal(self, target: &Target, backup: &Backup) -> Option<BackupError> {
+        let latest = RestoreOptions::new(None, Point::Latest, Vec::new());
+        let planned = plan_found(target, backup.clone(), Some(self.chain), &latest).await;
+        planned.err().filter(|error| matches!(error, BackupError::Negative(_)))
+    }
+}
+
+/// Checks the files of a backup, and of the archive that continues it.
+pub async fn verify(target: &Target, backup: &Backup, bar: &ProgressBar) -> Result<Verified> {
     let chain = match backup.interval {
         Some(_) => Chain::load(target, backup, |_, _| false).await?,
         None => Chain::default(),
@@ -57,7 +75,7 @@ pub async fn verify(
     let checks = checks.buffer_unordered(FILES_MAX.min(target.requests_max()));
     let damaged: BTreeMap<usize, String> = checks.filter_map(std::future::ready).collect().await;
     wrong.extend(damaged.into_values());
-    Ok((files().count(), wrong))
+    Ok(Verified { files: files().count(), wrong, chain })
 }
 
 async fn check_table(target: &Target, file: &StoredFile) -> Result<()> {

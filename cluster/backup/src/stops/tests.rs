@@ -95,14 +95,19 @@ impl Fixture {
         store_without_journal(&self.target, 1, node, WallMicros(time(ended))).await.unwrap();
     }
 
-    /// The time that `--at latest` restores.
+    /// The time that `--at latest` restores. A verification must arrive at the same refusal.
     async fn latest(&self) -> Result<u64> {
         let options = RestoreOptions::new(None, Point::Latest, Vec::new());
-        plan(&self.target, &options).await.map(|plan| plan.time_us)
+        let planned = plan(&self.target, &options).await.map(|plan| plan.time_us);
+        let verified = verify(&self.target, &self.backup, &ProgressBar::hidden()).await.unwrap();
+        let refusal = verified.latest_refusal(&self.target, &self.backup).await;
+        assert_eq!(refusal.as_ref(), planned.as_ref().err());
+        planned
     }
 
     async fn verify(&self) -> (usize, Vec<String>) {
-        verify(&self.target, &self.backup, &ProgressBar::hidden()).await.unwrap()
+        let verified = verify(&self.target, &self.backup, &ProgressBar::hidden()).await.unwrap();
+        (verified.files, verified.wrong)
     }
 
     async fn delete_newest(&self, dir: &str) {

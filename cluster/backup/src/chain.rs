@@ -20,7 +20,7 @@ const OVERLAPPING_MAX: usize = 2;
 /// An idle archive replaces its last document. The list is read at most this often.
 const LISTINGS_MAX: u32 = 3;
 
-/// See the module.
+/// The consecutive documents of the archive after one backup, and the reason why they end.
 #[derive(Default)]
 pub(super) struct Chain {
     /// Their intervals are moved to `intervals`, and namespaces are left out.
@@ -47,6 +47,11 @@ impl Chain {
         let mut listings = 1;
         loop {
             let (chain, damaged) = Chain::load_listed(target, backup, &is_enough).await?;
+            assert_eq!(
+                chain.documents.len(),
+                chain.intervals.len(),
+                "one interval for each document"
+            );
             match damaged {
                 Some(entry) if listings < LISTINGS_MAX && !target.contains(&entry.path).await? => {
                     listings += 1

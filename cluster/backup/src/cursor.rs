@@ -21,7 +21,7 @@ use super::table::{BlockEntry, StoredTable};
 /// Reads of one table that are in progress at once.
 pub(super) const FETCHES_MAX: usize = 2;
 
-/// See the module.
+/// The position of a restore in one token range of one table.
 pub(super) struct TableCursor<'a> {
     table: &'a StoredTable,
     reader: &'a Arc<RangeReader>,

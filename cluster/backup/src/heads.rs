@@ -22,7 +22,7 @@ pub(super) const ARCHIVE_HEAD: &str = "archive";
 /// Steps after the end of the archive whose files are looked for.
 const ORPHAN_STEPS_MAX: u64 = 6;
 
-/// See the module.
+/// Names the newest document of the archive, or a node's newest stop.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Head {
     cluster: String,

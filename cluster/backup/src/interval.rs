@@ -66,7 +66,7 @@ pub(super) struct Times {
     pub(super) ended_us: u64,
 }
 
-/// See the module.
+/// The nodes, times and namespaces that one or several consecutive journals cover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Interval {
     /// Its last journal.

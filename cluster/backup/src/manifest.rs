@@ -25,7 +25,7 @@ pub(crate) const BACKUPS: &str = "backups";
 /// The same for the writes between them.
 pub(super) const ARCHIVE: &str = "archive";
 
-/// See the module.
+/// The document of a backup, or of one step of the archive. It lists the files of all shards.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
     version: u32,
@@ -164,6 +164,11 @@ impl Backup {
 }
 
 impl StoredFile {
+    /// Tables are stored as they are. Logs, manifests and journals are compressed.
+    pub(super) fn is_table(&self) -> bool {
+        !self.object.ends_with(".gz")
+    }
+
     pub(super) fn is_journal(&self) -> bool {
         self.name.starts_with(JOURNAL_DIR)
     }

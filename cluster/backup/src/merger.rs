@@ -106,6 +106,7 @@ impl<'a> Merger<'a> {
             }
             self.open(&waiting)?;
         }
+        assert_eq!(self.open_tables, 0, "a table is closed at the end of its live range");
         Ok(false)
     }
 

@@ -40,7 +40,7 @@ impl RestoreOptions {
     }
 }
 
-/// See the module.
+/// The backup, later writes and namespaces that a restore reads.
 pub struct Plan {
     pub backup: Backup,
     pub(super) writes: Writes,
@@ -128,12 +128,14 @@ pub(super) async fn plan_found(
 ) -> Result<Plan> {
     let name = backup.name.clone();
     let plan =
-        plan_from(target, backup, whole_chain, options).await.map_err(|unfit| match unfit {
-            UnusableBackup::TryOlder(error) | UnusableBackup::Final(error) => error,
-            UnusableBackup::IsLater => BackupError::Negative(format!(
-                "cannot restore that time from the backup {name}: it was made later"
-            )),
-        })?;
+        plan_from(target, backup, whole_chain, options).await.map_err(
+            |unusable| match unusable {
+                UnusableBackup::TryOlder(error) | UnusableBackup::Final(error) => error,
+                UnusableBackup::IsLater => BackupError::Negative(format!(
+                    "cannot restore that time from the backup {name}: it was made later"
+                )),
+            },
+        )?;
     if !plan.has_unused_stops() {
         return Ok(plan);
     }
@@ -241,7 +243,7 @@ async fn plan_from(
         // The archive of a cluster that was lost node by node ends with incomplete documents.
         let mut refusal = Refusal::ArchiveEnds;
         while let Err(gap @ Refusal::Gap(index, _)) =
-            checked(base, &chain.intervals[..count], options)?
+            select_complete(base, &chain.intervals[..count], options)?
         {
             (refusal, count) = (gap, index);
         }
@@ -255,7 +257,7 @@ async fn plan_from(
             return Err(explain(&refusal, &backup, &chain, point));
         }
     }
-    let (selection, namespaces) = checked(base, &chain.intervals[..count], options)?
+    let (selection, namespaces) = select_complete(base, &chain.intervals[..count], options)?
         .map_err(|refusal| explain(&refusal, &backup, &chain, point))?;
     let reached_us = selection.later.iter().rev().find_map(Interval::complete_us);
     let time_us = match point {
@@ -276,14 +278,14 @@ async fn plan_from(
     })
 }
 
-type Checked<'a> = (Selection<'a>, Vec<(StoredNamespace, String)>);
+type CompleteSelection<'a> = (Selection<'a>, Vec<(StoredNamespace, String)>);
 
 /// Selects the point and the namespaces, and checks that none of their writes is missing.
-fn checked<'a>(
+fn select_complete<'a>(
     base: &'a Interval,
     later: &'a [Interval],
     options: &RestoreOptions,
-) -> Result<std::result::Result<Checked<'a>, Refusal>> {
+) -> Result<std::result::Result<CompleteSelection<'a>, Refusal>> {
     let selection = match select(base, later, options.point) {
         Ok(selection) => selection,
         Err(refusal) => return Ok(Err(refusal)),

@@ -52,7 +52,7 @@ struct UnitCache {
     order: VecDeque<UnitKey>,
 }
 
-/// See the module.
+/// Fetches byte ranges of tables, and caches the units at their edges.
 pub(super) struct RangeReader {
     target: Target,
     runtime: Handle,

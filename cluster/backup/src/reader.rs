@@ -36,7 +36,7 @@ const SORT_BYTES: usize = 256 << 20;
 /// Journal files that are fetched at once.
 const FETCHES_MAX: usize = 8;
 
-/// See the module.
+/// The prepared shards and sorted journals that a restore merges.
 pub(super) struct Sources {
     pub(super) shards: Vec<SourceShard>,
     pub(super) runs: Vec<Run>,
@@ -159,6 +159,7 @@ fn divide(stripe: TokenRange, held: &[(TokenRange, usize)]) -> Vec<Segment> {
             segment.shards.entry(*shard).or_insert(part).last = part.last;
         }
     }
+    debug_assert!(segments.is_sorted_by(|a, b| a.range.last.0 + 1 == b.range.first.0));
     segments
 }
 

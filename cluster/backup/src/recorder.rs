@@ -118,7 +118,7 @@ impl SuspendedJournal {
     }
 }
 
-/// See the module.
+/// The open and ended journals of one shard, by series.
 pub struct Recorder<D: Disk, R: Runtime> {
     runtime: R,
     series: BTreeMap<String, Series<D, R>>,

@@ -89,10 +89,10 @@ pub fn restore<'a>(
     bar: &'a ProgressBar,
     observer: Rc<dyn Observer>,
 ) -> LocalBoxFuture<'a, Result<Restored>> {
-    Box::pin(carry_out(connector, target, plan, dir, bar, observer))
+    Box::pin(execute_plan(connector, target, plan, dir, bar, observer))
 }
 
-async fn carry_out(
+async fn execute_plan(
     connector: &Connector,
     target: &Target,
     plan: &Plan,

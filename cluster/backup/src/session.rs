@@ -23,7 +23,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
 /// How soon a request to stop is noticed.
 const STOP_POLL: Duration = Duration::from_millis(50);
 
-/// See the module.
+/// The state that the backups and the archive of one process share.
 #[derive(Default)]
 pub struct Session {
     /// Names of the series on the nodes.

@@ -49,7 +49,7 @@ pub(super) enum Format {
 }
 
 /// Why an attempt has failed.
-enum Failed {
+enum SnapshotError {
     /// The cluster or a node that is needed is down. Nothing was flushed.
     NotBegun(BackupError),
     /// A node has failed or joined.
@@ -70,13 +70,17 @@ pub(super) async fn make(
     loop {
         match attempt(connector, copying, name, known, format).await {
             Ok(backup) => return Ok(backup),
-            Err(Failed::Interrupted(error)) if attempts < ATTEMPTS_MAX => {
+            Err(SnapshotError::Interrupted(error)) if attempts < ATTEMPTS_MAX => {
                 tracing::info!(%error, "retrying the snapshots of the backup");
                 (attempts, interrupted) = (attempts + 1, Some(monotonic_now()));
             }
-            Err(Failed::NotBegun(_))
+            Err(SnapshotError::NotBegun(_))
                 if interrupted.is_some_and(|at| at.elapsed() < RESTART_TIMEOUT) => {}
-            Err(Failed::NotBegun(error) | Failed::Interrupted(error) | Failed::Target(error)) => {
+            Err(
+                SnapshotError::NotBegun(error)
+                | SnapshotError::Interrupted(error)
+                | SnapshotError::Target(error),
+            ) => {
                 return Err(error);
             }
         }
@@ -91,50 +95,52 @@ async fn attempt(
     name: &str,
     known: &BTreeMap<String, StoredFile>,
     format: Format,
-) -> std::result::Result<Backup, Failed> {
-    let reached = reach(connector).await.map_err(Failed::NotBegun)?;
-    let series = format!("{name}-{:x}", random_number().map_err(Failed::Target)?);
+) -> std::result::Result<Backup, SnapshotError> {
+    let reached = reach(connector).await.map_err(SnapshotError::NotBegun)?;
+    let series = format!("{name}-{:x}", random_number().map_err(SnapshotError::Target)?);
     connector.session.lease(&series);
     let mut backup = Backup::new(name.to_owned());
     let files = if format == Format::Current && reached.outdated.is_empty() {
         let sequence = start(&reached, &series).await?;
         let recorded = record(&reached.nodes, &series, sequence, &mut backup).await;
-        recorded.map_err(Failed::Interrupted)?
+        recorded.map_err(SnapshotError::Interrupted)?
     } else {
-        legacy::describe(connector, &reached, &mut backup).await.map_err(Failed::NotBegun)?;
+        legacy::describe(connector, &reached, &mut backup)
+            .await
+            .map_err(SnapshotError::NotBegun)?;
         legacy::snapshots(&reached.nodes, &series, &mut backup)
             .await
-            .map_err(Failed::Interrupted)?
+            .map_err(SnapshotError::Interrupted)?
     };
     let sources = reached.nodes.iter().zip(files).collect();
     let dir = format!("logs/{name}");
     let lost = copy(copying, known, (&series, &dir), sources, &mut backup).await;
-    match lost.map_err(Failed::Target)?.pop_first() {
-        Some((_, error)) => Err(Failed::Interrupted(error)),
+    match lost.map_err(SnapshotError::Target)?.pop_first() {
+        Some((_, error)) => Err(SnapshotError::Interrupted(error)),
         None => Ok(backup),
     }
 }
 
 /// Opens the first journal on all nodes, and checks that those nodes are enough. Returns the number
 /// of the open journal.
-async fn start(reached: &ReachableNodes, series: &str) -> std::result::Result<u64, Failed> {
+async fn start(reached: &ReachableNodes, series: &str) -> std::result::Result<u64, SnapshotError> {
     let nodes = &reached.nodes;
     if nodes.is_empty() {
         let what = format!(
             "{} cannot be reached at the address that `annulus status` shows",
             name_nodes(&reached.unreachable)
         );
-        return Err(Failed::NotBegun(BackupError::Unreachable(what)));
+        return Err(SnapshotError::NotBegun(BackupError::Unreachable(what)));
     }
     let opened = rotate(nodes, series, 1, 0).await.replies.into_iter().collect::<Result<Vec<_>>>();
-    opened.map_err(Failed::Interrupted)?;
+    opened.map_err(SnapshotError::Interrupted)?;
     if reached.unreachable.is_empty() {
         return Ok(1);
     }
     let rotation = rotate(nodes, series, 2, 0).await;
     let collected = collect(nodes, series, &rotation, JournalStep::Collect { sequence: 1 }).await;
-    let (interval, _) = collected.map_err(Failed::Interrupted)?;
-    check(&interval).map_err(Failed::NotBegun)?;
+    let (interval, _) = collected.map_err(SnapshotError::Interrupted)?;
+    check(&interval).map_err(SnapshotError::NotBegun)?;
     Ok(2)
 }
 

@@ -47,7 +47,7 @@ const INDEXES_MAX: usize = 8;
 const RECOVER_ADVICE: &str = "recover that file, or choose another backup with `--backup NAME`; \
      `annulus backup list` shows them";
 
-/// See the module.
+/// The tables, log records and partitions of one shard of a backup.
 pub(super) struct SourceShard {
     pub(super) node: u32,
     /// The records that are not in its tables.
@@ -170,7 +170,7 @@ impl Preparation<'_> {
             let own =
                 if number == 0 { dir.to_owned() } else { dir.join(format!("later-{number}")) };
             std::fs::create_dir_all(own.join(LOG_DIR)).map_err(write_error)?;
-            for file in part.files.iter().filter(|file| is_short(file) && !file.is_journal()) {
+            for file in part.files.iter().filter(|file| !file.is_table() && !file.is_journal()) {
                 let bytes = verify::load(self.target, file).await.map_err(|error| match error {
                     BackupError::Negative(_) => error.with_advice(RECOVER_ADVICE),
                     error => error,
@@ -297,11 +297,6 @@ async fn take_tables(dir: &Path, identity: &Identity) -> annulus_engine::Result<
     };
     manifest.roll(&layout.apply(&edit).expect("the tables are live")).await?;
     Ok(layout)
-}
-
-/// Whether the file is a log or a manifest, not a table.
-fn is_short(file: &StoredFile) -> bool {
-    file.object.ends_with(".gz")
 }
 
 /// Replaces the log of the first directory by one with the records of all, which may overlap.

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::BackupError;
 
-/// See the module.
+/// An append-only temporary file that the threads of a restore share.
 pub(super) struct Spool {
     file: File,
     size: AtomicU64,

@@ -27,7 +27,7 @@ const ENTRY_SIZE: usize = 20;
 /// A block of more bytes contains a single record.
 const SINGLE_RECORD_SIZE_MIN: usize = SHARED_BLOCK_MAX + (16 << 10);
 
-/// See the module.
+/// The object that contains a table, and the table's state in its shard's manifest.
 pub(super) struct StoredTable {
     pub(super) object: Object,
     pub(super) identity: TableIdentity,

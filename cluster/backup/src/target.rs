@@ -35,7 +35,7 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The range of a whole object.
 const WHOLE: Range<u64> = 0..u64::MAX;
 
-/// See the module.
+/// A directory or bucket that contains backups, with its encryption key if it has one.
 #[derive(Clone, Debug)]
 pub struct Target {
     store: Store,

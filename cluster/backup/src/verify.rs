@@ -17,7 +17,7 @@ use super::{BackupError, Result};
 /// Files that are checked at once.
 const FILES_MAX: usize = 16;
 
-/// A short file of a backup, as it was on its node.
+/// Reads a log, manifest or journal of a backup, as it was on its node.
 pub(super) async fn load(target: &Target, file: &StoredFile) -> Result<Vec<u8>> {
     let damaged = |what: &str| BackupError::Negative(format!("{}: {what}", file.object));
     let packed = target.get(&file.object).await?.ok_or_else(|| damaged("it is missing"))?;
@@ -65,9 +65,9 @@ pub async fn verify(target: &Target, backup: &Backup, bar: &ProgressBar) -> Resu
     bar.set_length(files().map(|file| file.size).sum());
     let mut wrong: Vec<String> = chain.damage.iter().map(BackupError::to_string).collect();
     let checks = stream::iter(files().enumerate()).map(|(index, file)| async move {
-        let checked = match file.object.ends_with(".gz") {
-            true => load(target, file).await.map(drop),
-            false => check_table(target, file).await,
+        let checked = match file.is_table() {
+            true => check_table(target, file).await,
+            false => load(target, file).await.map(drop),
         };
         bar.inc(file.size);
         checked.err().map(|error| (index, error.to_string()))

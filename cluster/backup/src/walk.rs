@@ -33,7 +33,7 @@ const BATCHES_MAX: usize = 128;
 const LINEARIZABLE_BATCHES_MAX: usize = 3;
 const LINEARIZABLE_BATCH_BYTES: usize = 256 << 10;
 
-/// See the module.
+/// Passes the live keys of the sources to a consumer in batches.
 pub(super) struct Walk<'a> {
     sources: &'a Arc<Sources>,
     now: WallMicros,
@@ -69,7 +69,7 @@ impl<'a> Walk<'a> {
     ) -> Result<BTreeSet<u32>> {
         let (sender, mut receiver) = mpsc::channel(STRIPES);
         let threads = (0..STRIPES).map(|stripe| {
-            let namespaces = destinations.iter().map(|(id, it)| (*id, Unfinished::new(it.mode)));
+            let namespaces = destinations.iter().map(|(id, it)| (*id, OpenBatch::new(it.mode)));
             let collector = Collector {
                 stripe,
                 namespaces: namespaces.collect(),
@@ -113,22 +113,22 @@ impl<'a> Walk<'a> {
 }
 
 /// The batch that a thread is collecting for a namespace.
-struct Unfinished {
+struct OpenBatch {
     mode: Mode,
     items: Vec<Item>,
     bytes: usize,
 }
 
-impl Unfinished {
-    fn new(mode: Mode) -> Unfinished {
-        Unfinished { mode, items: Vec::new(), bytes: 0 }
+impl OpenBatch {
+    fn new(mode: Mode) -> OpenBatch {
+        OpenBatch { mode, items: Vec::new(), bytes: 0 }
     }
 }
 
 /// The state of one thread.
 struct Collector {
     stripe: usize,
-    namespaces: BTreeMap<NamespaceId, Unfinished>,
+    namespaces: BTreeMap<NamespaceId, OpenBatch>,
     /// Of all unfinished batches.
     bytes: usize,
     marked: BTreeSet<u32>,

@@ -12,7 +12,7 @@ const MISSES_PER_HIT: u32 = 16;
 /// Otherwise one of so many is taken.
 const SAMPLED: u32 = 8;
 
-/// See the module.
+/// Counts the hits of new blocks, to decide whether the cache admits all of them or a sample.
 #[derive(Debug, Default)]
 pub(super) struct Admission {
     offered: u32,

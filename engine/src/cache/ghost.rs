@@ -6,7 +6,7 @@
 /// Places for each block that the cache is expected to hold.
 const PLACES_PER_BLOCK: usize = 2;
 
-/// See the module.
+/// A fixed-size set of fingerprints of recently evicted blocks.
 #[derive(Debug)]
 pub(super) struct Ghost {
     /// Fingerprint and `count` of a key; zeros in a place that was never used.

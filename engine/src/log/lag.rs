@@ -10,7 +10,7 @@ use crate::model::Instant;
 /// Grace period beyond two windows, in nanoseconds, for disks that stall briefly.
 const GRACE_NANOS: u64 = 100_000_000;
 
-/// See the module.
+/// Tracks the age of the oldest record that is not durable yet.
 pub(super) struct Lag {
     window: u64,
     /// All records appended before this time are durable.

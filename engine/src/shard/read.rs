@@ -121,9 +121,9 @@ impl Loaded<'_> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Damage {
     /// Return an error.
-    Met,
+    Fail,
     /// Skip them, as if they did not exist.
-    PassedOver,
+    Skip,
 }
 
 /// A search that needs disk reads.
@@ -233,7 +233,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         match self.probe(token, namespace, key, |found| found.map(|record| record.to_owned())) {
             Probe::Done(found) => Ok(found),
             Probe::Pending(pending) => {
-                let found = pending.finish_by(self, Damage::PassedOver).await?;
+                let found = pending.finish_by(self, Damage::Skip).await?;
                 Ok(found.record().map(|record| record.to_owned()))
             }
         }
@@ -301,7 +301,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let stats = &mut *self.state.stats.borrow_mut();
         stats.corrupt_reads += u64::from(corrupt);
         stats.failed_reads += u64::from(!corrupt);
-        if corrupt && damage == Damage::PassedOver { Ok(()) } else { Err(error) }
+        if corrupt && damage == Damage::Skip { Ok(()) } else { Err(error) }
     }
 }
 
@@ -315,7 +315,7 @@ impl<F: File> PendingRead<F> {
         D: Disk<File = F>,
         R: Runtime,
     {
-        self.finish_by(shard, Damage::Met).await
+        self.finish_by(shard, Damage::Fail).await
     }
 
     async fn finish_by<D, R>(
@@ -350,7 +350,7 @@ impl<F: File> PendingRead<F> {
             }
             *step = search.run(wanted, set.candidates(wanted.token), &mut loaded);
         }
-        if damage == Damage::Met {
+        if damage == Damage::Fail {
             shard.check_lost(&set, wanted.token, search.floor.map(|(stamp, _)| stamp))?;
         }
         let found = Found { best: search.best.take() };

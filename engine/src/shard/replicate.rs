@@ -140,7 +140,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         self.clock_observe(newest, self.state.runtime.wall())?;
         loop {
             let (token, namespace, key) = (record.token, record.namespace, record.key);
-            let current = self.get_settled_by(Damage::PassedOver, token, namespace, key).await?;
+            let current = self.get_settled_by(Damage::Skip, token, namespace, key).await?;
             let Some(current) = current else { continue };
             // No await from here on, so no other write can intervene.
             let damaged = |error| Error::corrupt(&self.state.dir, 0, format!("{error}"));

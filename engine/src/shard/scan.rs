@@ -73,7 +73,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         request: &ScanRequest<'_>,
         visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
     ) -> Result<Option<(Token, Vec<u8>)>> {
-        self.scan_by(Damage::Met, request, visit).await
+        self.scan_by(Damage::Fail, request, visit).await
     }
 
     /// As [`Shard::scan`], but skips unreadable data: for callers that know from another source
@@ -86,7 +86,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         request: &ScanRequest<'_>,
         visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
     ) -> Result<Option<(Token, Vec<u8>)>> {
-        self.scan_by(Damage::PassedOver, request, visit).await
+        self.scan_by(Damage::Skip, request, visit).await
     }
 
     /// Raises the memory in which scans keep what they have read ahead, for callers that run many
@@ -111,8 +111,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             let mut rest = TokenRange { first: position.token, last: request.range.last };
             // Records lost with quarantined tables end the scan with an error.
             let lost = match damage {
-                Damage::Met => self.first_lost(&set, &rest),
-                Damage::PassedOver => None,
+                Damage::Fail => self.first_lost(&set, &rest),
+                Damage::Skip => None,
             };
             if let Some((token, error)) = &lost {
                 if *token <= rest.first {

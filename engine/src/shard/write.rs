@@ -477,7 +477,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         namespace: NamespaceId,
         key: &[u8],
     ) -> Result<Option<Option<Record>>> {
-        self.get_settled_by(Damage::Met, token, namespace, key).await
+        self.get_settled_by(Damage::Fail, token, namespace, key).await
     }
 
     /// As [`Shard::get_settled`], with a choice of how to handle damage.
@@ -495,8 +495,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         }
         let before = (state.writes_of(key_token), state.dropped_at.get());
         let current = match damage {
-            Damage::Met => self.get(token, namespace, key).await?,
-            Damage::PassedOver => self.get_readable(token, namespace, key).await?,
+            Damage::Fail => self.get(token, namespace, key).await?,
+            Damage::Skip => self.get_readable(token, namespace, key).await?,
         };
         let after = (state.writes_of(key_token), state.dropped_at.get());
         Ok((before == after).then_some(current))

@@ -34,7 +34,8 @@ enum Goal {
     Bridge(usize),
 }
 
-/// See the module. Each `ratio` is the expected stored size of [`RATIO_ONE`] bytes of payload.
+/// Fits the blocks of one table to the device's sectors.
+/// Each `ratio` is the expected stored size of [`RATIO_ONE`] bytes of payload.
 #[derive(Debug)]
 pub(super) struct SectorFit {
     sector_size: usize,

@@ -19,7 +19,7 @@ const COMPACTION_READ_BYTES_MAX: usize = 16 << 20;
 /// Peak memory per record of a table being written: its token, and its share of filter and index.
 const WRITER_BYTES_PER_RECORD: usize = 16;
 
-/// See the module.
+/// The shares of a shard's buffer memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BufferLimits {
     /// Bytes that scans keep between pages.

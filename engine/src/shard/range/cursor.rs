@@ -46,7 +46,7 @@ struct ReadAhead {
     bytes: Range<u64>,
 }
 
-/// See the module.
+/// Reads the items of one group from one table, in either direction.
 pub(super) struct Cursor<F> {
     table: Rc<LiveTable<F>>,
     block: Option<Rc<Block>>,

@@ -77,7 +77,7 @@ impl<F: File> TableMerge<F> {
         match cursor.load(&self.start, buffers).await {
             Ok(()) => {}
             Err(error) if self.set.layout().is_voided(cursor.table_id(), &error) => {}
-            Err(Error::Corrupt { .. }) if damage == Damage::PassedOver => {}
+            Err(Error::Corrupt { .. }) if damage == Damage::Skip => {}
             Err(error) => return Err(error),
         }
         self.enqueue(cursor);

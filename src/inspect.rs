@@ -273,7 +273,7 @@ fn inspect_namespaces<W: Write>(path: &Path, report: &mut Report<'_, W>) -> io::
             path,
             "namespaces",
             &json!({
-                "generation": schema.generation(),
+                "generation": schema.epoch(),
                 "level": schema.level(),
                 "namespaces": schema.iter().collect::<Vec<_>>(),
                 "users": schema.users().iter().map(|user| &user.name).collect::<Vec<_>>(),

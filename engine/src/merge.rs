@@ -168,7 +168,7 @@ mod tests {
     proptest! {
         #[test]
         fn merge_selects_each_key_once_with_its_newest_input(
-            tables in vec(btree_map((0u64..4, [0u8..4]), (0u32..2, 0u64..3), 0..12), 0..6),
+            tables in vec(btree_map((0u64..4, (0u8..4).prop_map(|byte| [byte])), (0u32..2, 0u64..3), 0..12), 0..6),
             block_size in 1usize..4,
         ) {
             let mut model: BTreeMap<Key, Vec<_>> = BTreeMap::new();

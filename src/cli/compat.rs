@@ -5,7 +5,7 @@
 
 use annulus_cluster::NodeId;
 use annulus_cluster::map::{MemberState, Refused};
-use annulus_net::client::Error;
+use annulus_net::client::{Error, UnreachableCause};
 use annulus_net::wire::Status;
 use annulus_node::commands::LAST_ADMINISTRATOR;
 use annulus_node::commands::recovery::NOT_YET_LOST;
@@ -16,12 +16,12 @@ use crate::cli::{Cause, login};
 pub(super) fn cause_of(error: &Error) -> Cause {
     match error {
         // The driver reports a refused login as a failed connection, with the status in its text.
-        Error::Unreachable { what } if what.contains(Status::DENIED.name()) => {
+        Error::Unreachable { what } if error.has_cause(UnreachableCause::LoginRefused) => {
             Cause::LoginRefused { has_advice: what.contains(login::VARIABLE) }
         }
-        Error::Unreachable { what } => Cause::Unreachable {
-            has_closed_port: what.contains("Connection refused"),
-            has_bad_certificate: what.contains("certificate"),
+        Error::Unreachable { .. } => Cause::Unreachable {
+            has_closed_port: error.has_cause(UnreachableCause::ConnectionRefused),
+            has_bad_certificate: error.has_cause(UnreachableCause::Certificate),
         },
         Error::Refused { status, message, .. } => match *status {
             Status::DENIED => Cause::PermissionDenied,

@@ -28,7 +28,7 @@ pub const FILE_NAME: &str = "BOOTS";
 
 const FIRST_LINE: &str = "annulus boots 1";
 
-/// See the module.
+/// The content of the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Boots {
     /// How often the node had started when this file was written.

@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 /// Shortest key, in bytes.
 pub const KEY_SIZE_MIN: usize = 16;
 
-/// See the module.
+/// The bytes from which the identity of a cluster is derived.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClusterKey(Vec<u8>);
 

@@ -15,7 +15,7 @@ use crate::{FILE_SIZE_LIMIT_MIN, LISTEN_DEFAULT};
 #[error("invalid address `{0}`: expected HOST:PORT, for example {LISTEN_DEFAULT}")]
 pub(super) struct InvalidAddress(pub(super) String);
 
-/// See the module. `option` is the name of an option without dashes in front.
+/// Why an option, or a combination of options, is invalid. `option` is the name of an option without dashes in front.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConfigError {
     #[error("{option}: {source}")]

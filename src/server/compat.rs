@@ -2,6 +2,7 @@
 //! which members of any release refuse a join.
 
 use annulus_net::client::Error;
+use annulus_net::client::UnreachableCause::{Certificate, LoginRefused};
 use annulus_net::wire::status::Status;
 use annulus_node::commands::recovery::{MAY_REVERT, NOT_YET_LOST};
 
@@ -24,12 +25,11 @@ pub(crate) enum JoinFailure {
 
 impl JoinFailure {
     pub(crate) fn of(error: &Error) -> JoinFailure {
+        if [LoginRefused, Certificate].into_iter().any(|cause| error.has_cause(cause)) {
+            return JoinFailure::Denied;
+        }
         let marks: &[(&str, JoinFailure)] = match error {
-            Error::Unreachable { .. } => &[
-                (Status::DENIED.name(), JoinFailure::Denied),
-                ("certificate", JoinFailure::Denied),
-                (Status::BUSY.name(), JoinFailure::Busy),
-            ],
+            Error::Unreachable { .. } => &[(Status::BUSY.name(), JoinFailure::Busy)],
             _ => &[
                 (NOT_YET_LOST, JoinFailure::NotYetLost),
                 (MAY_REVERT, JoinFailure::MayRevert),

@@ -203,7 +203,7 @@ impl Services {
             return Err(ServiceError::UnsupportedLevel(what));
         }
         let _one_change_at_a_time = self.node.changing.lock().await;
-        if schema.generation() > self.node.schema().generation() {
+        if schema.epoch() > self.node.schema().epoch() {
             schema.save(&self.disk, &self.node.config().data_dir).await?;
             let (copies, known) = (schema.placement_groups(), self.node.known_rings());
             if let Some(map) = schema.map().cloned()

@@ -36,7 +36,7 @@ pub(crate) enum SettingsError {
     Logging(String),
 }
 
-/// See the module.
+/// The current options, and the source from which they are reloaded.
 pub(super) struct Settings {
     source: Source,
     now: RwLock<(Flags, Arc<Config>)>,

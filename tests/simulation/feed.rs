@@ -157,10 +157,10 @@ fn send(cluster: &mut SimCluster, command: &'static str, arguments: &str) {
     cluster.change_members(command, arguments.to_owned());
     cluster.resume_clients();
     cluster.stop_feed_readers();
-    let generation = cluster.schemas()[0].generation();
+    let generation = cluster.schemas()[0].epoch();
     let until = cluster.now().after_nanos(5_000 * MS);
     assert!(
-        cluster.drive_until(until, |it| it.schemas().iter().all(|it| it.generation() > generation))
+        cluster.drive_until(until, |it| it.schemas().iter().all(|it| it.epoch() > generation))
     );
     cluster.drive(200 * MS);
 }

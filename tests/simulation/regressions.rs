@@ -139,8 +139,8 @@ fn permission_holds_until_its_revocation_is_stored() {
         };
         // A first run counts the steps of the simulation. The second is identical until the last one.
         let mut first = begin_revocation();
-        let generation = first.schemas()[0].generation();
-        let is_revoked = |cluster: &SimCluster| cluster.schemas()[0].generation() > generation;
+        let generation = first.schemas()[0].epoch();
+        let is_revoked = |cluster: &SimCluster| cluster.schemas()[0].epoch() > generation;
         let steps = Cell::new(0);
         wait(&mut first, "the revocation is stored", |it| {
             steps.set(steps.get() + 1);

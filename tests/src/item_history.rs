@@ -98,7 +98,7 @@ pub struct ItemStats {
     pub required_deletes: u64,
 }
 
-/// See the module.
+/// The writes and range reads of ordered items that clients have observed.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct ItemHistory {

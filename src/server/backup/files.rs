@@ -62,9 +62,9 @@ pub(crate) async fn begin_backup(node: &Node, of: &BackupBegin) -> Reply {
 
 pub(crate) async fn end_backup(node: &Node, disk: &RingDisk, end: &BackupEnd) -> Reply {
     let dir = directory_of(node, end.node, &end.name)?;
-    let before = node.schema().generation();
+    let before = node.schema().epoch();
     request_files(node, FilesStep::End(Timestamp(end.moment)), &dir).await?;
-    let generations = [before, node.schema().generation()];
+    let generations = [before, node.schema().epoch()];
     let (mut shards, mut found) = (Vec::new(), None);
     for shard in 0..node.shard_count() {
         let number = u32::try_from(shard).expect("at most SHARDS_MAX");

@@ -21,7 +21,7 @@ pub(super) struct Held {
     pub(super) message: Vec<u8>,
 }
 
-/// See the module.
+/// The messages that are held back, and their release times.
 #[derive(Debug, Default)]
 pub(super) struct Delay {
     nanos: u64,

@@ -8,7 +8,7 @@ use annulus_net::wire::peer::PeerHello;
 
 use crate::links::{IncomingSet, LinkSet};
 
-/// See the module.
+/// The outgoing links and the incoming connections of a shard.
 #[derive(Debug)]
 pub(crate) struct PeerSockets {
     pub(crate) links: LinkSet,

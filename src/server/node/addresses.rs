@@ -18,7 +18,7 @@ use crate::node::{Node, State};
 /// Shortest time between two lookups of a name.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The reported addresses and the results of name lookups.
 #[derive(Debug, Default)]
 pub(crate) struct Addresses {
     /// Reported by members that have moved since the topology was made.

@@ -21,7 +21,7 @@ const QUIET_US: u64 = 30_000_000;
 /// cluster stops dialling when it removes its lost node.
 const NEW_DIRECTORY_US: u64 = 600_000_000;
 
-/// See the module.
+/// Whether another cluster has dialled this single node.
 #[derive(Debug, Default)]
 pub(crate) struct Conflict {
     /// When it ends, by the host's steady clock.

@@ -25,7 +25,7 @@ use annulus_admin::HealthReport;
 /// How long a node that has started waits for its connections to all members before it reports that it is ready.
 const CONNECTING_MAX: Duration = Duration::from_secs(10);
 
-/// See the module.
+/// What the threads of a node have published about its health.
 #[derive(Default)]
 pub(crate) struct Monitor {
     pub(crate) disk: DiskState,

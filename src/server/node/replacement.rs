@@ -65,7 +65,7 @@ struct State {
     is_loss_accepted: bool,
 }
 
-/// See the module.
+/// The stage of a directory that was created from a list.
 #[derive(Debug, Default)]
 pub(crate) struct Replacement {
     state: RwLock<State>,

@@ -43,7 +43,7 @@ fn wait(node: &Node) {
         |map: &ClusterMap| map.placement_version() == PLACEMENT_VERSION && map.is_settled();
     let is_done =
         || node.is_placed() && (!awaits_moves || node.schema().map().is_some_and(is_balanced));
-    let progress = || (node.clients_known(), node.schema().generation());
+    let progress = || (node.clients_known(), node.schema().epoch());
     let (mut waited, mut stalled, mut last) = (Duration::ZERO, Duration::ZERO, progress());
     while !is_done() && waited < TIMEOUT && stalled < STALL_TIMEOUT {
         pause(CHECK_INTERVAL);

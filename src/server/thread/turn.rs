@@ -368,7 +368,7 @@ impl Served {
         let (own, partitioning) = (NodeId(identity.node.0), self.server.map().partitioning());
         let clients = self.node.clients();
         let client_map = map::partition_map(self.server.topology(), own, partitioning, &clients);
-        let version = if client_map.is_whole { self.schema.generation() } else { 0 };
+        let version = if client_map.is_whole { self.schema.epoch() } else { 0 };
         self.server.set_map(version, client_map.runs, client_map.nodes);
     }
 

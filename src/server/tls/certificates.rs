@@ -24,7 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest PKCS #8 encoding of an RSA key of 2,048 bits, in bytes.
 const RSA_2048_SIZE_MAX: usize = 1300;
 
-/// See the module.
+/// The certificate files, and the certificate that was last read from them.
 #[derive(Debug)]
 pub(crate) struct Certificates {
     cert: PathBuf,

@@ -29,7 +29,7 @@ const FILES: u64 = 1024;
 /// Longest line of its output in the log, in bytes.
 const LINE_MAX: u64 = 4096;
 
-/// See the module.
+/// The scaling program and its current run.
 #[derive(Debug)]
 pub(crate) struct Hook {
     program: PathBuf,

@@ -18,7 +18,7 @@ pub(crate) fn read_page(path: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap()
 }
 
-/// See the module.
+/// The hosts of one test, and the nodes that run on them.
 pub(crate) struct Site {
     hosts: Hosts,
     names: &'static [&'static str],

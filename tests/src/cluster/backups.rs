@@ -118,7 +118,7 @@ impl SimCluster {
     /// The versions of the schema that running nodes have.
     pub(super) fn generations(&self) -> BTreeSet<u64> {
         let hosts = self.nodes.iter().flat_map(|node| &node.hosts);
-        hosts.filter_map(|host| host.schema()).map(|schema| schema.generation()).collect()
+        hosts.filter_map(|host| host.schema()).map(|schema| schema.epoch()).collect()
     }
 
     /// Runs a task on each shard while everything else goes on. Nodes where it fails, or does not end, take no further part.

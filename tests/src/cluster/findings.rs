@@ -79,7 +79,7 @@ impl SimCluster {
         }
         let schemas = self.schemas();
         if schemas.windows(2).any(|pair| pair[0] != pair[1]) {
-            let generations: Vec<u64> = schemas.iter().map(|it| it.generation()).collect();
+            let generations: Vec<u64> = schemas.iter().map(|it| it.epoch()).collect();
             let (generations, hosts) = (format!("{generations:?}"), self.describe_moves());
             let what = format!("the nodes have namespaces of generations {generations}\n{hosts}");
             found.push(Violation { checker: "namespaces", key: 0, event: None, what });

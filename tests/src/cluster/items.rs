@@ -49,7 +49,7 @@ pub(crate) struct ItemOptions {
     pub(crate) pause_nanos_max: u64,
 }
 
-/// See the module.
+/// The simulated clients of ordered items, and their history.
 #[derive(Debug, Default)]
 pub(super) struct ItemClients {
     clients: Vec<ItemClient>,

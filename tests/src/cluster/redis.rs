@@ -60,7 +60,7 @@ impl Default for RedisOptions {
     }
 }
 
-/// See the module.
+/// The simulated Redis clients and their connections.
 #[derive(Debug, Default)]
 pub(super) struct RedisClients {
     clients: Vec<RedisClient>,

@@ -79,13 +79,13 @@ impl Generations {
 
     pub(super) fn note(&mut self, node: NodeId, schema: &Schema) {
         let bytes = schema.encode();
-        if self.known.last_key_value().is_none_or(|(last, _)| *last < schema.generation()) {
+        if self.known.last_key_value().is_none_or(|(last, _)| *last < schema.epoch()) {
             self.newest = Some(Rc::new(schema.clone()));
         }
-        self.appeared.entry(schema.generation()).or_insert(self.runtime.now());
-        let known = self.known.entry(schema.generation()).or_insert_with(|| bytes.clone());
+        self.appeared.entry(schema.epoch()).or_insert(self.runtime.now());
+        let known = self.known.entry(schema.epoch()).or_insert_with(|| bytes.clone());
         if *known != bytes {
-            let generation = schema.generation();
+            let generation = schema.epoch();
             self.forks.push(format!("generation {generation} is another at node {node}"));
         }
     }
@@ -158,7 +158,7 @@ impl SimServices {
     pub(super) fn has_open_vote(&self) -> bool {
         let Some(registers) = self.registers.try_lock() else { return true };
         let vote = registers.acceptor(RegisterId::NAMESPACES);
-        vote.is_some_and(|vote| vote.state.version > self.schema.borrow().generation())
+        vote.is_some_and(|vote| vote.state.version > self.schema.borrow().epoch())
     }
 
     pub(super) fn shared_schema(&self) -> Rc<Schema> {
@@ -223,7 +223,7 @@ impl NodeServices for ServicesOf {
             let schema = Schema::decode(&bytes, path).map_err(failed)?;
             let _one_change_at_a_time = services.changing.lock().await;
             services.generations.borrow_mut().note(services.node, &schema);
-            if schema.generation() > services.shared_schema().generation() {
+            if schema.epoch() > services.shared_schema().epoch() {
                 schema.save(&services.disk, dir()).await.map_err(failed)?;
                 *services.schema.borrow_mut() = Rc::new(schema);
                 services.changes.set(services.changes.get() + 1);

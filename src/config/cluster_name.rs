@@ -18,7 +18,11 @@ pub fn load(dir: &Path) -> io::Result<Option<String>> {
     }
 }
 
-/// Stores the name durably.
-pub fn save(dir: &Path, name: &str) -> io::Result<()> {
+/// Stores the name durably, or removes it. Needs no free space if nothing changes.
+pub fn store(dir: &Path, name: Option<&str>) -> io::Result<()> {
+    if load(dir)?.as_deref() == name {
+        return Ok(());
+    }
+    let Some(name) = name else { return std::fs::remove_file(dir.join(FILE_NAME)) };
     durable::replace(dir, FILE_NAME, format!("{name}\n").as_bytes(), durable::READABLE)
 }

@@ -78,11 +78,11 @@ pub(crate) enum NodeError {
     )]
     NotMounted { dir: PathBuf, point: PathBuf },
     #[error(
-        "{} belongs to the cluster `{found}`, but cluster-name is `{wanted}`; correct cluster-name or data-dir. To \
-         rename the cluster, stop all its nodes, and delete the file CLUSTER in each data directory",
+        "{} belongs to the cluster `{found}`, but cluster-name differs or is not set; correct cluster-name or \
+         data-dir. To change or remove the name, stop all nodes, and delete the file CLUSTER in each data directory",
         dir.display()
     )]
-    DirectoryName { dir: PathBuf, found: String, wanted: String },
+    DirectoryName { dir: PathBuf, found: String },
     #[error(
         "cannot join: a node in `join` belongs to the cluster `{found}`, but cluster-name is `{wanted}`; correct \
          cluster-name or join"

@@ -470,6 +470,7 @@ fn finish(
     why: &str,
 ) -> Result<(), ServeError> {
     let begun = Instant::now();
+    node.check_directory();
     tracing::info!(why, "stopping");
     notify_systemd(&[NotifyState::Stopping]);
     let ended = drain(node, threads, receiver);

@@ -29,6 +29,7 @@ use rustls::ServerConfig;
 
 use crate::error::NodeError;
 use crate::node::admission::Admission;
+use crate::node::data_directory::DataDirectory;
 use crate::node::health::ShardHealth;
 use crate::node::monitor::Monitor;
 use crate::service_error::ServiceError;
@@ -42,6 +43,8 @@ pub(crate) mod admission;
 pub(crate) mod archive_progress;
 pub(crate) mod conflict;
 mod contacts;
+pub(crate) mod data_directory;
+
 pub(crate) mod downtime;
 pub(crate) mod exclusion;
 mod gauges;
@@ -176,6 +179,8 @@ pub(crate) struct Node {
     config: Arc<Config>,
     pub(super) settings: Settings,
     contacts: Contacts,
+    /// Set when the start has decided on it.
+    pub(super) directory: OnceLock<DataDirectory>,
     /// Counts the client connections of all shards.
     client_slots: Arc<ClientSlots>,
     identity: OnceLock<(NodeIdentity, Arc<Mesh<ShardMessage>>)>,
@@ -218,6 +223,7 @@ impl Node {
             settings,
             config,
             contacts,
+            directory: OnceLock::new(),
             client_slots: Arc::default(),
             identity: OnceLock::new(),
             admission: Admission::default(),
@@ -241,6 +247,11 @@ impl Node {
     /// Its faults and its view of the cluster's health.
     pub(crate) fn monitor(&self) -> &Monitor {
         &self.monitor
+    }
+
+    /// Ends the process if the path of the data directory leads to another directory.
+    pub(crate) fn check_directory(&self) {
+        self.directory.get().into_iter().for_each(DataDirectory::exit_if_replaced);
     }
 
     /// Its certificates, and whose it accepts.

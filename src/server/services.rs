@@ -131,6 +131,7 @@ impl NodeServices for Services {
             let mut registers = services.node.registers.lock().await;
             let registers = registers.as_mut().ok_or_else(not_started)?;
             let dir = &services.node.config().data_dir;
+            services.node.check_directory();
             let vote = registers.vote(&services.disk, dir, wall, &request).await;
             vote.map_err(|no_vote| no_vote.to_string())
         })
@@ -204,6 +205,7 @@ impl Services {
         }
         let _one_change_at_a_time = self.node.changing.lock().await;
         if schema.epoch() > self.node.schema().epoch() {
+            self.node.check_directory();
             schema.save(&self.disk, &self.node.config().data_dir).await?;
             let (copies, known) = (schema.placement_groups(), self.node.known_rings());
             if let Some(map) = schema.map().cloned()

@@ -40,6 +40,7 @@ use crate::node::health::{Phase, ShardHealth};
 use crate::node::{Inbox, Node, NodeIdentity, ShardMessage};
 use crate::services::Services;
 use crate::start::claim;
+use crate::start::formation::Listeners;
 use crate::start::initial::random_numbers;
 use crate::thread::turn::{Envelopes, Served, Waiting};
 
@@ -103,8 +104,8 @@ pub(crate) async fn run(
     // Held until the thread ends: no other process may use the directory.
     let mut _lock = None;
     if index == 0 {
-        let claimed =
-            drive(&ring, &runtime, claim::claim(&node, &disk, &runtime, listener.as_ref())).await;
+        let listeners = Listeners { client: listener.as_ref(), peer: peer_listener.as_ref() };
+        let claimed = drive(&ring, &runtime, claim::claim(&node, &disk, &runtime, listeners)).await;
         let (lock, node_identity) = claimed?;
         _lock = Some(lock);
         // The main thread waits for it.

@@ -3,6 +3,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a helper that fails, fails its test")]
 
+use std::ffi::CString;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -89,6 +90,14 @@ impl Named {
     }
 }
 
+/// Swaps two directories in one step, as a mount does.
+fn exchange(a: &Path, b: &Path) {
+    let [a, b] = [a, b].map(|path| CString::new(path.to_str().unwrap()).unwrap());
+    let (cwd, flags) = (libc::AT_FDCWD, libc::RENAME_EXCHANGE);
+    // SAFETY: both strings outlive the call.
+    assert_eq!(unsafe { libc::renameat2(cwd, a.as_ptr(), cwd, b.as_ptr(), flags) }, 0);
+}
+
 fn lose_disk(node: Server) {
     fs::remove_dir_all(node.kill_nine().data_dir()).unwrap();
 }
@@ -132,6 +141,7 @@ fn named_node_waits_for_its_volume_and_replaces_itself_on_request() {
     let setup = nodes.remove(2).kill_nine();
     let refusal = setup.clone().with("cluster-name", "staging").refusal().stderr;
     assert!(refusal.contains("belongs to the cluster `shop`"), "{refusal}");
+    assert!(single.refusal().stderr.contains("belongs to the cluster `shop`"), "it needs no login");
     fs::rename(data, &volume).unwrap();
     let refusal = setup.clone().with("cluster-name", "staging").refusal().stderr;
     assert!(refusal.contains("a node in `join` belongs to the cluster `shop`"), "{refusal}");
@@ -148,8 +158,7 @@ fn named_node_waits_for_its_volume_and_replaces_itself_on_request() {
     if is_on_root {
         let mounted = named.start(&[2], || {
             await_wait();
-            fs::rename(data, dir.path().join("mount-point")).unwrap();
-            fs::rename(&volume, data).unwrap();
+            exchange(data, &volume);
         });
         assert!(!mounted[0].stderr().contains("joined the cluster"));
         assert_eq!(named.succeed(&mounted[0], &["get", "k"]), "v");
@@ -163,4 +172,52 @@ fn named_node_waits_for_its_volume_and_replaces_itself_on_request() {
     });
     assert!(replaced[0].stderr().contains("namespaces=\"cache\""), "{}", replaced[0].stderr());
     assert_eq!(named.succeed(&replaced[0], &["get", "k"]), "v");
+}
+
+#[test]
+fn init_creates_nothing_while_another_cluster_may_need_the_node() {
+    let dir = scratch();
+    let named = Named::new(dir.path());
+    let refuses_because = |text: &str| {
+        eventually(text, TIMEOUT, || {
+            let init = named.init(0, &["--wait", "1s"]);
+            assert_ne!(init.code, 0, "{init:?}");
+            init.stderr.contains(text)
+        });
+    };
+    let misnamed = named.setups[1].clone().with("cluster-name", "shpo").spawn();
+    let mut processes = vec![named.setups[0].spawn(), named.setups[2].spawn()];
+    refuses_because("`cluster-name`");
+    drop(misnamed);
+    processes.push(named.setups[1].spawn());
+    let _ = named.init(0, &[]).expect_code(0);
+
+    // Only a node that is not in `join` keeps its data.
+    let unlisted = named.setups[0].at(dir.path().join("unlisted"));
+    let unlisted =
+        unlisted.with("listen", "127.0.0.1:0").with("peer-listen", "127.0.0.1:0").start();
+    drop(processes);
+    for setup in &named.setups {
+        fs::remove_dir_all(setup.data_dir()).unwrap();
+    }
+    let _processes: Vec<Server> = named.setups.iter().map(Setup::spawn).collect();
+    refuses_because("keeps connecting");
+    drop(unlisted);
+    assert!(named.init(0, &[]).expect_code(0).stderr.contains("created"));
+}
+
+#[test]
+fn running_node_exits_when_its_directory_is_replaced() {
+    let dir = scratch();
+    let (data, hidden) = (dir.path().join("node"), dir.path().join("hidden"));
+    let mut node = Setup::new(&data).with("shards", "1").start();
+    release_slot();
+    let _ = node.cli(&["put", "k", "v"]).expect_code(0);
+    fs::create_dir(&hidden).unwrap();
+    exchange(&data, &hidden);
+    assert_ne!(node.cli(&["ns", "create", "lost"]).code, 0);
+    assert_eq!(node.wait(TIMEOUT).unwrap().code(), Some(4));
+    assert!(node.stderr().contains("is now another directory"));
+    exchange(&data, &hidden);
+    assert_eq!(node.setup().start().cli(&["get", "k"]).expect_code(0).text(), "v");
 }

@@ -159,9 +159,7 @@ fn send(cluster: &mut SimCluster, command: &'static str, arguments: &str) {
     cluster.stop_feed_readers();
     let generation = cluster.schemas()[0].epoch();
     let until = cluster.now().after_nanos(5_000 * MS);
-    assert!(
-        cluster.drive_until(until, |it| it.schemas().iter().all(|it| it.epoch() > generation))
-    );
+    assert!(cluster.drive_until(until, |it| it.schemas().iter().all(|it| it.epoch() > generation)));
     cluster.drive(200 * MS);
 }
 

@@ -414,8 +414,7 @@ impl<D: Disk, R: Runtime> OpenPart<D, R> {
         quorums_of(schema, node).into_iter().for_each(|it| add_quorum(&mut self.quorums, it));
         let namespaces = namespaces_of(schema);
         let elapsed_us = if self.history.is_empty() { 0 } else { self.journal.elapsed_us() };
-        let change =
-            Change::between(&self.namespaces, &namespaces, schema.epoch(), elapsed_us);
+        let change = Change::between(&self.namespaces, &namespaces, schema.epoch(), elapsed_us);
         self.history.extend((!change.is_empty()).then_some(change));
         self.namespaces = namespaces;
     }

@@ -72,7 +72,7 @@ pub enum History {
 pub enum Name {
     /// It is the named cluster.
     Same,
-    /// It has another name.
+    /// It has another name, or the directory has a name and the options have none.
     Other,
     /// There are no two names to compare.
     Unknown,
@@ -133,7 +133,7 @@ pub enum Reply {
     Silent,
     /// It has confirmed that it waits with an empty directory.
     Empty,
-    /// It runs in a cluster, but does not accept this node's login or connection.
+    /// It runs in a cluster, but this node cannot connect to it or log in.
     Refusing,
     /// It runs in a cluster.
     Member {
@@ -244,9 +244,9 @@ pub fn decide(directory: Directory, options: Options, replies: Option<&[Reply]>)
 fn with_data(stored: Stored, formation: Formation) -> Start {
     let may_rejoin = matches!(formation.position(), Some(Position::First | Position::Other));
     match stored.standing {
-        _ if stored.name == Name::Other => Start::Refuse(Refusal::DirectoryName),
         Standing::Standalone if formation.is_named() => Start::Refuse(Refusal::Standalone),
         Standing::Standalone => Start::OpenStandalone,
+        _ if stored.name == Name::Other => Start::Refuse(Refusal::DirectoryName),
         Standing::Snapshot => Start::Refuse(Refusal::Snapshot),
         Standing::Copy(by) => Start::Refuse(Refusal::Copy(by)),
         Standing::Removed if may_rejoin => Start::SetAside,

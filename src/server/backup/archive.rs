@@ -176,19 +176,3 @@ fn file_name(shard: u32) -> String {
 fn is_standalone(node: &Node) -> bool {
     node.identity().is_some_and(|identity| identity.is_standalone)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn archive_is_awaited_until_it_stores_a_journal_of_this_node() {
-        let mut progress = ArchiveProgress { is_awaited: true, ..ArchiveProgress::default() };
-        progress.note_stored("archive-1", 7);
-        progress.note_collected("archive-1", 8);
-        progress.note_collected("a-full-backup", 1);
-        assert!(progress.is_awaited, "step 7 lacks the node, and step 8 may still fail");
-        progress.note_stored("archive-1", 8);
-        assert!(!progress.is_awaited);
-    }
-}

@@ -3,13 +3,12 @@
 //!
 //! Invariant: an interrupted first start is completed by the next.
 
-use std::net::TcpListener;
 use std::path::Path;
 
 use annulus_cluster::NodeId;
 use annulus_config::boots::Boots;
 use annulus_config::cluster_key::{ClusterKey, SECRET_NAME, read_secret};
-use annulus_config::{cluster_name, durable};
+use annulus_config::{cluster_name, cluster_secret, durable};
 use annulus_engine::disk::Disk;
 use annulus_engine::driver::RingDisk;
 use annulus_engine::identity::Identity;
@@ -26,11 +25,12 @@ use annulus_node::start::{Refusal, Start, decide};
 use crate::error::NodeError;
 use crate::loopback;
 use crate::node::admission::refusal;
+use crate::node::data_directory::DataDirectory;
 use crate::node::exclusion::Exclusion;
 use crate::node::replacement::Replacement;
 use crate::node::{Node, NodeIdentity};
-use crate::start::directory::{self, Inode};
-use crate::start::formation::{self, EmptyDirectory};
+use crate::start::directory;
+use crate::start::formation::{self, EmptyDirectory, Listeners};
 use crate::start::initial::{Begun, random_numbers};
 use crate::start::survey::{self, BOOT_EPOCH_NAME, Survey};
 use crate::start::{options, recycle, single_node, standalone};
@@ -40,12 +40,12 @@ pub(crate) async fn claim(
     node: &Node,
     disk: &RingDisk,
     runtime: &impl Runtime,
-    listener: Option<&TcpListener>,
+    listeners: Listeners<'_>,
 ) -> Result<(<RingDisk as Disk>::Lock, NodeIdentity), NodeError> {
     let dir = &node.config().data_dir;
     loop {
         let lock = directory::take(disk, dir).await?;
-        if let Some(identity) = claim_locked(node, disk, runtime, listener).await? {
+        if let Some(identity) = claim_locked(node, disk, runtime, listeners).await? {
             return Ok((lock, identity));
         }
         tracing::info!(dir = %dir.display(), "the data directory was replaced; opening the new one");
@@ -57,11 +57,11 @@ async fn claim_locked(
     node: &Node,
     disk: &RingDisk,
     runtime: &impl Runtime,
-    listener: Option<&TcpListener>,
+    listeners: Listeners<'_>,
 ) -> Result<Option<NodeIdentity>, NodeError> {
     let (config, dir, options) = (node.config(), &node.config().data_dir, options::of(node));
-    let (inode, total) =
-        (Inode::of(dir).map_err(NodeError::file(dir))?, disk.space(dir).await?.total);
+    let locked = DataDirectory::open(dir).map_err(NodeError::file(dir))?;
+    let total = disk.space(dir).await?.total;
     recycle::complete(dir)?;
     let mut survey = survey::read(node, disk, runtime, total).await?;
     let mut start = decide(survey.evidence, options, None);
@@ -106,8 +106,8 @@ async fn claim_locked(
         None => {
             let free_bytes = disk.space(dir).await?.free;
             config.check_room(free_bytes, total)?;
-            let empty = EmptyDirectory { evidence: survey.evidence, inode, free_bytes };
-            let Some(begun) = formation::run(node, empty, options, listener)? else {
+            let empty = EmptyDirectory { evidence: survey.evidence, locked: &locked, free_bytes };
+            let Some(begun) = formation::run(node, empty, options, listeners)? else {
                 return Ok(None);
             };
             begun.schema.save(disk, dir).await?;
@@ -118,16 +118,26 @@ async fn claim_locked(
             begun
         }
     };
-    if let Some(name) =
-        node.settings.cluster_name().filter(|it| survey.cluster_name.as_ref() != Some(it))
-        && !boots.is_standalone
-    {
-        check_guard(node, &begun.schema)?;
-        cluster_name::save(dir, &name)
-            .map_err(NodeError::file(&dir.join(cluster_name::FILE_NAME)))?;
-    }
+    // Only this thread sets it.
+    let _ = node.directory.set(locked);
     let boot = BootState { boots, starts, now: runtime.wall(), disk_total: total };
     begin_boot(node, disk, existing, begun, boot).await.map(Some)
+}
+
+/// Records the cluster name in the directory, and checks that the node could rejoin after losing the directory.
+fn store_name(node: &Node, schema: &Schema) -> Result<(), NodeError> {
+    let dir = &node.config().data_dir;
+    if let Some(file) = node.settings.cluster_secret_file()
+        && !schema.secrets().contains(&cluster_secret::read(&file)?)
+    {
+        tracing::warn!(
+            "cluster-secret-file does not contain this cluster's secret, so the node could not rejoin after losing \
+             its data; replace the file with the output of `annulus cert secret --data-dir {}`",
+            dir.display()
+        );
+    }
+    cluster_name::store(dir, node.settings.cluster_name().as_deref())
+        .map_err(NodeError::file(&dir.join(cluster_name::FILE_NAME)))
 }
 
 /// The error for a refused directory.
@@ -150,11 +160,9 @@ fn explain(node: &Node, survey: &Survey, why: Refusal) -> NodeError {
         Refusal::OwnCluster => {
             NodeError::AlreadyBootstrapped { dir, address: node.client_address() }
         }
-        Refusal::DirectoryName | Refusal::MemberName => NodeError::DirectoryName {
-            dir,
-            found: survey.cluster_name.clone().unwrap_or_default(),
-            wanted: wanted.unwrap_or_default(),
-        },
+        Refusal::DirectoryName | Refusal::MemberName => {
+            NodeError::DirectoryName { dir, found: survey.cluster_name.clone().unwrap_or_default() }
+        }
     }
 }
 
@@ -210,6 +218,9 @@ async fn begin_boot(
         check_key(found, &key, &schema, dir)?;
     }
     check_guard(node, &schema)?;
+    if !boots.is_standalone {
+        store_name(node, &schema)?;
+    }
     let new_peer = check_peer_address(node, &schema, NodeId::from(own))?;
     if node.is_new_list_member() {
         Replacement::mark_new(dir)?;

@@ -3,7 +3,7 @@
 //! ```text
 //! request   "annulus-empty-1\n" | 32 random bytes
 //! reply     32 bytes, derived from the cluster secret, those random bytes, the address of the replying node and the
-//!           first address in its `join` | 32 bytes, derived in the same way without the address of the replying node
+//!           first address in its `join`, with its cluster name | 32 bytes, derived in the same way without the address of the replying node
 //! ```
 //!
 //! Invariant: only the node with that address and secret can confirm, only to the node that it lists first, and only
@@ -37,7 +37,9 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 pub(super) enum Unconfirmed {
     #[error("{0}")]
     Io(#[from] io::Error),
-    #[error("it has another secret, `advertise` or `join`, or its DNS record is outdated")]
+    #[error(
+        "it has another secret, `cluster-name`, `advertise` or `join`, or its DNS record is outdated"
+    )]
     Mismatch,
 }
 
@@ -62,7 +64,7 @@ pub(super) struct Confirmer<'a> {
     secret_file: &'a Path,
     /// The client address of this node.
     own: String,
-    /// The first address in `join`.
+    /// The first address in `join`, and the cluster name if there is one.
     first: &'a str,
     is_joining: AtomicBool,
 }

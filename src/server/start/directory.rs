@@ -18,19 +18,6 @@ use annulus_engine::{Error, identity};
 use crate::error::NodeError;
 use crate::layout::dir_name;
 
-/// Identifies a directory, so that a mount over its path is noticed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Inode {
-    device: u64,
-    number: u64,
-}
-
-impl Inode {
-    pub(super) fn of(dir: &Path) -> io::Result<Inode> {
-        dir.metadata().map(|it| Inode { device: it.dev(), number: it.ino() })
-    }
-}
-
 /// Creates the directory if it is missing, and locks it for this process.
 ///
 /// # Errors

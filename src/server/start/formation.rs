@@ -9,8 +9,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use annulus_config::cluster_secret;
 use annulus_config::init::{self, Outcome};
+use annulus_config::{cluster_name, cluster_secret};
 use annulus_net::client::{Access, Tls};
 use annulus_node::metadata::secret::ClusterSecret;
 use annulus_node::start::{
@@ -18,10 +18,11 @@ use annulus_node::start::{
 };
 
 use crate::error::{JoinError, NodeError};
+use crate::node::data_directory::DataDirectory;
 use crate::node::{Node, State};
 use crate::pause::pause;
 use crate::start::confirmation::Confirmer;
-use crate::start::directory::Inode;
+use crate::start::former_peers::FormerPeers;
 use crate::start::initial::{self, Begun};
 use crate::start::probe::{self, Probe};
 use crate::start::{join, options};
@@ -35,10 +36,17 @@ const SEARCH_TRIES: u32 = 3;
 
 /// A locked data directory that contains no node.
 #[derive(Clone, Copy)]
-pub(super) struct EmptyDirectory {
+pub(super) struct EmptyDirectory<'a> {
     pub(super) evidence: Directory,
-    pub(super) inode: Inode,
+    pub(super) locked: &'a DataDirectory,
     pub(super) free_bytes: u64,
+}
+
+/// The ports of the node, which no shard uses yet.
+#[derive(Clone, Copy)]
+pub(crate) struct Listeners<'a> {
+    pub(crate) client: Option<&'a TcpListener>,
+    pub(crate) peer: Option<&'a TcpListener>,
 }
 
 /// The result of a round.
@@ -52,35 +60,46 @@ enum Round {
 /// A node that has no cluster yet.
 struct Newcomer<'a> {
     node: &'a Node,
-    directory: EmptyDirectory,
+    directory: EmptyDirectory<'a>,
     options: Options,
+    /// Only on a named node that may create the cluster.
+    former_peers: Option<FormerPeers<'a>>,
     /// With a cluster secret.
     confirmer: Option<&'a Confirmer<'a>>,
-    /// Whether this process has asked to join, so that a member with its address may be the node itself.
+    /// Whether this directory has asked to join, so that a member with its address may be the node itself. A named
+    /// node stores the name first, so that it knows this after a crash too.
     has_requested_join: bool,
 }
 
 /// Waits until the node has created a cluster or joined one. Returns `None` if the directory has been replaced
-/// meanwhile, as by a mount. `listener` is the client port, which no shard uses yet.
+/// meanwhile, as by a mount.
 pub(super) fn run(
     node: &Node,
-    directory: EmptyDirectory,
+    directory: EmptyDirectory<'_>,
     options: Options,
-    listener: Option<&TcpListener>,
+    listeners: Listeners<'_>,
 ) -> Result<Option<Begun>, NodeError> {
     let (file, contacts) = (node.settings.cluster_secret_file(), options::contacts(node));
     if file.is_some() && options::lists_own_peer_address(node) {
         return Err(NodeError::SecretWithPeerList);
     }
     let first = contacts.first().map_or("", String::as_str);
-    let confirmer = file.as_deref().map(|file| Confirmer::new(file, node.client_address(), first));
+    let (dir, name) = (&node.config().data_dir, node.settings.cluster_name());
+    // Nodes with different names must not confirm to each other.
+    let first = name.as_ref().map_or_else(|| first.to_owned(), |name| format!("{first} {name}"));
+    let confirmer = file.as_deref().map(|file| Confirmer::new(file, node.client_address(), &first));
+    let has_requested_join = name.is_some() && cluster_name::load(dir).is_ok_and(|it| it == name);
+    let may_create =
+        matches!(options.formation, Formation::Named(Position::First | Position::Only));
+    let former_peers = listeners.peer.filter(|_| may_create).map(FormerPeers::new);
     let (confirmer, is_done) = (confirmer.as_ref(), AtomicBool::new(false));
     std::thread::scope(|scope| {
-        if let Some((confirmer, listener)) = confirmer.zip(listener) {
+        if let Some((confirmer, listener)) = confirmer.zip(listeners.client) {
             scope.spawn(|| confirmer.serve(listener, &is_done));
         }
         let begun =
-            Newcomer { node, directory, options, confirmer, has_requested_join: false }.wait();
+            Newcomer { node, directory, options, former_peers, confirmer, has_requested_join }
+                .wait();
         is_done.store(true, Ordering::Release);
         begun
     })
@@ -93,8 +112,8 @@ impl Newcomer<'_> {
         let socket = self.options.formation.is_named().then(|| init::Listener::bind(dir));
         let socket = socket.transpose().map_err(NodeError::file(&dir.join(init::SOCKET_NAME)))?;
         let (begin, mut logged) = (Instant::now(), None);
-        let inode = self.directory.inode;
-        let is_in_place = || Inode::of(dir).is_ok_and(|it| it == inode);
+        let locked = self.directory.locked;
+        let is_in_place = || locked.is_in_place().unwrap_or(false);
         while self.node.state() != State::Draining {
             if !is_in_place() {
                 return Ok(None);
@@ -132,9 +151,10 @@ impl Newcomer<'_> {
             Ok(Round::Joined(_)) => Outcome::Joined,
             Ok(Round::Waiting(_)) if request == Some(Request::Create) && !can_create => {
                 Outcome::Refused(format!(
-                    "cannot create the cluster on {}: only the node that advertises the first address in `join` \
-                     can; run `annulus init` there",
-                    self.node.client_address()
+                    "cannot create the cluster: this node advertises {}, but the first address in `join` is {}; \
+                     run `annulus init` on that node, or make `advertise` and `join` agree",
+                    self.node.client_address(),
+                    options::contacts(self.node).first().map_or("", String::as_str)
                 ))
             }
             Ok(Round::Waiting(reason)) => Outcome::Waiting(reason.clone()),
@@ -167,6 +187,12 @@ impl Newcomer<'_> {
             {
                 probe.confirm(&others, confirmer, secret);
             }
+            if let Some(unlisted) = self.former_peers.as_mut().and_then(|it| it.check(waited))
+                && probe.replies.iter().all(|reply| *reply == Reply::Empty)
+            {
+                probe.replies.push(unlisted.0);
+                probe.detail = unlisted.1;
+            }
             (start, detail) = (decide(evidence, options, Some(&probe.replies)), probe.detail);
         }
         match start {
@@ -194,6 +220,9 @@ impl Newcomer<'_> {
     }
 
     fn join(&mut self, addresses: &[String], access: Access) -> Result<Round, NodeError> {
+        let dir = &self.node.config().data_dir;
+        cluster_name::store(dir, self.node.settings.cluster_name().as_deref())
+            .map_err(NodeError::file(&dir.join(cluster_name::FILE_NAME)))?;
         self.has_requested_join = true;
         let join = || join::join(self.node, addresses, access, self.directory.free_bytes);
         let joined = match self.confirmer {
@@ -215,6 +244,8 @@ impl Newcomer<'_> {
     }
 
     fn reason(&self, wait: Wait, detail: &str) -> String {
+        let dir = &self.node.config().data_dir;
+        let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.clone()).display().to_string();
         match (wait, self.options.formation) {
             (Wait::Member, Formation::Named(_)) => format!(
                 "waiting to join the cluster ({detail}). If it is new, start all nodes in `join`, and run \
@@ -230,16 +261,14 @@ impl Newcomer<'_> {
                  this one"
             ),
             (Wait::Confirmations, _) => format!("waiting to join the cluster {detail}"),
-            (Wait::CreateRequest, _) => {
-                "waiting for `annulus init`, because no node in `join` has data. Run it \
-                 on this node only if the cluster is new, or if all its data is lost"
-                    .to_owned()
-            }
+            (Wait::CreateRequest, _) => format!(
+                "waiting for `annulus init`, because no node in `join` has data. If the cluster is new, or all its \
+                 data is lost, run `annulus init --data-dir {dir}`"
+            ),
             (Wait::ReplaceRequest, _) => format!(
-                "waiting for the data of the node at {}, because {} is empty and on the root file system. If its \
-                 volume is not mounted, mount it. If the data is lost, run `annulus init --replace`",
-                self.node.peer_name(),
-                self.node.config().data_dir.display()
+                "waiting for the data of the node at {}, because {dir} is empty and on the root file system. If its \
+                 volume is not mounted, mount it. If the data is lost, run `annulus init --replace --data-dir {dir}`",
+                self.node.peer_name()
             ),
         }
     }

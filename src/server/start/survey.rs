@@ -83,6 +83,7 @@ pub(super) async fn read(
     };
     if let Some((identity, schema)) = &survey.stored {
         let name = match options::compare_name(node, survey.cluster_name.as_deref()) {
+            Name::Unknown if survey.cluster_name.is_some() => Name::Other,
             Name::Unknown if has_configured_secret(node, schema)? => Name::Same,
             name => name,
         };

@@ -436,11 +436,12 @@ mod tests {
     use annulus_tuning::host::Host;
 
     use super::*;
-    use annulus_config::Flags;
+    use annulus_config::{Config, Flags};
 
     fn of(secrets: &[u8]) -> Security {
         let config = Config::resolve(Flags::default(), &Host::probe()).unwrap();
-        let security = Security::new(&config, vec!["db1".to_owned()]).unwrap();
+        let settings = Settings::new(&Arc::new(config), Default::default());
+        let security = Security::new(&settings, vec!["db1".to_owned()]).unwrap();
         let secrets: Vec<_> = secrets.iter().map(|secret| ClusterSecret([*secret; 32])).collect();
         security.follow(&secrets);
         security

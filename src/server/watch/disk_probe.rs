@@ -36,6 +36,7 @@ pub(crate) fn start(node: &Arc<Node>) -> io::Result<()> {
     let (node, mut probes) = (Arc::clone(node), probes_of(node));
     let work = move || {
         while node.state() != State::Draining {
+            node.check_directory();
             probe_all(&mut probes, &node.monitor().disk);
             pause(PROBE_INTERVAL);
         }

@@ -249,6 +249,12 @@ impl Setup {
         Setup { program: program.map(Path::to_owned), ..self }
     }
 
+    /// The same options for another data directory.
+    #[must_use]
+    pub(crate) fn at(&self, data_dir: PathBuf) -> Setup {
+        Setup { data_dir, ..self.clone() }
+    }
+
     /// The data directory.
     #[must_use]
     pub(crate) fn data_dir(&self) -> &Path {
@@ -304,16 +310,13 @@ impl Setup {
         }
     }
 
-    /// Starts the server and waits until it is ready or has exited.
-    ///
-    /// # Errors
-    /// The exit code and output.
-    pub(crate) fn try_start(&self) -> Result<Server, CommandOutput> {
+    /// Starts the server, and does not wait for it. Its addresses are unknown.
+    pub(crate) fn spawn(&self) -> Server {
         let log = self.data_dir.with_extension("stderr");
         let stderr = File::options().create(true).append(true).open(&log).expect("a log file");
         let log_start = stderr.metadata().expect("a log file").len();
         let child = self.command().stdout(Stdio::piped()).stderr(stderr).spawn();
-        let mut server = Server {
+        Server {
             child: child.expect("the program starts"),
             setup: self.clone(),
             ready: String::new(),
@@ -324,7 +327,15 @@ impl Setup {
             log,
             log_start,
             rest_of_stdout: None,
-        };
+        }
+    }
+
+    /// Starts the server and waits until it is ready or has exited.
+    ///
+    /// # Errors
+    /// The exit code and output.
+    pub(crate) fn try_start(&self) -> Result<Server, CommandOutput> {
+        let mut server = self.spawn();
         let stdout = server.child.stdout.take().expect("piped");
         let (sender, receiver) = mpsc::channel();
         server.rest_of_stdout = Some(thread::spawn(move || {

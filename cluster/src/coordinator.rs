@@ -17,14 +17,16 @@
 //! An answered operation stays in the table until all its requests are answered or its deadline has
 //! passed: this measures slow nodes and bounds what is in flight to them.
 //!
-//! [`quorum`] computes how many replicas must reply, [`scope`] among which ones, [`health`] selects the
-//! nodes; [`relay`] sends writes to other data centres.
+//! `plan` chooses the node that runs a request, [`quorum`] computes how many replicas must reply, [`scope`] among
+//! which ones, [`health`] selects the nodes; [`relay`] sends writes to other data centres.
 
 mod action;
 mod buffers;
 mod fallbacks;
 pub mod health;
 pub mod inline;
+#[doc(hidden)]
+pub mod plan;
 pub mod quorum;
 pub mod read;
 pub mod relay;

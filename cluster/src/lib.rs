@@ -11,6 +11,8 @@
 //! register; most of that value is the [`map`], which [`rebalance`] changes: members and partitions. [`linearizable`] makes
 //! registers of the keys of a namespace. [`hints`] limits the hints that a node keeps, and [`scale`]
 //! recommends how many nodes to add or remove. [`hardware`] describes the hosts and shards of nodes for placement.
+//!
+//! Items that this documentation hides are released aliases, or are meant only for the other crates of Annulus.
 
 #![forbid(unsafe_code)]
 

@@ -23,11 +23,12 @@ pub(crate) mod write;
 
 use std::rc::Rc;
 
-use annulus_cluster::NodeId;
+use annulus_cluster::coordinator::plan::{Plan, PlanRequest, ReplicaSets, Routing, plan};
 use annulus_cluster::coordinator::{Defaults, OtherReplicas, PeerStatus, Requirement, Scope};
 use annulus_cluster::message::FORWARD_HOPS_MAX;
+use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, Timestamp, Token};
+use annulus_engine::model::{Instant, PartitionId, Timestamp, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Mutation;
 use annulus_net::wire::fields::{Condition, Level};
@@ -59,7 +60,7 @@ pub(in crate::replication) const MISROUTED_READ: u16 = Status::EXPIRED.0;
 
 /// The nodes that a request is sent to, and how many of them must reply.
 #[derive(Clone, Copy)]
-struct Plan<'a> {
+struct Quorums<'a> {
     requirement: Requirement,
     /// The replicas that `requirement` applies to.
     replicas: &'a [NodeId],
@@ -69,6 +70,19 @@ struct Plan<'a> {
     /// How many of `others` are data centres.
     data_centres: usize,
     fallbacks: &'a [NodeId],
+}
+
+/// A get or a write, with the replicas of its key.
+#[derive(Clone, Copy)]
+struct PlacedRequest<'a> {
+    request: &'a Request<'a>,
+    namespace: &'a Namespace,
+    topology: &'a Rc<Topology>,
+    partition: PartitionId,
+    replicas: &'a [NodeId],
+    scope: Scope,
+    /// The node that the client sent it to.
+    entry: NodeId,
 }
 
 /// The replicas among which the request's consistency level must be met.
@@ -171,18 +185,20 @@ impl Replication {
         if topology.is_alone() {
             return None;
         }
-        let (own, health) = (topology.own(), self.operations.coordinator.health());
-        let is_up = |node: &&NodeId| {
-            let is_well = || health.peer_status(**node) == PeerStatus::Healthy;
-            **node == own
-                || (self.accepts_forwards(cx.now, **node)
-                    && is_well()
-                    && !health.is_silent(cx.now, **node)
-                    && !self.gossip.has_wrong_clock(**node))
+        let health = self.operations.health();
+        let is_up = |node| {
+            self.accepts_forwards(cx.now, node)
+                && health.peer_status(node) == PeerStatus::Healthy
+                && !health.is_silent(cx.now, node)
+                && !self.gossip.has_wrong_clock(node)
         };
         let partition = token.partition(cx.map.partition_bits());
-        let first = *topology.replicas(partition).iter().find(is_up)?;
-        (first != own).then_some(Route { node: first, partition })
+        let (routing, replicas) = (Routing::OrderedWrite, topology.replicas(partition));
+        let request = PlanRequest { routing, replicas, hops: 0, is_fit: true };
+        match plan(topology, health, cx.now, request, is_up) {
+            Plan::Forward(node) => Some(Route { node, partition }),
+            Plan::Here | Plan::Unavailable => None,
+        }
     }
 
     /// Whether the node has not recently refused a Redis change as unsupported.
@@ -223,60 +239,6 @@ impl Replication {
         if let Err(origin) = self.forwards.forward(cx, to, request, deadline, target.defer()) {
             let what = "overloaded: cannot forward the request to a replica of the key";
             self.forwards.refuse_later(origin, Status::BUSY, what);
-        }
-    }
-
-    /// Coordinates an operation on a key of a linearizable namespace. `hops`: how often it was forwarded.
-    pub(in crate::replication) fn coordinate_key<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        target: Target<'_, '_>,
-        deadline: Instant,
-        hops: u8,
-        request: &Request<'_>,
-        namespace: &Namespace,
-    ) {
-        let token = request.token();
-        let partition = token.partition(cx.map.partition_bits());
-        let topology = Rc::clone(&cx.network.topology);
-        let (own, replicas) = (topology.own(), topology.replicas(partition));
-        // A node whose clock is off draws no version for a client.
-        let clock = match request {
-            Request::Get(_) => None,
-            Request::Put(_) | Request::Delete(_) => self.gossip.clock.refusal(),
-        };
-        if let Some(failure) = clock.filter(|_| hops == 0 || hops >= FORWARD_HOPS_MAX) {
-            return cx.refuse(target, failure);
-        }
-        let is_fit = replicas.contains(&own)
-            && clock.is_none()
-            && cx.store.is_founded(partition)
-            && !cx.store.is_unknown(token);
-        // The first healthy replica proposes for all clients, so that operations queue instead of
-        // contending. A read rarely proposes, so any replica can run it.
-        let first = replicas.iter().copied().find(|replica| match *replica == own {
-            true => is_fit,
-            false => self.accepts_forwards(cx.now, *replica),
-        });
-        let is_other =
-            |replica: &NodeId| *replica != own && self.accepts_forwards(cx.now, *replica);
-        let other = replicas.iter().copied().find(is_other);
-        let is_here = is_fit && (hops > 0 || matches!(request, Request::Get(_)));
-        let to = if is_here { Some(own) } else { first.or(other) };
-        match to {
-            Some(replica) if replica != own && hops < FORWARD_HOPS_MAX => {
-                let to = Route { node: replica, partition };
-                self.send_to(cx, target, to, deadline, hops, request);
-            }
-            _ if !is_fit => {
-                let what = "no up-to-date replica of the key is reachable";
-                let failure = Failure::new(Status::UNAVAILABLE, what).retry_after(100);
-                cx.refuse(target, failure);
-            }
-            _ if self.operations.would_miss_deadline(cx, deadline) => cx.refuse_overloaded(target),
-            _ => {
-                self.keys.propose(cx, &self.replica, target, deadline, request, namespace, replicas)
-            }
         }
     }
 
@@ -364,38 +326,26 @@ impl Replication {
         if namespace.mode == Mode::Lww && is_single {
             return cx.execute_single_replica(target, deadline, request);
         }
-        if namespace.mode == Mode::Linearizable {
-            let remaining = match is_single {
-                true => single::execute(&mut self.keys, cx, target, deadline, request),
-                false => Some(target),
-            };
-            if let Some(target) = remaining {
-                self.coordinate_key(cx, target, deadline, hops, request, namespace);
-            }
-            return;
-        }
-        let partition = request.token().partition(cx.map.partition_bits());
-        let topology = Rc::clone(&cx.network.topology);
-        let replicas = topology.replicas(partition);
-        let is_replica = replicas.contains(&topology.own());
-        let others = match self.moves.rules.writes_to_both {
-            true => topology.other_replicas(partition),
-            false => None,
+        let target = match namespace.mode == Mode::Linearizable && is_single {
+            true => single::execute(&mut self.keys, cx, target, deadline, request),
+            false => Some(target),
         };
-        if topology.node(topology.own()).is_none() || topology.is_replaced() {
-            let what =
-                "this node was removed from the cluster or is being replaced; use another node";
-            return cx.refuse(target, Failure::new(Status::UNAVAILABLE, what));
+        let Some(target) = target else { return };
+        if namespace.mode != Mode::Linearizable {
+            let topology = &cx.network.topology;
+            if topology.node(topology.own()).is_none() || topology.is_replaced() {
+                let what =
+                    "this node was removed from the cluster or is being replaced; use another node";
+                return cx.refuse(target, Failure::new(Status::UNAVAILABLE, what));
+            }
+            if !topology.is_alone() && self.settings.may_be_replaced(cx.now, cx.schema.generation())
+            {
+                let what =
+                    "this node has just started and has received no message from another node";
+                let failure = Failure::new(Status::UNAVAILABLE, what).retry_after(ALONE_PAUSE_MS);
+                return cx.refuse(target, failure);
+            }
         }
-        if topology.nodes().len() > 1
-            && self.settings.may_be_replaced(cx.now, cx.schema.generation())
-        {
-            let what = "this node has just started and has received no message from another node";
-            let failure = Failure::new(Status::UNAVAILABLE, what).retry_after(ALONE_PAUSE_MS);
-            return cx.refuse(target, failure);
-        }
-        // A node whose clock is off assigns no timestamp: a request that another node has forwarded goes to
-        // another replica.
         let clock = match request {
             Request::Get(_) => None,
             Request::Put(_) | Request::Delete(_) => self.gossip.clock.refusal(),
@@ -403,84 +353,150 @@ impl Replication {
         if let Some(failure) = clock.filter(|_| hops == 0 || hops >= FORWARD_HOPS_MAX) {
             return cx.refuse(target, failure);
         }
-        // A replica that may lack its own writes must not write a version vector that covers them.
-        let is_siblings = namespace.mode == Mode::Siblings && !matches!(request, Request::Get(_));
-        let view = View { shard: &cx.store, wall: cx.wall };
-        let must_not = clock.is_some()
-            || (is_siblings && !self.replica.tracking.may_write_siblings(partition, &view))
-            || (!matches!(request, Request::Get(_))
-                && !super::feed::may_stamp(self, cx, &namespace.name, partition));
-        let (scope, entry) = (scope_of(namespace, request), entry_of(&target, topology.own()));
-        // Nodes with different topologies may have used up the hops: then this node coordinates it.
-        if (!is_replica && hops < FORWARD_HOPS_MAX) || must_not {
-            let mut order: Vec<NodeId> =
-                replicas.iter().copied().filter(|replica| *replica != topology.own()).collect();
-            self.operations.coordinator.health().order(cx.now, &mut order);
-            order.retain(|replica| scope.includes(&topology, replicas, entry, *replica));
-            let is_up = |node: &&NodeId| self.accepts_forwards(cx.now, **node);
-            if let Some(replica) = order.iter().find(is_up).copied() {
-                let to = Route { node: replica, partition };
-                return self.send_to(cx, target, to, deadline, hops, request);
+        let topology = &Rc::clone(&cx.network.topology);
+        let partition = request.token().partition(cx.map.partition_bits());
+        let replicas = topology.replicas(partition);
+        let routing = match (namespace.mode, request) {
+            (Mode::Linearizable, Request::Get(_)) => Routing::LinearizableGet,
+            (Mode::Linearizable, _) => Routing::OrderedWrite,
+            (Mode::Lww | Mode::Siblings, _) => Routing::Quorum {
+                scope: scope_of(namespace, request),
+                entry: entry_of(&target, topology.own()),
+            },
+        };
+        let is_fit = clock.is_none() && self.has_data_for(cx, request, namespace, partition);
+        let planned = PlanRequest { routing, replicas, hops, is_fit };
+        let accepts = |node| self.accepts_forwards(cx.now, node);
+        match (plan(topology, self.operations.health(), cx.now, planned, accepts), routing) {
+            (Plan::Here, Routing::Quorum { scope, entry }) => {
+                let placed = PlacedRequest {
+                    request,
+                    namespace,
+                    topology,
+                    partition,
+                    replicas,
+                    scope,
+                    entry,
+                };
+                self.run_on_quorums(cx, target, deadline, placed);
             }
-            if let Some(failure) = clock {
-                return cx.refuse(target, failure);
+            (Plan::Here, _) if self.operations.would_miss_deadline(cx, deadline) => {
+                cx.refuse_overloaded(target);
             }
-            if must_not {
-                let what = "no replica of the key can accept writes now; retry";
+            (Plan::Here, _) => {
+                self.keys.propose(
+                    cx,
+                    &self.replica,
+                    target,
+                    deadline,
+                    request,
+                    namespace,
+                    replicas,
+                );
+            }
+            (Plan::Forward(node), _) => {
+                self.send_to(cx, target, Route { node, partition }, deadline, hops, request);
+            }
+            (Plan::Unavailable, _) => {
+                let what = match namespace.mode {
+                    Mode::Linearizable => "no up-to-date replica of the key is reachable",
+                    Mode::Lww | Mode::Siblings => {
+                        "no replica of the key can accept writes now; retry"
+                    }
+                };
                 let failure = Failure::new(Status::UNAVAILABLE, what).retry_after(100);
-                return cx.refuse(target, failure);
+                cx.refuse(target, clock.unwrap_or(failure));
             }
         }
-        let needed = |cx: &Context<D, R>, replicas: &[NodeId]| {
+    }
+
+    /// Whether this node's data of the partition allows it to run the request.
+    #[inline]
+    fn has_data_for<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        request: &Request<'_>,
+        namespace: &Namespace,
+        partition: PartitionId,
+    ) -> bool {
+        let view = View { shard: &cx.store, wall: cx.wall };
+        match (namespace.mode, request) {
+            (Mode::Linearizable, _) => {
+                cx.store.is_founded(partition) && !cx.store.is_unknown(request.token())
+            }
+            (_, Request::Get(_)) => true,
+            // A replica that may lack its own writes must not write a version vector that covers them.
+            (Mode::Siblings, _) if !self.replica.tracking.may_write_siblings(partition, &view) => {
+                false
+            }
+            _ => super::feed::may_stamp(self, cx, &namespace.name, partition),
+        }
+    }
+
+    /// Runs a get or a write at its consistency level, with this node as the coordinator.
+    #[inline]
+    fn run_on_quorums<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        target: Target<'_, '_>,
+        deadline: Instant,
+        placed: PlacedRequest<'_>,
+    ) {
+        let PlacedRequest { request, namespace, topology, partition, replicas, scope, entry } =
+            placed;
+        let needed = |replicas: &[NodeId]| {
             let copies = u8::try_from(replicas.len()).unwrap_or(u8::MAX);
             requirement_of(&defaults(cx, namespace, copies), request)
         };
-        let sets = scope.divide_for(&topology, replicas, entry);
-        let counted = sets.first().map_or(replicas, Vec::as_slice);
-        let requirement = match needed(cx, counted) {
+        let sets = ReplicaSets::new(topology, replicas, scope, entry);
+        let requirement = match needed(sets.first()) {
             Ok(requirement) => requirement,
             Err(refusal) => return cx.refuse(target, refusal.into()),
         };
+        let moving = topology.other_replicas(partition).filter(|_| self.moves.rules.writes_to_both);
         let uses_fallbacks = requirement.sloppy
             && topology.nodes().len() > replicas.len()
             && !is_any_splitting(cx, replicas)
-            && !is_any_splitting(cx, others.unwrap_or_default());
+            && !is_any_splitting(cx, moving.unwrap_or_default());
         let fallbacks = match uses_fallbacks {
-            true => self.fallbacks.of(&topology, partition, scope),
+            true => self.fallbacks.of(topology, partition, scope),
             false => &[],
         };
-        let is_alone =
-            is_replica && replicas.len() == 1 && fallbacks.is_empty() && others.is_none();
         // Each data centre may need a quorum of its own, and while the partition moves a write needs as
         // many acknowledgements from its other replica set.
-        let moved = others.map_or(Vec::new(), |others| scope.divide_for(&topology, others, entry));
-        let moved_whole =
-            others.filter(|_| moved.is_empty() && !matches!(request, Request::Get(_)));
-        let moved = moved.iter().filter(|_| !matches!(request, Request::Get(_)));
-        let other_sets = sets.iter().skip(1).chain(moved).map(Vec::as_slice).chain(moved_whole);
-        let mut other: Vec<OtherReplicas<'_>> = Vec::new();
-        for replicas in other_sets {
-            match needed(cx, replicas) {
-                Ok(requirement) => other.push(OtherReplicas { replicas, requirement }),
+        let moving = moving.filter(|_| !matches!(request, Request::Get(_)));
+        let moving = moving.map(|replicas| ReplicaSets::new(topology, replicas, scope, entry));
+        let far = sets.others().iter().map(Vec::as_slice);
+        let mut others = Vec::new();
+        for replicas in far.chain(moving.iter().flat_map(ReplicaSets::iter)) {
+            match needed(replicas) {
+                Ok(requirement) => others.push(OtherReplicas { replicas, requirement }),
                 Err(refusal) => return cx.refuse(target, refusal.into()),
             }
         }
-        let data_centres = sets.len().saturating_sub(1);
-        let plan = Plan { requirement, replicas: counted, others: &other, data_centres, fallbacks };
+        let (own, data_centres) = (topology.own(), sets.others().len());
+        let quorums = Quorums {
+            requirement,
+            replicas: sets.first(),
+            others: &others,
+            data_centres,
+            fallbacks,
+        };
         let write = match cx.resolve_operation(request) {
             Ok(ResolvedOperation::Read(get)) => {
-                let alone = requirement.needed() <= 1 && is_replica && other.is_empty();
+                let alone =
+                    requirement.needed() <= 1 && others.is_empty() && replicas.contains(&own);
                 if alone && get.max_staleness_ms == 0 && !cx.lacks_data_of(partition) {
                     return cx.get(target, deadline, get, self.as_of(cx, get.token));
                 }
                 let Replication { operations, replica, forwards, .. } = self;
                 return operations
-                    .read_replicas(cx, replica, forwards, target, deadline, get, plan);
+                    .read_replicas(cx, replica, forwards, target, deadline, get, quorums);
             }
             Ok(ResolvedOperation::Write(write)) => write,
             Err(failure) => return cx.refuse(target, failure),
         };
-        if is_alone {
+        if replicas == [own] && fallbacks.is_empty() && others.is_empty() {
             return cx.write(target, deadline, &write);
         }
         let (mutation, context) = match cx.mutation(&write) {
@@ -489,6 +505,6 @@ impl Replication {
         };
         let mutation = Mutation { context: context.as_ref(), ..mutation };
         let (replica, flags) = (&mut self.replica, write.options.flags);
-        self.operations.write_replicas(cx, replica, target, deadline, &mutation, plan, flags);
+        self.operations.write_replicas(cx, replica, target, deadline, &mutation, quorums, flags);
     }
 }

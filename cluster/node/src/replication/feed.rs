@@ -27,6 +27,7 @@ use std::collections::BTreeMap;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::Tracking;
+use annulus_cluster::coordinator::plan::{Plan, PlanRequest, Routing, plan};
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;
 use annulus_engine::model::{Instant, NamespaceId, PartitionId, Timestamp, Value, WallMicros};
@@ -349,19 +350,14 @@ fn other_server<D: Disk, R: Runtime>(
 ) -> Option<NodeId> {
     let topology = &cx.network.topology;
     let replicas = topology.replicas(poll.request.first_token().partition(cx.map.partition_bits()));
-    let is_usable = |node: &NodeId| {
-        *node != topology.own()
-            && replicas.contains(node)
-            && replication.accepts_forwards(cx.now, *node)
-    };
-    let has_ring =
-        Some(NodeId(poll.request.position.node)).filter(|it| poll.hops == 0 && is_usable(it));
-    if is_served || has_ring.is_some() {
-        return has_ring;
+    let routing = Routing::Changes { previous: NodeId(poll.request.position.node) };
+    let request = PlanRequest { routing, replicas, hops: poll.hops, is_fit: is_served };
+    let is_sender = |node| matches!(poll.origin, Origin::Forward { from, .. } if from.node == node);
+    let accepts = |node| !is_sender(node) && replication.accepts_forwards(cx.now, node);
+    match plan(topology, replication.operations.health(), cx.now, request, accepts) {
+        Plan::Forward(node) => Some(node),
+        Plan::Here | Plan::Unavailable => None,
     }
-    let sender =
-        if let Origin::Forward { from, .. } = poll.origin { Some(from.node) } else { None };
-    replicas.iter().copied().find(|node| is_usable(node) && Some(*node) != sender)
 }
 
 fn forward<D: Disk, R: Runtime>(

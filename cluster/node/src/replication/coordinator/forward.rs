@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 
 use annulus_cluster::coordinator::Health;
+use annulus_cluster::coordinator::plan::{Plan, PlanRequest, Routing, plan};
 use annulus_cluster::message::{FORWARD_HOPS_MAX, PeerMessage};
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
@@ -266,6 +267,25 @@ impl Forwards {
         Ok(())
     }
 
+    /// The fastest other replica of the partition to which a request can be forwarded after `hops` forwards.
+    fn fastest_replica<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        health: &Health,
+        partition: PartitionId,
+        hops: u8,
+        except: Option<NodeId>,
+    ) -> Option<Route> {
+        let topology = &cx.network.topology;
+        let replicas = topology.replicas(partition);
+        let request = PlanRequest { routing: Routing::Fastest, replicas, hops, is_fit: false };
+        let accepts = |node| Some(node) != except && self.targets.accepts(health, cx.now, node);
+        match plan(topology, health, cx.now, request, accepts) {
+            Plan::Forward(node) => Some(Route { node, partition }),
+            Plan::Here | Plan::Unavailable => None,
+        }
+    }
+
     /// Forwards a scan to the fastest healthy replica of its first partition.
     pub(crate) fn scan_elsewhere<D: Disk, R: Runtime>(
         &mut self,
@@ -277,14 +297,10 @@ impl Forwards {
         scan: &Scan<'_>,
     ) {
         let partition = scan.range.first.partition(cx.map.partition_bits());
-        let mut order = cx.network.topology.replicas(partition).to_vec();
-        health.order(cx.now, &mut order);
-        let accepts = |replica: &NodeId| self.targets.accepts(health, cx.now, *replica);
-        let Some(replica) = order.into_iter().find(accepts) else {
+        let Some(route) = self.fastest_replica(cx, health, partition, hops, None) else {
             let what = "cannot scan: no replica of the token range is reachable";
             return self.refuse_later(origin, Status::UNAVAILABLE, what);
         };
-        let route = Route { node: replica, partition };
         let request = ForwardRequest { opcode: Opcode::Scan, hops, body: scan.to_vec() };
         if let Err(origin) = self.forward(cx, route, request, deadline, origin) {
             self.refuse_later(
@@ -430,23 +446,14 @@ impl Forwards {
     ) {
         let Forwarded { mut origin, deadline, to: Route { node: lost, partition } } = failed;
         // An operator's command is for one node only.
-        if request.opcode != Opcode::Admin && deadline > cx.now {
-            let own = cx.network.topology.own();
-            let replicas = cx.network.topology.replicas(partition).iter().copied();
-            let mut order: Vec<NodeId> = replicas.filter(|it| ![own, lost].contains(it)).collect();
-            health.order(cx.now, &mut order);
-            let accepts = |replica: &NodeId| self.targets.accepts(health, cx.now, *replica);
-            if let Some(replica) = order.into_iter().find(accepts) {
-                match self.forward(
-                    cx,
-                    Route { node: replica, partition },
-                    request,
-                    deadline,
-                    origin,
-                ) {
-                    Ok(()) => return,
-                    Err(back) => origin = back,
-                }
+        if request.opcode != Opcode::Admin
+            && deadline > cx.now
+            && let Some(route) =
+                self.fastest_replica(cx, health, partition, request.hops, Some(lost))
+        {
+            match self.forward(cx, route, request, deadline, origin) {
+                Ok(()) => return,
+                Err(back) => origin = back,
             }
         }
         let failure = Failure::new(Status::UNAVAILABLE, NO_REPLICA);

@@ -30,7 +30,7 @@ use crate::context::trace::{Step, Subject, Trace};
 use crate::context::view::ReplicaStatus;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::coordinator::operations::{Operation, OperationKind, Operations};
-use crate::replication::coordinator::{MISROUTED_READ, Plan};
+use crate::replication::coordinator::{MISROUTED_READ, Quorums};
 use crate::replication::replica::{self, Replica};
 
 impl Operations {
@@ -54,7 +54,7 @@ impl Operations {
         target: Target<'_, '_>,
         deadline: Instant,
         get: &Get<'_>,
-        Plan { requirement, replicas, others, fallbacks, .. }: Plan<'_>,
+        Quorums { requirement, replicas, others, fallbacks, .. }: Quorums<'_>,
     ) {
         if self.would_miss_deadline(cx, deadline) {
             return cx.refuse_overloaded(target);

@@ -24,7 +24,7 @@ use crate::context::local::{Appended, OwnedMutation};
 use crate::context::reply::{Target, WriteError, context_after_write, sign};
 use crate::context::trace::{Step, Subject, Trace};
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
-use crate::replication::coordinator::Plan;
+use crate::replication::coordinator::Quorums;
 use crate::replication::coordinator::forward::micros_until;
 use crate::replication::coordinator::operations::{Operation, OperationKind, Operations};
 use crate::replication::hints::QuotaFull;
@@ -61,7 +61,7 @@ impl Operations {
         target: Target<'_, '_>,
         deadline: Instant,
         mutation: &Mutation<'_>,
-        Plan { requirement, replicas, others, data_centres, fallbacks }: Plan<'_>,
+        Quorums { requirement, replicas, others, data_centres, fallbacks }: Quorums<'_>,
         flags: OperationFlags,
     ) {
         if self.would_miss_deadline(cx, deadline)

@@ -6,6 +6,7 @@
 
 use std::rc::Rc;
 
+use annulus_cluster::coordinator::plan::ReplicaSets;
 use annulus_cluster::coordinator::{Health, Scope};
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
@@ -142,11 +143,9 @@ fn all_replica_sets(
     partition: PartitionId,
     mut check: impl FnMut(&[NodeId], usize) -> bool,
 ) -> bool {
-    let mut check = |replicas: &[NodeId]| {
+    let (replicas, scope) = (topology.replicas(partition), Scope::of(level.into()));
+    ReplicaSets::new(topology, replicas, scope, topology.own()).iter().all(|replicas| {
         let copies = u8::try_from(replicas.len()).unwrap_or(u8::MAX);
         check(replicas, rule.replicas_needed(level, copies).into())
-    };
-    let replicas = topology.replicas(partition);
-    let sets = Scope::of(level.into()).divide(topology, replicas);
-    if sets.is_empty() { check(replicas) } else { sets.iter().all(|set| check(set)) }
+    })
 }

@@ -150,6 +150,13 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         self.tasks.push(Box::pin(task));
     }
 
+    /// A pause for a task. It counts from the present, not from `now`: in a slow loop iteration, a task that is started
+    /// again whenever it ends would otherwise never let the iteration end.
+    pub(crate) fn pause_for(&self, nanos: u64) -> impl Future<Output = ()> + use<D, R> {
+        let runtime = self.runtime.clone();
+        async move { runtime.sleep_until(runtime.now().after_nanos(nanos)).await }
+    }
+
     /// To be held by merges that continue after this loop iteration: their topology is not retired before
     /// they end.
     pub(crate) fn merge_token(&self) -> Rc<()> {

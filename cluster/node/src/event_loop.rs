@@ -51,6 +51,7 @@ use crate::context::hot::{HotKeys, Load};
 use crate::context::links::Links;
 use crate::context::mesh::{Mesh, Message, Peers, ShardMap};
 use crate::context::quotas::{NodeQuotas, Quotas};
+use crate::context::serving::ServingState;
 use crate::context::sizes::{self, Sizes};
 use crate::context::tasks::Tasks;
 use crate::context::waiting::WaitingTasks;
@@ -148,6 +149,8 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         crate::replication::forget_gaps_of_others(&shard, map);
         let floor = shard.floor();
         let clock = Clock::new(&runtime, map.own(), options.replication.follows_stamps, now);
+        let clock_state = runtime.node_clock().map(|clock| clock.state()).unwrap_or_default();
+        let serving = ServingState::new(&options.replication.topology, clock_state, now);
         let network = Network::new(
             Rc::clone(&options.replication.topology),
             Fence::new(
@@ -187,7 +190,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                     hot: HotKeys::new(now),
                     sizes: Sizes::default(),
                     quotas,
-                    serving: Default::default(),
+                    serving,
                     memory: memory.clone(),
                 },
                 late: replication.late_records(),
@@ -656,7 +659,8 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.replication.peer_up(&mut self.cx, node, shard_count);
     }
 
-    /// A node is unreachable: ends everything that waits for it.
+    /// A node is unreachable: ends everything that waits for it. Call it also if the first attempt to reach the node
+    /// fails, so that requests do not wait for its link.
     pub fn peer_down(&mut self, node: NodeId) {
         self.replication.peer_down(&mut self.cx, node);
     }
@@ -678,7 +682,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
 
     /// Makes this shard refuse data requests for this reason, or serve them again.
     pub fn set_outage(&mut self, outage: Option<crate::health::Outage>) {
-        self.cx.watched.serving.outage = outage;
+        self.cx.watched.serving.set_outage(outage);
     }
 
     /// Whether this shard's schema is at least as new as the one that the other node has reported since this start.

@@ -2,7 +2,8 @@
 //! serves the requests of other coordinators.
 //!
 //! ```text
-//! client request     -> coordinator.rs    plan, apply here, send -> acks -> reply
+//! client request     -> gate.rs           whether this node may serve it; waits for the links after a start
+//!                       coordinator.rs    plan, apply here, send -> acks -> reply
 //!                       linearizable.rs   keys of linearizable namespaces: one register each
 //!                       truncation.rs     holds requests while the nodes switch to a namespace's new ID
 //!                       feed.rs           change feeds: the records above a reader's cursor
@@ -38,6 +39,7 @@ pub(crate) mod coordinator;
 mod early;
 pub(crate) mod feed;
 pub(crate) mod fence;
+pub(crate) mod gate;
 pub(crate) mod hints;
 mod ids;
 pub(crate) mod linearizable;
@@ -209,7 +211,7 @@ impl Replication {
             moves,
             absent: Absent::new(options.replace_after, now),
             boot_epoch: (options.life, 0),
-            settings: Settings::new(&topology, now),
+            settings: Settings::new(now),
             early: EarlyRequests::default(),
             shard_counts: BTreeMap::new(),
             fallbacks: Fallbacks::default(),
@@ -368,6 +370,7 @@ impl Replication {
                 Ok(topology) => {
                     let topology = Rc::new(topology);
                     cx.network.topology = Rc::clone(&topology);
+                    cx.watched.serving.set_open(false);
                     moved = topology.moved_since(&before);
                     match &moved {
                         _ if topology.partitioning() != before.partitioning() => {
@@ -440,18 +443,8 @@ impl Replication {
 
     /// The services that handle operator commands.
     pub(crate) fn commands(&mut self) -> Commands<'_> {
-        let Replication {
-            gossip, registers, forwards, absent, moves, operations, settings, ..
-        } = self;
-        Commands {
-            gossip,
-            registers,
-            forwards,
-            absent,
-            moves,
-            settings,
-            health: operations.health(),
-        }
+        let Replication { gossip, registers, forwards, absent, moves, operations, .. } = self;
+        Commands { gossip, registers, forwards, absent, moves, health: operations.health() }
     }
 
     /// The end of a loop iteration: carries out the decisions and sends all envelopes.

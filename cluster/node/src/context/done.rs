@@ -48,6 +48,8 @@ pub(crate) enum Done {
     Changes(Box<(Poll, PollStep)>),
     /// The key of a delete was read for the limit on tombstones.
     DeleteChecked(Box<crate::context::quotas::CheckedDelete>),
+    /// It is time to check the requests that wait for the links of this shard.
+    WaitedAtGate,
     /// The sizes of the namespaces were counted.
     Sized(Counted),
     Admin {

@@ -17,10 +17,11 @@ use annulus_engine::model::{Instant, Kind, NamespaceId, RecordRef, Token, TokenR
 use annulus_net::server_connection::Charge;
 use annulus_net::wire::fields::{Level, Version};
 use annulus_net::wire::response::{Page, PageMark, PageRef, ReadReply};
-use annulus_net::wire::scan::{KEYS_ONLY, READS, SINGLE_REPLICA, Scan, TOMBSTONES};
+use annulus_net::wire::scan::{KEYS_ONLY, READS, Scan, TOMBSTONES};
 use annulus_net::wire::status::Status;
 
 use crate::context::answer::Origin;
+use crate::context::serving::RequestKind;
 
 /// Most keys of a local page, including deleted ones.
 const KEYS_MAX: usize = 16_384;
@@ -77,9 +78,7 @@ impl PageRequest {
 
     /// Whether this is how another replica requests its part of a quorum.
     pub(crate) fn is_part_of_quorum(&self) -> bool {
-        matches!(self.origin, Origin::Forward { .. })
-            && self.flags & SINGLE_REPLICA != 0
-            && self.flags & TOMBSTONES != 0
+        RequestKind::of_scan(&self.origin, self.flags) == RequestKind::ReplicaPage
     }
 
     /// The memory to reserve before the page is read, in bytes. `size_max` is the server's limit for a page.

@@ -1,24 +1,153 @@
-//! Whether this shard may serve data, and whether its replicas may become complete.
+//! What decides whether this shard may serve data, and the requests that wait for its start.
+//! `replication/gate.rs` makes the decision.
 //!
-//! Invariant: a request checks one field of this, which the node updates between requests.
+//! Invariant: while `is_open` is set, nothing keeps any request from beginning, so a request checks only that field.
+//! Every change that may create an obstacle clears it.
 
 use std::cell::Cell;
 use std::rc::Rc;
 
-use annulus_engine::model::Instant;
+use annulus_cluster::Topology;
+use annulus_engine::model::{ClockState, Instant, Token};
+use annulus_net::wire::operation::Operation;
+use annulus_net::wire::scan::{SINGLE_REPLICA, TOMBSTONES};
 
+use crate::context::answer::Origin;
 use crate::context::pause::PauseDetector;
+use crate::context::truncation::HeldRequest;
 use crate::health::Outage;
 
-/// See the module.
+/// How long after its start a node without contact to another serves nothing on its own, in nanoseconds.
+const ALONE_NANOS: u64 = 5_000_000_000;
+
+/// What a data request does, as far as that decides whether a shard may serve it. The namespace's mode does not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RequestKind {
+    Get,
+    /// A put or a delete.
+    Write,
+    /// A page of a scan or of a range read.
+    Scan,
+    /// The same from one replica, which is how an operator rescues data.
+    SingleReplicaScan,
+    /// This replica's part of a page that another node checks against a quorum.
+    ReplicaPage,
+    /// A request of a change feed.
+    Changes,
+}
+
+impl RequestKind {
+    #[inline]
+    pub(crate) fn of_operation(operation: &Operation<'_>) -> RequestKind {
+        match operation {
+            Operation::Get(_) => RequestKind::Get,
+            Operation::Put(_) | Operation::Delete(_) => RequestKind::Write,
+        }
+    }
+
+    /// For a scan or a range read with these flags.
+    pub(crate) fn of_scan(origin: &Origin, flags: u16) -> RequestKind {
+        match origin {
+            _ if flags & SINGLE_REPLICA == 0 => RequestKind::Scan,
+            Origin::Forward { .. } if flags & TOMBSTONES != 0 => RequestKind::ReplicaPage,
+            _ => RequestKind::SingleReplicaScan,
+        }
+    }
+}
+
+/// A client's request that waits for the links of a shard that has just started.
+#[derive(Debug)]
+pub(crate) struct WaitingRequest {
+    pub(crate) request: HeldRequest,
+    pub(crate) kind: RequestKind,
+    pub(crate) token: Token,
+    pub(crate) arrived: Instant,
+    /// The epoch of the schema under which it was authorized.
+    pub(crate) schema_epoch: u64,
+}
+
+/// The requests that wait, in the order of their arrival.
+#[derive(Debug, Default)]
+pub(crate) struct WaitingRequests {
+    pub(crate) requests: Vec<WaitingRequest>,
+    pub(crate) bytes: usize,
+    /// Set while requests that have waited are begun, so that they do not wait again.
+    pub(crate) is_releasing: bool,
+}
+
+/// The state of the node that decides whether a shard serves data.
 #[derive(Debug, Default)]
 pub(crate) struct ServingState {
+    is_open: Cell<bool>,
     /// Why data requests are refused, if they are.
-    pub(crate) outage: Option<Outage>,
-    /// Writes that have waited through a pause are refused.
-    pub(crate) pauses: Rc<PauseDetector>,
+    outage: Option<Outage>,
+    clock: ClockState,
+    /// When this shard started; `None` on a single node, which nobody can have removed.
+    started: Option<Instant>,
+    /// The newest schema epoch among the first messages of the other nodes. Their later messages bring changes that
+    /// this node has not missed by being down.
+    pub(crate) schema_epoch_first_reported: Option<u64>,
     /// The newest schema epoch that another node has reported.
     pub(crate) schema_epoch_reported: u64,
+    pub(crate) waiting: WaitingRequests,
+    /// Writes that have waited through a pause are refused.
+    pub(crate) pauses: Rc<PauseDetector>,
     /// Since when `replication/completion.rs` keeps replicas incomplete that have caught up.
     pub(crate) withheld_since: Cell<Option<Instant>>,
+}
+
+impl ServingState {
+    pub(crate) fn new(topology: &Topology, clock: ClockState, now: Instant) -> ServingState {
+        let started = (!topology.is_alone()).then_some(now);
+        ServingState { clock, started, ..ServingState::default() }
+    }
+
+    #[inline]
+    pub(crate) fn is_open(&self) -> bool {
+        self.is_open.get()
+    }
+
+    /// With `false`, the next request checks for obstacles again.
+    #[inline]
+    pub(crate) fn set_open(&self, is_open: bool) {
+        self.is_open.set(is_open);
+    }
+
+    pub(crate) fn outage(&self) -> Option<Outage> {
+        self.outage
+    }
+
+    pub(crate) fn set_outage(&mut self, outage: Option<Outage>) {
+        if self.outage != outage {
+            self.outage = outage;
+            self.set_open(false);
+        }
+    }
+
+    /// Whether the host's clock agrees with those of the other nodes.
+    pub(crate) fn clock(&self) -> ClockState {
+        self.clock
+    }
+
+    #[inline]
+    pub(crate) fn set_clock(&mut self, clock: ClockState) {
+        self.clock = clock;
+        if !matches!(clock, ClockState::Right) {
+            self.set_open(false);
+        }
+    }
+
+    /// Whether this node started so recently that its links may still be coming up.
+    #[inline]
+    pub(crate) fn has_just_started(&self, now: Instant) -> bool {
+        self.started.is_some_and(|started| now < started.after_nanos(ALONE_NANOS))
+    }
+
+    /// Whether this node may have been removed while it was down: since its start no other node has sent a schema that
+    /// is not newer than its own, of this epoch. After [`ALONE_NANOS`] it serves all the same: it may be the only node
+    /// left.
+    pub(crate) fn may_be_removed(&self, now: Instant, schema_epoch: u64) -> bool {
+        self.schema_epoch_first_reported.is_none_or(|reported| reported > schema_epoch)
+            && self.has_just_started(now)
+    }
 }

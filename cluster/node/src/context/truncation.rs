@@ -52,6 +52,19 @@ pub(crate) struct HeldRequest {
     pub(crate) body: Pieces,
 }
 
+impl HeldRequest {
+    /// A client's request that no other node has forwarded.
+    pub(crate) fn of_client(
+        origin: Origin,
+        deadline: Instant,
+        namespace: NamespaceId,
+        opcode: Opcode,
+        body: Pieces,
+    ) -> HeldRequest {
+        HeldRequest { origin, deadline, hops: 0, namespace, awaits_new_id: false, opcode, body }
+    }
+}
+
 /// The recent truncations of a shard, and the requests that wait for them.
 #[derive(Debug, Default)]
 pub(crate) struct Truncations {

@@ -90,6 +90,9 @@ impl Done {
             Done::DeleteChecked(delete) => {
                 crate::replication::tombstones::resume(replication, cx, clients, *delete);
             }
+            Done::WaitedAtGate => {
+                crate::replication::gate::waiting::retry(replication, cx, clients)
+            }
             Done::Sized(counted) => sizes::counted(cx, counted),
             Done::Admin { origin, reply } => clients.answer_admin(cx, origin, reply),
             Done::Agreed { origin, deadline, level } => {

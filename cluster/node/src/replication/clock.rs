@@ -12,8 +12,6 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use annulus_engine::model::{ClockState, Instant, Timestamp};
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::response::Failure;
-use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::units::off_by;
@@ -22,8 +20,6 @@ use crate::units::off_by;
 const CHECK_INTERVAL_NANOS: u64 = 50_000_000;
 /// The shard that compares clocks.
 const MONITOR_SHARD: u32 = 0;
-/// Retry delay for clients while this node has not compared its clock since its start, in milliseconds.
-const UNKNOWN_PAUSE_MS: u32 = 50;
 /// Timestamps of other nodes are followed up to this far ahead of wall time: ten years, in microseconds.
 const FOLLOW_US_MAX: u64 = 10 * 366 * 86_400_000_000;
 
@@ -32,7 +28,6 @@ const FOLLOW_US_MAX: u64 = 10 * 366 * 86_400_000_000;
 pub(crate) struct Clock {
     monitor: Option<Box<ClockMonitor>>,
     next: Instant,
-    pub(crate) state: ClockState,
     follows_stamps: bool,
     /// A clock step was logged. Only for a node without peers to compare with.
     logged_step: bool,
@@ -47,12 +42,10 @@ impl Clock {
         follows_stamps: bool,
         now: Instant,
     ) -> Clock {
-        let clock = runtime.node_clock();
-        let monitor = clock.filter(|_| shard == MONITOR_SHARD);
+        let monitor = runtime.node_clock().filter(|_| shard == MONITOR_SHARD);
         Clock {
             monitor: monitor.map(|_| Box::new(ClockMonitor::new(runtime.host_clocks()))),
             next: now,
-            state: clock.map_or(ClockState::Right, |clock| clock.state()),
             follows_stamps,
             logged_step: false,
             logged_ahead: false,
@@ -68,7 +61,7 @@ impl Clock {
         }
         cx.wall = cx.runtime.wall();
         if let Some(clock) = cx.runtime.node_clock() {
-            self.state = clock.state();
+            cx.watched.serving.set_clock(clock.state());
         }
     }
 
@@ -84,7 +77,7 @@ impl Clock {
         let is_member = |node: NodeId| topology.node(node).is_some();
         let judged = monitor.assess(host, others, is_member);
         clock.set(judged.offset_us, judged.state, judged.is_known);
-        let before = std::mem::replace(&mut self.state, judged.state);
+        let before = cx.watched.serving.clock();
         let is_off = |state: ClockState| matches!(state, ClockState::Off(_));
         match judged.state {
             ClockState::Off(micros) if !is_off(before) => tracing::warn!(
@@ -106,22 +99,6 @@ impl Clock {
             );
         }
         self.logged_step = step != 0;
-    }
-
-    /// Why this node does not accept client writes because of its clock, if so.
-    pub(crate) fn refusal(&self) -> Option<Failure<'static>> {
-        match self.state {
-            ClockState::Right => None,
-            ClockState::Unknown => {
-                let what = "this node has just started and has not compared its clock yet";
-                Some(Failure::new(Status::UNAVAILABLE, what).retry_after(UNKNOWN_PAUSE_MS))
-            }
-            ClockState::Off(micros) => {
-                let what = "cannot write: this node's clock is off from the other nodes' clocks; fix its \
-                     time synchronisation (`annulus status` shows the offset)";
-                Some(Failure::new(Status::CLOCK_SKEW, what).detail(micros.unsigned_abs()))
-            }
-        }
     }
 
     /// A clock probe is being sent to another node.
@@ -153,8 +130,12 @@ impl Clock {
     }
 
     /// Whether this node needs that node's time before it accepts writes.
-    pub(crate) fn wants_time_of(&self, node: NodeId) -> bool {
-        self.state == ClockState::Unknown && self.ahead_us(node).is_none()
+    pub(crate) fn wants_time_of<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        node: NodeId,
+    ) -> bool {
+        cx.watched.serving.clock() == ClockState::Unknown && self.ahead_us(node).is_none()
     }
 
     /// How far another node's clock is ahead of this node's time, in microseconds, if shard 0 knows it.
@@ -179,7 +160,7 @@ impl Clock {
         }
         let is_right =
             clock_ahead_us.is_some_and(|ahead| ahead.unsigned_abs() <= CLOCK_OFFSET_MAX_US);
-        if !is_right || self.state == ClockState::Unknown {
+        if !is_right || cx.watched.serving.clock() == ClockState::Unknown {
             return;
         }
         cx.store.clock_follow(stamp);

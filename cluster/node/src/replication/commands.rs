@@ -51,7 +51,6 @@ use crate::replication::rebalance::absent::Absent;
 use crate::replication::rebalance::moves::{Moves, shard_counts};
 use crate::replication::rebalance::places::location_report;
 use crate::replication::recovery::{self, PendingStatus};
-use crate::replication::settings::Settings;
 use crate::replication::truncation::quorum::check_reachable;
 use crate::replication::{conditions, redis_options, stop, stored_bytes};
 
@@ -65,7 +64,6 @@ pub(crate) struct Commands<'a> {
     pub(super) forwards: &'a mut Forwards,
     pub(super) absent: &'a mut Absent,
     pub(super) moves: &'a Moves,
-    pub(super) settings: &'a Settings,
     pub(super) health: &'a Health,
 }
 
@@ -193,7 +191,7 @@ impl Commands<'_> {
         &mut self,
         cx: &mut Context<D, R>,
     ) -> Result<PendingStatus, AdminError> {
-        if self.settings.has_just_started(cx.now) {
+        if cx.watched.serving.has_just_started(cx.now) {
             return Err(RecoveryError::JustStarted.into());
         }
         let (sender, receiver) = oneshot::channel();
@@ -230,9 +228,9 @@ impl Commands<'_> {
     ) -> Result<(), AdminError> {
         let (topology, peers) = (&cx.network.topology, &cx.network.peers);
         // The wait of a new cluster is about to end if all its nodes are running.
-        let may_end =
-            self.settings.has_just_started(cx.now) || peers.len() + 1 >= topology.nodes().len();
-        match (change, cx.watched.serving.outage) {
+        let may_end = cx.watched.serving.has_just_started(cx.now)
+            || peers.len() + 1 >= topology.nodes().len();
+        match (change, cx.watched.serving.outage()) {
             // The node's services explain why no node can join.
             (MetadataChange::Recover(_), _)
             | (MetadataChange::Base(SchemaChange::Join(_)), Some(Outage::Conflict)) => Ok(()),
@@ -292,7 +290,7 @@ impl Commands<'_> {
                 reply(cx, origin, Ok(b"{}".to_vec()));
             }
             Ok(AdminRequest::StopBefore(until_us)) => {
-                stop::stop_before(cx, origin, self.gossip.clock.state, until_us);
+                stop::stop_before(cx, origin, cx.watched.serving.clock(), until_us);
             }
             Ok(AdminRequest::AcceptLoss) => {
                 cx.services.accept_loss();

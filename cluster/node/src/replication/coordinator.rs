@@ -1,8 +1,8 @@
 //! Coordinates the requests of this shard's clients over the replicas of their keys.
 //!
 //! ```text
-//! write: plan -> append here, send to the others meanwhile -> acks -> reply
-//! read:  own replica at once, digests of the others        -> merge -> reply, read repair
+//! write: gate -> plan -> append here, send to the others meanwhile   -> acks  -> reply
+//! read:  gate -> plan -> own replica at once, digests of the others -> merge -> reply, read repair
 //! ```
 //! This file has what both begin with; `write.rs` and `read.rs` the rest of each, `operations.rs` carries out
 //! the coordinator's decisions.
@@ -42,17 +42,16 @@ use crate::context::answer::{Answer, Origin, PeerRequest};
 use crate::context::local::ResolvedOperation;
 use crate::context::mesh::REDIS_CHANGE;
 use crate::context::reply::Target;
+use crate::context::serving::RequestKind;
+use crate::context::truncation::HeldRequest;
 use crate::context::view::View;
-use crate::health::Outage;
 use crate::metadata::namespaces::{Availability, Mode, Namespace, QuorumRule};
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::{ForwardRequest, Route};
+use crate::replication::gate::{self, Obstacle, waiting};
 use crate::replication::linearizable::single;
 use crate::replication::rebalance::split::is_any_splitting;
 use crate::replication::truncation::coordinate_truncated;
-
-/// Retry delay for clients while this node has had no contact since its start, in milliseconds.
-const ALONE_PAUSE_MS: u32 = 50;
 
 /// The status with which a replica refuses a read that was planned with another topology. Reads have no
 /// [`Reason`](annulus_cluster::message::Reason), and earlier releases treat this status like any other refusal.
@@ -314,10 +313,11 @@ impl Replication {
         };
         let Some(target) = target else { return };
         cx.watched.usage.get_mut().enter(namespace.id);
-        if let Some(outage @ Outage::Conflict) = cx.watched.serving.outage {
-            let failure = Failure::new(Status::UNAVAILABLE, outage.message());
-            return cx.refuse(target, failure.retry_after(ALONE_PAUSE_MS));
-        }
+        let passed = match gate::is_open(cx) {
+            true => Some((target, None)),
+            false => self.pass_gate(cx, target, deadline, hops, request),
+        };
+        let Some((target, obstacle)) = passed else { return };
         if hops == 0 {
             cx.watched.hot.note(cx.now, cx.map.partition_bits(), request);
         }
@@ -331,28 +331,6 @@ impl Replication {
             false => Some(target),
         };
         let Some(target) = target else { return };
-        if namespace.mode != Mode::Linearizable {
-            let topology = &cx.network.topology;
-            if topology.node(topology.own()).is_none() || topology.is_replaced() {
-                let what =
-                    "this node was removed from the cluster or is being replaced; use another node";
-                return cx.refuse(target, Failure::new(Status::UNAVAILABLE, what));
-            }
-            if !topology.is_alone() && self.settings.may_be_replaced(cx.now, cx.schema.generation())
-            {
-                let what =
-                    "this node has just started and has received no message from another node";
-                let failure = Failure::new(Status::UNAVAILABLE, what).retry_after(ALONE_PAUSE_MS);
-                return cx.refuse(target, failure);
-            }
-        }
-        let clock = match request {
-            Request::Get(_) => None,
-            Request::Put(_) | Request::Delete(_) => self.gossip.clock.refusal(),
-        };
-        if let Some(failure) = clock.filter(|_| hops == 0 || hops >= FORWARD_HOPS_MAX) {
-            return cx.refuse(target, failure);
-        }
         let topology = &Rc::clone(&cx.network.topology);
         let partition = request.token().partition(cx.map.partition_bits());
         let replicas = topology.replicas(partition);
@@ -364,7 +342,7 @@ impl Replication {
                 entry: entry_of(&target, topology.own()),
             },
         };
-        let is_fit = clock.is_none() && self.has_data_for(cx, request, namespace, partition);
+        let is_fit = obstacle.is_none() && self.has_data_for(cx, request, namespace, partition);
         let planned = PlanRequest { routing, replicas, hops, is_fit };
         let accepts = |node| self.accepts_forwards(cx.now, node);
         match (plan(topology, self.operations.health(), cx.now, planned, accepts), routing) {
@@ -405,8 +383,37 @@ impl Replication {
                     }
                 };
                 let failure = Failure::new(Status::UNAVAILABLE, what).retry_after(100);
-                cx.refuse(target, clock.unwrap_or(failure));
+                cx.refuse(target, obstacle.map_or(failure, Obstacle::failure));
             }
+        }
+    }
+
+    /// Returns the target unless the request waits or is refused. With an obstacle, only another replica may run it.
+    #[cold]
+    fn pass_gate<'r, 's, D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        target: Target<'r, 's>,
+        deadline: Instant,
+        hops: u8,
+        request: &Request<'_>,
+    ) -> Option<(Target<'r, 's>, Option<Obstacle>)> {
+        let (kind, token) = (RequestKind::of_operation(request), request.token());
+        if waiting::must_wait(cx, self.operations.health(), &self.forwards, kind, token, hops) {
+            let (namespace, opcode, body) =
+                (request.namespace(), request.opcode(), request.to_pieces());
+            let held = HeldRequest::of_client(target.defer(), deadline, namespace, opcode, body);
+            waiting::wait(cx, &mut self.forwards, kind, token, held);
+            return None;
+        }
+        // A client that receives the refusal chooses another node. A node that has forwarded the request would not.
+        let may_forward = (1..FORWARD_HOPS_MAX).contains(&hops);
+        match gate::may_serve(cx, kind).err() {
+            Some(obstacle) if !(may_forward && obstacle.allows_forwarding()) => {
+                cx.refuse(target, obstacle.failure());
+                None
+            }
+            obstacle => Some((target, obstacle)),
         }
     }
 

@@ -1,7 +1,7 @@
 //! The change feed: serves the records above a reader's cursor, and keeps the deletes that readers may still need.
 //!
 //! ```text
-//! request -> another shard, or another replica of its first token
+//! request -> another shard, `gate.rs`, or another replica of its first token
 //!         -> cursor.rs    is the cursor of this feed, and are its deletes still here?
 //!         -> history.rs   was the cursor issued from the data that the nodes have now?
 //!         -> present.rs   on request: the clocks of all members
@@ -47,12 +47,15 @@ use crate::context::done::Done;
 use crate::context::feed::{ChangesPage, Poll, PollStep};
 use crate::context::memory::reserve;
 use crate::context::reply::{client_message, failure_of};
+use crate::context::serving::RequestKind;
+use crate::context::truncation::HeldRequest;
 use crate::context::view::View;
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Mode;
 use crate::metrics::CursorLag;
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::{ForwardRequest, Route};
+use crate::replication::gate::{self, waiting};
 
 /// Most requests of a shard that wait for a change.
 const WAITING_MAX: usize = 1024;
@@ -250,6 +253,16 @@ pub(crate) fn begin<D: Disk, R: Runtime>(
         };
         return forwarded.unwrap_or_else(|origin| refuse(cx, origin, AdminError::ShardOverloaded));
     }
+    let (kind, token, health) =
+        (RequestKind::Changes, request.first_token(), replication.operations.health());
+    if request.flags & OWN_CLOCK == 0
+        && waiting::must_wait(cx, health, &replication.forwards, kind, token, hops)
+    {
+        let body = request.to_vec().into();
+        let held =
+            HeldRequest::of_client(origin, deadline, request.namespace, Opcode::Changes, body);
+        return waiting::wait(cx, &mut replication.forwards, kind, token, held);
+    }
     // Half of the time is left for the page.
     let wait = (u64::from(request.wait_ms.min(WAIT_MS_MAX)) * 1_000_000)
         .min(deadline.nanos_since(cx.now) / 2);
@@ -277,8 +290,9 @@ fn serve<D: Disk, R: Runtime>(
     if poll.deadline <= cx.now {
         return refuse(cx, poll.origin, refusal(Status::EXPIRED, "the deadline had passed"));
     }
-    if let Some(outage) = cx.watched.serving.outage {
-        return refuse(cx, poll.origin, refusal(Status::UNAVAILABLE, outage.message()));
+    if let Err(obstacle) = gate::may_serve(cx, RequestKind::Changes) {
+        let failure = obstacle.failure();
+        return refuse(cx, poll.origin, refusal(failure.status, failure.message));
     }
     let feed = match cursor::check(replication, cx, &poll.request) {
         Ok(feed) => feed,

@@ -209,7 +209,7 @@ impl Gossip {
         if !is_broadcast_recent {
             let stats = cx.store.stats();
             let data_bytes = stats.table_bytes + stats.memory_bytes as u64;
-            let is_clock_wrong = matches!(self.clock.state, ClockState::Off(_));
+            let is_clock_wrong = matches!(cx.watched.serving.clock(), ClockState::Off(_));
             // Earlier releases send 0 as heat and oldest hint, and pass both on without reading them.
             machine.set_health(NodeHealth {
                 load: self.load,
@@ -239,7 +239,7 @@ impl Gossip {
             return None;
         }
         self.clock.answered(cx, from.node, message);
-        let wants_time = self.clock.wants_time_of(from.node);
+        let wants_time = self.clock.wants_time_of(cx, from.node);
         let moment = Moment { now: cx.now, wall: cx.runtime.host_clocks().wall };
         // Only shard 0 of a member runs the protocol.
         let Some(machine) = &mut self.machine else { return None };

@@ -5,12 +5,11 @@
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
-use annulus_cluster::member::majority;
 use annulus_cluster::message::{PeerMessage, ReadResult, Reason, WriteResult, envelope};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{ClockState, Token};
+use annulus_engine::model::Token;
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::changes::ChangesRequest;
+use annulus_net::wire::changes::{ChangesRequest, OWN_CLOCK};
 use annulus_net::wire::codec::Reader;
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::operation::Operation;
@@ -21,6 +20,7 @@ use annulus_net::wire::status::Status;
 use crate::context::answer::{Answer, Origin, PeerRequest, Responder};
 use crate::context::links::Lane;
 use crate::context::mesh::REDIS_CHANGE;
+use crate::context::serving::RequestKind;
 use crate::context::view::View;
 use crate::context::{Context, Peer};
 use crate::replication::Replication;
@@ -30,6 +30,7 @@ use crate::replication::coordinator::timed::{
     CLOCK_REPORT, ClockReport, ForwardedWrite, TIMED, Timing, is_write,
 };
 use crate::replication::early::{self, Early, EarlyRequest};
+use crate::replication::gate::waiting::is_connecting;
 use crate::replication::ids::{PageId, WriteId};
 use crate::replication::linearizable::serve;
 use crate::replication::rebalance::split;
@@ -270,6 +271,8 @@ impl Replication {
             self.repair.peer_down(cx, node);
             self.catch_up.helper_lost(cx, &mut self.replica.tracking, node);
             self.rebuild.helper_lost(cx, node);
+        } else {
+            self.forwards.targets.dial_failed(node);
         }
     }
 
@@ -290,18 +293,14 @@ impl Replication {
 
     /// Whether a forwarded request would fail only because this node has just started, or has an older topology
     /// than the sender.
-    fn is_forward_early<D: Disk, R: Runtime>(&self, cx: &Context<D, R>, token: Token) -> bool {
-        let is_starting = || {
-            let topology = &cx.network.topology;
-            let replicas = topology.replicas(token.partition(topology.partition_bits()));
-            let is_linked =
-                |node: &&NodeId| **node == topology.own() || cx.network.peers.contains_key(node);
-            self.settings.may_be_replaced(cx.now, cx.schema.generation())
-                || self.gossip.clock.state == ClockState::Unknown
-                || replicas.iter().filter(is_linked).count() < majority(replicas.len())
-        };
+    fn is_forward_early<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        kind: RequestKind,
+        token: Token,
+    ) -> bool {
         early::is_forward_early(&cx.network.topology, token)
-            || (self.settings.has_just_started(cx.now) && is_starting())
+            || is_connecting(cx, self.operations.health(), &self.forwards, kind, token)
     }
 
     /// Executes a forwarded request, unless it is early and `may_wait`.
@@ -334,7 +333,7 @@ impl Replication {
             Some(write) if let Ok((timing, rest)) = Timing::decode(body) => {
                 // A report that is sent before the link to the sender is up may be lost.
                 if may_wait
-                    && self.settings.has_just_started(cx.now)
+                    && cx.watched.serving.has_just_started(cx.now)
                     && !cx.network.peers.contains_key(&from.node)
                 {
                     return Some(Early::of(message));
@@ -356,7 +355,11 @@ impl Replication {
                 }
                 Ok(scan)
                     if may_wait
-                        && early::is_forward_early(&cx.network.topology, scan.range.first) =>
+                        && self.is_forward_early(
+                            cx,
+                            RequestKind::of_scan(&origin, scan.flags),
+                            scan.range.first,
+                        ) =>
                 {
                     return Some(Early::of(message));
                 }
@@ -369,7 +372,14 @@ impl Replication {
             },
             Some(Opcode::Get | Opcode::Put | Opcode::Delete) => {
                 match Operation::decode(&mut Reader::new(body), &context) {
-                    Ok(it) if may_wait && self.is_forward_early(cx, it.token()) => {
+                    Ok(it)
+                        if may_wait
+                            && self.is_forward_early(
+                                cx,
+                                RequestKind::of_operation(&it),
+                                it.token(),
+                            ) =>
+                    {
                         return Some(Early::of(message));
                     }
                     Ok(operation) => {
@@ -381,6 +391,19 @@ impl Replication {
                 }
             }
             Some(Opcode::Changes) => match ChangesRequest::decode(body) {
+                Ok(it)
+                    if may_wait
+                        && it.flags & OWN_CLOCK == 0
+                        && is_connecting(
+                            cx,
+                            self.operations.health(),
+                            &self.forwards,
+                            RequestKind::Changes,
+                            it.first_token(),
+                        ) =>
+                {
+                    return Some(Early::of(message));
+                }
                 Ok(request) => {
                     super::feed::begin(self, cx, origin, deadline, hops, request);
                     return None;
@@ -389,7 +412,9 @@ impl Replication {
             },
             Some(REDIS_CHANGE) => {
                 let token = Reader::new(body).u64().map(Token);
-                if may_wait && token.is_ok_and(|token| self.is_forward_early(cx, token)) {
+                if may_wait
+                    && token.is_ok_and(|token| self.is_forward_early(cx, RequestKind::Write, token))
+                {
                     return Some(Early::of(message));
                 }
                 clients.queue_redis_change(cx, origin, deadline, body);

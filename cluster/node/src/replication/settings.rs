@@ -1,12 +1,12 @@
-//! Exchange of schema and topology between nodes, and what a node may do until it has received them.
+//! Exchange of schema and topology between nodes.
 //!
-//! Invariant: after a start a node serves nothing on its own until another node has sent a schema that is not
-//! newer than its own, or 5 s have passed: it may have been removed while it was away.
+//! Invariant: every node is sent the schema when its link comes up, and again until it has reported the same one. A
+//! node that starts serves nothing on its own until then (`gate.rs`).
 
 use std::collections::BTreeMap;
 
+use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
-use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
@@ -24,16 +24,9 @@ use crate::replication::rebalance::moves::PLANNER_SHARD;
 /// How often the schema is sent to all nodes, in nanoseconds: it is the one message that is not repeated
 /// otherwise and may be lost.
 const SETTINGS_NANOS: u64 = 10_000_000_000;
-/// How long after its start a node without contact to another serves nothing on its own, in nanoseconds.
-const ALONE_NANOS: u64 = 5_000_000_000;
 
 /// Schema generations received since this start.
 pub(crate) struct Settings {
-    /// When this shard started; `None` on a single node, which nobody can have removed.
-    begun: Option<Instant>,
-    /// The newest generation among the first messages of the other nodes. Their later messages bring changes that
-    /// this node has not missed by being down.
-    first_reported: Option<u64>,
     /// By node, the generation that it has sent last. It decreases if the node has lost its schema.
     generations: BTreeMap<NodeId, u64>,
     /// When the schema is sent to all nodes again.
@@ -43,27 +36,8 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    pub(super) fn new(topology: &Topology, now: Instant) -> Settings {
-        Settings {
-            begun: (!topology.is_alone()).then_some(now),
-            first_reported: None,
-            generations: BTreeMap::new(),
-            next: now,
-            early: BTreeMap::new(),
-        }
-    }
-
-    /// Whether this node may have been removed while it was away: since its start no other node has sent a
-    /// schema that is not newer than its own, of this generation. After [`ALONE_NANOS`] it serves all the
-    /// same: it may be the only node left.
-    pub(super) fn may_be_replaced(&self, now: Instant, generation: u64) -> bool {
-        self.first_reported.is_none_or(|first_reported| first_reported > generation)
-            && self.has_just_started(now)
-    }
-
-    /// Whether this node started so recently that its links may still be coming up.
-    pub(super) fn has_just_started(&self, now: Instant) -> bool {
-        self.begun.is_some_and(|begun| now < begun.after_nanos(ALONE_NANOS))
+    pub(super) fn new(now: Instant) -> Settings {
+        Settings { generations: BTreeMap::new(), next: now, early: BTreeMap::new() }
     }
 
     /// Whether another node is known to have the schema of this generation, or a newer one.
@@ -120,12 +94,12 @@ impl Settings {
         generation: u64,
         bytes: &[u8],
     ) {
-        if !self.generations.contains_key(&from.node) {
-            self.first_reported = self.first_reported.max(Some(generation));
+        let serving = &mut cx.watched.serving;
+        if self.generations.insert(from.node, generation).is_none() {
+            serving.schema_epoch_first_reported =
+                serving.schema_epoch_first_reported.max(Some(generation));
         }
-        self.generations.insert(from.node, generation);
-        let reported = &mut cx.watched.serving.schema_epoch_reported;
-        *reported = generation.max(*reported);
+        serving.schema_epoch_reported = serving.schema_epoch_reported.max(generation);
         if let Ok(client) = std::str::from_utf8(client) {
             match cx.network.peers.get(&from.node) {
                 Some(peer) => cx.services.note_client(from.node, client, peer.shard_count),

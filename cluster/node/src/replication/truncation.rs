@@ -303,7 +303,8 @@ pub(crate) fn retired_at<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Instant {
     ends.max().map_or(cx.now, |end| end.after_nanos(RETIRE_MARGIN_NANOS))
 }
 
-fn begin_held<D: Disk, R: Runtime>(
+/// Begins a get, a write or a scan that has waited.
+pub(super) fn begin_held<D: Disk, R: Runtime>(
     replication: &mut Replication,
     cx: &mut Context<D, R>,
     HeldRequest { origin, deadline, hops, namespace, opcode, body, .. }: HeldRequest,

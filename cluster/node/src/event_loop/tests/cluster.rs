@@ -1,6 +1,7 @@
 //! Tests of a cluster of shard servers, which `cluster/harness.rs` runs in memory.
 
 mod data_centres;
+mod gate;
 mod harness;
 mod late;
 pub(crate) mod once;
@@ -49,6 +50,7 @@ fn starting_node_serves_after_receiving_the_settings() {
     assert!(cluster.answers_alone(1));
     // Or when it must assume that it is the only node left.
     let mut cluster = Cluster::apart(3);
+    cluster.fail_to_meet(1);
     cluster.run(4_900 * MS);
     assert!(!cluster.answers_alone(1));
     cluster.run(100 * MS);

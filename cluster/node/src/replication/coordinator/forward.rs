@@ -80,7 +80,7 @@ struct Destination {
 pub(crate) struct Forwards {
     requests: ForwardedRequests<Destination>,
     /// Refused at the end of the loop iteration.
-    pub(in crate::replication) refusals: Vec<(Origin, Status, &'static str)>,
+    pub(in crate::replication) refusals: Vec<(Origin, Failure<'static>)>,
     /// Nodes lost since the last loop iteration.
     pub(in crate::replication) lost: Vec<NodeId>,
     pub(in crate::replication) targets: ForwardTargets,
@@ -131,7 +131,7 @@ impl Forwards {
         status: Status,
         what: &'static str,
     ) {
-        self.refusals.push((origin, status, what));
+        self.refusals.push((origin, Failure::new(status, what)));
     }
 
     // ---- commands ---------------------------------------------------------------------------

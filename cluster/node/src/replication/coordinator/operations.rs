@@ -133,8 +133,8 @@ impl Operations {
             self.coordinator.handle_timeout(moment, actions);
         }
         self.relays.turn(&mut cx.network, self.coordinator.health_mut(), moment.now);
-        for (origin, status, what) in std::mem::take(&mut forwards.refusals) {
-            clients.answer(cx, origin, &Answer::Failure(Failure::new(status, what)));
+        for (origin, failure) in std::mem::take(&mut forwards.refusals) {
+            clients.answer(cx, origin, &Answer::Failure(failure));
         }
         let mut any = false;
         // The two lists change places, so that both keep their memory.

@@ -90,7 +90,7 @@ impl Operations {
         let op = match self.coordinator.begin_read(moment, &request, |_| true, operation, actions) {
             Ok(op) => op,
             Err((refusal, operation)) => {
-                return forwards.refusals.push((operation.origin, refusal.status, refusal.reason));
+                return forwards.refuse_later(operation.origin, refusal.status, refusal.reason);
             }
         };
         let own = Action::SendRead { to: cx.network.topology.own(), op, want: Want::Full };

@@ -17,7 +17,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::Purpose;
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::response::Page;
-use annulus_net::wire::scan::{SINGLE_REPLICA, Scan};
+use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
 
 use self::local::PageFormat;
@@ -28,11 +28,12 @@ use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::context::memory::{reserve, try_reserve};
 use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, Quorum};
+use crate::context::serving::RequestKind;
 use crate::context::truncation::HeldRequest;
 use crate::context::{Context, TASKS_MAX};
-use crate::health::Outage;
 use crate::metadata::namespaces::Mode;
 use crate::replication::coordinator::forward::Forwards;
+use crate::replication::gate::{self, waiting};
 use crate::replication::truncation::hold;
 
 pub(crate) fn route_scan<D: Disk, R: Runtime>(
@@ -102,13 +103,17 @@ pub(in crate::replication) fn read_page<D: Disk, R: Runtime>(
     hops: u8,
     scan: &Scan<'_>,
 ) {
-    // What clients wrote before a conflict was detected can still be exported.
-    let is_exempt = |it: &Outage| *it == Outage::Conflict && scan.flags & SINGLE_REPLICA != 0;
-    if let Some(outage) = cx.watched.serving.outage.filter(|it| !is_exempt(it)) {
-        return forwards.refuse_later(origin, Status::UNAVAILABLE, outage.message());
+    let (kind, token) = (RequestKind::of_scan(&origin, scan.flags), scan.range.first);
+    if waiting::must_wait(cx, health, forwards, kind, token, hops) {
+        let body = scan.to_vec().into();
+        let held = HeldRequest::of_client(origin, deadline, scan.namespace, Opcode::Scan, body);
+        return waiting::wait(cx, forwards, kind, token, held);
+    }
+    if let Err(obstacle) = gate::may_serve(cx, kind) {
+        return forwards.refusals.push((origin, obstacle.failure()));
     }
     if let Some(selection) = scan.selection().filter(|_| hops == 0) {
-        let (token, bits) = (scan.range.first, cx.map.partition_bits());
+        let bits = cx.map.partition_bits();
         cx.watched.hot.note_range(cx.now, bits, token, scan.namespace, selection.group);
     }
     if !is_held(cx, scan) {

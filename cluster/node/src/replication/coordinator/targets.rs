@@ -20,6 +20,8 @@ const UNSUPPORTED_NANOS: u64 = 10_000_000_000;
 /// Why a node is skipped.
 #[derive(Clone, Copy, Debug)]
 enum Skipped {
+    /// This shard has just started, and its first attempt to reach the node has not ended.
+    Dialling,
     /// There is no link to it, and it has sent nothing since.
     Unlinked,
     /// Its link is up again, but it has sent nothing: a node that starts accepts connections before it dials.
@@ -39,20 +41,30 @@ pub(in crate::replication) struct ForwardTargets {
 impl ForwardTargets {
     /// For a shard that has no link to these nodes yet.
     pub(super) fn new(others: impl Iterator<Item = NodeId>) -> ForwardTargets {
-        let skipped = others.map(|node| (node, Skipped::Unlinked)).collect();
+        let skipped = others.map(|node| (node, Skipped::Dialling)).collect();
         ForwardTargets { skipped, unsupported_until: BTreeMap::new() }
     }
 
     /// Whether a request may be forwarded to the node.
-    pub(super) fn accepts(&self, health: &Health, now: Instant, node: NodeId) -> bool {
+    pub(in crate::replication) fn accepts(
+        &self,
+        health: &Health,
+        now: Instant,
+        node: NodeId,
+    ) -> bool {
         health.is_healthy(node)
             && self.skipped.get(&node).is_none_or(|skipped| match skipped {
-                Skipped::Unlinked => false,
+                Skipped::Dialling | Skipped::Unlinked => false,
                 Skipped::Silent { until } => {
                     *until <= now && health.peer_status(node) == PeerStatus::Healthy
                 }
                 Skipped::Stopping { until } => *until <= now,
             })
+    }
+
+    /// Whether this shard has no sign that the node is down or stopping.
+    pub(in crate::replication) fn may_be_running(&self, node: NodeId) -> bool {
+        !matches!(self.skipped.get(&node), Some(Skipped::Unlinked | Skipped::Stopping { .. }))
     }
 
     /// Whether a Redis change may be forwarded to a node that [`Self::accepts`] requests.
@@ -79,10 +91,19 @@ impl ForwardTargets {
         self.skipped.insert(node, Skipped::Unlinked);
     }
 
+    /// An attempt to reach a node without a link has failed.
+    pub(in crate::replication) fn dial_failed(&mut self, node: NodeId) {
+        if let Some(skipped @ Skipped::Dialling) = self.skipped.get_mut(&node) {
+            *skipped = Skipped::Unlinked;
+        }
+    }
+
     /// The node has sent a message, so it can reply.
     #[inline]
     pub(in crate::replication) fn message_received(&mut self, node: NodeId) {
-        if let Some(Skipped::Unlinked | Skipped::Silent { .. }) = self.skipped.get(&node) {
+        if let Some(Skipped::Dialling | Skipped::Unlinked | Skipped::Silent { .. }) =
+            self.skipped.get(&node)
+        {
             self.skipped.remove(&node);
         }
     }

@@ -33,8 +33,7 @@ pub(super) fn check<D: Disk, R: Runtime>(
         // A node that has just started, or has a new data directory, may not have the cluster's schema yet.
         let is_rebuilding =
             cx.may_lack_data() && !cx.store.gaps().into_iter().all(|it| cx.store.is_founded(it));
-        match is_rebuilding || replication.settings.may_be_replaced(cx.now, cx.schema.generation())
-        {
+        match is_rebuilding || cx.watched.serving.may_be_removed(cx.now, cx.schema.generation()) {
             true => outdated_schema(),
             false => error,
         }

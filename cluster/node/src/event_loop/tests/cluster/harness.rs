@@ -235,6 +235,14 @@ impl Cluster {
         }
     }
 
+    /// A node that has just started is isolated, and its first attempts to reach the others fail.
+    pub(super) fn fail_to_meet(&mut self, node: u32) {
+        self.isolated.insert(node);
+        for (_, other) in self.pairs().into_iter().filter(|(own, _)| *own == node) {
+            self.nodes[node as usize - 1].server.peer_down(NodeId(other));
+        }
+    }
+
     fn node(executor: &SimExecutor, id: u32, count: u32, data_centres: u32) -> Node {
         let runtime = executor.runtime();
         let disk = SimDisk::new(&runtime, SimDiskOptions::seeded(u64::from(id)));

@@ -47,6 +47,8 @@ pub(crate) struct PageRequest {
     pub(crate) after: Vec<u8>,
     /// Replicas that have failed to reply for this page.
     pub(crate) failed: Vec<NodeId>,
+    /// Until when the page is tried again although it lacks a quorum. Set when it first lacks one.
+    pub(crate) retry_until: Option<Instant>,
     /// Replicas that run an earlier release.
     pub(crate) older: Vec<NodeId>,
     /// The memory of the page; none until its first attempt begins.
@@ -66,6 +68,7 @@ impl PageRequest {
             range,
             after: after.to_vec(),
             failed: Vec::new(),
+            retry_until: None,
             older: Vec::new(),
             memory: Charge::default(),
         }
@@ -349,6 +352,8 @@ pub(crate) type RawReply = (Status, Vec<u8>);
 pub(crate) enum PageStep {
     /// The wait for memory has ended; `None` if the deadline passed first.
     Reserved(Option<Charge>),
+    /// The pause after an attempt without a quorum has ended.
+    Paused,
     /// The local replica was read.
     LocalRead { local: annulus_engine::Result<LocalPage>, quorum: Quorum, began: Instant },
     /// The other replicas have replied for the tokens up to `last`; `None` if the request could not be sent.

@@ -123,7 +123,7 @@ pub(in crate::replication) fn read_page<D: Disk, R: Runtime>(
     read_local_page(cx, health, forwards, PageRequest::new(origin, deadline, scan));
 }
 
-/// Starts a page again after one of its replicas has failed, or after it has waited for memory.
+/// Starts a page again after one of its replicas has failed, or after it has waited for memory or a quorum.
 fn retry_page<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     health: &Health,
@@ -145,23 +145,23 @@ fn read_local_page<D: Disk, R: Runtime>(
     mut request: PageRequest,
 ) {
     let deadline = request.deadline;
-    let chosen = match cx.namespace(request.namespace) {
+    let checked = match cx.namespace(request.namespace) {
         _ if deadline <= cx.now => Err((Status::EXPIRED, "the deadline had passed")),
         _ if cx.tasks.len() >= TASKS_MAX || cx.would_miss_deadline(WaitStage::Read, deadline) => {
             Err((Status::BUSY, "overloaded: the request would miss its deadline"))
         }
         Err(_) => Err((Status::NO_NAMESPACE, "no namespace has this ID")),
         Ok(settings) => range::level_of(cx, &request, settings)
-            .map_err(|refusal| (refusal.status, refusal.reason))
-            .and_then(|level| {
-                PageReplicas::choose(cx, health, &request, settings, level)
-                    .map(|replicas| (replicas, settings.mode == Mode::Linearizable))
-                    .ok_or((Status::UNAVAILABLE, quorum::no_quorum(&request)))
-            }),
+            .map(|level| (settings, level))
+            .map_err(|refusal| (refusal.status, refusal.reason)),
     };
-    let (replicas, is_register) = match chosen {
-        Ok(chosen) => chosen,
+    let (settings, level) = match checked {
+        Ok(checked) => checked,
         Err((status, message)) => return forwards.refuse_later(request.origin, status, message),
+    };
+    let is_register = settings.mode == Mode::Linearizable;
+    let Some(replicas) = PageReplicas::choose(cx, health, &request, settings, level) else {
+        return quorum::pause_or_refuse(cx, health, forwards, request);
     };
     if request.memory.bytes() == 0 {
         let purpose =

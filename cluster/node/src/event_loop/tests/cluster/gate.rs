@@ -246,3 +246,32 @@ fn waiting_write_is_refused_after_a_pause() {
     cluster.paused = None;
     assert_eq!(cluster.wait(1, request).0, Status::BUSY);
 }
+
+/// A replica counts for a linearizable namespace only after all nodes have replied to it. Until then, every node refused
+/// the scan at once, so that a client's retries ended first.
+#[test]
+fn scan_waits_for_replicas_that_are_about_to_become_complete() {
+    let (mut cluster, locks) = starting(3);
+    cluster.meet();
+    cluster.run(20 * MS);
+    let partition = locks.placement_group().range().first.partition(BITS);
+    assert!(cluster.nodes.iter().all(|node| !node.server.shard().is_founded(partition)));
+    let (opcode, body) = scan_of(locks, 0);
+    assert_eq!(message_of(&cluster.request(1, opcode, body)), "");
+}
+
+#[test]
+fn scan_waits_for_incomplete_replicas_for_a_limited_time_and_not_while_one_is_down() {
+    let (mut cluster, locks) = starting(3);
+    cluster.lossy = Some(Lane::Background);
+    cluster.meet();
+    cluster.run(20 * MS);
+    let wait_nanos = |cluster: &mut Cluster| {
+        let ((opcode, body), began) = (scan_of(locks, 0), cluster.executor.runtime().now());
+        assert!(message_of(&cluster.request(1, opcode, body)).contains("too few replicas"));
+        cluster.executor.runtime().now().nanos_since(began)
+    };
+    assert!((1_800 * MS..2_100 * MS).contains(&wait_nanos(&mut cluster)));
+    cluster.cut_off(3);
+    assert!(wait_nanos(&mut cluster) < 10 * MS);
+}

@@ -5,6 +5,7 @@
 //! serve the range refuses the request instead of forwarding it, so no replica counts twice.
 
 use annulus_cluster::NodeId;
+use annulus_cluster::coordinator::{Health, PeerStatus};
 use annulus_cluster::message::FORWARD_HOPS_MAX;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Token, TokenRange, Value};
@@ -33,11 +34,14 @@ use crate::replication::coordinator::scan::{page_of, range, retry_page};
 const READS_AT_ONCE: usize = 8;
 /// Keys that another replica may list beyond the number of local ones.
 const EXTRA_KEYS: usize = 256;
-/// Wait for a replica while another one could be used instead, in nanoseconds, unless the local page was slow too.
+/// Wait for a replica while another one could be used instead, in nanoseconds, unless the local page was slow too. Also
+/// the longest time for which a page without a quorum is tried again.
 const REPLICA_WAIT_NANOS: u64 = 2_000_000_000;
+/// Pause between those attempts, in nanoseconds.
+const RETRY_PAUSE_NANOS: u64 = 100_000_000;
 
 /// Error message when too few replicas are left.
-pub(super) fn no_quorum(request: &PageRequest) -> &'static str {
+fn no_quorum(request: &PageRequest) -> &'static str {
     match request.flags & RANGE {
         0 => {
             "cannot scan: too few replicas are reachable for the namespace's read level; retry, or use \
@@ -48,6 +52,32 @@ pub(super) fn no_quorum(request: &PageRequest) -> &'static str {
              `--r one`, which can miss writes"
         }
     }
+}
+
+/// Tries a page without a quorum again after a pause, or refuses it. While none of its replicas is down, the missing ones
+/// are only overloaded, reconnecting or still incomplete, as all are in the first second of a cluster.
+pub(super) fn pause_or_refuse<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    health: &Health,
+    forwards: &mut Forwards,
+    mut request: PageRequest,
+) {
+    let wait_nanos = REPLICA_WAIT_NANOS.min(request.deadline.nanos_since(cx.now) / 2);
+    let retry_until = *request.retry_until.get_or_insert(cx.now.after_nanos(wait_nanos));
+    let retry_at = cx.now.after_nanos(RETRY_PAUSE_NANOS);
+    let replicas =
+        cx.network.topology.replicas(request.range.first.partition(cx.map.partition_bits()));
+    let is_any_down = replicas.iter().any(|node| health.peer_status(*node) == PeerStatus::Down);
+    // The node that requests a replica's page may have another replica to use.
+    if is_any_down || retry_at > retry_until || request.is_part_of_quorum() {
+        let what = no_quorum(&request);
+        return forwards.refuse_later(request.origin, Status::UNAVAILABLE, what);
+    }
+    let pause = cx.pause_for(RETRY_PAUSE_NANOS);
+    cx.spawn(async move {
+        pause.await;
+        Done::Scan(Box::new((request, PageStep::Paused)))
+    });
 }
 
 /// Continues a page after a step has ended.
@@ -65,6 +95,10 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
         }
         PageStep::Reserved(Some(memory)) => {
             request.memory = memory;
+            retry_page(cx, replication.operations.health(), &mut replication.forwards, request);
+        }
+        PageStep::Paused => {
+            request.failed.clear();
             retry_page(cx, replication.operations.health(), &mut replication.forwards, request);
         }
         PageStep::LocalRead { local, quorum, began } => {

@@ -113,12 +113,6 @@ impl ClockMonitor {
         self.questions += 1;
     }
 
-    /// Former name of [`Self::probe_sent`].
-    #[deprecated(note = "renamed to `probe_sent`")]
-    pub fn asked(&mut self, sent_wall_us: u64, host: HostClocks) {
-        self.probe_sent(sent_wall_us, host)
-    }
-
     /// Records its reply: the other clock showed `wall_us` at some moment since.
     pub fn answered(&mut self, node: NodeId, sent_wall_us: u64, wall_us: u64, host: HostClocks) {
         let probes = self.probes.iter().filter(|(wall, _)| *wall == sent_wall_us);
@@ -168,17 +162,6 @@ impl ClockMonitor {
             _ => self.assess_with_peers(now, own, others, stepped_for),
         };
         ClockAssessment { offset_us: self.held, state, is_known: self.is_known }
-    }
-
-    /// Former name of [`Self::assess`].
-    #[deprecated(note = "renamed to `assess`")]
-    pub fn judge(
-        &mut self,
-        host: HostClocks,
-        others: usize,
-        is_member: impl Fn(NodeId) -> bool,
-    ) -> ClockAssessment {
-        self.assess(host, others, is_member)
     }
 
     fn assess_alone(&mut self, own: i64, stepped_for: Option<u64>) -> ClockState {

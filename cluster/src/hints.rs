@@ -95,12 +95,6 @@ impl Room {
         Some(has_room)
     }
 
-    /// Former name of [`Self::poll_broadcast`].
-    #[deprecated(note = "renamed to `poll_broadcast`")]
-    pub fn poll_tell(&mut self, now: Instant) -> Option<bool> {
-        self.poll_broadcast(now)
-    }
-
     /// Counted bytes of all hints.
     #[must_use]
     pub fn bytes(&self) -> u64 {

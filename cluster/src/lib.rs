@@ -18,6 +18,7 @@
 
 pub mod anti_entropy;
 pub mod clock;
+mod compat;
 pub mod consensus;
 pub mod coordinator;
 mod copies;

@@ -338,13 +338,6 @@ impl ClusterMap {
         self.places.get(partition.0 as usize).copied().unwrap_or(last)
     }
 
-    /// Former name of [`Self::placement`].
-    #[deprecated(note = "renamed to `placement`")]
-    #[must_use]
-    pub fn place(&self, partition: PartitionId) -> PartitionPlacement {
-        self.placement(partition)
-    }
-
     /// Number of partitions that are not on the last layout.
     #[must_use]
     pub fn partitions_left(&self) -> usize {
@@ -407,13 +400,6 @@ impl ClusterMap {
     #[must_use]
     pub fn partitioning(&self) -> Partitioning {
         Partitioning { bits: self.partition_bits, splits: self.splits }
-    }
-
-    /// Former name of [`Self::partitioning`].
-    #[deprecated(note = "renamed to `partitioning`")]
-    #[must_use]
-    pub fn cut(&self) -> Partitioning {
-        self.partitioning()
     }
 
     /// Whether the ring of a layout has half as many partitions as there are.

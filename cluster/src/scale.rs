@@ -119,18 +119,6 @@ impl Scaler {
         self.recommendation
     }
 
-    /// Former name of [`Self::recommend`].
-    #[deprecated(note = "renamed to `recommend`")]
-    pub fn look(
-        &mut self,
-        now: Instant,
-        members: &[Busy],
-        copies: u8,
-        is_settled: bool,
-    ) -> Recommendation {
-        self.recommend(now, members, copies, is_settled)
-    }
-
     fn measure(&mut self, now: Instant, members: &[Busy]) {
         let data = members.iter().map(|member| member.disk.data).sum();
         let horizon = self.options.horizon_nanos;

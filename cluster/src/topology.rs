@@ -284,13 +284,6 @@ impl Topology {
         self.partitioning
     }
 
-    /// Former name of [`Self::partitioning`].
-    #[deprecated(note = "renamed to `partitioning`")]
-    #[must_use]
-    pub fn cut(&self) -> Partitioning {
-        self.partitioning()
-    }
-
     /// The partitions of all placement groups in use.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
         self.placement_groups.partitions(self.partitioning)

@@ -78,6 +78,7 @@ const NODE_LAYERS: &[&[&str]] = &[
     &["replication"],
     &["frontend"],
     &["event_loop"],
+    &["compat"],
 ];
 
 struct Source {

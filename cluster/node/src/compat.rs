@@ -3,6 +3,7 @@
 //! Each released type is converted to or from its internal counterpart here, where it enters or leaves the node.
 
 pub(crate) mod commands;
+mod event_loop;
 pub(crate) mod namespaces;
 pub(crate) mod redis;
 mod schema;

@@ -230,12 +230,6 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.connections.gate.require_login();
     }
 
-    /// Former name of [`Self::require_login`].
-    #[deprecated(note = "renamed to `require_login`")]
-    pub fn ask_for_login(&mut self) {
-        self.require_login()
-    }
-
     /// Sets whether operations of a connection on one key take effect in their order. They do, except in
     /// tests that show what this is for.
     pub fn set_keeps_order(&mut self, keeps_order: bool) {
@@ -269,34 +263,15 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.prefetch_batch.client(bytes, self.cx.map, seed, database);
     }
 
-    /// Former name of [`Self::prefetch`].
-    #[deprecated(note = "renamed to `prefetch`")]
-    pub fn foresee(&mut self, bytes: &[u8]) {
-        self.prefetch(bytes)
-    }
-
     /// Collects the key of another node's message that this loop iteration will handle.
     pub fn prefetch_peer(&mut self, message: &[u8]) {
         self.prefetch_batch.peer(message);
-    }
-
-    /// Former name of [`Self::prefetch_peer`].
-    #[deprecated(note = "renamed to `prefetch_peer`")]
-    pub fn foresee_peer(&mut self, message: &[u8]) {
-        self.prefetch_peer(message)
     }
 
     /// Keys that were collected and not prefetched.
     #[must_use]
     pub fn prefetch_count(&self) -> usize {
         self.prefetch_batch.len()
-    }
-
-    /// Former name of [`Self::prefetch_count`].
-    #[deprecated(note = "renamed to `prefetch_count`")]
-    #[must_use]
-    pub fn foreseen_count(&self) -> usize {
-        self.prefetch_count()
     }
 
     /// Prefetches the collected keys.
@@ -310,12 +285,6 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                 .for_each(|token| tracking.prefetch(token.partition(bits)));
         }
         self.prefetch_batch.fetch(&self.cx.store);
-    }
-
-    /// Former name of [`Self::run_prefetch`].
-    #[deprecated(note = "renamed to `run_prefetch`")]
-    pub fn fetch_foreseen(&mut self) {
-        self.run_prefetch()
     }
 
     /// Runs one loop iteration: finished tasks, visible writes, deadlines. Returns whether there was any

@@ -383,25 +383,11 @@ impl Tracking {
         self.peers.get(&from).is_some_and(|peer| boot_epoch_of(*version) > peer.boot_epoch)
     }
 
-    /// Former name of [`Self::begins_boot_epoch`].
-    #[deprecated(note = "renamed to `begins_boot_epoch`")]
-    #[must_use]
-    pub fn begins_life(&self, from: PeerShard, message: &PeerMessage<'_>) -> bool {
-        self.begins_boot_epoch(from, message)
-    }
-
     /// Whether a later boot epoch of the peer is known here. Then messages of this one must be refused: the
     /// peer has received the list of its writes that are here, and may have declared the rest void.
     #[must_use]
     pub fn knows_later_boot_epoch(&self, from: PeerShard, boot_epoch: u64) -> bool {
         self.peers.get(&from).is_some_and(|peer| peer.boot_epoch > boot_epoch)
-    }
-
-    /// Former name of [`Self::knows_later_boot_epoch`].
-    #[deprecated(note = "renamed to `knows_later_boot_epoch`")]
-    #[must_use]
-    pub fn knows_later_life(&self, from: PeerShard, boot_epoch: u64) -> bool {
-        self.knows_later_boot_epoch(from, boot_epoch)
     }
 
     /// Applies the lines if they continue the state that is here. Returns the version that is here after it,

@@ -62,12 +62,6 @@ impl Recall {
         (self.ballot, recipients)
     }
 
-    /// Former name of [`Self::prepare`].
-    #[deprecated(note = "renamed to `prepare`")]
-    pub fn ask(&mut self, wall: WallMicros, groups: Vec<Vec<NodeId>>) -> (Ballot, Vec<NodeId>) {
-        self.prepare(wall, groups)
-    }
-
     /// The current ballot.
     #[must_use]
     pub fn ballot(&self) -> Ballot {

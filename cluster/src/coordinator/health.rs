@@ -305,12 +305,6 @@ impl Health {
         self.change_status(node, |peer| peer.detected = peer_status);
     }
 
-    /// Former name of [`Self::set_peer_status`].
-    #[deprecated(note = "renamed to `set_peer_status`")]
-    pub fn set_standing(&mut self, node: NodeId, peer_status: PeerStatus) {
-        self.set_peer_status(node, peer_status)
-    }
-
     /// Sets whether there is a link to the node: without one it is sent no requests from here.
     pub fn set_linked(&mut self, node: NodeId, is_linked: bool) {
         self.change_status(node, |peer| peer.is_linked = is_linked);
@@ -359,13 +353,6 @@ impl Health {
     #[must_use]
     pub fn peer_status(&self, node: NodeId) -> PeerStatus {
         self.find(node).map_or(PeerStatus::Healthy, Peer::peer_status)
-    }
-
-    /// Former name of [`Self::peer_status`].
-    #[deprecated(note = "renamed to `peer_status`")]
-    #[must_use]
-    pub fn standing(&self, node: NodeId) -> PeerStatus {
-        self.peer_status(node)
     }
 
     /// Whether a node can be sent requests: it is not down, and its window is open.

@@ -153,12 +153,8 @@ pub fn no_requests() -> ReadRequests {
     Inline::new((NodeId(0), Want::Digest))
 }
 
-/// Former name of [`no_requests`].
-#[deprecated(note = "renamed to `no_requests`")]
-#[must_use]
-pub fn no_asks() -> ReadRequests {
-    no_requests()
-}
+#[doc(hidden)]
+pub use self::no_requests as no_asks;
 
 /// See the module. Owns at most one state: the merged one.
 #[derive(Clone, Debug)]

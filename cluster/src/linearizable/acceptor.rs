@@ -130,17 +130,6 @@ impl Promises {
         Ok(())
     }
 
-    /// Former name of [`Self::prepare`].
-    #[deprecated(note = "renamed to `prepare`")]
-    pub fn ask(
-        &mut self,
-        token: Token,
-        ballot: Timestamp,
-        proposer: NodeId,
-    ) -> Result<(), Timestamp> {
-        self.prepare(token, ballot, proposer)
-    }
-
     /// Grants a ballot: what the key holds, including everything that the log had accepted, is below it and
     /// is sent with the promise. `false` if a greater one was requested meanwhile.
     #[must_use]

@@ -315,12 +315,6 @@ impl KeyOp {
         }
     }
 
-    /// Former name of [`Self::begin_after_queue`].
-    #[deprecated(note = "renamed to `begin_after_queue`")]
-    pub fn turn_came(&mut self, moment: Moment, kept: Option<Kept>, out: &mut Vec<Step>) {
-        self.begin_after_queue(moment, kept, out)
-    }
-
     /// A version was drawn.
     pub fn balloted(&mut self, version: Version, out: &mut Vec<Step>) {
         if self.phase != Phase::Drawing {
@@ -377,19 +371,6 @@ impl KeyOp {
             _ => {}
         }
         true
-    }
-
-    /// Former name of [`Self::handle_reply`].
-    #[deprecated(note = "renamed to `handle_reply`")]
-    pub fn said(
-        &mut self,
-        moment: Moment,
-        from: NodeId,
-        ballot: Timestamp,
-        reply: (Shown, Memory, bool),
-        out: &mut Vec<Step>,
-    ) -> bool {
-        self.handle_reply(moment, from, ballot, reply, out)
     }
 
     /// A replica has promised or holds a ballot that is as great as this one, or greater.

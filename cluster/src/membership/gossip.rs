@@ -101,12 +101,6 @@ impl Membership {
         }
     }
 
-    /// Former name of [`Self::request_time`].
-    #[deprecated(note = "renamed to `request_time`")]
-    pub fn ask_time(&mut self, moment: Moment, node: NodeId, out: &mut Vec<Output>) {
-        self.request_time(moment, node, out)
-    }
-
     /// Applies received reports and claims.
     fn take(&mut self, now: Instant, gossip: &Gossip, out: &mut Vec<Output>) {
         for report in &gossip.reports {

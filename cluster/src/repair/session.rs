@@ -319,18 +319,6 @@ impl Repairer {
         self.poll(moment, local);
     }
 
-    /// Former name of [`Self::handle_tree_request`].
-    #[deprecated(note = "renamed to `handle_tree_request`")]
-    pub fn tree_asked(
-        &mut self,
-        from: NodeId,
-        request: TreeRequest,
-        moment: Moment,
-        local: &dyn Local,
-    ) {
-        self.handle_tree_request(from, request, moment, local)
-    }
-
     /// Handles a `TreeDone` message.
     pub fn tree_answered(
         &mut self,

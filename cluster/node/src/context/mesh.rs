@@ -70,13 +70,6 @@ impl ShardMap {
         self.partitioning
     }
 
-    /// Former name of [`Self::partitioning`].
-    #[deprecated(note = "renamed to `partitioning`")]
-    #[must_use]
-    pub fn cut(&self) -> Partitioning {
-        self.partitioning()
-    }
-
     /// The number of shards.
     #[inline]
     #[must_use]

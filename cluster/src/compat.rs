@@ -9,8 +9,8 @@ use crate::anti_entropy::{PeerShard, Tracking};
 use crate::clock::{ClockAssessment, ClockMonitor, Moment};
 use crate::consensus::{Ballot, Recall};
 use crate::coordinator::{Health, PeerStatus};
-use crate::hints::Room;
-use crate::linearizable::{Kept, KeyOp, Memory, Promises, Shown, Step};
+use crate::hints::HintQuota;
+use crate::linearizable::{AcceptedState, Kept, KeyOp, Memory, Promises, Step};
 use crate::map::{ClusterMap, PartitionPlacement};
 use crate::member::NodeId;
 use crate::membership::{Membership, Output};
@@ -78,7 +78,7 @@ impl Health {
     }
 }
 
-impl Room {
+impl HintQuota {
     /// Former name of [`Self::poll_broadcast`].
     #[deprecated(note = "renamed to `poll_broadcast`")]
     pub fn poll_tell(&mut self, now: Instant) -> Option<bool> {
@@ -113,7 +113,7 @@ impl KeyOp {
         moment: Moment,
         from: NodeId,
         ballot: Timestamp,
-        reply: (Shown, Memory, bool),
+        reply: (AcceptedState, Memory, bool),
         out: &mut Vec<Step>,
     ) -> bool {
         self.handle_reply(moment, from, ballot, reply, out)

@@ -31,7 +31,7 @@ pub fn size_of(key: &[u8], value: Value<'_>) -> u64 {
 
 /// See the module.
 #[derive(Clone, Debug)]
-pub struct Room {
+pub struct HintQuota {
     bytes_max: u64,
     kept: BTreeMap<PartitionId, u64>,
     bytes: u64,
@@ -41,11 +41,14 @@ pub struct Room {
     reported_at: Instant,
 }
 
-impl Room {
+#[doc(hidden)]
+pub use self::HintQuota as Room;
+
+impl HintQuota {
     /// An empty quota of this many bytes.
     #[must_use]
-    pub fn new(bytes_max: u64) -> Room {
-        Room {
+    pub fn new(bytes_max: u64) -> HintQuota {
+        HintQuota {
             bytes_max,
             kept: BTreeMap::new(),
             bytes: 0,
@@ -122,49 +125,49 @@ mod tests {
 
     #[test]
     fn hints_over_quota_are_refused_until_a_handoff() {
-        let mut room = Room::new(1000);
+        let mut quota = HintQuota::new(1000);
         for partition in [PartitionId(3), PartitionId(4)] {
-            assert!(room.admit(500));
-            room.keep(partition, 500);
+            assert!(quota.admit(500));
+            quota.keep(partition, 500);
         }
-        assert!(!room.admit(1), "full");
-        assert_eq!((room.bytes(), room.refused()), (1000, 1));
-        room.forget(PartitionId(3));
-        room.forget(PartitionId(3));
-        assert!(room.admit(500) && !room.admit(501));
-        assert_eq!(room.bytes(), 500);
+        assert!(!quota.admit(1), "full");
+        assert_eq!((quota.bytes(), quota.refused()), (1000, 1));
+        quota.forget(PartitionId(3));
+        quota.forget(PartitionId(3));
+        assert!(quota.admit(500) && !quota.admit(501));
+        assert_eq!(quota.bytes(), 500);
     }
 
     #[test]
     fn zero_quota_refuses_all_hints_and_announces_it() {
-        let mut room = Room::new(0);
-        assert!(!room.admit(1));
-        assert_eq!(room.poll_broadcast(Instant(5 * SECOND)), Some(false));
+        let mut quota = HintQuota::new(0);
+        assert!(!quota.admit(1));
+        assert_eq!(quota.poll_broadcast(Instant(5 * SECOND)), Some(false));
     }
 
     #[test]
     fn recount_replaces_the_previous_count() {
-        let mut room = Room::new(1000);
-        room.keep(PartitionId(1), 900);
-        room.count_anew([(PartitionId(2), 100), (PartitionId(7), 50)]);
-        assert_eq!(room.bytes(), 150);
-        assert_eq!(room.partitions().collect::<Vec<_>>(), [PartitionId(2), PartitionId(7)]);
-        room.forget(PartitionId(1));
-        assert_eq!(room.bytes(), 150);
+        let mut quota = HintQuota::new(1000);
+        quota.keep(PartitionId(1), 900);
+        quota.count_anew([(PartitionId(2), 100), (PartitionId(7), 50)]);
+        assert_eq!(quota.bytes(), 150);
+        assert_eq!(quota.partitions().collect::<Vec<_>>(), [PartitionId(2), PartitionId(7)]);
+        quota.forget(PartitionId(1));
+        assert_eq!(quota.bytes(), 150);
     }
 
     #[test]
     fn low_space_is_announced_repeatedly_and_recovery_once() {
-        let mut room = Room::new(1600);
-        room.keep(PartitionId(1), 1499);
-        assert_eq!(room.poll_broadcast(Instant(SECOND)), None);
-        room.keep(PartitionId(1), 1);
-        assert!(room.admit(100), "what is on its way still fits");
-        assert_eq!(room.poll_broadcast(Instant(SECOND)), Some(false));
-        assert_eq!(room.poll_broadcast(Instant(SECOND + 1)), None);
-        assert_eq!(room.poll_broadcast(Instant(2 * SECOND)), Some(false));
-        room.forget(PartitionId(1));
-        assert_eq!(room.poll_broadcast(Instant(2 * SECOND + 1)), Some(true));
-        assert_eq!(room.poll_broadcast(Instant(9 * SECOND)), None);
+        let mut quota = HintQuota::new(1600);
+        quota.keep(PartitionId(1), 1499);
+        assert_eq!(quota.poll_broadcast(Instant(SECOND)), None);
+        quota.keep(PartitionId(1), 1);
+        assert!(quota.admit(100), "what is on its way still fits");
+        assert_eq!(quota.poll_broadcast(Instant(SECOND)), Some(false));
+        assert_eq!(quota.poll_broadcast(Instant(SECOND + 1)), None);
+        assert_eq!(quota.poll_broadcast(Instant(2 * SECOND)), Some(false));
+        quota.forget(PartitionId(1));
+        assert_eq!(quota.poll_broadcast(Instant(2 * SECOND + 1)), Some(true));
+        assert_eq!(quota.poll_broadcast(Instant(9 * SECOND)), None);
     }
 }

@@ -101,19 +101,22 @@ impl Head {
     }
 }
 
-/// What a replica holds under a key, as it is sent to a proposer.
+/// What a replica has last accepted for a key. It sends this to a proposer, with its promise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Shown {
+pub struct AcceptedState {
     /// The purge floor: dead records at or below it may be gone here.
     pub purged: Timestamp,
     /// The record, if there is one.
     pub head: Option<Head>,
 }
 
-impl Shown {
+#[doc(hidden)]
+pub use self::AcceptedState as Shown;
+
+impl AcceptedState {
     /// Whether both have the same record, apart from purges.
     #[must_use]
-    pub fn agrees(&self, other: &Shown, wall: WallMicros) -> bool {
+    pub fn agrees(&self, other: &AcceptedState, wall: WallMicros) -> bool {
         match (&self.head, &other.head) {
             (Some(ours), Some(theirs)) => ours.stored == theirs.stored,
             (None, None) => true,

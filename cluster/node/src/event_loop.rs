@@ -86,7 +86,7 @@ pub struct ShardServer<D: Disk, R: Runtime> {
     cx: Context<D, R>,
     connections: Connections,
     replication: Box<Replication>,
-    revival: Reopener<D, R>,
+    reopener: Reopener<D, R>,
     prefetch_batch: PrefetchBatch,
     stored_bytes: StoredBytesPoll,
     waker: Waker,
@@ -199,7 +199,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             },
             connections: Connections::new(memory, gate),
             replication: Box::new(replication),
-            revival: Reopener::default(),
+            reopener: Reopener::default(),
             prefetch_batch: PrefetchBatch::default(),
             stored_bytes: StoredBytesPoll::default(),
             waker: Waker::noop().clone(),
@@ -296,11 +296,11 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         links: &mut dyn Links,
     ) -> bool {
         let mut worked = self.poll_tasks(wires);
-        let ShardServer { cx, connections, replication, revival, waker, .. } = self;
+        let ShardServer { cx, connections, replication, reopener, waker, .. } = self;
         let clients = &mut Clients { connections, wires };
         worked |= writes::answer_visible(cx, replication, clients);
         if cx.store.is_poisoned() {
-            worked |= revival.turn(cx, replication, clients, waker);
+            worked |= reopener.turn(cx, replication, clients, waker);
         }
         connections.budget.set_requests_max(cx.store.room());
         if let Some(connection) = connections.throttle.next_resumed(cx.now) {
@@ -412,7 +412,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             return replication.into_iter().chain(held).chain([self.next_sweep]).min();
         }
         let sessions = (!self.connections.sessions.is_empty()).then_some(self.next_session_sweep);
-        sessions.into_iter().chain(self.revival.next_timeout()).chain(replication).min()
+        sessions.into_iter().chain(self.reopener.next_timeout()).chain(replication).min()
     }
 
     /// Refuses new requests, and asks the other nodes to forward no more; those in flight are finished.

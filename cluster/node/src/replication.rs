@@ -169,11 +169,11 @@ pub(crate) fn forget_gaps_of_others<D: Disk, R: Runtime>(shard: &Shard<D, R>, ma
 const BOOT_EPOCHS_PER_START: u64 = 64;
 
 /// Tracking epoch of a shard: grows with each reopening and with each start of the node.
-fn tracking_boot_epoch(start: u64, revivals: u64) -> u64 {
+fn tracking_boot_epoch(start: u64, reopenings: u64) -> u64 {
     // `start` may come from a peer.
     start
         .saturating_mul(BOOT_EPOCHS_PER_START)
-        .saturating_add(revivals.min(BOOT_EPOCHS_PER_START - 1))
+        .saturating_add(reopenings.min(BOOT_EPOCHS_PER_START - 1))
 }
 
 impl Replication {
@@ -328,13 +328,13 @@ impl Replication {
         self.catch_up.sessions.clear();
         self.moves.caught_up.clear();
         self.boot_epoch.1 += 1;
-        let (start, revivals) = self.boot_epoch;
-        if revivals >= BOOT_EPOCHS_PER_START {
+        let (start, reopenings) = self.boot_epoch;
+        if reopenings >= BOOT_EPOCHS_PER_START {
             // Epochs are used up: floors are announced again, and the known state stays.
             self.replica.tracking.set_shared(shared);
         } else {
             let (own, boot_epoch) =
-                (cx.network.topology.own(), tracking_boot_epoch(start, revivals));
+                (cx.network.topology.own(), tracking_boot_epoch(start, reopenings));
             let generation = known_since.unwrap_or(shared.moves.generation);
             let moves = TrackedMoves { generation, ..shared.moves.clone() };
             let first = Shared { moves, ..shared.clone() };

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! read:  begin -> ASK 0 -> agreed: Ended::Read
-//!                       -> not: Line ... turn_came -> ASK 0 with values -> agreed, or like a write
+//!                       -> not: Line ... begin_after_queue -> ASK 0 with values -> agreed, or like a write
 //! write: turn_came -> Ballot ... balloted -> ASK b -> a majority -> condition -> Propose
 //!                        ^        conflict: pause  |             -> it is false: Ended
 //!                        +-------------------------+   accepted by a majority: Ended
@@ -30,7 +30,7 @@ use annulus_engine::model::{Instant, Timestamp};
 
 use super::once::{Earlier, is_in_time};
 use super::recent::Kept;
-use super::{Memory, Shown, Version};
+use super::{AcceptedState, Memory, Version};
 use crate::clock::Moment;
 use crate::member::NodeId;
 use crate::member::majority;
@@ -53,7 +53,7 @@ enum Vote {
     /// No reply.
     Silent,
     /// It returned this, and has promised the ballot if there is one.
-    Replied(Shown),
+    Replied(AcceptedState),
     /// It refused the ballot.
     Refused,
     /// It cannot be reached, has no valid data, or does not vote.
@@ -327,9 +327,9 @@ impl KeyOp {
         }
         match self.kept.as_ref().filter(|kept| version.0 <= kept.until) {
             Some(kept) => {
-                let shown = Shown { purged: Timestamp::ZERO, head: Some(kept.head) };
+                let accepted = AcceptedState { purged: Timestamp::ZERO, head: Some(kept.head) };
                 (self.memory, self.base) = (kept.memory.clone(), Some(kept.head.version));
-                self.voters.iter_mut().for_each(|voter| voter.vote = Vote::Replied(shown));
+                self.voters.iter_mut().for_each(|voter| voter.vote = Vote::Replied(accepted));
                 let then = Ended::Written(version, 0);
                 self.phase = Phase::Proposing(Proposal { version, then, is_own: true });
                 out.push(Step::ProposeOwn);
@@ -354,13 +354,13 @@ impl KeyOp {
         moment: Moment,
         from: NodeId,
         ballot: Timestamp,
-        (shown, memory, is_whole): (Shown, Memory, bool),
+        (accepted, memory, is_whole): (AcceptedState, Memory, bool),
         out: &mut Vec<Step>,
     ) -> bool {
         if matches!(self.phase, Phase::Preparing { want: Want::Full, .. }) && !is_whole {
             return false;
         }
-        if self.ballot() != Some(ballot) || !self.note(from, Vote::Replied(shown)) {
+        if self.ballot() != Some(ballot) || !self.note(from, Vote::Replied(accepted)) {
             return false;
         }
         self.memories.insert(from, memory);

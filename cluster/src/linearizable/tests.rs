@@ -112,12 +112,12 @@ fn write_that_a_repair_has_overruled_is_proposed_again() {
         let prepare = |op: &mut KeyOp, ballot, heads: [Head; 2], out: &mut Vec<Step>| {
             op.balloted(version(ballot), out);
             for (node, head) in nodes.into_iter().zip(heads) {
-                let shown = Shown { purged: Timestamp::ZERO, head: Some(head) };
+                let accepted = AcceptedState { purged: Timestamp::ZERO, head: Some(head) };
                 op.handle_reply(
                     moment,
                     node,
                     Timestamp(ballot),
-                    (shown, Memory::default(), true),
+                    (accepted, Memory::default(), true),
                     out,
                 );
             }

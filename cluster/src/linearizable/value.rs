@@ -369,12 +369,12 @@ mod tests {
                 assert_eq!(again(&pieces), third);
                 assert_eq!(memory_of(&pieces), *memory);
                 let mut bytes = Vec::new();
-                let shown = without_value(&pieces, &mut bytes);
+                let head_only = without_value(&pieces, &mut bytes);
                 assert_eq!(
-                    (head_of(&shown), memory_of(&shown)),
+                    (head_of(&head_only), memory_of(&head_only)),
                     (head_of(&pieces), memory.clone())
                 );
-                assert_eq!(shown.value.len(), head_size(&pieces));
+                assert_eq!(head_only.value.len(), head_size(&pieces));
             }
         }
     }

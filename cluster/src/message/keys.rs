@@ -13,7 +13,7 @@ use super::{PeerMessage, Want, kind, record};
 pub enum KeyResult<'a> {
     /// The ballot is promised if it was not zero, and this is what the replica holds.
     Shown {
-        /// As in [`crate::linearizable::Shown`].
+        /// As in [`crate::linearizable::AcceptedState`].
         purged: Timestamp,
         /// Whether the record is whole. Otherwise its value is only the header, without the client's value
         /// ([`crate::linearizable::value`]).

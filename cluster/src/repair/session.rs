@@ -48,7 +48,7 @@ enum Missing {
     /// The contents of the node, which is below the leaves.
     Detail,
     /// The replicas cannot be compared.
-    Nothing,
+    Incomparable,
 }
 
 /// See the module. One for each shard.
@@ -475,7 +475,7 @@ impl Repairer {
     ) {
         let partition = request.partition;
         let is_same = self.digest(partition, local) == Some(request.seen_digest);
-        let own = if is_same { self.own(partition, question) } else { Err(Missing::Nothing) };
+        let own = if is_same { self.own(partition, question) } else { Err(Missing::Incomparable) };
         let result = match own {
             Ok(own) => own.answer(question),
             Err(Missing::Detail) => {
@@ -497,7 +497,7 @@ impl Repairer {
                 }
                 TreeResult::NotComparable
             }
-            Err(Missing::Nothing) => TreeResult::NotComparable,
+            Err(Missing::Incomparable) => TreeResult::NotComparable,
         };
         self.send(from, PeerMessage::TreeDone { id: request.id, result });
     }

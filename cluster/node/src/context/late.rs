@@ -32,7 +32,7 @@ pub(crate) struct LateRecord {
 /// Keys to repair, each once.
 #[derive(Debug, Default)]
 pub(crate) struct RepairQueue {
-    line: VecDeque<Key>,
+    queue: VecDeque<Key>,
     known: BTreeMap<Key, LateRecord>,
 }
 
@@ -42,19 +42,19 @@ impl RepairQueue {
         let new = LateRecord { timestamp: record.timestamp, value_size: record.value.len() };
         if let Some(late) = self.known.get_mut(&key) {
             *late = new.max(*late);
-        } else if self.line.len() < WANTED_MAX {
+        } else if self.queue.len() < WANTED_MAX {
             self.known.insert(key.clone(), new);
-            self.line.push_back(key);
+            self.queue.push_back(key);
         }
-        assert_eq!(self.line.len(), self.known.len(), "a key is queued once");
+        assert_eq!(self.queue.len(), self.known.len(), "a key is queued once");
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.line.is_empty()
+        self.queue.is_empty()
     }
 
     pub(crate) fn take(&mut self) -> Option<(Key, LateRecord)> {
-        let key = self.line.pop_front()?;
+        let key = self.queue.pop_front()?;
         let late = self.known.remove(&key).expect("every queued key is known");
         Some((key, late))
     }

@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use annulus_cluster::Topology;
 use annulus_cluster::anti_entropy::Tracking;
-use annulus_cluster::hints::{Room, size_of};
+use annulus_cluster::hints::{HintQuota, size_of};
 use annulus_cluster::message::PeerMessage;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{PartitionId, RecordRef, Token};
@@ -23,7 +23,7 @@ use crate::metrics::ShardSnapshot;
 
 /// The hints of one shard and their quota.
 pub(super) struct Hints {
-    quota: Room,
+    quota: HintQuota,
     /// The previous topology, while requests that were planned with it are still accepted.
     previous: Option<Rc<Topology>>,
 }
@@ -40,7 +40,7 @@ pub(super) struct QuotaFull;
 
 impl Hints {
     pub(super) fn new(bytes_max: u64) -> Hints {
-        Hints { quota: Room::new(bytes_max), previous: None }
+        Hints { quota: HintQuota::new(bytes_max), previous: None }
     }
 
     /// A new topology was applied. Until [`Hints::end_grace`], records of partitions that have just left this

@@ -173,7 +173,7 @@ pub(crate) struct Keys {
     wanted: Rc<RefCell<RepairQueue>>,
     recent: Recent,
     operations: BTreeMap<u64, Operation>,
-    lines: BTreeMap<Token, VecDeque<u64>>,
+    queues: BTreeMap<Token, VecDeque<u64>>,
     timers: BTreeSet<(Instant, u64)>,
     /// In the order in which they are due; at most one for each operation and replica.
     resends: VecDeque<Resend>,
@@ -193,7 +193,7 @@ impl Keys {
             wanted: Rc::default(),
             recent: Recent::default(),
             operations: BTreeMap::new(),
-            lines: BTreeMap::new(),
+            queues: BTreeMap::new(),
             timers: BTreeSet::new(),
             resends: VecDeque::new(),
             repairing: BTreeMap::new(),
@@ -230,24 +230,24 @@ impl Keys {
     /// Whether operations are in the queue of this token.
     #[inline]
     pub(crate) fn has_proposals(&self, token: Token) -> bool {
-        self.lines.contains_key(&token)
+        self.queues.contains_key(&token)
     }
 
     /// Adds an operation to the queue of its key.
-    fn join_line(&mut self, moment: Moment, id: u64) {
+    fn join_queue(&mut self, moment: Moment, id: u64) {
         // An earlier step has ended the operation.
         let Some(operation) = self.operations.get(&id) else { return };
         let token = operation.token;
-        let line = self.lines.entry(token).or_default();
-        line.push_back(id);
-        if line.len() == 1 {
+        let queue = self.queues.entry(token).or_default();
+        queue.push_back(id);
+        if queue.len() == 1 {
             self.take_turn(moment, token);
         }
     }
 
     /// Starts the first operation in a key's queue, with what its predecessor left in `recent`.
     fn take_turn(&mut self, moment: Moment, token: Token) {
-        let first = self.lines.get(&token).and_then(VecDeque::front).copied();
+        let first = self.queues.get(&token).and_then(VecDeque::front).copied();
         let id = first.expect("a key's queue is never empty");
         debug_assert!(
             self.operations.contains_key(&id),
@@ -335,8 +335,8 @@ impl Keys {
     ) {
         let own = cx.network.topology.own();
         match reply {
-            LocalReply::Shown(contents, record) => {
-                self.showed(cx, own, id, ballot, contents, Some(record));
+            LocalReply::Contents(contents, record) => {
+                self.take_contents(cx, own, id, ballot, contents, Some(record));
             }
             LocalReply::Conflict(seen) => {
                 self.promised_to_another(cx.moment(), own, id, ballot, seen)
@@ -371,9 +371,9 @@ impl Keys {
                     cx.metrics.borrow_mut().counters.peer_refused += 1;
                     return self.replica_failed(cx, from, id);
                 }
-                let shown = serve::shown(*purged, record.as_ref());
+                let accepted = serve::contents_of(*purged, record.as_ref());
                 let whole = (*want == Want::Full).then(|| record.map(|record| record.to_owned()));
-                self.showed(cx, from, id, ballot, shown, whole);
+                self.take_contents(cx, from, id, ballot, accepted, whole);
             }
             KeyResult::Conflict(seen) => {
                 self.promised_to_another(moment, from, id, ballot, *seen);
@@ -427,11 +427,11 @@ impl Keys {
             let stamped = operation.record.as_ref().map_or(cx.wall, |it| it.timestamp.wall());
             self.single.note_retryable(operation.namespace, stamped.max(cx.wall).as_millis());
         }
-        if let Some(line) = self.lines.get_mut(&operation.token) {
-            let was_first = line.front() == Some(&id);
-            line.retain(|other| *other != id);
-            if line.is_empty() {
-                self.lines.remove(&operation.token);
+        if let Some(queue) = self.queues.get_mut(&operation.token) {
+            let was_first = queue.front() == Some(&id);
+            queue.retain(|other| *other != id);
+            if queue.is_empty() {
+                self.queues.remove(&operation.token);
             } else if was_first {
                 self.take_turn(moment, operation.token);
             }
@@ -456,8 +456,8 @@ impl Keys {
         (operation.epoch, operation.has_met_busy) = (topology.generation(), false);
         operation.due = operation.machine.next_timeout();
         self.next_id += 1;
-        let line = self.lines.get_mut(&operation.token);
-        if let Some(place) = line.and_then(|line| line.iter_mut().find(|it| **it == id)) {
+        let queue = self.queues.get_mut(&operation.token);
+        if let Some(place) = queue.and_then(|queue| queue.iter_mut().find(|it| **it == id)) {
             *place = self.next_id;
         }
         self.timers.insert((operation.due, self.next_id));
@@ -466,22 +466,22 @@ impl Keys {
     }
 
     /// A replica has replied with what it holds and the recent writes that the record remembers.
-    fn showed<D: Disk, R: Runtime>(
+    fn take_contents<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         from: NodeId,
         id: u64,
         ballot: Timestamp,
-        Contents { shown, memory }: Contents,
+        Contents { accepted, memory }: Contents,
         whole: Option<Option<Record>>,
     ) {
         let moment = cx.moment();
         let what = if whole.is_some() { Subject::Record } else { Subject::Head };
-        let found = Some(shown.head.is_some());
+        let found = Some(accepted.head.is_some());
         self.note(id, |trace| trace.replied(moment.now, from, what, Timestamp::ZERO, found));
-        let shown = (shown, memory, whole.is_some());
-        let is_new =
-            self.drive(id, |machine, out| machine.handle_reply(moment, from, ballot, shown, out));
+        let accepted = (accepted, memory, whole.is_some());
+        let is_new = self
+            .drive(id, |machine, out| machine.handle_reply(moment, from, ballot, accepted, out));
         if let (Some(true), Some(whole), Some(operation)) =
             (is_new, whole, self.operations.get_mut(&id))
         {

@@ -212,8 +212,8 @@ impl Replica {
         let status = cx.replica_freshness(&self.tracking, partition);
         let (shard, outbox) = (&cx.store, &mut cx.network.outbox);
         let probe = shard.probe(token, namespace, key, |found| {
-            let found = found.map(|record| shown(shard, &record));
-            let record = found.as_ref().map(Shown::as_ref);
+            let found = found.map(|record| outgoing(shard, &record));
+            let record = found.as_ref().map(OutgoingRecord::as_ref);
             let result = read_result(record.as_ref(), want, status);
             outbox.post(from, Lane::Foreground, &PeerMessage::ReadDone { id, result });
         });
@@ -242,10 +242,10 @@ impl Replica {
     ) {
         let shard = cx.store.clone();
         let record = match &found {
-            Ok(found) => found.record().map(|record| shown_by(&shard, base, &record)),
+            Ok(found) => found.record().map(|record| outgoing_with_base(&shard, base, &record)),
             Err(_) => None,
         };
-        let record = record.as_ref().map(Shown::as_ref);
+        let record = record.as_ref().map(OutgoingRecord::as_ref);
         let result = match &found {
             Ok(_) => read_result(record.as_ref(), want, status),
             Err(Error::Corrupt { .. }) => ReadResult::Unknown,
@@ -266,54 +266,54 @@ impl Replica {
 
 /// A record as other nodes see it: a siblings state complete with its partition's version vector, a
 /// register with its header.
-pub(super) enum Shown<'a> {
+pub(super) enum OutgoingRecord<'a> {
     Plain(RecordRef<'a>),
     Filled(Record),
 }
 
-impl Shown<'_> {
+impl OutgoingRecord<'_> {
     pub(super) fn as_ref(&self) -> RecordRef<'_> {
         match self {
-            Shown::Plain(record) => *record,
-            Shown::Filled(record) => record.as_ref(),
+            OutgoingRecord::Plain(record) => *record,
+            OutgoingRecord::Filled(record) => record.as_ref(),
         }
     }
 }
 
 /// A record that was read just now.
-pub(super) fn shown<'a, D: Disk, R: Runtime>(
+pub(super) fn outgoing<'a, D: Disk, R: Runtime>(
     shard: &Shard<D, R>,
     record: &RecordRef<'a>,
-) -> Shown<'a> {
+) -> OutgoingRecord<'a> {
     if record.kind != Kind::Siblings {
-        return Shown::Plain(*record);
+        return OutgoingRecord::Plain(*record);
     }
-    shown_by(shard, &shard.base(record.token), record)
+    outgoing_with_base(shard, &shard.base(record.token), record)
 }
 
 /// A record in the format of a cluster: registers written by a single node have no header.
-pub(super) fn with_header<'a>(schema: &Schema, record: &RecordRef<'a>) -> Shown<'a> {
+pub(super) fn with_header<'a>(schema: &Schema, record: &RecordRef<'a>) -> OutgoingRecord<'a> {
     if value::is_of_single_node(record.dot)
         && let Some(Namespace { mode: Mode::Linearizable, .. }) = schema.get(record.namespace)
         && let Some(record) = value::with_header(record)
     {
-        return Shown::Filled(record);
+        return OutgoingRecord::Filled(record);
     }
-    Shown::Plain(*record)
+    OutgoingRecord::Plain(*record)
 }
 
 /// A record that was read after `base` was taken.
-pub(super) fn shown_by<'a, D: Disk, R: Runtime>(
+pub(super) fn outgoing_with_base<'a, D: Disk, R: Runtime>(
     shard: &Shard<D, R>,
     base: &VersionVector,
     record: &RecordRef<'a>,
-) -> Shown<'a> {
+) -> OutgoingRecord<'a> {
     if record.kind != Kind::Siblings {
-        return Shown::Plain(*record);
+        return OutgoingRecord::Plain(*record);
     }
     // A record that cannot be decoded is sent unchanged; the receiver refuses it.
     let owned = record.to_owned();
-    Shown::Filled(shard.filled_by(&owned, base).unwrap_or(owned))
+    OutgoingRecord::Filled(shard.filled_by(&owned, base).unwrap_or(owned))
 }
 
 fn read_result<'a>(

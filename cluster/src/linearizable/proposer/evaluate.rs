@@ -8,7 +8,7 @@ use annulus_net::wire::fields::OnceId;
 use super::{Ended, Goal, KeyOp, Phase, Proposal, STRAGGLER_WAIT_NANOS, Step, Vote};
 use crate::clock::Moment;
 use crate::linearizable::once::Earlier;
-use crate::linearizable::{Head, Shown, Version};
+use crate::linearizable::{AcceptedState, Head, Version};
 use crate::message::Want;
 
 impl KeyOp {
@@ -28,16 +28,16 @@ impl KeyOp {
     /// A record that a majority holds is chosen.
     fn evaluate_reads(&mut self, moment: Moment, want: Want, out: &mut Vec<Step>) {
         let has_replied = |vote: &Vote| matches!(vote, Vote::Replied(_));
-        if let Some((from, shown, agreed)) = self.greatest(moment.wall)
-            && self.is_chosen(&shown, moment.wall)
-            && self.is_new_enough(&shown)
+        if let Some((from, accepted, agreed)) = self.greatest(moment.wall)
+            && self.is_chosen(&accepted, moment.wall)
+            && self.is_new_enough(&accepted)
         {
-            let own = self.shown().find(|(node, _)| *node == self.me);
-            let stored = |shown: &Shown| shown.head.map(|head| head.stored);
+            let own = self.replies().find(|(node, _)| *node == self.me);
+            let stored = |accepted: &AcceptedState| accepted.head.map(|head| head.stored);
             let is_here = own.is_some_and(|(_, own)| match self.goal {
                 // A repair needs the tombstone itself, even if it may have been purged here.
-                Goal::Mend(_) => stored(&own) == stored(&shown),
-                Goal::Read | Goal::Write(..) => own.agrees(&shown, moment.wall),
+                Goal::Mend(_) => stored(&own) == stored(&accepted),
+                Goal::Read | Goal::Write(..) => own.agrees(&accepted, moment.wall),
             });
             if is_here || want == Want::Full {
                 if !is_here && (own.is_some() || matches!(self.goal, Goal::Mend(_))) {
@@ -100,8 +100,8 @@ impl KeyOp {
 
     /// A majority, this replica among it, has promised the ballot.
     fn promised(&mut self, moment: Moment, version: Version, want: Want, out: &mut Vec<Step>) {
-        let Some((from, shown, agreed)) = self.greatest(moment.wall) else { return };
-        let is_chosen = self.is_chosen(&shown, moment.wall) && self.is_new_enough(&shown);
+        let Some((from, accepted, agreed)) = self.greatest(moment.wall) else { return };
+        let is_chosen = self.is_chosen(&accepted, moment.wall) && self.is_new_enough(&accepted);
         let answers = u8::try_from(agreed).unwrap_or(u8::MAX);
         let again = |then| (Step::ProposeSame(from), Proposal { version, then, is_own: false });
         let (step, proposal) = match self.goal {
@@ -110,19 +110,19 @@ impl KeyOp {
             Goal::Read => again(Ended::Read { from, answers }),
             Goal::Write(expect, once) => {
                 self.memory = self.memories.remove(&from).unwrap_or_default();
-                let live = shown.head.filter(|head| head.is_live(moment.wall));
+                let live = accepted.head.filter(|head| head.is_live(moment.wall));
                 let found = live.map(|head| head.version);
-                match self.earlier(once, shown.head) {
+                match self.earlier(once, accepted.head) {
                     Earlier::Made(made) => {
                         self.sent = Some(made);
-                        if self.is_held(self.needed, &shown, moment.wall) {
+                        if self.is_held(self.needed, &accepted, moment.wall) {
                             return self.end(Ended::Written(made, answers), out);
                         }
                         again(Ended::Written(made, answers))
                     }
                     Earlier::Forgotten => return self.forget(out),
-                    Earlier::Never if expect.holds(shown.head.as_ref(), moment.wall) => {
-                        self.base = shown.head.map(|head| head.version);
+                    Earlier::Never if expect.holds(accepted.head.as_ref(), moment.wall) => {
+                        self.base = accepted.head.map(|head| head.version);
                         let then = Ended::Written(version, 0);
                         (Step::ProposeOwn, Proposal { version, then, is_own: true })
                     }

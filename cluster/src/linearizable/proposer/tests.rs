@@ -9,11 +9,11 @@ fn moment(now: u64) -> Moment {
     Moment { now: Instant(now), wall: WallMicros(1) }
 }
 
-fn shown(stamp: u64) -> Shown {
+fn accepted(stamp: u64) -> AcceptedState {
     let stored = (Timestamp(stamp), Dot { origin: OriginId(1), sequence: stamp });
     let (is_put, kept_until_ms) = (true, u64::MAX);
     let head = Head { stored, version: stored, is_put, expiry_ms: 0, kept_until_ms };
-    Shown { purged: Timestamp::ZERO, head: Some(head) }
+    AcceptedState { purged: Timestamp::ZERO, head: Some(head) }
 }
 
 /// Seed 2565 of the register scenarios: a partition returned to a replica that had held it before and
@@ -28,8 +28,8 @@ fn late_tombstone_is_merged_even_if_purgeable() {
     op.begin(&mut out);
     op.begin_after_queue(moment(0), None, &mut out);
     out.clear();
-    let nothing = Shown { purged: Timestamp(9), head: None };
-    let mut tombstone = shown(5);
+    let nothing = AcceptedState { purged: Timestamp(9), head: None };
+    let mut tombstone = accepted(5);
     let head = tombstone.head.as_mut().unwrap();
     (head.is_put, head.kept_until_ms) = (false, 0);
     let zero = Timestamp::ZERO;
@@ -63,14 +63,14 @@ fn late_header_reply_does_not_satisfy_a_value_request() {
         moment(0),
         NodeId(1),
         zero,
-        (shown(5), Memory::default(), true),
+        (accepted(5), Memory::default(), true),
         &mut out
     ));
     assert!(op.handle_reply(
         moment(0),
         NodeId(2),
         zero,
-        (shown(9), Memory::default(), false),
+        (accepted(9), Memory::default(), false),
         &mut out
     ));
     op.handle_timeout(moment(STRAGGLER_WAIT_NANOS), &mut out);
@@ -81,14 +81,14 @@ fn late_header_reply_does_not_satisfy_a_value_request() {
         moment(1),
         NodeId(3),
         zero,
-        (shown(9), Memory::default(), false),
+        (accepted(9), Memory::default(), false),
         &mut out
     ));
     assert!(op.handle_reply(
         moment(1),
         NodeId(2),
         zero,
-        (shown(9), Memory::default(), true),
+        (accepted(9), Memory::default(), true),
         &mut out
     ));
     assert_eq!(out, []);
@@ -96,7 +96,7 @@ fn late_header_reply_does_not_satisfy_a_value_request() {
         moment(1),
         NodeId(3),
         zero,
-        (shown(9), Memory::default(), true),
+        (accepted(9), Memory::default(), true),
         &mut out
     ));
     let read = Ended::Read { from: NodeId(3), answers: 2 };
@@ -109,13 +109,19 @@ fn write_to_all_replicas_ends_once_a_replica_has_failed() {
     let replicas = [NodeId(1), NodeId(2), NodeId(3)];
     let goal = Goal::Write(Expect::Always, None);
     let mut op = KeyOp::new(NodeId(1), &[&replicas], goal, 3, Instant(u64::MAX), 7);
-    let (mut out, version) = (Vec::new(), shown(9).head.unwrap().version);
+    let (mut out, version) = (Vec::new(), accepted(9).head.unwrap().version);
     op.begin(&mut out);
     op.begin_after_queue(moment(0), None, &mut out);
     op.balloted(version, &mut out);
     op.failed(moment(0), NodeId(3), &mut out);
     for node in [NodeId(1), NodeId(2)] {
-        op.handle_reply(moment(0), node, version.0, (shown(5), Memory::default(), true), &mut out);
+        op.handle_reply(
+            moment(0),
+            node,
+            version.0,
+            (accepted(5), Memory::default(), true),
+            &mut out,
+        );
     }
     op.proposed(&mut out);
     op.accepted(moment(0), NodeId(1), version.0, &mut out);

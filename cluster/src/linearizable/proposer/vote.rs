@@ -6,7 +6,7 @@
 use annulus_engine::model::WallMicros;
 
 use super::{Goal, KeyOp, Vote};
-use crate::linearizable::Shown;
+use crate::linearizable::AcceptedState;
 use crate::member::{NodeId, majority};
 
 impl KeyOp {
@@ -34,21 +34,29 @@ impl KeyOp {
     }
 
     /// Whether it supersedes the late record of a repair.
-    pub(super) fn is_new_enough(&self, shown: &Shown) -> bool {
+    pub(super) fn is_new_enough(&self, accepted: &AcceptedState) -> bool {
         match self.goal {
-            Goal::Mend(late) => shown.head.map_or(shown.purged, |head| head.stored.0) >= late,
+            Goal::Mend(late) => accepted.head.map_or(accepted.purged, |head| head.stored.0) >= late,
             Goal::Read | Goal::Write(..) => true,
         }
     }
 
     /// Whether a majority of each group returned this record.
-    pub(super) fn is_chosen(&self, shown: &Shown, wall: WallMicros) -> bool {
-        self.is_held(0, shown, wall)
+    pub(super) fn is_chosen(&self, accepted: &AcceptedState, wall: WallMicros) -> bool {
+        self.is_held(0, accepted, wall)
     }
 
     /// Whether so many replicas of each group did, and a majority.
-    pub(super) fn is_held(&self, needed: usize, shown: &Shown, wall: WallMicros) -> bool {
-        self.have(needed, |vote| matches!(vote, Vote::Replied(other) if other.agrees(shown, wall)))
+    pub(super) fn is_held(
+        &self,
+        needed: usize,
+        accepted: &AcceptedState,
+        wall: WallMicros,
+    ) -> bool {
+        self.have(
+            needed,
+            |vote| matches!(vote, Vote::Replied(other) if other.agrees(accepted, wall)),
+        )
     }
 
     pub(super) fn count(&self, is_counted: impl Fn(&Vote) -> bool) -> usize {
@@ -74,21 +82,21 @@ impl KeyOp {
     }
 
     /// The replicas that replied, with what they hold.
-    pub(super) fn shown(&self) -> impl Iterator<Item = (NodeId, Shown)> + '_ {
+    pub(super) fn replies(&self) -> impl Iterator<Item = (NodeId, AcceptedState)> + '_ {
         self.voters.iter().filter_map(|voter| match voter.vote {
-            Vote::Replied(shown) => Some((voter.node, shown)),
+            Vote::Replied(accepted) => Some((voter.node, accepted)),
             _ => None,
         })
     }
 
     /// The replica with the greatest record, and how many agree with it. Among equals the local one, whose
     /// value needs no request.
-    pub(super) fn greatest(&self, wall: WallMicros) -> Option<(NodeId, Shown, usize)> {
-        let key = |(node, shown): &(NodeId, Shown)| {
-            (shown.head.map(|head| head.stored), *node == self.me)
+    pub(super) fn greatest(&self, wall: WallMicros) -> Option<(NodeId, AcceptedState, usize)> {
+        let key = |(node, accepted): &(NodeId, AcceptedState)| {
+            (accepted.head.map(|head| head.stored), *node == self.me)
         };
-        let (node, shown) = self.shown().max_by_key(key)?;
-        let agreed = self.shown().filter(|(_, other)| other.agrees(&shown, wall)).count();
-        Some((node, shown, agreed))
+        let (node, accepted) = self.replies().max_by_key(key)?;
+        let agreed = self.replies().filter(|(_, other)| other.agrees(&accepted, wall)).count();
+        Some((node, accepted, agreed))
     }
 }

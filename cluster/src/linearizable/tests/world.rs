@@ -14,7 +14,7 @@ use annulus_engine::model::{Instant, NamespaceId, Timestamp, Token, WallMicros};
 use crate::clock::Moment;
 use crate::consensus::tests::history::{Call, Operation};
 use crate::linearizable::{
-    Ended, Goal, Head, KeyOp, Memory, Promises, Recent, Shown, Step, Version,
+    AcceptedState, Ended, Goal, Head, KeyOp, Memory, Promises, Recent, Step, Version,
 };
 use crate::member::NodeId;
 
@@ -123,7 +123,7 @@ pub(super) struct KeyReplica {
     purged: Timestamp,
     out: BTreeSet<Timestamp>,
     ops: BTreeMap<u64, Op>,
-    line: VecDeque<u64>,
+    queue: VecDeque<u64>,
     /// ASKs whose ballot waits for the ceiling.
     waiting_requests: Vec<Message>,
     drawn: Vec<(u64, Version)>,
@@ -201,7 +201,7 @@ impl World {
                 purged: Timestamp::ZERO,
                 out: BTreeSet::new(),
                 ops: BTreeMap::new(),
-                line: VecDeque::new(),
+                queue: VecDeque::new(),
                 waiting_requests: Vec::new(),
                 drawn: Vec::new(),
                 accepted: Vec::new(),
@@ -274,12 +274,12 @@ impl World {
                 match answer {
                     Body::Promise(ballot, purged, rec) => {
                         let head = rec.map(|rec| rec.head());
-                        let shown = Shown { purged, head };
+                        let accepted = AcceptedState { purged, head };
                         if machine.handle_reply(
                             moment,
                             node,
                             ballot,
-                            (shown, memory, true),
+                            (accepted, memory, true),
                             &mut steps,
                         ) {
                             op_of.whole.insert(node, rec);
@@ -324,7 +324,7 @@ impl World {
         replica.recent.clear();
         replica.out.clear();
         replica.ops.clear();
-        replica.line.clear();
+        replica.queue.clear();
         replica.waiting_requests.clear();
         replica.drawn.clear();
         replica.accepted.clear();

@@ -96,7 +96,7 @@ impl Repairer {
         partition: PartitionId,
         question: ComparisonRequest,
     ) -> Result<Own, Missing> {
-        let tree = self.trees.get(&partition).ok_or(Missing::Nothing)?;
+        let tree = self.trees.get(&partition).ok_or(Missing::Incomparable)?;
         let node = question.node;
         let sums = match question.is_sum_only {
             true => tree.sum(node, self.hour).map(|sum| vec![sum]),
@@ -106,7 +106,7 @@ impl Repairer {
             Ok(sums) => Ok(Own::Sums(sums)),
             Err(Unclear::Dirty) => {
                 let from = self.cursors.get(&partition).copied().unwrap_or(0);
-                Err(tree.first_dirty(node, from).map_or(Missing::Nothing, Missing::Leaf))
+                Err(tree.first_dirty(node, from).map_or(Missing::Incomparable, Missing::Leaf))
             }
             Err(Unclear::BelowLeaves) => {
                 let detail = self.reads.detail(partition, tree, node, self.hour);

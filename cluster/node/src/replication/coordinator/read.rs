@@ -182,7 +182,7 @@ impl Operations {
         let mut found_here = None;
         let Operations { coordinator, actions, .. } = self;
         let probe = shard.probe(token, namespace, key, |found| {
-            let found = found.map(|record| replica::shown(&shard, &record));
+            let found = found.map(|record| replica::outgoing(&shard, &record));
             let record = found.as_ref().map(|record| record.as_ref());
             debug_assert!(record.is_none_or(|it| it.key == key), "only the requested key counts");
             found_here = Some(record.is_some());
@@ -222,7 +222,7 @@ impl Operations {
         match found {
             Ok(found) => {
                 let found = found.record();
-                let found = found.map(|record| replica::shown_by(&shard, base, &record));
+                let found = found.map(|record| replica::outgoing_with_base(&shard, base, &record));
                 let record = found.as_ref().map(|record| record.as_ref());
                 charge_value(coordinator, cx.memory(), op, record.as_ref());
                 coordinator.full(moment, op, own, as_of, is_primary, record.as_ref(), actions);

@@ -48,8 +48,8 @@ pub(super) fn answer<D: Disk, R: Runtime>(
                 return clients.answer(cx, origin, &Answer::Read(info, &[]));
             };
             cx.metrics.borrow_mut().counters.get_hits += 1;
-            with_client_record(&found, |shown| {
-                let mut value = ValueRef::from(shown);
+            with_client_record(&found, |record| {
+                let mut value = ValueRef::from(record);
                 if operation.version_only {
                     value.value = Value::EMPTY;
                 }

@@ -165,7 +165,7 @@ impl Keys {
         // A later write that bypasses the protocol must find this one in the queue.
         if topology.is_alone() && self.steps.last() == Some(&(id, Step::Line)) {
             self.steps.pop();
-            self.join_line(cx.moment(), id);
+            self.join_queue(cx.moment(), id);
         }
     }
 }

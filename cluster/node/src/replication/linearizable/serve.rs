@@ -12,7 +12,7 @@
 use std::cell::RefCell;
 
 use annulus_cluster::anti_entropy::PeerShard;
-use annulus_cluster::linearizable::{Head, Memory, Promises, Shown, value};
+use annulus_cluster::linearizable::{AcceptedState, Head, Memory, Promises, value};
 use annulus_cluster::message::{KeyRequest, KeyResult, PeerMessage, Reason, Want, WriteResult};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
@@ -34,7 +34,7 @@ use crate::metadata::namespaces::Mode;
 #[expect(clippy::large_enum_variant, reason = "lives for one call")]
 pub(super) enum LocalReply {
     /// All that it holds.
-    Shown(Contents, Option<Record>),
+    Contents(Contents, Option<Record>),
     /// It has promised this ballot to another proposer.
     Conflict(Timestamp),
     /// With this status.
@@ -43,13 +43,13 @@ pub(super) enum LocalReply {
 
 /// What a replica holds, and the recent writes that the record remembers.
 pub(super) struct Contents {
-    pub(super) shown: Shown,
+    pub(super) accepted: AcceptedState,
     pub(super) memory: Memory,
 }
 
-pub(super) fn shown(purged: Timestamp, record: Option<&RecordRef<'_>>) -> Contents {
+pub(super) fn contents_of(purged: Timestamp, record: Option<&RecordRef<'_>>) -> Contents {
     let memory = record.map(value::memory_of).unwrap_or_default();
-    Contents { shown: Shown { purged, head: record.map(Head::of) }, memory }
+    Contents { accepted: AcceptedState { purged, head: record.map(Head::of) }, memory }
 }
 
 /// Whether this shard has to sync its log before it votes. A single node does not: it has no majority to keep, and
@@ -195,7 +195,7 @@ pub(super) fn read_done<D: Disk, R: Runtime>(
     drop(known);
     let record = found.as_ref().map(Record::as_ref);
     let Some(from) = from else {
-        return Some(LocalReply::Shown(shown(purged, record.as_ref()), found));
+        return Some(LocalReply::Contents(contents_of(purged, record.as_ref()), found));
     };
     let with_header = record.as_ref().and_then(value::with_header);
     let record = with_header.as_ref().map(Record::as_ref).or(record);

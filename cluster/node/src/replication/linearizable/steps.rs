@@ -72,7 +72,7 @@ impl Keys {
         debug_assert_eq!(self.timers.len(), self.operations.len(), "one timer for each operation");
         debug_assert!(
             !self.operations.is_empty()
-                || (self.bytes == 0 && self.lines.is_empty() && self.repairing.is_empty()),
+                || (self.bytes == 0 && self.queues.is_empty() && self.repairing.is_empty()),
             "operations leave nothing behind"
         );
         worked
@@ -119,7 +119,7 @@ impl Keys {
         let moment = cx.moment();
         match step {
             Step::Ask { to, ballot, want } => self.send_to_replica(cx, to, id, ballot, want),
-            Step::Line => self.join_line(moment, id),
+            Step::Line => self.join_queue(moment, id),
             Step::Ballot => self.draw_version(cx, id),
             Step::Void => self.void_version(cx, id),
             Step::ProposeOwn => self.propose_record(cx, id, None),
@@ -288,11 +288,11 @@ impl Operation {
     /// The proposed record: the client's, or that of a replica once more.
     fn proposal(&self, version: Version, same: Option<NodeId>) -> Record {
         let (timestamp, dot) = version;
-        let shown = same.and_then(|of| self.whole.get(&of)).and_then(Option::as_ref);
-        let (kind, expiry_ms, value) = match (same, shown, &self.write) {
-            (Some(_), Some(shown), _) => {
-                let shown = shown.as_ref();
-                (shown.kind, shown.expiry_ms, value::again(&shown))
+        let returned = same.and_then(|of| self.whole.get(&of)).and_then(Option::as_ref);
+        let (kind, expiry_ms, value) = match (same, returned, &self.write) {
+            (Some(_), Some(returned), _) => {
+                let returned = returned.as_ref();
+                (returned.kind, returned.expiry_ms, value::again(&returned))
             }
             (None, _, Some(Write { value, expiry_ms })) => {
                 let memory = self.machine.memory(version);

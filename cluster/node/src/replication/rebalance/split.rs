@@ -28,18 +28,18 @@ use crate::replication::coordinator::MISROUTED_READ;
 use crate::replication::coordinator::operations::Operations;
 use crate::replication::linearizable::Keys;
 
-/// Splits the shard's partitions if the topology has more; `revivals`: how often the shard was reopened.
+/// Splits the shard's partitions if the topology has more; `reopenings`: how often the shard was reopened.
 /// Returns whether the shard has as many partitions as the topology.
 pub(in crate::replication) fn split_shard<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     operations: &mut Operations,
     keys: &mut Keys,
-    revivals: u64,
+    reopenings: u64,
 ) -> bool {
     let (before, splits) = (cx.map.partitioning().splits, cx.schema.map().map(|map| map.splits));
     let Some(splits) = splits.filter(|splits| *splits != before) else { return true };
     // Each split begins a tracking epoch.
-    if revivals + 1 >= BOOT_EPOCHS_PER_START {
+    if reopenings + 1 >= BOOT_EPOCHS_PER_START {
         let what = "the shard was reopened too often; restart the node";
         tracing::warn!(shard = cx.map.own(), what, "cannot split partitions yet");
         return false;

@@ -32,7 +32,7 @@ use crate::context::late::LateRecords;
 use crate::context::links::Lane;
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Mode;
-use crate::replication::replica::{shown, with_header};
+use crate::replication::replica::{outgoing, with_header};
 use crate::replication::streaming::session::{
     LatePageAction, Session, page_message, wait_for_room,
 };
@@ -288,7 +288,7 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
                         // The present state: the key may have been written since the request, and is then
                         // stored without the version vector of that time.
                         let record = with_header(&schema, record);
-                        page.push(&shown(&shard, &record.as_ref()).as_ref());
+                        page.push(&outgoing(&shard, &record.as_ref()).as_ref());
                     }
                     scanned_bytes += record.key.len() + record.value.len();
                     page.size() < bytes_max && scanned_bytes < SCANNED_PAGES_MAX * bytes_max

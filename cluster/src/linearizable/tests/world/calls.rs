@@ -36,9 +36,9 @@ impl World {
                     self.send(at, node_index(to), op, Body::Prepare(ballot));
                 }
                 Step::Line => {
-                    let line = &mut self.replicas[at].line;
-                    line.push_back(op);
-                    if line.len() == 1 {
+                    let queue = &mut self.replicas[at].queue;
+                    queue.push_back(op);
+                    if queue.len() == 1 {
                         self.turn(at);
                     }
                 }
@@ -145,7 +145,7 @@ impl World {
     fn end(&mut self, at: usize, op: u64, ended: Ended) {
         self.void(at, op);
         let Some(op_of) = self.replicas[at].ops.remove(&op) else { return };
-        self.replicas[at].line.retain(|other| *other != op);
+        self.replicas[at].queue.retain(|other| *other != op);
         if let Some(rec) = op_of.record
             && op_of.machine.is_accepted()
             && op_of.until > rec.stored.0
@@ -199,7 +199,7 @@ impl World {
     }
 
     fn turn(&mut self, at: usize) {
-        let Some(op) = self.replicas[at].line.front().copied() else { return };
+        let Some(op) = self.replicas[at].queue.front().copied() else { return };
         let (moment, mut steps) = (self.moment(), Vec::new());
         let replica = &mut self.replicas[at];
         let before = replica.recent.clone();

@@ -13,6 +13,7 @@ pub(crate) mod fence;
 pub(crate) mod forwarded;
 pub(crate) mod groups;
 pub(crate) mod hot;
+pub(crate) mod idempotency;
 pub(crate) mod late;
 pub(crate) mod links;
 pub(crate) mod local;
@@ -30,7 +31,6 @@ pub(crate) mod trace;
 pub(crate) mod truncation;
 pub(crate) mod view;
 pub(crate) mod waiting;
-pub(crate) mod write_ids;
 pub(crate) mod writes;
 
 use std::cell::RefCell;
@@ -62,6 +62,7 @@ use crate::context::answer::{Answer, Origin};
 use crate::context::done::Done;
 use crate::context::fence::Fence;
 use crate::context::hot::HotKeys;
+use crate::context::idempotency::IdempotencyKeys;
 use crate::context::late::LateRecords;
 use crate::context::links::Lane;
 use crate::context::mesh::{Mesh, ShardMap};
@@ -401,7 +402,7 @@ pub(crate) struct Network {
     pub(crate) truncations: Truncations,
     /// The configured Redis options of this node, which other nodes request.
     pub(crate) redis: crate::commands::redis::RedisOptions,
-    pub(crate) write_ids: write_ids::WriteIds,
+    pub(crate) idempotency_keys: IdempotencyKeys,
     next_id: u64,
 }
 
@@ -409,7 +410,7 @@ impl Network {
     /// Ids of requests begin at `first_id`.
     pub(crate) fn new(topology: Rc<Topology>, fence: Fence, first_id: u64) -> Network {
         Network {
-            write_ids: write_ids::WriteIds::new(
+            idempotency_keys: IdempotencyKeys::new(
                 first_id ^ u64::from(topology.own().0).rotate_right(16),
             ),
             topology,

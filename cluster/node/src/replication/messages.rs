@@ -245,7 +245,7 @@ impl Replication {
         shard_count: u32,
     ) {
         cx.network.peers.insert(node, Peer { shard_count });
-        cx.network.write_ids.note_peer_change(cx.now);
+        cx.network.idempotency_keys.note_peer_change(cx.now);
         self.forwards.targets.link_up(cx.now, node);
         self.note_shard_count(cx, node, shard_count);
         self.operations.coordinator.peer_up(node);
@@ -262,7 +262,7 @@ impl Replication {
     /// A node cannot be reached: end everything that waits for it.
     pub(crate) fn peer_down<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, node: NodeId) {
         if cx.network.peers.remove(&node).is_some() {
-            cx.network.write_ids.note_peer_change(cx.now);
+            cx.network.idempotency_keys.note_peer_change(cx.now);
             let moment = cx.moment();
             self.operations.peer_down(&mut cx.network, moment, node);
             self.forwards.lost.push(node);

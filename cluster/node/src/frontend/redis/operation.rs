@@ -84,7 +84,7 @@ pub(super) fn idempotency_key<D: Disk, R: Runtime>(
         return None;
     }
     let time = cx.store.clock_last().wall().max(cx.wall);
-    cx.network.write_ids.next(cx.now, time)
+    cx.network.idempotency_keys.next(cx.now, time)
 }
 
 /// Whether the conditions of writes are exact in this namespace.

@@ -14,16 +14,16 @@ use annulus_net::wire::fields::OnceId;
 const UNSETTLED_NANOS: u64 = 10_000_000_000;
 
 /// The source of a shard's idempotency keys.
-pub(crate) struct WriteIds {
+pub(crate) struct IdempotencyKeys {
     last: OnceId,
     unsettled_until: Instant,
 }
 
-impl WriteIds {
+impl IdempotencyKeys {
     /// `seed` differs between nodes and between starts.
-    pub(crate) fn new(seed: u64) -> WriteIds {
+    pub(crate) fn new(seed: u64) -> IdempotencyKeys {
         let last = OnceId { client: Rng::new(seed).below(u64::MAX), number: 0 };
-        WriteIds { last, unsettled_until: Instant(0) }
+        IdempotencyKeys { last, unsettled_until: Instant(0) }
     }
 
     /// A node has become reachable or unreachable.
@@ -46,12 +46,12 @@ mod tests {
 
     #[test]
     fn writes_get_increasing_keys_only_after_a_change_of_peers() {
-        let mut ids = WriteIds::new(1);
-        assert_eq!(ids.next(Instant(5), WallMicros(100)), None);
-        ids.note_peer_change(Instant(5));
+        let mut keys = IdempotencyKeys::new(1);
+        assert_eq!(keys.next(Instant(5), WallMicros(100)), None);
+        keys.note_peer_change(Instant(5));
         let numbers =
-            [100, 100, 90, 200].map(|time| ids.next(Instant(6), WallMicros(time)).unwrap().number);
+            [100, 100, 90, 200].map(|time| keys.next(Instant(6), WallMicros(time)).unwrap().number);
         assert_eq!(numbers, [100, 101, 102, 200]);
-        assert_eq!(ids.next(Instant(5 + UNSETTLED_NANOS), WallMicros(300)), None);
+        assert_eq!(keys.next(Instant(5 + UNSETTLED_NANOS), WallMicros(300)), None);
     }
 }

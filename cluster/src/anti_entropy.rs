@@ -281,7 +281,7 @@ struct Peer {
     knows_us_since: Option<Timestamp>,
 }
 
-/// See the module.
+/// What one shard knows about the writes that it and the other replicas have seen.
 pub struct Tracking {
     own: NodeId,
     options: Options,

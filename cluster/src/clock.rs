@@ -75,7 +75,7 @@ pub struct ClockAssessment {
 #[doc(hidden)]
 pub use self::ClockAssessment as Judgement;
 
-/// See the module. One for each node.
+/// Compares the host's wall clock with recent readings of other nodes' clocks. One for each node.
 #[derive(Clone, Debug)]
 pub struct ClockMonitor {
     held: i64,

@@ -134,7 +134,8 @@ impl<P> Entry<P> {
     }
 }
 
-/// See the module. `P` is what the shard server keeps with an operation: the record, the client.
+/// The reads and writes that one shard has in flight to replicas. `P` is what the shard server keeps with an operation:
+/// the record, the client.
 #[derive(Debug)]
 pub struct Coordinator<P> {
     me: NodeId,

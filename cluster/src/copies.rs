@@ -13,7 +13,7 @@ use crate::partitioning::Partitioning;
 /// Most replicas of a record.
 pub const COPIES_MAX: u8 = 16;
 
-/// See the module.
+/// The number of replicas of a namespace, in total and by data centre.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Copies {
     /// Replicas in total.

@@ -29,7 +29,7 @@ pub fn size_of(key: &[u8], value: Value<'_>) -> u64 {
     RECORD_OVERHEAD_BYTES + (key.len() + value.len()) as u64
 }
 
-/// See the module.
+/// Counts the bytes of one shard's hints by partition, against a limit.
 #[derive(Clone, Debug)]
 pub struct HintQuota {
     bytes_max: u64,

@@ -216,7 +216,7 @@ pub enum Refused {
     TooFine(u32),
 }
 
-/// See the module.
+/// The members of a cluster, its layouts, and the layout that each partition is on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterMap {
     /// Topology generation: counts changes; requests between nodes carry it.

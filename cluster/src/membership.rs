@@ -132,7 +132,7 @@ const LATE_NANOS: u64 = 500_000_000;
 /// One exchange in so many is also made with a member that is down, in case it is not.
 const DOWN_ONE_IN: u64 = 15;
 
-/// See the module. One for each node.
+/// The failure detector, with the status of every member. One for each node.
 #[derive(Clone, Debug)]
 pub struct Membership {
     options: Options,

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use ahash::AHashMap;
 use annulus_engine::model::PartitionId;
 
-/// See the module.
+/// A hash map by partition that iterates in the order of the partitions.
 #[derive(Clone, Debug)]
 pub(crate) struct PartitionMap<T> {
     values: AHashMap<PartitionId, T>,

@@ -7,7 +7,7 @@
 use annulus_engine::model::placement_group::bits_within;
 use annulus_engine::model::{PartitionId, PlacementGroup};
 
-/// See the module.
+/// The number of partitions, and how often they were split since the cluster was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Partitioning {
     /// Binary logarithm of the number of partitions.

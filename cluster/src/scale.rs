@@ -56,7 +56,7 @@ pub struct Recommendation {
 #[doc(hidden)]
 pub use self::Recommendation as Wish;
 
-/// See the module.
+/// Derives a recommended number of nodes from the load and the disk usage of the members over time.
 #[derive(Clone, Debug)]
 pub struct Scaler {
     options: Options,

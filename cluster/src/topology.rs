@@ -117,7 +117,7 @@ fn ring(layout: &LayoutInput, copies: &Copies) -> Result<Ring, RingError> {
     }
 }
 
-/// See the module.
+/// The members of the cluster and the replicas of each partition, as one node sees them.
 #[derive(Clone, Debug)]
 pub struct Topology {
     own: NodeId,

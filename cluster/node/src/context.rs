@@ -95,7 +95,7 @@ pub(crate) struct Watched {
     pub(crate) memory: MemoryBudget,
 }
 
-/// See the module.
+/// The store, the time, the schema, the links and the queues of one shard, which all its services use.
 pub(crate) struct Context<D: Disk, R: Runtime> {
     pub(crate) store: Shard<D, R>,
     pub(crate) runtime: R,

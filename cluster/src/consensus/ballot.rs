@@ -13,7 +13,7 @@ use annulus_engine::model::{Timestamp, WallMicros};
 
 use crate::member::NodeId;
 
-/// See the module. Ordered by counter, then node, then session.
+/// The number of a proposal for a register. Ordered by counter, then node, then session.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ballot {
     /// A reading of the hybrid clock, or one more than the greatest counter seen.

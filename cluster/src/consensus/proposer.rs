@@ -184,7 +184,7 @@ struct Round<R> {
     give_up_at: Option<Instant>,
 }
 
-/// See the module.
+/// The CASPaxos proposer of one register, with its queue of changes.
 pub struct Proposer<C: Change> {
     /// All replicas of the register, by id.
     acceptors: Vec<NodeId>,

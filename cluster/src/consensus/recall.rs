@@ -28,7 +28,7 @@ use crate::member::majority;
 /// nothing that was promised before the disk was lost is above it.
 const AHEAD_US: u64 = 60_000_000;
 
-/// See the module.
+/// One replica's attempt to recover its acceptor state from the other replicas.
 #[derive(Clone, Debug)]
 pub struct Recall {
     groups: Vec<Vec<NodeId>>,

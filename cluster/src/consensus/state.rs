@@ -12,7 +12,7 @@ use crate::member::NodeId;
 /// retries is answered as one that may be applied.
 pub const RECENT_MAX: usize = 32;
 
-/// See the module.
+/// The value of a register, with its version and the ballots of its last changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
     /// Grows with every change.

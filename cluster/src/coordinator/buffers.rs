@@ -10,7 +10,7 @@ const KEPT_MAX: usize = 1 << 20;
 /// Most bytes of one: to fill a longer one costs more than to allocate it.
 const SIZE_MAX: usize = 4 << 10;
 
-/// See the module.
+/// A bounded pool of byte buffers.
 #[derive(Debug, Default)]
 pub struct Buffers {
     kept: Vec<Vec<u8>>,

@@ -286,7 +286,7 @@ pub struct PeerHealth {
     pub write_p99: u64,
 }
 
-/// See the module. One for each shard; peers are few, and sorted.
+/// The status, latency and request window of each node. One for each shard; peers are few, and sorted.
 #[derive(Clone, Debug, Default)]
 pub struct Health {
     peers: Vec<Peer>,

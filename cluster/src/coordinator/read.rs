@@ -156,7 +156,7 @@ pub fn no_requests() -> ReadRequests {
 #[doc(hidden)]
 pub use self::no_requests as no_asks;
 
-/// See the module. Owns at most one state: the merged one.
+/// One read that is in flight to the replicas of its key. Owns at most one state: the merged one.
 #[derive(Clone, Debug)]
 pub struct ReadOp {
     requirement: Requirement,

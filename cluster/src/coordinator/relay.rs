@@ -51,7 +51,7 @@ pub struct RelayCounters {
     pub left: u64,
 }
 
-/// See the module. `L` is the message, cheap to clone.
+/// The writes that are on their way to other data centres. `L` is the message, cheap to clone.
 #[derive(Debug)]
 pub struct Relays<L> {
     under_way: BTreeMap<(OpId, NodeId), Relay<L>>,

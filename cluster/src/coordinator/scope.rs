@@ -8,7 +8,7 @@ use annulus_net::wire::fields::Level;
 use crate::member::NodeId;
 use crate::topology::Topology;
 
-/// See the module.
+/// The replicas among which a consistency level must be met.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
     /// All replicas, wherever they are.

@@ -35,7 +35,7 @@ struct Slot<T> {
     item: T,
 }
 
-/// See the module.
+/// Operations by ID, with a queue of the times at which they are due.
 #[derive(Debug)]
 pub(super) struct Table<T> {
     slots: Vec<Option<Slot<T>>>,

@@ -107,7 +107,7 @@ pub enum Decision {
     Also(NodeId),
 }
 
-/// See the module. 400 bytes and no pointers.
+/// One write that is in flight to the replicas of its key. 400 bytes and no pointers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WriteOp {
     requirement: Requirement,

@@ -46,7 +46,7 @@ impl Promise {
     }
 }
 
-/// See the module. By token: keys with the same token share their promises.
+/// The ballots that a shard has promised for its keys. By token: keys with the same token share their promises.
 #[derive(Clone, Debug)]
 pub struct Promises {
     partition_bits: u32,

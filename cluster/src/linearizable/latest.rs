@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use ahash::AHashMap;
 use annulus_engine::model::Token;
 
-/// See the module.
+/// A map by token that drops its oldest entries when it is full.
 #[derive(Clone, Debug)]
 pub(super) struct Latest<T> {
     most: usize,

@@ -35,7 +35,7 @@ pub enum Earlier {
     Forgotten,
 }
 
-/// See the module. An empty one means that no write was made.
+/// The idempotency keys of a key's recent writes. An empty one means that no write was made.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
     /// The last write of each client, in the order in which they were made.

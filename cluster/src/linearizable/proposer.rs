@@ -117,7 +117,7 @@ enum Phase {
     Over,
 }
 
-/// See the module.
+/// The CASPaxos proposer of one read, write or repair of a linearizable key.
 #[derive(Clone, Debug)]
 pub struct KeyOp {
     me: NodeId,

@@ -33,7 +33,8 @@ struct Entry {
     key: Vec<u8>,
 }
 
-/// See the module. By token, like promises: of keys with the same token only the last has an entry.
+/// The chosen states of the keys that this proposer wrote last. By token, like promises: of keys with the same token
+/// only the last has an entry.
 #[derive(Clone, Debug)]
 pub struct Recent {
     entries: Latest<Entry>,

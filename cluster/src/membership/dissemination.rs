@@ -42,7 +42,7 @@ pub(super) enum Broadcast {
 /// Least often sent first, then the newest.
 type BroadcastPriority = (u32, Reverse<u64>);
 
-/// See the module.
+/// The news about members that remains to be gossiped.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Broadcasts {
     queue: BTreeMap<BroadcastPriority, (NodeId, Topic, Broadcast)>,

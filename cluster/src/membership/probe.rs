@@ -64,7 +64,7 @@ struct Relay {
     until: Instant,
 }
 
-/// See the module.
+/// This node's probes of other members, and its estimate of its own health.
 #[derive(Clone, Debug)]
 pub(super) struct Prober {
     /// The members, in the order in which they are probed.

@@ -56,7 +56,7 @@ impl Bounds {
     }
 }
 
-/// See the module.
+/// The reporters that suspect one member, and the time that the member has left to refute them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Suspicion {
     pub(super) since: Instant,

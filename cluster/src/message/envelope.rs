@@ -41,7 +41,8 @@ pub fn open(envelope: &[u8]) -> (u32, &[u8]) {
 }
 
 impl PeerMessage<'_> {
-    /// See the module. `theirs` and `ours`: splits of the sender and of the receiver.
+    /// Whether a shard accepts this message from one that may have split its partitions a different number of times.
+    /// `theirs` and `ours`: splits of the sender and of the receiver.
     #[must_use]
     pub fn fit(&self, theirs: u32, ours: u32) -> Fit {
         match self {

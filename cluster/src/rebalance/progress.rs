@@ -5,7 +5,7 @@
 
 use annulus_engine::model::Instant;
 
-/// See the module.
+/// Estimates the rate and the remaining time of the partition moves in progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     began: Instant,

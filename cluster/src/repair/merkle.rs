@@ -104,7 +104,7 @@ struct Leaf {
     is_dirty: bool,
 }
 
-/// See the module. One for each partition of a shard.
+/// The sums of a partition's records, by token range. One for each partition of a shard.
 #[derive(Clone, Debug)]
 pub struct MerkleTree {
     partition: PartitionId,

@@ -32,7 +32,7 @@ pub enum Finished {
     Differs,
 }
 
-/// See the module.
+/// Sums the records of one leaf, or of a part of it, while they are scanned.
 #[derive(Clone, Debug)]
 pub struct Reading {
     range: TokenRange,

@@ -58,7 +58,7 @@ pub struct ScrubProgress {
     pub demanded: u64,
 }
 
-/// See the module. One for each shard.
+/// Chooses the next leaf to verify, and limits the rate of scrubbing. One for each shard.
 #[derive(Clone, Debug)]
 pub struct Scrubber {
     options: ScrubOptions,

@@ -51,7 +51,7 @@ enum Missing {
     Incomparable,
 }
 
-/// See the module. One for each shard.
+/// The Merkle trees of a shard's partitions, and their comparisons with other replicas. One for each shard.
 #[derive(Clone, Debug)]
 pub struct Repairer {
     options: RepairOptions,

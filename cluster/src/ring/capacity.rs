@@ -117,7 +117,7 @@ impl Sum {
     }
 }
 
-/// See the module.
+/// How many more replicas each node and failure domain can take while a ring is built.
 pub(super) struct FreeCapacity<'a> {
     spread: &'a Spread,
     free_slots: Vec<u64>,

@@ -26,7 +26,7 @@ pub(super) struct Limit {
     pub(super) of_own: u128,
 }
 
-/// See the module.
+/// The shards of all members of a ring, each with its cap of replicas.
 pub(super) struct Shards<'a> {
     partitioning: Partitioning,
     nodes: &'a [ShardedNode],

@@ -43,7 +43,7 @@ pub(super) struct FailureDomain {
     share: u128,
 }
 
-/// See the module.
+/// The tree of failure domains, with the share of the replicas that each one takes.
 #[derive(Clone, Debug)]
 pub(super) struct Spread {
     /// The cluster, then data centres, then racks, then nodes in the order of the members.

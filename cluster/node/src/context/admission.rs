@@ -113,7 +113,7 @@ impl Stage {
     }
 }
 
-/// See the module.
+/// Measures how long requests wait in each stage of a shard, and derives the limit of requests in flight.
 #[derive(Debug)]
 pub(crate) struct Admission {
     stages: [Stage; 3],

@@ -18,7 +18,7 @@ struct Envelope {
     end: usize,
 }
 
-/// See the module.
+/// The encoded messages that this loop iteration has produced for other nodes.
 #[derive(Default)]
 pub(crate) struct Outbox {
     /// Before each message one byte for the mark of `annulus_cluster::message::envelope`.

@@ -26,7 +26,7 @@ const BACKLOG_NANOS_MIN: u64 = 20_000_000;
 pub(crate) const WAS_PAUSED: &str =
     "the node that has the key was paused, so the write was not started; send it again";
 
-/// See the module. Tasks share it with the event loop.
+/// Detects pauses of a shard from the time between its loop iterations. Tasks share it with the event loop.
 #[derive(Debug, Default)]
 pub(crate) struct PauseDetector {
     last_iteration: Cell<Option<Instant>>,

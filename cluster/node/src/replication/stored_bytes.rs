@@ -115,7 +115,7 @@ impl ReplicaCounts {
     }
 }
 
-/// See the module.
+/// Periodically requests the stored bytes of limited namespaces from other nodes.
 #[derive(Debug, Default)]
 pub(crate) struct StoredBytesPoll {
     next: Instant,

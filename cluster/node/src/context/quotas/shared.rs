@@ -78,7 +78,7 @@ impl Estimate {
     }
 }
 
-/// See the module.
+/// A token bucket for one rate of a namespace, shared by the shards of a node.
 #[derive(Debug, Default)]
 pub(super) struct Bucket {
     rate: AtomicU64,

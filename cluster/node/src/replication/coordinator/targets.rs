@@ -30,7 +30,7 @@ enum Skipped {
     Stopping { until: Instant },
 }
 
-/// See the module.
+/// The nodes that are skipped when requests are forwarded, each with the reason.
 #[derive(Debug)]
 pub(in crate::replication) struct ForwardTargets {
     skipped: BTreeMap<NodeId, Skipped>,

@@ -20,7 +20,7 @@ use crate::context::Context;
 use crate::context::view::View;
 use crate::metrics::CursorLag;
 
-/// See the module.
+/// The token ranges of a placement group that this shard can serve to a feed's readers, and their watermark.
 pub(super) struct Coverage {
     pub(super) served: Vec<TokenRange>,
     pub(super) watermark: Timestamp,

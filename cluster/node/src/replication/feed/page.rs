@@ -52,7 +52,7 @@ fn has_prefix(key: &[u8], request: &ChangesRequest) -> bool {
     parts.map_or(key, |(group, _)| group).starts_with(&request.prefix)
 }
 
-/// See the module.
+/// What the task that reads a page of a change feed needs of its shard.
 pub(super) struct PageReader<D: Disk, R: Runtime> {
     pub(super) shard: Shard<D, R>,
     /// The requested tokens that this shard serves.

@@ -20,7 +20,7 @@ use crate::context::answer::Origin;
 use crate::context::quorum_page::{PageRequest, Quorum};
 use crate::metadata::namespaces::{Level, Mode, Namespace, QuorumRule};
 
-/// See the module.
+/// The replicas that were chosen for one page, and the consistency level that they must meet.
 pub(super) struct PageReplicas {
     pub(super) topology: Rc<Topology>,
     pub(super) partition_bits: u32,

@@ -22,6 +22,7 @@ impl Buffers {
     pub fn take(&mut self, size: usize) -> Vec<u8> {
         let mut buffer =
             if size <= SIZE_MAX { self.kept.pop().unwrap_or_default() } else { Vec::new() };
+        debug_assert!(buffer.is_empty(), "no bytes of an earlier operation are left");
         self.bytes -= buffer.capacity();
         buffer.reserve_exact(size);
         buffer

@@ -111,6 +111,10 @@ fn compare_replicas(
             preferred.chain(replicas.iter().copied()).find(is_available)
         }
     };
+    debug_assert!(
+        chosen.is_none_or(|it| it == own || replicas.contains(&it)),
+        "only replicas are sent requests"
+    );
     match chosen {
         Some(node) if node == own => Plan::Here,
         Some(node) => Plan::Forward(node),

@@ -34,6 +34,7 @@ impl<T> Latest<T> {
             self.order
                 .retain(|(number, token)| values.get(token).is_some_and(|it| it.0 == *number));
         }
+        debug_assert!(self.order.len() <= 2 * self.most, "the queue is bounded");
         while self.values.len() > self.most {
             let (number, oldest) = self.order.pop_front()?;
             if self.values.get(&oldest).is_some_and(|it| it.0 == number) {

@@ -128,6 +128,8 @@ pub(crate) fn retry<D: Disk, R: Runtime>(
         retry_soon(cx);
     }
     let waiting = &mut cx.watched.serving.waiting;
+    assert!(waiting.requests.is_empty(), "a request that has waited does not wait again");
+    debug_assert_eq!(waiting.bytes, kept.iter().map(|it| it.request.body.len()).sum::<usize>());
     (waiting.requests, waiting.is_releasing) = (kept, false);
 }
 

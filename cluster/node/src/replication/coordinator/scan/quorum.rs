@@ -155,6 +155,7 @@ fn request_versions<D: Disk, R: Runtime>(
     quorum: &Quorum,
     local_nanos: u64,
 ) {
+    assert!(!request.is_part_of_quorum(), "a replica's page involves no other replica");
     // The version of a record does not identify a set of siblings, so their values are needed too.
     let has_siblings = cx.namespace(request.namespace).is_ok_and(|it| it.mode == Mode::Siblings);
     let last = local.next.as_ref().map_or(quorum.last, |(token, _)| quorum.last.min(*token));

@@ -111,6 +111,8 @@ pub(crate) enum LinkChange {
     Up(NodeId, u32),
     /// The last foreground link is down.
     Down(NodeId),
+    /// An attempt to dial a node that has not been reached since the start has failed.
+    Unreachable(NodeId),
     /// A foreground connection to or from the node broke while another link to it stays up: requests or
     /// replies may be lost.
     Interrupted(NodeId),
@@ -564,6 +566,11 @@ impl LinkSet {
             self.lower(peer, lane);
         } else if ended != Ended::Refused(PeerRefusal::Shard) {
             self.peers[peer].source.prefer(false);
+            let is_dialled_again =
+                matches!(ended, Ended::Outdated | Ended::Refused(PeerRefusal::NoTls));
+            if self.peers[peer].shard_count.is_none() && !is_dialled_again {
+                self.changes.push(LinkChange::Unreachable(self.peers[peer].node));
+            }
         }
         if may_have_lost {
             self.interrupted(self.peers[peer].node);

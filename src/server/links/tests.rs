@@ -156,7 +156,7 @@ impl Side {
             match self.next() {
                 SideReport::Change(receiver) if receiver == change => return,
                 // The connections of a node that dies end in any order.
-                SideReport::Change(LinkChange::Interrupted(_)) => {}
+                SideReport::Change(LinkChange::Interrupted(_) | LinkChange::Unreachable(_)) => {}
                 SideReport::Change(receiver) => panic!("expected {change:?}, got {receiver:?}"),
                 SideReport::Message { .. } | SideReport::Stats(_) => {}
             }
@@ -613,6 +613,7 @@ fn absent_node_costs_only_occasional_dials() {
     let (taken, address) = listener();
     drop(taken);
     let one = Side::start(peer_info(1, 0, 1, 1), None, vec![address_of(2, address)]);
+    one.expect_change(LinkChange::Unreachable(NodeId(2)));
     one.wait_for(|links, _| links.broken > 3);
     for _ in 0..100 {
         one.order(Order::Try { to: NodeId(2), size: 1000 });

@@ -228,7 +228,9 @@ impl Served {
             for change in peers.links.take_changes() {
                 match change {
                     LinkChange::Up(node, shard_count) => server.peer_up(node, shard_count),
-                    LinkChange::Down(node) => server.peer_down(node),
+                    LinkChange::Down(node) | LinkChange::Unreachable(node) => {
+                        server.peer_down(node)
+                    }
                     LinkChange::Interrupted(node) => server.peer_interrupted(node),
                     LinkChange::Removed => admission::exclude(&self.node, Exclusion::Removed),
                     LinkChange::Copy(by) => admission::exclude(&self.node, Exclusion::Copy(by)),

@@ -14,7 +14,7 @@ use annulus_engine::model::rng::Rng;
 use annulus_net::wire::boots::{Boot, BootInfo, LastSeen};
 use annulus_node::start::roll_call::{Answer, RollCall, Verdict};
 use annulus_node::start::{
-    Directory, Formation, History, Name, Options, Position, Refusal, Reply, Request, Standing,
+    Directory, Eligibility, Formation, History, Name, Options, Position, Refusal, Reply, Request,
     Start, Stored, Volume, Wait, decide,
 };
 
@@ -38,7 +38,7 @@ struct Dir {
     cluster: usize,
     node: u32,
     name: Option<&'static str>,
-    standing: Standing,
+    eligibility: Eligibility,
     history: History,
     /// Whether its cluster has the secret in the hosts' file.
     has_shared_secret: bool,
@@ -164,7 +164,7 @@ impl World {
     fn evidence(&self, at: usize) -> Directory {
         let host = &self.hosts[at];
         let stored = host.dir.as_ref().map(|dir| Stored {
-            standing: dir.standing,
+            eligibility: dir.eligibility,
             history: dir.history,
             name: match compare(host.name, dir.name) {
                 Name::Unknown if host.name.is_some() && dir.has_shared_secret => Name::Same,
@@ -200,7 +200,7 @@ impl World {
             cluster,
             node,
             name: None,
-            standing: Standing::Member,
+            eligibility: Eligibility::Member,
             history,
             has_shared_secret: matches!(self.setup, Setup::Secret | Setup::Named),
             boots: BootInfo::default(),
@@ -241,7 +241,7 @@ impl World {
             Start::Open => self.boot(at),
             Start::OpenStandalone => {
                 assert!(is_standalone || self.setup != Setup::Named, "it serves apart unasked");
-                self.hosts[at].dir.as_mut().unwrap().standing = Standing::Standalone;
+                self.hosts[at].dir.as_mut().unwrap().eligibility = Eligibility::Standalone;
                 self.hosts[at].process = Process::Standalone;
             }
             Start::Create => self.create(at, &contacts, request),
@@ -317,7 +317,7 @@ impl World {
             (NodeId(witness.node), answer)
         };
         let answers: Vec<(NodeId, Answer)> = witnesses.iter().map(answer).collect();
-        let verdict = RollCall::default().judge(&answers);
+        let verdict = RollCall::default().evaluate(&answers);
         let is_outdated = witnesses.iter().any(|witness| dir.is_outdated_for(witness));
         let is_known_removed = !is_member && !witnesses.is_empty();
         assert_eq!(verdict == Verdict::Admitted, !is_outdated && !is_known_removed, "{verdict:?}");
@@ -325,8 +325,8 @@ impl World {
         let host = &mut self.hosts[at];
         match verdict {
             Verdict::Admitted => (host.dir, host.process) = (Some(dir), Process::Running),
-            Verdict::Removed => host.dir.as_mut().unwrap().standing = Standing::Removed,
-            Verdict::Copy(by) => host.dir.as_mut().unwrap().standing = Standing::Copy(by),
+            Verdict::Removed => host.dir.as_mut().unwrap().eligibility = Eligibility::Removed,
+            Verdict::Copy(by) => host.dir.as_mut().unwrap().eligibility = Eligibility::Copy(by),
             Verdict::Undecided | Verdict::Running(_) => panic!("{verdict:?} of {answers:?}"),
         }
     }
@@ -367,7 +367,7 @@ impl World {
             }
             5 => {
                 let snapshot = other.filter(|it| it.history == History::Shared);
-                host.dir = snapshot.map(|it| Dir { standing: Standing::Snapshot, ..it });
+                host.dir = snapshot.map(|it| Dir { eligibility: Eligibility::Snapshot, ..it });
             }
             6 if is_named => host.name = Some("other"),
             // A start before the options were edited.

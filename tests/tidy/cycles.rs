@@ -14,18 +14,19 @@ const KNOWN_CYCLES: &[&str] = &[
         retention reuse snapshots stops user_history users verify",
     "cluster/backup/src/: destination patience restore settings walk",
     "cluster/backup/src/: target upload",
-    "cluster/node/src/commands/: change error feed items namespaces quota recovery",
+    "cluster/node/src/commands/: change error recovery",
     "cluster/node/src/context/: done sizes",
     "cluster/node/src/frontend/: access clients entry handler native redis",
     "cluster/node/src/frontend/native/: connections in_order pages sessions work",
-    "cluster/node/src/frontend/redis/: change cluster database error key_command message \
-        permissions quota route script session single_key step transaction walk",
+    "cluster/node/src/frontend/redis/: change cluster error key_command quota script session step \
+        transaction walk",
+    "cluster/node/src/frontend/redis/: permissions single_key",
     "cluster/node/src/frontend/redis/: connection scripting",
     "cluster/node/src/frontend/redis/script/: interpreter library reply sandbox",
     "cluster/node/src/metadata/: namespaces secret users",
     "cluster/node/src/replication/: commands recovery stop",
-    "cluster/node/src/replication/: conditions consensus coordinator feed linearizable membership \
-        rebalance truncation",
+    "cluster/node/src/replication/: conditions consensus coordinator feed gate linearizable \
+        membership rebalance truncation",
     "cluster/node/src/replication/feed/: cursor history present",
     "cluster/src/message/: codec keys",
     "cluster/src/repair/: merkle reading",
@@ -35,16 +36,13 @@ const KNOWN_CYCLES: &[&str] = &[
     "engine/src/sstable/: pages rebuild resident table",
     "engine/src/tables/: arcs layout",
     "net/python/src/: arguments errors keys values",
-    "net/src/client/: connect fork link map nodes once order pool workers",
+    "net/client/src/client/: connect fork link map nodes once order pool workers",
     "net/src/driver/: connection connections tcp",
     "net/src/server_connection/: deadlines replies",
-    "net/src/wire/: batch changes hello operation plain range request response scan",
+    "net/wire/src/: batch changes hello operation plain range request response scan",
     "src/cli/: admin arguments data drain handover import lines login pre_stop range remote user \
         wait",
     "src/cli/import/: artifacts warnings",
-    "src/server/: addresses admission archive backup backup_readers backups claim compact \
-        conflict directory error exclusion join journal leases monitor node outdated_backup \
-        replacement security service_error services single_node thread unattended",
 ];
 
 /// Modules that are outside of the order. `compat` wraps the modules that re-export it under the

@@ -4,7 +4,6 @@
 //! and files come from a `Runtime` and a `Disk`, so the server and the simulator run the same code.
 //!
 //! ```text
-//! compat              former names, for programs written against earlier releases
 //! event_loop          ShardServer: runs one loop iteration and dispatches finished tasks
 //! frontend            client connections, permissions, the native and Redis protocols
 //! replication         the services: coordinator, replica, membership, consensus, repair, rebalancing
@@ -15,9 +14,7 @@
 //! metadata, metrics   the schema, users and members; counters and latencies
 //! ```
 //!
-//! Hidden items serve only the workspace, and are not offered to programs.
-//!
-//! Invariant: a module imports only the modules below it in this list.
+//! Invariant: a module imports only the modules below it in this list. `compat` converts released types for any of them.
 //!
 //! Items that this documentation hides are released aliases, or are meant only for the other crates of Annulus.
 

@@ -34,7 +34,7 @@ pub enum Volume {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stored {
     /// Whether it may still take part in its cluster.
-    pub standing: Standing,
+    pub eligibility: Eligibility,
     /// What its cluster has been used for.
     pub history: History,
     /// Whether its cluster is the one that the options name.
@@ -43,7 +43,7 @@ pub struct Stored {
 
 /// Whether a directory may take part in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum Eligibility {
     /// Nothing in the directory speaks against it.
     Member,
     /// It was separated from its cluster with `--standalone`.
@@ -243,15 +243,15 @@ pub fn decide(directory: Directory, options: Options, replies: Option<&[Reply]>)
 
 fn with_data(stored: Stored, formation: Formation) -> Start {
     let may_rejoin = matches!(formation.position(), Some(Position::First | Position::Other));
-    match stored.standing {
-        Standing::Standalone if formation.is_named() => Start::Refuse(Refusal::Standalone),
-        Standing::Standalone => Start::OpenStandalone,
+    match stored.eligibility {
+        Eligibility::Standalone if formation.is_named() => Start::Refuse(Refusal::Standalone),
+        Eligibility::Standalone => Start::OpenStandalone,
         _ if stored.name == Name::Other => Start::Refuse(Refusal::DirectoryName),
-        Standing::Snapshot => Start::Refuse(Refusal::Snapshot),
-        Standing::Copy(by) => Start::Refuse(Refusal::Copy(by)),
-        Standing::Removed if may_rejoin => Start::SetAside,
-        Standing::Removed => Start::Refuse(Refusal::Removed),
-        Standing::Member => match (stored.history, formation) {
+        Eligibility::Snapshot => Start::Refuse(Refusal::Snapshot),
+        Eligibility::Copy(by) => Start::Refuse(Refusal::Copy(by)),
+        Eligibility::Removed if may_rejoin => Start::SetAside,
+        Eligibility::Removed => Start::Refuse(Refusal::Removed),
+        Eligibility::Member => match (stored.history, formation) {
             (History::Shared, _) => Start::Open,
             (_, Formation::Named(_)) if stored.name == Name::Same => Start::Open,
             (History::Unused, Formation::Named(_)) => Start::SetAside,

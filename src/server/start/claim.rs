@@ -68,7 +68,7 @@ async fn claim_locked(
     if let (Start::SetAside, Some((found, _)), Some(stored)) =
         (start, &survey.stored, survey.evidence.stored)
     {
-        recycle::run(dir, found, stored.standing)?;
+        recycle::run(dir, found, stored.eligibility)?;
         survey = survey::read(node, disk, runtime, total).await?;
         start = decide(survey.evidence, options, None);
     }

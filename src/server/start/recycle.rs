@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use annulus_backup::volume::is_of_volume;
 use annulus_config::durable;
 use annulus_engine::identity::Identity;
-use annulus_node::start::Standing;
+use annulus_node::start::Eligibility;
 
 use crate::error::NodeError;
 
@@ -34,15 +34,15 @@ pub(crate) fn mark_decommissioned(dir: &Path) {
     }
 }
 
-/// Empties the locked directory of the node `found`, which has this standing.
-pub(super) fn run(dir: &Path, found: &Identity, standing: Standing) -> Result<(), NodeError> {
+/// Empties the locked directory of the node `found`, which has this eligibility.
+pub(super) fn run(dir: &Path, found: &Identity, eligibility: Eligibility) -> Result<(), NodeError> {
     let target = dir.join(format!("{PREFIX}{}-{}.new", found.node.0, found.created.0));
     let kept = target.with_extension("");
-    match (set_aside(dir, &target).map_err(NodeError::file(&target))?, standing) {
+    match (set_aside(dir, &target).map_err(NodeError::file(&target))?, eligibility) {
         (true, _) => {
             tracing::info!("deleted the data of a decommissioned node; joining as a new node");
         }
-        (false, Standing::Removed) => tracing::warn!(
+        (false, Eligibility::Removed) => tracing::warn!(
             kept = %kept.display(),
             "this node was removed from its cluster, and joins as a new node; delete its old files unless you \
              need writes that only this node had"

@@ -88,7 +88,7 @@ fn query_members(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(
             answered.map(|(id, it)| (id, it.join().unwrap_or(Answer::Silent))).collect()
         });
         tracing::debug!(?answers, "checked with the other nodes whether this directory is a copy");
-        match roll_call.judge(&answers) {
+        match roll_call.evaluate(&answers) {
             Verdict::Admitted => return Ok(()),
             Verdict::Removed => return excluded(Exclusion::Removed),
             Verdict::Copy(by) => return excluded(Exclusion::Copy(by)),

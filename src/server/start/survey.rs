@@ -17,7 +17,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_node::metadata::acceptor;
 use annulus_node::metadata::namespaces::{self, Schema};
 use annulus_node::metadata::upgrade;
-use annulus_node::start::{Directory, History, Name, Standing, Stored, Volume};
+use annulus_node::start::{Directory, Eligibility, History, Name, Stored, Volume};
 
 use crate::error::NodeError;
 use crate::layout::{SNAPSHOT_DIR, dir_name};
@@ -87,13 +87,13 @@ pub(super) async fn read(
             Name::Unknown if has_configured_secret(node, schema)? => Name::Same,
             name => name,
         };
-        let standing = survey.standing(dir, NodeId(identity.node.0), schema)?;
+        let eligibility = survey.eligibility(dir, NodeId(identity.node.0), schema)?;
         let history = match schema.map() {
             Some(map) if map.members.len() > 1 || map.next_id > 2 => History::Shared,
             // Finding out opens every shard, so it is done only where it changes the decision.
             Some(_)
                 if node.settings.cluster_name().is_some()
-                    && (name, standing) == (Name::Unknown, Standing::Member)
+                    && (name, eligibility) == (Name::Unknown, Eligibility::Member)
                     && single_node::is_unused(
                         node, disk, runtime, identity, schema, disk_total,
                     )
@@ -103,25 +103,30 @@ pub(super) async fn read(
             }
             _ => History::Alone,
         };
-        survey.evidence.stored = Some(Stored { standing, history, name });
+        survey.evidence.stored = Some(Stored { eligibility, history, name });
     }
     Ok(survey)
 }
 
 impl Survey {
-    fn standing(&self, dir: &Path, own: NodeId, schema: &Schema) -> Result<Standing, NodeError> {
+    fn eligibility(
+        &self,
+        dir: &Path,
+        own: NodeId,
+        schema: &Schema,
+    ) -> Result<Eligibility, NodeError> {
         if self.boots.as_ref().is_some_and(|boots| boots.is_standalone) {
-            return Ok(Standing::Standalone);
+            return Ok(Eligibility::Standalone);
         }
         Ok(match (Exclusion::load(dir)?, schema.map()) {
-            (Some(Exclusion::Removed), _) => Standing::Removed,
-            (_, Some(map)) if map.member(own).is_none() => Standing::Removed,
-            (Some(Exclusion::Copy(by)), _) => Standing::Copy(by),
+            (Some(Exclusion::Removed), _) => Eligibility::Removed,
+            (_, Some(map)) if map.member(own).is_none() => Eligibility::Removed,
+            (Some(Exclusion::Copy(by)), _) => Eligibility::Copy(by),
             // A snapshot has no boot epoch, because no node has ever used it.
             (None, Some(map)) if self.starts.is_none() && map.members.len() > 1 => {
-                Standing::Snapshot
+                Eligibility::Snapshot
             }
-            (None, _) => Standing::Member,
+            (None, _) => Eligibility::Member,
         })
     }
 }

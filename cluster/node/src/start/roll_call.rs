@@ -55,8 +55,8 @@ pub struct RollCall {
 }
 
 impl RollCall {
-    /// Judges the answers of the next round.
-    pub fn judge(&mut self, answers: &[(NodeId, Answer)]) -> Verdict {
+    /// Evaluates the answers of the next round.
+    pub fn evaluate(&mut self, answers: &[(NodeId, Answer)]) -> Verdict {
         assert!(self.round < ROUNDS_MAX, "the last round has a result");
         let elapsed_ms = self.round * ROUND_PAUSE_MS;
         self.round += 1;
@@ -83,10 +83,10 @@ mod tests {
     /// The verdict and its round, if node 2 gives these answers and node 3 has no objection.
     fn outcome(answer: impl Fn(u32) -> Answer) -> (Verdict, u32) {
         let mut roll_call = RollCall::default();
-        let judge = |round| {
-            (roll_call.judge(&[(NodeId(2), answer(round)), (NodeId(3), Answer::Fine)]), round)
+        let evaluate = |round| {
+            (roll_call.evaluate(&[(NodeId(2), answer(round)), (NodeId(3), Answer::Fine)]), round)
         };
-        (0..=ROUNDS_MAX).map(judge).find(|(verdict, _)| *verdict != Verdict::Undecided).unwrap()
+        (0..=ROUNDS_MAX).map(evaluate).find(|(verdict, _)| *verdict != Verdict::Undecided).unwrap()
     }
 
     #[test]

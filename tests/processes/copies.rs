@@ -29,9 +29,12 @@ fn found(dir: &Path) -> Vec<Server> {
     nodes
 }
 
+/// Copies a directory to a new one. `cp` fails if a running node renames a file that it has listed.
 fn copy(from: &Path, to: &Path) {
-    let copied = Command::new("cp").arg("-a").arg(from).arg(to).status();
-    assert!(copied.is_ok_and(|status| status.success()), "{} is copied", from.display());
+    eventually(&format!("{} is copied", from.display()), SETTLED, || {
+        let _ = std::fs::remove_dir_all(to);
+        Command::new("cp").arg("-a").arg(from).arg(to).status().is_ok_and(|it| it.success())
+    });
 }
 
 #[track_caller]

@@ -384,6 +384,19 @@ fn two_old_copies_stop_and_the_true_node_recovers() {
 }
 
 #[test]
+fn new_cluster_survives_the_loss_of_a_node_as_soon_as_it_is_ready() {
+    let dir = scratch();
+    let (setups, _, peers) = setups(dir.path(), 3);
+    let listed = |setup: &Setup| setup.clone().with("join", &peers.join(","));
+    let mut nodes: Vec<Server> = setups.iter().map(|setup| listed(setup).start()).collect();
+    drop(nodes.remove(0).kill_nine());
+    let restarted = nodes.remove(1).kill_nine().start();
+    succeed(&restarted, &["ns", "create", "locks", "--mode", "linearizable"]);
+    succeed(&restarted, &["put", "k", "v", "--ns", "locks"]);
+    assert!(succeed(&nodes[0], &["export", "--ns", "locks"]).contains("\"k\""));
+}
+
+#[test]
 fn cluster_recovers_from_a_listed_node_that_never_starts() {
     let dir = scratch();
     let (setups, _, peers) = setups(dir.path(), 3);

@@ -14,9 +14,11 @@ use annulus_cluster::NodeId;
 use annulus_cluster::rebalance::ClusterMap;
 
 use crate::node::{Node, State};
+use crate::pause::pause;
 
 /// Shortest time between two lookups of a name.
 const PAUSE: Duration = Duration::from_secs(1);
+const SAVES_PER_PAUSE: u32 = 20;
 
 /// The reported addresses and the results of name lookups.
 #[derive(Debug, Default)]
@@ -72,15 +74,22 @@ pub(crate) fn start(node: &Arc<Node>) -> std::io::Result<()> {
                 look_up(&node);
             }
             node.admission.save_new_boots(&node.config().data_dir);
-            pause();
+            pause_while_saving(&node);
         }
     };
     std::thread::Builder::new().name("annulus-names".into()).spawn(work).map(drop)
 }
 
-#[expect(clippy::disallowed_methods, reason = "no shard's thread")]
-fn pause() {
-    std::thread::sleep(PAUSE);
+/// Pauses, but records at once that a new directory has become complete: until then, a crash makes it incomplete again.
+fn pause_while_saving(node: &Node) {
+    let replacement = &node.admission.replacement;
+    let steps = if replacement.is_saved_complete() { 1 } else { SAVES_PER_PAUSE };
+    for _ in 0..steps {
+        pause(PAUSE / steps);
+        if !replacement.is_pending() {
+            replacement.save(&node.config().data_dir);
+        }
+    }
 }
 
 fn look_up(node: &Node) {

@@ -111,6 +111,14 @@ impl Monitor {
             .with(Fault::Stopping, node.state() == State::Draining)
     }
 
+    /// Whether every member is reachable, and none reports incomplete replicas.
+    pub(crate) fn are_all_complete(&self, node: &Node) -> bool {
+        let is_complete = |it: &NodeCondition| {
+            it.reach != Reach::Unreachable && !it.faults.contains(Fault::Incomplete)
+        };
+        self.assess(node).is_some_and(|(view, _)| view.nodes.iter().all(is_complete))
+    }
+
     /// `None` until shard 0 has published its view.
     pub(crate) fn report(&self, node: &Node) -> Option<HealthReport> {
         let (view, assessment) = self.assess(node)?;

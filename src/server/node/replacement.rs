@@ -65,6 +65,13 @@ struct State {
     is_loss_accepted: bool,
 }
 
+impl State {
+    fn is_known_loss(&self) -> bool {
+        self.stage == Stage::Rebuilding
+            || self.reports.values().any(|it| *it == Remembered::LostDirectory)
+    }
+}
+
 /// The stage of a directory that was created from a list.
 #[derive(Debug, Default)]
 pub(crate) struct Replacement {
@@ -106,6 +113,16 @@ impl Replacement {
         self.is_pending.load(Ordering::Acquire)
     }
 
+    /// Whether the node would count for reads after a crash too.
+    pub(crate) fn is_saved_complete(&self) -> bool {
+        self.lock().saved == Stage::Complete
+    }
+
+    /// Whether the directory is known to replace a lost one.
+    pub(crate) fn is_known_loss(&self) -> bool {
+        self.lock().is_known_loss()
+    }
+
     /// Whether the node cannot tell yet whether its cluster is new.
     pub(crate) fn awaits_nodes(&self, schema: &Schema) -> bool {
         self.is_pending() && schema.is_initial() && self.lock().stage == Stage::Unknown
@@ -114,9 +131,7 @@ impl Replacement {
     /// Records what another node remembered of this one in a handshake.
     pub(crate) fn note(&self, node: NodeId, remembered: Remembered) {
         let mut state = self.lock();
-        let is_known_loss = state.stage == Stage::Rebuilding
-            || state.reports.values().any(|it| *it == Remembered::LostDirectory);
-        if remembered == Remembered::LostDirectory && !is_known_loss {
+        if remembered == Remembered::LostDirectory && !state.is_known_loss() {
             tracing::warn!(
                 "this data directory replaces a lost one; the node does not count for reads until it has \
                  received its data"

@@ -2,7 +2,8 @@
 //!
 //! The node waits until the topology contains its configured location. If all nodes of the list are running, it also
 //! waits until the partitions have moved to the newest placement version. The planner makes both changes
-//! (`replication/rebalance/places.rs`).
+//! (`replication/rebalance/places.rs`). It then waits until all replicas are complete, which requires every node: from
+//! the ready line on, the cluster survives the loss of one.
 //!
 //! Invariant: the wait is bounded, and no safety rule depends on it. `replacement.rs` decides when data is served.
 
@@ -41,8 +42,13 @@ fn wait(node: &Node) {
     let awaits_moves = node.is_new_list_member() && are_all_running(node);
     let is_balanced =
         |map: &ClusterMap| map.placement_version() == PLACEMENT_VERSION && map.is_settled();
-    let is_done =
-        || node.is_placed() && (!awaits_moves || node.schema().map().is_some_and(is_balanced));
+    let replacement = &node.admission.replacement;
+    let is_complete = || replacement.is_saved_complete() && node.monitor().are_all_complete(node);
+    let is_formed = || {
+        node.schema().map().is_some_and(is_balanced)
+            && (replacement.is_known_loss() || is_complete())
+    };
+    let is_done = || node.is_placed() && (!awaits_moves || is_formed());
     let progress = || (node.clients_known(), node.schema().epoch());
     let (mut waited, mut stalled, mut last) = (Duration::ZERO, Duration::ZERO, progress());
     while !is_done() && waited < TIMEOUT && stalled < STALL_TIMEOUT {

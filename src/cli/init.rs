@@ -1,6 +1,7 @@
 //! `annulus init`: tells the waiting node of this host to create its cluster, or to replace its lost predecessor.
 //!
-//! Invariant: exit code 0 means that the data directory belongs to a named cluster.
+//! Invariant: exit code 0 means that the data directory belongs to a named cluster. If this command has created
+//! the cluster, all nodes in `join` have also joined it, so that writes have their replicas.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -9,6 +10,7 @@ use std::time::{Duration, Instant};
 use annulus_config::init::{self, Outcome as NodeOutcome};
 use annulus_config::{DATA_DIR_DEFAULT, cluster_name};
 use annulus_engine::identity;
+use annulus_node::metadata::namespaces::{self, Schema};
 use annulus_node::start::Request;
 
 use crate::cli::arguments::InitArguments;
@@ -27,9 +29,13 @@ pub(super) fn run(arguments: InitArguments) -> Outcome {
     let (begin, place) = (Instant::now(), dir.display());
     let (mut done, mut reason) = (None, None);
     loop {
-        if let Some(name) = stored_name(&dir)? {
+        let is_formed = match done {
+            Some(NodeOutcome::Created { nodes }) => has_settled_members(&dir, nodes),
+            _ => true,
+        };
+        if let Some(name) = stored_name(&dir)?.filter(|_| is_formed) {
             print_to_stderr(&match done {
-                Some(NodeOutcome::Created) => format!("created the cluster `{name}`\n"),
+                Some(NodeOutcome::Created { .. }) => format!("created the cluster `{name}`\n"),
                 Some(_) => format!("the node has joined the existing cluster `{name}`\n"),
                 None => format!("{place} already belongs to the cluster `{name}`\n"),
             });
@@ -58,6 +64,11 @@ pub(super) fn run(arguments: InitArguments) -> Outcome {
         std::thread::sleep(PAUSE);
     }
     Err(match (done, reason) {
+        (Some(NodeOutcome::Created { .. }), _) => Failure::new(
+            Exit::MayBeApplied,
+            "the cluster was created, but not all nodes in `join` have joined it, so writes would have too few \
+             replicas; check the logs of the nodes, and wait until `annulus status` lists them all",
+        ),
         (Some(_), _) => Failure::new(
             Exit::MayBeApplied,
             "the node has accepted the request, but has not opened its data directory; check its log",
@@ -73,6 +84,16 @@ pub(super) fn run(arguments: InitArguments) -> Outcome {
             ),
         ),
     })
+}
+
+/// Whether the stored topology has this many members, and no partition is moving.
+fn has_settled_members(dir: &Path, count: usize) -> bool {
+    let path = dir.join(namespaces::FILE_NAME);
+    let schema = std::fs::read(&path).ok().and_then(|bytes| Schema::decode(&bytes, &path).ok());
+    schema
+        .as_ref()
+        .and_then(Schema::map)
+        .is_some_and(|map| map.members.len() >= count && map.is_settled())
 }
 
 /// The cluster name of a directory that contains a node.

@@ -2,7 +2,7 @@
 //!
 //! The node listens on the Unix socket `INIT` in its data directory, so only the directory's owner and root can reach it.
 //! The command sends one line, `create` or `replace`. The node decides once with that request, replies with a word and
-//! an optional reason, and closes the connection.
+//! its details, and closes the connection.
 //!
 //! Invariant: a request is never stored, so it cannot outlast the command and create a cluster later.
 
@@ -29,7 +29,10 @@ const MESSAGE_SIZE_MAX: u64 = 16 << 10;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// It has created the cluster.
-    Created,
+    Created {
+        /// How many nodes the cluster has once all nodes in `join` have joined.
+        nodes: usize,
+    },
     /// It has joined the cluster.
     Joined,
     /// It still waits, for this reason. The request may succeed later.
@@ -53,7 +56,9 @@ pub fn request(dir: &Path, request: Request, timeout: Duration) -> io::Result<Ou
     let mut reply = String::new();
     stream.take(MESSAGE_SIZE_MAX).read_to_string(&mut reply)?;
     match reply.split_once(' ').unwrap_or((&reply, "")) {
-        ("created", _) => Ok(Outcome::Created),
+        ("created", nodes) => {
+            Ok(Outcome::Created { nodes: nodes.parse().map_err(io::Error::other)? })
+        }
         ("joined", _) => Ok(Outcome::Joined),
         ("waiting", reason) => Ok(Outcome::Waiting(reason.to_owned())),
         ("refused", reason) => Ok(Outcome::Refused(reason.to_owned())),
@@ -116,7 +121,7 @@ impl Caller {
     /// Sends the outcome. The command may have ended meanwhile.
     pub fn reply(mut self, outcome: &Outcome) {
         let reply = match outcome {
-            Outcome::Created => "created".to_owned(),
+            Outcome::Created { nodes } => format!("created {nodes}"),
             Outcome::Joined => "joined".to_owned(),
             Outcome::Waiting(reason) => format!("waiting {reason}"),
             Outcome::Refused(reason) => format!("refused {reason}"),

@@ -89,9 +89,9 @@ pub(crate) enum NodeError {
     )]
     MemberName { found: String, wanted: String },
     #[error(
-        "{0} contains the data of a single node that has another cluster secret. To build the cluster on this data, \
-         give every node the secret file from `annulus cert secret --data-dir {0}`. Otherwise, choose an empty \
-         data-dir"
+        "{0} contains the data of a single node that is not first in `join`, or has another cluster secret. To build \
+         the cluster on this data, list this node first, and give every node the secret file from `annulus cert \
+         secret --data-dir {0}`. Otherwise, choose an empty data-dir"
     )]
     UnnamedCluster(String),
     #[error(

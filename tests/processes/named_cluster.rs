@@ -133,7 +133,13 @@ fn named_node_waits_for_its_volume_and_replaces_itself_on_request() {
     // The host has started once before its options were edited.
     let (data, volume) = (named.setups[2].data_dir(), dir.path().join("volume"));
     let single = Setup::new(data).with("shards", "1").start().terminate().0;
+    let with_secret = single.at(named.setups[1].data_dir().to_owned());
+    drop(
+        with_secret.with("cluster-secret-file", named.secret.to_str().unwrap()).start().terminate(),
+    );
     let mut nodes = named.start(&[0, 1, 2], || drop(named.init(0, &[]).expect_code(0)));
+    let put = named.succeed(&nodes[0], &["put", "k", "v", "--w", "all", "--json"]);
+    assert_eq!(serde_json::from_str::<serde_json::Value>(&put).unwrap()["acks"], 3);
     named.succeed(&nodes[0], &["status", "--wait"]);
     named.succeed(&nodes[0], &["ns", "create", "cache", "--n", "1"]);
     named.succeed(&nodes[0], &["put", "k", "v", "--w", "all"]);
@@ -149,7 +155,7 @@ fn named_node_waits_for_its_volume_and_replaces_itself_on_request() {
     let used = single.start();
     let _ = used.cli(&["put", "own", "data"]).expect_code(0);
     drop(used.kill_nine());
-    assert!(setup.refusal().stderr.contains("single node that has another cluster secret"));
+    assert!(setup.refusal().stderr.contains("data of a single node"));
     fs::remove_dir_all(data).unwrap();
 
     // On a volume of its own, an empty directory proves the loss.

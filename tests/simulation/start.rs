@@ -166,10 +166,8 @@ impl World {
         let stored = host.dir.as_ref().map(|dir| Stored {
             eligibility: dir.eligibility,
             history: dir.history,
-            name: match compare(host.name, dir.name) {
-                Name::Unknown if host.name.is_some() && dir.has_shared_secret => Name::Same,
-                name => name,
-            },
+            name: compare(host.name, dir.name),
+            has_secret: dir.has_shared_secret,
         });
         Directory { stored, volume: host.volume() }
     }
@@ -296,6 +294,7 @@ impl World {
         if self.setup == Setup::Named {
             assert!(host.volume() != Volume::NotMounted && dir.has_shared_secret, "{host:?}");
             assert!(dir.name.is_none() || dir.name == host.name, "{host:?}");
+            assert!(at == 0 || dir.history == History::Shared, "a second cluster: {host:?}");
             dir.name = host.name;
         }
         // A new directory counts its boots from the time of its creation.
@@ -373,7 +372,9 @@ impl World {
             // A start before the options were edited.
             7 if host.dir.is_none() && self.setup != Setup::List => {
                 let history = if rng.one_in(2) { History::Unused } else { History::Alone };
-                let dir = Dir { has_shared_secret: false, history, ..self.new_cluster(at) };
+                // With the secret, the first host is the cluster's beginning by the operator's choice.
+                let has_shared_secret = is_named && rng.one_in(2);
+                let dir = Dir { has_shared_secret, history, ..self.new_cluster(at) };
                 self.hosts[at].dir = Some(dir);
             }
             8 => drop(self.start(at, true, None)),

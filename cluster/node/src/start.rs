@@ -37,8 +37,10 @@ pub struct Stored {
     pub eligibility: Eligibility,
     /// What its cluster has been used for.
     pub history: History,
-    /// Whether its cluster is the one that the options name.
+    /// How its stored cluster name compares with the option.
     pub name: Name,
+    /// Whether its cluster has the secret in `cluster-secret-file`.
+    pub has_secret: bool,
 }
 
 /// Whether a directory may take part in its cluster.
@@ -210,6 +212,12 @@ impl Formation {
         matches!(self, Formation::Named(_))
     }
 
+    /// Whether this is the node of a named cluster on which `annulus init` creates the cluster.
+    #[must_use]
+    pub fn may_init(self) -> bool {
+        matches!(self, Formation::Named(Position::First | Position::Only))
+    }
+
     /// The node's place in `join`, if it has a cluster secret.
     #[must_use]
     pub fn position(self) -> Option<Position> {
@@ -253,8 +261,10 @@ fn with_data(stored: Stored, formation: Formation) -> Start {
         Eligibility::Removed => Start::Refuse(Refusal::Removed),
         Eligibility::Member => match (stored.history, formation) {
             (History::Shared, _) => Start::Open,
-            (_, Formation::Named(_)) if stored.name == Name::Same => Start::Open,
+            // Only one node can be the beginning of the cluster, however many have run alone.
+            _ if formation.may_init() && stored.name == Name::Same => Start::Open,
             (History::Unused, Formation::Named(_)) => Start::SetAside,
+            _ if formation.may_init() && stored.has_secret => Start::Open,
             (_, Formation::Named(_) | Formation::Join | Formation::Secret(Position::Other)) => {
                 Start::Refuse(Refusal::OwnCluster)
             }

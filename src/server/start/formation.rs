@@ -89,9 +89,8 @@ pub(super) fn run(
     let first = name.as_ref().map_or_else(|| first.to_owned(), |name| format!("{first} {name}"));
     let confirmer = file.as_deref().map(|file| Confirmer::new(file, node.client_address(), &first));
     let has_requested_join = name.is_some() && cluster_name::load(dir).is_ok_and(|it| it == name);
-    let may_create =
-        matches!(options.formation, Formation::Named(Position::First | Position::Only));
-    let former_peers = listeners.peer.filter(|_| may_create).map(FormerPeers::new);
+    let former_peers =
+        listeners.peer.filter(|_| options.formation.may_init()).map(FormerPeers::new);
     let (confirmer, is_done) = (confirmer.as_ref(), AtomicBool::new(false));
     std::thread::scope(|scope| {
         if let Some((confirmer, listener)) = confirmer.zip(listeners.client) {
@@ -145,9 +144,9 @@ impl Newcomer<'_> {
 
     /// What `annulus init` is told about a round.
     fn outcome(&self, round: &Result<Round, NodeError>, request: Option<Request>) -> Outcome {
-        let can_create = self.options.formation.position() != Some(Position::Other);
+        let can_create = self.options.formation.may_init();
         match round {
-            Ok(Round::Created(_)) => Outcome::Created,
+            Ok(Round::Created(_)) => Outcome::Created { nodes: probe::listed_count(self.node) },
             Ok(Round::Joined(_)) => Outcome::Joined,
             Ok(Round::Waiting(_)) if request == Some(Request::Create) && !can_create => {
                 Outcome::Refused(format!(

@@ -5,6 +5,7 @@
 //!
 //! Invariant: every other node gets a reply, and any doubt makes it `Silent`.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{ToSocketAddrs as _, UdpSocket};
 use std::time::Duration;
@@ -47,20 +48,34 @@ pub(super) fn listed_nodes(node: &Node) -> Vec<Contact> {
     options::contacts(node).into_iter().filter(|it| *it != own).map(Contact::Listed).collect()
 }
 
-/// The same with the nodes of a listed domain, once the other nodes can find this one. The node has been waiting for
+/// The entry of `join` that would stand for all nodes.
+fn domain_of(contacts: &[String]) -> Option<&str> {
+    Some(contacts.first()?.split_once('.')?.1)
+}
+
+/// The number of nodes that `join` lists one by one, including this one.
+pub(super) fn listed_count(node: &Node) -> usize {
+    let contacts = options::contacts(node);
+    let listed = contacts.iter().filter(|it| Some(it.as_str()) != domain_of(&contacts));
+    listed.collect::<BTreeSet<_>>().len()
+}
+
+/// Like [`listed_nodes`], with the nodes of a listed domain, once the other nodes can find this one. The node has been waiting for
 /// `waited`.
 pub(super) fn discovered_nodes(node: &Node, waited: Duration) -> Result<Vec<Contact>, DnsWait> {
     let (own, contacts) = (node.client_address(), options::contacts(node));
     let resolve =
         |name: &str| name.to_socket_addrs().map_err(|it| DnsWait::Missing(name.to_owned(), it));
-    let Some(first) = contacts.first() else { return Ok(Vec::new()) };
+    if contacts.is_empty() {
+        return Ok(Vec::new());
+    }
     // Behind NAT, the name never leads to this host.
     if !resolve(&own)?.any(|it| UdpSocket::bind((it.ip(), 0)).is_ok())
         && waited < OUTDATED_RECORD_MAX
     {
         return Err(DnsWait::Outdated(own));
     }
-    let (domain, mut others) = (first.split_once('.').map(|(_, domain)| domain), Vec::new());
+    let (domain, mut others) = (domain_of(&contacts), Vec::new());
     for contact in listed_nodes(node) {
         match Some(contact.address()) == domain {
             true => others

@@ -84,16 +84,18 @@ pub(super) async fn read(
     if let Some((identity, schema)) = &survey.stored {
         let name = match options::compare_name(node, survey.cluster_name.as_deref()) {
             Name::Unknown if survey.cluster_name.is_some() => Name::Other,
-            Name::Unknown if has_configured_secret(node, schema)? => Name::Same,
             name => name,
         };
         let eligibility = survey.eligibility(dir, NodeId(identity.node.0), schema)?;
+        let formation = options::of(node).formation;
         let history = match schema.map() {
             Some(map) if map.members.len() > 1 || map.next_id > 2 => History::Shared,
             // Finding out opens every shard, so it is done only where it changes the decision.
             Some(_)
-                if node.settings.cluster_name().is_some()
-                    && (name, eligibility) == (Name::Unknown, Eligibility::Member)
+                if formation.is_named()
+                    && !(formation.may_init() && name == Name::Same)
+                    && name != Name::Other
+                    && eligibility == Eligibility::Member
                     && single_node::is_unused(
                         node, disk, runtime, identity, schema, disk_total,
                     )
@@ -103,7 +105,8 @@ pub(super) async fn read(
             }
             _ => History::Alone,
         };
-        survey.evidence.stored = Some(Stored { eligibility, history, name });
+        let has_secret = has_configured_secret(node, schema)?;
+        survey.evidence.stored = Some(Stored { eligibility, history, name, has_secret });
     }
     Ok(survey)
 }
@@ -131,9 +134,9 @@ impl Survey {
     }
 }
 
-/// Whether a directory without a name has the secret of the named cluster, and so belongs to it.
+/// Whether the directory's cluster has the secret in `cluster-secret-file`.
 fn has_configured_secret(node: &Node, schema: &Schema) -> Result<bool, NodeError> {
-    match node.settings.cluster_name().and(node.settings.cluster_secret_file()) {
+    match node.settings.cluster_secret_file() {
         Some(file) => Ok(schema.secrets().contains(&cluster_secret::read(&file)?)),
         None => Ok(false),
     }

@@ -519,6 +519,17 @@ impl Server {
         // valid.
         let sent = unsafe { libc::kill(pid, signal) };
         assert_eq!(sent, 0, "the child is there until it is waited for");
+        if signal == libc::SIGSTOP {
+            // A thread can serve another request before the signal reaches it.
+            let is_running = |task: fs::DirEntry| {
+                let stat = fs::read_to_string(task.path().join("stat")).unwrap_or_default();
+                stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['R', 'S']))
+            };
+            eventually("all threads have stopped", START_TIMEOUT, || {
+                let tasks = fs::read_dir(format!("/proc/{pid}/task")).expect("the child exists");
+                !tasks.flatten().any(is_running)
+            });
+        }
     }
 
     /// Waits until it exits.

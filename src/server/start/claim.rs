@@ -8,7 +8,7 @@ use std::path::Path;
 use annulus_cluster::NodeId;
 use annulus_config::boots::Boots;
 use annulus_config::cluster_key::{ClusterKey, SECRET_NAME, read_secret};
-use annulus_config::{cluster_name, cluster_secret, durable};
+use annulus_config::durable;
 use annulus_engine::disk::Disk;
 use annulus_engine::driver::RingDisk;
 use annulus_engine::identity::Identity;
@@ -81,6 +81,16 @@ async fn claim_locked(
             point.display()
         );
     }
+    if start == Start::Open
+        && node.settings.cluster_secret_file().is_some()
+        && survey.evidence.stored.is_some_and(|stored| !stored.has_secret)
+    {
+        tracing::warn!(
+            "cluster-secret-file does not contain this cluster's secret, so the node could not rejoin after losing \
+             its data; replace the file with the output of `annulus cert secret --data-dir {}`",
+            dir.display()
+        );
+    }
     let (stored, starts) = (survey.stored, survey.starts);
     let existing = stored.as_ref().map(|(found, _)| *found);
     // A release without `BOOTS` has counted its starts in `LIFE` only.
@@ -122,22 +132,6 @@ async fn claim_locked(
     let _ = node.directory.set(locked);
     let boot = BootState { boots, starts, now: runtime.wall(), disk_total: total };
     begin_boot(node, disk, existing, begun, boot).await.map(Some)
-}
-
-/// Records the cluster name in the directory, and checks that the node could rejoin after losing the directory.
-fn store_name(node: &Node, schema: &Schema) -> Result<(), NodeError> {
-    let dir = &node.config().data_dir;
-    if let Some(file) = node.settings.cluster_secret_file()
-        && !schema.secrets().contains(&cluster_secret::read(&file)?)
-    {
-        tracing::warn!(
-            "cluster-secret-file does not contain this cluster's secret, so the node could not rejoin after losing \
-             its data; replace the file with the output of `annulus cert secret --data-dir {}`",
-            dir.display()
-        );
-    }
-    cluster_name::store(dir, node.settings.cluster_name().as_deref())
-        .map_err(NodeError::file(&dir.join(cluster_name::FILE_NAME)))
 }
 
 /// The error for a refused directory.
@@ -219,7 +213,7 @@ async fn begin_boot(
     }
     check_guard(node, &schema)?;
     if !boots.is_standalone {
-        store_name(node, &schema)?;
+        options::store_name(node)?;
     }
     let new_peer = check_peer_address(node, &schema, NodeId::from(own))?;
     if node.is_new_list_member() {

@@ -142,7 +142,7 @@ impl Newcomer<'_> {
         Err(NodeError::Starting)
     }
 
-    /// What `annulus init` is told about a round.
+    /// The reply to `annulus init` after a round.
     fn outcome(&self, round: &Result<Round, NodeError>, request: Option<Request>) -> Outcome {
         let can_create = self.options.formation.may_init();
         match round {
@@ -219,9 +219,7 @@ impl Newcomer<'_> {
     }
 
     fn join(&mut self, addresses: &[String], access: Access) -> Result<Round, NodeError> {
-        let dir = &self.node.config().data_dir;
-        cluster_name::store(dir, self.node.settings.cluster_name().as_deref())
-            .map_err(NodeError::file(&dir.join(cluster_name::FILE_NAME)))?;
+        options::store_name(self.node)?;
         self.has_requested_join = true;
         let join = || join::join(self.node, addresses, access, self.directory.free_bytes);
         let joined = match self.confirmer {

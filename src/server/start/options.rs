@@ -1,8 +1,10 @@
 //! What the options of a node mean for its start.
 
+use annulus_config::cluster_name;
 use annulus_node::metadata::members::Members;
 use annulus_node::start::{Formation, Name, Options, Position};
 
+use crate::error::NodeError;
 use crate::node::Node;
 
 /// The options as [`annulus_node::start::decide`] takes them, without a request.
@@ -46,4 +48,11 @@ pub(super) fn compare_name(node: &Node, name: Option<&str>) -> Name {
         Some(_) => Name::Other,
         None => Name::Unknown,
     }
+}
+
+/// Records the option `cluster-name` in the data directory.
+pub(super) fn store_name(node: &Node) -> Result<(), NodeError> {
+    let dir = &node.config().data_dir;
+    cluster_name::store(dir, node.settings.cluster_name().as_deref())
+        .map_err(NodeError::file(&dir.join(cluster_name::FILE_NAME)))
 }

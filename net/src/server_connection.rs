@@ -46,6 +46,8 @@ const HELLO_BODY_MAX: usize =
 const _: () = assert!(2 * (HEADER_SIZE + HELLO_BODY_MAX) <= 8 << 10);
 
 const NANOS_PER_MS: u64 = 1_000_000;
+/// The message of `SHUTTING_DOWN`.
+const DRAINING: &str = "the server is draining";
 
 /// Protocol versions, timeouts and limits of client connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -333,6 +335,9 @@ impl ServerConnection {
                 match greet(&mut replies, &frame, info) {
                     Greeting::Welcome => {
                         replies.report_clock(header.request_id, now);
+                        if self.draining {
+                            replies.push_close(Status::SHUTTING_DOWN, DRAINING);
+                        }
                         self.greeted = true;
                         self.decoder.set_body_size_max(FRAME_BODY_MAX);
                     }
@@ -537,7 +542,7 @@ impl ServerConnection {
     /// Answers new requests with `SHUTTING_DOWN` from then on, and notifies the client.
     pub fn drain(&mut self, out: &mut Vec<u8>) {
         if !self.draining && self.greeted {
-            self.replies(out).push_close(Status::SHUTTING_DOWN, "the server is draining");
+            self.replies(out).push_close(Status::SHUTTING_DOWN, DRAINING);
         }
         self.draining = true;
     }

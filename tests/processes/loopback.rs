@@ -479,6 +479,30 @@ fn stop_under_load_drains_and_keeps_acknowledged_writes() {
 }
 
 #[test]
+fn stop_refuses_a_write_that_crosses_its_close() {
+    let dir = scratch();
+    for _ in 0..5 {
+        let mut server = two_shards(&dir).start();
+        let (mut raw, _) = Raw::greeted(server.client, &Hello::default()).unwrap();
+        let began = Instant::now();
+        server.signal(libc::SIGTERM);
+        assert!(raw.frame().unwrap().unwrap().is_close());
+        // The delay of a network, or of a busy client.
+        thread::sleep(Duration::from_millis(200));
+        let reply = raw.send(1, &raw::put(b"k", b"v")).and_then(|()| raw.frame());
+        let took = began.elapsed();
+        drop(raw);
+        assert!(server.wait(Duration::from_secs(30)).unwrap().success());
+        match reply {
+            Ok(Some(reply)) => return assert_eq!(reply.status(), Status::SHUTTING_DOWN),
+            // The node waits for one second, so a longer stall of this test proves nothing.
+            _ => assert!(took >= Duration::from_secs(1), "the connection ended after {took:?}"),
+        }
+    }
+    panic!("the machine stalled in every attempt");
+}
+
+#[test]
 fn stop_does_not_wait_for_an_exited_shard() {
     let dir = scratch();
     // On one core, so that one shard may end while the other has not received the stop request.

@@ -84,7 +84,7 @@ const COMMAND_NANOS: u64 = 5_000_000_000;
 /// The event loop of one shard.
 pub struct ShardServer<D: Disk, R: Runtime> {
     cx: Context<D, R>,
-    connections: Connections,
+    pub(crate) connections: Connections,
     replication: Box<Replication>,
     reopener: Reopener<D, R>,
     prefetch_batch: PrefetchBatch,
@@ -472,12 +472,6 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     #[must_use]
     pub fn is_removed(&self) -> bool {
         self.cx.network.topology.node(self.cx.network.topology.own()).is_none()
-    }
-
-    /// Whether no answer waits to be split into frames.
-    #[must_use]
-    pub fn is_written(&self) -> bool {
-        self.connections.sessions.values().all(|session| !session.wire.has_queued())
     }
 
     /// The number of connections, and of unanswered requests: of these connections, or those that wait here

@@ -540,8 +540,7 @@ impl Replies<'_> {
             ..Ticket::new(header.request_id, header.opcode)
         };
         if timing.draining {
-            return self
-                .failure(ticket, &Failure::new(Status::SHUTTING_DOWN, "the server is draining"));
+            return self.failure(ticket, &Failure::new(Status::SHUTTING_DOWN, super::DRAINING));
         }
         let deadline = match self.deadline_of(header, timing) {
             Ok(deadline) => deadline,

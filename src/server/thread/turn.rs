@@ -36,7 +36,7 @@ use annulus_config::Config;
 
 /// Interval at which the node's metrics are refreshed, in nanoseconds.
 const NOTE_NANOS: u64 = 250_000_000;
-/// How long a drained shard waits for clients to receive their last answers, in nanoseconds.
+/// How long a drained shard waits for clients to receive their last answers and disconnect, in nanoseconds.
 const LEAVE_NANOS: u64 = 1_000_000_000;
 /// Time for all nodes to hear that a secret was revoked, before connections that rest on it end, in nanoseconds.
 const RENEW_NANOS: u64 = 5_000_000_000;
@@ -333,8 +333,8 @@ impl Served {
         }
     }
 
-    /// Whether this shard is drained, no other shard may still need its replies, and its last answers were
-    /// sent, as far as its clients receive them.
+    /// Whether this shard is drained, no other shard may still need its replies, and its clients have disconnected or
+    /// had time to. A client that has not read CLOSE yet may still send a write, which must be refused rather than lost.
     fn may_leave(&mut self, now: Instant) -> bool {
         if !self.server.is_idle() {
             return false;
@@ -354,7 +354,8 @@ impl Served {
                 *self.leave_until.insert(until)
             }
         };
-        let gone = self.server.is_written() && self.sockets.connections().unsent_bytes() == 0;
+        let (sessions, _) = self.server.load();
+        let gone = sessions == 0 && self.sockets.connections().unsent_bytes() == 0;
         gone || now >= until
     }
 

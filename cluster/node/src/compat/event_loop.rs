@@ -1,4 +1,4 @@
-//! The former names of the methods of `ShardServer` and `ShardMap`.
+//! Released methods and former names of the methods of `ShardServer` and `ShardMap`.
 
 use annulus_cluster::Partitioning;
 use annulus_engine::disk::Disk;
@@ -8,6 +8,12 @@ use crate::context::mesh::ShardMap;
 use crate::event_loop::ShardServer;
 
 impl<D: Disk, R: Runtime> ShardServer<D, R> {
+    /// Whether no answer waits to be split into frames.
+    #[must_use]
+    pub fn is_written(&self) -> bool {
+        self.connections.sessions.values().all(|session| !session.wire.has_queued())
+    }
+
     /// Former name of [`Self::require_login`].
     #[deprecated(note = "renamed to `require_login`")]
     pub fn ask_for_login(&mut self) {

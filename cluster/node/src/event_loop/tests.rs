@@ -405,6 +405,7 @@ fn draining_shard_refuses_requests_of_new_connections() {
         statuses.push(header.status());
         at += header.frame_size();
     }
-    assert_eq!(statuses, [Status::OK, Status::SHUTTING_DOWN]);
+    // The reply to HELLO, CLOSE, and the refusal.
+    assert_eq!(statuses, [Status::OK, Status::SHUTTING_DOWN, Status::SHUTTING_DOWN]);
     assert!(world.server.is_idle());
 }

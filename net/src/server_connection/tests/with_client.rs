@@ -205,6 +205,16 @@ fn refused_hello_reports_the_reason() {
 }
 
 #[test]
+fn draining_server_sends_close_after_a_late_hello() {
+    let mut pair = Pair::new(&Hello::default());
+    pair.server.drain(&mut pair.server_out);
+    pair.deliver();
+    pair.answer().unwrap();
+    assert_eq!(pair.events(), ["goodbye SHUTTING_DOWN"]);
+    assert_eq!(pair.send(&Outgoing::Stats), Err(Unsent::Closing));
+}
+
+#[test]
 fn draining_server_finishes_requests_and_refuses_new_ones() {
     let mut pair = Pair::open();
     pair.send(&Outgoing::Operation(get(b"hold"))).unwrap();

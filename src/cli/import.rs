@@ -37,12 +37,13 @@ mod titles;
 mod tsv;
 mod warnings;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use ahash::AHashMap;
 use annulus_net::client::{
     BlockingClient, BlockingNamespace, Error, Pipeline, WriteOptions, Written,
 };
@@ -333,7 +334,7 @@ struct Import {
     /// Lines to send again because the node was busy, the oldest first.
     again: VecDeque<Sent>,
     /// Keys in flight, each with the lines that wait for the one before.
-    keys: BTreeMap<Vec<u8>, VecDeque<Sent>>,
+    keys: AHashMap<Vec<u8>, VecDeque<Sent>>,
     /// A line was refused for [`RETRY_TIMEOUT`], and no other waits so long.
     has_timed_out: bool,
     /// Number of lines that wait in `keys`.
@@ -342,6 +343,7 @@ struct Import {
     bytes: usize,
     pace: Option<Pace>,
     bar: ProgressBar,
+    shows_progress: bool,
 }
 
 impl Import {
@@ -354,11 +356,12 @@ impl Import {
             depth: DEPTH_MAX,
             answered: 0,
             again: VecDeque::new(),
-            keys: BTreeMap::new(),
+            keys: AHashMap::new(),
             has_timed_out: false,
             behind: 0,
             bytes: 0,
             pace: arguments.rate.map(Pace::new),
+            shows_progress: !bar.is_hidden(),
             bar,
         }
     }
@@ -443,7 +446,9 @@ impl Import {
             }
         }
         self.send_again();
-        self.bar.set_message(format!("{} keys", self.tally.written));
+        if self.shows_progress {
+            self.bar.set_message(format!("{} keys", self.tally.written));
+        }
     }
 
     /// Waits for progress.
@@ -456,7 +461,9 @@ impl Import {
     fn finish_all(&mut self) {
         while self.under_way > 0 || !self.again.is_empty() {
             if self.is_server_gone() {
-                let waiting = std::mem::take(&mut self.keys).into_values().flatten();
+                let mut waiting: Vec<Sent> = self.keys.drain().flat_map(|(_, it)| it).collect();
+                // The order of the map is random.
+                waiting.sort_by(|a, b| a.line.key.cmp(&b.line.key));
                 for sent in std::mem::take(&mut self.again).into_iter().chain(waiting) {
                     self.tally.fail(
                         &sent,

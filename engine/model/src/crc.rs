@@ -23,11 +23,31 @@ pub fn append(sum: u32, bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(sum, bytes)
 }
 
+/// The checksum of 24 bytes, the size of a frame header, without the loops of [`of`].
+#[doc(hidden)]
+#[inline]
+#[must_use]
+pub fn of_header(bytes: &[u8; 24]) -> u32 {
+    #[cfg(target_arch = "x86_64")]
+    if is_x86_feature_detected!("sse4.2") {
+        // SAFETY: the processor has the instructions, which is all that the function needs.
+        return unsafe { of_three_words(bytes) };
+    }
+    crc32c::crc32c(bytes)
+}
+
 /// From this size on the package uses parallel lanes.
 #[cfg(target_arch = "x86_64")]
 const LANES_SIZE_MIN: usize = 768;
 
 #[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "sse4.2")]
+fn of_three_words(bytes: &[u8; 24]) -> u32 {
+    append_short(0, bytes)
+}
+
+#[cfg(target_arch = "x86_64")]
+#[inline]
 #[target_feature(enable = "sse4.2")]
 fn append_short(sum: u32, bytes: &[u8]) -> u32 {
     use std::arch::x86_64::{_mm_crc32_u8, _mm_crc32_u32, _mm_crc32_u64};
@@ -65,6 +85,9 @@ mod tests {
                 assert_eq!(append(sum, &bytes[start..end]), expected, "{start}..{end}");
                 sum = expected;
             }
+        }
+        for header in bytes.as_chunks().0 {
+            assert_eq!(of_header(header), crc32c::crc32c(header));
         }
         assert_eq!(of(b"123456789"), 0xe306_9283);
     }

@@ -16,6 +16,8 @@
 
 use std::fmt;
 
+use twox_hash::XxHash3_64;
+
 /// Position of a key on the ring: XXH3-64 of the key under the cluster's seed, within the placement group of
 /// its namespace (`placement_group.rs`).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -38,7 +40,15 @@ impl Token {
     #[inline]
     #[must_use]
     pub fn of_key(key: &[u8], seed: u64) -> Token {
-        Token(twox_hash::XxHash3_64::oneshot_with_seed(seed, key))
+        // The code for longer keys needs more registers, which every call would have to save.
+        #[inline(never)]
+        fn of_long_key(key: &[u8], seed: u64) -> u64 {
+            XxHash3_64::oneshot_with_seed(seed, key)
+        }
+        Token(match key.len() {
+            ..=128 => XxHash3_64::oneshot_with_seed(seed, key),
+            _ => of_long_key(key, seed),
+        })
     }
 
     /// The token of a key that is itself a uniform hash: its first 8 bytes, big-endian, so that

@@ -214,7 +214,7 @@ impl FrameHeader {
 fn checksum(bytes: &[u8; HEADER_SIZE], position: u64) -> u32 {
     let mut words = *bytes;
     words[20..24].copy_from_slice(&position.to_le_bytes()[..4]);
-    crc::of(&words)
+    crc::of_header(&words)
 }
 
 /// The stream of frames is corrupt: the rest cannot be trusted, the connection is closed.

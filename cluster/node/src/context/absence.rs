@@ -23,12 +23,23 @@ impl ReadKey {
         token: Token,
         flags: OperationFlags,
     ) -> ReadKey {
-        let is_database =
-            |it: &Namespace| it.name.starts_with("redis-") && it.mode != Mode::Siblings;
-        let is_reported = !flags.has(OperationFlags::NO_CONTEXT)
-            && cx.schema.level() >= ABSENCE_LEVEL
-            && cx.schema.get(namespace).is_some_and(is_database);
-        let purged = if is_reported { cx.store.purged_up_to(token) } else { Timestamp::ZERO };
+        let purged = match flags.has(OperationFlags::NO_CONTEXT) {
+            true => Timestamp::ZERO,
+            false => reported_purge(cx, namespace, token),
+        };
         ReadKey { secret: cx.secret, namespace, token, flags, purged }
     }
+}
+
+/// The time up to which deletions may have been purged, or zero if the namespace does not report it.
+#[inline(never)]
+fn reported_purge<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    namespace: NamespaceId,
+    token: Token,
+) -> Timestamp {
+    let is_database = |it: &Namespace| it.name.starts_with("redis-") && it.mode != Mode::Siblings;
+    let is_reported =
+        cx.schema.level() >= ABSENCE_LEVEL && cx.schema.get(namespace).is_some_and(is_database);
+    if is_reported { cx.store.purged_up_to(token) } else { Timestamp::ZERO }
 }

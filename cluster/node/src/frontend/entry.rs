@@ -85,7 +85,8 @@ pub(super) fn account<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     namespace: NamespaceId,
 ) -> Option<Rc<Account>> {
-    cx.watched.quotas.find(&cx.schema, namespace).cloned()
+    let quotas = &cx.watched.quotas;
+    if quotas.may_limit(namespace) { quotas.find(&cx.schema, namespace).cloned() } else { None }
 }
 
 /// Charges an admitted native request, unless its quota refuses it.

@@ -114,8 +114,14 @@ impl ReplyMemory {
     /// Takes the memory for one more read, or notes that it waits.
     #[inline]
     pub(crate) fn try_read(&mut self, budget: &MemoryBudget, usage: Usage, demand: Demand) -> bool {
-        (usage.total() + demand.bytes <= ALLOWANCE && !has_too_many_values(budget, demand))
+        ReplyMemory::is_free_of_charge(budget, usage.total() + demand.bytes)
             || self.try_large_read(budget, usage, demand)
+    }
+
+    /// Whether a read may begin without a charge, if the connection's replies then take this many bytes.
+    #[inline]
+    pub(crate) fn is_free_of_charge(budget: &MemoryBudget, bytes: usize) -> bool {
+        bytes <= ALLOWANCE && budget.used(Purpose::Values) <= budget.total()
     }
 
     fn try_large_read(&mut self, budget: &MemoryBudget, usage: Usage, demand: Demand) -> bool {

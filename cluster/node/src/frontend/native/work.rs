@@ -73,6 +73,15 @@ impl SessionWork {
     /// Takes the memory for the reply of one more read, or notes that it waits.
     #[inline]
     pub(crate) fn try_read(&mut self, replies: &Replies<'_>) -> bool {
+        // The usual case, without the estimates for reads and batches under way.
+        let bytes = self.socket_bytes + replies.output_size() + replies.read_estimate().size();
+        let is_only_read = self.order.reads() == 0 && self.batches == 0;
+        (is_only_read && ReplyMemory::is_free_of_charge(&self.budget, bytes))
+            || self.try_further_read(replies)
+    }
+
+    #[inline(never)]
+    fn try_further_read(&mut self, replies: &Replies<'_>) -> bool {
         let mut demand = Demand::of(replies.read_estimate(), ReplyKind::Final, Turn::Next);
         // A batch cannot drop a value that it finds in memory, so none may be a surprise now.
         if self.batches > 0 && !self.budget.keeps_reply(0) {

@@ -20,6 +20,7 @@ use annulus_net::client::{BlockingClient, BlockingNamespace, ClientOptions};
 
 use super::server::{
     CommandOutput, DISK_RESERVE, annulus, annulus_with_input, binary, eventually, plain_command,
+    send_signal,
 };
 
 /// How long a cluster may take to become ready.
@@ -194,11 +195,8 @@ impl Nodes {
     /// # Panics
     /// When it is not running.
     pub(crate) fn signal(&self, node: u16, signal: i32) {
-        let pid = self.pid(node).expect("it runs");
-        // SAFETY: only sends a signal; `annulus dev` removes the process id when the process has
-        // ended.
-        let sent = unsafe { libc::kill(pid, signal) };
-        assert_eq!(sent, 0, "it runs");
+        // `annulus dev` removes the process id when the process has ended.
+        send_signal(self.pid(node).expect("it runs"), signal);
     }
 
     /// Kills a node. It may be started again before `annulus dev` notices.

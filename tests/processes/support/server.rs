@@ -514,22 +514,7 @@ impl Server {
 
     /// Sends a signal.
     pub(crate) fn signal(&self, signal: i32) {
-        let pid = libc::pid_t::try_from(self.pid()).expect("a process id");
-        // SAFETY: a signal to our own child, which has not been waited for, so the id is still
-        // valid.
-        let sent = unsafe { libc::kill(pid, signal) };
-        assert_eq!(sent, 0, "the child is there until it is waited for");
-        if signal == libc::SIGSTOP {
-            // A thread can serve another request before the signal reaches it.
-            let is_running = |task: fs::DirEntry| {
-                let stat = fs::read_to_string(task.path().join("stat")).unwrap_or_default();
-                stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['R', 'S']))
-            };
-            eventually("all threads have stopped", START_TIMEOUT, || {
-                let tasks = fs::read_dir(format!("/proc/{pid}/task")).expect("the child exists");
-                !tasks.flatten().any(is_running)
-            });
-        }
+        send_signal(libc::pid_t::try_from(self.pid()).expect("a process id"), signal);
     }
 
     /// Waits until it exits.
@@ -610,6 +595,23 @@ impl Drop for Server {
         if thread::panicking() {
             eprintln!("stderr of the server:\n{}", self.stderr());
         }
+    }
+}
+
+/// Sends a signal to a process of the test. After SIGSTOP, waits until it has stopped.
+pub(super) fn send_signal(pid: libc::pid_t, signal: i32) {
+    // SAFETY: the call uses no memory.
+    assert_eq!(unsafe { libc::kill(pid, signal) }, 0, "the process exists");
+    if signal == libc::SIGSTOP {
+        // A thread can serve another request before the signal reaches it.
+        let is_running = |task: fs::DirEntry| {
+            let stat = fs::read_to_string(task.path().join("stat")).unwrap_or_default();
+            stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['R', 'S']))
+        };
+        eventually("all threads have stopped", START_TIMEOUT, || {
+            let tasks = fs::read_dir(format!("/proc/{pid}/task")).expect("the process exists");
+            !tasks.flatten().any(is_running)
+        });
     }
 }
 

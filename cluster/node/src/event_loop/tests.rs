@@ -76,6 +76,7 @@ impl Peers for Silent {
 pub(crate) mod cluster;
 pub(crate) mod order;
 mod quotas;
+mod scripts;
 
 struct NoServices;
 

@@ -13,7 +13,7 @@
 //! `cluster.rs` what clients of clusters ask, `info.rs` INFO, `output.rs` the memory for replies,
 //! `memory.rs` the connections that wait for memory, `permissions.rs` who may run what, `quota.rs` how much,
 //! `error.rs` why a command is refused. `table.rs` lists all commands, `scripting.rs` begins those of `extended.rs`,
-//! and `script.rs` runs Lua scripts.
+//! `script.rs` runs Lua scripts, and `turns.rs` decides whose script runs next.
 //!
 //! Invariant: every command gets one reply, in its order. A command that may not begin yet stays in the session.
 
@@ -48,6 +48,7 @@ mod step;
 mod table;
 pub(crate) mod transaction;
 mod transfer;
+mod turns;
 pub(crate) mod walk;
 mod watch;
 
@@ -85,12 +86,13 @@ use crate::frontend::redis::map_readers::RedisMapReaders;
 use crate::frontend::redis::operation::{condition_level, get};
 use crate::frontend::redis::permissions::authorize;
 use crate::frontend::redis::ports::ClusterPorts;
-use crate::frontend::redis::queue::{ChangeQueues, QUEUES};
+use crate::frontend::redis::queue::{ChangeQueues, Finished, QUEUES};
 use crate::frontend::redis::script::cache::ShardScripts;
 use crate::frontend::redis::session::{OPERATIONS_MAX, RedisSession};
 use crate::frontend::redis::step::Step;
 use crate::frontend::redis::table::TableEntry;
 use crate::frontend::redis::transaction::Replay;
+use crate::frontend::redis::turns::{ScriptClient, ScriptTurns, Waiter};
 use crate::frontend::reply_memory::ReplyKind;
 use crate::metadata::redis::DATABASES;
 use crate::replication::Replication;
@@ -107,8 +109,7 @@ pub(crate) struct RedisConnections {
     pub(crate) sessions: Sessions<RedisSession>,
     /// Connections with something to do.
     pub(crate) unblocked: Vec<ConnectionKey>,
-    /// Connections whose next script waits for the next loop iteration.
-    yielded: Vec<ConnectionKey>,
+    turns: ScriptTurns,
     /// Connections whose input is checked in each loop iteration, the longest waiting first.
     waiting: Vec<ConnectionKey>,
     /// Connections that have memory for long replies or wait for it, the longest waiting first.
@@ -135,7 +136,7 @@ impl RedisConnections {
         RedisConnections {
             sessions: Sessions::default(),
             unblocked: Vec::new(),
-            yielded: Vec::new(),
+            turns: ScriptTurns::default(),
             scripts: None,
             waiting: Vec::new(),
             reading: Vec::new(),
@@ -164,17 +165,7 @@ impl RedisConnections {
     /// Whether a connection can continue in the next loop iteration.
     #[inline]
     pub(crate) fn has_work(&self) -> bool {
-        !self.unblocked.is_empty() || !self.yielded.is_empty()
-    }
-
-    /// Lets scripts run again. The connections that wait for that take turns at being the first.
-    #[inline]
-    fn resume_scripts(&mut self) {
-        script::begin_iteration();
-        if !self.yielded.is_empty() {
-            self.yielded.rotate_left(1);
-            self.unblocked.append(&mut self.yielded);
-        }
+        !self.unblocked.is_empty() || !self.turns.is_empty()
     }
 }
 
@@ -649,6 +640,14 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         } else if is_absent {
             session.answered(place, &Answer::Read(ReadInfo::default(), &[]), out, moment, budget);
         } else if let Some((status, body)) = answer {
+            if session.must_await_turn(place) {
+                let waiter = Waiter::Value { connection, place, status, body };
+                return self
+                    .connections
+                    .redis
+                    .turns
+                    .push(ScriptClient::Connection(connection), waiter);
+            }
             session.answered(place, &Answer::Raw(status, Value::Whole(&body)), out, moment, budget);
         }
     }
@@ -657,34 +656,69 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     pub(crate) fn resume(&mut self, wires: &mut dyn Wires) -> bool {
         memory::pass_on_reply_memory(self, wires);
         let mut worked = memory::check_inputs(self, wires);
-        self.connections.redis.resume_scripts();
-        for connection in std::mem::take(&mut self.connections.redis.unblocked) {
-            // The connection may have been closed since it was listed.
-            let Some(mut session) = self.connections.redis.sessions.take(connection) else {
-                continue;
-            };
+        script::begin_iteration();
+        if !self.connections.redis.turns.is_empty() {
+            self.give_turns(wires);
             worked = true;
-            let (mut nowhere, unsent) = (Vec::new(), wires.unsent(connection));
-            let out = wires.out(connection).unwrap_or(&mut nowhere);
-            session.output.in_flight = unsent.saturating_sub(out.len());
-            self.redis_work(connection, &mut session, &[], out);
-            if session.is_over() {
-                wires.close(connection);
-                self.connections.keep_charged(connection, session.output.memory, 0);
-                continue;
-            }
-            self.connections.redis.sessions.insert(connection, session);
+        }
+        for connection in std::mem::take(&mut self.connections.redis.unblocked) {
+            worked |= self.resume_connection(connection, wires);
         }
         let mut finished = Vec::new();
-        // Queues have a budget of their own, so that connections cannot starve them.
-        script::begin_iteration();
         worked |= queue::run(&mut self.requests(), &mut finished);
+        self.deliver(finished, wires);
+        info::turn(self.cx, &mut self.connections.redis);
+        worked
+    }
+
+    /// Continues the work that waits for scripts to run again, as far as the time of this loop iteration allows.
+    fn give_turns(&mut self, wires: &mut dyn Wires) {
+        self.connections.redis.queues.expire_after_pause(self.cx);
+        while let Some(waiter) = self.connections.redis.turns.pop() {
+            match waiter {
+                Waiter::Command(connection) => {
+                    if let Some(session) = self.connections.redis.sessions.get_mut(connection) {
+                        session.awaits_turn = false;
+                    }
+                    self.resume_connection(connection, wires);
+                }
+                Waiter::Value { connection, place, status, body } => {
+                    let answer = Answer::Raw(status, Value::Whole(&body));
+                    let mut clients = Clients { connections: &mut *self.connections, wires };
+                    clients.answer_redis(ReplyContext::of(self.cx), connection, place, &answer);
+                }
+                Waiter::Queue(id) => {
+                    let mut finished = Vec::new();
+                    queue::take_turn(&mut self.requests(), id, &mut finished);
+                    self.deliver(finished, wires);
+                }
+            }
+        }
+    }
+
+    /// Returns false if the connection has been closed since it was listed.
+    fn resume_connection(&mut self, connection: ConnectionKey, wires: &mut dyn Wires) -> bool {
+        let Some(mut session) = self.connections.redis.sessions.take(connection) else {
+            return false;
+        };
+        let (mut nowhere, unsent) = (Vec::new(), wires.unsent(connection));
+        let out = wires.out(connection).unwrap_or(&mut nowhere);
+        session.output.in_flight = unsent.saturating_sub(out.len());
+        self.redis_work(connection, &mut session, &[], out);
+        if session.is_over() {
+            wires.close(connection);
+            self.connections.keep_charged(connection, session.output.memory, 0);
+        } else {
+            self.connections.redis.sessions.insert(connection, session);
+        }
+        true
+    }
+
+    fn deliver(&mut self, finished: Vec<Finished>, wires: &mut dyn Wires) {
         let mut clients = Clients { connections: &mut *self.connections, wires };
         for change in finished {
             change.deliver(|origin, answer| clients.answer(self.cx, origin, answer));
         }
-        info::turn(self.cx, &mut self.connections.redis);
-        worked
     }
 }
 
@@ -701,9 +735,15 @@ impl Clients<'_> {
         if connection == QUEUES {
             return redis.queues.answered(place, answer);
         }
+        let mut session = redis.sessions.get_mut(connection);
+        if session.as_mut().is_some_and(|it| it.must_await_turn(place)) {
+            let (status, body) = answer.to_bytes();
+            let waiter = Waiter::Value { connection, place, status, body };
+            return redis.turns.push(ScriptClient::Connection(connection), waiter);
+        }
         redis.under_way = redis.under_way.saturating_sub(1);
         // The connection may have been closed since the operation began.
-        let Some(session) = redis.sessions.get_mut(connection) else {
+        let Some(session) = session else {
             return self.connections.note_abandoned(connection);
         };
         let mut nowhere = Vec::new();

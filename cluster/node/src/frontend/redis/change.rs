@@ -135,7 +135,13 @@ impl Change {
     }
 
     pub(super) fn has_script(&self) -> bool {
-        self.commands.iter().any(|(command, _)| matches!(command, KeyCommand::Script(_)))
+        self.first_script().is_some()
+    }
+
+    /// The text of its first script.
+    pub(super) fn first_script(&self) -> Option<&[u8]> {
+        let script = self.commands.iter().find(|it| matches!(it.0, KeyCommand::Script(_)));
+        script.map(|(_, arguments)| arguments.as_ref().get(1))
     }
 
     /// Whether it is a transaction that a script can end after other commands have changed the value.
@@ -199,7 +205,7 @@ impl Change {
             reply.array(self.commands.len());
         }
         let ReplyContext { now_ms, random, size_max } = moment;
-        let before = self.may_be_discarded().then(|| (entry.clone(), script::must_yield()));
+        let before = self.may_be_discarded().then(|| entry.clone());
         for (command, arguments) in &self.commands {
             let arguments = arguments.as_ref();
             if self.framing == Framing::Sized {
@@ -215,13 +221,10 @@ impl Change {
                 let ending = command
                     .apply(entry, Call { arguments, now_ms, chance: random, size_max, reply });
                 if ending != Ending::Completed
-                    && let Some((unchanged, was_busy)) = before
+                    && let Some(unchanged) = before
                 {
                     *entry = unchanged;
-                    let error = match ending {
-                        Ending::NotStarted if was_busy => script::NOT_STARTED.to_owned(),
-                        ending => discarded(ending, &reply.out[start..]),
-                    };
+                    let error = discarded(ending, &reply.out[start..]);
                     reply.out.truncate(begin);
                     if self.framing == Framing::Sized {
                         reply.out.extend_from_slice(&DISCARDED);

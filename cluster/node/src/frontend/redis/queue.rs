@@ -37,6 +37,7 @@ use crate::frontend::redis::operation::{
     Expected, UNEXPECTED, Write, condition_level, get, idempotency_key, is_exact, with_decoded,
 };
 use crate::frontend::redis::route::FORWARDED_BYTES_MAX;
+use crate::frontend::redis::turns::{ScriptClient, Waiter};
 use crate::frontend::redis::{script, watch};
 
 /// Takes the place of a connection in the origin of a queue's own operations.
@@ -148,6 +149,8 @@ enum Wait {
     Until(Instant),
     /// Other queues to give back their memory.
     Memory,
+    /// This client's turn to run scripts.
+    Turn(ScriptClient),
 }
 
 /// Where a queue stands in the line for memory.
@@ -212,6 +215,35 @@ impl ChangeQueues {
         Ok(())
     }
 
+    /// After a long pause, lets all changes expire. Their clients may have given up, and written through other nodes.
+    pub(super) fn expire_after_pause<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>) {
+        if cx.pauses().is_after_long_pause() {
+            let waiting = self.queues.values_mut().flat_map(|queue| &mut queue.changes);
+            waiting.for_each(|it| it.deadline = it.deadline.min(cx.now));
+        }
+    }
+
+    /// Continues a queue that is not in the line for memory.
+    fn resume<D: Disk, R: Runtime>(
+        &mut self,
+        id: QueueId,
+        requests: &mut RequestHandler<'_, D, R>,
+        finished: &mut Vec<Finished>,
+    ) {
+        let line = if self.starved.is_empty() { Line::Empty } else { Line::Behind };
+        if self.advance(id, line, requests, finished) {
+            self.starved.push_back(id);
+        }
+    }
+
+    /// Stops counting these changes.
+    fn release(&mut self, budget: &MemoryBudget, finished: &[Finished]) {
+        self.count -= finished.len();
+        self.bytes -= finished.iter().map(|it| it.size).sum::<usize>();
+        self.memory.set(budget, Purpose::Writes, self.bytes);
+        debug_assert_eq!(self.count == 0, self.queues.is_empty());
+    }
+
     /// Continues a queue. Returns whether it waits for memory.
     fn advance<D: Disk, R: Runtime>(
         &mut self,
@@ -224,6 +256,9 @@ impl ChangeQueues {
         match queue.advance(line, requests, finished) {
             Some(Wait::Memory) => return true,
             Some(Wait::Until(until)) => _ = self.paused.insert((until, id)),
+            Some(Wait::Turn(client)) => {
+                requests.connections.redis.turns.push(client, Waiter::Queue(id));
+            }
             None if queue.in_flight.is_some() => {}
             None => {
                 assert!(queue.changes.is_empty(), "a queue with changes waits for something");
@@ -257,11 +292,7 @@ pub(super) fn run<D: Disk, R: Runtime>(
     }
     // Operations that are answered at once do not come back through `answered`.
     let mut all = std::mem::take(&mut requests.connections.redis.queues);
-    if requests.cx.pauses().is_after_long_pause() {
-        // Their clients may have given up, and written through other nodes.
-        let waiting = all.queues.values_mut().flat_map(|queue| &mut queue.changes);
-        waiting.for_each(|it| it.deadline = it.deadline.min(requests.cx.now));
-    }
+    all.expire_after_pause(requests.cx);
     while let Some((until, id)) = all.paused.first().copied()
         && until <= requests.cx.now
     {
@@ -271,10 +302,7 @@ pub(super) fn run<D: Disk, R: Runtime>(
     let (mut worked, before) = (!all.ready.is_empty(), finished.len());
     let mut ready = std::mem::take(&mut all.ready);
     for id in ready.drain(..) {
-        let line = if all.starved.is_empty() { Line::Empty } else { Line::Behind };
-        if all.advance(id, line, requests, finished) {
-            all.starved.push_back(id);
-        }
+        all.resume(id, requests, finished);
     }
     all.ready = ready;
     // The first queue is admitted at the latest when the others have given back their memory, which they do above.
@@ -284,12 +312,22 @@ pub(super) fn run<D: Disk, R: Runtime>(
         all.starved.pop_front();
         worked = true;
     }
-    all.count -= finished.len() - before;
-    all.bytes -= finished[before..].iter().map(|it| it.size).sum::<usize>();
-    all.memory.set(requests.cx.memory(), Purpose::Writes, all.bytes);
-    debug_assert_eq!(all.count == 0, all.queues.is_empty());
+    all.release(requests.cx.memory(), &finished[before..]);
     requests.connections.redis.queues = all;
     worked
+}
+
+/// Continues a queue whose turn to run scripts has come, and adds the changes that have ended to `finished`.
+pub(super) fn take_turn<D: Disk, R: Runtime>(
+    requests: &mut RequestHandler<'_, D, R>,
+    id: QueueId,
+    finished: &mut Vec<Finished>,
+) {
+    let (mut all, before) =
+        (std::mem::take(&mut requests.connections.redis.queues), finished.len());
+    all.resume(id, requests, finished);
+    all.release(requests.cx.memory(), &finished[before..]);
+    requests.connections.redis.queues = all;
 }
 
 /// The changes of one key. Different keys with the same token share a queue, but never a batch.
@@ -350,11 +388,16 @@ impl Queue {
             let is_full = !requests.cx.memory().keeps_reply(0);
             let has_script = self.changes.front().is_some_and(|it| it.change.has_script());
             if !is_waiting
-                && ((has_script && (is_full || script::must_yield()))
-                    || (is_full && self.has_large_replies && self.in_flight.is_none()))
+                && is_full
+                && (has_script || (self.has_large_replies && self.in_flight.is_none()))
             {
                 // The random pause lets the queues take turns.
                 return Some(self.pause(requests.cx));
+            }
+            if matches!(self.outcome, Some(Outcome::Found(_)))
+                && let Some(wait) = self.wait_for_turn()
+            {
+                return Some(wait);
             }
             let mut written = None;
             match (self.in_flight.take(), self.outcome.take()) {
@@ -423,6 +466,10 @@ impl Queue {
             if requests.cx.schema.is_future(namespace) {
                 return Some(self.pause(requests.cx));
             }
+            // Waiting before the read keeps no value in memory.
+            if let Some(wait) = self.wait_for_turn() {
+                return Some(wait);
+            }
             let base = written.and_then(|(write, version)| {
                 let is_live =
                     write.expiry_ms == 0 || write.expiry_ms > requests.cx.wall.as_millis();
@@ -449,6 +496,13 @@ impl Queue {
                 self.read(requests);
             }
         }
+    }
+
+    /// `None` unless the first change contains a script, and scripts have used up this loop iteration.
+    fn wait_for_turn(&self) -> Option<Wait> {
+        let Queued { change, origin, .. } =
+            self.changes.front().filter(|_| script::must_yield())?;
+        Some(Wait::Turn(ScriptClient::of(origin, change.first_script()?)))
     }
 
     fn pause<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>) -> Wait {
@@ -505,6 +559,9 @@ impl Queue {
         let (count_max, mut count) = (self.batch(count_max).count(), 0);
         let (mut reply_bytes, mut work_bytes) = (0, 0);
         for Queued { change, reply, origin, .. } in self.changes.iter_mut().take(count_max) {
+            if count > 0 && script::must_yield() && change.has_script() {
+                break;
+            }
             reply.clear();
             change.apply(&mut entry, version, moment, default_ttl_ms, reply);
             if reply.len() > FORWARDED_BYTES_MAX && matches!(origin, Origin::Forward { .. }) {
@@ -517,7 +574,7 @@ impl Queue {
             // If a plain SET is refused, the value is still unknown.
             let is_unknown = condition == Condition::Always && !entry.is_changed;
             let is_full = reply_bytes >= BATCH_REPLY_BYTES || work_bytes >= BATCH_WORK_BYTES;
-            if is_unknown || is_full || (change.has_script() && script::must_yield()) {
+            if is_unknown || is_full {
                 break;
             }
         }

@@ -25,6 +25,7 @@ use crate::frontend::redis::permissions::{authorize_extended, authorize_script_f
 use crate::frontend::redis::script::cache::{Origin, ShardScripts};
 use crate::frontend::redis::script::{self, Digest, Reader, SourceError, Writes};
 use crate::frontend::redis::session::{Access, RedisSession};
+use crate::frontend::redis::turns::{ScriptClient, Waiter};
 use crate::frontend::redis::{Begun, RedisHandler, check_key, info, quota, refuse};
 use crate::frontend::reply_memory::ReplyKind;
 
@@ -63,9 +64,9 @@ pub(super) fn begin<D: Disk, R: Runtime>(
     out: &mut Vec<u8>,
 ) -> Begun {
     if command.is_for_scripts() && script::must_yield() {
-        let yielded = &mut handler.connections.redis.yielded;
-        if !yielded.contains(&connection) {
-            yielded.push(connection);
+        if !std::mem::replace(&mut session.awaits_turn, true) {
+            let turns = &mut handler.connections.redis.turns;
+            turns.push(ScriptClient::Connection(connection), Waiter::Command(connection));
         }
         return Begun::Later;
     }

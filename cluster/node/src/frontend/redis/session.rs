@@ -27,6 +27,7 @@ use crate::frontend::redis::error_code::ErrorCode;
 use crate::frontend::redis::input::Input;
 use crate::frontend::redis::output::Output;
 use crate::frontend::redis::quota::SessionQuota;
+use crate::frontend::redis::script;
 use crate::frontend::redis::step::{ChangeStep, SessionEffects, Step, reply_to_get};
 use crate::frontend::redis::transaction::{Replay, Transaction, Watched, add_watched};
 use crate::frontend::reply_memory::{ReplyKind, WINDOW_BYTES};
@@ -215,6 +216,8 @@ pub(crate) struct RedisSession {
     is_exclusive: bool,
     /// The next command waits for one that is under way, or for the schema.
     pub(crate) is_blocked: bool,
+    /// The next command is in the line of `turns.rs`.
+    pub(super) awaits_turn: bool,
     /// Ends when all replies are sent.
     pub(crate) is_closing: bool,
 }
@@ -369,6 +372,14 @@ impl RedisSession {
     /// The step of an operation, to be taken out and put back.
     pub(super) fn step(&mut self, place: RedisOperationId) -> Option<&mut Step> {
         Some(&mut self.part(place)?.step)
+    }
+
+    /// Whether the answer to an operation would run a script, although scripts have used up this loop iteration.
+    #[inline]
+    pub(super) fn must_await_turn(&mut self, place: RedisOperationId) -> bool {
+        script::must_yield()
+            && matches!(self.step(place), Some(Step::Change(step))
+                if !step.writes && step.change.as_ref().is_some_and(Change::has_script))
     }
 
     /// Handles the answer to an operation. Its reply, and those that waited for it, go to `out`.

@@ -39,7 +39,7 @@ const VALUES_IN_MEMORY: usize = 8;
 const ITERATION_STEPS: usize = 500_000;
 /// Scripts that cannot wait, such as those of one transaction, are refused after so many steps in one iteration.
 pub(crate) const ITERATION_STEPS_MAX: usize = 4 * STEPS_MAX;
-pub(crate) const NOT_STARTED: &str =
+const NOT_STARTED: &str =
     "TRYAGAIN the script was not started: earlier scripts have used up the shard's time";
 /// Cost of starting a script.
 const START_STEPS: usize = 100;
@@ -64,6 +64,7 @@ pub(crate) fn begin_iteration() {
 }
 
 /// Whether the shard should serve its other requests before it starts another script.
+#[inline]
 pub(crate) fn must_yield() -> bool {
     STEPS.get() >= ITERATION_STEPS
 }

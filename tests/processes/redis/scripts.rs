@@ -159,7 +159,8 @@ fn scripts_are_atomic_across_nodes_and_can_be_turned_off() {
     for key in 0..12 {
         assert_eq!(connect(0).line(&format!("EVALSHA {digest} 1 once{key}")), ":1");
     }
-    assert_eq!(connect(1).line(&format!("EVALSHA {digest} 1 n")), NO_SCRIPT);
+    connect(1).expect_replies(&format!("EVALSHA {digest} 1 n"), ":1");
+    assert_eq!(connect(1).line(&format!("EVALSHA {} 1 n", "0".repeat(40))), NO_SCRIPT);
     for key in 0..3 {
         let clients = [0, 1, 0, 1].map(connect).into();
         assert_counts_exactly(clients, &format!("EVAL {INCREMENT} 1 n{key}"));

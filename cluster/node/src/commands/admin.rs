@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
 use crate::commands::recovery::Recover;
-use crate::commands::redis::REDIS_OPTIONS;
+use crate::commands::redis::{REDIS_OPTIONS, REDIS_SCRIPTS, ScriptRequest};
 use crate::commands::{
     BackupBegin, BackupEnd, BackupOf, BackupRead, CertRotate, CompactRequest, ConfigSet,
     GuardedDrop, JournalRequest, JournalStep, Named, NamespaceChange, PermissionChange, Renewal,
@@ -192,6 +192,8 @@ admin_requests! {
         LiveNodes = LIVE_NODES, changes: false;
         /// Returns this node's options for Redis clients.
         RedisOptions = REDIS_OPTIONS, changes: false;
+        /// Reads or changes this node's cache of Redis scripts.
+        RedisScripts(it: ScriptRequest) = REDIS_SCRIPTS, changes: !matches!(it, ScriptRequest::Find(_));
     }
     other {
         /// Creates a namespace, or changes namespaces.
@@ -331,6 +333,7 @@ mod tests {
             AdminRequest::AcceptLoss,
             AdminRequest::LiveNodes,
             AdminRequest::RedisOptions,
+            AdminRequest::RedisScripts(ScriptRequest::Flush),
         ] {
             let (name, arguments) = (command.name(), command.arguments());
             let refusal = AdminRequest::parse(name, &arguments).unwrap_err();

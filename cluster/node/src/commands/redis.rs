@@ -1,4 +1,5 @@
-//! The Redis options of a node that other nodes must know, and the mode of a new database that follows from them.
+//! The commands between nodes that serve Redis clients: options and scripts. The mode of a new database follows from the
+//! options.
 //!
 //! Invariant: the mode depends on the set of the nodes' options, not on which node evaluates them.
 
@@ -8,6 +9,32 @@ use crate::metadata::namespaces::Mode;
 
 /// Between nodes only: requests the [`RedisOptions`]; no arguments. Earlier releases reply that they do not support it.
 pub(crate) const REDIS_OPTIONS: &str = "members.redis";
+
+/// Between nodes only: a [`ScriptRequest`]. The reply is a [`SharedScript`] or `null`.
+pub(crate) const REDIS_SCRIPTS: &str = "members.scripts";
+
+/// What a node requests of another node's cache of Redis scripts.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum ScriptRequest {
+    /// Adds a script.
+    Load(SharedScript),
+    /// Returns the script with this hexadecimal digest.
+    Find(String),
+    /// Removes all scripts.
+    Flush,
+}
+
+/// A Redis script on its way to another node.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedScript {
+    pub(crate) text_base64: String,
+    /// Whether it comes from SCRIPT LOAD rather than from EVAL.
+    pub(crate) is_loaded: bool,
+}
 
 /// The options of one node that affect the Redis clients of other nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -129,6 +129,9 @@ pub enum PeerCommand {
     LiveNodes,
     /// `members.redis`: returns this node's options for Redis clients.
     RedisOptions,
+    /// `members.scripts`: reads or changes this node's cache of Redis scripts.
+    #[doc(hidden)]
+    RedisScripts(crate::commands::redis::ScriptRequest),
 }
 
 /// Converts in both directions. The lists name the variants that [`AdminRequest`] has under the same name.
@@ -181,7 +184,7 @@ conversions! {
         MembersAddress(it) MembersRejoin(it) MembersPeers MembersRecover(it) Rebalance UserGrant(it) UserRevoke(it)
         UserExport UserImport(it) BackupJournal(it);
     PeerCommand: AdoptSchema(it) Stopping PlannedStop(it) Location StoredBytes StopBefore(it) AcceptLoss LiveNodes
-        RedisOptions;
+        RedisOptions RedisScripts(it);
 }
 
 impl From<Command> for AdminCommand {

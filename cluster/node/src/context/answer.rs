@@ -15,6 +15,7 @@ use annulus_net::wire::response::{
 use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
 
+use crate::commands::redis::{ScriptRequest, SharedScript};
 use crate::context::Context;
 
 /// Identifies a connection of this shard; never reused while answers to it may be under way.
@@ -225,6 +226,9 @@ pub(crate) trait Responder {
         deadline: Instant,
         body: &[u8],
     );
+
+    /// Executes another node's request on the cache of Redis scripts. Returns the script that it asks for, if any.
+    fn serve_script_request(&mut self, request: &ScriptRequest) -> Option<SharedScript>;
 
     /// Sends a page of a scan to its origin. `next` is where the next page begins.
     fn answer_page<D: Disk, R: Runtime>(

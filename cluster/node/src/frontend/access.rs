@@ -468,7 +468,8 @@ fn check_command(
         | AdminRequest::Location
         | AdminRequest::StoredBytes
         | AdminRequest::LiveNodes
-        | AdminRequest::RedisOptions => Err(Permission::Node),
+        | AdminRequest::RedisOptions
+        | AdminRequest::RedisScripts(_) => Err(Permission::Node),
     }
 }
 

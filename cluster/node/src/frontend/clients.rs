@@ -11,6 +11,7 @@ use annulus_net::wire::response::{Failure, Page};
 use annulus_net::wire::status::Status;
 
 use crate::commands::error::AdminError;
+use crate::commands::redis::{ScriptRequest, SharedScript};
 use crate::context::Context;
 use crate::context::answer::{Answer, ConnectionKey, Origin, QueueNumber, Responder};
 use crate::context::mesh::Message;
@@ -21,6 +22,7 @@ use crate::frontend::native::in_order::OperationTiming;
 use crate::frontend::native::order::{Held, Kind};
 use crate::frontend::redis::change::ReplyContext;
 use crate::frontend::redis::route::receive_from_node;
+use crate::frontend::redis::script_sharing;
 
 /// The connections and their sockets, which are both needed to answer.
 pub(crate) struct Clients<'a> {
@@ -89,6 +91,10 @@ impl Responder for Clients<'_> {
         if let Err((origin, failure)) = receive_from_node(cx, redis, origin, deadline, body) {
             self.answer(cx, origin, &Answer::Failure(failure));
         }
+    }
+
+    fn serve_script_request(&mut self, request: &ScriptRequest) -> Option<SharedScript> {
+        script_sharing::serve(self.connections.redis.scripts.as_mut()?, request)
     }
 
     fn answer_page<D: Disk, R: Runtime>(

@@ -13,7 +13,8 @@
 //! `cluster.rs` what clients of clusters ask, `info.rs` INFO, `output.rs` the memory for replies,
 //! `memory.rs` the connections that wait for memory, `permissions.rs` who may run what, `quota.rs` how much,
 //! `error.rs` why a command is refused. `table.rs` lists all commands, `scripting.rs` begins those of `extended.rs`,
-//! `script.rs` runs Lua scripts, and `turns.rs` decides whose script runs next.
+//! `script.rs` runs Lua scripts, `turns.rs` decides whose script runs next, and `script_sharing.rs` exchanges
+//! scripts with the other nodes.
 //!
 //! Invariant: every command gets one reply, in its order. A command that may not begin yet stays in the session.
 
@@ -41,6 +42,7 @@ pub(crate) mod queue;
 mod quota;
 pub(crate) mod route;
 pub(crate) mod script;
+pub(crate) mod script_sharing;
 mod scripting;
 pub(crate) mod session;
 mod single_key;
@@ -552,6 +554,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             }
             Step::Ports => {
                 ports::request(self, origin);
+                Ok(())
+            }
+            Step::Scripts(step) => {
+                script_sharing::request(self, origin, &step.request);
                 Ok(())
             }
             Step::Create(command) | Step::Flush(command) => {

@@ -179,7 +179,8 @@ impl Commands<'_> {
             | AdminRequest::Location
             | AdminRequest::StoredBytes
             | AdminRequest::LiveNodes
-            | AdminRequest::RedisOptions => {
+            | AdminRequest::RedisOptions
+            | AdminRequest::RedisScripts(_) => {
                 unreachable!("a client's command is never parsed into this")
             }
         };
@@ -284,6 +285,9 @@ impl Commands<'_> {
             Ok(AdminRequest::RedisOptions) => {
                 let options = to_json(&redis_options::own(cx));
                 reply(cx, origin, options);
+            }
+            Ok(AdminRequest::RedisScripts(request)) => {
+                reply(cx, origin, to_json(&clients.serve_script_request(&request)));
             }
             Ok(AdminRequest::PlannedStop(planned)) => {
                 self.absent.note_planned(cx, planned);

@@ -18,7 +18,7 @@ use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::metadata::namespaces::Settings;
-use crate::replication::coordinator::forward::Forwards;
+use crate::replication::coordinator::forward::{Forwards, PendingReply};
 
 /// Longest wait for the options of a node, in nanoseconds.
 pub(crate) const OPTIONS_NANOS: u64 = 2_000_000_000;
@@ -28,6 +28,23 @@ pub(super) fn own<D: Disk, R: Runtime>(cx: &Context<D, R>) -> RedisOptions {
     RedisOptions { is_synced: cx.store.durability_window_ms() == 0, ..cx.network.redis }
 }
 
+/// Sends a command to each other node that is connected and not considered down.
+pub(crate) fn send_to_live_nodes<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    health: &Health,
+    forwards: &mut Forwards,
+    deadline: Instant,
+    command: &str,
+    arguments: &str,
+) -> Vec<(NodeId, PendingReply)> {
+    let peers = cx.network.peers.keys().copied();
+    let peers: Vec<NodeId> =
+        peers.filter(|it| health.peer_status(*it) != PeerStatus::Down).collect();
+    let send =
+        |node| Some((node, forwards.send_to_member(cx, node, deadline, command, arguments)?));
+    peers.into_iter().filter_map(send).collect()
+}
+
 /// The other nodes that have replied, with their options; `None` for an earlier release.
 pub(crate) fn request<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
@@ -35,12 +52,7 @@ pub(crate) fn request<D: Disk, R: Runtime>(
     forwards: &mut Forwards,
     deadline: Instant,
 ) -> impl Future<Output = Vec<(NodeId, Option<RedisOptions>)>> + use<D, R> {
-    let peers = cx.network.peers.keys().copied();
-    let peers: Vec<NodeId> =
-        peers.filter(|it| health.peer_status(*it) != PeerStatus::Down).collect();
-    let send =
-        |node| Some((node, forwards.send_to_member(cx, node, deadline, REDIS_OPTIONS, "{}")?));
-    let requests: Vec<_> = peers.into_iter().filter_map(send).collect();
+    let requests = send_to_live_nodes(cx, health, forwards, deadline, REDIS_OPTIONS, "{}");
     async move {
         let mut replies = Vec::new();
         for (node, pending) in requests {

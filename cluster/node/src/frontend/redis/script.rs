@@ -99,6 +99,13 @@ pub(crate) struct Script {
 impl Script {
     /// Checks the text, whose digest is `digest`.
     fn new(digest: Digest, text: &[u8]) -> Result<Script, SourceError> {
+        let script = Script::without_compiling(digest, text)?;
+        interpreter::compile(digest, text)?;
+        Ok(script)
+    }
+
+    /// For a text that another node has compiled. If it does not compile after all, each run returns an error.
+    fn without_compiling(digest: Digest, text: &[u8]) -> Result<Script, SourceError> {
         if text.len() > SOURCE_SIZE_MAX {
             return Err(SourceError::TooLarge(text.len()));
         }
@@ -107,7 +114,6 @@ impl Script {
             (_, []) => return Err(SourceError::Shebang),
             (shebang, _) => forbids_writes(&String::from_utf8_lossy(shebang))?,
         };
-        interpreter::compile(digest, text)?;
         Ok(Script { digest, text: text.into(), is_read_only })
     }
 }

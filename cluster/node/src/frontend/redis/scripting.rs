@@ -1,7 +1,8 @@
-//! Begins the commands of `extended.rs`. EVAL, its variants and DELIFEQ become changes; SCRIPT works on the cache.
+//! Begins the commands of `extended.rs`. EVAL, its variants and DELIFEQ become changes; SCRIPT works on the caches
+//! of all nodes.
 //!
-//! Invariant: a script reaches a change or a transaction only with its text, after that text has compiled. What happens
-//! to the cache afterwards does not affect it.
+//! Invariant: a script reaches a change or a transaction only with its text, after that text has compiled on some
+//! node. What happens to the cache afterwards does not affect it.
 
 use std::sync::Arc;
 
@@ -9,9 +10,11 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::NamespaceId;
 use annulus_engine::runtime::Runtime;
 use annulus_net::redis::change::{Call, Entry};
+use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
 use annulus_net::redis::table::{COMMANDS, Verb};
 
+use crate::commands::redis::ScriptRequest;
 use crate::context::Context;
 use crate::context::answer::ConnectionKey;
 use crate::frontend::access::{self, Action};
@@ -25,8 +28,9 @@ use crate::frontend::redis::permissions::{authorize_extended, authorize_script_f
 use crate::frontend::redis::script::cache::{Origin, ShardScripts};
 use crate::frontend::redis::script::{self, Digest, Reader, SourceError, Writes};
 use crate::frontend::redis::session::{Access, RedisSession};
+use crate::frontend::redis::step::{ScriptsStep, Step};
 use crate::frontend::redis::turns::{ScriptClient, Waiter};
-use crate::frontend::redis::{Begun, RedisHandler, check_key, info, quota, refuse};
+use crate::frontend::redis::{Begun, RedisHandler, check_key, info, quota, refuse, script_sharing};
 use crate::frontend::reply_memory::ReplyKind;
 
 /// Why a command has not begun. The text of each error is its reply.
@@ -77,14 +81,53 @@ pub(super) fn begin<D: Disk, R: Runtime>(
     } else if session.transaction.is_some() {
         queue(handler, session, command, arguments, out)
     } else if command.verb == ExtendedVerb::Script {
-        manage(handler, session, arguments, out).map(|()| Begun::Yes)
+        manage(handler, session, arguments, out)
     } else if command.verb == ExtendedVerb::Latency {
         session.reply(out, |reply| info::latency(arguments, reply));
         Ok(Begun::Yes)
     } else {
         execute(handler, session, command, arguments, out)
     };
-    begun.unwrap_or_else(|refusal| refuse(session, out, &refusal.to_string()))
+    let begun = begun.unwrap_or_else(|refusal| refuse(session, out, &refusal.to_string()));
+    if begun == Begun::Yes {
+        session.requested_script = None;
+    }
+    begun
+}
+
+/// Asks the other nodes for a script that is not in the cache, once for each command. Returns whether the command must
+/// wait for that.
+fn fetches<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    session: &mut RedisSession,
+    digest: &[u8],
+) -> bool {
+    let Some(digest) = Digest::parse(digest) else { return false };
+    if cx.network.topology.is_alone() || session.requested_script == Some(digest) {
+        return false;
+    }
+    if session.is_idle() {
+        session.requested_script = Some(digest);
+        let (request, reply) = (ScriptRequest::Find(digest.to_string()), Vec::new());
+        session.enter_alone(Step::Scripts(Box::new(ScriptsStep { request, reply })));
+    }
+    true
+}
+
+/// Replies after the other nodes have repeated a change of the cache. The session is idle unless there are none.
+fn share<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    session: &mut RedisSession,
+    request: ScriptRequest,
+    out: &mut Vec<u8>,
+    fill: impl FnOnce(&mut Reply<'_>),
+) {
+    if cx.network.topology.is_alone() {
+        return session.reply(out, fill);
+    }
+    let mut reply = Vec::new();
+    fill(&mut Reply { out: &mut reply, is_resp3: session.client.is_resp3 });
+    session.enter_alone(Step::Scripts(Box::new(ScriptsStep { request, reply })));
 }
 
 /// The command of a change, with the permissions of the connection's user. `arguments` come from [`resolve`].
@@ -155,6 +198,9 @@ fn queue<D: Disk, R: Runtime>(
         drop(scripts.load(arguments.get(2), Origin::Load));
     }
     let resolved = match resolve(scripts, command, arguments) {
+        Err(Refusal::NoScript) if fetches(handler.cx, session, arguments.get(1)) => {
+            return Ok(Begun::Later);
+        }
         // EXEC reports this error, as in Redis. If another client loaded the script before then, it would run outside
         // the change of the transaction, so the digest is dropped.
         Err(Refusal::NoScript) => {
@@ -181,7 +227,12 @@ fn execute<D: Disk, R: Runtime>(
     if let Some(outcome) = quota::check(handler, session, namespace, None, out) {
         return Ok(outcome);
     }
-    let resolved = resolve(&mut handler.connections.redis.scripts, command, arguments)?;
+    let resolved = match resolve(&mut handler.connections.redis.scripts, command, arguments) {
+        Err(Refusal::NoScript) if fetches(handler.cx, session, arguments.get(1)) => {
+            return Ok(Begun::Later);
+        }
+        resolved => resolved?,
+    };
     let resolved = session.quota.restrict(resolved);
     let key_command = key_command(handler.cx, session, namespace, resolved.as_ref());
     let key = command.keys(arguments)?.next().map(|at| arguments.get(at));
@@ -218,14 +269,18 @@ fn manage<D: Disk, R: Runtime>(
     session: &mut RedisSession,
     arguments: Arguments<'_>,
     out: &mut Vec<u8>,
-) -> Result<(), Refusal> {
+) -> Result<Begun, Refusal> {
     let scripts = handler.connections.redis.scripts.as_mut().ok_or(Refusal::Disabled)?;
     let rest = arguments.from(2);
     match arguments.get(1).to_ascii_lowercase().as_slice() {
         b"load" if rest.len() != 1 => return Err(Refusal::Arity("script|load")),
+        b"load" | b"flush" if !handler.cx.network.topology.is_alone() && !session.is_idle() => {
+            return Ok(Begun::Later);
+        }
         b"load" => {
             let digest = scripts.load(rest.get(0), Origin::Load)?.digest.to_string();
-            session.reply(out, |reply| reply.bulk(digest.as_bytes()));
+            let request = ScriptRequest::Load(script_sharing::encode(rest.get(0), Origin::Load));
+            share(handler.cx, session, request, out, |reply| reply.bulk(digest.as_bytes()));
         }
         b"exists" if rest.is_empty() => return Err(Refusal::Arity("script|exists")),
         b"exists" => session.reply(out, |reply| {
@@ -245,7 +300,7 @@ fn manage<D: Disk, R: Runtime>(
             let (user, from) = (session.client.user.as_ref(), session.client.caller.from);
             AuditedClient::of(Port::Redis, user, from)
                 .changed(Action::RedisScriptFlush.name(), &Subject::cluster());
-            session.reply(out, |reply| reply.simple("OK"));
+            share(handler.cx, session, ScriptRequest::Flush, out, |reply| reply.simple("OK"));
         }
         // The limits end every script, and a shard reads no command while one runs.
         b"kill" => return Err(Refusal::NotBusy),
@@ -265,5 +320,5 @@ fn manage<D: Disk, R: Runtime>(
             ));
         }
     }
-    Ok(())
+    Ok(Begun::Yes)
 }

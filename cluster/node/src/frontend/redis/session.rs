@@ -27,7 +27,7 @@ use crate::frontend::redis::error_code::ErrorCode;
 use crate::frontend::redis::input::Input;
 use crate::frontend::redis::output::Output;
 use crate::frontend::redis::quota::SessionQuota;
-use crate::frontend::redis::script;
+use crate::frontend::redis::script::{self, Digest};
 use crate::frontend::redis::step::{ChangeStep, SessionEffects, Step, reply_to_get};
 use crate::frontend::redis::transaction::{Replay, Transaction, Watched, add_watched};
 use crate::frontend::reply_memory::{ReplyKind, WINDOW_BYTES};
@@ -218,6 +218,8 @@ pub(crate) struct RedisSession {
     pub(crate) is_blocked: bool,
     /// The next command is in the line of `turns.rs`.
     pub(super) awaits_turn: bool,
+    /// The script of the next command, if the other nodes were asked for it already.
+    pub(super) requested_script: Option<Digest>,
     /// Ends when all replies are sent.
     pub(crate) is_closing: bool,
 }

@@ -12,6 +12,7 @@ use annulus_net::wire::response::ValueRef;
 use annulus_net::wire::status::Status;
 
 use crate::commands::AdminRequest;
+use crate::commands::redis::ScriptRequest;
 use crate::context::answer::Answer;
 use crate::frontend::redis::change::{
     Change, DISCARDED, Framing, ReplyContext, entry_of, returns_data, version_of,
@@ -57,6 +58,15 @@ pub(crate) enum Step {
     Ports,
     /// Empties namespaces.
     Flush(Box<AdminRequest>),
+    Scripts(Box<ScriptsStep>),
+}
+
+/// A request to the script caches of the other nodes.
+#[derive(Debug)]
+pub(crate) struct ScriptsStep {
+    pub(super) request: ScriptRequest,
+    /// The encoded reply, whatever the other nodes answer. It is empty if the step only prepares the next command.
+    pub(super) reply: Vec<u8>,
 }
 
 /// A change, as its connection knows it.
@@ -232,6 +242,7 @@ impl Step {
             (Step::Get { is_loose }, Answer::Read(_, values)) => get(values, *is_loose, reply),
             (Step::Set, Answer::Written(_) | Answer::Raw(..)) => reply.simple("OK"),
             (Step::Ports, _) => {}
+            (Step::Scripts(step), _) => reply.out.append(&mut step.reply),
             // Another client was faster.
             (Step::Create(_), Answer::Failure(failure)) if failure.status == Status::FAILED => {}
             (Step::Create(_), Answer::Failure(failure)) => after.failure = Some(error_of(failure)),

@@ -5,6 +5,7 @@ use annulus_net::wire::operation::Delete;
 use super::*;
 use crate::context::absence::ABSENCE_LEVEL;
 use crate::context::mesh::REDIS_CHANGE;
+use crate::frontend::redis::script::Digest;
 
 const CONNECTION: ConnectionKey = ConnectionKey(1);
 
@@ -151,5 +152,78 @@ fn redis_change_is_applied_if_its_sender_still_waits_after_a_pause() {
         let (mut cluster, key) = cluster_and_key();
         assert_eq!(status_after_pause(&mut cluster, &key, pause_ms * MS), Status::OK, "{pause_ms}");
         assert_eq!(receivers(&mut cluster, &format!("INCR {key}")), [2], "{pause_ms}");
+    }
+}
+
+const SCRIPT: &str = "return redis.call('incr', KEYS[1])";
+
+/// Three nodes that run scripts, each with one connection.
+fn cluster_with_scripts() -> Cluster {
+    let (mut cluster, _) = cluster_and_key();
+    for node in &mut cluster.nodes[1..] {
+        node.server.serve_redis_scripts(Arc::default());
+        node.server.accepted_redis(CONNECTION, None, false);
+    }
+    cluster
+}
+
+/// Sends commands to a node, and returns how long it takes to reply to all of them, in nanoseconds.
+fn execute(cluster: &mut Cluster, node: usize, commands: &str) -> u64 {
+    let (bytes, begin) = (format!("{commands}\r\n"), cluster.executor.runtime().now());
+    cluster.nodes[node - 1].server.received_redis(CONNECTION, bytes.as_bytes(), &mut Vec::new(), 0);
+    for _ in 0..10_000 {
+        let sessions = &mut cluster.nodes[node - 1].server.connections.redis.sessions;
+        if sessions.get_mut(CONNECTION).is_some_and(|it| it.is_idle() && !it.is_blocked) {
+            return cluster.executor.runtime().now().nanos_since(begin);
+        }
+        cluster.turn();
+    }
+    panic!("node {node} has not replied to {commands}");
+}
+
+/// For each node, whether its cache contains [`SCRIPT`].
+fn caches(cluster: &mut Cluster) -> Vec<bool> {
+    let scripts = cluster.nodes.iter_mut().map(|it| it.server.connections.redis.scripts.as_mut());
+    scripts.map(|it| it.unwrap().find(Digest::of(SCRIPT.as_bytes())).is_some()).collect()
+}
+
+fn exists(cluster: &mut Cluster, key: &str) -> bool {
+    let namespace = cluster.nodes[0].server.cx.schema.by_name("redis-0").unwrap().id.0;
+    cluster.get(1, namespace, key, OperationFlags::default()).0 == Status::OK
+}
+
+#[test]
+fn script_load_and_flush_reach_every_node_before_their_reply() {
+    let mut cluster = cluster_with_scripts();
+    let load = format!("SCRIPT LOAD \"{SCRIPT}\"");
+    for load in [format!("MULTI\r\n{load}\r\nEXEC"), load] {
+        execute(&mut cluster, 1, &load);
+        assert_eq!(caches(&mut cluster), [true; 3], "{load}");
+        execute(&mut cluster, 2, "SCRIPT FLUSH");
+        assert_eq!(caches(&mut cluster), [false; 3], "{load}");
+    }
+    execute(&mut cluster, 3, &format!("EVALSHA {} 1 k", Digest::of(SCRIPT.as_bytes())));
+    assert!(!exists(&mut cluster, "k"));
+}
+
+#[test]
+fn restarted_node_fetches_a_script_although_another_node_is_paused() {
+    let mut cluster = cluster_with_scripts();
+    execute(&mut cluster, 1, &format!("SCRIPT LOAD \"{SCRIPT}\""));
+    let digest = Digest::of(SCRIPT.as_bytes());
+    for (key, commands) in [
+        ("plain", format!("EVALSHA {digest} 1 plain")),
+        ("queued", format!("MULTI\r\nEVALSHA {digest} 1 queued\r\nEXEC")),
+    ] {
+        cluster.nodes[2].server.serve_redis_scripts(Arc::default());
+        execute(&mut cluster, 3, &commands);
+        assert!(exists(&mut cluster, key), "{commands}");
+    }
+    cluster.nodes[2].server.serve_redis_scripts(Arc::default());
+    cluster.paused = Some(1);
+    assert!(execute(&mut cluster, 3, &format!("EVALSHA {digest} 0")) < 100 * MS);
+    assert_eq!(caches(&mut cluster), [true; 3]);
+    for command in [format!("EVALSHA {} 0", "0".repeat(40)), "SCRIPT LOAD 'return 2'".to_owned()] {
+        assert!(execute(&mut cluster, 3, &command) < 1_100 * MS, "{command}");
     }
 }

@@ -29,6 +29,16 @@ impl RedisScripts {
     pub fn with_clock(clock: CpuClock) -> RedisScripts {
         RedisScripts { cache: RwLock::default(), clock: Some(clock) }
     }
+
+    /// Adds a script that another node has accepted.
+    pub(crate) fn adopt(&self, text: &[u8], origin: Origin) -> Result<(), SourceError> {
+        self.insert(Arc::new(Script::without_compiling(Digest::of(text), text)?), origin);
+        Ok(())
+    }
+
+    fn insert(&self, script: Arc<Script>, origin: Origin) -> Arc<Cached> {
+        self.cache.write().unwrap_or_else(PoisonError::into_inner).insert(script, origin)
+    }
 }
 
 /// The command that added a script.
@@ -113,6 +123,15 @@ impl ShardScripts {
         self.cached(digest).map(|cached| Arc::clone(&cached.script))
     }
 
+    pub(crate) fn find_with_origin(&mut self, digest: Digest) -> Option<(Arc<Script>, Origin)> {
+        self.cached(digest).map(|cached| (Arc::clone(&cached.script), cached.origin))
+    }
+
+    /// The cache of the node.
+    pub(crate) fn shared(&self) -> &Arc<RedisScripts> {
+        &self.shared
+    }
+
     /// Returns the script with this text, and adds it if it is new.
     pub(crate) fn load(&mut self, text: &[u8], origin: Origin) -> Result<Arc<Script>, SourceError> {
         let digest = Digest::of(text);
@@ -123,12 +142,7 @@ impl ShardScripts {
             Some(cached) => Arc::clone(&cached.script),
             None => Arc::new(Script::new(digest, text)?),
         };
-        let cached = self
-            .shared
-            .cache
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(script, origin);
+        let cached = self.shared.insert(script, origin);
         self.remember(&cached);
         Ok(Arc::clone(&cached.script))
     }

@@ -101,7 +101,7 @@ fn script_waits_for_few_scripts_of_other_clients() {
             overtaking(|number| format!("EVAL_RO {HEAVY} 1 k{number}"), 1, short),
             overtaking(|_| format!("EVAL {HEAVY} 0"), 1, short),
         ];
-        assert!(counts.iter().all(|count| *count <= 9), "{short}: {counts:?}");
+        assert!(counts.iter().all(|count| *count <= 6), "{short}: {counts:?}");
     }
 }
 

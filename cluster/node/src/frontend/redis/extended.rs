@@ -77,11 +77,6 @@ impl ExtendedCommand {
         }
     }
 
-    /// Whether the command runs or manages scripts.
-    pub(crate) fn is_for_scripts(&self) -> bool {
-        self.class().is_none()
-    }
-
     /// Whether the command takes so many arguments.
     pub(crate) fn takes(&self, count: usize) -> bool {
         let count = i64::try_from(count).unwrap_or(i64::MAX);

@@ -67,7 +67,8 @@ pub(super) fn begin<D: Disk, R: Runtime>(
     arguments: Arguments<'_>,
     out: &mut Vec<u8>,
 ) -> Begun {
-    if command.is_for_scripts() && script::must_yield() {
+    if script::must_yield() && uses_lua(&mut handler.connections.redis.scripts, command, arguments)
+    {
         if !std::mem::replace(&mut session.awaits_turn, true) {
             let turns = &mut handler.connections.redis.turns;
             turns.push(ScriptClient::Connection(connection), Waiter::Command(connection));
@@ -93,6 +94,25 @@ pub(super) fn begin<D: Disk, R: Runtime>(
         session.requested_script = None;
     }
     begun
+}
+
+/// Whether beginning the command may compile or run a script. A script with a key runs later, and waits for its turn
+/// there.
+fn uses_lua(
+    scripts: &mut Option<ShardScripts>,
+    command: &ExtendedCommand,
+    arguments: Arguments<'_>,
+) -> bool {
+    let is_keyless = command.keys(arguments).is_ok_and(|keys| keys.is_empty());
+    let is_cached = |it: &mut ShardScripts| it.find(Digest::of(arguments.get(1))).is_some();
+    match command.verb {
+        ExtendedVerb::Delifeq | ExtendedVerb::Latency => false,
+        ExtendedVerb::Script => true,
+        ExtendedVerb::Evalsha | ExtendedVerb::EvalshaRo => is_keyless,
+        ExtendedVerb::Eval | ExtendedVerb::EvalRo => {
+            is_keyless || !scripts.as_mut().is_some_and(is_cached)
+        }
+    }
 }
 
 /// Asks the other nodes for a script that is not in the cache, once for each command. Returns whether the command must

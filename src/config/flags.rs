@@ -292,6 +292,10 @@ options! {
     /// SCRIPT [default: true]
     redis_scripts: bool, "ANNULUS_REDIS_SCRIPTS", "BOOL",
         [num_args = 0..=1, default_missing_value = "true", require_equals = true];
+    /// Refuse a Redis transaction that accesses or watches several keys, because it would not be
+    /// atomic. EXEC then returns EXECABORT and applies nothing [default: false]
+    redis_strict_multi: bool, "ANNULUS_REDIS_STRICT_MULTI", "BOOL",
+        [num_args = 0..=1, default_missing_value = "true", require_equals = true];
     /// HTTP address for the console, metrics and health checks, or `off` [default: 127.0.0.1:7303]
     admin_listen: String, "ANNULUS_ADMIN_LISTEN", "H:P";
     /// Additional host names that HTTP requests to `admin-listen` may use. The listen address, the

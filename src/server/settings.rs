@@ -71,6 +71,11 @@ impl Settings {
         self.now.read().unwrap_or_else(PoisonError::into_inner).0.redis_scripts != Some(false)
     }
 
+    /// Whether this node refuses Redis transactions on several keys. [`Config`] has no field for this option.
+    pub(super) fn redis_strict_multi(&self) -> bool {
+        self.now.read().unwrap_or_else(PoisonError::into_inner).0.redis_strict_multi == Some(true)
+    }
+
     /// Whether this node creates a cluster if it finds none to join. [`Config`] has no field for this option.
     pub(super) fn may_bootstrap(&self) -> bool {
         self.now.read().unwrap_or_else(PoisonError::into_inner).0.bootstrap == Some(true)

@@ -36,6 +36,12 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.connections.redis.scripts = Some(ShardScripts::new(scripts));
     }
 
+    /// Refuses Redis transactions that access or watch several keys.
+    #[doc(hidden)]
+    pub fn require_atomic_redis_transactions(&mut self) {
+        self.connections.redis.is_multi_strict = true;
+    }
+
     /// Tells clients of Redis clusters this port, given the address for other clients.
     pub fn serve_redis_cluster(&mut self, port: u16, client_address: &str) {
         let client_port = address::split(client_address).and_then(|(_, port)| port);

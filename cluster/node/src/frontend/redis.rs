@@ -126,6 +126,8 @@ pub(crate) struct RedisConnections {
     pub(crate) databases: [Option<NamespaceId>; DATABASES as usize],
     /// `None` if scripts are turned off.
     pub(crate) scripts: Option<ShardScripts>,
+    /// The option `redis-strict-multi`.
+    pub(crate) is_multi_strict: bool,
     pub(crate) statistics: Statistics,
     pub(crate) next_id: u64,
     pub(crate) is_draining: bool,
@@ -140,6 +142,7 @@ impl RedisConnections {
             unblocked: Vec::new(),
             turns: ScriptTurns::default(),
             scripts: None,
+            is_multi_strict: false,
             waiting: Vec::new(),
             reading: Vec::new(),
             memory: InputMemory::new(budget),

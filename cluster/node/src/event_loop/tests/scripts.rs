@@ -1,4 +1,4 @@
-//! How the Redis clients of one shard share the time for scripts.
+//! How the Redis clients of one shard share the time for scripts, and which transactions they may run.
 
 use super::*;
 use crate::metadata::namespaces::Settings;
@@ -129,4 +129,31 @@ fn script_of_a_transaction_that_only_reads_waits_for_its_turn() {
     let mut shard = RedisShard::new();
     (1..4).for_each(|it| shard.send(ConnectionKey(it), &format!("MULTI\r\nEVAL_RO {HEAVY} 1 k")));
     assert_staggered(&mut shard, |_| "EXEC".to_owned());
+}
+
+#[test]
+fn strict_multi_refuses_exactly_the_transactions_that_are_not_atomic() {
+    let mut shard = RedisShard::new();
+    let last_line = |shard: &mut RedisShard, commands: &str| {
+        shard.send(SHORT, &commands.replace('|', "\r\n"));
+        (0..100).for_each(|_| shard.turn());
+        shard.replies(SHORT).pop().unwrap()
+    };
+    assert_eq!(last_line(&mut shard, "MULTI|INCR a|INCR b|EXEC"), ":1");
+    shard.world.server.require_atomic_redis_transactions();
+    for commands in [
+        "MULTI|INCR a|INCR b|EXEC",
+        "MULTI|MGET a b|EXEC",
+        "MULTI|INCR a|SELECT 1|INCR a|EXEC",
+        "MULTI|INCR a|EVAL 'return 1' 1 b|EXEC",
+        "MULTI|RENAME a b|EXEC",
+        "MULTI|FLUSHDB|EXEC",
+        "WATCH b|MULTI|GET a|EXEC",
+    ] {
+        let reply = last_line(&mut shard, commands);
+        assert!(reply.starts_with("-EXECABORT") && reply.contains("strict"), "{commands}: {reply}");
+    }
+    assert_eq!(last_line(&mut shard, "WATCH a|MULTI|PING|INCR a|INCR a|EXEC"), ":3");
+    assert_eq!(last_line(&mut shard, "MULTI|PING|EXEC"), "+PONG");
+    assert_eq!(last_line(&mut shard, "DEL a b"), ":2");
 }

@@ -23,7 +23,9 @@ use crate::frontend::redis::permissions::authorize_read;
 use crate::frontend::redis::session::{Access, RedisSession};
 use crate::frontend::redis::step::{ChangeStep, Step};
 use crate::frontend::redis::table::{self, TableEntry};
-use crate::frontend::redis::transaction::{NO_MEMORY, Replay, Transaction, Watched, keys_to_watch};
+use crate::frontend::redis::transaction::{
+    NO_MEMORY, NOT_ATOMIC, Replay, Transaction, Watched, keys_to_watch,
+};
 use crate::frontend::redis::{
     Begun, RedisHandler, cluster, permissions, ports, quota, refuse, scripting,
 };
@@ -333,6 +335,13 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 .as_ref()
                 .is_some_and(|(database, key)| (it.database, &it.key) == (*database, key))
         };
+        let has_others = !session.watched.iter().all(is_own);
+        // Other watched keys are checked before the transaction's key is accessed, not atomically with that.
+        if self.connections.redis.is_multi_strict
+            && (plan.has_several || (plan.key.is_some() && has_others))
+        {
+            return discard(session, out, NOT_ATOMIC);
+        }
         let database = plan.key.as_ref().map_or(session.client.database, |(database, _)| *database);
         if plan.writes && session.watched.iter().any(|it| it.database == database && !is_own(it)) {
             let what = "EXECABORT a transaction that writes after WATCH must watch and access one key only";
@@ -350,7 +359,6 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         }
         // Only a transaction that is nothing but a change can run beside other commands.
         let is_change = plan.key.is_some() && plan.accesses.iter().all(Option::is_some);
-        let has_others = !session.watched.iter().all(is_own);
         if (has_others || !is_change) && !session.is_idle() {
             return Begun::Later;
         }

@@ -25,6 +25,9 @@ pub(super) const TOO_LARGE: &str =
 pub(super) const NO_MEMORY: &str = "ERR not enough memory: the open transactions and watched keys on this shard have \
 reached their share of `memory`; use smaller or fewer transactions, or raise `memory`";
 
+pub(super) const NOT_ATOMIC: &str = "EXECABORT Transaction discarded because it uses several keys, so it would not be \
+atomic (`redis-strict-multi`): access and watch one key only, or send the commands without MULTI";
+
 /// Most keys that a connection watches: 16 MiB if all have the largest size.
 pub(super) const WATCHED_MAX: usize = 4096;
 
@@ -121,6 +124,8 @@ pub(crate) enum Replay {
 pub(super) struct Plan {
     /// The database and the key, if there is exactly one.
     pub(super) key: Option<(u8, Vec<u8>)>,
+    /// Whether there are several keys. A command on a whole database counts as that.
+    pub(super) has_several: bool,
     /// For each command, its entry in the table if it accesses data.
     pub(super) accesses: Vec<Option<TableEntry>>,
     pub(super) writes: bool,
@@ -180,6 +185,7 @@ impl Transaction {
             plan.writes |= command.writes();
             plan.accesses.push(Some(entry));
         }
+        plan.has_several = has_several;
         plan.key = only.filter(|_| !has_several).map(|(database, key)| (database, key.to_vec()));
         plan
     }

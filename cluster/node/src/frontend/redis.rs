@@ -575,6 +575,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             }
             Step::Change(step) if step.writes => {
                 self.cx.admission.took();
+                if session.quota.limits_bytes() {
+                    step.meter();
+                }
                 route::submit(&mut self.requests(), origin, deadline, step)
             }
             Step::Change(step) => {

@@ -214,6 +214,31 @@ fn byte_rate_charges_writes_and_every_kind_of_read() {
 }
 
 #[test]
+fn byte_rate_charges_the_bytes_that_a_command_generates() {
+    let mut tenant = Tenant::new(Quota { bytes_per_second: 5_000, ..Quota::default() });
+    let script = |call: &str, key: &str| format!("EVAL \"return redis.call({call})\" 1 {key}");
+    for (commands, replies, bytes) in [
+        ("SETRANGE a 9999 x".to_owned(), ":10000", 10_000),
+        ("SETRANGE a 9998 x".to_owned(), ":10000", 0),
+        ("SETBIT b 79999 1|SETBIT b 0 1|INCR n".to_owned(), ":0 :0 :1", 10_000),
+        (script("'set', KEYS[1], ('x'):rep(10000)", "c"), "+OK", 10_000),
+        (script("'hset', KEYS[1], 'f', ('x'):rep(10000)", "d"), ":1", 10_000),
+        (script("'set', KEYS[1], ARGV[1]", &format!("e {}", "x".repeat(10_000))), "+OK", 10_000),
+        (
+            "MULTI|PING|SETRANGE f 9999 x|EXEC".to_owned(),
+            "+OK +QUEUED +QUEUED *2 +PONG :10000",
+            10_000,
+        ),
+    ] {
+        let before = tenant.numbers().bytes;
+        assert_eq!(tenant.redis(&commands), replies);
+        let charged = tenant.numbers().bytes - before;
+        assert!((bytes..bytes + 300).contains(&charged), "{commands:.60}: {charged}");
+        tenant.wait(3_000 * MS);
+    }
+}
+
+#[test]
 fn redis_command_or_transaction_is_refused_or_charged_as_a_whole() {
     let mut tenant = Tenant::new(Quota { requests_per_second: 1, ..Quota::default() });
     assert_eq!(tenant.redis("MSET a 1 b 1 c 1|MSET a 2 d 2|DEL a b"), "+OK -TRYAGAIN -TRYAGAIN");

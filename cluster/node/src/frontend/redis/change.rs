@@ -10,7 +10,7 @@
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{NamespaceId, Timestamp};
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::change::{Call, Entry};
+use annulus_net::redis::change::{Call, Data, Entry};
 use annulus_net::redis::expiry::to_unix_ms;
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
@@ -30,6 +30,8 @@ pub(super) const REPLY_BYTES_MAX: usize = 32 << 20;
 const COMBINED_MAX: usize = 256;
 /// The format version from which on every node discards a transaction whose script it has aborted or refused.
 pub(super) const WHOLE_TRANSACTION_LEVEL: u16 = 4;
+/// The format version from which on every node accepts a change with [`Change::is_metered`].
+pub(super) const METERED_LEVEL: u16 = 4;
 /// With [`Framing::Sized`], this takes the place of the first size if the rest is an error for the whole transaction.
 pub(super) const DISCARDED: [u8; 4] = [0xff; 4];
 
@@ -85,6 +87,9 @@ pub(crate) struct Change {
     pub(super) is_resp3: bool,
     /// Whether it is a [`BlindSet`].
     pub(super) is_blind: bool,
+    /// Whether its replies are followed by 4 bytes: how much more the value has grown than the arguments account for.
+    /// The client's node charges that to the byte rate of the database.
+    pub(super) is_metered: bool,
     /// The state of the key when the client began to watch it: see `watch.rs`.
     pub(super) watched: Option<Version>,
 }
@@ -106,6 +111,7 @@ impl Change {
             framing: Framing::Plain,
             is_resp3,
             is_blind: false,
+            is_metered: false,
             watched: None,
         }
     }
@@ -149,6 +155,15 @@ impl Change {
         self.framing != Framing::Plain && self.has_script() && self.writes()
     }
 
+    /// Whether it can add many more bytes to the value than its arguments have.
+    pub(super) fn may_generate_bytes(&self) -> bool {
+        self.has_script()
+            || self
+                .commands
+                .iter()
+                .any(|it| matches!(it.0.verb(), Some(Verb::Setbit | Verb::Setrange)))
+    }
+
     /// Bytes of its key and arguments.
     pub(super) fn size(&self) -> usize {
         self.key.len() + self.commands.iter().map(|(_, it)| it.size()).sum::<usize>()
@@ -187,6 +202,30 @@ impl Change {
     /// Applies the commands and appends their replies to `out`. `version` is the [`version_of`] the read that
     /// `entry` comes from. `default_ttl_ms` is that of the namespace, 0 for none.
     pub(super) fn apply(
+        &self,
+        entry: &mut Entry,
+        version: Version,
+        moment: ReplyContext,
+        default_ttl_ms: u64,
+        out: &mut Vec<u8>,
+    ) {
+        let before = self.is_metered.then(|| content_size(entry));
+        self.apply_commands(entry, version, moment, default_ttl_ms, out);
+        if let Some(before) = before {
+            let generated = content_size(entry).saturating_sub(before + self.argument_bytes());
+            out.extend_from_slice(&size_u32(generated).to_le_bytes());
+        }
+    }
+
+    /// Bytes of the arguments without the texts of scripts, for which a client may send short digests.
+    fn argument_bytes(&self) -> usize {
+        let arguments = self.commands.iter().flat_map(|(_, it)| it.as_ref().from(1).iter());
+        let texts = self.commands.iter().filter(|it| matches!(it.0, KeyCommand::Script(_)));
+        let text_bytes: usize = texts.map(|(_, it)| it.as_ref().get(1).len()).sum();
+        arguments.map(<[u8]>::len).sum::<usize>() - text_bytes
+    }
+
+    fn apply_commands(
         &self,
         entry: &mut Entry,
         version: Version,
@@ -245,6 +284,15 @@ impl Change {
                 reply.out[start - 4..start].copy_from_slice(&size.to_le_bytes());
             }
         }
+    }
+}
+
+/// Bytes of the string, or of the fields and values of the hash.
+fn content_size(entry: &Entry) -> usize {
+    match &entry.data {
+        Data::Absent => 0,
+        Data::Text(text) => text.len(),
+        Data::Hash(hash) => hash.iter().map(|(field, value)| field.len() + value.len()).sum(),
     }
 }
 

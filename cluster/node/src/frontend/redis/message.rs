@@ -8,7 +8,7 @@
 //! | --- | --- | --- |
 //! | 8 | token | of the key |
 //! | 4 | namespace | |
-//! | 1 | flags | 1 a single SET, 2 RESP3, 4 blind, 8 watched |
+//! | 1 | flags | 1 a single SET, 2 RESP3, 4 blind, 8 watched, 16 metered (from format version 4) |
 //! | 2 + n | key | size and bytes |
 //! | 8 + n | a single SET | expiry, 0 for the default; the rest is the value |
 //! | 1 | otherwise: framing | |
@@ -30,6 +30,7 @@ const SET: u8 = 1;
 const RESP3: u8 = 2;
 const BLIND: u8 = 4;
 const WATCHED: u8 = 8;
+const METERED: u8 = 16;
 /// Enough for the fields of a message with one short command, in bytes.
 const FIELDS_SIZE: usize = 64;
 
@@ -59,7 +60,8 @@ pub(super) fn encode_set(token: Token, set: BlindSet<'_>) -> Vec<u8> {
 pub(super) fn encode(token: Token, change: &Change) -> Vec<u8> {
     let flags = (u8::from(change.is_resp3) * RESP3)
         | (u8::from(change.is_blind) * BLIND)
-        | (u8::from(change.watched.is_some()) * WATCHED);
+        | (u8::from(change.watched.is_some()) * WATCHED)
+        | (u8::from(change.is_metered) * METERED);
     let mut body = begin(token, change.namespace, flags, &change.key, change.size());
     body.put_u8(change.framing as u8);
     if let Some(version) = change.watched {
@@ -94,11 +96,12 @@ pub(super) fn decode(body: &[u8], hash_seed: u64) -> Result<(Token, RedisWrite<'
         let set = BlindSet { namespace, key, value: reader.rest(), expiry_ms };
         return Ok((token, RedisWrite::Set(set)));
     }
-    if flags & !(RESP3 | BLIND | WATCHED) != 0 {
+    if flags & !(RESP3 | BLIND | WATCHED | METERED) != 0 {
         return Err(Malformed("unknown flag"));
     }
     let mut change = Change::new(namespace, key, flags & RESP3 != 0);
     change.is_blind = flags & BLIND != 0;
+    change.is_metered = flags & METERED != 0;
     change.framing = match reader.u8()? {
         0 => Framing::Plain,
         1 => Framing::Transaction,
@@ -133,7 +136,8 @@ mod tests {
         assert!(matches!(decode(&body, 3), Ok((_, RedisWrite::Set(found))) if found == set));
         assert!(decode(&body, 4).is_err(), "the token is checked");
         let watched = Some(Version::default());
-        let change = Change { framing: Framing::Sized, watched, ..Change::set(set) };
+        let change =
+            Change { framing: Framing::Sized, watched, is_metered: true, ..Change::set(set) };
         let body = encode(token, &change);
         let Ok((_, RedisWrite::Change(found))) = decode(&body, 3) else { panic!("it is valid") };
         assert_eq!(format!("{found:?}"), format!("{change:?}"));

@@ -1,7 +1,8 @@
 //! Applies the quota of a database to Redis commands. `entry.rs` decides, and this file describes what a command needs.
 //!
 //! Invariant: a command or a transaction is checked as a whole before it begins, and none of its later steps is refused.
-//! A refused one has therefore changed nothing. A command is charged once, when it begins.
+//! A refused one has therefore changed nothing. A command is charged once, when it begins. Its response and the
+//! bytes that it generates are charged when it ends.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -45,6 +46,12 @@ impl SessionQuota {
         if let Some(account) = &self.account {
             account.charge(demand());
         }
+    }
+
+    /// Whether the database of the commands under way has a limit on bytes per second.
+    #[inline]
+    pub(super) fn limits_bytes(&self) -> bool {
+        self.account.as_ref().is_some_and(|account| account.quota.bytes_per_second > 0)
     }
 
     /// Over the storage quota, turns a script that may write into one that may only delete.

@@ -22,7 +22,7 @@ use crate::context::mesh::{REDIS_CHANGE, REDIS_RELAY, overloaded};
 use crate::context::reply::Target;
 use crate::frontend::entry::RequestHandler;
 use crate::frontend::redis::RedisConnections;
-use crate::frontend::redis::change::{BlindSet, Change, WHOLE_TRANSACTION_LEVEL};
+use crate::frontend::redis::change::{BlindSet, Change, METERED_LEVEL, WHOLE_TRANSACTION_LEVEL};
 use crate::frontend::redis::message::{self, RedisWrite};
 use crate::frontend::redis::operation::is_exact;
 use crate::frontend::redis::step::ChangeStep;
@@ -60,6 +60,7 @@ pub(super) fn submit<D: Disk, R: Runtime>(
         && change.size() <= FORWARDED_BYTES_MAX
         && change.commands.len() <= FORWARDED_COMMANDS_MAX
         && (cx.schema.level() >= WHOLE_TRANSACTION_LEVEL || !change.may_be_discarded())
+        && (cx.schema.level() >= METERED_LEVEL || !change.is_metered)
     {
         let body = message::encode(token, &change);
         let sent = if shard == cx.map.own() {

@@ -419,14 +419,14 @@ impl RedisSession {
         let (is_list, earlier) = (slot.shape == Some(Shape::List), slot.bytes);
         let part = slot.part(place.part).expect("the place is one of this command");
         assert!(!matches!(part.step, Step::Done), "a complete operation gets no answer");
-        if let Some(account) = &self.quota.account
-            && !matches!(part.step, Step::Set)
-        {
-            account.charge_response(answer.read_size());
-        }
         let reply = &mut Reply { out: if is_next { out } else { &mut part.reply }, is_resp3 };
         let (begin, mut after) = (reply.out.len(), SessionEffects::default());
         let is_complete = part.step.take(answer, reply, moment, &mut after);
+        if let Some(account) = &self.quota.account
+            && !matches!(part.step, Step::Set)
+        {
+            account.charge_response(after.charged_bytes.unwrap_or_else(|| answer.read_size()));
+        }
         if let Step::Walk(walk) = &part.step {
             self.output.names = if is_complete { 0 } else { walk.memory() };
         }

@@ -8,7 +8,7 @@ use annulus_net::redis::hash;
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::OwnedArguments;
 use annulus_net::wire::codec::Reader;
-use annulus_net::wire::response::ValueRef;
+use annulus_net::wire::response::{Failure, ValueRef};
 use annulus_net::wire::status::Status;
 
 use crate::commands::AdminRequest;
@@ -80,6 +80,8 @@ pub(crate) struct ChangeStep {
     replies: usize,
     /// It was sent to the queue of another node.
     pub(super) is_forwarded: bool,
+    /// See [`Change::is_metered`].
+    is_metered: bool,
     /// With [`Framing::Sized`]: the commands of the transaction, and `None` for each one that is in the change.
     pub(super) transaction: Vec<Option<OwnedArguments>>,
 }
@@ -106,6 +108,8 @@ pub(super) struct SessionEffects {
     pub(super) failure: Option<String>,
     /// The operation has replied to the EXEC that follows.
     pub(super) has_answered_exec: bool,
+    /// The bytes to charge to the quota, if they are not the size of the answer.
+    pub(super) charged_bytes: Option<usize>,
 }
 
 impl ChangeStep {
@@ -122,6 +126,7 @@ impl ChangeStep {
             returns_data,
             replies: 1,
             is_forwarded: false,
+            is_metered: false,
             transaction,
         })
     }
@@ -134,6 +139,13 @@ impl ChangeStep {
         self.replies += next.commands.len();
         change.commands.append(&mut next.commands);
         true
+    }
+
+    /// Makes a change that writes report the bytes that it generates, if it can generate any.
+    pub(super) fn meter(&mut self) {
+        if let Some(change) = self.change.as_mut().filter(|it| it.may_generate_bytes()) {
+            (change.is_metered, self.is_metered) = (true, true);
+        }
     }
 
     pub(super) fn size(&self) -> usize {
@@ -163,6 +175,16 @@ impl ChangeStep {
                 } else {
                     change.apply(entry, version, moment, 0, reply.out);
                 }
+            }
+            (Answer::Raw(status, body), _) if self.is_metered => {
+                self.is_metered = false;
+                let body = body.side_by_side();
+                let Some((replies, generated)) = body.split_last_chunk() else {
+                    let failure = Failure::new(Status::MAY_BE_APPLIED, UNEXPECTED);
+                    return self.take(&Answer::Failure(failure), reply, moment, after);
+                };
+                after.charged_bytes = Some(replies.len() + u32::from_le_bytes(*generated) as usize);
+                return self.take(&Answer::Raw(*status, replies.into()), reply, moment, after);
             }
             (Answer::Raw(_, body), _) if self.transaction.is_empty() => body.copy_to(reply.out),
             (Answer::Raw(_, body), _) => self.interleave(&body.side_by_side(), reply, after),
@@ -332,7 +354,7 @@ mod tests {
     use annulus_engine::model::Timestamp;
     use annulus_net::redis::table::Verb;
     use annulus_net::wire::fields::Version;
-    use annulus_net::wire::response::{Failure, ReadInfo, WriteInfo};
+    use annulus_net::wire::response::{ReadInfo, WriteInfo};
 
     use super::*;
 

@@ -9,7 +9,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use annulus_net::client::{Access, BlockingClient, ClientOptions, Error, Login, Tls};
+use annulus_net::client::{
+    Access, BatchOperation, BlockingClient, ClientOptions, Error, Login, ReadOptions, Tls,
+    WriteOptions,
+};
 
 use crate::support::nodes::free_ports;
 use crate::support::server::{Server, Setup, annulus, binary, eventually, plain_command, scratch};
@@ -227,6 +230,13 @@ fn certificate_authenticates_a_user_and_actions_are_audited() {
         shop.put(format!("{key}").as_bytes(), b"v").unwrap();
     }
     assert!(shop.get(b"1").unwrap_err().to_string().contains("DENIED"));
+    let get = BatchOperation::Get { key: b"1".to_vec(), options: ReadOptions::default() };
+    let delete = BatchOperation::Delete { key: b"1".to_vec(), options: WriteOptions::default() };
+    let results = shop.batch(&[get, delete], None);
+    assert!(
+        matches!(&results[..], [Err(error), Ok(_)] if error.to_string().contains("DENIED")),
+        "{results:?}"
+    );
     assert_eq!(run(&home, &ann, &server, &["user", "drop", "shop"]).0, 0);
     eventually("the certificate is of nobody", Duration::from_secs(3), || {
         shop.put(b"k", b"v").is_err()

@@ -186,6 +186,7 @@ fn rights<'a>(schema: &'a Schema, user: Option<&User>) -> Access<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Action<'a> {
     Operation(&'a Operation<'a>),
+    /// Refused only if all its operations are. Otherwise each of them is checked when it begins.
     Batch(&'a Batch<'a>),
     Scan(NamespaceId),
     /// A page of the change feed.
@@ -342,6 +343,7 @@ pub(super) fn check(
     };
     let checked = match action {
         Action::Operation(operation) => may_execute(operation),
+        Action::Batch(batch) if batch.iter().any(|it| may_execute(&it).is_ok()) => Ok(()),
         Action::Batch(batch) => batch.iter().try_for_each(|operation| may_execute(&operation)),
         Action::Scan(namespace) | Action::Changes(namespace) => {
             on_namespace(namespace, right::READ)

@@ -24,7 +24,7 @@ use crate::context::reply::Target;
 use crate::frontend::BATCH_RESULT_BYTES_MAX;
 use crate::frontend::access::Action;
 use crate::frontend::audit::{AuditedClient, Port};
-use crate::frontend::entry::{RequestHandler, account, admit, charge, demand_of};
+use crate::frontend::entry::{RequestHandler, account, admit, authorize, charge, demand_of};
 use crate::frontend::native::batch_quota::BatchQuota;
 use crate::frontend::native::connections::{BatchInProgress, BatchReads};
 use crate::frontend::native::in_order::{OperationTiming, ParentRequest};
@@ -270,6 +270,11 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         work.batches += 1;
         for (index, operation) in (0u32..).zip(batch.iter()) {
             let verb = operation.opcode();
+            let action = Action::Operation(&operation);
+            if let Err(denial) = authorize(self.cx, Port::Native, replies.user(), action) {
+                results.failure(index, verb, &denial.failure());
+                continue;
+            }
             if !replies.supports(operation.namespace()) {
                 results.failure(index, verb, &OLD_CLIENT.into());
                 continue;

@@ -324,7 +324,11 @@ fn list(arguments: &ListArguments) -> Outcome {
 fn print_rows(output: &mut Output, users: Vec<Row>, wide: bool) -> std::io::Result<()> {
     let shows_expiry = users.iter().any(|row| row.expires_unix_ms.is_some());
     let cells = |row: Row| {
-        let on = |(name, rights): (&String, &Vec<String>)| format!("{name}: {}", rights.join(", "));
+        let on = |(name, rights): (&String, &Vec<String>)| {
+            // The protocol's name for `--govern` is `admin`.
+            let flags = rights.iter().map(|it| if it == "admin" { "govern" } else { it.as_str() });
+            format!("{name}: {}", flags.collect::<Vec<_>>().join(", "))
+        };
         let namespaces: Vec<String> = row.namespaces.iter().map(on).collect();
         let none = |text: String| if text.is_empty() { "-".to_owned() } else { text };
         let (cluster, secrets) = (none(row.cluster.join(", ")), row.secrets.to_string());

@@ -176,7 +176,9 @@ fn users_are_limited_to_their_permissions() {
     let (_, monitor, _) = run(&ann, &["user", "add", "monitor", "--observe"]);
     let monitor = monitor.trim_end();
     assert_eq!((run(monitor, &["status"]).0, run(monitor, &["get", "k"]).0), (0, 4));
+    assert_eq!(run(&ann, &["user", "grant", "monitor", "--govern", "carts"]).0, 0);
     let (_, users, _) = run(&ann, &["user", "list"]);
+    assert!(users.contains("carts: govern"), "{users}");
     let words: Vec<&str> = users.split_whitespace().collect();
     assert_eq!(words[..4], ["NAME", "CLUSTER", "NAMESPACES", "SECRETS"]);
     assert!(users.contains("carts: write; default: read"), "{users}");

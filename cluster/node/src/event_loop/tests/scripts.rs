@@ -36,6 +36,12 @@ impl RedisShard {
         (0..4).for_each(|it| world.server.accepted_redis(ConnectionKey(it), None, false));
         let mut shard = RedisShard { world, outputs: Outputs::default() };
         shard.turn();
+        // Until a connection has had a reply, it reserves the largest one, which is all the memory of this shard.
+        for connection in (0..4).map(ConnectionKey) {
+            shard.send(connection, "EVAL 'return 1' 1 k");
+            shard.turn();
+            assert_eq!(shard.replies(connection), [":1"]);
+        }
         shard
     }
 
@@ -62,12 +68,6 @@ impl RedisShard {
 /// client waits for one command.
 fn overtaking(heavy: impl Fn(usize) -> String, depth: usize, short: &str) -> usize {
     let (mut shard, mut numbers, mut completed) = (RedisShard::new(), 0.., 0);
-    // Until a connection has had a reply, it reserves the largest one, which is all the memory of this shard.
-    for connection in (0..4).map(ConnectionKey) {
-        shard.send(connection, "EVAL 'return 1' 1 k");
-        shard.turn();
-        assert_eq!(shard.replies(connection), [":1"]);
-    }
     let mut in_flight = [0; 3];
     for iteration in 0..40 {
         for (connection, in_flight) in (1..).map(ConnectionKey).zip(&mut in_flight) {

@@ -261,13 +261,11 @@ impl Membership {
         *self = next;
     }
 
-    /// Sets what this node reports of itself. Greater epochs are broadcast at once.
+    /// Sets what this node reports of itself. Greater epochs and a new disk level are broadcast at once.
     pub fn set_health(&mut self, health: NodeHealth) {
         let own = &mut self.rows[self.own];
         let before = std::mem::replace(&mut own.health, health);
-        if health.settings_epoch > before.settings_epoch
-            || health.members_epoch > before.members_epoch
-        {
+        if member::is_urgent(&before, &health) {
             self.broadcasts.epochs(own.node);
         }
     }

@@ -9,6 +9,7 @@
 
 mod faults;
 mod quorums;
+mod reported;
 mod traffic;
 
 #[cfg(test)]
@@ -23,6 +24,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::health::faults::{Fault, Faults, Outage};
 use crate::health::quorums::{Blocker, Outcome, Quorums};
+pub(crate) use crate::health::reported::ReportedFaults;
 pub use crate::health::traffic::Traffic;
 use crate::metadata::namespaces::Schema;
 

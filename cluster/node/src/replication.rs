@@ -15,6 +15,7 @@
 //!                       early.rs          requests that wait for a newer schema, or for this node's start
 //! background         -> anti_entropy.rs   what each replica has seen, and what it lacks
 //!                       completion.rs     when a replica on a new disk may count again
+//!                       missed_writes.rs  when a replica whose disk was full has caught up
 //!                       settings.rs       exchange of schema and topology
 //!                       streaming.rs      catch-up, rebuild and repair
 //!                       membership.rs     which nodes are alive; clock.rs: clock offsets
@@ -46,6 +47,7 @@ pub(crate) mod linearizable;
 pub(crate) mod live_nodes;
 pub(crate) mod membership;
 pub(crate) mod messages;
+mod missed_writes;
 pub(crate) mod rebalance;
 pub(crate) mod recovery;
 pub(crate) mod redis_options;
@@ -93,6 +95,7 @@ use crate::replication::feed::Feeds;
 use crate::replication::hints::Hints;
 use crate::replication::linearizable::Keys;
 use crate::replication::membership::Gossip;
+use crate::replication::missed_writes::MissedWrites;
 use crate::replication::rebalance::absent::Absent;
 use crate::replication::rebalance::moves::Moves;
 use crate::replication::rebalance::split::split_shard;
@@ -143,6 +146,7 @@ pub(crate) struct Replication {
     pub(crate) absent: Absent,
     pub(crate) feeds: Feeds,
     anti_entropy: AntiEntropy,
+    missed_writes: MissedWrites,
     /// The last result of [`Replication::window`], and until when it may be reused.
     window: (Option<u32>, Instant),
 }
@@ -223,6 +227,7 @@ impl Replication {
             keys,
             feeds: Feeds::new(now),
             anti_entropy: AntiEntropy::new(now),
+            missed_writes: MissedWrites::default(),
             window: (None, now),
         };
         replication.operations.note_distances(&topology);
@@ -470,6 +475,7 @@ impl Replication {
             let schema = Rc::clone(&cx.schema);
             self.spread_settings(cx, &schema);
         }
+        self.missed_writes.turn(cx, &self.replica.tracking);
         self.settings.turn(cx);
         let (health, settings) = (self.operations.health(), &self.settings);
         let lacks_schema = |node, generation| {

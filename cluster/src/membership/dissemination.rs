@@ -28,7 +28,7 @@ enum Topic {
     State,
     /// A suspicion by this reporter.
     Suspected(NodeId),
-    /// The member's report has a greater epoch than before.
+    /// The member's report has a greater epoch or another disk level than before.
     Epochs,
 }
 
@@ -73,7 +73,7 @@ impl Broadcasts {
         self.remove(node, Topic::State);
     }
 
-    /// The member's epochs have grown.
+    /// The member's epochs have grown, or its disk level has changed.
     pub(super) fn epochs(&mut self, node: NodeId) {
         self.add(node, Topic::Epochs, Broadcast::Report(node));
     }

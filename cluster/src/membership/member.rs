@@ -161,7 +161,7 @@ impl Row {
         }
     }
 
-    /// Stores a report if it is newer than the last. Returns whether an epoch grew.
+    /// Stores a report if it is newer than the last. Returns whether it [`is_urgent`].
     pub(super) fn take_report(&mut self, now: Instant, report: &Report) -> bool {
         let boot_epoch = u32::try_from(report.incarnation >> 32).expect("half of 64 bits");
         if (boot_epoch, report.heartbeat) <= (self.boot_epoch, self.heartbeat) {
@@ -169,8 +169,7 @@ impl Row {
         }
         (self.boot_epoch, self.heartbeat, self.reported) = (boot_epoch, report.heartbeat, now);
         let before = std::mem::replace(&mut self.health, report.health);
-        self.health.settings_epoch > before.settings_epoch
-            || self.health.members_epoch > before.members_epoch
+        is_urgent(&before, &self.health)
     }
 
     /// Its newest report, if there is one.
@@ -184,6 +183,13 @@ impl Row {
             health: self.health,
         })
     }
+}
+
+/// Whether a report is broadcast at once instead of waiting for its turn: requests are routed by what has changed.
+pub(super) fn is_urgent(before: &NodeHealth, now: &NodeHealth) -> bool {
+    now.settings_epoch > before.settings_epoch
+        || now.members_epoch > before.members_epoch
+        || now.disk_level != before.disk_level
 }
 
 #[cfg(test)]

@@ -53,6 +53,7 @@ fn of_fault(id: u32, fault: Fault) -> Option<Attention> {
              its disk. Only if there is none, accept the loss: annulus recover --force"
         }
         Fault::DiskFull
+        | Fault::Behind
         | Fault::Conflict
         | Fault::AwaitingNodes
         | Fault::DiskLow

@@ -15,7 +15,7 @@ use annulus_net::wire::scan::{SINGLE_REPLICA, TOMBSTONES};
 use crate::context::answer::Origin;
 use crate::context::pause::PauseDetector;
 use crate::context::truncation::HeldRequest;
-use crate::health::Outage;
+use crate::health::{Outage, ReportedFaults};
 
 /// How long after its start a node without contact to another serves nothing on its own, in nanoseconds.
 const ALONE_NANOS: u64 = 5_000_000_000;
@@ -94,6 +94,10 @@ pub(crate) struct ServingState {
     pub(crate) pauses: Rc<PauseDetector>,
     /// Since when `replication/completion.rs` keeps replicas incomplete that have caught up.
     pub(crate) withheld_since: Cell<Option<Instant>>,
+    /// The faults of the members, as gossip has last delivered them.
+    pub(crate) reported: ReportedFaults,
+    /// Whether this shard may lack writes that it refused. Set by `replication/missed_writes.rs`.
+    pub(crate) is_behind: bool,
 }
 
 impl ServingState {

@@ -39,6 +39,8 @@ pub enum Fault {
     AwaitingNodes = 11,
     /// The node's replicas stay incomplete until an operator accepts that linearizable keys may revert.
     MajorityLost = 12,
+    /// The disk has space again, but the node still lacks writes that it refused. Reads prefer other replicas.
+    Behind = 13,
 }
 
 /// A set of faults. In JSON it is a list of names.
@@ -90,6 +92,7 @@ impl Fault {
         Fault::Conflict,
         Fault::AwaitingNodes,
         Fault::MajorityLost,
+        Fault::Behind,
     ];
 
     /// The name in JSON and in the metrics.
@@ -109,6 +112,7 @@ impl Fault {
             Fault::Conflict => "cluster_conflict",
             Fault::AwaitingNodes => "awaiting_nodes",
             Fault::MajorityLost => "majority_lost",
+            Fault::Behind => "behind",
         }
     }
 
@@ -129,6 +133,7 @@ impl Fault {
             Fault::Conflict => "a cluster conflict",
             Fault::AwaitingNodes => "not reached every node of the bootstrap list",
             Fault::MajorityLost => "partitions that have lost a majority of their replicas",
+            Fault::Behind => "not caught up after a full disk",
         }
     }
 
@@ -165,12 +170,14 @@ impl Faults {
     }
 
     /// The set with this fault added if it is present.
+    #[inline]
     #[must_use]
     pub fn with(self, fault: Fault, is_present: bool) -> Faults {
         Faults(self.0 | u64::from(is_present) << fault as u32)
     }
 
     /// Whether the set contains the fault.
+    #[inline]
     #[must_use]
     pub fn contains(self, fault: Fault) -> bool {
         self.0 >> fault as u32 & 1 == 1
@@ -195,16 +202,35 @@ impl Faults {
     }
 
     /// The fault that keeps the node from completing any write, if there is one.
+    #[inline]
     #[must_use]
     pub fn breakdown(self) -> Option<Fault> {
         let breakdowns = [Fault::ShardStalled, Fault::DiskStalled, Fault::DiskFailed];
         breakdowns.into_iter().find(|fault| self.contains(*fault))
+    }
+
+    /// Whether the node can append new data to its log.
+    #[inline]
+    pub(crate) fn stores_data(self) -> bool {
+        !self.contains(Fault::DiskFull) && self.breakdown().is_none()
+    }
+
+    /// Whether the node serves reads although it misses writes that other nodes acknowledge.
+    #[inline]
+    pub(crate) fn lacks_writes(self) -> bool {
+        !self.stores_data() || self.contains(Fault::Behind)
+    }
+
+    /// The set without this fault.
+    pub(crate) fn without(self, fault: Fault) -> Faults {
+        Faults(self.0 & !(1 << fault as u32))
     }
 }
 
 impl BitOr for Faults {
     type Output = Faults;
 
+    #[inline]
     fn bitor(self, other: Faults) -> Faults {
         Faults(self.0 | other.0)
     }

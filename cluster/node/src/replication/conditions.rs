@@ -1,5 +1,5 @@
 //! The input of [`crate::health::assess`]: this shard's own faults, and the condition of each member according to the
-//! links, gossip and the planned stops.
+//! links, gossip and the planned stops. Coordinators read the same faults through [`faults_of`].
 //!
 //! Invariant: sends no request, and a member counts as unreachable without being declared down. A node that has lost
 //! its majority finds no second reporter, so gossip never declares its peers down.
@@ -10,6 +10,7 @@ use annulus_cluster::membership::{MemberView, Status};
 use annulus_cluster::{NodeId, NodeInfo};
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::SpaceLevel;
 
 use crate::context::Context;
 use crate::health::{Fault, Faults, NodeCondition, Reach, Traffic};
@@ -78,9 +79,44 @@ pub(crate) fn faults_of_shard<D: Disk, R: Runtime>(
         .with(Fault::DiskFailed, store.is_poisoned())
         .with(Fault::Incomplete, is_incomplete)
         .with(Fault::MajorityLost, is_incomplete && completion::awaits_operator(cx))
+        .with(Fault::Behind, is_catching_up(cx))
         .with(Fault::Damaged, !store.unknown_ranges().is_empty())
         // A single node needs no other node to get its vote.
         .with(Fault::NoMetadata, registers.lacks_vote() && !topology.is_alone())
+}
+
+/// The faults of a member. This shard knows the state of its own disk sooner than gossip does.
+pub(super) fn faults_of<D: Disk, R: Runtime>(cx: &Context<D, R>, node: NodeId) -> Faults {
+    let reported = cx.watched.serving.reported.of(node);
+    match node == cx.network.topology.own() {
+        true => reported.without(Fault::DiskFull).without(Fault::Behind) | faults_of_disk(cx),
+        false => reported,
+    }
+}
+
+/// Contains the faults of every member, so a request in a healthy cluster need not check its replicas.
+#[inline]
+pub(super) fn faults_of_any<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Faults {
+    cx.watched.serving.reported.of_any() | faults_of_disk(cx)
+}
+
+/// Whether this shard refuses new data.
+#[inline]
+pub(super) fn is_disk_full<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
+    cx.store.space_level() >= SpaceLevel::RefuseData
+}
+
+/// Whether this shard has [`Fault::Behind`].
+#[inline]
+pub(super) fn is_catching_up<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
+    cx.watched.serving.is_behind && !is_disk_full(cx)
+}
+
+#[inline]
+fn faults_of_disk<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Faults {
+    Faults::default()
+        .with(Fault::DiskFull, is_disk_full(cx))
+        .with(Fault::Behind, is_catching_up(cx))
 }
 
 fn answers_probes(view: &MemberView) -> bool {

@@ -11,6 +11,7 @@
 //! middle of a request, so that replies find their connection. A write that was refused as not started was
 //! neither appended here nor sent to another node.
 
+mod current;
 pub(crate) mod forward;
 pub(crate) mod operations;
 mod read;
@@ -18,12 +19,13 @@ pub(crate) mod relay;
 pub(crate) mod scan;
 mod targets;
 pub(crate) mod timed;
+mod writable;
 
 pub(crate) mod write;
 
 use std::rc::Rc;
 
-use annulus_cluster::coordinator::plan::{Plan, PlanRequest, ReplicaSets, Routing, plan};
+use annulus_cluster::coordinator::plan::{Plan, PlanRequest, ReplicaSets, Routing};
 use annulus_cluster::coordinator::{Defaults, OtherReplicas, PeerStatus, Requirement, Scope};
 use annulus_cluster::message::FORWARD_HOPS_MAX;
 use annulus_cluster::{NodeId, Topology};
@@ -45,8 +47,11 @@ use crate::context::reply::Target;
 use crate::context::serving::RequestKind;
 use crate::context::truncation::HeldRequest;
 use crate::context::view::View;
+use crate::health::Fault;
 use crate::metadata::namespaces::{Availability, Mode, Namespace, QuorumRule};
 use crate::replication::Replication;
+use crate::replication::conditions::faults_of;
+use crate::replication::coordinator::current::ReadSet;
 use crate::replication::coordinator::forward::{ForwardRequest, Route};
 use crate::replication::gate::{self, Obstacle, waiting};
 use crate::replication::linearizable::single;
@@ -189,12 +194,12 @@ impl Replication {
             self.accepts_forwards(cx.now, node)
                 && health.peer_status(node) == PeerStatus::Healthy
                 && !health.is_silent(cx.now, node)
-                && !self.gossip.has_wrong_clock(node)
+                && !faults_of(cx, node).contains(Fault::ClockWrong)
         };
         let partition = token.partition(cx.map.partition_bits());
         let (routing, replicas) = (Routing::OrderedWrite, topology.replicas(partition));
         let request = PlanRequest { routing, replicas, hops: 0, is_fit: true };
-        match plan(topology, health, cx.now, request, is_up) {
+        match writable::plan_append(cx, health, request, topology.own(), is_up) {
             Plan::Forward(node) => Some(Route { node, partition }),
             Plan::Here | Plan::Unavailable => None,
         }
@@ -345,7 +350,14 @@ impl Replication {
         let is_fit = obstacle.is_none() && self.has_data_for(cx, request, namespace, partition);
         let planned = PlanRequest { routing, replicas, hops, is_fit };
         let accepts = |node| self.accepts_forwards(cx.now, node);
-        match (plan(topology, self.operations.health(), cx.now, planned, accepts), routing) {
+        let (health, sender) = (self.operations.health(), entry_of(&target, topology.own()));
+        let plan = match writable::plan_request(
+            cx, health, request, namespace, planned, sender, accepts,
+        ) {
+            Ok(plan) => plan,
+            Err(failure) => return cx.refuse(target, failure),
+        };
+        match (plan, routing) {
             (Plan::Here, Routing::Quorum { scope, entry }) => {
                 let placed = PlacedRequest {
                     request,
@@ -491,8 +503,12 @@ impl Replication {
         };
         let write = match cx.resolve_operation(request) {
             Ok(ResolvedOperation::Read(get)) => {
-                let alone =
-                    requirement.needed() <= 1 && others.is_empty() && replicas.contains(&own);
+                let set = ReadSet::of_get(cx, self.operations.health(), namespace, &quorums);
+                let quorums = set.as_ref().map_or(quorums, |set| set.restrict(quorums));
+                let alone = requirement.needed() <= 1
+                    && others.is_empty()
+                    && replicas.contains(&own)
+                    && set.is_none();
                 if alone && get.max_staleness_ms == 0 && !cx.lacks_data_of(partition) {
                     return cx.get(target, deadline, get, self.as_of(cx, get.token));
                 }

@@ -21,10 +21,10 @@ use crate::context::admin::disk_level;
 use crate::context::links::Lane;
 use crate::context::mesh::Message;
 use crate::context::{Context, Network};
-use crate::health::{Fault, Faults, Traffic};
+use crate::health::{Fault, Faults, ReportedFaults, Traffic};
 use crate::metrics::ShardSnapshot;
 use crate::replication::clock::Clock;
-use crate::replication::conditions::faults_in;
+use crate::replication::conditions::{faults_in, is_catching_up};
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::coordinator::operations::Operations;
 
@@ -84,12 +84,6 @@ impl Gossip {
     pub(super) fn view(&self, node: NodeId) -> Option<&MemberView> {
         let at = self.views.binary_search_by_key(&node, |view| view.node).ok()?;
         Some(&self.views[at])
-    }
-
-    /// Whether a member has last reported that it refuses writes because of its clock.
-    #[inline]
-    pub(super) fn has_wrong_clock(&self, node: NodeId) -> bool {
-        self.view(node).is_some_and(|view| faults_in(view).contains(Fault::ClockWrong))
     }
 
     /// Adds the protocol's counters to the shard's metrics.
@@ -205,16 +199,18 @@ impl Gossip {
         if machine.next_timeout() > cx.now && is_broadcast_recent {
             return None;
         }
+        let is_behind = is_catching_up(cx);
         let members_epoch = cx.network.topology.generation().into();
         if !is_broadcast_recent {
             let stats = cx.store.stats();
             let data_bytes = stats.table_bytes + stats.memory_bytes as u64;
             let is_clock_wrong = matches!(cx.watched.serving.clock(), ClockState::Off(_));
+            let faults = self.faults.with(Fault::Behind, is_behind);
             // Earlier releases send 0 as heat and oldest hint, and pass both on without reading them.
             machine.set_health(NodeHealth {
                 load: self.load,
                 heat: self.traffic.map_or(0, Traffic::encode),
-                oldest_hint: self.faults.with(Fault::ClockWrong, is_clock_wrong).bits(),
+                oldest_hint: faults.with(Fault::ClockWrong, is_clock_wrong).bits(),
                 disk_level: disk_level(stats.space_level) as u64,
                 // Each shard has as many partitions as this one.
                 data_bytes: data_bytes * u64::from(cx.map.count()),
@@ -321,7 +317,7 @@ impl Gossip {
     /// Takes over the member list from shard 0.
     pub(crate) fn take_views<D: Disk, R: Runtime>(
         &mut self,
-        cx: &Context<D, R>,
+        cx: &mut Context<D, R>,
         operations: &mut Operations,
         forwards: &mut Forwards,
         views: Arc<[MemberView]>,
@@ -336,6 +332,8 @@ impl Gossip {
             }
         }
         debug_assert!(views.is_sorted_by_key(|view| view.node), "members are ordered by ID");
+        let reports = views.iter().map(|view| (view.node, faults_in(view)));
+        cx.watched.serving.reported = ReportedFaults::new(reports);
         self.views = views;
     }
 }

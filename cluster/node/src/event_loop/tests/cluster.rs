@@ -1,6 +1,7 @@
 //! Tests of a cluster of shard servers, which `cluster/harness.rs` runs in memory.
 
 mod data_centres;
+mod full_disks;
 mod gate;
 mod harness;
 mod late;

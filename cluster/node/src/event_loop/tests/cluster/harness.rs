@@ -5,6 +5,8 @@ use super::*;
 /// 64 partitions per placement group.
 pub(super) const BITS: u32 = 9;
 pub(super) const MS: u64 = 1_000_000;
+/// A disk of this capacity counts as full.
+pub(super) const FULL_DISK_BYTES: u64 = 64 << 20;
 
 /// Services of a node with acceptor state on disk, and the schema in memory.
 pub(super) struct MemoryServices {
@@ -250,7 +252,8 @@ impl Cluster {
             Options { partition_bits: BITS, cache_size: 1 << 20, ..Options::default() };
         options.memtable_size = 256 << 10;
         options.log.segment_size = 256 << 10;
-        options.space = SpaceOptions { pace_below: 0, refuse_below: 0, reserve: 0 };
+        options.space =
+            SpaceOptions { pace_below: FULL_DISK_BYTES, refuse_below: FULL_DISK_BYTES, reserve: 0 };
         options.replicated = true;
         let identity = Identity {
             cluster: 7,

@@ -17,7 +17,12 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Scans a namespace in pages of 20 records.
-fn scan(cluster: &mut Cluster, at: u32, namespace: u32, flags: u16) -> Result<Listing, Status> {
+pub(super) fn scan(
+    cluster: &mut Cluster,
+    at: u32,
+    namespace: u32,
+    flags: u16,
+) -> Result<Listing, Status> {
     let namespace = NamespaceId(namespace);
     let (mut listing, mut next) = (Vec::new(), Some((Token::MIN, Vec::new())));
     while let Some((first, after)) = next {

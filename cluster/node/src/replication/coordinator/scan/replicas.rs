@@ -2,7 +2,8 @@
 //!
 //! Invariant: a page covers a partition only if this node is one of its replicas, and forms the read quorum
 //! of the request there together with the chosen peers. All checks use the topology of the start of the page. A
-//! replica whose data directory replaced a lost one counts only after it has caught up.
+//! replica whose data directory replaced a lost one counts only after it has caught up, and `current.rs` limits the
+//! replicas that count while some are behind.
 
 use std::rc::Rc;
 
@@ -19,6 +20,7 @@ use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::quorum_page::{PageRequest, Quorum};
 use crate::metadata::namespaces::{Level, Mode, Namespace, QuorumRule};
+use crate::replication::coordinator::current::ReplicaStates;
 
 /// The replicas that were chosen for one page, and the consistency level that they must meet.
 pub(super) struct PageReplicas {
@@ -34,6 +36,8 @@ pub(super) struct PageReplicas {
     pub(super) limit: Token,
     /// Whether the local replica counts only in partitions in which it is complete.
     pub(super) requires_complete: bool,
+    /// `None` if no replica is behind.
+    pub(super) states: Option<ReplicaStates>,
 }
 
 impl PageReplicas {
@@ -80,7 +84,11 @@ impl PageReplicas {
             usable.len() >= needed
         };
         let rule = QuorumRule::of(namespace);
-        if level.is_some_and(|level| !all_replica_sets(&topology, rule, level, first, add_peers)) {
+        let nodes = topology.nodes().iter().map(|node| node.id);
+        let states = ReplicaStates::of(cx, health, namespace, nodes, &request.failed);
+        let has_quorum =
+            |level| all_replica_sets(&topology, rule, level, first, states.as_ref(), add_peers);
+        if !level.is_none_or(has_quorum) {
             return None;
         }
         debug_assert!(
@@ -97,6 +105,7 @@ impl PageReplicas {
             has_spare,
             limit,
             requires_complete,
+            states,
         })
     }
 
@@ -129,7 +138,14 @@ impl PageReplicas {
         };
         topology.is_replica(partition)
             && self.level.map_or(counts_own, |it| {
-                all_replica_sets(topology, self.rule, it, partition, has_quorum)
+                all_replica_sets(
+                    topology,
+                    self.rule,
+                    it,
+                    partition,
+                    self.states.as_ref(),
+                    has_quorum,
+                )
             })
     }
 }
@@ -141,11 +157,16 @@ fn all_replica_sets(
     rule: QuorumRule,
     level: Level,
     partition: PartitionId,
+    states: Option<&ReplicaStates>,
     mut check: impl FnMut(&[NodeId], usize) -> bool,
 ) -> bool {
     let (replicas, scope) = (topology.replicas(partition), Scope::of(level.into()));
     ReplicaSets::new(topology, replicas, scope, topology.own()).iter().all(|replicas| {
         let copies = u8::try_from(replicas.len()).unwrap_or(u8::MAX);
-        check(replicas, rule.replicas_needed(level, copies).into())
+        let needed = rule.replicas_needed(level, copies);
+        match states.and_then(|states| states.read_set(replicas, needed)) {
+            Some(set) => check(&set.replicas, set.needed.into()),
+            None => check(replicas, needed.into()),
+        }
     })
 }

@@ -21,6 +21,15 @@ tests:
       - expr: count without (alertname, alertstate) (ALERTS{alertname="AnnulusClusterDegraded", alertstate="firing"})
         eval_time: 15m
         exp_samples: [{ labels: '{job="annulus", severity="warning"}', value: 1 }]
+  - name: AnnulusReplicasMissing
+    interval: 1m
+    input_series:
+      - { series: 'annulus_namespace_replicas_missing{job="annulus", instance="a", namespace="default"}', values: 2x90 }
+      - { series: 'annulus_namespace_replicas_missing{job="annulus-ok", instance="a", namespace="default"}', values: 1x2 stale }
+    promql_expr_test:
+      - expr: count without (alertname, alertstate) (ALERTS{alertname="AnnulusReplicasMissing", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{ labels: '{job="annulus", namespace="default", severity="warning"}', value: 1 }]
   - name: AnnulusClusterDown
     interval: 1m
     input_series:

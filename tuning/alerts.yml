@@ -17,6 +17,13 @@ groups:
         annotations:
           summary: "The cluster is degraded"
           description: "Requests succeed, but another failure may stop them. Run annulus status to see the reason."
+      - alert: AnnulusReplicasMissing
+        expr: max by (job, namespace) (annulus_namespace_replicas_missing) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A namespace has fewer replicas than configured"
+          description: "Quorum writes reach fewer disks. Add nodes, or lower n with annulus ns set. See docs/operating/troubleshooting.md."
       - alert: AnnulusClusterDown
         expr: >-
           max by (job) (up{job=~".*annulus.*"}) == 0

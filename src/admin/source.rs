@@ -57,6 +57,9 @@ impl HealthReport {
         metrics.has_metadata_quorum = self.cluster.metadata_quorum;
         metrics.is_ready = is_ready;
         metrics.is_safe_to_stop = self.stop_blocker.is_none();
+        let lacking = self.cluster.namespaces.iter().filter(|it| it.replicas_missing > 0);
+        metrics.replicas_missing =
+            lacking.map(|it| (it.name.clone(), it.replicas_missing)).collect();
         let namespaces = self.cluster.namespaces.into_iter();
         metrics.namespaces = namespaces.map(|it| (it.name, it.state as u8)).collect();
         metrics.faults =

@@ -7,7 +7,6 @@ use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
 use annulus_node::commands::{AdminRequest, ClusterStatus, MovesRow};
-use annulus_node::health::HealthState;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use crate::cli::arguments::Server;
@@ -33,7 +32,7 @@ pub(super) fn progress_text(moves: &MovesRow) -> Option<String> {
     (left > 0).then(|| format!("{left} partitions left to move{pace}"))
 }
 
-/// Returns when no partition moves and no running node has incomplete replicas. In a healthy cluster, every replica must
+/// Returns when no partition moves and no running node has incomplete replicas. If all nodes work, every replica must
 /// also have received the writes from before this call. Fails if only an operator can end the wait.
 #[expect(clippy::disallowed_methods, reason = "a tool that waits for a cluster, not a shard")]
 pub(super) fn wait_until_complete(server: &Server) -> Result<(), Failure> {
@@ -58,7 +57,7 @@ pub(super) fn wait_until_complete(server: &Server) -> Result<(), Failure> {
 /// Whether all replicas have the writes that are older than `age`. That is unknown while a node is down or impaired.
 fn has_caught_up(status: &ClusterStatus, age: Duration) -> bool {
     let is_recent = |lag_ms| Duration::from_millis(lag_ms) <= age;
-    status.health.as_ref().is_none_or(|health| health.state != HealthState::Healthy)
+    status.health.as_ref().is_none_or(|health| !health.are_all_nodes_working())
         || status.nodes.iter().all(|row| row.as_of_lag_ms.is_some_and(is_recent))
 }
 

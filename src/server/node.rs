@@ -54,7 +54,6 @@ pub(crate) mod replacement;
 pub(crate) mod requests;
 
 use contacts::Contacts;
-pub(super) use gauges::FULL;
 use gauges::Gauges;
 
 /// How long a node that was bootstrapped from a list counts as new. After that its cluster may be in use, so only

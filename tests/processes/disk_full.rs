@@ -90,10 +90,13 @@ fn full_disk_refuses_new_data_serves_the_rest_and_recovers() {
     let Some(Error::NotStarted { status, message, .. }) = refused else { panic!("{refused:?}") };
     assert_eq!((status, status.class()), (Status::FULL, Class::NotStarted), "{message}");
     assert!(message.contains("free"), "{message}");
-    eventually("/ready says that it cannot write", Duration::from_secs(10), || {
-        let (status, body) =
-            server.http("GET /ready HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-        status == 503 && body.contains("the disk is full")
+    eventually("the node reports the full disk, and is ready", Duration::from_secs(10), || {
+        let get = |path: &str| {
+            server.http(&format!(
+                "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
+            ))
+        };
+        get("/health").1.contains("disk_full") && get("/ready").0 == 200
     });
     // Refused writes are absent, earlier ones are present, and deletes were applied.
     for number in 0..200u64 {

@@ -3,9 +3,10 @@
 //!
 //! [`assess`] is the only source of the state that `status`, `top`, the console, the metrics and the probes show.
 //! `quorums.rs` counts the replicas, `faults.rs` defines what a node reports about itself, and `traffic.rs` its load.
+//! `reported.rs` holds the faults of all members for the coordinators.
 //!
-//! Invariant: pure, and off the request path. The cost is O(nodes + partitions × replicas × distinct settings), so it
-//! does not grow with the number of namespaces that have the same settings.
+//! Invariant: `assess` is pure, and off the request path. The cost is O(nodes + partitions × replicas × distinct
+//! settings), so it does not grow with the number of namespaces that have the same settings.
 
 mod faults;
 mod quorums;
@@ -26,7 +27,7 @@ pub use crate::health::faults::{Fault, Faults, Outage};
 use crate::health::quorums::{Blocker, Outcome, Quorums};
 pub(crate) use crate::health::reported::ReportedFaults;
 pub use crate::health::traffic::Traffic;
-use crate::metadata::namespaces::Schema;
+use crate::metadata::namespaces::{Namespace, Schema};
 
 /// Most nodes or namespaces that a sentence lists.
 const LISTED_MAX: usize = 8;
@@ -39,7 +40,7 @@ pub enum HealthState {
     /// All nodes work.
     #[default]
     Healthy = 0,
-    /// A node is missing or impaired, but reads and writes at the namespaces' consistency levels succeed.
+    /// A node or a replica is missing or impaired, but reads and writes at the namespaces' consistency levels succeed.
     Degraded = 1,
     /// Such requests fail for some keys, or the metadata cannot be changed.
     Unavailable = 2,
@@ -76,6 +77,9 @@ pub struct NamespaceHealth {
     /// Partitions that lack the replicas for a scan, for which fallback replicas do not count.
     #[serde(default)]
     pub partitions_unscannable: u32,
+    /// How many fewer replicas than `n` some partition has since nodes were removed. Its quorums are smaller accordingly.
+    #[serde(default)]
+    pub replicas_missing: u8,
 }
 
 /// Whether the observing node can reach another one.
@@ -110,7 +114,7 @@ pub struct NodeCondition {
 pub struct Assessment {
     /// The health of the cluster.
     pub health: ClusterHealth,
-    /// Whether the observing node can serve most keys of at least one namespace.
+    /// Whether the observing node can read and delete most keys of at least one namespace.
     pub can_serve: bool,
     /// The nodes that cannot be stopped without losing a quorum, each with the reason.
     pub stop_blockers: BTreeMap<NodeId, String>,
@@ -127,11 +131,20 @@ pub fn assess(topology: &Topology, schema: &Schema, nodes: &[NodeCondition]) -> 
     let metadata_shortage = quorums.check_metadata(schema);
     let outcomes = quorums.check_namespaces(schema);
 
-    let mut namespaces: Vec<NamespaceHealth> =
-        outcomes.iter().filter_map(|(name, outcome)| namespace_health(name, outcome)).collect();
-    namespaces.sort_by_key(|it| std::cmp::Reverse(it.state));
+    // A cluster that has never lost a node may be smaller than `n` on purpose, as a single node is.
+    let has_shrunk = schema.map().is_some_and(|map| map.removed_at > 0);
+    let health_of = |(namespace, (name, outcome)): (&Namespace, &(&str, Outcome))| {
+        let missing = if has_shrunk { namespace.n.saturating_sub(outcome.replicas_min) } else { 0 };
+        Some((namespace_health(name, outcome, missing)?, outcome.is_affected()))
+    };
+    let mut found: Vec<_> = schema.iter().zip(&outcomes).filter_map(health_of).collect();
+    found.sort_by_key(|(it, _)| std::cmp::Reverse(it.state));
     let mut reasons = node_reasons(&members);
-    reasons.extend(namespace_reasons(&namespaces));
+    reasons.extend(namespace_reasons(
+        found.iter().filter_map(|(it, is_affected)| is_affected.then_some(it)),
+    ));
+    let namespaces: Vec<NamespaceHealth> = found.into_iter().map(|(it, _)| it).collect();
+    reasons.extend(missing_replicas_reason(&namespaces));
     reasons.extend(metadata_shortage.iter().map(ToString::to_string));
     let lacks_quorum = metadata_shortage.is_some()
         || namespaces.first().is_some_and(|it| it.state == HealthState::Unavailable);
@@ -158,6 +171,16 @@ impl HealthState {
             HealthState::Degraded => "degraded",
             HealthState::Unavailable => "unavailable",
         }
+    }
+}
+
+impl ClusterHealth {
+    /// Whether all members work. The cluster can still be degraded, because it has too few of them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn are_all_nodes_working(&self) -> bool {
+        let lacks_replicas = self.namespaces.iter().any(|it| it.replicas_missing > 0);
+        self.reasons.len() == usize::from(lacks_replicas)
     }
 }
 
@@ -257,9 +280,13 @@ fn node_reasons(members: &[Member]) -> Vec<String> {
     )
 }
 
-fn namespace_health(name: &str, outcome: &Outcome) -> Option<NamespaceHealth> {
+fn namespace_health(
+    name: &str,
+    outcome: &Outcome,
+    replicas_missing: u8,
+) -> Option<NamespaceHealth> {
     let state = match outcome {
-        Outcome { unreadable: 0, unwritable: 0, is_impaired: false, .. } => return None,
+        _ if !outcome.is_affected() && replicas_missing == 0 => return None,
         Outcome { unreadable: 0, unwritable: 0, .. } => HealthState::Degraded,
         _ => HealthState::Unavailable,
     };
@@ -270,11 +297,26 @@ fn namespace_health(name: &str, outcome: &Outcome) -> Option<NamespaceHealth> {
         partitions_unreadable: outcome.unreadable,
         partitions_unwritable: outcome.unwritable,
         partitions_unscannable: outcome.unscannable,
+        replicas_missing,
     })
 }
 
+/// One sentence for all namespaces that lack replicas.
+fn missing_replicas_reason(namespaces: &[NamespaceHealth]) -> Option<String> {
+    let lacking: Vec<_> = namespaces.iter().filter(|it| it.replicas_missing > 0).collect();
+    let missing = lacking.iter().map(|it| it.replicas_missing).max()?;
+    let subject = if lacking.len() == 1 { "namespace" } else { "namespaces" };
+    let bound = if lacking.iter().all(|it| it.replicas_missing == missing) { "" } else { "up to " };
+    let replicas = if missing == 1 { "replica" } else { "replicas" };
+    Some(format!(
+        "{subject} {}: {bound}{missing} {replicas} missing, so quorums are smaller; add nodes, or lower n with \
+         `annulus ns set`",
+        list(lacking.iter().map(|it| format!("`{}`", it.name)))
+    ))
+}
+
 /// One sentence for each set of namespaces that are affected alike.
-fn namespace_reasons(namespaces: &[NamespaceHealth]) -> Vec<String> {
+fn namespace_reasons<'a>(namespaces: impl Iterator<Item = &'a NamespaceHealth>) -> Vec<String> {
     let mut alike: Vec<(String, Vec<String>)> = Vec::new();
     for namespace in namespaces {
         let share = |count: u32| match count == namespace.partitions {

@@ -17,7 +17,7 @@ use crate::node::health::ShardHealth;
 use crate::tls::certificates;
 
 /// What a full disk means.
-pub(crate) const FULL: &str =
+const FULL: &str =
     "new data is refused, but reads and deletes still work; free space or add a node";
 
 #[derive(Default)]

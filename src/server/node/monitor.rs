@@ -18,7 +18,7 @@ use annulus_node::metadata::namespaces::Schema;
 use annulus_node::units::off_by;
 
 use crate::node::conflict;
-use crate::node::{FULL, Node, State};
+use crate::node::{Node, State};
 use crate::service_error::conflict_message;
 use annulus_admin::HealthReport;
 
@@ -60,7 +60,8 @@ struct ClusterView {
 }
 
 impl Monitor {
-    /// Why the node cannot serve clients; `None` if it can. The first reason that applies is reported.
+    /// Why the node cannot serve clients; `None` if it can. The first reason that applies is reported. A full disk is
+    /// no reason: the node serves reads and deletes, and forwards other writes.
     pub(crate) fn unready_reason(&self, node: &Node) -> Option<String> {
         let (state, faults) = (node.state(), self.faults(node));
         let when = |applies: bool, reason: &str| applies.then(|| reason.to_owned());
@@ -68,9 +69,6 @@ impl Monitor {
             .or_else(|| when(state == State::Draining, "draining"))
             .or_else(|| conflict::exists(node).then(conflict_message))
             .or_else(|| faults.breakdown().map(|it| format!("this node has {}", it.description())))
-            .or_else(|| {
-                faults.contains(Fault::DiskFull).then(|| format!("the disk is full: {FULL}"))
-            })
             .or_else(|| clock_reason(node.clock_off_us()))
             .or_else(|| {
                 let can_serve = self.assess(node).is_none_or(|(_, it)| it.can_serve);

@@ -21,6 +21,7 @@ type Abilities = u16;
 
 const PRESENT: Abilities = 1 << 0;
 const READS: Abilities = 1 << 1;
+/// It accepts deletes, and with `HAS_SPACE` all writes.
 const WRITES: Abilities = 1 << 2;
 const VOTES_ON_KEYS: Abilities = 1 << 3;
 const VOTES_ON_METADATA: Abilities = 1 << 4;
@@ -31,6 +32,7 @@ const RELIABLE: Abilities = 1 << 6;
 /// Stopping it would take something away: it is neither absent nor broken down.
 const CONTRIBUTES: Abilities = 1 << 7;
 const SCANS: Abilities = 1 << 8;
+const HAS_SPACE: Abilities = 1 << 9;
 
 /// What the partitions of a namespace can do.
 #[derive(Clone, Copy, Debug, Default)]
@@ -39,10 +41,12 @@ pub(super) struct Outcome {
     pub(super) unreadable: u32,
     pub(super) unwritable: u32,
     pub(super) unscannable: u32,
-    /// Partitions that the observing node cannot read or cannot write.
+    /// Partitions that the observing node cannot read or cannot delete from.
     pub(super) unserved_here: u32,
     /// Whether some replica is impaired.
     pub(super) is_impaired: bool,
+    /// The fewest replicas that the topology gives a partition.
+    pub(super) replicas_min: u8,
 }
 
 /// A quorum that a node's stop would break.
@@ -164,10 +168,12 @@ impl<'a> Quorums<'a> {
     ) -> Outcome {
         let votes = if rules.is_linearizable { VOTES_ON_KEYS } else { 0 };
         let read = self.need(rules.read, READS | votes, rules);
-        let write = self.need(rules.write, WRITES | votes, rules);
+        let write = self.need(rules.write, WRITES | HAS_SPACE | votes, rules);
+        let delete = self.need(rules.write, WRITES | votes, rules);
         let scan =
             self.need(rules.read, READS | SCANS | votes, Rules { uses_fallbacks: false, ..rules });
-        let (mut outcome, mut sets) = (Outcome::default(), [Vec::new(), Vec::new()]);
+        let (mut outcome, mut sets) =
+            (Outcome { replicas_min: u8::MAX, ..Outcome::default() }, [Vec::new(), Vec::new()]);
         let members = map.into_iter().flat_map(|map| &map.members);
         let leaving: Vec<NodeId> =
             members.filter(|it| it.state == MemberState::Leaving).map(|it| it.info.id).collect();
@@ -178,16 +184,13 @@ impl<'a> Quorums<'a> {
             let written = &sets[..written];
             // While a partition moves, only linearizable reads involve both sets.
             let read_from = if rules.is_linearizable { written } else { &written[..1] };
-            let is_proposer_full = rules.is_linearizable && self.is_first_replica_full(&written[0]);
-            let possible = |dcs: &[usize]| {
-                (
-                    read.is_met(read_from, &[], dcs),
-                    !is_proposer_full && write.is_met(written, &barred, dcs),
-                )
-            };
-            let (is_readable, is_writable) = possible(&self.live_dcs);
-            let is_served_here =
-                (is_readable && is_writable) || possible(&[self.own_dc]) == (true, true);
+            let is_readable = read.is_met(read_from, &[], &self.live_dcs);
+            let is_writable = write.is_met(written, &barred, &self.live_dcs);
+            // While disks are full, reads still succeed, and deletes free space.
+            let here = [self.own_dc];
+            let is_served_here = (is_readable && is_writable)
+                || (read.is_met(read_from, &[], &here) && delete.is_met(written, &barred, &here));
+            outcome.replicas_min = outcome.replicas_min.min(count(&written[0], None, 0));
             outcome.partitions += 1;
             outcome.unreadable += u32::from(!is_readable);
             outcome.unwritable += u32::from(!is_writable);
@@ -256,12 +259,6 @@ impl<'a> Quorums<'a> {
         set.extend(nodes.iter().map(replica));
     }
 
-    /// Linearizable writes are forwarded to the first running replica, which refuses them if its disk is full.
-    fn is_first_replica_full(&self, set: &[Replica]) -> bool {
-        let first = set.iter().find(|it| it.can(PRESENT));
-        first.is_some_and(|it| self.members[it.at].condition.faults.contains(Fault::DiskFull))
-    }
-
     /// Records the replicas without which too few of the set have these abilities.
     fn note_blockers(
         &mut self,
@@ -292,6 +289,13 @@ impl<'a> Quorums<'a> {
                 });
             }
         }
+    }
+}
+
+impl Outcome {
+    /// Whether a replica is impaired, or a quorum is lacking.
+    pub(super) fn is_affected(&self) -> bool {
+        self.is_impaired || self.unreadable > 0 || self.unwritable > 0
     }
 }
 
@@ -336,7 +340,9 @@ impl Need {
             scopes(self.level, set, dcs).all(|dc| {
                 let (replicas, capable) = (count(set, dc, 0), count(set, dc, self.abilities));
                 let needed = self.level.of(replicas).min(replicas);
-                let absent = usize::from(replicas - count(set, dc, PRESENT));
+                // A fallback replica also replaces one that refuses the write for lack of space.
+                let absent =
+                    usize::from(replicas - count(set, dc, PRESENT | (self.abilities & HAS_SPACE)));
                 capable >= needed
                     || (capable > 0 && spare(dc).min(absent) >= usize::from(needed - capable))
             })
@@ -357,7 +363,8 @@ fn abilities_of(member: &Member) -> Abilities {
         (PRESENT, true),
         (SCANS, is_complete),
         (READS, counts_for_reads && !faults.contains(Fault::ShardStalled)),
-        (WRITES, works && is_serving && !faults.contains(Fault::DiskFull)),
+        (WRITES, works && is_serving),
+        (HAS_SPACE, !faults.contains(Fault::DiskFull)),
         (VOTES_ON_KEYS, works && is_complete),
         (VOTES_ON_METADATA, works && !faults.contains(Fault::NoMetadata)),
         (UNIMPAIRED, member.impairments().next().is_none()),

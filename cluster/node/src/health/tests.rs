@@ -139,14 +139,40 @@ fn disk_faults_cost_writes_and_a_stalled_shard_also_reads() {
         assert_eq!(cluster.assess().health.state, Degraded, "{fault:?}");
         for cluster in [cluster.down(&[3]), Cluster::new(1).faulty(1, fault)] {
             let found = cluster.assess();
-            assert!(found.health.state == Unavailable && !found.can_serve, "{fault:?}");
+            assert_eq!(found.health.state, Unavailable, "{fault:?}");
+            assert_eq!(found.can_serve, fault == Fault::DiskFull, "{fault:?}");
             let namespace = &found.health.namespaces[0];
             let counts = (namespace.partitions_unreadable, namespace.partitions_unwritable);
             assert_eq!(counts, (unreadable, 64), "{fault:?}");
         }
     }
     let full = Cluster::new(3).with("seats", linearizable()).faulty(2, Fault::DiskFull);
-    assert_eq!(["default", "seats"].map(|name| full.state_of(name)), [Degraded, Unavailable]);
+    assert_eq!(["default", "seats"].map(|name| full.state_of(name)), [Degraded; 2]);
+    let full = Cluster::new(5).faulty(4, Fault::DiskFull).faulty(5, Fault::DiskFull);
+    assert_eq!(full.state_of("default"), Degraded, "fallback replicas replace full ones");
+}
+
+#[test]
+fn cluster_that_has_shrunk_below_n_is_degraded() {
+    let shrunk = |count| {
+        let mut cluster =
+            Cluster::new(count).with("one", Settings { n: Some(1), ..Settings::default() });
+        assert_eq!(cluster.assess().health.state, Healthy);
+        cluster
+            .schema
+            .set_map(ClusterMap { removed_at: 1, ..cluster.schema.map().unwrap().clone() });
+        cluster
+    };
+    let found = shrunk(1).assess();
+    assert_eq!(
+        found.health.to_string(),
+        "cluster health: degraded\n  namespace `default`: 2 replicas missing, so quorums are smaller; add nodes, or \
+         lower n with `annulus ns set`"
+    );
+    assert!(found.can_serve && found.health.are_all_nodes_working());
+    assert_eq!(shrunk(2).assess().health.namespaces[0].replicas_missing, 1);
+    assert!(!shrunk(2).down(&[2]).assess().health.are_all_nodes_working());
+    assert_eq!(shrunk(3).assess().health.state, Healthy);
 }
 
 #[test]

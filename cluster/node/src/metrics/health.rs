@@ -18,6 +18,8 @@ pub struct HealthMetrics {
     pub is_safe_to_stop: bool,
     /// The name and the state of each namespace that is not healthy.
     pub namespaces: Vec<(String, u8)>,
+    /// The name of each namespace that lacks replicas, and their number.
+    pub replicas_missing: Vec<(String, u8)>,
     /// The name of each kind of fault, and whether this node has it.
     pub faults: Vec<(&'static str, bool)>,
     /// The IDs of the drained nodes.
@@ -31,6 +33,7 @@ impl HealthMetrics {
     pub fn example() -> HealthMetrics {
         HealthMetrics {
             namespaces: vec![("default".to_owned(), 1)],
+            replicas_missing: vec![("default".to_owned(), 1)],
             faults: vec![("disk_stalled", false)],
             drained: vec![2],
             ..HealthMetrics::default()
@@ -66,11 +69,21 @@ impl HealthMetrics {
             "1 while this node can be stopped without losing a quorum.",
             only(self.is_safe_to_stop.into()),
         );
-        let namespaces = self.namespaces.iter();
+        let by_namespace = |values: &[(String, u8)]| {
+            values
+                .iter()
+                .map(|(name, value)| (format!("{{namespace=\"{name}\"}}"), *value))
+                .collect()
+        };
         gauge(
             "namespace_health",
             "Health of a namespace: 1 degraded, 2 unavailable. Healthy namespaces have no sample.",
-            namespaces.map(|(name, state)| (format!("{{namespace=\"{name}\"}}"), *state)).collect(),
+            by_namespace(&self.namespaces),
+        );
+        gauge(
+            "namespace_replicas_missing",
+            "Replicas below `n` since nodes were removed. Namespaces with all replicas have no sample.",
+            by_namespace(&self.replicas_missing),
         );
         let faults = self.faults.iter();
         gauge(

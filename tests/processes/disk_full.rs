@@ -15,7 +15,7 @@ use annulus_net::client::{BlockingNamespace, Error, WriteOptions};
 use annulus_net::wire::{Class, Status};
 
 use crate::support::nodes::free_ports;
-use crate::support::server::{Server, Setup, eventually, scratch, skip};
+use crate::support::server::{Server, Setup, annulus, eventually, scratch, skip};
 
 const SCRIPT: &str = "mount -t tmpfs -o size=192m tmpfs \"$0\" && exec \"$@\"";
 
@@ -185,6 +185,37 @@ fn node_starts_and_serves_reads_with_no_free_space() {
     eventually("writes are accepted again", Duration::from_secs(30), || put(&keys, 2, 100).is_ok());
     let _ = server.terminate();
     holder.wait().unwrap();
+}
+
+#[test]
+fn backup_leaves_out_a_node_that_has_no_space_for_its_snapshot() {
+    if !namespaces_are_allowed() {
+        skip("this host lets nobody mount a tmpfs of their own");
+        return;
+    }
+    let (dir, timeout) = (scratch(), Duration::from_secs(60));
+    let first = Setup::new(dir.path().join("1")).with("partition-bits", "4").start();
+    let address = first.client.to_string();
+    let _second = Setup::new(dir.path().join("2")).with("join", &address).start();
+    let full = on_a_small_disk(dir.path()).with("join", &address).start();
+    let _ = first.cli(&["status", "--wait"]).expect_code(0);
+    eventually("all replicas have a write to flush", timeout, || {
+        first.cli(&["put", "k", "v", "--w", "all"]).code == 0
+    });
+    // Without the ballast, a flush that fails frees no space.
+    std::fs::remove_file(seen_from_here(&full, "data/shard-000/BALLAST")).unwrap();
+    let mut other = File::create(seen_from_here(&full, "other")).unwrap();
+    eventually("the disk is full", timeout, || {
+        let error = io::copy(&mut io::repeat(7), &mut other).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::StorageFull);
+        first.status()["nodes"][2]["disk_level"] == "reserve"
+    });
+
+    let target = dir.path().join("backups");
+    std::fs::create_dir(&target).unwrap();
+    let target = target.to_str().unwrap();
+    let _ = first.cli(&["backup", target]).expect_code(0);
+    let _ = annulus(["backup", "verify", target]).expect_code(0);
 }
 
 /// The data itself fills the disk, down to the reserve and no further.

@@ -8,7 +8,10 @@ use std::time::Duration;
 
 use annulus_net::client::{Client, Error};
 use annulus_net::wire::Status;
-use annulus_node::commands::{AdminCommand, Command, JournalRequest, JournalStep, StatusReply};
+use annulus_node::commands::{
+    AdminCommand, ClusterStatus, Command, JournalRequest, JournalStep, StatusReply,
+};
+use annulus_node::health::Fault;
 use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 
@@ -72,6 +75,24 @@ pub(super) async fn reach(connector: &Connector) -> Result<ReachableNodes> {
         }
     }
     Ok(reached)
+}
+
+impl ReachableNodes {
+    /// Treats these nodes as if they had not replied.
+    pub(super) fn leave_out(&mut self, ids: &[u32]) {
+        let left_out = self.nodes.extract_if(.., |node| ids.contains(&node.id));
+        self.unreachable.extend(left_out.map(|node| node.id));
+        self.unreachable.sort_unstable();
+        self.outdated.retain(|id| !ids.contains(id));
+    }
+}
+
+/// The nodes that report a full disk; none if the status is unavailable.
+pub(super) async fn full_nodes(connector: &Connector) -> Vec<u32> {
+    let Ok(client) = connector.connect(None).await else { return Vec::new() };
+    let status = send_command::<ClusterStatus>(&client, &Command::Status, REPLY_TIMEOUT).await;
+    let details = status.into_iter().flat_map(|status| status.details);
+    details.filter(|(_, it)| it.faults.contains(Fault::DiskFull)).map(|(id, _)| id).collect()
 }
 
 impl Node {

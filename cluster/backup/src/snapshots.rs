@@ -10,6 +10,10 @@
 //! one pause, no write is acknowledged between the first and the last of them. Then the backup has
 //! no holes, whatever the clocks show: with a write it contains all that were acknowledged before
 //! that write began.
+//!
+//! A snapshot needs space for a flush. After a failed attempt, the next one therefore leaves out the
+//! nodes whose disks are full. They count as unreachable, so the same check decides whether the other
+//! nodes have every acknowledged write.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +26,9 @@ use super::cluster::monotonic_now;
 use super::copy::{Copying, NodeFiles, copy};
 use super::interval::{Gap, Interval, NodeReport, Position};
 use super::manifest::{Backup, StoredFile};
-use super::nodes::{FLUSH_TIMEOUT, Node, ReachableNodes, Rotation, name_nodes, reach, rotate};
+use super::nodes::{
+    FLUSH_TIMEOUT, Node, ReachableNodes, Rotation, full_nodes, name_nodes, reach, rotate,
+};
 use super::reply::Collected;
 use super::session::{Leases, release};
 use super::{BackupError, Connector, Result, legacy, random_number};
@@ -66,14 +72,17 @@ pub(super) async fn make(
     known: &BTreeMap<String, StoredFile>,
     format: Format,
 ) -> Result<Backup> {
-    let (mut attempts, mut interrupted) = (1, None);
+    let (mut attempts, mut interrupted, mut left_out) = (1, None, Vec::new());
     loop {
-        match attempt(connector, copying, name, known, format).await {
+        match attempt(connector, copying, name, known, format, &left_out).await {
             Ok(backup) => return Ok(backup),
             Err(SnapshotError::Interrupted(error)) if attempts < ATTEMPTS_MAX => {
                 tracing::info!(%error, "retrying the snapshots of the backup");
                 (attempts, interrupted) = (attempts + 1, Some(monotonic_now()));
+                left_out = full_nodes(connector).await;
             }
+            // The backup may need the full nodes, and then fails with their error.
+            Err(SnapshotError::NotBegun(_)) if !left_out.is_empty() => left_out.clear(),
             Err(SnapshotError::NotBegun(_))
                 if interrupted.is_some_and(|at| at.elapsed() < RESTART_TIMEOUT) => {}
             Err(
@@ -95,8 +104,10 @@ async fn attempt(
     name: &str,
     known: &BTreeMap<String, StoredFile>,
     format: Format,
+    left_out: &[u32],
 ) -> std::result::Result<Backup, SnapshotError> {
-    let reached = reach(connector).await.map_err(SnapshotError::NotBegun)?;
+    let mut reached = reach(connector).await.map_err(SnapshotError::NotBegun)?;
+    reached.leave_out(left_out);
     let series = format!("{name}-{:x}", random_number().map_err(SnapshotError::Target)?);
     connector.session.lease(&series);
     let mut backup = Backup::new(name.to_owned());

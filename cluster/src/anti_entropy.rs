@@ -78,6 +78,13 @@ pub trait Replica {
     /// them; ends with [`GapClosed`].
     fn has_gap(&self, partition: PartitionId) -> bool;
 
+    /// Whether a gap of the partition is known to contain no write in mode `siblings` that another node has, apart from
+    /// those that were dropped with the partition.
+    #[doc(hidden)]
+    fn has_kept_own_siblings(&self, _partition: PartitionId) -> bool {
+        false
+    }
+
     /// All partitions with a gap, in order.
     fn gaps(&self) -> Vec<PartitionId>;
 

@@ -41,6 +41,7 @@ mod scrub;
 mod snapshot;
 mod space;
 mod split;
+mod synced;
 mod tail;
 mod touched;
 mod unknown;
@@ -78,6 +79,7 @@ pub(crate) use retention::RetentionRules;
 pub(crate) use scan::ScanBuffers;
 pub(crate) use scrub::Scrub;
 pub(crate) use space::{SpaceWatch, Thresholds};
+pub(crate) use synced::SyncedHistory;
 pub(crate) use tail::Tails;
 pub(crate) use unknown::Damaged;
 pub(crate) use versions::{Unsettled, Versions};
@@ -147,6 +149,7 @@ pub(crate) struct ShardState<D: Disk, R: Runtime> {
     /// Partitions in which own writes of an earlier boot epoch may be missing, possibly with
     /// duplicates: see `progress.rs`.
     pub(crate) gaps: RefCell<Vec<PartitionId>>,
+    pub(crate) synced: SyncedHistory,
     pub(crate) unsettled: RefCell<Unsettled>,
     /// Versions that were issued before their write.
     pub(crate) reserved: RefCell<Reserved>,

@@ -8,10 +8,11 @@ use std::cell::Cell;
 use std::ops::Range;
 
 use annulus_engine::model::NamespaceId;
+use annulus_engine::options::Durability;
 use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_node::FeedRule;
 use annulus_tests::calls::{CallMix, PlannedCall, Target, Verb};
-use annulus_tests::cluster::{ClusterOptions, FEW, LWW, REGISTERS, SimCluster};
+use annulus_tests::cluster::{ClusterOptions, FEW, LWW, REGISTERS, SIBLINGS, SimCluster};
 use annulus_tests::cluster_scenario::ClusterScenario;
 use annulus_tests::history::{Answer, Event};
 
@@ -291,4 +292,46 @@ fn running_force_removed_node_does_not_block_a_move() {
         wait_for_removal(&mut cluster, 3);
         check(&mut cluster, options);
     }
+}
+
+/// Node 2 receives writes that node 1 misses, and goes down. The two others then crash in turn, each while it writes.
+fn crash_two_while_one_is_down(options: &ClusterOptions) -> SimCluster {
+    let mut cluster = start(options);
+    cluster.network().partition(&[1].into(), 3);
+    write(&mut cluster, 0, 0..KEYS, put(SIBLINGS));
+    cluster.crash(2);
+    let now = cluster.now();
+    cluster.network().heal(now);
+    for node in 0..2 {
+        cluster
+            .begin_calls(node, (0..KEYS).map(|key| PlannedCall { key, ..put(SIBLINGS) }).collect());
+        cluster.drive(options.seed * MS / 4);
+        cluster.crash(node);
+        cluster.start(node);
+        cluster.drive(6 * SECOND);
+        assert!(cluster.shard(node, 0).lost_after().is_some(), "the gaps wait for node 2");
+    }
+    cluster
+}
+
+/// Both running replicas had a gap that only the third could close, so neither coordinated a write.
+#[test]
+fn siblings_are_written_after_two_crashes_while_a_node_is_down() {
+    for seed in SEEDS {
+        let options = options(seed, 3, SIBLINGS);
+        let mut cluster = crash_two_while_one_is_down(&options);
+        (0..2).for_each(|node| write(&mut cluster, node, 0..KEYS, put(SIBLINGS)));
+        check(&mut cluster, options);
+    }
+}
+
+/// Such a node may have lost a write that only the third has. Its next write of the key would replace that one unread.
+#[test]
+fn siblings_wait_for_all_nodes_after_crashes_with_periodic_durability() {
+    let durability = Durability::Periodic { window_ms: 1_000 };
+    let options = ClusterOptions { durability, ..options(0, 3, SIBLINGS) };
+    let mut cluster = crash_two_while_one_is_down(&options);
+    cluster.begin_calls(0, vec![put(SIBLINGS)]);
+    wait(&mut cluster, "the write ends", SimCluster::are_clients_idle);
+    assert_eq!(events(&cluster, SIBLINGS).last().map(|it| &it.answer), Some(&Answer::NotStarted));
 }

@@ -136,6 +136,7 @@ pub fn check_files(disk: &SimDisk, shard: &SimShard) {
             // A segment that is being created.
             Some("log") if path.extension().is_some_and(|e| e == "tmp") => {}
             _ if name.starts_with("MANIFEST-") => manifests += 1,
+            _ if name.starts_with("SYNCED-") => {}
             _ => assert!(
                 ["IDENTITY", "WARM", "BALLAST"].contains(&name),
                 "left over: {}",

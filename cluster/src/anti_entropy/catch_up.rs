@@ -380,13 +380,17 @@ impl Tracking {
     }
 
     /// Whether this node may coordinate a write in mode `siblings`. The write declares all earlier writes of
-    /// the key by this node that are not in the state as replaced, so the node must know them: not while it
-    /// has a gap, nor as a fallback replica that has dropped or lost some that others have.
+    /// the key by this node that are not in the state as replaced, so the node must know them: not while a
+    /// gap may contain one, nor as a fallback replica that has dropped or lost some that others have.
+    ///
+    /// A replica has the writes that it once dropped: it dropped them when all replicas had them, and has since caught
+    /// up with the replicas. So only a crash can have taken one.
     #[must_use]
     pub fn may_write_siblings(&self, partition: PartitionId, replica: &impl Replica) -> bool {
-        let has_all =
-            self.is_holder(partition) && !self.shared.moves.here_from.contains_key(&partition);
-        !replica.has_gap(partition)
-            && (has_all || self.is_own_among(partition, &replica.seen(partition)))
+        let has_gap = replica.has_gap(partition);
+        match self.is_holder(partition) && !self.shared.moves.here_from.contains_key(&partition) {
+            true => !has_gap || replica.has_kept_own_siblings(partition),
+            false => !has_gap && self.is_own_among(partition, &replica.seen(partition)),
+        }
     }
 }

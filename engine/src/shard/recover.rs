@@ -27,8 +27,8 @@ use crate::options::{Compression, Options};
 use crate::runtime::Runtime;
 use crate::shard::{
     Ballast, Counters, FIRST_INCARNATION, Journals, LongReads, Memory, Notify, Replicas,
-    RetentionRules, ScanBuffers, Scrub, Shard, ShardState, SpaceWatch, Tails, Thresholds,
-    Unsettled, Versions, give_up_ballast,
+    RetentionRules, ScanBuffers, Scrub, Shard, ShardState, SpaceWatch, SyncedHistory, Tails,
+    Thresholds, Unsettled, Versions, give_up_ballast,
 };
 use crate::sstable::{Codec, TableOptions};
 use crate::tables::metadata::{EditMetadata, LOG, Lost};
@@ -170,6 +170,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let startup = Startup::new(&disk, &options, open);
         let shard = prepare(disk, runtime, dir, wanted, options, startup).await?;
         shard.reserve_at_start().await;
+        shard.save_synced_history().await;
         shard.start_tasks();
         shard.release_old_segments().await;
         Ok(shard)
@@ -319,6 +320,10 @@ async fn prepare_with<D: Disk, R: Runtime>(
         }
         end.lose_end(&log_dir, what, logged);
     }
+    let synced = match SyncedHistory::open(&disk, dir, &options, &end, set.layout()).await {
+        Ok(synced) => synced,
+        Err(error) => return spill.abandon(error).await,
+    };
     // After a loss the log no longer shows how far it had reached.
     let recovered = if end.losses.is_empty() { end.last } else { Lsn(u64::MAX) };
     let old_boot_epochs = if end.losses.is_empty() { end.needed_boot_epochs() } else { 0 };
@@ -437,6 +442,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         ceiling_at: Cell::new(ceiling_at),
         control_at: Cell::default(),
         gaps: RefCell::new((0..1 << partition_bits).map(PartitionId).collect()),
+        synced,
         unsettled: RefCell::new(Unsettled::new()),
         reserved: RefCell::default(),
         space: SpaceWatch::new(thresholds, space),

@@ -27,6 +27,7 @@ mod rows;
 mod scan;
 mod scrub;
 mod split;
+mod synced;
 mod tail;
 mod unknown;
 

@@ -45,6 +45,10 @@ impl<D: Disk, R: Runtime> Replica for View<'_, D, R> {
         self.shard.has_gap(partition)
     }
 
+    fn has_kept_own_siblings(&self, partition: PartitionId) -> bool {
+        self.shard.has_kept_own_siblings(partition)
+    }
+
     fn gaps(&self) -> Vec<PartitionId> {
         self.shard.gaps()
     }

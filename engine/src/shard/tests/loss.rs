@@ -273,3 +273,14 @@ fn lost_writes_are_unseen_until_replicas_refill_them() {
     assert_eq!((shard.unknown_ranges(), whole(&world, &shard)), (vec![], KEYS));
     assert!(all.iter().all(|record| is_seen(&shard, record)));
 }
+
+#[test]
+fn accepted_loss_leaves_own_siblings_in_doubt() {
+    let (mut world, ..) = logged(true);
+    let partition = crate::model::PartitionId(0);
+    world.disk.flip_bit(&segment(1), (64 << 10) * 8 + 555);
+    let shard = try_open(&world, OnDamage::Accept).expect("the loss is accepted");
+    assert!(shard.has_gap(partition) && !shard.has_kept_own_siblings(partition));
+    stop(&mut world, shard, 1);
+    assert!(!world.open().has_kept_own_siblings(partition));
+}

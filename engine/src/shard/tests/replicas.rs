@@ -781,7 +781,7 @@ fn seen_set_matches_surviving_records_after_any_crash() {
             }
             counted.set(counted.get() + 1);
         });
-        run_workload(&world, &shard, &oracle, seed, 400);
+        run_workload(&world, &shard, &oracle, seed, 480);
         world.disk.observe(|_| {});
         assert!(images.get() > 50, "{}", images.get());
         assert!(shard.stats().counters.flushes > 3, "{:?}", shard.stats());

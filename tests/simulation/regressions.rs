@@ -335,3 +335,23 @@ fn siblings_wait_for_all_nodes_after_crashes_with_periodic_durability() {
     wait(&mut cluster, "the write ends", SimCluster::are_clients_idle);
     assert_eq!(events(&cluster, SIBLINGS).last().map(|it| &it.answer), Some(&Answer::NotStarted));
 }
+
+/// A new data directory votes only when all members have replied to it. Partitions moved to such a node although
+/// another joining node had failed, and their linearizable keys then depended on both remaining replicas.
+#[test]
+fn partitions_do_not_move_to_a_node_that_a_failed_join_keeps_from_voting() {
+    for seed in SEEDS {
+        let options = ClusterOptions { spares: 2, ..options(seed, 3, REGISTERS) };
+        let mut cluster = start(&options);
+        cluster.network().partition(&[4].into(), 5);
+        cluster.resume_clients();
+        (3..5).for_each(|_| cluster.join_next());
+        wait(&mut cluster, "both nodes are members", |it| it.member_numbers().len() == 5);
+        cluster.drive(10 * SECOND);
+        assert!(cluster.incomplete_nodes().contains(&3));
+        cluster.crash(0);
+        cluster.drive(5 * SECOND);
+        write(&mut cluster, 1, 0..KEYS, put(REGISTERS));
+        check(&mut cluster, options);
+    }
+}

@@ -273,6 +273,16 @@ impl Moves {
         // It also requires the writes that a force-removed member reports, which are never fetched from there.
         let awaits_gaps = gossip.are_all_alive(&cx.network)
             && map.members.iter().all(|member| member.state != MemberState::Dead);
+        // From the stage `both` on, linearizable keys need the vote of a new replica. If it got there with a gap, a
+        // node that joins and fails next would keep it from voting. Waiting for a joining node delays no change that
+        // could end without that node.
+        let awaits_vote = map.members.iter().all(|member| match member.state {
+            MemberState::Joining => true,
+            MemberState::Up | MemberState::Leaving => {
+                member.info.id == topology.own() || cx.network.peers.contains_key(&member.info.id)
+            }
+            MemberState::Dead => false,
+        });
         // With `periodic` durability, a crash would take back what is only visible.
         let is_complete = |partition: PartitionId| {
             self.caught_up.get(&partition).is_some_and(|lsn| *lsn <= cx.store.durable())
@@ -283,8 +293,9 @@ impl Moves {
             let is_listed = match (topology.stage(partition), topology.moves_here_from(partition)) {
                 // With no old replica left, the hints here are the only copies, and no node could take them.
                 (Stage::Prepared, Some(old)) => {
-                    old.is_empty()
-                        || (cx.store.seen(partition).is_empty() && !cx.store.is_busy(partition))
+                    let is_empty =
+                        cx.store.seen(partition).is_empty() && !cx.store.is_busy(partition);
+                    old.is_empty() || (is_empty && (!awaits_vote || cx.store.is_founded(partition)))
                 }
                 (Stage::Both, Some(_)) => is_complete(partition),
                 // A remaining replica lists what is not ready: see `reports::invert_remaining`.

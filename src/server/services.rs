@@ -168,6 +168,10 @@ impl NodeServices for Services {
         self.node.admission.replacement.may_lack_data()
     }
 
+    fn note_can_vote(&self, shard: u32) {
+        self.node.health()[shard as usize].note_can_vote();
+    }
+
     fn accept_loss(&self) {
         self.node.admission.replacement.accept_loss();
     }

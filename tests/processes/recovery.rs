@@ -397,6 +397,22 @@ fn new_cluster_survives_the_loss_of_a_node_as_soon_as_it_is_ready() {
 }
 
 #[test]
+fn joined_cluster_survives_the_loss_of_a_node_as_soon_as_all_are_ready() {
+    let dir = scratch();
+    let (setups, clients, _) = setups(dir.path(), 3);
+    let join = |setup: &Setup| setup.clone().with("join", &clients[0]).start();
+    let mut nodes = vec![setups[0].start(), join(&setups[1]), join(&setups[2])];
+    for node in &nodes {
+        eventually("it is ready", TIMEOUT, || node.http("GET /ready HTTP/1.0\r\n\r\n").0 == 200);
+    }
+    drop(nodes.remove(0).kill_nine());
+    succeed(&nodes[0], &["ns", "create", "locks", "--mode", "linearizable"]);
+    succeed(&nodes[1], &["put", "k", "v", "--ns", "locks"]);
+    // A scan requires a quorum of every partition.
+    assert!(succeed(&nodes[0], &["export", "--ns", "locks"]).contains("\"k\""));
+}
+
+#[test]
 fn cluster_recovers_from_a_listed_node_that_never_starts() {
     let dir = scratch();
     let (setups, _, peers) = setups(dir.path(), 3);

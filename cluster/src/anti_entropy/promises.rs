@@ -25,6 +25,13 @@ impl Tracking {
         replies.try_fold(Timestamp::ZERO, |greatest, clock| Some(greatest.max(clock?)))
     }
 
+    /// Whether every shard that has partitions in common with this one has replied to this boot epoch.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn have_all_replied(&self) -> bool {
+        self.peers.values().all(|peer| peer.knows_us_since.is_some())
+    }
+
     /// A timestamp that the clock of every member has passed for good.
     #[must_use]
     pub fn least_promise(&self, replica: &impl Replica) -> Timestamp {

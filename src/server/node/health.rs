@@ -85,6 +85,8 @@ pub(crate) struct ShardHealth {
     is_stalled: AtomicBool,
     /// Whether it was logged that its loop does not run.
     is_stall_logged: AtomicBool,
+    /// Whether all members have replied to it since its start, and it has caught up with them.
+    can_vote: AtomicBool,
     /// Updated with each snapshot of its metrics.
     pub(crate) row_cache: RowCacheMetrics,
 }
@@ -108,6 +110,7 @@ impl ShardHealth {
             log_progress: AtomicU64::new(0),
             is_stalled: AtomicBool::new(false),
             is_stall_logged: AtomicBool::new(false),
+            can_vote: AtomicBool::new(false),
             row_cache: RowCacheMetrics::default(),
         }
     }
@@ -145,6 +148,14 @@ impl ShardHealth {
 
     pub(crate) fn faults(&self) -> Faults {
         Faults::from_bits(self.faults.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn note_can_vote(&self) {
+        self.can_vote.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn can_vote(&self) -> bool {
+        self.can_vote.load(Ordering::Relaxed)
     }
 
     pub(crate) fn note_log(&self, log: &LogStats) {

@@ -5,6 +5,8 @@
 //!
 //! Invariant: reading never waits for a shard, another node or the disk, so a stall cannot hide itself.
 
+mod votes;
+
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -40,6 +42,8 @@ pub(crate) struct Monitor {
     serving_since: OnceLock<Instant>,
     /// Whether all members were reachable at some time since the start.
     has_reached_all: AtomicBool,
+    /// Whether the wait of `votes.rs` is over.
+    has_awaited_votes: AtomicBool,
 }
 
 /// What the disk probe and the main thread have found out about the disk.
@@ -75,6 +79,7 @@ impl Monitor {
                 when(!can_serve, "no quorum: this node reaches too few working replicas")
             })
             .or_else(|| when(self.is_connecting(), "connecting to the other nodes"))
+            .or_else(|| self.vote_reason(node))
             .or_else(|| {
                 let serving = self.serving_since.get().map_or(Duration::ZERO, Instant::elapsed);
                 when(

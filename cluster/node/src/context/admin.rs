@@ -110,6 +110,10 @@ pub trait NodeServices {
         false
     }
 
+    /// Records that all members have replied to this shard since its start, and that it has caught up with them.
+    #[doc(hidden)]
+    fn note_can_vote(&self, _shard: u32) {}
+
     /// Records that an operator accepts the loss of what only lost replicas had. It lasts until the node restarts.
     fn accept_loss(&self) {}
 

@@ -40,11 +40,18 @@ pub(super) struct AntiEntropy {
     /// The topology in which no partition of this replica has a forgotten gap. Gaps are forgotten only in
     /// partitions of other nodes, so that holds until the topology changes.
     without_held_gaps: Option<Rc<Topology>>,
+    /// Whether the node was told that this shard can vote.
+    can_vote: bool,
 }
 
 impl AntiEntropy {
     pub(super) fn new(now: Instant) -> AntiEntropy {
-        AntiEntropy { next_exchange: now, next_check: now, without_held_gaps: None }
+        AntiEntropy {
+            next_exchange: now,
+            next_check: now,
+            without_held_gaps: None,
+            can_vote: false,
+        }
     }
 
     /// Runs what is due; messages leave with the other envelopes. Returns whether partitions are to be
@@ -63,7 +70,7 @@ impl AntiEntropy {
         }
         feeds.retain_deletes(cx, &replica.tracking);
         let mut view = View { shard: &cx.store, wall: cx.wall };
-        let AntiEntropy { next_exchange, next_check, without_held_gaps } = self;
+        let AntiEntropy { next_exchange, next_check, without_held_gaps, can_vote } = self;
         let tracking = &mut replica.tracking;
         let Network { outbox, peers, .. } = &mut cx.network;
         tracking.poll(cx.now, &mut view, &mut |to, message| {
@@ -135,6 +142,11 @@ impl AntiEntropy {
         }
         if is_check_due {
             replica.hints.forget_gone(cx);
+        }
+        // Gaps of other nodes' partitions count too: one of those may move here while a member is down.
+        if !*can_vote && replica.tracking.have_all_replied() && cx.store.lost_after().is_none() {
+            *can_vote = true;
+            cx.services.note_can_vote(cx.map.own());
         }
         replica.hints.announce(cx, &replica.tracking);
         for wanted in wanted {

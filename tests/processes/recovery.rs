@@ -413,6 +413,20 @@ fn joined_cluster_survives_the_loss_of_a_node_as_soon_as_all_are_ready() {
 }
 
 #[test]
+fn joining_node_waits_for_a_cluster_that_is_still_starting() {
+    let dir = scratch();
+    let (setups, clients, _) = setups(dir.path(), 3);
+    let joining = |setup: &Setup| setup.clone().with("join", &clients[0]);
+    let (first, second) = (setups[0].start(), joining(&setups[1]).start());
+    succeed(&first, &["status", "--wait"]);
+    let (stopped, _) = second.terminate();
+    let third = joining(&setups[2]).spawn();
+    eventually("it waits", TIMEOUT, || third.stderr().contains("waiting for a majority"));
+    let _second = stopped.start();
+    eventually("it joins", TIMEOUT, || third.stderr().contains("joined the cluster"));
+}
+
+#[test]
 fn cluster_recovers_from_a_listed_node_that_never_starts() {
     let dir = scratch();
     let (setups, _, peers) = setups(dir.path(), 3);

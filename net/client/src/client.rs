@@ -39,6 +39,7 @@ mod pool;
 mod race;
 mod range;
 mod reactor;
+mod resend;
 mod retry;
 mod scan;
 mod slots;

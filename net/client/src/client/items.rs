@@ -136,19 +136,10 @@ impl Namespace {
             let results = self.batch(&deletes, options.timeout).await;
             deleted += results.iter().flatten().count() as u64;
             let errors = results.iter().filter_map(|result| result.as_ref().err());
-            let errors = errors.filter(|error| !matches!(error, Error::NotStarted { .. }));
             if let Some(error) =
                 errors.min_by_key(|error| !matches!(error, Error::MayBeApplied { .. }))
             {
                 return Err(DeleteRangeError { deleted, error: error.clone() });
-            }
-            // A batch does not retry what busy replicas have not started, but a single delete does.
-            for (delete, result) in deletes.iter().zip(results) {
-                if let (BatchOperation::Delete { key, options }, Err(_)) = (delete, result) {
-                    let result = self.delete_with(key, options).await;
-                    result.map_err(|error| DeleteRangeError { deleted, error })?;
-                    deleted += 1;
-                }
             }
         }
     }

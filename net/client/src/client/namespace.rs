@@ -18,6 +18,7 @@ use annulus_wire::status::Status;
 
 use super::identity::{Follower, Identity, may_be_outdated};
 use super::order::{Intent, KeyUse, OrderGuard};
+use super::resend::Resender;
 use super::scan::{ScanOptions, Scanner};
 use super::target::{Target, check_absent};
 use super::types::{
@@ -177,7 +178,8 @@ impl Namespace {
 
     /// Executes several operations, each with its own result, in order. The batch is split by
     /// shard; operations on one key take effect in their order, and there is no guarantee across
-    /// keys. A part with writes that may have been applied is not resent.
+    /// keys. Operations that were not started are sent again, within the timeout and the retry budget,
+    /// unless they would overtake a later one on their key. Writes that may have been applied are not resent.
     ///
     /// # Errors
     /// None as a whole: each operation has its own result.
@@ -304,7 +306,8 @@ impl Namespace {
                 KeyUse { token: self.identity.order_key(key), intent: Intent::Write }
             }
         };
-        let mut keys: Vec<KeyUse> = operations.iter().map(key_use).collect();
+        let uses: Vec<KeyUse> = operations.iter().map(key_use).collect();
+        let mut keys = uses.clone();
         // A key that is both read and written counts as written: a write sorts first.
         keys.sort_unstable();
         keys.dedup_by_key(|key| key.token);
@@ -312,9 +315,13 @@ impl Namespace {
         let _turn = client.turn_of_all(keys, deadline).await?;
         self.connect_after_fork(client, deadline).await?;
         let mut follower = Follower::new(&self.identity, client, deadline);
+        let mut resender = Resender::new(client, &uses, deadline);
         loop {
             let target = self.target(client);
             target.batch(operations, deadline, results).await;
+            if resender.clear_not_started(results).await {
+                continue;
+            }
             let mut errors = results.iter().flatten().filter_map(|result| result.as_ref().err());
             let Some(error) = errors.find(|error| may_be_outdated(error)) else { return Ok(()) };
             // Within one namespace, a resent operation could overtake a later one on its key.

@@ -8,6 +8,7 @@ pub(super) mod failover;
 #[path = "../../../src/server_connection/tests/fixtures.rs"]
 mod fixtures;
 mod map;
+mod resend;
 mod scale;
 
 use std::collections::BTreeMap;
@@ -53,6 +54,8 @@ struct Store {
     clock_nanos: AtomicU64,
     /// Answer this many keyed requests with BUSY.
     busy: AtomicU64,
+    /// Answer this many operations of batches with BUSY.
+    busy_in_batches: AtomicU64,
     /// Retry delay sent with these replies, in milliseconds; 0 means 1.
     busy_pause_ms: AtomicU32,
     /// Whether it refuses requests with keys as `UNAVAILABLE`.
@@ -283,6 +286,11 @@ fn handle(
             for (index, operation) in (0..).zip(batch.iter()) {
                 note(operation.key().1);
                 match operation {
+                    _ if store.busy_in_batches.load(Ordering::SeqCst) > 0 => {
+                        store.busy_in_batches.fetch_sub(1, Ordering::SeqCst);
+                        let failure = Failure::new(Status::BUSY, "as told");
+                        results.failure(index, operation.opcode(), &failure);
+                    }
                     Operation::Get(get) if get.key == b"busy" => {
                         let failure = Failure::new(Status::BUSY, "this one");
                         results.failure(index, Opcode::Get, &failure);
@@ -645,7 +653,8 @@ fn siblings_are_an_error_or_are_resolved_and_written_back() {
 #[test]
 fn batch_is_split_by_shard_and_results_keep_their_order() {
     let server = FakeServer::start();
-    let space = server.namespace();
+    let options = ClientOptions { backoff_max: Duration::from_millis(1), ..server.options() };
+    let space = BlockingClient::connect(options).unwrap().namespace("default").unwrap();
     let key = |i: u8| vec![b'b', i];
     let mut operations: Vec<BatchOperation> = (0..30)
         .map(|i| BatchOperation::Put { key: key(i), value: vec![i], options: Default::default() })

@@ -5,7 +5,7 @@
 //! and times go in; [`Action`]s come out. Invariants: every operation that began is answered exactly
 //! once, at its deadline at the latest; operations and the bytes they hold are bounded, and requests
 //! beyond the bounds are refused before anything is done; hedges stay within their budget, except
-//! those for silent nodes.
+//! those for silent nodes. A refusal with `BUSY` means that there is no room yet: the caller lets the request wait.
 //!
 //! ```text
 //! write:  plan_write -> Err: NOT_STARTED      append locally      begin_write -> SendWrite ...
@@ -33,6 +33,8 @@ pub mod relay;
 pub mod scope;
 mod table;
 pub mod write;
+
+use std::cell::Cell;
 
 use annulus_engine::model::{Instant, Record, RecordRef, Timestamp};
 use annulus_net::wire::request::Refusal;
@@ -144,6 +146,8 @@ pub struct Coordinator<P> {
     health: Health,
     buffers: Buffers,
     bytes: usize,
+    /// Operations that are not finished.
+    unanswered: usize,
     /// In reads: a hedge costs [`READS_PER_HEDGE`].
     hedge_tokens: u32,
     hedges_paused_until: Instant,
@@ -163,6 +167,7 @@ impl<P> Coordinator<P> {
             health: Health::new(),
             buffers: Buffers::default(),
             bytes: 0,
+            unanswered: 0,
             hedge_tokens: READS_PER_HEDGE,
             hedges_paused_until: Instant(0),
             counters: Counters::default(),
@@ -173,7 +178,7 @@ impl<P> Coordinator<P> {
 
     /// Chooses the targets of a write, before it is appended here. See [`WriteOp::plan`]. A fallback
     /// replica whose hint quota is full is skipped: it never causes the refusal of a write that would be
-    /// accepted without it.
+    /// accepted without it. A replica with a full window is a target too if it keeps up: see [`health`].
     ///
     /// # Errors
     /// [`Refusal`]: the write is not started, and nothing needs to be undone.
@@ -210,7 +215,31 @@ impl<P> Coordinator<P> {
         let plan_among = |fallbacks: &[NodeId], may: &dyn Fn(NodeId) -> bool| {
             WriteOp::plan_all(requirement, self.me, primaries, others, fallbacks, may)
         };
-        let plan = plan_among(fallbacks, &|node| health.is_healthy(node));
+        let has_skipped = Cell::new(false);
+        let mut plan = plan_among(fallbacks, &|node| {
+            let is_healthy = health.is_healthy(node);
+            has_skipped.set(has_skipped.get() || !is_healthy);
+            is_healthy
+        });
+        if has_skipped.get()
+            && let Ok(within_windows) = &mut plan
+        {
+            let peers = primaries.iter().copied().filter(|node| *node != self.me);
+            let needed = usize::from(requirement.needed()).saturating_sub(1);
+            if !within_windows.count_replicas_unless(|node| health.is_impaired(now, node))
+                || health.must_write_wait(now, peers, needed)
+            {
+                self.counters.busy += 1;
+                return Err(overload_refusal());
+            }
+            // Backlogs leave a quarter of the table to the operations that clients wait for.
+            if self.table.len() < self.options.operations_max / 4 * 3 {
+                let has_backlog = |node| {
+                    health.keeps_up(now, node) && !health.is_far(node) && !fallbacks.contains(&node)
+                };
+                plan = plan_among(fallbacks, &|node| health.is_healthy(node) || has_backlog(node));
+            }
+        }
         let refusal = match plan {
             Ok(mut plan) => {
                 if plan.count_replicas_unless(|node| health.is_impaired(now, node)) {
@@ -247,6 +276,7 @@ impl<P> Coordinator<P> {
     ) -> OpId {
         plan.relay(|node| self.health.is_far(node));
         self.counters.writes += 1;
+        self.unanswered += 1;
         self.bytes += bytes;
         let entry = Entry {
             op: Op::Write(plan),
@@ -346,6 +376,7 @@ impl<P> Coordinator<P> {
             return Err((unavailable(TOO_FEW_TO_READ), payload));
         }
         self.counters.reads += 1;
+        self.unanswered += 1;
         self.hedge_tokens = (self.hedge_tokens + 1).min(HEDGES_SAVED_MAX * READS_PER_HEDGE);
         let due = self.hedge_due(moment.now, &read, &requests).min(deadline);
         let op = self.table.insert(
@@ -435,7 +466,8 @@ impl<P> Coordinator<P> {
         let elapsed = entry.elapsed_us(moment.now);
         let Op::Read(read) = &mut entry.op else { return };
         let (health, mut requests) = (&self.health, no_requests());
-        let verdict = read.advance(elapsed, |node| health.is_healthy(node), &mut requests);
+        let is_responsive = |node| health.is_responsive(moment.now, node);
+        let verdict = read.advance(elapsed, is_responsive, &mut requests);
         let bytes = read.merged().map_or(0, |record| record.key.len() + record.value.len());
         self.bytes = self.bytes - entry.bytes + bytes;
         entry.bytes = bytes;
@@ -576,8 +608,8 @@ impl<P> Coordinator<P> {
         let elapsed = entry.elapsed_us(moment.now);
         match &mut entry.op {
             Op::Write(write) => {
-                let health = &self.health;
-                let decision = write.failed(from, elapsed, |node| health.is_healthy(node));
+                let is_responsive = |node| self.health.is_responsive(moment.now, node);
+                let decision = write.failed(from, elapsed, is_responsive);
                 self.decide(moment.now, op, decision, out);
                 self.release(op);
             }
@@ -663,7 +695,8 @@ impl<P> Coordinator<P> {
             // A fallback replica lacks the writes that the replicas acknowledged, so it does not replace one
             // that is only briefly late.
             let patience_nanos = health::SILENT_NANOS.saturating_sub(u64::from(elapsed) * 1000);
-            let has_replica = read.has_spare_replica(|node| self.health.is_healthy(node));
+            let is_responsive = |node| self.health.is_responsive(moment.now, node);
+            let has_replica = read.has_spare_replica(is_responsive);
             if !is_silent && !has_replica && patience_nanos > 0 {
                 due = moment.now.after_nanos(patience_nanos).min(deadline);
             } else if !has_replica && !read.counts_fallbacks() {
@@ -673,8 +706,8 @@ impl<P> Coordinator<P> {
                 entry.is_denied = true;
                 due = moment.now.after_nanos(health::SILENT_NANOS).min(deadline);
             } else {
-                let (health, mut requests) = (&self.health, no_requests());
-                read.hedge(elapsed, |node| health.is_healthy(node), &mut requests);
+                let mut requests = no_requests();
+                read.hedge(elapsed, is_responsive, &mut requests);
                 entry.hedges += 1;
                 let more = entry.hedges < HEDGES_PER_READ && !requests.is_empty();
                 if let Some(Entry { op: Op::Read(read), .. }) = self.table.get(op)
@@ -729,6 +762,7 @@ impl<P> Coordinator<P> {
             Op::Write(_) => None,
         };
         self.bytes -= std::mem::take(&mut entry.bytes);
+        self.unanswered -= 1;
         self.release(op);
         Some(Finished { payload, state, began })
     }
@@ -759,6 +793,13 @@ impl<P> Coordinator<P> {
     #[must_use]
     pub fn len(&self) -> usize {
         self.table.len()
+    }
+
+    /// Operations whose clients wait.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unanswered(&self) -> usize {
+        self.unanswered
     }
 
     /// Whether nothing is in flight.

@@ -236,7 +236,7 @@ impl Replication {
 
     /// When the next loop iteration is due without an event.
     pub(crate) fn next_timeout(&mut self) -> Instant {
-        let operations = self.operations.coordinator.next_timeout();
+        let operations = self.operations.next_timeout();
         let forwards = self.forwards.next_timeout();
         let registers = self.registers.next_timeout();
         let keys = self.keys.next_timeout();
@@ -466,6 +466,7 @@ impl Replication {
         worked |=
             self.forwards.end_forwards_to_lost(cx, self.operations.coordinator.health(), clients);
         worked |= self.retry_early(cx, clients);
+        worked |= coordinator::queue::turn(self, cx, clients);
         worked |= self.operations.act(cx, &mut self.replica, &mut self.forwards, clients);
         worked |= self.keys.turn(cx, &self.replica, clients);
         worked |= self.registers.turn(cx);

@@ -1,7 +1,7 @@
 //! Health of each node: latency, window of requests in flight, and status.
 //!
 //! Decides which nodes are sent requests, in which order, and when to hedge. Invariants: requests in
-//! flight to a node are bounded by its window, so a slow one cannot fill the coordinator; failures and
+//! flight to a node are bounded, so a slow one cannot fill the coordinator; failures and
 //! growing latency shrink a window, and latency alone never shrinks it below
 //! [`WINDOW_LATENCY_FLOOR`]. This is only the first layer of failure detection: no node is declared
 //! dead here; [`PeerStatus`] is set from outside. Gossip status and link state are kept apart, and the
@@ -11,6 +11,11 @@
 //! The window follows the gradient of latency (Netflix, "Performance Under Load", 2018): it shrinks
 //! when recent replies take more than twice as long as they used to, and grows by its square
 //! root while it is used.
+//!
+//! A request begins only if the replicas that it needs have room in their windows. A write does not need all replicas,
+//! and one of them is usually a little behind. Waiting for that one would slow the others, and skipping it would make
+//! it catch up. A near node that *keeps up* is therefore sent writes beyond its window, as a *backlog*. It no longer
+//! keeps up if it is silent, suspected or slow, has just failed a request, or has a full backlog.
 
 use annulus_engine::model::Instant;
 
@@ -46,6 +51,13 @@ const FORGET_NANOS: u64 = 2_000_000_000;
 /// A node that has had requests and replied to none for this long is silent, in nanoseconds: paused, or
 /// cut off. One that is slow under load replies to some.
 pub const SILENT_NANOS: u64 = 100_000_000;
+
+/// A node with this many requests in flight is sent no more beyond its window.
+pub(super) const BACKLOG_MAX: u32 = 8192;
+/// A node whose recent writes took this long on average is slow, in nanoseconds.
+const SLOW_NANOS: f64 = 250e6;
+/// After a timeout or a `BUSY`, a node gets no backlog for this long, in nanoseconds.
+const OVERLOADED_NANOS: u64 = 1_000_000_000;
 
 /// Status of a node according to the failure detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -227,6 +239,8 @@ struct Peer {
     unanswered_since: Instant,
     /// Until then its hint quota is assumed to be full.
     no_room_until: Instant,
+    /// Until then it gets no backlog.
+    overloaded_until: Instant,
 }
 
 impl Peer {
@@ -242,11 +256,23 @@ impl Peer {
             sampled: Instant(0),
             unanswered_since: Instant(0),
             no_room_until: Instant(0),
+            overloaded_until: Instant(0),
         }
     }
 
     fn is_silent(&self, now: Instant) -> bool {
         self.window.in_flight > 0 && now.nanos_since(self.unanswered_since) >= SILENT_NANOS
+    }
+
+    fn keeps_up(&self, now: Instant) -> bool {
+        self.peer_status() == PeerStatus::Healthy
+            && self.may_exceed_window(now)
+            && self.overloaded_until <= now
+            && self.writes.short < SLOW_NANOS
+    }
+
+    fn may_exceed_window(&self, now: Instant) -> bool {
+        !self.is_silent(now) && self.window.in_flight < BACKLOG_MAX
     }
 
     fn peer_status(&self) -> PeerStatus {
@@ -363,6 +389,49 @@ impl Health {
             .is_none_or(|peer| peer.peer_status() != PeerStatus::Down && peer.window.is_open())
     }
 
+    /// Whether a node can be sent a request that is admitted already, or that no window counts: the node is not down,
+    /// and its window is open or only full because the node is busy.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn is_responsive(&self, now: Instant, node: NodeId) -> bool {
+        self.find(node).is_none_or(|peer| {
+            peer.peer_status() != PeerStatus::Down
+                && (peer.window.is_open() || peer.may_exceed_window(now))
+        })
+    }
+
+    /// Whether a node may be sent writes beyond its window.
+    pub(super) fn keeps_up(&self, now: Instant, node: NodeId) -> bool {
+        self.find(node).is_none_or(|peer| peer.keeps_up(now))
+    }
+
+    /// Whether a write must wait although enough replicas have room for it. It needs `needed` acknowledgements from
+    /// `others`, the replicas besides this node.
+    ///
+    /// It waits while most of the near replicas that keep up have full windows, so that even writes that need no other
+    /// replica cannot outrun them. It also waits for a slow replica, unless those that keep up are enough without it.
+    pub(super) fn must_write_wait(
+        &self,
+        now: Instant,
+        others: impl Iterator<Item = NodeId>,
+        needed: usize,
+    ) -> bool {
+        let (mut keeping_up, mut open, mut full, mut is_slow_one_full) = (0, 0, 0, false);
+        for node in others {
+            let is_open = self.is_healthy(node);
+            if !self.keeps_up(now, node) {
+                is_slow_one_full |= !is_open && !self.is_impaired(now, node) && !self.is_far(node);
+                continue;
+            }
+            keeping_up += 1;
+            if !self.is_far(node) {
+                *(if is_open { &mut open } else { &mut full }) += 1;
+            }
+        }
+        full > open || (is_slow_one_full && keeping_up < needed)
+    }
+
     /// A node reported whether it accepts hints.
     pub fn set_room(&mut self, now: Instant, node: NodeId, is_left: bool) {
         let until = if is_left { Instant(0) } else { now.after_nanos(BELIEVED_NANOS) };
@@ -428,6 +497,7 @@ impl Health {
         let peer = self.peer(node);
         peer.window.in_flight = peer.window.in_flight.saturating_sub(1);
         peer.window.failed(now);
+        peer.overloaded_until = now.after_nanos(OVERLOADED_NANOS);
         peer.sampled = now;
         let latencies = peer.latencies(verb);
         latencies.add(nanos.max(latencies.p95));

@@ -193,7 +193,7 @@ impl Fixture {
 
     fn assert_idle(&self) {
         assert_eq!((self.coordinator.len(), self.coordinator.bytes()), (0, 0));
-        assert_eq!(self.in_flight(), 0);
+        assert_eq!((self.in_flight(), self.coordinator.unanswered()), (0, 0));
     }
 }
 
@@ -435,8 +435,11 @@ fn operations_beyond_the_bounds_are_refused_before_starting() {
 #[test]
 fn hung_node_is_skipped_and_others_continue() {
     let mut t = fixture();
-    let mut sent_to_hung = 0;
+    let (mut sent_to_hung, silent_at) = (0, t.now + health::SILENT_NANOS);
     for _ in 0..3000 {
+        if t.now == silent_at {
+            assert_eq!(std::mem::take(&mut sent_to_hung), 1000, "it may have been a short stall");
+        }
         let op = t.write(need(3, 2, false), 3).unwrap();
         t.acked(op, ME);
         sent_to_hung += t
@@ -449,10 +452,71 @@ fn hung_node_is_skipped_and_others_continue() {
         assert!(t.outcomes[&op].error().is_none());
         t.advance(MILLI / 10);
     }
-    assert!(sent_to_hung < 600, "{sent_to_hung}");
+    assert!(sent_to_hung < 200, "{sent_to_hung}");
     assert!(t.coordinator.len() < 200);
     t.advance(1000 * MILLI);
     t.assert_idle();
+}
+
+fn fill_window(t: &mut Fixture, node: u32) {
+    while t.coordinator.health().is_healthy(NodeId(node)) {
+        t.coordinator.health_mut().sent(Instant(t.now), NodeId(node));
+    }
+}
+
+fn make_slow(t: &mut Fixture, node: u32) {
+    let (health, now) = (t.coordinator.health_mut(), Instant(t.now));
+    health.sent(now, NodeId(node));
+    health.answered(now, NodeId(node), Verb::Write, 1000 * MILLI);
+}
+
+/// The nodes that a write with this W would be sent to; `None` if it must wait.
+fn targets_of_write(t: &mut Fixture, w: u8) -> Option<Vec<NodeId>> {
+    let plan = t.coordinator.plan_write(Instant(t.now), need(3, w, false), &nodes(0..3), &[]);
+    let plan = plan.inspect_err(|refusal| assert_eq!(refusal.status, Status::BUSY));
+    Some(plan.ok()?.outstanding().collect())
+}
+
+#[test]
+fn replica_that_keeps_up_gets_a_bounded_backlog() {
+    let mut t = fixture();
+    fill_window(&mut t, 2);
+    assert_eq!(targets_of_write(&mut t, 2), Some(nodes(0..3)));
+    assert_eq!(targets_of_write(&mut t, 3), None, "a write that needs the replica waits");
+    while t.in_flight() < health::BACKLOG_MAX {
+        t.coordinator.health_mut().sent(Instant(t.now), NodeId(2));
+    }
+    assert_eq!(targets_of_write(&mut t, 2), Some(nodes(0..2)));
+}
+
+#[test]
+fn write_that_needs_no_other_replica_does_not_outrun_them() {
+    let mut t = fixture();
+    (1..3).for_each(|node| fill_window(&mut t, node));
+    assert_eq!(targets_of_write(&mut t, 1), None);
+    t.now += health::SILENT_NANOS;
+    assert_eq!(targets_of_write(&mut t, 1), Some(nodes(0..1)));
+}
+
+#[test]
+fn slow_replica_is_skipped_only_while_a_quorum_keeps_up() {
+    let mut t = fixture();
+    make_slow(&mut t, 2);
+    fill_window(&mut t, 2);
+    assert_eq!(targets_of_write(&mut t, 2), Some(nodes(0..2)));
+    make_slow(&mut t, 1);
+    assert_eq!(targets_of_write(&mut t, 2), None);
+}
+
+#[test]
+fn read_in_progress_is_not_refused_for_a_full_window() {
+    let mut t = fixture();
+    fill_window(&mut t, 2);
+    let op = t.read(need_read(3, 2, false), 3).unwrap();
+    let to_peer = t.network.pop().unwrap();
+    t.fail(to_peer, Failure::Refused);
+    t.deliver_all();
+    assert!(matches!(t.outcomes[&op], Outcome::Read(_)));
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -632,11 +696,7 @@ fn fallback_counts_for_a_replica_that_cannot_serve() {
 #[test]
 fn fallback_does_not_count_for_replicas_with_full_windows() {
     let mut t = fixture();
-    for node in [NodeId(1), NodeId(2)] {
-        while t.coordinator.health().is_healthy(node) {
-            t.coordinator.health_mut().sent(Instant(t.now), node);
-        }
-    }
+    (1..3).for_each(|node| fill_window(&mut t, node));
     assert_eq!(t.write(need(3, 2, true), 3).unwrap_err().status, Status::BUSY);
     assert_eq!(t.read(need_read(3, 2, true), 3).unwrap_err().status, Status::BUSY);
     // Replicas that reply to nothing are paused or cut off.

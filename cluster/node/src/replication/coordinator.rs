@@ -5,7 +5,7 @@
 //! read:  gate -> plan -> own replica at once, digests of the others -> merge -> reply, read repair
 //! ```
 //! This file has what both begin with; `write.rs` and `read.rs` the rest of each, `operations.rs` carries out
-//! the coordinator's decisions.
+//! the coordinator's decisions. A request that finds no room waits in `queue.rs`.
 //!
 //! Invariant: the coordinator's decisions are carried out at the end of the loop iteration, never in the
 //! middle of a request, so that replies find their connection. A write that was refused as not started was
@@ -13,7 +13,9 @@
 
 mod current;
 pub(crate) mod forward;
+mod lanes;
 pub(crate) mod operations;
+pub(super) mod queue;
 mod read;
 pub(crate) mod relay;
 pub(crate) mod scan;
@@ -61,6 +63,10 @@ use crate::replication::truncation::coordinate_truncated;
 /// The status with which a replica refuses a read that was planned with another topology. Reads have no
 /// [`Reason`](annulus_cluster::message::Reason), and earlier releases treat this status like any other refusal.
 pub(in crate::replication) const MISROUTED_READ: u16 = Status::EXPIRED.0;
+
+/// A request that has not begun, because a window or a limit of this shard is full.
+#[derive(Debug)]
+struct NoRoom(Origin);
 
 /// The nodes that a request is sent to, and how many of them must reply.
 #[derive(Clone, Copy)]
@@ -159,6 +165,26 @@ fn is_conditional(request: &Request<'_>) -> bool {
         Request::Put(Put { options, .. }) | Request::Delete(Delete { options, .. }) => {
             options.condition != Condition::Always
         }
+    }
+}
+
+/// Whether this node is alone, and the request needs no other.
+#[inline]
+fn is_single<D: Disk, R: Runtime>(cx: &Context<D, R>, request: &Request<'_>) -> bool {
+    cx.network.topology.is_alone() && !needs_others(request)
+}
+
+/// Returns the obstacle, if there is one and another replica may run the request instead.
+fn check_obstacles<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    kind: RequestKind,
+    hops: u8,
+) -> Result<Option<Obstacle>, Failure<'static>> {
+    // A client that receives the refusal chooses another node. A node that has forwarded the request would not.
+    let may_forward = (1..FORWARD_HOPS_MAX).contains(&hops);
+    match gate::may_serve(cx, kind).err() {
+        Some(obstacle) if !(may_forward && obstacle.allows_forwarding()) => Err(obstacle.failure()),
+        obstacle => Ok(obstacle),
     }
 }
 
@@ -303,7 +329,26 @@ impl Replication {
     }
 
     /// The same, once the request has the ID under which it begins.
+    #[inline]
     pub(in crate::replication) fn coordinate_in<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        target: Target<'_, '_>,
+        deadline: Instant,
+        hops: u8,
+        request: &Request<'_>,
+        namespace: &Namespace,
+    ) {
+        if cx.watched.quotas.may_limit(namespace.id) || !gate::is_open(cx) {
+            return self.coordinate_with_checks(cx, target, deadline, hops, request, namespace);
+        }
+        cx.watched.usage.get_mut().enter(namespace.id);
+        self.begin_or_wait(cx, target, deadline, hops, request, namespace, None);
+    }
+
+    /// The same, if a quota or the gate may stop the request.
+    #[inline(never)]
+    fn coordinate_with_checks<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         target: Target<'_, '_>,
@@ -323,19 +368,72 @@ impl Replication {
             false => self.pass_gate(cx, target, deadline, hops, request),
         };
         let Some((target, obstacle)) = passed else { return };
+        self.begin_or_wait(cx, target, deadline, hops, request, namespace, obstacle);
+    }
+
+    /// Continues with a request that has just passed the gate.
+    #[inline(always)]
+    #[expect(clippy::too_many_arguments, reason = "all of it is one request's")]
+    fn begin_or_wait<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        target: Target<'_, '_>,
+        deadline: Instant,
+        hops: u8,
+        request: &Request<'_>,
+        namespace: &Namespace,
+        obstacle: Option<Obstacle>,
+    ) {
         if hops == 0 {
             cx.watched.hot.note(cx.now, cx.map.partition_bits(), request);
         }
-        // Fast path of a single node.
-        let is_single = cx.network.topology.is_alone() && !needs_others(request);
-        if namespace.mode == Mode::Lww && is_single {
-            return cx.execute_single_replica(target, deadline, request);
+        let outcome = match queue::is_behind_others(&self.operations.queue, cx, request) {
+            true => Err(NoRoom(target.defer())),
+            false => self.try_begin(cx, target, deadline, hops, request, namespace, obstacle),
+        };
+        if let Err(NoRoom(origin)) = outcome {
+            queue::wait(self, cx, origin, deadline, hops, request);
         }
-        let target = match namespace.mode == Mode::Linearizable && is_single {
+    }
+
+    /// Begins, forwards or refuses a request that has passed the gate.
+    #[inline(always)]
+    #[expect(clippy::too_many_arguments, reason = "all of it is one request's")]
+    fn try_begin<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        target: Target<'_, '_>,
+        deadline: Instant,
+        hops: u8,
+        request: &Request<'_>,
+        namespace: &Namespace,
+        obstacle: Option<Obstacle>,
+    ) -> Result<(), NoRoom> {
+        // Fast path of a single node.
+        if namespace.mode == Mode::Lww && is_single(cx, request) {
+            cx.execute_single_replica(target, deadline, request);
+            return Ok(());
+        }
+        self.try_begin_as_planned(cx, target, deadline, hops, request, namespace, obstacle)
+    }
+
+    #[inline(never)]
+    #[expect(clippy::too_many_arguments, reason = "all of it is one request's")]
+    fn try_begin_as_planned<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        target: Target<'_, '_>,
+        deadline: Instant,
+        hops: u8,
+        request: &Request<'_>,
+        namespace: &Namespace,
+        obstacle: Option<Obstacle>,
+    ) -> Result<(), NoRoom> {
+        let target = match namespace.mode == Mode::Linearizable && is_single(cx, request) {
             true => single::execute(&mut self.keys, cx, target, deadline, request),
             false => Some(target),
         };
-        let Some(target) = target else { return };
+        let Some(target) = target else { return Ok(()) };
         let topology = &Rc::clone(&cx.network.topology);
         let partition = request.token().partition(cx.map.partition_bits());
         let replicas = topology.replicas(partition);
@@ -355,7 +453,10 @@ impl Replication {
             cx, health, request, namespace, planned, sender, accepts,
         ) {
             Ok(plan) => plan,
-            Err(failure) => return cx.refuse(target, failure),
+            Err(failure) => {
+                cx.refuse(target, failure);
+                return Ok(());
+            }
         };
         match (plan, routing) {
             (Plan::Here, Routing::Quorum { scope, entry }) => {
@@ -368,10 +469,13 @@ impl Replication {
                     scope,
                     entry,
                 };
-                self.run_on_quorums(cx, target, deadline, placed);
+                return self.run_on_quorums(cx, target, deadline, placed);
             }
             (Plan::Here, _) if self.operations.would_miss_deadline(cx, deadline) => {
                 cx.refuse_overloaded(target);
+            }
+            (Plan::Here, _) if !self.keys.has_room(self.operations.health()) => {
+                return Err(NoRoom(target.defer()));
             }
             (Plan::Here, _) => {
                 self.keys.propose(
@@ -398,6 +502,7 @@ impl Replication {
                 cx.refuse(target, obstacle.map_or(failure, Obstacle::failure));
             }
         }
+        Ok(())
     }
 
     /// Returns the target unless the request waits or is refused. With an obstacle, only another replica may run it.
@@ -418,14 +523,12 @@ impl Replication {
             waiting::wait(cx, &mut self.forwards, kind, token, held);
             return None;
         }
-        // A client that receives the refusal chooses another node. A node that has forwarded the request would not.
-        let may_forward = (1..FORWARD_HOPS_MAX).contains(&hops);
-        match gate::may_serve(cx, kind).err() {
-            Some(obstacle) if !(may_forward && obstacle.allows_forwarding()) => {
-                cx.refuse(target, obstacle.failure());
+        match check_obstacles(cx, kind, hops) {
+            Ok(obstacle) => Some((target, obstacle)),
+            Err(failure) => {
+                cx.refuse(target, failure);
                 None
             }
-            obstacle => Some((target, obstacle)),
         }
     }
 
@@ -460,7 +563,11 @@ impl Replication {
         target: Target<'_, '_>,
         deadline: Instant,
         placed: PlacedRequest<'_>,
-    ) {
+    ) -> Result<(), NoRoom> {
+        let refuse = |cx: &Context<D, R>, target: Target<'_, '_>, failure: Failure<'_>| {
+            cx.refuse(target, failure);
+            Ok(())
+        };
         let PlacedRequest { request, namespace, topology, partition, replicas, scope, entry } =
             placed;
         let needed = |replicas: &[NodeId]| {
@@ -470,7 +577,7 @@ impl Replication {
         let sets = ReplicaSets::new(topology, replicas, scope, entry);
         let requirement = match needed(sets.first()) {
             Ok(requirement) => requirement,
-            Err(refusal) => return cx.refuse(target, refusal.into()),
+            Err(refusal) => return refuse(cx, target, refusal.into()),
         };
         let moving = topology.other_replicas(partition).filter(|_| self.moves.rules.writes_to_both);
         let uses_fallbacks = requirement.sloppy
@@ -490,7 +597,7 @@ impl Replication {
         for replicas in far.chain(moving.iter().flat_map(ReplicaSets::iter)) {
             match needed(replicas) {
                 Ok(requirement) => others.push(OtherReplicas { replicas, requirement }),
-                Err(refusal) => return cx.refuse(target, refusal.into()),
+                Err(refusal) => return refuse(cx, target, refusal.into()),
             }
         }
         let (own, data_centres) = (topology.own(), sets.others().len());
@@ -510,24 +617,26 @@ impl Replication {
                     && replicas.contains(&own)
                     && set.is_none();
                 if alone && get.max_staleness_ms == 0 && !cx.lacks_data_of(partition) {
-                    return cx.get(target, deadline, get, self.as_of(cx, get.token));
+                    cx.get(target, deadline, get, self.as_of(cx, get.token));
+                    return Ok(());
                 }
                 let Replication { operations, replica, forwards, .. } = self;
                 return operations
                     .read_replicas(cx, replica, forwards, target, deadline, get, quorums);
             }
             Ok(ResolvedOperation::Write(write)) => write,
-            Err(failure) => return cx.refuse(target, failure),
+            Err(failure) => return refuse(cx, target, failure),
         };
         if replicas == [own] && fallbacks.is_empty() && others.is_empty() {
-            return cx.write(target, deadline, &write);
+            cx.write(target, deadline, &write);
+            return Ok(());
         }
         let (mutation, context) = match cx.mutation(&write) {
             Ok(mutation) => mutation,
-            Err(failure) => return cx.refuse(target, failure),
+            Err(failure) => return refuse(cx, target, failure),
         };
         let mutation = Mutation { context: context.as_ref(), ..mutation };
         let (replica, flags) = (&mut self.replica, write.options.flags);
-        self.operations.write_replicas(cx, replica, target, deadline, &mutation, quorums, flags);
+        self.operations.write_replicas(cx, replica, target, deadline, &mutation, quorums, flags)
     }
 }

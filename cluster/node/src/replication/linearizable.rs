@@ -174,6 +174,8 @@ pub(crate) struct Keys {
     recent: Recent,
     operations: BTreeMap<u64, Operation>,
     queues: BTreeMap<Token, VecDeque<u64>>,
+    /// Operations that wait behind another one in `queues`.
+    queued: usize,
     timers: BTreeSet<(Instant, u64)>,
     /// In the order in which they are due; at most one for each operation and replica.
     resends: VecDeque<Resend>,
@@ -194,6 +196,7 @@ impl Keys {
             recent: Recent::default(),
             operations: BTreeMap::new(),
             queues: BTreeMap::new(),
+            queued: 0,
             timers: BTreeSet::new(),
             resends: VecDeque::new(),
             repairing: BTreeMap::new(),
@@ -242,6 +245,8 @@ impl Keys {
         queue.push_back(id);
         if queue.len() == 1 {
             self.take_turn(moment, token);
+        } else {
+            self.queued += 1;
         }
     }
 
@@ -429,7 +434,9 @@ impl Keys {
         }
         if let Some(queue) = self.queues.get_mut(&operation.token) {
             let was_first = queue.front() == Some(&id);
+            let behind_before = queue.len() - 1;
             queue.retain(|other| *other != id);
+            self.queued -= behind_before - queue.len().saturating_sub(1);
             if queue.is_empty() {
                 self.queues.remove(&operation.token);
             } else if was_first {

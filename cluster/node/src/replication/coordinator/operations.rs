@@ -11,7 +11,7 @@ use annulus_cluster::message::{PeerMessage, Want};
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
-use annulus_engine::model::{NamespaceId, Record, Token};
+use annulus_engine::model::{Instant, NamespaceId, Record, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::Charge;
 use annulus_net::wire::fields::{OperationFlags, Version};
@@ -27,6 +27,7 @@ use crate::context::trace::{Subject, Trace};
 use crate::context::writes::WriteSample;
 use crate::context::{Context, Network};
 use crate::replication::coordinator::forward::{Forwards, micros_until};
+use crate::replication::coordinator::lanes::Lanes;
 use crate::replication::coordinator::relay::RelayedWrites;
 use crate::replication::replica::Replica;
 
@@ -69,6 +70,10 @@ pub(crate) struct Operations {
     pub(in crate::replication) actions: Vec<Action>,
     /// Those that are being carried out.
     acting: Vec<Action>,
+    /// Requests that have not begun for lack of room.
+    pub(super) queue: Lanes,
+    /// Writes that are being applied here in a task. No window counts them yet.
+    pub(super) own_writes: usize,
 }
 
 impl Operations {
@@ -78,6 +83,8 @@ impl Operations {
             relays: RelayedWrites::default(),
             actions: Vec::new(),
             acting: Vec::new(),
+            queue: Lanes::default(),
+            own_writes: 0,
         }
     }
 
@@ -87,7 +94,11 @@ impl Operations {
     }
 
     pub(in crate::replication) fn is_empty(&self) -> bool {
-        self.actions.is_empty() && self.coordinator.is_empty()
+        self.actions.is_empty() && self.coordinator.is_empty() && self.queue.is_empty()
+    }
+
+    pub(in crate::replication) fn next_timeout(&mut self) -> Option<Instant> {
+        self.coordinator.next_timeout().into_iter().chain(self.queue.next_check()).min()
     }
 
     /// Adds a step to the operation's trace, if the client wants one.

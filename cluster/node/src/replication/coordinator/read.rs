@@ -30,7 +30,7 @@ use crate::context::trace::{Step, Subject, Trace};
 use crate::context::view::ReplicaStatus;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::coordinator::operations::{Operation, OperationKind, Operations};
-use crate::replication::coordinator::{MISROUTED_READ, Quorums};
+use crate::replication::coordinator::{MISROUTED_READ, NoRoom, Quorums};
 use crate::replication::replica::{self, Replica};
 
 impl Operations {
@@ -41,7 +41,7 @@ impl Operations {
         deadline: Instant,
     ) -> bool {
         let left = deadline.nanos_since(cx.now);
-        cx.admission.would_miss_deadline(WaitStage::Replicas, self.coordinator.len(), left)
+        cx.admission.would_miss_deadline(WaitStage::Replicas, self.coordinator.unanswered(), left)
     }
 
     /// Begins a read. This shard's own replica is read at once, while the prefetched record is in the core's cache.
@@ -55,9 +55,10 @@ impl Operations {
         deadline: Instant,
         get: &Get<'_>,
         Quorums { requirement, replicas, others, fallbacks, .. }: Quorums<'_>,
-    ) {
+    ) -> Result<(), NoRoom> {
         if self.would_miss_deadline(cx, deadline) {
-            return cx.refuse_overloaded(target);
+            cx.refuse_overloaded(target);
+            return Ok(());
         }
         let moment = cx.moment();
         let freshness = (get.max_staleness_ms > 0).then(|| {
@@ -70,7 +71,6 @@ impl Operations {
                 stale_ok: get.flags.has(OperationFlags::STALE_OK),
             }
         });
-        cx.metrics.borrow_mut().counters.gets += 1;
         let primaries = replicas;
         let request =
             ReadRequest { requirement, primaries, others, fallbacks, freshness, deadline };
@@ -87,17 +87,23 @@ impl Operations {
             trace: Trace::wanted(get.flags, cx.now),
         };
         let (earlier, actions) = (self.actions.len(), &mut self.actions);
-        let op = match self.coordinator.begin_read(moment, &request, |_| true, operation, actions) {
-            Ok(op) => op,
-            Err((refusal, operation)) => {
-                return forwards.refuse_later(operation.origin, refusal.status, refusal.reason);
+        match self.coordinator.begin_read(moment, &request, |_| true, operation, actions) {
+            Ok(op) => {
+                let own = Action::SendRead { to: cx.network.topology.own(), op, want: Want::Full };
+                if actions.get(earlier) == Some(&own) {
+                    actions.remove(earlier);
+                    self.send_read(cx, replica, cx.network.topology.own(), op, Want::Full);
+                }
             }
-        };
-        let own = Action::SendRead { to: cx.network.topology.own(), op, want: Want::Full };
-        if actions.get(earlier) == Some(&own) {
-            actions.remove(earlier);
-            self.send_read(cx, replica, cx.network.topology.own(), op, Want::Full);
+            Err((refusal, operation)) if refusal.status == Status::BUSY => {
+                return Err(NoRoom(operation.origin));
+            }
+            Err((refusal, operation)) => {
+                forwards.refuse_later(operation.origin, refusal.status, refusal.reason);
+            }
         }
+        cx.metrics.borrow_mut().counters.gets += 1;
+        Ok(())
     }
 
     /// A replica has replied to a read.

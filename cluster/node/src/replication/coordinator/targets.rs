@@ -52,7 +52,7 @@ impl ForwardTargets {
         now: Instant,
         node: NodeId,
     ) -> bool {
-        health.is_healthy(node)
+        health.is_responsive(now, node)
             && self.skipped.get(&node).is_none_or(|skipped| match skipped {
                 Skipped::Dialling | Skipped::Unlinked => false,
                 Skipped::Silent { until } => {

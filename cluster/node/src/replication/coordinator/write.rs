@@ -11,12 +11,11 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::{Instant, Kind, Record, RecordRef};
 use annulus_engine::runtime::Runtime;
-use annulus_engine::shard::{Applied, Mutation, Outcome};
+use annulus_engine::shard::{Applied, Condition, Merge, Mutation, Outcome};
 use annulus_net::wire::fields::{OperationFlags, Version};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
-use crate::context::Context;
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::{Done, OwnWrite};
@@ -24,15 +23,16 @@ use crate::context::local::{Appended, OwnedMutation};
 use crate::context::reply::{Target, WriteError, context_after_write, sign};
 use crate::context::trace::{Step, Subject, Trace};
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
-use crate::replication::coordinator::Quorums;
+use crate::context::{Context, TASKS_MAX};
 use crate::replication::coordinator::forward::micros_until;
 use crate::replication::coordinator::operations::{Operation, OperationKind, Operations};
+use crate::replication::coordinator::{NoRoom, Quorums};
 use crate::replication::hints::QuotaFull;
 use crate::replication::ids::WriteId;
 use crate::replication::replica::Replica;
 
-/// Retry delay for clients when the replicas of the key are busy, in milliseconds.
-const BUSY_PAUSE_MS: u32 = 2;
+/// Most writes that read their key first at a time. They may exceed the windows, and become tasks on each replica.
+const OWN_WRITES_MAX: usize = TASKS_MAX / 8;
 /// Retry delay for clients when the hint quota is full, in milliseconds.
 const FULL_PAUSE_MS: u32 = 1000;
 
@@ -63,23 +63,42 @@ impl Operations {
         mutation: &Mutation<'_>,
         Quorums { requirement, replicas, others, data_centres, fallbacks }: Quorums<'_>,
         flags: OperationFlags,
-    ) {
+    ) -> Result<(), NoRoom> {
         if self.would_miss_deadline(cx, deadline)
             || cx.would_miss_deadline(WaitStage::Log, deadline)
         {
-            return cx.refuse_overloaded(target);
+            cx.refuse_overloaded(target);
+            return Ok(());
+        }
+        let may_need_task =
+            mutation.merge == Merge::Siblings || !matches!(mutation.condition, Condition::None);
+        if may_need_task && (self.own_writes >= OWN_WRITES_MAX || cx.tasks.len() >= TASKS_MAX) {
+            return Err(NoRoom(target.defer()));
         }
         let coordinator = &mut self.coordinator;
-        let plan = coordinator.plan_write_to_all(cx.now, requirement, replicas, others, fallbacks);
-        let mut plan = match plan {
-            Ok(plan) => plan,
-            Err(refusal) => {
-                let failure = Failure::from(refusal);
-                let pause = if failure.status == Status::BUSY { BUSY_PAUSE_MS } else { 0 };
-                return cx.refuse(target, failure.retry_after(pause));
+        match coordinator.plan_write_to_all(cx.now, requirement, replicas, others, fallbacks) {
+            Ok(mut plan) => {
+                plan.set_data_centres(data_centres);
+                self.write_as_planned(cx, replica, target, deadline, mutation, plan, flags);
             }
-        };
-        plan.set_data_centres(data_centres);
+            Err(refusal) if refusal.status == Status::BUSY => return Err(NoRoom(target.defer())),
+            Err(refusal) => cx.refuse(target, refusal.into()),
+        }
+        Ok(())
+    }
+
+    #[inline]
+    #[expect(clippy::too_many_arguments, reason = "all of it is one request's")]
+    fn write_as_planned<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        replica: &mut Replica,
+        target: Target<'_, '_>,
+        deadline: Instant,
+        mutation: &Mutation<'_>,
+        plan: WriteOp,
+        flags: OperationFlags,
+    ) {
         // This write is a hint only if no replica of the key can be reached.
         let bytes = size_of(mutation.key, mutation.value.unwrap_or_default());
         let hint = match replica.hints.admit(
@@ -199,6 +218,7 @@ impl Operations {
         flags: OperationFlags,
     ) {
         let task = cx.waiting.add(target.defer(), deadline, Status::MAY_BE_APPLIED);
+        self.own_writes += 1;
         let own = OwnWrite {
             task,
             plan,
@@ -238,6 +258,7 @@ impl Operations {
         record: Option<Record>,
         clients: &mut impl Responder,
     ) {
+        self.own_writes -= 1;
         let nanos = cx.now.nanos_since(own.sample.began);
         cx.metrics.borrow_mut().own_writes.record(nanos);
         // It was answered at its deadline; the other replicas get it by catch-up.

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::Requirement;
 use annulus_cluster::coordinator::quorum::majority;
+use annulus_cluster::coordinator::{Health, Requirement};
 use annulus_cluster::linearizable::{Expect, Goal, KeyOp, Step};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::VALUE_SIZE_CEILING;
@@ -20,11 +20,11 @@ use annulus_net::wire::operation::Operation as Request;
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
-use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::local::ResolvedOperation;
 use crate::context::reply::Target;
 use crate::context::trace::Trace;
+use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Namespace;
 use crate::replication::coordinator::defaults;
 use crate::replication::ids::WriteId;
@@ -34,10 +34,24 @@ use crate::replication::replica::Replica;
 /// Limits of a shard: operations in progress, and bytes of their keys and values.
 const OPERATIONS_MAX: usize = 8 << 10;
 const BYTES_MAX: usize = 64 << 20;
+/// Most operations that do not wait for an earlier one on their key. More would only queue at the replicas, where
+/// catch-up takes a proposal that is late for a missed one, and overrules it.
+const RUNNING_MAX: usize = 256;
+/// The same with replicas in other data centres. Each operation may be a task on every replica.
+const RUNNING_FAR_MAX: usize = TASKS_MAX / 4;
 /// A value that is proposed again grows by at most this many bytes.
 const HEAD_SIZE_MAX: usize = 32;
 
 impl Keys {
+    /// Whether a client's operation may begin.
+    #[inline]
+    pub(in crate::replication) fn has_room(&self, health: &Health) -> bool {
+        let running = self.operations.len() - self.queued;
+        (running < RUNNING_MAX || (running < RUNNING_FAR_MAX && health.has_far()))
+            && self.operations.len() < OPERATIONS_MAX
+            && self.bytes < BYTES_MAX
+    }
+
     #[expect(clippy::too_many_arguments, reason = "all of it is one request's")]
     pub(in crate::replication) fn propose<D: Disk, R: Runtime>(
         &mut self,
@@ -85,13 +99,7 @@ impl Keys {
             Request::Put(put) => (put.token, put.namespace, put.key),
             Request::Delete(delete) => (delete.token, delete.namespace, delete.key),
         };
-        if self.operations.len() >= OPERATIONS_MAX || self.bytes >= BYTES_MAX {
-            let failure = Failure::new(
-                Status::BUSY,
-                "overloaded: too many operations are waiting for replicas",
-            );
-            return cx.refuse(target, failure.retry_after(2));
-        }
+        debug_assert!(self.operations.len() < OPERATIONS_MAX, "the caller has checked for room");
         if goal == Goal::Read {
             cx.metrics.borrow_mut().counters.gets += 1;
         }

@@ -76,8 +76,9 @@ impl PageReplicas {
         let add_peers = |replicas: &[NodeId], needed: usize| {
             let needed = needed.saturating_sub(usize::from(counts_own && replicas.contains(&own)));
             let mut usable = replicas.to_vec();
-            usable
-                .retain(|it| *it != own && health.is_healthy(*it) && !request.failed.contains(it));
+            usable.retain(|it| {
+                *it != own && health.is_responsive(cx.now, *it) && !request.failed.contains(it)
+            });
             health.order(cx.now, &mut usable);
             peers.extend(usable.iter().take(needed));
             has_spare &= needed == 0 || usable.len() > needed;

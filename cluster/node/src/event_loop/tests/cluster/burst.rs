@@ -1,0 +1,138 @@
+//! Requests beyond the windows of the replicas wait, and no healthy replica is skipped.
+
+use annulus_net::server_connection::Purpose;
+use annulus_net::wire::fields::Level;
+
+use super::*;
+use crate::metadata::namespaces::Mode;
+
+/// Several windows.
+const BURST: usize = 600;
+
+fn keys(count: usize) -> Vec<String> {
+    (0..count).map(|number| format!("key:{number}")).collect()
+}
+
+fn put(namespace: u32, key: &str, level: Level) -> Operation<'_> {
+    let Operation::Put(put) = put_of(namespace, key, OperationFlags::default()) else {
+        unreachable!("it is a put")
+    };
+    Operation::Put(Put { options: WriteOptions { level, ..put.options }, ..put })
+}
+
+/// Sends operations to the first node within one loop iteration.
+fn begin<'a>(cluster: &mut Cluster, operations: impl Iterator<Item = Operation<'a>>) -> Vec<u64> {
+    let begin = |operation: Operation<'_>| {
+        let mut body = Vec::new();
+        operation.encode(&mut body);
+        cluster.begin(1, operation.opcode(), body)
+    };
+    operations.map(begin).collect()
+}
+
+fn assert_all(cluster: &mut Cluster, ids: &[u64], expected: Status) {
+    for id in ids {
+        let (status, body) = cluster.wait(1, *id);
+        assert_eq!(status, expected, "{:?}", response::decode_failure(status, &body));
+    }
+}
+
+fn waiting_bytes(cluster: &Cluster) -> usize {
+    cluster.nodes[0].server.cx.memory().used(Purpose::Requests)
+}
+
+/// The number of keys that a node stores.
+fn stored(cluster: &Cluster, node: usize, namespace: u32, keys: &[String]) -> usize {
+    let (shard, namespace) = (cluster.nodes[node - 1].server.shard(), NamespaceId(namespace));
+    let get = |key: &str| {
+        let found = shard.get(Token::of(namespace, key.as_bytes(), 3), namespace, key.as_bytes());
+        cluster.executor.run(found).unwrap()
+    };
+    keys.iter().filter_map(|key| get(key)).count()
+}
+
+#[test]
+fn burst_waits_and_reaches_every_replica_in_each_mode() {
+    for mode in [Mode::Lww, Mode::Siblings, Mode::Linearizable] {
+        let (mut cluster, keys) = (Cluster::new(3), keys(BURST));
+        let settings = Settings { mode: Some(mode), ..Settings::default() };
+        assert_eq!(cluster.create(1, "burst", settings).0, Status::OK);
+        cluster.run(2_500 * MS);
+        let puts = begin(&mut cluster, keys.iter().map(|key| put(8, key, Level::Default)));
+        assert_all(&mut cluster, &puts, Status::OK);
+        cluster.run(10 * MS);
+        assert_eq!([1, 2, 3].map(|node| stored(&cluster, node, 8, &keys)), [BURST; 3], "{mode:?}");
+        let flags = OperationFlags::default();
+        let gets = begin(&mut cluster, keys.iter().map(|key| get_of(8, key, flags)));
+        assert!(waiting_bytes(&cluster) > 0, "{mode:?}");
+        assert_all(&mut cluster, &gets, Status::OK);
+        assert_eq!(waiting_bytes(&cluster), 0);
+    }
+}
+
+#[test]
+fn replica_that_stalls_briefly_neither_delays_writes_nor_misses_them() {
+    let (mut cluster, keys) = (Cluster::new(3), keys(BURST));
+    cluster.paused = Some(3);
+    let puts = begin(&mut cluster, keys.iter().map(|key| put(0, key, Level::Default)));
+    cluster.run(50 * MS);
+    assert_eq!(cluster.nodes[0].answers.0.len(), BURST);
+    assert_all(&mut cluster, &puts, Status::OK);
+    cluster.paused = None;
+    cluster.run(10 * MS);
+    assert_eq!(stored(&cluster, 3, 0, &keys), BURST);
+}
+
+#[test]
+fn writes_that_wait_for_a_silent_replica_hold_up_only_their_own_keys() {
+    let (mut cluster, keys) = (Cluster::new(3), keys(200));
+    cluster.paused = Some(3);
+    let to_all = begin(&mut cluster, keys.iter().map(|key| put(0, key, Level::All)));
+    cluster.run(200 * MS);
+    let later = [keys[199].as_str(), "other"].map(|key| put(0, key, Level::Default));
+    let later = begin(&mut cluster, later.into_iter());
+    cluster.run(10 * MS);
+    assert_eq!(cluster.nodes[0].answers.0.keys().collect::<Vec<_>>(), [&later[1]]);
+    cluster.paused = None;
+    let [first, second] = [to_all[199], later[0]].map(|id| {
+        let (status, body) = cluster.wait(1, id);
+        assert_eq!(status, Status::OK);
+        response::decode_write(&body).unwrap().version.timestamp
+    });
+    assert!(first < second);
+}
+
+/// Begins writes at the first node until the last one waits, because the other nodes do not reply.
+fn begin_waiting_write(cluster: &mut Cluster, keys: &[String], timeout_nanos: u64) -> u64 {
+    cluster.lossy = Some(Lane::Foreground);
+    begin(cluster, keys[1..].iter().map(|key| put(0, key, Level::Default)));
+    let (id, mut body) = (u64::MAX, Vec::new());
+    put(0, &keys[0], Level::Default).encode(&mut body);
+    let deadline = cluster.executor.runtime().now().after_nanos(timeout_nanos);
+    let request =
+        Message::Request { from: 1, id, deadline, opcode: Opcode::Put, body: body.into() };
+    cluster.nodes[0].server.message(request, &mut NoWires);
+    id
+}
+
+#[test]
+fn write_that_finds_no_room_is_refused_before_its_deadline() {
+    let (mut cluster, keys) = (Cluster::new(3), keys(200));
+    let id = begin_waiting_write(&mut cluster, &keys, 200 * MS);
+    cluster.run(140 * MS);
+    assert!(cluster.nodes[0].answers.0.is_empty());
+    cluster.run(50 * MS);
+    assert_eq!(cluster.nodes[0].answers.0[&id].0, Status::BUSY);
+    assert_eq!(stored(&cluster, 1, 0, &keys[..1]), 0);
+}
+
+#[test]
+fn write_that_has_waited_through_a_pause_does_not_begin() {
+    let (mut cluster, keys) = (Cluster::new(3), keys(200));
+    let id = begin_waiting_write(&mut cluster, &keys, 5_000 * MS);
+    cluster.paused = Some(1);
+    cluster.run(2_000 * MS);
+    cluster.paused = None;
+    assert_all(&mut cluster, &[id], Status::EXPIRED);
+    assert_eq!(stored(&cluster, 1, 0, &keys[..1]), 0);
+}

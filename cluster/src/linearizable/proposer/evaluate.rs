@@ -1,6 +1,10 @@
 //! Evaluates the replies of the replicas: wait, request again, propose, or end.
 //!
 //! Invariant: decided from all replies so far, never from the last one alone.
+//!
+//! A chosen proposal is also sent to the replicas that have not replied to ASK, which would otherwise have to catch up.
+//! That is safe because a replica accepts it only if it has promised the ballot. It cannot tell this ACCEPT from one
+//! that was sent because its promise arrived in time, and its vote is not counted.
 
 use annulus_engine::model::Timestamp;
 use annulus_net::wire::fields::OnceId;
@@ -170,6 +174,8 @@ impl KeyOp {
         let needed = if matches!(proposal.then, Ended::Written(..)) { self.needed } else { 0 };
         if self.have(needed, |vote| *vote == Vote::Accepted) {
             self.is_accepted = true;
+            let silent = self.voters.iter().filter(|voter| voter.vote == Vote::Silent);
+            out.extend(silent.map(|voter| Step::Accept(voter.node)));
             let acks = u8::try_from(acks).unwrap_or(u8::MAX);
             return match proposal.then {
                 Ended::Written(version, _) => self.end(Ended::Written(version, acks), out),

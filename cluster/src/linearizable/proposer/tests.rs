@@ -129,3 +129,24 @@ fn write_to_all_replicas_ends_once_a_replica_has_failed() {
     op.accepted(moment(0), NodeId(2), version.0, &mut out);
     assert_eq!(out.pop(), Some(Step::End(Ended::MayBeApplied(2))));
 }
+
+#[test]
+fn chosen_write_is_sent_to_a_replica_whose_promise_is_late() {
+    let replicas = [NodeId(1), NodeId(2), NodeId(3)];
+    let goal = Goal::Write(Expect::Always, None);
+    let mut op = KeyOp::new(NodeId(1), &[&replicas], goal, 0, Instant(u64::MAX), 7);
+    let (version, mut out) = ((Timestamp(9), Dot::default()), Vec::new());
+    op.begin_after_queue(moment(0), None, &mut out);
+    op.balloted(version, &mut out);
+    for from in [NodeId(1), NodeId(2)] {
+        let reply = (accepted(5), Memory::default(), true);
+        assert!(op.handle_reply(moment(0), from, version.0, reply, &mut out));
+    }
+    op.proposed(&mut out);
+    assert_eq!(out.last(), Some(&Step::Accept(NodeId(2))));
+    out.clear();
+    for from in [NodeId(1), NodeId(2)] {
+        op.accepted(moment(0), from, version.0, &mut out);
+    }
+    assert_eq!(out, [Step::Accept(NodeId(3)), Step::End(Ended::Written(version, 2))]);
+}

@@ -471,10 +471,10 @@ impl Replication {
                 };
                 return self.run_on_quorums(cx, target, deadline, placed);
             }
-            (Plan::Here, _) if self.operations.would_miss_deadline(cx, deadline) => {
-                cx.refuse_overloaded(target);
-            }
-            (Plan::Here, _) if !self.keys.has_room(self.operations.health()) => {
+            (Plan::Here, _)
+                if self.operations.would_miss_deadline(cx, deadline)
+                    || !self.keys.has_room(self.operations.health()) =>
+            {
                 return Err(NoRoom(target.defer()));
             }
             (Plan::Here, _) => {

@@ -3,6 +3,7 @@
 //! ```text
 //! gate -> earlier requests wait in its lane or for its key -> waits
 //!      -> a window or a limit of this shard is full        -> waits
+//!      -> the work in progress would outlast its deadline  -> waits
 //!      -> begins, as it does almost always
 //! each loop iteration: the lanes take turns until none has room; BUSY for requests that are out of time
 //! ```

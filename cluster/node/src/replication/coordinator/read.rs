@@ -34,7 +34,8 @@ use crate::replication::coordinator::{MISROUTED_READ, NoRoom, Quorums};
 use crate::replication::replica::{self, Replica};
 
 impl Operations {
-    /// Whether a request would only wait for other replicas until its deadline.
+    /// Whether a request that began now would only wait for other replicas until its deadline. The estimate comes from
+    /// one short interval, so it lets the request wait for room instead of refusing it.
     pub(super) fn would_miss_deadline<D: Disk, R: Runtime>(
         &self,
         cx: &Context<D, R>,
@@ -57,8 +58,7 @@ impl Operations {
         Quorums { requirement, replicas, others, fallbacks, .. }: Quorums<'_>,
     ) -> Result<(), NoRoom> {
         if self.would_miss_deadline(cx, deadline) {
-            cx.refuse_overloaded(target);
-            return Ok(());
+            return Err(NoRoom(target.defer()));
         }
         let moment = cx.moment();
         let freshness = (get.max_staleness_ms > 0).then(|| {

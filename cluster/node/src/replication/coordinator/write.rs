@@ -64,15 +64,17 @@ impl Operations {
         Quorums { requirement, replicas, others, data_centres, fallbacks }: Quorums<'_>,
         flags: OperationFlags,
     ) -> Result<(), NoRoom> {
-        if self.would_miss_deadline(cx, deadline)
-            || cx.would_miss_deadline(WaitStage::Log, deadline)
-        {
-            cx.refuse_overloaded(target);
-            return Ok(());
-        }
         let may_need_task =
             mutation.merge == Merge::Siblings || !matches!(mutation.condition, Condition::None);
-        if may_need_task && (self.own_writes >= OWN_WRITES_MAX || cx.tasks.len() >= TASKS_MAX) {
+        let has_no_task = || {
+            self.own_writes >= OWN_WRITES_MAX
+                || cx.tasks.len() >= TASKS_MAX
+                || cx.would_miss_deadline(WaitStage::Read, deadline)
+        };
+        if self.would_miss_deadline(cx, deadline)
+            || cx.would_miss_deadline(WaitStage::Log, deadline)
+            || (may_need_task && has_no_task())
+        {
             return Err(NoRoom(target.defer()));
         }
         let coordinator = &mut self.coordinator;

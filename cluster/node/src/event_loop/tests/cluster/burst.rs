@@ -4,6 +4,7 @@ use annulus_net::server_connection::Purpose;
 use annulus_net::wire::fields::Level;
 
 use super::*;
+use crate::context::admission::{INTERVAL_NANOS, WaitStage};
 use crate::metadata::namespaces::Mode;
 
 /// Several windows.
@@ -68,6 +69,26 @@ fn burst_waits_and_reaches_every_replica_in_each_mode() {
         assert_all(&mut cluster, &gets, Status::OK);
         assert_eq!(waiting_bytes(&cluster), 0);
     }
+}
+
+#[test]
+fn burst_is_not_refused_after_one_slow_interval() {
+    let (mut cluster, keys) = (Cluster::new(3), keys(BURST));
+    let is_overloaded = |cluster: &Cluster| {
+        let admission = &cluster.nodes[0].server.cx.admission;
+        admission.would_miss_deadline(WaitStage::Replicas, 100, 5_000 * MS)
+    };
+    cluster.nodes[0].server.cx.admission.record_wait(WaitStage::Replicas, MS);
+    cluster.run(2 * INTERVAL_NANOS);
+    cluster.nodes[0].server.cx.admission.record_wait(WaitStage::Replicas, 90 * MS);
+    assert!((0..1_000).any(|_| {
+        cluster.turn();
+        is_overloaded(&cluster)
+    }));
+    let flags = OperationFlags::default();
+    let puts = begin(&mut cluster, keys.iter().map(|key| put(0, key, Level::Default)));
+    let gets = begin(&mut cluster, keys.iter().map(|key| get_of(0, key, flags)));
+    assert_all(&mut cluster, &[puts, gets].concat(), Status::OK);
 }
 
 #[test]

@@ -90,10 +90,16 @@ pub(crate) enum NodeError {
     MemberName { found: String, wanted: String },
     #[error(
         "{0} contains the data of a single node that is not first in `join`, or has another cluster secret. To build \
-         the cluster on this data, list this node first, and give every node the secret file from `annulus cert \
-         secret --data-dir {0}`. Otherwise, choose an empty data-dir"
+         the cluster on this data, list this node first, give the other nodes empty data directories, and give every \
+         node the secret file from `annulus cert secret --data-dir {0}`. Otherwise, choose an empty data-dir"
     )]
     UnnamedCluster(String),
+    #[error(
+        "{} contains the data of a single node, but the nodes in `join` already form a cluster. To join it, choose \
+         an empty data-dir. To export this data, start the node with --standalone",
+        .0.display()
+    )]
+    ClusterExists(PathBuf),
     #[error(
         "{} was separated from its cluster with --standalone; pass that flag again to read its data, or choose an \
          empty data-dir to join the cluster",

@@ -213,6 +213,27 @@ fn init_creates_nothing_while_another_cluster_may_need_the_node() {
 }
 
 #[test]
+fn single_node_takes_the_name_only_if_the_cluster_does_not_exist() {
+    let dir = scratch();
+    let named = Named::new(dir.path());
+    let run_alone = |value| {
+        let alone = Setup::new(named.setups[0].data_dir()).with("shards", "1");
+        let alone = alone.with("partition-bits", "7");
+        let alone = alone.with("cluster-secret-file", named.secret.to_str().unwrap()).start();
+        named.succeed(&alone, &["put", "k", value]);
+        let _ = alone.terminate();
+    };
+    run_alone("first");
+    let mut nodes = named.start(&[0, 1, 2], || ());
+    assert!(named.succeed(&nodes[2], &["get", "k"]).contains("first"));
+
+    lose_disk(nodes.remove(0));
+    run_alone("second");
+    let refusal = named.setups[0].refusal();
+    assert!(refusal.stderr.contains("already form a cluster"), "{refusal:?}");
+}
+
+#[test]
 fn running_node_exits_when_its_directory_is_replaced() {
     let dir = scratch();
     let (data, hidden) = (dir.path().join("node"), dir.path().join("hidden"));

@@ -236,7 +236,14 @@ impl World {
         };
         self.hosts[at].process = Process::Down;
         match start {
-            Start::Open => self.boot(at),
+            Start::Open => {
+                let dir = self.hosts[at].dir.as_ref().unwrap();
+                if self.setup == Setup::Named && dir.name.is_none() {
+                    let is_empty = |other: &usize| self.hosts[*other].dir.is_none();
+                    assert!(contacts.iter().all(is_empty), "a second cluster takes the name");
+                }
+                self.boot(at);
+            }
             Start::OpenStandalone => {
                 assert!(is_standalone || self.setup != Setup::Named, "it serves apart unasked");
                 self.hosts[at].dir.as_mut().unwrap().eligibility = Eligibility::Standalone;
@@ -471,6 +478,7 @@ fn start_rules_hold_with_lost_copied_and_rolled_back_directories() {
         Refusal::Copy(node),
         Refusal::Removed,
         Refusal::OwnCluster,
+        Refusal::ClusterExists,
         Refusal::DirectoryName,
         Refusal::MemberName,
     ];

@@ -5,6 +5,7 @@
 //!
 //! Invariant: a directory with data never gets another identity. A node with a cluster secret creates a cluster only if
 //! every other listed node has confirmed that it has no data; with a cluster name, an operator must also request it.
+//! A single node takes a cluster name only after the same confirmations.
 
 pub mod roll_call;
 
@@ -169,7 +170,7 @@ pub enum Start {
     Refuse(Refusal),
 }
 
-/// What a node with an empty directory waits for.
+/// What a node that belongs to no cluster of several nodes waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
     /// A member that accepts it.
@@ -199,6 +200,8 @@ pub enum Refusal {
     Removed,
     /// The directory contains a cluster of its own, but the options specify another one.
     OwnCluster,
+    /// The directory contains a single node that could begin the named cluster, but that cluster exists already.
+    ClusterExists,
     /// The directory has another cluster name.
     DirectoryName,
     /// A node in `join` has another cluster name.
@@ -237,7 +240,7 @@ pub fn decide(directory: Directory, options: Options, replies: Option<&[Reply]>)
         _ if options.formation.is_named() && directory.volume == Volume::NotMounted => {
             Start::Refuse(Refusal::NotMounted)
         }
-        Some(stored) => with_data(stored, options.formation),
+        Some(stored) => with_data(stored, options.formation, replies),
         None => without_data(directory.volume, options, replies),
     };
     if matches!(start, Start::Create | Start::CreateFromList | Start::Join) {
@@ -249,7 +252,7 @@ pub fn decide(directory: Directory, options: Options, replies: Option<&[Reply]>)
     start
 }
 
-fn with_data(stored: Stored, formation: Formation) -> Start {
+fn with_data(stored: Stored, formation: Formation, replies: Option<&[Reply]>) -> Start {
     let may_rejoin = matches!(formation.position(), Some(Position::First | Position::Other));
     match stored.eligibility {
         Eligibility::Standalone if formation.is_named() => Start::Refuse(Refusal::Standalone),
@@ -264,12 +267,24 @@ fn with_data(stored: Stored, formation: Formation) -> Start {
             // Only one node can be the beginning of the cluster, however many have run alone.
             _ if formation.may_init() && stored.name == Name::Same => Start::Open,
             (History::Unused, Formation::Named(_)) => Start::SetAside,
-            _ if formation.may_init() && stored.has_secret => Start::Open,
+            _ if formation.may_init() && stored.has_secret => take_name(replies),
             (_, Formation::Named(_) | Formation::Join | Formation::Secret(Position::Other)) => {
                 Start::Refuse(Refusal::OwnCluster)
             }
             _ => Start::Open,
         },
+    }
+}
+
+/// A single node without a name may have been created after the disk of the named cluster's first node was lost.
+fn take_name(replies: Option<&[Reply]>) -> Start {
+    match replies {
+        None => Start::Probe,
+        Some(replies) if replies.iter().any(|it| matches!(it, Reply::Member { .. })) => {
+            Start::Refuse(Refusal::ClusterExists)
+        }
+        Some(replies) if replies.iter().all(|it| *it == Reply::Empty) => Start::Open,
+        Some(_) => Start::Wait(Wait::Confirmations),
     }
 }
 

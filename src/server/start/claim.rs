@@ -30,7 +30,7 @@ use crate::node::exclusion::Exclusion;
 use crate::node::replacement::Replacement;
 use crate::node::{Node, NodeIdentity};
 use crate::start::directory;
-use crate::start::formation::{self, EmptyDirectory, Listeners};
+use crate::start::formation::{self, Formed, Listeners, NewDirectory};
 use crate::start::initial::{Begun, random_numbers};
 use crate::start::survey::{self, BOOT_EPOCH_NAME, Survey};
 use crate::start::{options, recycle, single_node, standalone};
@@ -97,6 +97,10 @@ async fn claim_locked(
     let new_boots = || Boots::new(runtime.wall().0 / 1_000_000);
     let mut boots =
         survey.boots.unwrap_or_else(|| starts.map_or_else(new_boots, |_| Boots::default()));
+    let form = |free_bytes| {
+        let directory = NewDirectory { evidence: survey.evidence, locked: &locked, free_bytes };
+        formation::run(node, directory, options, listeners)
+    };
     let begun = match stored {
         Some((found, mut schema)) => {
             if let Some(wanted) = config.shards.filter(|wanted| *wanted != found.shard_count) {
@@ -105,6 +109,10 @@ async fn claim_locked(
                     found: found.shard_count,
                     wanted,
                 });
+            }
+            if start == Start::Probe && !matches!(form(disk.space(dir).await?.free)?, Formed::Kept)
+            {
+                return Ok(None);
             }
             if start == Start::OpenStandalone {
                 let (own, peer) = (NodeId(found.node.0), node.peer_name());
@@ -116,16 +124,13 @@ async fn claim_locked(
         None => {
             let free_bytes = disk.space(dir).await?.free;
             config.check_room(free_bytes, total)?;
-            let empty = EmptyDirectory { evidence: survey.evidence, locked: &locked, free_bytes };
-            let Some(begun) = formation::run(node, empty, options, listeners)? else {
-                return Ok(None);
-            };
+            let Formed::New(begun) = form(free_bytes)? else { return Ok(None) };
             begun.schema.save(disk, dir).await?;
             if starts.is_none() {
                 // A join may have waited for a later second.
                 boots = new_boots();
             }
-            begun
+            *begun
         }
     };
     // Only this thread sets it.
@@ -154,6 +159,7 @@ fn explain(node: &Node, survey: &Survey, why: Refusal) -> NodeError {
         Refusal::OwnCluster => {
             NodeError::AlreadyBootstrapped { dir, address: node.client_address() }
         }
+        Refusal::ClusterExists => NodeError::ClusterExists(dir),
         Refusal::DirectoryName | Refusal::MemberName => {
             NodeError::DirectoryName { dir, found: survey.cluster_name.clone().unwrap_or_default() }
         }

@@ -1,5 +1,5 @@
-//! The start of a node with an empty data directory: rounds of a probe and a decision, until the node has created a
-//! cluster or joined one.
+//! The start of a node that has no cluster yet: rounds of a probe and a decision, until the node has created a cluster
+//! or joined one, or may give the cluster name to its single node.
 //!
 //! Invariant: nothing is stored while the node waits, and no round acts on a directory other than the locked one.
 //! Runs before any shard serves, and blocks the thread.
@@ -34,9 +34,9 @@ const LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// Attempts to find a cluster before `bootstrap` creates one.
 const SEARCH_TRIES: u32 = 3;
 
-/// A locked data directory that contains no node.
+/// A locked data directory that contains no node, or a single node without the cluster name.
 #[derive(Clone, Copy)]
-pub(super) struct EmptyDirectory<'a> {
+pub(super) struct NewDirectory<'a> {
     pub(super) evidence: Directory,
     pub(super) locked: &'a DataDirectory,
     pub(super) free_bytes: u64,
@@ -49,8 +49,19 @@ pub(crate) struct Listeners<'a> {
     pub(crate) peer: Option<&'a TcpListener>,
 }
 
+/// How the wait has ended.
+pub(super) enum Formed {
+    /// The node has created a cluster or joined one.
+    New(Box<Begun>),
+    /// The single node in the directory begins the cluster.
+    Kept,
+    /// The directory has been replaced meanwhile, as by a mount.
+    Replaced,
+}
+
 /// The result of a round.
 enum Round {
+    Kept,
     Created(Begun),
     Joined(Begun),
     /// The reason, for the log.
@@ -60,7 +71,7 @@ enum Round {
 /// A node that has no cluster yet.
 struct Newcomer<'a> {
     node: &'a Node,
-    directory: EmptyDirectory<'a>,
+    directory: NewDirectory<'a>,
     options: Options,
     /// Only on a named node that may create the cluster.
     former_peers: Option<FormerPeers<'a>>,
@@ -71,14 +82,13 @@ struct Newcomer<'a> {
     has_requested_join: bool,
 }
 
-/// Waits until the node has created a cluster or joined one. Returns `None` if the directory has been replaced
-/// meanwhile, as by a mount.
+/// Waits until the node has a cluster.
 pub(super) fn run(
     node: &Node,
-    directory: EmptyDirectory<'_>,
+    directory: NewDirectory<'_>,
     options: Options,
     listeners: Listeners<'_>,
-) -> Result<Option<Begun>, NodeError> {
+) -> Result<Formed, NodeError> {
     let (file, contacts) = (node.settings.cluster_secret_file(), options::contacts(node));
     if file.is_some() && options::lists_own_peer_address(node) {
         return Err(NodeError::SecretWithPeerList);
@@ -106,7 +116,7 @@ pub(super) fn run(
 
 impl Newcomer<'_> {
     #[expect(clippy::disallowed_methods, reason = "the shard does not run yet")]
-    fn wait(mut self) -> Result<Option<Begun>, NodeError> {
+    fn wait(mut self) -> Result<Formed, NodeError> {
         let dir = &self.node.config().data_dir;
         let socket = self.options.formation.is_named().then(|| init::Listener::bind(dir));
         let socket = socket.transpose().map_err(NodeError::file(&dir.join(init::SOCKET_NAME)))?;
@@ -115,7 +125,7 @@ impl Newcomer<'_> {
         let is_in_place = || locked.is_in_place().unwrap_or(false);
         while self.node.state() != State::Draining {
             if !is_in_place() {
-                return Ok(None);
+                return Ok(Formed::Replaced);
             }
             let caller = socket.as_ref().and_then(init::Listener::accept);
             let request = caller.as_ref().map(|caller| caller.request);
@@ -124,8 +134,10 @@ impl Newcomer<'_> {
                 caller.reply(&self.outcome(&round, request));
             }
             match round? {
+                _ if !is_in_place() => return Ok(Formed::Replaced),
+                Round::Kept => return Ok(Formed::Kept),
                 Round::Created(begun) | Round::Joined(begun) => {
-                    return Ok(is_in_place().then_some(begun));
+                    return Ok(Formed::New(Box::new(begun)));
                 }
                 Round::Waiting(reason) => {
                     let is_recent = |(last, at): &(String, Instant)| {
@@ -146,7 +158,9 @@ impl Newcomer<'_> {
     fn outcome(&self, round: &Result<Round, NodeError>, request: Option<Request>) -> Outcome {
         let can_create = self.options.formation.may_init();
         match round {
-            Ok(Round::Created(_)) => Outcome::Created { nodes: probe::listed_count(self.node) },
+            Ok(Round::Created(_) | Round::Kept) => {
+                Outcome::Created { nodes: probe::listed_count(self.node) }
+            }
             Ok(Round::Joined(_)) => Outcome::Joined,
             Ok(Round::Waiting(_)) if request == Some(Request::Create) && !can_create => {
                 Outcome::Refused(format!(
@@ -208,11 +222,11 @@ impl Newcomer<'_> {
                 found: detail,
                 wanted: node.settings.cluster_name().unwrap_or_default(),
             }),
-            Start::Open
-            | Start::OpenStandalone
-            | Start::SetAside
-            | Start::Probe
-            | Start::Refuse(_) => {
+            Start::Open => Ok(Round::Kept),
+            Start::Refuse(Refusal::ClusterExists) => {
+                Err(NodeError::ClusterExists(node.config().data_dir.clone()))
+            }
+            Start::OpenStandalone | Start::SetAside | Start::Probe | Start::Refuse(_) => {
                 unreachable!("{start:?} is decided before the nodes are asked")
             }
         }
@@ -256,6 +270,10 @@ impl Newcomer<'_> {
                 "waiting for a node of the cluster to respond ({detail}). To join a cluster, set `join` to the \
                  client address of any node. To bootstrap one, list the peer addresses of all its nodes, including \
                  this one"
+            ),
+            (Wait::Confirmations, _) if self.directory.evidence.stored.is_some() => format!(
+                "waiting to build the cluster on the single node in {dir}; start the other nodes in `join` with empty \
+                 data directories. Waiting for a member {detail}"
             ),
             (Wait::Confirmations, _) => format!("waiting to join the cluster {detail}"),
             (Wait::CreateRequest, _) => format!(

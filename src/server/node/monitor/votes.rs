@@ -41,15 +41,19 @@ impl Monitor {
 
     /// The votes require replies from all members, so waiting longer for one that is down would not help.
     fn wait_max(&self, node: &Node) -> Duration {
-        let nodes = self.assess(node).map(|(view, _)| view.nodes).unwrap_or_default();
-        match nodes.iter().any(|it| it.reach == Reach::Unreachable) {
+        let Some((view, _)) = self.assess(node) else { return WAIT_MAX };
+        let member = |id| view.schema.map().and_then(|map| map.member(id));
+        // No reply is expected of a node that is being replaced.
+        let is_replaced = |id| member(id).is_some_and(|it| it.state == MemberState::Dead);
+        match view.nodes.iter().any(|it| it.reach == Reach::Unreachable && !is_replaced(it.node)) {
             true => CONNECTING_MAX,
             false => WAIT_MAX,
         }
     }
 
     fn missing(&self, node: &Node) -> Option<Missing> {
-        if !node.has_other_members() {
+        // A node with a full disk cannot catch up, but it serves and forwards requests.
+        if !node.has_other_members() || self.faults(node).contains(Fault::DiskFull) {
             return None;
         }
         let can_vote = node.health().iter().all(|shard| shard.can_vote());

@@ -210,7 +210,12 @@ impl Services {
         let _one_change_at_a_time = self.node.changing.lock().await;
         if schema.epoch() > self.node.schema().epoch() {
             self.node.check_directory();
-            schema.save(&self.disk, &self.node.config().data_dir).await?;
+            let saved = schema.save(&self.disk, &self.node.config().data_dir).await;
+            if saved.is_err() && self.node.has_other_members() {
+                self.node.monitor().note_unstored_schema(schema.epoch());
+                self.node.changed();
+            }
+            saved?;
             let (copies, known) = (schema.placement_groups(), self.node.known_rings());
             if let Some(map) = schema.map().cloned()
                 && let Ok(rings) =

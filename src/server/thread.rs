@@ -258,6 +258,7 @@ pub(crate) async fn run(
         addresses_known: 0,
         schema: known,
         config: node.live_config(),
+        refuses_clients: false,
         drain_until: None,
         leave_until: None,
         next_note: Instant(0),

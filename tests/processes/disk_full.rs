@@ -15,6 +15,7 @@ use annulus_net::client::{BlockingNamespace, Error, WriteOptions};
 use annulus_net::wire::{Class, Status};
 
 use crate::support::nodes::free_ports;
+use crate::support::schedule;
 use crate::support::server::{Server, Setup, annulus, eventually, scratch, skip};
 
 const SCRIPT: &str = "mount -t tmpfs -o size=192m tmpfs \"$0\" && exec \"$@\"";
@@ -188,7 +189,7 @@ fn node_starts_and_serves_reads_with_no_free_space() {
 }
 
 #[test]
-fn backup_leaves_out_a_node_that_has_no_space_for_its_snapshot() {
+fn node_without_a_free_byte_is_left_out_by_backups_and_by_clients() {
     if !namespaces_are_allowed() {
         skip("this host lets nobody mount a tmpfs of their own");
         return;
@@ -216,6 +217,25 @@ fn backup_leaves_out_a_node_that_has_no_space_for_its_snapshot() {
     let target = target.to_str().unwrap();
     let _ = first.cli(&["backup", target]).expect_code(0);
     let _ = annulus(["backup", "verify", target]).expect_code(0);
+
+    // It would otherwise report that the new namespace does not exist.
+    schedule::release_slot();
+    let mut names = (0..).map(|number| format!("new{number}"));
+    let mut name = String::new();
+    eventually("the node reports outdated metadata", timeout, || {
+        io::copy(&mut io::repeat(7), &mut other).unwrap_err();
+        name = names.next().unwrap();
+        let _ = first.cli(&["ns", "create", &name]);
+        full.http("GET /ready HTTP/1.0\r\n\r\n").1.contains("cannot store the cluster's metadata")
+    });
+    eventually("the namespace exists", timeout, || {
+        let _ = first.cli(&["ns", "create", &name]);
+        first.cli(&["put", "k", "v", "--ns", &name]).code == 0
+    });
+    let read = full.cli(&["get", "k", "--ns", &name]);
+    assert!(read.code == 3 || read.text().contains('v'), "{read:?}");
+    other.set_len(0).unwrap();
+    eventually("it serves again", timeout, || full.cli(&["get", "k", "--ns", &name]).code == 0);
 }
 
 /// The data itself fills the disk, down to the reserve and no further.

@@ -424,6 +424,13 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             self.replication.forwards.announce_stop(&mut self.cx);
             self.must_confirm_stop = !self.replication.forwards.is_empty();
         }
+        self.connections.redis.is_draining = true;
+        self.disconnect_clients(wires);
+    }
+
+    /// Finishes the requests of the connected clients, and refuses their further ones, so that they use another node.
+    #[doc(hidden)]
+    pub fn disconnect_clients(&mut self, wires: &mut dyn Wires) {
         for (connection, session) in self.connections.sessions.iter_mut() {
             if let Some(out) = wires.out(connection) {
                 session.wire.drain(out);

@@ -27,6 +27,9 @@ use annulus_admin::HealthReport;
 /// How long a node that has started waits for its connections to all members before it reports that it is ready.
 const CONNECTING_MAX: Duration = Duration::from_secs(10);
 
+/// A failure to store a schema counts for this long. The other nodes send the schema again every 10 s.
+const UNSTORED_SCHEMA_MAX: Duration = Duration::from_secs(30);
+
 /// What the threads of a node have published about its health.
 #[derive(Default)]
 pub(crate) struct Monitor {
@@ -44,6 +47,8 @@ pub(crate) struct Monitor {
     has_reached_all: AtomicBool,
     /// Whether the wait of `votes.rs` is over.
     has_awaited_votes: AtomicBool,
+    /// The epoch of the last schema that could not be stored, and when.
+    unstored_schema: RwLock<Option<(u64, Instant)>>,
 }
 
 /// What the disk probe and the main thread have found out about the disk.
@@ -73,6 +78,11 @@ impl Monitor {
             .or_else(|| when(state == State::Draining, "draining"))
             .or_else(|| conflict::exists(node).then(conflict_message))
             .or_else(|| faults.breakdown().map(|it| format!("this node has {}", it.description())))
+            .or_else(|| {
+                let reason =
+                    "this node cannot store the cluster's metadata; free space on its disk";
+                when(faults.contains(Fault::MetadataOutdated), reason)
+            })
             .or_else(|| clock_reason(node.clock_off_us()))
             .or_else(|| {
                 let can_serve = self.assess(node).is_none_or(|(_, it)| it.can_serve);
@@ -112,6 +122,19 @@ impl Monitor {
             .fold(disk | outage_faults(node, &node.schema()), |all, it| all | it)
             .with(Fault::ClockWrong, node.clock_off_us() != 0)
             .with(Fault::Stopping, node.state() == State::Draining)
+            .with(Fault::MetadataOutdated, self.is_outdated(&node.schema()))
+    }
+
+    /// Records that the cluster has a schema of this epoch, which this node has failed to store.
+    #[expect(clippy::disallowed_methods, reason = "several threads compare it")]
+    pub(crate) fn note_unstored_schema(&self, epoch: u64) {
+        *write(&self.unstored_schema) = Some((epoch, Instant::now()));
+    }
+
+    /// Whether the node cannot replace this schema. It would then admit dropped users, and miss new namespaces.
+    pub(crate) fn is_outdated(&self, schema: &Schema) -> bool {
+        cloned(&self.unstored_schema)
+            .is_some_and(|(epoch, at)| epoch > schema.epoch() && at.elapsed() < UNSTORED_SCHEMA_MAX)
     }
 
     /// Whether every member is reachable, and none reports incomplete replicas.

@@ -158,6 +158,8 @@ pub(super) struct Served {
     pub(super) schema: Arc<Schema>,
     /// The configuration that it has.
     pub(super) config: Arc<Config>,
+    /// Whether clients are disconnected, because the node cannot store the current schema.
+    pub(super) refuses_clients: bool,
     pub(super) drain_until: Option<Instant>,
     /// When the last answers must have been sent.
     pub(super) leave_until: Option<Instant>,
@@ -173,7 +175,7 @@ impl Served {
             self.handle_node_changes(now);
         }
         let (server, port, peers) = (&mut self.server, &self.port, &mut self.peers);
-        let envelopes = &mut self.envelopes;
+        let (envelopes, refuses_clients) = (&mut self.envelopes, self.refuses_clients);
         let mut on_event = |server: &mut _, connections: &mut Connections, event: Event<'_>| {
             let mut receive = |links: &mut LinkSet, from: &PeerHello, message: &[u8]| {
                 if !links.is_held() || envelopes.bytes.len() < ENVELOPES_DEFERRED_MAX {
@@ -184,9 +186,10 @@ impl Served {
                 // A full mesh drops the socket, which closes it; the node dials again.
                 let _ = port.send(shard as usize, ShardMessage::Connection(detached));
             };
-            let event = peers.event(now, connections, event, &mut receive, &mut hand_over);
-            if let Some(event) = event {
-                handle(server, port, connections, event);
+            match peers.event(now, connections, event, &mut receive, &mut hand_over) {
+                Some(Event::Opened(id, _)) if refuses_clients => connections.abort(id),
+                Some(event) => handle(server, port, connections, event),
+                None => {}
             }
         };
         let (mut worked, mut rest) = (false, completions);
@@ -316,6 +319,10 @@ impl Served {
     /// Uses the shard's own schema, so that no request is served before the shard knows the cluster's users.
     fn follow_outage(&mut self) {
         self.server.set_outage(outage_faults(&self.node, &self.schema).outage());
+        self.refuses_clients = self.node.monitor().is_outdated(&self.schema);
+        if self.refuses_clients {
+            self.server.disconnect_clients(&mut SocketWires(self.sockets.connections()));
+        }
     }
 
     fn note_health(&mut self, now: Instant) {

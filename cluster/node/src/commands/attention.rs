@@ -52,6 +52,9 @@ fn of_fault(id: u32, fault: Fault) -> Option<Attention> {
             "their linearizable keys are unavailable, because they could revert. Start every node that still has \
              its disk. Only if there is none, accept the loss: annulus recover --force"
         }
+        Fault::MetadataOutdated => {
+            "it refuses clients until it can write to its data directory; free space on its disk"
+        }
         Fault::DiskFull
         | Fault::Behind
         | Fault::Conflict

@@ -118,12 +118,11 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     }
 
     /// Lets all connections look at their next commands again, because the schema or the state of the node is another.
-    pub(crate) fn review_redis(&mut self, is_draining: bool) {
+    pub(crate) fn review_redis(&mut self, must_close: bool) {
         let redis = &mut self.connections.redis;
         redis.databases = databases(&self.cx.schema);
-        redis.is_draining |= is_draining;
         for (connection, session) in redis.sessions.iter_mut() {
-            session.is_closing |= is_draining;
+            session.is_closing |= must_close;
             redis.unblocked.push(connection);
         }
     }

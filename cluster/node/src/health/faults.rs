@@ -41,6 +41,8 @@ pub enum Fault {
     MajorityLost = 12,
     /// The disk has space again, but the node still lacks writes that it refused. Reads prefer other replicas.
     Behind = 13,
+    /// The node cannot store the cluster's current users and namespaces, so it refuses clients.
+    MetadataOutdated = 14,
 }
 
 /// A set of faults. In JSON it is a list of names.
@@ -93,6 +95,7 @@ impl Fault {
         Fault::AwaitingNodes,
         Fault::MajorityLost,
         Fault::Behind,
+        Fault::MetadataOutdated,
     ];
 
     /// The name in JSON and in the metrics.
@@ -113,6 +116,7 @@ impl Fault {
             Fault::AwaitingNodes => "awaiting_nodes",
             Fault::MajorityLost => "majority_lost",
             Fault::Behind => "behind",
+            Fault::MetadataOutdated => "metadata_outdated",
         }
     }
 
@@ -134,6 +138,7 @@ impl Fault {
             Fault::AwaitingNodes => "not reached every node of the bootstrap list",
             Fault::MajorityLost => "partitions that have lost a majority of their replicas",
             Fault::Behind => "not caught up after a full disk",
+            Fault::MetadataOutdated => "outdated metadata that it cannot replace",
         }
     }
 

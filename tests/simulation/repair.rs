@@ -214,7 +214,9 @@ fn accepted_log_loss_is_recovered_from_other_replicas() {
         record(&cluster, 1, LWW, index);
         record(&cluster, 1, SIBLINGS, index);
     }
-    assert!(counter(&cluster, "refilled_records") > 10);
+    // How many records were only in the log depends on the last flush. The rebuild must fetch all of them.
+    assert!(counter_of(&cluster, 1, "refilled_records") > 0);
+    assert_eq!(counter_of(&cluster, 1, "synced_records"), 0);
     compare(&mut cluster);
     assert_eq!(counter(&cluster, "repair_faults"), 0);
 }

@@ -113,13 +113,17 @@ fn guarantees_hold_while_the_number_of_replicas_changes() {
 
 #[test]
 fn guarantees_fail_if_remaining_replicas_are_read_too_early() {
-    let is_missed = |seed: &u64| {
-        let mut scenario = ClusterScenario::draw_with_replica_counts(*seed);
+    let run = |seed, has_rule| {
+        let mut scenario = ClusterScenario::draw_with_replica_counts(seed);
+        // With this load and few other faults, more than half of the seeds show the violation.
+        (scenario.options, scenario.nanos) = (options(seed), 12 * SECOND);
+        scenario.severity.fault_count = 1;
         // One change that adds no replica, so that only the remaining ones are not awaited.
         scenario.chapters = 1;
         scenario.moves = (1, &[(1, 0)]);
-        scenario.options.rules.new_owners_ready = false;
-        scenario.run().is_err()
+        scenario.options.rules.new_owners_ready = has_rule;
+        scenario.run()
     };
-    println!("seed {}", (0..100).find(is_missed).expect("a scenario needs the rule"));
+    let seed = (0..30).find(|seed| run(*seed, false).is_err()).expect("a scenario needs the rule");
+    run(seed, true).unwrap_or_else(|found| panic!("{found}"));
 }

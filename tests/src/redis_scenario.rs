@@ -48,10 +48,12 @@ impl RedisScenario {
         }
         let clients = rng.between(3, 8);
         let pipelines = rng.between(100, 400);
+        // One request must then create the database, which takes two round trips.
+        let timeout_ms_min = u64::from(is_mixed) * 5 * cluster.options.conditions.delay_max / MS;
         let redis = RedisOptions {
             mode: None,
             others_durability: is_mixed.then_some(Durability::Periodic { window_ms: 1_000 }),
-            request_timeout_ms: [200, 1_000, 10_000][rng.index(3)],
+            request_timeout_ms: [200, 1_000, 10_000][rng.index(3)].max(timeout_ms_min),
             clients: u32::try_from(clients).expect("a few"),
             keys: rng.between(1, 3),
             pause_nanos_max: 2 * cluster.nanos * clients / pipelines,

@@ -168,8 +168,8 @@ impl NodeServices for Services {
         self.node.admission.replacement.may_lack_data()
     }
 
-    fn note_can_vote(&self, shard: u32) {
-        self.node.health()[shard as usize].note_can_vote();
+    fn note_can_vote(&self, shard: u32, generation: u32) {
+        self.node.health()[shard as usize].note_can_vote(generation);
     }
 
     fn accept_loss(&self) {

@@ -406,6 +406,8 @@ fn joined_cluster_survives_the_loss_of_a_node_as_soon_as_all_are_ready() {
         eventually("it is ready", TIMEOUT, || node.http("GET /ready HTTP/1.0\r\n\r\n").0 == 200);
     }
     drop(nodes.remove(0).kill_nine());
+    // The votes must also survive a restart.
+    let nodes: Vec<Server> = nodes.into_iter().map(|it| it.kill_nine().start()).collect();
     succeed(&nodes[0], &["ns", "create", "locks", "--mode", "linearizable"]);
     succeed(&nodes[1], &["put", "k", "v", "--ns", "locks"]);
     // A scan requires a quorum of every partition.

@@ -85,8 +85,8 @@ pub(crate) struct ShardHealth {
     is_stalled: AtomicBool,
     /// Whether it was logged that its loop does not run.
     is_stall_logged: AtomicBool,
-    /// Whether all members have replied to it since its start, and it has caught up with them.
-    can_vote: AtomicBool,
+    /// It can vote on its partitions in the topologies below this generation.
+    votes_below: AtomicU64,
     /// Updated with each snapshot of its metrics.
     pub(crate) row_cache: RowCacheMetrics,
 }
@@ -110,7 +110,7 @@ impl ShardHealth {
             log_progress: AtomicU64::new(0),
             is_stalled: AtomicBool::new(false),
             is_stall_logged: AtomicBool::new(false),
-            can_vote: AtomicBool::new(false),
+            votes_below: AtomicU64::new(0),
             row_cache: RowCacheMetrics::default(),
         }
     }
@@ -150,12 +150,12 @@ impl ShardHealth {
         Faults::from_bits(self.faults.load(Ordering::Relaxed))
     }
 
-    pub(crate) fn note_can_vote(&self) {
-        self.can_vote.store(true, Ordering::Relaxed);
+    pub(crate) fn note_can_vote(&self, generation: u32) {
+        self.votes_below.store(u64::from(generation) + 1, Ordering::Relaxed);
     }
 
-    pub(crate) fn can_vote(&self) -> bool {
-        self.can_vote.load(Ordering::Relaxed)
+    pub(crate) fn can_vote(&self, generation: u32) -> bool {
+        u64::from(generation) < self.votes_below.load(Ordering::Relaxed)
     }
 
     pub(crate) fn note_log(&self, log: &LogStats) {

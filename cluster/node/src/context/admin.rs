@@ -111,8 +111,9 @@ pub trait NodeServices {
     }
 
     /// Records that all members have replied to this shard since its start, and that it has caught up with them.
+    /// It can then vote on its partitions in the topology of this generation, also after a restart.
     #[doc(hidden)]
-    fn note_can_vote(&self, _shard: u32) {}
+    fn note_can_vote(&self, _shard: u32, _generation: u32) {}
 
     /// Records that an operator accepts the loss of what only lost replicas had. It lasts until the node restarts.
     fn accept_loss(&self) {}

@@ -40,18 +40,13 @@ pub(super) struct AntiEntropy {
     /// The topology in which no partition of this replica has a forgotten gap. Gaps are forgotten only in
     /// partitions of other nodes, so that holds until the topology changes.
     without_held_gaps: Option<Rc<Topology>>,
-    /// Whether the node was told that this shard can vote.
-    can_vote: bool,
+    /// The generation of the last topology in which this shard has reported that it can vote.
+    can_vote: Option<u32>,
 }
 
 impl AntiEntropy {
     pub(super) fn new(now: Instant) -> AntiEntropy {
-        AntiEntropy {
-            next_exchange: now,
-            next_check: now,
-            without_held_gaps: None,
-            can_vote: false,
-        }
+        AntiEntropy { next_exchange: now, next_check: now, without_held_gaps: None, can_vote: None }
     }
 
     /// Runs what is due; messages leave with the other envelopes. Returns whether partitions are to be
@@ -144,9 +139,13 @@ impl AntiEntropy {
             replica.hints.forget_gone(cx);
         }
         // Gaps of other nodes' partitions count too: one of those may move here while a member is down.
-        if !*can_vote && replica.tracking.have_all_replied() && cx.store.lost_after().is_none() {
-            *can_vote = true;
-            cx.services.note_can_vote(cx.map.own());
+        let generation = without_held_gaps.as_ref().map(|topology| topology.generation());
+        if let Some(generation) = generation.filter(|it| Some(*it) != *can_vote)
+            && replica.tracking.have_all_replied()
+            && cx.store.lost_after().is_none()
+        {
+            *can_vote = Some(generation);
+            cx.services.note_can_vote(cx.map.own(), generation);
         }
         replica.hints.announce(cx, &replica.tracking);
         for wanted in wanted {

@@ -56,8 +56,9 @@ impl Monitor {
         if !node.has_other_members() || self.faults(node).contains(Fault::DiskFull) {
             return None;
         }
-        let can_vote = node.health().iter().all(|shard| shard.can_vote());
-        let Some((view, assessment)) = self.assess(node).filter(|_| can_vote) else {
+        let can_vote = |generation| node.health().iter().all(|shard| shard.can_vote(generation));
+        let assessed = self.assess(node).filter(|(view, _)| can_vote(view.topology.generation()));
+        let Some((view, assessment)) = assessed else {
             return Some(Missing::KeyVotes);
         };
         let (own, map) = (view.topology.own(), view.schema.map()?);

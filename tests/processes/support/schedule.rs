@@ -1,9 +1,9 @@
 //! Decides which tests run at the same time.
 //!
-//! There are three slots for every two cores, because a test waits for more than half of its time. A
-//! test takes a slot when it first calls [`scratch`](super::server::scratch), and keeps it until its
-//! thread ends. A test that measures time or saturates the machine takes all slots with [`run_alone`].
-//! A test that only waits for timers gives its slot back with [`release_slot`].
+//! There is one slot for each core. A test takes a slot when it first calls
+//! [`scratch`](super::server::scratch), and keeps it until its thread ends. A test that measures time
+//! or saturates the machine takes all slots with [`run_alone`]. A test that only waits for timers
+//! gives its slot back with [`release_slot`].
 //!
 //! Invariant: slots are granted in the order of the requests, and a thread that waits holds none.
 
@@ -19,7 +19,7 @@ const WAITING_TESTS_MAX: usize = 6;
 /// Waits until no other test has a slot, and takes all of them. Call it first in the test.
 pub(crate) fn run_alone() {
     release_slot();
-    HELD.set(Some(Slots::acquire(slot_count())));
+    HELD.set(Some(Slots::acquire(cores())));
 }
 
 /// Lets another test start, because the rest of this one needs almost no CPU time.
@@ -56,7 +56,7 @@ struct Slots(usize);
 
 impl Slots {
     fn acquire(count: usize) -> Slots {
-        let (mut queue, total) = (lock_queue(), slot_count().max(count));
+        let (mut queue, total) = (lock_queue(), cores().max(count));
         let ticket = queue.next_ticket;
         queue.next_ticket += 1;
         while queue.first_waiting_ticket != ticket || queue.slots_in_use + count > total {
@@ -76,8 +76,8 @@ impl Drop for Slots {
     }
 }
 
-fn slot_count() -> usize {
-    std::thread::available_parallelism().map_or(1, NonZero::get) * 3 / 2
+fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, NonZero::get)
 }
 
 /// Gives the harness threads for the tests without a slot. Cargo has no such setting for a single test
@@ -87,7 +87,7 @@ fn slot_count() -> usize {
 static SET_TEST_THREADS: extern "C" fn() = {
     extern "C" fn set_test_threads() {
         if std::env::var_os("RUST_TEST_THREADS").is_none() {
-            let threads = (slot_count() + WAITING_TESTS_MAX).to_string();
+            let threads = (cores() + WAITING_TESTS_MAX).to_string();
             // SAFETY: before `main` the process has only one thread.
             unsafe { std::env::set_var("RUST_TEST_THREADS", threads) };
         }

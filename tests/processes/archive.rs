@@ -4,7 +4,7 @@
 #![expect(clippy::disallowed_methods, reason = "processes take real time")]
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::support::nodes::free_ports;
 use crate::support::schedule;
@@ -148,10 +148,13 @@ fn restart_and_stop_without_a_gap(released: Option<&Path>) {
     let dir = scratch();
     let target = dir.path().join("target");
     let mut nodes = three_nodes(dir.path(), &target, released);
-    // The first backup may precede the archive of node 1.
-    eventually("the archive continues a backup", LONG, || {
+    // Node 2 may have begun the archive while node 1 was down. Only the second step of node 1 then includes all nodes.
+    let after_first_step = SystemTime::now() + Duration::from_secs(5);
+    eventually("the archive continues a backup with all nodes", LONG, || {
+        put(&nodes[0], "early");
         let list = annulus(["backup", "list", text(&target), "--json"]).expect_code(0).json();
-        list["backups"].as_array().unwrap().last().unwrap()["archive_until_unix_ms"].is_u64()
+        let until = &list["backups"].as_array().unwrap().last().unwrap()["archive_until_unix_ms"];
+        until.as_u64().is_some_and(|it| UNIX_EPOCH + Duration::from_millis(it) > after_first_step)
     });
     let backups = documents(&target, "backups");
     for index in (0..3).rev() {
@@ -169,7 +172,7 @@ fn restart_and_stop_without_a_gap(released: Option<&Path>) {
     let other = setup(dir.path(), "other").start();
     assert_eq!(
         restored(&other, &target, "latest", "all"),
-        ["before-0", "before-1", "before-2", "last"]
+        ["before-0", "before-1", "before-2", "early", "last"]
     );
     if let Some(released) = released {
         let line = ["restore", text(&target), "--at", "latest"];

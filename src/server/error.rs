@@ -121,6 +121,13 @@ pub(crate) enum NodeError {
         dir.display()
     )]
     Copy { dir: PathBuf, node: NodeId, reason: String },
+    #[error(
+        "{} belongs to node {node}, but its address {address} belongs to node {owner}; check that this host has its \
+         own volume, and not another node's or a copy of it. If node {owner} has left that address, start this node \
+         once with another peer port, so that it receives the new topology",
+        dir.display()
+    )]
+    AddressTaken { dir: PathBuf, node: NodeId, address: String, owner: NodeId },
     #[error("{}: invalid boot epoch; write a number greater than any that the file contained before", .0.display())]
     BootEpoch(PathBuf),
     #[error(
@@ -205,8 +212,7 @@ pub(crate) enum JoinError {
     #[error(transparent)]
     Refused(annulus_net::client::Error),
     #[error(
-        "{0}. Start the nodes that are down; if they are lost, run `annulus recover` on a remaining node. Then \
-         start this node again"
+        "{0}. Start the nodes that are down; if they are lost, run `annulus recover` on a remaining node"
     )]
     NoMajority(annulus_net::client::Error),
     #[error("the node sent no HELLO reply")]
@@ -227,6 +233,6 @@ pub(crate) enum JoinError {
 impl JoinError {
     /// Whether the cause lies with the cluster, so that a later attempt with the same options can succeed.
     pub(crate) fn may_pass(&self) -> bool {
-        matches!(self, JoinError::Request(_) | JoinError::Refused(_) | JoinError::NoMajority(_))
+        matches!(self, JoinError::Request(_) | JoinError::Refused(_))
     }
 }

@@ -122,7 +122,10 @@ fn named_cluster_is_created_only_on_request_also_after_losing_every_disk() {
         let cores = thread::available_parallelism().unwrap().get();
         assert!(nodes[1].shards > 1 || cores == 1, "the node is sized for its own host");
         named.succeed(&nodes[1], &["put", "k", "v"]);
-        nodes.into_iter().for_each(lose_disk);
+        let setups: Vec<Setup> = nodes.into_iter().map(Server::kill_nine).collect();
+        let refusal = setups[2].at(setups[0].data_dir().to_owned()).refusal().stderr;
+        assert!(refusal.contains("belongs to node 1, but its address"), "{refusal}");
+        setups.iter().for_each(|setup| fs::remove_dir_all(setup.data_dir()).unwrap());
     }
 }
 

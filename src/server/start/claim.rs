@@ -6,6 +6,7 @@
 use std::path::Path;
 
 use annulus_cluster::NodeId;
+use annulus_cluster::map::Refused;
 use annulus_config::boots::Boots;
 use annulus_config::cluster_key::{ClusterKey, SECRET_NAME, read_secret};
 use annulus_config::durable;
@@ -267,7 +268,8 @@ async fn begin_boot(
     })
 }
 
-/// The peer address of this node, if the topology has another one. Refuses one that other members cannot reach.
+/// The peer address of this node, if the topology has another one. Refuses one that other members cannot reach,
+/// or that belongs to another member: a copy of a directory on that member's host would displace its original.
 fn check_peer_address(
     node: &Node,
     schema: &Schema,
@@ -282,6 +284,16 @@ fn check_peer_address(
     let others = map.carriers().filter(|it| it.id != own).map(|it| &it.peer);
     loopback::check_own(now.as_ref().unwrap_or(known), others)?;
     if let Some(now) = &now {
+        if let Err(Refused::AddressTaken { address, node: owner }) = map.clone().readdress(own, now)
+        {
+            let dir = node.config().data_dir.clone();
+            let error = NodeError::AddressTaken { dir, node: own, address, owner };
+            match node.settings.cluster_name() {
+                Some(_) => return Err(error),
+                // Released versions start in this case.
+                None => tracing::warn!("{error}"),
+            }
+        }
         tracing::info!(known, now, "this node has a new address; announcing it to the other nodes");
     }
     Ok(now)

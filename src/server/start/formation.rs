@@ -31,6 +31,8 @@ use crate::start::{join, options};
 const PAUSE: Duration = Duration::from_millis(250);
 /// An unchanged reason for waiting is logged again after this time.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a node without a cluster secret waits for a majority. It then exits, as released versions do at once.
+const MAJORITY_WAIT_MAX: Duration = Duration::from_secs(15);
 /// Attempts to find a cluster before `bootstrap` creates one.
 const SEARCH_TRIES: u32 = 3;
 
@@ -80,6 +82,7 @@ struct Newcomer<'a> {
     /// Whether this directory has asked to join, so that a member with its address may be the node itself. A named
     /// node stores the name first, so that it knows this after a crash too.
     has_requested_join: bool,
+    no_majority_since: Option<Instant>,
 }
 
 /// Waits until the node has a cluster.
@@ -106,9 +109,16 @@ pub(super) fn run(
         if let Some((confirmer, listener)) = confirmer.zip(listeners.client) {
             scope.spawn(|| confirmer.serve(listener, &is_done));
         }
-        let begun =
-            Newcomer { node, directory, options, former_peers, confirmer, has_requested_join }
-                .wait();
+        let begun = Newcomer {
+            node,
+            directory,
+            options,
+            former_peers,
+            confirmer,
+            has_requested_join,
+            no_majority_since: None,
+        }
+        .wait();
         is_done.store(true, Ordering::Release);
         begun
     })
@@ -242,6 +252,11 @@ impl Newcomer<'_> {
         };
         match joined {
             Ok(begun) => Ok(Round::Joined(begun)),
+            Err(error @ JoinError::NoMajority(_)) if self.may_await_majority() => {
+                Ok(Round::Waiting(format!(
+                    "waiting for a majority of the cluster before joining: {error}"
+                )))
+            }
             Err(error)
                 if matches!(error, JoinError::Unreachable(_))
                     || (self.confirmer.is_some() && error.may_pass()) =>
@@ -252,6 +267,12 @@ impl Newcomer<'_> {
             }
             Err(source) => Err(NodeError::join(addresses, source)),
         }
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "the shard does not run yet")]
+    fn may_await_majority(&mut self) -> bool {
+        let since = *self.no_majority_since.get_or_insert_with(Instant::now);
+        self.confirmer.is_some() || since.elapsed() < MAJORITY_WAIT_MAX
     }
 
     fn reason(&self, wait: Wait, detail: &str) -> String {

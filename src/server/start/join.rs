@@ -24,8 +24,8 @@ use crate::start::initial::Begun;
 
 /// Timeout for the members' replies.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Attempts while the member at this address may still be running or the cluster may still be starting, and the pause
-/// between them. The connections of a dead host time out within 5 s.
+/// Attempts while the member at this address may still be running, and the pause between them. The
+/// connections of a dead host time out within 5 s.
 const REPLACE_TRIES: u32 = 60;
 const REPLACE_PAUSE: Duration = Duration::from_millis(250);
 /// A new directory counts its boot epochs from the second of its creation. After this pause, they exceed those of a
@@ -119,8 +119,7 @@ fn warn_of_lost_namespaces(schema: &Schema) {
     }
 }
 
-/// Sends the request to join, and repeats it until the cluster has a majority, and can tell that the member at this
-/// address is lost.
+/// Sends the request to join, and repeats it until the cluster can tell that the member at this address is lost.
 fn request(
     client: &BlockingClient,
     command: &str,
@@ -131,11 +130,6 @@ fn request(
             Err(error) if JoinFailure::of(&error) == JoinFailure::NotYetLost => {
                 if attempt == 1 {
                     tracing::info!(%error, "waiting to replace the node that has this address");
-                }
-            }
-            Err(error) if JoinFailure::of(&error) == JoinFailure::NoMajority => {
-                if attempt == 1 {
-                    tracing::info!(%error, "waiting for a majority of the cluster before joining");
                 }
             }
             reply => return reply,

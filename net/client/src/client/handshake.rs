@@ -100,6 +100,19 @@ impl Handshake {
 
     /// Writes or reads once.
     pub(super) fn step(&mut self, buffer: &mut ReadBuffer) -> io::Result<Step> {
+        self.exchange(buffer).map_err(|error| match error.kind() {
+            kind @ (ErrorKind::ConnectionReset
+            | ErrorKind::BrokenPipe
+            | ErrorKind::UnexpectedEof) => {
+                let advice =
+                    "the node may be waiting to join, or unable to store metadata; check its log";
+                io::Error::new(kind, format!("{error} ({advice})"))
+            }
+            _ => error,
+        })
+    }
+
+    fn exchange(&mut self, buffer: &mut ReadBuffer) -> io::Result<Step> {
         let is_handshaking = self.stream.is_handshaking();
         if self.output.is_empty() {
             if !is_handshaking {
@@ -117,7 +130,8 @@ impl Handshake {
             Ok(Input::Closed) if is_handshaking => return Err(tls::closed_in_handshake()),
             Ok(Input::Closed) => {
                 let closed = "the server closed the connection during the handshake";
-                return Err(self.other_protocol().unwrap_or_else(|| io::Error::other(closed)));
+                let closed = io::Error::new(ErrorKind::UnexpectedEof, closed);
+                return Err(self.other_protocol().unwrap_or(closed));
             }
             Err(error) if is_handshaking => return Err(self.reject(error)),
             Err(error) => return Err(error),

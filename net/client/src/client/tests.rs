@@ -219,7 +219,8 @@ fn handle(
     if keyed && store.busy.load(Ordering::SeqCst) > 0 {
         store.busy.fetch_sub(1, Ordering::SeqCst);
         let pause = store.busy_pause_ms.load(Ordering::SeqCst).max(1);
-        replies.failure(ticket, &Failure::new(Status::BUSY, "as told").retry_after(pause));
+        replies
+            .failure(ticket, &Failure::new(Status::BUSY, "refused by the test").retry_after(pause));
         return true;
     }
     if keyed {
@@ -229,7 +230,7 @@ fn handle(
         && put.options.once.is_some()
         && store.forgets.load(Ordering::SeqCst)
     {
-        replies.failure(ticket, &Failure::new(Status::OLD_ID, "as told"));
+        replies.failure(ticket, &Failure::new(Status::OLD_ID, "refused by the test"));
         return true;
     }
     let mut values = store.values.lock().unwrap();
@@ -288,7 +289,7 @@ fn handle(
                 match operation {
                     _ if store.busy_in_batches.load(Ordering::SeqCst) > 0 => {
                         store.busy_in_batches.fetch_sub(1, Ordering::SeqCst);
-                        let failure = Failure::new(Status::BUSY, "as told");
+                        let failure = Failure::new(Status::BUSY, "refused by the test");
                         results.failure(index, operation.opcode(), &failure);
                     }
                     Operation::Get(get) if get.key == b"busy" => {

@@ -59,6 +59,13 @@ fn unreachable_error_has_the_cause_of_each_address() {
 }
 
 #[test]
+fn connection_that_is_closed_before_the_handshake_is_explained() {
+    let address = listen(|socket| _ = socket.shutdown(std::net::Shutdown::Write));
+    let error = connect_error(&[address], None).to_string();
+    assert!(error.contains("may be waiting to join"), "{error}");
+}
+
+#[test]
 fn rejected_certificate_is_the_cause_and_is_explained() {
     let self_signed = |is_ca| {
         let mut parameters = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();

@@ -203,6 +203,35 @@ tests:
       - expr: count without (alertname, alertstate) (ALERTS{alertname="AnnulusReadsStale", alertstate="firing"})
         eval_time: 5m
         exp_samples: [{ labels: '{job="annulus", instance="a", severity="warning"}', value: 1 }]
+  - name: AnnulusNamespaceFull
+    interval: 1m
+    input_series:
+      - { series: 'annulus_namespace_quota_stored_bytes{job="annulus", instance="a", namespace="full"}', values: 100x90 }
+      - { series: 'annulus_namespace_quota_stored_bytes_max{job="annulus", instance="a", namespace="full"}', values: 100x90 }
+      - { series: 'annulus_namespace_quota_stored_bytes{job="annulus", instance="a", namespace="ok"}', values: 99x90 }
+      - { series: 'annulus_namespace_quota_stored_bytes_max{job="annulus", instance="a", namespace="ok"}', values: 100x90 }
+      - { series: 'annulus_namespace_quota_stored_bytes{job="annulus", instance="a", namespace="unlimited"}', values: 5x90 }
+      - { series: 'annulus_namespace_quota_stored_bytes_max{job="annulus", instance="a", namespace="unlimited"}', values: 0x90 }
+      - { series: 'annulus_namespace_quota_tombstone_bytes{job="annulus", instance="a", namespace="feed"}', values: 200x90 }
+      - { series: 'annulus_namespace_quota_tombstone_bytes_max{job="annulus", instance="a", namespace="feed"}', values: 200x90 }
+      - { series: 'annulus_namespace_quota_tombstone_bytes{job="annulus", instance="a", namespace="unlimited"}', values: 0x90 }
+      - { series: 'annulus_namespace_quota_tombstone_bytes_max{job="annulus", instance="a", namespace="unlimited"}', values: 0x90 }
+    promql_expr_test:
+      - expr: count without (alertname, alertstate) (ALERTS{alertname="AnnulusNamespaceFull", alertstate="firing"})
+        eval_time: 1m
+        exp_samples:
+          - { labels: '{job="annulus", namespace="full", severity="warning"}', value: 1 }
+          - { labels: '{job="annulus", namespace="feed", severity="warning"}', value: 1 }
+  - name: AnnulusNamespaceRateLimited
+    interval: 1m
+    input_series:
+      - { series: 'annulus_namespace_quota_rate_limited{job="annulus", instance="a", namespace="limited"}', values: 1x90 }
+      - { series: 'annulus_namespace_quota_rate_limited{job="annulus", instance="a", namespace="burst"}', values: 0x7 1x2 0x80 }
+    promql_expr_test:
+      - expr: count without (alertname, alertstate) (ALERTS{alertname="AnnulusNamespaceRateLimited", alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{job="annulus", namespace="limited", severity="warning"}', value: 1 }
   - name: AnnulusHintsNearlyFull
     interval: 1m
     input_series:

@@ -166,6 +166,24 @@ groups:
         annotations:
           summary: "Reads from a single replica may be more than 1 minute stale"
           description: "Run annulus status to find a node that is down or behind, and check its log."
+      - alert: AnnulusNamespaceFull
+        expr: >-
+          count by (job, namespace) (
+            annulus_namespace_quota_stored_bytes >= (annulus_namespace_quota_stored_bytes_max > 0)
+            or annulus_namespace_quota_tombstone_bytes >= (annulus_namespace_quota_tombstone_bytes_max > 0)
+          )
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "A namespace has reached its storage quota"
+          description: "Its puts are refused. Run annulus status to see the limit and the remedy. See docs/operating/quotas.md."
+      - alert: AnnulusNamespaceRateLimited
+        expr: max by (job, namespace) (annulus_namespace_quota_rate_limited) == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A namespace keeps exceeding its rate limit"
+          description: "Some of its requests are refused. Slow down its clients, or raise the limit with annulus ns set. See docs/operating/quotas.md."
       - alert: AnnulusHintsNearlyFull
         expr: annulus_hint_bytes > 0.8 * annulus_hint_bytes_max
         for: 10m

@@ -306,6 +306,7 @@ impl Services {
                 details.backup_error = self.node.backup_metrics().error;
                 details.outdated_backup = outdated::warning(&self.node);
                 details.archived = self.node.backups().progress.stored;
+                details.quotas_reached = annulus_node::metrics::QuotaLimit::reached_on(&numbers);
                 details.created_us = Some(identity.created.0);
                 details.is_standalone = identity.is_standalone;
                 details.faults = self.node.monitor().faults(&self.node);

@@ -107,6 +107,7 @@ fn storage_quota_counts_a_group_of_items_once_on_every_node() {
     }
     let refused = first.cli(&put(5).split(' ').collect::<Vec<_>>()).expect_code(4);
     assert!(refused.stderr.contains("storage quota exceeded"), "{}", refused.stderr);
+    assert!(run(&second, "status").contains("`chat` has reached its storage quota"));
     run(&first, "ns truncate chat");
     run(&first, &put(5));
 }

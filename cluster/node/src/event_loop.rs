@@ -583,7 +583,10 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let Watched { usage, sizes, quotas, .. } = &self.cx.watched;
         let mut rows = usage.borrow().numbers(&sizes.stored);
         NamespaceNumbers::add_groups(&mut rows, &sizes.groups);
-        NamespaceNumbers::add_quotas(&mut rows, quotas.numbers(self.cx.map.own() == 0));
+        NamespaceNumbers::add_quotas(
+            &mut rows,
+            quotas.numbers(self.cx.now, self.cx.map.own() == 0),
+        );
         crate::metrics::CursorLag::add_to(&mut rows, self.replication.feeds.lags(&self.cx));
         rows
     }

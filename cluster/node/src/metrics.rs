@@ -25,6 +25,7 @@ pub use crate::metrics::feed::CursorLag;
 pub use crate::metrics::health::HealthMetrics;
 pub use crate::metrics::latency::Latency;
 pub use crate::metrics::process::{LOG_LINES_LOST, Process};
+pub use crate::metrics::quota::QuotaLimit;
 pub(crate) use crate::metrics::quota::QuotaNumbers;
 pub use crate::metrics::row_cache::RowCacheMetrics;
 pub use crate::metrics::usage::NamespaceNumbers;

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::commands::feed::stalled_feeds;
+use crate::commands::quota::reached_quotas;
 use crate::commands::recovery::Membership;
 use crate::commands::{ClusterStatus, NodeDetails, NodeRow, StatusReply};
 use crate::health::Fault;
@@ -145,6 +146,8 @@ impl ClusterStatus {
         let outdated = self.details.values().find_map(|it| it.outdated_backup.as_ref());
         let remedy = "upgrade `annulus` on the host that makes the backups";
         let backups = backups.chain(outdated.map(|what| Attention::new(what, remedy)));
+        let quotas = reached_quotas(self).map(|(what, remedy)| Attention::new(what, remedy));
+        let others = backups.chain(quotas);
         let conflicts = self.details.iter().filter_map(|(id, details)| {
             details.membership.as_ref().filter(|membership| membership.has_conflict)?;
             let what = format!("cluster conflict: node {id} {}", Membership::CONFLICT);
@@ -152,8 +155,7 @@ impl ClusterStatus {
         });
         conflicts
             .chain(
-                self.reply
-                    .attention_with(&self.details, backups, |node| self.remedy_for_down(node)),
+                self.reply.attention_with(&self.details, others, |node| self.remedy_for_down(node)),
             )
             .chain(stalled_feeds(self).map(|(what, remedy)| Attention::new(what, remedy)))
             .collect()
@@ -170,14 +172,14 @@ impl StatusReply {
     fn attention_with(
         &self,
         details: &BTreeMap<u32, NodeDetails>,
-        backups: impl Iterator<Item = Attention>,
+        others: impl Iterator<Item = Attention>,
         remedy_for_down: impl Fn(&NodeRow) -> Option<String>,
     ) -> Vec<Attention> {
         let of_nodes = self
             .nodes
             .iter()
             .flat_map(|node| of_node(node, details.get(&node.id), &remedy_for_down));
-        let mut all: Vec<Attention> = of_nodes.chain(backups).collect();
+        let mut all: Vec<Attention> = of_nodes.chain(others).collect();
         if self.scale_wanted != 0 {
             let remedy = match self.scale_wanted > 0 {
                 true => "annulus invite",
@@ -252,6 +254,11 @@ mod tests {
             (json!({ "clock_off_us": 5_000_000 }), "clock of node 2", "chronyc"),
             (json!({ "backup_error": "run transfer" }), "backups fail on node 2", "transfer"),
             (json!({ "outdated_backup": "too old" }), "too old", "upgrade `annulus`"),
+            (
+                json!({ "quotas_reached": { "a": ["stored_bytes"] } }),
+                "`a` has reached its storage quota",
+                "ns set a --max-stored-bytes",
+            ),
             (json!({ "faults": ["disk_stalled"] }), "node 2 has a stalled disk", "dmesg"),
             (json!({ "state": "down", "drained": true }), "node 2 is drained", "start it"),
             (json!({ "state": "down" }), "node 2 is down", "annulus replace 2"),

@@ -39,6 +39,9 @@ pub struct NodeDetails {
     /// The series and the number of the last journal that the archive has stored since the node started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archived: Option<(String, u64)>,
+    /// The limits of quotas at which it refuses requests, by namespace; absent if there are none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub quotas_reached: BTreeMap<String, BTreeSet<crate::metrics::QuotaLimit>>,
     /// When its data directory was created, in microseconds since 2024.
     #[serde(default)]
     pub created_us: Option<u64>,

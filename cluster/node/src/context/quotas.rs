@@ -11,6 +11,7 @@
 //! Invariant: a refused request is not charged. A request for a namespace without limits costs one lookup in a table
 //! and one branch.
 
+mod pages;
 mod shared;
 
 use std::cell::Cell;
@@ -59,6 +60,17 @@ pub(crate) struct Demand {
     pub(crate) bytes: u64,
     /// Whether it may add stored bytes.
     pub(crate) grows: bool,
+    /// Whether it is a page of a scan or a change feed, which yields to other requests (`pages.rs`).
+    pub(crate) is_page: bool,
+}
+
+/// How far a namespace has exceeded one of its rates.
+#[derive(Clone, Copy)]
+struct Debt<'a> {
+    /// The time until it is paid.
+    nanos: u64,
+    message: &'a str,
+    limit: u64,
 }
 
 /// The quota and the usage of one namespace.
@@ -126,16 +138,30 @@ impl Account {
     pub(crate) fn check(&self, now: Instant, grows: bool) -> Result<(), Failure<'_>> {
         self.check_storage(grows)?;
         self.checked_at.set(now);
+        self.usage.application.note(now);
+        let Some(debt) = self.debt(now) else { return Ok(()) };
+        self.usage.refusal.note(now);
+        Err(self.refuse(debt))
+    }
+
+    /// The greater debt of the two rates, if there is one at this time.
+    #[inline]
+    fn debt(&self, now: Instant) -> Option<Debt<'_>> {
         let requests = self.requests.wait_nanos(&self.usage.requests, now);
         let bytes = self.bytes.wait_nanos(&self.usage.bytes, now);
-        let Some(nanos) = requests.max(bytes) else { return Ok(()) };
+        let nanos = requests.max(bytes)?;
         let (message, limit) = match requests >= bytes {
             true => (&self.messages[0], self.quota.requests_per_second),
             false => (&self.messages[1], self.quota.bytes_per_second),
         };
+        Some(Debt { nanos, message, limit })
+    }
+
+    /// Counts and describes a refusal by a rate.
+    fn refuse<'a>(&self, Debt { nanos, message, limit }: Debt<'a>) -> Failure<'a> {
         self.count(|it| it.rate_refusals += 1);
         let millis = u32::try_from(nanos / 1_000_000 + 1).unwrap_or(u32::MAX);
-        Err(Failure::new(Status::RATE_LIMITED, message).retry_after(millis).detail(limit))
+        Failure::new(Status::RATE_LIMITED, message).retry_after(millis).detail(limit)
     }
 
     /// Checks only the stored bytes.
@@ -338,7 +364,11 @@ impl Quotas {
 
     /// The metrics of this shard, by the current ID of each namespace. The node's own figures are added if `is_first`,
     /// so that the sum over the shards is right.
-    pub(crate) fn numbers(&self, is_first: bool) -> BTreeMap<NamespaceId, QuotaNumbers> {
+    pub(crate) fn numbers(
+        &self,
+        now: Instant,
+        is_first: bool,
+    ) -> BTreeMap<NamespaceId, QuotaNumbers> {
         let numbers = |account: &Account| {
             let mut numbers = account.numbers.get();
             (numbers.stored_bytes, numbers.tombstone_bytes) = (0, 0);
@@ -348,6 +378,7 @@ impl Quotas {
                 if account.quota.stored_bytes > 0 {
                     numbers.tombstone_bytes_max = tombstone_limit(account.quota);
                 }
+                numbers.rate_limited = account.usage.refusal.is_set(now).into();
                 numbers.requests_per_second_max = account.quota.requests_per_second;
                 numbers.bytes_per_second_max = account.quota.bytes_per_second;
                 numbers.stored_bytes_max = account.quota.stored_bytes;

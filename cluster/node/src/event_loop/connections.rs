@@ -162,11 +162,13 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             }
             Connections::note_held(&mut self.connections.holding, connection, &mut session);
         }
-        let is_throttled = (self.cx.watched.quotas.refusals | session.refusal_streak) != 0 && {
+        if self.unlimited_requests() != others_before {
+            session.refusal_streak.exempt(now);
+        }
+        let is_throttled = self.cx.watched.quotas.refusals != 0 && {
             let count = std::mem::take(&mut self.cx.watched.quotas.refusals);
-            let (streak, has_others) =
-                (&mut session.refusal_streak, self.unlimited_requests() != others_before);
-            self.connections.throttle.refused_native(now, connection, streak, count, has_others)
+            let streak = &mut session.refusal_streak;
+            self.connections.throttle.refused_native(now, connection, streak, count)
         };
         let verdict = match received {
             Ok(Received::Continue)

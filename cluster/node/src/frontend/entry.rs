@@ -98,7 +98,11 @@ pub(super) fn charge<'a, D: Disk, R: Runtime>(
 ) -> Result<(), Failure<'a>> {
     let quotas = &mut cx.watched.quotas;
     quotas.checked = quotas.checked.wrapping_add(1);
-    account.check(cx.now, demand.grows).inspect_err(|_| quotas.refusals += 1)?;
+    let checked = match demand.is_page {
+        true => account.check_page(cx.now),
+        false => account.check(cx.now, demand.grows),
+    };
+    checked.inspect_err(|_| quotas.refusals += 1)?;
     account.charge(demand);
     Ok(())
 }
@@ -110,7 +114,7 @@ pub(super) fn demand_of(operation: &Operation<'_>) -> Demand {
         Operation::Get(_) | Operation::Delete(_) => None,
     };
     let bytes = operation.key().1.len() + value_size.unwrap_or(0);
-    Demand { requests: 1, bytes: bytes as u64, grows: value_size.is_some() }
+    Demand { requests: 1, bytes: bytes as u64, grows: value_size.is_some(), is_page: false }
 }
 
 /// Executes requests, with the shard, its replication, and the connections, whose earlier requests may have

@@ -13,7 +13,7 @@ use annulus_net::wire::operation::Operation;
 use annulus_net::wire::range::OLD_CLIENT;
 use annulus_net::wire::request::{Admin, Refusal, Request};
 use annulus_net::wire::response::{BatchResults, Failure};
-use annulus_net::wire::scan::Scan;
+use annulus_net::wire::scan::{RANGE, Scan};
 use annulus_net::wire::status::Status;
 
 use crate::commands::{self, AdminRequest, ParseError, REDIS_CREATE};
@@ -131,15 +131,13 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             return replies.failure(ticket, &OLD_CLIENT.into());
         }
         if let Some(account) = account(self.cx, scan.namespace) {
-            let demand = Demand { requests: 1, ..Demand::default() };
+            let is_page = scan.flags & RANGE == 0;
+            let demand = Demand { requests: 1, is_page, ..Demand::default() };
             if let Err(failure) = charge(self.cx, &account, demand) {
                 return replies.failure(ticket, &failure);
             }
             ticket.set_account(account.number);
-            // A page of more than one second's bytes would block the namespace for longer.
-            let rate = u32::try_from(account.quota.bytes_per_second).unwrap_or(0);
-            scan.bytes_max =
-                [scan.bytes_max, rate].into_iter().filter(|it| *it > 0).min().unwrap_or(0);
+            scan.bytes_max = account.limit_page_size(self.cx.now, scan.bytes_max);
         }
         let page = WaitingPage { ticket, deadline, query: PageQuery::of_scan(&scan) };
         request_page(self, connection, work, replies, page);

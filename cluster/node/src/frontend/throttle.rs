@@ -20,8 +20,26 @@ const BURST_NANOS: u64 = 200_000_000;
 const PAUSE_NANOS_MIN: u64 = 5_000_000;
 /// Half of the time after which drivers consider a node silent.
 const PAUSE_NANOS_MAX: u64 = 50_000_000;
-/// Refusals after which a native connection may be paused, unless it has used a namespace without limits in between.
+/// Refusals after which a native connection may be paused.
 const STREAK_MIN: u32 = 16;
+/// How long a native connection is not paused after it has used a namespace without limits.
+const EXEMPT_NANOS: u64 = 10_000_000_000;
+
+/// The refusals of a native connection, which may serve several namespaces.
+#[derive(Debug, Default)]
+pub(crate) struct Streak {
+    /// Refusals since the exemption has ended.
+    refusals: u32,
+    exempt_until: Instant,
+}
+
+impl Streak {
+    /// The connection has used a namespace without limits, whose requests a pause would delay.
+    #[inline]
+    pub(crate) fn exempt(&mut self, now: Instant) {
+        *self = Streak { refusals: 0, exempt_until: now.after_nanos(EXEMPT_NANOS) };
+    }
+}
 
 /// A shard's budget of quota refusals, and the connections that are paused for exceeding it.
 #[derive(Debug, Default)]
@@ -50,19 +68,19 @@ impl Throttle {
         Some(self.used_until)
     }
 
-    /// Like [`Throttle::refused`] for the received bytes of a native connection, which may serve several namespaces.
-    /// `streak` counts its refusals since it last used a namespace without limits. Returns whether it must pause.
+    /// Like [`Throttle::refused`] for the received bytes of a native connection. Returns whether it must pause.
     #[cold]
     pub(crate) fn refused_native(
         &mut self,
         now: Instant,
         connection: ConnectionKey,
-        streak: &mut u32,
+        streak: &mut Streak,
         count: u32,
-        has_other_requests: bool,
     ) -> bool {
-        *streak = if has_other_requests { 0 } else { streak.saturating_add(count) };
-        count > 0 && *streak >= STREAK_MIN && self.refused(now, connection, count).is_some()
+        if now >= streak.exempt_until {
+            streak.refusals = streak.refusals.saturating_add(count);
+        }
+        streak.refusals >= STREAK_MIN && self.refused(now, connection, count).is_some()
     }
 
     /// When the next pause ends.
@@ -87,20 +105,18 @@ mod tests {
     fn quota_refusals_pause_only_a_connection_that_uses_no_other_namespace() {
         let (mut throttle, now) = (Throttle::default(), Instant(10 * BURST_NANOS));
         let [flooder, mixed] = [1, 2].map(ConnectionKey);
-        let (mut streak, mut mixed_streak) = (0, 0);
-        assert!(!throttle.refused_native(now, flooder, &mut streak, 1_000, false));
-        assert!(throttle.refused_native(now, flooder, &mut streak, 1_000, false));
-        for (count, has_other_requests) in [(15, false), (0, true), (15, false), (900, true)] {
-            assert!(!throttle.refused_native(
-                now,
-                mixed,
-                &mut mixed_streak,
-                count,
-                has_other_requests
-            ));
+        let (mut streak, mut mixed_streak) = (Streak::default(), Streak::default());
+        assert!(!throttle.refused_native(now, flooder, &mut streak, 1_000));
+        assert!(throttle.refused_native(now, flooder, &mut streak, 1_000));
+        assert!(!throttle.refused_native(now, mixed, &mut mixed_streak, 15));
+        mixed_streak.exempt(now);
+        for count in [15, 900, 900] {
+            assert!(!throttle.refused_native(now, mixed, &mut mixed_streak, count));
         }
         assert_eq!(throttle.next_resumed(now), None);
         let later = now.after_nanos(PAUSE_NANOS_MAX);
         assert_eq!([(); 2].map(|()| throttle.next_resumed(later)), [Some(flooder), None]);
+        let later = now.after_nanos(EXEMPT_NANOS);
+        assert!(throttle.refused_native(later, mixed, &mut mixed_streak, 2_000));
     }
 }

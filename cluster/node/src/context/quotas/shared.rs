@@ -4,8 +4,8 @@
 //! in the past, whatever the request's size, and the request then moves the time forward. A large request therefore
 //! competes like a small one, and later requests wait for the debt.
 //!
-//! Invariant: over any period, a bucket grants at most its rate, one second of burst, and the work that was admitted
-//! last. Only a change of the schema takes a lock.
+//! Invariant: over any period, a bucket grants at most its rate, one second of burst, the debt that an overdue page may
+//! ignore (`pages.rs`), and the work that was admitted last. Only a change of the schema takes a lock.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -15,7 +15,9 @@ use std::sync::{Arc, PoisonError, RwLock, Weak};
 
 use annulus_engine::model::{Instant, NamespaceId};
 
-const SECOND_NANOS: u64 = 1_000_000_000;
+pub(super) const SECOND_NANOS: u64 = 1_000_000_000;
+/// How long an event is [`Recent`].
+const RECENT_NANOS: u64 = 10 * SECOND_NANOS;
 /// A shard takes this fraction of a second's rate in advance, so that it writes to a bucket about 1,000 times per second
 /// at most.
 const ADVANCES_PER_SECOND: u64 = 1_000;
@@ -47,6 +49,32 @@ pub(super) struct SharedUsage {
     pub(super) bytes: Bucket,
     pub(super) live: Estimate,
     pub(super) tombstones: Estimate,
+    /// A request other than a page has arrived.
+    pub(super) application: Recent,
+    /// A rate has refused such a request.
+    pub(super) refusal: Recent,
+    /// When a waiting page becomes overdue; 0 if none waits.
+    pub(super) page_due_nanos: AtomicU64,
+}
+
+/// Whether an event has happened in about the last 10 s. Shards write to it about once per second at most.
+#[derive(Debug, Default)]
+pub(super) struct Recent {
+    until_nanos: AtomicU64,
+}
+
+impl Recent {
+    #[inline]
+    pub(super) fn note(&self, now: Instant) {
+        let until = now.0 + RECENT_NANOS;
+        if self.until_nanos.load(Relaxed) + SECOND_NANOS < until {
+            self.until_nanos.store(until, Relaxed);
+        }
+    }
+
+    pub(super) fn is_set(&self, now: Instant) -> bool {
+        now.0 < self.until_nanos.load(Relaxed)
+    }
 }
 
 /// An estimate of bytes in the whole cluster.

@@ -6,13 +6,21 @@ use annulus_net::wire::response::{decode_batch, decode_failure};
 
 use super::*;
 use crate::metadata::namespaces::{Mode, Quota, Settings};
-use crate::metrics::QuotaNumbers;
+use crate::metrics::{NodeSnapshot, QuotaLimit, QuotaNumbers, ShardSnapshot};
 
 const NATIVE: ConnectionKey = ConnectionKey(1);
 const REDIS: ConnectionKey = ConnectionKey(2);
 const MS: u64 = 1_000_000;
 /// `redis-0`, which has the quota. `default` has none.
 const LIMITED: NamespaceId = NamespaceId(8);
+const FIRST_PAGE: Outgoing<'_> = Outgoing::Scan(annulus_net::wire::scan::Scan {
+    namespace: LIMITED,
+    count_max: 0,
+    bytes_max: 0,
+    flags: 0,
+    range: annulus_engine::model::TokenRange::FULL,
+    after: &[],
+});
 
 #[derive(Default)]
 struct Sockets {
@@ -153,7 +161,19 @@ impl Tenant {
     }
 
     fn numbers(&self) -> QuotaNumbers {
-        *self.world.server.cx.watched.quotas.numbers(true).values().next().unwrap()
+        let cx = &self.world.server.cx;
+        *cx.watched.quotas.numbers(cx.now, true).values().next().unwrap()
+    }
+
+    /// The limits that `status` reports.
+    fn reached(&self) -> Vec<QuotaLimit> {
+        let namespaces = self.world.server.namespaces();
+        let node = NodeSnapshot {
+            shards: vec![ShardSnapshot { namespaces, ..ShardSnapshot::default() }],
+            namespace_names: [(LIMITED.0, "redis-0".to_owned())].into(),
+            ..NodeSnapshot::default()
+        };
+        QuotaLimit::reached_on(&node).into_values().flatten().collect()
     }
 }
 
@@ -183,6 +203,40 @@ fn batch_above_the_rate_succeeds_and_the_next_one_waits() {
     assert_eq!([replies[0].0, replies[1].0], [Status::OK, Status::RATE_LIMITED]);
     assert_eq!(decode_failure(replies[1].0, &replies[1].1).unwrap().retry_after_ms, 4_001);
     assert_eq!((tenant.numbers().requests, tenant.numbers().rate_refusals), (50, 1));
+    assert_eq!(tenant.reached(), [QuotaLimit::Rate]);
+    tenant.wait(11_000 * MS);
+    assert_eq!(tenant.reached(), []);
+}
+
+/// For 10 s under a limit of 10,000 bytes/s, requests a page and then sends this many gets every 100 ms. Returns the
+/// bytes of the pages, and the share of the gets that were refused.
+fn export_beside(gets: usize) -> (usize, f64) {
+    let mut tenant = Tenant::new(Quota { bytes_per_second: 10_000, ..Quota::default() });
+    tenant.store(LIMITED, (0..100_u8).map(|it| vec![it]), Some(&[7; 200]), 0);
+    let refused_gets = |tenant: &mut Tenant| {
+        (0..gets).filter(|_| tenant.status(get(b"\x01")) == Status::RATE_LIMITED).count()
+    };
+    let (mut exported, mut refused) = (0, refused_gets(&mut tenant));
+    for _ in 0..100 {
+        tenant.wait(100 * MS);
+        let (status, page) = tenant.send(&[FIRST_PAGE]).remove(0);
+        exported += if status == Status::OK { page.len() } else { 0 };
+        refused += refused_gets(&mut tenant);
+    }
+    assert_eq!(tenant.reached().is_empty(), refused == 0, "a waiting page is not reported");
+    assert!(tenant.numbers().bytes < 130_000, "{:?}", tenant.numbers());
+    (exported, refused as f64 / (100 * gets).max(1) as f64)
+}
+
+#[test]
+fn export_and_application_share_a_rate() {
+    let (alone, _) = export_beside(0);
+    assert!(alone >= 100_000, "{alone}");
+    let (exported, refused) = export_beside(2);
+    assert!(exported >= 35_000 && refused == 0.0, "{exported} {refused}");
+    // The application alone would use twice the rate.
+    let (exported, refused) = export_beside(8);
+    assert!(exported >= 15_000 && refused < 0.7, "{exported} {refused}");
 }
 
 #[test]
@@ -199,15 +253,7 @@ fn byte_rate_charges_writes_and_every_kind_of_read() {
     expect_charge(&|it| assert_eq!(it.status(put(b"k", &[b'v'; 10_000])), Status::OK));
     expect_charge(&|it| assert_eq!(it.status(get(b"k")), Status::OK));
     expect_charge(&|it| drop(it.send(&[Outgoing::Batch(&[get(b"k")])])));
-    let scan = annulus_net::wire::scan::Scan {
-        namespace: LIMITED,
-        count_max: 0,
-        bytes_max: 0,
-        flags: 0,
-        range: annulus_engine::model::TokenRange::FULL,
-        after: &[],
-    };
-    expect_charge(&|it| drop(it.send(&[Outgoing::Scan(scan)])));
+    expect_charge(&|it| drop(it.send(&[FIRST_PAGE])));
     for commands in ["GET k", "MGET k other", "GETEX k", "MULTI|GET k|EXEC"] {
         expect_charge(&|it| assert!(it.redis(commands).contains("$10000")));
     }
@@ -262,6 +308,7 @@ fn storage_quota_refuses_only_what_adds_data() {
     assert_eq!(tenant.redis("MSET a 1 b 1 c 1 d 1"), "+OK");
     tenant.wait(60_000 * MS);
     assert_eq!(tenant.numbers().stored_bytes, 1_013);
+    assert_eq!(tenant.reached(), [QuotaLimit::StoredBytes]);
     assert_eq!(tenant.status(put(b"k", b"v")), Status::FULL);
     let replies = tenant.send(&[Outgoing::Batch(&[put(b"k", b"v"), get(b"a"), delete(b"a")])]);
     let mut statuses = [Status::BUSY; 3];
@@ -399,6 +446,7 @@ fn tombstones_of_a_feed_are_limited_but_existing_keys_can_be_deleted() {
 
     let (status, body) = tenant.send(&[Outgoing::Operation(put(b"k", b"v"))]).remove(0);
     assert!(decode_failure(status, &body).unwrap().message.contains("ns set redis-0 --changes"));
+    assert_eq!(tenant.reached(), [QuotaLimit::TombstoneBytes]);
     // Some of these keys pass the filter of a table.
     let absent: Vec<Vec<u8>> = (2_000..2_500).map(|it: u32| it.to_string().into()).collect();
     let deletes: Vec<_> = absent.iter().map(|key| Outgoing::Operation(delete(key))).collect();
@@ -440,4 +488,14 @@ fn flooding_connections_are_paused_and_resumed() {
     tenant.wait(100 * MS);
     assert_eq!(tenant.sockets.resumed, [NATIVE]);
     assert!(!tenant.sockets.out[&REDIS].is_empty(), "the second command is answered");
+}
+
+#[test]
+fn flooding_connection_that_uses_a_namespace_without_limits_is_not_paused() {
+    let mut tenant = Tenant::new(Quota { requests_per_second: 1, ..Quota::default() });
+    assert_eq!(tenant.status(get(b"k").with_namespace(NamespaceId(0))), Status::NOT_FOUND);
+    for _ in 0..3 {
+        tenant.send(&[Outgoing::Operation(get(b"k")); 700]);
+        assert_eq!(tenant.verdict, Verdict::Keep);
+    }
 }

@@ -35,14 +35,12 @@ pub(in crate::frontend) fn begin<D: Disk, R: Runtime>(
         return replies.failure(ticket, &denial.failure());
     }
     if let Some(account) = account(cx, request.namespace) {
-        if let Err(failure) = charge(cx, &account, Demand { requests: 1, ..Demand::default() }) {
+        let demand = Demand { requests: 1, is_page: true, ..Demand::default() };
+        if let Err(failure) = charge(cx, &account, demand) {
             return replies.failure(ticket, &failure);
         }
         ticket.set_account(account.number);
-        // A page of more than one second's bytes would block the namespace for longer.
-        let rate = u32::try_from(account.quota.bytes_per_second).unwrap_or(0);
-        request.bytes_max =
-            [request.bytes_max, rate].into_iter().filter(|it| *it > 0).min().unwrap_or(0);
+        request.bytes_max = account.limit_page_size(cx.now, request.bytes_max);
     }
     let page = WaitingPage { ticket, deadline, query: PageQuery::Changes(Box::new(request)) };
     request_page(requests, connection, work, replies, page);

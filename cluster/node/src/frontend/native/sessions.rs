@@ -7,6 +7,7 @@ use annulus_net::server_connection::{MemoryBudget, ServerConnection, ServerInfo}
 
 use crate::context::answer::ConnectionKey;
 use crate::frontend::native::work::SessionWork;
+use crate::frontend::throttle::Streak;
 
 /// One connection.
 #[derive(Debug)]
@@ -24,8 +25,8 @@ pub(crate) struct Session {
     pub(crate) work: SessionWork,
     /// In the shard server's list of connections with held operations.
     pub(crate) is_holding: bool,
-    /// Requests that a quota has refused since it last used a namespace without limits.
-    pub(crate) refusal_streak: u32,
+    /// Requests that a quota has refused.
+    pub(crate) refusal_streak: Streak,
 }
 
 impl Session {
@@ -39,7 +40,7 @@ impl Session {
             interval: 0,
             work: SessionWork::new(budget),
             is_holding: false,
-            refusal_streak: 0,
+            refusal_streak: Streak::default(),
         })
     }
 

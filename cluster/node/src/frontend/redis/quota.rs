@@ -92,7 +92,7 @@ pub(super) fn may_grow(name: &str) -> bool {
 /// What a command with this number of keys is charged.
 pub(super) fn demand(key_count: usize, arguments: Arguments<'_>) -> Demand {
     let bytes: usize = arguments.from(1).iter().map(<[u8]>::len).sum();
-    Demand { requests: key_count as u64, bytes: bytes as u64, grows: false }
+    Demand { requests: key_count as u64, bytes: bytes as u64, ..Demand::default() }
 }
 
 fn grows(command: Option<&Command>, account: &Account) -> bool {

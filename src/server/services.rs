@@ -307,6 +307,7 @@ impl Services {
                 details.outdated_backup = outdated::warning(&self.node);
                 details.archived = self.node.backups().progress.stored;
                 details.quotas_reached = annulus_node::metrics::QuotaLimit::reached_on(&numbers);
+                details.value_size_max = Some(self.node.config().value_size_max);
                 details.created_us = Some(identity.created.0);
                 details.is_standalone = identity.is_standalone;
                 details.faults = self.node.monitor().faults(&self.node);

@@ -13,7 +13,6 @@ use annulus_engine::compaction::SharedSpace;
 use annulus_engine::driver::{HostOptions, Ring, RingDisk, ShardRuntime, drive, host};
 use annulus_engine::identity::Identity;
 use annulus_engine::log::OnDamage;
-use annulus_engine::model::limits::SIBLING_BYTES_MAX;
 use annulus_engine::model::{Instant, NamespaceId, OriginId};
 use annulus_engine::options::Compression;
 use annulus_engine::recover::OpenOptions;
@@ -441,8 +440,6 @@ fn is_excluded(schema: &Schema, member: NodeId) -> bool {
 
 /// What a shard reports to shards of other nodes, and checks of them.
 fn peer_info(node: &Node, identity: &NodeIdentity, shard: u32, log_end: u64) -> LocalPeerInfo {
-    // A client's largest message may be forwarded; a key's siblings may be as large as two values.
-    let value_size_max = (node.config().value_size_max as usize).max(SIBLING_BYTES_MAX);
     LocalPeerInfo {
         cluster: identity.cluster,
         hash_seed: identity.hash_seed,
@@ -457,7 +454,8 @@ fn peer_info(node: &Node, identity: &NodeIdentity, shard: u32, log_end: u64) -> 
         boots: node.admission.opened(shard, log_end),
         options: PeerOptions {
             versions: node.config().peer_versions(),
-            message_size_max: (2 * value_size_max + (1 << 20)).min(MESSAGE_SIZE_MAX),
+            // Not derived from `value-size-max`: another node, or this one before a restart, may have a higher limit.
+            message_size_max: MESSAGE_SIZE_MAX,
             ..PeerOptions::default()
         },
     }

@@ -59,3 +59,4 @@ mod tls;
 mod troubleshooting;
 mod truncate;
 mod users;
+mod value_limits;

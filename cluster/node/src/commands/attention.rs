@@ -12,7 +12,7 @@ use crate::commands::recovery::Membership;
 use crate::commands::{ClusterStatus, NodeDetails, NodeRow, StatusReply};
 use crate::health::Fault;
 use crate::metrics::NodeSnapshot;
-use crate::units::off_by;
+use crate::units::{Size, off_by};
 
 /// Something that needs an operator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,6 +133,19 @@ fn of_node(
     found
 }
 
+/// `None` if all nodes accept values of the same size from clients.
+fn of_value_limits(details: &BTreeMap<u32, NodeDetails>) -> Option<Attention> {
+    let limits = || details.iter().filter_map(|(id, it)| Some((it.value_size_max?, id)));
+    let ((low, low_node), (high, high_node)) = (limits().min()?, limits().max()?);
+    let what = format!(
+        "node {low_node} refuses values that other nodes accept, because `value-size-max` is {} there and {} on node \
+         {high_node}",
+        Size(low.into()),
+        Size(high.into())
+    );
+    (low < high).then(|| Attention::new(what, "restart the nodes with the same value"))
+}
+
 impl ClusterStatus {
     /// What needs an operator, the most urgent first.
     #[must_use]
@@ -147,7 +160,7 @@ impl ClusterStatus {
         let remedy = "upgrade `annulus` on the host that makes the backups";
         let backups = backups.chain(outdated.map(|what| Attention::new(what, remedy)));
         let quotas = reached_quotas(self).map(|(what, remedy)| Attention::new(what, remedy));
-        let others = backups.chain(quotas);
+        let others = backups.chain(quotas).chain(of_value_limits(&self.details));
         let conflicts = self.details.iter().filter_map(|(id, details)| {
             details.membership.as_ref().filter(|membership| membership.has_conflict)?;
             let what = format!("cluster conflict: node {id} {}", Membership::CONFLICT);
@@ -244,6 +257,17 @@ mod tests {
         let reply = json!({ "cluster": "c", "nodes": [node], "level": 3, "partitions_left": 0,
             "partitions_moved": 0 });
         serde_json::from_value(reply).unwrap()
+    }
+
+    #[test]
+    fn value_limits_need_attention_only_if_they_differ() {
+        let found = |limits: [Option<u32>; 3]| {
+            let details = |value_size_max| NodeDetails { value_size_max, ..NodeDetails::default() };
+            of_value_limits(&(1..).zip(limits.map(details)).collect()).map(|it| it.what)
+        };
+        assert_eq!(found([Some(1 << 20), None, Some(1 << 20)]), None);
+        let what = found([Some(2 << 20), Some(1 << 20), None]).unwrap();
+        assert!(what.starts_with("node 2 ") && what.ends_with("2MiB on node 1"), "{what}");
     }
 
     #[test]

@@ -42,6 +42,9 @@ pub struct NodeDetails {
     /// The limits of quotas at which it refuses requests, by namespace; absent if there are none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub quotas_reached: BTreeMap<String, BTreeSet<crate::metrics::QuotaLimit>>,
+    /// Its `value-size-max`, in bytes. Earlier releases do not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub value_size_max: Option<u32>,
     /// When its data directory was created, in microseconds since 2024.
     #[serde(default)]
     pub created_us: Option<u64>,

@@ -19,6 +19,7 @@ mod drain;
 mod export;
 mod extras;
 mod handover;
+mod health_check;
 mod help;
 mod hot;
 mod http;

@@ -26,14 +26,14 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 use crate::cli::arguments::{
-    MemberArguments, RebalanceArguments, RepairArguments, RingArguments, Server, SnapshotArguments,
-    SnapshotCommand, StatsArguments, StatusArguments, WeightArguments,
+    CheckedStatusArguments, MemberArguments, RebalanceArguments, RepairArguments, RingArguments,
+    Server, SnapshotArguments, SnapshotCommand, StatsArguments, StatusArguments, WeightArguments,
 };
 use crate::cli::data::{format_time, key};
 use crate::cli::output::{Output, Table, finish, format_micros, many, print_error, print_notice};
 use crate::cli::remote::{self, TIMEOUT_LONG, connect, failure};
 use crate::cli::wait::{progress_text, wait_until, wait_until_complete};
-use crate::cli::{Cause, Exit, Failure, Outcome, handover};
+use crate::cli::{Cause, Exit, Failure, Outcome, handover, health_check};
 
 pub(super) fn print_json(document: &impl serde::Serialize) -> Outcome {
     let mut output = Output::stdout();
@@ -176,15 +176,17 @@ fn io_fallback_text(status: &ClusterStatus) -> impl Iterator<Item = String> {
     })
 }
 
-pub(super) fn status(arguments: StatusArguments) -> Outcome {
+pub(super) fn status(arguments: CheckedStatusArguments) -> Outcome {
+    let CheckedStatusArguments { check, status: arguments } = arguments;
     if arguments.wait {
         wait_until_complete(&arguments.server)?;
     }
     let reply: ClusterStatus = remote::command(&arguments.server, &AdminRequest::Status)?;
     if arguments.server.json {
-        return print_json(&reply);
+        print_json(&reply)?;
+        return health_check::outcome(&reply, check);
     }
-    let rows: Vec<Vec<String>> = reply
+    let mut rows: Vec<Vec<String>> = reply
         .nodes
         .iter()
         .map(|node| {
@@ -209,7 +211,7 @@ pub(super) fn status(arguments: StatusArguments) -> Outcome {
             ]
         })
         .collect();
-    let header = [
+    let mut header = vec![
         "ID",
         "ADDRESS",
         "DC",
@@ -229,6 +231,14 @@ pub(super) fn status(arguments: StatusArguments) -> Outcome {
         "LEVEL",
     ];
     let mut output = Output::stdout();
+    // `GOSSIP` uses words of `STATE` with other meanings. Scripts may count on its place, so a pipe still gets it.
+    if output.is_terminal()
+        && !arguments.wide
+        && let Some(column) = header.iter().position(|title| *title == "GOSSIP")
+    {
+        header.remove(column);
+        rows.iter_mut().for_each(|row| drop(row.remove(column)));
+    }
     let attention =
         reply.attention().into_iter().map(|found| format!("{}: {}", found.what, found.remedy));
     let health = reply.health.iter().map(ToString::to_string);
@@ -255,7 +265,7 @@ pub(super) fn status(arguments: StatusArguments) -> Outcome {
         .table_to_fit(&Table { header: &header, rows, least, wide: arguments.wide })
         .and_then(|()| lines.into_iter().try_for_each(|line| writeln!(output, "\n{line}")));
     finish(output, printed)?;
-    Ok(Exit::Success)
+    health_check::outcome(&reply, check)
 }
 
 /// The reply to a topology change.

@@ -45,8 +45,9 @@ pub(crate) use crate::cli::arguments::namespace::{
 pub(crate) use crate::cli::arguments::node::{DevArguments, ServeArguments};
 pub(crate) use crate::cli::arguments::node::{DoctorArguments, InitArguments, InspectArguments};
 pub(crate) use crate::cli::arguments::operate::{
-    CompactArguments, CompletionsArguments, ConfigArguments, ConfigCommand, ConfigSetArguments,
-    ConfigShowArguments, ExtrasArguments, HotArguments, PlanArguments, TopArguments,
+    CheckedStatusArguments, CompactArguments, CompletionsArguments, ConfigArguments, ConfigCommand,
+    ConfigSetArguments, ConfigShowArguments, ExtrasArguments, HotArguments, PlanArguments,
+    TopArguments,
 };
 use crate::config::LISTEN_DEFAULT;
 
@@ -263,8 +264,9 @@ pub(crate) enum Command {
     /// Show the health of the cluster, its nodes and partition moves.
     #[command(after_help = "Examples:\n  \
         annulus status\n  \
-        annulus status --wait")]
-    Status(StatusArguments),
+        annulus status --wait\n  \
+        annulus status --check")]
+    Status(CheckedStatusArguments),
     /// Show the live load of all nodes and namespaces.
     #[command(after_help = "Example:\n  \
         annulus top\n\n\

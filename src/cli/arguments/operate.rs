@@ -5,7 +5,17 @@ use std::path::PathBuf;
 use annulus_node::units::{Size, Span};
 use clap::{Args, Subcommand};
 
-use crate::cli::arguments::{Expected, Server};
+use crate::cli::arguments::{Expected, Server, StatusArguments};
+use crate::cli::health_check::RequiredHealth;
+
+#[derive(Debug, Args)]
+pub(crate) struct CheckedStatusArguments {
+    /// Exit with code 1 unless the cluster is in this state.
+    #[arg(long, value_name = "STATE", value_enum, num_args = 0..=1, default_missing_value = "healthy")]
+    pub(crate) check: Option<RequiredHealth>,
+    #[command(flatten)]
+    pub(crate) status: StatusArguments,
+}
 
 #[derive(Debug, Args)]
 pub(crate) struct TopArguments {

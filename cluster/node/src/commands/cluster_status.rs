@@ -93,6 +93,17 @@ struct DetailedRow {
     row: NodeRow,
     #[serde(flatten)]
     details: NodeDetails,
+    /// The column `STATE`: see [`ClusterStatus::state_of`].
+    #[serde(skip_deserializing)]
+    display_state: String,
+}
+
+fn display_state<'a>(row: &'a NodeRow, details: Option<&NodeDetails>) -> &'a str {
+    match details {
+        Some(details) if details.is_drained && row.state != "replaced" => "drained",
+        Some(details) if details.faults.contains(Fault::ShardStalled) => "stalled",
+        _ => &row.state,
+    }
 }
 
 /// The JSON form of [`ClusterStatus`].
@@ -131,11 +142,7 @@ impl ClusterStatus {
     /// The state of a node for people: that of its row, unless it is drained or stalled.
     #[must_use]
     pub fn state_of<'a>(&self, row: &'a NodeRow) -> &'a str {
-        match self.details.get(&row.id) {
-            Some(details) if details.is_drained && row.state != "replaced" => "drained",
-            Some(details) if details.faults.contains(Fault::ShardStalled) => "stalled",
-            _ => &row.state,
-        }
+        display_state(row, self.details.get(&row.id))
     }
 
     /// The state of a node's disk for people: its space level, unless it is stalled or has failed.
@@ -165,7 +172,7 @@ impl ClusterStatus {
         reports: Vec<MemberReport>,
     ) -> ClusterStatus {
         let mut others = Vec::new();
-        for MemberReport { row: DetailedRow { row, details }, reaches, .. } in reports {
+        for MemberReport { row: DetailedRow { row, details, .. }, reaches, .. } in reports {
             self.details.insert(row.id, details);
             others.push(MemberStatus { row, reaches });
         }
@@ -226,7 +233,7 @@ impl From<Document> for ClusterStatus {
     fn from(document: Document) -> ClusterStatus {
         let Document { cluster, nodes, partitions, moves, scale_wanted, level, health, settled } =
             document;
-        let split = |DetailedRow { row, details }| {
+        let split = |DetailedRow { row, details, .. }| {
             let id = row.id;
             (row, (id, details))
         };
@@ -241,7 +248,8 @@ impl From<ClusterStatus> for Document {
         let StatusReply { cluster, nodes, partitions, moves, scale_wanted, level } = reply;
         let join = |row: NodeRow| {
             let details = details.remove(&row.id).unwrap_or_default();
-            DetailedRow { row, details }
+            let display_state = display_state(&row, Some(&details)).to_owned();
+            DetailedRow { row, details, display_state }
         };
         let nodes = nodes.into_iter().map(join).collect();
         Document { cluster, nodes, partitions, moves, scale_wanted, level, health, settled }
@@ -263,13 +271,17 @@ mod tests {
         let mut document = json!({ "cluster": "c", "nodes": [row(1), row(2)], "level": 3 });
         document["nodes"][0]["backup_error"] = json!("no space");
         document["nodes"][0]["created_us"] = json!(7);
+        document["nodes"][1]["drained"] = json!(true);
         let status: ClusterStatus = serde_json::from_str(&document.to_string()).unwrap();
         assert_eq!(status.reply, serde_json::from_value(document).unwrap());
 
         let mut expected = json!(status.reply);
         expected["nodes"][0]["backup_error"] = json!("no space");
         expected["nodes"][0]["created_us"] = json!(7);
+        expected["nodes"][0]["display_state"] = json!("up");
         expected["nodes"][1]["created_us"] = json!(null);
+        expected["nodes"][1]["drained"] = json!(true);
+        expected["nodes"][1]["display_state"] = json!("drained");
         assert_eq!(json!(status), expected);
 
         let report = json!(status.clone().into_report([2].into(), 5).unwrap());

@@ -85,6 +85,12 @@ pub trait Replica {
         false
     }
 
+    /// An upper bound on the records that are stored of the partition.
+    #[doc(hidden)]
+    fn records_max(&self, _partition: PartitionId) -> u64 {
+        u64::MAX
+    }
+
     /// All partitions with a gap, in order.
     fn gaps(&self) -> Vec<PartitionId>;
 

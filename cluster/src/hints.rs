@@ -5,9 +5,9 @@
 //! everything. Follows `DeCandia` et al., "Dynamo" (2007), section 4.6, with a limit that the paper does
 //! not have.
 //!
-//! Invariant: the counted size is never less than a partition's records take uncompressed, and is at most
-//! the limit and one record. It also counts records overwritten since the last count (at a start, and when
-//! placement changes), duplicate messages, and writes that failed after they were counted.
+//! Invariant: the counted size is at most the limit and one record. It is never less than a partition's records
+//! take uncompressed, apart from merges of siblings that were in progress at its last count. Until the next
+//! count, it also includes overwritten records, duplicate messages, and writes that failed.
 
 use std::collections::BTreeMap;
 
@@ -80,6 +80,21 @@ impl HintQuota {
     pub fn count_anew(&mut self, kept: impl IntoIterator<Item = (PartitionId, u64)>) {
         self.kept = kept.into_iter().collect();
         self.bytes = self.kept.values().fold(0, |sum, bytes| sum.saturating_add(*bytes));
+    }
+
+    /// Lowers the count of a partition to the bytes that it has turned out to take.
+    #[doc(hidden)]
+    pub fn lower(&mut self, partition: PartitionId, bytes: u64) {
+        if let Some(counted) = self.kept.get_mut(&partition).filter(|counted| **counted > bytes) {
+            self.bytes -= std::mem::replace(counted, bytes) - bytes;
+        }
+    }
+
+    /// The first partition with hints, from this one on.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn first_from(&self, partition: PartitionId) -> Option<PartitionId> {
+        self.kept.range(partition..).next().map(|(partition, _)| *partition)
     }
 
     /// Partitions that have hints.

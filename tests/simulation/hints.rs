@@ -77,7 +77,7 @@ fn full_fallback_fails_no_write_that_replicas_can_accept() {
     let bad = [Status::UNAVAILABLE, Status::FULL, Status::MAY_BE_APPLIED];
     let before = bad.map(|status| answers(&cluster, status));
     let written = answers(&cluster, Status::OK);
-    // Overwritten records count too, so a few keys reach the limit.
+    // Siblings accumulate, so a few keys reach the limit.
     for _ in 0..24 {
         cluster.drive(SECOND / 2);
         kept(&cluster);

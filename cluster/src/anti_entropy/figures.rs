@@ -53,7 +53,7 @@ pub struct Census {
     pub convergence: Convergence,
     /// Nodes that may hold back the purge of tombstones, each with the number of partitions.
     pub waiting_for: BTreeMap<NodeId, u32>,
-    /// Writes that this node keeps as hints and some replica has not announced.
+    /// Records that this node keeps as hints and some replica has not announced.
     pub hints_owed: u64,
     /// The least [`Tracking::as_of`] of the partitions of which this node is a replica, if there are any.
     pub as_of: Option<Timestamp>,
@@ -81,7 +81,9 @@ impl Tracking {
             } else {
                 census.convergence.hosted += u32::from(!seen.is_empty());
                 let lacked = self.announced(partition).map(|(_, _, theirs)| theirs.lacked(&seen));
-                let owed = lacked.max().unwrap_or(0);
+                // A seen-set also lists overwritten writes, and that of a former replica lists all writes ever made.
+                let lacked = lacked.max().filter(|count| *count > 0);
+                let owed = lacked.map_or(0, |count| count.min(replica.records_max(partition)));
                 census.hints_owed = census.hints_owed.saturating_add(owed);
             }
         }

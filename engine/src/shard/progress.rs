@@ -9,8 +9,9 @@ use super::Shard;
 use crate::disk::Disk;
 use crate::log::Lsn;
 use crate::log::format::RECORD_HEADER_SIZE;
-use crate::model::{PartitionId, SeenSet, Timestamp};
+use crate::model::{PartitionId, RecordRef, SeenSet, Timestamp};
 use crate::runtime::Runtime;
+use crate::sstable::format::PartitionRun;
 
 /// Partitions that changed since the last call, without duplicates.
 #[derive(Debug, Default)]
@@ -154,14 +155,38 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// in tables superseded versions are included. Iterates over all of its records in memory.
     #[must_use]
     pub fn partition_bytes(&self, partition: PartitionId) -> u64 {
+        let of_record = |record: &RecordRef<'_>| {
+            (RECORD_HEADER_SIZE + record.key.len() + record.value.len()) as u64
+        };
+        self.sum_of_partition(partition, of_record, |run, splits| run.raw_bytes >> splits)
+    }
+
+    /// The number of the records that [`Shard::partition_bytes`] covers, at the same cost.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn partition_records(&self, partition: PartitionId) -> u64 {
+        self.sum_of_partition(
+            partition,
+            |_| 1,
+            |run, splits| run.record_count.div_ceil(1 << splits),
+        )
+    }
+
+    /// `of_run` also gets the number of splits since the table was written.
+    fn sum_of_partition(
+        &self,
+        partition: PartitionId,
+        of_record: impl Fn(&RecordRef<'_>) -> u64,
+        of_run: impl Fn(&PartitionRun, u32) -> u64,
+    ) -> u64 {
         let memory = self.state.memory.borrow();
         let bits = self.partition_bits();
         let incarnation = memory.replicas().of_part(partition, bits).incarnation;
         let range = partition.range(bits);
         let records = memory.newest_first().flat_map(|memtable| memtable.sorted_range(range));
-        let in_memory: usize = records
+        let in_memory: u64 = records
             .filter(|record| record.incarnation >= incarnation)
-            .map(|record| RECORD_HEADER_SIZE + record.key.len() + record.value.len())
+            .map(|record| of_record(&record))
             .sum();
         let set = self.state.tables.current();
         let initial_bits = self.state.identity.partition_bits;
@@ -173,9 +198,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             let splits = bits.checked_sub(meta.partition_bits)?;
             let (runs, whole) = (&meta.partitions, partition.whole(splits));
             let at = runs.binary_search_by_key(&whole, |run| run.partition()).ok()?;
-            (runs[at].incarnation_max >= incarnation).then_some(runs[at].raw_bytes >> splits)
+            (runs[at].incarnation_max >= incarnation).then(|| of_run(&runs[at], splits))
         });
-        runs.fold(in_memory as u64, u64::saturating_add)
+        runs.fold(in_memory, u64::saturating_add)
     }
 
     /// The last record appended to the log.

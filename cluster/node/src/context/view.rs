@@ -49,6 +49,10 @@ impl<D: Disk, R: Runtime> Replica for View<'_, D, R> {
         self.shard.has_kept_own_siblings(partition)
     }
 
+    fn records_max(&self, partition: PartitionId) -> u64 {
+        self.shard.partition_records(partition)
+    }
+
     fn gaps(&self) -> Vec<PartitionId> {
         self.shard.gaps()
     }

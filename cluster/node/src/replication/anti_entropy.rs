@@ -137,6 +137,7 @@ impl AntiEntropy {
         }
         if is_check_due {
             replica.hints.forget_gone(cx);
+            replica.hints.count_some(cx);
         }
         // Gaps of other nodes' partitions count too: one of those may move here while a member is down.
         let generation = without_held_gaps.as_ref().map(|topology| topology.generation());

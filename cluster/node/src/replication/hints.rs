@@ -21,11 +21,18 @@ use crate::context::view::View;
 use crate::context::{Context, Network};
 use crate::metrics::ShardSnapshot;
 
+/// Most partitions of one call of [`Hints::count_some`].
+const COUNTED_PARTITIONS_MAX: usize = 16;
+/// The call also ends after partitions of this size, because records in memory are visited one by one.
+const COUNTED_BYTES_MAX: u64 = 1 << 20;
+
 /// The hints of one shard and their quota.
 pub(super) struct Hints {
     quota: HintQuota,
     /// The previous topology, while requests that were planned with it are still accepted.
     previous: Option<Rc<Topology>>,
+    /// Where [`Hints::count_some`] continues.
+    next_counted: PartitionId,
 }
 
 /// An admitted hint: its partition and size.
@@ -40,7 +47,7 @@ pub(super) struct QuotaFull;
 
 impl Hints {
     pub(super) fn new(bytes_max: u64) -> Hints {
-        Hints { quota: HintQuota::new(bytes_max), previous: None }
+        Hints { quota: HintQuota::new(bytes_max), previous: None, next_counted: PartitionId(0) }
     }
 
     /// A new topology was applied. Until [`Hints::end_grace`], records of partitions that have just left this
@@ -126,6 +133,27 @@ impl Hints {
             self.quota.forget(partition);
             if tracking.is_hosted(partition, &view) {
                 self.quota.keep(partition, cx.store.partition_bytes(partition));
+            }
+        }
+    }
+
+    /// Recounts the next few partitions, so that overwritten hints stop counting.
+    pub(super) fn count_some<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>) {
+        let mut counted_bytes = 0;
+        for _ in 0..COUNTED_PARTITIONS_MAX {
+            let Some(partition) = self.quota.first_from(self.next_counted) else {
+                self.next_counted = PartitionId(0);
+                return;
+            };
+            self.next_counted = PartitionId(partition.0 + 1);
+            // Writes that wait for the log would be missed. A full quota ends them.
+            if !cx.store.is_busy(partition) {
+                let bytes = cx.store.partition_bytes(partition);
+                self.quota.lower(partition, bytes);
+                counted_bytes += bytes;
+            }
+            if counted_bytes >= COUNTED_BYTES_MAX {
+                return;
             }
         }
     }

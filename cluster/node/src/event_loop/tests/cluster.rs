@@ -5,6 +5,7 @@ mod data_centres;
 mod full_disks;
 mod gate;
 mod harness;
+mod hints;
 mod late;
 pub(crate) mod once;
 pub(crate) mod peer_input;

@@ -166,5 +166,13 @@ fn print(output: &mut Output, replies: &[CompactReply], freed_bytes: u64) -> std
     };
     let rows: Vec<Vec<String>> = replies.iter().map(row).collect();
     output.table(&["NODE", "BEFORE", "AFTER", "FREED", "RESULT"], &rows)?;
-    writeln!(output, "freed {}", Size(freed_bytes).rounded())
+    writeln!(output, "freed {}", Size(freed_bytes).rounded())?;
+    match replies.iter().map(|reply| reply.snapshot_bytes).sum() {
+        0 => Ok(()),
+        kept => writeln!(
+            output,
+            "snapshots or running backups keep {} of removed tables; see `annulus snapshot list`",
+            Size(kept).rounded()
+        ),
+    }
 }

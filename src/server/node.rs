@@ -199,6 +199,8 @@ pub(crate) struct Node {
     pub(crate) changing: futures_util::lock::Mutex<()>,
     /// The node's acceptor state for registers; `None` before it has its directory.
     pub(crate) registers: futures_util::lock::Mutex<Option<Registers>>,
+    /// Size of the tables that only snapshots kept when the latest `compact` began.
+    pub(crate) snapshot_bytes_before_compaction: AtomicU64,
     inboxes: RwLock<Vec<Option<Inbox>>>,
     gauges: Gauges,
     monitor: Monitor,
@@ -235,6 +237,7 @@ impl Node {
             known_rings: RwLock::default(),
             changing: futures_util::lock::Mutex::new(()),
             registers: futures_util::lock::Mutex::new(None),
+            snapshot_bytes_before_compaction: AtomicU64::new(0),
             inboxes: RwLock::default(),
             gauges: Gauges::default(),
             monitor: Monitor::default(),

@@ -9,7 +9,7 @@ use annulus_net::client::{BlockingNamespace, ReadOptions, WriteOptions};
 
 use crate::support::nodes::Nodes;
 use crate::support::schedule::release_slot;
-use crate::support::server::{binary, eventually, run_with_input, scratch};
+use crate::support::server::{Setup, binary, eventually, run_with_input, scratch};
 
 const KEYS: u8 = 12;
 const VALUE_SIZE: usize = 200 << 10;
@@ -37,6 +37,25 @@ fn delete_all(store: &BlockingNamespace) {
             store.delete_with(&[key], &options).is_ok()
         });
     }
+}
+
+/// The key stays live, so only the flush of `compact` can make its first table removable.
+#[test]
+fn compact_does_not_report_the_tables_of_a_snapshot_as_freed() {
+    let dir = scratch();
+    let server = Setup::new(dir.path().join("data")).with("compression", "none").start();
+    let store = server.namespace();
+    eventually("a write", TIMEOUT, || store.put(b"k", &vec![7; VALUE_SIZE]).is_ok());
+    for name in ["first", "second"] {
+        let _ = server.cli(&["snapshot", "create", name]).expect_code(0);
+    }
+    eventually("a write", TIMEOUT, || store.put(b"k", b"small").is_ok());
+    let report = server.cli(&["compact", "--json"]).expect_code(0).json();
+    let bytes = |name: &str| report["nodes"][0][name].as_u64().unwrap();
+    assert!(bytes("snapshot_bytes") < 2 * VALUE_SIZE as u64, "{report}");
+    assert!(bytes("snapshot_bytes") >= VALUE_SIZE as u64, "{report}");
+    let removed = bytes("before_bytes").saturating_sub(bytes("after_bytes"));
+    assert_eq!(bytes("freed_bytes"), removed.saturating_sub(bytes("snapshot_bytes")));
 }
 
 #[test]

@@ -33,8 +33,11 @@ pub struct CompactReply {
     pub before_bytes: u64,
     /// Their size now, or when the compaction ended.
     pub after_bytes: u64,
-    /// The difference, or 0 if new writes have added more than was freed.
+    /// The difference without `snapshot_bytes`, or 0 if new writes have added more than was freed.
     pub freed_bytes: u64,
+    /// Size of the removed tables that snapshots or running backups keep on the disk.
+    #[serde(default)]
+    pub snapshot_bytes: u64,
 }
 
 impl CompactReply {

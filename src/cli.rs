@@ -140,6 +140,8 @@ enum Cause {
         node: NodeId,
         state: MemberState,
     },
+    /// The node has not started the request, and a retry can succeed.
+    NotStarted,
     Other,
 }
 
@@ -154,6 +156,12 @@ impl Failure {
 
     fn negative(message: impl Into<String>) -> Failure {
         Failure::new(Exit::Negative, message)
+    }
+
+    /// The exit code of the process. `retry_code` is the value of `--retry-exit-code`.
+    fn code(&self, retry_code: Option<u8>) -> u8 {
+        let may_retry = self.exit == Exit::NotStarted && self.cause == Cause::NotStarted;
+        retry_code.filter(|_| may_retry).unwrap_or(self.exit as u8)
     }
 
     /// The same failure after the command has changed something: only this exit code says so.
@@ -256,7 +264,7 @@ pub fn run(line: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(exit) => exit.into(),
         Err(failure) => {
             output::print_error(&failure.message);
-            failure.exit.into()
+            failure.code(arguments.retry_exit_code).into()
         }
     }
 }

@@ -56,6 +56,10 @@ use crate::config::LISTEN_DEFAULT;
 // `help.rs` wraps the lines, so clap lays them out for an unlimited width.
 #[command(name = "annulus", version, term_width = 0, after_help = overview())]
 pub(crate) struct Arguments {
+    /// Exit with this code instead of 4 if a retry can succeed, as after BUSY or UNAVAILABLE.
+    #[arg(long, env = "ANNULUS_RETRY_EXIT_CODE", value_name = "6..125",
+        value_parser = clap::value_parser!(u8).range(6..=125))]
+    pub(crate) retry_exit_code: Option<u8>,
     /// The command to run.
     #[command(subcommand)]
     pub(crate) command: Command,

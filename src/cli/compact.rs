@@ -130,7 +130,7 @@ fn start(jobs: &mut [Job], command: &AdminRequest, login: Option<&Login>) -> Res
         if let Err(failure) = job.send(command, login) {
             job.fail(&failure);
             let message = format!("node {}: {}", job.reply.node, failure.message);
-            failures.push(Failure::new(failure.exit, message));
+            failures.push(Failure { message, ..failure });
         }
     }
     let has_started = failures.len() < jobs.len();

@@ -32,6 +32,7 @@ pub(super) fn cause_of(error: &Error) -> Cause {
             Status::FAILED => repeated_removal(message).unwrap_or(Cause::Other),
             _ => Cause::Other,
         },
+        Error::NotStarted { .. } => Cause::NotStarted,
         _ => Cause::Other,
     }
 }

@@ -66,7 +66,7 @@ use crate::cli::import::warnings::Warning;
 use crate::cli::lines::{Expiry, Line};
 use crate::cli::output::{Output, finish, many, print_error};
 use crate::cli::remote::{TIMEOUT_LONG, connect, exit_of, namespace};
-use crate::cli::{Exit, Failure, Outcome};
+use crate::cli::{Cause, Exit, Failure, Outcome};
 
 /// Maximum number of writes in flight.
 const DEPTH_MAX: usize = 256;
@@ -269,7 +269,7 @@ fn store(
         Exit::Success if arguments.fail_on_warning && !reader.warnings.is_empty() => {
             Err(fatal_warning())
         }
-        exit => Ok(exit),
+        _ => tally.outcome(),
     }
 }
 
@@ -602,11 +602,14 @@ struct Tally {
     exits: std::collections::BTreeSet<Exit>,
     /// Whether a write failed for lack of a permission.
     is_denied: bool,
+    /// How many of the failed writes a node has not started.
+    not_started: u64,
 }
 
 impl Tally {
     fn count(&mut self, line: impl Display, result: Result<Written, Error>) {
         self.is_denied |= matches!(result, Err(Error::Refused { status: Status::DENIED, .. }));
+        self.not_started += u64::from(matches!(result, Err(Error::NotStarted { .. })));
         match result {
             Ok(_) => self.written += 1,
             Err(error) => self.fail(line, exit_of(&error), &error.to_string()),
@@ -662,6 +665,15 @@ impl Tally {
             failed => format!("; {} failed", many(failed, "line")),
         };
         format!("{} stored in {seconds:.1} s{failed}", many(self.written, "key"))
+    }
+
+    /// The result of an import that has read all its input.
+    fn outcome(&self) -> Outcome {
+        if self.failed == 0 || self.not_started < self.failed {
+            return Ok(self.exit());
+        }
+        let message = "none of the failed writes was started, so a later import can store them";
+        Err(Failure { cause: Cause::NotStarted, ..Failure::new(Exit::NotStarted, message) })
     }
 
     /// The most serious failure: unknown outcome, then no node, then refusal.

@@ -115,9 +115,9 @@ pub(super) fn delete(
             Error::Refused { .. } => "",
             _ => "; run the command again to delete them",
         };
-        let Failure { exit, message, .. } = failure(error);
+        let Failure { exit, cause, message } = failure(error);
         let message = format!("{summary}, and others may be left: {message}{advice}");
-        return Err(Failure::new(exit, message));
+        return Err(Failure { exit, cause, message });
     }
     printed.map_err(Failure::after_change)?;
     print_notice(&summary);

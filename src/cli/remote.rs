@@ -239,8 +239,11 @@ mod tests {
             (Error::Siblings { count: 2 }, 1),
         ] {
             let class = error.class();
-            let found = failure(error).exit as u8;
+            let may_retry = matches!(error, Error::NotStarted { .. });
+            let failure = failure(error);
+            let found = failure.code(None);
             assert_eq!(found, exit);
+            assert_eq!(failure.code(Some(75)), if may_retry { 75 } else { exit });
             assert_eq!(found == 5, class == Class::MayBeApplied);
         }
     }

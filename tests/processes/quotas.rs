@@ -9,7 +9,7 @@ use annulus_net::wire::status::Status;
 use serde_json::json;
 
 use crate::support::raw::{self, Raw};
-use crate::support::server::{Server, Setup, eventually, scratch};
+use crate::support::server::{Server, Setup, annulus, eventually, scratch};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -107,6 +107,8 @@ fn storage_quota_counts_a_group_of_items_once_on_every_node() {
     }
     let refused = first.cli(&put(5).split(' ').collect::<Vec<_>>()).expect_code(4);
     assert!(refused.stderr.contains("storage quota exceeded"), "{}", refused.stderr);
+    let line = format!("--retry-exit-code 75 {} --addr {}", put(5), first.client);
+    let _ = annulus(line.split(' ')).expect_code(75);
     assert!(run(&second, "status").contains("`chat` has reached its storage quota"));
     run(&first, "ns truncate chat");
     run(&first, &put(5));

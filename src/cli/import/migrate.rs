@@ -312,7 +312,7 @@ impl Migration<'_> {
                 return Err(fatal_warning());
             }
             Exit::Success if !self.report.is_complete() => Exit::Negative,
-            exit => exit,
+            _ => tally.outcome()?,
         })
     }
 

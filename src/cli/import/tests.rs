@@ -789,3 +789,14 @@ fn ttl_is_reported_for_the_letter_m_and_not_for_its_length() {
     };
     assert!(warns("1h30M") && !warns("5months"));
 }
+
+#[test]
+fn import_may_be_retried_only_if_no_failed_write_was_started() {
+    let (mut tally, retry_after) = (Tally::default(), Duration::ZERO);
+    assert_eq!(tally.outcome(), Ok(Exit::Success));
+    let busy = Error::NotStarted { status: Status::BUSY, retry_after, message: String::new() };
+    tally.count(1, Err(busy));
+    assert_eq!([None, Some(75)].map(|it| tally.outcome().unwrap_err().code(it)), [4, 75]);
+    tally.count(2, Err(Error::NoNamespace { name: "x".into() }));
+    assert_eq!(tally.outcome(), Ok(Exit::NotStarted));
+}

@@ -10,6 +10,7 @@
 //! ([`Error::class`]).
 
 mod at_exit;
+mod batch_once;
 mod blocking;
 mod budget;
 mod changes;

@@ -179,7 +179,8 @@ impl Namespace {
     /// Executes several operations, each with its own result, in order. The batch is split by
     /// shard; operations on one key take effect in their order, and there is no guarantee across
     /// keys. Operations that were not started are sent again, within the timeout and the retry budget,
-    /// unless they would overtake a later one on their key. Writes that may have been applied are not resent.
+    /// unless they would overtake a later one on their key. A write that may have been applied is resent
+    /// only in a linearizable namespace, and only if its key occurs once in the batch.
     ///
     /// # Errors
     /// None as a whole: each operation has its own result.

@@ -5,6 +5,7 @@
 //! of a request share its deadline; each copy after the first is taken from a budget, unless it only
 //! corrects that deadline. The first answer wins; later ones are dropped on arrival, and their connections stay open.
 
+use std::borrow::BorrowMut;
 use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
@@ -106,17 +107,19 @@ impl Attempts {
     fn is_open(&self, effect: Effect, answer: &Answer) -> bool {
         effect == Effect::OnceIfAbsent
             && answer.status == Status::CONDITION_FALSE
-            && (self.unsure || !self.flights.is_empty())
+            && self.has_unknown_outcome()
+    }
+
+    /// Whether a copy of a write that has no answer may have been applied, or may still be.
+    pub(super) fn has_unknown_outcome(&self) -> bool {
+        self.unsure || !self.flights.is_empty()
     }
 
     /// The error to return: "not started" holds for the last copy only, not for those before it.
     fn final_error(&self, error: Error) -> Error {
         match error {
             Error::MayBeApplied { .. } => error,
-            _ if self.unsure => Error::may_be_applied(format!(
-                "an earlier attempt has an unknown outcome; the \
-                 retry failed: {error}"
-            )),
+            _ if self.unsure => error.after_unknown_attempt(),
             _ => error,
         }
     }
@@ -133,10 +136,11 @@ impl Client {
     pub(super) async fn settle(
         &self,
         spec: &RequestSpec<'_>,
-        mut tries: Attempts,
+        mut tries: impl BorrowMut<Attempts>,
     ) -> Result<Answer> {
+        let tries: &mut Attempts = tries.borrow_mut();
         loop {
-            let error = match self.round(spec, &mut tries).await {
+            let error = match self.round(spec, tries).await {
                 Ok(answer) if tries.is_open(spec.effect, &answer) => {
                     let what = "the key exists now, but an earlier attempt may still be applied";
                     return Err(Error::may_be_applied(what));
@@ -147,7 +151,7 @@ impl Client {
                 }
                 Err(error) => error,
             };
-            let Some(until) = self.next_round(spec, &tries, &error) else {
+            let Some(until) = self.next_round(spec, tries, &error) else {
                 return match tries.stale.take() {
                     Some(answer) if !tries.unsure => Ok(answer),
                     _ => Err(tries.final_error(error)),

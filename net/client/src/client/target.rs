@@ -14,6 +14,7 @@ use annulus_wire::request::{Outgoing, Refusal};
 use annulus_wire::response::{Failure, ReadReply, decode_batch, decode_failure, decode_write};
 use annulus_wire::status::{Class, Status};
 
+use super::batch_once::BatchOnce;
 use super::health::Kind;
 use super::link::Answer;
 use super::once::OnceGuard;
@@ -72,7 +73,24 @@ impl Target<'_> {
         deadline: Instant,
         results: &mut [Option<Result<BatchAnswer>>],
     ) {
-        let parts = self.split(operations, results);
+        let mut once = self.once().map(|guard| BatchOnce::new(guard, operations, results));
+        loop {
+            self.send_batch(operations, &mut once, deadline, results).await;
+            let Some(once) = &mut once else { return };
+            if !once.clear_unsettled(self.client, deadline, results).await {
+                return;
+            }
+        }
+    }
+
+    async fn send_batch(
+        &self,
+        operations: &[BatchOperation],
+        once: &mut Option<BatchOnce<'_>>,
+        deadline: Instant,
+        results: &mut [Option<Result<BatchAnswer>>],
+    ) {
+        let parts = self.split(operations, once.as_ref(), results);
         let requests: Vec<Outgoing<'_>> =
             parts.iter().map(|part| Outgoing::Batch(&part.operations)).collect();
         let mut sent: Vec<SentPart<'_>> = Vec::new();
@@ -82,16 +100,15 @@ impl Target<'_> {
             let is_of_shard = |earlier: &&SentPart<'_>| earlier.part.replica == part.replica;
             let mut of_shard = sent.iter().rev().take_while(is_of_shard);
             if of_shard.any(|earlier| share_a_key(&earlier.part.operations, wire)) {
-                self.settle_parts(std::mem::take(&mut sent), results).await;
+                self.settle_parts(std::mem::take(&mut sent), once, results).await;
             }
-            let only_reads = wire.iter().all(|operation| matches!(operation, Operation::Get(_)));
-            let effect = if only_reads { Effect::None } else { Effect::Again };
+            let effect = effect_of(wire);
             let token = wire.first().map(Operation::token);
             let spec = RequestSpec { token, request, effect, kind: Kind::Long, deadline };
             let tries = Attempts::begin(self.client, &spec).await;
             sent.push(SentPart { part, spec, tries });
         }
-        self.settle_parts(sent, results).await;
+        self.settle_parts(sent, once, results).await;
         for (operation, result) in operations.iter().zip(results) {
             if let BatchOperation::Delete { .. } = operation
                 && let Some(Ok(BatchAnswer::Read(read))) =
@@ -106,11 +123,18 @@ impl Target<'_> {
     async fn settle_parts(
         &self,
         sent: Vec<SentPart<'_>>,
+        once: &mut Option<BatchOnce<'_>>,
         results: &mut [Option<Result<BatchAnswer>>],
     ) {
         for SentPart { part, spec, tries } in sent {
             let answer = match tries {
-                Ok(tries) => self.client.settle(&spec, tries).await,
+                Ok(mut tries) => {
+                    let answer = self.client.settle(&spec, &mut tries).await;
+                    if let Some(once) = once.as_mut().filter(|_| tries.has_unknown_outcome()) {
+                        once.note_unknown(&part.indexes);
+                    }
+                    answer
+                }
                 Err(error) => Err(error),
             };
             fill_results(part, answer, results);
@@ -270,6 +294,7 @@ impl Target<'_> {
     fn split<'a>(
         &self,
         operations: &'a [BatchOperation],
+        once: Option<&BatchOnce<'_>>,
         results: &mut [Option<Result<BatchAnswer>>],
     ) -> Vec<Part<'a>> {
         let Some(welcome) = self.client.pool.welcome() else { return Vec::new() };
@@ -279,10 +304,11 @@ impl Target<'_> {
             if results[index].is_some() {
                 continue;
             }
+            let once = once.and_then(|once| once.id_of(index));
             let made = match operation {
                 BatchOperation::Get { key, options } => self.get_operation(key, options),
                 BatchOperation::Put { key, value, options } => {
-                    self.put_operation(key, value, options, None)
+                    self.put_operation(key, value, options, once)
                 }
                 // The protocol has no such delete: a read checks the condition.
                 BatchOperation::Delete { key, options }
@@ -291,7 +317,7 @@ impl Target<'_> {
                     self.get_operation(key, &options.of_read())
                 }
                 BatchOperation::Delete { key, options } => {
-                    self.delete_operation(key, options, None)
+                    self.delete_operation(key, options, once)
                 }
             };
             match made {
@@ -329,6 +355,23 @@ impl Target<'_> {
         }
         parts
     }
+}
+
+/// What a second copy of a request with these operations would do.
+fn effect_of(operations: &[Operation<'_>]) -> Effect {
+    let mut writes = operations
+        .iter()
+        .filter_map(|operation| match operation {
+            Operation::Get(_) => None,
+            Operation::Put(Put { options, .. }) | Operation::Delete(Delete { options, .. }) => {
+                Some(options.once)
+            }
+        })
+        .peekable();
+    if writes.peek().is_none() {
+        return Effect::None;
+    }
+    if writes.all(|once| once.is_some()) { Effect::Once } else { Effect::Again }
 }
 
 fn share_a_key(one: &[Operation<'_>], other: &[Operation<'_>]) -> bool {

@@ -23,7 +23,7 @@ use annulus_net::server_connection::{
 };
 use annulus_wire::Class;
 use annulus_wire::Status;
-use annulus_wire::fields::{Condition, Version};
+use annulus_wire::fields::{Condition, OnceId, Version};
 use annulus_wire::frame::Opcode;
 use annulus_wire::hello::{FEATURE_ONCE, MAGIC, Mode, NamespaceInfo, Node, Run};
 use annulus_wire::operation::Operation;
@@ -56,6 +56,10 @@ struct Store {
     busy: AtomicU64,
     /// Answer this many operations of batches with BUSY.
     busy_in_batches: AtomicU64,
+    /// Answer this many puts of batches with `MAY_BE_APPLIED`.
+    unknown_in_batches: AtomicU64,
+    /// The idempotency keys of the puts in batches.
+    batch_ids: Mutex<Vec<Option<OnceId>>>,
     /// Retry delay sent with these replies, in milliseconds; 0 means 1.
     busy_pause_ms: AtomicU32,
     /// Whether it refuses requests with keys as `UNAVAILABLE`.
@@ -209,7 +213,9 @@ fn handle(
         store.served_by.lock().unwrap().insert(key.to_vec(), shard);
     };
     let keyed = matches!(request, Request::Get(_) | Request::Put(_) | Request::Delete(_));
-    if keyed && store.hang_up.swap(false, Ordering::SeqCst) {
+    if (keyed || matches!(request, Request::Batch(_)))
+        && store.hang_up.swap(false, Ordering::SeqCst)
+    {
         return false;
     }
     if keyed && store.is_cut_off.load(Ordering::SeqCst) {
@@ -286,7 +292,31 @@ fn handle(
             let mut results = BatchResults::new(batch.count());
             for (index, operation) in (0..).zip(batch.iter()) {
                 note(operation.key().1);
+                if let Operation::Put(put) = operation {
+                    store.batch_ids.lock().unwrap().push(put.options.once);
+                }
                 match operation {
+                    Operation::Put(_) if store.unknown_in_batches.load(Ordering::SeqCst) > 0 => {
+                        store.unknown_in_batches.fetch_sub(1, Ordering::SeqCst);
+                        let failure = Failure::new(Status::MAY_BE_APPLIED, "as told");
+                        results.failure(index, Opcode::Put, &failure);
+                    }
+                    Operation::Put(put)
+                        if put.options.once.is_some() && store.forgets.load(Ordering::SeqCst) =>
+                    {
+                        results.failure(
+                            index,
+                            Opcode::Put,
+                            &Failure::new(Status::OLD_ID, "as told"),
+                        );
+                    }
+                    Operation::Put(put)
+                        if put.options.condition == Condition::IfAbsent
+                            && values.contains_key(&(put.token, put.key.to_vec())) =>
+                    {
+                        let info = WriteInfo::default();
+                        results.write(index, Opcode::Put, Status::CONDITION_FALSE, &info);
+                    }
                     _ if store.busy_in_batches.load(Ordering::SeqCst) > 0 => {
                         store.busy_in_batches.fetch_sub(1, Ordering::SeqCst);
                         let failure = Failure::new(Status::BUSY, "refused by the test");

@@ -449,6 +449,13 @@ fn limit_of(status: Status, limit: u64, what: &str) -> String {
 }
 
 impl Error {
+    /// The error of a write whose retry has failed with this error, after an attempt that may have been applied.
+    pub(crate) fn after_unknown_attempt(&self) -> Error {
+        Error::may_be_applied(format!(
+            "an earlier attempt has an unknown outcome; the retry failed: {self}"
+        ))
+    }
+
     /// The error for the status and body of a reply.
     pub(crate) fn of(failure: &Failure<'_>) -> Error {
         let message = failure.message.to_owned();

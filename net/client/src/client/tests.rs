@@ -749,6 +749,7 @@ fn unknown_namespace_error_names_it() {
     let client = FakeServer::with(info).client();
     let error = client.namespace("nobody").err().unwrap();
     assert_eq!(error, Error::NoNamespace { name: "nobody".to_owned() });
+    assert!(error.to_string().contains("no permission"), "{error}");
     let carts = client.namespace("carts").unwrap().asynchronous();
     assert_eq!((carts.id(), carts.mode(), carts.name()), (NamespaceId(2), Mode::Siblings, "carts"));
 }

@@ -420,8 +420,8 @@ pub enum Error {
         /// Number of values.
         count: usize,
     },
-    /// No namespace has this name.
-    #[error("namespace {name:?} not found")]
+    /// No namespace on which the user has a permission has this name.
+    #[error("namespace {name:?} not found, or the user has no permission on it")]
     NoNamespace {
         /// The name.
         name: String,

@@ -739,6 +739,12 @@ fn backup_before_finalize_is_restored_after_a_rollback() {
     run(&node, "put key value");
     run(&node, &format!("backup {}", text(&target)));
     let old = node.terminate().0.running(Some(&released)).start();
+    // That release names a backup by the current second, and refuses a name that the target contains.
+    let made = backups(&target).remove(0);
+    eventually("the second of the first backup is over", LONG, || {
+        let now = humantime::format_rfc3339_seconds(SystemTime::now());
+        !made.contains(&now.to_string().replace(':', "-"))
+    });
     for line in
         [&["restore", text(&target), "--ns", "default=again"][..], &["backup", text(&target)]]
     {

@@ -16,11 +16,13 @@ use serde_json::{Value, json};
 use crate::support::nodes::{Nodes, free_ports};
 use crate::support::schedule;
 use crate::support::server::{
-    CommandOutput, Server, Setup, annulus, binary, eventually, release, scratch,
+    CommandOutput, Server, Setup, annulus, binary, eventually, release, scratch, send_signal,
 };
 
 const LONG: Duration = Duration::from_secs(120);
 const MARKER: &[u8] = b"annulus:restore-in-progress";
+/// A quota that keeps a restore of 20,000 keys from ending before the test has paused it.
+const THROTTLED: &str = "--max-requests-per-second 1000";
 
 /// A command in the background, killed when the test ends.
 struct Background(Child);
@@ -41,10 +43,19 @@ impl Background {
     }
 
     fn signal(&self, signal: i32) {
-        let pid = self.0.id().to_string();
-        assert!(
-            Command::new("kill").args([&format!("-{signal}"), &pid]).status().unwrap().success()
-        );
+        send_signal(self.0.id().try_into().unwrap(), signal);
+    }
+
+    /// Pauses a restore into a namespace with [`THROTTLED`] once it has written some keys, and removes that quota.
+    fn pause_restore(&mut self, node: &Server, namespace: &str) {
+        eventually("the restore writes keys", LONG, || {
+            assert!(self.0.try_wait().unwrap().is_none());
+            let stats = node.stats();
+            let mut rows = stats["namespaces"].as_array().unwrap().iter();
+            rows.any(|row| row["name"] == namespace && row["writes"].as_u64() > Some(100))
+        });
+        self.signal(libc::SIGSTOP);
+        run(node, &format!("ns set {namespace} --max-requests-per-second 0"));
     }
 }
 
@@ -436,15 +447,12 @@ fn disturbed_restore_fails_and_leaves_its_marker() {
     fill(&node, "stock", 30_000, "v");
     run(&node, &format!("backup {}", text(&target)));
     for name in ["truncated", "written"] {
-        run(&node, &format!("ns create {name} --mode linearizable"));
+        run(&node, &format!("ns create {name} --mode linearizable {THROTTLED}"));
         let keys = node.client().namespace(name).unwrap();
         let get = |index: u32| keys.get(format!("k{index}").as_bytes()).unwrap();
         let line = ["restore", text(&target), "--ns", &format!("stock={name}")];
         let mut restore = Background::start(binary(), &node, &line);
-        while !(0..20).any(|index| get(index).is_some()) {
-            assert!(restore.0.try_wait().unwrap().is_none());
-        }
-        restore.signal(19);
+        restore.pause_restore(&node, name);
         if name == "truncated" {
             run(&node, "ns truncate truncated");
         }
@@ -452,7 +460,7 @@ fn disturbed_restore_fails_and_leaves_its_marker() {
         let create = |index: &u32| keys.put_with(format!("k{index}").as_bytes(), b"new", &options);
         let created =
             (name == "written").then(|| (0..30_000).find(|it| create(it).is_ok()).unwrap());
-        restore.signal(18);
+        restore.signal(libc::SIGCONT);
         assert_eq!(restore.0.wait().unwrap().code(), Some(1), "{name}");
         assert!(keys.get(MARKER).unwrap().is_some(), "{name}");
         assert!(created.is_none_or(|index| get(index).unwrap() == b"new"));
@@ -487,14 +495,11 @@ fn restore_says_why_it_waits_and_keeps_what_clients_write_meanwhile() {
 
     fill(&node, "default", 20_000, "old");
     run(&node, &format!("backup {}", text(&target)));
-    run(&node, "ns create busy");
+    run(&node, &format!("ns create busy {THROTTLED}"));
     let busy = node.client().namespace("busy").unwrap();
     let get = |index: u32| busy.get(format!("k{index}").as_bytes()).unwrap();
     let mut restore = start("busy");
-    while !(0..20).any(|index| get(index).is_some()) {
-        assert!(restore.0.try_wait().unwrap().is_none());
-    }
-    restore.signal(libc::SIGSTOP);
+    restore.pause_restore(&node, "busy");
     let options = WriteOptions { condition: Condition::IfAbsent, ..WriteOptions::default() };
     let create = |index: &u32| busy.put_with(format!("k{index}").as_bytes(), b"new", &options);
     let created = (0..20_000).find(|it| create(it).is_ok()).unwrap();

@@ -599,7 +599,7 @@ impl Drop for Server {
 }
 
 /// Sends a signal to a process of the test. After SIGSTOP, waits until it has stopped.
-pub(super) fn send_signal(pid: libc::pid_t, signal: i32) {
+pub(crate) fn send_signal(pid: libc::pid_t, signal: i32) {
     // SAFETY: the call uses no memory.
     assert_eq!(unsafe { libc::kill(pid, signal) }, 0, "the process exists");
     if signal == libc::SIGSTOP {

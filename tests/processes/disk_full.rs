@@ -125,7 +125,7 @@ fn full_disk_refuses_new_data_serves_the_rest_and_recovers() {
             keys.delete(&number.to_le_bytes()).is_ok()
         });
     }
-    let logged = server.stderr().matches("the disk is full").count();
+    let logged = server.await_log("the disk is full").matches("the disk is full").count();
     assert!((1..=4).contains(&logged), "{logged} lines for so few changes: {}", server.stderr());
     // Space returns, and normal operation resumes.
     std::fs::remove_file(seen_from_here(&server, "to-the-last-byte")).unwrap();

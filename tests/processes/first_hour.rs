@@ -101,13 +101,9 @@ fn startup_reports_the_data_directory_and_whether_it_is_new() {
     let dir = scratch();
     let place = dir.path().join("data");
     let server = start(&dir);
-    let expect_log = |server: &Server, what: &str| {
-        let stderr = server.stderr();
-        assert!(stderr.contains(what), "{what}: {stderr}");
-    };
-    expect_log(&server, &format!("creating a new, empty store in {}", place.display()));
+    server.await_log(&format!("creating a new, empty store in {}", place.display()));
     let (setup, _) = server.terminate();
-    expect_log(&setup.start(), &format!("opening the store in {}", place.display()));
+    setup.start().await_log(&format!("opening the store in {}", place.display()));
 }
 
 #[test]

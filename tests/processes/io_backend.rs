@@ -8,7 +8,7 @@ const WITHOUT_IO_URING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/witho
 fn fallback_is_reported_everywhere() {
     let dir = scratch();
     let server = Setup::new(dir.path().join("data")).under(&[WITHOUT_IO_URING]).start();
-    assert!(server.stderr().contains("io_uring is not available"), "{}", server.stderr());
+    server.await_log("io_uring is not available");
     let status = server.cli(&["status"]).expect_code(0);
     assert!(status.text().contains("`threads`") && status.text().contains("seccomp"));
     assert_eq!(server.status()["nodes"][0]["io"], "threads");

@@ -179,7 +179,7 @@ fn named_node_waits_for_its_volume_and_replaces_itself_on_request() {
             let _ = named.init(2, &["--replace"]).expect_code(0);
         }
     });
-    assert!(replaced[0].stderr().contains("namespaces=\"cache\""), "{}", replaced[0].stderr());
+    replaced[0].await_log("namespaces=\"cache\"");
     assert_eq!(named.succeed(&replaced[0], &["get", "k"]), "v");
 }
 

@@ -118,7 +118,7 @@ fn options_change_at_run_time_and_on_reload() {
         show("request-timeout") == "9s"
     });
     assert_eq!(show("idle-timeout"), "0s", "what was set by hand is over");
-    assert!(node.stderr().contains("filter-bits"), "{}", node.stderr());
+    node.await_log("filter-bits");
     fs::write(&file, "request-timeout = \"soon\"\n").unwrap();
     node.signal(libc::SIGHUP);
     eventually("a mistake is told", Duration::from_secs(10), || {

@@ -334,9 +334,8 @@ fn single_node_scrubs_on_demand_and_reports_the_result() {
     let done = (0..2_000).map(|_| repair("--status").json()).find(|it| it["scrub_bytes_left"] == 0);
     assert!(done.expect("it ends")["read_bytes"].as_u64().unwrap() > 100_000);
     let name = largest.file_name().unwrap().to_str().unwrap();
-    let output = server.stderr();
-    assert!(output.contains("scrubbing found") && output.contains(name), "{output}");
-    assert!(output.contains("offset"), "{output}");
+    let output = server.await_log("scrubbing found");
+    assert!(output.contains(name) && output.contains("offset"), "{output}");
     let table = annulus(["repair", "--status", "--addr", address.as_str()]).expect_code(1);
     assert!(table.text().contains("damage found"), "{}", table.text());
 }
@@ -395,8 +394,8 @@ fn accept_loss_keeps_the_readable_part_of_a_damaged_log() {
     let number = |name: &str| stats["counters"][name].as_u64().unwrap();
     assert_eq!((number("log_losses"), number("log_records_lost")), (1, KEYS - kept));
     assert!((KEYS - 200..KEYS).contains(&kept), "{kept} kept");
-    let output = server.stderr();
-    assert!(output.contains("discarding a damaged part") && output.contains(name), "{output}");
+    let output = server.await_log("discarding a damaged part");
+    assert!(output.contains(name), "{output}");
     let aside = setup.data_dir().join(format!("shard-000/log/{name}.damaged"));
     assert!(fs::read(&aside).unwrap() == damaged, "the damaged bytes are kept");
     // No later start needs the flag, even after a kill.

@@ -465,7 +465,7 @@ fn disturbed_restore_fails_and_leaves_its_marker() {
         assert!(keys.get(MARKER).unwrap().is_some(), "{name}");
         assert!(created.is_none_or(|index| get(index).unwrap() == b"new"));
     }
-    assert!(node.stderr().contains("deletion of all keys was requested"));
+    node.await_log("deletion of all keys was requested");
 }
 
 #[test]

@@ -319,7 +319,7 @@ fn unknown_client_on_the_peer_port_is_refused_and_counted() {
         let bytes = raw.frames_of(head, &|body| hello.encode(body));
         raw.stream.write_all(&bytes).unwrap();
     });
-    assert!(server.stderr().contains("refused a connection on the peer port"));
+    server.await_log("refused a connection on the peer port");
     serves();
     let _ = server.terminate();
 }

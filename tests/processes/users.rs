@@ -190,15 +190,13 @@ fn users_are_limited_to_their_permissions() {
     assert!(code == 3 && refused.contains("unknown user, or wrong secret"), "{refused}");
     assert!(begin.elapsed() > Duration::from_millis(240));
     let secret = shop.split([':', '@']).nth(2).unwrap().to_owned();
-    let log = server.stderr();
+    server.await_log("user=\"ann\" address=\"127.0.0.1\" command=\"ns.create\"");
     let (setup, _) = server.terminate();
     let server = setup.start();
     let inspected = Command::new(binary()).arg("inspect").arg(setup.data_dir()).output().unwrap();
     let shown = String::from_utf8_lossy(&inspected.stdout).into_owned();
     assert!(shown.contains("shop") && !shown.contains(&secret), "{shown}");
     assert!(!server.stderr().contains(&secret));
-    let change = "user=\"ann\" address=\"127.0.0.1\" command=\"ns.create\"";
-    assert!(log.contains(change), "{log}");
     let (code, value, _) = self::run(&home, shop, &server, &["get", "k"]);
     assert_eq!((code, value.as_str()), (0, "before"), "users are there after a restart");
 }

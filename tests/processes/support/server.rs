@@ -430,6 +430,18 @@ impl Server {
         String::from_utf8_lossy(&bytes[from..]).into_owned()
     }
 
+    /// Waits until its log contains this text, and returns the log. A thread of its own writes the log, so a line can
+    /// appear after the reply or the ready line that follows it.
+    #[track_caller]
+    pub(crate) fn await_log(&self, text: &str) -> String {
+        let mut log = String::new();
+        eventually(text, START_TIMEOUT, || {
+            log = self.stderr();
+            log.contains(text) && log.ends_with('\n')
+        });
+        log
+    }
+
     /// Creates a client for it.
     #[must_use]
     pub(crate) fn client(&self) -> BlockingClient {

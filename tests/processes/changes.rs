@@ -17,7 +17,8 @@ use serde_json::{Value, json};
 
 use crate::support::nodes::Nodes;
 use crate::support::server::{
-    Server, Setup, StopOnDrop, annulus_with_input, binary, eventually, plain_command, scratch,
+    Server, Setup, StopOnDrop, annulus_with_input, binary, create_namespace, eventually,
+    plain_command, scratch,
 };
 
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -200,7 +201,7 @@ fn sqlite_mirror_stays_correct_while_nodes_and_the_reader_are_killed() {
     let dir = scratch();
     let nodes = Nodes::start(dir.path(), 3);
     let create = ["ns", "create", "orders", "--changes", "1h"];
-    eventually("the cluster is finalized", PATIENCE, || nodes.cli(1, &create).code == 0);
+    create_namespace(|| nodes.cli(1, &create));
     let (database, orders) = (dir.path().join("orders.db"), nodes.namespace(1, "orders"));
     let cursor = || query(&database, "SELECT 'cursor', text FROM cursor");
     let (stop, written) = (AtomicBool::new(false), AtomicU64::new(0));

@@ -17,7 +17,9 @@ use serde_json::{Value, json};
 
 use crate::support::nodes::Nodes;
 use crate::support::raw::Raw;
-use crate::support::server::{CommandOutput, Server, Setup, eventually, load, scratch};
+use crate::support::server::{
+    CommandOutput, Server, Setup, create_namespace, eventually, load, scratch,
+};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -251,8 +253,7 @@ fn items_respect_features_permissions_and_quotas_and_report_large_groups() {
 fn quorum_range_returns_what_one_replica_has_missed() {
     let dir = scratch();
     let nodes = Nodes::start(dir.path(), 3);
-    let create = || nodes.cli(1, &["ns", "create", "chat", "--items"]).code;
-    eventually("the cluster is finalized", PATIENCE, || create() == 0);
+    create_namespace(|| nodes.cli(1, &["ns", "create", "chat", "--items"]));
     let chat = nodes.namespace(1, "chat");
     fill(&chat, b"g", 0..600, b"old");
     nodes.kill_nine(3);

@@ -23,7 +23,7 @@ use annulus_net::wire::slices::Head;
 use crate::support::nodes::free_ports;
 use crate::support::raw::{self, Raw};
 use crate::support::schedule;
-use crate::support::server::{Server, Setup, eventually, scratch};
+use crate::support::server::{Server, Setup, create_namespace, eventually, scratch};
 
 const PATIENCE: Duration = Duration::from_secs(240);
 const MIB: u64 = 1 << 20;
@@ -139,7 +139,8 @@ fn concurrent_changes_of_large_values_wait_instead_of_failing() {
     let dir = scratch();
     let nodes = start(dir.path());
     let create = ["ns", "create", "redis-0", "--mode", "linearizable"];
-    eventually("the namespace is created", PATIENCE, || nodes[0].server.cli(&create).code == 0);
+    create_namespace(|| nodes[0].server.cli(&create));
+    nodes.iter().for_each(|node| node.server.await_ready());
     let value = "x".repeat(VALUE_SIZE);
     let clients: Vec<(usize, Redis)> = (0..45)
         .map(|key| {
@@ -166,7 +167,8 @@ fn short_commands_that_create_large_values_stay_within_the_memory_budget() {
     let dir = scratch();
     let nodes = start(dir.path());
     let create = ["ns", "create", "redis-0", "--mode", "linearizable"];
-    eventually("the namespace is created", PATIENCE, || nodes[0].server.cli(&create).code == 0);
+    create_namespace(|| nodes[0].server.cli(&create));
+    nodes.iter().for_each(|node| node.server.await_ready());
     let mut clients: Vec<Redis> =
         (0..CONNECTIONS).map(|_| Redis::connect(nodes[0].redis)).collect();
     eventually("Redis writes", PATIENCE, || clients[0].call("SET a 1\r\n").is_none());
@@ -230,7 +232,7 @@ fn fill(Node { server, redis }: &Node) {
         &["redis-0", "--mode", "linearizable"],
     ] {
         let create = [&["ns", "create"][..], create].concat();
-        eventually("the namespace is created", PATIENCE, || server.cli(&create).code == 0);
+        create_namespace(|| server.cli(&create));
     }
     let client = server.client();
     let [data, chat] = ["data", "chat"].map(|name| client.namespace(name).unwrap());

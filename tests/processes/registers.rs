@@ -161,8 +161,9 @@ fn periodic_node_syncs_registers_once_another_node_joins() {
     let again = locks.put_with(b"lock", b"second", &if_absent);
     assert!(matches!(again, Err(Error::ConditionFailed { .. })), "{again:?}");
 
-    let _second = setup(1).with("join", &first.client.to_string()).start();
+    let second = setup(1).with("join", &first.client.to_string()).start();
     eventually("both nodes have their share", KNOWN, || first.is_settled(2));
+    second.await_ready();
     assert_eq!(locks.get(b"lock").unwrap().as_deref(), Some(&b"first"[..]));
     let condition = Condition::IfVersion(alone.version);
     let joined =

@@ -26,7 +26,8 @@ use serde_json::Value;
 
 use crate::support::nodes::free_ports;
 use crate::support::server::{
-    CommandOutput, Server, Setup, eventually, release, releases, run_with_input, scratch,
+    CommandOutput, Server, Setup, create_namespace, eventually, release, releases, run_with_input,
+    scratch,
 };
 
 /// Time for all partitions to complete their moves.
@@ -140,6 +141,7 @@ fn grow(first: Server, known: &BTreeMap<(String, String), Vec<Known>>) {
     let others = [joining("second").start(), joining("third").start()];
     eventually("all three have their share", SETTLED, || first.is_settled(3));
     check(&[&first], known);
+    others.iter().for_each(Server::await_ready);
     // Now the others reply from their own disks.
     drop(first.kill_nine());
     check(&[&others[0], &others[1]], known);
@@ -277,8 +279,8 @@ fn upgrade_from(old: &Path) {
         starting.into_iter().map(|it| it.join().unwrap()).collect()
     });
     eventually("they know one another", SETTLED, || nodes[0].is_settled(3));
-    let created = ["ns", "create", "locks", "--mode", "linearizable"];
-    drop(nodes[0].cli(&created).expect_code(0));
+    // Released nodes are up before their metadata replicas have connected.
+    create_namespace(|| nodes[0].cli(&["ns", "create", "locks", "--mode", "linearizable"]));
     // The cluster uses the newest formats of its release.
     eventually("the release is finalized", SETTLED, || {
         run_client(old, &nodes[0], &["finalize"], "").code == 0

@@ -53,6 +53,11 @@ fn security_page_commands_run() {
     let (_, answer, _) = site.run(3, "curl --silent http://db1:7303/metrics");
     assert!(answer.contains("use https://"), "{answer}");
     let curl = "curl --silent --cacert ca.pem -o /dev/null -w '%{http_code}' https://db2:7303";
+    // After the joins, the nodes report that they are ready once they vote.
+    for host in ["db1", "db2"] {
+        let probe = format!("curl --silent --fail http://{host}:7303/ready");
+        eventually("the node is ready", Duration::from_secs(90), || site.run(3, &probe).0 == 0);
+    }
     let answers = ["metrics", "stats", "ready"].map(|it| site.run(3, &format!("{curl}/{it}")).1);
     assert_eq!(answers, ["401", "401", "200"]);
     // Probes work without TLS and under any name, and show only their result.

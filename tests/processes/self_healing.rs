@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::support::nodes::free_ports;
-use crate::support::server::{Server, Setup, eventually, scratch};
+use crate::support::server::{Server, Setup, create_namespace, eventually, scratch};
 
 /// Time for every operation to complete.
 const SETTLED: Duration = Duration::from_secs(240);
@@ -135,7 +135,5 @@ fn initial_node_that_moves_before_first_contact_is_found() {
     let second = initial_member_setup(base, dir.path(), 1, &all).start();
     let _third = initial_member_setup(base, dir.path(), 2, &all).start();
     eventually("all are up", SETTLED, || are_up(&first, 3) && are_up(&second, 3));
-    eventually("they agree on a change", SETTLED, || {
-        second.cli(&["ns", "create", "first"]).code == 0
-    });
+    create_namespace(|| second.cli(&["ns", "create", "first"]));
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{Client, PATIENCE};
 use crate::support::nodes::free_ports;
-use crate::support::server::{Server, Setup, eventually, release, scratch};
+use crate::support::server::{Server, Setup, create_namespace, eventually, release, scratch};
 
 /// Clients of Redis do not retry. A node that started accepted forwarded requests before it could reply, and one
 /// that stopped was forwarded requests until it exited.
@@ -20,18 +20,17 @@ fn clients_of_other_nodes_do_not_notice_a_restart() {
         let setup = setup.with("partition-bits", "6").with("join", &all);
         setup.with("peer-listen", &address(node, 0)).with("redis-listen", &address(node, 1)).start()
     };
-    let [first, _second, mut third] = std::thread::scope(|scope| {
+    let [first, second, mut third] = std::thread::scope(|scope| {
         let starting = [(0, "2"), (1, "1"), (2, "3")]
             .map(|(node, shards)| scope.spawn(move || start(node, shards)));
         starting.map(|it| it.join().unwrap())
     });
-    let patience = Duration::from_secs(120);
-    let create = ["ns", "create", "redis-0", "--mode", "linearizable"];
-    eventually("the namespace is created", patience, || first.cli(&create).code == 0);
+    create_namespace(|| first.cli(&["ns", "create", "redis-0", "--mode", "linearizable"]));
+    [&first, &second, &third].into_iter().for_each(Server::await_ready);
     let connect = |node| Client::new(address(node, 1).parse().unwrap());
-    for key in 0..64 {
-        let put = ["put", &format!("warm{key}"), "v", "--ns", "redis-0", "--w", "all"];
-        eventually("all replicas vote", patience, || first.cli(&put).code == 0);
+    for node in 0..3 {
+        let mut client = connect(node);
+        eventually("it serves", PATIENCE, || client.line("SET warm up") == "+OK");
     }
     for _ in 0..3 {
         let is_over = &AtomicBool::new(false);
@@ -46,7 +45,7 @@ fn clients_of_other_nodes_do_not_notice_a_restart() {
                 });
             }
             let restarted = third.terminate().0.start();
-            eventually("all nodes are up", patience, || first.is_settled(3));
+            eventually("all nodes are up", PATIENCE, || first.is_settled(3));
             is_over.store(true, Ordering::Relaxed);
             restarted
         });
@@ -349,21 +348,13 @@ fn cluster_listing_is_not_divided_with_a_node_that_has_just_paused() {
     assert_eq!(clients.iter_mut().map(count_keys).sum::<usize>(), 200);
 }
 
-/// Repeats `ns create` until the namespace exists. In a new cluster, an attempt can fail and still take effect.
-fn create_namespace(node: &Server, command: &[&str]) {
-    eventually("the namespace is created", PATIENCE, || {
-        let output = node.cli(command);
-        output.code == 0 || output.stderr.contains("exists")
-    });
-}
-
 #[test]
 fn slot_map_has_the_port_of_each_node_and_a_minority_lists_nothing() {
     let dir = scratch();
     let ([first, second, third], _, cluster) = three(&dir);
     let connect = |node: usize| Client::new(cluster[node].parse().unwrap());
     let create = ["ns", "create", "redis-0", "--mode", "lww", "--r", "one"];
-    create_namespace(&first, &create);
+    create_namespace(|| first.cli(&create));
     wait_for_slot_map(&cluster, 3);
     for mut client in [0, 1, 2].map(connect) {
         eventually("the map has all ports", PATIENCE, || {
@@ -406,7 +397,7 @@ fn listing_that_depends_on_the_second_release_is_refused() {
     });
     for (name, replicas) in [("redis-0", "3"), ("redis-1", "1")] {
         let create = ["ns", "create", name, "--mode", "lww", "--n", replicas];
-        create_namespace(&new, &create);
+        create_namespace(|| new.cli(&create));
     }
     let [mut plain, mut cluster] =
         [1, 2].map(|offset| Client::new(address(0, offset).parse().unwrap()));
@@ -434,9 +425,7 @@ struct ChangeCounts {
 fn linearizable_counters_and_locks_survive_a_node_failure() {
     let dir = scratch();
     let (nodes, redis, _) = three(&dir);
-    eventually("the database is made", Duration::from_secs(60), || {
-        nodes[0].cli(&["ns", "create", "redis-0", "--mode", "linearizable"]).code == 0
-    });
+    create_namespace(|| nodes[0].cli(&["ns", "create", "redis-0", "--mode", "linearizable"]));
     let mut first = Client::new(redis[0].parse().unwrap());
     eventually("it answers", Duration::from_secs(60), || first.line("SET count 0") == "+OK");
     wait_for_all_partitions(&mut first);
@@ -504,17 +493,14 @@ fn linearizable_counters_and_locks_survive_a_node_failure() {
 #[test]
 fn default_database_keeps_counters_and_locks_across_a_restart() {
     let dir = scratch();
-    let ([first, _second, third], redis, _) = three(&dir);
+    let ([first, second, third], redis, _) = three(&dir);
     let connect = |node: usize| Client::new(redis[node].parse().unwrap());
     wait_for_all_partitions(&mut connect(0));
     for node in 0..3 {
         let mut client = connect(node);
         eventually("it serves", PATIENCE, || client.line("SET warm up") == "+OK");
     }
-    for key in 0..32 {
-        let put = ["put", &format!("warm{key}"), "v", "--ns", "redis-0", "--w", "all"];
-        eventually("all replicas vote", PATIENCE, || first.cli(&put).code == 0);
-    }
+    [&first, &second, &third].into_iter().for_each(Server::await_ready);
     // Several counters, so that each node is likely to be the first replica of one.
     let count = |nodes: usize| {
         let work = |worker: usize| {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{Client, add_user, log_in, start};
 use crate::support::nodes::free_ports;
-use crate::support::server::{Setup, eventually, scratch};
+use crate::support::server::{Server, Setup, create_namespace, eventually, scratch};
 
 /// An increment that loses updates unless the script is atomic.
 const INCREMENT: &str =
@@ -149,7 +149,8 @@ fn scripts_are_atomic_across_nodes_and_can_be_turned_off() {
         [0, 1, 2].map(|node| scope.spawn(move || start(node))).map(|it| it.join().unwrap())
     });
     let create = ["ns", "create", "redis-0", "--mode", "linearizable"];
-    eventually("the namespace is created", PATIENCE, || servers[0].cli(&create).code == 0);
+    create_namespace(|| servers[0].cli(&create));
+    servers.iter().for_each(Server::await_ready);
     let connect = |node| Client::new(address(node, 1).parse().unwrap());
     for key in 0..64 {
         let put = ["put", &format!("warm{key}"), "v", "--ns", "redis-0", "--w", "all"];

@@ -499,6 +499,14 @@ impl Server {
             && rows.iter().all(|row| row["state"] == "up")
     }
 
+    /// Waits until `/ready` succeeds. In a new cluster, the node then votes on all its partitions.
+    #[track_caller]
+    pub(crate) fn await_ready(&self) {
+        eventually("the node is ready", 2 * START_TIMEOUT, || {
+            self.http("GET /ready HTTP/1.0\r\n\r\n").0 == 200
+        });
+    }
+
     /// Kills the process with SIGKILL.
     pub(crate) fn kill_nine(mut self) -> Setup {
         self.child.kill().expect("it is our child");
@@ -640,6 +648,15 @@ pub(crate) fn eventually(what: &str, timeout: Duration, mut holds: impl FnMut() 
         // Many conditions start a process, so a long wait checks less often.
         thread::sleep((waited / 10).clamp(Duration::from_millis(20), Duration::from_millis(250)));
     }
+}
+
+/// Repeats `ns create` until the namespace exists. In a new cluster, an attempt can fail and still take effect.
+#[track_caller]
+pub(crate) fn create_namespace(attempt: impl Fn() -> CommandOutput) {
+    eventually("the namespace is created", 4 * START_TIMEOUT, || {
+        let output = attempt();
+        output.code == 0 || output.stderr.contains("exists")
+    });
 }
 
 /// Reports that the current test did not run, so that it is not taken for a success.

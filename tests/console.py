@@ -56,7 +56,7 @@ def check_node(program, dir):
         refused = subprocess.run([program, "ns", "create", name, "--addr", ready["client"]], capture_output=True)
         assert refused.returncode != 0, "names are checked, and set as text all the same"
         subprocess.run([program, "ns", "create", "orders", "--addr", ready["client"]], check=True)
-        subprocess.run([program, "put", "<img src=x>", "v", "--addr", ready["client"]], check=True)
+        subprocess.run([program, "put", "<img src=x>", "v", "--addr", ready["client"], "--timeout", "30s"], check=True)
         url = f"http://{ready['admin']}"
         said = urllib.request.urlopen(f"{url}/ready").read().decode().strip()
         page = browse(url)

@@ -58,7 +58,7 @@ chroot "$system" setpriv --reuid annulus --regid annulus --clear-groups \
 node=$!
 read -r line <"$work/ready"
 echo "$line"
-export ANNULUS_ADDR="127.0.0.1:$port"
+export ANNULUS_ADDR="127.0.0.1:$port" ANNULUS_TIMEOUT=30s
 in_system annulus put greeting hello
 [ "$(in_system annulus get greeting)" = hello ]
 [ "$(stat -c %U "$system/var/lib/annulus")" = "$(stat -c %U "$system/var/lib/annulus/shard-000")" ]

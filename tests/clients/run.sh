@@ -49,7 +49,7 @@ timeout 300 python "$here/redis_differential.py" "$port"
 moto_server -H 127.0.0.1 -p "$((port + 3))" >"$work/bucket" 2>&1 &
 bucket=$!
 export AWS_ENDPOINT_URL="http://127.0.0.1:$((port + 3))" AWS_ALLOW_HTTP=true AWS_REGION=us-east-1 \
-    AWS_ACCESS_KEY_ID=x AWS_SECRET_ACCESS_KEY=x ANNULUS_ADDR="127.0.0.1:$((port + 1))"
+    AWS_ACCESS_KEY_ID=x AWS_SECRET_ACCESS_KEY=x ANNULUS_ADDR="127.0.0.1:$((port + 1))" ANNULUS_TIMEOUT=30s
 until curl --silent --fail -X PUT "$AWS_ENDPOINT_URL/bucket"; do sleep 0.2; done
 "$annulus" put fruit apples
 head -c 900000 /dev/urandom | "$annulus" put long -

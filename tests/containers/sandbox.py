@@ -120,7 +120,8 @@ class Container:
     def __init__(self, host, name, environment, mounts):
         number = next(host.numbers)
         self.host, self.name, self.tag, self.address = host, name, f"c{number}", f"10.99.0.{number}"
-        base = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "HOME": IMAGE.directory}
+        # The default timeout of `put` and `get` is 1 s, which a busy disk exceeds.
+        base = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "HOME": IMAGE.directory, "ANNULUS_TIMEOUT": "30s"}
         self.environment = {**base, **IMAGE.environment, **environment, **SMALL_NODE}
         self.log = host.work / f"{name}.log"
         host.ip(

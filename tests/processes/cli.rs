@@ -14,7 +14,9 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 use crate::support::nodes::{Nodes, free_ports};
-use crate::support::server::{Setup, annulus, annulus_with_input, binary, eventually, scratch};
+use crate::support::server::{
+    LONG_TIMEOUT, Setup, annulus, annulus_with_input, binary, eventually, scratch,
+};
 
 fn setup(dir: &tempfile::TempDir) -> Setup {
     Setup::new(dir.path().join("data")).with("shards", "2")
@@ -255,6 +257,7 @@ fn in_shell(script: &str, variables: &[(&str, &str)]) -> (i32, String) {
     let ran = shell
         .args(["-c", script])
         .env("A", binary())
+        .envs([LONG_TIMEOUT])
         .envs(variables.iter().copied())
         .output()
         .expect("a shell runs");
@@ -471,7 +474,15 @@ fn messages_name_the_cause() {
         let ran = annulus(["get", "k", "--addr", &address.to_string()]).expect_code(3);
         assert!(ran.stderr.contains(cause) && !ran.stderr.contains("os error"), "{}", ran.stderr);
     }
-    let ran = annulus(["put", "k", "v", "--addr", &format!("127.0.0.1:1, {client} ,")]);
+    let ran = annulus([
+        "put",
+        "k",
+        "v",
+        "--addr",
+        &format!("127.0.0.1:1, {client} ,"),
+        "--timeout",
+        "20s",
+    ]);
     let _ = ran.expect_code(0);
     let _ = annulus(["get", "k", "--addr", "http://127.0.0.1:1"]).expect_code(2);
     for name in ["ANNULUS_ADDR", "ANNULUS_NS", "ANNULUS_TIMEOUT", "ANNULUS_R"] {

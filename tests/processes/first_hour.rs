@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 
 use crate::support::nodes::{Nodes, free_ports};
-use crate::support::server::{Server, Setup, annulus, binary, scratch};
+use crate::support::server::{LONG_TIMEOUT, Server, Setup, annulus, binary, scratch};
 
 /// The output of a command in a terminal of 80 columns, without control sequences for the cursor.
 fn in_terminal(server: &Server, arguments: &str) -> String {
@@ -11,6 +11,7 @@ fn in_terminal(server: &Server, arguments: &str) -> String {
     let line = format!("stty cols 80; '{program}' {arguments} --addr {}", server.client);
     let shown = Command::new("script")
         .args(["-qec", &line, "/dev/null"])
+        .envs([LONG_TIMEOUT])
         .stdin(Stdio::null())
         .output()
         .expect("`script` is there, which comes with util-linux");

@@ -15,7 +15,9 @@ use annulus_net::client::{
 };
 
 use crate::support::nodes::free_ports;
-use crate::support::server::{Server, Setup, annulus, binary, eventually, plain_command, scratch};
+use crate::support::server::{
+    LONG_TIMEOUT, Server, Setup, annulus, binary, eventually, plain_command, scratch,
+};
 
 /// Runs a command as somebody whose configuration is in this directory, with this login in the environment.
 fn run(home: &Path, login: &str, server: &Server, arguments: &[&str]) -> (i32, String, String) {
@@ -24,6 +26,7 @@ fn run(home: &Path, login: &str, server: &Server, arguments: &[&str]) -> (i32, S
         .args(["--addr", &server.client.to_string()])
         .env("XDG_CONFIG_HOME", home)
         .env("ANNULUS_LOGIN", login)
+        .envs([LONG_TIMEOUT])
         .stdin(Stdio::null())
         .output()
         .unwrap();
@@ -216,7 +219,8 @@ fn certificate_authenticates_a_user_and_actions_are_audited() {
     std::fs::write(&ca, run(&home, &ann, &server, &["cert", "ca"]).1).unwrap();
     let connect = || {
         let tls = Tls::trusting(&ca).unwrap().with_certificate(&cert, &key).unwrap();
-        let options = ClientOptions::new([server.client.to_string()]);
+        let timeout = Duration::from_secs(20);
+        let options = ClientOptions { timeout, ..ClientOptions::new([server.client.to_string()]) };
         BlockingClient::connect_with(options, Access { login: None, tls: Some(tls) })
     };
     let refused = connect().map(drop).unwrap_err().to_string();
@@ -291,7 +295,8 @@ fn secret_rotates_while_clients_use_the_old_one() {
     let run = |arguments: &[&str]| run(&home, &ann, &server, arguments).1.trim_end().to_owned();
     let connect = |text: &str| {
         let login: Login = text.parse().unwrap();
-        let options = ClientOptions::new(login.addresses.clone());
+        let timeout = Duration::from_secs(20);
+        let options = ClientOptions { timeout, ..ClientOptions::new(login.addresses.clone()) };
         BlockingClient::connect_with(options, Access { login: Some(login), tls: None })
     };
     let old = run(&["user", "add", "shop", "--read", "*", "--write", "*"]);

@@ -26,6 +26,10 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a server may take to stop, as documented.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Gives `put`, `get`, `del` and `login` the timeout of the other commands. Their default of 1 s fails a test whenever
+/// the disk stalls.
+pub(crate) const LONG_TIMEOUT: (&str, &str) = ("ANNULUS_TIMEOUT", "30s");
+
 /// Disk space that a server under test keeps free: little, so that tests pass where a build has
 /// left little. The product's default refuses new data below 1 GiB.
 pub(crate) const DISK_RESERVE: &str = "4MiB";

@@ -11,7 +11,7 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use super::hosts::Hosts;
-use super::server::{binary, eventually, scratch, skip};
+use super::server::{LONG_TIMEOUT, binary, eventually, scratch, skip};
 
 /// Reads a page of the manual. `path` is relative to the root of the repository.
 pub(crate) fn read_page(path: &str) -> String {
@@ -71,6 +71,7 @@ impl Site {
             std::env::var("PATH").unwrap_or_default()
         );
         command.current_dir(&home).env("HOME", home).env("PATH", path).stdin(Stdio::null());
+        command.envs([LONG_TIMEOUT]);
         command
     }
 

@@ -15,7 +15,7 @@ use annulus_net::client::{ChangesOptions, Error};
 use annulus_net::wire::Status;
 use serde_json::{Value, json};
 
-use crate::support::nodes::Nodes;
+use crate::support::nodes::{Nodes, free_ports};
 use crate::support::server::{
     Server, Setup, StopOnDrop, annulus_with_input, binary, create_namespace, eventually,
     plain_command, scratch,
@@ -279,7 +279,9 @@ fn feed_of_a_separate_namespace_with_items_filters_by_group() {
 #[test]
 fn following_reader_ends_when_its_cluster_or_its_login_is_gone() {
     let dir = scratch();
-    let setup = Setup::new(dir.path().join("data"));
+    // Another process could take an ephemeral port while the node restarts.
+    let address = format!("127.0.0.1:{}", free_ports(1, 1));
+    let setup = Setup::new(dir.path().join("data")).with("listen", &address);
     let command = |server: &Server, login: &str, line: &str| {
         let mut command = plain_command(binary());
         command.args(line.split(' ')).args(["--addr", &server.client.to_string()]);
@@ -303,8 +305,8 @@ fn following_reader_ends_when_its_cluster_or_its_login_is_gone() {
 
     let server = setup.start();
     run(&server, "ns set default --changes 1h");
-    let (reader, address) = (follow(&server, ""), server.client.to_string());
-    let setup = server.kill_nine().with("listen", &address);
+    let reader = follow(&server, "");
+    let setup = server.kill_nine();
     std::fs::remove_dir_all(setup.data_dir()).unwrap();
     let server = setup.start();
     expect_end(reader, 4, "CURSOR_OTHER_CLUSTER");

@@ -22,13 +22,20 @@ fn start(dir: &tempfile::TempDir, shards: &str, option: &str, value: &str) -> Se
 fn idle_connection_is_closed_after_the_idle_timeout() {
     let dir = scratch();
     let server = start(&dir, "1", "idle-timeout", "1s");
-    let greeted = || Raw::greeted(server.client, &Hello::default()).unwrap().0;
+    let address = server.client;
+    let greeted = move || Raw::greeted(address, &Hello::default()).unwrap().0;
     let begin = Instant::now();
     let (mut quiet, mut used) = (greeted(), greeted());
     let requester = thread::spawn(move || {
+        let mut last_used = begin;
         for id in 1..12 {
-            used.send(id, &raw::get(b"k")).unwrap();
-            assert_eq!(used.frame().unwrap().unwrap().status(), Status::NOT_FOUND);
+            let previous = std::mem::replace(&mut last_used, Instant::now());
+            let reply = used.send(id, &raw::get(b"k")).and_then(|()| used.frame());
+            if !matches!(&reply, Ok(Some(reply)) if reply.status() == Status::NOT_FOUND) {
+                // Only a stall of this test can make the connection idle.
+                assert!(previous.elapsed() >= Duration::from_secs(1), "{reply:?}");
+                used = greeted();
+            }
             thread::sleep(Duration::from_millis(250));
         }
     });

@@ -650,6 +650,8 @@ fn count_threads_and_sockets() {
         let more = (0..20).map(|_| BlockingClient::connect(options(server.client)).unwrap());
         let more: Vec<_> = more.collect();
         more.iter().for_each(|client| _ = client.ping().unwrap());
+        // A thread sets its name when it first runs.
+        eventually("all threads have started", WAIT_TIMEOUT, || threads() >= 12);
         assert_eq!(threads(), 12, "clients share four groups of threads");
         drop((client, keys, more));
         eventually("everything is released", WAIT_TIMEOUT, || {

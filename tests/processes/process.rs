@@ -45,6 +45,15 @@ fn lines_lost(server: &Server) -> u64 {
     line.unwrap().parse().unwrap()
 }
 
+/// How often the thread that handles signals has gone to sleep.
+fn signal_thread_sleeps(server: &Server) -> u64 {
+    let threads = fs::read_dir(format!("/proc/{}/task", server.pid())).unwrap().flatten();
+    let mut statuses = threads.flat_map(|thread| fs::read_to_string(thread.path().join("status")));
+    let status = statuses.find(|status| status.starts_with("Name:\tannulus-signals")).unwrap();
+    let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+    count.unwrap().trim().parse().unwrap()
+}
+
 /// A single node did not sleep while it waited for links to other nodes.
 #[test]
 fn idle_node_uses_almost_no_cpu() {
@@ -97,10 +106,12 @@ fn full_log_pipe_blocks_nothing_and_stop_loses_nothing() {
     let server = logging_to(&path, setup(&dir));
     let keys = server.namespace();
     let mut count = 0;
-    // Each signal logs a line, unless two arrive at once.
+    // Each signal logs a line, unless it arrives before the previous one was handled.
     for signal in [libc::SIGHUP, libc::SIGUSR1, libc::SIGUSR2].into_iter().cycle().take(150) {
+        let before = signal_thread_sleeps(&server);
         server.signal(signal);
         keys.put(b"key", b"value").unwrap();
+        eventually("the signal is handled", SOON, || signal_thread_sleeps(&server) > before);
         count += 1;
     }
     assert_eq!((count, lines_lost(&server)), (150, 0));

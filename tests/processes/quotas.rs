@@ -82,7 +82,10 @@ fn forwarded_requests_are_charged_once_and_obey_the_storage_quota() {
     }
     eventually("the quota is reached", PATIENCE, || put(0) == Status::FULL);
     assert_eq!([&first, &second].map(|it| metric(it, "requests_total")), [0, admitted]);
-    assert_eq!([&first, &second].map(|it| metric(it, "stored_bytes")), [2_000; 2]);
+    // Each node collects the sizes on a timer of its own.
+    eventually("both nodes report the size", PATIENCE, || {
+        [&first, &second].map(|it| metric(it, "stored_bytes")) == [2_000; 2]
+    });
     run(&first, "ns truncate default");
     eventually("there is room again", PATIENCE, || second.cli(&["put", "k", "v"]).code == 0);
 }

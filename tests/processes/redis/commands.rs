@@ -1,12 +1,14 @@
 //! Commands on one node: the order of their replies, the mode of new databases, SCAN and MSET.
 
 use std::io::{Read as _, Write as _};
+use std::time::Instant;
 
 use super::{Client, PATIENCE, start};
 use crate::support::nodes::free_ports;
 use crate::support::server::{Setup, eventually, scratch};
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "a TTL runs in real time")]
 fn commands_and_replies_keep_their_order() {
     let dir = scratch();
     let (_server, address) = start(&dir);
@@ -17,7 +19,10 @@ fn commands_and_replies_keep_their_order() {
         "+OK|$1|1|:2|:2|$2|20|:1|$-1",
     );
     client.expect_replies("MSET x 1 y 2|MGET x none y|EXISTS x x z", "+OK|*3|$1|1|$-1|$1|2|:2");
-    client.expect_replies("SET l me NX EX 9|SET l you NX|TTL l", "+OK|$-1|:9");
+    let began = Instant::now();
+    client.expect_replies("SET l me NX EX 90|SET l you NX|TTL l", "+OK|$-1");
+    let ttl: f64 = client.reply().unwrap().strip_prefix(':').unwrap().parse().unwrap();
+    assert!(((90.0 - began.elapsed().as_secs_f64()).round()..=90.0).contains(&ttl), "{ttl}");
     client.expect_replies("MULTI|INCR n|INCR n|EXEC", "+OK|+QUEUED|+QUEUED|*2|:1|:2");
     client.expect_replies("MULTI|SET k 1|GET x|EXEC", "+OK|+QUEUED|+QUEUED|*2|+OK|$1|1");
     client.expect_replies("MULTI|NONSENSE|EXEC", "+OK|-ERR unknown command 'NONSENSE', with args beginning with: |-EXECABORT Transaction discarded because of previous errors.");

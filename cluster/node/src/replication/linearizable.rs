@@ -101,6 +101,8 @@ struct Operation {
     log_refusal: Option<Error>,
     /// A replica or the own log was busy in the current round.
     has_met_busy: bool,
+    /// A replica began a boot epoch in the current round, so its vote was discarded although it can vote again.
+    has_met_restart: bool,
 }
 
 /// A key under repair.
@@ -138,8 +140,8 @@ impl Operation {
         value::without_value(&record.as_ref(), &mut Vec::new()).to_owned()
     }
 
-    /// Whether a client's operation may have failed only because a replica is busy, or because its partition moves: its
-    /// topology is outdated, a replica has another one, or a new replica does not vote yet.
+    /// Whether a client's operation may have failed only because a replica is busy or has restarted, or because its
+    /// partition moves: its topology is outdated, a replica has another one, or a new replica does not vote yet.
     fn should_resume<D: Disk, R: Runtime>(&self, cx: &Context<D, R>, ended: Ended) -> bool {
         if !self.machine.is_resumable() || self.origin.is_none() {
             return false;
@@ -152,7 +154,7 @@ impl Operation {
             && is_recent;
         // A client cannot simply repeat a write with an unknown outcome, so that one waits until its deadline.
         let is_busy = self.has_met_busy && (is_recent || matches!(ended, Ended::MayBeApplied(_)));
-        (is_moving || is_busy || self.epoch != topology.generation())
+        (is_moving || is_busy || self.has_met_restart || self.epoch != topology.generation())
             && topology.is_replica_of(partition, topology.own())
     }
 }
@@ -225,9 +227,12 @@ impl Keys {
         (0..splits).for_each(|_| self.promises.borrow_mut().split());
     }
 
-    /// A replica has restarted and may have forgotten its promises.
-    pub(super) fn bar(&self) {
+    /// A replica has restarted and may have forgotten its promises. To a node that has just started, all replicas
+    /// look like that, so operations that lose their majority to it get another round. That round is safe because it
+    /// has a new ID and ballot, and therefore counts no earlier reply.
+    pub(super) fn bar(&mut self) {
         self.promises.borrow_mut().bar();
+        self.operations.values_mut().for_each(|it| it.has_met_restart = true);
     }
 
     /// Whether operations are in the queue of this token.
@@ -460,7 +465,8 @@ impl Keys {
         let topology = &cx.network.topology;
         let partition = operation.token.partition(topology.partition_bits());
         operation.machine.resume(cx.moment(), &topology.voters(partition));
-        (operation.epoch, operation.has_met_busy) = (topology.generation(), false);
+        operation.epoch = topology.generation();
+        (operation.has_met_busy, operation.has_met_restart) = (false, false);
         operation.due = operation.machine.next_timeout();
         self.next_id += 1;
         let queue = self.queues.get_mut(&operation.token);

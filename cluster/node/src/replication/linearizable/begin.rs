@@ -157,6 +157,7 @@ impl Keys {
             trace: Trace::wanted(flags, now),
             log_refusal: None,
             has_met_busy: false,
+            has_met_restart: false,
         };
         self.timers.insert((deadline, id));
         let replaced = self.operations.insert(id, operation);

@@ -168,6 +168,29 @@ fn requests_wait_for_the_links_of_a_node_that_has_just_started() {
     }
 }
 
+/// A node that starts takes the first announcement of each replica for a restart, and discards that replica's votes.
+/// The operations that were in progress then failed for lack of a majority.
+#[test]
+fn linearizable_operations_outlast_the_first_announcement_of_a_replica() {
+    let (mut cluster, locks) = running(3);
+    cluster.cut_off(3);
+    let server = &mut cluster.nodes[0].server;
+    server.replication.replicate_anew(&mut server.cx);
+    let mut requests = Vec::new();
+    for number in 0..400 {
+        let key = format!("key{number}");
+        for operation in [get_of(locks.0, &key, PLAIN), put_of(locks.0, &key, PLAIN)] {
+            let (opcode, body) = encode(&operation);
+            requests.push(cluster.begin(1, opcode, body));
+        }
+        cluster.run(MS);
+    }
+    for request in requests {
+        let answer = cluster.wait(1, request);
+        assert_eq!(answer.0.class(), Class::Answered, "{}", message_of(&answer));
+    }
+}
+
 #[test]
 fn request_waits_for_a_silent_node_for_a_limited_time_and_not_for_one_that_is_down() {
     let (mut cluster, _) = starting(3);

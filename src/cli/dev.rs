@@ -388,14 +388,14 @@ impl Node {
         }
         if let Ok(Some(status)) = child.try_wait() {
             self.child = None;
-            cluster.note_end(number);
             if wanted {
-                let has_left = status.success() && cluster.is_added(number);
-                // Only `--start` restarts it: a broken node would be restarted for ever.
+                // Only `--start` restarts it: a broken node would be restarted for ever. That command removes the
+                // marker as soon as the process id is gone, so the marker is written first.
                 let _ = fs::write(cluster.file(number, "stopped"), b"");
-                if has_left {
-                    return Ok(());
-                }
+            }
+            cluster.note_end(number);
+            let has_left = status.success() && cluster.is_added(number);
+            if wanted && !has_left {
                 let log = cluster.file(number, "log");
                 return Err(Failure::usage(format!(
                     "node {number} exited ({status}); see {}, and restart the node with `annulus \
@@ -522,10 +522,10 @@ fn terminate(child: &Child) {
     }
 }
 
-/// Whether a process has ended and its parent has not waited for it yet.
+/// Whether a process has ended, whether or not its parent has waited for it.
 fn has_ended(pid: libc::pid_t) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('Z'))
+    stat.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with('Z'))
 }
 
 fn wait_until(what: &str, mut done: impl FnMut() -> bool) -> Outcome {
@@ -567,6 +567,15 @@ mod tests {
         assert!(cluster.is_kept() && cluster.become_keeper().is_err());
         drop(keeper);
         assert!(!cluster.is_kept());
+    }
+
+    #[test]
+    fn process_has_ended_after_its_parent_has_waited_for_it() {
+        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().expect("a child");
+        let pid = libc::pid_t::try_from(child.id()).expect("a process id");
+        assert!(!has_ended(pid));
+        child.wait().expect("it ends with its input");
+        assert!(has_ended(pid));
     }
 
     #[test]

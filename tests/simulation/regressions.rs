@@ -355,3 +355,32 @@ fn partitions_do_not_move_to_a_node_that_a_failed_join_keeps_from_voting() {
         check(&mut cluster, options);
     }
 }
+
+/// Two of three replicas lose their disks. Their partitions stay incomplete for the linearizable keys.
+#[test]
+fn lost_majority_stops_only_linearizable_namespaces() {
+    let mut options = options(1, 3, REGISTERS);
+    options.mix.targets.push(Target { namespace: LWW, ..options.mix.targets[0].clone() });
+    let mut cluster = start(&options);
+    for namespace in [LWW, REGISTERS] {
+        write(&mut cluster, 0, 0..KEYS, put(namespace));
+    }
+    for node in [1, 2] {
+        cluster.lose_disks(node);
+    }
+    (1..3).for_each(|node| cluster.start(node));
+    cluster.drive(10 * SECOND);
+    assert_eq!(cluster.incomplete_nodes(), [1, 2]);
+    for (node, namespace) in (0..3).flat_map(|node| [(node, LWW), (node, REGISTERS)]) {
+        let get = PlannedCall { verb: Verb::Get, flags: OperationFlags::STRICT, ..put(namespace) };
+        cluster.begin_calls(node, vec![get]);
+        wait(&mut cluster, "the read ends", SimCluster::are_clients_idle);
+        let answer = &events(&cluster, namespace).last().unwrap().answer;
+        assert_eq!(
+            matches!(answer, Answer::Values(_)),
+            namespace == LWW,
+            "node {node}: {answer:?}"
+        );
+    }
+    assert!(cluster.violations().is_empty(), "{:?}", cluster.violations());
+}

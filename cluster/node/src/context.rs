@@ -31,6 +31,7 @@ pub(crate) mod trace;
 pub(crate) mod truncation;
 pub(crate) mod view;
 pub(crate) mod waiting;
+pub(crate) mod withheld;
 pub(crate) mod writes;
 
 use std::cell::RefCell;
@@ -285,8 +286,11 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     /// Whether this replica must not count for reads of the partition: its data directory replaces a lost one, and
     /// has not caught up.
     #[inline]
-    pub(crate) fn lacks_data_of(&self, partition: PartitionId) -> bool {
-        self.may_lack_data() && !self.store.is_founded(partition)
+    pub(crate) fn lacks_data_of(&self, partition: PartitionId, namespace: NamespaceId) -> bool {
+        let readable = || self.watched.serving.withheld.readable_in(self.schema.get(namespace)?);
+        self.may_lack_data()
+            && !self.store.is_founded(partition)
+            && !readable().is_some_and(|partitions| partitions.contains(&partition))
     }
 
     /// Whether this node's data directory may replace a lost one. A node that has never reached another cannot tell,

@@ -332,6 +332,7 @@ impl Replication {
         // Pages in flight merge into the previous shard instance, which accepts nothing.
         self.catch_up.sessions.clear();
         self.moves.caught_up.clear();
+        cx.watched.serving.withheld.clear();
         self.boot_epoch.1 += 1;
         let (start, reopenings) = self.boot_epoch;
         if reopenings >= BOOT_EPOCHS_PER_START {

@@ -94,6 +94,8 @@ pub(crate) struct ServingState {
     pub(crate) pauses: Rc<PauseDetector>,
     /// Since when `replication/completion.rs` keeps replicas incomplete that have caught up.
     pub(crate) withheld_since: Cell<Option<Instant>>,
+    /// The partitions of those replicas.
+    pub(crate) withheld: crate::context::withheld::Withheld,
     /// The faults of the members, as gossip has last delivered them.
     pub(crate) reported: ReportedFaults,
     /// Whether this shard may lack writes that it refused. Set by `replication/missed_writes.rs`.

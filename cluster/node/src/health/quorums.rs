@@ -358,10 +358,13 @@ fn abilities_of(member: &Member) -> Abilities {
     let works = faults.breakdown().is_none();
     let is_serving = !faults.contains(Fault::Conflict);
     let is_complete = faults.outage().is_none() && !faults.contains(Fault::Incomplete);
-    let counts_for_reads = is_complete || faults.outage() == Some(Outage::AwaitingNodes);
+    // A replica whose partition has lost its majority has caught up, and lacks only its vote.
+    let has_caught_up =
+        is_complete || (faults.outage().is_none() && faults.contains(Fault::MajorityLost));
+    let counts_for_reads = has_caught_up || faults.outage() == Some(Outage::AwaitingNodes);
     let abilities = [
         (PRESENT, true),
-        (SCANS, is_complete),
+        (SCANS, has_caught_up),
         (READS, counts_for_reads && !faults.contains(Fault::ShardStalled)),
         (WRITES, works && is_serving),
         (HAS_SPACE, !faults.contains(Fault::DiskFull)),

@@ -4,8 +4,9 @@
 //! only if each such majority has another member that kept its data. A shard with an incomplete replica announces the
 //! promise zero, so the evidence arrives with the announcements that the catch-up is based on.
 //!
-//! Invariant: without that evidence, a partition of a linearizable namespace stays incomplete, and so unavailable, until
-//! an operator accepts the loss with `annulus recover --force`. Off the request path.
+//! Invariant: without that evidence, a partition of a linearizable namespace stays incomplete until an operator accepts
+//! the loss with `annulus recover --force`. Only its linearizable keys are unavailable meanwhile (`context/withheld.rs`).
+//! Off the request path.
 
 use std::collections::BTreeSet;
 
@@ -57,7 +58,11 @@ pub(super) fn withhold<D: Disk, R: Runtime>(
     let before = closed.len();
     closed.retain(|gap| {
         let group = gap.partition.placement_group(topology.partition_bits());
-        !(groups.contains(&group) && may_revert(gap.partition))
+        let is_withheld = groups.contains(&group) && may_revert(gap.partition);
+        if is_withheld {
+            serving.withheld.insert(gap.partition);
+        }
+        !is_withheld
     });
     if closed.len() < before {
         serving.withheld_since.set(since.or(Some(cx.now)));

@@ -616,7 +616,8 @@ impl Replication {
                     && others.is_empty()
                     && replicas.contains(&own)
                     && set.is_none();
-                if alone && get.max_staleness_ms == 0 && !cx.lacks_data_of(partition) {
+                if alone && get.max_staleness_ms == 0 && !cx.lacks_data_of(partition, get.namespace)
+                {
                     cx.get(target, deadline, get, self.as_of(cx, get.token));
                     return Ok(());
                 }

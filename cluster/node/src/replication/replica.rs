@@ -205,7 +205,7 @@ impl Replica {
             let result = ReadResult::Refused(Status::BAD_REQUEST.0);
             return cx.network.post(from, Lane::Foreground, &PeerMessage::ReadDone { id, result });
         }
-        if cx.lacks_data_of(partition) {
+        if cx.lacks_data_of(partition, namespace) {
             let result = ReadResult::Refused(Status::UNAVAILABLE.0);
             return cx.network.post(from, Lane::Foreground, &PeerMessage::ReadDone { id, result });
         }

@@ -177,7 +177,7 @@ impl Operations {
         key: &[u8],
     ) {
         let partition = token.partition(cx.map.partition_bits());
-        if cx.lacks_data_of(partition) {
+        if cx.lacks_data_of(partition, namespace) {
             let own = cx.network.topology.own();
             return self.coordinator.failed(cx.moment(), op, own, Lack::Refused, &mut self.actions);
         }

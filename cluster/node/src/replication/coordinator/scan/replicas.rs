@@ -5,6 +5,7 @@
 //! replica whose data directory replaced a lost one counts only after it has caught up, and `current.rs` limits the
 //! replicas that count while some are behind.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use annulus_cluster::coordinator::plan::ReplicaSets;
@@ -36,6 +37,8 @@ pub(super) struct PageReplicas {
     pub(super) limit: Token,
     /// Whether the local replica counts only in partitions in which it is complete.
     pub(super) requires_complete: bool,
+    /// The incomplete partitions in which it counts nevertheless: see `context/withheld.rs`.
+    pub(super) withheld: Option<Rc<BTreeSet<PartitionId>>>,
     /// `None` if no replica is behind.
     pub(super) states: Option<ReplicaStates>,
 }
@@ -58,7 +61,8 @@ impl PageReplicas {
         let (own, first) = (topology.own(), request.range.first.partition(partition_bits));
         let requires_complete = (namespace.mode == Mode::Linearizable || cx.may_lack_data())
             && (level.is_some() || request.is_part_of_quorum());
-        let counts_own = !requires_complete || cx.store.is_founded(first);
+        let withheld = cx.watched.serving.withheld.readable_in(namespace);
+        let counts_own = !requires_complete || has_caught_up(&cx.store, withheld.as_deref(), first);
         if !counts_own && level.is_none() {
             return None;
         }
@@ -106,6 +110,7 @@ impl PageReplicas {
             has_spare,
             limit,
             requires_complete,
+            withheld,
             states,
         })
     }
@@ -120,8 +125,9 @@ impl PageReplicas {
     ) -> Option<Token> {
         let bits = self.partition_bits;
         let rest = (first.partition(bits).0..=self.limit.partition(bits).0).map(PartitionId);
-        let serves =
-            |it: &PartitionId| self.serves(*it, !self.requires_complete || shard.is_founded(*it));
+        let counts_own =
+            |it| !self.requires_complete || has_caught_up(shard, self.withheld.as_deref(), it);
+        let serves = |it: &PartitionId| self.serves(*it, counts_own(*it));
         let last = rest.take(partitions).take_while(serves).last()?;
         Some(last.range(bits).last.min(self.limit)).filter(|last| first <= *last)
     }
@@ -149,6 +155,14 @@ impl PageReplicas {
                 )
             })
     }
+}
+
+fn has_caught_up<D: Disk, R: Runtime>(
+    shard: &Shard<D, R>,
+    withheld: Option<&BTreeSet<PartitionId>>,
+    partition: PartitionId,
+) -> bool {
+    shard.is_founded(partition) || withheld.is_some_and(|it| it.contains(&partition))
 }
 
 /// Whether `check` accepts each set of replicas in which the level must be met, given how many of them it needs.

@@ -120,6 +120,7 @@ fn replicas(nodes: u32) -> PageReplicas {
     let topology = Topology::new(NodeId(1), BITS, (1..=nodes).map(node).collect(), [3]);
     PageReplicas {
         requires_complete: false,
+        withheld: None,
         states: None,
         topology: Rc::new(topology.expect("a valid ring")),
         partition_bits: BITS,

@@ -2,7 +2,8 @@
 //!
 //! Invariant: of two drains that together would break a quorum, at most one proceeds, provided that the nodes which
 //! receive them are connected. Each drain announces its node to all nodes and only then makes its last check, so at
-//! least one of them sees the other. That drain withdraws its announcement.
+//! least one of them sees the other. That drain withdraws its announcement, as does every drain that fails before the
+//! node can have begun to stop.
 
 use std::io::{ErrorKind, Read as _};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
@@ -10,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use annulus_node::commands::{AdminRequest, ClusterStatus};
 use annulus_node::metadata::member_commands::{Drain, MemberArgs};
+use annulus_node::units::Span;
 use serde_json::{Value, json};
 
 use crate::cli::admin::print_json;
@@ -34,23 +36,26 @@ pub(super) fn run(arguments: DrainArguments) -> Outcome {
         return report(&server, &reply, &format!("node {node} is no longer drained"));
     }
     let Some(time) = time.filter(|_| !check) else { return report_safety(&server, node) };
-    let drain = Drain { node, for_ms: u64::try_from(time.0.as_millis()).unwrap_or(u64::MAX) };
-    let (status, reply) = match force {
-        true => (status(&server)?, remote::command(&server, &AdminRequest::MembersDrain(drain))?),
-        false => announce_if_safe(&server, drain)?,
-    };
+    let check: Check = if force { |_, _| None } else { stop_blocker };
+    let Announced { status, reply, was_drained } = announce(&server, node, time, check)?;
     if keep_running {
         let done = format!("node {node} will not be replaced for {time}; you can stop it now");
         return report(&server, &reply, &done);
     }
     let watched = exit_address(&status, node);
+    // The ports of a frozen process still accept connections.
+    if watched.is_none() && status.nodes.iter().any(|row| row.id == node && row.state == "down") {
+        let done = format!("node {node} is already down; it will not be replaced for {time}");
+        return report(&server, &reply, &done);
+    }
     let stop = AdminRequest::MembersStop(MemberArgs { node });
-    let reply = remote::command(&server, &stop).map_err(|failure| Failure {
-        message: format!(
-            "cannot stop node {node}, although it will not be replaced for {time}: {}",
-            failure.message
-        ),
-        ..failure
+    let reply = remote::command(&server, &stop).map_err(|failure| {
+        let may_stop = failure.exit == Exit::MayBeApplied;
+        let outcome = match may_stop || was_drained || withdraw(&server, node).is_err() {
+            true => format!("It will not be replaced for {time}, unless you run `annulus drain {node} --cancel`"),
+            false => "The node is not drained; to stop it on its host, first drain it with --keep-running".to_owned(),
+        };
+        Failure { message: format!("cannot stop node {node}: {}. {outcome}", failure.message), ..failure }
     })?;
     let progress = match watched {
         Some(address) if wait_for_exit(address) => "has stopped",
@@ -98,25 +103,47 @@ fn report_safety(server: &Server, node: u32) -> Outcome {
     }
 }
 
-/// Returns the last status and the reply to the announcement.
-fn announce_if_safe(server: &Server, drain: Drain) -> Result<(ClusterStatus, Value), Failure> {
-    let (node, mut attempts) = (drain.node, 0);
+/// Returns why a node must not be stopped now, if so.
+pub(super) type Check = fn(&ClusterStatus, u32) -> Option<String>;
+
+/// An announcement that has passed its check.
+pub(super) struct Announced {
+    /// The status after the announcement.
+    status: ClusterStatus,
+    reply: Value,
+    /// Whether it has replaced an earlier one.
+    was_drained: bool,
+}
+
+/// Announces the downtime of a node, unless `check` objects before or afterwards.
+pub(super) fn announce(
+    server: &Server,
+    node: u32,
+    time: Span,
+    check: Check,
+) -> Result<Announced, Failure> {
+    let drain = Drain { node, for_ms: u64::try_from(time.0.as_millis()).unwrap_or(u64::MAX) };
+    let mut attempts = 0;
     loop {
         attempts += 1;
         let before = status(server)?;
-        let (blocker, may_pass) = match stop_blocker(&before, node) {
+        let (blocker, may_pass) = match check(&before, node) {
             // The obstacle of a later attempt may be a drain that is about to be withdrawn.
             Some(blocker) => {
                 (blocker, attempts > 1 || before.nodes.iter().any(|it| it.state == "slow"))
             }
             None => {
                 let reply = remote::command(server, &AdminRequest::MembersDrain(drain))?;
-                let after = status(server).map_err(Failure::after_change)?;
-                let Some(blocker) = stop_blocker(&after, node) else { return Ok((after, reply)) };
-                if !before.details.get(&node).is_some_and(|it| it.is_drained) {
+                let was_drained = before.details.get(&node).is_some_and(|it| it.is_drained);
+                let objection = match status(server).map(|after| (check(&after, node), after)) {
+                    Ok((None, status)) => return Ok(Announced { status, reply, was_drained }),
+                    Ok((Some(blocker), _)) => Ok(blocker),
+                    Err(failure) => Err(failure),
+                };
+                if !was_drained {
                     withdraw(server, node).map_err(Failure::after_change)?;
                 }
-                (blocker, true)
+                (objection?, true)
             }
         };
         if !may_pass || attempts == ATTEMPTS_MAX {
@@ -136,7 +163,7 @@ fn withdraw(server: &Server, node: u32) -> Result<Value, Failure> {
 }
 
 /// Why the node cannot be stopped safely. An earlier release does not report that, so all other nodes must be up.
-fn stop_blocker(status: &ClusterStatus, node: u32) -> Option<String> {
+pub(super) fn stop_blocker(status: &ClusterStatus, node: u32) -> Option<String> {
     if status.health.is_some() {
         return status.details.get(&node)?.stop_blocker.clone();
     }

@@ -2,13 +2,14 @@
 //!
 //! | The StatefulSet | The hook |
 //! | --- | --- |
-//! | still includes the pod | waits until the node can stop without breaking a quorum, and announces the downtime |
+//! | still includes the pod | waits while another node keeps this one from stopping safely, and announces the downtime |
 //! | was scaled down | decommissions the node, and waits until it has handed over its partitions |
 //! | was deleted or scaled to zero | returns at once |
 //!
 //! Invariant: a node is decommissioned only if the API server has reported the scale-down. Kubernetes stops the pod
 //! even if the hook fails, so every obstacle is retried until `--wait` is over, unless the node is cut off.
 
+pub(super) mod exit_lock;
 mod stateful_set;
 
 use std::time::{Duration, Instant};
@@ -17,7 +18,7 @@ use annulus_node::commands::{AdminRequest, ClusterStatus};
 use annulus_node::metadata::member_commands::MemberArgs;
 use serde_json::Value;
 
-use crate::cli::arguments::{DrainArguments, PreStopArguments};
+use crate::cli::arguments::PreStopArguments;
 use crate::cli::output::print_notice;
 pub(crate) use crate::cli::pre_stop::stateful_set::PodName;
 use crate::cli::pre_stop::stateful_set::{ApiError, Cause};
@@ -38,6 +39,7 @@ pub(super) fn run(arguments: &PreStopArguments) -> Outcome {
     };
     // Unlike the mounted file, the directory follows rotations of the cluster secret.
     login::use_for_process(login::operator_of(&arguments.data_dir, Vec::new())?);
+    exit_lock::hold(&arguments.data_dir);
     let began = Instant::now();
     let mut last_contact = began;
     loop {
@@ -79,20 +81,23 @@ fn is_listening(arguments: &PreStopArguments) -> bool {
     addresses.iter().any(|address| http::connect(address, remote::TIMEOUT_LONG).is_ok())
 }
 
-/// Announces the downtime, unless the cluster would lose a quorum without the node.
+/// Announces the downtime, unless waiting could keep a quorum that the stop would break.
 fn announce(arguments: &PreStopArguments, node: u32) -> Outcome {
-    drain::run(DrainArguments {
-        node,
-        time: Some(arguments.time),
-        keep_running: true,
-        force: false,
-        check: false,
-        cancel: false,
-        server: arguments.server.clone(),
-    })
+    drain::announce(&arguments.server, node, arguments.time, temporary_blocker)?;
+    print_notice(&format!("node {node} will not be replaced for {}", arguments.time));
+    Ok(Exit::Success)
 }
 
-/// Decommissions the node. It exits when that is complete, which ends the container and this process.
+/// Why the node cannot be stopped safely yet. If the cluster is settled and all nodes work, a quorum that the stop would
+/// break is one that always needs this node, as in a namespace with one replica.
+fn temporary_blocker(status: &ClusterStatus, node: u32) -> Option<String> {
+    let is_at_its_best = status.is_settled()
+        && status.health.as_ref().is_some_and(|health| health.are_all_nodes_working())
+        && status.nodes.iter().all(|row| row.id == node || status.state_of(row) == "up");
+    drain::stop_blocker(status, node).filter(|_| !is_at_its_best)
+}
+
+/// Decommissions the node. It closes its ports when that is complete, and exits after this process.
 fn leave(arguments: &PreStopArguments, node: u32, position: Option<u64>) -> Outcome {
     let server = &arguments.server;
     let status: ClusterStatus = remote::command(server, &AdminRequest::Status)?;
@@ -100,6 +105,7 @@ fn leave(arguments: &PreStopArguments, node: u32, position: Option<u64>) -> Outc
     let replicas = membership.map_or(0, |it| u64::from(it.replicas_max));
     // The cluster refuses to shrink below its replicas, so the first pods must not use up the permitted removals.
     if position.is_some_and(|position| position < replicas) {
+        wait_for_handovers(arguments, status, replicas)?;
         print_notice(&format!(
             "node {node} remains a member, because a namespace has {replicas} replicas"
         ));
@@ -122,6 +128,28 @@ fn leave(arguments: &PreStopArguments, node: u32, position: Option<u64>) -> Outc
     Ok(Exit::Success)
 }
 
+/// Keeps a node that remains a member running while the pods after it hand over their data, which they cannot do without
+/// it. Fails if one of them has not begun to leave yet.
+fn wait_for_handovers(
+    arguments: &PreStopArguments,
+    mut status: ClusterStatus,
+    replicas: u64,
+) -> Result<(), Failure> {
+    while status.nodes.iter().any(|row| row.state == "leaving") {
+        pause(PAUSE);
+        status = remote::command(&arguments.server, &AdminRequest::Status)?;
+    }
+    match running_nodes(&status) > replicas {
+        true => Err(Failure::negative("other pods have not handed over their data yet")),
+        false => Ok(()),
+    }
+}
+
+fn running_nodes(status: &ClusterStatus) -> u64 {
+    status.nodes.iter().filter(|row| !["down", "replaced"].contains(&row.state.as_str())).count()
+        as u64
+}
+
 /// Whether the node reaches no other node. Its stop then takes no quorum away.
 fn is_cut_off(arguments: &PreStopArguments, node: u32) -> bool {
     remote::command::<ClusterStatus>(&arguments.server, &AdminRequest::Status).is_ok_and(|status| {
@@ -130,4 +158,32 @@ fn is_cut_off(arguments: &PreStopArguments, node: u32) -> bool {
             .iter()
             .all(|row| row.id == node || ["down", "unreachable"].contains(&row.state.as_str()))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Two nodes, which both hold a namespace with one replica.
+    fn status(second: &Value, reasons: &[&str]) -> ClusterStatus {
+        let row = |id: u32| {
+            json!({ "id": id, "dc": "", "rack": "", "state": "up", "weight": 100, "partitions": 8,
+                "stop_blocker": "one replica" })
+        };
+        let mut nodes = [row(1), row(2)];
+        nodes[1].as_object_mut().unwrap().extend(second.as_object().unwrap().clone());
+        let health = json!({ "state": "healthy", "metadata_quorum": true, "namespaces": [], "reasons": reasons });
+        serde_json::from_value(json!({ "cluster": "", "nodes": nodes, "health": health })).unwrap()
+    }
+
+    #[test]
+    fn hook_waits_only_for_what_can_improve() {
+        let waits = |second, reasons| temporary_blocker(&status(&second, reasons), 1).is_some();
+        assert!(!waits(json!({}), &[]));
+        assert!(waits(json!({ "drained": true }), &[]));
+        assert!(waits(json!({ "state": "joining" }), &[]));
+        assert!(waits(json!({}), &["node 2 has incomplete replicas"]));
+    }
 }

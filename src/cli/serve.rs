@@ -9,6 +9,7 @@ use annulus_net::login::LOGIN_SCHEME;
 use annulus_tuning::host::Host;
 
 use crate::cli::arguments::ServeArguments;
+use crate::cli::pre_stop::exit_lock;
 use crate::cli::{Exit, Failure, Outcome};
 use crate::config::Config;
 use crate::logging;
@@ -64,9 +65,9 @@ pub(super) fn run(arguments: ServeArguments) -> Outcome {
         false => tracing::info!("creating a new, empty store in {place}"),
     }
     // The node did not start, or stopped after a failure that it has logged.
-    Ok(if crate::server::serve_until_exit(config, source).is_ok() {
-        Exit::Success
-    } else {
-        Exit::NotStarted
-    })
+    if crate::server::serve_until_exit(config, source).is_err() {
+        return Ok(Exit::NotStarted);
+    }
+    exit_lock::wait_for_hook(&data_dir);
+    Ok(Exit::Success)
 }

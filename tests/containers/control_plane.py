@@ -157,8 +157,7 @@ class Pod:
 
     def delete(self):
         hook = self.container.execute(*CONTAINER["lifecycle"]["preStop"]["exec"]["command"])
-        # The exit of a decommissioned node kills the hook.
-        assert hook.returncode in [0, -signal.SIGKILL], hook
+        assert hook.returncode == 0, hook
         assert self.container.stop(signal.SIGTERM) == 0
         self.remove()
 

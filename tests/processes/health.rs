@@ -73,6 +73,9 @@ fn drains_keep_the_quorum_and_its_loss_shows_everywhere() {
     assert_eq!(descriptors.map_or(0, Iterator::count), 0, "`drain` waits for the exit");
     assert!(second.wait(TIMEOUT).unwrap().success());
     await_state(&first, "degraded");
+    eventually("a node that is down can be drained", TIMEOUT, || {
+        first.cli(&["drain", "2", "--for", "1h"]).code == 0
+    });
     assert!(first.cli(&["status"]).text().contains(" drained "));
     let refusal = third.cli(&["drain", "3", "--for", "1h"]).expect_code(1).stderr;
     assert!(refusal.contains("node 2 is drained") && refusal.contains("--force"), "{refusal}");

@@ -29,6 +29,7 @@ mod pinning;
 mod service_error;
 mod services;
 mod settings;
+mod spares;
 mod start;
 mod thread;
 mod tls;

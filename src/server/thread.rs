@@ -135,6 +135,9 @@ pub(crate) async fn run(
         Shard::open_with_options(disk.clone(), runtime.clone(), &dir, &identity, options, open);
     let shard = drive(&ring, &runtime, opening).await?;
     shard.share_space(space);
+    if index == 0 && node.config().disk_reserve(node_identity.disk_total) > 0 {
+        drive(&ring, &runtime, crate::spares::allocate(&node, &disk)).await;
+    }
     let opened = shard.stats().counters;
     let has_lost_writes = opened.log_losses > 0;
     let start = crate::node::downtime::Start { floor: shard.floor(), wall, has_lost_writes };

@@ -205,6 +205,8 @@ fn node_without_a_free_byte_is_left_out_by_backups_and_by_clients() {
     });
     // Without the ballast, a flush that fails frees no space.
     std::fs::remove_file(seen_from_here(&full, "data/shard-000/BALLAST")).unwrap();
+    // Without the spare files, the node cannot store metadata.
+    std::fs::remove_dir_all(seen_from_here(&full, "data/spare")).unwrap();
     let mut other = File::create(seen_from_here(&full, "other")).unwrap();
     eventually("the disk is full", timeout, || {
         let error = io::copy(&mut io::repeat(7), &mut other).unwrap_err();

@@ -39,6 +39,10 @@ fn erase(schema: Schema, dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
+    match std::fs::remove_dir_all(dir.join(annulus_node::durable::SPARE_DIR)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
     let mut file = tempfile::NamedTempFile::new_in(dir)?;
     file.write_all(&schema.without_secrets().encode())?;
     file.as_file().sync_all()?;

@@ -156,6 +156,7 @@ fn refuse_foreign(dir: &Path) -> Result<(), NodeError> {
             replacement::FILE_NAME,
             cluster_name::FILE_NAME,
             init::SOCKET_NAME,
+            annulus_node::durable::SPARE_DIR,
         ]
         .contains(&name)
             || name.starts_with("shard-")

@@ -129,10 +129,16 @@ fn peer_status_of(status: Status) -> PeerStatus {
 }
 
 impl Gossip {
-    /// The planner: the live node with the least id.
-    pub(super) fn planner(&self, network: &Network) -> Option<NodeId> {
+    /// The planner: the live node with the lowest ID that can store a new topology.
+    pub(crate) fn planner(&self, network: &Network) -> Option<NodeId> {
         let mut members = network.topology.nodes().iter().map(|node| node.id);
-        members.find(|node| self.is_alive(network, *node))
+        members.find(|node| self.is_alive(network, *node) && self.can_store_topology(*node))
+    }
+
+    /// Whether a member has reported no fault that keeps it on its present topology.
+    pub(super) fn can_store_topology(&self, node: NodeId) -> bool {
+        let faults = self.view(node).map(faults_in).unwrap_or_default();
+        !faults.contains(Fault::MetadataOutdated) && faults.breakdown().is_none()
     }
 
     /// Whether every member is linked to this shard and alive.

@@ -1,5 +1,6 @@
 //! Partition moves on one shard: it applies new topologies, reports its progress and, on shard 0 of the
-//! planner, plans the next step. The planner is the live node with the least id.
+//! planner, plans the next step. The planner is the live node with the lowest ID. A node that cannot store a new
+//! topology counts as down: it does not plan, and its reports are ignored, so only its own partitions wait for it.
 //!
 //! ```text
 //! a newer schema -> topology, tracking, links change at once; after a grace period it is confirmed: from
@@ -15,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use annulus_cluster::anti_entropy::PeerShard;
+use annulus_cluster::membership::MemberView;
 use annulus_cluster::message::PeerMessage;
 use annulus_cluster::rebalance::plan::{MoveStatus, Rules, next_within};
 use annulus_cluster::rebalance::progress::Progress;
@@ -31,7 +33,9 @@ use crate::context::Context;
 use crate::context::links::Lane;
 use crate::context::mesh::{Message, MovesReport};
 use crate::context::view::View;
+use crate::health::Fault;
 use crate::metadata::upgrade::NODE_REPORTS_LEVEL;
+use crate::replication::conditions::faults_in;
 use crate::replication::consensus::Registers;
 use crate::replication::membership::Gossip;
 use crate::replication::rebalance::reports::{self, Reports, Scope};
@@ -58,6 +62,8 @@ const STEP_NANOS: u64 = 500_000_000;
 /// only with the next change.
 const FIRST_READ_NANOS: u64 = 2_000_000_000;
 const READ_NANOS: u64 = 20_000_000_000;
+/// The clock of a member with a full disk counts as stopped when its promise is this old, in microseconds.
+const STOPPED_CLOCK_US: u64 = 5_000_000;
 /// The shard that plans, and that collects the reports of its node.
 pub(in crate::replication) const PLANNER_SHARD: u32 = 0;
 
@@ -283,10 +289,23 @@ impl Moves {
             }
             MemberState::Dead => false,
         });
+        // A member whose log has no room cannot advance its clock, so it closes no gap either. Like one that is down, it
+        // delays only the partitions that stay on it: their linearizable keys would lack two votes.
+        let is_full = |view: &&MemberView| faults_in(view).contains(Fault::DiskFull);
+        let full: Vec<NodeId> = gossip.views().iter().filter(is_full).map(|it| it.node).collect();
+        let may_wait = |partition: PartitionId| {
+            let is_stopped = |node: &&NodeId| {
+                let promise = tracking.promise_of(**node, partition);
+                promise.is_some_and(|it| cx.wall.0.saturating_sub(it.wall().0) > STOPPED_CLOCK_US)
+            };
+            let mut stopped = full.iter().filter(is_stopped).peekable();
+            let new = topology.replicas_on(partition, map.placement(partition).to);
+            stopped.peek().is_none() || stopped.any(|node| new.contains(node))
+        };
         // With `periodic` durability, a crash would take back what is only visible.
         let is_complete = |partition: PartitionId| {
             self.caught_up.get(&partition).is_some_and(|lsn| *lsn <= cx.store.durable())
-                && !(awaits_gaps && cx.store.has_gap(partition))
+                && !(awaits_gaps && cx.store.has_gap(partition) && may_wait(partition))
                 && !is_damaged(&cx.store, partition.range(bits))
         };
         for partition in cx.own_partitions() {
@@ -295,7 +314,9 @@ impl Moves {
                 (Stage::Prepared, Some(old)) => {
                     let is_empty =
                         cx.store.seen(partition).is_empty() && !cx.store.is_busy(partition);
-                    old.is_empty() || (is_empty && (!awaits_vote || cx.store.is_founded(partition)))
+                    let lacks_vote = !cx.store.is_founded(partition);
+                    old.is_empty()
+                        || (is_empty && !(awaits_vote && lacks_vote && may_wait(partition)))
                 }
                 (Stage::Both, Some(_)) => is_complete(partition),
                 // A remaining replica lists what is not ready: see `reports::invert_remaining`.
@@ -341,9 +362,11 @@ impl Moves {
     fn move_statuses<D: Disk, R: Runtime>(
         &self,
         cx: &Context<D, R>,
+        gossip: &Gossip,
     ) -> BTreeMap<NodeId, MoveStatus> {
         let topology = &cx.network.topology;
-        let members = shard_counts(cx).filter(|(node, _)| topology.node(*node).is_some());
+        let members = shard_counts(cx)
+            .filter(|(node, _)| topology.node(*node).is_some() && gossip.can_store_topology(*node));
         let status = |(node, shard_count)| {
             Some((node, self.reports.status(cx.now, node, shard_count, topology.generation())?))
         };
@@ -389,7 +412,7 @@ impl Moves {
         if map.generation != topology.generation() {
             return;
         }
-        let (mut move_statuses, window) = (self.move_statuses(cx), || window(cx, gossip));
+        let (mut move_statuses, window) = (self.move_statuses(cx, gossip), || window(cx, gossip));
         reports::invert_remaining(&mut move_statuses, map, topology);
         // No partition begins to move to a layout that assumes a wrong number of shards.
         let corrected = map.with_corrected_shard_counts(&shard_counts(cx).collect());
@@ -421,7 +444,10 @@ impl Moves {
             self.older.len(),
             gossip.planner(&cx.network),
             self.report(cx, gossip, replica, map).ready,
-            self.move_statuses(cx).iter().map(|(n, s)| (n.0, s.confirmed)).collect::<Vec<_>>(),
+            self.move_statuses(cx, gossip)
+                .iter()
+                .map(|(n, s)| (n.0, s.confirmed))
+                .collect::<Vec<_>>(),
         );
         for partition in cx.own_partitions() {
             if topology.stage(partition) != Stage::Settled

@@ -107,3 +107,20 @@ fn two_full_disks_of_five_hide_no_write_until_they_have_caught_up() {
     assert!(has_caught_up);
     assert_all_keys_are_read(&mut cluster);
 }
+
+#[test]
+fn node_that_cannot_store_a_topology_is_not_the_planner() {
+    let mut cluster = Cluster::new(3);
+    for (is_outdated, planner) in [(true, 2), (false, 1)] {
+        let faults =
+            crate::health::Faults::default().with(NodeFault::MetadataOutdated, is_outdated);
+        cluster.nodes[0].server.note_condition(faults, None);
+        cluster.run(3_000 * MS);
+        for Node { server, .. } in &cluster.nodes {
+            assert_eq!(
+                server.replication.gossip.planner(&server.cx.network),
+                Some(NodeId(planner))
+            );
+        }
+    }
+}

@@ -27,7 +27,10 @@ mod import;
 mod init;
 mod lines;
 mod login;
+mod members;
+mod metadata;
 mod months;
+mod moves;
 mod namespace;
 mod nodes;
 mod output;
@@ -312,12 +315,14 @@ fn dispatch(command: Command) -> Outcome {
         Command::Top(arguments) => top::run(arguments),
         Command::Hot(arguments) => hot::run(arguments),
         Command::Config(arguments) => config::run(arguments),
-        Command::Decommission(arguments) => admin::decommission(arguments),
+        Command::Decommission(arguments) => members::decommission(arguments),
         Command::Finalize(arguments) => admin::finalize(arguments),
-        Command::Replace(arguments) => admin::replace(arguments),
+        Command::Replace(arguments) => members::replace(arguments),
         Command::Recover(arguments) => recover::run(arguments),
         Command::Drain(arguments) => drain::run(arguments),
         Command::Weight(arguments) => admin::weight(arguments),
+        Command::Moves(arguments) => moves::run(arguments),
+        Command::Metadata(arguments) => metadata::run(arguments),
         Command::Rebalance(arguments) => admin::rebalance(arguments),
         Command::Split(arguments) => admin::split(arguments),
         Command::Snapshot(arguments) => admin::snapshot(arguments),

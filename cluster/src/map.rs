@@ -13,6 +13,7 @@ use annulus_engine::model::token::PARTITION_BITS_MAX;
 use annulus_engine::model::{PartitionId, PlacementGroup};
 
 use crate::consensus::holders;
+use crate::consensus::holders::holders_with_majority_in;
 use crate::copies::{Copies, PlacementGroups};
 use crate::hardware::{self, Hardware, HardwareByNode};
 use crate::member::{NodeId, NodeInfo, Weight};
@@ -359,6 +360,15 @@ impl ClusterMap {
     /// either way, and with it any two of three are enough.
     #[must_use]
     pub fn metadata_replicas(&self, cluster: u128) -> Vec<NodeId> {
+        self.metadata_replicas_in(cluster, None)
+    }
+
+    /// The same, with their majority in `majority_dc`.
+    pub(crate) fn metadata_replicas_in(
+        &self,
+        cluster: u128,
+        majority_dc: Option<&str>,
+    ) -> Vec<NodeId> {
         let last = PartitionPlacement::settled(self.last());
         let is_there = self.places.iter().all(|place| *place == last);
         let carries = |node: NodeId| self.layouts.last().is_some_and(|layout| layout.has(node));
@@ -373,14 +383,21 @@ impl ClusterMap {
             let is_third = |member: &&MapMember| is_joining(member) && !has_share(member);
             eligible.extend(self.members.iter().find(is_third).map(info));
         }
-        holders(cluster, &eligible)
+        holders_with_majority_in(cluster, &eligible, majority_dc)
     }
 
     /// Whether there is a step to plan: a partition moves, a member joins or leaves, or the metadata replicas
     /// must change.
     #[must_use]
     pub fn has_steps(&self, cluster: u128) -> bool {
-        !self.is_settled() || self.holders != self.metadata_replicas(cluster)
+        self.has_steps_with(cluster, None)
+    }
+
+    /// The same if the majority of the metadata replicas belongs in `majority_dc`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_steps_with(&self, cluster: u128, majority_dc: Option<&str>) -> bool {
+        !self.is_settled() || self.holders != self.metadata_replicas_in(cluster, majority_dc)
     }
 
     /// The groups of metadata replicas; a majority of each must agree.
@@ -488,6 +505,25 @@ impl ClusterMap {
     /// [`Refused`].
     pub fn leave(&mut self, node: NodeId, copies: u8) -> Result<(), Refused> {
         self.go(node, MemberState::Leaving, copies)
+    }
+
+    /// Lets a leaving member stay. It is one more layout, so partitions return by ordinary moves. The member cannot
+    /// have exited: it does so only in a topology that no longer lists it.
+    ///
+    /// # Errors
+    /// [`Refused`].
+    #[doc(hidden)]
+    pub fn stay(&mut self, node: NodeId) -> Result<(), Refused> {
+        let mut next = self.clone();
+        let found = next.members.iter_mut().find(|member| member.info.id == node);
+        let member = found.ok_or(Refused::NoMember(node))?;
+        if member.state != MemberState::Leaving {
+            return Err(Refused::State { node, state: member.state.name() });
+        }
+        member.state = MemberState::Up;
+        next.lay_out()?;
+        *self = next;
+        Ok(())
     }
 
     /// Force-removes a member that will not come back: its data is rebuilt from the other replicas.

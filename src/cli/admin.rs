@@ -32,7 +32,7 @@ use crate::cli::arguments::{
 use crate::cli::data::{format_time, key};
 use crate::cli::output::{Output, Table, finish, format_micros, many, print_error, print_notice};
 use crate::cli::remote::{self, TIMEOUT_LONG, connect, failure};
-use crate::cli::wait::{progress_text, wait_until, wait_until_complete};
+use crate::cli::wait::{limit_text, progress_text, wait_until, wait_until_complete};
 use crate::cli::{Cause, Exit, Failure, Outcome, handover, health_check};
 
 pub(super) fn print_json(document: &impl serde::Serialize) -> Outcome {
@@ -42,7 +42,7 @@ pub(super) fn print_json(document: &impl serde::Serialize) -> Outcome {
     Ok(Exit::Success)
 }
 
-fn print_table(header: &[&str], rows: &[Vec<String>]) -> Outcome {
+pub(super) fn print_table(header: &[&str], rows: &[Vec<String>]) -> Outcome {
     let mut output = Output::stdout();
     let printed = output.table(header, rows);
     finish(output, printed)?;
@@ -242,7 +242,8 @@ pub(super) fn status(arguments: CheckedStatusArguments) -> Outcome {
     let attention =
         reply.attention().into_iter().map(|found| format!("{}: {}", found.what, found.remedy));
     let health = reply.health.iter().map(ToString::to_string);
-    let lines = health.chain(progress_text(&reply.moves)).chain(attention);
+    let lines =
+        health.chain(progress_text(&reply.moves)).chain(limit_text(&reply)).chain(attention);
     let width =
         if output.is_terminal() { console::Term::stdout().size().1.into() } else { usize::MAX };
     let lines =
@@ -451,7 +452,12 @@ pub(super) fn split(arguments: StatusArguments) -> Outcome {
     printed.map_err(Failure::after_change)
 }
 
-fn change_cluster(server: &Server, command: &AdminRequest, done: &str) -> Result<(), Failure> {
+/// Sends a change, and reports it with the notice `done`.
+pub(super) fn change_cluster(
+    server: &Server,
+    command: &AdminRequest,
+    done: &str,
+) -> Result<(), Failure> {
     let reply: Changed = remote::command(server, command)?;
     print_notice(done);
     if server.json {

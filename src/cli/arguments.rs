@@ -29,7 +29,8 @@ pub(crate) use crate::cli::arguments::backup::{
 };
 pub(crate) use crate::cli::arguments::changes::ChangesArguments;
 pub(crate) use crate::cli::arguments::cluster::{
-    DrainArguments, MemberArguments, RebalanceArguments, RecoverArguments, RepairArguments,
+    DecommissionArguments, DrainArguments, MemberArguments, MetadataArguments, MovesArguments,
+    MovesCommand, RebalanceArguments, RecoverArguments, RepairArguments, ReplaceArguments,
     RingArguments, SnapshotArguments, SnapshotCommand, StatsArguments, StatusArguments,
     WeightArguments,
 };
@@ -310,15 +311,16 @@ pub(crate) enum Command {
         annulus decommission 4 --wait\n\n\
         The node moves its partitions to the other nodes, then exits with code 0. `annulus \
         status` shows node IDs and the number of partitions left to move.")]
-    Decommission(MemberArguments),
-    /// Remove a lost node and rebuild its replicas on the other nodes.
-    #[command(after_help = "Example:\n  \
+    Decommission(DecommissionArguments),
+    /// Replace a lost node with a new node, or with the remaining ones.
+    #[command(after_help = "Examples:\n  \
+        annulus replace 2 --with db4\n  \
         annulus replace 2\n\n\
         Data that only the lost node stored is lost. The node cannot rejoin; start a new node \
         with an empty data directory instead.\n\n\
         This command requires a majority of the metadata nodes. If that majority is lost, use \
         `annulus recover`.")]
-    Replace(MemberArguments),
+    Replace(ReplaceArguments),
     /// Continue with the surviving nodes after a majority is lost for good.
     #[command(after_help = "Examples:\n  \
         annulus recover\n  \
@@ -347,6 +349,21 @@ pub(crate) enum Command {
         The default weight is 100. Partitions move in the background while the cluster serves \
         requests.")]
     Weight(WeightArguments),
+    /// Pause, resume or throttle partition moves.
+    #[command(after_help = "Examples:\n  \
+        annulus moves pause\n  \
+        annulus moves resume\n  \
+        annulus moves limit 50MiB\n\n\
+        The settings apply to the whole cluster and survive restarts. `annulus status` shows them.")]
+    Moves(MovesArguments),
+    /// List the metadata nodes, or choose the data centre of their majority.
+    #[command(after_help = "Examples:\n  \
+        annulus metadata\n  \
+        annulus metadata --dc dc1\n\n\
+        Changes of membership, namespaces and users require a majority of the metadata nodes. With \
+        two data centres, choose the one that must keep working without the other. All nodes must \
+        be up for a change.")]
+    Metadata(MetadataArguments),
     /// Finish an upgrade by enabling the new formats.
     #[command(after_help = "Example:\n  \
         annulus finalize\n\n\

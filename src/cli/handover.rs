@@ -17,19 +17,28 @@ use crate::cli::wait::wait_until;
 /// force between two of them.
 const DOWN_CHECKS_MIN: u32 = 3;
 
+/// A node that is `up` in this many consecutive statuses is no longer leaving. The first status after the command may come
+/// from a shard that has not applied the change.
+const UP_CHECKS_MIN: u32 = 10;
+
 const ADVICE: &str = "Writes that only this node had, such as its keys in namespaces with one replica, are missing \
     after a forced removal. Keep its disk: to export them, open it with `annulus serve --standalone`";
 
 /// Returns when the node has handed over its partitions and left the cluster.
 pub(super) fn wait(server: &Server, node: u32) -> Result<(), Failure> {
-    let handover = Cell::new(Handover::Running { down_checks: 0 });
+    let (handover, up_checks) = (Cell::new(Handover::Running { down_checks: 0 }), Cell::new(0));
     wait_until(server, |status| {
         handover.set(handover.get().after(status, node));
-        !matches!(handover.get(), Handover::Running { .. })
+        let is_up = status.nodes.iter().any(|row| row.id == node && row.state == "up");
+        up_checks.set(if is_up && status.is_settled() { up_checks.get() + 1 } else { 0 });
+        !matches!(handover.get(), Handover::Running { .. }) || up_checks.get() >= UP_CHECKS_MIN
     })
     .map_err(Failure::after_change)?;
     match handover.get() {
-        Handover::Running { .. } | Handover::Finished => Ok(()),
+        Handover::Finished => Ok(()),
+        Handover::Running { .. } => Err(Failure::negative(format!(
+            "the decommissioning of node {node} was cancelled; the node stays in the cluster"
+        ))),
         Handover::Forced => Err(Failure::negative(format!(
             "cannot decommission node {node}: it was removed by force before its handover had finished. {ADVICE}"
         ))),

@@ -28,6 +28,8 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
             "replace",
             "recover",
             "weight",
+            "moves",
+            "metadata",
             "rebalance",
             "split",
             "repair",

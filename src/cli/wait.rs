@@ -7,9 +7,11 @@ use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
 use annulus_node::commands::{AdminRequest, ClusterStatus, MovesRow};
+use annulus_node::units::Size;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use crate::cli::arguments::Server;
+use crate::cli::output::print_error;
 use crate::cli::{Failure, remote};
 
 /// Interval of status requests. Each request queries every node, so only the first ones use the short interval.
@@ -30,6 +32,12 @@ pub(super) fn progress_text(moves: &MovesRow) -> Option<String> {
         _ => String::new(),
     };
     (left > 0).then(|| format!("{left} partitions left to move{pace}"))
+}
+
+/// The limit of `annulus moves limit` as text, if there is one.
+pub(super) fn limit_text(status: &ClusterStatus) -> Option<String> {
+    let rate = status.membership()?.settings.move_bytes_per_second;
+    (rate > 0).then(|| format!("partition moves are limited to {}/s per node", Size(rate)))
 }
 
 /// Returns when no partition moves and no running node has incomplete replicas. If all nodes work, every replica must
@@ -67,7 +75,7 @@ pub(super) fn wait_until(
     is_done: impl Fn(&ClusterStatus) -> bool,
 ) -> Result<(), Failure> {
     let (mut server, bar) = (server.clone(), bar("{wide_bar} {pos}/{len} {msg}"));
-    let (mut silences, mut checks) = (0, 0u32);
+    let (mut silences, mut checks, mut was_paused) = (0, 0u32, false);
     loop {
         match remote::command::<ClusterStatus>(&server, &AdminRequest::Status) {
             Ok(status) => {
@@ -80,6 +88,15 @@ pub(super) fn wait_until(
                     bar.finish_and_clear();
                     return Ok(());
                 }
+                let is_paused = status.are_moves_paused() && moves.partitions_left > 0;
+                if is_paused && !was_paused {
+                    bar.suspend(|| {
+                        print_error(
+                            "partition moves are paused; `annulus moves resume` continues them",
+                        )
+                    });
+                }
+                was_paused = is_paused;
                 let others = status.reply.nodes.into_iter().filter_map(|node| node.address);
                 for address in others {
                     if !server.addr.contains(&address) {

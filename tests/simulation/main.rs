@@ -13,6 +13,7 @@ mod gossip;
 mod hints;
 mod items;
 mod log_crash;
+mod moves;
 mod redis;
 mod regressions;
 mod repair;

@@ -45,6 +45,8 @@ pub(super) struct CatchUp {
     last: PartitionId,
     /// The records that the last catch-up of unknown size has fetched: the estimate for the next one.
     last_fetched: Option<u64>,
+    /// Whether the catch-ups of partitions that move here are slowed down.
+    are_moves_throttled: bool,
 }
 
 impl CatchUp {
@@ -52,6 +54,14 @@ impl CatchUp {
     fn has_room(&self, syncs_max: usize) -> bool {
         let parts = self.under_way.values().map(|it| if it.is_small { 1 } else { SMALL_SYNCS });
         parts.sum::<usize>() < syncs_max * SMALL_SYNCS
+    }
+
+    /// Whether a large catch-up of a partition that moves here may begin. Throttled ones take long, so they leave half
+    /// of the room to the writes that this replica has missed.
+    fn has_room_for_move(&self, shared: &Shared, syncs_max: usize) -> bool {
+        let large = self.under_way.iter().filter(|(_, it)| !it.is_small);
+        let moving = large.filter(|(partition, _)| shared.moves.here_from.contains_key(partition));
+        !self.are_moves_throttled || moving.count() < syncs_max.div_ceil(2)
     }
 
     /// Whether catch-ups are in progress that will probably fetch nothing, and so end within a round trip.
@@ -172,6 +182,12 @@ impl Tracking {
                     || theirs.is_some_and(|entry| lacks_void(&seen, &entry.seen));
                 let estimate = self.catch_up.last_fetched.filter(|_| is_size_unknown);
                 let is_small = estimate.unwrap_or(lacked).min(lacked) <= SMALL_SYNC;
+                if !is_small
+                    && self.shared.moves.here_from.contains_key(&partition)
+                    && !self.catch_up.has_room_for_move(&self.shared, self.options.syncs_max)
+                {
+                    continue;
+                }
                 let under_way = ActiveCatchUp { helper: helper.node, is_small, is_size_unknown };
                 self.catch_up.under_way.insert(partition, under_way);
                 wanted.push(SyncWanted { partition, helper });
@@ -275,6 +291,12 @@ impl Tracking {
         let pause = self.options.back_off_min.saturating_mul(1 << times.min(20));
         let until = now.after_nanos(pause.min(self.options.back_off_max));
         self.catch_up.failed.insert(key, Failed { times: times + 1, until });
+    }
+
+    /// Records whether the catch-ups of partitions that move here are slowed down.
+    #[doc(hidden)]
+    pub fn set_moves_throttled(&mut self, are_throttled: bool) {
+        self.catch_up.are_moves_throttled = are_throttled;
     }
 
     /// Number of catch-ups in progress.

@@ -8,8 +8,11 @@ use std::collections::BTreeMap;
 
 use annulus_engine::model::Token;
 
-use crate::member::NodeId;
-use crate::member::NodeInfo;
+use crate::member::{NodeId, NodeInfo, majority};
+
+/// The fewest members with which a data centre can hold the majority. With one, that member would be the only replica.
+#[doc(hidden)]
+pub const MAJORITY_DC_MEMBERS_MIN: usize = 2;
 
 /// Number of metadata replicas in a cluster of so many members: odd where possible, and enough to
 /// survive simultaneous failures.
@@ -27,20 +30,37 @@ pub fn count_of(members: usize) -> usize {
 /// cluster and node id. O(members).
 #[must_use]
 pub fn holders(cluster: u128, members: &[NodeInfo]) -> Vec<NodeId> {
+    holders_with_majority_in(cluster, members, None)
+}
+
+/// Like [`holders`], but a majority is in `majority_dc`, unless that has too few members. If it has fewer members than
+/// the usual majority, there are fewer replicas.
+pub(crate) fn holders_with_majority_in(
+    cluster: u128,
+    members: &[NodeInfo],
+    majority_dc: Option<&str>,
+) -> Vec<NodeId> {
     let mut centres: BTreeMap<&str, Vec<(Token, NodeId)>> = BTreeMap::new();
     for member in members {
         let mut key = cluster.to_le_bytes().to_vec();
         key.extend_from_slice(&member.id.0.to_le_bytes());
         centres.entry(&member.dc).or_default().push((Token::of_key(&key, 0), member.id));
     }
-    // By turn, then by hash: no data centre gets a second replica before each has one.
-    let mut order: Vec<(usize, Token, NodeId)> = Vec::with_capacity(members.len());
-    for members in centres.values_mut() {
+    let (mut count, mut reserved) = (count_of(members.len()), 0);
+    let available = majority_dc.and_then(|dc| centres.get(dc)).map_or(0, Vec::len);
+    if available >= MAJORITY_DC_MEMBERS_MIN {
+        count = count.min(2 * available - 1);
+        reserved = majority(count);
+    }
+    // After the reserved places by turn, then by hash: no data centre gets a second replica before each has one.
+    let mut order: Vec<(Option<usize>, Token, NodeId)> = Vec::with_capacity(members.len());
+    for (dc, members) in &mut centres {
         members.sort_unstable();
-        order.extend(members.iter().enumerate().map(|(turn, (hash, id))| (turn, *hash, *id)));
+        let rank = |turn| (Some(*dc) != majority_dc || turn >= reserved).then_some(turn);
+        order.extend(members.iter().enumerate().map(|(turn, (hash, id))| (rank(turn), *hash, *id)));
     }
     order.sort_unstable();
-    order.truncate(count_of(members.len()));
+    order.truncate(count);
     let mut holders: Vec<NodeId> = order.into_iter().map(|(_, _, id)| id).collect();
     holders.sort_unstable();
     holders
@@ -49,7 +69,7 @@ pub fn holders(cluster: u128, members: &[NodeInfo]) -> Vec<NodeId> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::member::{Weight, majority};
+    use crate::member::Weight;
 
     fn members(count: u32, centres: u32) -> Vec<NodeInfo> {
         let member = |id: u32| NodeInfo {
@@ -86,6 +106,23 @@ mod tests {
         for dc in 0..3 {
             let here = holders.iter().filter(|id| id.0 % 3 == dc).count();
             assert!((2..=3).contains(&here), "{holders:?}");
+        }
+    }
+
+    #[test]
+    fn chosen_data_centre_holds_the_majority() {
+        for (count, centres) in (3..=40).flat_map(|count| [(count, 2), (count, 3)]) {
+            let list = members(count, centres);
+            for dc in ["dc0", "dc1"] {
+                let chosen = holders_with_majority_in(7, &list, Some(dc));
+                let members = list.iter().filter(|it| it.dc == dc);
+                if members.clone().count() < MAJORITY_DC_MEMBERS_MIN {
+                    assert_eq!(chosen, holders(7, &list));
+                    continue;
+                }
+                let here = members.filter(|it| chosen.contains(&it.id)).count();
+                assert!(chosen.len() >= 3 && here == majority(chosen.len()), "{count} {chosen:?}");
+            }
         }
     }
 

@@ -11,12 +11,13 @@
 //!   decides whether to wait for the last disks that may have some data.
 //! - The cluster can do without the node ([`Refused`]).
 //!
-//! A planned stop does not count as a failure ([`PlannedStop`]).
+//! A planned stop does not count as a failure ([`PlannedStop`]), and neither does the outage of a whole data centre
+//! ([`in_silent_data_centres`]).
 //!
 //! Invariant: time in which this node did not look does not count. A node that was paused has missed the
 //! messages of those that came back meanwhile.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_engine::model::{Instant, PartitionId, WallMicros};
 
@@ -107,6 +108,22 @@ impl Absences {
         let is_long = move |since: Instant| self.looked.nanos_since(since) >= nanos;
         self.since.iter().filter(move |(_, since)| is_long(**since)).map(|(node, _)| *node)
     }
+}
+
+/// The members of the data centres that have several members, none of which is alive. Disks do not fail all at once, so
+/// such a data centre is cut off or without power, and will probably return with its data.
+#[doc(hidden)]
+#[must_use]
+pub fn in_silent_data_centres(
+    map: &ClusterMap,
+    is_alive: impl Fn(NodeId) -> bool,
+) -> BTreeSet<NodeId> {
+    let mut centres: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
+    for member in map.members.iter().filter(|member| member.state != MemberState::Dead) {
+        centres.entry(&member.info.dc).or_default().push(member.info.id);
+    }
+    let is_silent = |nodes: &Vec<NodeId>| nodes.len() > 1 && !nodes.iter().any(|it| is_alive(*it));
+    centres.into_values().filter(is_silent).flatten().collect()
 }
 
 /// Force-removes a dead member. `topology` is that of `map`.

@@ -57,6 +57,16 @@ impl Rules {
     };
 }
 
+/// What an operator has chosen. No safety rule depends on it.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Policy<'a> {
+    /// No move begins, and those that can still be cancelled are.
+    pub is_paused: bool,
+    /// The data centre for the majority of the metadata replicas.
+    pub metadata_dc: Option<&'a str>,
+}
+
 /// [`next_within`] the default [`Window`].
 #[must_use]
 pub fn next(
@@ -80,7 +90,24 @@ pub fn next_within(
     rules: Rules,
     window: impl FnOnce() -> Window,
 ) -> Option<ClusterMap> {
-    if map.is_settled() && !(rules.metadata_follows && map.has_steps(cluster)) {
+    next_under(map, cluster, topology, move_statuses, rules, Policy::default(), window)
+}
+
+/// [`next_within`] under an operator's policy.
+#[doc(hidden)]
+#[must_use]
+pub fn next_under(
+    map: &ClusterMap,
+    cluster: u128,
+    topology: &Topology,
+    move_statuses: &BTreeMap<NodeId, MoveStatus>,
+    rules: Rules,
+    policy: Policy<'_>,
+    window: impl FnOnce() -> Window,
+) -> Option<ClusterMap> {
+    if map.is_settled()
+        && !(rules.metadata_follows && map.has_steps_with(cluster, policy.metadata_dc))
+    {
         return None;
     }
     // All nodes step together: one that reports but has not confirmed the last step is about to.
@@ -91,7 +118,7 @@ pub fn next_within(
     if rules.old_replicas_confirm && map.members.iter().any(|member| lags(&member)) {
         return None;
     }
-    let planner = Planner { map, topology, move_statuses, rules };
+    let planner = Planner { map, topology, move_statuses, rules, policy };
     let mut next = map.clone();
     planner.move_partitions(&mut next, window);
     planner.change_members(cluster, &mut next);
@@ -111,6 +138,7 @@ struct Planner<'a> {
     topology: &'a Topology,
     move_statuses: &'a BTreeMap<NodeId, MoveStatus>,
     rules: Rules,
+    policy: Policy<'a>,
 }
 
 impl Planner<'_> {
@@ -155,12 +183,14 @@ impl Planner<'_> {
         !self.rules.new_owners_ready || owners.iter().all(is_ready)
     }
 
-    /// Whether the move must be cancelled: a replica that has to catch up is leaving, removed or silent.
+    /// Whether the move must be cancelled: moves are paused, or a replica that has to catch up is leaving, removed or
+    /// silent.
     fn must_cancel(&self, owners: &[NodeId]) -> bool {
-        owners.iter().any(|node| {
-            self.state(*node).is_none_or(|state| state >= MemberState::Leaving)
-                || !self.move_statuses.contains_key(node)
-        })
+        self.policy.is_paused
+            || owners.iter().any(|node| {
+                self.state(*node).is_none_or(|state| state >= MemberState::Leaving)
+                    || !self.move_statuses.contains_key(node)
+            })
     }
 
     fn move_partitions(&self, next: &mut ClusterMap, window: impl FnOnce() -> Window) {
@@ -245,7 +275,7 @@ impl Planner<'_> {
 
     fn metadata_replicas(&self, cluster: u128) -> Vec<NodeId> {
         if self.rules.metadata_follows {
-            return self.map.metadata_replicas(cluster);
+            return self.map.metadata_replicas_in(cluster, self.policy.metadata_dc);
         }
         let up = self.map.members.iter().filter(|member| member.state == MemberState::Up);
         holders(cluster, &up.map(|member| member.info.clone()).collect::<Vec<_>>())

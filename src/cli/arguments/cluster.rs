@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use annulus_node::units::Span;
+use annulus_node::units::{Size, Span};
 use clap::{Args, Subcommand};
 
 use crate::cli::arguments::{InNamespace, ListArguments, NameArguments, Server};
@@ -72,6 +72,66 @@ pub(crate) struct MemberArguments {
     /// already removed.
     #[arg(long)]
     pub(crate) wait: bool,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DecommissionArguments {
+    /// Cancel the node's decommissioning. The partitions that it has handed over move back.
+    #[arg(long, conflicts_with = "wait")]
+    pub(crate) cancel: bool,
+    #[command(flatten)]
+    pub(crate) member: MemberArguments,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ReplaceArguments {
+    /// Host or client address of the new node, as `annulus status` shows it. The command first
+    /// waits until that node has joined [default: the remaining nodes take over].
+    #[arg(long, value_name = "HOST")]
+    pub(crate) with: Option<String>,
+    #[command(flatten)]
+    pub(crate) member: MemberArguments,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct MovesArguments {
+    #[command(subcommand)]
+    pub(crate) command: MovesCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum MovesCommand {
+    /// Stop moving partitions, and remove no node automatically.
+    #[command(after_help = "Example:\n  annulus moves pause\n\n\
+        Partitions that are being copied stay on their old replicas, and are copied again later. \
+        The pause does not apply while the replicas of a replaced node are rebuilt.")]
+    Pause(Server),
+    /// End the pause.
+    #[command(after_help = "Example:\n  annulus moves resume")]
+    Resume(Server),
+    /// Limit the rate at which each node receives partitions.
+    #[command(after_help = "Examples:\n  annulus moves limit 50MiB\n  annulus moves limit 0")]
+    Limit(MovesLimitArguments),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct MovesLimitArguments {
+    /// Bytes per second, or 0 for no limit.
+    pub(crate) rate: Size,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct MetadataArguments {
+    /// Keep the majority of the metadata nodes in this data centre.
+    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub(crate) dc: Option<String>,
+    /// Spread the metadata nodes evenly over the data centres, as a new cluster does.
+    #[arg(long, conflicts_with = "dc")]
+    pub(crate) spread: bool,
     #[command(flatten)]
     pub(crate) server: Server,
 }

@@ -23,6 +23,7 @@ use crate::metadata::member_commands::{
     PEERS, PLANNED, Planned, READDRESS, REBALANCE, RECOVER, REJOIN, REPLACE, Readdress, SPLIT,
     STOP, STOP_BEFORE, STOPPING, STORED_BYTES, WEIGH, WeightArgs,
 };
+use crate::metadata::namespaces::TopologyChange;
 
 /// Defines [`AdminRequest`] from rows of the form `Variant(binding: Arguments) = NAME, changes: CONDITION;`. The name
 /// alone selects a row of `clients` or `peers`. The rows of `other` are parsed explicitly, or never.
@@ -120,6 +121,8 @@ admin_requests! {
         MembersPeers = PEERS, changes: false;
         /// Moves a node's partitions to the other nodes, and then removes the node.
         MembersLeave(it: MemberArgs) = LEAVE, changes: true;
+        /// Cancels that removal.
+        MembersStay(it: MemberArgs) = "members.stay", changes: true;
         /// Removes a node that will not come back.
         MembersReplace(it: MemberArgs) = REPLACE, changes: true;
         /// Removes a lost majority of the nodes, or only plans that.
@@ -136,6 +139,8 @@ admin_requests! {
         Split = SPLIT, changes: true;
         /// Moves partitions to the newest placement version.
         Rebalance = REBALANCE, changes: true;
+        /// Pauses, resumes or throttles moves, or places the metadata nodes.
+        MapSet(it: TopologyChange) = "map.set", changes: true;
 
         /// Lists the users with their permissions.
         UserList = "user.list", changes: false;
@@ -307,6 +312,8 @@ mod tests {
             AdminRequest::MembersPeers,
             AdminRequest::MembersRecover(Recover::plan(vec![2, 3])),
             AdminRequest::Rebalance,
+            AdminRequest::MapSet(TopologyChange::default()),
+            AdminRequest::MembersStay(MemberArgs { node: 3 }),
             AdminRequest::UserExport,
             AdminRequest::UserImport(UserSet::default()),
             AdminRequest::BackupJournal(JournalRequest {

@@ -170,6 +170,12 @@ impl ClusterStatus {
             .chain(
                 self.reply.attention_with(&self.details, others, |node| self.remedy_for_down(node)),
             )
+            .chain(self.are_moves_paused().then(|| {
+                Attention::new(
+                    "partition moves and automatic removal are paused",
+                    "annulus moves resume",
+                )
+            }))
             .chain(stalled_feeds(self).map(|(what, remedy)| Attention::new(what, remedy)))
             .collect()
     }
@@ -287,6 +293,7 @@ mod tests {
             (json!({ "state": "down", "drained": true }), "node 2 is drained", "start it"),
             (json!({ "state": "down" }), "node 2 is down", "annulus replace 2"),
             (json!({ "membership": { "has_conflict": true } }), "cluster conflict", "`join`"),
+            (json!({ "membership": { "settings": { "moves_paused": true } } }), "paused", "resume"),
             (json!({ "level": 4 }), "newer formats", "annulus finalize"),
             (
                 json!({ "hint_bytes": 60, "hint_bytes_max": 100 }),

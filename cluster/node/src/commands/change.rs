@@ -27,7 +27,7 @@ use crate::metadata::compression::Compression;
 use crate::metadata::member_commands::{
     Join, Joined, MemberArgs, MemberLocations, Raise, Readdress, Rebalanced, WeightArgs,
 };
-use crate::metadata::namespaces::{Refusal, Schema};
+use crate::metadata::namespaces::{Refusal, Schema, TopologyChange};
 use crate::metadata::secret::ClusterSecret;
 use crate::metadata::upgrade;
 
@@ -80,6 +80,10 @@ pub(crate) enum MetadataChange {
     Import(UserSet),
     /// Move partitions to the newest placement version, given the shard counts that are known.
     Rebalance(BTreeMap<NodeId, u32>),
+    /// Change the settings for moves and metadata nodes.
+    Topology(TopologyChange),
+    /// Cancel the decommissioning of a member.
+    Stay(NodeId),
     /// Complete a new cluster that was bootstrapped from a list.
     Bootstrap(Bootstrap),
     /// Replace a lost member with the node that joins at its address.
@@ -182,6 +186,10 @@ impl MetadataChange {
                 user_set::import(set, &mut changed).map(|reply| with_reply(reply, changed))
             }
             MetadataChange::Rebalance(shard_counts) => rebalance(shard_counts, schema),
+            MetadataChange::Topology(change) => changed
+                .change_topology_settings(change)
+                .map(|()| with_reply(json!(changed.topology_settings()), changed)),
+            MetadataChange::Stay(node) => stay(*node, schema),
             MetadataChange::Bootstrap(bootstrap) => bootstrap.apply(schema),
         };
         Ok(outcome?)
@@ -212,6 +220,16 @@ pub(crate) fn rebalance(
     let mut changed = schema.clone();
     changed.set_map(map);
     Ok(NsOutcome { changed: is_changed.then_some(changed), reply })
+}
+
+/// Cancels the decommissioning of a member in a copy of the schema.
+pub(crate) fn stay(node: NodeId, schema: &Schema) -> Result<NsOutcome, Refusal> {
+    let refused = |why| Refusal::State(format!("cannot cancel the decommissioning: {why}"));
+    let mut map = schema.map().cloned().ok_or(Refused::NoMember(node)).map_err(refused)?;
+    map.stay(node).map_err(refused)?;
+    let mut changed = schema.clone();
+    changed.set_map(map);
+    Ok(NsOutcome { changed: Some(changed), reply: json!({ "staying": node.0 }) })
 }
 
 fn to_reply(refusal: Refusal) -> (Status, String) {

@@ -17,7 +17,7 @@ use crate::commands::{ClusterStatus, NodeRow, NsOutcome, loss};
 use crate::health::Fault;
 use crate::metadata::member_commands::Join;
 use crate::metadata::namespaces::{
-    Mode, Namespace, Refusal, Schema, renew_feeds, renew_feeds_after_removal,
+    Mode, Namespace, Refusal, Schema, TopologySettings, renew_feeds, renew_feeds_after_removal,
 };
 
 /// Part of each refusal that ends by itself within seconds if the nodes in question are lost.
@@ -89,6 +89,10 @@ pub struct Membership {
     /// Members and former members that were removed by force since the cluster has format version 4.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub forced_removals: Vec<u32>,
+    /// The settings for moves and metadata nodes; absent if nothing is set.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "TopologySettings::is_default")]
+    pub settings: TopologySettings,
     /// The ID that the next new node gets; 0 if unknown. Every lower ID belongs to a member or a removed node.
     pub next_node_id: u32,
     /// The greatest number of replicas of a namespace.
@@ -124,6 +128,7 @@ impl Membership {
             metadata_nodes: voters.iter().map(|set| set.iter().map(|it| it.0).collect()).collect(),
             replaced: replaced.map(|member| member.info.id.0).collect(),
             forced_removals: schema.forced_removals().iter().map(|node| node.0).collect(),
+            settings: schema.topology_settings().clone(),
             next_node_id: schema.map().map_or(0, |map| map.next_id),
             replicas_max: schema.copies_max(),
             data_centres: schema.iter().flat_map(|it| it.dc.keys().cloned()).collect(),
@@ -196,9 +201,18 @@ impl ClusterStatus {
     }
 
     /// The newest view among the nodes. Earlier releases report none.
-    fn membership(&self) -> Option<&Membership> {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn membership(&self) -> Option<&Membership> {
         let all = self.details.values().filter_map(|details| details.membership.as_ref());
         all.max_by_key(|membership| membership.schema_epoch)
+    }
+
+    /// Whether an operator has paused the moves.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn are_moves_paused(&self) -> bool {
+        self.membership().is_some_and(|it| it.settings.moves_paused)
     }
 
     /// Whether no node that has replied is connected to this one.

@@ -91,6 +91,12 @@ pub enum AdminCommand {
     MembersRecover(Recover),
     /// `map.rebalance`: moves partitions to the newest placement version.
     Rebalance,
+    /// `map.set`: pauses, resumes or throttles moves, or places the metadata nodes.
+    #[doc(hidden)]
+    MapSet(crate::metadata::namespaces::TopologyChange),
+    /// `members.stay`: cancels the decommissioning of a node.
+    #[doc(hidden)]
+    MembersStay(crate::metadata::member_commands::MemberArgs),
     /// `user.grant`: adds permissions to a user.
     UserGrant(PermissionChange),
     /// `user.revoke`: removes permissions from a user.
@@ -182,7 +188,7 @@ conversions! {
         BackupEnd(it) BackupRead(it) BackupDrop(it) Hot ConfigShow ConfigSet(it);
     AdminCommand: Stats NsTruncate(it) RedisFlush(it) RedisCreate(it) Compact(it) CompactStatus MembersJoin(it)
         MembersAddress(it) MembersRejoin(it) MembersPeers MembersRecover(it) Rebalance UserGrant(it) UserRevoke(it)
-        UserExport UserImport(it) BackupJournal(it);
+        UserExport UserImport(it) BackupJournal(it) MapSet(it) MembersStay(it);
     PeerCommand: AdoptSchema(it) Stopping PlannedStop(it) Location StoredBytes StopBefore(it) AcceptLoss LiveNodes
         RedisOptions RedisScripts(it);
 }

@@ -455,6 +455,8 @@ fn check_command(
         | AdminRequest::MembersAddress(_)
         | AdminRequest::MembersRecover(_)
         | AdminRequest::Rebalance
+        | AdminRequest::MapSet(_)
+        | AdminRequest::MembersStay(_)
         | AdminRequest::UserGrant(_)
         | AdminRequest::UserRevoke(_)
         | AdminRequest::UserDropGuarded(_)

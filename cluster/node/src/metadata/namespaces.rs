@@ -16,6 +16,7 @@ mod level;
 mod quota;
 mod removals;
 mod settings;
+mod topology;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -36,6 +37,7 @@ pub(crate) use crate::metadata::namespaces::level::QuorumRule;
 pub use crate::metadata::namespaces::quota::{Quota, QuotaSettings};
 pub use crate::metadata::namespaces::settings::{Availability, Mode, Namespace, Settings};
 use crate::metadata::namespaces::settings::{changed, check_name, fresh};
+pub use crate::metadata::namespaces::topology::{TopologyChange, TopologySettings};
 use crate::metadata::secret::ClusterSecret;
 use crate::metadata::upgrade::{LEVELS, QUOTA_LEVEL, TRUNCATE_LEVEL, USERS_LEVEL};
 use crate::metadata::users::{Rights, SecretHash, StoredSecret, USERS_MAX, User};
@@ -106,6 +108,7 @@ pub struct Schema {
     map: Option<ClusterMap>,
     /// The members that were removed by force, the latest last: `removals.rs`.
     forced_removals: Vec<NodeId>,
+    topology_settings: TopologySettings,
     /// In a cluster that a single node founded: the random number that it drew, from which the cluster's
     /// identity is derived if there is no key. Otherwise 0.
     origin: u64,
@@ -143,6 +146,7 @@ impl Schema {
             feeds: BTreeMap::new(),
             map,
             forced_removals: Vec::new(),
+            topology_settings: TopologySettings::default(),
             origin,
             users,
             secrets,
@@ -270,7 +274,9 @@ impl Schema {
                 }
             }
         }
-        let mut apart = Schema { map, namespaces, epoch: self.epoch + 1, ..self };
+        let topology_settings = TopologySettings::default();
+        let mut apart =
+            Schema { map, namespaces, topology_settings, epoch: self.epoch + 1, ..self };
         renew_feeds(&mut apart, own.0);
         Some(apart)
     }

@@ -155,6 +155,8 @@ impl Commands<'_> {
             }
             AdminRequest::MembersAddress(address) => base(SchemaChange::Readdress(address)),
             AdminRequest::Rebalance => MetadataChange::Rebalance(shard_counts(cx).collect()),
+            AdminRequest::MapSet(change) => MetadataChange::Topology(change),
+            AdminRequest::MembersStay(which) => MetadataChange::Stay(NodeId(which.node)),
             AdminRequest::NsChange(change) => MetadataChange::Namespace(change, cx.wall),
             AdminRequest::NsTruncate(named) => MetadataChange::Truncate(named.name),
             AdminRequest::RedisFlush(named) => MetadataChange::Flush(named.name),
@@ -241,6 +243,13 @@ impl Commands<'_> {
             (MetadataChange::Base(SchemaChange::Replace(MemberArgs { node })), _) => {
                 let incomplete = conditions::incomplete_members(cx, self.gossip);
                 Ok(check_removal(&cx.schema, topology, &[*node], &incomplete)?)
+            }
+            // The register would wait for a majority of the new metadata nodes.
+            (MetadataChange::Topology(change), _)
+                if change.metadata_dc.is_some() && !self.gossip.are_all_alive(&cx.network) =>
+            {
+                let what = "cannot change the metadata nodes while a node is down; start or replace that node first";
+                Err(Refusal::State(what.to_owned()).into())
             }
             _ => Ok(()),
         }

@@ -70,7 +70,7 @@ impl Commands<'_> {
             let is_complete = reports.len() + 1 == members.len();
             let agrees = |it: &MemberReport| it.agrees_with(topology.generation());
             // The last steps of a change require all nodes, so they count only while all nodes reply.
-            let has_steps = is_complete && schema.map().is_some_and(|map| map.has_steps(cluster));
+            let has_steps = is_complete && schema.has_topology_steps(cluster);
             let is_quiet = !has_steps && reports.iter().all(agrees);
 
             let mut status = own.with_reports(&members, reports);

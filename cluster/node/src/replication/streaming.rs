@@ -11,3 +11,4 @@ pub(crate) mod catch_up;
 pub(crate) mod rebuild;
 pub(crate) mod repair;
 pub(crate) mod session;
+mod throttle;

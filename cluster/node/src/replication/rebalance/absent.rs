@@ -13,7 +13,7 @@ use std::ops::Bound;
 use annulus_cluster::NodeId;
 use annulus_cluster::membership::Status as Belief;
 use annulus_cluster::rebalance::MemberState;
-use annulus_cluster::rebalance::absent::{Absences, PlannedStop, give_up};
+use annulus_cluster::rebalance::absent::{Absences, PlannedStop, give_up, in_silent_data_centres};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, WallMicros};
 use annulus_engine::runtime::Runtime;
@@ -63,6 +63,10 @@ impl Absent {
             last_recipient: NodeId(0),
         }
     }
+}
+
+fn is_alive(gossip: &Gossip, node: NodeId) -> bool {
+    gossip.view(node).is_some_and(|view| view.status == Belief::Alive)
 }
 
 /// A node's boot epoch, from gossip.
@@ -245,8 +249,14 @@ impl Absent {
         }
         // Nodes are never replaced.
         let Some(after) = self.after else { return };
-        let views = gossip.views();
-        self.absences.look(now, views.iter().map(|view| (view.node, view.status)));
+        let is_alive = |node| is_alive(gossip, node);
+        let spared =
+            cx.schema.map().map(|map| in_silent_data_centres(map, is_alive)).unwrap_or_default();
+        // The downtime of these nodes begins anew afterwards, so that they have time to return.
+        let is_paused = cx.schema.topology_settings().moves_paused;
+        let counted =
+            gossip.views().iter().filter(|view| !is_paused && !spared.contains(&view.node));
+        self.absences.look(now, counted.map(|view| (view.node, view.status)));
         let gone: Vec<NodeId> = self.absences.for_nanos(after).collect();
         self.logged.retain(|node| gone.contains(node));
         let is_planner = gossip.planner(&cx.network) == Some(cx.network.topology.own());
@@ -274,8 +284,7 @@ impl Absent {
         let Some(map) = cx.schema.map().filter(|it| it.generation == topology.generation()) else {
             return;
         };
-        let is_alive =
-            |node: NodeId| gossip.view(node).is_some_and(|view| view.status == Belief::Alive);
+        let is_alive = |node| is_alive(gossip, node);
         let is_member = |node: &&NodeId| {
             map.member(**node).is_some_and(|member| member.state != MemberState::Dead)
         };

@@ -6,7 +6,7 @@
 //! a newer schema -> topology, tracking, links change at once; after a grace period it is confirmed: from
 //!                   then on requests of an older topology are refused here
 //! every 250 ms, while a partition moves:   a report -> shard 0 of the planner (`reports.rs`)
-//! there:  all reports -> plan::next_within -> map.step, a change of the register like any other
+//! there:  all reports -> plan::next_under -> map.step, a change of the register like any other
 //! ```
 //!
 //! Invariant: what a shard reports of a confirmed topology stays true until it applies another. While nothing
@@ -18,7 +18,7 @@ use std::rc::Rc;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::membership::MemberView;
 use annulus_cluster::message::PeerMessage;
-use annulus_cluster::rebalance::plan::{MoveStatus, Rules, next_within};
+use annulus_cluster::rebalance::plan::{MoveStatus, Rules, next_under};
 use annulus_cluster::rebalance::progress::Progress;
 use annulus_cluster::rebalance::window::Window;
 use annulus_cluster::rebalance::{ClusterMap, MemberState, Stage};
@@ -100,8 +100,8 @@ pub(crate) struct Moves {
     proposed: (u32, Instant),
     /// On the planning shard: when the register is read next, if this node is the planner.
     next_read: Instant,
-    /// The topology that was checked last, and whether it has steps to plan.
-    looked: (u32, bool),
+    /// The epoch of the schema that was checked last, and whether its topology has steps to plan.
+    looked: (u64, bool),
     pub(in crate::replication) progress: Progress,
 }
 
@@ -162,8 +162,9 @@ impl Moves {
         let now = cx.now;
         // A single node of the first release has no topology.
         let Some(map) = cx.schema.map() else { return };
-        if self.looked.0 != map.generation {
-            self.looked = (map.generation, map.has_steps(cx.server_info.welcome.cluster));
+        if self.looked.0 != cx.schema.epoch() {
+            self.looked =
+                (cx.schema.epoch(), cx.schema.has_topology_steps(cx.server_info.welcome.cluster));
         }
         if !self.looked.1 {
             return;
@@ -416,9 +417,10 @@ impl Moves {
         reports::invert_remaining(&mut move_statuses, map, topology);
         // No partition begins to move to a layout that assumes a wrong number of shards.
         let corrected = map.with_corrected_shard_counts(&shard_counts(cx).collect());
+        let (rules, policy) = (self.rules, cx.schema.planner_policy());
         // No partition is ready for its next stage.
         let Some(step) = corrected
-            .or_else(|| next_within(map, cluster, topology, &move_statuses, self.rules, window))
+            .or_else(|| next_under(map, cluster, topology, &move_statuses, rules, policy, window))
         else {
             return;
         };

@@ -9,7 +9,7 @@ use annulus_cluster::{KnownRings, NodeId, PlacementGroups};
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 
-use crate::commands::change::{MetadataChange, SchemaChange, rebalance};
+use crate::commands::change::{MetadataChange, SchemaChange, rebalance, stay};
 use crate::context::Context;
 use crate::metadata::compression::Compression;
 use crate::replication::membership::Gossip;
@@ -34,9 +34,11 @@ impl Gossip {
                 change.base().apply(known, Compression::None).ok()?
             }
             MetadataChange::Rebalance(shard_counts) => rebalance(shard_counts, known).ok()?,
+            MetadataChange::Stay(node) => stay(*node, known).ok()?,
             // A recovery cannot wait for space, and the others move no data.
             MetadataChange::Recover(_)
             | MetadataChange::Bootstrap(_)
+            | MetadataChange::Topology(_)
             | MetadataChange::Truncate(_)
             | MetadataChange::Flush(_)
             | MetadataChange::Grant(_)

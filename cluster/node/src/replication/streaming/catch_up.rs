@@ -36,6 +36,7 @@ use crate::replication::replica::{outgoing, with_header};
 use crate::replication::streaming::session::{
     LatePageAction, Session, page_message, wait_for_room,
 };
+use crate::replication::streaming::throttle::Throttle;
 
 /// Target size of a page, in bytes.
 const PAGE_BYTES: u32 = 256 << 10;
@@ -57,12 +58,43 @@ pub(in crate::replication) struct Fetch {
     last: Lsn,
     /// A record could not be merged yet: the seen set must not be adopted.
     is_spoiled: bool,
+    /// The request for the next page waits for the throttle.
+    is_held: bool,
+}
+
+impl Fetch {
+    /// Requests the next page, unless the partition moves here and the throttle delays it.
+    fn request_or_hold<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        throttle: &mut Throttle,
+    ) {
+        let (session, was_held) = (&mut self.session, self.is_held);
+        self.is_held =
+            is_throttled(cx, session.partition) && !throttle.permits(cx.now, move_rate(cx));
+        if !self.is_held {
+            session.request_next_page(cx, &cx.store.seen(session.partition), PAGE_BYTES);
+        } else if !was_held {
+            // No page has this ID, so a duplicate of the last one is ignored.
+            session.id = cx.network.next_id();
+        }
+    }
+}
+
+/// This shard's part of the limit for moves, in bytes per second; 0 if there is none.
+fn move_rate<D: Disk, R: Runtime>(cx: &Context<D, R>) -> u64 {
+    cx.schema.topology_settings().move_bytes_per_second.div_ceil(cx.map.count().into())
+}
+
+fn is_throttled<D: Disk, R: Runtime>(cx: &Context<D, R>, partition: PartitionId) -> bool {
+    move_rate(cx) > 0 && cx.network.topology.moves_here_from(partition).is_some()
 }
 
 /// The catch-up sessions of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct CatchUp {
     pub(in crate::replication) sessions: Vec<Fetch>,
+    throttle: Throttle,
 }
 
 /// Whether the receiver has merged every write in this record.
@@ -83,14 +115,11 @@ impl CatchUp {
         helper: PeerShard,
     ) {
         let first = partition.range(cx.map.partition_bits()).first;
-        let mut session = Session::new(partition, first, helper, cx.now);
-        session.request_next_page(cx, &cx.store.seen(partition), PAGE_BYTES);
-        self.sessions.push(Fetch { session, adopted: None, last: Lsn(0), is_spoiled: false });
-    }
-
-    /// The session with this id.
-    fn find(&mut self, id: u64) -> Option<&mut Fetch> {
-        self.sessions.iter_mut().find(|fetch| fetch.session.id == id)
+        let session = Session::new(partition, first, helper, cx.now);
+        let mut fetch =
+            Fetch { session, adopted: None, last: Lsn(0), is_spoiled: false, is_held: false };
+        fetch.request_or_hold(cx, &mut self.throttle);
+        self.sessions.push(fetch);
     }
 
     /// A page has arrived: merges it in the background.
@@ -114,7 +143,8 @@ impl CatchUp {
             }
         }
         // A late or duplicate page.
-        let Some(fetch) = self.find(*id).filter(|fetch| fetch.session.awaits(*id, from)) else {
+        let Some(fetch) = self.sessions.iter_mut().find(|fetch| fetch.session.awaits(*id, from))
+        else {
             return;
         };
         let id = *id;
@@ -131,6 +161,9 @@ impl CatchUp {
             return self.end(cx, tracking, id, false);
         }
         fetch.session.merging = true;
+        if is_throttled(cx, fetch.session.partition) {
+            self.throttle.count(raw.len());
+        }
         let token = cx.merge_token();
         let next = next.map(|(token, namespace, key)| (token, namespace, key.to_vec()));
         let modes: Vec<(NamespaceId, Mode)> =
@@ -155,7 +188,9 @@ impl CatchUp {
         merged: Result<MergedPage, Error>,
     ) {
         // The session has ended during the merge.
-        let Some(fetch) = self.find(id) else { return };
+        let Some(fetch) = self.sessions.iter_mut().find(|fetch| fetch.session.id == id) else {
+            return;
+        };
         let page = match merged {
             Ok(page) => page,
             Err(error) => {
@@ -168,7 +203,7 @@ impl CatchUp {
         cx.metrics.borrow_mut().counters.synced_records += page.merged;
         let partition = fetch.session.partition;
         if fetch.session.merged(page.merged, page.next) {
-            return fetch.session.request_next_page(cx, &cx.store.seen(partition), PAGE_BYTES);
+            return fetch.request_or_hold(cx, &mut self.throttle);
         }
         if fetch.is_spoiled {
             return self.end(cx, tracking, id, false);
@@ -183,14 +218,20 @@ impl CatchUp {
         self.end(cx, tracking, id, adopted.is_ok());
     }
 
-    /// Requests late pages again, and ends sessions that have run out of tries.
+    /// Requests late and held pages, and ends sessions that have run out of tries.
     pub(in crate::replication) fn expire<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         tracking: &mut Tracking,
     ) {
         let mut given_up = Vec::new();
-        for Fetch { session, .. } in &mut self.sessions {
+        tracking.set_moves_throttled(move_rate(cx) > 0);
+        for fetch in &mut self.sessions {
+            if fetch.is_held {
+                fetch.request_or_hold(cx, &mut self.throttle);
+                continue;
+            }
+            let session = &mut fetch.session;
             match session.late(cx.now) {
                 Some(LatePageAction::Resend) => {
                     session.request_next_page(cx, &cx.store.seen(session.partition), PAGE_BYTES);

@@ -52,10 +52,18 @@ pub(super) fn run(arguments: DrainArguments) -> Outcome {
     let reply = remote::command(&server, &stop).map_err(|failure| {
         let may_stop = failure.exit == Exit::MayBeApplied;
         let outcome = match may_stop || was_drained || withdraw(&server, node).is_err() {
-            true => format!("It will not be replaced for {time}, unless you run `annulus drain {node} --cancel`"),
-            false => "The node is not drained; to stop it on its host, first drain it with --keep-running".to_owned(),
+            true => format!(
+                "It will not be replaced for {time}, unless you run `annulus drain {node} --cancel`"
+            ),
+            false => {
+                "The announcement was withdrawn; use --keep-running to announce the downtime alone"
+                    .to_owned()
+            }
         };
-        Failure { message: format!("cannot stop node {node}: {}. {outcome}", failure.message), ..failure }
+        Failure {
+            message: format!("cannot stop node {node}: {}. {outcome}", failure.message),
+            ..failure
+        }
     })?;
     let progress = match watched {
         Some(address) if wait_for_exit(address) => "has stopped",

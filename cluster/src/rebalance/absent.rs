@@ -19,6 +19,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use annulus_engine::model::{Instant, PartitionId, WallMicros};
 
 use super::{ClusterMap, MemberState, Refused};
@@ -35,6 +36,8 @@ pub struct Absences {
     since: BTreeMap<NodeId, Instant>,
     looked: Instant,
     planned: BTreeMap<NodeId, PlannedStop>,
+    /// The stops that were withdrawn, each with its end. Nodes that have missed that still pass them on.
+    withdrawn: BTreeSet<(NodeId, WallMicros)>,
 }
 
 /// A stop announced by an operator: until it ends, the member's downtime does not count.
@@ -44,6 +47,15 @@ pub struct PlannedStop {
     pub until: WallMicros,
     /// The boot epoch of the member at that time, if known: a later one means that it is back.
     pub starts: Option<u64>,
+}
+
+impl PlannedStop {
+    /// Whether it has ended on some node's clock. Announcing such a stop withdraws an earlier one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_ending(self, wall: WallMicros) -> bool {
+        self.until.0 <= wall.0.saturating_add(CLOCK_OFFSET_MAX_US)
+    }
 }
 
 /// Why a dead member is not removed automatically.
@@ -75,6 +87,21 @@ impl Absences {
         self.planned.insert(node, stop);
     }
 
+    /// Records a stop that an operator or another node has announced, unless it is known or was withdrawn. Returns whether
+    /// it was recorded.
+    #[doc(hidden)]
+    pub fn receive(&mut self, node: NodeId, stop: PlannedStop, wall: WallMicros) -> bool {
+        let known = self.planned.get(&node).copied();
+        if known == Some(stop) || self.withdrawn.contains(&(node, stop.until)) {
+            return false;
+        }
+        if let Some(known) = known.filter(|_| stop.is_ending(wall)) {
+            self.withdrawn.insert((node, known.until));
+        }
+        self.plan(node, stop);
+        true
+    }
+
     /// The planned stops that have not ended.
     pub fn planned(&self) -> impl Iterator<Item = (NodeId, PlannedStop)> + '_ {
         self.planned.iter().map(|(node, stop)| (*node, *stop))
@@ -83,6 +110,7 @@ impl Absences {
     /// Ends the planned stops that have expired, and those of members that have restarted. `starts`: the boot
     /// epoch of a member, if known.
     pub fn end_planned(&mut self, wall: WallMicros, starts: impl Fn(NodeId) -> Option<u64>) {
+        self.withdrawn.retain(|(_, until)| wall < *until);
         self.planned.retain(|node, stop| {
             let starts = starts(*node);
             let is_back = starts > stop.starts && stop.starts.is_some();
@@ -204,6 +232,20 @@ mod tests {
         // It was back at second 20, and then it failed.
         let is_back = |second| if second < 20 { 7 } else { 8 };
         assert_eq!((down_for(is_back, 58), down_for(is_back, 60)), (0, 1));
+    }
+
+    /// A frozen node passed the announcement on when it resumed.
+    #[test]
+    fn withdrawn_stop_does_not_return() {
+        let (mut absences, node, now) = (Absences::default(), NodeId(2), WallMicros(1_000_000));
+        let stop = |for_us: u64| PlannedStop { until: WallMicros(now.0 + for_us), starts: Some(7) };
+        assert!(absences.receive(node, stop(60_000_000), now));
+        assert!(absences.receive(node, stop(1_000), now));
+        let later = WallMicros(now.0 + 1_000_000);
+        absences.end_planned(later, |_| Some(7));
+        assert!(!absences.receive(node, stop(60_000_000), later));
+        assert_eq!(absences.planned().count(), 0);
+        assert!(absences.receive(node, stop(61_000_000), later), "a new drain");
     }
 
     #[test]

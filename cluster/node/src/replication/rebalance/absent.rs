@@ -65,6 +65,10 @@ impl Absent {
     }
 }
 
+fn to_message((node, PlannedStop { until, starts }): (NodeId, PlannedStop)) -> Planned {
+    Planned { node: node.0, until_us: until.0, starts }
+}
+
 fn is_alive(gossip: &Gossip, node: NodeId) -> bool {
     gossip.view(node).is_some_and(|view| view.status == Belief::Alive)
 }
@@ -176,27 +180,20 @@ impl Absent {
         cx: &Context<D, R>,
         Planned { node, until_us, starts }: Planned,
     ) {
-        let absences = &mut self.absences;
         let stop = PlannedStop { until: WallMicros(until_us), starts };
-        if !absences.planned().any(|known| known == (NodeId(node), stop)) {
+        if self.absences.receive(NodeId(node), stop, cx.wall) {
             let seconds = until_us.saturating_sub(cx.wall.0) / 1_000_000;
             tracing::info!(
                 node,
                 seconds,
                 "planned stop recorded: the node will not be replaced during it"
             );
-            absences.plan(NodeId(node), stop);
             self.share_planned(cx);
         }
     }
 
     fn planned(&self) -> Vec<Planned> {
-        let planned = |(node, PlannedStop { until, starts }): (NodeId, PlannedStop)| Planned {
-            node: node.0,
-            until_us: until.0,
-            starts,
-        };
-        self.absences.planned().map(planned).collect()
+        self.absences.planned().map(to_message).collect()
     }
 
     /// Lets every shard of this node see the planned stops, before the announcement is acknowledged.
@@ -216,7 +213,11 @@ impl Absent {
         if cx.map.own() != PLANNER_SHARD {
             return;
         }
-        for planned in self.planned() {
+        // A stop that is ending would withdraw a later one.
+        let wall = cx.wall;
+        for planned in
+            self.absences.planned().filter(|(_, stop)| !stop.is_ending(wall)).map(to_message)
+        {
             let json = serde_json::json!(planned).to_string();
             // It gets them from other nodes too.
             let _ = forwards.send_to_member(

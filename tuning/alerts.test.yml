@@ -232,6 +232,15 @@ tests:
         eval_time: 10m
         exp_samples:
           - { labels: '{job="annulus", namespace="limited", severity="warning"}', value: 1 }
+  - name: AnnulusChangeFeedStalled
+    interval: 1m
+    input_series:
+      - { series: 'annulus_namespace_changes_cursor_age_ms{job="annulus", instance="a", namespace="orders"}', values: 1000+60000x9 }
+      - { series: 'annulus_namespace_changes_cursor_age_ms{job="annulus-ok", instance="a", namespace="orders"}', values: 1000 61000 1000x8 }
+    promql_expr_test:
+      - expr: count without (alertname, alertstate) (ALERTS{alertname="AnnulusChangeFeedStalled", alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{ labels: '{job="annulus", instance="a", namespace="orders", severity="warning"}', value: 1 }]
   - name: AnnulusHintsNearlyFull
     interval: 1m
     input_series:

@@ -184,6 +184,13 @@ groups:
         annotations:
           summary: "A namespace keeps exceeding its rate limit"
           description: "Some of its requests are refused. Slow down its clients, or raise the limit with annulus ns set. See docs/operating/quotas.md."
+      - alert: AnnulusChangeFeedStalled
+        expr: annulus_namespace_changes_cursor_age_ms > 60000
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cursor of the change feed of {{ $labels.namespace }} is not advancing"
+          description: "Run annulus status, which names the node that the cursor waits for. See docs/using/change-feed.md."
       - alert: AnnulusHintsNearlyFull
         expr: annulus_hint_bytes > 0.8 * annulus_hint_bytes_max
         for: 10m

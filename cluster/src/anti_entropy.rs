@@ -11,6 +11,7 @@
 //! | `floors.rs` | up to which timestamp a replica, and all replicas, are complete |
 //! | `catch_up.rs` | which partitions to catch up and from where; hints to drop; gaps that are void |
 //! | `promises.rs` | the watermark of a change feed, and the first timestamp of a new data directory |
+//! | `handover.rs` | the promise of a node that has stopped cleanly |
 //! | `figures.rs` | how far replicas agree, and which nodes hold back the purge |
 //!
 //! # What is announced, and what it promises
@@ -51,11 +52,14 @@ mod announce;
 mod catch_up;
 mod figures;
 mod floors;
+mod handover;
 mod promises;
 
 pub use catch_up::{GapClosed, SyncWanted};
 pub use figures::{Census, Convergence};
 pub use floors::Floor;
+#[doc(hidden)]
+pub use handover::{Handover, Presence};
 
 /// The shard's engine, as tracking sees it. All results during one call of [`Tracking`] are of the same
 /// moment.
@@ -292,6 +296,7 @@ struct Peer {
     waiting_since: Instant,
     /// Its clock when it first replied to this boot epoch.
     knows_us_since: Option<Timestamp>,
+    signals: handover::PeerSignals,
 }
 
 /// What one shard knows about the writes that it and the other replicas have seen.
@@ -341,6 +346,7 @@ pub struct Tracking {
     /// When all floors were last reported; `None` while they are being reported.
     floors_at: Option<Instant>,
     catch_up: catch_up::CatchUp,
+    handovers: handover::Handovers,
 }
 
 impl Tracking {
@@ -378,6 +384,7 @@ impl Tracking {
             moved: BTreeSet::new(),
             floors_at: None,
             catch_up: catch_up::CatchUp::default(),
+            handovers: handover::Handovers::default(),
         };
         tracking.set_shared(shared);
         tracking

@@ -19,6 +19,7 @@ mod closing;
 mod compact;
 mod garbage;
 mod groups;
+mod handover;
 mod journal;
 mod key_ring;
 mod log_space;
@@ -69,6 +70,7 @@ pub use write::{Applied, Condition, Merge, Mutation, Outcome};
 pub(crate) use crate::replicas::{FIRST_INCARNATION, Replicas};
 pub(crate) use ballast::Ballast;
 pub(crate) use ballast::give_up as give_up_ballast;
+pub(crate) use handover::HandoverFiles;
 pub(crate) use journal::Journals;
 pub(crate) use long_reads::LongReads;
 pub(crate) use memory::Memory;
@@ -150,6 +152,7 @@ pub(crate) struct ShardState<D: Disk, R: Runtime> {
     /// duplicates: see `progress.rs`.
     pub(crate) gaps: RefCell<Vec<PartitionId>>,
     pub(crate) synced: SyncedHistory,
+    pub(crate) handover: HandoverFiles,
     pub(crate) unsettled: RefCell<Unsettled>,
     /// Versions that were issued before their write.
     pub(crate) reserved: RefCell<Reserved>,
@@ -416,6 +419,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             && let Err(error) = self.state.tables.note_logged(self.state.log.durable()).await
         {
             tracing::warn!(%error, "cannot record the end of the commit log in the manifest");
+        }
+        if closed.is_ok() {
+            self.save_closing_note().await;
         }
         stage(ClosingStage::WarmList);
         if let Err(error) = self.state.save_warm_list().await {

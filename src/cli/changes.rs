@@ -1,13 +1,13 @@
 //! `annulus changes`: the change feed of a namespace as JSON lines.
 //!
 //! Invariant: a cursor is printed after all records that it covers. Without `--follow`, exit code 0 means that the last line
-//! is a cursor which covers every write acknowledged before the command started.
+//! is a cursor which covers every write acknowledged before the command started, except those of the nodes that it names.
 
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStringExt;
 
 use annulus_engine::model::WallMicros;
-use annulus_net::client::{ChangeBatch, ChangesOptions, Error};
+use annulus_net::client::{ChangeBatch, ChangesOptions, Cursor, Error};
 use annulus_net::wire::Status;
 
 use crate::cli::arguments::ChangesArguments;
@@ -24,6 +24,7 @@ pub(super) fn run(arguments: ChangesArguments) -> Outcome {
     let mut options =
         ChangesOptions::default().with_prefix(arguments.prefix.into_vec()).with_timeout(timeout);
     (options.since, options.follows) = (arguments.since, arguments.follow);
+    options.allows_missing_nodes = arguments.allow_missing_nodes;
     let mut output = Output::stdout();
     let (mut printed, mut outcome) = (Ok(()), Ok(Exit::Success));
     for batch in namespace.changes(options) {
@@ -67,8 +68,16 @@ fn text_of(batch: &ChangeBatch, now: WallMicros) -> Result<String, Failure> {
             text.push_str(&line.to_json(now));
         }
     }
-    text.extend(batch.cursor.map(|cursor| format!("{{\"cursor\":\"{cursor}\"}}\n")));
+    text.extend(batch.cursor.map(cursor_line));
     Ok(text)
+}
+
+fn cursor_line(cursor: Cursor) -> String {
+    let mut line = format!("{{\"cursor\":\"{cursor}\"");
+    if !cursor.missing_nodes().is_empty() {
+        line += &format!(",\"missing_nodes\":{}", serde_json::json!(cursor.missing_nodes()));
+    }
+    line + "}\n"
 }
 
 fn failure_of(error: Error) -> Failure {

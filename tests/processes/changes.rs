@@ -232,6 +232,11 @@ fn sqlite_mirror_stays_correct_while_nodes_and_the_reader_are_killed() {
                 let line = ["changes", "--ns", "orders", "--timeout", "2s", "--addr", &address];
                 let output = annulus_with_input(line, b"").expect_code(4);
                 assert!(output.stderr.contains("node 2 is unreachable"), "{}", output.stderr);
+                let output = nodes.cli(3, &["changes", "--ns", "orders", "--allow-missing-nodes"]);
+                let output = output.expect_code(0);
+                let last: Value =
+                    serde_json::from_str(output.text().lines().last().unwrap()).unwrap();
+                assert!(last["missing_nodes"].as_array().unwrap().contains(&json!(2)), "{last}");
             }
             let stalled = cursor();
             nodes.restart(node);

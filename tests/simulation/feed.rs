@@ -26,6 +26,16 @@ fn cluster(
     rule: Option<FeedRule>,
     change: impl FnOnce(&mut ClusterOptions),
 ) -> SimCluster {
+    let mut feeds = FeedOptions::default();
+    feeds.disabled_rule = rule;
+    cluster_with_feeds(nodes, feeds, change)
+}
+
+fn cluster_with_feeds(
+    nodes: u32,
+    feeds: FeedOptions,
+    change: impl FnOnce(&mut ClusterOptions),
+) -> SimCluster {
     let mix = CallMix {
         targets: vec![Target { namespace: LWW, keys: 40, weights: [1, 8, 4, 0, 0], ttl_one_in: 0 }],
         levels: vec![Level::ONE],
@@ -39,12 +49,12 @@ fn cluster(
     (options.clients, options.pause_max, options.finalized) = (4, 60 * MS, true);
     change(&mut options);
     let mut cluster = SimCluster::new(&options);
-    let mut feeds = FeedOptions::default();
-    feeds.disabled_rule = rule;
     cluster.add_feeds(feeds);
     cluster.start_in_turn();
     cluster.drive(3_000 * MS);
-    assert!(cluster.feed_cursors() > 0);
+    assert!(
+        cluster.drive_until(cluster.now().after_nanos(10_000 * MS), |it| it.feed_cursors() > 0)
+    );
     cluster
 }
 
@@ -93,7 +103,7 @@ fn purge_after(cluster: &mut SimCluster, millis: u64) {
     cluster.quiet();
     cluster.drive(millis * MS);
     cluster.flush_all();
-    for node in cluster.member_numbers() {
+    for node in cluster.member_numbers().into_iter().filter(|node| cluster.is_up(*node)) {
         cluster.shard(node, 0).request_compaction(None, Instant(0));
     }
     cluster.drive(1_000 * MS);
@@ -242,6 +252,127 @@ fn node_that_lost_its_disk_stamps_above_its_earlier_promises() {
     for checker in ["feed", "as_of"] {
         assert!(found.iter().any(|it| it.starts_with(checker)), "{checker}: {found:?}");
     }
+}
+
+/// A reader that keeps up with the clients even if each page has one record.
+fn prompt_reader() -> FeedOptions {
+    let mut feeds = FeedOptions::default();
+    feeds.pause_max = MS;
+    feeds
+}
+
+/// A cluster with several shards, whose nodes have all replied to each other.
+fn established(nodes: u32, change: impl FnOnce(&mut ClusterOptions)) -> SimCluster {
+    cluster_with_feeds(nodes, prompt_reader(), |options| {
+        (options.shards_by_node, options.mix.primary) = (vec![1, 2, 3], Level::ONE);
+        change(options);
+    })
+}
+
+/// Stops a node cleanly, and returns how long that took, in milliseconds.
+fn stop(cluster: &mut SimCluster, node: u32) -> u64 {
+    let began = cluster.now();
+    cluster.stop(node);
+    assert!(cluster.drive_until(began.after_nanos(5_000 * MS), |it| it.is_down(node)));
+    cluster.now().nanos_since(began) / MS
+}
+
+/// Whether the reader's cursor and the `as_of` of the first node pass the present within a few seconds.
+fn passes_the_present(cluster: &mut SimCluster) -> bool {
+    let (present, until) = (cluster.runtime().true_wall(), cluster.now().after_nanos(5_000 * MS));
+    let has_passed = cluster.drive_until(until, |it| it.feed_cursor().wall() > present);
+    has_passed && cluster.numbers(0, 0).standing.as_of_lag_ms.is_some_and(|lag| lag < 3_000)
+}
+
+#[test]
+fn cursor_passes_a_node_that_has_stopped_cleanly() {
+    for (nodes, durability) in [(3, Durability::Periodic { window_ms: 400 }), (5, Durability::Sync)]
+    {
+        let mut cluster = established(nodes, |options| options.durability = durability);
+        let millis = stop(&mut cluster, 2);
+        assert!(millis < 300, "{nodes} nodes: the stop took {millis} ms");
+        cluster.drive(1_000 * MS);
+        assert!(passes_the_present(&mut cluster), "{nodes} nodes");
+        stop(&mut cluster, 1);
+        cluster.start(1);
+        cluster.drive(1_000 * MS);
+        assert!(passes_the_present(&mut cluster), "{nodes} nodes, after a restart of another one");
+        // The reader ends with a cursor that covers all acknowledged writes.
+        assert_eq!(violations(cluster), Vec::<String>::new());
+    }
+}
+
+#[test]
+fn node_that_has_handed_over_stamps_above_the_cursors_that_passed_it() {
+    let mut cluster = established(3, |options| options.checks_clocks = false);
+    stop(&mut cluster, 2);
+    assert!(passes_the_present(&mut cluster));
+    // It returns without a network and with a clock that is behind, and crashes once.
+    cluster.network().partition(&[2].into(), 3);
+    cluster.set_clock(2, -3_000_000);
+    cluster.start(2);
+    cluster.drive(500 * MS);
+    cluster.crash(2);
+    cluster.start(2);
+    // A node that reaches no other one serves after 5 s.
+    cluster.drive(6_400 * MS);
+    assert!(cluster.shard(2, 0).are_versions_suspended());
+    assert!(passes_the_present(&mut cluster));
+
+    // One member is enough for it to write again. The other one still has its promise, and must not rely on it.
+    cluster.set_clock(2, 0);
+    let now = cluster.now();
+    cluster.network().heal(now);
+    cluster.network().cut(0, 2);
+    cluster.network().cut(2, 0);
+    cluster.drive(2_000 * MS);
+    assert!(!cluster.shard(2, 0).are_versions_suspended());
+    assert!(!passes_the_present(&mut cluster));
+    assert_eq!(violations(cluster), Vec::<String>::new());
+}
+
+#[test]
+fn majority_writes_after_all_nodes_were_stopped_in_turn() {
+    let mut cluster = established(3, |_| {});
+    for node in 0..3 {
+        let millis = stop(&mut cluster, node);
+        assert!(millis < 300, "node {node} took {millis} ms");
+    }
+    (0..2).for_each(|node| cluster.start(node));
+    cluster.drive(1_000 * MS);
+    assert!(cluster.shard(0, 0).found_handover().is_some());
+    assert!(!cluster.shard(0, 0).are_versions_suspended());
+}
+
+#[test]
+fn cursor_outlasts_the_retention_while_it_waits_for_a_crashed_node() {
+    let mut cluster = established(3, |_| {});
+    cluster.stop_feed_readers();
+    cluster.drive(300 * MS);
+    cluster.crash(2);
+    purge_after(&mut cluster, 13_000);
+    cluster.resume_feed_readers();
+    cluster.drive(1_000 * MS);
+    cluster.start(2);
+    assert!(passes_the_present(&mut cluster));
+    assert_eq!(cluster.feed_refusals(Status::CURSOR_TOO_OLD), 0);
+    assert_eq!(violations(cluster), Vec::<String>::new());
+}
+
+#[test]
+fn cursor_with_exceptions_names_a_cut_off_node_and_receives_its_writes_later() {
+    let mut feeds = prompt_reader();
+    (feeds.readers, feeds.catches_up, feeds.allows_missing_nodes) = (2, true, true);
+    let mut cluster = cluster_with_feeds(3, feeds, |options| options.mix.primary = Level::ONE);
+    // The node acknowledges writes that no other one has.
+    cluster.network().partition(&[2].into(), 3);
+    let has_ended = |it: &SimCluster| it.final_feed_exceptions().iter().any(|it| it.nodes() == [3]);
+    assert!(cluster.drive_until(cluster.now().after_nanos(20_000 * MS), has_ended));
+    cluster.drive(1_000 * MS);
+    // Readers continue from such cursors when the node is back.
+    cluster.heal();
+    cluster.drive(3_000 * MS);
+    assert_eq!(violations(cluster), Vec::<String>::new());
 }
 
 #[test]

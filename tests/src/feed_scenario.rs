@@ -7,6 +7,7 @@ use annulus_engine::sim::Rng;
 use crate::calls::Target;
 use crate::cluster::{FeedOptions, LWW, SimCluster};
 use crate::cluster_scenario::ClusterScenario;
+use crate::fault_plan::ScenarioEvent;
 
 const MS: u64 = 1_000_000;
 
@@ -53,6 +54,7 @@ impl FeedScenario {
         feeds.pause_max = [5, 50, 400][rng.index(3)] * MS;
         // Only these scenarios keep the majority that a change of the schema needs.
         feeds.changes_retention = options.spares > 0 && rng.one_in(3);
+        feeds.allows_missing_nodes = seed.is_multiple_of(2);
         FeedScenario { cluster, feeds }
     }
 
@@ -65,7 +67,29 @@ impl FeedScenario {
         cluster.add_feeds(self.feeds);
         cluster.start_in_turn();
         self.cluster.start_all(&mut cluster)?;
+        if self.cluster.options.seed % 4 < 2 && self.cluster.options.spares == 0 {
+            self.stop_a_node(&mut cluster);
+        }
         self.cluster.run_on(&mut cluster)?;
         Ok(cluster.feed_cursors())
+    }
+
+    /// Lets a node hand over, so that the first faults strike while cursors pass it.
+    fn stop_a_node(&self, cluster: &mut SimCluster) {
+        let mut rng = Rng::new(self.cluster.options.seed ^ 0x5709);
+        let members = cluster.member_numbers();
+        let [stopped, other] = [(); 2].map(|()| members[rng.index(members.len())]);
+        let cut = ScenarioEvent::Cut(stopped, other);
+        let next = match rng.below(4) {
+            0 => vec![ScenarioEvent::Stop(other), ScenarioEvent::Start(other)],
+            1 => vec![ScenarioEvent::Crash(other), ScenarioEvent::Start(other)],
+            2 => vec![cut, ScenarioEvent::Start(stopped)],
+            _ => Vec::new(),
+        };
+        for event in [ScenarioEvent::Stop(stopped)].into_iter().chain(next) {
+            cluster.drive(rng.between(1_000, 2_500) * MS);
+            cluster.note(format!("{event:?}"));
+            event.strike(cluster);
+        }
     }
 }

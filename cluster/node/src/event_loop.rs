@@ -162,7 +162,9 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         );
         let gate = Rc::new(Authenticator::new(Rc::clone(&options.schema), options.secret));
         let quotas = Quotas::new(Arc::default(), &options.schema);
-        let replication = Replication::new(options.replication, cluster, map, clock, floor, now);
+        let mut replication =
+            Replication::new(options.replication, cluster, map, clock, floor, now);
+        replication.restore_handovers(&shard);
         let memory = MemoryBudget::new(options.message_memory);
         ShardServer {
             cx: Context {
@@ -329,7 +331,10 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         worked |= send_messages(cx, &mut replication.gossip, clients, peers);
         if !self.draining {
             sizes::turn(cx);
-        } else if self.must_confirm_stop && self.has_nothing_in_flight() {
+        } else if self.must_confirm_stop
+            && self.has_nothing_in_flight()
+            && self.replication.hand_over(&self.cx)
+        {
             self.must_confirm_stop = false;
             self.replication.forwards.announce_stop(&mut self.cx);
             worked = true;

@@ -25,6 +25,7 @@
 //!                       status.rs         collects the status and the hot keys of all nodes
 //!                       recovery.rs       replaces nodes that have lost their data
 //!                       stop.rs           stops a node for `annulus drain`
+//! clean stop         -> handover.rs       lets `as_of` and cursors pass this node while it is down
 //! ```
 //!
 //! Invariant: handlers only queue envelopes, which are sent at the end of the loop iteration, so no handler
@@ -41,6 +42,7 @@ mod early;
 pub(crate) mod feed;
 pub(crate) mod fence;
 pub(crate) mod gate;
+mod handover;
 pub(crate) mod hints;
 mod ids;
 pub(crate) mod linearizable;
@@ -92,6 +94,7 @@ use crate::replication::coordinator::forward::Forwards;
 use crate::replication::coordinator::operations::Operations;
 use crate::replication::early::EarlyRequests;
 use crate::replication::feed::Feeds;
+use crate::replication::handover::Handovers;
 use crate::replication::hints::Hints;
 use crate::replication::linearizable::Keys;
 use crate::replication::membership::Gossip;
@@ -147,6 +150,7 @@ pub(crate) struct Replication {
     pub(crate) feeds: Feeds,
     anti_entropy: AntiEntropy,
     missed_writes: MissedWrites,
+    handovers: Handovers,
     /// The last result of [`Replication::window`], and until when it may be reused.
     window: (Option<u32>, Instant),
 }
@@ -225,9 +229,10 @@ impl Replication {
             gossip,
             registers,
             keys,
-            feeds: Feeds::new(now),
+            feeds: Feeds::new(floor, now),
             anti_entropy: AntiEntropy::new(now),
             missed_writes: MissedWrites::default(),
+            handovers: Handovers::new(now),
             window: (None, now),
         };
         replication.operations.note_distances(&topology);
@@ -472,10 +477,14 @@ impl Replication {
         worked |= self.keys.turn(cx, &self.replica, clients);
         worked |= self.registers.turn(cx);
         worked |= feed::turn(self, cx);
+        let handover_step = Handovers::turn(self, cx);
         let Replication { anti_entropy, replica, moves, catch_up, rebuild, feeds, .. } = self;
         if anti_entropy.turn(cx, replica, moves, catch_up, rebuild, feeds) {
             let schema = Rc::clone(&cx.schema);
             self.spread_settings(cx, &schema);
+        }
+        if let Some(at) = handover_step {
+            self.anti_entropy.next_exchange = self.anti_entropy.next_exchange.min(at);
         }
         self.missed_writes.turn(cx, &self.replica.tracking);
         self.settings.turn(cx);

@@ -11,6 +11,7 @@ use std::rc::Rc;
 use annulus_engine::model::seen::SeenSet;
 use annulus_engine::model::{Instant, PartitionId, Timestamp};
 
+use super::handover::{Handover, Signal};
 use super::{Announced, BadTrack, Entry, Options, PeerShard, Replica, Tracking, origin_of};
 use crate::message::{PeerMessage, TrackEntry};
 
@@ -41,6 +42,8 @@ pub(super) struct RoundHeader {
     promise: Timestamp,
     /// The lines contain all that was accepted before this topology generation was confirmed.
     epoch: u32,
+    /// The handover that this shard makes with the round, or vouches for.
+    pub(super) handover: Option<Handover>,
 }
 
 /// The state at one moment, and perhaps some later writes: what a partition has seen only grows. It may be
@@ -78,11 +81,15 @@ impl Tracking {
         out: &mut impl FnMut(PeerShard, &PeerMessage<'_>) -> bool,
     ) {
         self.check_log_visibility(replica);
+        self.extend_promise();
         // A new replica waits for the announcement of a confirmed topology, so that one is not delayed.
         let is_epoch_new = self.round_header.is_some_and(|last| last.epoch < self.visible_epoch);
         let has_paused =
             self.snapshot_at.is_none_or(|at| now.nanos_since(at) >= self.announce_pause);
-        if self.snapshot.is_none() && (has_paused || is_epoch_new) {
+        let handover = self.handover_to_announce(self.own_promise(replica));
+        let is_handover_new =
+            handover.is_some() && self.round_header.is_some_and(|last| last.handover != handover);
+        if self.snapshot.is_none() && (has_paused || is_epoch_new || is_handover_new) {
             self.begin_snapshot(replica);
             self.snapshot_at = Some(now);
         }
@@ -132,7 +139,9 @@ impl Tracking {
         let lines = u64::try_from(untaken.len()).expect("at most 2^19");
         let Options { announce_every, announce_line, announce_every_max, .. } = self.options;
         self.announce_pause = announce_every.max((announce_line * lines).min(announce_every_max));
-        let round_header = RoundHeader { clock: self.visible, promise, epoch: self.visible_epoch };
+        let handover = self.handover_to_announce(promise);
+        let round_header =
+            RoundHeader { clock: self.visible, promise, epoch: self.visible_epoch, handover };
         let candidates = Vec::with_capacity(untaken.len());
         let position = replica.visible();
         self.snapshot =
@@ -233,7 +242,7 @@ impl Tracking {
         now: Instant,
         out: &mut impl FnMut(PeerShard, &PeerMessage<'_>) -> bool,
     ) {
-        let options = self.options;
+        let (options, is_return_due) = (self.options, self.is_return_due(to, now));
         let Some(peer) = self.peers.get_mut(&to) else { return };
         let quiet = peer.sent_at.map_or(u64::MAX, |at| now.nanos_since(at));
         if peer.acked == peer.sent {
@@ -244,7 +253,10 @@ impl Tracking {
         // Changes are announced at once, when the round is complete.
         let is_complete = self.snapshot.as_ref().is_none_or(|snapshot| !snapshot.has_begun);
         let is_epoch_new = self.round_header.is_some_and(|last| last.epoch > peer.sent_epoch);
+        let handover = self.round_header.and_then(|last| last.handover);
         let is_due = std::mem::take(&mut peer.has_more)
+            || is_return_due
+            || (handover.is_some() && handover != peer.signals.sent)
             || is_epoch_new
             || quiet >= options.heartbeat_every
             || (is_complete
@@ -252,6 +264,7 @@ impl Tracking {
                 && quiet >= options.announce_every.min(options.repeat_after));
         let (true, Some(round_header)) = (is_due, self.round_header) else { return };
         (peer.sent_at, peer.sent_epoch) = (Some(now), round_header.epoch);
+        peer.signals.sent = handover;
         let base_version = peer.sent;
         let mut sets = Vec::new();
         let mut lines: Vec<(PartitionId, Timestamp, usize, usize)> = Vec::new();
@@ -281,13 +294,19 @@ impl Tracking {
             seen: &sets[line.2..line.3],
         };
         let of_round = |stamp| if is_last { stamp } else { Timestamp::ZERO };
+        let signals = self.signals_for(&self.peers[&to], handover.filter(|_| is_last));
+        let signals: Vec<Vec<u8>> = signals.into_iter().map(Signal::encode).collect();
         let message = PeerMessage::Track {
             base_version,
             version,
             hlc: of_round(round_header.clock),
             hint_floor: of_round(round_header.promise),
             epoch: if is_last { round_header.epoch } else { 0 },
-            entries: lines.iter().map(line).collect(),
+            entries: lines
+                .iter()
+                .map(line)
+                .chain(signals.iter().map(|it| Signal::entry(it)))
+                .collect(),
             full: base_version == 0,
         };
         if out(to, &message)
@@ -314,9 +333,9 @@ impl Tracking {
         }
         match message {
             PeerMessage::Track { base_version, version, hlc, hint_floor, epoch, entries, full } => {
-                let entries = self.read_entries(from, entries)?;
+                let lines = self.read_entries(from, entries)?;
                 let base = if *full { 0 } else { *base_version };
-                let Some(has) = self.take_round(now, from, base, *version, entries, replica) else {
+                let Some(has) = self.take_round(now, from, base, *version, lines, replica) else {
                     return Ok(());
                 };
                 let peer = self.peers.get_mut(&from).ok_or(BadTrack::Stranger(from))?;
@@ -330,6 +349,7 @@ impl Tracking {
                         self.dirty.extend(self.unsettled.iter().copied());
                     }
                 }
+                self.take_signals(from, entries, (has == *version).then_some(*hlc));
                 out(from, &PeerMessage::TrackDone { version: has, hlc: replica.clock() });
             }
             PeerMessage::TrackDone { version, hlc } => {
@@ -372,7 +392,7 @@ impl Tracking {
             let seen = Rc::new(SeenSet::decode(entry.seen)?);
             Ok((entry.partition, Entry { complete: entry.as_of, seen }))
         };
-        entries.iter().map(read).collect()
+        entries.iter().filter(|entry| Signal::of(entry).is_none()).map(read).collect()
     }
 
     /// Whether the message is the first of a new boot epoch of the peer: it may have forgotten what it

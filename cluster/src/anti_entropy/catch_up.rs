@@ -24,6 +24,8 @@ const SMALL_SYNCS: usize = 4;
 /// So many sequences include those that a new data directory skips and declares void. If a replica lacks them,
 /// its count of missing writes says nothing about the number of records.
 pub(super) const UNKNOWN_SYNC: u64 = 1 << 32;
+/// So many sequences may be those that a node has skipped after a crash, in every partition.
+pub(super) const SKIPPED_SYNC: u64 = 1 << 11;
 
 /// Writes that peers have had since then, some of which this replica lacked.
 pub(super) struct Behind {
@@ -188,6 +190,8 @@ impl Tracking {
                 {
                     continue;
                 }
+                // Its helper may have to scan the partition to find nothing, so it does not count as small.
+                let is_size_unknown = is_size_unknown || lacked >= SKIPPED_SYNC;
                 let under_way = ActiveCatchUp { helper: helper.node, is_small, is_size_unknown };
                 self.catch_up.under_way.insert(partition, under_way);
                 wanted.push(SyncWanted { partition, helper });

@@ -52,11 +52,22 @@ impl Tracking {
         seen: &SeenSet,
         promise: Timestamp,
     ) -> Timestamp {
+        self.completeness_without(&[], partition, seen, promise)
+    }
+
+    fn completeness_without(
+        &self,
+        missing: &[NodeId],
+        partition: PartitionId,
+        seen: &SeenSet,
+        promise: Timestamp,
+    ) -> Timestamp {
         let since = match self.local(partition) {
             Some(local) if local.holders.contains(&self.own) => local.held_since,
             _ => 0,
         };
-        let bounds = self.others(partition).map(|(node, peer)| match peer.epoch < since {
+        let origins = self.others(partition).filter(|(node, _)| !missing.contains(node));
+        let bounds = origins.map(|(node, peer)| match peer.epoch < since {
             true => Timestamp::ZERO,
             false => Tracking::bound(partition, seen, node, peer).0,
         });
@@ -166,9 +177,21 @@ impl Tracking {
     /// to a read where PW may be 0.
     #[must_use]
     pub fn complete(&self, partition: PartitionId, replica: &impl Replica) -> Timestamp {
+        self.complete_without(&[], partition, replica)
+    }
+
+    /// The same for the writes that any but the `missing` nodes have coordinated.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn complete_without(
+        &self,
+        missing: &[NodeId],
+        partition: PartitionId,
+        replica: &impl Replica,
+    ) -> Timestamp {
         let Some(local) = self.local(partition) else { return Timestamp::ZERO };
-        self.completeness(partition, &replica.seen(partition), self.own_promise(replica))
-            .max(local.complete)
+        let (seen, promise) = (replica.seen(partition), self.own_promise(replica));
+        self.completeness_without(missing, partition, &seen, promise).max(local.complete)
     }
 
     /// Timestamp up to which every replica has announced to be complete. A fallback replica purges nothing.

@@ -59,14 +59,24 @@ impl Tracking {
         self.peers.values().any(|peer| peer.epoch > self.shared.moves.generation)
     }
 
+    /// Whether a partition of this shard is moving to this node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_receiving(&self) -> bool {
+        !self.shared.moves.here_from.is_empty()
+    }
+
     /// The member that keeps this shard's completeness at `watermark`. A silent member comes first, because a node that
     /// has restarted promises nothing until all members have replied.
     #[must_use]
     pub fn slowest_member(&self, watermark: Timestamp, replica: &impl Replica) -> NodeId {
         let now_us = self.visible.wall().0;
-        let oldest = self.peers.iter().min_by_key(|(_, peer)| peer.clock);
-        let silent =
-            oldest.filter(|(_, peer)| now_us.saturating_sub(peer.clock.wall().0) > SILENT_US);
+        // The promise of a node that has handed over waits for any other silent one.
+        let stopped = self.handover().map(|handover| handover.node);
+        let running = self.peers.iter().filter(|(shard, _)| Some(shard.node) != stopped);
+        let silent = running
+            .min_by_key(|(_, peer)| peer.clock)
+            .filter(|(_, peer)| now_us.saturating_sub(peer.clock.wall().0) > SILENT_US);
         if let Some((shard, _)) = silent {
             return shard.node;
         }

@@ -440,6 +440,25 @@ fn catch_up_of_unknown_size_is_estimated_from_the_last_one() {
     }
 }
 
+/// After a crash of another node, a replica needed 20 s to find out that it lacked nothing.
+#[test]
+fn sequences_that_a_crash_has_skipped_are_fetched_without_a_pause() {
+    let mut seen = SeenSet::new();
+    seen.void_up_to(OriginId(2), catch_up::SKIPPED_SYNC, Timestamp(1));
+    for (records, expected) in [(0, [4, 0]), (1, [0, 4])] {
+        let (mut tracking, replica) = lagging(&seen);
+        for SyncWanted { partition, .. } in
+            tracking.sync_wanted(Instant(400 * MS), &replica, &|_| true)
+        {
+            tracking.note_fetched(partition, records);
+            tracking.sync_ended(Instant(401 * MS), partition, true);
+        }
+        let started =
+            [401, 421].map(|ms| tracking.sync_wanted(Instant(ms * MS), &replica, &|_| true).len());
+        assert_eq!(started, expected, "{records} records");
+    }
+}
+
 /// With a real clock, a data directory skips so many sequences that they count as one missing write.
 #[test]
 fn empty_partitions_of_a_new_replica_are_fetched_without_a_pause() {

@@ -320,8 +320,15 @@ async fn prepare_with<D: Disk, R: Runtime>(
         }
         end.lose_end(&log_dir, what, logged);
     }
-    let synced = match SyncedHistory::open(&disk, dir, &options, &end, set.layout()).await {
-        Ok(synced) => synced,
+    let marker_files = async {
+        let names = disk.list(dir).await?;
+        let is_whole = end.clean && end.losses.is_empty();
+        let handover = super::HandoverFiles::open(&disk, dir, &names, &options, is_whole).await?;
+        let synced = SyncedHistory::open(&disk, dir, names, &options, &end, set.layout()).await?;
+        Ok((synced, handover))
+    };
+    let (synced, handover) = match marker_files.await {
+        Ok(found) => found,
         Err(error) => return spill.abandon(error).await,
     };
     // After a loss the log no longer shows how far it had reached.
@@ -443,6 +450,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         control_at: Cell::default(),
         gaps: RefCell::new((0..1 << partition_bits).map(PartitionId).collect()),
         synced,
+        handover,
         unsettled: RefCell::new(Unsettled::new()),
         reserved: RefCell::default(),
         space: SpaceWatch::new(thresholds, space),

@@ -87,6 +87,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// # Errors
     /// `Busy`, `Full`, `Poisoned`. State: unchanged.
     pub fn reserve_version(&self, token: Token, wall: WallMicros) -> Result<(Timestamp, Dot)> {
+        self.state.handover.admit_version()?;
         self.void_late();
         let wall = self.state.runtime.stamping(wall);
         let mut versions = self.state.versions.borrow_mut();

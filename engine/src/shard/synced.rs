@@ -44,15 +44,18 @@ pub(crate) struct SyncedHistory {
 }
 
 impl SyncedHistory {
-    /// Reads the file, and removes it unless the series continues. Call it before the log starts.
+    /// Finds the file among the `names` in `dir`, and removes it unless the series continues. Call it before the log
+    /// starts.
     pub(super) async fn open<D: Disk>(
         disk: &D,
         dir: &Path,
+        mut names: Vec<String>,
         options: &Options,
         end: &ReplayEnd,
         layout: &Layout,
     ) -> Result<SyncedHistory> {
-        let (names, previous) = (file_names(disk, dir).await?, end.boot_epoch());
+        names.retain(|name| name.starts_with(PREFIX));
+        let previous = end.boot_epoch();
         // A new directory has sent nothing. What a lost one has sent is left to `Shard::is_founded`.
         let continues = (previous == 0 || names.contains(&file_name(previous)))
             && end.losses.is_empty()

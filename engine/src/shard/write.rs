@@ -421,6 +421,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// Assigns timestamp and dot to a new write; reserves a new ceiling in the log if necessary.
     /// The dot is used up by [`Shard::issue`], when the log has accepted the write.
     fn stamp(&self, mutation: &Mutation<'_>, wall: WallMicros) -> Result<(Timestamp, Dot)> {
+        self.state.handover.admit_version()?;
         let mut versions = self.state.versions.borrow_mut();
         if let Some(context) = mutation.context {
             versions.clock.observe(context.timestamp, wall, limits::CLOCK_OFFSET_MAX_US)?;

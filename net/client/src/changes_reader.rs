@@ -5,14 +5,15 @@
 //! and follows failovers, moves and splits. A *pass* consists of the pages that cover all tokens of a lane once.
 //!
 //! Invariant: each token is in exactly one lane. A lane's watermark rises only at the end of a pass, to the least watermark
-//! of its pages, whichever replicas have sent them. The cursor is the least watermark of all lanes.
+//! of its pages, whichever replicas have sent them. The cursor is the least watermark of all lanes. Exceptions are combined
+//! in the same places: the least timestamp, and all nodes that any of them names.
 
 use std::collections::BTreeMap;
 
 use annulus_model::{NamespaceId, RecordRef, Timestamp, Token, TokenRange};
 use annulus_wire::changes::{
-    ChangesHead, ChangesRequest, PRESENT, RANGES_MAX, RingPosition, Watermark, divide_ranges,
-    push_range,
+    ChangesHead, ChangesRequest, EXCEPTIONS, Exceptions, PRESENT, RANGES_MAX, RingPosition,
+    Watermark, divide_ranges, push_range,
 };
 use annulus_wire::codec::Malformed;
 
@@ -45,11 +46,34 @@ enum LaneState {
     Joining(LaneId),
 }
 
+/// What a reader has of some tokens.
+#[derive(Clone, Copy, Debug)]
+struct Progress {
+    watermark: Watermark,
+    exceptions: Exceptions,
+}
+
+impl Progress {
+    /// The timestamp up to which it has the writes of all nodes that are not missing.
+    fn reach(&self) -> Timestamp {
+        self.exceptions.reach(self.watermark.timestamp)
+    }
+
+    /// What holds for the tokens of both.
+    fn least(self, other: Progress) -> Progress {
+        let nodes = self.exceptions.nodes().iter().chain(other.exceptions.nodes()).copied();
+        Progress {
+            watermark: self.watermark.least(other.watermark),
+            exceptions: Exceptions::new(self.reach().min(other.reach()), nodes),
+        }
+    }
+}
+
 #[derive(Clone, Debug)]
 struct Lane {
     state: LaneState,
     ranges: Vec<TokenRange>,
-    since: Watermark,
+    since: Progress,
     /// Where the pass began in the ring of the shard that has sent all its pages; otherwise zero.
     position: RingPosition,
     pass: Option<Pass>,
@@ -62,8 +86,8 @@ struct Lane {
 struct Pass {
     from: Token,
     after: Vec<u8>,
-    /// The least watermark of its pages.
-    watermark: Watermark,
+    /// The least progress of its pages.
+    progress: Progress,
 }
 
 impl Lane {
@@ -83,25 +107,29 @@ impl Lane {
         self.position.offset = self.position.offset.min(other.position.offset);
     }
 
-    fn advance(&mut self, head: &ChangesHead, next: Option<(Token, &[u8])>) {
-        let watermark = match self.pass.take() {
+    fn advance(
+        &mut self,
+        head: &ChangesHead,
+        exceptions: Exceptions,
+        next: Option<(Token, &[u8])>,
+    ) {
+        let of_page = Progress { watermark: head.watermark, exceptions };
+        let progress = match self.pass.take() {
             None => {
                 self.position = head.position;
-                head.watermark
+                of_page
             }
             Some(pass) => {
                 // The ring of one shard does not contain what only another shard's pages have missed.
                 if !self.position.is_in_ring_of(&head.position) {
                     self.position = RingPosition::default();
                 }
-                pass.watermark.least(head.watermark)
+                pass.progress.least(of_page)
             }
         };
         match next {
-            Some((from, after)) => {
-                self.pass = Some(Pass { from, after: after.to_vec(), watermark })
-            }
-            None => self.since = watermark,
+            Some((from, after)) => self.pass = Some(Pass { from, after: after.to_vec(), progress }),
+            None => self.since = progress,
         }
         (self.lacks_present, self.slowest_node) = (false, head.slowest_node);
     }
@@ -118,6 +146,9 @@ pub struct ChangesReader {
     last_id: u64,
     /// The greatest `present` of the replies.
     present: Timestamp,
+    allows_missing_nodes: bool,
+    /// The nodes that `present` may leave out.
+    left_out: Vec<u32>,
 }
 
 impl ChangesReader {
@@ -132,7 +163,7 @@ impl ChangesReader {
         let lane = Lane {
             state: LaneState::Ready,
             ranges: vec![namespace.placement_group().range()],
-            since,
+            since: Progress { watermark: since, exceptions: Exceptions::default() },
             position: RingPosition::default(),
             pass: None,
             lacks_present: until == Until::CaughtUp,
@@ -146,7 +177,16 @@ impl ChangesReader {
             lanes: [(LaneId(0), lane)].into(),
             last_id: 0,
             present: Timestamp::ZERO,
+            allows_missing_nodes: false,
+            left_out: Vec::new(),
         }
+    }
+
+    /// Makes the reader continue, and end, without the writes of nodes that are missing. `known`: the exceptions that
+    /// came with its first watermark. Call it before the first request.
+    pub fn allow_missing_nodes(&mut self, known: Exceptions) {
+        self.allows_missing_nodes = true;
+        self.lanes.values_mut().for_each(|lane| lane.since.exceptions = known);
     }
 
     /// Lowers the target size of pages, in bytes.
@@ -157,8 +197,17 @@ impl ChangesReader {
     /// The least watermark of all tokens; `None` until a full copy has covered them all.
     #[must_use]
     pub fn cursor(&self) -> Option<Watermark> {
-        let least = self.lanes.values().map(|lane| lane.since).reduce(Watermark::least);
+        let least = self.lanes.values().map(|lane| lane.since.watermark).reduce(Watermark::least);
         least.filter(|it| it.timestamp > Timestamp::ZERO)
+    }
+
+    /// What the reader has beyond [`ChangesReader::cursor`], and which nodes that leaves out.
+    #[must_use]
+    pub fn exceptions(&self) -> Exceptions {
+        let least = self.lanes.values().map(|lane| lane.since).reduce(Progress::least);
+        let complete =
+            |it: Progress| it.exceptions.with_nodes(it.watermark.timestamp, &self.left_out);
+        least.map(complete).unwrap_or_default()
     }
 
     /// Whether the reader has ended: see [`Until`].
@@ -170,7 +219,7 @@ impl ChangesReader {
     /// The node for which the cursor waits, according to the last reply of the slowest lane.
     #[must_use]
     pub fn slowest_node(&self) -> u32 {
-        let slowest = self.lanes.values().min_by_key(|lane| lane.since.timestamp);
+        let slowest = self.lanes.values().min_by_key(|lane| lane.since.reach());
         slowest.map_or(0, |lane| lane.slowest_node)
     }
 
@@ -196,12 +245,16 @@ impl ChangesReader {
         lane.state = LaneState::InFlight;
         let (from, after) =
             lane.pass.as_ref().map_or((Token::MIN, Vec::new()), |it| (it.from, it.after.clone()));
+        let (flags, after) = match self.allows_missing_nodes {
+            true => (EXCEPTIONS, lane.since.exceptions.before(&after)),
+            false => (0, after),
+        };
         let request = ChangesRequest {
             namespace: self.namespace,
             wait_ms: WAIT_MS,
             bytes_max: share.max(PAGE_SIZE_MIN).min(self.page_size_max),
-            flags: if lane.lacks_present { PRESENT } else { 0 },
-            since: lane.since,
+            flags: flags | if lane.lacks_present { PRESENT } else { 0 },
+            since: lane.since.watermark,
             position: lane.position,
             from,
             ranges: lane.ranges.clone(),
@@ -248,16 +301,22 @@ impl ChangesReader {
     fn has_reached_present(&self, lane: &Lane) -> bool {
         self.until == Until::CaughtUp
             && !lane.lacks_present
-            && lane.since.timestamp >= self.present.max(Timestamp(1))
+            && lane.since.watermark.timestamp > Timestamp::ZERO
+            && lane.since.reach() >= self.present
     }
 
     fn apply<'a>(&mut self, id: LaneId, body: &'a [u8]) -> Result<Vec<RecordRef<'a>>, Malformed> {
+        let (exceptions, body) = match self.allows_missing_nodes {
+            true => Exceptions::split(body)?,
+            false => (Exceptions::default(), body),
+        };
         let (head, page) = ChangesHead::decode(body, self.namespace)?;
         let lane = self.lanes.get_mut(&id).ok_or(Malformed("reply without a request"))?;
         let (unserved, served) = divide_ranges(&lane.ranges, &head.unserved);
         let feed_of = |it: &Watermark| (it.cluster, it.namespace, it.feed);
-        if head.watermark.timestamp < lane.since.timestamp.max(Timestamp(1))
-            || (lane.since.names_a_feed() && feed_of(&lane.since) != feed_of(&head.watermark))
+        let since = lane.since.watermark;
+        if head.watermark.timestamp < since.timestamp.max(Timestamp(1))
+            || (since.names_a_feed() && feed_of(&since) != feed_of(&head.watermark))
         {
             return Err(Malformed("the cursor moved backwards or to another feed"));
         }
@@ -265,9 +324,9 @@ impl ChangesReader {
         if served.is_empty() || page.next.is_some_and(|next| next <= start) {
             return Err(Malformed("the page of changes made no progress"));
         }
-        if !lane.since.names_a_feed() {
+        if !since.names_a_feed() {
             // All further pages of the full copy must be of this feed.
-            lane.since = Watermark { timestamp: Timestamp::ZERO, ..head.watermark };
+            lane.since.watermark = Watermark { timestamp: Timestamp::ZERO, ..head.watermark };
         }
         lane.state = LaneState::Ready;
         let mut split: Vec<Lane> = Vec::new();
@@ -278,7 +337,12 @@ impl ChangesReader {
                 ..lane.clone()
             });
         }
-        lane.advance(&head, page.next);
+        if lane.lacks_present {
+            self.left_out.extend(exceptions.nodes());
+            self.left_out.sort_unstable();
+            self.left_out.dedup();
+        }
+        lane.advance(&head, exceptions, page.next);
         lane.ranges = served;
         while lane.ranges.len() > RANGES_MAX {
             let ranges = lane.ranges.split_off(lane.ranges.len() - RANGES_MAX);

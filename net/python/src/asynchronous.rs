@@ -337,15 +337,17 @@ impl AsyncNamespace {
     /// Iterates over the batches of the change feed, from the cursor `since` or with a full copy. Without
     /// `follow` it ends with a cursor that covers every write acknowledged before it began. Raises `Refused`
     /// with a status that begins with `CURSOR_` if a new full copy is required.
-    #[pyo3(signature = (*, since=None, follow=false, prefix=None))]
+    #[pyo3(signature = (*, since=None, follow=false, prefix=None, allow_missing_nodes=false))]
     fn changes<'py>(
         &self,
         py: Python<'py>,
         since: Option<&str>,
         follow: bool,
         prefix: Option<&Bound<'_, PyAny>>,
+        allow_missing_nodes: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        Changes::open(&self.namespace, since, follow, prefix)?.on(py, &self.runner)
+        Changes::open(&self.namespace, since, follow, prefix, allow_missing_nodes)?
+            .on(py, &self.runner)
     }
 
     /// Iterates over all keys, in no particular order.

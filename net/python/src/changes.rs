@@ -53,12 +53,13 @@ fn open(
     since: Option<&str>,
     follow: bool,
     prefix: Option<&Bound<'_, PyAny>>,
+    allow_missing_nodes: bool,
 ) -> PyResult<Slot> {
     let mut options = ChangesOptions::default();
     let invalid = |error: InvalidCursor| PyValueError::new_err(error.to_string());
     options.since = since.map(str::parse).transpose().map_err(invalid)?;
     options.prefix = prefix.map(bytes).transpose()?.unwrap_or_default().into_owned();
-    options.follows = follow;
+    (options.follows, options.allows_missing_nodes) = (follow, allow_missing_nodes);
     Ok(Arc::new(Mutex::new(Some(namespace.changes(options)))))
 }
 
@@ -89,8 +90,9 @@ impl Changes {
         since: Option<&str>,
         follow: bool,
         prefix: Option<&Bound<'_, PyAny>>,
+        allow_missing_nodes: bool,
     ) -> PyResult<Changes> {
-        open(namespace, since, follow, prefix).map(Changes)
+        open(namespace, since, follow, prefix, allow_missing_nodes).map(Changes)
     }
 
     /// The same feed as an asynchronous iterator.

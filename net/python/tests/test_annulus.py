@@ -494,6 +494,8 @@ class ChangeFeed(unittest.TestCase):
             (delete,) = {change for batch in later for change in batch.records}
             self.assertEqual((delete.key, delete.value), (b"a:1", None))
             self.assertGreater(delete.version, put.version)
+            self.assertEqual(list(keys.changes(allow_missing_nodes=True))[-1].missing_nodes, [])
+            self.assertEqual(copy[-1]._replace(cursor="50-00-90-3.12-00").missing_nodes, [3, 12])
             self.assertRaises(ValueError, keys.changes, since="123")
             db.admin("ns.truncate", {"name": name})
             with self.assertRaises(annulus.Refused) as refused:

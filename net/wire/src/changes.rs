@@ -4,6 +4,8 @@
 //! Invariant: a reply's cursor was taken before its records were read, and holds for the keys that the page has passed.
 //! The server keeps no state for a reader: a [`RingPosition`] only saves it a scan. `changes_reader.rs` combines replies.
 
+use std::collections::BTreeSet;
+
 use annulus_model::{NamespaceId, Timestamp, Token, TokenRange, limits};
 
 use super::codec::{Malformed, Reader, Write, size_u16, size_u32};
@@ -15,6 +17,8 @@ use super::status::Status;
 pub const PRESENT: u16 = 1 << 0;
 /// Flag: the reply contains only the clock of the shard. Nodes use it to serve [`PRESENT`].
 pub const OWN_CLOCK: u16 = 1 << 1;
+/// Flag: `after` and the reply begin with [`Exceptions`], and [`PRESENT`] leaves out the nodes that the reply names.
+pub const EXCEPTIONS: u16 = 1 << 2;
 /// Most token ranges of a request.
 pub const RANGES_MAX: usize = 1024;
 
@@ -77,6 +81,89 @@ impl Watermark {
     }
 }
 
+/// What a reader has beyond its [`Watermark`] while nodes are missing: every write up to `timestamp` that another node
+/// has coordinated. All zero if no node is missing.
+///
+/// | offset | size | field     | meaning                                             |
+/// |--------|------|-----------|-----------------------------------------------------|
+/// | 0      | 8    | timestamp | adds nothing if it is not above the watermark       |
+/// | 8      | 32   | nodes     | up to eight IDs of 4 bytes, ascending; then zeros   |
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Exceptions {
+    timestamp: Timestamp,
+    nodes: [u32; Exceptions::NODES_MAX],
+}
+
+impl Exceptions {
+    /// Most nodes that are named.
+    pub const NODES_MAX: usize = 8;
+    /// Size on the wire, in bytes.
+    pub const SIZE: usize = 8 + 4 * Exceptions::NODES_MAX;
+
+    /// The reader has all writes up to `timestamp`, except those of `nodes`. If there are too many nodes, the result names
+    /// the first ones and claims no writes.
+    #[must_use]
+    pub fn new(timestamp: Timestamp, nodes: impl IntoIterator<Item = u32>) -> Exceptions {
+        let named: BTreeSet<u32> = nodes.into_iter().filter(|node| *node != 0).collect();
+        let mut exceptions = Exceptions::default();
+        if (1..=Exceptions::NODES_MAX).contains(&named.len()) {
+            exceptions.timestamp = timestamp;
+        }
+        exceptions.nodes.iter_mut().zip(named).for_each(|(slot, node)| *slot = node);
+        exceptions
+    }
+
+    /// The IDs of the missing nodes, ascending.
+    #[must_use]
+    pub fn nodes(&self) -> &[u32] {
+        &self.nodes[..self.nodes.partition_point(|node| *node != 0)]
+    }
+
+    /// The timestamp up to which a reader at `watermark` has the writes of the nodes that are not missing.
+    #[must_use]
+    pub fn reach(&self, watermark: Timestamp) -> Timestamp {
+        self.timestamp.max(watermark)
+    }
+
+    /// Whether a reader has this write of the node `origin`, or a later one of its key, although it is above the watermark.
+    #[must_use]
+    pub fn covers(&self, timestamp: Timestamp, origin: u32) -> bool {
+        timestamp <= self.timestamp && !self.nodes.contains(&origin)
+    }
+
+    /// The same for a reader at `watermark`, with these nodes missing too.
+    #[must_use]
+    pub fn with_nodes(&self, watermark: Timestamp, nodes: &[u32]) -> Exceptions {
+        Exceptions::new(self.reach(watermark), self.nodes().iter().chain(nodes).copied())
+    }
+
+    /// `rest`, preceded by the encoded exceptions.
+    #[must_use]
+    pub fn before(&self, rest: &[u8]) -> Vec<u8> {
+        let mut out = Vec::with_capacity(Exceptions::SIZE + rest.len());
+        out.put_u64(self.timestamp.0);
+        self.nodes.iter().for_each(|node| out.put_u32(*node));
+        out.put(rest);
+        out
+    }
+
+    /// Reads the exceptions at the start of `bytes`, and returns the rest.
+    ///
+    /// # Errors
+    /// [`Malformed`] when they are cut short, or not in the form of [`Exceptions::new`].
+    pub fn split(bytes: &[u8]) -> Result<(Exceptions, &[u8]), Malformed> {
+        let mut reader = Reader::new(bytes);
+        let mut found = Exceptions { timestamp: Timestamp(reader.u64()?), ..Exceptions::default() };
+        for node in &mut found.nodes {
+            *node = reader.u32()?;
+        }
+        match found == Exceptions::new(found.timestamp, found.nodes) {
+            true => Ok((found, reader.rest())),
+            false => Err(Malformed("invalid list of missing nodes")),
+        }
+    }
+}
+
 /// A position in one shard's ring of changed keys: node 4, shard 4, ring 8, offset 8. All zero if there is none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields have a meaning for the server only")]
@@ -115,7 +202,7 @@ impl RingPosition {
 /// | 0      | 4    | namespace   | ID of the namespace                                               |
 /// | 4      | 4    | wait_ms     | how long the server may wait for a change                         |
 /// | 8      | 4    | bytes_max   | target size of the page; 0: the server's limit                    |
-/// | 12     | 2    | flags       | [`PRESENT`], [`OWN_CLOCK`]                                        |
+/// | 12     | 2    | flags       | [`PRESENT`], [`OWN_CLOCK`], [`EXCEPTIONS`]                        |
 /// | 14     | 2    | range_count | 1 to [`RANGES_MAX`]                                               |
 /// | 16     | 2    | prefix_size | bytes of `prefix`                                                 |
 /// | 18     | 2    | after_size  | bytes of `after`                                                  |
@@ -160,7 +247,7 @@ impl ChangesRequest {
         let [range_count, prefix_size, after_size] =
             [reader.u16()?, reader.u16()?, reader.u16()?].map(usize::from);
         reader.reserved(4)?;
-        if flags & !(PRESENT | OWN_CLOCK) != 0 {
+        if flags & !(PRESENT | OWN_CLOCK | EXCEPTIONS) != 0 {
             return Err(Refusal::new(Status::UNSUPPORTED, "unknown flag of CHANGES"));
         }
         if range_count == 0 {
@@ -169,7 +256,8 @@ impl ChangesRequest {
         if range_count > RANGES_MAX {
             return Err(Refusal::too_big("token ranges", RANGES_MAX as u64));
         }
-        if prefix_size.max(after_size) > limits::KEY_SIZE_MAX {
+        let exceptions_size = if flags & EXCEPTIONS == 0 { 0 } else { Exceptions::SIZE };
+        if prefix_size.max(after_size.saturating_sub(exceptions_size)) > limits::KEY_SIZE_MAX {
             return Err(Refusal::too_big("key", limits::KEY_SIZE_MAX as u64));
         }
         let request = ChangesRequest {
@@ -185,6 +273,9 @@ impl ChangesRequest {
             after: reader.bytes(after_size)?.to_vec(),
         };
         reader.finish()?;
+        if flags & EXCEPTIONS != 0 {
+            Exceptions::split(&request.after)?;
+        }
         Ok(request)
     }
 
@@ -219,7 +310,23 @@ impl ChangesRequest {
     /// Whether it continues a pass that an earlier page has begun.
     #[must_use]
     pub fn continues_pass(&self) -> bool {
-        self.from != Token::MIN || !self.after.is_empty()
+        self.from != Token::MIN || !self.after_key().is_empty()
+    }
+
+    /// What the reader has beyond `since`; `None` without the flag [`EXCEPTIONS`].
+    #[must_use]
+    pub fn exceptions(&self) -> Option<Exceptions> {
+        self.split_after().map(|(exceptions, _)| exceptions)
+    }
+
+    /// The key in `after`.
+    #[must_use]
+    pub fn after_key(&self) -> &[u8] {
+        self.split_after().map_or(&self.after[..], |(_, key)| key)
+    }
+
+    fn split_after(&self) -> Option<(Exceptions, &[u8])> {
+        (self.flags & EXCEPTIONS != 0).then(|| Exceptions::split(&self.after).ok())?
     }
 }
 

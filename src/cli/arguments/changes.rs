@@ -18,6 +18,9 @@ pub(crate) struct ChangesArguments {
     /// Print only the keys that begin with this prefix.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) prefix: OsString,
+    /// Do not wait for nodes that have crashed or are unreachable. Cursors then name the nodes whose writes may be missing.
+    #[arg(long)]
+    pub(crate) allow_missing_nodes: bool,
     #[command(flatten)]
     pub(crate) namespace: InNamespace,
     #[command(flatten)]

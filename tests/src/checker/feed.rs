@@ -2,11 +2,13 @@
 //!
 //! Invariant checked: for each write whose version is known and at or below a cursor, the mirror has received it or a write
 //! that wins over it, unless the write was lost with the only disks that had it. The cursor of a reader that has caught up
-//! is at or above every such write that was acknowledged before the reader started.
+//! is at or above every such write that was acknowledged before the reader started. A cursor with exceptions claims
+//! the same up to a later timestamp, for the writes of all nodes but those that it names.
 
 use std::collections::BTreeMap;
 
 use annulus_engine::model::Timestamp;
+use annulus_net::wire::changes::Exceptions;
 use annulus_net::wire::fields::Version;
 
 use super::Violation;
@@ -30,10 +32,18 @@ pub struct Checkpoint {
 /// Returns the first violation of each checkpoint.
 #[must_use]
 pub fn check(history: &History, checkpoints: &[Checkpoint]) -> Vec<Violation> {
+    check_with_exceptions(history, checkpoints.iter().map(|it| (it, Exceptions::default())))
+}
+
+/// The same for checkpoints with the exceptions of their cursors.
+pub(crate) fn check_with_exceptions<'a>(
+    history: &History,
+    checkpoints: impl Iterator<Item = (&'a Checkpoint, Exceptions)>,
+) -> Vec<Violation> {
     let ledger = Ledger::of(history);
     let disks_lost = history.marks.iter().any(|mark| mark.disks_gone().is_some());
     let keys = history.events.iter().map(|event| event.key).max().map_or(0, |key| key + 1);
-    let violation = |checkpoint: &Checkpoint, key: u32| {
+    let violation = |checkpoint: &Checkpoint, exceptions: Exceptions, key: u32| {
         let (writes, received) = (ledger.of_key(key), checkpoint.versions.get(&key));
         let lasts = |write: &Write| match write.acked {
             Some(_) => {
@@ -41,8 +51,15 @@ pub fn check(history: &History, checkpoints: &[Checkpoint]) -> Vec<Violation> {
             }
             None => !disks_lost && history.rules.window_nanos == 0,
         };
+        let is_covered = |version: Version| {
+            version.timestamp <= checkpoint.cursor
+                || exceptions.covers(version.timestamp, version.dot.origin.0)
+        };
         let is_missing = |write: &Write, version: Version| match received {
-            _ if version.timestamp > checkpoint.cursor => write
+            _ if !is_covered(version) && exceptions.nodes().contains(&version.dot.origin.0) => {
+                false
+            }
+            _ if !is_covered(version) => write
                 .acked
                 .zip(checkpoint.caught_up_since)
                 .is_some_and(|(acked, since)| acked < since),
@@ -66,5 +83,6 @@ pub fn check(history: &History, checkpoints: &[Checkpoint]) -> Vec<Violation> {
         );
         Some(Violation { checker: "feed", key, event: Some(write.id), what })
     };
-    checkpoints.iter().filter_map(|it| (0..keys).find_map(|key| violation(it, key))).collect()
+    let first = |(it, exceptions)| (0..keys).find_map(|key| violation(it, exceptions, key));
+    checkpoints.filter_map(first).collect()
 }

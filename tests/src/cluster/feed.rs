@@ -9,6 +9,7 @@ use std::rc::Rc;
 
 use annulus_engine::model::{Instant, NamespaceId, Record, RecordRef, Timestamp, WallMicros};
 use annulus_engine::shard::ScanRequest;
+use annulus_net::wire::changes::Exceptions;
 use annulus_net::wire::status::Status;
 use annulus_node::{ConnectionKey, FeedRule};
 
@@ -45,6 +46,10 @@ pub struct FeedOptions {
     pub pause_max: u64,
     /// Turned off only in tests that show why it is needed.
     pub disabled_rule: Option<FeedRule>,
+    /// Whether readers accept cursors with exceptions, except when they are audited.
+    pub allows_missing_nodes: bool,
+    /// Whether readers always end when they have caught up, and then start again.
+    pub catches_up: bool,
     /// Keys of each namespace.
     keys: u32,
 }
@@ -59,6 +64,8 @@ impl Default for FeedOptions {
             changes_retention: false,
             pause_max: 20_000_000,
             disabled_rule: None,
+            allows_missing_nodes: false,
+            catches_up: false,
             keys: 0,
         }
     }
@@ -244,6 +251,20 @@ impl SimCluster {
         self.feeds.readers.iter().map(|reader| reader.checkpoints.len()).sum()
     }
 
+    /// The least timestamp of the readers' last cursors; zero if one has none.
+    #[must_use]
+    pub fn feed_cursor(&self) -> Timestamp {
+        let last = self.feeds.readers.iter().map(|it| it.checkpoints.last().map(|it| it.0.cursor));
+        last.min().flatten().unwrap_or_default()
+    }
+
+    /// The exceptions of all cursors with which a reader has ended.
+    #[must_use]
+    pub fn final_feed_exceptions(&self) -> Vec<Exceptions> {
+        let checkpoints = self.feeds.readers.iter().flat_map(|reader| &reader.checkpoints);
+        checkpoints.filter(|(it, _)| it.caught_up_since.is_some()).map(|(_, it)| *it).collect()
+    }
+
     /// How often a cursor was refused with this status.
     #[must_use]
     pub fn feed_refusals(&self, status: Status) -> u64 {
@@ -254,7 +275,9 @@ impl SimCluster {
         let mut found = Vec::new();
         for reader in &self.feeds.readers {
             for (_, history) in self.histories().filter(|(id, _)| *id == reader.namespace) {
-                found.extend(checker::feed::check(history, &reader.checkpoints));
+                let checkpoints =
+                    reader.checkpoints.iter().map(|(it, exceptions)| (it, *exceptions));
+                found.extend(checker::feed::check_with_exceptions(history, checkpoints));
             }
             let violation = |what: &String| Violation {
                 checker: "feed",

@@ -1,7 +1,7 @@
 //! A request for a page of a change feed, between the steps of `replication/feed.rs`.
 
 use annulus_engine::model::{Instant, Timestamp, Token};
-use annulus_net::wire::changes::{ChangesHead, ChangesRequest};
+use annulus_net::wire::changes::{ChangesHead, ChangesRequest, Exceptions};
 use annulus_net::wire::response::Page;
 
 use crate::commands::error::AdminError;
@@ -19,6 +19,8 @@ pub(crate) struct Poll {
     pub(crate) hops: u8,
     /// The greatest clock of all members after the request arrived, once that is known.
     pub(crate) present: Option<Timestamp>,
+    /// The IDs of the missing nodes, whose clocks `present` leaves out.
+    pub(crate) left_out: Vec<u32>,
     /// Whether the other members were asked about its cursor, and have accepted it.
     pub(crate) is_in_history: bool,
 }
@@ -40,6 +42,8 @@ pub(crate) enum PollStep {
 /// A page whose records are durable.
 pub(crate) struct ChangesPage {
     pub(crate) head: ChangesHead,
+    /// Sent if the request has exceptions too.
+    pub(crate) exceptions: Exceptions,
     pub(crate) records: Page,
     /// Where a scan continues: a token, and the key after which it begins there.
     pub(crate) next: Option<(Token, Vec<u8>)>,

@@ -8,10 +8,13 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use annulus_cluster::Topology;
+use annulus_engine::disk::Disk;
 use annulus_engine::model::{ClockState, Instant, Token};
+use annulus_engine::runtime::Runtime;
 use annulus_net::wire::operation::Operation;
 use annulus_net::wire::scan::{SINGLE_REPLICA, TOMBSTONES};
 
+use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::pause::PauseDetector;
 use crate::context::truncation::HeldRequest;
@@ -100,6 +103,13 @@ pub(crate) struct ServingState {
     pub(crate) reported: ReportedFaults,
     /// Whether this shard may lack writes that it refused. Set by `replication/missed_writes.rs`.
     pub(crate) is_behind: bool,
+}
+
+impl<D: Disk, R: Runtime> Context<D, R> {
+    /// Whether the data directory may replace a lost one, and has not caught up.
+    pub(crate) fn is_replacing_lost_disk(&self) -> bool {
+        self.may_lack_data() && !self.store.gaps().into_iter().all(|it| self.store.is_founded(it))
+    }
 }
 
 impl ServingState {

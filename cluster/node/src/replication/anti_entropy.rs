@@ -58,7 +58,7 @@ impl AntiEntropy {
         moves: &Moves,
         catch_up: &mut CatchUp,
         rebuild: &mut Rebuild,
-        feeds: &Feeds,
+        feeds: &mut Feeds,
     ) -> bool {
         if cx.now < self.next_exchange {
             return false;

@@ -2,10 +2,10 @@
 //!
 //! ```text
 //! request -> another shard, `gate.rs`, or another replica of its first token
-//!         -> cursor.rs    is the cursor of this feed, and are its deletes still here?
+//!         -> cursor.rs    is the cursor of this feed, and are its deletes still here (`aging.rs`)?
 //!         -> history.rs   was the cursor issued from the data that the nodes have now?
 //!         -> present.rs   on request: the clocks of all members
-//!         -> coverage.rs  the tokens that this shard can serve, and their watermark
+//!         -> coverage.rs  the tokens that this shard can serve, and their watermark; `missing.rs`
 //!         -> waits for a change, if the reader is current
 //!         -> page.rs      the ring of changed keys, or a scan; waits until the records are durable
 //!         -> cursor.rs    the same check again
@@ -16,10 +16,12 @@
 //! T or a later one. [`FeedRule`] lists what that depends on. Nothing durable is kept for a reader, and a request that waits
 //! holds no records.
 
+mod aging;
 mod copy;
 mod coverage;
 mod cursor;
 mod history;
+mod missing;
 mod page;
 mod present;
 
@@ -35,11 +37,13 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{KeyRingPosition, SpaceLevel};
 use annulus_net::server_connection::Purpose;
 use annulus_net::wire::changes::{
-    ChangesHead, ChangesRequest, OWN_CLOCK, PRESENT, RingPosition, Watermark, divide_ranges,
+    ChangesHead, ChangesRequest, Exceptions, OWN_CLOCK, PRESENT, RingPosition, Watermark,
+    divide_ranges,
 };
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::status::Status;
 
+use self::aging::{AgingClock, Pace};
 use self::coverage::Coverages;
 use crate::commands::error::AdminError;
 use crate::context::answer::{Answer, Origin, Responder};
@@ -99,18 +103,20 @@ pub(crate) struct Feeds {
     /// The namespaces that have a ring of changed keys, with the time of their last request.
     followed: BTreeMap<NamespaceId, Instant>,
     coverages: Coverages,
+    aging: AgingClock,
     next_sweep: Instant,
     is_draining: bool,
     pub(crate) disabled_rule: Option<FeedRule>,
 }
 
 impl Feeds {
-    pub(super) fn new(now: Instant) -> Feeds {
+    pub(super) fn new(floor: Timestamp, now: Instant) -> Feeds {
         Feeds {
             waiting: Vec::new(),
             checked: (Lsn::ZERO, now),
             followed: BTreeMap::new(),
             coverages: Coverages::new(now),
+            aging: AgingClock::new(floor, now),
             next_sweep: now,
             is_draining: false,
             disabled_rule: None,
@@ -148,17 +154,19 @@ impl Feeds {
     ///
     /// The horizon follows the clock of the slowest member, so no replica has purged above its own clock less the retention.
     pub(super) fn retain_deletes<D: Disk, R: Runtime>(
-        &self,
+        &mut self,
         cx: &Context<D, R>,
         tracking: &Tracking,
     ) {
-        let mut promise = None;
+        let view = View { shard: &cx.store, wall: cx.wall };
+        let promise = cx.schema.feeds().next().map(|_| tracking.least_promise(&view));
+        let pace = promise.map_or(Pace::Present, |promise| self.pace(cx, tracking, promise));
+        let time = self.aging.advance(cx.now, cx.store.clock_last(), pace);
+        let time = time.min(promise.unwrap_or_default());
         let feeds = cx.schema.feeds().filter(|_| self.obeys(FeedRule::Retention));
-        cx.store.set_purge_horizons(feeds.map(|(namespace, feed)| {
-            let view = View { shard: &cx.store, wall: cx.wall };
-            let promise = *promise.get_or_insert_with(|| tracking.least_promise(&view));
-            (namespace.id, horizon(promise, feed.retention_ms()))
-        }));
+        cx.store.set_purge_horizons(
+            feeds.map(|(namespace, feed)| (namespace.id, horizon(time, feed.retention_ms()))),
+        );
         // A reader needs no expired value, and under a quota none may wait for a node that is down.
         let limited = cx.schema.quotas().filter(|(_, quota)| quota.stored_bytes > 0);
         let limited = limited.map(|(namespace, _)| namespace).filter(|it| it.mode == Mode::Lww);
@@ -166,6 +174,28 @@ impl Feeds {
         let mut ids = namespaces.map(|namespace| namespace.id).peekable();
         let now = ids.peek().map(|_| tracking.majority_clock().wall()).unwrap_or_default();
         cx.store.drop_expired_values(ids, now);
+    }
+
+    /// How far cursors and tombstones may age. `promise` is the least one of all members.
+    fn pace<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        tracking: &Tracking,
+        promise: Timestamp,
+    ) -> Pace {
+        let is_incomplete = |it: PartitionId| tracking.is_holder(it) && !cx.store.is_founded(it);
+        let is_copying = || {
+            tracking.is_receiving()
+                || !cx.store.unknown_ranges().is_empty()
+                || (cx.store.lost_after().is_some()
+                    && cx.store.gaps().into_iter().any(is_incomplete))
+        };
+        if cx.network.topology.is_alone() || is_copying() {
+            return Pace::Present;
+        }
+        let groups = cx.schema.feeds().map(|(namespace, _)| namespace.id.placement_group());
+        let watermarks = groups.filter_map(|group| self.coverages.greatest_watermark(group));
+        Pace::Cursor(watermarks.fold(promise, Timestamp::min))
     }
 
     /// Makes the engine record the changed keys of a namespace. Returns the end of its ring.
@@ -273,11 +303,12 @@ pub(crate) fn begin<D: Disk, R: Runtime>(
         wait_until: cx.now.after_nanos(wait),
         hops,
         present: None,
+        left_out: Vec::new(),
         is_in_history: false,
     };
     match poll.request.flags & OWN_CLOCK {
         0 => serve(replication, cx, poll),
-        _ => present::reply_with_own_clock(cx, poll),
+        _ => present::reply_with_own_clock(cx, &replication.replica.tracking, poll),
     }
 }
 
@@ -305,6 +336,7 @@ fn serve<D: Disk, R: Runtime>(
     let (served, unserved) = divide_ranges(&poll.request.ranges, &coverage.served);
     let (complete, slowest_node, incarnations) =
         (coverage.watermark, coverage.slowest_node.0, coverage.incarnations);
+    let exceptions = poll.request.exceptions().map(|_| coverage.exceptions).unwrap_or_default();
     let is_served = served.first().is_some_and(|range| range.first == poll.request.first_token());
     // A replica with a full disk receives no writes. It serves a reader only if no other replica is available.
     let is_full = cx.store.space_level() >= SpaceLevel::RefuseData;
@@ -335,18 +367,23 @@ fn serve<D: Disk, R: Runtime>(
     let present = poll.present.unwrap_or_default();
     let head = ChangesHead { watermark, position, present, slowest_node, unserved };
     let is_current = poll.request.position == position && !poll.request.continues_pass();
-    if is_current && may_wait(feeds, cx, &poll, &head) {
+    if is_current && may_wait(feeds, cx, &poll, &head, exceptions) {
         return wait(feeds, cx, poll);
     }
     if cx.tasks.len() >= TASKS_MAX {
         return refuse(cx, poll.origin, AdminError::ShardOverloaded);
     }
     poll.request.bytes_max = page::size(poll.request.bytes_max);
-    let reader =
-        page::PageReader { shard: cx.store.clone(), served, disabled_rule: feeds.disabled_rule };
+    let known = poll.request.exceptions().unwrap_or_default();
+    let reader = page::PageReader {
+        shard: cx.store.clone(),
+        served,
+        known,
+        disabled_rule: feeds.disabled_rule,
+    };
     let memory = reserve(cx, Purpose::Pages, 2 * poll.request.bytes_max as usize, poll.deadline);
     cx.spawn(async move {
-        let page = reader.read(&poll.request, head, memory.await).await;
+        let page = reader.read(&poll.request, head, exceptions, memory.await).await;
         Done::Changes(Box::new((poll, PollStep::PageRead { page, incarnations })))
     });
 }
@@ -397,8 +434,10 @@ fn may_wait<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     poll: &Poll,
     head: &ChangesHead,
+    exceptions: Exceptions,
 ) -> bool {
     head.watermark == poll.request.since
+        && poll.request.exceptions().is_none_or(|known| known == exceptions)
         && head.unserved.is_empty()
         && poll.present.is_none()
         && cx.now < poll.wait_until
@@ -454,7 +493,7 @@ pub(crate) fn continue_poll<D: Disk, R: Runtime>(
             return clients.answer(cx, poll.origin, &Answer::Failure(failure_of(&error, &message)));
         }
     };
-    let ChangesPage { mut head, records, next, is_from_ring } = page;
+    let ChangesPage { mut head, exceptions, records, next, is_from_ring } = page;
     // Tombstones may have been purged, or the namespace truncated, while the page was read.
     let feed = match cursor::check(replication, cx, &poll.request) {
         Ok(feed) => feed,
@@ -472,13 +511,19 @@ pub(crate) fn continue_poll<D: Disk, R: Runtime>(
         // Records may have been dropped under the page.
         return serve(replication, cx, poll);
     }
-    if is_from_ring && records.count() == 0 && may_wait(feeds, cx, &poll, &head) {
+    if is_from_ring && records.count() == 0 && may_wait(feeds, cx, &poll, &head, exceptions) {
         poll.request.position = head.position;
         return wait(feeds, cx, poll);
     }
-    copy::complete_head(&mut head, &poll.request, next.is_none(), cx.schema.level());
-    let body =
+    copy::complete_head(&mut head, exceptions, &poll.request, next.is_none(), cx.schema.level());
+    let mut body =
         head.to_body(&records.into_body(next.as_ref().map(|(token, key)| (*token, &key[..]))));
+    if poll.request.exceptions().is_some() {
+        body = match &poll.left_out[..] {
+            [] => exceptions.before(&body),
+            left_out => exceptions.with_nodes(head.watermark.timestamp, left_out).before(&body),
+        };
+    }
     clients.answer(cx, poll.origin, &Answer::Raw(Status::OK, Value::Whole(&body)));
 }
 

@@ -38,6 +38,8 @@ pub(crate) enum Obstacle {
     ClockUnknown,
     /// Its clock differs from those of the other nodes by this many microseconds.
     ClockOff(u64),
+    /// It has promised to assign no timestamps: it stops, or no other node has replied since its last clean stop.
+    HandedOver,
 }
 
 impl Obstacle {
@@ -49,18 +51,18 @@ impl Obstacle {
             Obstacle::Outage(Outage::AwaitingNodes) => !matches!(kind, Get | Write),
             // The node that requests a replica's page has this node in its topology.
             Obstacle::MayBeRemoved => !matches!(kind, SingleReplicaScan | ReplicaPage),
-            Obstacle::ClockUnknown | Obstacle::ClockOff(_) => kind == Write,
+            Obstacle::ClockUnknown | Obstacle::ClockOff(_) | Obstacle::HandedOver => kind == Write,
         }
     }
 
     /// Whether it normally ends within a round trip after the links are up.
     fn is_part_of_start(self) -> bool {
-        matches!(self, Obstacle::MayBeRemoved | Obstacle::ClockUnknown)
+        matches!(self, Obstacle::MayBeRemoved | Obstacle::ClockUnknown | Obstacle::HandedOver)
     }
 
     /// Whether this node may still pass a request that another node has forwarded to it on to another replica.
     pub(crate) fn allows_forwarding(self) -> bool {
-        matches!(self, Obstacle::ClockUnknown | Obstacle::ClockOff(_))
+        matches!(self, Obstacle::ClockUnknown | Obstacle::ClockOff(_) | Obstacle::HandedOver)
     }
 
     /// The answer to a request that it stops.
@@ -79,6 +81,11 @@ impl Obstacle {
                 unavailable("this node has just started and has not compared its clock yet")
                     .retry_after(RETRY_PAUSE_MS)
             }
+            Obstacle::HandedOver => unavailable(
+                "cannot write: this node is stopping, or has reached no other node since it was \
+                 stopped; use or start another node",
+            )
+            .retry_after(RETRY_PAUSE_MS),
             Obstacle::ClockOff(micros) => {
                 let what = "cannot write: this node's clock is off from the other nodes' clocks; fix its \
                      time synchronisation (`annulus status` shows the offset)";
@@ -128,7 +135,8 @@ fn obstacles<D: Disk, R: Runtime>(cx: &Context<D, R>) -> impl Iterator<Item = Ob
     };
     let removal = [(is_removed, Obstacle::Removed), (may_be_removed, Obstacle::MayBeRemoved)];
     let removal = removal.into_iter().filter_map(|(is_present, it)| is_present.then_some(it));
-    serving.outage().map(Obstacle::Outage).into_iter().chain(removal).chain(clock)
+    let handover = cx.store.are_versions_suspended().then_some(Obstacle::HandedOver);
+    serving.outage().map(Obstacle::Outage).into_iter().chain(removal).chain(clock).chain(handover)
 }
 
 #[cfg(test)]
@@ -146,6 +154,7 @@ mod tests {
             (Obstacle::MayBeRemoved, "xxxx.."),
             (Obstacle::ClockUnknown, ".x...."),
             (Obstacle::ClockOff(1), ".x...."),
+            (Obstacle::HandedOver, ".x...."),
         ];
         for (obstacle, expected) in rows {
             let marks = kinds.map(|kind| if obstacle.stops(kind) { 'x' } else { '.' });

@@ -39,6 +39,8 @@ pub struct ChangesOptions {
     pub follows: bool,
     /// How long failures are retried, and how long a feed that ends waits for its cursor. The default is 30 s.
     pub timeout: Duration,
+    /// See [`ChangesOptions::allow_missing_nodes`].
+    pub allows_missing_nodes: bool,
 }
 
 impl Default for ChangesOptions {
@@ -48,6 +50,7 @@ impl Default for ChangesOptions {
             prefix: Vec::new(),
             follows: false,
             timeout: Duration::from_secs(30),
+            allows_missing_nodes: false,
         }
     }
 }
@@ -69,6 +72,13 @@ impl ChangesOptions {
     #[must_use]
     pub fn follow(self) -> ChangesOptions {
         ChangesOptions { follows: true, ..self }
+    }
+
+    /// Continues, and ends, without the writes that only a crashed or unreachable node may have. The cursor then
+    /// [names those nodes](Cursor::missing_nodes), and a reader that continues from it receives their writes later.
+    #[must_use]
+    pub fn allow_missing_nodes(self) -> ChangesOptions {
+        ChangesOptions { allows_missing_nodes: true, ..self }
     }
 
     /// Sets [`ChangesOptions::timeout`].
@@ -138,7 +148,11 @@ impl Namespace {
 fn reader_of(id: NamespaceId, options: &ChangesOptions) -> ChangesReader {
     let since = options.since.map_or_else(Watermark::default, |cursor| cursor.watermark);
     let until = if options.follows { Until::Stopped } else { Until::CaughtUp };
-    ChangesReader::new(id, since, options.prefix.clone(), until)
+    let mut reader = ChangesReader::new(id, since, options.prefix.clone(), until);
+    if options.allows_missing_nodes {
+        reader.allow_missing_nodes(options.since.map(|it| it.exceptions).unwrap_or_default());
+    }
+    reader
 }
 
 impl ChangeFeed {
@@ -219,7 +233,10 @@ impl ChangeFeed {
         let records = self.reader.accept(lane, body).map_err(protocol_error)?;
         self.has_reply = true;
         self.failing.retain(|(failing, _)| *failing != lane);
-        let cursor = self.reader.cursor().map(|it| Cursor::new(it, &self.options.prefix));
+        let cursor = self
+            .reader
+            .cursor()
+            .map(|it| Cursor::new(it, self.reader.exceptions(), &self.options.prefix));
         // The last batch always has a cursor.
         let known = self.returned.or(self.options.since).filter(|_| !self.reader.is_finished());
         let cursor = cursor.filter(|cursor| Some(*cursor) != known);

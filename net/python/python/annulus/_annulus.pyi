@@ -311,7 +311,12 @@ class Namespace:
         once for each.
         """
     def changes(
-        self, *, since: Optional[str] = None, follow: bool = False, prefix: Optional[_Bytes] = None
+        self,
+        *,
+        since: Optional[str] = None,
+        follow: bool = False,
+        prefix: Optional[_Bytes] = None,
+        allow_missing_nodes: bool = False,
     ) -> Iterator[ChangeBatch]:
         """Iterates over the batches of the change feed, from the cursor `since` or with a full copy. Without
         `follow` it ends with a cursor that covers every write acknowledged before it began. Raises `Refused`
@@ -542,7 +547,12 @@ class AsyncNamespace:
         once for each.
         """
     def changes(
-        self, *, since: Optional[str] = None, follow: bool = False, prefix: Optional[_Bytes] = None
+        self,
+        *,
+        since: Optional[str] = None,
+        follow: bool = False,
+        prefix: Optional[_Bytes] = None,
+        allow_missing_nodes: bool = False,
     ) -> AsyncIterator[ChangeBatch]:
         """Iterates over the batches of the change feed, from the cursor `since` or with a full copy. Without
         `follow` it ends with a cursor that covers every write acknowledged before it began. Raises `Refused`

@@ -31,6 +31,12 @@ class ChangeBatch(NamedTuple):
     cursor: str | None
     """A new cursor to pass as `since`. Store it after the records, or together with them."""
 
+    @property
+    def missing_nodes(self) -> list[int]:
+        """With `allow_missing_nodes`, the IDs of the nodes whose recent writes the cursor leaves out."""
+        parts = (self.cursor or "").split("-")
+        return [int(node) for node in parts[3].split(".")] if len(parts) > 3 else []
+
 
 class AsyncChanges:
     """An asynchronous iterator over the batches of a change feed. A cancellation loses no batch."""

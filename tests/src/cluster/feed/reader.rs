@@ -9,7 +9,7 @@ use annulus_engine::model::{Instant, NamespaceId, Record, RecordRef, Timestamp};
 use annulus_engine::sim::Rng;
 use annulus_net::changes_reader::{ChangesReader, LaneId, Until};
 use annulus_net::client_connection::{ClientConnection, Event as WireEvent};
-use annulus_net::wire::changes::Watermark;
+use annulus_net::wire::changes::{Exceptions, Watermark};
 use annulus_net::wire::fields::Version;
 use annulus_net::wire::hello::Hello;
 use annulus_net::wire::request::{Admin, Outgoing};
@@ -51,6 +51,7 @@ pub(super) struct Reader {
     /// When `reader` was created.
     started: Instant,
     cursor: Option<Watermark>,
+    exceptions: Exceptions,
     /// The record with the greatest version, by key.
     pub(super) mirror: BTreeMap<Vec<u8>, Record>,
     /// A retention to set with the next requests, in milliseconds.
@@ -59,7 +60,7 @@ pub(super) struct Reader {
     /// It ends when it has caught up, and causes no faults of its own.
     is_finishing: bool,
     pub(super) is_stopped: bool,
-    pub(super) checkpoints: Vec<Checkpoint>,
+    pub(super) checkpoints: Vec<(Checkpoint, Exceptions)>,
     /// Cursors that were refused, by status.
     pub(super) refusals: BTreeMap<Status, u64>,
     pub(super) last_failure: String,
@@ -88,6 +89,7 @@ impl Reader {
             reader: ChangesReader::new(namespace, Watermark::default(), Vec::new(), Until::Stopped),
             started: Instant(0),
             cursor: None,
+            exceptions: Exceptions::default(),
             mirror: BTreeMap::new(),
             next_retention_ms: None,
             next_at: Instant(0),
@@ -130,11 +132,17 @@ impl Reader {
         self.disconnect(now, actions);
         if self.cursor.is_none() {
             self.mirror.clear();
+            self.exceptions = Exceptions::default();
         }
-        let ends = self.is_finishing || (self.is_erratic() && self.rng.one_in(3));
+        let ends = self.is_finishing
+            || self.options.catches_up
+            || (self.is_erratic() && self.rng.one_in(3));
         let until = if ends { Until::CaughtUp } else { Until::Stopped };
         self.reader =
             ChangesReader::new(self.namespace, self.cursor.unwrap_or_default(), Vec::new(), until);
+        if self.options.allows_missing_nodes && !self.is_finishing {
+            self.reader.allow_missing_nodes(self.exceptions);
+        }
         self.reader.limit_pages([1, 300, 1 << 20][self.rng.index(3)]);
         self.started = now;
     }
@@ -309,21 +317,21 @@ impl Reader {
                 self.mirror.insert(record.key.to_vec(), record.to_owned());
             }
         }
-        let is_finished = self.reader.is_finished();
-        let Some(cursor) =
-            self.reader.cursor().filter(|it| is_finished || Some(*it) != self.cursor)
-        else {
+        let (is_finished, exceptions) = (self.reader.is_finished(), self.reader.exceptions());
+        let is_new = |it: &Watermark| (Some(*it), exceptions) != (self.cursor, self.exceptions);
+        let Some(cursor) = self.reader.cursor().filter(|it| is_finished || is_new(it)) else {
             return;
         };
-        self.cursor = Some(cursor);
+        (self.cursor, self.exceptions) = (Some(cursor), exceptions);
         let version_of =
             |key| Some((key, Version::from(self.mirror.get(&key_name(key))?.as_ref().version())));
-        self.checkpoints.push(Checkpoint {
+        let checkpoint = Checkpoint {
             at: now.0,
             cursor: cursor.timestamp,
             caught_up_since: is_finished.then_some(self.started.0),
             versions: (0..self.options.keys).filter_map(version_of).collect(),
-        });
+        };
+        self.checkpoints.push((checkpoint, exceptions));
         match is_finished {
             true if self.is_finishing => self.stop(now, actions),
             true => self.restart(now, actions),

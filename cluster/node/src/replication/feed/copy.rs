@@ -13,7 +13,7 @@
 //! Invariant: a reader that ends has presented the cursor of its full copy once, after it has received the last page.
 
 use annulus_engine::model::{Timestamp, WallMicros};
-use annulus_net::wire::changes::{ChangesHead, ChangesRequest};
+use annulus_net::wire::changes::{ChangesHead, ChangesRequest, Exceptions};
 
 /// The format version from which on a generation may contain a time. Earlier releases would take it for a newer schema.
 const COPY_START_LEVEL: u16 = 4;
@@ -33,6 +33,7 @@ pub(super) fn split_generation(field: u64) -> (u64, Option<Timestamp>) {
 /// Completes the head of a page, if the page is part of a full copy. `is_last`: it ends its pass.
 pub(super) fn complete_head(
     head: &mut ChangesHead,
+    exceptions: Exceptions,
     request: &ChangesRequest,
     is_last: bool,
     level: u16,
@@ -42,7 +43,8 @@ pub(super) fn complete_head(
     }
     if is_last {
         // The reader then sends another request, which renews its cursor or is refused.
-        head.present = head.present.max(Timestamp(head.watermark.timestamp.0 + 1));
+        head.present =
+            head.present.max(Timestamp(exceptions.reach(head.watermark.timestamp).0 + 1));
     }
     // A cursor has the least generation of its pages, so a second page keeps the time out of it.
     let has_second_page = !is_last || !head.unserved.is_empty();
@@ -67,7 +69,13 @@ mod tests {
             let watermark =
                 Watermark { generation: 7, timestamp: at(5_200_000), ..Watermark::default() };
             let mut head = ChangesHead { watermark, ..ChangesHead::default() };
-            complete_head(&mut head, &ChangesRequest::default(), false, level);
+            complete_head(
+                &mut head,
+                Exceptions::default(),
+                &ChangesRequest::default(),
+                false,
+                level,
+            );
             head.watermark.generation
         };
         assert_eq!(generation_at(3), 7);

@@ -13,9 +13,9 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::placement_group::PlacementGroup;
 use annulus_engine::model::{Instant, PartitionId, Timestamp, TokenRange};
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::changes::push_range;
+use annulus_net::wire::changes::{Exceptions, push_range};
 
-use super::FeedRule;
+use super::{FeedRule, missing};
 use crate::context::Context;
 use crate::context::view::View;
 use crate::metrics::CursorLag;
@@ -24,6 +24,8 @@ use crate::metrics::CursorLag;
 pub(super) struct Coverage {
     pub(super) served: Vec<TokenRange>,
     pub(super) watermark: Timestamp,
+    /// The watermark of the members that are not missing.
+    pub(super) exceptions: Exceptions,
     /// The greatest watermark so far. The current one is zero for a moment after each change of the topology.
     greatest_watermark: Timestamp,
     /// The member for which the watermark waits.
@@ -50,6 +52,7 @@ impl Coverage {
         let is_reachable =
             |node: &&NodeId| **node == topology.own() || cx.network.peers.contains_key(node);
         let (mut served, mut watermark, mut incarnations) = (Vec::new(), Timestamp::MAX, 0);
+        let (missing, mut reach) = (missing::nodes(cx, tracking), Timestamp::MAX);
         for partition in (base + first..base + end).map(PartitionId) {
             incarnations += u64::from(cx.store.incarnation(partition));
             if !tracking.is_holder(partition) || !cx.store.is_founded(partition) {
@@ -68,15 +71,19 @@ impl Coverage {
                 Some(FeedRule::AllMembers) => tracking.as_of(partition, &view),
                 _ => tracking.complete(partition, &view),
             });
+            if !missing.is_empty() {
+                reach = reach.min(tracking.complete_without(&missing, partition, &view));
+            }
         }
         if topology.is_alone() {
             watermark = cx.store.complete_up_to(cx.wall);
         } else if served.is_empty() || tracking.lacks_topology() {
-            watermark = Timestamp::ZERO;
+            (watermark, reach) = (Timestamp::ZERO, Timestamp::ZERO);
         }
         Coverage {
             served,
             watermark,
+            exceptions: Exceptions::new(reach, missing.iter().map(|node| node.0)),
             greatest_watermark: watermark,
             slowest_node: tracking.slowest_member(watermark, &view),
             incarnations,
@@ -127,18 +134,22 @@ impl Coverages {
         self.by_group.values_mut().for_each(|coverage| coverage.computed_at = None);
     }
 
+    /// The greatest watermark so far; `None` if this shard serves no token of the group.
+    pub(super) fn greatest_watermark(&self, group: PlacementGroup) -> Option<Timestamp> {
+        self.by_group.get(&group).filter(|it| !it.served.is_empty()).map(|it| it.greatest_watermark)
+    }
+
     /// How far the watermark was behind when it was last computed; `None` if this shard serves no token of the group.
     pub(super) fn lag<D: Disk, R: Runtime>(
         &self,
         cx: &Context<D, R>,
         group: PlacementGroup,
     ) -> Option<CursorLag> {
-        let coverage = self.by_group.get(&group).filter(|it| !it.served.is_empty())?;
-        let age_ms = match coverage.greatest_watermark {
+        let age_ms = match self.greatest_watermark(group)? {
             // Some member has promised nothing, possibly since before this shard started.
             Timestamp::ZERO => cx.now.nanos_since(self.started) / 1_000_000,
             watermark => cx.wall.0.saturating_sub(watermark.wall().0) / 1000,
         };
-        Some(CursorLag { age_ms, slowest_node: coverage.slowest_node.0 })
+        Some(CursorLag { age_ms, slowest_node: self.by_group[&group].slowest_node.0 })
     }
 }

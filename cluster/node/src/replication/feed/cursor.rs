@@ -4,8 +4,8 @@
 //! cursor, and can only be purged after that page. So a cursor is issued under a retention only when all members are known
 //! to have it, and is accepted while it is younger than that retention.
 //!
-//! Invariant: a cursor that may lack a delete is refused. The check uses this shard's hybrid clock, which never goes back and
-//! is at or above every promise from which any replica has derived its purge horizon.
+//! Invariant: a cursor that may lack a delete is refused. The check uses the clock of `aging.rs`, from which this replica
+//! also derives its purge horizon.
 
 use annulus_cluster::NodeId;
 use annulus_engine::disk::Disk;
@@ -14,7 +14,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::wire::changes::{ChangesRequest, Watermark};
 use annulus_net::wire::status::Status;
 
-use super::{FeedRule, copy, history, horizon, refusal};
+use super::{FeedRule, Feeds, copy, history, horizon, refusal};
 use crate::commands::error::AdminError;
 use crate::context::Context;
 use crate::metadata::namespaces::{Feed, Mode, Namespace};
@@ -31,8 +31,7 @@ pub(super) fn check<D: Disk, R: Runtime>(
 ) -> Result<Watermark, AdminError> {
     check_by_own_schema(replication, cx, request).map_err(|error| {
         // A node that has just started, or has a new data directory, may not have the cluster's schema yet.
-        let is_rebuilding =
-            cx.may_lack_data() && !cx.store.gaps().into_iter().all(|it| cx.store.is_founded(it));
+        let is_rebuilding = cx.is_replacing_lost_disk();
         match is_rebuilding || cx.watched.serving.may_be_removed(cx.now, cx.schema.generation()) {
             true => outdated_schema(),
             false => error,
@@ -84,8 +83,18 @@ fn check_by_own_schema<D: Disk, R: Runtime>(
     let retention_ms = retention_ms.unwrap_or(feed.retention_ms());
     let is_copy = since.timestamp == Timestamp::ZERO;
     let oldest = if is_copy { copy_began } else { Some(since.timestamp) };
-    if oldest.is_some_and(|it| is_expired(cx, it, retention_ms)) && feeds.obeys(FeedRule::CursorAge)
+    if oldest.is_some_and(|it| is_expired(feeds, cx, it, retention_ms))
+        && feeds.obeys(FeedRule::CursorAge)
     {
+        // A restart has made this shard count a wait that the other replicas have not counted.
+        let mut promises = replication.replica.tracking.promises();
+        if let Some((node, _)) = promises.find(|(_, promise)| *promise == Timestamp::ZERO) {
+            let message = format!(
+                "cannot continue from the cursor on this node while it waits for node {}; see `annulus status`",
+                node.0
+            );
+            return Err(refusal(Status::UNAVAILABLE, message));
+        }
         let retention = Span(std::time::Duration::from_millis(retention_ms));
         let what = if is_copy { "the full copy has taken longer" } else { "the cursor is older" };
         let message = format!(
@@ -112,10 +121,13 @@ pub(super) fn next<D: Disk, R: Runtime>(
     let lacking = |generation: u64| {
         let mut others =
             topology.nodes().iter().map(|node| node.id).filter(|id| *id != topology.own());
+        let handover = replication.replica.tracking.handover();
+        let has_reached = |node| {
+            replication.settings.has_reached(node, generation)
+                || handover.is_some_and(|it| it.node == node && it.schema_epoch >= generation)
+        };
         // A cursor shows that all members had its generation.
-        others.find(|node| {
-            generation > since.generation && !replication.settings.has_reached(*node, generation)
-        })
+        others.find(|node| generation > since.generation && !has_reached(*node))
     };
     let waits_for = |node: NodeId| {
         let message = format!(
@@ -137,7 +149,7 @@ pub(super) fn next<D: Disk, R: Runtime>(
     let retention_ms = feed.retention_ms_of(generation).unwrap_or(0);
     if since.timestamp == Timestamp::ZERO
         && (complete == Timestamp::ZERO
-            || is_expired(cx, complete, retention_ms)
+            || is_expired(&replication.feeds, cx, complete, retention_ms)
             || history::check_here(cx, Watermark { timestamp: complete, ..since }).is_err())
     {
         return Err(waits_for(slowest_node));
@@ -150,11 +162,12 @@ pub(super) fn next<D: Disk, R: Runtime>(
 }
 
 fn is_expired<D: Disk, R: Runtime>(
+    feeds: &Feeds,
     cx: &Context<D, R>,
     cursor: Timestamp,
     retention_ms: u64,
 ) -> bool {
-    cursor < horizon(cx.store.clock_last(), retention_ms)
+    cursor < horizon(feeds.aging.read(cx.store.clock_last()), retention_ms)
 }
 
 fn outdated_schema() -> AdminError {

@@ -74,7 +74,7 @@ pub(super) fn query_members<D: Disk, R: Runtime>(
     poll: Poll,
     own: Witness,
 ) {
-    let mut replies = present::query_members(replication, cx, &poll);
+    let mut replies = present::query_members(replication, cx, &poll, &[]);
     cx.spawn(async move {
         let (mut is_denied, mut silent) = (own == Witness::Denies, None);
         let checked = loop {

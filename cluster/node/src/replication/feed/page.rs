@@ -13,7 +13,7 @@ use annulus_engine::model::{RecordRef, Timestamp, Token, TokenRange};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{ChangedKeys, KeyRingPosition, Probe, ScanRequest, Shard};
 use annulus_net::server_connection::Charge;
-use annulus_net::wire::changes::{ChangesHead, ChangesRequest};
+use annulus_net::wire::changes::{ChangesHead, ChangesRequest, Exceptions};
 use annulus_net::wire::response::Page;
 use annulus_net::wire::scan::Scan;
 
@@ -57,6 +57,8 @@ pub(super) struct PageReader<D: Disk, R: Runtime> {
     pub(super) shard: Shard<D, R>,
     /// The requested tokens that this shard serves.
     pub(super) served: Vec<TokenRange>,
+    /// What the reader has beyond its cursor.
+    pub(super) known: Exceptions,
     pub(super) disabled_rule: Option<FeedRule>,
 }
 
@@ -69,6 +71,7 @@ impl<D: Disk, R: Runtime> PageReader<D, R> {
         &self,
         request: &ChangesRequest,
         head: ChangesHead,
+        exceptions: Exceptions,
         memory: Option<Charge>,
     ) -> Result<ChangesPage> {
         let mut memory = memory.ok_or(annulus_engine::Error::Busy { what: NO_MEMORY })?;
@@ -81,6 +84,7 @@ impl<D: Disk, R: Runtime> PageReader<D, R> {
             .flatten();
         let mut page = ChangesPage {
             head,
+            exceptions,
             records: empty(request.bytes_max),
             next: None,
             is_from_ring: keys.is_some(),
@@ -103,6 +107,7 @@ impl<D: Disk, R: Runtime> PageReader<D, R> {
         record: &RecordRef<'_>,
     ) -> bool {
         record.timestamp > request.since.timestamp
+            && !self.known.covers(record.timestamp, record.dot.origin.0)
             && (self.disabled_rule != Some(FeedRule::NewerRecords)
                 || record.timestamp <= head.watermark.timestamp)
     }
@@ -119,7 +124,7 @@ impl<D: Disk, R: Runtime> PageReader<D, R> {
         keys: &ChangedKeys,
         page: &mut ChangesPage,
     ) -> Result<()> {
-        let ChangesPage { head, records, .. } = page;
+        let ChangesPage { head, exceptions, records, .. } = page;
         let (namespace, mut offset) = (head.watermark.namespace, request.position.offset);
         // A hot key is sent once, unless it changes while the page waits for the disk.
         let mut sent = BTreeSet::new();
@@ -144,7 +149,7 @@ impl<D: Disk, R: Runtime> PageReader<D, R> {
         }
         if offset < head.position.offset {
             // The keys that were left may have writes below the watermark.
-            head.watermark = request.since;
+            (head.watermark, *exceptions) = (request.since, self.known);
         }
         head.position.offset = offset;
         Ok(())
@@ -160,11 +165,11 @@ impl<D: Disk, R: Runtime> PageReader<D, R> {
                 *next = Some((first, Vec::new()));
                 return Ok(());
             }
-            let has_after = first == request.from && !request.after.is_empty();
+            let has_after = first == request.from && !request.after_key().is_empty();
             // Records of other namespaces are visited too, so that they count as examined.
             let scan = ScanRequest {
                 range: TokenRange { first, last: range.last },
-                after: has_after.then_some((namespace, &request.after[..])),
+                after: has_after.then_some((namespace, request.after_key())),
                 namespace: None,
                 newer_than: request.since.timestamp,
             };

@@ -1,10 +1,11 @@
 //! Finds a timestamp that covers every write acknowledged so far, for a reader that ends when it has caught up.
 //!
 //! Invariant: the result is at or above the clock that each member had after the request arrived. The wall clock would not
-//! do: timestamps run ahead of it after a restart, and on a node whose clock is ahead.
+//! do: timestamps run ahead of it after a restart, and on a node whose clock is ahead. A node that has handed over is not
+//! asked. It has acknowledged nothing above its promise if all other members still vouch for its handover.
 
 use annulus_cluster::NodeId;
-use annulus_cluster::anti_entropy::PeerShard;
+use annulus_cluster::anti_entropy::{Handover, PeerShard, Tracking};
 use annulus_cluster::message::FORWARD_HOPS_MAX;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{NamespaceId, PartitionId, Timestamp, WallMicros};
@@ -16,7 +17,7 @@ use futures_channel::oneshot;
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
 
 use super::history::Witness;
-use super::{page, refusal, refuse};
+use super::{missing, page, refusal, refuse};
 use crate::commands::error::AdminError;
 use crate::context::Context;
 use crate::context::answer::Origin;
@@ -34,19 +35,37 @@ const MARGIN_US: u64 = 2_000;
 pub(super) fn request_clocks<D: Disk, R: Runtime>(
     replication: &mut Replication,
     cx: &mut Context<D, R>,
-    poll: Poll,
+    mut poll: Poll,
 ) {
-    let (mut greatest, mut replies) = (own_present(cx), query_members(replication, cx, &poll));
+    let tracking = &replication.replica.tracking;
+    let allows_missing = poll.request.exceptions().is_some();
+    let mut skipped = if allows_missing { missing::nodes(cx, tracking) } else { Vec::new() };
+    poll.left_out = skipped.iter().map(|node| node.0).collect();
+    let handover = tracking.handover().filter(|it| !skipped.contains(&it.node));
+    skipped.extend(handover.map(|it| it.node));
+    let promises = tracking.promises().filter(|(node, _)| skipped.contains(node));
+    let mut greatest = promises.map(|(_, promise)| promise).fold(own_present(cx), Timestamp::max);
+    let mut replies = query_members(replication, cx, &poll, &skipped);
     cx.spawn(async move {
         let present = loop {
             match replies.next().await {
-                Some(Ok(head)) => greatest = greatest.max(head.present),
+                Some(Ok(head)) => match handover {
+                    Some(it) if (head.position.shard, head.position.ring) != name_of(it) => {
+                        break Err(unreachable(it.node));
+                    }
+                    _ => greatest = greatest.max(head.present),
+                },
                 Some(Err(node)) => break Err(unreachable(node)),
                 None => break Ok(greatest),
             }
         };
         Done::Changes(Box::new((poll, PollStep::ClocksRead(present))))
     });
+}
+
+/// How the reply to [`OWN_CLOCK`] names the handover that its sender vouches for, in `position.shard` and `position.ring`.
+fn name_of(handover: Handover) -> (u32, u64) {
+    (handover.node.0, handover.boot_epoch)
 }
 
 /// The shard's clock, or a little more: a cursor above the reserved timestamps is unknown to every copy of the data
@@ -56,11 +75,13 @@ fn own_present<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Timestamp {
     cx.store.clock_last().max(Timestamp::new(WallMicros(reserved + MARGIN_US), 0))
 }
 
-/// Sends [`OWN_CLOCK`] with the reader's cursor to those shards. Yields each reply, or the node that has sent none.
+/// Sends [`OWN_CLOCK`] with the reader's cursor to those shards, except of the `skipped` nodes. Yields each reply, or the
+/// node that has sent none.
 pub(super) fn query_members<D: Disk, R: Runtime>(
     replication: &mut Replication,
     cx: &mut Context<D, R>,
     poll: &Poll,
+    skipped: &[NodeId],
 ) -> impl Stream<Item = Result<ChangesHead, NodeId>> + Unpin + use<D, R> {
     let (partitioning, since) = (cx.map.partitioning(), poll.request.since);
     // Time is left to report the node that has not replied.
@@ -79,7 +100,7 @@ pub(super) fn query_members<D: Disk, R: Runtime>(
         forwards.forward(cx, route, request, deadline, Origin::Task(sender)).ok()?;
         Some(receiver)
     };
-    let peers = replication.replica.tracking.peer_shards();
+    let peers = replication.replica.tracking.peer_shards().filter(|it| !skipped.contains(&it.node));
     peers.map(|peer| head_of(peer.node, query(peer))).collect::<FuturesUnordered<_>>()
 }
 
@@ -101,10 +122,16 @@ fn unreachable(node: NodeId) -> AdminError {
 }
 
 /// Answers a request with the flag [`OWN_CLOCK`].
-pub(super) fn reply_with_own_clock<D: Disk, R: Runtime>(cx: &Context<D, R>, poll: Poll) {
+pub(super) fn reply_with_own_clock<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    tracking: &Tracking,
+    poll: Poll,
+) {
     let mut head = ChangesHead { present: own_present(cx), ..ChangesHead::default() };
     head.slowest_node = Witness::of(cx, poll.request.since.timestamp) as u32;
     head.position.node = cx.network.topology.own().0;
+    (head.position.shard, head.position.ring) =
+        tracking.handover().map(name_of).unwrap_or_default();
     if !matches!(poll.origin, Origin::Forward { .. }) {
         return refuse(
             cx,

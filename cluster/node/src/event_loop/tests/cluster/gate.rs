@@ -115,6 +115,10 @@ fn cause(cluster: &mut Cluster, obstacle: Obstacle) {
         Obstacle::ClockOff(micros) => {
             node.server.cx.watched.serving.set_clock(ClockState::Off(micros.cast_signed()));
         }
+        Obstacle::HandedOver => {
+            node.server.cx.store.suspend_versions();
+            node.server.cx.watched.serving.set_open(false);
+        }
     }
 }
 
@@ -129,6 +133,7 @@ fn every_kind_of_request_is_refused_at_once_for_the_reasons_of_its_kind() {
         (Obstacle::MayBeRemoved, "xxxxxxxx."),
         (Obstacle::ClockUnknown, ".xx.x...."),
         (Obstacle::ClockOff(9_000_000), ".xx.x...."),
+        (Obstacle::HandedOver, ".xx.x...."),
     ];
     for (obstacle, expected) in rows {
         let (mut cluster, locks) = running(3);

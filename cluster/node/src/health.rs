@@ -3,11 +3,12 @@
 //!
 //! [`assess`] is the only source of the state that `status`, `top`, the console, the metrics and the probes show.
 //! `quorums.rs` counts the replicas, `faults.rs` defines what a node reports about itself, and `traffic.rs` its load.
-//! `reported.rs` holds the faults of all members for the coordinators.
+//! `reported.rs` holds the faults of all members for the coordinators, and `disk_speed.rs` decides when a disk is slow.
 //!
 //! Invariant: `assess` is pure, and off the request path. The cost is O(nodes + partitions × replicas × distinct
 //! settings), so it does not grow with the number of namespaces that have the same settings.
 
+mod disk_speed;
 mod faults;
 mod quorums;
 mod reported;
@@ -23,6 +24,8 @@ use annulus_cluster::rebalance::MemberState;
 use annulus_cluster::{NodeId, Topology};
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::health::disk_speed::DiskSpeed;
 pub use crate::health::faults::{Fault, Faults, Outage};
 use crate::health::quorums::{Blocker, Outcome, Quorums};
 pub(crate) use crate::health::reported::ReportedFaults;

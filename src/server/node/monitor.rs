@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use annulus_cluster::Topology;
 use annulus_node::health::{
-    Assessment, Fault, Faults, HealthState, NodeCondition, Reach, Traffic, assess,
+    Assessment, DiskSpeed, Fault, Faults, HealthState, NodeCondition, Reach, Traffic, assess,
 };
 use annulus_node::metadata::member_commands::Planned;
 use annulus_node::metadata::namespaces::Schema;
@@ -58,6 +58,7 @@ pub(crate) struct DiskState {
     probe_steps: AtomicU64,
     is_stalled: AtomicBool,
     has_failed: AtomicBool,
+    speed: RwLock<DiskSpeed>,
 }
 
 /// The arguments of [`assess`].
@@ -235,9 +236,12 @@ impl Monitor {
 
 impl DiskState {
     /// Runs a probe, which is pending until it returns.
+    #[expect(clippy::disallowed_methods, reason = "the probe has its own thread")]
     pub(crate) fn while_probing<T>(&self, probe: impl FnOnce() -> T) -> T {
         self.probe_steps.fetch_add(1, Ordering::Relaxed);
+        let began = Instant::now();
         let result = probe();
+        write(&self.speed).note_probe(began.elapsed());
         self.probe_steps.fetch_add(1, Ordering::Relaxed);
         result
     }
@@ -261,6 +265,7 @@ impl DiskState {
         Faults::default()
             .with(Fault::DiskStalled, self.is_stalled.load(Ordering::Relaxed))
             .with(Fault::DiskFailed, self.has_failed.load(Ordering::Relaxed))
+            .with(Fault::DiskSlow, cloned(&self.speed).is_slow())
     }
 }
 

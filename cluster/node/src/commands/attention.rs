@@ -45,6 +45,7 @@ fn of_fault(id: u32, fault: Fault) -> Option<Attention> {
             "check its disk (dmesg), and stop the node if the disk does not recover"
         }
         Fault::DiskFailed => "read its log, and check its disk: dmesg, smartctl -a",
+        Fault::DiskSlow => "check its disk and what else uses it: iostat -x 1, smartctl -a",
         Fault::Incomplete => "keep all other nodes running until it has caught up",
         Fault::Damaged => {
             "wait for the rebuild from other replicas, or restore a backup if there are none"

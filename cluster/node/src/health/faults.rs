@@ -43,6 +43,8 @@ pub enum Fault {
     Behind = 13,
     /// The node cannot store the cluster's current users and namespaces, so it refuses clients.
     MetadataOutdated = 14,
+    /// Writes and syncs have been slow for several seconds, so other replicas coordinate the writes.
+    DiskSlow = 15,
 }
 
 /// A set of faults. In JSON it is a list of names.
@@ -96,6 +98,7 @@ impl Fault {
         Fault::MajorityLost,
         Fault::Behind,
         Fault::MetadataOutdated,
+        Fault::DiskSlow,
     ];
 
     /// The name in JSON and in the metrics.
@@ -117,6 +120,7 @@ impl Fault {
             Fault::MajorityLost => "majority_lost",
             Fault::Behind => "behind",
             Fault::MetadataOutdated => "metadata_outdated",
+            Fault::DiskSlow => "disk_slow",
         }
     }
 
@@ -139,17 +143,19 @@ impl Fault {
             Fault::MajorityLost => "partitions that have lost a majority of their replicas",
             Fault::Behind => "not caught up after a full disk",
             Fault::MetadataOutdated => "outdated metadata that it cannot replace",
+            Fault::DiskSlow => "a slow disk",
         }
     }
 
-    /// Whether the fault makes the cluster degraded. Most nodes never need a metadata vote.
+    /// Whether the fault makes the cluster degraded. Most nodes never need a metadata vote, and a slow disk still
+    /// counts for every quorum.
     pub(super) fn degrades(self) -> bool {
-        self != Fault::NoMetadata
+        !matches!(self, Fault::NoMetadata | Fault::DiskSlow)
     }
 
     /// Whether quorums of the node's partitions must be able to do without it.
     pub(super) fn weakens_quorums(self) -> bool {
-        !matches!(self, Fault::DiskLow | Fault::ClockWrong | Fault::NoMetadata)
+        !matches!(self, Fault::DiskLow | Fault::ClockWrong | Fault::NoMetadata | Fault::DiskSlow)
     }
 }
 
@@ -218,6 +224,12 @@ impl Faults {
     #[inline]
     pub(crate) fn stores_data(self) -> bool {
         !self.contains(Fault::DiskFull) && self.breakdown().is_none()
+    }
+
+    /// Whether the node can do so without a delay.
+    #[inline]
+    pub(crate) fn stores_promptly(self) -> bool {
+        self.stores_data() && !self.contains(Fault::DiskSlow)
     }
 
     /// Whether the node serves reads although it misses writes that other nodes acknowledge.

@@ -1,6 +1,7 @@
-//! Keeps requests that append to the log away from replicas that cannot store data, such as those with a full disk.
+//! Keeps requests that append to the log away from replicas that cannot store data, such as those with a full disk,
+//! and from replicas with a slow disk.
 //!
-//! A coordinator or proposer appends a write to its own log first, so the request fails there although the other
+//! A coordinator or proposer appends a write to its own log first, so the request fails or waits there although the other
 //! replicas could store it. A linearizable get may have to propose too.
 //!
 //! Invariant: this only chooses among the nodes that [`plan`] may choose anyway, or refuses a put before anything is
@@ -17,7 +18,7 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::health::Fault;
+use crate::health::{Fault, Faults};
 use crate::metadata::namespaces::{Mode, Namespace};
 use crate::replication::conditions::{faults_of, faults_of_any};
 use crate::replication::coordinator::{defaults, requirement_of};
@@ -51,7 +52,8 @@ pub(super) fn plan_request<D: Disk, R: Runtime>(
     Ok(plan_append(cx, health, planned, sender, accepts))
 }
 
-/// As [`plan`], but prefers the replicas that can store data. If none is available, a full one still accepts deletes.
+/// As [`plan`], but prefers the replicas that can store data, and among them those without a slow disk. If none is
+/// available, a full one still accepts deletes.
 #[inline]
 pub(super) fn plan_append<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
@@ -61,8 +63,14 @@ pub(super) fn plan_append<D: Disk, R: Runtime>(
     accepts: impl Fn(NodeId) -> bool,
 ) -> Plan {
     let (topology, own) = (&*cx.network.topology, cx.network.topology.own());
-    let stores = |node| faults_of(cx, node).stores_data();
-    if !faults_of_any(cx).stores_data() && !planned.replicas.iter().copied().all(stores) {
+    if faults_of_any(cx).stores_promptly() {
+        return plan(topology, health, cx.now, planned, accepts);
+    }
+    for is_preferred in [Faults::stores_promptly, Faults::stores_data] {
+        let stores = |node| is_preferred(faults_of(cx, node));
+        if planned.replicas.iter().copied().all(stores) {
+            break;
+        }
         let is_fit = planned.is_fit && planned.replicas.contains(&own) && stores(own);
         // The sender has passed the request on, perhaps for a fault that it has not reported yet.
         let is_better = |node| node != sender && stores(node) && accepts(node);

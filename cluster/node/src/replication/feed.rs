@@ -405,7 +405,15 @@ fn other_server<D: Disk, R: Runtime>(
     let request = PlanRequest { routing, replicas, hops: poll.hops, is_fit: is_served };
     let is_sender = |node| matches!(poll.origin, Origin::Forward { from, .. } if from.node == node);
     let accepts = |node| !is_sender(node) && replication.accepts_forwards(cx.now, node);
-    match plan(topology, replication.operations.health(), cx.now, request, accepts) {
+    // The watermark of a replica stands still or lags if its disk is full or slow.
+    let stores = |node| super::conditions::faults_of(cx, node).stores_promptly();
+    let is_fit = is_served && (poll.hops > 0 || stores(topology.own()));
+    let (health, preferred) = (replication.operations.health(), PlanRequest { is_fit, ..request });
+    let planned = match plan(topology, health, cx.now, preferred, |it| accepts(it) && stores(it)) {
+        Plan::Unavailable => plan(topology, health, cx.now, request, accepts),
+        planned => planned,
+    };
+    match planned {
         Plan::Forward(node) => Some(node),
         Plan::Here | Plan::Unavailable => None,
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use annulus_net::client::{Client, Error};
 use annulus_net::wire::Status;
 use annulus_node::commands::{
-    AdminCommand, ClusterStatus, Command, JournalRequest, JournalStep, StatusReply,
+    AdminCommand, ClusterStatus, Command, JournalRequest, JournalStep, NodeRow, StatusReply,
 };
 use annulus_node::health::Fault;
 use futures_util::future::join_all;
@@ -23,6 +23,9 @@ use super::{BackupError, Connector, Result, backup_error, send_command};
 
 /// Time for a node to accept a connection, or to reply to a request that needs no disk.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for a node that no other node reaches to accept a connection. It is still tried, because it may only be cut off
+/// from its peers.
+const DOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for a node to flush its memory.
 pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -43,22 +46,30 @@ pub(super) struct ReachableNodes {
 
 /// The IDs and client addresses of all nodes.
 pub(super) async fn members(connector: &Connector) -> Result<Vec<(u32, Option<String>)>> {
+    Ok(rows(connector).await?.into_iter().map(|row| (row.id, row.address)).collect())
+}
+
+async fn rows(connector: &Connector) -> Result<Vec<NodeRow>> {
     let client = connector.connect(None).await?;
     let status: StatusReply = send_command(&client, &Command::Status, FLUSH_TIMEOUT).await?;
     let addresses = status.nodes.iter().filter_map(|row| row.address.clone());
     connector.session.addresses.replace(addresses.collect());
-    Ok(status.nodes.into_iter().map(|row| (row.id, row.address)).collect())
+    Ok(status.nodes)
 }
 
 /// Connects to all nodes.
 pub(super) async fn reach(connector: &Connector) -> Result<ReachableNodes> {
-    let probes = members(connector).await?.into_iter().map(async |(id, address)| {
-        let Ok(node) = Node::connect(connector, id, address).await else { return (id, None) };
-        let probe = node.journal_command("probe", JournalStep::Renew);
-        let reply =
-            node.client().admin(probe.name(), &probe.arguments(), Some(REPLY_TIMEOUT)).await;
-        (id, Some((node, reply)))
-    });
+    let probes =
+        rows(connector).await?.into_iter().map(async |NodeRow { id, address, state, .. }| {
+            let timeout = if state == "down" { DOWN_TIMEOUT } else { REPLY_TIMEOUT };
+            let connected =
+                tokio::time::timeout(timeout, Node::connect(connector, id, address)).await;
+            let Ok(Ok(node)) = connected else { return (id, None) };
+            let probe = node.journal_command("probe", JournalStep::Renew);
+            let reply =
+                node.client().admin(probe.name(), &probe.arguments(), Some(REPLY_TIMEOUT)).await;
+            (id, Some((node, reply)))
+        });
     let mut reached =
         ReachableNodes { nodes: Vec::new(), unreachable: Vec::new(), outdated: Vec::new() };
     for (id, probed) in join_all(probes).await {

@@ -2,6 +2,7 @@
 //! `cargo test --workspace --test simulation repair::` runs one module.
 
 mod absent;
+mod availability;
 mod clocks;
 mod cluster;
 mod engine_concurrent;

@@ -16,7 +16,8 @@
 //! changes, `history_log.rs` the clients' histories, `drive.rs` the event loop, `findings.rs` the checks
 //! after a run, `restores.rs` disks restored from a copy, `archives.rs` backups and the archive,
 //! `point_in_time.rs` restores of them, `backups.rs` backups as earlier releases make them,
-//! `redis.rs` the Redis clients, `items.rs` the clients of ordered items.
+//! `redis.rs` the Redis clients, `items.rs` the clients of ordered items, `scripted.rs` clients that are
+//! `async` functions, `monitor.rs` the faults and the readiness of nodes.
 //! Nodes are numbered from 0; as origins of writes, from 1.
 
 mod archives;
@@ -30,14 +31,16 @@ mod history_log;
 mod host;
 mod items;
 mod members;
+mod monitor;
 mod nodes;
 mod operator;
 mod options;
 mod point_in_time;
 mod redis;
 mod restores;
+pub(crate) mod scripted;
 mod services;
-mod users;
+pub(crate) mod users;
 mod wires;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,6 +54,7 @@ use annulus_engine::shard::Shard;
 use annulus_engine::sim::{Rng, SimDisk, SimDiskOptions, SimExecutor, SimRuntime};
 use annulus_net::wire::status::Status as ReplyStatus;
 use annulus_node::ConnectionKey;
+use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metrics::ShardSnapshot;
 use client::Client;
 pub use feed::FeedOptions;
@@ -118,6 +122,7 @@ pub struct SimCluster {
     redis: RedisClients,
     items: ItemClients,
     feeds: feed::FeedReaders,
+    scripted: scripted::Scripted,
     /// The operator that changes membership; none if membership is fixed.
     membership_operator: Option<usize>,
     /// The number of schemas already processed for new and removed members.
@@ -183,6 +188,8 @@ impl SimCluster {
             knows_log_ends: options.knows_log_ends,
             redis: RedisOptions::default(),
             disabled_feed_rule: None,
+            is_monitored: false,
+            has_random_losses: true,
             schemas: (0..all).map(|it| (it < options.nodes).then(|| first.clone())).collect(),
             generations: Rc::new(services::Generations::new(executor.runtime()).into()),
         };
@@ -284,6 +291,7 @@ impl SimCluster {
             redis: RedisClients::default(),
             items: ItemClients::default(),
             feeds: feed::FeedReaders::default(),
+            scripted: scripted::Scripted::default(),
             membership_operator,
             tended: 0,
             joins_requested: options.nodes,
@@ -303,6 +311,25 @@ impl SimCluster {
             event_log: Vec::new(),
             turns: 0,
         }
+    }
+
+    /// Turns off the faults that no test has injected: refused messages between shards, lost requests of backups, and
+    /// the stalls of tiny logs and memtables. Call it before the first node starts.
+    pub(crate) fn remove_incidental_faults(&mut self) {
+        self.common.has_random_losses = false;
+        let (options, usual) = (&mut self.common.options, Options::default());
+        options.log.batch_size = usual.log.batch_size;
+        options.log.overlap_size = usual.log.overlap_size;
+        (options.log.segment_size, options.memtable_size) = (512 << 10, 1 << 20);
+        (options.cache_size, options.block_size) = (1 << 20, usual.block_size);
+    }
+
+    /// Replaces the schema with which the nodes start.
+    pub(crate) fn change_first_schema(&mut self, change: impl FnOnce(Schema) -> Schema) {
+        let first = self.common.schemas[0].as_deref().expect("the first node is a member");
+        let schema = Rc::new(change(first.clone()));
+        self.common.generations.borrow_mut().note(host::node_id(0), &schema);
+        self.common.schemas.iter_mut().flatten().for_each(|first| *first = Rc::clone(&schema));
     }
 
     /// The current virtual time.

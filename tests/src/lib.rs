@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod availability;
 pub mod calls;
 pub mod checker;
 pub mod cluster;

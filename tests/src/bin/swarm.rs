@@ -15,6 +15,7 @@ use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use annulus_engine::sim::Rng;
+use annulus_tests::availability::AvailabilityScenario;
 use annulus_tests::cluster_scenario::ClusterScenario;
 use annulus_tests::concurrent_scenario;
 use annulus_tests::engine_scenario::{self, CrashScenario};
@@ -60,6 +61,7 @@ const KINDS: &[Kind] = &[
     ("redis", run_redis),
     ("items", run_items),
     ("feed", run_feed),
+    ("availability", run_availability),
 ];
 
 thread_local! {
@@ -146,6 +148,12 @@ fn run_items(seed: u64) {
 
 fn run_feed(seed: u64) {
     if let Err(found) = FeedScenario::draw(seed).run() {
+        panic!("{found}");
+    }
+}
+
+fn run_availability(seed: u64) {
+    if let Err(found) = AvailabilityScenario::draw(seed).run() {
         panic!("{found}");
     }
 }

@@ -173,7 +173,7 @@ impl SimCluster {
             let delay = self.rng.below(delay_max);
             self.drive(delay);
             // Sometimes the request is lost.
-            if !self.is_up(node) || self.rng.one_in(40) {
+            if !self.is_up(node) || (self.common.has_random_losses && self.rng.one_in(40)) {
                 continue;
             }
             for part in parts.iter().filter(|part| part.address.node == node) {

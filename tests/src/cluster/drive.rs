@@ -13,6 +13,7 @@ use super::client::ClientAction;
 use super::host::{Change, node_id};
 use super::items::is_item_client;
 use super::redis::is_redis;
+use super::scripted::is_scripted;
 use super::wires::{Delivery, NodeSet, Output};
 use super::{Route, SimCluster, feed, operator, users};
 use crate::checker::Violation;
@@ -192,7 +193,7 @@ impl SimCluster {
         let output = node.hosts[address.shard as usize].turn(
             &waiting,
             reachable,
-            &self.common.shard_counts,
+            &self.common,
             &mut self.rng,
         );
         let (is_removed, host) = (output.is_removed, &node.hosts[address.shard as usize]);
@@ -213,6 +214,9 @@ impl SimCluster {
             }
         }
         self.hang_up(&output.closed);
+        if self.common.is_monitored && address.shard == 0 {
+            self.note_faults(address.node);
+        }
         if is_removed && self.is_up(address.node) {
             self.note(format!("node {} is removed", address.node));
             self.stop(address.node);
@@ -252,6 +256,9 @@ impl SimCluster {
                     if host.takes_input() {
                         host.push_input(input);
                     }
+                }
+                Delivery::ToClient(_, key, output) if is_scripted(key) => {
+                    self.scripted.deliver(key, output);
                 }
                 Delivery::ToClient(_, key, output) if is_redis(key) => {
                     self.redis.deliver(key, output, now, &mut actions);
@@ -305,7 +312,11 @@ impl SimCluster {
     fn address_for(&mut self, key: ConnectionKey, number: u32, node: u32) -> ShardAddress {
         let shards = self.shard_count(node);
         match number.checked_sub(operator::FIRST) {
-            _ if is_redis(key) || is_item_client(key) || feed::NUMBERS.contains(&number) => {
+            _ if is_scripted(key)
+                || is_redis(key)
+                || is_item_client(key)
+                || feed::NUMBERS.contains(&number) =>
+            {
                 let shard = u32::try_from(self.rng.below(shards.into())).expect("a few shards");
                 ShardAddress { node, shard }
             }

@@ -26,6 +26,7 @@ use annulus_engine::sim::{Rng, SimDisk, SimDiskOptions, SimExecutor, SimRuntime}
 use annulus_net::server_connection::{ConnectionOptions, ServerInfo};
 use annulus_net::wire::boots::BootInfo;
 use annulus_net::wire::hello::{FEATURE_ITEMS, FEATURE_ONCE, Limits, VERSION, Welcome};
+use annulus_node::health::Faults;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metrics::ShardSnapshot;
 use annulus_node::{
@@ -33,6 +34,7 @@ use annulus_node::{
     Verdict, Wires as _,
 };
 
+use super::monitor::Monitor;
 use super::redis::{RedisOptions, is_redis};
 use super::services::{Generations, ServicesOf, SharedServices, SimServices};
 use super::wires::{Input, NodeSet, SimLinks, SimMesh, SimWires};
@@ -96,6 +98,10 @@ pub(super) struct Common {
     pub(super) knows_log_ends: bool,
     pub(super) redis: RedisOptions,
     pub(super) disabled_feed_rule: Option<annulus_node::FeedRule>,
+    /// Whether nodes detect and gossip their faults.
+    pub(super) is_monitored: bool,
+    /// Whether some messages between shards are refused, and some requests of backups are lost.
+    pub(super) has_random_losses: bool,
     /// By node, its schema on a new disk; none for one that has not joined.
     pub(super) schemas: Vec<Option<Rc<Schema>>>,
     /// All schemas that any node ever had.
@@ -192,6 +198,26 @@ impl Host {
         match &self.stage {
             Stage::Up(server) => Some(server.shard().clone()),
             _ => None,
+        }
+    }
+
+    /// The shard server, while it runs or drains.
+    pub(super) fn server(&self) -> Option<&SimShardServer> {
+        match &self.stage {
+            Stage::Up(server) | Stage::Draining(server, _) => Some(server),
+            _ => None,
+        }
+    }
+
+    /// The monitor of its node; none if it is not running.
+    pub(super) fn monitor(&self) -> Option<Rc<Monitor>> {
+        self.services.as_ref().map(|(services, _)| Rc::clone(&services.monitor))
+    }
+
+    pub(super) fn note_condition(&mut self, faults: Faults) {
+        if let Stage::Up(server) | Stage::Draining(server, _) = &mut self.stage {
+            server.note_condition(faults, None);
+            self.dirty = true;
         }
     }
 
@@ -324,7 +350,7 @@ impl Host {
                         server.set_keeps_order(common.keeps_order);
                         server.disable_feed_rule(common.disabled_feed_rule);
                         server.set_redis_mode(common.redis.mode);
-                        server.serve_redis_scripts(Arc::default());
+                        server.serve_redis_scripts(Arc::clone(&services.scripts));
                         self.services = Some((Rc::clone(&services), services.changes()));
                         self.stage = Stage::Up(Box::new(server));
                         self.dirty = true;
@@ -373,7 +399,7 @@ impl Host {
         &mut self,
         mesh_waiting: &[usize],
         reachable: NodeSet,
-        shard_counts: &[u32],
+        common: &Common,
         rng: &mut Rng,
     ) -> TurnOutput {
         let (server, drain_until) = match &mut self.stage {
@@ -415,7 +441,7 @@ impl Host {
         }
         for node in self.links.differences(reachable) {
             match reachable.contains(node) {
-                true => server.peer_up(node, shard_counts[node.0 as usize - 1]),
+                true => server.peer_up(node, common.shard_counts[node.0 as usize - 1]),
                 false => server.peer_down(node),
             }
         }
@@ -424,6 +450,7 @@ impl Host {
             let from = PeerShard { node: node_id(from.node), shard: from.shard };
             server.peer_message(from, boot_epoch, &bytes, &mut self.wires);
         }
+        let rng = common.has_random_losses.then_some(rng);
         let mut mesh = SimMesh { waiting: mesh_waiting, sent: Vec::new(), rng };
         let mut links = SimLinks { up: reachable, sent: Vec::new() };
         let worked = server.turn(&mut self.wires, &mut mesh, &mut links);

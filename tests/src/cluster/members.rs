@@ -59,8 +59,15 @@ impl SimCluster {
 
     /// Lets the next spare node join. Does nothing if there is none.
     pub fn join_next(&mut self) {
+        if let Some(arguments) = self.next_join() {
+            self.change_members(member_commands::JOIN, arguments);
+        }
+    }
+
+    /// The arguments with which the next spare node joins.
+    pub(crate) fn next_join(&mut self) -> Option<String> {
         if self.joins_requested >= self.node_count() {
-            return;
+            return None;
         }
         let peer = peer_address(self.joins_requested, self.nodes_per_host);
         let dc = data_centre(self.joins_requested, self.centres);
@@ -69,9 +76,8 @@ impl SimCluster {
         let (weight, disk_free) = (Weight::ONE.0, 0);
         let join =
             member_commands::Join { peer, dc, rack, weight, disk_free, level_min, level_max };
-        let arguments = serde_json::to_string(&join).expect("plain text");
         self.joins_requested += 1;
-        self.change_members(member_commands::JOIN, arguments);
+        Some(serde_json::to_string(&join).expect("plain text"))
     }
 
     /// Removes a node from the cluster, if it is a member.

@@ -9,6 +9,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::consensus::{Acceptor, RegisterId};
@@ -16,13 +17,16 @@ use annulus_engine::model::{Instant, WallMicros};
 use annulus_engine::runtime::Runtime as _;
 use annulus_engine::sim::{SimDisk, SimRuntime};
 use annulus_net::wire::status::Status;
-use annulus_node::commands::NsOutcome;
 use annulus_node::commands::change::SchemaChange;
+use annulus_node::commands::{Command, NsOutcome};
 use annulus_node::metadata::acceptor::{Registers, state_of};
 use annulus_node::metadata::compression::Compression;
+use annulus_node::metadata::member_commands::Planned;
 use annulus_node::metadata::namespaces::{self, Schema};
-use annulus_node::{AdminJob, NodeServices, Recalled, Vote};
+use annulus_node::{AdminJob, NodeServices, Recalled, RedisScripts, Vote};
 use futures_util::lock::Mutex;
+
+use super::monitor::Monitor;
 
 /// Every schema that any node ever had, by generation.
 pub(super) struct Generations {
@@ -100,6 +104,8 @@ pub(super) struct SimServices {
     changing: Mutex<()>,
     registers: Mutex<Registers>,
     generations: Rc<RefCell<Generations>>,
+    pub(super) monitor: Rc<Monitor>,
+    pub(super) scripts: Arc<RedisScripts>,
 }
 
 /// Opened by the first shard of a node that starts, and shared with the others.
@@ -145,6 +151,8 @@ impl SimServices {
             changing: Mutex::new(()),
             registers: Mutex::new(registers),
             generations,
+            monitor: Rc::default(),
+            scripts: Arc::default(),
         });
         *shared = Some(Rc::clone(&services));
         Ok(services)
@@ -176,8 +184,22 @@ impl NodeServices for ServicesOf {
         self.2
     }
 
-    fn begin(&self, _command: &str, _arguments: &str) -> AdminJob {
-        Box::pin(std::future::ready(Ok(Vec::new())))
+    fn begin(&self, command: &str, _arguments: &str) -> AdminJob {
+        let is_status = command == Command::Status.name();
+        let reply = if is_status { self.0.monitor.status(self.0.node.0) } else { Vec::new() };
+        Box::pin(std::future::ready(Ok(reply)))
+    }
+
+    fn set_planned_stops(&self, stops: Vec<Planned>) {
+        self.0.monitor.planned_stops.replace(stops);
+    }
+
+    fn planned_stops(&self) -> Vec<Planned> {
+        self.0.monitor.planned_stops.borrow().clone()
+    }
+
+    fn note_can_vote(&self, shard: u32, _generation: u32) {
+        self.0.monitor.voting_shards.borrow_mut().insert(shard);
     }
 
     fn client_address(&self) -> String {

@@ -15,15 +15,15 @@ use super::operator::Operator;
 use super::{LWW, SimCluster};
 
 /// The user of all others.
-pub(super) const DEFAULT_USER: &str = "everybody";
+pub(crate) const DEFAULT_USER: &str = "everybody";
 pub(super) const RESTRICTED: &str = "restricted";
 
-pub(super) fn login(name: &str) -> Login {
+pub(crate) fn login(name: &str) -> Login {
     let (name, secret) = (name.to_owned(), [7; SECRET_SIZE]);
     Login { name, secret, addresses: Vec::new(), authority: None }
 }
 
-fn add(name: &str, cluster: &[&str], on_default: &[&str]) -> Command {
+pub(crate) fn add(name: &str, cluster: &[&str], on_default: &[&str]) -> Command {
     let owned = |words: &[&str]| words.iter().map(|&word| word.to_owned()).collect();
     let hash = SecretHash::of(&login(name).secret).0;
     Command::UserAdd(UserAdd {

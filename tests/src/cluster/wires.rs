@@ -287,13 +287,14 @@ pub(super) struct SimMesh<'a> {
     /// Number of waiting messages, by shard.
     pub(super) waiting: &'a [usize],
     pub(super) sent: Vec<(u32, Message)>,
-    pub(super) rng: &'a mut Rng,
+    /// Chooses messages that are refused although the inbox has room.
+    pub(super) rng: Option<&'a mut Rng>,
 }
 
 impl Peers for SimMesh<'_> {
     fn send(&mut self, shard: u32, message: Message) -> Result<(), Message> {
         let waiting = self.waiting.get(shard as usize).copied().unwrap_or(INBOX_MAX);
-        if waiting >= INBOX_MAX || self.rng.one_in(1000) {
+        if waiting >= INBOX_MAX || self.rng.as_mut().is_some_and(|rng| rng.one_in(1000)) {
             return Err(message);
         }
         self.sent.push((shard, message));

@@ -1,0 +1,60 @@
+//! The cells of the table that cannot hold, each with the argument why. The guarantees page has the same list.
+//!
+//! Invariant: a listed cell fails with an error or waits, and never has a wrong result. A cell that fails because of a
+//! defect does not belong here.
+
+/// What a row requires of the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Need {
+    /// A quorum, in which fallback replicas count.
+    Quorum,
+    /// A majority of a key's own replicas that can write.
+    Majority,
+    /// A timestamp up to which every node's writes are known.
+    Watermark,
+    /// All old replicas of a partition send their writes.
+    OldReplicas,
+    /// All replicas of a partition can also store writes.
+    AllReplicas,
+}
+
+impl Need {
+    /// Whether a row always fails without it. The others depend on which partitions move.
+    pub(super) fn is_certain(self) -> bool {
+        !matches!(self, Need::OldReplicas | Need::AllReplicas)
+    }
+}
+
+/// The columns in which a node can neither hand over its writes nor promise anything.
+const SILENT: &[&str] = &[
+    "killed",
+    "paused",
+    "cut off",
+    "cannot receive",
+    "cannot send",
+    "disk stalled",
+    "disk failing",
+    "killed in a new cluster",
+    "two crashes while one is down",
+];
+const STOPPED: &[&str] = &["stopped", "drained"];
+
+/// Whether the impairment of this column takes away what a row needs.
+pub(super) fn is_limited(column: &str, needs: Need) -> bool {
+    let columns: &[&[&str]] = match needs {
+        Need::Quorum => &[],
+        // Some keys have two of their three replicas on the full disks. A fallback replica cannot vote for them,
+        // because two majorities would no longer have a node in common.
+        Need::Majority => &[&["two disks full"]],
+        // The node may have acknowledged a write that no other node has, with any timestamp above its last promise. A
+        // cursor or an `as_of` beyond that promise would claim to include the write.
+        Need::Watermark => &[SILENT, STOPPED],
+        // A new replica takes the place of an old one in quorums, so it must first have that replica's writes, and
+        // the old one must have confirmed that it accepts no others. Only a removal of the node gives them up.
+        Need::OldReplicas => &[SILENT, STOPPED, &["no free byte"]],
+        // A new replica must begin empty, or an old hint could bring back a deleted value. A node drops its hints only
+        // when every replica has stored them, which a full one cannot.
+        Need::AllReplicas => &[SILENT, STOPPED, &["disk full", "no free byte", "two disks full"]],
+    };
+    columns.concat().contains(&column)
+}

@@ -609,7 +609,15 @@ impl<P> Coordinator<P> {
         match &mut entry.op {
             Op::Write(write) => {
                 let is_responsive = |node| self.health.is_responsive(moment.now, node);
-                let decision = write.failed(from, elapsed, is_responsive);
+                let before = *write;
+                let mut decision = write.failed(from, elapsed, is_responsive);
+                // A node with a full disk refuses so quickly that it seems to keep up, and a replica that is merely
+                // behind was skipped in its favour. That replica may still answer before the deadline.
+                if failure == Failure::Refused && matches!(decision, Decision::MayBeApplied(_)) {
+                    *write = before;
+                    let is_there = |node| self.health.peer_status(node) != PeerStatus::Down;
+                    decision = write.failed(from, elapsed, is_there);
+                }
                 self.decide(moment.now, op, decision, out);
                 self.release(op);
             }

@@ -509,6 +509,20 @@ fn slow_replica_is_skipped_only_while_a_quorum_keeps_up() {
 }
 
 #[test]
+fn refused_write_goes_to_the_silent_replica_that_it_has_skipped() {
+    let mut t = fixture();
+    fill_window(&mut t, 2);
+    t.now += health::SILENT_NANOS;
+    let op = t.write(need(3, 2, false), 3).unwrap();
+    t.acked(op, ME);
+    let to_full_node = t.network.pop().unwrap();
+    assert!(t.network.is_empty(), "the silent replica is skipped");
+    t.fail(to_full_node, Failure::Refused);
+    t.deliver_all();
+    assert!(t.outcomes[&op].error().is_none());
+}
+
+#[test]
 fn read_in_progress_is_not_refused_for_a_full_window() {
     let mut t = fixture();
     fill_window(&mut t, 2);

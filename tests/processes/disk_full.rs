@@ -20,7 +20,7 @@ use crate::support::server::{Server, Setup, annulus, eventually, scratch, skip};
 
 const SCRIPT: &str = "mount -t tmpfs -o size=192m tmpfs \"$0\" && exec \"$@\"";
 
-fn namespaces_are_allowed() -> bool {
+pub(crate) fn namespaces_are_allowed() -> bool {
     let tried = Command::new("unshare")
         .args(["--user", "--map-root-user", "--mount", "sh", "-c"])
         .args(["mount -t tmpfs -o size=1m tmpfs /tmp"])
@@ -29,7 +29,7 @@ fn namespaces_are_allowed() -> bool {
 }
 
 /// The path of a file on the server's disk from outside its mount namespace.
-fn seen_from_here(server: &Server, name: &str) -> PathBuf {
+pub(crate) fn seen_from_here(server: &Server, name: &str) -> PathBuf {
     let inside = server.setup().data_dir().parent().expect("the mount point").join(name);
     PathBuf::from(format!("/proc/{}/root{}", server.pid(), inside.display()))
 }
@@ -41,7 +41,7 @@ fn put(keys: &BlockingNamespace, number: u64, size: usize) -> Result<(), Error> 
 }
 
 /// A server of one shard with its data on a separate file system, mounted below `dir`.
-fn on_a_small_disk(dir: &Path) -> Setup {
+pub(crate) fn on_a_small_disk(dir: &Path) -> Setup {
     let mount = dir.join("mount");
     std::fs::create_dir(&mount).expect("a fresh directory");
     let mount = mount.to_str().expect("a plain path");

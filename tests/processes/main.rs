@@ -5,6 +5,7 @@
 //! any limit of that process. [`support::schedule`] decides which tests run at the same time.
 
 mod archive;
+mod availability;
 mod backup;
 mod backup_target;
 mod bench;

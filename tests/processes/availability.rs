@@ -89,7 +89,7 @@ fn operations_succeed_while_a_node_is_stopped_killed_paused_or_full() {
     let (others, is_down) = ([&first, &third], "node 2 is down or unreachable");
     await_health(&[&first, &second, &third], None);
     let (stopped, _) = second.terminate();
-    check("stopped", is_down, &others, &[QUORUM_ROWS]);
+    check("stopped", is_down, &others, &[QUORUM_ROWS, WATERMARK_ROWS]);
 
     let second = stopped.start();
     await_health(&[&first, &second, &third], None);

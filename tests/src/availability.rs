@@ -91,7 +91,8 @@ impl AvailabilityScenario {
         run.cluster.drive(column.detection_ms * MS);
         run.entries.retain(|node| *node != run.victim || column.victim == Victim::Ready);
         let mut found = self.check_readiness(&run);
-        let mut reports = run.health_metrics();
+        // In a new cluster, gossip may still show nodes as incomplete that have just become ready.
+        let mut reports = if column.is_cluster_new { Vec::new() } else { run.health_metrics() };
 
         let mut clients = Vec::new();
         for (row, before) in ROWS.iter().zip(before) {

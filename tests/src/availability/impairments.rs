@@ -2,10 +2,14 @@
 //!
 //! Invariant: the guarantees page states the same detection times.
 
+use std::path::Path;
+
 use annulus_engine::sim::{Fault, Op, Rule};
 use annulus_net::wire::request::Outgoing;
+use annulus_node::durable::allocate_spares;
 use annulus_node::health::HealthState::{self, Degraded, Healthy, Unavailable};
 use annulus_node::metadata::member_commands::{DRAIN, Drain};
+use annulus_node::metadata::{acceptor, namespaces};
 
 use super::operations::{Before, Client, INCREMENT_SCRIPT, keys, puts};
 use super::session::{Outcome, Session, expect};
@@ -138,7 +142,12 @@ fn fill_disk(run: &mut Run) -> Outcome {
     set_capacity(run, run.victim, FULL_DISK_BYTES)
 }
 
+/// The server reserves space for the metadata when it starts.
 fn exhaust_disk(run: &mut Run) -> Outcome {
+    let disk = run.cluster.disk(run.victim, 0).clone();
+    for name in [namespaces::FILE_NAME, acceptor::FILE_NAME] {
+        run.cluster.run(allocate_spares(&disk, Path::new("data"), name)).expect("there is space");
+    }
     set_capacity(run, run.victim, 0)
 }
 

@@ -48,10 +48,10 @@ pub(super) fn is_limited(column: &str, needs: Need) -> bool {
         Need::Majority => &[&["two disks full"]],
         // The node may have acknowledged a write that no other node has, with any timestamp above its last promise. A
         // cursor or an `as_of` beyond that promise would claim to include the write.
-        Need::Watermark => &[SILENT, STOPPED],
+        Need::Watermark => &[SILENT],
         // A new replica takes the place of an old one in quorums, so it must first have that replica's writes, and
         // the old one must have confirmed that it accepts no others. Only a removal of the node gives them up.
-        Need::OldReplicas => &[SILENT, STOPPED, &["no free byte"]],
+        Need::OldReplicas => &[SILENT, STOPPED],
         // A new replica must begin empty, or an old hint could bring back a deleted value. A node drops its hints only
         // when every replica has stored them, which a full one cannot.
         Need::AllReplicas => &[SILENT, STOPPED, &["disk full", "no free byte", "two disks full"]],

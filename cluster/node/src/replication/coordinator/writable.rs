@@ -2,7 +2,8 @@
 //! and from replicas with a slow disk.
 //!
 //! A coordinator or proposer appends a write to its own log first, so the request fails or waits there although the other
-//! replicas could store it. A linearizable get may have to propose too.
+//! replicas could store it. A linearizable get may have to propose too. Other gets are not forwarded to such a replica
+//! either, because it may not have stored the schema that contains their namespace.
 //!
 //! Invariant: this only chooses among the nodes that [`plan`] may choose anyway, or refuses a put before anything is
 //! done. No guarantee depends on which replica coordinates, so an outdated report costs at most a forward or a refusal.
@@ -41,7 +42,12 @@ pub(super) fn plan_request<D: Disk, R: Runtime>(
     accepts: impl Fn(NodeId) -> bool,
 ) -> Result<Plan, Failure<'static>> {
     match request {
-        Request::Get(_) if namespace.mode != Mode::Linearizable => {
+        // A replica serves such a get itself, whatever the state of its disk.
+        Request::Get(_)
+            if namespace.mode != Mode::Linearizable
+                && (faults_of_any(cx).stores_promptly()
+                    || planned.replicas.contains(&cx.network.topology.own())) =>
+        {
             return Ok(plan(&cx.network.topology, health, cx.now, planned, accepts));
         }
         Request::Put(_) if faults_of_any(cx).contains(Fault::DiskFull) => {

@@ -87,7 +87,7 @@ fn describe(plan: &RecoveryPlan) -> String {
         true => (String::new(), ""),
         false => (
             format!("removes {lost} for good, and "),
-            "If a lost node still has its disk, start it instead. Make sure that none of them is running.\n",
+            "If a lost node still has its disk, start it instead. Otherwise, make sure that none of them runs again.\n",
         ),
     };
     let incomplete = match plan.incomplete.as_slice() {

@@ -1,8 +1,8 @@
 //! Checks before a topology change whether the disks have enough space for it.
 //!
 //! Invariant: an estimate from the disk usage that nodes report: each copy of a partition is taken to have
-//! the mean size. Nodes without a report are not counted, and a node that would have less data than before
-//! never blocks a change. Pure.
+//! the mean size. Nodes without a report are not counted, and a node that would have no more copies or less
+//! data than before never blocks a change. Pure.
 
 use std::collections::BTreeMap;
 
@@ -56,13 +56,13 @@ pub fn check(
     (after, layout): (&Topology, u8),
     disks: &BTreeMap<NodeId, DiskUse>,
 ) -> Result<(), NoRoom> {
-    let held = copies(before, |partition| before.holders(partition));
-    let known = held.iter().filter_map(|(node, copies)| Some((disks.get(node)?.data, *copies)));
+    let present = copies(before, |partition| before.holders(partition));
+    let known = present.iter().filter_map(|(node, copies)| Some((disks.get(node)?.data, *copies)));
     let (data, held) = known.fold((0u128, 0u128), |(data, held), (more, copies)| {
         (data + u128::from(more), held + u128::from(copies))
     });
     let too_small = |(node, copies): (NodeId, u64)| {
-        let disk = disks.get(&node)?;
+        let disk = disks.get(&node).filter(|_| present.get(&node).is_none_or(|it| *it < copies))?;
         let needed = u64::try_from(data * u128::from(copies) / held.max(1)).unwrap_or(u64::MAX);
         let room = disk.data.saturating_add(disk.free) / 100 * FULL_PERCENT;
         (needed > room && needed > disk.data).then_some(NoRoom { node, needed, room })
@@ -91,6 +91,15 @@ mod tests {
         };
         let disks = disks.iter().map(disk).collect();
         check(&topology(before, 1), (&topology(after, 1), after.last()), &disks)
+    }
+
+    #[test]
+    fn full_node_with_little_data_does_not_block_a_join() {
+        let before = founded(3);
+        let mut after = before.clone();
+        after.join(info(4)).unwrap();
+        let disks = [(1, 100, 100), (2, 100, 100), (3, 10, 0), (4, 0, 200)];
+        assert_eq!(check_capacity(&before, &after, &disks), Ok(()));
     }
 
     #[test]

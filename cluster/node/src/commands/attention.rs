@@ -267,6 +267,15 @@ mod tests {
     }
 
     #[test]
+    fn stalled_feed_names_the_down_node_that_a_working_one_waits_for() {
+        let mut status = status(json!({ "changes": { "age_ms": 60_000, "slowest_node": 2 } }));
+        assert!(stalled_feeds(&status).unwrap().0.starts_with("node 2 "));
+        let down = NodeRow { id: 9, state: "down".to_owned(), ..status.nodes[0].clone() };
+        status.reply.nodes.push(down);
+        assert!(stalled_feeds(&status).unwrap().0.starts_with("node 9 "));
+    }
+
+    #[test]
     fn value_limits_need_attention_only_if_they_differ() {
         let found = |limits: [Option<u32>; 3]| {
             let details = |value_size_max| NodeDetails { value_size_max, ..NodeDetails::default() };

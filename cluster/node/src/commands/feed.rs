@@ -26,7 +26,12 @@ pub(super) fn add_to_list(schema: &Schema, reply: &mut Value) {
 pub(super) fn stalled_feeds(status: &ClusterStatus) -> Option<(String, String)> {
     let lags = status.details.values().filter_map(|details| details.changes);
     let lag = lags.max().filter(|lag| lag.age_ms >= STALLED_MS)?;
-    let (node, age) = (lag.slowest_node, Span(std::time::Duration::from_secs(lag.age_ms / 1000)));
+    // A node that has restarted promises nothing until all members have replied, so it may only pass on a wait.
+    let is_working = !status.is_down(lag.slowest_node)
+        && status.details.get(&lag.slowest_node).is_some_and(|it| it.faults.is_empty());
+    let down = status.nodes.iter().map(|row| row.id).find(|id| is_working && status.is_down(*id));
+    let node = down.unwrap_or(lag.slowest_node);
+    let age = Span(std::time::Duration::from_secs(lag.age_ms / 1000));
     let what = format!("node {node} holds back the cursor of change feeds, which is {age} old");
     Some((
         what,

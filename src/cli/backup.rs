@@ -238,8 +238,8 @@ fn print_summary(summary: &BackupSummary, is_json: bool) -> Outcome {
     let mut output = Output::stdout();
     for node in &summary.backup.missing_nodes {
         print_error(&format!(
-            "node {node} did not respond, or its disk is full; the backup contains its acknowledged \
-             writes from other replicas"
+            "node {node} did not respond, or its disk is full; other nodes had every write that was \
+             acknowledged at its namespace's consistency level"
         ));
     }
     for damage in &summary.repaired {

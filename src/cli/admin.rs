@@ -242,8 +242,7 @@ pub(super) fn status(arguments: CheckedStatusArguments) -> Outcome {
     let attention =
         reply.attention().into_iter().map(|found| format!("{}: {}", found.what, found.remedy));
     let health = reply.health.iter().map(ToString::to_string);
-    let lines =
-        health.chain(progress_text(&reply.moves)).chain(limit_text(&reply)).chain(attention);
+    let lines = health.chain(progress_text(&reply)).chain(limit_text(&reply)).chain(attention);
     let width =
         if output.is_terminal() { console::Term::stdout().size().1.into() } else { usize::MAX };
     let lines =

@@ -227,7 +227,7 @@ impl<'a> Frame<'a> {
         let header = &["NAMESPACE", "READS/S", "WRITES/S", "ERRORS/S", "REPLICAS", "BYTES"];
         let least = &["ERRORS/S", "REPLICAS"];
         output.table_that_fits(&Table { header, rows: rows.collect(), least, wide: false })?;
-        if let Some(moves) = progress_text(&status.moves) {
+        if let Some(moves) = progress_text(status) {
             writeln!(output, "\n{moves}")?;
         }
         for Attention { what, remedy } in &self.attention {

@@ -22,7 +22,12 @@ const SHORT_CHECKS: u32 = 50;
 const SILENCES_MAX: u32 = 20;
 
 /// Progress of partition moves as text; none if none moves.
-pub(super) fn progress_text(moves: &MovesRow) -> Option<String> {
+pub(super) fn progress_text(status: &ClusterStatus) -> Option<String> {
+    let seconds_left = status.moves.seconds_left.filter(|_| !status.are_moves_paused());
+    moves_text(&MovesRow { seconds_left, ..status.moves })
+}
+
+fn moves_text(moves: &MovesRow) -> Option<String> {
     let MovesRow { partitions_left: left, partitions_per_second, seconds_left, .. } = *moves;
     let pace = match (partitions_per_second, seconds_left) {
         (Some(pace), Some(seconds)) => {
@@ -83,7 +88,7 @@ pub(super) fn wait_until(
                 let moves = &status.moves;
                 bar.set_length((moves.partitions_moved + moves.partitions_left) as u64);
                 bar.set_position(moves.partitions_moved as u64);
-                bar.set_message(progress_text(moves).unwrap_or_default());
+                bar.set_message(progress_text(&status).unwrap_or_default());
                 if is_done(&status) {
                     bar.finish_and_clear();
                     return Ok(());
@@ -141,11 +146,11 @@ mod tests {
     #[test]
     fn progress_shows_only_known_values() {
         let mut moves = MovesRow::default();
-        assert_eq!(progress_text(&moves), None);
+        assert_eq!(moves_text(&moves), None);
         moves.partitions_left = 40;
-        assert_eq!(progress_text(&moves).unwrap(), "40 partitions left to move");
+        assert_eq!(moves_text(&moves).unwrap(), "40 partitions left to move");
         (moves.partitions_per_second, moves.seconds_left) = (Some(2.04), Some(20));
         let line = "40 partitions left to move, 2.0 partitions/s, about 20s left";
-        assert_eq!(progress_text(&moves).unwrap(), line);
+        assert_eq!(moves_text(&moves).unwrap(), line);
     }
 }

@@ -285,6 +285,8 @@ fn upgrade_from(old: &Path) {
     eventually("the release is finalized", SETTLED, || {
         run_client(old, &nodes[0], &["finalize"], "").code == 0
     });
+    // Released nodes do not wait for their replicas to become complete, and a stop before that interrupts scans.
+    let _ = nodes[0].cli(&["status", "--wait"]).expect_code(0);
     let is_export_unchecked = |node: &Server| {
         node.cli(&["export"]).expect_code(0).stderr.contains("may lack acknowledged writes")
     };

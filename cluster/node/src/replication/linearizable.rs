@@ -10,6 +10,7 @@
 //! steps.rs      carries out its steps
 //! answer.rs     replies to the client
 //! serve.rs      replies to other proposers
+//! held.rs       holds an ACCEPT until the ASK before it has finished
 //! single.rs     bypasses the protocol on a single node
 //! late.rs       records that arrive by catch-up, repair and rebuild
 //! ```
@@ -21,6 +22,7 @@
 
 pub(crate) mod answer;
 pub(crate) mod begin;
+pub(super) mod held;
 pub(crate) mod serve;
 pub(super) mod single;
 pub(crate) mod steps;
@@ -38,7 +40,7 @@ use annulus_cluster::linearizable::{
 use annulus_cluster::message::{KeyRequest, KeyResult, Want, WriteResult};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, NamespaceId, Record, Timestamp, Token};
+use annulus_engine::model::{Instant, NamespaceId, Record, RecordRef, Timestamp, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Charge, Purpose};
 use annulus_net::wire::status::Status;
@@ -51,6 +53,7 @@ use crate::context::late::{LateRecords, RepairQueue};
 use crate::context::memory::UNCHARGED_VALUE_SIZE;
 use crate::context::trace::{self, Subject, Trace};
 use crate::replication::ids::WriteId;
+use crate::replication::linearizable::held::{Accept, HeldAccept, HeldAccepts};
 use crate::replication::linearizable::serve::{Contents, LocalReply};
 use crate::replication::linearizable::single::SingleNode;
 
@@ -171,7 +174,8 @@ struct Begun {
 
 /// The proposer and acceptor state of a shard.
 pub(crate) struct Keys {
-    pub(in crate::replication) promises: Rc<RefCell<Promises>>,
+    promises: Rc<RefCell<Promises>>,
+    held: HeldAccepts,
     wanted: Rc<RefCell<RepairQueue>>,
     recent: Recent,
     operations: BTreeMap<u64, Operation>,
@@ -194,6 +198,7 @@ impl Keys {
     pub(super) fn new(partition_bits: u32, floor: Timestamp, first_id: u64) -> Keys {
         Keys {
             promises: Rc::new(RefCell::new(Promises::new(partition_bits, floor))),
+            held: HeldAccepts::default(),
             wanted: Rc::default(),
             recent: Recent::default(),
             operations: BTreeMap::new(),
@@ -232,6 +237,7 @@ impl Keys {
     /// has a new ID and ballot, and therefore counts no earlier reply.
     pub(super) fn bar(&mut self) {
         self.promises.borrow_mut().bar();
+        self.held.void();
         self.operations.values_mut().for_each(|it| it.has_met_restart = true);
     }
 
@@ -322,16 +328,36 @@ impl Keys {
         epoch: u32,
         request: &KeyRequest<'_>,
     ) {
-        if let Some(reply) = serve::handle_request(cx, &self.promises, from, id, epoch, request) {
+        let (promises, held) = (&self.promises, &mut self.held);
+        if let Some(reply) = serve::handle_request(cx, promises, held, from, id, epoch, request) {
             self.handle_local_reply(cx, id, request.ballot, reply);
         }
     }
 
     /// A key was read for a proposer.
     pub(crate) fn read_done<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, read: KeyRead) {
-        let (id, ballot) = (read.id, read.ballot);
+        let (id, token, ballot) = (read.id, read.token, read.ballot);
         if let Some(reply) = serve::read_done(cx, &self.promises, read) {
             self.handle_local_reply(cx, id, ballot, reply);
+        }
+        for HeldAccept { accept, record, is_void } in self.held.release(token, ballot) {
+            if is_void {
+                serve::refuse_ballot(cx, accept.request);
+            } else {
+                serve::accept(cx, &self.promises, accept, &record.as_ref());
+            }
+        }
+    }
+
+    /// Another proposer requests that this replica accepts a record.
+    pub(in crate::replication) fn handle_accept<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        accept: Accept,
+        record: &RecordRef<'_>,
+    ) {
+        if !self.held.hold(accept, record) {
+            serve::accept(cx, &self.promises, accept, record);
         }
     }
 
@@ -621,6 +647,7 @@ impl Keys {
         let floor = cx.store.floor();
         let bits = cx.map.partition_bits();
         *self.promises.borrow_mut() = Promises::new(bits, floor);
+        self.held = HeldAccepts::default();
         self.single = SingleNode::new(floor);
         self.recent.clear();
     }

@@ -32,7 +32,7 @@ use crate::replication::coordinator::timed::{
 use crate::replication::early::{self, Early, EarlyRequest};
 use crate::replication::gate::waiting::is_connecting;
 use crate::replication::ids::{PageId, WriteId};
-use crate::replication::linearizable::serve;
+use crate::replication::linearizable::held::Accept;
 use crate::replication::rebalance::split;
 use crate::replication::settings::follow_address;
 use crate::replication::streaming::catch_up;
@@ -177,8 +177,8 @@ impl Replication {
                 self.keys.handle_reply(cx, from.node, id, ballot, &result);
             }
             PeerMessage::KeyAccept { id, epoch, until, record } => {
-                let request = PeerRequest { from, id };
-                serve::accept(cx, &self.keys.promises, request, epoch, &record, until);
+                let accept = Accept { request: PeerRequest { from, id }, epoch, until };
+                self.keys.handle_accept(cx, accept, &record);
             }
             PeerMessage::Room { is_left } => {
                 self.operations.coordinator.health_mut().set_room(cx.now, from.node, is_left)

@@ -29,6 +29,7 @@ use crate::context::reply::failure_of;
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Mode;
+use crate::replication::linearizable::held::{Accept, HeldAccepts};
 
 /// The reply of this shard, as a replica of a key, to its own proposer.
 #[expect(clippy::large_enum_variant, reason = "lives for one call")]
@@ -68,6 +69,7 @@ fn may_promise(record: &RecordRef<'_>, until: Timestamp) -> bool {
 pub(super) fn handle_request<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     promises: &RefCell<Promises>,
+    held: &mut HeldAccepts,
     from: Option<PeerShard>,
     id: u64,
     epoch: u32,
@@ -141,6 +143,9 @@ pub(super) fn handle_request<D: Disk, R: Runtime>(
     }
     if cx.tasks.len() >= TASKS_MAX {
         return refuse(cx, Status::BUSY);
+    }
+    if from.is_some() && ballot > Timestamp::ZERO {
+        held.promise_waits(token, ballot);
     }
     let key = key.to_vec();
     cx.spawn(async move {
@@ -229,15 +234,20 @@ fn reply_to_proposer<D: Disk, R: Runtime>(
     None
 }
 
+/// Refuses an ACCEPT whose ballot is not the promised one.
+pub(super) fn refuse_ballot<D: Disk, R: Runtime>(cx: &mut Context<D, R>, request: PeerRequest) {
+    let result = WriteResult::Refused(Status::CONDITION_FALSE.0, Reason::Status);
+    cx.network.answer_write(request.from, request.id, result);
+}
+
 /// A proposer asks to accept a record, and to promise its ballots up to `until`.
-pub(in crate::replication) fn accept<D: Disk, R: Runtime>(
+pub(super) fn accept<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     promises: &RefCell<Promises>,
-    PeerRequest { from, id }: PeerRequest,
-    epoch: u32,
+    Accept { request, epoch, until }: Accept,
     record: &RecordRef<'_>,
-    until: Timestamp,
 ) {
+    let PeerRequest { from, id } = request;
     let refuse = |cx: &mut Context<D, R>, status: Status, reason| {
         let result = WriteResult::Refused(status.0, reason);
         cx.network.answer_write(from, id, result);
@@ -258,7 +268,7 @@ pub(in crate::replication) fn accept<D: Disk, R: Runtime>(
         }
     }
     if !promises.borrow().accepts(record.token, record.timestamp, from.node) {
-        return refuse(cx, Status::CONDITION_FALSE, Reason::Status);
+        return refuse_ballot(cx, request);
     }
     if must_sync(cx) && cx.tasks.len() >= TASKS_MAX {
         return refuse(cx, Status::BUSY, Reason::Status);

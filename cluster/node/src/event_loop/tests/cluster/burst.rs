@@ -1,5 +1,6 @@
 //! Requests beyond the windows of the replicas wait, and no healthy replica is skipped.
 
+use annulus_engine::sim::{Fault, Op, Rule};
 use annulus_net::server_connection::Purpose;
 use annulus_net::wire::fields::Level;
 
@@ -102,6 +103,37 @@ fn replica_that_stalls_briefly_neither_delays_writes_nor_misses_them() {
     cluster.paused = None;
     cluster.run(10 * MS);
     assert_eq!(stored(&cluster, 3, 0, &keys), BURST);
+}
+
+#[test]
+fn replica_that_is_still_reading_a_linearizable_key_does_not_miss_its_write() {
+    let (mut cluster, keys) = (Cluster::new(3), keys(20));
+    let settings = Settings { mode: Some(Mode::Linearizable), ..Settings::default() };
+    assert_eq!(cluster.create(1, "registers", settings).0, Status::OK);
+    cluster.run(2_500 * MS);
+    let write_all = |cluster: &mut Cluster| {
+        let puts = begin(cluster, keys.iter().map(|key| put(8, key, Level::Default)));
+        assert_all(cluster, &puts, Status::OK);
+        cluster.run(100 * MS);
+    };
+    let versions = |cluster: &Cluster, node: usize| -> Vec<Timestamp> {
+        let (shard, namespace) = (cluster.nodes[node].server.shard(), NamespaceId(8));
+        let version = |key: &String| {
+            let token = Token::of(namespace, key.as_bytes(), 3);
+            let found = cluster.executor.run(shard.get(token, namespace, key.as_bytes()));
+            found.unwrap().unwrap().timestamp
+        };
+        keys.iter().map(version).collect()
+    };
+    write_all(&mut cluster);
+    let before = versions(&cluster, 0);
+    cluster.executor.run(cluster.nodes[2].server.shard().flush()).unwrap();
+    // The reservations end, so the next writes begin with ASK.
+    cluster.run(200 * MS);
+    cluster.nodes[2].disk.inject(Rule::nth(Op::Read, 1, Fault::Delay(20 * MS)).forever());
+    write_all(&mut cluster);
+    assert_ne!(versions(&cluster, 0), before);
+    assert_eq!(versions(&cluster, 2), versions(&cluster, 0));
 }
 
 #[test]

@@ -530,7 +530,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             counters: *state.stats.borrow(),
             log,
             log_pending_bytes: state.log.pending_bytes(),
-            log_replay_bytes: log.segments_live as u64 * state.options.log.segment_size,
+            log_replay_bytes: state.log.replay_bytes(state.options.log.segment_size),
             memory_keys: memory.keys(),
             memory_bytes: memory.bytes(),
             memtables_sealed: memory.sealed_count(),

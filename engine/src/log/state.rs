@@ -73,6 +73,8 @@ pub(super) struct State<F> {
     pub(super) late: bool,
     /// Bytes left in the current and the ready segments; only kept while the disk is full.
     pub(super) room: u64,
+    /// Bytes at the end of the current segment that have not been written yet.
+    pub(super) unwritten: u64,
     /// Whether free segments are kept for reuse; otherwise they are removed to return their space.
     pub(super) keeps_free: bool,
     /// The segments that are free now are removed, even if later ones are kept.
@@ -367,6 +369,7 @@ impl<F> State<F> {
             short: false,
             late: false,
             room: 0,
+            unwritten: 0,
             keeps_free: true,
             removes_free: false,
             may_create: true,

@@ -295,7 +295,8 @@ impl<D: Disk, R: Runtime> Writer<D, R> {
             used.last = used.last.max(batch.last());
             used.writes += 1;
             let ready: u64 = state.ready.iter().map(|ready| ready.capacity).sum();
-            state.room = segment.capacity - self.offset - size + ready;
+            state.unwritten = segment.capacity - self.offset - size;
+            state.room = state.unwritten + ready;
             state.stats.batches += 1;
             state.stats.records += u64::from(batch.count);
             state.stats.bytes += records_size as u64;

@@ -271,6 +271,14 @@ impl<D: Disk, R: Runtime> CommitLog<D, R> {
         Lsn(self.shared.durable.get())
     }
 
+    /// Upper bound of the bytes that a restart would replay: the live segments, without the rest of the current one.
+    pub(crate) fn replay_bytes(&self, segment_size: u64) -> u64 {
+        let state = self.shared.state.borrow();
+        let has_current = state.used.back().is_some_and(|used| used.current);
+        let unwritten = if has_current { state.unwritten } else { 0 };
+        (state.used.len() as u64 * segment_size).saturating_sub(unwritten)
+    }
+
     /// Bytes appended whose write has not completed.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {

@@ -65,6 +65,8 @@ def check_node(program, dir):
         assert ">orders<" in page and ">default<" in page and "uptime" in page
         assert 'id="health">The cluster is healthy<' in page and 'id="attention"></ul>' in page
         assert "<img" not in page and "Not available" not in page.split("<script>")[0]
+        row = json.load(urllib.request.urlopen(f"{url}/cluster"))["status"]["nodes"][0]
+        assert row["bytes"] < 1 << 20 and 0 <= row["cpu_percent"] <= 100, row
         return urllib.request.urlopen(url).read()
     finally:
         node.terminate()
@@ -75,7 +77,8 @@ def large_cluster():
     """The documents of a cluster with many nodes and namespaces."""
     nodes = [{"id": node, "address": f"10.0.0.{node}:7301", "dc": f"dc{node % 3}", "rack": "r1",
               "state": "down" if node == 7 else "up", "weight": 100, "partitions": 4096, "bytes": node << 30,
-              "disk_level": "ok", "p99_us": 400.0 + node, "load": node / 60, "disk_free_bytes": 1 << 40,
+              "disk_level": "ok", "p99_us": 210000.0, "recent_p99_us": 400 + node, "load": 1.11, "cpu_percent": node,
+              "disk_free_bytes": 1 << 40,
               "as_of_lag_ms": 40, "version": "0.1.0"} for node in range(1, NODES + 1)]
     spaces = [{"name": f"<i>space{number}</i>", "gets": 10 * number, "writes": number, "errors": 0,
                "keys": 1000 * number, "bytes": number << 20} for number in range(NAMESPACES)]
@@ -87,7 +90,7 @@ def large_cluster():
             for key in (b"<i>key</i>\n", b"\xff\x00")]
     points = [[1700000000 + 5 * at, "degraded" if at > 700 else "healthy", 1000.0 * at, at, 0, 80, 900]
               for at in range(720)]
-    attention = [{"what": "node 7 is down", "remedy": "annulus replace 7"}]
+    attention = [{"what": "node 7 is down", "remedy": "start it, or read `journal`: annulus replace 7; then wait"}]
     stats = {"counters": {"gets": 1, "puts": 1, "deletes": 0}, "gauges": {"connections": 3},
              "limits": {"connections": 100, "memory_bytes": 1 << 30}, "process": {"resident_bytes": 1 << 28},
              "disk_free_bytes": 1 << 40, "disk_total_bytes": 1 << 41, "uptime_seconds": 90000, "namespaces": spaces}
@@ -106,6 +109,7 @@ def check_large(page):
             banner: banner.className, moved: moved.position, times: document.querySelectorAll('#errors .time').length,
             overflow: document.documentElement.scrollWidth > innerWidth, text: document.body.innerText,
             cells: nodes.rows[0].textContent,
+            code: [...document.querySelectorAll('#attention code')].map(it => it.textContent),
             heat: [5, 175].map(y => heat.getContext('2d').getImageData(1150, y, 1, 1).data[3] > 0) }));
         setTimeout(() => location.reload(), 500);
     }).observe(document.body, { attributeFilter: ['data-drawn-ms'] })</script>"""
@@ -143,6 +147,8 @@ def check_large(page):
     told, times = loads[0], [float(load["ms"]) for load in loads]
     assert told["nodes"] == str(NODES) and told["markup"] == "0", told
     assert "annulus replace 7" in told["text"] and "<i>space" in told["text"], told["text"]
+    assert told["code"] == "journal,annulus replace 7" and "; then wait" in told["text"], told
+    assert "1 % 401 µs" in told["cells"], told["cells"]
     assert "4,096" in told["cells"] and "p50 970 µs" in told["text"], told["text"]
     assert (told["banner"], told["moved"], told["overflow"]) == ("degraded", "0.75", "false"), told
     assert "reads/s 719k" in told["text"] and int(told["times"]) >= 2, told

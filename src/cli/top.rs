@@ -184,12 +184,13 @@ impl<'a> Frame<'a> {
         let dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
         let rows = self.nodes.iter().map(|node| {
             let (row, rates) = (node.row, node.rates.as_ref());
+            let cpu_percent = status.details.get(&row.id).and_then(|it| it.cpu_percent);
             let rate = |pick: fn(&Load) -> f64| dash(rates.map(|it| format!("{:.0}", pick(it))));
             vec![
                 row.id.to_string(),
                 dash(row.address.clone()),
                 status.state_of(row).to_owned(),
-                dash(row.load.map(|load| format!("{:.0}%", load * 100.0))),
+                dash(cpu_percent.map(|percent| format!("{percent}%"))),
                 rate(|it| it.reads),
                 rate(|it| it.writes),
                 rate(|it| it.errors),
@@ -205,7 +206,7 @@ impl<'a> Frame<'a> {
             "NODE",
             "ADDRESS",
             "STATE",
-            "LOAD",
+            "CPU",
             "READS/S",
             "WRITES/S",
             "ERRORS/S",

@@ -313,6 +313,8 @@ impl Services {
                 details.faults = self.node.monitor().faults(&self.node);
                 details.peer_address = Some(self.node.peer_name());
                 details.membership = Some(self.membership());
+                details.cpu_percent = Some(self.node.cpu_milli().div_ceil(10));
+                details.recent_p99_us = self.node.monitor().recent_p99_us();
                 Ok(json!(ClusterStatus::of_one(reply, &details)).to_string().into())
             }
             Command::Repair(query) => {

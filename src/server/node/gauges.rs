@@ -25,6 +25,7 @@ pub(super) struct Gauges {
     pub(super) disk_free: AtomicU64,
     disk_level: AtomicU8,
     load_milli: AtomicU64,
+    cpu_milli: AtomicU64,
     pub(super) scale_wanted: AtomicI32,
     backups: RwLock<BackupHealth>,
 }
@@ -49,6 +50,15 @@ impl Node {
     pub(crate) fn note_scale(&self, load_milli: u64, wanted: i32) {
         self.gauges.load_milli.store(load_milli, Ordering::Relaxed);
         self.gauges.scale_wanted.store(wanted, Ordering::Relaxed);
+    }
+
+    /// Records the node's CPU use, in thousandths of its cores.
+    pub(crate) fn note_cpu(&self, cpu_milli: u64) {
+        self.gauges.cpu_milli.store(cpu_milli, Ordering::Relaxed);
+    }
+
+    pub(crate) fn cpu_milli(&self) -> u64 {
+        self.gauges.cpu_milli.load(Ordering::Relaxed)
     }
 
     pub(crate) fn update_backups(&self, update: impl FnOnce(&mut BackupHealth)) {

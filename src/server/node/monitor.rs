@@ -208,6 +208,12 @@ impl Monitor {
         Traffic::decode(self.own_traffic.load(Ordering::Relaxed))
     }
 
+    /// The node's own latency as the console's chart shows it; `None` without recent requests.
+    #[expect(clippy::cast_possible_truncation, reason = "gossip carries at most 2^32")]
+    pub(crate) fn recent_p99_us(&self) -> Option<u64> {
+        self.own_traffic().map(|traffic| traffic.p99_us.round() as u64).filter(|us| *us > 0)
+    }
+
     pub(crate) fn set_planned_stops(&self, stops: Vec<Planned>) {
         *write(&self.planned_stops) = stops;
     }

@@ -55,6 +55,7 @@ async fn monitor_load(node: &Node) {
         let now = began.elapsed();
         let live = node.live_config();
         let load = meter.read(now, &snapshot, &live.scale, live.cores.len());
+        node.note_cpu(meter.cpu);
         let members = living(&snapshot);
         let schema = node.schema();
         let (Some(map), Some(first), Some(last)) = (schema.map(), members.first(), members.last())
@@ -106,6 +107,8 @@ struct Meter {
     reads: Latency,
     writes: Latency,
     load: u64,
+    /// The CPU use alone, averaged like the load.
+    cpu: u64,
 }
 
 impl Meter {
@@ -133,11 +136,14 @@ impl Meter {
         let late = p99.saturating_mul(1000) / nanos(scale.latency).max(1);
         let is_first = self.at.is_zero();
         let found = cpu.max(requested).max(if late > 1000 { late } else { 0 });
-        // Limits the effect of one extreme second.
-        let found = if is_first { 0 } else { found.min(4000) };
-        let load = (self.load * (SHARE - 1) + found) / SHARE;
-        *self =
-            Meter { at: now, cpu_micros: node.process.cpu_micros, requests, reads, writes, load };
+        let average = |before: u64, found: u64| match is_first {
+            true => 0,
+            false => (before * (SHARE - 1) + found) / SHARE,
+        };
+        // The limit of the load bounds the effect of one extreme second.
+        let (load, cpu) = (average(self.load, found.min(4000)), average(self.cpu, cpu.min(1000)));
+        let cpu_micros = node.process.cpu_micros;
+        *self = Meter { at: now, cpu_micros, requests, reads, writes, load, cpu };
         load
     }
 }
@@ -176,6 +182,7 @@ mod tests {
         assert!((790..=800).contains(&read_again(&mut node, &mut read)));
         node.shards[0].metrics.own_writes.record(30_000_000);
         assert!(read(&node) > 1_000, "three times its target");
+        assert_eq!(meter.cpu, 0, "the CPU has been idle for 40 s");
     }
 
     fn read_again(node: &mut NodeSnapshot, read: &mut impl FnMut(&NodeSnapshot) -> u64) -> u64 {

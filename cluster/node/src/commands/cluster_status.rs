@@ -75,6 +75,12 @@ pub struct NodeDetails {
     /// The greatest lag of its change feeds; absent if it serves none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changes: Option<crate::metrics::CursorLag>,
+    /// Its recent CPU use, in percent of its cores. Earlier releases do not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_percent: Option<u64>,
+    /// The p99 latency of its requests of the last seconds, in microseconds; absent if there were none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recent_p99_us: Option<u64>,
 }
 
 /// A node's reply to another node that collects the status: [`MemberStatus`] with the details.

@@ -99,7 +99,7 @@ groups:
         for: 10m
         labels: { severity: critical }
         annotations:
-          summary: "The newest backup is more than 2 days old"
+          summary: "The newest complete backup is more than 2 days old"
           description: "Check the log of the running node with the lowest ID, which makes the backups. This threshold assumes that backup-every is 1 day. See docs/operating/backup.md."
       - alert: AnnulusBackupFailing
         expr: annulus_backup_failing == 1

@@ -164,7 +164,9 @@ pub(super) fn backup(arguments: BackupArguments) -> Outcome {
             Ok(create(connector, &target, &options, &bar).await?)
         });
         bar.finish_and_clear();
-        return print_summary(&summary?, is_json);
+        let summary = summary?;
+        let exit = print_summary(&summary, is_json)?;
+        return summary.backup.incomplete_error().map_or(Ok(exit), |error| Err(error.into()));
     };
     if every.0 < Duration::from_secs(1) {
         return Err(Failure::usage("--every must be at least 1s"));
@@ -230,13 +232,16 @@ fn row(backup: &Backup) -> Value {
         "bytes": backup.bytes(),
         "namespaces": backup.namespaces.iter().map(|it| &it.name).collect::<Vec<_>>(),
         "missing_nodes": backup.missing_nodes,
+        "incomplete_namespaces": backup.incomplete_namespaces(),
         "has_users": backup.users.is_some(),
     })
 }
 
 fn print_summary(summary: &BackupSummary, is_json: bool) -> Outcome {
     let mut output = Output::stdout();
-    for node in &summary.backup.missing_nodes {
+    // Otherwise the caller's error names the nodes.
+    let is_complete = summary.backup.incomplete_namespaces().is_empty();
+    for node in summary.backup.missing_nodes.iter().filter(|_| is_complete) {
         print_error(&format!(
             "node {node} did not respond, or its disk is full; other nodes had every write that was \
              acknowledged at its namespace's consistency level"
@@ -352,7 +357,12 @@ async fn list_rows(target: &Target, listing: &Listing) -> Result<Vec<ListRow>, B
         }
         let (mut document, until) = (row(&backup), reached_us.map(manifest::unix_ms));
         document["archive_until_unix_ms"] = json!(until);
-        let names: Vec<&str> = backup.namespaces.iter().map(|it| it.name.as_str()).collect();
+        // The incomplete namespaces come first, because a narrow terminal cuts the column off.
+        let incomplete = backup.incomplete_namespaces();
+        let complete = backup.namespaces.iter().map(|it| it.name.clone());
+        let names: Vec<String> = (incomplete.iter().map(|name| format!("{name} (incomplete)")))
+            .chain(complete.filter(|name| !incomplete.contains(name)))
+            .collect();
         let cells = vec![
             backup.name.clone(),
             Size(backup.bytes()).rounded(),
@@ -409,16 +419,30 @@ fn check(wanted: &StoredBackupArguments) -> Outcome {
     });
     bar.finish_and_clear();
     let (backup, files, wrong) = checked?;
+    let incomplete = backup.incomplete_namespaces();
     let mut output = Output::stdout();
     let printed = match wanted.json {
-        true => output.json(&json!({ "name": backup.name, "cluster": backup.cluster, "files": files, "wrong": wrong })),
+        true => output.json(&json!({
+            "name": backup.name,
+            "cluster": backup.cluster,
+            "files": files,
+            "wrong": wrong,
+            "incomplete_namespaces": incomplete,
+        })),
         false => {
             use std::io::Write as _;
             wrong.iter().try_for_each(|what| writeln!(output, "{what}")).and_then(|()| {
-                writeln!(output, "{}: {} checked, {} damaged or missing", backup.name, many(files, "file"), wrong.len())
+                writeln!(
+                    output,
+                    "{}: {} checked, {} damaged or missing",
+                    backup.name,
+                    many(files, "file"),
+                    wrong.len()
+                )
             })
         }
     };
     finish(output, printed)?;
-    Ok(if wrong.is_empty() { Exit::Success } else { Exit::Negative })
+    backup.incompleteness().iter().for_each(|what| print_error(what));
+    Ok(if wrong.is_empty() && incomplete.is_empty() { Exit::Success } else { Exit::Negative })
 }

@@ -133,6 +133,7 @@ fn report(
             "bytes": done.bytes,
             "archive_has_newer_writes": has_newer,
             "missing_nodes": plan.missing_nodes,
+            "incomplete_namespaces": done.incomplete_namespaces,
             "damaged_nodes": done.damaged_nodes,
             "unapplied_settings": Vec::from_iter(done.unapplied_settings.iter().map(settings_document)),
             "surplus_sibling_files": surplus_files,
@@ -141,10 +142,18 @@ fn report(
         }))
     };
     finish(output, printed).map_err(Failure::after_change)?;
-    if !plan.missing_nodes.is_empty() {
+    if let Some(what) =
+        plan.backup.incompleteness().filter(|_| !done.incomplete_namespaces.is_empty())
+    {
         print_error(&format!(
-            "the backup has no data from {} for that time. The other nodes had every write that \
-             was acknowledged at its namespace's consistency level",
+            "{what}. The key `annulus:restore-in-progress` remains in `{}`. Delete that key to accept the loss, or \
+             truncate the namespace and restore it from an older backup",
+            done.incomplete_namespaces.join("`, `")
+        ));
+    } else if !plan.missing_nodes.is_empty() {
+        print_error(&format!(
+            "the backup has no data from {} for that time. The other nodes had every write to the restored \
+             namespaces that was acknowledged at its namespace's consistency level",
             name_nodes(&plan.missing_nodes)
         ));
     }
@@ -188,6 +197,7 @@ fn report(
         ));
     }
     let is_complete = done.half_restored.is_empty()
+        && done.incomplete_namespaces.is_empty()
         && done.overfull_keys.is_empty()
         && done.client_keys.is_empty();
     Ok(if is_complete && done.damaged_nodes.is_empty() { users.exit } else { Exit::Negative })

@@ -126,6 +126,33 @@ fn restore_into_a_different_cluster_size_is_exact() {
 }
 
 #[test]
+fn cache_does_not_block_backups_of_other_namespaces_while_a_node_is_down() {
+    let dir = scratch();
+    let (target, nodes) =
+        (dir.path().join("target"), Nodes::start_with(&dir.path().join("a"), 3, &DEV, &SERVE));
+    let _ = nodes.cli(1, &["ns", "create", "cache", "--n", "1"]).expect_code(0);
+    nodes.namespace(1, "default").put(b"order", b"apples").unwrap();
+    nodes.stop(3);
+    let made = nodes.cli(1, &["backup", text(&target), "--json"]).expect_code(4);
+    assert!(made.stderr.contains("is incomplete for `cache`"), "{}", made.stderr);
+    let incomplete = serde_json::json!(["cache"]);
+    assert_eq!(made.json()["incomplete_namespaces"], incomplete);
+    let listed = annulus(["backup", "list", text(&target), "--json"]).expect_code(0).json();
+    assert_eq!(listed["backups"][0]["incomplete_namespaces"], incomplete);
+    let verified = annulus(["backup", "verify", text(&target), "--json"]).expect_code(1).json();
+    assert_eq!(verified["incomplete_namespaces"], incomplete);
+    drop(nodes);
+
+    let other = alone(&dir.path().join("b"), "1");
+    let restored = other.cli(&["restore", text(&target), "--json"]).expect_code(1).json();
+    assert_eq!(restored["incomplete_namespaces"], incomplete);
+    assert_eq!(other.namespace().get(b"order").unwrap().as_deref(), Some(&b"apples"[..]));
+    let marker = |ns| other.cli(&["get", "annulus:restore-in-progress", "--ns", ns]).code;
+    assert_eq!((marker("default"), marker("cache")), (1, 0));
+    let _ = other.cli(&["restore", text(&target), "--ns", "default=orders"]).expect_code(0);
+}
+
+#[test]
 fn backup_under_load_has_exactly_the_earlier_writes() {
     let dir = scratch();
     let (target, nodes) =

@@ -148,6 +148,8 @@ async fn store_next(
         position: Position { sequence: link.unbroken_from, ..position.clone() },
         moment: link.unbroken_since,
     };
+    // The stop of a node that is still down can close the gap of a namespace.
+    let is_complete = !has_gap && interval.check(&interval.namespaces()).is_ok();
     document.link = Some(link);
     document.set_interval(interval);
     check_unchanged(target, cluster, last_entry.as_ref()).await?;
@@ -161,7 +163,7 @@ async fn store_next(
         // It does no harm if it stays, as under Object Lock. Retention deletes it later.
         let _ = target.delete(&entry.path).await;
     }
-    if !has_gap
+    if is_complete
         && position.sequence % STEPS_PER_SWEEP == 0
         && let Err(error) = stops::sweep(target, &cluster.id, &position, moment).await
     {
@@ -263,8 +265,9 @@ fn is_rolled_back(report: &NodeReport, previous: &Interval) -> bool {
     previous.nodes.contains(&report.node) && opened_as.any(|it| it <= previous.position.sequence)
 }
 
-/// Whether the archive continues from `last` without a gap in any namespace.
-fn link(last: Option<&Backup>, interval: &Interval, moment: u64) -> Link {
+/// Whether the archive continues from `last` without a gap in any namespace. A gap that merely lasts in some
+/// namespaces does not count, because a new backup would be incomplete for them too. Its end does.
+pub(super) fn link(last: Option<&Backup>, interval: &Interval, moment: u64) -> Link {
     let next = interval.next_position();
     let since = last.map_or(moment, |last| last.moment);
     let broken =
@@ -272,7 +275,8 @@ fn link(last: Option<&Backup>, interval: &Interval, moment: u64) -> Link {
     let Some(Backup { interval: Some(previous), link: Some(link), .. }) = last else {
         return broken;
     };
-    let namespaces = interval.namespaces();
+    let mut namespaces = interval.namespaces();
+    namespaces.retain(|it| previous.is_complete_for(it) || interval.is_complete_for(it));
     // After a gap, only backups that ended in this interval or later are continued.
     let follows_gap = link.unbroken_from == interval.position.sequence;
     let is_complete = !namespaces.is_empty()

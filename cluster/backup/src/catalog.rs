@@ -40,6 +40,9 @@ pub struct Summary {
     pub(super) positions: Vec<Position>,
     /// Whether it has the format that earlier releases read.
     pub(super) is_legacy: bool,
+    /// See [`Backup::incomplete_namespaces`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) incomplete: Vec<String>,
     /// When this process first read it.
     #[serde(skip, default = "monotonic_now")]
     pub(super) seen: Instant,
@@ -71,8 +74,13 @@ impl Summary {
                 .map(|it| it.position.clone())
                 .collect(),
             is_legacy: backup.interval.is_none(),
+            incomplete: backup.incomplete_namespaces(),
             seen: monotonic_now(),
         }
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.incomplete.is_empty()
     }
 
     /// Sorts backups in the order in which they were created.

@@ -10,8 +10,9 @@ use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use futures_util::future::LocalBoxFuture;
 use indicatif::ProgressBar;
 
-use super::catalog::{Catalog, Listing};
+use super::catalog::{Catalog, Listing, Summary};
 use super::cluster::{ClusterInfo, short_id};
+use super::completeness::{INCOMPLETE_LEVEL, Required};
 use super::copy::{Copying, PARTIAL};
 use super::lock::Lock;
 use super::manifest::{self, BACKUPS, Backup, StoredFile};
@@ -33,6 +34,7 @@ pub struct BackupOptions {
     pub rate: Option<u64>,
     /// Whether users and their permissions are included.
     pub users: bool,
+    pub(super) required: Required,
 }
 
 /// What was done.
@@ -51,7 +53,7 @@ pub struct BackupSummary {
     pub retention_error: Option<BackupError>,
 }
 
-/// Makes a backup and removes those that are too old.
+/// Makes a backup and removes those that are too old. The caller must report [`Backup::incomplete_error`].
 pub fn create<'a>(
     connector: &'a Connector,
     target: &'a Target,
@@ -89,7 +91,11 @@ async fn back_up(
             .tables
             .replace(partial.into_iter().filter(|it| known.contains_key(&it.object)).collect());
         let format = choose_format(target, &cluster).await?;
-        let making = make(connector, &copying, &name, &known, format);
+        let required = match cluster.level < INCOMPLETE_LEVEL {
+            true => Required::AllNamespaces,
+            false => options.required,
+        };
+        let making = make(connector, &copying, &name, &known, format, required);
         let summary = connector.session.unless_stopped(making).await;
         release(connector, Leases::Backups).await;
         let (mut backup, copied) = (summary?, copying.sent.get());
@@ -98,8 +104,10 @@ async fn back_up(
             return Err(BackupError::Usage(what.to_owned()));
         }
         let since_us = marker::owned_since(target).await?;
-        let last = listing.of_cluster(&cluster.id).rfind(|it| it.begun_us >= since_us);
-        check_lost_disks(&backup, last.map(|it| &it.directories.created_us), &cluster.rebuilding)?;
+        let own =
+            Vec::from_iter(listing.of_cluster(&cluster.id).filter(|it| it.begun_us >= since_us));
+        let last_complete = own.iter().rposition(|it| it.is_complete()).unwrap_or(0);
+        check_lost_disks(&backup, &own[last_complete..], &cluster.rebuilding)?;
         backup.sequence =
             Some(listing.backups.last().map_or(0, |last| last.sequence).saturating_add(1));
         backup.begun_us = Some(begun_us);
@@ -119,9 +127,8 @@ async fn back_up(
             }
             Ok::<_, BackupError>(removal)
         };
-        let incomplete = |why| {
-            format!("the backup {name} is complete, but not all old files were deleted: {why}")
-        };
+        let incomplete =
+            |why| format!("the backup {name} is stored, but not all old files were deleted: {why}");
         let (removed, retention_error) = match removal.await {
             Ok(removal) => {
                 (removal.backups, removal.warning.map(incomplete).map(BackupError::Negative))
@@ -141,11 +148,11 @@ async fn back_up(
     summary
 }
 
-/// A node that has lost its disk since the last backup, or is still `rebuilding`, cannot stand in for a missing node:
-/// only that one may have the writes. `created_us` has the creation times of the data directories at the last backup.
+/// A node that has lost its disk since one of the `earlier` backups, or is still `rebuilding`, cannot stand in for a
+/// missing node: only that one may have the writes. The document does not record the loss, so the backup is refused.
 fn check_lost_disks(
     backup: &Backup,
-    created_us: Option<&BTreeMap<u32, u64>>,
+    earlier: &[&Summary],
     rebuilding: &BTreeSet<u32>,
 ) -> Result<()> {
     let Some(interval) = backup.interval.as_ref().filter(|_| !backup.missing_nodes.is_empty())
@@ -153,10 +160,11 @@ fn check_lost_disks(
         return Ok(());
     };
     let shards = backup.shards.iter();
-    let earlier = |node| created_us.and_then(|all| all.get(&node));
-    let lost = shards.filter(|it| earlier(it.node).is_some_and(|us| *us != it.created));
+    let created_us =
+        |node| earlier.iter().filter_map(move |it| it.directories.created_us.get(&node));
+    let lost = shards.filter(|it| created_us(it.node).any(|us| *us != it.created));
     let lost: BTreeSet<u32> = lost.map(|it| it.node).chain(rebuilding.iter().copied()).collect();
-    interval.check_with(&(&interval.nodes - &lost), &interval.namespaces()).map_err(|gap| {
+    interval.check_with(&(&interval.nodes - &lost), &interval.complete_namespaces()).map_err(|gap| {
         BackupError::Failed(format!(
             "cannot back up: {} cannot be reached, and {} lost a disk, so writes to the \
              namespace `{}` may be missing. Start the missing node, or remove it as `annulus status` \

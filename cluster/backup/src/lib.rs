@@ -39,6 +39,7 @@ pub mod chain;
 #[doc(hidden)]
 pub mod cluster;
 mod compat;
+mod completeness;
 mod copy;
 #[doc(hidden)]
 pub mod create;

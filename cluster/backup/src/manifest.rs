@@ -13,11 +13,14 @@ use serde::{Deserialize, Serialize};
 use super::catalog::Catalog;
 use super::history::StoredNamespace;
 use super::interval::Interval;
+use super::nodes::name_nodes;
 use super::target::Target;
 use super::{BackupError, Result};
 
-/// Version of the document. Older ones are read, newer ones refused.
-const VERSION: u32 = 2;
+/// The newest version of the document, which only incomplete backups have. Older ones are read, newer ones refused.
+const VERSION: u32 = 3;
+/// Version of all other documents with an interval.
+const VERSION_WITH_JOURNALS: u32 = 2;
 /// Version of documents without an interval, which earlier releases read.
 const VERSION_WITHOUT_JOURNALS: u32 = 1;
 /// Directory of the documents of backups.
@@ -48,7 +51,7 @@ pub struct Backup {
     pub hash_seed: u64,
     /// Partition bits of the ring when it was created.
     pub partition_bits: u32,
-    /// Nodes that could not be reached. Other nodes had copies of all that was acknowledged.
+    /// Nodes that could not be reached. See [`Backup::incomplete_namespaces`].
     pub missing_nodes: Vec<u32>,
     pub namespaces: Vec<StoredNamespace>,
     pub shards: Vec<StoredShard>,
@@ -128,7 +131,45 @@ impl Backup {
 
     pub(super) fn set_interval(&mut self, interval: Interval) {
         (self.namespaces, self.missing_nodes) = (interval.namespaces(), interval.missing_nodes());
-        (self.version, self.interval) = (VERSION, Some(interval));
+        (self.version, self.interval) = (VERSION_WITH_JOURNALS, Some(interval));
+    }
+
+    /// The same for a full backup. Earlier releases assume that it is complete, so they must refuse it otherwise.
+    pub(super) fn set_backup_interval(&mut self, interval: Interval) {
+        self.set_interval(interval);
+        if !self.incomplete_namespaces().is_empty() {
+            self.version = VERSION;
+        }
+    }
+
+    /// The names of the namespaces that may lack acknowledged writes.
+    #[must_use]
+    pub fn incomplete_namespaces(&self) -> Vec<String> {
+        let Some(interval) = &self.interval else { return Vec::new() };
+        let incomplete = self.namespaces.iter().filter(|it| !interval.is_complete_for(it));
+        incomplete.map(|it| it.name.clone()).collect()
+    }
+
+    /// What the backup lacks and why; `None` if it is complete.
+    #[must_use]
+    pub fn incompleteness(&self) -> Option<String> {
+        let names = self.incomplete_namespaces();
+        (!names.is_empty()).then(|| {
+            format!(
+                "the backup {} is incomplete for `{}`: it has no data from {}, which may have had the only copy of \
+                 some writes. It is complete for all other namespaces",
+                self.name,
+                names.join("`, `"),
+                name_nodes(&self.missing_nodes)
+            )
+        })
+    }
+
+    /// The error of the command or the schedule that has made this backup; `None` if it is complete.
+    #[must_use]
+    pub fn incomplete_error(&self) -> Option<BackupError> {
+        let advice = "For a complete backup, start or replace the missing nodes, or free space on their disks";
+        self.incompleteness().map(|what| BackupError::Failed(format!("{what}. {advice}")))
     }
 
     /// The wall time up to which it has all writes.

@@ -1,7 +1,8 @@
 //! Chooses what a restore reads: a backup, the documents of the archive after it, and the namespaces.
 //!
 //! Invariant: nothing is written before there is a plan, and there is no plan if acknowledged writes
-//! of the chosen namespaces may be missing. An error then names a time that can be restored.
+//! of the chosen namespaces may be missing. An error then names a time that can be restored. The exception
+//! is an incomplete backup without its archive: the restore leaves its incomplete namespaces marked.
 
 use std::collections::BTreeMap;
 
@@ -119,6 +120,42 @@ pub async fn plan(target: &Target, options: &RestoreOptions) -> Result<Plan> {
     plan_found(target, backup, None, options).await
 }
 
+/// Refuses to add archived writes to a backup that is incomplete for one of the wanted namespaces.
+fn check_complete(backup: &Backup, options: &RestoreOptions) -> Result<()> {
+    let incomplete = backup.incomplete_namespaces();
+    let is_wanted = |name: &String| {
+        options.namespaces.is_empty() || options.namespaces.iter().any(|it| it.0 == *name)
+    };
+    match backup.incompleteness() {
+        Some(what) if options.point != Point::Backup && incomplete.iter().any(is_wanted) => {
+            Err(BackupError::Negative(format!(
+                "cannot restore with --at: {what}; select those with --ns. Restore the incomplete namespaces without \
+                 --at, or from an older backup that `annulus backup list` shows"
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Plans with an older backup, if the archive continues it beyond the end of the `newest`.
+async fn plan_past(
+    target: &Target,
+    newest: &Backup,
+    options: &RestoreOptions,
+) -> Result<Option<Plan>> {
+    let listing = Catalog::default().read(target).await?;
+    let older = listing.of_cluster(&newest.cluster).rev().filter(|it| it.entry.name != newest.name);
+    let is_past = |plan: &Plan| {
+        let Writes::Journals(chain, _) = &plan.writes else { return false };
+        let mut times = chain.intervals.iter().filter_map(|it| it.times);
+        times.any(|it| it.ended_us >= newest.wall().0) && !plan.has_unused_stops()
+    };
+    match plan_newest(target, older, options).await {
+        Err(BackupError::Negative(_)) => Ok(None),
+        planned => Ok(planned?.filter(is_past)),
+    }
+}
+
 /// Plans with the backup that the options select. `whole_chain` is its chain, if the caller has loaded all of it.
 pub(super) async fn plan_found(
     target: &Target,
@@ -126,6 +163,9 @@ pub(super) async fn plan_found(
     whole_chain: Option<Chain>,
     options: &RestoreOptions,
 ) -> Result<Plan> {
+    if let (Err(refusal), None) = (check_complete(&backup, options), &options.backup) {
+        return plan_past(target, &backup, options).await?.ok_or(refusal);
+    }
     let name = backup.name.clone();
     let plan =
         plan_from(target, backup, whole_chain, options).await.map_err(
@@ -238,6 +278,7 @@ async fn plan_from(
             Chain::load(target, &backup, |interval, _| reaches(interval, time_us)).await?
         }
     };
+    check_complete(&backup, options).map_err(UnusableBackup::TryOlder)?;
     let mut count = chain.intervals.len();
     if point == Point::Latest {
         // The archive of a cluster that was lost node by node ends with incomplete documents.

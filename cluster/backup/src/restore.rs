@@ -43,6 +43,8 @@ pub struct Restored {
     pub damaged_nodes: BTreeSet<u32>,
     /// Namespaces that may lack writes because of those files.
     pub damaged_namespaces: Vec<String>,
+    /// Namespaces for which the backup is incomplete.
+    pub incomplete_namespaces: Vec<String>,
     /// Namespaces that an earlier restore was still filling at the restored time.
     pub half_restored: Vec<String>,
     /// By namespace, up to 100 keys that have more siblings than a client may write. The [`Observer`] has the values
@@ -141,8 +143,11 @@ async fn execute_plan(
         });
         BTreeMap::from_iter(all.filter(|(_, keys)| !keys.is_empty()))
     };
+    let lacking = plan.backup.incomplete_namespaces();
+    let (incomplete, others): (Vec<_>, Vec<_>) =
+        plan.namespaces.iter().partition(|(it, _)| lacking.contains(&it.name));
     let (intact, damaged): (Vec<_>, Vec<_>) =
-        plan.namespaces.iter().partition(|(it, _)| survives_damage(plan, it, &damaged_nodes));
+        others.into_iter().partition(|(it, _)| survives_damage(plan, it, &damaged_nodes));
     let complete = intact.iter().filter(|(stored, _)| !marked.contains(&stored.id));
     let complete = complete.map(|(stored, _)| &destinations[&NamespaceId(stored.id)]);
     let complete = Vec::from_iter(complete.filter(|it| it.state != State::Occupied));
@@ -169,6 +174,7 @@ async fn execute_plan(
         client_keys: named(|it| &it.client_keys),
         damaged_nodes,
         damaged_namespaces,
+        incomplete_namespaces: incomplete.iter().map(|(_, name)| name.clone()).collect(),
         without_data_centres: without_data_centres.map(|(_, name)| name.clone()).collect(),
         unapplied_settings,
     })

@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::catalog::{CACHE, Catalog, Listing, Summary};
 use super::cluster::{micros, short_id};
+use super::completeness::irreplaceable;
 use super::copy::PARTIAL;
 use super::damage::{Damage, HELD};
 use super::expiry::expired;
@@ -81,7 +82,9 @@ pub(super) async fn apply(
     let own: Vec<&Summary> =
         listing.of_cluster(cluster).filter(|backup| backup.begun_us >= since_us).collect();
     let begun_us: Vec<u64> = own.iter().map(|backup| backup.begun_us).collect();
-    let expired = expired(&begun_us, keep.map_or(u64::MAX, micros));
+    let mut expired = expired(&begun_us, keep.map_or(u64::MAX, micros));
+    let incomplete: Vec<&[String]> = own.iter().map(|backup| &backup.incomplete[..]).collect();
+    irreplaceable(&incomplete).into_iter().for_each(|index| expired[index] = false);
     let (mut old_backups, mut oldest_moment) = (Vec::new(), newest.moment);
     let mut pending = Pending::load(target, cluster).await?;
     let mut removal = Removal::default();

@@ -13,6 +13,7 @@ use indicatif::ProgressBar;
 use super::archive::GapEnd;
 use super::catalog::{Catalog, Summary};
 use super::cluster::{ClusterInfo, micros};
+use super::completeness::Required;
 use super::create::{BackupOptions, BackupSummary, create};
 use super::session::{Leases, Session};
 use super::target::Target;
@@ -46,7 +47,7 @@ pub type UnbrokenFrom = Rc<RefCell<Option<GapEnd>>>;
 /// What has happened.
 #[non_exhaustive]
 pub enum Event {
-    /// When this cluster's newest backup was begun.
+    /// When this cluster's newest complete backup was begun.
     Newest(Option<WallMicros>),
     Made(Box<BackupSummary>),
 }
@@ -74,25 +75,44 @@ impl Plan {
     }
 
     /// Makes a backup if the newest one is older than the plan allows. Returns when the next one is due.
+    ///
+    /// # Errors
+    /// Also while the newest backup is incomplete. Until the next one is due, only a complete one is attempted.
     pub async fn back_up_if_due(&self, report: &mut dyn FnMut(Event)) -> Result<Duration> {
         let cluster = ClusterInfo::fetch_for_backup(&self.connector).await?;
         marker::check(&self.target, &cluster, &self.catalog).await?;
         let listing = self.catalog.read(&self.target).await?;
         let newest = listing.of_cluster(&cluster.id).next_back();
-        report(Event::Newest(newest.map(|backup| WallMicros(backup.begun_us))));
+        let complete = listing.of_cluster(&cluster.id).rfind(|it| it.is_complete());
+        report(Event::Newest(complete.map(|backup| WallMicros(backup.begun_us))));
         // After a gap in the archive, nothing later can be restored without a new backup.
         let unbroken_from = self.unbroken_from.as_ref().and_then(|it| it.borrow().clone());
         let is_continued =
             |backup: &&Summary| unbroken_from.as_ref().is_none_or(|it| it.precedes(backup));
         let age = newest.filter(is_continued).and_then(|it| age(it, &cluster));
-        if let Some(age) = age.filter(|age| *age < self.every) {
-            return Ok(self.every - age);
+        let mut options = self.options.clone();
+        let recent = newest.zip(age.filter(|age| *age < self.every));
+        match recent {
+            Some((newest, age)) if newest.is_complete() => return Ok(self.every - age),
+            Some(_) => options.required = Required::AllNamespaces,
+            None => {}
         }
         if !self.is_responsible(&cluster)? {
             return Ok(self.every);
         }
-        let summary =
-            create(&self.connector, &self.target, &self.options, &ProgressBar::hidden()).await?;
+        let created = create(&self.connector, &self.target, &options, &ProgressBar::hidden()).await;
+        let summary = created.map_err(|error| match recent {
+            Some((newest, _)) => error.with_advice(&format!(
+                "the backup {} is complete for all namespaces except `{}`",
+                newest.entry.name,
+                newest.incomplete.join("`, `")
+            )),
+            None => error,
+        })?;
+        if let Some(error) = summary.backup.incomplete_error() {
+            report(Event::Made(Box::new(summary)));
+            return Err(error);
+        }
         report(Event::Newest(summary.backup.begun_us.map(WallMicros)));
         report(Event::Made(Box::new(summary)));
         // The archive may not continue this backup if it has had a gap in the meantime.

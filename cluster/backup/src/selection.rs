@@ -187,4 +187,4 @@ impl Selection<'_> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

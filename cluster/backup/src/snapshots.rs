@@ -13,16 +13,17 @@
 //!
 //! A snapshot needs space for a flush. After a failed attempt, the next one therefore leaves out the
 //! nodes whose disks are full. They count as unreachable, so the same check decides whether the other
-//! nodes have every acknowledged write.
+//! nodes have every acknowledged write (`completeness.rs`).
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use annulus_node::commands::{JournalStep, PAUSE_MS_MAX};
 use futures_util::future::try_join_all;
 use serde_json::Value;
 
 use super::cluster::monotonic_now;
+use super::completeness::Required;
 use super::copy::{Copying, NodeFiles, copy};
 use super::interval::{Gap, Interval, NodeReport, Position};
 use super::manifest::{Backup, StoredFile};
@@ -71,10 +72,15 @@ pub(super) async fn make(
     name: &str,
     known: &BTreeMap<String, StoredFile>,
     format: Format,
+    required: Required,
 ) -> Result<Backup> {
-    let (mut attempts, mut interrupted, mut left_out) = (1, None, Vec::new());
+    let (mut attempts, mut interrupted, mut left_out) = (1, None::<Instant>, Vec::new());
     loop {
-        match attempt(connector, copying, name, known, format, &left_out).await {
+        // A node that has interrupted the backup may be restarting, and is worth the wait.
+        let is_waiting =
+            left_out.is_empty() && interrupted.is_some_and(|at| at.elapsed() < RESTART_TIMEOUT);
+        let required = if is_waiting { Required::AllNamespaces } else { required };
+        match attempt(connector, copying, name, known, format, required, &left_out).await {
             Ok(backup) => return Ok(backup),
             Err(SnapshotError::Interrupted(error)) if attempts < ATTEMPTS_MAX => {
                 tracing::info!(%error, "retrying the snapshots of the backup");
@@ -83,8 +89,7 @@ pub(super) async fn make(
             }
             // The backup may need the full nodes, and then fails with their error.
             Err(SnapshotError::NotBegun(_)) if !left_out.is_empty() => left_out.clear(),
-            Err(SnapshotError::NotBegun(_))
-                if interrupted.is_some_and(|at| at.elapsed() < RESTART_TIMEOUT) => {}
+            Err(SnapshotError::NotBegun(_)) if is_waiting => {}
             Err(
                 SnapshotError::NotBegun(error)
                 | SnapshotError::Interrupted(error)
@@ -104,6 +109,7 @@ async fn attempt(
     name: &str,
     known: &BTreeMap<String, StoredFile>,
     format: Format,
+    required: Required,
     left_out: &[u32],
 ) -> std::result::Result<Backup, SnapshotError> {
     let mut reached = reach(connector).await.map_err(SnapshotError::NotBegun)?;
@@ -112,8 +118,8 @@ async fn attempt(
     connector.session.lease(&series);
     let mut backup = Backup::new(name.to_owned());
     let files = if format == Format::Current && reached.outdated.is_empty() {
-        let sequence = start(&reached, &series).await?;
-        let recorded = record(&reached.nodes, &series, sequence, &mut backup).await;
+        let sequence = start(&reached, &series, required).await?;
+        let recorded = record(&reached.nodes, &series, sequence, required, &mut backup).await;
         recorded.map_err(SnapshotError::Interrupted)?
     } else {
         legacy::describe(connector, &reached, &mut backup)
@@ -134,7 +140,11 @@ async fn attempt(
 
 /// Opens the first journal on all nodes, and checks that those nodes are enough. Returns the number
 /// of the open journal.
-async fn start(reached: &ReachableNodes, series: &str) -> std::result::Result<u64, SnapshotError> {
+async fn start(
+    reached: &ReachableNodes,
+    series: &str,
+    required: Required,
+) -> std::result::Result<u64, SnapshotError> {
     let nodes = &reached.nodes;
     if nodes.is_empty() {
         let what = format!(
@@ -151,7 +161,7 @@ async fn start(reached: &ReachableNodes, series: &str) -> std::result::Result<u6
     let rotation = rotate(nodes, series, 2, 0).await;
     let collected = collect(nodes, series, &rotation, JournalStep::Collect { sequence: 1 }).await;
     let (interval, _) = collected.map_err(SnapshotError::Interrupted)?;
-    check(&interval).map_err(SnapshotError::NotBegun)?;
+    required.check(&interval).map_err(|gap| SnapshotError::NotBegun(missing_error(&gap)))?;
     Ok(2)
 }
 
@@ -160,6 +170,7 @@ async fn record(
     nodes: &[Node],
     series: &str,
     open: u64,
+    required: Required,
     backup: &mut Backup,
 ) -> Result<Vec<NodeFiles>> {
     let snapshots =
@@ -184,9 +195,9 @@ async fn record(
     };
     let (interval, collected) =
         collect(nodes, series, &rotation, JournalStep::Finish { sequence }).await?;
-    check(&interval)?;
+    required.check(&interval).map_err(|gap| missing_error(&gap))?;
     backup.moment = rotation.moment();
-    backup.set_interval(interval);
+    backup.set_backup_interval(interval);
     Ok(collected.into_iter().map(NodeFiles::from).collect())
 }
 
@@ -200,10 +211,6 @@ async fn collect(
     let (reports, collected): (Vec<NodeReport>, _) = replies.collect::<Result<_>>()?;
     let position = Position { series: series.to_owned(), sequence: 1 };
     Ok((Interval::new(position, &reports, rotation.round_us), collected))
-}
-
-fn check(interval: &Interval) -> Result<()> {
-    interval.check(&interval.namespaces()).map_err(|gap| missing_error(&gap))
 }
 
 /// The error of a backup that lacks too many nodes.

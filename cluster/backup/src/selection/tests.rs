@@ -13,7 +13,7 @@ const START: WallMicros = WallMicros(1_000_000 * SECOND);
 const SERIES: &str = "archive-1";
 const ALL: [u32; 3] = [1, 2, 3];
 
-fn time(seconds: u64) -> u64 {
+pub(crate) fn time(seconds: u64) -> u64 {
     START.0 + seconds * SECOND
 }
 
@@ -57,12 +57,19 @@ fn report(node: u32, began_us: u64, ended_us: u64) -> NodeReport {
 
 /// A backup that ends at second 5, during journal 1.
 fn backup() -> Interval {
-    let reports = ALL.map(|node| report(node, time(4), time(5)));
+    backup_of(&ALL)
+}
+
+pub(crate) fn backup_of(nodes: &[u32]) -> Interval {
+    let reports = Vec::from_iter(nodes.iter().map(|node| report(*node, time(4), time(5))));
     Interval::new(Position { series: "backup".to_owned(), sequence: 1 }, &reports, 1_000)
 }
 
 /// Intervals of ten seconds. `edit` may change the report of a node for a journal, or remove it.
-fn archive(count: u64, edit: impl Fn(u64, NodeReport) -> Option<NodeReport>) -> Vec<Interval> {
+pub(crate) fn archive(
+    count: u64,
+    edit: impl Fn(u64, NodeReport) -> Option<NodeReport>,
+) -> Vec<Interval> {
     let mut intervals: Vec<Interval> = Vec::new();
     for sequence in 1..=count {
         let reports = ALL.map(|node| report(node, time(10 * sequence - 10), time(10 * sequence)));

@@ -239,7 +239,7 @@ impl NodeSnapshot {
             found.push(Attention::new(what, "replace the files; the node reloads them"));
         }
         if self.backup_age_seconds.is_some_and(|age| age > BACKUP_SECONDS) {
-            let what = "no backup was made in the last two days";
+            let what = "no complete backup was made in the last two days";
             found.push(Attention::new(what, "search the logs of the nodes for `backup`"));
         }
         let files = (self.process.open_files, self.limits.open_files);

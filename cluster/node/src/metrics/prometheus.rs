@@ -145,7 +145,7 @@ impl NodeSnapshot {
             writeln!(text, "annulus_{name} {value}").expect("a string takes all");
         }
         let certificate = "Time until the certificate in tls-cert ends.";
-        let backup = "Time since the newest backup was begun.";
+        let backup = "Time since the newest complete backup was begun.";
         let failing = "1 while backups, their retention or the archive fail on this node.";
         let is_failing = self.backup_age_seconds.map(|_| i64::from(backups.error.is_some()));
         let lag = "Time since the archive last had all writes; only on the node that archives.";

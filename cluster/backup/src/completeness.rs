@@ -1,0 +1,60 @@
+//! Backups that are complete for only some namespaces, because a node is down that may have the only copy of writes
+//! to the others.
+//!
+//! ```text
+//! backup      1          2          3          node 3 is down during backups 2 and 3
+//! orders      complete   complete   complete   two replicas acknowledge a write
+//! cache       complete   -          -          one replica does, so backup 1 does not expire
+//! ```
+//!
+//! Invariant: pure. A backup's interval alone decides which namespaces it is complete for. An *incomplete* backup has
+//! a version that earlier releases refuse, so it is made only after the upgrade is finalized.
+
+use std::collections::BTreeSet;
+
+use super::history::StoredNamespace;
+use super::interval::{Gap, Interval};
+
+/// The format version of the first release that reads incomplete backups.
+pub(super) const INCOMPLETE_LEVEL: u16 = 4;
+
+/// The namespaces that a backup must be complete for. Otherwise it is refused.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Required {
+    #[default]
+    AnyNamespace,
+    AllNamespaces,
+}
+
+impl Required {
+    pub(super) fn check(self, interval: &Interval) -> Result<(), Gap> {
+        match self {
+            Required::AnyNamespace if !interval.complete_namespaces().is_empty() => Ok(()),
+            _ => interval.check(&interval.namespaces()),
+        }
+    }
+}
+
+impl Interval {
+    /// The namespaces whose acknowledged writes are all in the journals.
+    pub(super) fn complete_namespaces(&self) -> Vec<StoredNamespace> {
+        let mut namespaces = self.namespaces();
+        namespaces.retain(|it| self.is_complete_for(it));
+        namespaces
+    }
+
+    pub(super) fn is_complete_for(&self, namespace: &StoredNamespace) -> bool {
+        self.check(std::slice::from_ref(namespace)).is_ok()
+    }
+}
+
+/// The backups that must not expire: the last complete one, and the last one that is complete for each namespace.
+/// `incomplete` lists the incomplete namespaces of each backup, oldest first.
+pub(super) fn irreplaceable(incomplete: &[&[String]]) -> BTreeSet<usize> {
+    let of_newest = incomplete.last().copied().unwrap_or_default().iter();
+    let by_namespace = of_newest.map(|name| incomplete.iter().rposition(|it| !it.contains(name)));
+    by_namespace.chain([incomplete.iter().rposition(|it| it.is_empty())]).flatten().collect()
+}
+
+#[cfg(test)]
+mod tests;

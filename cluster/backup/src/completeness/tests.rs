@@ -1,0 +1,112 @@
+//! Backups and archives of three nodes, with the namespaces `orders` (two acknowledgements) and `cache` (one).
+
+use std::time::Duration;
+
+use super::*;
+use crate::archive::link;
+use crate::catalog::Catalog;
+use crate::manifest::{self, ARCHIVE, BACKUPS, Backup};
+use crate::plan::{RestoreOptions, plan};
+use crate::retention;
+use crate::selection::Point;
+use crate::selection::tests::{archive, backup_of, time};
+use crate::testing::{open_target, run};
+
+const CLUSTER: &str = "a";
+
+fn document(sequence: u64, interval: Interval) -> Backup {
+    let mut backup = Backup::new(format!("2026-01-01T00-00-{sequence:02}Z"));
+    (backup.sequence, backup.begun_us) = (Some(sequence), Some(time(sequence)));
+    backup.cluster = CLUSTER.to_owned();
+    backup.set_backup_interval(interval);
+    backup
+}
+
+#[test]
+fn backup_needs_one_complete_namespace_and_earlier_releases_read_only_complete_ones() {
+    let version =
+        |nodes| serde_json::to_value(document(1, backup_of(nodes))).unwrap()["version"].take();
+    assert_eq!([version(&[1, 2, 3]), version(&[1, 2])], [2, 3]);
+    assert_eq!(document(1, backup_of(&[1, 2])).incomplete_namespaces(), ["cache"]);
+    assert!(Required::AnyNamespace.check(&backup_of(&[1, 2])).is_ok());
+    assert!(Required::AllNamespaces.check(&backup_of(&[1, 2])).is_err());
+    assert!(Required::AnyNamespace.check(&backup_of(&[1])).is_err());
+}
+
+#[test]
+fn last_complete_backup_of_each_namespace_is_irreplaceable() {
+    let [a, b] = ["a", "b"].map(|name| vec![name.to_owned()]);
+    let both = [&a[..], &b[..]].concat();
+    assert_eq!(irreplaceable(&[&[], &[], &a, &b, &both, &both]), [1, 2, 3].into());
+    assert_eq!(irreplaceable(&[&[], &a, &[]]), [2].into());
+    assert_eq!(irreplaceable(&[&a, &a]), [].into());
+}
+
+#[test]
+fn retention_keeps_a_complete_backup_until_there_is_another() {
+    let dir = tempfile::tempdir().unwrap();
+    let target = open_target(dir.path(), false);
+    let kept_after = async |sequence, nodes: &[u32]| {
+        let newest = document(sequence, backup_of(nodes));
+        newest.store(&target, BACKUPS).await.unwrap();
+        let listing = Catalog::default().read(&target).await.unwrap();
+        retention::apply(&target, &listing, &newest, Some(Duration::ZERO)).await.unwrap();
+        let listing = Catalog::default().read(&target).await.unwrap();
+        listing.store_cache(&target).await.unwrap();
+        Vec::from_iter(listing.backups.iter().map(|it| it.sequence))
+    };
+    run(async {
+        assert_eq!(kept_after(1, &[1, 2, 3]).await, [1]);
+        assert_eq!(kept_after(2, &[1, 2]).await, [1, 2]);
+        assert_eq!(kept_after(3, &[1, 2]).await, [1, 3]);
+        assert_eq!(kept_after(4, &[1, 2, 3]).await, [4]);
+    });
+}
+
+#[test]
+fn restore_to_a_time_never_starts_from_a_backup_that_lacks_a_wanted_namespace() {
+    let dir = tempfile::tempdir().unwrap();
+    let target = open_target(dir.path(), false);
+    let base = async |point, names: &[&str]| {
+        let names = names.iter().map(|it| ((*it).to_owned(), (*it).to_owned())).collect();
+        let planned = plan(&target, &RestoreOptions::new(None, point, names)).await;
+        planned.ok().and_then(|plan| plan.backup.sequence)
+    };
+    run(async {
+        document(1, backup_of(&[1, 2, 3])).store(&target, BACKUPS).await.unwrap();
+        document(2, backup_of(&[1, 2])).store(&target, BACKUPS).await.unwrap();
+        assert_eq!(base(Point::Backup, &[]).await, Some(2));
+        assert_eq!(base(Point::Latest, &["orders"]).await, Some(2));
+        // The older backup lacks newer writes to `orders`.
+        assert_eq!(base(Point::Latest, &[]).await, None);
+
+        for (moment, interval) in (1..).zip(archive(2, |_, report| Some(report))) {
+            let mut step = Backup::new(format!("{moment:016x}"));
+            (step.cluster, step.moment) = (CLUSTER.to_owned(), moment);
+            step.set_interval(interval);
+            step.store(&target, ARCHIVE).await.unwrap();
+        }
+        for point in [Point::Latest, Point::Time(time(15))] {
+            assert_eq!(base(point, &["orders"]).await, Some(2));
+            assert_eq!((base(point, &[]).await, base(point, &["cache"]).await), (Some(1), Some(1)));
+        }
+        let older = manifest::list(&target, BACKUPS).await.unwrap().remove(0);
+        target.delete(&older.path).await.unwrap();
+        assert_eq!(base(Point::Time(time(15)), &["cache"]).await, None);
+    });
+}
+
+#[test]
+fn lasting_gap_in_one_namespace_causes_backups_only_at_its_start_and_end() {
+    let is_down = |sequence, node| node == 3 && (3..=6).contains(&sequence);
+    let intervals = archive(8, |sequence, it| Some(it).filter(|it| !is_down(sequence, it.node)));
+    let (mut last, mut unbroken_from) = (None, Vec::new());
+    for interval in intervals {
+        let (mut step, link) = (Backup::new(String::new()), link(last.as_ref(), &interval, 0));
+        unbroken_from.push(link.unbroken_from);
+        step.link = Some(link);
+        step.set_interval(interval);
+        last = Some(step);
+    }
+    assert_eq!(unbroken_from, [2, 2, 4, 4, 4, 4, 8, 8]);
+}

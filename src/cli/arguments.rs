@@ -334,6 +334,9 @@ pub(crate) enum Command {
         although a majority of the nodes is up.")]
     Recover(RecoverArguments),
     /// Stop a node for maintenance.
+    #[command(override_usage = "annulus drain [OPTIONS] <NODE> --for <TIME>\n       \
+        annulus drain [OPTIONS] <NODE> --check\n       \
+        annulus drain [OPTIONS] <NODE> --cancel")]
     #[command(after_help = "Examples:\n  \
         annulus drain 2 --check\n  \
         annulus drain 2 --for 2h\n\n\

@@ -49,7 +49,10 @@ pub(super) fn run(arguments: RecoverArguments) -> Outcome {
     wait_until(&server, is_done).map_err(Failure::after_change)?;
     let advice = match plan.lost.is_empty() {
         true => "",
-        false => ". Add nodes with `annulus invite` to restore its replicas",
+        false => {
+            ". Add nodes to restore its replicas: start them with the usual options in a named cluster, or else use \
+             `annulus invite`"
+        }
     };
     print_error(&format!(
         "recovered: the cluster now consists of {}{advice}",

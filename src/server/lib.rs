@@ -414,6 +414,10 @@ fn next(
             return receiver;
         }
         if node.is_removed() {
+            tracing::info!(
+                "a removed node cannot rejoin; to add this host as a new node, start it with an empty data \
+                 directory and `join`. With cluster-secret-file, a restart is enough"
+            );
             return MainEvent::Stop("this node was removed from its cluster");
         }
         if node.is_to_stop() {

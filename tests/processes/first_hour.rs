@@ -87,6 +87,8 @@ fn wrong_address_error_includes_a_remedy() {
         "annulus: {client} is in use, possibly by another node; stop that process, or choose another address with --listen\n"
     );
     assert!(other.refusal().stderr.ends_with(&taken), "{}", other.refusal().stderr);
+    let locked = Setup::new(server.setup().data_dir()).refusal().stderr;
+    assert!(locked.contains("is in use: another process"), "{locked}");
     let _ = server.terminate();
     assert_eq!(
         get(client.to_string()),

@@ -31,7 +31,12 @@ pub(crate) async fn take(
         sync_above(disk, dir).await?;
     }
     make_room(disk, dir).await;
-    let lock = disk.lock(dir).await.map_err(|error| NodeError::Directory(explain(dir, &error)))?;
+    let lock = disk.lock(dir).await.map_err(|error| match error {
+        Error::Mismatch { what, remedy, .. } => {
+            NodeError::Directory(format!("{} is in use: {what}; {remedy}", dir.display()))
+        }
+        error => NodeError::Directory(explain(dir, &error)),
+    })?;
     warn_of_owner(dir);
     Ok(lock)
 }

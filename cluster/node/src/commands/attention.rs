@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::commands::feed::stalled_feeds;
 use crate::commands::quota::reached_quotas;
-use crate::commands::recovery::Membership;
+use crate::commands::recovery::{ADD_NODE, Membership};
 use crate::commands::{ClusterStatus, NodeDetails, NodeRow, StatusReply};
 use crate::health::Fault;
 use crate::metrics::NodeSnapshot;
@@ -110,7 +110,7 @@ fn of_node(
             "pace" => "is nearly full, writes are slowed down",
             _ => "is full, new data is refused",
         };
-        let remedy = "delete data, free space, or add a node: annulus invite";
+        let remedy = format!("delete data, free space, or add a node: {ADD_NODE}");
         found.push(Attention::new(format!("the disk of node {id} {what}"), remedy));
     }
     if let Some(off) = node.clock_off_us.filter(|off| *off != 0) {
@@ -202,8 +202,8 @@ impl StatusReply {
         let mut all: Vec<Attention> = of_nodes.chain(others).collect();
         if self.scale_wanted != 0 {
             let remedy = match self.scale_wanted > 0 {
-                true => "annulus invite",
-                false => "annulus decommission ID",
+                true => format!("add a node: {ADD_NODE}"),
+                false => "annulus decommission ID".to_owned(),
             };
             let what = format!("the cluster should have {:+} nodes", self.scale_wanted);
             all.push(Attention::new(what, remedy));

@@ -81,8 +81,8 @@ pub(crate) enum AdminError {
     #[error("cannot decode the schema that a majority of the metadata nodes accepted")]
     UndecodableSchema,
     #[error(
-        "cannot add the node: the cluster secret was revoked while it was joining; create a new invitation with \
-         `annulus invite`"
+        "cannot add the node: the cluster secret was revoked while it was joining; update its cluster-secret-file \
+         from `annulus cert secret`, or create a new invitation with `annulus invite`"
     )]
     RevokedDuringJoin,
     /// No cluster secret could be generated.

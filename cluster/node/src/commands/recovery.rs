@@ -20,6 +20,10 @@ use crate::metadata::namespaces::{
     Mode, Namespace, Refusal, Schema, TopologySettings, renew_feeds, renew_feeds_after_removal,
 };
 
+/// How to add a node. The status does not show whether the cluster is named.
+pub(super) const ADD_NODE: &str =
+    "start it with the usual options in a named cluster, or else use `annulus invite`";
+
 /// Part of each refusal that ends by itself within seconds if the nodes in question are lost.
 pub const NOT_YET_LOST: &str = "cannot be treated as lost yet";
 
@@ -288,8 +292,9 @@ impl ClusterStatus {
             false => format!("start it; if it will not come back: annulus replace {id}"),
             true if self.is_half_lost(membership) => recover(),
             true => format!(
-                "start it. If its disk is lost, start it with an empty data directory and `join`. If its \
-                 host is lost, first add a node in {} (annulus invite), and then: annulus replace {id}",
+                "start it. If its disk is lost, start it with an empty data directory and `join`, and run \
+                 `annulus init --replace` if its log asks for that. If its host is lost, first add a node in {} \
+                 ({ADD_NODE}), and then: annulus replace {id}",
                 node.dc
             ),
         })

@@ -76,6 +76,8 @@ const DEPTH_MIN: usize = 8;
 const BYTES_MAX: usize = 64 << 20;
 /// How long a line is retried while the node is busy.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a line is retried before the user is informed.
+const RETRY_NOTICE_DELAY: Duration = Duration::from_secs(5);
 /// Minimum pause before a line is retried.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Number of failed lines that are reported individually.
@@ -337,6 +339,7 @@ struct Import {
     keys: AHashMap<Vec<u8>, VecDeque<Sent>>,
     /// A line was refused for [`RETRY_TIMEOUT`], and no other waits so long.
     has_timed_out: bool,
+    has_reported_retries: bool,
     /// Number of lines that wait in `keys`.
     behind: usize,
     /// Size of the keys and values of all lines in memory.
@@ -358,6 +361,7 @@ impl Import {
             again: VecDeque::new(),
             keys: AHashMap::new(),
             has_timed_out: false,
+            has_reported_retries: false,
             behind: 0,
             bytes: 0,
             pace: arguments.rate.map(Pace::new),
@@ -527,7 +531,7 @@ impl Import {
     fn finished(&mut self, mut sent: Sent, result: Result<Written, Error>) {
         self.under_way -= 1;
         let now = Instant::now();
-        if let Err(Error::NotStarted { status, retry_after, .. }) = &result
+        if let Err(error @ Error::NotStarted { status, retry_after, .. }) = &result
             // A full disk or storage quota stays full.
             && *status != Status::FULL
         {
@@ -536,6 +540,14 @@ impl Import {
             let first = sent.first_refused.take().unwrap_or(now);
             sent.first_refused = (!is_limited).then_some(first);
             if is_limited || (now.duration_since(first) < RETRY_TIMEOUT && !self.has_timed_out) {
+                if now.duration_since(first) >= RETRY_NOTICE_DELAY
+                    && !std::mem::replace(&mut self.has_reported_retries, true)
+                {
+                    let seconds = RETRY_TIMEOUT.as_secs();
+                    self.bar.suspend(|| {
+                        print_error(&format!("{error}; retrying for up to {seconds} s"))
+                    });
+                }
                 // Writes that were sent together are refused together, and halve it once.
                 if self.again.is_empty() {
                     self.depth = (self.depth / 2).max(DEPTH_MIN);

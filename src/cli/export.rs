@@ -16,7 +16,7 @@ use annulus_node::units::Span;
 use indicatif::{ProgressBar, ProgressDrawTarget};
 
 use crate::cli::arguments::{ExportArguments, ExportFormat};
-use crate::cli::import::has_siblings;
+use crate::cli::import::{describe, has_siblings};
 use crate::cli::lines::{Expiry, Line, key_and_item};
 use crate::cli::output::{Output, finish, many, print_error};
 use crate::cli::remote::{TIMEOUT_LONG, connect, failure, namespace};
@@ -50,6 +50,9 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
     };
     let options = arguments.replicas.scan_options().with_range(range);
     let options = if arguments.versions { options.with_tombstones() } else { options };
+    // A scan continues across a truncation without an error. A node may serve scans although it cannot list namespaces.
+    let current_id = || describe(&client, name).map(|found| found.map(|it| it.id));
+    let first_id = current_id().ok();
     let mut records = namespace.scan(options);
     let bar = if io::stderr().is_terminal() && !io::stdout().is_terminal() {
         let bar = ProgressBar::new_spinner();
@@ -122,6 +125,14 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
             "warning: the export may lack keys, because a restore into this namespace is running or was incomplete. \
              The key `annulus:restore-in-progress` exists until a restore has completed",
         );
+    }
+    if failed.is_none()
+        && let Some(first_id) = first_id
+        && current_id()? != first_id
+    {
+        return Err(Failure::negative(format!(
+            "the export is incomplete: `{name}` was truncated or dropped while it ran; discard the output"
+        )));
     }
     if hashed_keys > 0 {
         failed.get_or_insert(Failure::negative(format!(

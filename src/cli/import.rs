@@ -56,6 +56,7 @@ use serde_json::json;
 use crate::cli::arguments::{Format, Header, ImportArguments};
 use crate::cli::data::ttl;
 use crate::cli::import::checkpoint::Checkpoint;
+pub(super) use crate::cli::import::checkpoint::describe;
 pub(super) use crate::cli::import::columns::ColumnList;
 use crate::cli::import::error::FileError;
 use crate::cli::import::input::{InputFile, Peeked};

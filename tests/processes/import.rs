@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a file that cannot be written fails the test")]
 
 use std::fs;
+use std::io::Read as _;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -51,6 +52,22 @@ fn overwritten_rows_are_reported_and_warnings_can_be_fatal() {
     let ran = server.cli(&["import", &items, "--ns", "chat"]).expect_code(0);
     assert_eq!(ran.json()["overwritten"], 0);
     assert_eq!(server.cli(&["range", "room", "--ns", "chat"]).text(), "1\thi\n2\tho\n");
+}
+
+#[test]
+fn export_fails_if_its_namespace_is_truncated_meanwhile() {
+    let dir = scratch();
+    let server = start(&dir);
+    // The value is larger than a pipe, so the export cannot end before its output is read.
+    server.namespace().put(b"k", &vec![b'v'; 1_000_000]).unwrap();
+    let mut export = plain_command(binary());
+    export.args(["export", "--addr", &server.client.to_string()]);
+    let mut export = export.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    export.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    let _ = server.cli(&["ns", "truncate", "default"]).expect_code(0);
+    let ended = export.wait_with_output().unwrap();
+    assert_eq!(ended.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&ended.stderr).contains("was truncated"));
 }
 
 #[test]

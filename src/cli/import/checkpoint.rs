@@ -209,15 +209,18 @@ impl Checkpoint {
 }
 
 #[derive(Deserialize)]
-struct Namespace {
+pub(in crate::cli) struct Namespace {
     name: String,
     /// Changes with each truncation.
-    id: u32,
+    pub(in crate::cli) id: u32,
     ttl_ms: Option<u64>,
 }
 
 /// A user without the `observe` permission receives only the first ID of the namespace, and no TTL.
-fn describe(client: &BlockingClient, name: &str) -> Result<Option<Namespace>, Failure> {
+pub(in crate::cli) fn describe(
+    client: &BlockingClient,
+    name: &str,
+) -> Result<Option<Namespace>, Failure> {
     #[derive(Deserialize)]
     struct Reply {
         namespaces: Vec<Namespace>,

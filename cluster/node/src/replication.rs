@@ -486,7 +486,7 @@ impl Replication {
         if let Some(at) = handover_step {
             self.anti_entropy.next_exchange = self.anti_entropy.next_exchange.min(at);
         }
-        self.missed_writes.turn(cx, &self.replica.tracking);
+        self.missed_writes.turn(cx, &mut self.replica.tracking);
         self.settings.turn(cx);
         let (health, settings) = (self.operations.health(), &self.settings);
         let lacks_schema = |node, generation| {

@@ -49,6 +49,7 @@ pub(super) struct CatchUp {
     last_fetched: Option<u64>,
     /// Whether the catch-ups of partitions that move here are slowed down.
     are_moves_throttled: bool,
+    is_disk_full: bool,
 }
 
 impl CatchUp {
@@ -295,6 +296,15 @@ impl Tracking {
         let pause = self.options.back_off_min.saturating_mul(1 << times.min(20));
         let until = now.after_nanos(pause.min(self.options.back_off_max));
         self.catch_up.failed.insert(key, Failed { times: times + 1, until });
+    }
+
+    /// Records whether the disk is full. Catch-ups fail while it is, so their back-off ends when space returns.
+    #[doc(hidden)]
+    #[inline]
+    pub fn set_disk_full(&mut self, is_full: bool) {
+        if std::mem::replace(&mut self.catch_up.is_disk_full, is_full) && !is_full {
+            self.catch_up.failed.clear();
+        }
     }
 
     /// Records whether the catch-ups of partitions that move here are slowed down.

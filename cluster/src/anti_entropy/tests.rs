@@ -8,6 +8,7 @@ use super::catch_up::{SMALL_SYNC, UNKNOWN_SYNC};
 use super::*;
 use crate::message::{PeerMessage, TrackEntry};
 
+mod back_off;
 mod model;
 
 const MS: u64 = 1_000_000;

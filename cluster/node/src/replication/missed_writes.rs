@@ -38,9 +38,11 @@ impl MissedWrites {
     pub(super) fn turn<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        tracking: &Tracking,
+        tracking: &mut Tracking,
     ) {
-        if is_disk_full(cx) && !cx.network.topology.is_alone() {
+        let is_full = is_disk_full(cx);
+        tracking.set_disk_full(is_full);
+        if is_full && !cx.network.topology.is_alone() {
             self.0 = Some(Check { due: cx.now.after_nanos(ANNOUNCED_NANOS), next: Token::MIN });
         } else if let Some(check) = self.0.take_if(|check| check.due <= cx.now) {
             let due = cx.now.after_nanos(STEP_NANOS);

@@ -609,15 +609,15 @@ impl<P> Coordinator<P> {
         match &mut entry.op {
             Op::Write(write) => {
                 let is_responsive = |node| self.health.is_responsive(moment.now, node);
-                let before = *write;
-                let mut decision = write.failed(from, elapsed, is_responsive);
+                let is_there = |node| self.health.peer_status(node) != PeerStatus::Down;
                 // A node with a full disk refuses so quickly that it seems to keep up, and a replica that is merely
                 // behind was skipped in its favour. That replica may still answer before the deadline.
-                if failure == Failure::Refused && matches!(decision, Decision::MayBeApplied(_)) {
-                    *write = before;
-                    let is_there = |node| self.health.peer_status(node) != PeerStatus::Down;
-                    decision = write.failed(from, elapsed, is_there);
-                }
+                let decision = match failure {
+                    Failure::Refused => {
+                        write.failed_with(from, elapsed, &[&is_responsive, &is_there])
+                    }
+                    _ => write.failed(from, elapsed, is_responsive),
+                };
                 self.decide(moment.now, op, decision, out);
                 self.release(op);
             }

@@ -298,6 +298,16 @@ impl WriteOp {
         now_us: u32,
         is_healthy: impl Fn(NodeId) -> bool,
     ) -> Decision {
+        self.failed_with(node, now_us, &[&is_healthy])
+    }
+
+    /// The same with several tests for a spare replica. A later one is used only if the write would fail otherwise.
+    pub(super) fn failed_with(
+        &mut self,
+        node: NodeId,
+        now_us: u32,
+        spare_tests: &[&dyn Fn(NodeId) -> bool],
+    ) -> Decision {
         let Some(target) = self.target(node) else { return Decision::Wait };
         if target.state != State::Waiting {
             return Decision::Wait;
@@ -310,21 +320,23 @@ impl WriteOp {
         if let done @ Decision::Done(_) = self.answer_if_met() {
             return done;
         }
-        let spare =
-            |target: &&mut WriteTarget| target.state == State::Spare && is_healthy(target.node);
-        let also = self.targets.iter_mut().find(spare).map(|target| {
-            (target.state, target.sent_us) = (State::Waiting, now_us);
-            target.node
-        });
-        if !self.may_be_met() {
+        for is_usable in spare_tests {
+            let spare =
+                |target: &&mut WriteTarget| target.state == State::Spare && is_usable(target.node);
+            let also = self.targets.iter_mut().find(spare).map(|target| {
+                (target.state, target.sent_us) = (State::Waiting, now_us);
+                target.node
+            });
+            if self.may_be_met() {
+                return also.map_or(Decision::Wait, Decision::Also);
+            }
             // It cannot succeed: do not send it to another node.
             if let Some(target) = also.and_then(|node| self.target(node)) {
                 target.state = State::Spare;
             }
-            self.is_answered = true;
-            return Decision::MayBeApplied(self.acks());
         }
-        also.map_or(Decision::Wait, Decision::Also)
+        self.is_answered = true;
+        Decision::MayBeApplied(self.acks())
     }
 
     /// The deadline has passed.

@@ -112,3 +112,15 @@ pub trait File: Clone + 'static {
     /// not support it returns `Ok` and keeps the range.
     fn punch(&self, offset: u64, len: u64) -> impl Future<Output = Result<()>> + 'static;
 }
+
+/// Removes a file that may not exist.
+///
+/// # Errors
+/// Any other error of [`Disk::remove`].
+#[doc(hidden)]
+pub async fn remove_if_present<D: Disk>(disk: &D, path: &Path) -> Result<()> {
+    match disk.remove(path).await {
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => Ok(()),
+    }
+}

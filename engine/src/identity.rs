@@ -12,7 +12,7 @@ use bytemuck::{Pod, Zeroable};
 
 use crate::buffer::AlignedBuf;
 use crate::checksum::salted_parts;
-use crate::disk::{Disk, File, OpenMode, WriteMode};
+use crate::disk::{Disk, File, OpenMode, WriteMode, remove_if_present};
 use crate::error::{Error, Result};
 use crate::model::token::PARTITION_BITS_MAX;
 use crate::model::{OriginId, WallMicros};
@@ -168,10 +168,7 @@ impl Identity {
         }
         let temporary = dir.join(TEMPORARY_NAME);
         // Left by a crash during an earlier attempt.
-        match disk.remove(&temporary).await {
-            Err(error) if !error.is_not_found() => return Err(error),
-            _ => {}
-        }
+        remove_if_present(disk, &temporary).await?;
         let file = disk.open(&temporary, OpenMode::Create).await?;
         for copy in 0..COPIES {
             write_copy(&file, identity, 1, copy).await?;

@@ -12,7 +12,7 @@
 use std::path::{Path, PathBuf};
 
 use annulus_engine::buffer::AlignedBuf;
-use annulus_engine::disk::{Disk, File, OpenMode, WriteMode};
+use annulus_engine::disk::{Disk, File, OpenMode, WriteMode, remove_if_present};
 
 /// The directory of the spares, in a data directory. They can contain earlier versions of their files.
 #[doc(hidden)]
@@ -145,13 +145,6 @@ async fn write_synced(file: impl File, bytes: &[u8]) -> annulus_engine::Result<(
     buf.pad_to(file.alignment());
     file.write_at(0, buf, WriteMode::Cached).await.1?;
     file.sync().await
-}
-
-async fn remove_if_present<D: Disk>(disk: &D, path: &Path) -> annulus_engine::Result<()> {
-    match disk.remove(path).await {
-        Err(error) if !error.is_not_found() => Err(error),
-        _ => Ok(()),
-    }
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use crate::compaction::Mode;
 use crate::compaction::flush::{FlushOptions, flush};
 use crate::compaction::pace::{DELAY_FULL_MAX_NANOS, delay_max};
 use crate::compaction::{SharedSpace, Unflushed, write_delay};
-use crate::disk::{Disk, File, OpenMode, WriteMode};
+use crate::disk::{Disk, File, OpenMode, WriteMode, remove_if_present};
 use crate::model::Instant;
 use crate::runtime::{Class, Runtime};
 use crate::sstable::{Located, TableId, TableOptions};
@@ -423,10 +423,7 @@ impl<D: Disk, R: Runtime> ShardState<D, R> {
     pub(crate) async fn save_warm_list(&self) -> Result<()> {
         let bytes = encode_warm_list(&self.warm_list());
         let (new, name) = (self.dir.join(WARM_NAME_NEW), self.dir.join(WARM_NAME));
-        match self.disk.remove(&new).await {
-            Err(error) if !error.is_not_found() => return Err(error),
-            _ => {}
-        }
+        remove_if_present(&self.disk, &new).await?;
         let written = async {
             let file = self.disk.open(&new, OpenMode::Create).await?;
             let mut buf = AlignedBuf::with_capacity(bytes.len() + 4096);

@@ -43,7 +43,7 @@ use super::edit::TableSetEdit;
 use super::layout::Layout;
 use crate::buffer::AlignedBuf;
 use crate::checksum;
-use crate::disk::{Disk, File, OpenMode, WriteMode};
+use crate::disk::{Disk, File, OpenMode, WriteMode, remove_if_present};
 use crate::error::{Error, Result};
 use crate::identity::Identity;
 
@@ -363,10 +363,7 @@ async fn write_whole<D: Disk>(
 ) -> Result<(D::File, u64)> {
     let name = manifest_name(id);
     let (path, temporary) = (dir.join(&name), dir.join(format!("{name}{TEMPORARY}")));
-    match disk.remove(&temporary).await {
-        Err(error) if !error.is_not_found() => return Err(error),
-        Ok(()) | Err(_) => {}
-    }
+    remove_if_present(disk, &temporary).await?;
     let file = disk.open(&temporary, OpenMode::Create).await?;
     let salt = file_salt(owner.cluster, owner.shard, id);
     let buf = encode(&layout.to_edit(), salt, sequence, 0, file.alignment());

@@ -103,7 +103,7 @@ fn operations_succeed_while_a_node_is_stopped_killed_paused_or_full() {
     second.signal(libc::SIGCONT);
 
     if !has_small_disk {
-        return skip("the full disk: this host lets nobody mount a tmpfs of their own");
+        return skip("the full disk: this host does not allow mounting a private tmpfs");
     }
     await_health(&[&first, &second, &third], None);
     fill_disk(&third);

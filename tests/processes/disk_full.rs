@@ -57,7 +57,7 @@ pub(crate) fn on_a_small_disk(dir: &Path) -> Setup {
 #[test]
 fn full_disk_refuses_new_data_serves_the_rest_and_recovers() {
     if !namespaces_are_allowed() {
-        skip("this host lets nobody mount a tmpfs of their own");
+        skip("this host does not allow mounting a private tmpfs");
         return;
     }
     let dir = scratch();
@@ -147,7 +147,7 @@ fn full_disk_refuses_new_data_serves_the_rest_and_recovers() {
 #[test]
 fn node_starts_and_serves_reads_with_no_free_space() {
     if !namespaces_are_allowed() {
-        skip("this host lets nobody mount a tmpfs of their own");
+        skip("this host does not allow mounting a private tmpfs");
         return;
     }
     let dir = scratch();
@@ -191,7 +191,7 @@ fn node_starts_and_serves_reads_with_no_free_space() {
 #[test]
 fn node_without_a_free_byte_is_left_out_by_backups_and_by_clients() {
     if !namespaces_are_allowed() {
-        skip("this host lets nobody mount a tmpfs of their own");
+        skip("this host does not allow mounting a private tmpfs");
         return;
     }
     let (dir, timeout) = (scratch(), Duration::from_secs(60));
@@ -244,7 +244,7 @@ fn node_without_a_free_byte_is_left_out_by_backups_and_by_clients() {
 #[test]
 fn writes_stop_above_the_reserve_and_overwrites_leave_space() {
     if !namespaces_are_allowed() {
-        skip("this host lets nobody mount a tmpfs of their own");
+        skip("this host does not allow mounting a private tmpfs");
         return;
     }
     let dir = scratch();

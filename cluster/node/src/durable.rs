@@ -123,7 +123,7 @@ async fn replace_with_spare<D: Disk>(
     let mut padded = bytes.to_vec();
     padded.resize(bytes.len().next_multiple_of(SPARE_SIZE), 0);
     let current = read_from(disk, &path, usize::MAX).await?;
-    // Two spares with the same content could not be told apart.
+    // Two spares with the same content would be indistinguishable.
     if current.as_deref() == Some(&padded[..]) {
         return Ok(true);
     }

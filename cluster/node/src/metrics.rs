@@ -132,7 +132,7 @@ numbers! {
     cache_misses;
     /// Blocks or records that failed their checksum.
     corruptions;
-    /// Damaged parts of the commit log that this start was told to skip.
+    /// Damaged parts of the commit log that the operator allowed this start to skip.
     log_losses;
     /// Records in the skipped parts of the commit log, as far as their number is known.
     log_records_lost;

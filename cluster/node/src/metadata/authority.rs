@@ -71,7 +71,7 @@ impl Authority {
         let mut params = lasting(CertificateParams::default());
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        // Two authorities of a cluster are told apart by their names too.
+        // Two authorities of a cluster also have different names.
         let number = annulus_net::hex::encode(&secret.derive("annulus authority name")[..4]);
         params.distinguished_name = named(&format!("Annulus cluster authority {number}"));
         Ok(Authority { params, key: key? })

@@ -298,7 +298,7 @@ fn handle(
                 match operation {
                     Operation::Put(_) if store.unknown_in_batches.load(Ordering::SeqCst) > 0 => {
                         store.unknown_in_batches.fetch_sub(1, Ordering::SeqCst);
-                        let failure = Failure::new(Status::MAY_BE_APPLIED, "as told");
+                        let failure = Failure::new(Status::MAY_BE_APPLIED, "scripted failure");
                         results.failure(index, Opcode::Put, &failure);
                     }
                     Operation::Put(put)
@@ -307,7 +307,7 @@ fn handle(
                         results.failure(
                             index,
                             Opcode::Put,
-                            &Failure::new(Status::OLD_ID, "as told"),
+                            &Failure::new(Status::OLD_ID, "scripted failure"),
                         );
                     }
                     Operation::Put(put)

@@ -111,6 +111,24 @@ fn planned_stop_is_not_treated_as_a_failure() {
     wait(&mut cluster, 90, |it| is_settled_with(it, &[0, 1, 3, 4]));
 }
 
+/// The planner is paused while a drain is withdrawn. It would spare the node if it kept the announcement.
+#[test]
+fn paused_node_learns_that_a_planned_stop_was_withdrawn() {
+    let mut cluster = started(4, 5);
+    let drain = |cluster: &mut SimCluster, for_ms| {
+        cluster.change_members(DRAIN, serde_json::json!(Drain { node: 3, for_ms }).to_string());
+    };
+    drain(&mut cluster, 3_600_000);
+    cluster.drive(5 * SECOND);
+    cluster.pause(0);
+    drain(&mut cluster, 1);
+    cluster.drive(8 * SECOND);
+    cluster.resume(0);
+    cluster.drive(5 * SECOND);
+    cluster.crash(2);
+    wait(&mut cluster, 90, |it| is_settled_with(it, &[0, 1, 3, 4]));
+}
+
 #[test]
 fn partitioned_sides_do_not_remove_each_other() {
     for (seed, nodes, side) in [(2, 5, [2, 4]), (3, 4, [0, 2])] {

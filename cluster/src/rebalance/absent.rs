@@ -102,6 +102,14 @@ impl Absences {
         true
     }
 
+    /// Withdraws the stop with this end, and no other. Returns whether it was planned.
+    #[doc(hidden)]
+    pub fn withdraw(&mut self, node: NodeId, until: WallMicros) -> bool {
+        self.withdrawn.insert((node, until));
+        let is_planned = self.planned.get(&node).is_some_and(|stop| stop.until == until);
+        is_planned && self.planned.remove(&node).is_some()
+    }
+
     /// The planned stops that have not ended.
     pub fn planned(&self) -> impl Iterator<Item = (NodeId, PlannedStop)> + '_ {
         self.planned.iter().map(|(node, stop)| (*node, *stop))
@@ -246,6 +254,9 @@ mod tests {
         assert!(!absences.receive(node, stop(60_000_000), later));
         assert_eq!(absences.planned().count(), 0);
         assert!(absences.receive(node, stop(61_000_000), later), "a new drain");
+        assert!(!absences.withdraw(node, stop(60_000_000).until), "a late withdrawal");
+        assert!(absences.withdraw(node, stop(61_000_000).until));
+        assert!(!absences.receive(node, stop(61_000_000), later));
     }
 
     #[test]

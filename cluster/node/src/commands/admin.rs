@@ -21,7 +21,7 @@ use crate::commands::{
 use crate::metadata::member_commands::{
     ACCEPT_LOSS, ADOPT, DRAIN, Drain, GET_LOCATION, JOIN, Join, LEAVE, LIVE_NODES, MemberArgs,
     PEERS, PLANNED, Planned, READDRESS, REBALANCE, RECOVER, REJOIN, REPLACE, Readdress, SPLIT,
-    STOP, STOP_BEFORE, STOPPING, STORED_BYTES, WEIGH, WeightArgs,
+    STOP, STOP_BEFORE, STOPPING, STORED_BYTES, WEIGH, WITHDRAWN, WeightArgs,
 };
 use crate::metadata::namespaces::TopologyChange;
 
@@ -185,6 +185,8 @@ admin_requests! {
         Stopping = STOPPING, changes: true;
         /// A node will be down for a while.
         PlannedStop(it: Planned) = PLANNED, changes: true;
+        /// This planned stop was withdrawn.
+        WithdrawnStop(it: Planned) = WITHDRAWN, changes: true;
         /// Stops this node, unless this time has passed, in microseconds since 2024.
         StopBefore(it: u64) = STOP_BEFORE, changes: true;
         /// Lets this node's replicas become complete although a majority was lost.
@@ -334,6 +336,7 @@ mod tests {
             AdminRequest::AdoptSchema(vec![1, 2, 3]),
             AdminRequest::Stopping,
             AdminRequest::PlannedStop(Planned { node: 2, until_us: 7, starts: None }),
+            AdminRequest::WithdrawnStop(Planned { node: 2, until_us: 7, starts: None }),
             AdminRequest::Location,
             AdminRequest::StoredBytes,
             AdminRequest::StopBefore(7),

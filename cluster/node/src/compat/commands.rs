@@ -123,6 +123,8 @@ pub enum PeerCommand {
     Stopping,
     /// `members.planned`: a node will be down for a while.
     PlannedStop(Planned),
+    /// `members.withdrawn`: this planned stop was withdrawn.
+    WithdrawnStop(Planned),
     /// `members.where`: returns the configured location of this node.
     Location,
     /// `ns.stored`: returns this node's estimate of the stored bytes of each namespace that limits them.
@@ -190,7 +192,7 @@ conversions! {
         MembersAddress(it) MembersRejoin(it) MembersPeers MembersRecover(it) Rebalance UserGrant(it) UserRevoke(it)
         UserExport UserImport(it) BackupJournal(it) MapSet(it) MembersStay(it);
     PeerCommand: AdoptSchema(it) Stopping PlannedStop(it) Location StoredBytes StopBefore(it) AcceptLoss LiveNodes
-        RedisOptions RedisScripts(it);
+        RedisOptions RedisScripts(it) WithdrawnStop(it);
 }
 
 impl From<Command> for AdminCommand {

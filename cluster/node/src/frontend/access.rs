@@ -467,6 +467,7 @@ fn check_command(
         AdminRequest::AdoptSchema(_)
         | AdminRequest::Stopping
         | AdminRequest::PlannedStop(_)
+        | AdminRequest::WithdrawnStop(_)
         | AdminRequest::StopBefore(_)
         | AdminRequest::AcceptLoss
         | AdminRequest::Location

@@ -33,6 +33,8 @@ pub const DRAIN: &str = "members.drain";
 pub const STOP: &str = "members.stop";
 /// Passes a planned stop on to another member: [`Planned`].
 pub const PLANNED: &str = "members.planned";
+/// Between nodes only: this planned stop was withdrawn: [`Planned`]. Earlier releases reply that they do not support it.
+pub(crate) const WITHDRAWN: &str = "members.withdrawn";
 /// Asks a member for its configured location; no arguments. The reply is a [`ConfiguredLocation`], with one
 /// more field while the member is bootstrapping its cluster.
 pub const GET_LOCATION: &str = "members.where";

@@ -176,6 +176,7 @@ impl Commands<'_> {
             AdminRequest::AdoptSchema(_)
             | AdminRequest::Stopping
             | AdminRequest::PlannedStop(_)
+            | AdminRequest::WithdrawnStop(_)
             | AdminRequest::StopBefore(_)
             | AdminRequest::AcceptLoss
             | AdminRequest::Location
@@ -300,6 +301,10 @@ impl Commands<'_> {
             }
             Ok(AdminRequest::PlannedStop(planned)) => {
                 self.absent.note_planned(cx, planned);
+                reply(cx, origin, Ok(b"{}".to_vec()));
+            }
+            Ok(AdminRequest::WithdrawnStop(planned)) => {
+                self.absent.note_withdrawn(cx, planned);
                 reply(cx, origin, Ok(b"{}".to_vec()));
             }
             Ok(AdminRequest::StopBefore(until_us)) => {

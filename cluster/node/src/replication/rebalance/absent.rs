@@ -2,7 +2,9 @@
 //! nodes, and explains why that is safe.
 //!
 //! All nodes keep planned stops (`annulus drain`) in memory. Each node sends them to one other every second,
-//! which may have started since, so only a restart of the whole cluster loses one.
+//! which may have started since, so only a restart of the whole cluster loses one. The node at which an operator
+//! has withdrawn a stop repeats that in the same way, for a node that was paused or cut off. It names the stop by its
+//! end, so a late message cannot withdraw a later one.
 //!
 //! Invariant: every node records which nodes are down, so that a new planner knows since when; only the
 //! planner acts.
@@ -27,7 +29,7 @@ use crate::commands::loss::check_removal;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::context::{Context, Peer};
-use crate::metadata::member_commands::{DRAIN, Drain, PLANNED, Planned};
+use crate::metadata::member_commands::{DRAIN, Drain, PLANNED, Planned, WITHDRAWN};
 use crate::replication::Gossip;
 use crate::replication::conditions;
 use crate::replication::consensus::Registers;
@@ -46,6 +48,8 @@ pub(crate) struct Absent {
     /// Nanoseconds that a node must be down before it is removed; `None`: it is never removed.
     after: Option<u64>,
     absences: Absences,
+    /// The stops that an operator has withdrawn at this node, until they would have ended.
+    withdrawals: Vec<Planned>,
     next_look: Instant,
     /// Nodes for which the reason to keep them was logged.
     logged: BTreeSet<NodeId>,
@@ -58,6 +62,7 @@ impl Absent {
         Absent {
             after,
             absences: Absences::default(),
+            withdrawals: Vec::new(),
             next_look: now,
             logged: BTreeSet::new(),
             last_recipient: NodeId(0),
@@ -86,7 +91,9 @@ impl Absent {
 
     /// The node after the last one that planned stops were sent to, if there are any.
     fn next_recipient(&mut self, peers: &BTreeMap<NodeId, Peer>) -> Option<NodeId> {
-        self.absences.planned().next()?;
+        if self.absences.planned().next().is_none() && self.withdrawals.is_empty() {
+            return None;
+        }
         let after = (Bound::Excluded(self.last_recipient), Bound::Unbounded);
         let next = peers.range(after).next().or_else(|| peers.first_key_value());
         let next = *next?.0;
@@ -171,6 +178,10 @@ impl Absent {
         let until_us = cx.wall.0.saturating_add(for_ms * 1000);
         let starts = starts_of(gossip, NodeId(node));
         let planned = Planned { node, until_us, starts };
+        if (PlannedStop { until: WallMicros(until_us), starts }).is_ending(cx.wall) {
+            let known = self.absences.planned().filter(|(id, _)| id.0 == node);
+            self.withdrawals.extend(known.map(to_message));
+        }
         self.note_planned(cx, planned);
         Ok(planned)
     }
@@ -192,6 +203,17 @@ impl Absent {
         }
     }
 
+    pub(in crate::replication) fn note_withdrawn<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        Planned { node, until_us, .. }: Planned,
+    ) {
+        if self.absences.withdraw(NodeId(node), WallMicros(until_us)) {
+            tracing::info!(node, "planned stop withdrawn");
+            self.share_planned(cx);
+        }
+    }
+
     fn planned(&self) -> Vec<Planned> {
         self.absences.planned().map(to_message).collect()
     }
@@ -203,7 +225,7 @@ impl Absent {
         }
     }
 
-    /// Sends all planned stops to a node, which may have missed or forgotten them.
+    /// Sends all planned stops and withdrawals to a node, which may have missed or forgotten them.
     pub(in crate::replication) fn send_planned_stops<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
@@ -215,16 +237,16 @@ impl Absent {
         }
         // A stop that is ending would withdraw a later one.
         let wall = cx.wall;
-        for planned in
-            self.absences.planned().filter(|(_, stop)| !stop.is_ending(wall)).map(to_message)
-        {
+        let stops = self.absences.planned().filter(|(_, stop)| !stop.is_ending(wall));
+        let withdrawals = self.withdrawals.iter().map(|it| (WITHDRAWN, *it));
+        for (command, planned) in stops.map(|it| (PLANNED, to_message(it))).chain(withdrawals) {
             let json = serde_json::json!(planned).to_string();
             // It gets them from other nodes too.
             let _ = forwards.send_to_member(
                 cx,
                 to,
                 cx.now.after_nanos(SEND_TIMEOUT_NANOS),
-                PLANNED,
+                command,
                 &json,
             );
         }
@@ -244,6 +266,7 @@ impl Absent {
         }
         self.next_look = now.after_nanos(LOOK_NANOS);
         self.absences.end_planned(wall, |node| starts_of(gossip, node));
+        self.withdrawals.retain(|stop| wall.0 < stop.until_us);
         self.share_planned(cx);
         if let Some(node) = self.next_recipient(&cx.network.peers) {
             self.send_planned_stops(cx, forwards, node);

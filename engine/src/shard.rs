@@ -151,6 +151,8 @@ pub(crate) struct ShardState<D: Disk, R: Runtime> {
     /// Partitions in which own writes of an earlier boot epoch may be missing, possibly with
     /// duplicates: see `progress.rs`.
     pub(crate) gaps: RefCell<Vec<PartitionId>>,
+    /// Whether a gap may contain a write that a crash has lost: see `progress.rs`.
+    pub(crate) has_crash_gaps: Cell<bool>,
     pub(crate) synced: SyncedHistory,
     pub(crate) handover: HandoverFiles,
     pub(crate) unsettled: RefCell<Unsettled>,
@@ -407,7 +409,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         // A clean close does not restore writes that an earlier boot epoch may have lost: their
         // sequences must not be reissued in the next one. Without other replicas (`alone`) they do
         // not count as missing, but may be lost all the same.
-        let closed = match self.lost_after() {
+        let closed = match self.lost_in_crash_after() {
             None if !self.state.options.alone => self.state.log.close().await,
             _ => {
                 let ceiling = self.state.versions.borrow().ceiling();

@@ -4,7 +4,8 @@
 //! mean.
 //!
 //! Invariants: a shard that opens with a `HANDOVER-n` file assigns no version until it is resumed. A `NOTE-text` file is
-//! returned only by the start that directly follows the clean close which wrote it, and that close had no gap.
+//! returned only by the start that directly follows the clean close which wrote it, and that close had no gap from a
+//! crash.
 
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -128,7 +129,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// Call it after the log was closed cleanly.
     pub(super) async fn save_closing_note(&self) {
         let note = self.state.handover.closing_note.take();
-        if let Some(note) = note.filter(|_| self.lost_after().is_none())
+        if let Some(note) = note.filter(|_| self.lost_in_crash_after().is_none())
             && let Err(error) = self.create_empty(&format!("{NOTE_PREFIX}{note}")).await
         {
             tracing::warn!(%error, "cannot save which other node has stopped cleanly");

@@ -1,5 +1,11 @@
 //! Replication progress of this shard's partitions, for the cluster layer.
 //!
+//! A *gap* is a range of own sequences that a partition has not seen. After a crash or in a new directory, other nodes may
+//! have writes in it that this shard has lost. Once all gaps have been closed or forgotten, every own write is here or on
+//! all replicas of its partition. That stays true until the next crash, although gaps open again: a partition is dropped
+//! only when all replicas have its writes, and a start only reopens the gaps that were forgotten or dropped. The log is
+//! closed cleanly only in that state, so a clean start inherits it.
+//!
 //! Invariant: nothing here changes a record. A partition is reported as changed at least once after
 //! its `seen` changed.
 
@@ -90,7 +96,19 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             None if self.is_dropping() => {}
             None => gaps.clear(),
         }
+        if found.is_none() {
+            self.state.has_crash_gaps.set(false);
+        }
         found.map(|_| Timestamp::ZERO)
+    }
+
+    /// As [`Shard::lost_after`], but `None` if the gaps contain only writes that all replicas of
+    /// their partitions have received.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn lost_in_crash_after(&self) -> Option<Timestamp> {
+        self.state.has_crash_gaps.get().then(|| self.lost_after()).flatten()
     }
 
     /// Whether a partition is being dropped: its gap opens when the drop is visible.

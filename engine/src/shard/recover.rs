@@ -449,6 +449,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         ceiling_at: Cell::new(ceiling_at),
         control_at: Cell::default(),
         gaps: RefCell::new((0..1 << partition_bits).map(PartitionId).collect()),
+        has_crash_gaps: Cell::new(!is_clean || gave_up.is_some()),
         synced,
         handover,
         unsettled: RefCell::new(Unsettled::new()),

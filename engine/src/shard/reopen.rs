@@ -62,6 +62,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             // Timestamps and sequences of lost writes are not reused.
             new.versions.borrow_mut().raise(timestamp, sequence);
         }
+        new.has_crash_gaps.set(true);
         new.handover.is_suspended.set(old.handover.is_suspended.get());
         // Tables keep their ids, so cached blocks stay valid.
         new.cache.swap(&old.cache);

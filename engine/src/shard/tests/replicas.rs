@@ -192,6 +192,29 @@ fn dropped_partition_hides_no_gap_of_another() {
     assert_eq!((shard.lost_after(), shard.gaps()), (None, Vec::new()));
 }
 
+#[test]
+fn only_a_crash_opens_gaps_that_may_hide_lost_writes() {
+    let mut world = replicated();
+    let restart = |world: &World, shard: TestShard| {
+        world.run(shard.close()).expect("closes");
+        world.open()
+    };
+    drop(world.open());
+    let mut shard = world.crash(1);
+    shard = restart(&world, shard);
+    assert!(shard.lost_in_crash_after().is_some(), "a clean close restores no write");
+    shard.gaps().into_iter().for_each(|partition| shard.forget_gap(partition));
+    assert_eq!(shard.lost_in_crash_after(), None);
+    let dropped = shard.drop_partition(PartitionId(0)).expect("taken");
+    world.run(shard.wait_visible(dropped)).expect("durable");
+    for _ in 0..3 {
+        assert!(shard.has_gap(PartitionId(0)) && shard.lost_in_crash_after().is_none());
+        shard = restart(&world, shard);
+    }
+    drop(shard);
+    assert!(world.crash(2).lost_in_crash_after().is_some());
+}
+
 /// A node that lost its data directory returns under its old id. Only other nodes know its earlier
 /// writes, so it must not reuse those dots, and has a gap in their place.
 #[test]

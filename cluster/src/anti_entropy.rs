@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `announce.rs` | announcements: cumulative, acknowledged, sent in full after a restart of either side |
 //! | `floors.rs` | up to which timestamp a replica, and all replicas, are complete |
+//! | `exceptions.rs` | up to which timestamp a replica is complete apart from the writes of some nodes |
 //! | `catch_up.rs` | which partitions to catch up and from where; hints to drop; gaps that are void |
 //! | `promises.rs` | the watermark of a change feed, and the first timestamp of a new data directory |
 //! | `handover.rs` | the promise of a node that has stopped cleanly |
@@ -50,6 +51,7 @@ use crate::topology::Topology;
 
 mod announce;
 mod catch_up;
+mod exceptions;
 mod figures;
 mod floors;
 mod handover;

@@ -14,6 +14,7 @@
 
 mod background;
 mod ballast;
+mod bounds;
 mod ceiling;
 mod closing;
 mod compact;
@@ -70,6 +71,7 @@ pub use write::{Applied, Condition, Merge, Mutation, Outcome};
 pub(crate) use crate::replicas::{FIRST_INCARNATION, Replicas};
 pub(crate) use ballast::Ballast;
 pub(crate) use ballast::give_up as give_up_ballast;
+pub(crate) use bounds::FoundBounds;
 pub(crate) use handover::HandoverFiles;
 pub(crate) use journal::Journals;
 pub(crate) use long_reads::LongReads;
@@ -155,6 +157,7 @@ pub(crate) struct ShardState<D: Disk, R: Runtime> {
     pub(crate) has_crash_gaps: Cell<bool>,
     pub(crate) synced: SyncedHistory,
     pub(crate) handover: HandoverFiles,
+    pub(crate) bounds: FoundBounds,
     pub(crate) unsettled: RefCell<Unsettled>,
     /// Versions that were issued before their write.
     pub(crate) reserved: RefCell<Reserved>,

@@ -379,3 +379,40 @@ fn cursor_with_exceptions_names_a_cut_off_node_and_receives_its_writes_later() {
 fn readers_catch_up_after_clocks_were_ahead_by_more_than_the_retention() {
     FeedScenario::draw(27_000_537).run().unwrap_or_else(|found| panic!("{found}"));
 }
+
+/// Lets the reader end with a new full copy, and returns the nodes that its cursor names.
+fn missing_in_a_new_copy(cluster: &mut SimCluster) -> Vec<u32> {
+    cluster.drive(2_000 * MS);
+    cluster.restart_feed_copies();
+    let (ended, until) =
+        (cluster.final_feed_exceptions().len(), cluster.now().after_nanos(6_000 * MS));
+    assert!(cluster.drive_until(until, |it| it.final_feed_exceptions().len() > ended));
+    cluster.final_feed_exceptions()[ended].nodes().to_vec()
+}
+
+#[test]
+fn copy_with_exceptions_works_after_the_other_nodes_have_restarted() {
+    let mut feeds = prompt_reader();
+    (feeds.retention_ms, feeds.catches_up, feeds.allows_missing_nodes) = (3_600_000, true, true);
+    let mut cluster = cluster_with_feeds(3, feeds, |options| {
+        (options.shards_by_node, options.mix.primary) = (vec![1, 2, 1], Level::ONE);
+    });
+    cluster.crash(2);
+    for node in [0, 1, 0] {
+        stop(&mut cluster, node);
+        cluster.start(node);
+        cluster.drive(1_000 * MS);
+    }
+    assert_eq!(missing_in_a_new_copy(&mut cluster), [3]);
+    // The node that is down may have a write that this crash loses.
+    cluster.crash(1);
+    cluster.start(1);
+    assert_eq!(missing_in_a_new_copy(&mut cluster), [2, 3]);
+    cluster.crash(0);
+    cluster.start(0);
+    assert_eq!(missing_in_a_new_copy(&mut cluster), [1, 2, 3]);
+    cluster.start(2);
+    assert!(passes_the_present(&mut cluster));
+    assert_eq!(cluster.feed_refusals(Status::CURSOR_TOO_OLD), 0);
+    assert_eq!(violations(cluster), Vec::<String>::new());
+}

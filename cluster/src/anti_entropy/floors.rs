@@ -52,15 +52,16 @@ impl Tracking {
         seen: &SeenSet,
         promise: Timestamp,
     ) -> Timestamp {
-        self.completeness_without(&[], partition, seen, promise)
+        let of_members = self.bound_of_members(&[], partition, seen);
+        of_members.min(promise).min(self.bound_of_removed(partition, |theirs| seen.lacks(theirs)))
     }
 
-    fn completeness_without(
+    /// The timestamp up to which a replica that has `seen` has every write of the other members, except the `missing` ones.
+    pub(super) fn bound_of_members(
         &self,
         missing: &[NodeId],
         partition: PartitionId,
         seen: &SeenSet,
-        promise: Timestamp,
     ) -> Timestamp {
         let since = match self.local(partition) {
             Some(local) if local.holders.contains(&self.own) => local.held_since,
@@ -71,12 +72,17 @@ impl Tracking {
             true => Timestamp::ZERO,
             false => Tracking::bound(partition, seen, node, peer).0,
         });
-        bounds.fold(promise, Timestamp::min).min(self.bound_of_removed(partition, seen))
+        bounds.fold(Timestamp::MAX, Timestamp::min)
     }
 
-    /// The timestamp up to which a replica that has `seen` has all writes of removed members. They send none
-    /// since all members have confirmed the removal; what members have of theirs was announced by then.
-    fn bound_of_removed(&self, partition: PartitionId, seen: &SeenSet) -> Timestamp {
+    /// The timestamp up to which a replica has all writes of removed members. They send none since all members have
+    /// confirmed the removal; what members have of theirs was announced by then. `lacks` is [`SeenSet::lacks`] of the
+    /// replica, at least for those origins.
+    pub(super) fn bound_of_removed(
+        &self,
+        partition: PartitionId,
+        lacks: impl Fn(&SeenSet) -> Option<Timestamp>,
+    ) -> Timestamp {
         let removed_at = self.shared.moves.removed_at;
         if removed_at == 0 {
             return Timestamp::MAX;
@@ -85,7 +91,7 @@ impl Tracking {
             if peer.epoch < removed_at {
                 return Timestamp::ZERO;
             }
-            let lacked = peer.entries.get(&partition).and_then(|entry| seen.lacks(&entry.seen));
+            let lacked = peer.entries.get(&partition).and_then(|entry| lacks(&entry.seen));
             lacked.unwrap_or(Timestamp::MAX)
         };
         let bounds = self.others(partition).map(|(_, peer)| bound(peer));
@@ -159,7 +165,7 @@ impl Tracking {
         let have_changed = self.shared.moves.have_changed();
         let since = if have_changed && self.is_held[at] { self.locals[at].held_since } else { 0 };
         let removed = match have_changed {
-            true => self.bound_of_removed(partition, seen),
+            true => self.bound_of_removed(partition, |theirs| seen.lacks(theirs)),
             false => Timestamp::MAX,
         };
         let (mut bound, mut lacks_nothing) = (removed, removed == Timestamp::MAX);
@@ -177,21 +183,9 @@ impl Tracking {
     /// to a read where PW may be 0.
     #[must_use]
     pub fn complete(&self, partition: PartitionId, replica: &impl Replica) -> Timestamp {
-        self.complete_without(&[], partition, replica)
-    }
-
-    /// The same for the writes that any but the `missing` nodes have coordinated.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn complete_without(
-        &self,
-        missing: &[NodeId],
-        partition: PartitionId,
-        replica: &impl Replica,
-    ) -> Timestamp {
         let Some(local) = self.local(partition) else { return Timestamp::ZERO };
         let (seen, promise) = (replica.seen(partition), self.own_promise(replica));
-        self.completeness_without(missing, partition, &seen, promise).max(local.complete)
+        self.completeness(partition, &seen, promise).max(local.complete)
     }
 
     /// Timestamp up to which every replica has announced to be complete. A fallback replica purges nothing.

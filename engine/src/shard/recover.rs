@@ -324,10 +324,12 @@ async fn prepare_with<D: Disk, R: Runtime>(
         let names = disk.list(dir).await?;
         let is_whole = end.clean && end.losses.is_empty();
         let handover = super::HandoverFiles::open(&disk, dir, &names, &options, is_whole).await?;
+        let has_lost_data = !end.losses.is_empty() || !set.layout().lost.is_empty();
+        let bounds = super::FoundBounds::open(&disk, dir, &names, has_lost_data).await?;
         let synced = SyncedHistory::open(&disk, dir, names, &options, &end, set.layout()).await?;
-        Ok((synced, handover))
+        Ok((synced, handover, bounds))
     };
-    let (synced, handover) = match marker_files.await {
+    let (synced, handover, bounds) = match marker_files.await {
         Ok(found) => found,
         Err(error) => return spill.abandon(error).await,
     };
@@ -452,6 +454,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         has_crash_gaps: Cell::new(!is_clean || gave_up.is_some()),
         synced,
         handover,
+        bounds,
         unsettled: RefCell::new(Unsettled::new()),
         reserved: RefCell::default(),
         space: SpaceWatch::new(thresholds, space),

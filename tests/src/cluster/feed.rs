@@ -161,6 +161,11 @@ impl SimCluster {
         self.for_feed_readers(|reader, now, actions| reader.resume(now, false, actions));
     }
 
+    /// Lets the readers discard their mirrors and begin full copies.
+    pub fn restart_feed_copies(&mut self) {
+        self.for_feed_readers(Reader::begin_copy);
+    }
+
     fn for_feed_readers(
         &mut self,
         mut call: impl FnMut(&mut Reader, Instant, &mut Vec<ClientAction>),

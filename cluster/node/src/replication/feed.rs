@@ -17,6 +17,7 @@
 //! holds no records.
 
 mod aging;
+mod bounds;
 mod copy;
 mod coverage;
 mod cursor;
@@ -582,4 +583,5 @@ fn sweep<D: Disk, R: Runtime>(replication: &mut Replication, cx: &Context<D, R>)
         let group = namespace.id.placement_group();
         feeds.coverages.of(cx, &replica.tracking, group, WATERMARK_NANOS, feeds.disabled_rule);
     }
+    bounds::save(replication, cx);
 }

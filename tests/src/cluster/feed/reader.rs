@@ -124,6 +124,11 @@ impl Reader {
         self.is_stopped = true;
     }
 
+    pub(super) fn begin_copy(&mut self, now: Instant, actions: &mut Vec<ClientAction>) {
+        self.cursor = None;
+        self.restart(now, actions);
+    }
+
     fn is_erratic(&self) -> bool {
         self.options.is_erratic && !self.is_finishing
     }
@@ -290,8 +295,7 @@ impl Reader {
         match status {
             Status::CURSOR_TOO_OLD | Status::CURSOR_OTHER_NAMESPACE => {
                 *self.refusals.entry(status).or_default() += 1;
-                self.cursor = None;
-                self.restart(now, actions);
+                self.begin_copy(now, actions);
             }
             Status::NO_FEED if self.options.changes_retention => {
                 self.next_retention_ms = Some(self.options.retention_ms)

@@ -11,10 +11,11 @@ use annulus_cluster::anti_entropy::Tracking;
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::placement_group::PlacementGroup;
-use annulus_engine::model::{Instant, PartitionId, Timestamp, TokenRange};
+use annulus_engine::model::{Instant, PartitionId, Timestamp, Token, TokenRange};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::changes::{Exceptions, push_range};
 
+use super::bounds::{Bound, Bounds};
 use super::{FeedRule, missing};
 use crate::context::Context;
 use crate::context::view::View;
@@ -38,72 +39,17 @@ pub(super) struct Coverage {
     computed_at: Option<Instant>,
 }
 
-impl Coverage {
-    fn compute<D: Disk, R: Runtime>(
-        cx: &Context<D, R>,
-        tracking: &Tracking,
-        group: PlacementGroup,
-        disabled_rule: Option<FeedRule>,
-    ) -> Coverage {
-        let (topology, bits) = (Rc::clone(&cx.network.topology), cx.map.partition_bits());
-        let view = View { shard: &cx.store, wall: cx.wall };
-        let (first, end) = cx.map.partitioning().run_of(cx.map.own(), cx.map.count());
-        let base = group.range().first.partition(bits).0;
-        let is_reachable =
-            |node: &&NodeId| **node == topology.own() || cx.network.peers.contains_key(node);
-        let (mut served, mut watermark, mut incarnations) = (Vec::new(), Timestamp::MAX, 0);
-        let (missing, mut reach) = (missing::nodes(cx, tracking), Timestamp::MAX);
-        for partition in (base + first..base + end).map(PartitionId) {
-            incarnations += u64::from(cx.store.incarnation(partition));
-            if !tracking.is_holder(partition) || !cx.store.is_founded(partition) {
-                continue;
-            }
-            // A replica that is cut off receives no writes, so its readers must move to another one.
-            let replicas = topology.replicas(partition);
-            if !topology.is_replica(partition)
-                || 2 * replicas.iter().filter(is_reachable).count() < replicas.len()
-            {
-                continue;
-            }
-            push_range(&mut served, partition.range(bits));
-            watermark = watermark.min(match disabled_rule {
-                _ if topology.is_alone() => Timestamp::MAX,
-                Some(FeedRule::AllMembers) => tracking.as_of(partition, &view),
-                _ => tracking.complete(partition, &view),
-            });
-            if !missing.is_empty() {
-                reach = reach.min(tracking.complete_without(&missing, partition, &view));
-            }
-        }
-        if topology.is_alone() {
-            watermark = cx.store.complete_up_to(cx.wall);
-        } else if served.is_empty() || tracking.lacks_topology() {
-            (watermark, reach) = (Timestamp::ZERO, Timestamp::ZERO);
-        }
-        Coverage {
-            served,
-            watermark,
-            exceptions: Exceptions::new(reach, missing.iter().map(|node| node.0)),
-            greatest_watermark: watermark,
-            slowest_node: tracking.slowest_member(watermark, &view),
-            incarnations,
-            topology,
-            reopenings: cx.metrics.borrow().counters.log_reopened,
-            computed_at: Some(cx.now),
-        }
-    }
-}
-
 /// The coverages of the placement groups that have feeds.
 pub(super) struct Coverages {
     by_group: BTreeMap<PlacementGroup, Coverage>,
+    pub(super) bounds: Bounds,
     /// When the shard started.
     started: Instant,
 }
 
 impl Coverages {
     pub(super) fn new(now: Instant) -> Coverages {
-        Coverages { by_group: BTreeMap::new(), started: now }
+        Coverages { by_group: BTreeMap::new(), bounds: Bounds::new(now), started: now }
     }
 
     /// The coverage of a placement group, computed less than `age_nanos_max` ago.
@@ -121,13 +67,99 @@ impl Coverages {
                 && known.reopenings == cx.metrics.borrow().counters.log_reopened
         };
         if !self.by_group.get(&group).is_some_and(is_valid) {
-            let mut coverage = Coverage::compute(cx, tracking, group, disabled_rule);
+            let mut coverage = self.compute(cx, tracking, group, disabled_rule);
             if let Some(earlier) = self.by_group.get(&group) {
                 coverage.greatest_watermark = coverage.watermark.max(earlier.greatest_watermark);
             }
             self.by_group.insert(group, coverage);
         }
         &self.by_group[&group]
+    }
+
+    fn compute<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        tracking: &Tracking,
+        group: PlacementGroup,
+        disabled_rule: Option<FeedRule>,
+    ) -> Coverage {
+        let (topology, bits) = (Rc::clone(&cx.network.topology), cx.map.partition_bits());
+        let view = View { shard: &cx.store, wall: cx.wall };
+        let (first, end) = cx.map.partitioning().run_of(cx.map.own(), cx.map.count());
+        let base = group.range().first.partition(bits).0;
+        let is_reachable =
+            |node: &NodeId| *node == topology.own() || cx.network.peers.contains_key(node);
+        let (mut served, mut watermark, mut incarnations) = (Vec::new(), Timestamp::MAX, 0);
+        let (missing, mut reach) = (missing::nodes(cx, tracking), Timestamp::MAX);
+        // These three include the partitions of which this node is a replica, but which it cannot serve now.
+        let (mut held, mut complete_held, mut lacked_of_removed) =
+            (vec![bits.to_le_bytes()], Timestamp::MAX, Timestamp::MAX);
+        for partition in (base + first..base + end).map(PartitionId) {
+            let incarnation = cx.store.incarnation(partition);
+            incarnations += u64::from(incarnation);
+            if !tracking.is_holder(partition) || !topology.is_replica(partition) {
+                continue;
+            }
+            held.extend([partition.0, incarnation].map(u32::to_le_bytes));
+            if !cx.store.is_founded(partition) {
+                complete_held = Timestamp::ZERO;
+                continue;
+            }
+            let complete = match disabled_rule {
+                _ if topology.is_alone() => Timestamp::MAX,
+                Some(FeedRule::AllMembers) => tracking.as_of(partition, &view),
+                _ => tracking.complete(partition, &view),
+            };
+            complete_held = complete_held.min(complete);
+            if topology.removed_at() > 0 {
+                let lacked = tracking.lacks_of_removed(partition, &view);
+                lacked_of_removed = lacked_of_removed.min(lacked.unwrap_or(Timestamp::MAX));
+            }
+            // A replica that is cut off receives no writes, so its readers must move to another one.
+            let replicas = topology.replicas(partition);
+            if 2 * replicas.iter().filter(|node| is_reachable(node)).count() < replicas.len() {
+                continue;
+            }
+            push_range(&mut served, partition.range(bits));
+            watermark = watermark.min(complete);
+            if !missing.is_empty() {
+                reach = reach.min(tracking.complete_without(&missing, partition, &view));
+            }
+        }
+        if topology.is_alone() {
+            watermark = cx.store.complete_up_to(cx.wall);
+        } else if served.is_empty() || tracking.lacks_topology() {
+            (watermark, reach) = (Timestamp::ZERO, Timestamp::ZERO);
+        } else {
+            let has_removed =
+                lacked_of_removed == Timestamp::MAX && complete_held > Timestamp::ZERO;
+            let bound = Bound {
+                watermark: complete_held,
+                removed_at: if has_removed { topology.removed_at() } else { 0 },
+                partitions: Token::of_key(held.as_flattened(), 0).0,
+            };
+            let bound = self.bounds.raise(cx, group, bound);
+            if bound.removed_at < topology.removed_at() {
+                reach = reach.min(lacked_of_removed);
+            }
+            // The other replicas may refuse a cursor from before a long stop, and a newer one normally follows at once.
+            if cx.now.nanos_since(self.started) > missing::SILENT_MS * 1_000_000
+                || !topology.nodes().iter().all(|node| is_reachable(&node.id))
+            {
+                watermark = watermark.max(bound.watermark);
+            }
+        }
+        Coverage {
+            served,
+            watermark,
+            exceptions: Exceptions::new(reach, missing.iter().map(|node| node.0)),
+            greatest_watermark: watermark,
+            slowest_node: tracking.slowest_member(watermark, &view),
+            incarnations,
+            topology,
+            reopenings: cx.metrics.borrow().counters.log_reopened,
+            computed_at: Some(cx.now),
+        }
     }
 
     pub(super) fn expire(&mut self) {

@@ -117,17 +117,9 @@ pub(super) fn next<D: Disk, R: Runtime>(
 ) -> Result<Watermark, AdminError> {
     let feed = cx.schema.get(since.namespace).and_then(|it| cx.schema.feed(&it.name));
     let feed: &Feed = feed.expect("the cursor was checked in this loop iteration");
-    let topology = &cx.network.topology;
+    // A cursor shows that all members had its generation.
     let lacking = |generation: u64| {
-        let mut others =
-            topology.nodes().iter().map(|node| node.id).filter(|id| *id != topology.own());
-        let handover = replication.replica.tracking.handover();
-        let has_reached = |node| {
-            replication.settings.has_reached(node, generation)
-                || handover.is_some_and(|it| it.node == node && it.schema_epoch >= generation)
-        };
-        // A cursor shows that all members had its generation.
-        others.find(|node| generation > since.generation && !has_reached(*node))
+        member_without(replication, cx, generation).filter(|_| generation > since.generation)
     };
     let waits_for = |node: NodeId| {
         let message = format!(
@@ -159,6 +151,22 @@ pub(super) fn next<D: Disk, R: Runtime>(
         timestamp: complete.max(since.timestamp),
         ..since
     })
+}
+
+/// A member that is not known to have had the schema of this generation.
+pub(super) fn member_without<D: Disk, R: Runtime>(
+    replication: &Replication,
+    cx: &Context<D, R>,
+    generation: u64,
+) -> Option<NodeId> {
+    let (topology, handover) = (&cx.network.topology, replication.replica.tracking.handover());
+    let has_reached = |node| {
+        node == topology.own()
+            || generation <= replication.feeds.coverages.bounds.schema_epoch()
+            || replication.settings.has_reached(node, generation)
+            || handover.is_some_and(|it| it.node == node && it.schema_epoch >= generation)
+    };
+    topology.nodes().iter().map(|node| node.id).find(|node| !has_reached(*node))
 }
 
 fn is_expired<D: Disk, R: Runtime>(

@@ -7,6 +7,7 @@ use annulus_engine::shard::SpaceLevel;
 use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_net::wire::status::Status;
 use annulus_node::FeedRule;
+use annulus_node::metadata::member_commands::WEIGH;
 use annulus_tests::calls::{CallMix, Target};
 use annulus_tests::cluster::{ClusterOptions, FULL_DISK_BYTES, FeedOptions, LWW, SimCluster};
 use annulus_tests::feed_scenario::FeedScenario;
@@ -300,6 +301,27 @@ fn cursor_passes_a_node_that_has_stopped_cleanly() {
         // The reader ends with a cursor that covers all acknowledged writes.
         assert_eq!(violations(cluster), Vec::<String>::new());
     }
+}
+
+#[test]
+fn cursor_passes_a_stopped_node_after_partitions_have_moved_between_the_others() {
+    let mut cluster = established(5, |options| (options.spares, options.replicas) = (1, 2));
+    stop(&mut cluster, 2);
+    cluster.drive(1_000 * MS);
+    cluster.change_members(WEIGH, r#"{"node":2,"weight":4096}"#.to_owned());
+    let has_moved = |it: &SimCluster| {
+        it.map().is_some_and(|map| {
+            let mut placements = map.partitions().map(|partition| map.placement(partition));
+            map.generation > 3 && placements.any(|it| it.at == map.last())
+        })
+    };
+    assert!(cluster.drive_until(cluster.now().after_nanos(20_000 * MS), has_moved));
+    assert!(passes_the_present(&mut cluster));
+    stop(&mut cluster, 1);
+    cluster.start(1);
+    cluster.drive(1_000 * MS);
+    assert!(passes_the_present(&mut cluster), "after a restart of a new replica");
+    assert_eq!(violations(cluster), Vec::<String>::new());
 }
 
 #[test]

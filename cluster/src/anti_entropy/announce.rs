@@ -11,7 +11,7 @@ use std::rc::Rc;
 use annulus_engine::model::seen::SeenSet;
 use annulus_engine::model::{Instant, PartitionId, Timestamp};
 
-use super::handover::{Handover, Signal};
+use super::handover::{Handover, Round, Signal};
 use super::{Announced, BadTrack, Entry, Options, PeerShard, Replica, Tracking, origin_of};
 use crate::message::{PeerMessage, TrackEntry};
 
@@ -81,7 +81,7 @@ impl Tracking {
         out: &mut impl FnMut(PeerShard, &PeerMessage<'_>) -> bool,
     ) {
         self.check_log_visibility(replica);
-        self.extend_promise();
+        self.extend_promise(replica);
         // A new replica waits for the announcement of a confirmed topology, so that one is not delayed.
         let is_epoch_new = self.round_header.is_some_and(|last| last.epoch < self.visible_epoch);
         let has_paused =
@@ -349,7 +349,8 @@ impl Tracking {
                         self.dirty.extend(self.unsettled.iter().copied());
                     }
                 }
-                self.take_signals(from, entries, (has == *version).then_some(*hlc));
+                let round = (has == *version).then_some(Round { clock: *hlc, epoch: *epoch });
+                self.take_signals(from, entries, round);
                 out(from, &PeerMessage::TrackDone { version: has, hlc: replica.clock() });
             }
             PeerMessage::TrackDone { version, hlc } => {

@@ -68,10 +68,11 @@ impl Tracking {
             _ => 0,
         };
         let origins = self.others(partition).filter(|(node, _)| !missing.contains(node));
-        let bounds = origins.map(|(node, peer)| match peer.epoch < since {
-            true => Timestamp::ZERO,
-            false => Tracking::bound(partition, seen, node, peer).0,
-        });
+        let bounds =
+            origins.map(|(node, peer)| match self.does_promise_hold(peer, partition, since) {
+                true => Tracking::bound(partition, seen, node, peer).0,
+                false => Timestamp::ZERO,
+            });
         bounds.fold(Timestamp::MAX, Timestamp::min)
     }
 
@@ -170,7 +171,8 @@ impl Tracking {
         };
         let (mut bound, mut lacks_nothing) = (removed, removed == Timestamp::MAX);
         for (node, peer) in self.origins(at, partition) {
-            let Some(peer) = peer.filter(|peer| peer.epoch >= since) else {
+            let Some(peer) = peer.filter(|peer| self.does_promise_hold(peer, partition, since))
+            else {
                 return (Timestamp::ZERO, false);
             };
             let (of_node, is_all) = Tracking::bound(partition, seen, node, peer);

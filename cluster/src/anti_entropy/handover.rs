@@ -13,8 +13,20 @@
 //! - X's earlier writes are in its last round. A replica that lacks one is held back by that round, as usual.
 //! - X's next timestamp is above the clock in some member's reply to its new boot epoch. That member stopped vouching
 //!   when it replied, and its clock never goes back, so the reply is above all that it has vouched for.
-//! - That member is among those whose vouching is required: a handover counts only in the topology in which it was made,
-//!   and X relies only on the nodes of that topology. A new data directory has forgotten its clock, and welcomes nobody.
+//! - That member is among those whose vouching is required: X relies only on the members of its topology, and a handover
+//!   ends when a member is removed. A new data directory has forgotten its clock, and welcomes nobody.
+//!
+//! X's last round went only to the replicas of X's topology. So a shard vouches in a later topology only if it has
+//! *absorbed* that round before the change: it had all that X had announced to it. A new replica cannot wait for X to
+//! confirm its topology, and waits instead until its move has ended and all members vouch in that topology. It then has
+//! X's writes, because it has all that the old replicas had when they confirmed the move. X was none of them, or the move
+//! would have waited for X, and they had absorbed X's round before.
+//!
+//! Three events stop the promise until X returns, because one of those conditions fails:
+//!
+//! - A member crashes. It may have replied to a later boot epoch of X, or sent X a write that it has lost itself.
+//! - A member joins, or the partitions are split. A shard then has no announcement of X.
+//! - A member is removed. X does not know that, and could still be welcomed by it.
 //!
 //! Invariant: a shard learns a handover only from X itself or from its own previous boot epoch. Forgetting one is always
 //! safe, and stops the promise until X returns. One node is passed at a time, because a stopped node cannot vouch; in
@@ -24,7 +36,7 @@ use annulus_engine::model::seen::SeenSet;
 use annulus_engine::model::{Instant, PartitionId, Timestamp};
 use annulus_net::wire::codec::{Malformed, Reader, Write};
 
-use super::{Peer, PeerShard, Replica, Tracking, origin_of};
+use super::{Moves, Peer, PeerShard, Replica, Tracking, origin_of};
 use crate::member::NodeId;
 use crate::message::TrackEntry;
 
@@ -114,10 +126,19 @@ pub(super) struct Handovers {
     presence: Presence,
     /// The handover that all shards of another node have sent.
     received: Option<Handover>,
+    /// The last handover that this replica has absorbed in the topology in which it was made.
+    absorbed: Option<Handover>,
     /// Whether a returning node has signalled since the last poll.
     is_welcome_due: bool,
     /// Whether the data directory is known to have passed all earlier promises of this node.
     is_established: bool,
+}
+
+/// The clock and the confirmed topology generation of a complete round of announcements.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Round {
+    pub(super) clock: Timestamp,
+    pub(super) epoch: u32,
 }
 
 /// The signals of one boot epoch of a peer shard.
@@ -125,8 +146,10 @@ pub(super) struct Handovers {
 pub(super) struct PeerSignals {
     /// Its own handover.
     handover: Option<Handover>,
-    /// The handover of another node that it has last vouched for, and up to which clock.
-    vouched: Option<(Handover, Timestamp)>,
+    /// The handover of another node that it has last vouched for, and in which round.
+    vouched: Option<(Handover, Round)>,
+    /// The topology generation in which all other members have vouched for its own handover.
+    vouched_epoch: u32,
     is_returning: bool,
     has_welcomed: bool,
     /// The handover in the last round that was begun for it.
@@ -150,7 +173,33 @@ impl Tracking {
     #[inline]
     #[must_use]
     pub fn handover(&self) -> Option<Handover> {
-        self.handovers.received.filter(|it| it.generation == self.shared.moves.generation)
+        let Moves { generation, removed_at, .. } = self.shared.moves;
+        self.handovers.received.filter(|it| {
+            it.generation == generation
+                || (self.handovers.absorbed == Some(*it)
+                    && (removed_at..generation).contains(&it.generation))
+        })
+    }
+
+    /// The same, if this replica has everything that the node has announced, so that its next boot epoch does not need
+    /// those announcements.
+    #[must_use]
+    pub fn absorbed_handover(&self) -> Option<Handover> {
+        self.handover().filter(|it| self.handovers.absorbed == Some(*it))
+    }
+
+    /// The node that has handed over to this shard and has not returned, even if its handover no longer counts.
+    #[must_use]
+    pub fn stopped_node(&self) -> Option<NodeId> {
+        self.handovers.received.map(|it| it.node)
+    }
+
+    /// A member that has not vouched since its start for the handover for which this shard vouches.
+    #[must_use]
+    pub fn member_without_handover(&self) -> Option<NodeId> {
+        let handover = self.handover()?;
+        let mut others = self.peers.iter().filter(|(shard, _)| shard.node != handover.node);
+        others.find(|(_, peer)| vouched_in(peer, handover).is_none()).map(|(shard, _)| shard.node)
     }
 
     /// Whether a node that stops or returns waits for this shard's next poll.
@@ -175,7 +224,7 @@ impl Tracking {
             let mut others = self.announced(partition).filter(|it| it.0 != self.own).peekable();
             others.peek().is_none() || others.any(|(_, _, theirs)| covers(theirs))
         };
-        self.peers.values().all(|peer| vouched_until(peer, handover).is_some())
+        self.peers.values().all(|peer| vouched_in(peer, handover).is_some())
             && self.partitions().all(is_delivered)
     }
 
@@ -195,26 +244,6 @@ impl Tracking {
         of_one.or_else(|| witnesses.iter().try_fold(Timestamp::ZERO, of_all))
     }
 
-    /// Whether this replica has everything that the node of a handover has announced, so that its next boot epoch does
-    /// not need those announcements.
-    #[must_use]
-    pub fn has_absorbed(&self, handover: Handover, replica: &impl Replica) -> bool {
-        let own = origin_of(self.own);
-        let is_here = |partition: PartitionId, theirs: &SeenSet| match self.is_holder(partition) {
-            true => replica.seen(partition).covers(theirs),
-            // A partition without replicas may belong to a namespace that this node does not know yet. And some
-            // replica must still announce the own writes that were dropped here: see `may_write_siblings`.
-            false => self.local(partition).is_some_and(|local| {
-                let has_own = || replica.seen(partition).of(own).covers(theirs.of(own));
-                local.is_of_others(self.own) && (local.holders.len() > 1 || has_own())
-            }),
-        };
-        self.shards_of(handover.node).all(|peer| {
-            peer.epoch >= handover.generation
-                && peer.entries.iter().all(|(partition, entry)| is_here(partition, &entry.seen))
-        })
-    }
-
     /// Whether all members except the node of a handover have announced which writes of this node they have.
     #[must_use]
     pub fn have_others_answered(&self, handover: Handover) -> bool {
@@ -222,12 +251,13 @@ impl Tracking {
         others.all(|(_, peer)| peer.knows_us_since.is_some_and(|at| peer.clock > at))
     }
 
-    /// Continues to vouch for a handover that the previous boot epoch had [absorbed](Tracking::has_absorbed), and was
+    /// Continues to vouch for a handover that the previous boot epoch had [absorbed](Tracking::absorbed_handover), and was
     /// vouching for until its end. Call it before the first message.
     pub fn restore_handover(&mut self, handover: Handover) {
         for (_, peer) in self.peers.iter_mut().filter(|(shard, _)| shard.node == handover.node) {
             (peer.epoch, peer.signals.handover) = (handover.generation, Some(handover));
         }
+        self.handovers.absorbed = Some(handover);
         self.review_handover(handover.node);
     }
 }
@@ -260,23 +290,23 @@ impl Tracking {
             && self.peers.get(&to).is_some_and(|peer| peer.sent_at.is_none_or(is_due))
     }
 
-    /// Applies the signals of a message, before it is answered. `clock`: that of the round which it has completed here.
+    /// Applies the signals of a message, before it is answered. `round`: the one that it has completed here.
     pub(super) fn take_signals(
         &mut self,
         from: PeerShard,
         entries: &[TrackEntry<'_>],
-        clock: Option<Timestamp>,
+        round: Option<Round>,
     ) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         peer.signals.is_returning = false;
         for signal in entries.iter().filter_map(Signal::of) {
-            match (signal, clock) {
+            match (signal, round) {
                 (Signal::Handover(_), None) => {}
                 (Signal::Handover(handover), Some(_)) if handover.node == from.node => {
                     peer.signals.handover = Some(handover);
                 }
-                (Signal::Handover(handover), Some(clock)) => {
-                    peer.signals.vouched = Some((handover, clock));
+                (Signal::Handover(handover), Some(round)) => {
+                    peer.signals.vouched = Some((handover, round));
                 }
                 (Signal::Returning, _) => {
                     (peer.signals.is_returning, peer.has_more) = (true, true);
@@ -296,20 +326,56 @@ impl Tracking {
     }
 
     /// Raises the promise of the stopped node to the clock up to which all members have vouched.
-    pub(super) fn extend_promise(&mut self) {
+    pub(super) fn extend_promise(&mut self, replica: &impl Replica) {
         self.handovers.is_welcome_due = false;
         let Some(handover) = self.handover() else { return };
+        if self.handovers.absorbed != Some(handover) && self.has_absorbed(handover, replica) {
+            self.handovers.absorbed = Some(handover);
+        }
         let mut others = self.peers.iter().filter(|(shard, _)| shard.node != handover.node);
-        let least = others.try_fold(self.visible, |least, (_, peer)| {
-            Some(least.min(vouched_until(peer, handover)?))
+        let own = Round { clock: self.visible, epoch: self.shared.moves.generation };
+        let least = others.try_fold(own, |least, (_, peer)| {
+            let Round { clock, epoch } = vouched_in(peer, handover)?;
+            Some(Round { clock: least.clock.min(clock), epoch: least.epoch.min(epoch) })
         });
         let Some(least) = least else { return };
         for (shard, peer) in &mut self.peers {
-            if shard.node == handover.node && peer.promise < least {
-                peer.promise = least;
+            if shard.node == handover.node && peer.promise < least.clock {
+                peer.promise = least.clock;
+                peer.signals.vouched_epoch = peer.signals.vouched_epoch.max(least.epoch);
                 self.received += 1;
             }
         }
+    }
+
+    /// Whether the promise of a peer holds for a replica that has had the partition since this topology generation.
+    pub(super) fn does_promise_hold(
+        &self,
+        peer: &Peer,
+        partition: PartitionId,
+        since: u32,
+    ) -> bool {
+        peer.epoch >= since
+            || (peer.signals.vouched_epoch >= since
+                && !self.shared.moves.here_from.contains_key(&partition))
+    }
+
+    /// Whether this replica has everything that the node of a handover has announced.
+    fn has_absorbed(&self, handover: Handover, replica: &impl Replica) -> bool {
+        let own = origin_of(self.own);
+        let is_here = |partition: PartitionId, theirs: &SeenSet| match self.is_holder(partition) {
+            true => replica.seen(partition).covers(theirs),
+            // A partition without replicas may belong to a namespace that this node does not know yet. And some
+            // replica must still announce the own writes that were dropped here: see `may_write_siblings`.
+            false => self.local(partition).is_some_and(|local| {
+                let has_own = || replica.seen(partition).of(own).covers(theirs.of(own));
+                local.is_of_others(self.own) && (local.holders.len() > 1 || has_own())
+            }),
+        };
+        self.shards_of(handover.node).all(|peer| {
+            peer.epoch >= handover.generation
+                && peer.entries.iter().all(|(partition, entry)| is_here(partition, &entry.seen))
+        })
     }
 
     fn shards_of(&self, node: NodeId) -> impl Iterator<Item = &Peer> {
@@ -318,6 +384,6 @@ impl Tracking {
     }
 }
 
-fn vouched_until(peer: &Peer, handover: Handover) -> Option<Timestamp> {
-    peer.signals.vouched.filter(|(it, _)| *it == handover).map(|(_, clock)| clock)
+fn vouched_in(peer: &Peer, handover: Handover) -> Option<Round> {
+    peer.signals.vouched.filter(|(it, _)| *it == handover).map(|(_, round)| round)
 }

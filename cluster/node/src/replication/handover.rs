@@ -68,7 +68,7 @@ pub(super) struct Handovers {
     next_step: Instant,
     /// The handover of another node in the note for the next start.
     noted: Option<Handover>,
-    /// The gaps at a start with a note. The clean close had none, so they only repeat gaps that were forgotten.
+    /// The gaps at a start with a note. The clean close had none from a crash, so they hide no lost write.
     reopened_gaps: Vec<PartitionId>,
 }
 
@@ -92,7 +92,10 @@ impl Handovers {
     ) -> Option<Instant> {
         let (handovers, tracking) = (&replication.handovers, &replication.replica.tracking);
         let is_idle = matches!(handovers.phase, Phase::Running) && !tracking.is_awaited();
-        if is_idle && handovers.noted == tracking.handover() && handovers.reopened_gaps.is_empty() {
+        if is_idle
+            && handovers.noted == tracking.absorbed_handover()
+            && handovers.reopened_gaps.is_empty()
+        {
             return None;
         }
         step(replication, cx)
@@ -100,10 +103,8 @@ impl Handovers {
 
     /// Keeps the note for the next start current. It must be gone before a reply to the stopped node is sent.
     fn update_note<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, tracking: &Tracking) {
-        let view = View { shard: &cx.store, wall: cx.wall };
-        let (handover, is_due) = (tracking.handover(), cx.now >= self.next_step);
-        if self.noted != handover && (self.noted.is_some() || is_due) {
-            self.noted = handover.filter(|it| tracking.has_absorbed(*it, &view));
+        if self.noted != tracking.absorbed_handover() {
+            self.noted = tracking.absorbed_handover();
             cx.store.set_closing_note(self.noted.map(encode_note));
         }
     }

@@ -347,7 +347,10 @@ fn begin_removal(
 ) -> Result<Removal, Failure> {
     let (node, server) = (arguments.node, &arguments.server);
     let refusal = match change_cluster(server, command, done) {
-        Ok(()) => return Ok(Removal::InProgress),
+        Ok(()) => {
+            warn_of_stalled_feeds(server, Some(node));
+            return Ok(Removal::InProgress);
+        }
         Err(failure) if arguments.wait && failure.exit == Exit::Negative => failure,
         Err(failure) => return Err(failure),
     };
@@ -441,6 +444,7 @@ fn releases_of(rows: &[NodeRow]) -> Vec<String> {
 
 pub(super) fn split(arguments: StatusArguments) -> Outcome {
     let reply: Changed = remote::command(&arguments.server, &AdminRequest::Split)?;
+    warn_of_stalled_feeds(&arguments.server, None);
     if arguments.wait {
         wait_until_complete(&arguments.server).map_err(Failure::after_change)?;
     }
@@ -449,6 +453,14 @@ pub(super) fn split(arguments: StatusArguments) -> Outcome {
         false => print_table(&["PARTITIONS"], &[vec![reply["partitions"].to_string()]]),
     };
     printed.map_err(Failure::after_change)
+}
+
+/// Warns if a join, a split or the removal of the node `removed` stops the cursors of change feeds.
+pub(super) fn warn_of_stalled_feeds(server: &Server, removed: Option<u32>) {
+    let status = remote::command::<ClusterStatus>(server, &AdminRequest::Status);
+    if let Some(warning) = status.ok().and_then(|status| status.feed_warning(removed)) {
+        print_error(&warning);
+    }
 }
 
 /// Sends a change, and reports it with the notice `done`.

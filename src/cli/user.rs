@@ -19,6 +19,7 @@ use annulus_node::metadata::users::{OPERATOR, SecretHash};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::cli::admin::warn_of_stalled_feeds;
 use crate::cli::arguments::{
     InviteArguments, ListArguments, PermissionArguments, Server, UserAddArguments, UserArguments,
     UserCommand, UserDropArguments, UserRotateArguments,
@@ -238,6 +239,7 @@ pub(super) fn invite(arguments: &InviteArguments) -> Outcome {
          secret. To revoke it, run `annulus user drop {name}`",
         arguments.valid_for
     ));
+    warn_of_stalled_feeds(&arguments.server, None);
     print(&login, &reply, arguments.server.json)
 }
 

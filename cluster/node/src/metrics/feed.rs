@@ -15,6 +15,12 @@ pub struct CursorLag {
     pub age_ms: u64,
     /// The node for which the cursor waits.
     pub slowest_node: u32,
+    /// A node that has stopped cleanly and has not returned; absent if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stopped_node: Option<u32>,
+    /// A member that does not know of that stop; absent if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unaware_node: Option<u32>,
 }
 
 impl CursorLag {

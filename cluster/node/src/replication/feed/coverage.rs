@@ -31,6 +31,9 @@ pub(super) struct Coverage {
     greatest_watermark: Timestamp,
     /// The member for which the watermark waits.
     pub(super) slowest_node: NodeId,
+    /// A node that has handed over and is still down, and a member that does not vouch for it.
+    stopped_node: Option<NodeId>,
+    unaware_node: Option<NodeId>,
     /// The sum of the partition generations, which changes when a partition is dropped.
     pub(super) incarnations: u64,
     topology: Rc<Topology>,
@@ -70,6 +73,11 @@ impl Coverages {
             let mut coverage = self.compute(cx, tracking, group, disabled_rule);
             if let Some(earlier) = self.by_group.get(&group) {
                 coverage.greatest_watermark = coverage.watermark.max(earlier.greatest_watermark);
+                // Tracking forgets the handover when the partitions are split.
+                let stopped = earlier.stopped_node.filter(|it| {
+                    cx.network.topology.node(*it).is_some() && !cx.network.peers.contains_key(it)
+                });
+                coverage.stopped_node = coverage.stopped_node.or(stopped);
             }
             self.by_group.insert(group, coverage);
         }
@@ -155,6 +163,8 @@ impl Coverages {
             exceptions: Exceptions::new(reach, missing.iter().map(|node| node.0)),
             greatest_watermark: watermark,
             slowest_node: tracking.slowest_member(watermark, &view),
+            stopped_node: tracking.stopped_node(),
+            unaware_node: tracking.member_without_handover(),
             incarnations,
             topology,
             reopenings: cx.metrics.borrow().counters.log_reopened,
@@ -182,6 +192,8 @@ impl Coverages {
             Timestamp::ZERO => cx.now.nanos_since(self.started) / 1_000_000,
             watermark => cx.wall.0.saturating_sub(watermark.wall().0) / 1000,
         };
-        Some(CursorLag { age_ms, slowest_node: self.by_group[&group].slowest_node.0 })
+        let Coverage { slowest_node, stopped_node, unaware_node, .. } = self.by_group[&group];
+        let [stopped_node, unaware_node] = [stopped_node, unaware_node].map(|it| Some(it?.0));
+        Some(CursorLag { age_ms, slowest_node: slowest_node.0, stopped_node, unaware_node })
     }
 }

@@ -339,6 +339,8 @@ pub struct Tracking {
     snapshot_at: Option<Instant>,
     /// Delay before the next snapshot.
     announce_pause: u64,
+    /// The clock in the last reply that was the first to a boot epoch of a peer.
+    first_reply_at: Timestamp,
     /// Counts received messages and changes that may raise `as_of`.
     received: u64,
     /// That count at the last change of replicas or restart of a peer: what was known earlier is computed anew.
@@ -381,6 +383,7 @@ impl Tracking {
             snapshot: None,
             snapshot_at: None,
             announce_pause: options.announce_every,
+            first_reply_at: Timestamp::ZERO,
             received: 0,
             known_since: 0,
             moved: BTreeSet::new(),

@@ -37,9 +37,9 @@ fn boot_epoch_of(version: u128) -> u64 {
 #[derive(Clone, Copy)]
 pub(super) struct RoundHeader {
     /// The lines contain all that was accepted before this moment.
-    clock: Timestamp,
+    pub(super) clock: Timestamp,
     /// The lines contain all own writes stamped at or below this.
-    promise: Timestamp,
+    pub(super) promise: Timestamp,
     /// The lines contain all that was accepted before this topology generation was confirmed.
     epoch: u32,
     /// The handover that this shard makes with the round, or vouches for.
@@ -84,9 +84,13 @@ impl Tracking {
         self.extend_promise(replica);
         // A new replica waits for the announcement of a confirmed topology, so that one is not delayed.
         let is_epoch_new = self.round_header.is_some_and(|last| last.epoch < self.visible_epoch);
-        let has_paused =
-            self.snapshot_at.is_none_or(|at| now.nanos_since(at) >= self.announce_pause);
-        let handover = self.handover_to_announce(self.own_promise(replica));
+        let promise = self.own_promise(replica);
+        let pause = match self.is_start_waiting(promise) {
+            true => self.options.announce_every,
+            false => self.announce_pause,
+        };
+        let has_paused = self.snapshot_at.is_none_or(|at| now.nanos_since(at) >= pause);
+        let handover = self.handover_to_announce(promise);
         let is_handover_new =
             handover.is_some() && self.round_header.is_some_and(|last| last.handover != handover);
         if self.snapshot.is_none() && (has_paused || is_epoch_new || is_handover_new) {
@@ -104,6 +108,16 @@ impl Tracking {
         for peer in peers {
             self.announce_to(peer, now, out);
         }
+    }
+
+    /// Whether the recovery of a node that has started waits for the next round. A start makes all partitions look
+    /// changed, so each of its steps would otherwise wait for the longest pause.
+    fn is_start_waiting(&self, promise: Timestamp) -> bool {
+        self.round_header.is_some_and(|last| {
+            // A peer closes its gaps only with a round from after the first reply to it.
+            (last.clock..self.visible).contains(&self.first_reply_at)
+                || (last.promise == Timestamp::ZERO && promise > Timestamp::ZERO)
+        })
     }
 
     /// A write that was accepted but is not visible is in no snapshot, so the snapshot's clock must be from
@@ -334,6 +348,7 @@ impl Tracking {
         match message {
             PeerMessage::Track { base_version, version, hlc, hint_floor, epoch, entries, full } => {
                 let lines = self.read_entries(from, entries)?;
+                let is_first = self.peers[&from].version < first_version(boot_epoch_of(*version));
                 let base = if *full { 0 } else { *base_version };
                 let Some(has) = self.take_round(now, from, base, *version, lines, replica) else {
                     return Ok(());
@@ -351,7 +366,11 @@ impl Tracking {
                 }
                 let round = (has == *version).then_some(Round { clock: *hlc, epoch: *epoch });
                 self.take_signals(from, entries, round);
-                out(from, &PeerMessage::TrackDone { version: has, hlc: replica.clock() });
+                let hlc = replica.clock();
+                if is_first {
+                    self.first_reply_at = hlc;
+                }
+                out(from, &PeerMessage::TrackDone { version: has, hlc });
             }
             PeerMessage::TrackDone { version, hlc } => {
                 let boot_epoch = boot_epoch_of(self.version);

@@ -378,6 +378,40 @@ fn larger_round_delays_the_next_round() {
     assert!((8.0..12.0).contains(&rounds), "about one in 1,024 ms: {rounds}");
 }
 
+#[test]
+fn larger_round_does_not_delay_the_recovery_after_a_start() {
+    let mut replica = ManyPartitions::new(Vec::new());
+    (replica.changed, replica.node.gap) = ((0..8192).map(PartitionId).collect(), true);
+    let holders = (0..8192).map(|it| (PartitionId(it), vec![NodeId(1), NodeId(2)])).collect();
+    let cut = Partitioning { bits: 16, splits: 0 };
+    let shared = Shared { cut, run: (0, 8192), holders, ..shared(2, 2) };
+    let (mut tracking, mut millis) = (Tracking::new(NodeId(1), 1, Options::default(), shared), 0);
+    let mut round_after_half_a_second = |tracking: &mut Tracking, replica: &mut ManyPartitions| {
+        for _ in 0..500 {
+            millis += 1;
+            tracking.poll(Instant(millis * MS), replica, &mut |_, _| true);
+        }
+        tracking.round_header.unwrap()
+    };
+    assert_eq!(round_after_half_a_second(&mut tracking, &mut replica).promise, Timestamp::ZERO);
+    replica.node.gap = false;
+    assert!(round_after_half_a_second(&mut tracking, &mut replica).promise > Timestamp::ZERO);
+
+    let (from, zero) = (PeerShard { node: NodeId(2), shard: 0 }, Timestamp::ZERO);
+    let first = PeerMessage::Track {
+        base_version: 0,
+        version: announce::first_version(2),
+        hlc: zero,
+        hint_floor: zero,
+        epoch: 0,
+        entries: Vec::new(),
+        full: true,
+    };
+    tracking.handle(Instant(1_000 * MS), from, &first, &replica, &mut |_, _| true).unwrap();
+    let replied = replica.clock();
+    assert!(round_after_half_a_second(&mut tracking, &mut replica).clock > replied);
+}
+
 /// A replica of 60 partitions that has seen nothing. Node 2 has announced `seen` for each of them.
 fn lagging(seen: &SeenSet) -> (Tracking, ManyPartitions) {
     let partitions = || (0..60).map(PartitionId);

@@ -19,6 +19,7 @@ pub(super) mod queue;
 mod read;
 pub(crate) mod relay;
 pub(crate) mod scan;
+mod staleness;
 mod targets;
 pub(crate) mod timed;
 mod writable;

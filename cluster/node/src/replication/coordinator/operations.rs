@@ -29,6 +29,7 @@ use crate::context::{Context, Network};
 use crate::replication::coordinator::forward::{Forwards, micros_until};
 use crate::replication::coordinator::lanes::Lanes;
 use crate::replication::coordinator::relay::RelayedWrites;
+use crate::replication::coordinator::staleness;
 use crate::replication::replica::Replica;
 
 /// The payload of an operation that other nodes take part in.
@@ -159,7 +160,7 @@ impl Operations {
                     Action::SendRead { to, op, want } => self.send_read(cx, replica, to, op, want),
                     Action::Repair { to, op } => self.send_repair(cx, replica, to, op),
                     Action::Answer { op, outcome } => {
-                        self.answer_operation(cx, op, outcome, clients)
+                        self.answer_operation(cx, replica, op, outcome, clients)
                     }
                 }
             }
@@ -262,6 +263,7 @@ impl Operations {
     fn answer_operation<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
+        replica: &Replica,
         op: OpId,
         outcome: Ended,
         clients: &mut impl Responder,
@@ -330,7 +332,7 @@ impl Operations {
                 let status = outcome.error().unwrap_or(Status::UNAVAILABLE);
                 let message = match outcome {
                     Ended::Corrupt => "the key is in a damaged range on every replica",
-                    Ended::Stale(_) => "no replica meets the requested maximum staleness",
+                    Ended::Stale(read) => &staleness::message(cx, &replica.tracking, read.as_of),
                     Ended::Expired => "the replicas did not answer in time",
                     _ => "too few replicas of the key can answer",
                 };

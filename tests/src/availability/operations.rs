@@ -3,6 +3,8 @@
 //! Invariant: each row of a client has its own keys, because these rows run at the same time. The rows of an operator
 //! follow them, one after the other.
 
+mod missing_nodes;
+
 use std::collections::BTreeMap;
 
 use annulus_cluster::NodeId;
@@ -23,6 +25,7 @@ use annulus_node::metadata::member_commands::JOIN;
 use annulus_node::metadata::namespaces::{Mode, Schema, Settings};
 use futures_util::future::LocalBoxFuture;
 
+use self::missing_nodes::{copy_without_missing_nodes, follow_without_missing_nodes};
 use super::limits::{Need, is_limited};
 use super::session::{Failure, Outcome, Reply, Session, expect};
 use super::{MS, Run, SECOND};
@@ -108,6 +111,8 @@ pub(super) const ROWS: &[Row] = &[
     client!("feed-records", Quorum, Namespace::Feed, feed_records),
     client!("feed-cursor", Watermark, Namespace::Feed, feed_cursor),
     client!("feed-copy", Watermark, Namespace::Feed, feed_copy),
+    client!("feed-cursor-missing", Quorum, Namespace::Feed, follow_without_missing_nodes),
+    client!("feed-copy-missing", Quorum, Namespace::Feed, copy_without_missing_nodes),
     client!("bounded-staleness", Watermark, LWW_KEYS, bounded_staleness),
     client!("redis-commands", Majority, REDIS, redis_commands),
     client!("redis-transactions", Majority, REDIS, redis_transactions),

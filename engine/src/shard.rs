@@ -12,6 +12,7 @@
 //! stays in memory until the manifest lists the table that holds it. No crash loses an acknowledged
 //! write, and a refused write never appears.
 
+mod alone;
 mod background;
 mod ballast;
 mod bounds;
@@ -155,6 +156,8 @@ pub(crate) struct ShardState<D: Disk, R: Runtime> {
     pub(crate) gaps: RefCell<Vec<PartitionId>>,
     /// Whether a gap may contain a write that a crash has lost: see `progress.rs`.
     pub(crate) has_crash_gaps: Cell<bool>,
+    /// One bit for each placement group that other nodes have shared in this boot epoch: see `alone.rs`.
+    pub(crate) shared_groups: Cell<u32>,
     pub(crate) synced: SyncedHistory,
     pub(crate) handover: HandoverFiles,
     pub(crate) bounds: FoundBounds,
@@ -413,7 +416,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         // sequences must not be reissued in the next one. Without other replicas (`alone`) they do
         // not count as missing, but may be lost all the same.
         let closed = match self.lost_in_crash_after() {
-            None if !self.state.options.alone => self.state.log.close().await,
+            None if self.log_voids().await => self.state.log.close().await,
             _ => {
                 let ceiling = self.state.versions.borrow().ceiling();
                 self.state.log.close_with(ceiling).await

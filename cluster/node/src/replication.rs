@@ -430,6 +430,9 @@ impl Replication {
             }
             self.gossip.follow(cx);
         }
+        if !topology.is_alone() {
+            cx.schema.iter().for_each(|it| cx.store.note_shared(it.id.placement_group()));
+        }
         self.operations.note_distances(&cx.network.topology);
         self.moves.follow(cx, before.generation());
         // End catch-up sessions of partitions that this node no longer holds.

@@ -452,6 +452,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         control_at: Cell::default(),
         gaps: RefCell::new((0..1 << partition_bits).map(PartitionId).collect()),
         has_crash_gaps: Cell::new(!is_clean || gave_up.is_some()),
+        shared_groups: Cell::new(0),
         synced,
         handover,
         bounds,

@@ -63,6 +63,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             new.versions.borrow_mut().raise(timestamp, sequence);
         }
         new.has_crash_gaps.set(true);
+        new.shared_groups.set(old.shared_groups.get());
         new.handover.is_suspended.set(old.handover.is_suspended.get());
         // Tables keep their ids, so cached blocks stay valid.
         new.cache.swap(&old.cache);

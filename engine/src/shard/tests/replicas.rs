@@ -346,6 +346,25 @@ fn dot_is_not_reused_when_the_disk_loses_the_write() {
     }
 }
 
+#[test]
+fn shard_that_has_got_other_replicas_closes_cleanly_and_keeps_its_void() {
+    let mut world = replicated();
+    world.options.alone = true;
+    drop(world.open());
+    let shard = world.crash(1);
+    let partition = shard.partition_of(Token::of_key(b"k", 3));
+    let announced = shard.seen(partition);
+    shard.note_shared(partition.placement_group(shard.partition_bits()));
+    world.run(shard.close()).expect("closes");
+    drop(shard);
+    world.options.alone = false;
+    let shard = world.open();
+    assert!(shard.lost_in_crash_after().is_none() && !shard.has_gap(partition));
+    let wall = world.executor.runtime().wall();
+    let applied = shard.apply(&mutation("k", Some(b"v"), 0), wall).expect("taken");
+    assert!(!announced.is_empty() && !announced.contains(applied.dot));
+}
+
 /// Found by seed 3693 of the cluster scenarios. After a crash everything up to the reserved ceiling
 /// is void, and contexts include it. A clean close lost that information, and sequences continued
 /// where the log ended: such a context was refused because it covered writes that were never made,

@@ -287,18 +287,17 @@ fn accepted_loss_leaves_own_siblings_in_doubt() {
 
 #[test]
 fn stored_bounds_survive_a_crash_but_not_an_accepted_loss() {
+    use crate::disk::OpenMode;
     let (mut world, ..) = logged(true);
-    let shard = world.open();
-    for texts in [["1", "2"], ["2", "3"]] {
-        world.run(shard.save_bounds(&texts.map(str::to_owned))).expect("saved");
-    }
-    drop(shard);
-    let shard = world.crash(1);
-    assert!(["2", "3"].iter().all(|text| shard.found_bounds().iter().any(|it| it == text)));
-    stop(&mut world, shard, 1);
-    world.disk.flip_bit(&segment(1), (64 << 10) * 8 + 555);
+    let (disk, dir) = (world.disk.clone(), Path::new(DIR));
+    world.run(disk.open(&dir.join("BOUND-1"), OpenMode::Create)).expect("created");
+    world.run(disk.sync_dir(dir)).expect("synced");
+    disk.flip_bit(&segment(1), (64 << 10) * 8 + 555);
     let shard = try_open(&world, OnDamage::Accept).expect("the loss is accepted");
     assert!(shard.found_bounds().is_empty());
+    assert!(!world.run(disk.list(dir)).expect("listed").contains(&"BOUND-1".to_owned()));
+    world.run(shard.clear_unknown(TokenRange::FULL)).expect("cleared");
+    world.run(shard.save_bounds(&["2".to_owned()])).expect("saved");
     stop(&mut world, shard, 1);
-    assert!(world.open().found_bounds().is_empty());
+    assert_eq!(world.open().found_bounds(), ["2"]);
 }

@@ -2,7 +2,8 @@
 //!
 //! Invariant: the result is at or above the clock that each member had after the request arrived. The wall clock would not
 //! do: timestamps run ahead of it after a restart, and on a node whose clock is ahead. A node that has handed over is not
-//! asked. It has acknowledged nothing above its promise if all other members still vouch for its handover.
+//! asked. It has acknowledged nothing above its promise if all other members still vouch for its handover. For a reader
+//! that allows missing nodes, the result leaves out those whose clock is unknown, and the reply names them.
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::{Handover, PeerShard, Tracking};
@@ -10,7 +11,7 @@ use annulus_cluster::message::FORWARD_HOPS_MAX;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{NamespaceId, PartitionId, Timestamp, WallMicros};
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::changes::{ChangesHead, ChangesRequest, OWN_CLOCK};
+use annulus_net::wire::changes::{ChangesHead, ChangesRequest, Exceptions, OWN_CLOCK};
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
@@ -48,19 +49,32 @@ pub(super) fn request_clocks<D: Disk, R: Runtime>(
     let mut replies = query_members(replication, cx, &poll, &skipped);
     cx.spawn(async move {
         let present = loop {
-            match replies.next().await {
-                Some(Ok(head)) => match handover {
-                    Some(it) if (head.position.shard, head.position.ring) != name_of(it) => {
-                        break Err(unreachable(it.node));
-                    }
-                    _ => greatest = greatest.max(head.present),
-                },
-                Some(Err(node)) => break Err(unreachable(node)),
+            let unknown = match replies.next().await {
+                Some(Ok(head)) => {
+                    greatest = greatest.max(head.present);
+                    let name = (head.position.shard, head.position.ring);
+                    [handover.filter(|it| name_of(*it) != name).map(|it| it.node), None]
+                }
+                // A node that does not reply does not vouch either.
+                Some(Err(node)) => [Some(node), handover.map(|it| it.node)],
                 None => break Ok(greatest),
+            };
+            let room = if allows_missing { Exceptions::NODES_MAX } else { 0 };
+            let mut unknown = unknown.into_iter().flatten();
+            if let Some(node) = unknown.find(|node| !leave_out(&mut poll.left_out, *node, room)) {
+                break Err(unreachable(node));
             }
         };
         Done::Changes(Box::new((poll, PollStep::ClocksRead(present))))
     });
+}
+
+/// Adds a node to a list of at most `room` nodes. Returns whether the list then contains it.
+fn leave_out(left_out: &mut Vec<u32>, node: NodeId, room: usize) -> bool {
+    if !left_out.contains(&node.0) && left_out.len() < room {
+        left_out.push(node.0);
+    }
+    left_out.contains(&node.0)
 }
 
 /// How the reply to [`OWN_CLOCK`] names the handover that its sender vouches for, in `position.shard` and `position.ring`.

@@ -1,6 +1,11 @@
 //! The table of operations and impairments; see `availability.rs` in the library.
 
+use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_tests::availability::AvailabilityScenario;
+use annulus_tests::calls::{CallMix, Target};
+use annulus_tests::cluster::{ClusterOptions, FeedOptions, LWW, SimCluster};
+
+const MS: u64 = 1_000_000;
 
 /// Each impairment runs on one of the cluster shapes. `swarm --scenario availability` runs the others.
 #[test]
@@ -8,4 +13,28 @@ fn every_operation_succeeds_under_every_impairment() {
     let run = |seed| AvailabilityScenario::draw(seed).run().err();
     let failures: Vec<String> = (0..AvailabilityScenario::IMPAIRMENTS).filter_map(run).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+/// The links of one node lose its first notices of the schema, and recover before they count as down.
+#[test]
+fn new_cluster_issues_its_first_cursor_within_seconds() {
+    let mix = CallMix {
+        targets: vec![Target { namespace: LWW, keys: 4, weights: [0, 1, 0, 0, 0], ttl_one_in: 0 }],
+        levels: vec![Level::Default],
+        primary: Level::Default,
+        flags: vec![OperationFlags::default()],
+        context_one_in: 0,
+        contexts_of_writes: false,
+        deadline_ms: (500, 1_000),
+    };
+    let options = ClusterOptions { finalized: true, ..ClusterOptions::plain(1, 5, mix) };
+    let mut cluster = SimCluster::new(&options);
+    cluster.add_feeds(FeedOptions::default());
+    (1..5).for_each(|node| cluster.network().cut(0, node));
+    (0..5).for_each(|node| cluster.start(node));
+    cluster.drive(200 * MS);
+    assert!((0..5).all(|node| cluster.is_up(node)));
+    let now = cluster.now();
+    cluster.network().heal(now);
+    assert!(cluster.drive_until(now.after_nanos(5_000 * MS), |it| it.feed_cursors() > 0));
 }

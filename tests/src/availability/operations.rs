@@ -38,8 +38,6 @@ const KEYS: usize = 32;
 const REPLICATION_NANOS: u64 = 300 * MS;
 /// Time for a cursor to cover a write. In a healthy cluster, that takes up to 2 s.
 const CURSOR_NANOS: u64 = 6 * SECOND;
-/// The first cursor of a new cluster may wait for the repetition of a lost notice of the schema.
-const SCHEMA_NOTICE_NANOS: u64 = 10 * SECOND;
 const STALENESS_MS: u32 = 4_000;
 
 /// A row of the table.
@@ -167,7 +165,6 @@ impl Row {
         let mut before = Before { keys, cursor: Watermark::default() };
         if let Namespace::Feed = self.namespace {
             let mut mirror = Mirror::new(&session, &Before::default(), Until::CaughtUp);
-            mirror.patience_nanos += SCHEMA_NOTICE_NANOS;
             mirror.follow(&mut session, |it| it.reader.is_finished()).await?;
             before.cursor = mirror.reader.cursor().expect("the reader has finished");
         }
@@ -362,22 +359,17 @@ struct Mirror {
     reader: ChangesReader,
     /// Whether it has a cursor or a reply.
     has_begun: bool,
-    patience_nanos: u64,
     old_keys: Vec<Vec<u8>>,
     records: BTreeMap<Vec<u8>, Record>,
+    patience_nanos: u64,
 }
 
 impl Mirror {
     fn new(session: &Session, before: &Before, until: Until) -> Mirror {
         let reader = ChangesReader::new(session.namespace, before.cursor, Vec::new(), until);
         let has_begun = before.cursor.names_a_feed();
-        Mirror {
-            reader,
-            has_begun,
-            patience_nanos: CURSOR_NANOS,
-            old_keys: before.keys.clone(),
-            records: BTreeMap::new(),
-        }
+        let (old_keys, records) = (before.keys.clone(), BTreeMap::new());
+        Mirror { reader, has_begun, old_keys, records, patience_nanos: CURSOR_NANOS }
     }
 
     /// The keys that exist, sorted.

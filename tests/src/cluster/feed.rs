@@ -141,8 +141,7 @@ impl SimCluster {
         self.common.disabled_feed_rule = Some(rule);
     }
 
-    /// Starts the members one after another. A simulated node that starts at the same time as another may lose that node's
-    /// first notice of the schema, and then issues no cursor until the notice is repeated after 10 s.
+    /// Starts the members one after another, as an operator does.
     pub fn start_in_turn(&mut self) {
         for node in self.member_numbers() {
             self.start(node);

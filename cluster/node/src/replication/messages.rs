@@ -289,6 +289,7 @@ impl Replication {
         self.operations.coordinator.health_mut().set_linked(node, is_linked);
         self.forwards.lost.push(node);
         self.keys.replica_lost(cx, node);
+        self.settings.repeat_soon(cx, node);
     }
 
     /// Whether a forwarded request would fail only because this node has just started, or has an older topology

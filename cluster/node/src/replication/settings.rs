@@ -2,8 +2,12 @@
 //!
 //! Invariant: every node is sent the schema when its link comes up, and again until it has reported the same one. A
 //! node that starts serves nothing on its own until then (`gate.rs`).
+//!
+//! A notice is not acknowledged, and is lost if its connection breaks or the receiving shard does not listen yet. The
+//! cursor of a change feed waits for the notices of all nodes, so with a feed they are repeated soon after such events.
+//! A repetition states only what a periodic notice would state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
@@ -24,6 +28,8 @@ use crate::replication::rebalance::moves::PLANNER_SHARD;
 /// How often the schema is sent to all nodes, in nanoseconds: it is the one message that is not repeated
 /// otherwise and may be lost.
 const SETTINGS_NANOS: u64 = 10_000_000_000;
+/// When a notice is repeated after a change of a link, in nanoseconds. A broken link is dialled again within 2 s.
+const REPEAT_NANOS: [u64; 3] = [250_000_000, 1_000_000_000, 3_000_000_000];
 
 /// Schema generations received since this start.
 pub(crate) struct Settings {
@@ -31,13 +37,16 @@ pub(crate) struct Settings {
     generations: BTreeMap<NodeId, u64>,
     /// When the schema is sent to all nodes again.
     next: Instant,
+    /// When the notice to a node is repeated before that.
+    repeats: BTreeSet<(Instant, NodeId)>,
     /// Client addresses that arrived before the link to their node was up, which reports its number of shards.
     early: BTreeMap<NodeId, String>,
 }
 
 impl Settings {
     pub(super) fn new(now: Instant) -> Settings {
-        Settings { generations: BTreeMap::new(), next: now, early: BTreeMap::new() }
+        let (generations, early) = (BTreeMap::new(), BTreeMap::new());
+        Settings { generations, next: now, repeats: BTreeSet::new(), early }
     }
 
     /// Whether another node is known to have the schema of this generation, or a newer one.
@@ -50,8 +59,18 @@ impl Settings {
         self.generations.get(&node).is_some_and(|known| *known <= generation)
     }
 
-    /// Sends the schema to all nodes if it is due.
+    /// Sends the notices that are due.
     pub(super) fn turn<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
+        while let Some((_, node)) = self.repeats.first().copied().filter(|(at, _)| *at <= cx.now) {
+            self.repeats.pop_first();
+            let Some(shard_count) = cx.network.peers.get(&node).map(|it| it.shard_count) else {
+                continue;
+            };
+            let needs_schema =
+                cx.map.own() == PLANNER_SHARD && !self.has_reached(node, cx.schema.generation());
+            let schema = if needs_schema { cx.schema.encode() } else { Vec::new() };
+            cx.send_settings_to_node(node, shard_count, &schema);
+        }
         if cx.now >= self.next {
             self.next = cx.now.after_nanos(SETTINGS_NANOS);
             let (is_first, generation) = (cx.map.own() == PLANNER_SHARD, cx.schema.generation());
@@ -82,6 +101,15 @@ impl Settings {
     ) {
         if let Some(client) = self.early.remove(&node) {
             cx.services.note_client(node, &client, shard_count);
+        }
+        self.repeat_soon(cx, node);
+    }
+
+    /// The last notice to a node may be lost.
+    pub(super) fn repeat_soon<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, node: NodeId) {
+        if cx.schema.feeds().next().is_some() {
+            self.repeats.retain(|(_, other)| *other != node);
+            self.repeats.extend(REPEAT_NANOS.map(|nanos| (cx.now.after_nanos(nanos), node)));
         }
     }
 

@@ -357,8 +357,6 @@ async fn ranges(mut session: Session, before: Before) -> Outcome {
 /// A reader of a feed, and what it has received.
 struct Mirror {
     reader: ChangesReader,
-    /// Whether it has a cursor or a reply.
-    has_begun: bool,
     old_keys: Vec<Vec<u8>>,
     records: BTreeMap<Vec<u8>, Record>,
     patience_nanos: u64,
@@ -367,9 +365,8 @@ struct Mirror {
 impl Mirror {
     fn new(session: &Session, before: &Before, until: Until) -> Mirror {
         let reader = ChangesReader::new(session.namespace, before.cursor, Vec::new(), until);
-        let has_begun = before.cursor.names_a_feed();
         let (old_keys, records) = (before.keys.clone(), BTreeMap::new());
-        Mirror { reader, has_begun, old_keys, records, patience_nanos: CURSOR_NANOS }
+        Mirror { reader, old_keys, records, patience_nanos: CURSOR_NANOS }
     }
 
     /// The keys that exist, sorted.
@@ -397,16 +394,7 @@ impl Mirror {
             let (lanes, bodies): (Vec<_>, Vec<_>) = lanes.map(|it| (it.0, it.1.to_vec())).unzip();
             assert!(!lanes.is_empty(), "an unfinished reader has a request");
             let requests: Vec<_> = bodies.iter().map(|body| Outgoing::Changes(body)).collect();
-            let replies = match session.pipeline(node, &requests).await {
-                // A full copy is refused until a node that has just started allows a cursor. The drivers repeat it too.
-                Err(Failure::Unavailable(_)) if !self.has_begun => {
-                    lanes.into_iter().for_each(|lane| self.reader.retry_elsewhere(lane));
-                    session.scripted.sleep(100 * MS).await;
-                    continue;
-                }
-                replies => replies?,
-            };
-            self.has_begun = true;
+            let replies = session.pipeline(node, &requests).await?;
             for (lane, reply) in lanes.into_iter().zip(replies) {
                 for record in self.reader.accept(lane, &reply.body)? {
                     let known = self.records.get(record.key);

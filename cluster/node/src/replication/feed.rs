@@ -6,7 +6,7 @@
 //!         -> history.rs   was the cursor issued from the data that the nodes have now?
 //!         -> present.rs   on request: the clocks of all members
 //!         -> coverage.rs  the tokens that this shard can serve, and their watermark; `missing.rs`
-//!         -> waits for a change, if the reader is current
+//!         -> waits for a change, if the reader is current, or for the first cursor of a full copy
 //!         -> page.rs      the ring of changed keys, or a scan; waits until the records are durable
 //!         -> cursor.rs    the same check again
 //!         -> copy.rs      lets a full copy end with a usable cursor -> reply
@@ -66,6 +66,8 @@ use crate::replication::gate::{self, waiting};
 const WAITING_MAX: usize = 1024;
 /// Longest wait for a change, in milliseconds.
 const WAIT_MS_MAX: u32 = 10_000;
+/// Longest wait of a full copy for its cursor, in milliseconds. After a start, that takes two rounds of announcements.
+const COPY_WAIT_MS: u32 = 3_000;
 /// How often watermarks are computed while there are readers, in nanoseconds.
 const WATERMARK_NANOS: u64 = 200_000_000;
 /// The same without readers, for the metric.
@@ -97,7 +99,7 @@ pub enum FeedRule {
 
 /// The change feeds of one shard.
 pub(crate) struct Feeds {
-    /// Requests of current readers, until there is something to send.
+    /// Requests of current readers until there is something to send, and of full copies until they can have a cursor.
     waiting: Vec<Poll>,
     /// The position of the log when they were last checked, and the time of the next check.
     checked: (Lsn, Instant),
@@ -294,9 +296,9 @@ pub(crate) fn begin<D: Disk, R: Runtime>(
             HeldRequest::of_client(origin, deadline, request.namespace, Opcode::Changes, body);
         return waiting::wait(cx, &mut replication.forwards, kind, token, held);
     }
+    let wait_ms = if is_copy(&request) { COPY_WAIT_MS } else { request.wait_ms.min(WAIT_MS_MAX) };
     // Half of the time is left for the page.
-    let wait = (u64::from(request.wait_ms.min(WAIT_MS_MAX)) * 1_000_000)
-        .min(deadline.nanos_since(cx.now) / 2);
+    let wait = (u64::from(wait_ms) * 1_000_000).min(deadline.nanos_since(cx.now) / 2);
     let poll = Poll {
         origin,
         request,
@@ -361,6 +363,9 @@ fn serve<D: Disk, R: Runtime>(
     }
     let watermark = match cursor::next(replication, cx, feed, complete, NodeId(slowest_node)) {
         Ok(watermark) => watermark,
+        Err(_) if may_wait_for_cursor(replication, cx, &poll) => {
+            return wait(&mut replication.feeds, cx, poll);
+        }
         Err(error) => return refuse(cx, poll.origin, error),
     };
     let feeds = &mut replication.feeds;
@@ -451,6 +456,26 @@ fn may_wait<D: Disk, R: Runtime>(
         && poll.present.is_none()
         && cx.now < poll.wait_until
         && !feeds.is_draining
+}
+
+fn is_copy(request: &ChangesRequest) -> bool {
+    request.since.timestamp == Timestamp::ZERO
+}
+
+/// Whether a full copy that cannot have a cursor yet has time left, and can expect one. A node that is down may hold it
+/// back for long, so the reader receives that node's ID at once.
+fn may_wait_for_cursor<D: Disk, R: Runtime>(
+    replication: &Replication,
+    cx: &Context<D, R>,
+    poll: &Poll,
+) -> bool {
+    let stopped = replication.replica.tracking.handover().map(|handover| handover.node);
+    let will_promise =
+        |node| replication.forwards.targets.may_be_running(node) || Some(node) == stopped;
+    is_copy(&poll.request)
+        && cx.now < poll.wait_until
+        && !replication.feeds.is_draining
+        && cx.network.topology.nodes().iter().all(|node| will_promise(node.id))
 }
 
 fn wait<D: Disk, R: Runtime>(feeds: &mut Feeds, cx: &Context<D, R>, poll: Poll) {
@@ -559,8 +584,9 @@ fn wake<D: Disk, R: Runtime>(replication: &mut Replication, cx: &mut Context<D, 
     let has_news = |poll: &mut Poll| {
         let ChangesRequest { since, position, .. } = poll.request;
         is_due
-            || cx.store.key_ring_end(since.namespace)
-                != Some(KeyRingPosition::new(position.ring, position.offset))
+            || (!is_copy(&poll.request)
+                && cx.store.key_ring_end(since.namespace)
+                    != Some(KeyRingPosition::new(position.ring, position.offset)))
     };
     let woken: Vec<Poll> = feeds.waiting.extract_if(.., has_news).collect();
     let worked = !woken.is_empty();

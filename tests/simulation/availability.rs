@@ -15,6 +15,12 @@ fn every_operation_succeeds_under_every_impairment() {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
+/// All clients share the one shard of the slow node, so a limit on its requests would leave each a window of one.
+#[test]
+fn slow_disk_is_not_treated_as_overload() {
+    AvailabilityScenario::draw(142).run().unwrap_or_else(|found| panic!("{found}"));
+}
+
 /// The links of one node lose its first notices of the schema, and recover before they count as down.
 #[test]
 fn new_cluster_issues_its_first_cursor_within_seconds() {

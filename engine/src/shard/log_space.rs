@@ -20,6 +20,14 @@ const AWAITED_BYTES_PER_EPOCH: usize = 4 << 20;
 const START_NANOS: u64 = 1_000_000_000;
 
 impl<D: Disk, R: Runtime> Shard<D, R> {
+    /// Whether more records wait for the disk than the log writes at once.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn has_log_backlog(&self) -> bool {
+        self.state.log.pending_bytes() > self.state.options.log.batch_size
+    }
+
     /// Starts a flush that covers every visible record of the log, unless one is waiting already.
     pub(super) fn seal_log(&self) {
         let state = &*self.state;

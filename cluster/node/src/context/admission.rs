@@ -28,6 +28,10 @@
 //! a queue the limit grows by a quarter, until it has no effect. The time of a stage without a queue is its
 //! recent minimum; while there is a limit it is measured again from time to time, at half the limit.
 //!
+//! Times alone cannot tell a queue from a disk that has become slow, and a limit only makes the clients of such a
+//! disk wait for it one request after the other. The log therefore reports when it has no backlog. An interval with
+//! such a report has no standing queue in the log, and its minimum becomes the time without a queue.
+//!
 //! Other replicas have windows of their own (`annulus_cluster::coordinator::health`); while most requests
 //! need them, the clients' windows together equal the widest of those.
 //!
@@ -72,6 +76,8 @@ struct Stage {
     through: u32,
     /// The shortest time that one of them took, in nanoseconds.
     least: u64,
+    /// Whether one of them left no queue behind.
+    was_drained: bool,
     /// The shortest time of this period and of the previous one.
     quiet: [u64; 2],
     /// While there is a standing queue: how many requests passed, in how many nanoseconds.
@@ -79,18 +85,30 @@ struct Stage {
 }
 
 impl Stage {
-    const NEW: Stage =
-        Stage { through: 0, least: u64::MAX, quiet: [u64::MAX, u64::MAX], capacity: None };
+    const NEW: Stage = Stage {
+        through: 0,
+        least: u64::MAX,
+        was_drained: false,
+        quiet: [u64::MAX, u64::MAX],
+        capacity: None,
+    };
 
     fn took(&mut self, nanos: u64) {
         self.through += 1;
         self.least = self.least.min(nanos);
     }
 
+    /// Takes the shortest time of this interval for the time without a queue, if the stage had none.
+    fn follow_device(&mut self) {
+        if self.was_drained && self.least > self.quiet().saturating_add(TARGET_NANOS) {
+            self.quiet = [self.least, u64::MAX];
+        }
+    }
+
     /// Ends an interval of `nanos`. Returns whether a queue persisted throughout.
     fn close(&mut self, nanos: u64) -> bool {
         let (through, least) = (self.through, self.least);
-        (self.through, self.least) = (0, u64::MAX);
+        (self.through, self.least, self.was_drained) = (0, u64::MAX, false);
         if through == 0 {
             self.capacity = None;
             return false;
@@ -213,6 +231,14 @@ impl Admission {
         self.stages[place as usize].took(nanos);
     }
 
+    /// The same for a write that has waited only for the disk, and leaves no backlog in the log.
+    #[inline]
+    pub(crate) fn record_disk_time(&mut self, nanos: u64) {
+        let stage = &mut self.stages[WaitStage::Log as usize];
+        stage.took(nanos);
+        stage.was_drained = true;
+    }
+
     /// Counts an answered client request, whatever it waited for.
     #[inline]
     pub(crate) fn answered(&mut self) {
@@ -243,6 +269,10 @@ impl Admission {
             self.needs_replicas = through.saturating_mul(2) >= self.answered;
         }
         for stage in &mut self.stages {
+            // Long loop iterations are part of every time, and are a queue themselves.
+            if !turns_long {
+                stage.follow_device();
+            }
             stands |= stage.close(nanos);
             wait = wait.max(stage.quiet());
         }
@@ -383,6 +413,22 @@ mod tests {
             assert!(!admission.would_miss_deadline(WaitStage::Log, 1_000_000, 1));
         }
         assert_eq!(admission.limit(), None);
+    }
+
+    #[test]
+    fn disk_that_becomes_slow_is_overloaded_only_with_a_backlog() {
+        for has_backlog in [false, true] {
+            let mut admission = Admission::new(Instant(0));
+            for interval in 1..=10 {
+                let nanos = if interval < 5 { MS } else { 50 * MS };
+                match has_backlog {
+                    true => admission.record_wait(WaitStage::Log, nanos),
+                    false => admission.record_disk_time(nanos),
+                }
+                admission.begin_turn(Instant(interval * INTERVAL_NANOS));
+            }
+            assert_eq!(admission.limit().is_some(), has_backlog);
+        }
     }
 
     #[test]

@@ -28,18 +28,21 @@ pub(crate) fn answer_visible<D: Disk, R: Runtime>(
     if cx.writes.is_empty() {
         return false;
     }
-    let visible = cx.store.visible();
+    let (visible, has_backlog) = (cx.store.visible(), cx.store.has_log_backlog());
     let mut worked = false;
     while let Some(front) = cx.writes.waiting.front() {
         if front.applied.lsn > visible || front.not_before > cx.now {
             break;
         }
         let waiting = cx.writes.waiting.pop_front().expect("the queue has a front");
-        let Waiting { applied, sample, namespace, origin, trace, .. } = waiting;
+        let Waiting { applied, not_before, sample, namespace, origin, trace, .. } = waiting;
         let began = sample.began;
         worked = true;
         let nanos = cx.now.nanos_since(began);
-        cx.admission.record_wait(WaitStage::Log, nanos);
+        match has_backlog || not_before > began {
+            true => cx.admission.record_wait(WaitStage::Log, nanos),
+            false => cx.admission.record_disk_time(nanos),
+        }
         cx.metrics.borrow_mut().own_writes.record(nanos);
         // It was answered at its deadline, or is a read repair.
         let Some(origin) = origin else { continue };

@@ -354,6 +354,12 @@ impl Network {
         let since = *self.down.entry((from, to)).or_insert_with(|| now.after_nanos(notice));
         now >= since
     }
+
+    /// When `from` will next find a link to be down, of those that [`Network::is_known_down`] was asked about.
+    pub(crate) fn next_link_down(&self, from: u32, now: Instant) -> Option<Instant> {
+        let links = self.down.range((from, 0)..=(from, u32::MAX));
+        links.map(|(_, since)| *since).filter(|since| *since > now).min()
+    }
 }
 
 fn strikes(rng: &mut Rng, one_in: u64) -> bool {

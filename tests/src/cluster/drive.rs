@@ -153,6 +153,7 @@ impl SimCluster {
                 let host = &mut self.nodes[address.node as usize].hosts[address.shard as usize];
                 let keys = host.end(&self.executor);
                 self.hang_up(&keys);
+                self.wake_at_closed_links();
             }
             Some(Change::NotOpened(error)) => self.not_opened(address, error),
         }
@@ -182,13 +183,13 @@ impl SimCluster {
     fn turn(&mut self, address: ShardAddress) {
         self.executor.advance_slightly();
         self.turns += 1;
-        let (now, reachable) = (self.now(), self.reachable_from(address.node));
+        let (began, reachable) = (self.now(), self.reachable_from(address.node));
         let node = &mut self.nodes[address.node as usize];
         let waiting: Vec<usize> = node.hosts.iter().map(|host| host.mesh_waiting()).collect();
         // Requests are checked against the schema that the iteration begins with; it may end with another.
         let schema = node.hosts[address.shard as usize].schema();
         if schema.is_some_and(|schema| users::restricted_may_write(&schema)) {
-            node.restricted_may_write_at = now;
+            node.restricted_may_write_at = began;
         }
         let output = node.hosts[address.shard as usize].turn(
             &waiting,
@@ -214,14 +215,28 @@ impl SimCluster {
             }
         }
         self.hang_up(&output.closed);
-        if self.common.is_monitored && address.shard == 0 {
-            self.note_faults(address.node);
+        if self.common.is_monitored {
+            let host = &mut self.nodes[address.node as usize].hosts[address.shard as usize];
+            let link_down = self.network.next_link_down(address.node, began);
+            host.timeout = host.timeout.map(|at| link_down.map_or(at, |down| down.min(at)));
+            if address.shard == 0 {
+                self.note_faults(address.node);
+            }
         }
         if is_removed && self.is_up(address.node) {
             self.note(format!("node {} is removed", address.node));
             self.stop(address.node);
         }
         self.reconcile_members();
+    }
+
+    /// A process has ended. Its closed connections wake the shards of the other nodes, which matters where detection
+    /// times are checked. Elsewhere a shard notices them in one of its next loop iterations, as if it were busy.
+    pub(super) fn wake_at_closed_links(&mut self) {
+        if self.common.is_monitored {
+            let hosts = self.nodes.iter_mut().flat_map(|node| &mut node.hosts);
+            hosts.for_each(|host| host.dirty = host.takes_input());
+        }
     }
 
     /// The nodes with established links from this one, as far as it knows.

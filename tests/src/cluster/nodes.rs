@@ -122,6 +122,7 @@ impl SimCluster {
                 }
             }
         }
+        self.wake_at_closed_links();
     }
 
     /// Pauses a node as SIGSTOP does: it does nothing and does not notice.

@@ -57,7 +57,7 @@ impl Rules {
     };
 }
 
-/// What an operator has chosen. No safety rule depends on it.
+/// What an operator has chosen, and which moves are urgent. No safety rule depends on it.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Policy<'a> {
@@ -65,6 +65,8 @@ pub struct Policy<'a> {
     pub is_paused: bool,
     /// The data centre for the majority of the metadata replicas.
     pub metadata_dc: Option<&'a str>,
+    /// The nodes whose disks are full.
+    pub full_nodes: &'a [NodeId],
 }
 
 /// [`next_within`] the default [`Window`].
@@ -195,12 +197,15 @@ impl Planner<'_> {
 
     fn move_partitions(&self, next: &mut ClusterMap, window: impl FnOnce() -> Window) {
         let last = self.map.last();
-        let (mut moving, mut candidates) = (Moving::default(), Vec::new());
+        // Other moves can wait for as long as a disk is full, so those that relieve it have a window of their own.
+        let mut queues: [(Moving, Vec<Candidate>); 2] = Default::default();
         let partitions = (0..).map(PartitionId);
         for ((partition, place), next) in
             partitions.zip(self.map.places.iter().copied()).zip(&mut next.places)
         {
             let catching_up = self.catching_up(partition, place);
+            let (moving, candidates) =
+                &mut queues[usize::from(self.relieves_full_disk(partition, place))];
             match place.stage {
                 Stage::Settled if place.at == last => {}
                 Stage::Settled => {
@@ -241,14 +246,33 @@ impl Planner<'_> {
                 moving.copying.push((partition, self.receivers(partition, place)));
             }
         }
-        if candidates.is_empty() {
+        if queues.iter().all(|(_, candidates)| candidates.is_empty()) {
             return;
         }
-        for partition in window().select(self.topology, self.map.places.len(), &moving, candidates)
-        {
-            let place = &mut next.places[partition.0 as usize];
-            *place = PartitionPlacement { to: last, stage: Stage::Prepared, ..*place };
+        let (window, partition_count) = (window(), self.map.places.len());
+        for (moving, candidates) in queues {
+            for partition in window.select(self.topology, partition_count, &moving, candidates) {
+                let place = &mut next.places[partition.0 as usize];
+                *place = PartitionPlacement { to: last, stage: Stage::Prepared, ..*place };
+            }
         }
+    }
+
+    /// Whether the present or next move of the partition takes it off a full disk, and only to nodes that join. Those
+    /// have no hints that wait for that disk.
+    fn relieves_full_disk(&self, partition: PartitionId, place: PartitionPlacement) -> bool {
+        let full = self.policy.full_nodes;
+        if full.is_empty() {
+            return false;
+        }
+        let to = if place.stage == Stage::Settled { self.map.last() } else { place.to };
+        let [old, new] = [place.at, to].map(|layout| self.topology.replicas_on(partition, layout));
+        let is_ready = |node: &NodeId| {
+            old.contains(node)
+                || (self.state(*node) == Some(MemberState::Joining) && !full.contains(node))
+        };
+        old.iter().any(|node| full.contains(node) && !new.contains(node))
+            && new.iter().all(is_ready)
     }
 
     /// The new owners. A partition that only loses replicas has none, and counts for the replicas that stay.

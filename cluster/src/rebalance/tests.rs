@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_engine::model::{PartitionId, PlacementGroup};
 use annulus_net::wire::codec::Reader;
 
-use super::plan::{MoveStatus, Rules, next, next_within};
+use super::plan::{MoveStatus, Policy, Rules, next, next_under, next_within};
 use super::window::{BYTES_PER_SHARD, Window};
 use super::*;
 use crate::consensus::holders;
@@ -146,6 +146,30 @@ fn all_shards_receive_partitions_at_once() {
         }
         assert_eq!(by_shard, vec![each; shard_count as usize]);
     }
+}
+
+#[test]
+fn moves_that_wait_for_a_full_disk_do_not_delay_those_that_relieve_it() {
+    let mut map = ClusterMap::found(CLUSTER, 5, 10, (1..=5).map(info).collect());
+    let (full, new) = (NodeId(1), map.join(info(6)).unwrap());
+    let first = topology(&map, 1);
+    let relieves = |partition: &PartitionId| {
+        let [old, last] = [0, 1].map(|layout| first.replicas_on(*partition, layout));
+        old.iter().filter(|it| !last.contains(it)).eq([&full])
+            && last.iter().filter(|it| !old.contains(it)).eq([&new])
+    };
+    let relieving: BTreeSet<PartitionId> = map.partitions().filter(relieves).collect();
+    assert!(relieving.len() > 8, "more than one window");
+    let policy = Policy { full_nodes: &[full], ..Policy::default() };
+    loop {
+        let (mut statuses, topology) = (well(&map, &[]), topology(&map, 1));
+        statuses.values_mut().for_each(|status| status.ready.clone_from(&relieving));
+        match next_under(&map, CLUSTER, &topology, &statuses, Rules::ALL, policy, Window::default) {
+            Some(after) => map = after,
+            None => break,
+        }
+    }
+    assert!(relieving.iter().all(|it| map.placement(*it).at == map.last()));
 }
 
 #[test]

@@ -75,6 +75,7 @@ impl Schema {
         Policy {
             is_paused: *moves_paused && members.all(|it| it.state != MemberState::Dead),
             metadata_dc: (!metadata_dc.is_empty()).then_some(metadata_dc),
+            full_nodes: &[],
         }
     }
 

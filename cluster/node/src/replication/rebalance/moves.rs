@@ -18,7 +18,7 @@ use std::rc::Rc;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::membership::MemberView;
 use annulus_cluster::message::PeerMessage;
-use annulus_cluster::rebalance::plan::{MoveStatus, Rules, next_under};
+use annulus_cluster::rebalance::plan::{MoveStatus, Policy, Rules, next_under};
 use annulus_cluster::rebalance::progress::Progress;
 use annulus_cluster::rebalance::window::Window;
 use annulus_cluster::rebalance::{ClusterMap, MemberState, Stage};
@@ -292,8 +292,7 @@ impl Moves {
         });
         // A member whose log has no room cannot advance its clock, so it closes no gap either. Like one that is down, it
         // delays only the partitions that stay on it: their linearizable keys would lack two votes.
-        let is_full = |view: &&MemberView| faults_in(view).contains(Fault::DiskFull);
-        let full: Vec<NodeId> = gossip.views().iter().filter(is_full).map(|it| it.node).collect();
+        let full = full_nodes(gossip);
         let may_wait = |partition: PartitionId| {
             let is_stopped = |node: &&NodeId| {
                 let promise = tracking.promise_of(**node, partition);
@@ -417,7 +416,8 @@ impl Moves {
         reports::invert_remaining(&mut move_statuses, map, topology);
         // No partition begins to move to a layout that assumes a wrong number of shards.
         let corrected = map.with_corrected_shard_counts(&shard_counts(cx).collect());
-        let (rules, policy) = (self.rules, cx.schema.planner_policy());
+        let (rules, full) = (self.rules, full_nodes(gossip));
+        let policy = Policy { full_nodes: &full, ..cx.schema.planner_policy() };
         // No partition is ready for its next stage.
         let Some(step) = corrected
             .or_else(|| next_under(map, cluster, topology, &move_statuses, rules, policy, window))
@@ -471,6 +471,12 @@ impl Moves {
         }
         text
     }
+}
+
+/// The members that report a full disk.
+fn full_nodes(gossip: &Gossip) -> Vec<NodeId> {
+    let is_full = |view: &&MemberView| faults_in(view).contains(Fault::DiskFull);
+    gossip.views().iter().filter(is_full).map(|view| view.node).collect()
 }
 
 /// The old replicas of a moving partition, if this node must catch up with them.

@@ -117,7 +117,7 @@ impl AvailabilityScenario {
                 Action::Client(_) => outcomes.next().expect("one for each client"),
                 Action::Operator(operate) => operate(&mut run),
             };
-            let wrong = self.check_cell(row, outcome, &reports);
+            let wrong = self.check_cell(&run, row, outcome, &reports);
             found.extend(wrong.map(|what| format!("{}: {what}", row.name)));
         }
         found.extend(outcomes.filter_map(Result::err).map(|it| format!("load: {it:?}")));
@@ -173,8 +173,14 @@ impl AvailabilityScenario {
     }
 
     /// What is wrong with a cell, if anything.
-    fn check_cell(&self, row: &Row, outcome: Outcome, reports: &[ClusterHealth]) -> Option<String> {
-        let is_limited = is_limited(self.column.name, row.needs);
+    fn check_cell(
+        &self,
+        run: &Run,
+        row: &Row,
+        outcome: Outcome,
+        reports: &[ClusterHealth],
+    ) -> Option<String> {
+        let is_limited = is_limited(self.column.name, run.node_count, row.needs);
         match (outcome, is_limited) {
             (Ok(()), false) | (Err(Failure::Unavailable(_)), true) => {}
             (Ok(()), true) if !row.needs.is_certain() => {}

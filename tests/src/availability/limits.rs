@@ -14,6 +14,8 @@ pub(super) enum Need {
     Watermark,
     /// All old replicas of a partition send their writes.
     OldReplicas,
+    /// Those that stay can also advance their clocks.
+    Clocks,
     /// All replicas of a partition can also store writes.
     AllReplicas,
 }
@@ -21,7 +23,7 @@ pub(super) enum Need {
 impl Need {
     /// Whether a row always fails without it. The others depend on which partitions move.
     pub(super) fn is_certain(self) -> bool {
-        !matches!(self, Need::OldReplicas | Need::AllReplicas)
+        !matches!(self, Need::OldReplicas | Need::Clocks | Need::AllReplicas)
     }
 }
 
@@ -40,7 +42,7 @@ const SILENT: &[&str] = &[
 const STOPPED: &[&str] = &["stopped", "drained"];
 
 /// Whether the impairment of this column takes away what a row needs.
-pub(super) fn is_limited(column: &str, needs: Need) -> bool {
+pub(super) fn is_limited(column: &str, node_count: u32, needs: Need) -> bool {
     let columns: &[&[&str]] = match needs {
         Need::Quorum => &[],
         // Some keys have two of their three replicas on the full disks. A fallback replica cannot vote for them,
@@ -52,8 +54,16 @@ pub(super) fn is_limited(column: &str, needs: Need) -> bool {
         // A new replica takes the place of an old one in quorums, so it must first have that replica's writes, and
         // the old one must have confirmed that it accepts no others. Only a removal of the node gives them up.
         Need::OldReplicas => &[SILENT, STOPPED],
-        // A new replica must begin empty, or an old hint could bring back a deleted value. A node drops its hints only
-        // when every replica has stored them, which a full one cannot.
+        // A new node votes on linearizable keys only after the clocks of all members have advanced, which a log without
+        // room prevents. A partition that stays on the full node would then lack two votes.
+        Need::Clocks => &[SILENT, STOPPED, &["no free byte"]],
+        // With as many nodes as replicas, all moves go to the new node.
+        Need::AllReplicas if node_count == 3 => {
+            return is_limited(column, node_count, Need::Clocks);
+        }
+        // A join also moves some partitions between the old nodes. A full one cannot receive any. Another one must begin
+        // empty, or an old hint could bring back a deleted value, and it cannot drop its hints for the full node: they
+        // are among the W copies of acknowledged writes. These moves end when those to the new node have freed space.
         Need::AllReplicas => &[SILENT, STOPPED, &["disk full", "no free byte", "two disks full"]],
     };
     columns.concat().contains(&column)

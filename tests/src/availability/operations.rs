@@ -121,6 +121,7 @@ pub(super) const ROWS: &[Row] = &[
     operator("archive-and-restore", Need::Quorum, archive_and_restore),
     operator("join", Need::Quorum, join),
     operator("moves-off-the-node", Need::OldReplicas, moves_off_the_node),
+    operator("moves-to-the-new-node", Need::Clocks, moves_to_the_new_node),
     operator("all-moves", Need::AllReplicas, all_moves),
 ];
 
@@ -576,26 +577,41 @@ fn await_moves(run: &mut Run, needs: Need, is_done: impl Fn(&SimCluster) -> bool
     let (mut session, keys) = (run.session("default"), keys(&format!("{needs:?}"), KEYS));
     run.finish(put_all(&mut session, &keys))?;
     // Simulated time is expensive, so the wait is short if it is expected to fail.
-    let seconds = if is_limited(run.column, needs) { 2 } else { 120 };
+    let seconds = if is_limited(run.column, run.node_count, needs) { 2 } else { 120 };
     let moved = run.wait("", seconds * SECOND, is_done);
     moved.map_err(|_| Failure::Unavailable(run.cluster.describe_moves()))?;
     run.finish(get_all(&mut session, &keys)).map(drop)
 }
 
-/// The partitions in which the new node only takes the impaired node's place have moved.
-fn moves_off_the_node(run: &mut Run) -> Outcome {
-    let (observer, victim) = (run.other(1), NodeId(run.victim + 1));
-    await_moves(run, Need::OldReplicas, |cluster| {
+/// Waits for the partitions that move only to the new node, and that `is_selected` by their old and new replicas.
+fn await_moves_to_new_node(
+    run: &mut Run,
+    needs: Need,
+    is_selected: impl Fn(&[NodeId], &[NodeId]) -> bool,
+) -> Outcome {
+    let observer = run.other(1);
+    await_moves(run, needs, |cluster| {
         let Some((topology, map)) = cluster.topology_of(observer) else { return false };
         let newest = map.members.iter().map(|member| member.info.id).max();
         let is_waiting = |partition| {
             let [old, new] = [map.placement(partition).at, map.last()]
                 .map(|layout| topology.replicas_on(partition, layout));
-            old.iter().filter(|it| !new.contains(it)).eq([&victim])
-                && new.iter().filter(|it| !old.contains(it)).eq(&newest)
+            is_selected(old, new) && new.iter().filter(|it| !old.contains(it)).eq(&newest)
         };
         !map.partitions().any(is_waiting)
     })
+}
+
+/// The partitions in which the new node only takes the impaired node's place have moved.
+fn moves_off_the_node(run: &mut Run) -> Outcome {
+    let victim = NodeId(run.victim + 1);
+    await_moves_to_new_node(run, Need::OldReplicas, |old, new| {
+        old.iter().filter(|it| !new.contains(it)).eq([&victim])
+    })
+}
+
+fn moves_to_the_new_node(run: &mut Run) -> Outcome {
+    await_moves_to_new_node(run, Need::Clocks, |_, _| true)
 }
 
 fn all_moves(run: &mut Run) -> Outcome {

@@ -60,6 +60,8 @@ pub struct Plan {
     by_shard: bool,
     /// Set for a namespace of ordered items.
     items: Option<ItemLayout>,
+    /// The credential in HELLO; empty without a login.
+    credential: Arc<[u8]>,
     /// Number of nodes in the cluster.
     pub(crate) node_count: usize,
 }
@@ -97,8 +99,17 @@ pub struct Levels {
 /// # Errors
 /// Connecting fails, or the server does not speak the protocol.
 pub fn discover(address: SocketAddr, tls: Option<(&Tls, &str)>) -> io::Result<Welcome> {
+    discover_as(address, tls, &CREDENTIAL)
+}
+
+/// Like [`discover`], with this credential.
+pub(crate) fn discover_as(
+    address: SocketAddr,
+    tls: Option<(&Tls, &str)>,
+    credential: &[u8],
+) -> io::Result<Welcome> {
     let broken = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
-    if !CREDENTIAL.is_empty() && tls.is_none() && !address.ip().is_loopback() {
+    if !credential.is_empty() && tls.is_none() && !address.ip().is_loopback() {
         return Err(broken("the login in ANNULUS_LOGIN requires TLS; specify --tls-ca".to_owned()));
     }
     let mut stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
@@ -106,7 +117,7 @@ pub fn discover(address: SocketAddr, tls: Option<(&Tls, &str)>) -> io::Result<We
     let mut session = session.transpose()?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     let mut out = Vec::new();
-    let mut connection = ClientConnection::new(&hello(ANY_SHARD), DEADLINE, &mut out);
+    let mut connection = ClientConnection::new(&hello(ANY_SHARD, credential), DEADLINE, &mut out);
     let (mut records, mut plain) = (Vec::new(), Vec::new());
     match &mut session {
         None => stream.write_all(&out)?,
@@ -153,11 +164,10 @@ pub fn login() -> Result<Option<Login>, &'static str> {
 static CREDENTIAL: LazyLock<Vec<u8>> =
     LazyLock::new(|| login().ok().flatten().map(|login| login.credential()).unwrap_or_default());
 
-fn hello(shard: u32) -> Hello<'static> {
-    let (name, credential) = ("annulus-bench", CREDENTIAL.as_slice());
+fn hello(shard: u32, credential: &[u8]) -> Hello<'_> {
     Hello {
         shard,
-        name,
+        name: "annulus-bench",
         credential,
         features: FEATURE_NO_CONTEXT | FEATURE_ITEMS,
         ..Hello::default()
@@ -207,6 +217,7 @@ impl Plan {
             lane_count: lane_count.max(1),
             by_shard: route == Route::Shards,
             items: None,
+            credential: CREDENTIAL.as_slice().into(),
             node_count: welcome.nodes.len(),
         })
     }
@@ -214,6 +225,11 @@ impl Plan {
     /// The same plan for ordered items. `None` if the layout does not fit the kind of namespace.
     pub(crate) fn with_items(self, items: Option<ItemLayout>) -> Option<Plan> {
         (self.namespace.has_items() == items.is_some()).then_some(Plan { items, ..self })
+    }
+
+    /// The same plan with this credential instead of that of the environment.
+    pub(crate) fn with_credential(self, credential: &[u8]) -> Plan {
+        Plan { credential: credential.into(), ..self }
     }
 
     /// Whether each lane serves at least one of the `keys`.
@@ -469,7 +485,8 @@ impl Target for Annulus {
     fn start(&mut self, out: &mut Vec<u8>) {
         let is_for_shard = self.plan.by_shard && !self.plan.lanes.is_empty();
         let shard = if is_for_shard { self.lane } else { ANY_SHARD };
-        self.connection = Some(ClientConnection::new(&hello(shard), DEADLINE, out));
+        let hello = hello(shard, &self.plan.credential);
+        self.connection = Some(ClientConnection::new(&hello, DEADLINE, out));
     }
 
     fn ready(&self) -> bool {

@@ -3,11 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use annulus_net::client::{Access, BlockingClient, ClientOptions, Tls};
+use annulus_net::client::{Access, BlockingClient, ClientOptions};
 use serde::Serialize;
 use serde_json::Value;
-
-use crate::annulus::login;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -23,8 +21,7 @@ pub(crate) struct Backend {
 
 impl Backend {
     /// Reads it from the status of the cluster.
-    pub(crate) fn ask(addresses: &[String], tls: Option<Tls>) -> Backend {
-        let access = Access { tls, login: login().ok().flatten() };
+    pub(crate) fn ask(addresses: &[String], access: Access) -> Backend {
         let client = BlockingClient::connect_with(ClientOptions::new(addresses), access);
         match client.and_then(|client| client.admin("status", "{}", Some(TIMEOUT))) {
             Ok(status) => Backend::of_status(&status),

@@ -9,6 +9,7 @@ pub mod cli;
 pub mod compare;
 #[cfg(feature = "uring")]
 pub mod embed;
+mod etcd;
 mod expiry;
 mod items;
 pub mod keys;

@@ -1,6 +1,8 @@
 //! The Redis protocol (RESP2), limited to GET, SET and DEL, so that the same tool can measure other
 //! databases in the same run.
 
+pub(crate) mod wait;
+
 use std::time::Duration;
 
 use crate::target::{InOrder, Parsed, Reply, Target, Write, append};

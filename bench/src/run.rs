@@ -43,7 +43,7 @@ use files::write_files;
 use listener::listener_warning;
 pub(crate) use meter::DISK_WRITES;
 use meter::Meter;
-use servers::{Driven, find, resolve, tls};
+use servers::{Driven, Servers, find, resolve};
 use table::table;
 use workers::{Worker, loads, preloading, run_all};
 
@@ -259,8 +259,7 @@ impl Session<'_> {
             Limits::load(path).map_err(invalid)
         };
         let limits = command.limits.as_deref().map(load_limits).transpose()?;
-        let tls = tls(args)?;
-        let (addresses, driven, name) = find(args, command.items(), tls.as_ref())?;
+        let Servers { name, addresses, tls, driven, backend } = find(command)?;
         let mut loads = loads(args, &addresses, tls.as_ref());
         if command.trace.is_some() {
             // The threads get unequal shares of a trace, so each follows the schedule of the whole trace.
@@ -273,9 +272,8 @@ impl Session<'_> {
             eprintln!("annulus-bench: --verify writes values of at least {VALUE_SIZE_MIN} bytes");
         }
         let timeline = Timeline::Bounded;
-        let backend = args.target.is_none().then(|| Backend::ask(&args.addr, tls.map(|it| it.0)));
         let nodes = if let Driven::Annulus(plan) = &driven { Some(plan.node_count) } else { None };
-        let meter = Meter { pid: args.server_pid, admin, nodes, depth: args.depth };
+        let meter = Meter { pids: args.server_pid.clone(), admin, nodes, depth: args.depth };
         let mut session =
             Session { command, name, driven, backend, meter, limits, loads, workers, timeline };
         if args.preload || args.verify {
@@ -397,9 +395,7 @@ impl Session<'_> {
         warnings.extend(self.misses_warning(&summary));
         warnings.extend(generator.warnings(&summary.latency_us, waiting));
         warnings.extend(server_warnings.into_iter().flatten());
-        warnings.extend(
-            args.server_pid.and_then(|pid| listener_warning(pid, &self.loads[0].addresses)),
-        );
+        warnings.extend(listener_warning(&args.server_pid, &self.loads[0].addresses));
         warnings.extend(self.trace_warning(summary.seconds));
         warnings.extend(self.limits.iter().flat_map(|limits| limits.warnings(&page::host())));
         let kind = if self.loads[0].rate.is_some() { Loop::Open } else { Loop::Closed };

@@ -81,6 +81,10 @@ pub trait Target {
     fn forget_reads(&mut self) {}
     /// Scans `count` records from the key's position; false if the protocol has no scans.
     fn scan(&mut self, id: u32, key: &[u8], count: u32, out: &mut Vec<u8>) -> bool;
+    /// Writes what the protocol sends once for all requests since the last call. It is called before each write
+    /// to the socket.
+    #[doc(hidden)]
+    fn flush(&mut self, _out: &mut Vec<u8>) {}
     /// Processes received bytes; calls `done` for each complete reply.
     ///
     /// # Errors

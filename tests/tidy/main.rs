@@ -667,11 +667,13 @@ fn retired_word_scanner_exempts_only_released_forms() {
 const RELEASED_TEXT_ERRORS: &[(&str, &str)] = &[
     ("bench/src/annulus.rs", "new check_sizes receive"),
     ("bench/src/bare/echo.rs", "receive"),
+    ("bench/src/etcd.rs", "receive"),
     ("bench/src/items.rs", "receive"),
     ("bench/src/keys.rs", "from_str"),
     ("bench/src/memcached.rs", "receive"),
     ("bench/src/page.rs", "runs_of"),
     ("bench/src/resp.rs", "receive"),
+    ("bench/src/resp/wait.rs", "receive"),
     ("bench/src/target.rs", "check_sizes receive Parsed receive"),
     ("cluster/node/src/commands.rs", "check_snapshot_name"),
     ("cluster/node/src/commands/change.rs", "apply"),

@@ -310,7 +310,8 @@ impl Server {
         let Program { name, kind, version, .. } = &self.program;
         let (version, command) = (version.clone(), self.command_line.clone());
         let address = format!("127.0.0.1:{}", self.settings.port);
-        let backend = (kind.program == ANNULUS.program).then(|| Backend::ask(&[address], None));
+        let backend =
+            (kind.program == ANNULUS.program).then(|| Backend::ask(&[address], Default::default()));
         ServerInfo { name, keeps: kind.keeps, version, command, backend }
     }
 

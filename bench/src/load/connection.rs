@@ -67,6 +67,7 @@ pub(super) struct Connection<T> {
 
 impl<T: Target> Connection<T> {
     pub(super) fn flush(&mut self) -> io::Result<()> {
+        self.target.flush(&mut self.out);
         let out = match &mut self.tls {
             None => &mut self.out,
             Some(tls) => {

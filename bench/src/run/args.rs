@@ -5,6 +5,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use annulus_net::client::Login;
 use annulus_net::wire::Level;
 use clap::builder::ArgPredicate;
 use clap::{Arg, Args, ValueEnum};
@@ -62,7 +63,8 @@ pub struct RunArgs {
     /// Connect with TLS, and trust the certificate authorities in this PEM file.
     #[arg(long, env = "ANNULUS_TLS_CA", value_name = "FILE")]
     pub(super) tls_ca: Option<PathBuf>,
-    /// Another kind of server: redis://HOST:PORT or memcached://HOST:PORT.
+    /// Another kind of server: redis://HOST:PORT, memcached://HOST:PORT or etcd://HOST:PORT,... For TLS, use
+    /// rediss:// or etcds:// with --tls-ca.
     #[arg(long, conflicts_with = "addr")]
     pub(super) target: Option<String>,
     /// Mix of requests.
@@ -136,9 +138,10 @@ pub struct RunArgs {
     /// Seed of all random choices.
     #[arg(long, default_value_t = 1)]
     pub(super) seed: u64,
-    /// Process id of the server on this host, to report its CPU time and the bytes that it wrote.
-    #[arg(long)]
-    pub(super) server_pid: Option<u32>,
+    /// Process id of the server on this host, or those of all nodes, separated by commas, to report their CPU time
+    /// and the bytes that they wrote.
+    #[arg(long, value_delimiter = ',')]
+    pub(super) server_pid: Vec<u32>,
     /// Admin address of the server, to report its CPU time, disk reads and disk writes.
     #[arg(long)]
     pub(super) admin: Option<String>,
@@ -190,9 +193,32 @@ pub(crate) struct RunCommand {
     /// Read ranges in descending order.
     #[arg(long, requires = "group_items")]
     pub(super) reverse: bool,
+    /// Complete a write to a Redis target only when this many replicas have confirmed it (WAIT).
+    #[arg(long, value_name = "N", requires = "target", conflicts_with = "group_items")]
+    pub(super) wait_replicas: Option<u8>,
+    #[arg(skip)]
+    pub(super) login: LoginSource,
+}
+
+/// Where the login for Annulus comes from.
+#[derive(Clone, Debug, Default)]
+pub(super) enum LoginSource {
+    #[default]
+    Environment,
+    Given(Option<Login>),
 }
 
 impl RunCommand {
+    /// The same command for a server that this program has started. The environment's CA and login do not apply.
+    pub(crate) fn with_access(
+        mut self,
+        tls_ca: Option<PathBuf>,
+        login: Option<Login>,
+    ) -> RunCommand {
+        (self.base.tls_ca, self.login) = (tls_ca, LoginSource::Given(login));
+        self
+    }
+
     /// How keys become ordered items, if they do.
     pub(super) fn items(&self) -> Option<ItemLayout> {
         Some(ItemLayout {
@@ -214,6 +240,8 @@ impl From<&RunArgs> for RunCommand {
             group_items: None,
             page: None,
             reverse: false,
+            wait_replicas: None,
+            login: LoginSource::Environment,
         }
     }
 }
@@ -298,6 +326,7 @@ pub(super) fn check(command: &RunCommand) -> Result<(), Failed> {
     let args = &command.base;
     // A missing file is reported when it is opened.
     let is_stream = |path: &PathBuf| path == "-" || (path.exists() && !path.is_file());
+    let has_target = |scheme| args.target.as_ref().is_some_and(|it| it.starts_with(scheme));
     let outstanding = (args.conns * args.depth) as u64;
     let rules = [
         (args.conns > 0 && args.depth > 0, "--conns and --depth must be at least 1".to_owned()),
@@ -320,7 +349,7 @@ pub(super) fn check(command: &RunCommand) -> Result<(), Failed> {
         (
             command.group_items.is_none()
                 || args.target.as_ref().is_none_or(|it| {
-                    it.starts_with("redis:") && !args.verify && command.ttl.is_none()
+                    it.starts_with("redis") && !args.verify && command.ttl.is_none()
                 }),
             "--group-items supports only a redis:// target, without --verify and --ttl".to_owned(),
         ),
@@ -328,6 +357,14 @@ pub(super) fn check(command: &RunCommand) -> Result<(), Failed> {
             args.target.is_none() || args.ns == "default",
             "--ns cannot be combined with --target, which always uses database 0 of a Redis server"
                 .to_owned(),
+        ),
+        (
+            command.wait_replicas.is_none() || has_target("redis"),
+            "--wait-replicas requires a redis:// target".to_owned(),
+        ),
+        (
+            !has_target("etcd") || (command.ttl.is_none() && command.trace.is_none()),
+            "an etcd:// target does not support --ttl, --preset and --trace".to_owned(),
         ),
         ((0.0..=1.0).contains(&args.reads), "--reads must be between 0 and 1".to_owned()),
         (args.rate.is_none_or(|rate| rate > 0.0), "--rate must be above 0".to_owned()),

@@ -1,4 +1,4 @@
-//! Checks that the process of `--server-pid` is the one that listens on the measured address.
+//! Checks that a process of `--server-pid` listens on the measured address.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,10 +9,14 @@ use crate::accuracy::Warning;
 /// The state of a listening socket in `/proc/PID/net/tcp`.
 const STATE_LISTEN: &str = "0A";
 
-/// Warns if the process listens on none of the ports. A proxy or a container can map ports, so the figures are still
+/// Warns if no process listens on any of the ports. A proxy or a container can map ports, so the figures are still
 /// reported. There is no warning if this user may not list the sockets of the process.
-pub(super) fn listener_warning(pid: u32, addresses: &[SocketAddr]) -> Option<Warning> {
-    let ports = listening_ports(pid)?;
+pub(super) fn listener_warning(pids: &[u32], addresses: &[SocketAddr]) -> Option<Warning> {
+    let pid = pids.first()?;
+    let mut ports = BTreeSet::new();
+    for pid in pids {
+        ports.extend(listening_ports(*pid)?);
+    }
     (!addresses.iter().any(|address| ports.contains(&address.port()))).then(|| Warning {
         code: "server_source",
         message: format!(
@@ -52,8 +56,8 @@ mod tests {
         let mut other = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let addresses = [listener.local_addr().unwrap()];
-        assert!(listener_warning(std::process::id(), &addresses).is_none());
-        assert!(listener_warning(other.id(), &addresses).is_some());
+        assert!(listener_warning(&[other.id(), std::process::id()], &addresses).is_none());
+        assert!(listener_warning(&[other.id()], &addresses).is_some());
         drop(other.stdin.take());
         other.wait().unwrap();
     }

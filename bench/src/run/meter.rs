@@ -28,9 +28,10 @@ const ROUND_TRIP_CPU_US_MIN: f64 = 1.0;
 pub(crate) const DISK_WRITES: &str = "disk_writes";
 
 /// Where the server's counters are read.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Meter {
-    pub(super) pid: Option<u32>,
+    /// The usage of these processes is added up.
+    pub(super) pids: Vec<u32>,
     pub(super) admin: Option<SocketAddr>,
     /// Number of nodes in the cluster; `None` if the server is not Annulus.
     pub(super) nodes: Option<usize>,
@@ -74,7 +75,7 @@ impl Meter {
         before: &Reading,
         report: &Report,
     ) -> Option<(Server, Vec<Warning>)> {
-        if self.pid.is_none() && self.admin.is_none() {
+        if self.pids.is_empty() && self.admin.is_none() {
             return None;
         }
         let process = self.process();
@@ -83,7 +84,13 @@ impl Meter {
     }
 
     fn process(&self) -> Usage {
-        self.pid.map(usage::of_process).unwrap_or_default()
+        let add = |one: Option<f64>, two: Option<f64>| Some(one? + two?);
+        let sum = self.pids.iter().map(|pid| usage::of_process(*pid)).reduce(|one, two| Usage {
+            cpu_us: add(one.cpu_us, two.cpu_us),
+            written_bytes: add(one.written_bytes, two.written_bytes),
+            blocks_read: None,
+        });
+        sum.unwrap_or_default()
     }
 
     /// Fetches the metrics after `delay`, so that the node does not repeat older ones.
@@ -141,19 +148,27 @@ impl Meter {
             );
             warn("server_source", message);
         }
-        if let (Some(pid), None) = (self.pid, before.process.cpu_us.and(after.process.cpu_us)) {
+        let pid = self.pids.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
+        if !self.pids.is_empty() && before.process.cpu_us.and(after.process.cpu_us).is_none() {
             warn("server_source", format!("cannot find the process of --server-pid {pid}"));
         }
-        if let Some(pid) = self.pid.filter(|_| is_other_process) {
+        if is_other_process {
             let message = format!(
                 "the CPU time of --server-pid {pid} is ignored, because it is too low for this run; check that it \
                  is the server's process, or run for longer"
             );
             warn("server_source", message);
         }
-        if let Some(nodes @ 2..) = self.nodes {
+        if let Some(nodes @ 2..) = self.nodes
+            && (self.admin.is_some() || self.pids.len() < nodes)
+        {
+            let (figures, count) = match self.pids.len() {
+                0 | 1 => ("server figures", "one".to_owned()),
+                _ if self.admin.is_some() => ("disk figures", "one".to_owned()),
+                count => ("server figures", count.to_string()),
+            };
             let message = format!(
-                "the server figures are the usage of one of {nodes} nodes, divided by the work of the whole run"
+                "the {figures} are the usage of {count} of {nodes} nodes, divided by the work of the whole run"
             );
             warn("one_node", message);
         }
@@ -241,7 +256,7 @@ impl Meter {
                  segments; use --admin"
             }
         };
-        (written, (self.pid.is_some() && self.nodes.is_some()).then_some(caveat))
+        (written, (!self.pids.is_empty() && self.nodes.is_some()).then_some(caveat))
     }
 }
 
@@ -277,7 +292,7 @@ mod tests {
         let process = Usage { cpu_us: Some(1_000.0), ..after.process };
         let after = &Reading { process, metrics: after.metrics.clone(), error: None, time: now() };
         let (server, warnings) =
-            Meter { pid: Some(1), admin: None, nodes, depth: 1 }.figures(before, after, &report);
+            Meter { pids: vec![1], admin: None, nodes, depth: 1 }.figures(before, after, &report);
         (server.disk_write_bytes_per_user_byte, warnings.into_iter().map(|it| it.message).collect())
     }
 
@@ -303,7 +318,7 @@ mod tests {
         ] {
             let (before, after) =
                 (at(0.0, node_seconds.map(|_| 0.0)), at(process_us, node_seconds));
-            let meter = Meter { pid: Some(1), admin: None, nodes: None, depth: 1 };
+            let meter = Meter { pids: vec![1], admin: None, nodes: None, depth: 1 };
             let (server, warnings) = meter.figures(&before, &after, &report);
             assert_eq!(server.cpu_us_per_op, expected_us);
             assert_eq!(warnings.iter().any(|it| it.code == "server_source"), is_ignored);
@@ -324,7 +339,7 @@ mod tests {
         for (nodes, bytes, is_ignored) in
             [(Some(1), 0, true), (None, 0, true), (Some(1), 40, false), (Some(3), 0, false)]
         {
-            let meter = Meter { pid: None, admin, nodes, depth: 1 };
+            let meter = Meter { pids: Vec::new(), admin, nodes, depth: 1 };
             let (server, warnings) = meter.figures(&at(0, 0), &at(1, bytes), &report);
             assert_eq!(server.cpu_us_per_op, Some(1e6).filter(|_| !is_ignored));
             assert_eq!(warnings.iter().any(|it| it.code == "server_source"), is_ignored);
@@ -338,6 +353,21 @@ mod tests {
         for (before, after) in [(known(9_000.0), unknown(9_300.0)), (unknown(0.0), known(300.0))] {
             let (bytes, warnings) = figure(Some(1), &before, &after);
             assert!(bytes == Some(3.0) && warnings.contains("use --admin"), "{bytes:?} {warnings}");
+        }
+    }
+
+    #[test]
+    fn usage_of_all_nodes_is_added_up_and_needs_no_warning() {
+        let own = std::process::id();
+        let meter =
+            |pids: &[u32]| Meter { pids: pids.to_vec(), admin: None, nodes: Some(3), depth: 1 };
+        let one = meter(&[own]).process().cpu_us.unwrap();
+        assert!(meter(&[own; 3]).process().cpu_us.unwrap() >= 3.0 * one);
+        assert_eq!(meter(&[own, 0]).process().cpu_us, None);
+        let idle = reading(0.0, None);
+        for (count, warns) in [(2, true), (3, false)] {
+            let (_, warnings) = meter(&vec![own; count]).figures(&idle, &idle, &Report::default());
+            assert_eq!(warnings.iter().any(|it| it.code == "one_node"), warns);
         }
     }
 

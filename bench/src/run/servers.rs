@@ -1,14 +1,20 @@
 //! Finds the servers of a run from its flags, and decides how keys are routed to them.
 
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::path::PathBuf;
+use std::path::Path;
+use std::sync::Arc;
 
 use annulus_net::address;
-use annulus_net::client::{Access, Tls};
+use annulus_net::client::{Access, Login, Tls};
+use rustls::crypto::aws_lc_rs;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::{ClientConfig, RootCertStore};
 
-use super::args::threads;
-use super::{Failed, RunArgs, Workload, usage_error};
-use crate::annulus::{Levels, Plan, Route, discover, login};
+use super::args::{LoginSource, threads};
+use super::{Failed, RunArgs, RunCommand, Workload, usage_error};
+use crate::annulus::{Levels, Plan, Route, discover_as, login};
+use crate::backend::Backend;
 use crate::items::ItemLayout;
 use crate::keys::write_key;
 use crate::terminal::print_message;
@@ -22,7 +28,11 @@ pub(super) enum Driven {
     Annulus(Plan),
     Redis,
     SortedSets(ItemLayout),
+    /// With the number of replicas that must confirm a write.
+    WaitingRedis(u8),
     Memcached,
+    /// With the scheme of its HTTP requests.
+    Etcd(&'static str),
 }
 
 pub(super) fn resolve(text: &str) -> Result<SocketAddr, Failed> {
@@ -30,53 +40,104 @@ pub(super) fn resolve(text: &str) -> Result<SocketAddr, Failed> {
     found.ok_or_else(|| usage_error(format!("invalid address `{text}`: expected HOST:PORT")))
 }
 
-/// TLS for the servers, with the name that each one's certificate must have.
-pub(super) fn tls(args: &RunArgs) -> Result<Option<(Tls, Vec<String>)>, Failed> {
-    let login = login().map_err(|what| usage_error(format!("ANNULUS_LOGIN: {what}")))?;
-    if args.target.is_some() {
-        return Ok(None);
-    }
-    let trusting = |file: &PathBuf| {
-        Tls::trusting(file)
-            .map_err(|error| usage_error(format!("--tls-ca: {}: {error}", file.display())))
-    };
-    let tls = args.tls_ca.as_ref().map(trusting).transpose()?;
-    let access = Access { tls, login }.secured();
-    let Some(tls) = access.map_err(|error| usage_error(error.to_string()))?.tls else {
-        return Ok(None);
-    };
-    let host = |text: &String| address::split(text).map_or(text.as_str(), |(host, _)| host).into();
-    Ok(Some((tls, args.addr.iter().map(host).collect())))
+/// The servers of a run.
+#[derive(Debug)]
+pub(super) struct Servers {
+    /// Their name in the report.
+    pub(super) name: String,
+    pub(super) addresses: Vec<SocketAddr>,
+    /// TLS, with the name that each one's certificate must have.
+    pub(super) tls: Option<(Tls, Vec<String>)>,
+    pub(super) driven: Driven,
+    /// Present for Annulus.
+    pub(super) backend: Option<Backend>,
 }
 
-/// The addresses of the servers, their kind and their name in the report.
-pub(super) fn find(
-    args: &RunArgs,
-    items: Option<ItemLayout>,
-    tls: Option<&(Tls, Vec<String>)>,
-) -> Result<(Vec<SocketAddr>, Driven, String), Failed> {
-    if let Some(target) = &args.target {
-        let (address, driven) = match target.split_once("://") {
-            Some(("redis", address)) => (address, items.map_or(Driven::Redis, Driven::SortedSets)),
-            Some(("memcached", address)) => (address, Driven::Memcached),
-            _ => {
-                return Err(usage_error(format!(
-                    "invalid target `{target}`: expected a URL such as \
-                 redis://127.0.0.1:6379"
-                )));
-            }
-        };
-        if args.workload == Workload::Cas || (args.workload == Workload::E && items.is_none()) {
-            let what = "workloads e and cas require scans and conditional writes, which this target does not support";
-            return Err(usage_error(what));
+pub(super) fn find(command: &RunCommand) -> Result<Servers, Failed> {
+    let login = match &command.login {
+        LoginSource::Environment => {
+            login().map_err(|what| usage_error(format!("ANNULUS_LOGIN: {what}")))?
         }
-        let address = address.trim_end_matches('/');
-        return Ok((vec![resolve(address)?], driven, target.clone()));
+        LoginSource::Given(login) => login.clone(),
+    };
+    match &command.base.target {
+        Some(target) => find_other(command, target),
+        None => find_annulus(command, login),
     }
+}
+
+fn with_hosts(tls: Tls, addresses: &[impl AsRef<str>]) -> (Tls, Vec<String>) {
+    let host = |text: &str| address::split(text).map_or(text, |(host, _)| host).to_owned();
+    (tls, addresses.iter().map(|text| host(text.as_ref())).collect())
+}
+
+fn ca_error(file: &Path, error: &dyn std::fmt::Display) -> Failed {
+    usage_error(format!("--tls-ca: {}: {error}", file.display()))
+}
+
+/// TLS for another database, which may lack TLS 1.3. `protocols` are offered in the handshake (ALPN).
+fn other_tls(args: &RunArgs, protocols: &[&[u8]]) -> Result<Tls, Failed> {
+    let file = args.tls_ca.as_ref();
+    let file = file.ok_or_else(|| usage_error("a target with TLS requires --tls-ca"))?;
+    let mut roots = RootCertStore::empty();
+    let found = CertificateDer::pem_file_iter(file).map_err(|error| ca_error(file, &error))?;
+    if roots.add_parsable_certificates(found.flatten()).0 == 0 {
+        return Err(ca_error(file, &"the file contains no valid certificate"));
+    }
+    let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
+    let builder =
+        builder.with_safe_default_protocol_versions().map_err(|error| ca_error(file, &error))?;
+    let mut config = builder.with_root_certificates(roots).with_no_client_auth();
+    config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
+    Ok(Arc::new(config).into())
+}
+
+fn find_other(command: &RunCommand, target: &str) -> Result<Servers, Failed> {
+    let (args, items) = (&command.base, command.items());
+    let redis = match (items, command.wait_replicas) {
+        (Some(layout), _) => Driven::SortedSets(layout),
+        (None, Some(replicas)) => Driven::WaitingRedis(replicas),
+        (None, None) => Driven::Redis,
+    };
+    let (scheme, list) = target.split_once("://").unwrap_or_default();
+    let (driven, tls) = match scheme {
+        "redis" => (redis, None),
+        "rediss" => (redis, Some(other_tls(args, &[])?)),
+        "memcached" => (Driven::Memcached, None),
+        "etcd" => (Driven::Etcd("http"), None),
+        "etcds" => (Driven::Etcd("https"), Some(other_tls(args, &[b"h2"])?)),
+        _ => {
+            return Err(usage_error(format!(
+                "invalid target `{target}`: expected a URL such as redis://127.0.0.1:6379"
+            )));
+        }
+    };
+    if args.workload == Workload::Cas || (args.workload == Workload::E && items.is_none()) {
+        let what = "workloads e and cas require scans and conditional writes, which this target does not support";
+        return Err(usage_error(what));
+    }
+    // Only the members of etcd all serve the same keys.
+    let count_max = if matches!(driven, Driven::Etcd(_)) { usize::MAX } else { 1 };
+    let list: Vec<&str> = list.trim_end_matches('/').splitn(count_max, ',').collect();
+    let addresses = list.iter().map(|text| resolve(text)).collect::<Result<_, _>>()?;
+    let tls = tls.map(|tls| with_hosts(tls, &list));
+    Ok(Servers { name: target.to_owned(), addresses, tls, driven, backend: None })
+}
+
+fn find_annulus(command: &RunCommand, login: Option<Login>) -> Result<Servers, Failed> {
+    let (args, items) = (&command.base, command.items());
+    let trusting = |file| Tls::trusting(file).map_err(|error| ca_error(file, &error));
+    let credential = login.as_ref().map(Login::credential).unwrap_or_default();
+    let access = Access { tls: args.tls_ca.as_deref().map(trusting).transpose()?, login };
+    let access = access.secured().map_err(|error| usage_error(error.to_string()))?;
+    let tls = access.tls.clone().map(|tls| with_hosts(tls, &args.addr));
     let addresses = args.addr.iter().map(|text| resolve(text)).collect::<Result<Vec<_>, _>>()?;
-    let by = |index: usize| tls.map(|(tls, hosts)| (tls, hosts[index].as_str()));
-    let welcome =
-        discover(addresses[0], by(0)).map_err(|error| Failed::of(&error, &args.addr[0]))?;
+    let discover = |index: usize| {
+        let by = tls.as_ref().map(|(tls, hosts)| (tls, hosts[index].as_str()));
+        discover_as(addresses[index], by, &credential)
+            .map_err(|error| Failed::of(&error, &args.addr[index]))
+    };
+    let welcome = discover(0)?;
     let levels = Levels {
         namespace: args.ns.clone(),
         read: args.r.unwrap_or_default(),
@@ -87,10 +148,8 @@ pub(super) fn find(
     let by_shard = args.shard_aware && addresses.len() == 1 && each >= welcome.shard_count as usize;
     let mut servers = Vec::new();
     if args.replica_aware && each >= addresses.len() {
-        for (index, (address, text)) in addresses.iter().zip(&args.addr).enumerate() {
-            servers.push(
-                discover(*address, by(index)).map_err(|error| Failed::of(&error, text))?.node,
-            );
+        for index in 0..addresses.len() {
+            servers.push(discover(index)?.node);
         }
     }
     let route = match by_shard {
@@ -98,7 +157,8 @@ pub(super) fn find(
         false if !servers.is_empty() => Route::Replicas(&servers),
         false => Route::Any,
     };
-    let plan = Plan::new(&welcome, &levels, route).map_err(usage_error)?;
+    let plan =
+        Plan::new(&welcome, &levels, route).map_err(usage_error)?.with_credential(&credential);
     let plan = plan.with_items(items).ok_or_else(|| {
         usage_error("--group-items and a namespace from `annulus ns create NAME --items` require each other")
     })?;
@@ -111,7 +171,9 @@ pub(super) fn find(
         );
         plan.without_lanes()
     };
-    Ok((addresses, Driven::Annulus(plan), format!("annulus://{}", args.addr.join(","))))
+    let name = format!("annulus://{}", args.addr.join(","));
+    let backend = Some(Backend::ask(&args.addr, access));
+    Ok(Servers { name, addresses, tls, driven: Driven::Annulus(plan), backend })
 }
 
 /// Keys of the load, evenly spaced.

@@ -84,6 +84,8 @@ fn invalid_flags_are_refused_with_the_rule() {
         ("--target redis://127.0.0.1:1 --ns scratch", "--ns cannot"),
         ("--verify --keys 100", "--verify requires at least 200 keys"),
         ("--ttl 0s", "--ttl"),
+        ("--target etcd://127.0.0.1:1 --ttl 1s", "does not support --ttl"),
+        ("--target etcd://127.0.0.1:1 --wait-replicas 1", "--wait-replicas"),
         ("--trace - --preload", "regular file"),
         ("--cores 0-3 --conns 2", "--cores"),
     ] {

@@ -13,6 +13,7 @@ use super::args::threads;
 use super::servers::Driven;
 use super::{Cores, RunArgs, RunCommand, is_interrupted, now};
 use crate::accuracy::Delays;
+use crate::etcd::Etcd;
 use crate::expiry::Expiries;
 use crate::items::SortedSets;
 use crate::keys::Stripe;
@@ -20,6 +21,7 @@ use crate::load::{self, Extras, Load, Until};
 use crate::memcached::Memcached;
 use crate::report::{Report, Timeline};
 use crate::resp::Resp;
+use crate::resp::wait::Waiting;
 use crate::trace::Feed;
 use crate::verify::VersionLog;
 
@@ -163,6 +165,12 @@ pub(super) fn run_all(
             Driven::Redis => load::measure(load, extras, |_| Resp::default(), &mut report, log),
             Driven::SortedSets(layout) => {
                 load::measure(load, extras, |_| SortedSets::new(*layout), &mut report, log)
+            }
+            Driven::WaitingRedis(replicas) => {
+                load::measure(load, extras, |_| Waiting::new(*replicas), &mut report, log)
+            }
+            Driven::Etcd(scheme) => {
+                load::measure(load, extras, |_| Etcd::new(scheme), &mut report, log)
             }
             Driven::Memcached => {
                 load::measure(load, extras, |_| Memcached::default(), &mut report, log)

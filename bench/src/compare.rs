@@ -3,8 +3,10 @@
 //! Invariants: every server gets the same requests, core, time and memory, and is divided by the same limits.
 //! Each process is stopped, and only the directory that the command created is removed.
 
+mod cluster;
 mod output;
 mod page_cache;
+mod process;
 mod server;
 mod workload;
 
@@ -15,11 +17,12 @@ use std::time::Duration;
 use clap::{Args, FromArgMatches};
 
 use crate::limits::Limits;
-use crate::page::comparison::{Compared, Comparison, Entry, ServerInfo};
+use crate::page::comparison::{Compared, Comparison, Entry, Role, ServerInfo};
 use crate::page::{self, chart};
 use crate::run::{Failed, catch_interrupt, catch_termination, check_paths, usage_error};
 use crate::terminal::{escape, print_message};
-use server::{ANNULUS, Cores, Memory, OTHERS, Program, Server, find};
+use cluster::{Encryption, Layout};
+use server::{ANNULUS, Cores, Kind, Memory, OTHERS, Program, Server, Subject, find};
 use workload::{KEY_SIZE, Round, Workload};
 
 const MIB: u64 = 1 << 20;
@@ -30,9 +33,10 @@ const MEMORY_FACTOR_MAX: f64 = 1.2;
 #[derive(Args, Clone, Debug)]
 #[command(
     after_help = "Example:\n  annulus-bench compare --html compare.html\n  annulus-bench compare --keys 8000000 \
-         --value-size 224 --memory-mb 640 --dir /data\n\nStarts and stops each server on loopback, with one core. \
+         --value-size 224 --memory-mb 640 --dir /data\n  annulus-bench compare --nodes 3 --dir /data\n\nStarts and stops each server on loopback, \
+         with one core for each node. \
          Looks for these programs in PATH: redis-server, valkey-server, keydb-server, dragonfly, memcached, \
-         kvrocks. Exit code 2 if `annulus` is not found."
+         kvrocks. With --nodes, looks for redis-server, valkey-server and etcd. Exit code 2 if `annulus` is not found."
 )]
 pub struct CompareArgs {
     /// Compare only with these servers, identified by program name.
@@ -104,6 +108,14 @@ struct ExtraArgs {
     /// Write the bar charts to this file as one SVG image, without the baseline.
     #[arg(long, value_name = "FILE")]
     svg: Option<PathBuf>,
+    /// Measure clusters of this many nodes, which all store every key and sync every write.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(2..=9))]
+    #[arg(conflicts_with_all = ["memory_mb", "group_items", "limits"])]
+    nodes: Option<u8>,
+    /// Which connections of the clusters use TLS. Each value is measured separately [default: off,all, or
+    /// off,clients with --baseline].
+    #[arg(long, value_enum, value_delimiter = ',', value_name = "WHICH,...", requires = "nodes")]
+    tls: Vec<Encryption>,
 }
 
 /// Measures, prints the result and returns the exit code.
@@ -170,18 +182,35 @@ impl CompareCommand {
         }
     }
 
+    /// The clusters to measure, one after the other; empty for single nodes.
+    fn layouts(&self, cores: Option<&Cores>) -> Vec<Layout> {
+        let Some(nodes) = self.extra.nodes.map(usize::from) else { return Vec::new() };
+        let encryptions = match &self.extra.tls[..] {
+            // Releases without named clusters cannot encrypt the connections between nodes on loopback.
+            [] if self.extra.baseline.is_some() => &[Encryption::Off, Encryption::Clients],
+            [] => &[Encryption::Off, Encryption::All],
+            chosen => chosen,
+        };
+        let shares_cores = cores.is_none_or(|cores| cores.nodes.len() < nodes);
+        encryptions.iter().map(|&encryption| Layout { nodes, encryption, shares_cores }).collect()
+    }
+
     /// Annulus, the baseline, and the other servers that are wanted and installed.
     fn programs(&self) -> Result<Vec<Program>, Failed> {
         let (with, extra) = (&self.base.with, &self.extra);
         let path = extra.annulus.clone().or_else(|| find(ANNULUS.program)).ok_or_else(|| {
             usage_error("cannot find `annulus` in this program's directory or in PATH")
         })?;
-        let mut programs = vec![Program::new(ANNULUS.program, &ANNULUS, &path)?];
+        let mut programs = vec![Program::new(ANNULUS.program, &ANNULUS, Role::Own, &path)?];
         if let Some(path) = &extra.baseline {
-            programs.push(Program::new(page::comparison::BASELINE, &ANNULUS, path)?);
+            programs.push(Program::new("baseline", &ANNULUS, Role::Baseline, path)?);
         }
-        for kind in OTHERS.iter().filter(|it| with.is_empty() || with.contains(&it.program.into()))
-        {
+        let is_wanted = |kind: &&Kind| {
+            let fits =
+                if extra.nodes.is_some() { kind.cluster.is_some() } else { kind.single.is_some() };
+            fits && (with.is_empty() || with.contains(&kind.program.into()))
+        };
+        for kind in OTHERS.iter().filter(is_wanted) {
             match find(kind.program) {
                 None => {}
                 Some(_) if self.memory().is_some() && !kind.reads_from_disk => {
@@ -193,7 +222,7 @@ impl CompareCommand {
                 Some(_) if extra.group_items.is_some() && !kind.has_order() => {
                     print_message(&format!("skipping {}: it has no ordered items", kind.program));
                 }
-                Some(path) => programs.push(Program::new(kind.program, kind, &path)?),
+                Some(path) => programs.push(Program::new(kind.program, kind, Role::Other, &path)?),
             }
         }
         for name in with.iter().filter(|name| programs.iter().all(|it| it.name != name.as_str())) {
@@ -202,7 +231,12 @@ impl CompareCommand {
             ));
         }
         if programs.len() == 1 {
-            print_message("no other database found; install one, such as redis-server or kvrocks");
+            let examples = if extra.nodes.is_some() {
+                "valkey-server or etcd"
+            } else {
+                "redis-server or kvrocks"
+            };
+            print_message(&format!("no other database found; install one, such as {examples}"));
         }
         Ok(programs)
     }
@@ -216,9 +250,14 @@ impl CompareCommand {
             vec![format!("{keys} keys with {value_size}-byte values ({data_mib} MiB).")];
         let groups = self.extra.group_items.map(|it| chart::grouped(it as f64));
         lines.extend(groups.map(|it| format!("The keys are ordered items, in groups of {it}.")));
-        lines.push(match self.extra.memory_mb {
-            None => "Each server: one core, with all data in memory.".to_owned(),
-            Some(mib) => format!("Each server: one core and {mib} MiB, including the page cache."),
+        lines.push(match (self.extra.nodes, self.extra.memory_mb) {
+            (Some(nodes), _) => {
+                format!("Each cluster: {nodes} nodes on one disk. CPU time is that of all nodes.")
+            }
+            (None, None) => "Each server: one core, with all data in memory.".to_owned(),
+            (None, Some(mib)) => {
+                format!("Each server: one core and {mib} MiB, including the page cache.")
+            }
         });
         let (rounds, duration) = (rounds.max(&1), humantime::format_duration(*duration));
         lines
@@ -238,6 +277,8 @@ fn compare(command: &CompareCommand) -> Result<Comparison, Failed> {
     std::fs::create_dir_all(&parent).map_err(|error| file_error(&parent, &error))?;
     let limits = match &command.extra.limits {
         Some(path) => Some(Limits::load(path).map_err(|error| file_error(path, &error))?),
+        // The limits are those of one node.
+        None if command.extra.nodes.is_some() => None,
         None => measure_limits(command, &parent)
             .inspect_err(|it| warnings.push(format!("no limits were measured: {}", it.message)))
             .ok(),
@@ -245,21 +286,44 @@ fn compare(command: &CompareCommand) -> Result<Comparison, Failed> {
     let of_limits = limits.iter().flat_map(|limits| limits.warnings(&page::host()));
     warnings.extend(of_limits.map(|warning| warning.message));
 
+    let cores = Cores::choose(command.extra.nodes.map_or(1, usize::from));
+    let layouts = command.layouts(cores.as_ref());
+    if let Some(Layout { nodes, .. }) = layouts.first().filter(|it| it.shares_cores) {
+        warnings.push(format!(
+            "the nodes share cores, which limits their throughput and raises their latency; compare the CPU time, or \
+             use a host with {} cores",
+            nodes + 1
+        ));
+    }
+
     catch_interrupt()?;
     catch_termination()?;
     let dir = parent.join(format!("annulus-compare-{}", std::process::id()));
     std::fs::create_dir(&dir).map_err(|error| file_error(&dir, &error))?;
-    let measured = measure_all(command, programs, &dir, limits.as_ref());
+    let measure = |layout| {
+        let servers = start_all(command, &programs, &dir, cores.as_ref(), layout)?;
+        measure_all(command, &servers, layout, limits.as_ref())
+    };
+    let measured = match &layouts[..] {
+        [] => measure(None),
+        _ => layouts.iter().try_fold(Vec::new(), |mut workloads, layout| {
+            cluster::write_secrets(&dir)?;
+            workloads.extend(measure(Some(*layout))?);
+            // The next clusters start empty.
+            let emptied = std::fs::remove_dir_all(&dir).and_then(|()| std::fs::create_dir(&dir));
+            emptied.map(|()| workloads).map_err(|error| file_error(&dir, &error))
+        }),
+    };
     if let Err(error) = std::fs::remove_dir_all(&dir) {
         print_message(&format!("cannot remove {}: {error}", dir.display()));
     }
-    let (servers, workloads) = measured?;
+    let workloads = measured?;
     let mut conditions = command.conditions();
-    if let Some(backend) = &servers[0].backend {
+    if let Some(backend) = &workloads[0].entries[0].info.backend {
         conditions.push(format!("I/O back end of Annulus: {}.", backend.server_io));
         warnings.extend(backend.server_io_reason.is_some().then(|| backend.to_string()));
     }
-    Ok(Comparison { conditions, warnings, servers, workloads })
+    Ok(Comparison { conditions, warnings, workloads })
 }
 
 #[cfg(feature = "uring")]
@@ -283,43 +347,64 @@ fn measure_limits(_: &CompareCommand, _: &Path) -> Result<Limits, Failed> {
     Err(usage_error("this build does not support io_uring; use --limits"))
 }
 
-fn measure_all(
+/// Starts all servers, as clusters if there is a layout, and loads their keys.
+fn start_all(
     command: &CompareCommand,
-    programs: Vec<Program>,
+    programs: &[Program],
     dir: &Path,
-    limits: Option<&Limits>,
-) -> Result<(Vec<ServerInfo>, Vec<Compared>), Failed> {
-    let (args, cores) = (&command.base, Cores::choose());
+    cores: Option<&Cores>,
+    layout: Option<Layout>,
+) -> Result<Vec<Server>, Failed> {
     let mut servers = Vec::new();
     for program in programs {
         print_message(&format!("loading {}", program.name));
-        let mut server = Server::start(program, dir, cores, command.memory())?;
+        let mut server = Server::new(program.clone(), dir, cores.cloned(), command.memory());
+        match layout.zip(program.kind.cluster) {
+            Some((layout, start)) => start(&mut server, layout)?,
+            None => {
+                server.start(program.kind.single.expect("the program was chosen for one node"))?
+            }
+        }
         if let Some(group_items) = command.extra.group_items {
             server.use_items(group_items)?;
         }
-        workload::preload(&server, args)?;
+        server.subjects().try_for_each(|subject| workload::preload(subject, &command.base))?;
         servers.push(server);
     }
     servers.iter().try_for_each(Server::finish_loading)?;
+    Ok(servers)
+}
+
+fn measure_all(
+    command: &CompareCommand,
+    servers: &[Server],
+    layout: Option<Layout>,
+    limits: Option<&Limits>,
+) -> Result<Vec<Compared>, Failed> {
+    let args = &command.base;
+    let subjects: Vec<Subject<'_>> = servers.iter().flat_map(Server::subjects).collect();
+    let infos: Vec<ServerInfo> = subjects.iter().map(Subject::info).collect();
+    let (tls, tls_title) = layout.map(|it| it.encryption.names()).unzip();
 
     // Every round draws other keys than the earlier ones, whose keys may still be cached.
     let mut seed = 0;
     let mut workloads = Vec::new();
     for workload in command.workloads() {
-        print_message(workload.title());
-        let mut rounds: Vec<Vec<Round>> = servers.iter().map(|_| Vec::new()).collect();
+        let title = Vec::from_iter([workload.title()].into_iter().chain(tls_title)).join(", ");
+        print_message(&title);
+        let mut rounds: Vec<Vec<Round>> = subjects.iter().map(|_| Vec::new()).collect();
         seed += 1;
-        servers.iter().try_for_each(|server| workload.warm_up(server, args, seed))?;
+        subjects.iter().try_for_each(|subject| workload.warm_up(*subject, args, seed))?;
         for _ in 0..args.rounds.max(1) {
             seed += 1;
-            for (server, rounds) in servers.iter().zip(&mut rounds) {
-                rounds.push(workload.measure(server, args, seed)?);
+            for (subject, rounds) in subjects.iter().zip(&mut rounds) {
+                rounds.push(workload.measure(*subject, args, seed)?);
             }
         }
-        let mut entries: Vec<Entry> = servers
-            .iter()
-            .zip(rounds)
-            .map(|(server, rounds)| entry(server.program.name, rounds, command.memory()))
+        let mut entries: Vec<Entry> = (subjects.iter().zip(&infos).zip(rounds))
+            .map(|((subject, info), rounds)| {
+                entry(subject.name(), info.clone(), rounds, command.memory())
+            })
             .collect();
         // Only Annulus reports its disk reads. They define the limit for all servers.
         let disk_reads = entries[0].run.summary.server.and_then(|it| it.disk_reads_per_get);
@@ -328,14 +413,24 @@ fn measure_all(
                 |it: &Limits| it.shared_multiples(&entry.run.summary, disk_reads, workload.kind());
             entry.limits = limits.map(of).unwrap_or_default();
         }
-        let (id, title) = (workload.id(), workload.title().to_owned());
-        workloads.push(Compared { id, title, metric: workload.metric(), entries });
+        workloads.push(Compared {
+            id: workload.id(),
+            tls,
+            title,
+            metric: workload.metric(),
+            entries,
+        });
     }
-    Ok((servers.iter().map(Server::info).collect(), workloads))
+    Ok(workloads)
 }
 
 /// The result of one server: the round with the median CPU time or, without one, the median read p99.
-fn entry(server: &str, mut rounds: Vec<Round>, memory: Option<Memory>) -> Entry {
+fn entry(
+    server: String,
+    info: ServerInfo,
+    mut rounds: Vec<Round>,
+    memory: Option<Memory>,
+) -> Entry {
     let summaries: Vec<_> = rounds.iter().map(|round| round.run.summary.clone()).collect();
     let cost = |round: &Round| page::cpu(&round.run).unwrap_or(round.run.summary.reads_us.p99);
     rounds.sort_by(|one, two| cost(one).total_cmp(&cost(two)));
@@ -354,6 +449,14 @@ fn entry(server: &str, mut rounds: Vec<Round>, memory: Option<Memory>) -> Entry 
         let (used, allowed) = (used / MIB, memory.total_mib);
         warnings.push(format!("the server used {used} MiB of memory instead of {allowed} MiB"));
     }
-    let server = server.to_owned();
-    Entry { server, run, writer, rounds: summaries, limits: Vec::new(), memory_bytes, warnings }
+    Entry {
+        server,
+        info,
+        run,
+        writer,
+        rounds: summaries,
+        limits: Vec::new(),
+        memory_bytes,
+        warnings,
+    }
 }

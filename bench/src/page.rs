@@ -8,6 +8,7 @@
 pub(crate) mod chart;
 pub(crate) mod comparison;
 pub(crate) mod plot;
+mod ratio;
 pub(crate) mod sweep;
 
 use std::fmt::Write as _;
@@ -15,7 +16,7 @@ use std::fmt::Write as _;
 use serde::{Deserialize, Serialize};
 
 use crate::page::chart::Metric;
-use crate::page::comparison::{Compared, Comparison, Entry};
+use crate::page::comparison::{Compared, Comparison, Entry, Role};
 use crate::page::plot::{Plot, escape, short, time};
 use crate::report::{Report, Summary};
 
@@ -181,15 +182,19 @@ pub(crate) fn render_with_notes(runs: &[Run], notes: &[Notes]) -> String {
 /// Renders a page of several servers under the same loads: by load, the runs with the names of their servers.
 #[must_use]
 pub fn comparison(loads: &[(String, Vec<(String, Run)>)]) -> String {
+    let roles = || std::iter::once(Role::Own).chain(std::iter::repeat(Role::Other));
     let workload = |(title, runs): &(String, Vec<(String, Run)>)| Compared {
         id: String::new(),
+        tls: None,
         title: title.clone(),
         metric: Metric::Throughput,
-        entries: runs.iter().cloned().map(|(server, run)| Entry::of_run(server, run)).collect(),
+        entries: (runs.iter().cloned().zip(roles()))
+            .map(|((server, run), role)| Entry::of_run(server, role, run))
+            .collect(),
     };
-    let (conditions, warnings, servers) = Default::default();
+    let (conditions, warnings) = Default::default();
     let workloads = loads.iter().map(workload).collect();
-    Comparison { conditions, warnings, servers, workloads }.to_html()
+    Comparison { conditions, warnings, workloads }.to_html()
 }
 
 fn latency_by_percentile(lines: Vec<plot::Line>) -> Plot<'static> {

@@ -65,3 +65,29 @@ fn compare_removes_its_servers_after_sigterm() {
     assert!(status.code().is_some_and(|code| code != 0), "{status}: {last:?}");
     assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 0);
 }
+
+#[test]
+fn compare_measures_a_cluster_in_both_modes_with_tls() {
+    let dir = scratch();
+    let flags = "compare --nodes 3 --tls clients --with annulus --keys 30 --conns 3 --duration 100ms --rounds 1 \
+                 --workloads get-1 --dir . --json";
+    let output = plain_command(bench())
+        .args(flags.split_whitespace())
+        .current_dir(dir.path())
+        // The load must ignore the user's configuration.
+        .env("ANNULUS_TLS_CA", "missing.pem")
+        .output()
+        .expect("the program starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+    let workload = &serde_json::from_slice::<Value>(&output.stdout).expect("JSON")[0];
+    assert_eq!(workload["tls"], "clients");
+    for (index, name) in ["annulus lww", "annulus linearizable"].into_iter().enumerate() {
+        let details = &workload["details"][index];
+        assert_eq!(details["server"], name);
+        assert!(details["guarantee"].to_string().contains("2 of 3 nodes"), "{details}");
+        assert!(details["rounds"][0]["server"]["cpu_us_per_op"].is_number(), "{details}");
+        assert!(!details["warnings"].to_string().contains("of 3 nodes"), "{details}");
+    }
+    assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 0);
+}

@@ -10,21 +10,20 @@ use crate::page::comparison::{Compared, Comparison, Entry};
 use crate::page::cpu;
 
 /// The name of a server with its durability.
-fn label(comparison: &Comparison, index: usize) -> String {
-    let server = &comparison.servers[index];
-    format!("{}, keeps {}", server.name, server.keeps)
+fn label(entry: &Entry) -> String {
+    format!("{}, keeps {}", entry.server, entry.info.keeps)
 }
 
 pub(super) fn json(comparison: &Comparison) -> String {
-    let server =
-        |(index, entry): (usize, &Entry)| json!([label(comparison, index), entry.run.summary]);
-    let details = |(index, entry): (usize, &Entry)| {
-        let server = &comparison.servers[index];
+    let server = |entry: &Entry| json!([label(entry), entry.run.summary]);
+    let details = |entry: &Entry| {
+        let info = &entry.info;
         json!({
-            "server": server.name,
-            "version": server.version,
-            "command": server.command,
-            "server_io": server.backend.as_ref().map(|backend| backend.server_io),
+            "server": entry.server,
+            "version": info.version,
+            "command": info.commands.join("\n"),
+            "guarantee": info.guarantee,
+            "server_io": info.backend.as_ref().map(|backend| backend.server_io),
             "rounds": entry.rounds,
             "limits": entry.limits,
             "memory_bytes": entry.memory_bytes,
@@ -36,8 +35,10 @@ pub(super) fn json(comparison: &Comparison) -> String {
         json!({
             "workload": it.title,
             "id": it.id,
-            "servers": it.entries.iter().enumerate().map(server).collect::<Vec<_>>(),
-            "details": it.entries.iter().enumerate().map(details).collect::<Vec<_>>(),
+            "tls": it.tls,
+            "servers": it.entries.iter().map(server).collect::<Vec<_>>(),
+            "details": it.entries.iter().map(details).collect::<Vec<_>>(),
+            "ratios": it.ratios(),
         })
     };
     format!("{}\n", comparison.workloads.iter().map(workload).collect::<serde_json::Value>())
@@ -46,24 +47,31 @@ pub(super) fn json(comparison: &Comparison) -> String {
 pub(super) fn table(comparison: &Comparison) -> String {
     let figure = |value: Option<f64>| value.map_or("-".to_owned(), |value| format!("{value:.2}"));
     let mut text = comparison.conditions.join("\n") + "\n";
-    for Compared { title, entries, .. } in &comparison.workloads {
+    for (server, guarantee) in comparison.guarantees() {
+        let _ = writeln!(text, "{server}: {guarantee}");
+    }
+    for workload in &comparison.workloads {
+        let Compared { title, entries, .. } = workload;
         let _ = writeln!(
             text,
             "\n{title:48} {:>12} {:>9} {:>9} {:>12} {:>9}",
             "ops/s", "p50 us", "p99 us", "CPU us/op", "relative"
         );
-        for (index, Entry { run, .. }) in entries.iter().enumerate() {
+        for entry @ Entry { run, .. } in entries {
             let relative = cpu(run).zip(cpu(&entries[0].run)).map(|(cpu, own)| cpu / own);
             let _ = writeln!(
                 text,
                 "  {:46} {:>12.0} {:>9.1} {:>9.1} {:>12} {:>9}",
-                label(comparison, index),
+                label(entry),
                 run.summary.throughput_ops,
                 run.summary.latency_us.p50,
                 run.summary.latency_us.p99,
                 figure(cpu(run)),
                 figure(relative)
             );
+        }
+        for ratio in workload.ratios() {
+            let _ = writeln!(text, "    {ratio}");
         }
         for entry in entries {
             let writes =

@@ -1,33 +1,32 @@
-//! The servers of a comparison: their configuration, their processes, and the supervision that gives them equal
-//! memory and durability.
+//! The servers of a comparison: their configuration, and the supervision that gives them equal memory and
+//! durability.
 //!
-//! Invariant: a server listens only on loopback, runs in a directory of its own, and is killed when its
-//! [`Server`] is dropped.
+//! Invariant: a server listens only on loopback, and is killed when its [`Server`] is dropped.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 
+use annulus_net::client::{Access, Login, Tls};
 use core_affinity::CoreId;
 
 use super::page_cache::PageCache;
-use super::{MIB, file_error, words};
+use super::process::{Process, START_TIME_MAX, failed, free_ports, isolated_command, pause, retry};
+use super::{MIB, cluster, file_error, words};
 use crate::backend::Backend;
-use crate::page::comparison::ServerInfo;
-use crate::run::{Failed, is_interrupted, now, shell_line};
+use crate::page::comparison::{Role, ServerInfo};
+use crate::run::{Failed, now};
 use crate::terminal::print_message;
 use crate::usage;
 
-const POLL: Duration = Duration::from_millis(100);
-const START_TIME_MAX: Duration = Duration::from_secs(60);
 /// A server is idle after this long without work. Annulus starts to compact two seconds after the last write.
 const IDLE_TIME: Duration = Duration::from_millis(2_500);
 const IDLE_WAIT_MAX: Duration = Duration::from_secs(600);
-/// A server works if it uses more CPU time or writes more than this within `POLL`.
+/// A process works if it uses more CPU time or writes more than this within one [`pause`].
 const IDLE_CPU_US_MAX: f64 = 20_000.0;
 const IDLE_WRITTEN_BYTES_MAX: f64 = 262_144.0;
 const TRIM_INTERVAL_MIN: Duration = Duration::from_millis(10);
@@ -46,17 +45,21 @@ impl Memory {
     }
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Cores {
-    server: usize,
+    /// The nodes of a server use these in turn.
+    pub(super) nodes: Vec<usize>,
     load: usize,
 }
 
 impl Cores {
-    /// The first two cores; `None` if processes cannot be pinned to separate cores.
-    pub(super) fn choose() -> Option<Cores> {
+    /// A core for each node as far as there are enough, and the next one for the load. `None` if the load cannot be
+    /// pinned to a separate core.
+    pub(super) fn choose(nodes: usize) -> Option<Cores> {
         let cores = find("taskset").and(core_affinity::get_core_ids())?;
-        Some(Cores { server: cores.first()?.id, load: cores.get(1)?.id })
+        let mut nodes: Vec<usize> = cores.iter().take(nodes + 1).map(|core| core.id).collect();
+        let load = nodes.pop()?;
+        (!nodes.is_empty()).then_some(Cores { nodes, load })
     }
 }
 
@@ -72,6 +75,14 @@ pub(super) struct Kind {
     pub(super) program: &'static str,
     /// Whether its data can be larger than memory.
     pub(super) reads_from_disk: bool,
+    /// How to run it as one node, if that can be compared.
+    pub(super) single: Option<Single>,
+    /// How to run it as a cluster, if that can be compared.
+    pub(super) cluster: Option<cluster::Start>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Single {
     /// What survives when its machine fails, as it is started here.
     keeps: &'static str,
     /// Paths are relative to the server's directory.
@@ -94,43 +105,56 @@ impl Kind {
 pub(super) static ANNULUS: Kind = Kind {
     program: "annulus",
     reads_from_disk: true,
-    keeps: SECOND,
-    options: annulus_options,
-    target: |it| format!("--addr 127.0.0.1:{} --admin 127.0.0.1:{}", it.port, it.admin_port),
+    single: Some(Single {
+        keeps: SECOND,
+        options: annulus_options,
+        target: |it| format!("--addr 127.0.0.1:{} --admin 127.0.0.1:{}", it.port, it.admin_port),
+    }),
+    cluster: Some(cluster::annulus),
 };
 
-const REDIS: Kind = Kind {
-    program: "redis-server",
-    reads_from_disk: false,
+const REDIS: Single = Single {
     keeps: SECOND,
     options: redis_options,
     target: |it| format!("--target redis://127.0.0.1:{}", it.port),
 };
 
-pub(super) static OTHERS: [Kind; 6] = [
-    REDIS,
-    Kind { program: "valkey-server", ..REDIS },
-    Kind {
-        program: "keydb-server",
-        options: |it| [redis_options(it), words("--server-threads 1")].concat(),
-        ..REDIS
-    },
-    Kind {
-        program: "dragonfly",
-        keeps: "nothing",
-        options: |Settings { port, .. }| {
-            words(&format!("--port {port} --bind 127.0.0.1 --proactor_threads 1 --dbfilename="))
+const fn in_memory(program: &'static str, single: Single) -> Kind {
+    Kind { program, reads_from_disk: false, single: Some(single), cluster: None }
+}
+
+pub(super) static OTHERS: [Kind; 7] = [
+    Kind { cluster: Some(cluster::redis), ..in_memory("redis-server", REDIS) },
+    Kind { cluster: Some(cluster::redis), ..in_memory("valkey-server", REDIS) },
+    in_memory(
+        "keydb-server",
+        Single { options: |it| [redis_options(it), words("--server-threads 1")].concat(), ..REDIS },
+    ),
+    in_memory(
+        "dragonfly",
+        Single {
+            keeps: "nothing",
+            options: |Settings { port, .. }| {
+                words(&format!("--port {port} --bind 127.0.0.1 --proactor_threads 1 --dbfilename="))
+            },
+            ..REDIS
         },
-        ..REDIS
-    },
+    ),
+    in_memory(
+        MEMCACHED,
+        Single {
+            keeps: "nothing",
+            options: |it| words(&format!("-l 127.0.0.1 -p {} -t 1 -m 4096 -u nobody", it.port)),
+            target: |it| format!("--target memcached://127.0.0.1:{}", it.port),
+        },
+    ),
     Kind {
-        program: MEMCACHED,
-        reads_from_disk: false,
-        keeps: "nothing",
-        options: |it| words(&format!("-l 127.0.0.1 -p {} -t 1 -m 4096 -u nobody", it.port)),
-        target: |it| format!("--target memcached://127.0.0.1:{}", it.port),
+        program: KVROCKS,
+        reads_from_disk: true,
+        single: Some(Single { options: kvrocks_options, ..REDIS }),
+        cluster: None,
     },
-    Kind { program: KVROCKS, reads_from_disk: true, options: kvrocks_options, ..REDIS },
+    Kind { program: "etcd", reads_from_disk: true, single: None, cluster: Some(cluster::etcd) },
 ];
 
 fn annulus_options(Settings { port, admin_port, memory }: Settings) -> Vec<String> {
@@ -179,10 +203,12 @@ pub(super) fn find(program: &str) -> Option<PathBuf> {
 }
 
 /// An installed build of a database.
+#[derive(Clone)]
 pub(super) struct Program {
     /// Its name in the report.
     pub(super) name: &'static str,
     pub(super) kind: &'static Kind,
+    role: Role,
     path: PathBuf,
     version: String,
 }
@@ -191,6 +217,7 @@ impl Program {
     pub(super) fn new(
         name: &'static str,
         kind: &'static Kind,
+        role: Role,
         path: &Path,
     ) -> Result<Program, Failed> {
         let unusable = |error: io::Error| file_error(path, &error);
@@ -198,128 +225,145 @@ impl Program {
         let output = Command::new(&absolute).arg("--version").output().map_err(unusable)?;
         let text = String::from_utf8_lossy(&output.stdout);
         let version = text.lines().next().unwrap_or("unknown version").trim().to_owned();
-        Ok(Program { name, kind, path: absolute, version })
+        Ok(Program { name, kind, role, path: absolute, version })
+    }
+
+    /// Runs a command of the program in `dir`, and returns its output. The error is its first message.
+    pub(super) fn run(
+        &self,
+        dir: &Path,
+        line: &str,
+        variables: &[(&str, &str)],
+    ) -> io::Result<String> {
+        let mut command = isolated_command(&self.path);
+        let output =
+            command.args(words(line)).envs(variables.iter().copied()).current_dir(dir).output()?;
+        if output.status.success() {
+            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+        }
+        let errors = String::from_utf8_lossy(&output.stderr);
+        Err(io::Error::other(errors.lines().next().unwrap_or_default()))
     }
 }
 
+/// One way to use a server, which the report lists as a server of its own.
+pub(super) struct Variant {
+    /// What follows the server's name; empty if there is only one variant.
+    pub(super) mode: &'static str,
+    /// The flags of `run` that address it.
+    pub(super) flags: String,
+    /// What survives when its machines fail.
+    pub(super) keeps: &'static str,
+    /// What a cluster guarantees.
+    pub(super) guarantee: Option<String>,
+}
+
+/// A running database: one node or a cluster.
 pub(super) struct Server {
     pub(super) program: Program,
-    process: Child,
-    dir: PathBuf,
-    settings: Settings,
+    pub(super) processes: Vec<Process>,
+    pub(super) dir: PathBuf,
+    /// The client port of the first node.
+    pub(super) port: u16,
+    pub(super) variants: Vec<Variant>,
+    /// What clients need to connect.
+    pub(super) tls_ca: Option<PathBuf>,
+    pub(super) login: Option<Login>,
     cores: Option<Cores>,
-    command_line: String,
-    /// The flags of `run` that make the keys ordered items, if they are.
-    item_flags: String,
+    memory: Option<Memory>,
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        // It may have ended by itself.
-        let _ = self.process.kill().and_then(|()| self.process.wait());
+/// A variant of a server, which is measured.
+#[derive(Clone, Copy)]
+pub(super) struct Subject<'a> {
+    pub(super) server: &'a Server,
+    variant: &'a Variant,
+}
+
+impl Subject<'_> {
+    pub(super) fn name(&self) -> String {
+        format!("{} {}", self.server.program.name, self.variant.mode).trim_end().to_owned()
     }
-}
 
-pub(super) fn failed(message: String) -> Failed {
-    Failed { message, code: 3 }
-}
-
-#[expect(clippy::disallowed_methods, reason = "it waits for other processes")]
-fn pause() -> Result<(), Failed> {
-    std::thread::sleep(POLL);
-    if is_interrupted() { Err(failed("interrupted".to_owned())) } else { Ok(()) }
-}
-
-fn free_ports() -> io::Result<[u16; 2]> {
-    let bind = || TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
-    let (first, second) = (bind()?, bind()?);
-    Ok([first.local_addr()?.port(), second.local_addr()?.port()])
-}
-
-/// A command without the variables that could direct it to the user's own cluster.
-fn isolated_command(program: &Path) -> Command {
-    let mut command = Command::new(program);
-    for (variable, _) in std::env::vars_os() {
-        if variable.as_encoded_bytes().starts_with(b"ANNULUS_") {
-            command.env_remove(variable);
+    pub(super) fn info(&self) -> ServerInfo {
+        let Server { program, processes, port, tls_ca, login, .. } = self.server;
+        let backend = (program.role != Role::Other).then(|| {
+            let tls = tls_ca.as_ref().and_then(|file| Tls::trusting(file).ok());
+            Backend::ask(&[format!("127.0.0.1:{port}")], Access { tls, login: login.clone() })
+        });
+        ServerInfo {
+            role: program.role,
+            mode: self.variant.mode,
+            keeps: self.variant.keeps,
+            guarantee: self.variant.guarantee.clone(),
+            version: program.version.clone(),
+            commands: processes.iter().map(|it| it.command_line.clone()).collect(),
+            backend,
         }
     }
-    command
+
+    /// The flags of `run` that address and measure it.
+    pub(super) fn load_flags(&self) -> String {
+        let Server { cores, processes, .. } = self.server;
+        let cores = cores.as_ref().map_or_else(String::new, |it| format!(" --cores {}", it.load));
+        let pids: Vec<String> = processes.iter().map(|it| it.id().to_string()).collect();
+        format!("{} --server-pid {}{cores}", self.variant.flags, pids.join(","))
+    }
 }
 
 impl Server {
-    pub(super) fn start(
+    /// A server without nodes, whose files will be in a subdirectory of `dir`.
+    pub(super) fn new(
         program: Program,
         dir: &Path,
         cores: Option<Cores>,
         memory: Option<Memory>,
-    ) -> Result<Server, Failed> {
-        let name = program.name;
-        let broken = |error: io::Error| failed(format!("cannot start {name}: {error}"));
-        let [port, admin_port] = free_ports().map_err(broken)?;
-        let (settings, dir) = (Settings { port, admin_port, memory }, dir.join(name));
-        let mut line =
-            cores.map_or_else(Vec::new, |it| words(&format!("taskset -c {}", it.server)));
-        line.push(program.path.to_string_lossy().into_owned());
-        line.extend((program.kind.options)(settings));
+    ) -> Server {
+        let (processes, port, variants, tls_ca, login) = Default::default();
+        let dir = dir.join(program.name);
+        Server { program, processes, dir, port, variants, tls_ca, login, cores, memory }
+    }
 
-        let mut command = isolated_command(Path::new(&line[0]));
-        let log_path = dir.join("output.txt");
-        let log = fs::create_dir(&dir).and_then(|()| File::create(&log_path)).map_err(broken)?;
-        command.args(&line[1..]).current_dir(&dir).stdin(Stdio::null());
-        let process = command.stdout(log.try_clone().map_err(broken)?).stderr(log).spawn();
-        let (process, command_line) = (process.map_err(broken)?, shell_line(line));
-        let item_flags = String::new();
-        let mut server =
-            Server { program, process, dir, settings, cores, command_line, item_flags };
+    /// Starts another node in `dir`.
+    pub(super) fn spawn(&mut self, options: Vec<String>, dir: &Path) -> Result<(), Failed> {
+        let core = self.cores.as_ref().map(|it| it.nodes[self.processes.len() % it.nodes.len()]);
+        let process = Process::spawn(&self.program.path, options, dir, core);
+        let broken = |error| failed(format!("cannot start {}: {error}", self.program.name));
+        self.processes.push(process.map_err(broken)?);
+        Ok(())
+    }
 
-        let begin = now();
-        while TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err() {
-            if let Ok(Some(status)) = server.process.try_wait() {
-                let log = fs::read_to_string(&log_path).unwrap_or_default();
-                let last = log.lines().next_back().unwrap_or_default();
-                return Err(failed(format!("{name} failed to start ({status}): {last}")));
-            }
-            if begin.elapsed() > START_TIME_MAX {
-                return Err(failed(format!("{name} is not listening after {START_TIME_MAX:?}")));
-            }
-            pause()?;
-        }
-        Ok(server)
+    /// Starts it as a single node.
+    pub(super) fn start(&mut self, single: Single) -> Result<(), Failed> {
+        let ports = free_ports(2)?;
+        let settings = Settings { port: ports[0], admin_port: ports[1], memory: self.memory };
+        self.port = settings.port;
+        self.spawn((single.options)(settings), &self.dir.clone())?;
+        let flags = (single.target)(settings);
+        self.variants.push(Variant { mode: "", flags, keeps: single.keeps, guarantee: None });
+        let connect = || TcpStream::connect((Ipv4Addr::LOCALHOST, settings.port)).map(drop);
+        retry(self.program.name, &mut self.processes, connect)
+    }
+
+    pub(super) fn subjects(&self) -> impl Iterator<Item = Subject<'_>> {
+        self.variants.iter().map(|variant| Subject { server: self, variant })
     }
 
     /// Makes all later loads store their keys as ordered items.
     pub(super) fn use_items(&mut self, group_items: u64) -> Result<(), Failed> {
-        self.item_flags = format!(" --group-items {group_items}");
-        if self.program.kind.program != ANNULUS.program {
+        let flags = &mut self.variants[0].flags;
+        *flags += &format!(" --group-items {group_items}");
+        if self.program.role == Role::Other {
             return Ok(());
         }
-        self.item_flags += " --ns items";
-        let line = format!("ns create items --items --addr 127.0.0.1:{}", self.settings.port);
-        let output = isolated_command(&self.program.path).args(words(&line)).output();
-        let output = output.map_err(|error| file_error(&self.program.path, &error))?;
-        if output.status.success() {
-            return Ok(());
-        }
-        let (name, error) = (self.program.name, String::from_utf8_lossy(&output.stderr));
-        let reason = error.lines().next().unwrap_or_default();
-        Err(failed(format!("{name} cannot create a namespace of ordered items: {reason}")))
-    }
-
-    pub(super) fn info(&self) -> ServerInfo {
-        let Program { name, kind, version, .. } = &self.program;
-        let (version, command) = (version.clone(), self.command_line.clone());
-        let address = format!("127.0.0.1:{}", self.settings.port);
-        let backend =
-            (kind.program == ANNULUS.program).then(|| Backend::ask(&[address], Default::default()));
-        ServerInfo { name, keeps: kind.keeps, version, command, backend }
-    }
-
-    /// The flags of `run` that address and measure this server.
-    pub(super) fn load_flags(&self) -> String {
-        let target = (self.program.kind.target)(self.settings);
-        let cores = self.cores.map_or_else(String::new, |it| format!(" --cores {}", it.load));
-        format!("{target} --server-pid {}{cores}{}", self.process.id(), self.item_flags)
+        *flags += " --ns items";
+        let line = format!("ns create items --items --addr 127.0.0.1:{}", self.port);
+        self.program.run(&self.dir, &line, &[]).map(drop).map_err(|error| {
+            failed(format!(
+                "{} cannot create a namespace of ordered items: {error}",
+                self.program.name
+            ))
+        })
     }
 
     fn is_kvrocks(&self) -> bool {
@@ -330,7 +374,7 @@ impl Server {
     pub(super) fn finish_loading(&self) -> Result<(), Failed> {
         if self.is_kvrocks() {
             let compact = || -> io::Result<()> {
-                let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.settings.port))?;
+                let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port))?;
                 stream.set_read_timeout(Some(START_TIME_MAX))?;
                 stream.write_all(b"*1\r\n$7\r\nCOMPACT\r\n")?;
                 let mut reply = [0; 3];
@@ -339,14 +383,19 @@ impl Server {
             };
             compact().map_err(|error| failed(format!("kvrocks: COMPACT failed: {error}")))?;
         }
-        if self.program.kind.reads_from_disk { self.wait_until_idle() } else { Ok(()) }
+        self.wait_until_idle()
     }
 
+    /// Waits for the compaction of a server that keeps its data on disk.
     pub(super) fn wait_until_idle(&self) -> Result<(), Failed> {
-        let read = || {
-            let usage = usage::of_process(self.process.id());
+        if !self.program.kind.reads_from_disk {
+            return Ok(());
+        }
+        let of_process = |process: &Process| {
+            let usage = usage::of_process(process.id());
             (usage.cpu_us.unwrap_or(0.0), usage.written_bytes.unwrap_or(0.0))
         };
+        let read = || self.processes.iter().map(of_process).collect::<Vec<_>>();
         let (begin, mut idle_since, mut before) = (now(), now(), read());
         while idle_since.elapsed() < IDLE_TIME {
             if begin.elapsed() > IDLE_WAIT_MAX {
@@ -355,7 +404,9 @@ impl Server {
             }
             pause()?;
             let after = read();
-            if after.0 - before.0 > IDLE_CPU_US_MAX || after.1 - before.1 > IDLE_WRITTEN_BYTES_MAX {
+            if before.iter().zip(&after).any(|(before, after)| {
+                after.0 - before.0 > IDLE_CPU_US_MAX || after.1 - before.1 > IDLE_WRITTEN_BYTES_MAX
+            }) {
                 idle_since = now();
             }
             before = after;
@@ -365,14 +416,17 @@ impl Server {
 
     /// Resident memory that no file backs.
     fn anonymous_bytes(&self) -> u64 {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.process.id()));
         let kib = |line: &str| -> Option<u64> {
             line.strip_prefix("RssAnon:")?.split_whitespace().next()?.parse().ok()
         };
-        status.unwrap_or_default().lines().find_map(kib).unwrap_or(0) << 10
+        let of_process = |process: &Process| {
+            let status = fs::read_to_string(format!("/proc/{}/status", process.id()));
+            status.ok()?.lines().find_map(kib)
+        };
+        self.processes.iter().filter_map(of_process).sum::<u64>() << 10
     }
 
-    /// The memory of the process, plus the cached pages of its files.
+    /// The memory of the processes, plus the cached pages of their files.
     pub(super) fn memory_bytes(&self) -> u64 {
         self.anonymous_bytes() + PageCache::new(&self.dir).size()
     }
@@ -400,7 +454,7 @@ impl Server {
                 });
             });
             let (_trimming, ended) = mpsc::channel();
-            if let Some(memory) = self.settings.memory {
+            if let Some(memory) = self.memory {
                 trim(memory);
                 scope.spawn(move || {
                     yield_to_other_threads();
@@ -413,7 +467,7 @@ impl Server {
 
     /// Calls `step` on the core of the load until the channel closes. `step` returns the time until its next call.
     fn repeat(&self, ended: &Receiver<()>, mut step: impl FnMut() -> Duration) {
-        if let Some(cores) = self.cores {
+        if let Some(cores) = &self.cores {
             core_affinity::set_for_current(CoreId { id: cores.load });
         }
         while ended.recv_timeout(step()) == Err(RecvTimeoutError::Timeout) {}

@@ -4,12 +4,13 @@
 
 use clap::ValueEnum;
 
-use super::server::{Server, failed};
+use super::process::failed;
+use super::server::{Server, Subject};
 use super::{CompareArgs, parse, words};
 use crate::limits::Loop;
 use crate::page::Run;
 use crate::page::chart::Metric;
-use crate::run::{self, Failed};
+use crate::run::{self, Failed, RunCommand};
 
 /// The default of `run --key-size`.
 pub(super) const KEY_SIZE: u64 = 16;
@@ -115,7 +116,7 @@ impl Workload {
     /// Fills the caches before reads in a closed loop are measured.
     pub(super) fn warm_up(
         self,
-        server: &Server,
+        subject: Subject<'_>,
         args: &CompareArgs,
         seed: u64,
     ) -> Result<(), Failed> {
@@ -123,26 +124,26 @@ impl Workload {
             // A cache needs many reads to find the hot keys of a large data set. With a fixed duration, a slower
             // server would also have a colder cache.
             let flags = format!("{} --ops {} --seed {seed}", self.flags(), args.keys.div_ceil(2));
-            server.supervise(|| send(server, args, &flags))?;
+            subject.server.supervise(|| send(subject, args, &flags))?;
         } else if self.kind() == Loop::Closed && !self.writes() {
-            self.measure(server, args, seed)?;
+            self.measure(subject, args, seed)?;
         }
         Ok(())
     }
 
     pub(super) fn measure(
         self,
-        server: &Server,
+        subject: Subject<'_>,
         args: &CompareArgs,
         seed: u64,
     ) -> Result<Round, Failed> {
         let duration = humantime::format_duration(args.duration).to_string().replace(' ', "");
         let load = |flags: &str, seed: u64| {
-            send(server, args, &format!("{flags} --duration {duration} --seed {seed}"))
+            send(subject, args, &format!("{flags} --duration {duration} --seed {seed}"))
         };
         // With the seed of the reads, the writes would choose the same keys.
         let overwrite = || load(&format!("--workload put --depth {DISK_DEPTH}"), seed + 1_000_000);
-        let (reader, writer) = server.supervise(|| {
+        let (reader, writer) = subject.server.supervise(|| {
             std::thread::scope(|scope| {
                 let writer = (self == Self::GetDuringPut).then(|| scope.spawn(overwrite));
                 let reader = load(&self.flags(), seed);
@@ -154,29 +155,34 @@ impl Workload {
             // The server's CPU time cannot be divided between the two loads.
             run.summary.server.iter_mut().for_each(|it| it.cpu_us_per_op = None);
         }
-        let memory_bytes = server.memory_bytes();
-        if self.writes() && server.program.kind.reads_from_disk {
+        let memory_bytes = subject.server.memory_bytes();
+        if self.writes() {
             // Its compaction would take the core from the next server.
-            server.wait_until_idle()?;
+            subject.server.wait_until_idle()?;
         }
         Ok(Round { run, writer, memory_bytes, warnings })
     }
 }
 
 /// Writes every key once.
-pub(super) fn preload(server: &Server, args: &CompareArgs) -> Result<(), Failed> {
-    send(server, args, "--workload put --preload --ops 1 --depth 16").map(drop)
+pub(super) fn preload(subject: Subject<'_>, args: &CompareArgs) -> Result<(), Failed> {
+    send(subject, args, "--workload put --preload --ops 1 --depth 16").map(drop)
 }
 
 /// Runs one load, and returns its result and warnings.
-fn send(server: &Server, args: &CompareArgs, flags: &str) -> Result<(Run, Vec<String>), Failed> {
+fn send(
+    subject: Subject<'_>,
+    args: &CompareArgs,
+    flags: &str,
+) -> Result<(Run, Vec<String>), Failed> {
     let CompareArgs { keys, value_size, conns, .. } = args;
     let line = format!(
         "{} --keys {keys} --value-size {value_size} --conns {conns} {flags}",
-        server.load_flags()
+        subject.load_flags()
     );
-    let name = server.program.name;
-    let measured = run::measure(&parse(&words(&line))?)
+    let (name, Server { tls_ca, login, .. }) = (subject.name(), subject.server);
+    let command = parse::<RunCommand>(&words(&line))?.with_access(tls_ca.clone(), login.clone());
+    let measured = run::measure(&command)
         .map_err(|it| Failed { message: format!("{name}: {}", it.message), ..it })?;
     let summary = &measured.summary;
     if summary.interrupted {
@@ -186,6 +192,8 @@ fn send(server: &Server, args: &CompareArgs, flags: &str) -> Result<(Run, Vec<St
         let why = summary.lost.as_deref().unwrap_or("the server did not respond");
         return Err(failed(format!("{name}: {why}")));
     }
+    let ca = tls_ca.iter().map(|file| format!(" --tls-ca {}", file.display()));
+    let line = line + &String::from_iter(ca);
     let run =
         Run::new(&measured.report, summary, format!("annulus-bench run {line}"), measured.began);
     // A comparison does not show disk writes, and has its own warning about misses.

@@ -4,11 +4,14 @@
 
 use std::fmt::Write as _;
 
+use serde::Serialize;
+
 use super::plot::{COLOURS, escape, time};
 use crate::report::Summary;
 
 /// The figure by which servers are compared.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
 pub(crate) enum Metric {
     Throughput,
     Cpu,
@@ -56,8 +59,10 @@ pub(crate) fn grouped(value: f64) -> String {
 pub(crate) struct Chart {
     pub(super) title: String,
     pub(super) metric: Metric,
-    /// Names and values. The first bar is highlighted.
+    /// Names and values.
     pub(super) bars: Vec<(String, f64)>,
+    /// This many of the first bars are highlighted.
+    pub(super) own_bars: usize,
 }
 
 impl Chart {
@@ -92,8 +97,10 @@ const SVG_STYLE: &str = "text{font:15px system-ui,-apple-system,'Segoe UI',sans-
     .card{fill:#0d1117;stroke:#3d444d}.own{fill:#4493f8}.other{fill:#6e7681}}";
 /// Narrow enough for the text to stay readable on a phone.
 const SVG_WIDTH: u32 = 480;
-const BAR_LEFT: f64 = 124.0;
-const BAR_WIDTH_MAX: f64 = 260.0;
+/// Bars begin here, or after the longest name.
+const BAR_LEFT_MIN: f64 = 124.0;
+const BAR_RIGHT: f64 = 384.0;
+const LETTER_WIDTH: f64 = 7.5;
 
 /// One image of all charts, with lines of text below them.
 pub(crate) fn svg(charts: &[Chart], footer: &[String]) -> String {
@@ -101,20 +108,23 @@ pub(crate) fn svg(charts: &[Chart], footer: &[String]) -> String {
     let line = |class: &str, y: u32, text: &str| {
         format!("<text class=\"{class}\" x=\"16\" y=\"{y}\">{text}</text>\n")
     };
+    let names = charts.iter().flat_map(|chart| &chart.bars).map(|(name, _)| name.len() as f64);
+    let left = names.map(|letters| 24.0 + LETTER_WIDTH * letters).fold(BAR_LEFT_MIN, f64::max);
     for chart in charts {
         let (title, caption) = (escape(&chart.title), chart.metric.caption());
         body += &(line("title", y + 22, &title) + &line("small", y + 40, &caption));
         let _ = write!(description, "{title} ({caption}):");
         y += 48;
         for (index, (name, value, part)) in chart.rows().enumerate() {
-            let (class, width) = (if index == 0 { "own" } else { "other" }, part * BAR_WIDTH_MAX);
+            let (class, width) =
+                (if index < chart.own_bars { "own" } else { "other" }, part * (BAR_RIGHT - left));
             let _ = writeln!(
                 body,
-                "<text x=\"16\" y=\"{0}\">{name}</text><rect class=\"{class}\" x=\"{BAR_LEFT}\" y=\"{y}\" \
+                "<text x=\"16\" y=\"{0}\">{name}</text><rect class=\"{class}\" x=\"{left}\" y=\"{y}\" \
                  width=\"{1:.1}\" height=\"18\"/><text x=\"{2:.1}\" y=\"{0}\">{value}</text>",
                 y + 14,
                 width.max(1.0),
-                BAR_LEFT + width + 6.0
+                left + width + 6.0
             );
             let _ = write!(description, " {name} {value}. ");
             y += 23;
@@ -142,7 +152,8 @@ mod tests {
     #[test]
     fn bars_are_proportional_labelled_and_escaped() {
         let bars = vec![("<a>".to_owned(), 1_200_000.0), ("b".to_owned(), 300_000.0)];
-        let chart = Chart { title: "x & y".to_owned(), metric: Metric::Throughput, bars };
+        let chart =
+            Chart { title: "x & y".to_owned(), metric: Metric::Throughput, bars, own_bars: 1 };
         let html = chart.to_html();
         assert!(html.contains("width:100.0%") && html.contains("width:25.0%"), "{html}");
         let image = svg(&[chart], &["1 < 2".to_owned()]);

@@ -1,19 +1,17 @@
 //! The results of `compare`, and their page: a summary, bar charts, tables, versions and command lines.
 //!
-//! Invariants: the first entry of each workload is the one that the summary describes. The summary names the
-//! best other server, whether or not that server wins. All input is escaped.
+//! Invariants: the entries of Annulus come first in each workload. The summary names the best other server, whether
+//! or not that server wins. All input is escaped.
 
 use std::fmt::Write as _;
 
 use super::chart::{Chart, Metric, grouped};
 use super::plot::{escape, time};
+use super::ratio::Ratio;
 use super::{Run, STYLE, cpu, latency_by_percentile};
 use crate::backend::Backend;
 use crate::limits::Multiple;
 use crate::report::Summary;
-
-/// The name of another build of Annulus.
-pub(crate) const BASELINE: &str = "baseline";
 
 const OWN_STYLE: &str = "h3{margin:1.2em 0 0;font-size:1em}h3:first-letter,li:first-letter{text-transform:uppercase}\
     .charts{display:grid;grid-template-columns:repeat(auto-fit,minmax(min(340px,100%),1fr));gap:0 3em}\
@@ -27,17 +25,31 @@ pub(crate) struct Comparison {
     /// What was equal for all servers.
     pub(crate) conditions: Vec<String>,
     pub(crate) warnings: Vec<String>,
-    /// In the order of each workload's entries.
-    pub(crate) servers: Vec<ServerInfo>,
     pub(crate) workloads: Vec<Compared>,
 }
 
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// The build of Annulus that the summary describes.
+    Own,
+    /// Another build of Annulus.
+    Baseline,
+    #[default]
+    Other,
+}
+
+#[derive(Clone, Default)]
 pub(crate) struct ServerInfo {
-    pub(crate) name: &'static str,
+    pub(crate) role: Role,
+    /// Two builds of Annulus are compared only in the same mode.
+    pub(crate) mode: &'static str,
+    /// What a cluster guarantees.
+    pub(crate) guarantee: Option<String>,
     /// What survives when its machine fails.
     pub(crate) keeps: &'static str,
     pub(crate) version: String,
-    pub(crate) command: String,
+    /// The command line of each node.
+    pub(crate) commands: Vec<String>,
     /// The I/O back end, if the server is a build of Annulus.
     pub(crate) backend: Option<Backend>,
 }
@@ -45,6 +57,8 @@ pub(crate) struct ServerInfo {
 /// The results of one workload.
 pub(crate) struct Compared {
     pub(crate) id: String,
+    /// The value of `--tls`, for clusters.
+    pub(crate) tls: Option<&'static str>,
     pub(crate) title: String,
     pub(crate) metric: Metric,
     pub(crate) entries: Vec<Entry>,
@@ -53,6 +67,7 @@ pub(crate) struct Compared {
 /// The result of one server under one workload.
 pub(crate) struct Entry {
     pub(crate) server: String,
+    pub(crate) info: ServerInfo,
     /// The median round, and the overwrites that ran during it.
     pub(crate) run: Run,
     pub(crate) writer: Option<Run>,
@@ -65,9 +80,16 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    pub(super) fn of_run(server: String, run: Run) -> Entry {
+    pub(super) fn of_run(server: String, role: Role, run: Run) -> Entry {
         let (rounds, limits, warnings) = Default::default();
-        Entry { server, run, writer: None, rounds, limits, memory_bytes: None, warnings }
+        let info = ServerInfo { role, ..ServerInfo::default() };
+        Entry { server, info, run, writer: None, rounds, limits, memory_bytes: None, warnings }
+    }
+
+    /// The least and the greatest value of a figure in all rounds.
+    pub(super) fn range(&self, metric: Metric) -> Option<(f64, f64)> {
+        let values = || self.rounds.iter().filter_map(|round| metric.of(round));
+        values().reduce(f64::min).zip(values().reduce(f64::max))
     }
 
     fn multiple(&self, name: &str) -> Option<String> {
@@ -77,37 +99,69 @@ impl Entry {
 }
 
 impl Compared {
-    fn chart(&self) -> Chart {
+    /// The chart of the servers with these roles.
+    fn chart(&self, roles: &[Role]) -> Chart {
         let bar = |it: &Entry| Some((it.server.clone(), self.metric.of(&it.run.summary)?));
-        let bars = self.entries.iter().filter_map(bar).collect();
-        Chart { title: self.title.clone(), metric: self.metric, bars }
+        let bars = self
+            .entries
+            .iter()
+            .filter(|it| roles.contains(&it.info.role))
+            .filter_map(bar)
+            .collect();
+        Chart { title: self.title.clone(), metric: self.metric, bars, own_bars: self.own().count() }
     }
 
-    /// One sentence that compares the first server with the best other one.
-    fn summary(&self) -> Option<String> {
-        let (metric, bars) = (self.metric, self.chart().bars);
-        let ((name, value), others) = bars.split_first()?;
+    fn own(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().filter(|entry| entry.info.role == Role::Own)
+    }
+
+    /// The servers with which an entry of Annulus is compared.
+    fn others<'a>(&'a self, own: &'a Entry) -> impl Iterator<Item = &'a Entry> {
+        self.entries.iter().filter(|other| match other.info.role {
+            Role::Own => false,
+            Role::Baseline => other.info.mode == own.info.mode,
+            Role::Other => true,
+        })
+    }
+
+    /// The ratios of the workload's figure and of the CPU time, between Annulus and each other server.
+    pub(crate) fn ratios(&self) -> Vec<Ratio> {
+        let mut metrics = vec![self.metric, Metric::Cpu];
+        metrics.dedup();
+        let pairs = || self.own().flat_map(|own| self.others(own).map(move |other| (own, other)));
+        let of_metric =
+            |metric| pairs().filter_map(move |(own, other)| Ratio::new(metric, own, other));
+        metrics.into_iter().flat_map(of_metric).collect()
+    }
+
+    /// For each entry of Annulus, one sentence that compares it with the best other server.
+    fn summary(&self) -> Vec<String> {
+        let metric = self.metric;
         let sign = if metric == Metric::Throughput { -1.0 } else { 1.0 };
         // The baseline counts only if there is no other database.
-        let rank = |bar: &(String, f64)| (bar.0 == BASELINE, sign * bar.1);
-        let best = others.iter().reduce(|one, two| if rank(two) < rank(one) { two } else { one });
-        let result = match best {
-            Some((other, its_value)) => format!(
-                "<strong>{:.2} times</strong> the {} of {}",
-                value / its_value,
-                metric.name(),
-                escape(other)
-            ),
-            None => format!("a {} of <strong>{}</strong>", metric.name(), metric.format(*value)),
+        let rank = |it: &Entry| {
+            (
+                it.info.role == Role::Baseline,
+                metric.of(&it.run.summary).map_or(f64::MAX, |it| sign * it),
+            )
         };
-        Some(format!("{}: {} has {result}.", escape(&self.title), escape(name)))
+        let sentence = |own: &Entry| {
+            let best =
+                self.others(own).reduce(|one, two| if rank(two) < rank(one) { two } else { one });
+            let value = metric.format(metric.of(&own.run.summary)?);
+            let result = match best.and_then(|other| Ratio::new(metric, own, other)) {
+                Some(ratio) => ratio.to_string(),
+                None => format!("{} has a {} of {value}", own.server, metric.name()),
+            };
+            Some(format!("{}: {result}.", self.title))
+        };
+        self.own().filter_map(sentence).collect()
     }
 
     /// A column for each server, and a row for each figure that a server has.
     fn table(&self) -> String {
         let range = |entry: &Entry| {
-            let values = || entry.rounds.iter().filter_map(|it| self.metric.of(it));
-            let (least, most) = (values().reduce(f64::min)?, values().reduce(f64::max)?);
+            let (least, most) = entry.range(self.metric)?;
             Some(format!("{}<br>to {}", self.metric.format(least), self.metric.format(most)))
         };
         let range_name = format!("{} in all rounds", self.metric.name());
@@ -142,6 +196,11 @@ impl Compared {
 
     fn details(&self) -> String {
         let mut html = format!("<h3>{}</h3>{}", escape(&self.title), self.table());
+        html += "<details><summary>All ratios</summary><ul>";
+        html.extend(
+            self.ratios().iter().map(|it| format!("<li>{}.</li>", escape(&it.to_string()))),
+        );
+        html += "</ul></details>";
         for limit in self.entries.iter().take(1).flat_map(|entry| &entry.limits) {
             let _ = write!(html, "<p class=\"unit\">{}</p>", escape(&limit.definition()));
         }
@@ -167,12 +226,18 @@ fn note(text: &str) -> String {
 impl Comparison {
     /// The charts without the baseline.
     pub(crate) fn headline_charts(&self) -> Vec<Chart> {
-        let mut charts: Vec<Chart> = self.workloads.iter().map(Compared::chart).collect();
+        let mut charts: Vec<Chart> =
+            self.workloads.iter().map(|it| it.chart(&[Role::Own, Role::Other])).collect();
         for chart in &mut charts {
-            chart.bars.retain(|(name, _)| name != BASELINE);
             chart.title.get_mut(..1).into_iter().for_each(str::make_ascii_uppercase);
         }
         charts
+    }
+
+    /// The name of each cluster, with what it guarantees.
+    pub(crate) fn guarantees(&self) -> impl Iterator<Item = (&str, &str)> {
+        let entries = self.workloads.iter().take(1).flat_map(|workload| &workload.entries);
+        entries.filter_map(|entry| Some((entry.server.as_str(), entry.info.guarantee.as_deref()?)))
     }
 
     pub(crate) fn to_html(&self) -> String {
@@ -182,32 +247,46 @@ impl Comparison {
              <style>{STYLE}{OWN_STYLE}</style><h1>Comparison</h1><p>{}</p><ul>",
             escape(&self.conditions.join(" "))
         );
-        let sentences = self.workloads.iter().filter_map(Compared::summary);
-        page.extend(sentences.map(|sentence| format!("<li>{sentence}</li>")));
-        page += "</ul>";
+        let sentences = self.workloads.iter().flat_map(Compared::summary);
+        page.extend(sentences.map(|sentence| format!("<li>{}</li>", escape(&sentence))));
+        page += "</ul><p class=\"unit\">A range in parentheses covers the ratios between all rounds.</p>";
+        for (server, guarantee) in self.guarantees() {
+            let _ =
+                write!(page, "<p><strong>{}</strong>: {}</p>", escape(server), escape(guarantee));
+        }
         page.extend(self.warnings.iter().map(|warning| note(&format!("Warning: {warning}"))));
-        let mut entries = self.workloads.iter().flat_map(|workload| &workload.entries);
+        let entries = self.workloads.iter().flat_map(|workload| &workload.entries);
         if entries.clone().any(|entry| !entry.warnings.is_empty()) {
             page += &note("Some measurements have warnings. They are listed below the tables.");
         }
         page += "<div class=\"charts\">";
-        page.extend(self.workloads.iter().map(|workload| workload.chart().to_html()));
+        page.extend(
+            self.workloads.iter().map(|workload| {
+                workload.chart(&[Role::Own, Role::Baseline, Role::Other]).to_html()
+            }),
+        );
         page += "</div><h2>Results</h2><p>The servers were measured alternately, and each result is from the \
                  median round. A <i>limit</i> is what this host achieves with bare network and disk I/O.</p>";
         page.extend(self.workloads.iter().map(Compared::details));
         page += "<h2>Versions and command lines</h2>";
-        if let Some(Entry { run, .. }) = entries.next() {
+        if let Some(Entry { run, .. }) = entries.clone().next() {
             let (host, began) = (escape(&run.host), escape(&run.began));
             let _ =
                 write!(page, "<p>{host}; {began}; annulus-bench {}</p>", env!("CARGO_PKG_VERSION"));
         }
-        for ServerInfo { name, keeps, version, command, .. } in &self.servers {
-            let _ = write!(
-                page,
-                "<p><strong>{name}</strong>: {}. After a power failure, it keeps {keeps}.<br><code>{}</code></p>",
-                escape(version),
-                escape(command)
-            );
+        let mut listed = Vec::new();
+        for Entry { server, info: ServerInfo { keeps, version, commands, .. }, .. } in entries {
+            if !commands.is_empty() && !listed.contains(&commands) {
+                listed.push(commands);
+                let (name, version) =
+                    (escape(server.split(' ').next().unwrap_or(server)), escape(version));
+                let _ = write!(
+                    page,
+                    "<p><strong>{name}</strong>: {version}. After a power failure, it keeps {keeps}."
+                );
+                page.extend(commands.iter().map(|it| format!("<br><code>{}</code>", escape(it))));
+                page += "</p>";
+            }
         }
         page + "</html>\n"
     }
@@ -218,28 +297,70 @@ mod tests {
     use super::*;
     use crate::report::Report;
 
-    fn compared(metric: Metric, results: &[(&str, f64)]) -> Compared {
-        let entry = |(server, value): &(&str, f64)| {
+    /// An entry whose rounds have these results. The first one is the median.
+    fn entry(server: &str, role: Role, values: &[f64]) -> Entry {
+        let round = |value: &f64| {
             let mut summary = Report::default().summary("", "");
             (summary.throughput_ops, summary.reads_us.p99) = (*value, *value);
-            let run = Run::new(&Report::default(), &summary, String::new(), String::new());
-            Entry::of_run((*server).to_owned(), run)
+            summary
         };
-        let entries = results.iter().map(entry).collect();
-        Compared { id: String::new(), title: "reads".to_owned(), metric, entries }
+        let rounds: Vec<Summary> = values.iter().map(round).collect();
+        let run = Run::new(&Report::default(), &rounds[0], String::new(), String::new());
+        Entry { rounds, ..Entry::of_run(server.to_owned(), role, run) }
+    }
+
+    fn compared(metric: Metric, entries: Vec<Entry>) -> Compared {
+        Compared { id: String::new(), tls: None, title: "reads".to_owned(), metric, entries }
     }
 
     #[test]
     fn summary_names_the_best_other_database_even_if_it_wins() {
-        let results = [("annulus", 100.0), (BASELINE, 900.0), ("a", 25.0), ("b", 200.0)];
+        let results = [
+            ("annulus", Role::Own, 100.0),
+            ("baseline", Role::Baseline, 900.0),
+            ("a", Role::Other, 25.0),
+            ("b", Role::Other, 200.0),
+        ];
         for (metric, count, expected) in [
-            (Metric::Throughput, 4, "<strong>0.50 times</strong> the throughput of b"),
-            (Metric::ReadP99, 4, "<strong>4.00 times</strong> the p99 latency of a"),
-            (Metric::Throughput, 2, "<strong>0.11 times</strong> the throughput of baseline"),
-            (Metric::ReadP99, 1, "a p99 latency of <strong>100 us</strong>"),
+            (Metric::Throughput, 4, "0.50 times the throughput of b (0.50 to 0.50)"),
+            (Metric::ReadP99, 4, "4.00 times the p99 latency of a (4.00 to 4.00)"),
+            (Metric::Throughput, 2, "0.11 times the throughput of baseline (0.11 to 0.11)"),
+            (Metric::ReadP99, 1, "a p99 latency of 100 us"),
         ] {
-            let summary = compared(metric, &results[..count]).summary();
-            assert_eq!(summary, Some(format!("reads: annulus has {expected}.")));
+            let entries =
+                results[..count].iter().map(|(name, role, it)| entry(name, *role, &[*it; 3]));
+            let summary = compared(metric, entries.collect()).summary();
+            assert_eq!(summary, [format!("reads: annulus has {expected}.")]);
         }
+    }
+
+    #[test]
+    fn ratio_is_claimed_only_if_enough_rounds_are_apart() {
+        for (rounds, expected) in [
+            (&[50.0, 40.0, 80.0][..], "a has 2.00 times the throughput of b (1.12 to 3.00)"),
+            (
+                &[50.0, 40.0, 90.0],
+                "no clear difference in throughput: their rounds overlap (1.00 to 3.00)",
+            ),
+            (&[50.0, 40.0], "requires at least 3 rounds"),
+        ] {
+            let entries =
+                vec![entry("a", Role::Own, &[100.0, 90.0, 120.0]), entry("b", Role::Other, rounds)];
+            let summary = compared(Metric::Throughput, entries).summary().concat();
+            assert!(summary.contains(expected), "{summary}");
+        }
+    }
+
+    #[test]
+    fn baseline_is_compared_only_in_the_same_mode() {
+        let entries =
+            [("a", Role::Own, "x"), ("b", Role::Baseline, "x"), ("c", Role::Baseline, "y")];
+        let entries = entries.map(|(name, role, mode)| {
+            let mut entry = entry(name, role, &[1.0]);
+            entry.info.mode = mode;
+            entry
+        });
+        let ratios = serde_json::json!(compared(Metric::Throughput, entries.into()).ratios());
+        assert!(ratios[0]["other"] == "b" && ratios[1].is_null(), "{ratios}");
     }
 }

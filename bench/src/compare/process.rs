@@ -1,0 +1,118 @@
+//! The processes of a comparison's servers.
+//!
+//! Invariant: a process runs in a directory of its own, without the user's configuration, and is killed when its
+//! [`Process`] is dropped.
+
+use std::fs::{self, File};
+use std::io;
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use super::words;
+use crate::run::{Failed, is_interrupted, now, shell_line};
+
+const POLL: Duration = Duration::from_millis(100);
+pub(super) const START_TIME_MAX: Duration = Duration::from_secs(60);
+
+pub(super) fn failed(message: String) -> Failed {
+    Failed { message, code: 3 }
+}
+
+#[expect(clippy::disallowed_methods, reason = "it waits for other processes")]
+pub(super) fn pause() -> Result<(), Failed> {
+    std::thread::sleep(POLL);
+    if is_interrupted() { Err(failed("interrupted".to_owned())) } else { Ok(()) }
+}
+
+pub(super) fn free_ports(count: usize) -> Result<Vec<u16>, Failed> {
+    let ports = || -> io::Result<_> {
+        let bind = |_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
+        let listeners = (0..count).map(bind).collect::<io::Result<Vec<_>>>()?;
+        listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
+    };
+    ports().map_err(|error| failed(format!("cannot find free ports: {error}")))
+}
+
+/// A command without the variables that could direct it to the user's own cluster.
+pub(super) fn isolated_command(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    for (variable, _) in std::env::vars_os() {
+        let name = variable.as_encoded_bytes();
+        if name.starts_with(b"ANNULUS_") || name.starts_with(b"ETCD_") {
+            command.env_remove(variable);
+        }
+    }
+    command.stdin(Stdio::null());
+    command
+}
+
+pub(super) struct Process {
+    child: Child,
+    log_path: PathBuf,
+    pub(super) command_line: String,
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // It may have ended by itself.
+        let _ = self.child.kill().and_then(|()| self.child.wait());
+    }
+}
+
+impl Process {
+    /// Creates `dir`, and starts the program in it.
+    pub(super) fn spawn(
+        program: &Path,
+        options: Vec<String>,
+        dir: &Path,
+        core: Option<usize>,
+    ) -> io::Result<Process> {
+        let mut line = core.map_or_else(Vec::new, |core| words(&format!("taskset -c {core}")));
+        line.push(program.to_string_lossy().into_owned());
+        line.extend(options);
+        let log_path = dir.join("output.txt");
+        let log = fs::create_dir_all(dir).and_then(|()| File::create(&log_path))?;
+        let mut command = isolated_command(Path::new(&line[0]));
+        command.args(&line[1..]).current_dir(dir).stdout(log.try_clone()?).stderr(log);
+        Ok(Process { child: command.spawn()?, log_path, command_line: shell_line(line) })
+    }
+
+    pub(super) fn id(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// The exit status and the reason that it has printed, if it has ended.
+    fn exit(&mut self) -> Option<String> {
+        let status = self.child.try_wait().ok()??;
+        let log = fs::read_to_string(&self.log_path).unwrap_or_default();
+        // A usage error is followed by the usage.
+        let reason =
+            log.lines().find(|line| line.starts_with("error:")).or(log.lines().next_back());
+        Some(format!("({status}): {}", reason.unwrap_or_default()))
+    }
+}
+
+/// Repeats `attempt` until it succeeds, while the processes of the server `name` start.
+pub(super) fn retry<R>(
+    name: &str,
+    processes: &mut [Process],
+    mut attempt: impl FnMut() -> io::Result<R>,
+) -> Result<R, Failed> {
+    let begin = now();
+    loop {
+        if let Some(exit) = processes.iter_mut().find_map(Process::exit) {
+            return Err(failed(format!("{name} failed to start {exit}")));
+        }
+        match attempt() {
+            Ok(result) => return Ok(result),
+            Err(error) if begin.elapsed() > START_TIME_MAX => {
+                return Err(failed(format!(
+                    "{name} is not ready after {START_TIME_MAX:?}: {error}"
+                )));
+            }
+            Err(_) => pause()?,
+        }
+    }
+}

@@ -9,6 +9,9 @@
 //! With a deadline a request carries the time that remains, counted from when it was due. One whose deadline
 //! passes before it is sent counts as not started. A later reply counts as late, not as goodput.
 //!
+//! A request *expires* if it has no result by its deadline, or when the run stops waiting for it. It stays in the
+//! percentiles with the time that it has waited. A request that fails earlier does not: it would lower them.
+//!
 //! Invariants: every request that was due is counted exactly once, as done, late, refused, possibly applied,
 //! failed or unsent. Every wait for the server is bounded by one of the `Timeouts`.
 
@@ -31,7 +34,7 @@ use mio::{Events, Interest, Poll, Token};
 use crate::accuracy::{Delays, ThreadTime};
 use crate::expiry::Expiries;
 use crate::keys::{Distribution, Stripe};
-use crate::report::{Kind, Report};
+use crate::report::Report;
 use crate::sizes::ValueSizes;
 use crate::target::{Reply, Target};
 use crate::trace::Feed;
@@ -180,32 +183,17 @@ pub(crate) fn measure<T: Target>(
     report.begin(source.begin);
     let thread_time = ThreadTime::read();
     if let Err(error) = drive(&mut source, &mut connections, &mut poll, report, &mut version_log) {
-        let is_silent = error.kind() == io::ErrorKind::TimedOut;
-        abandon(
-            &mut connections,
-            report,
-            if is_silent { "no response" } else { "connection lost" },
-        );
+        for connection in &mut connections {
+            source.abandon(connection, &error, report, &mut version_log);
+        }
         report.lost = Some(error.to_string());
     }
     let end = now();
     report.end(end);
     source.delays.set_thread_time(thread_time, end - source.begin);
     report.overdue_at_end = source.overdue_at_end;
-    report.unsent = source.count_unsent(end);
+    source.expire_unsent(end, report);
     Ok(source.delays)
-}
-
-/// Counts the outstanding requests as unsuccessful.
-fn abandon<T>(connections: &mut [Connection<T>], report: &mut Report, why: &str) {
-    for slot in connections.iter_mut().flat_map(|c| &mut c.slots).filter_map(Option::take) {
-        let why = why.to_owned();
-        let reply = match slot.kind {
-            Kind::Write => Reply::MayBeApplied(why),
-            Kind::Read | Kind::Scan => Reply::Refused(why),
-        };
-        report.unsuccessful(slot.kind, &reply);
-    }
 }
 
 /// Connects, and waits until all connections are ready.

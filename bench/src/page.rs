@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::page::chart::Metric;
 use crate::page::comparison::{Compared, Comparison, Entry, Role};
-use crate::page::plot::{Plot, escape, short, time};
-use crate::report::{Report, Summary};
+use crate::page::plot::{GAP, Plot, escape, short, time};
+use crate::report::{Kind, Report, Summary};
 
 /// A run as a page shows it.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -36,6 +36,9 @@ pub struct Run {
     /// Time line: seconds since the start; latency at p50, p99 and maximum, in microseconds; requests per
     /// second.
     steps: Vec<[f64; 5]>,
+    /// Failed requests per second in each step; empty if none failed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    errors: Vec<f64>,
 }
 
 impl Run {
@@ -49,27 +52,52 @@ impl Run {
                 .map(|it| point(-(1.0 - it.quantile_iterated_to()).log10(), it.value_iterated_to()))
                 .collect::<Vec<_>>()
         };
-        let kinds =
-            [("reads", &report.reads), ("writes", &report.writes), ("scans", &report.scans)];
-        let there = kinds.into_iter().filter(|(_, histogram)| !histogram.is_empty());
+        let kinds = Kind::NAMED.map(|(kind, name)| (name, report.latencies(Some(kind))));
+        let there = kinds.iter().filter(|(_, histogram)| !histogram.is_empty());
         let seconds = report.step_length().as_secs_f64();
         // The last step is incomplete: it would look like a drop.
         let is_whole = |index: usize| index == 0 || (index + 1) as f64 * seconds <= summary.seconds;
         let steps = report.steps.iter().enumerate().take_while(|(index, _)| is_whole(*index));
+        let rate = |count: u64| count as f64 / seconds.min(summary.seconds.max(1e-9));
         let steps = steps.map(|(index, step)| {
-            let at = |quantile: f64| step.latency.value_at_quantile(quantile) as f64 / 1000.0;
-            let most = step.latency.max() as f64 / 1000.0;
-            let rate = step.latency.len() as f64 / seconds.min(summary.seconds.max(1e-9));
-            [(index as f64 + 0.5) * seconds, at(0.5), at(0.99), most, rate].map(round)
+            let mut latency = step.latency.clone();
+            if let Some(expired) = report.step_errors.get(index).and_then(|it| it.expired.as_ref())
+            {
+                latency.add(expired).expect("equal bounds");
+            }
+            let at = |quantile: f64| latency.value_at_quantile(quantile) as f64 / 1000.0;
+            let most = latency.max() as f64 / 1000.0;
+            [(index as f64 + 0.5) * seconds, at(0.5), at(0.99), most, rate(step.latency.len())]
+                .map(round)
         });
+        let errors = report.step_errors.iter().filter(|_| summary.errors > 0);
         Run {
             command,
             began,
             host: host(),
             summary: summary.clone(),
-            percentiles: there.map(|(name, it)| (name.to_owned(), by_percentile(it))).collect(),
+            percentiles: there.map(|(name, it)| ((*name).to_owned(), by_percentile(it))).collect(),
             steps: steps.collect(),
+            errors: errors.map(|errors| round(rate(errors.count))).collect(),
         }
+    }
+
+    /// A column of latencies over time. A step has none if nothing completed or expired in it, or if most of its
+    /// requests failed: the latency of the others would hide the outage.
+    fn latency_line(&self, column: usize) -> Vec<(f64, f64)> {
+        let point = |(index, step): (usize, &[f64; 5])| {
+            let is_outage =
+                step[3] == 0.0 || self.errors.get(index).is_some_and(|errors| *errors > step[4]);
+            (step[0], if is_outage { GAP } else { step[column] })
+        };
+        self.steps.iter().enumerate().map(point).collect()
+    }
+
+    /// Completed requests per second over time and, if there are any, failed ones.
+    fn rate_lines(&self, names: [String; 2]) -> impl Iterator<Item = plot::Line> {
+        let completed = self.steps.iter().map(|step| (step[0], step[4])).collect();
+        let failed = self.steps.iter().zip(&self.errors).map(|(step, it)| (step[0], *it)).collect();
+        names.into_iter().zip([completed, failed]).take(if self.errors.is_empty() { 1 } else { 2 })
     }
 
     /// A name that distinguishes it from other runs on a page.
@@ -121,7 +149,7 @@ pub(crate) fn notes_of(page: &str) -> Vec<Notes> {
 }
 
 const STYLE: &str = "body{font:15px/1.5 system-ui,sans-serif;max-width:900px;margin:2em auto;padding:0 1em;\
-    color:#222}h2{margin:1.6em 0 .2em}svg{width:100%;font-size:12px}polyline{fill:none;stroke-width:1.6}\
+    color:#222}h2{margin:1.6em 0 .2em}svg{width:100%;font-size:12px}polyline{fill:none;stroke-width:1.6;stroke-linecap:round}\
     .axis line{stroke:#ddd}.axis text{fill:#555}.unit{margin:0;color:#555;font-size:12px}\
     .legend{margin:0 0 .4em}.legend span{margin-right:1.4em}.legend span:before{content:\"\";display:inline-block;\
     width:1.2em;height:3px;margin:0 .4em .25em 0;background:var(--c)}.wide{overflow-x:auto}\
@@ -243,18 +271,15 @@ pub(crate) fn cpu(run: &Run) -> Option<f64> {
 }
 
 fn plots(runs: &[Run]) -> [Plot<'static>; 3] {
-    let over_time = |run: &Run, column: usize| -> Vec<(f64, f64)> {
-        run.steps.iter().map(|step| (step[0], step[column])).collect()
-    };
     let numbered = |number: usize, run: &Run, what: &str| format!("{number}. {}{what}", run.name());
     let (mut percentiles, mut latencies, mut rates) = (Vec::new(), Vec::new(), Vec::new());
     match runs {
         [run] => {
             percentiles.clone_from(&run.percentiles);
             for (name, column) in [("p50", 1), ("p99", 2), ("max", 3)] {
-                latencies.push((name.to_owned(), over_time(run, column)));
+                latencies.push((name.to_owned(), run.latency_line(column)));
             }
-            rates.push(("all".to_owned(), over_time(run, 4)));
+            rates.extend(run.rate_lines(["all", "errors"].map(str::to_owned)));
         }
         _ => {
             for (number, run) in (1..).zip(runs) {
@@ -263,8 +288,10 @@ fn plots(runs: &[Run]) -> [Plot<'static>; 3] {
                         if run.percentiles.len() > 1 { format!(": {kind}") } else { String::new() };
                     percentiles.push((numbered(number, run, &what), points.clone()));
                 }
-                latencies.push((numbered(number, run, ": p99"), over_time(run, 2)));
-                rates.push((numbered(number, run, ""), over_time(run, 4)));
+                latencies.push((numbered(number, run, ": p99"), run.latency_line(2)));
+                rates.extend(
+                    run.rate_lines(["", ": errors"].map(|what| numbered(number, run, what))),
+                );
             }
         }
     }
@@ -292,7 +319,7 @@ fn plots(runs: &[Run]) -> [Plot<'static>; 3] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::Kind;
+    use crate::target::Reply;
     use std::time::{Duration, Instant};
 
     #[expect(clippy::disallowed_methods, reason = "a report is about wall-clock instants")]
@@ -341,6 +368,27 @@ mod tests {
         let run = run("a");
         assert_eq!(run.steps.len(), 8);
         assert!(run.steps.iter().all(|step| step[4] > 900.0), "{:?}", run.steps);
+    }
+
+    #[test]
+    fn outage_is_a_shaded_gap_and_never_a_low_latency() {
+        let (mut report, begin) =
+            (Report::new(crate::report::Timeline::Bounded), crate::run::now());
+        let at = |step: u32| begin + Duration::from_millis(250) * step;
+        report.begin(begin);
+        for step in [0, 2, 3, 4] {
+            report.done(Kind::Read, Duration::from_millis(1), at(step), true);
+        }
+        (0..2).for_each(|_| report.fail(Kind::Read, &Reply::NotStarted(String::new()), at(3)));
+        report.expire(Kind::Read, Duration::from_secs(1), at(4), 1);
+        report.end(at(6));
+        let run = Run::new(&report, &report.summary("", ""), String::new(), String::new());
+        let powers: Vec<String> =
+            run.latency_line(3).iter().map(|it| format!("{:.0}", it.1.log10())).collect();
+        assert_eq!(powers, ["3", "NaN", "3", "NaN", "6", "NaN"]);
+        let page = render(&[run]);
+        assert_eq!(page.matches("<rect class=\"gap\"").count(), 3);
+        assert!(page.contains(">errors</span>") && !page.contains("NaN"));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Results of a run: histograms, counts and a time line; as JSON, as an HDR log, as a page.
+//! Results of a run: histograms, counts and a time line; as JSON, as a table of percentiles, as a page.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,6 +17,12 @@ pub enum Kind {
     Write,
     /// Scan.
     Scan,
+}
+
+impl Kind {
+    /// All kinds with their names, in the order of their values.
+    pub(crate) const NAMED: [(Kind, &str); 3] =
+        [(Kind::Read, "reads"), (Kind::Write, "writes"), (Kind::Scan, "scans")];
 }
 
 /// Initial length of one step of the time line.
@@ -50,7 +56,27 @@ pub struct Step {
     pub latency: Histogram<u64>,
 }
 
+/// The failed requests of one step of the time line.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct StepErrors {
+    pub(crate) count: u64,
+    /// How long the expired requests had waited.
+    pub(crate) expired: Option<Histogram<u64>>,
+}
+
+impl StepErrors {
+    fn add(&mut self, other: &StepErrors) {
+        self.count += other.count;
+        if let Some(expired) = &other.expired {
+            self.expired.get_or_insert_with(step_histogram).add(expired).expect("equal bounds");
+        }
+    }
+}
+
 /// Results of one run.
+///
+/// The public histograms contain the completed requests. The percentiles of the summary also contain the expired
+/// ones: requests that got no result before their deadline, or before the run gave up on them.
 #[derive(Debug)]
 pub struct Report {
     axis: TimeAxis,
@@ -63,6 +89,8 @@ pub struct Report {
     pub writes: Histogram<u64>,
     /// Latencies of scans.
     pub scans: Histogram<u64>,
+    /// How long the expired requests had waited, by [`Kind`].
+    expired: [Histogram<u64>; 3],
     found: u64,
     not_started: u64,
     may_be_applied: u64,
@@ -80,6 +108,8 @@ pub struct Report {
     pub lost: Option<String>,
     /// The time line.
     pub steps: Vec<Step>,
+    /// One entry for each of `steps`.
+    pub(crate) step_errors: Vec<StepErrors>,
 }
 
 /// Percentiles of one histogram, in microseconds.
@@ -153,6 +183,15 @@ pub(crate) fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(100, 600_000_000_000, 3).expect("bounds are valid")
 }
 
+/// An empty histogram for a step of the time line, which is less precise.
+fn step_histogram() -> Histogram<u64> {
+    Histogram::new_with_bounds(1000, 600_000_000_000, 2).expect("bounds are valid")
+}
+
+fn nanos(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
+}
+
 impl Default for Report {
     fn default() -> Report {
         Report::new(Timeline::Fixed)
@@ -168,6 +207,7 @@ impl Report {
             reads: histogram(),
             writes: histogram(),
             scans: histogram(),
+            expired: std::array::from_fn(|_| histogram()),
             found: 0,
             not_started: 0,
             may_be_applied: 0,
@@ -180,6 +220,7 @@ impl Report {
             user_bytes: 0,
             lost: None,
             steps: Vec::new(),
+            step_errors: Vec::new(),
         }
     }
 
@@ -191,12 +232,20 @@ impl Report {
 
     /// Ends the measurement.
     pub fn end(&mut self, at: Instant) {
-        self.seconds = self.axis.begin.map_or(0.0, |begin| (at - begin).as_secs_f64());
+        self.seconds = self.since_begin(at).as_secs_f64();
+        if self.axis.timeline == Timeline::Bounded {
+            // An outage at the end of the run also has its steps.
+            self.step_at(self.since_begin(at));
+        }
+    }
+
+    fn since_begin(&self, at: Instant) -> Duration {
+        self.axis.begin.map_or(Duration::ZERO, |begin| at.saturating_duration_since(begin))
     }
 
     /// Records the reply to a request.
     pub fn done(&mut self, kind: Kind, latency: Duration, at: Instant, found: bool) {
-        let nanos = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
+        let nanos = nanos(latency);
         self.all.saturating_record(nanos);
         let own = match kind {
             Kind::Read => &mut self.reads,
@@ -205,8 +254,45 @@ impl Report {
         };
         own.saturating_record(nanos);
         self.found += u64::from(found && kind == Kind::Read);
-        let since = self.axis.begin.map_or(Duration::ZERO, |it| at.saturating_duration_since(it));
-        self.step_at(since).latency.saturating_record(nanos);
+        let step = self.step_at(self.since_begin(at));
+        self.steps[step].latency.saturating_record(nanos);
+    }
+
+    /// Keeps `count` requests in the percentiles that had no result after this time.
+    pub(crate) fn expire(&mut self, kind: Kind, waited: Duration, at: Instant, count: u64) {
+        self.expired[kind as usize].saturating_record_n(nanos(waited), count);
+        let step = self.step_at(self.since_begin(at));
+        let expired = self.step_errors[step].expired.get_or_insert_with(step_histogram);
+        expired.saturating_record_n(nanos(waited), count);
+    }
+
+    /// Like [`Report::unsuccessful`], and shows the error on the time line.
+    pub(crate) fn fail(&mut self, kind: Kind, reply: &Reply<'_>, at: Instant) {
+        self.unsuccessful(kind, reply);
+        let step = self.step_at(self.since_begin(at));
+        self.step_errors[step].count += 1;
+    }
+
+    pub(crate) fn expired_count(&self) -> u64 {
+        self.expired.iter().map(Histogram::len).sum()
+    }
+
+    fn completed(&self, kind: Option<Kind>) -> &Histogram<u64> {
+        match kind {
+            None => &self.all,
+            Some(Kind::Read) => &self.reads,
+            Some(Kind::Write) => &self.writes,
+            Some(Kind::Scan) => &self.scans,
+        }
+    }
+
+    /// The latencies of the completed and the expired requests, of one kind or of all.
+    pub(crate) fn latencies(&self, kind: Option<Kind>) -> Histogram<u64> {
+        let mut sum = self.completed(kind).clone();
+        let expired = kind
+            .map_or(&self.expired[..], |kind| std::slice::from_ref(&self.expired[kind as usize]));
+        expired.iter().for_each(|expired| sum.add(expired).expect("equal bounds"));
+        sum
     }
 
     /// Counts a request, also counted as done, whose reply came after the deadline.
@@ -233,7 +319,7 @@ impl Report {
             (&mut self.writes, &other.writes),
             (&mut self.scans, &other.scans),
         ];
-        for (own, others) in pairs {
+        for (own, others) in pairs.into_iter().chain(self.expired.iter_mut().zip(&other.expired)) {
             own.add(others).expect("equal bounds");
         }
         self.seconds = self.seconds.max(other.seconds);
@@ -256,7 +342,11 @@ impl Report {
             self.double_steps();
         }
         for (index, step) in (0..).zip(&other.steps) {
-            self.step_at(other.axis.step * index).latency.add(&step.latency).expect("equal bounds");
+            let own = self.step_at(other.axis.step * index);
+            self.steps[own].latency.add(&step.latency).expect("equal bounds");
+            if let Some(errors) = other.step_errors.get(index as usize) {
+                self.step_errors[own].add(errors);
+            }
         }
     }
 
@@ -269,11 +359,17 @@ impl Report {
             }
             self.steps.push(first);
         }
+        let join = |pair: &[StepErrors]| {
+            let mut sum = StepErrors::default();
+            pair.iter().for_each(|errors| sum.add(errors));
+            sum
+        };
+        self.step_errors = self.step_errors.chunks(2).map(join).collect();
         self.axis.step *= 2;
     }
 
-    /// The step that contains this time since the start.
-    fn step_at(&mut self, since: Duration) -> &mut Step {
+    /// The index of the step that contains this time since the start.
+    fn step_at(&mut self, since: Duration) -> usize {
         let index = |step: Duration| {
             usize::try_from(since.as_nanos() / step.as_nanos()).unwrap_or(usize::MAX)
         };
@@ -283,10 +379,12 @@ impl Report {
         }
         let index = index(self.axis.step).min(FIXED_STEPS_MAX);
         while self.steps.len() <= index {
-            let latency = Histogram::new_with_bounds(1000, 600_000_000_000, 2);
-            self.steps.push(Step { latency: latency.expect("bounds are valid") });
+            self.steps.push(Step { latency: step_histogram() });
         }
-        &mut self.steps[index]
+        if self.step_errors.len() <= index {
+            self.step_errors.resize_with(index + 1, StepErrors::default);
+        }
+        index
     }
 
     /// Counts a request that failed or was refused.
@@ -317,6 +415,8 @@ impl Report {
     pub fn summary(&self, target: &str, workload: &str) -> Summary {
         let ops = self.all.len();
         let rate = |count: u64| if self.seconds > 0.0 { count as f64 / self.seconds } else { 0.0 };
+        let percentiles =
+            |kind| Latency { count: self.completed(kind).len(), ..latency(&self.latencies(kind)) };
         Summary {
             target: target.to_owned(),
             workload: workload.to_owned(),
@@ -331,10 +431,10 @@ impl Report {
             throughput_ops: rate(ops),
             goodput_ops: rate(ops - self.late.min(ops)),
             hits: self.found as f64 / (self.reads.len().max(1)) as f64,
-            latency_us: latency(&self.all),
-            reads_us: latency(&self.reads),
-            writes_us: latency(&self.writes),
-            scans_us: latency(&self.scans),
+            latency_us: percentiles(None),
+            reads_us: percentiles(Some(Kind::Read)),
+            writes_us: percentiles(Some(Kind::Write)),
+            scans_us: percentiles(Some(Kind::Scan)),
             server: None,
             wrong: None,
             first_wrong: None,
@@ -348,8 +448,8 @@ impl Report {
     #[must_use]
     pub fn hdr_text(&self) -> String {
         let mut text = String::from("       Value     Percentile TotalCount 1/(1-Percentile)\n\n");
-        let mut count = 0;
-        for value in self.all.iter_quantiles(5) {
+        let (all, mut count) = (self.latencies(None), 0);
+        for value in all.iter_quantiles(5) {
             count += value.count_since_last_iteration();
             let quantile = value.quantile_iterated_to();
             let micros = value.value_iterated_to() as f64 / 1000.0;
@@ -358,10 +458,10 @@ impl Report {
         }
         text.push_str(&format!(
             "#[Mean    = {:12.3}, StdDeviation   = {:12.3}]\n#[Max     = {:12.3}, Total count    = {:12}]\n",
-            self.all.mean() / 1000.0,
-            self.all.stdev() / 1000.0,
-            self.all.max() as f64 / 1000.0,
-            self.all.len()
+            all.mean() / 1000.0,
+            all.stdev() / 1000.0,
+            all.max() as f64 / 1000.0,
+            all.len()
         ));
         text
     }

@@ -148,8 +148,10 @@ pub(crate) struct Measurement {
     pub(crate) began: String,
     #[serde(flatten)]
     pub(crate) summary: Summary,
-    /// Requests that were due and never sent. They are in no other figure.
+    /// Requests that were due and never sent. They are neither operations nor errors.
     unsent: u64,
+    /// Requests that got no result in time, including the unsent ones. The percentiles contain their waiting times.
+    expired: u64,
     /// In the workload `cas`: the completed writes that were not applied, because the key had changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     conflicts: Option<u64>,
@@ -175,6 +177,9 @@ impl Measurement {
         let first = summary.first_wrong.as_deref().unwrap_or(checked);
         let mut lines =
             Vec::from_iter(summary.wrong.map(|count| format!("wrong values: {count} ({first})")));
+        lines.extend((self.expired > 0).then(|| {
+            format!("the percentiles include {} requests without a result, with the time that each had waited", self.expired)
+        }));
         lines.extend(
             summary.reasons.iter().map(|(reason, count)| format!("{count} times: {reason}")),
         );
@@ -405,6 +410,7 @@ impl Session<'_> {
         let backend = self.backend.clone();
         Ok(Measurement {
             unsent: report.unsent,
+            expired: report.expired_count(),
             conflicts: (args.workload == Workload::Cas).then_some(report.conflicts),
             report,
             began,
@@ -422,7 +428,7 @@ fn unsent_warning(unsent: u64) -> Option<Warning> {
     (unsent > 0).then(|| Warning {
         code: "unsent",
         message: format!(
-            "{unsent} requests were due but could not be sent, so the real latency is higher than \
+            "{unsent} requests were due but could not be sent, so their latency is even higher than \
              reported; check the server, or set a lower --rate"
         ),
     })

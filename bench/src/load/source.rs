@@ -25,6 +25,8 @@ use replay::Unacknowledged;
 const DEADLINE_NONE: Duration = Duration::from_secs(30);
 /// Replaces a longer `Timeouts::catch_up` if the run was stopped early.
 const CATCH_UP_AFTER_STOP: Duration = Duration::from_secs(1);
+/// Unsent requests are recorded in at most this many groups, each with the wait of its first request.
+const UNSENT_GROUPS_MAX: u64 = 100_000;
 /// Maximum number of draws to find a suitable key.
 const DRAWS_MAX: usize = 10_000;
 /// Interval of checks for more requests while the reader of a trace is behind.
@@ -147,12 +149,58 @@ impl<'a> Source<'a> {
         self.scheduled(time).saturating_sub(self.sent)
     }
 
-    /// Number of requests that were due and will never be sent. Call it once, after the run.
-    pub(super) fn count_unsent(&mut self, time: Instant) -> u64 {
+    /// Counts the requests that were due and will never be sent. Call it once, after the run.
+    pub(super) fn expire_unsent(&mut self, time: Instant, report: &mut Report) {
         let (scheduled, overdue) = (self.scheduled(time), self.overdue(time));
-        match &mut self.extras.trace {
-            Some(feed) if overdue > 0 => replay::skip_until(feed, scheduled),
-            _ => overdue,
+        let mut expire = |kind, due: Instant, count| {
+            report.expire(kind, time.saturating_duration_since(due), time, count);
+            report.unsent = report.unsent.saturating_add(count);
+        };
+        if overdue == 0 {
+            return;
+        }
+        if let Some(mut feed) = self.extras.trace.take() {
+            replay::skip_until(&mut feed, scheduled, |kind, index| {
+                expire(kind, self.due_time(index), 1)
+            });
+            self.extras.trace = Some(feed);
+            return;
+        }
+        let group = overdue.div_ceil(UNSENT_GROUPS_MAX);
+        for index in (0..overdue.div_ceil(group)).map(|it| it * group) {
+            expire(self.draw_kind(), self.due_time(self.sent + index), group.min(overdue - index));
+        }
+    }
+
+    /// The kind of a request that is not sent.
+    fn draw_kind(&mut self) -> Kind {
+        let mix = self.load.mix;
+        match self.rng.unit() {
+            draw if draw < mix.scans => Kind::Scan,
+            draw if draw < mix.scans + mix.reads + mix.read_modify_writes => Kind::Read,
+            _ => Kind::Write,
+        }
+    }
+
+    /// Counts the outstanding requests of a connection that ended with `error` as unsuccessful.
+    pub(super) fn abandon<T>(
+        &mut self,
+        connection: &mut Connection<T>,
+        error: &io::Error,
+        report: &mut Report,
+        version_log: &mut Option<&mut VersionLog>,
+    ) {
+        let (time, is_silent) = (now(), error.kind() == io::ErrorKind::TimedOut);
+        let why = || if is_silent { "no response" } else { "connection lost" }.to_owned();
+        for slot in connection.slots.iter_mut().filter_map(Option::take) {
+            if is_silent && !self.has_expired(slot.intended, time) {
+                report.expire(slot.kind, time.saturating_duration_since(slot.intended), time, 1);
+            }
+            let reply = match slot.kind {
+                Kind::Write => Reply::MayBeApplied(why()),
+                Kind::Read | Kind::Scan => Reply::Refused(why()),
+            };
+            self.finish(&slot, &reply, time, report, version_log);
         }
     }
 
@@ -176,9 +224,18 @@ impl<'a> Source<'a> {
         if self.finished(time) {
             return None;
         }
-        let Some(rate) = self.load.rate else { return Some(time) };
-        let due = self.begin + Duration::from_secs_f64(self.sent as f64 / rate);
+        let due = if self.load.rate.is_some() { self.due_time(self.sent) } else { time };
         (due <= time).then_some(due)
+    }
+
+    /// When the request of an open loop with this index is due.
+    fn due_time(&self, index: u64) -> Instant {
+        self.begin + Duration::from_secs_f64(self.load.rate.map_or(0.0, |rate| index as f64 / rate))
+    }
+
+    /// Whether the deadline that the server knows has passed.
+    fn has_expired(&self, intended: Instant, time: Instant) -> bool {
+        time >= intended + self.load.deadline.unwrap_or(DEADLINE_NONE)
     }
 
     /// Whether the deadline of a request that was due at `intended` has passed.
@@ -205,9 +262,7 @@ impl<'a> Source<'a> {
         if self.extras.trace.as_ref().is_some_and(Feed::is_starved) {
             return Some(TRACE_POLL);
         }
-        let rate = self.load.rate?;
-        let due = self.begin + Duration::from_secs_f64(self.sent as f64 / rate);
-        Some(due.saturating_duration_since(time))
+        self.load.rate.map(|_| self.due_time(self.sent).saturating_duration_since(time))
     }
 
     /// Sends all due requests for which connections have free slots.
@@ -229,7 +284,7 @@ impl<'a> Source<'a> {
             let Some(intended) = self.due(time) else { break };
             if self.is_late(intended, time) {
                 self.sent += 1;
-                report.unsuccessful(Kind::Read, &Reply::NotStarted(UNSENT.to_owned()));
+                drop_late(self.draw_kind(), intended, time, report);
                 continue;
             }
             self.set_time(connection, time, intended);
@@ -447,6 +502,8 @@ impl<'a> Source<'a> {
             if self.is_late(slot.intended, time) {
                 report.late();
             }
+        } else if self.has_expired(slot.intended, time) {
+            report.expire(slot.kind, latency, time, 1);
         }
         let is_retried =
             self.load.sequential && self.retries > 0 && matches!(reply, Reply::NotStarted(_));
@@ -497,9 +554,15 @@ impl<'a> Source<'a> {
                     self.refused.push(slot.id);
                     return;
                 }
-                report.unsuccessful(slot.kind, reply);
+                report.fail(slot.kind, reply, time);
             }
-            other => report.unsuccessful(slot.kind, other),
+            other => report.fail(slot.kind, other, time),
         }
     }
+}
+
+/// Counts a request whose deadline has passed before it could be sent.
+fn drop_late(kind: Kind, intended: Instant, time: Instant, report: &mut Report) {
+    report.expire(kind, time - intended, time, 1);
+    report.fail(kind, &Reply::NotStarted(UNSENT.to_owned()), time);
 }

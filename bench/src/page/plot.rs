@@ -2,6 +2,7 @@
 //!
 //! Invariant: pure. Ticks are round numbers, and the legend is above the plot, never on it.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 const WIDTH: f64 = 860.0;
@@ -13,6 +14,9 @@ const BOTTOM: f64 = 44.0;
 /// Colours of the lines, in order.
 pub(super) const COLOURS: [&str; 8] =
     ["#1b6ca8", "#d1495b", "#2e8b57", "#8d6a9f", "#c77f1a", "#4a4a4a", "#17a2b8", "#a0522d"];
+
+/// The y value of a point that interrupts its line. The plot shades it.
+pub(super) const GAP: f64 = f64::NAN;
 
 /// A line: its name and its points.
 pub(super) type Line = (String, Vec<(f64, f64)>);
@@ -99,9 +103,12 @@ impl Plot<'_> {
         for ((name, _), colour) in self.lines.iter().zip(colours()) {
             let _ = write!(html, "<span style=\"--c:{colour}\">{}</span>", escape(name));
         }
+        let has_gaps = points().any(|point| point.1.is_nan());
+        let gaps =
+            if has_gaps { "; shaded where no request completed, or most failed" } else { "" };
         let _ = write!(
             html,
-            "</p><p class=\"unit\">{}</p><svg viewBox=\"0 0 {WIDTH} {HEIGHT}\" role=\"img\" \
+            "</p><p class=\"unit\">{}{gaps}</p><svg viewBox=\"0 0 {WIDTH} {HEIGHT}\" role=\"img\" \
              aria-label=\"{}\"><g class=\"axis\">",
             self.y_label, self.title
         );
@@ -138,11 +145,32 @@ impl Plot<'_> {
             "<text x=\"{middle}\" y=\"{low}\" text-anchor=\"middle\">{}</text></g>",
             self.x_label
         );
+        let mut shaded = BTreeSet::new();
         for ((_, points), colour) in self.lines.iter().zip(colours()) {
-            let path: Vec<String> =
-                points.iter().map(|(x, y)| format!("{:.1},{:.1}", x_of(*x), y_of(*y))).collect();
-            let _ = write!(html, "<polyline stroke=\"{colour}\" points=\"{}\"/>", path.join(" "));
+            for part in points.split(|point| point.1.is_nan()).filter(|part| !part.is_empty()) {
+                // A single point is visible only as a line to itself.
+                let part = part.iter().chain(part.first().filter(|_| part.len() == 1));
+                let path: Vec<String> =
+                    part.map(|(x, y)| format!("{:.1},{:.1}", x_of(*x), y_of(*y))).collect();
+                let _ =
+                    write!(html, "<polyline stroke=\"{colour}\" points=\"{}\"/>", path.join(" "));
+            }
+            // The points are in the middle of equal steps that begin at 0.
+            let half_step = points.first().map_or(0.0, |point| point.0);
+            for gap in points
+                .chunk_by(|one, two| one.1.is_nan() && two.1.is_nan())
+                .filter(|it| it[0].1.is_nan())
+            {
+                let left = x_of(gap[0].0 - half_step);
+                let width = x_of(x_max.min(gap[gap.len() - 1].0 + half_step)) - left;
+                shaded.insert(format!(
+                    "<rect class=\"gap\" x=\"{left:.1}\" y=\"{TOP}\" width=\"{width:.1}\" height=\"{}\" \
+                     fill=\"#d1495b\" opacity=\".15\"/>",
+                    HEIGHT - BOTTOM - TOP
+                ));
+            }
         }
+        html.extend(shaded);
         html.push_str("</svg>");
         html
     }

@@ -163,7 +163,7 @@ struct Step {
 
 impl Step {
     fn new(args: &SweepArgs, rate: f64, run: Measurement) -> Step {
-        let nanos = run.report.all.value_at_percentile(args.percentile);
+        let nanos = run.report.latencies(None).value_at_percentile(args.percentile);
         let scheduled = (rate * args.run.base.duration.as_secs_f64()).ceil();
         let sent = scheduled - run.report.overdue_at_end as f64;
         let has_wrong_values = run.summary.wrong.is_some_and(|count| count > 0);

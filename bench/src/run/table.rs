@@ -25,7 +25,7 @@ pub(super) fn table(measured: &Measurement) -> String {
         summary.may_be_applied
     ));
     if measured.unsent > 0 {
-        line(format_args!("{} unsent requests are missing from these figures", measured.unsent));
+        line(format_args!("{} unsent requests count only in the percentiles", measured.unsent));
     }
     if summary.late > 0 || summary.goodput_ops < summary.throughput_ops {
         line(format_args!(
@@ -44,7 +44,7 @@ pub(super) fn table(measured: &Measurement) -> String {
         ("scans", &summary.scans_us),
     ];
     for (name, row) in rows {
-        if row.count > 0 {
+        if row.max > 0.0 {
             line(format_args!("{}", latency_row(name, row)));
         }
     }

@@ -12,6 +12,7 @@ use super::fake_redis::with_server;
 use super::*;
 use crate::keys::{Distribution, Stripe};
 use crate::load::{self, Timeouts};
+use crate::report::Kind;
 use crate::resp::Resp;
 use crate::target::{Reply, Target, Write};
 
@@ -349,6 +350,28 @@ fn requests_that_a_slow_server_leaves_unsent_are_reported() {
         assert_eq!(json["unsent"], 100 - summary.ops, "{flags}");
         assert_eq!(json["warnings"][0]["code"], "unsent");
         assert!(table(&measured).contains("unsent requests"));
+        // Each was due within 100 ms, and was given up after 200 ms.
+        assert_eq!((measured.expired, summary.reads_us.count), (measured.unsent, summary.ops));
+        assert_eq!(measured.report.latencies(Some(Kind::Read)).len(), 100);
+        assert!(summary.reads_us.p50 > 99_000.0, "{summary:?}");
+    }
+}
+
+#[test]
+fn requests_that_expire_unsent_stay_in_the_percentiles() {
+    for flags in fixed_rate_loads(&trace_file(&"get,a\n".repeat(500))) {
+        let stall = |index| Some(Duration::from_millis(if index == 20 { 300 } else { 0 }));
+        let measured =
+            measure_slow(&format!("{flags} --deadline 50ms"), Timeouts::default(), stall);
+        let summary = &measured.summary;
+        assert!(
+            summary.not_started >= 79 && measured.expired == summary.not_started,
+            "{summary:?}"
+        );
+        assert!(
+            summary.latency_us.p50 > 49_000.0 && summary.reads_us.p50 > 49_000.0,
+            "{summary:?}"
+        );
     }
 }
 

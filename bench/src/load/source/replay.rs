@@ -6,8 +6,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use super::{Source, TRACE_POLL};
-use crate::annulus::UNSENT;
+use super::{Source, TRACE_POLL, drop_late};
 use crate::load::connection::{Connection, Outstanding};
 use crate::load::now;
 use crate::report::{Kind, Report};
@@ -78,7 +77,7 @@ impl Source<'_> {
                 request
             };
             if self.is_late(intended, time) {
-                report.unsuccessful(Kind::Read, &Reply::NotStarted(UNSENT.to_owned()));
+                drop_late(kind_of(request), intended, time, report);
             } else {
                 let serves = |index: &usize| connections[*index].target.serves(&self.key);
                 let Some(index) = ready.iter().position(serves).and_then(|at| ready.remove(at))
@@ -115,16 +114,14 @@ impl Source<'_> {
         intended: Instant,
         report: &mut Report,
     ) {
-        let (kind, size) = match request.operation {
-            Operation::Read => (Kind::Read, 0),
-            Operation::Delete => (Kind::Write, 0),
-            Operation::Write => {
-                (Kind::Write, request.value_size.unwrap_or_else(|| self.draw_size()))
-            }
+        let kind = kind_of(request);
+        let size = match request.operation {
+            Operation::Read | Operation::Delete => 0,
+            Operation::Write => request.value_size.unwrap_or_else(|| self.draw_size()),
         };
         if let Some((rejection, message)) = rejection(&connection.target, &self.key, size) {
             let reason = feed.reason(rejection, request.line, &message).to_owned();
-            return report.unsuccessful(kind, &Reply::Refused(reason));
+            return report.fail(kind, &Reply::Refused(reason), intended);
         }
         let write_id =
             if self.load.sequential { self.unacknowledged.insert(request, &self.key) } else { 0 };
@@ -149,23 +146,26 @@ impl Source<'_> {
     }
 }
 
-/// Skips the feed's requests before index `end` of the trace, and returns their number. It is a lower bound
-/// if the file is slow.
+fn kind_of(request: Request) -> Kind {
+    if request.operation == Operation::Read { Kind::Read } else { Kind::Write }
+}
+
+/// Skips the feed's requests before index `end` of the trace, and passes on the kind and the index of each. It ends
+/// early if the file is slow.
 #[expect(clippy::disallowed_methods, reason = "the measurement has ended, and this is no shard")]
-pub(super) fn skip_until(feed: &mut Feed, end: u64) -> u64 {
+pub(super) fn skip_until(feed: &mut Feed, end: u64, mut skipped: impl FnMut(Kind, u64)) {
     // The feed gets a constant time, so that this wait does not count as starvation.
-    let (begin, mut count) = (now(), 0);
+    let begin = now();
     while !feed.is_ended() && now() - begin < SKIP_TIME_MAX {
-        match feed.peek(begin).map(|(request, _)| request.index) {
-            Some(index) if index >= end => break,
-            Some(_) => {
+        match feed.peek(begin).map(|(request, _)| request) {
+            Some(request) if request.index >= end => break,
+            Some(request) => {
                 feed.advance();
-                count += 1;
+                skipped(kind_of(request), request.index);
             }
             None => std::thread::sleep(TRACE_POLL),
         }
     }
-    count
 }
 
 /// Why the server would not accept this key and value size, with a message.

@@ -17,6 +17,7 @@
 
 mod arrival;
 mod connection;
+mod failover;
 mod source;
 
 use std::collections::VecDeque;
@@ -28,8 +29,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use annulus_net::client::Tls;
-use mio::net::TcpStream;
-use mio::{Events, Interest, Poll, Token};
+use mio::{Events, Poll};
 
 use crate::accuracy::{Delays, ThreadTime};
 use crate::expiry::Expiries;
@@ -39,7 +39,8 @@ use crate::sizes::ValueSizes;
 use crate::target::{Reply, Target};
 use crate::trace::Feed;
 use crate::verify::VersionLog;
-use connection::Connection;
+use connection::{Connection, Socket, State};
+use failover::Failover;
 use source::Source;
 
 /// Mix of requests. Fractions add up to at most 1; the rest are plain writes.
@@ -114,6 +115,8 @@ pub(crate) struct Extras {
     pub(crate) expiries: Option<Expiries>,
     /// Requests that replace the mix and the keys of the load.
     pub(crate) trace: Option<Feed>,
+    /// If set, the run replaces connections that break, or that are silent for this long.
+    pub(crate) failover: Option<Duration>,
     pub(crate) timeouts: Timeouts,
 }
 
@@ -169,20 +172,25 @@ pub fn run<T: Target>(
 pub(crate) fn measure<T: Target>(
     load: &Load,
     extras: &mut Extras,
-    connect: impl FnMut(usize) -> T,
+    mut connect: impl FnMut(usize) -> T,
     report: &mut Report,
     mut version_log: Option<&mut VersionLog>,
 ) -> io::Result<Delays> {
     let mut poll = Poll::new()?;
-    let mut connections = open(load, connect, &mut poll)?;
+    let mut connections = open(load, &mut connect, &mut poll)?;
     for connection in &connections {
         let sizes = connection.target.check_sizes(load.key_size, load.value_size.1);
         sizes.map_err(|what| io::Error::new(io::ErrorKind::InvalidInput, what))?;
     }
+    // A preload must write every key, so it ends with a broken connection.
+    let timeout = extras.failover.filter(|_| !load.sequential);
+    let mut failover = timeout.map(|timeout| Failover::new(load, timeout, &mut connect));
     let mut source = Source::new(load, extras);
     report.begin(source.begin);
     let thread_time = ThreadTime::read();
-    if let Err(error) = drive(&mut source, &mut connections, &mut poll, report, &mut version_log) {
+    if let Err(error) =
+        drive(&mut source, &mut connections, &mut poll, &mut failover, report, &mut version_log)
+    {
         for connection in &mut connections {
             source.abandon(connection, &error, report, &mut version_log);
         }
@@ -204,34 +212,9 @@ fn open<T: Target>(
 ) -> io::Result<Vec<Connection<T>>> {
     let mut connections = Vec::with_capacity(load.connections);
     for index in 0..load.connections {
-        let address = load.addresses[index % load.addresses.len()];
-        let stream = std::net::TcpStream::connect(address)?;
-        stream.set_nodelay(true)?;
-        arrival::enable(stream.as_raw_fd());
-        let session = match &load.tls {
-            None => None,
-            Some((tls, hosts)) => {
-                let host = &hosts[index % hosts.len()];
-                Some(tls.handshake(&stream, host, &|| HANDSHAKE_TIMEOUT)?.into())
-            }
-        };
-        stream.set_nonblocking(true)?;
-        let mut stream = TcpStream::from_std(stream);
-        let interest = Interest::READABLE | Interest::WRITABLE;
-        poll.registry().register(&mut stream, Token(index), interest)?;
-        let mut connection = Connection {
-            stream,
-            tls: session,
-            target: connect(index),
-            out: Vec::new(),
-            out_sent: 0,
-            slots: vec![None; load.depth],
-            free: (0..u32::try_from(load.depth).expect("a depth fits 32 bits")).rev().collect(),
-            unsent: Vec::with_capacity(load.depth),
-            blocked: false,
-        };
-        connection.target.start(&mut connection.out);
-        connection.flush()?;
+        let socket = Socket::dial(load, index % load.addresses.len(), None)?;
+        let mut connection = Connection::start(socket, connect(index), load.depth)?;
+        connection.register(poll, index)?;
         connections.push(connection);
     }
     let mut input = vec![0; INPUT_SIZE];
@@ -246,9 +229,7 @@ fn open<T: Target>(
         }
         poll.poll(&mut events, Some(Duration::from_millis(50)))?;
         for connection in &mut connections {
-            connection.blocked = false;
-            connection.receive(&mut input, wall(), &mut |_, _| {})?;
-            connection.flush()?;
+            connection.shake_hands(&mut input)?;
         }
     }
     Ok(connections)
@@ -259,6 +240,7 @@ fn drive<T: Target>(
     source: &mut Source<'_>,
     connections: &mut [Connection<T>],
     poll: &mut Poll,
+    failover: &mut Option<Failover<'_, T>>,
     report: &mut Report,
     version_log: &mut Option<&mut VersionLog>,
 ) -> io::Result<()> {
@@ -269,23 +251,51 @@ fn drive<T: Target>(
     let mut follow: Vec<u64> = Vec::new();
     // Since when requests are outstanding without any reply.
     let mut silent_since = None;
+    let mut broken: Vec<(usize, io::Error)> = Vec::new();
     loop {
+        if let Some(failover) = failover {
+            failover.find_silent(connections, &mut broken);
+        }
+        for (index, error) in broken.drain(..) {
+            let Some(failover) = failover else { return Err(error) };
+            source.abandon(&mut connections[index], &error, report, version_log);
+            failover.close(index, &mut connections[index], &error, poll, report);
+            ready.retain(|it| *it != index);
+        }
+        if let Some(failover) = failover {
+            let was_blocked = ready.is_empty() || source.is_stalled;
+            if failover.reconnect(connections, &mut ready, poll, &mut input, report)?
+                && was_blocked
+                && load.rate.is_some()
+            {
+                source.slots_free_since = now();
+            }
+        }
         load.progress.answered.store(report.all.len(), Ordering::Relaxed);
         source.fill(connections, &mut ready, report, version_log);
-        for connection in &mut *connections {
-            connection.record_send_delays(source.slots_free_since);
-            connection.flush()?;
+        for (index, connection) in connections.iter_mut().enumerate() {
+            if connection.state != State::Closed {
+                connection.record_send_delays(source.slots_free_since);
+                if let Err(error) = connection.flush() {
+                    broken.push((index, error));
+                }
+            }
         }
-        let outstanding = connections.iter().any(|c| c.free.len() < c.slots.len());
+        if !broken.is_empty() {
+            continue;
+        }
+        let outstanding = connections.iter().any(Connection::has_outstanding);
         let sent_at = now();
         if source.finished(sent_at) && !outstanding {
             return Ok(());
         }
-        silent_since = outstanding.then(|| silent_since.unwrap_or(sent_at));
+        let is_waiting = outstanding || connections.iter().all(|it| it.state == State::Closed);
+        silent_since = is_waiting.then(|| silent_since.unwrap_or(sent_at));
         if !load.spin {
             // If no connection is free, only a reply allows the next request.
             let due = if ready.is_empty() { None } else { source.wait(now()) };
-            sleep(poll, due.map_or(SLEEP_MAX, |due| due.min(SLEEP_MAX)));
+            let longest = failover.as_ref().map_or(SLEEP_MAX, Failover::sleep_max);
+            sleep(poll, due.map_or(longest, |due| due.min(longest)));
         }
         match poll.poll(&mut events, Some(Duration::ZERO)) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
@@ -300,13 +310,22 @@ fn drive<T: Target>(
             let had_free = !connection.free.is_empty();
             let (wall_time, time) = (wall(), now());
             source.set_time(connection, time, time);
-            connection.receive(&mut input, wall_time, &mut |slot, reply| {
-                silent_since = None;
+            let mut has_reply = false;
+            let received = connection.receive(&mut input, wall_time, &mut |slot, reply| {
+                has_reply = true;
                 source.finish(&slot, &reply, time, report, version_log);
                 if slot.write_after && matches!(reply, Reply::Value(_) | Reply::Absent) {
                     follow.push(slot.id);
                 }
-            })?;
+            });
+            if has_reply {
+                (silent_since, connection.silent_since) = (None, None);
+            }
+            if let Err(error) = received {
+                follow.clear();
+                broken.push((index, error));
+                continue;
+            }
             for id in follow.drain(..) {
                 if version_log.as_ref().is_some_and(|version_log| version_log.is_writing(id)) {
                     continue;
@@ -316,7 +335,10 @@ fn drive<T: Target>(
             connection.target.forget_reads();
             // A connection that had nothing left to send may have refused writes to retry.
             let again = had_free && !source.refused.is_empty() && !ready.contains(&index);
-            if (!had_free || again) && !connection.free.is_empty() {
+            if (!had_free || again)
+                && !connection.free.is_empty()
+                && connection.state == State::Open
+            {
                 if (ready.is_empty() || source.is_stalled) && load.rate.is_some() {
                     source.slots_free_since = time;
                 }
@@ -326,6 +348,9 @@ fn drive<T: Target>(
         // With the time before the poll, a pause of the generator itself does not look like silence.
         if let Some(since) = silent_since {
             source.check_silence(since, sent_at)?;
+        }
+        if let Some(failover) = failover {
+            failover.polled_at = sent_at;
         }
     }
 }

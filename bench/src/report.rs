@@ -1,12 +1,16 @@
 //! Results of a run: histograms, counts and a time line; as JSON, as a table of percentiles, as a page.
 
+mod outages;
+
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
 use crate::target::Reply;
+pub(crate) use outages::Outages;
 
 /// Kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,6 +106,7 @@ pub struct Report {
     pub(crate) unsent: u64,
     /// Conditional writes that completed without writing, because the key had changed.
     pub(crate) conflicts: u64,
+    pub(crate) outages: Outages,
     reasons: BTreeMap<String, u64>,
     user_bytes: u64,
     /// Why the run ended early, if it did.
@@ -216,6 +221,7 @@ impl Report {
             overdue_at_end: 0,
             unsent: 0,
             conflicts: 0,
+            outages: Outages::default(),
             reasons: BTreeMap::new(),
             user_bytes: 0,
             lost: None,
@@ -233,6 +239,7 @@ impl Report {
     /// Ends the measurement.
     pub fn end(&mut self, at: Instant) {
         self.seconds = self.since_begin(at).as_secs_f64();
+        self.outages.end_pause(self.since_begin(at));
         if self.axis.timeline == Timeline::Bounded {
             // An outage at the end of the run also has its steps.
             self.step_at(self.since_begin(at));
@@ -254,7 +261,9 @@ impl Report {
         };
         own.saturating_record(nanos);
         self.found += u64::from(found && kind == Kind::Read);
-        let step = self.step_at(self.since_begin(at));
+        let since = self.since_begin(at);
+        self.outages.end_pause(since);
+        let step = self.step_at(since);
         self.steps[step].latency.saturating_record(nanos);
     }
 
@@ -271,6 +280,15 @@ impl Report {
         self.unsuccessful(kind, reply);
         let step = self.step_at(self.since_begin(at));
         self.step_errors[step].count += 1;
+        self.outages.error(self.since_begin(at).as_secs_f64());
+    }
+
+    pub(crate) fn node_lost(&mut self, address: SocketAddr, error: &std::io::Error, at: Instant) {
+        self.outages.lost(address, error.to_string(), self.since_begin(at).as_secs_f64());
+    }
+
+    pub(crate) fn node_reached(&mut self, address: SocketAddr, at: Instant) {
+        self.outages.reached(address, self.since_begin(at).as_secs_f64());
     }
 
     pub(crate) fn expired_count(&self) -> u64 {
@@ -323,6 +341,7 @@ impl Report {
             own.add(others).expect("equal bounds");
         }
         self.seconds = self.seconds.max(other.seconds);
+        self.outages.merge(&other.outages);
         self.found += other.found;
         self.not_started += other.not_started;
         self.may_be_applied += other.may_be_applied;

@@ -31,7 +31,7 @@ use crate::backend::Backend;
 use crate::limits::{Limits, Loop, Multiple};
 use crate::load::{Load, Until};
 use crate::page;
-use crate::report::{Report, Summary, Timeline};
+use crate::report::{Outages, Report, Summary, Timeline};
 use crate::terminal::{escape, print_message};
 use crate::trace::{self, Feed, Pass};
 use crate::verify::VALUE_SIZE_MIN;
@@ -155,6 +155,9 @@ pub(crate) struct Measurement {
     /// In the workload `cas`: the completed writes that were not applied, because the key had changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     conflicts: Option<u64>,
+    /// Present with `--failover`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failover: Option<Outages>,
     #[serde(flatten)]
     backend: Option<Backend>,
     generator: Accuracy,
@@ -183,6 +186,7 @@ impl Measurement {
         lines.extend(
             summary.reasons.iter().map(|(reason, count)| format!("{count} times: {reason}")),
         );
+        lines.extend(self.failover.iter().flat_map(Outages::lines));
         let ends = summary.lost.iter().chain(&self.trace_error);
         lines.extend(ends.map(|why| format!("the run ended early: {why}")));
         lines.extend(summary.interrupted.then(|| "the run was interrupted".to_owned()));
@@ -411,6 +415,7 @@ impl Session<'_> {
         Ok(Measurement {
             unsent: report.unsent,
             expired: report.expired_count(),
+            failover: self.command.failover.map(|_| report.outages.clone()),
             conflicts: (args.workload == Workload::Cas).then_some(report.conflicts),
             report,
             began,

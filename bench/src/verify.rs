@@ -2,7 +2,9 @@
 //!
 //! A value contains its key and version and is filled from both, so that any mixed-up, torn or stale value is
 //! detected. Invariant of the [`VersionLog`]: a read that began after version `a` was acknowledged and ended before
-//! version `b + 1` was sent may only return versions `a..=b`.
+//! version `b + 1` was sent may only return versions `a..=b`, or that of an abandoned write.
+
+use std::collections::BTreeSet;
 
 use crate::keys::{Stripe, mix};
 
@@ -40,6 +42,8 @@ pub struct VersionLog {
     acknowledged: Vec<u32>,
     /// Keys with a write in flight: a second one could be applied in either order.
     writing: Vec<bool>,
+    /// Ids and versions of the writes on lost connections.
+    abandoned: BTreeSet<(u64, u32)>,
     wrong: u64,
     first_wrong: Option<String>,
 }
@@ -58,7 +62,8 @@ impl VersionLog {
         let rows = vec![0; index(keys)];
         let writing = vec![false; index(keys)];
         let (sent, acknowledged) = (rows.clone(), rows);
-        VersionLog { stripe, sent, acknowledged, writing, wrong: 0, first_wrong: None }
+        let abandoned = BTreeSet::new();
+        VersionLog { stripe, sent, acknowledged, writing, abandoned, wrong: 0, first_wrong: None }
     }
 
     /// Adds rows up to this key, which is being inserted.
@@ -100,6 +105,11 @@ impl VersionLog {
         self.writing[index(id)] = false;
     }
 
+    /// Records a write whose connection was lost. A frozen node can still apply it after later writes.
+    pub(crate) fn abandon(&mut self, id: u64, version: u32) {
+        self.abandoned.insert((id, version));
+    }
+
     /// The minimum version that a read that starts now may return.
     #[must_use]
     pub fn floor(&self, id: u64) -> u32 {
@@ -113,7 +123,7 @@ impl VersionLog {
             None if floor == 0 => None,
             None => Some(format!("absent, but version {floor} was acknowledged")),
             Some(None) => Some("the value was never written to this key".to_owned()),
-            Some(Some(version)) if version < floor => {
+            Some(Some(version)) if version < floor && !self.abandoned.contains(&(id, version)) => {
                 Some(format!("version {version}, but {floor} was acknowledged"))
             }
             Some(Some(version)) if version > self.sent[index(id)] => {
@@ -137,6 +147,18 @@ impl VersionLog {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn abandoned_write_may_replace_a_later_one() {
+        let (mut version_log, mut value) = (VersionLog::new(Stripe::WHOLE, 1), Vec::new());
+        let versions = [(); 3].map(|()| version_log.next_version(0));
+        version_log.abandon(0, versions[0]);
+        for (version, wrong) in [(versions[0], 0), (versions[1], 1)] {
+            fill_value(0, version, 16, &mut value);
+            version_log.check(0, versions[2], Some(&value));
+            assert_eq!(version_log.verdict().0, wrong);
+        }
+    }
 
     #[test]
     fn wrong_replies_are_counted_by_kind() {

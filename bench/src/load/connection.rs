@@ -2,12 +2,13 @@
 
 use std::io::{self, Write as _};
 use std::os::fd::AsRawFd as _;
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use annulus_net::tls::TlsSession;
 use mio::net::TcpStream;
+use mio::{Interest, Poll, Token};
 
-use super::{arrival, now};
+use super::{HANDSHAKE_TIMEOUT, Load, arrival, now, wall};
 use crate::accuracy::Delay;
 use crate::report::Kind;
 use crate::target::{Reply, Target};
@@ -51,7 +52,50 @@ impl From<TlsSession> for Encryption {
     }
 }
 
+/// A new socket, after the handshake of TLS if the load uses it.
+pub(super) struct Socket {
+    stream: TcpStream,
+    tls: Option<Encryption>,
+}
+
+impl Socket {
+    /// Connects to the load's address with this index, and blocks meanwhile. `None` leaves the timeout to the kernel.
+    pub(super) fn dial(
+        load: &Load,
+        server: usize,
+        timeout: Option<Duration>,
+    ) -> io::Result<Socket> {
+        let address = &load.addresses[server];
+        let stream = match timeout {
+            Some(timeout) => std::net::TcpStream::connect_timeout(address, timeout)?,
+            None => std::net::TcpStream::connect(address)?,
+        };
+        stream.set_nodelay(true)?;
+        arrival::enable(stream.as_raw_fd());
+        let tls = match &load.tls {
+            None => None,
+            Some((tls, hosts)) => {
+                let left = || timeout.unwrap_or(HANDSHAKE_TIMEOUT);
+                Some(tls.handshake(&stream, &hosts[server % hosts.len()], &left)?.into())
+            }
+        };
+        stream.set_nonblocking(true)?;
+        Ok(Socket { stream: TcpStream::from_std(stream), tls })
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    Open,
+    /// It takes no new requests, and is replaced when it has all replies.
+    Draining,
+    Closed,
+}
+
 pub(super) struct Connection<T> {
+    pub(super) state: State,
+    /// Since when it has outstanding requests and no reply. Maintained only for a failover.
+    pub(super) silent_since: Option<Instant>,
     pub(super) stream: TcpStream,
     pub(super) tls: Option<Encryption>,
     pub(super) target: T,
@@ -66,6 +110,34 @@ pub(super) struct Connection<T> {
 }
 
 impl<T: Target> Connection<T> {
+    /// Begins the handshake of the protocol.
+    pub(super) fn start(socket: Socket, target: T, depth: usize) -> io::Result<Connection<T>> {
+        let mut connection = Connection {
+            state: State::Open,
+            silent_since: None,
+            stream: socket.stream,
+            tls: socket.tls,
+            target,
+            out: Vec::new(),
+            out_sent: 0,
+            slots: vec![None; depth],
+            free: (0..u32::try_from(depth).expect("a depth fits 32 bits")).rev().collect(),
+            unsent: Vec::with_capacity(depth),
+            blocked: false,
+        };
+        connection.target.start(&mut connection.out);
+        connection.flush()?;
+        Ok(connection)
+    }
+
+    /// Continues the handshake, and returns whether it is complete.
+    pub(super) fn shake_hands(&mut self, input: &mut [u8]) -> io::Result<bool> {
+        self.blocked = false;
+        self.receive(input, wall(), &mut |_, _| {})?;
+        self.flush()?;
+        Ok(self.target.ready())
+    }
+
     pub(super) fn flush(&mut self) -> io::Result<()> {
         self.target.flush(&mut self.out);
         let out = match &mut self.tls {
@@ -142,6 +214,18 @@ impl<T: Target> Connection<T> {
 }
 
 impl<T> Connection<T> {
+    pub(super) fn register(&mut self, poll: &Poll, index: usize) -> io::Result<()> {
+        poll.registry().register(
+            &mut self.stream,
+            Token(index),
+            Interest::READABLE | Interest::WRITABLE,
+        )
+    }
+
+    pub(super) fn has_outstanding(&self) -> bool {
+        self.state != State::Closed && self.free.len() < self.slots.len()
+    }
+
     pub(super) fn take(&mut self, slot: Outstanding) -> u32 {
         // The write of a read-modify-write may find all slots taken: it gets an additional one.
         let request = self.free.pop().unwrap_or_else(|| {

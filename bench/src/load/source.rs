@@ -196,6 +196,9 @@ impl<'a> Source<'a> {
             if is_silent && !self.has_expired(slot.intended, time) {
                 report.expire(slot.kind, time.saturating_duration_since(slot.intended), time, 1);
             }
+            if let (Some(version_log), Kind::Write) = (version_log.as_mut(), slot.kind) {
+                version_log.abandon(slot.id, slot.version);
+            }
             let reply = match slot.kind {
                 Kind::Write => Reply::MayBeApplied(why()),
                 Kind::Read | Kind::Scan => Reply::Refused(why()),

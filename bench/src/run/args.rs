@@ -196,6 +196,10 @@ pub(crate) struct RunCommand {
     /// Complete a write to a Redis target only when this many replicas have confirmed it (WAIT).
     #[arg(long, value_name = "N", requires = "target", conflicts_with = "group_items")]
     pub(super) wait_replicas: Option<u8>,
+    /// Survive the loss of a node: move a connection to another address if it breaks, or gets no response for this
+    /// long, such as 1s.
+    #[arg(long, value_name = "TIMEOUT", value_parser = humantime::parse_duration)]
+    pub(super) failover: Option<Duration>,
     #[arg(skip)]
     pub(super) login: LoginSource,
 }
@@ -241,6 +245,7 @@ impl From<&RunArgs> for RunCommand {
             page: None,
             reverse: false,
             wait_replicas: None,
+            failover: None,
             login: LoginSource::Environment,
         }
     }
@@ -371,6 +376,10 @@ pub(super) fn check(command: &RunCommand) -> Result<(), Failed> {
         (
             args.deadline.is_none_or(|time| (1..=3_600_000).contains(&time.as_millis())),
             "--deadline must be 1ms to 1h".to_owned(),
+        ),
+        (
+            command.failover.is_none_or(|time| (1..=3_600_000).contains(&time.as_millis())),
+            "--failover must be 1ms to 1h".to_owned(),
         ),
         (
             command.ttl.is_none_or(|ttl| (Duration::from_millis(1)..=TTL_MAX).contains(&ttl)),

@@ -397,6 +397,67 @@ fn hung_server_fails_every_kind_of_run() {
     }
 }
 
+/// Answers reads, one at a time, until the connection ends or `go_on` returns false for a request.
+fn serve_reads(mut client: std::net::TcpStream, mut go_on: impl FnMut() -> bool) {
+    while client.read(&mut [0; 1024]).is_ok_and(|size| size > 0) && go_on() {
+        let _ = client.write_all(b"$1\r\nx\r\n");
+    }
+}
+
+#[test]
+fn failover_moves_to_another_node_and_returns() {
+    for is_frozen in [false, true] {
+        let [home, other] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let addresses = [&home, &other].map(|it| it.local_addr().unwrap());
+        let timeout = if is_frozen { "500ms" } else { "1h" };
+        let flags =
+            format!("--target redis://{} --conns 1 --workload get --duration 1m", addresses[0]);
+        let command = command(&format!("{flags} --failover {timeout}"));
+        let mut session = Session::open(&command).unwrap();
+        session.loads[0].addresses = addresses.into();
+        let progress = Arc::clone(&session.loads[0].progress);
+        let measured = std::thread::scope(|scope| {
+            scope.spawn(|| serve_reads(other.accept().unwrap().0, || true));
+            scope.spawn(|| {
+                let client = home.accept().unwrap().0;
+                let _open = is_frozen.then(|| client.try_clone().unwrap());
+                serve_reads(client, || false);
+                // The first request that arrives at home again ends the run.
+                while !progress.is_stopped.load(Ordering::Relaxed) {
+                    serve_reads(home.accept().unwrap().0, || {
+                        progress.is_stopped.store(true, Ordering::Relaxed);
+                        true
+                    });
+                }
+            });
+            session.measure().unwrap()
+        });
+        let (summary, json) = (&measured.summary, serde_json::to_value(&measured).unwrap());
+        assert!(summary.lost.is_none() && summary.errors > 0, "{json}");
+        // On a stalled machine, the timeout can also end healthy connections.
+        assert!(is_frozen || (summary.errors == 1 && summary.ops > 0), "{json}");
+        assert_eq!(measured.expired > 0, is_frozen, "{json}");
+        let loss = &json["failover"]["losses"][0];
+        assert_eq!(loss["address"], addresses[0].to_string());
+        assert!(loss["back_seconds"].as_f64() > loss["lost_seconds"].as_f64(), "{json}");
+        assert!(table(&measured).contains("requests failed between"));
+    }
+}
+
+#[test]
+fn failover_ends_the_run_if_no_node_returns() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let target = format!("--target redis://{}", listener.local_addr().unwrap());
+    let command =
+        command(&format!("{target} --conns 1 --workload get --ops 1000000 --failover 1h"));
+    let mut session = Session::open(&command).unwrap();
+    session.workers[0].extras.timeouts.silence = Duration::from_millis(50);
+    let server = std::thread::spawn(move || drop(listener.accept()));
+    let summary = session.measure().unwrap().summary;
+    server.join().unwrap();
+    assert_eq!((summary.ops, exit_code(&summary)), (0, 3));
+}
+
 /// Reports every other write as not started, and limits keys to 5 bytes and values to 100.
 #[derive(Default)]
 struct Overloaded {

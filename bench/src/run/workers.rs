@@ -136,6 +136,7 @@ impl Worker {
                 ttl,
                 sizes: Some(args.value_size.clone()),
                 expiries,
+                failover: command.failover,
                 ..Extras::default()
             },
         }

@@ -286,6 +286,7 @@ fn drive<T: Target>(
         }
         let outstanding = connections.iter().any(Connection::has_outstanding);
         let sent_at = now();
+        report.tick(sent_at);
         if source.finished(sent_at) && !outstanding {
             return Ok(());
         }

@@ -1,5 +1,6 @@
 //! Results of a run: histograms, counts and a time line; as JSON, as a table of percentiles, as a page.
 
+pub(crate) mod intervals;
 mod outages;
 
 use std::collections::BTreeMap;
@@ -10,6 +11,7 @@ use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
 use crate::target::Reply;
+use intervals::{Interval, Recorder};
 pub(crate) use outages::Outages;
 
 /// Kind of request.
@@ -107,6 +109,8 @@ pub struct Report {
     /// Conditional writes that completed without writing, because the key had changed.
     pub(crate) conflicts: u64,
     pub(crate) outages: Outages,
+    /// Present while another thread follows the run.
+    pub(crate) recorder: Option<Recorder>,
     reasons: BTreeMap<String, u64>,
     user_bytes: u64,
     /// Why the run ended early, if it did.
@@ -222,6 +226,7 @@ impl Report {
             unsent: 0,
             conflicts: 0,
             outages: Outages::default(),
+            recorder: None,
             reasons: BTreeMap::new(),
             user_bytes: 0,
             lost: None,
@@ -232,18 +237,30 @@ impl Report {
 
     /// Starts the measurement, and discards earlier results.
     pub fn begin(&mut self, at: Instant) {
-        *self = Report::new(self.axis.timeline);
+        *self = Report { recorder: self.recorder.take(), ..Report::new(self.axis.timeline) };
         self.axis.begin = Some(at);
     }
 
     /// Ends the measurement.
     pub fn end(&mut self, at: Instant) {
         self.seconds = self.since_begin(at).as_secs_f64();
+        self.tick(at);
         self.outages.end_pause(self.since_begin(at));
         if self.axis.timeline == Timeline::Bounded {
             // An outage at the end of the run also has its steps.
             self.step_at(self.since_begin(at));
         }
+    }
+
+    /// Passes on the intervals that have ended, also if no request ends.
+    pub(crate) fn tick(&mut self, at: Instant) {
+        self.interval(at);
+    }
+
+    fn interval(&mut self, at: Instant) -> Option<&mut Interval> {
+        let recorder = self.recorder.as_mut()?;
+        recorder.advance(at);
+        Some(&mut recorder.current)
     }
 
     fn since_begin(&self, at: Instant) -> Duration {
@@ -265,6 +282,10 @@ impl Report {
         self.outages.end_pause(since);
         let step = self.step_at(since);
         self.steps[step].latency.saturating_record(nanos);
+        if let Some(interval) = self.interval(at) {
+            interval.record(kind, nanos, 1);
+            interval.completed += 1;
+        }
     }
 
     /// Keeps `count` requests in the percentiles that had no result after this time.
@@ -273,6 +294,9 @@ impl Report {
         let step = self.step_at(self.since_begin(at));
         let expired = self.step_errors[step].expired.get_or_insert_with(step_histogram);
         expired.saturating_record_n(nanos(waited), count);
+        if let Some(interval) = self.interval(at) {
+            interval.record(kind, nanos(waited), count);
+        }
     }
 
     /// Like [`Report::unsuccessful`], and shows the error on the time line.
@@ -280,6 +304,9 @@ impl Report {
         self.unsuccessful(kind, reply);
         let step = self.step_at(self.since_begin(at));
         self.step_errors[step].count += 1;
+        if let Some(interval) = self.interval(at) {
+            interval.errors += 1;
+        }
         self.outages.error(self.since_begin(at).as_secs_f64());
     }
 

@@ -13,6 +13,7 @@ mod meter;
 mod servers;
 pub(crate) mod sweep;
 mod table;
+mod watcher;
 mod workers;
 
 use std::io;
@@ -45,6 +46,7 @@ pub(crate) use meter::DISK_WRITES;
 use meter::Meter;
 use servers::{Driven, Servers, find, resolve};
 use table::table;
+use watcher::Watcher;
 use workers::{Worker, loads, preloading, run_all};
 
 /// A replay that waits for its file for more than this fraction of the time causes a warning.
@@ -371,6 +373,11 @@ impl Session<'_> {
         self.open_trace(Pass::Replay)?;
         let began = humantime::format_rfc3339_seconds(wall()).to_string();
         let before = self.meter.start();
+        let mut watcher = Watcher::new("run", self.command.progress);
+        if let Some(path) = &self.command.hdr_log {
+            let unwritable = |error| usage_error(format!("{}: {error}", path.display()));
+            watcher.create_log(path, wall()).map_err(unwritable)?;
+        }
         let core_times = CoreTimes::read();
         let (report, delays) = run_all(
             &self.loads,
@@ -378,6 +385,7 @@ impl Session<'_> {
             args.cores.as_ref(),
             &mut self.workers,
             self.timeline,
+            &mut watcher,
         )
         .map_err(|error| Failed::of(&error, &self.name))?;
         let generator = delays.summary(CoreTimes::read().steal_since(&core_times));
@@ -405,6 +413,10 @@ impl Session<'_> {
         warnings.extend(generator.warnings(&summary.latency_us, waiting));
         warnings.extend(server_warnings.into_iter().flatten());
         warnings.extend(listener_warning(&args.server_pid, &self.loads[0].addresses));
+        warnings.extend(watcher.log_error().map(|error| Warning {
+            code: "hdr_log",
+            message: format!("the file of --hdr-log is incomplete: {error}"),
+        }));
         warnings.extend(self.trace_warning(summary.seconds));
         warnings.extend(self.limits.iter().flat_map(|limits| limits.warnings(&page::host())));
         let kind = if self.loads[0].rate.is_some() { Loop::Open } else { Loop::Closed };
@@ -449,6 +461,7 @@ fn preload(session: &mut Session<'_>) -> Result<(), Failed> {
         args.cores.as_ref(),
         &mut session.workers,
         Timeline::Bounded,
+        &mut Watcher::new("preload", session.command.progress),
     )
     .map_err(|error| Failed::of(&error, "preload"))?;
     if let Some(error) = session.trace_error() {

@@ -200,6 +200,13 @@ pub(crate) struct RunCommand {
     /// long, such as 1s.
     #[arg(long, value_name = "TIMEOUT", value_parser = humantime::parse_duration)]
     pub(super) failover: Option<Duration>,
+    /// Write an HdrHistogram interval log to this file: one histogram of nanoseconds per second for each of the
+    /// tags reads, writes and scans.
+    #[arg(long, value_name = "FILE")]
+    pub(super) hdr_log: Option<PathBuf>,
+    /// Print the throughput, latency and errors of every second to stderr.
+    #[arg(long)]
+    pub(super) progress: bool,
     #[arg(skip)]
     pub(super) login: LoginSource,
 }
@@ -246,6 +253,8 @@ impl From<&RunArgs> for RunCommand {
             reverse: false,
             wait_replicas: None,
             failover: None,
+            hdr_log: None,
+            progress: false,
             login: LoginSource::Environment,
         }
     }
@@ -402,9 +411,10 @@ pub(super) fn check(command: &RunCommand) -> Result<(), Failed> {
     ];
     match rules.into_iter().find(|(holds, _)| !holds) {
         Some((_, rule)) => Err(usage_error(rule)),
-        None => {
-            check_paths([&command.trace, &command.limits, &args.tls_ca], [&args.html, &args.hdr])
-        }
+        None => check_paths(
+            [&command.trace, &command.limits, &args.tls_ca],
+            [&args.html, &args.hdr, &command.hdr_log],
+        ),
     }
 }
 

@@ -30,9 +30,9 @@ fn directory_of(path: &Path) -> &Path {
 }
 
 /// Refuses an output that has no directory, or that would replace an input or another output. The input `-` is stdin.
-pub(crate) fn check_paths<const N: usize>(
+pub(crate) fn check_paths<const N: usize, const M: usize>(
     inputs: [&Option<PathBuf>; N],
-    outputs: [&Option<PathBuf>; 2],
+    outputs: [&Option<PathBuf>; M],
 ) -> Result<(), Failed> {
     let of_input =
         |path: &PathBuf| identity(if path == "-" { Path::new("/dev/stdin") } else { path });

@@ -55,7 +55,7 @@ fn for_sweep(flag: Arg) -> Arg {
         "html" => {
             flag.help("Write an HTML page that plots latency against throughput to this file")
         }
-        "ops" | "trace" | "hdr" | "add" => flag.hide(true),
+        "ops" | "trace" | "hdr" | "hdr_log" | "add" => flag.hide(true),
         _ => flag,
     }
 }
@@ -81,6 +81,7 @@ fn check(args: &SweepArgs) -> Result<(), Failed> {
         ((1.0..=1e9).contains(&first), "--rate must be 1 to 1000000000"),
         (args.max_rate.is_none_or(|max| max >= first), "--max-rate must be at least --rate"),
         (!base.duration.is_zero(), "--duration must be above 0"),
+        (args.run.hdr_log.is_none(), "sweep does not support --hdr-log; use it with `run`"),
         (
             base.ops.is_none() && args.run.trace.is_none() && base.hdr.is_none() && !base.add,
             "sweep does not support --ops, --trace, --hdr and --add; use them with `run`",

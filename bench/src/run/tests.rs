@@ -202,6 +202,34 @@ fn measure_fake(flags: &str) -> (Result<Measurement, Failed>, Vec<String>) {
     with_server(|url| measure(&command(&format!("--target {url} {flags}"))))
 }
 
+#[test]
+fn interval_log_has_a_tag_for_each_kind_of_request() {
+    use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
+
+    let file = trace_file("");
+    let flags =
+        format!("--workload a --cores 0,0 --conns 2 --ops 200 --hdr-log {}", file.path().display());
+    let summary = measure_fake(&flags).0.unwrap().summary;
+    let log = std::fs::read(file.path()).unwrap();
+    let (mut maxima, mut has_start) = (std::collections::BTreeMap::<_, f64>::new(), false);
+    for entry in IntervalLogIterator::new(&log) {
+        match entry.unwrap() {
+            LogEntry::Interval(it) => {
+                // The cookie of a compressed histogram.
+                assert!(it.encoded_histogram().starts_with("HISTF"));
+                let max = maxima.entry(it.tag().unwrap().as_str()).or_default();
+                *max = max.max(it.max());
+            }
+            LogEntry::StartTime(_) => has_start = true,
+            LogEntry::BaseTime(_) => {}
+        }
+    }
+    assert!(has_start && maxima.len() == 2, "{maxima:?}");
+    for (tag, latency) in [("reads", summary.reads_us), ("writes", summary.writes_us)] {
+        assert!((maxima[tag] - latency.max / 1000.0).abs() < 0.001, "{maxima:?} {latency:?}");
+    }
+}
+
 fn trace_file(text: &str) -> tempfile::NamedTempFile {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, text).unwrap();

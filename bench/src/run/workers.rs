@@ -1,6 +1,6 @@
 //! Divides the load of a run among threads, runs the threads and merges their results.
 
-use std::io::{self, IsTerminal as _};
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,6 +11,7 @@ use core_affinity::CoreId;
 
 use super::args::threads;
 use super::servers::Driven;
+use super::watcher::Watcher;
 use super::{Cores, RunArgs, RunCommand, is_interrupted, now};
 use crate::accuracy::Delays;
 use crate::etcd::Etcd;
@@ -19,6 +20,7 @@ use crate::items::SortedSets;
 use crate::keys::Stripe;
 use crate::load::{self, Extras, Load, Until};
 use crate::memcached::Memcached;
+use crate::report::intervals::{Collector, Recorder};
 use crate::report::{Report, Timeline};
 use crate::resp::Resp;
 use crate::resp::wait::Waiting;
@@ -27,9 +29,8 @@ use crate::verify::VersionLog;
 
 /// Minimum number of outstanding requests per connection while keys are preloaded.
 const PRELOAD_DEPTH: usize = 16;
-/// Interval of checks whether the run is to end, and of progress messages.
+/// Interval of checks whether the run is to end, and for new intervals.
 const WATCH: Duration = Duration::from_millis(50);
-const SHOW: Duration = Duration::from_secs(1);
 
 /// The load of one thread.
 pub(super) fn loads(
@@ -91,32 +92,21 @@ pub(super) fn preloading(load: &Load, args: &RunArgs, index: usize) -> Load {
     }
 }
 
-/// Shows the progress on a terminal, and ends the loads at ^C.
+/// Passes the intervals to the watcher, and ends the loads at ^C.
 #[expect(clippy::disallowed_methods, reason = "a thread that looks now and then, and is no shard")]
-fn watch(loads: &[Load], ended: &AtomicBool) {
-    let is_watched = io::stderr().is_terminal();
-    let begin = now();
-    let mut before = (0, begin);
-    while !ended.load(Ordering::Relaxed) {
+fn watch(loads: &[Load], ended: &AtomicBool, mut collector: Collector, watcher: &mut Watcher) {
+    let mut has_ended = false;
+    while !has_ended {
         std::thread::sleep(WATCH);
+        has_ended = ended.load(Ordering::Acquire);
         if is_interrupted() {
             loads.iter().for_each(|load| load.progress.is_stopped.store(true, Ordering::Relaxed));
         }
-        let (time, (count, since)) = (now(), before);
-        if is_watched && time - since >= SHOW {
-            let answered = |load: &Load| load.progress.answered.load(Ordering::Relaxed);
-            let all: u64 = loads.iter().map(answered).sum();
-            let rate = all.saturating_sub(count) as f64 / (time - since).as_secs_f64();
-            eprint!(
-                "\r{:.0} s, {all} completed, {rate:.0} ops/s\x1b[K",
-                (time - begin).as_secs_f64()
-            );
-            before = (all, time);
+        while let Some(interval) = collector.take() {
+            watcher.add(&interval);
         }
     }
-    if is_watched {
-        eprint!("\r\x1b[K");
-    }
+    watcher.clear_status();
 }
 
 /// The state of a load thread that lasts from the preload through all measurements.
@@ -150,14 +140,16 @@ pub(super) fn run_all(
     cores: Option<&Cores>,
     workers: &mut [Worker],
     timeline: Timeline,
+    watcher: &mut Watcher,
 ) -> io::Result<(Report, Delays)> {
-    let one = |index: usize, worker: &mut Worker| -> io::Result<_> {
+    let one = |index: usize, worker: &mut Worker, recorder: Option<Recorder>| -> io::Result<_> {
         if let Some(&id) = cores.and_then(|cores| cores.0.get(index))
             && !core_affinity::set_for_current(CoreId { id })
         {
             eprintln!("annulus-bench: could not pin a thread to core {id}");
         }
         let mut report = Report::new(timeline);
+        report.recorder = recorder;
         let (load, extras, log) = (&loads[index], &mut worker.extras, worker.version_log.as_mut());
         let delays = match driven {
             Driven::Annulus(plan) => {
@@ -178,22 +170,28 @@ pub(super) fn run_all(
             }
         };
         extras.trace.iter_mut().for_each(Feed::close);
+        report.recorder = None;
         Ok((report, delays?))
     };
     let ended = AtomicBool::new(false);
+    let (collector, mut recorders) =
+        Collector::new(if watcher.needs_intervals() { loads.len() } else { 0 }, now());
     let parts = std::thread::scope(|scope| {
         let one = &one;
-        scope.spawn(|| watch(loads, &ended));
+        scope.spawn(|| watch(loads, &ended, collector, watcher));
         // Collected before the first join, so that all threads run at once.
         let threads: Vec<_> = workers
             .iter_mut()
             .enumerate()
-            .map(|(index, worker)| scope.spawn(move || one(index, worker)))
+            .map(|(index, worker)| {
+                let recorder = recorders.pop();
+                scope.spawn(move || one(index, worker, recorder))
+            })
             .collect();
         let parts =
             threads.into_iter().map(std::thread::ScopedJoinHandle::join).collect::<Vec<_>>();
         // The watching thread must also end after a panic.
-        ended.store(true, Ordering::Relaxed);
+        ended.store(true, Ordering::Release);
         let parts = parts.into_iter().map(|part| part.expect("a load thread does not panic"));
         parts.collect::<io::Result<Vec<_>>>()
     })?;

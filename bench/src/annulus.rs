@@ -10,6 +10,8 @@
 //! A request carries the time until its deadline. Later replies are still returned: the load loop decides how
 //! to count them.
 
+pub(crate) mod batches;
+
 use std::collections::VecDeque;
 use std::io::{self, Read, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -38,6 +40,8 @@ use crate::target::{Reply, Target, Write};
 /// Remaining time of requests if the load has no deadline.
 const DEADLINE: Instant = Instant(30_000_000_000);
 const BEGIN: Instant = Instant(0);
+/// The token of a request is not sent: the server computes its own.
+const UNSENT_TOKEN: Token = Token::MIN;
 /// Timeout of each step towards a WELCOME.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Error of a request that was not sent in time.
@@ -268,6 +272,37 @@ impl Plan {
         }
     }
 
+    fn get<'a>(&self, key: &'a [u8]) -> Operation<'a> {
+        Operation::Get(Get {
+            token: UNSENT_TOKEN,
+            namespace: self.namespace,
+            key,
+            level: self.read_level,
+            primary: Level::Default,
+            max_staleness_ms: 0,
+            flags: OperationFlags::NO_CONTEXT,
+        })
+    }
+
+    fn put<'a>(
+        &self,
+        key: &'a [u8],
+        value: &'a [u8],
+        ttl: Ttl,
+        condition: Condition,
+    ) -> Operation<'a> {
+        let options =
+            WriteOptions { level: self.write_level, condition, ..WriteOptions::default() };
+        Operation::Put(Put {
+            token: UNSENT_TOKEN,
+            namespace: self.namespace,
+            key,
+            value: value.into(),
+            ttl,
+            options,
+        })
+    }
+
     fn lane_of(&self, key: &[u8]) -> u32 {
         let token = match self.items {
             Some(items) => Token::of_group(self.namespace, &items.group_of(key), self.hash_seed),
@@ -323,32 +358,15 @@ impl Annulus {
     /// Sends, unless the window is full or the server has announced that it closes the connection.
     fn try_send(&mut self, held: &Request<'_>, out: &mut Vec<u8>) -> bool {
         let plan = &self.plan;
-        let token = Token::MIN; // Not sent: the server makes its own.
+        let token = UNSENT_TOKEN;
         let namespace = plan.namespace;
         let item_request = plan.items.map(|items| item_request(items, plan.read_level, held));
         let key = item_request.as_deref().unwrap_or(held.key);
         let outgoing = match held.requested {
-            RequestKind::Get => Outgoing::Operation(Operation::Get(Get {
-                token,
-                namespace,
-                key,
-                level: plan.read_level,
-                primary: Level::Default,
-                max_staleness_ms: 0,
-                flags: OperationFlags::NO_CONTEXT,
-            })),
-            RequestKind::Put(ttl) => Outgoing::Operation(Operation::Put(Put {
-                token,
-                namespace,
-                key,
-                value: held.value.into(),
-                ttl,
-                options: WriteOptions {
-                    level: plan.write_level,
-                    condition: held.condition,
-                    ..WriteOptions::default()
-                },
-            })),
+            RequestKind::Get => Outgoing::Operation(plan.get(key)),
+            RequestKind::Put(ttl) => {
+                Outgoing::Operation(plan.put(key, held.value, ttl, held.condition))
+            }
             RequestKind::Delete => Outgoing::Operation(Operation::Delete(Delete {
                 token,
                 namespace,

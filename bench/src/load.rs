@@ -19,6 +19,7 @@ mod arrival;
 mod connection;
 mod failover;
 mod source;
+mod values;
 
 use std::collections::VecDeque;
 use std::io;
@@ -117,6 +118,10 @@ pub(crate) struct Extras {
     pub(crate) trace: Option<Feed>,
     /// If set, the run replaces connections that break, or that are silent for this long.
     pub(crate) failover: Option<Duration>,
+    /// An open loop schedules this many operations at the same time, on one connection.
+    pub(crate) batch: Option<u16>,
+    /// By how much values compress; without it, they are slices of the same random bytes.
+    pub(crate) compression_ratio: Option<f64>,
     pub(crate) timeouts: Timeouts,
 }
 

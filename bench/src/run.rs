@@ -21,7 +21,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use clap::ValueEnum as _;
 use serde::Serialize;
@@ -47,7 +47,7 @@ use meter::Meter;
 use servers::{Driven, Servers, find, resolve};
 use table::table;
 use watcher::Watcher;
-use workers::{Worker, loads, preloading, run_all};
+use workers::{Worker, loads, preloading, run_all, warming_up};
 
 /// A replay that waits for its file for more than this fraction of the time causes a warning.
 const STARVED_FRACTION_MAX: f64 = 0.01;
@@ -157,6 +157,9 @@ pub(crate) struct Measurement {
     /// In the workload `cas`: the completed writes that were not applied, because the key had changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     conflicts: Option<u64>,
+    /// Operations in each request, with `--batch`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    batch: Option<u16>,
     /// Present with `--failover`.
     #[serde(skip_serializing_if = "Option::is_none")]
     failover: Option<Outages>,
@@ -272,6 +275,7 @@ impl Session<'_> {
         let limits = command.limits.as_deref().map(load_limits).transpose()?;
         let Servers { name, addresses, tls, driven, backend } = find(command)?;
         let mut loads = loads(args, &addresses, tls.as_ref());
+        loads.iter_mut().for_each(|load| load.depth *= command.batch_size());
         if command.trace.is_some() {
             // The threads get unequal shares of a trace, so each follows the schedule of the whole trace.
             for load in &mut loads {
@@ -284,13 +288,34 @@ impl Session<'_> {
         }
         let timeline = Timeline::Bounded;
         let nodes = if let Driven::Annulus(plan) = &driven { Some(plan.node_count) } else { None };
-        let meter = Meter { pids: args.server_pid.clone(), admin, nodes, depth: args.depth };
+        let meter = Meter { pids: args.server_pid.clone(), admin, nodes, depth: loads[0].depth };
         let mut session =
             Session { command, name, driven, backend, meter, limits, loads, workers, timeline };
         if args.preload || args.verify {
             preload(&mut session)?;
         }
+        if let Some(time) = command.warmup {
+            session.warm_up(time)?;
+        }
         Ok(session)
+    }
+
+    fn warm_up(&mut self, time: Duration) -> Result<(), Failed> {
+        let loads: Vec<Load> = self.loads.iter().map(|load| warming_up(load, time)).collect();
+        let (cores, mut watcher) =
+            (self.command.base.cores.as_ref(), Watcher::new("warm-up", self.command.progress));
+        let (report, _) = run_all(
+            &loads,
+            &self.driven,
+            cores,
+            &mut self.workers,
+            Timeline::Bounded,
+            &mut watcher,
+        )
+        .map_err(|error| Failed::of(&error, "warm-up"))?;
+        report
+            .lost
+            .map_or(Ok(()), |lost| Err(Failed { message: format!("warm-up: {lost}"), code: 3 }))
     }
 
     /// Starts to read the trace from its beginning, if there is one.
@@ -427,6 +452,7 @@ impl Session<'_> {
         Ok(Measurement {
             unsent: report.unsent,
             expired: report.expired_count(),
+            batch: self.command.batch,
             failover: self.command.failover.map(|_| report.outages.clone()),
             conflicts: (args.workload == Workload::Cas).then_some(report.conflicts),
             report,

@@ -28,6 +28,14 @@ fn cas_under_contention_counts_conflicts_and_no_errors() {
 }
 
 #[test]
+fn batches_return_the_result_of_each_operation() {
+    let dir = scratch();
+    let server = Setup::new(dir.path().join("data")).with("shards", "2").start();
+    let report = run(&server, "--workload a --batch 8 --conns 2 --keys 200 --ops 400 --verify");
+    assert!(report["ops"] == 400 && report["errors"] == 0 && report["wrong"] == 0, "{report}");
+}
+
+#[test]
 fn disk_writes_of_a_run_shorter_than_the_metrics_cache_are_measured() {
     let dir = scratch();
     let server =

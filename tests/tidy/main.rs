@@ -666,6 +666,7 @@ fn retired_word_scanner_exempts_only_released_forms() {
 /// are released, or they implement or name such a signature.
 const RELEASED_TEXT_ERRORS: &[(&str, &str)] = &[
     ("bench/src/annulus.rs", "new check_sizes receive"),
+    ("bench/src/annulus/batches.rs", "check_sizes receive"),
     ("bench/src/bare/echo.rs", "receive"),
     ("bench/src/etcd.rs", "receive"),
     ("bench/src/items.rs", "receive"),

@@ -185,6 +185,42 @@ fn each_write_has_the_condition_of_its_own_read() {
 }
 
 #[test]
+fn batches_are_full_and_wait_for_the_window() {
+    let info = server_info(1);
+    let single = Plan::new(&info.welcome, &levels(), Route::Any).unwrap().connect(0);
+    let mut target = batches::Batches::new(single, 3);
+    let mut server = ServerConnection::new(BEGIN, &info, MemoryBudget::new(1 << 20));
+    let (mut out, mut batches, mut refused) = (Vec::new(), Vec::new(), Vec::new());
+    target.start(&mut out);
+    (0..4).for_each(|id| target.get(id, b"k", &mut out));
+    target.put(4, &Write { key: b"key", value: b"value" }, &mut out);
+    for _ in 0..3 {
+        target.flush(&mut out);
+        let (mut answers, bytes) = (Vec::new(), std::mem::take(&mut out));
+        let mut handler = |replies: &mut Replies<'_>,
+                           arrival: annulus_net::server_connection::Arrival,
+                           request: Incoming<'_>| {
+            let Incoming::Batch(batch) = request else { panic!("not a batch") };
+            let value = |operation| {
+                if let Operation::Put(put) = operation { put.value.to_vec() } else { Vec::new() }
+            };
+            batches.push((batch.count(), batch.iter().flat_map(value).collect::<Vec<_>>()));
+            replies.failure(arrival.ticket, &Failure::new(Status::BUSY, "later"));
+        };
+        server.receive(BEGIN, &bytes, &info, &mut answers, &mut handler).unwrap();
+        let mut done = |id, reply: Reply<'_>| {
+            refused.extend(matches!(reply, Reply::NotStarted(_)).then_some(id))
+        };
+        target.receive(&answers, &mut out, &mut done).unwrap();
+    }
+    assert_eq!(batches, [(3, Vec::new()), (2, b"value".to_vec())]);
+    assert_eq!(refused, [0, 1, 2, 3, 4]);
+    let single = Plan::new(&info.welcome, &levels(), Route::Any).unwrap().connect(0);
+    let too_many = batches::Batches::new(Annulus { welcome: Some(info.welcome), ..single }, 2_000);
+    assert!(too_many.check_sizes(16, 1).unwrap_err().contains("batches of 2000"));
+}
+
+#[test]
 fn lanes_are_dropped_if_one_has_no_key() {
     let plan = Plan::new(&server_info(8).welcome, &levels(), Route::Shards).unwrap();
     let keys = |count| (0..count).map(|i: u32| format!("key{i}").into_bytes());

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::connection::{Connection, Outstanding};
+use super::values::fill_compressible;
 use super::{Extras, Load, Until, now};
 use crate::accuracy::Delays;
 use crate::annulus::UNSENT;
@@ -133,7 +134,10 @@ impl<'a> Source<'a> {
     #[expect(clippy::cast_possible_truncation, reason = "a whole number, and the cast saturates")]
     fn scheduled(&self, time: Instant) -> u64 {
         let Some(rate) = self.load.rate else { return 0 };
-        let count = |elapsed: Duration| (elapsed.as_nanos() as f64 * rate / 1e9).ceil() as u64;
+        let batch = self.batch_size() as f64;
+        let count = |elapsed: Duration| {
+            ((elapsed.as_nanos() as f64 * rate / 1e9 / batch).ceil() * batch) as u64
+        };
         let elapsed = self.ended_at.unwrap_or(time) - self.begin;
         match self.load.until {
             Until::Elapsed(limit) => count(elapsed.min(limit)),
@@ -231,8 +235,13 @@ impl<'a> Source<'a> {
         (due <= time).then_some(due)
     }
 
+    fn batch_size(&self) -> u64 {
+        self.extras.batch.map_or(1, u64::from)
+    }
+
     /// When the request of an open loop with this index is due.
     fn due_time(&self, index: u64) -> Instant {
+        let index = index - index % self.batch_size();
         self.begin + Duration::from_secs_f64(self.load.rate.map_or(0.0, |rate| index as f64 / rate))
     }
 
@@ -297,7 +306,7 @@ impl<'a> Source<'a> {
             }
             if connection.free.is_empty() {
                 ready.pop_front();
-            } else if self.load.rate.is_some() {
+            } else if self.load.rate.is_some() && self.sent.is_multiple_of(self.batch_size()) {
                 // Spread the requests of an open loop over the connections.
                 ready.rotate_left(1);
             }
@@ -458,6 +467,9 @@ impl<'a> Source<'a> {
     }
 
     fn fill_random_value(&mut self, size: usize) {
+        if let Some(ratio) = self.extras.compression_ratio {
+            return fill_compressible(&mut self.value, size, ratio, &mut self.rng);
+        }
         let random = &self.filler[self.rng.index(65_536 / 8)..];
         self.value.clear();
         while self.value.len() < size {

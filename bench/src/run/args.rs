@@ -207,6 +207,17 @@ pub(crate) struct RunCommand {
     /// Print the throughput, latency and errors of every second to stderr.
     #[arg(long)]
     pub(super) progress: bool,
+    /// Send the load for this long before measuring.
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, conflicts_with = "trace")]
+    pub(super) warmup: Option<Duration>,
+    /// Send this many operations in each request. --depth then counts batches; all other flags and figures count
+    /// operations.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(conflicts_with_all = ["target", "trace", "group_items"])]
+    pub(super) batch: Option<u16>,
+    /// Write values that compress to about 1/RATIO of their size: 1 (not at all) to 100.
+    #[arg(long, value_name = "RATIO", conflicts_with = "verify")]
+    pub(super) compression_ratio: Option<f64>,
     #[arg(skip)]
     pub(super) login: LoginSource,
 }
@@ -228,6 +239,11 @@ impl RunCommand {
     ) -> RunCommand {
         (self.base.tls_ca, self.login) = (tls_ca, LoginSource::Given(login));
         self
+    }
+
+    /// Operations in each request.
+    pub(super) fn batch_size(&self) -> usize {
+        self.batch.map_or(1, usize::from)
     }
 
     /// How keys become ordered items, if they do.
@@ -255,6 +271,9 @@ impl From<&RunArgs> for RunCommand {
             failover: None,
             hdr_log: None,
             progress: false,
+            warmup: None,
+            batch: None,
+            compression_ratio: None,
             login: LoginSource::Environment,
         }
     }
@@ -341,7 +360,7 @@ pub(super) fn check(command: &RunCommand) -> Result<(), Failed> {
     // A missing file is reported when it is opened.
     let is_stream = |path: &PathBuf| path == "-" || (path.exists() && !path.is_file());
     let has_target = |scheme| args.target.as_ref().is_some_and(|it| it.starts_with(scheme));
-    let outstanding = (args.conns * args.depth) as u64;
+    let outstanding = (args.conns * args.depth * command.batch_size()) as u64;
     let rules = [
         (args.conns > 0 && args.depth > 0, "--conns and --depth must be at least 1".to_owned()),
         (args.keys > 0, "--keys must be at least 1".to_owned()),
@@ -379,6 +398,14 @@ pub(super) fn check(command: &RunCommand) -> Result<(), Failed> {
         (
             !has_target("etcd") || (command.ttl.is_none() && command.trace.is_none()),
             "an etcd:// target does not support --ttl, --preset and --trace".to_owned(),
+        ),
+        (
+            command.batch.is_none() || ![Workload::E, Workload::Cas].contains(&args.workload),
+            "--batch does not support the workloads e and cas".to_owned(),
+        ),
+        (
+            command.compression_ratio.is_none_or(|ratio| (1.0..=100.0).contains(&ratio)),
+            "--compression-ratio must be 1 to 100".to_owned(),
         ),
         ((0.0..=1.0).contains(&args.reads), "--reads must be between 0 and 1".to_owned()),
         (args.rate.is_none_or(|rate| rate > 0.0), "--rate must be above 0".to_owned()),

@@ -12,8 +12,12 @@ pub(super) fn table(measured: &Measurement) -> String {
         writeln!(text, "{args}").expect("a string takes all");
     };
     line(format_args!(
-        "{} on {}: {} connections, depth {}",
-        summary.workload, summary.target, summary.connections, summary.depth
+        "{} on {}: {} connections, depth {}{}",
+        summary.workload,
+        summary.target,
+        summary.connections,
+        summary.depth,
+        measured.batch.map(|size| format!(", batches of {size}")).unwrap_or_default()
     ));
     line(format_args!(
         "{} operations in {:.2} s: {:.0} ops/s; {} errors ({} not started, {} may be applied)",

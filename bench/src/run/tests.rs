@@ -4,7 +4,6 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
-use std::time::Duration;
 
 use clap::Parser;
 
@@ -262,6 +261,15 @@ fn expired_keys_are_misses_but_early_loss_is_wrong() {
         summary.wrong
     };
     assert_eq!((verified("1ms"), verified("1day")), (Some(0), Some(200)));
+}
+
+#[test]
+fn warm_up_is_sent_but_not_measured_and_inserts_nothing() {
+    let (measured, commands) =
+        measure_fake("--workload d --conns 1 --rate 5000 --warmup 20ms --ops 50");
+    let summary = measured.unwrap().summary;
+    assert_eq!((summary.ops, commands.len()), (50, 150));
+    assert!(commands[..100].iter().all(|it| it.starts_with("GET")));
 }
 
 #[test]

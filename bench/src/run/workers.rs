@@ -14,11 +14,12 @@ use super::servers::Driven;
 use super::watcher::Watcher;
 use super::{Cores, RunArgs, RunCommand, is_interrupted, now};
 use crate::accuracy::Delays;
+use crate::annulus::batches::Batches;
 use crate::etcd::Etcd;
 use crate::expiry::Expiries;
 use crate::items::SortedSets;
 use crate::keys::Stripe;
-use crate::load::{self, Extras, Load, Until};
+use crate::load::{self, Extras, Load, Mix, Until};
 use crate::memcached::Memcached;
 use crate::report::intervals::{Collector, Recorder};
 use crate::report::{Report, Timeline};
@@ -92,6 +93,13 @@ pub(super) fn preloading(load: &Load, args: &RunArgs, index: usize) -> Load {
     }
 }
 
+/// The warm-up. It draws other keys than the measurement, and reads instead of inserting the keys that the
+/// measurement will insert.
+pub(super) fn warming_up(load: &Load, time: Duration) -> Load {
+    let mix = Mix { reads: load.mix.reads + load.mix.inserts, inserts: 0.0, ..load.mix };
+    Load { mix, until: Until::Elapsed(time), seed: load.seed ^ (1 << 63), ..load.clone() }
+}
+
 /// Passes the intervals to the watcher, and ends the loads at ^C.
 #[expect(clippy::disallowed_methods, reason = "a thread that looks now and then, and is no shard")]
 fn watch(loads: &[Load], ended: &AtomicBool, mut collector: Collector, watcher: &mut Watcher) {
@@ -127,6 +135,8 @@ impl Worker {
                 sizes: Some(args.value_size.clone()),
                 expiries,
                 failover: command.failover,
+                batch: command.batch,
+                compression_ratio: command.compression_ratio,
                 ..Extras::default()
             },
         }
@@ -152,6 +162,13 @@ pub(super) fn run_all(
         report.recorder = recorder;
         let (load, extras, log) = (&loads[index], &mut worker.extras, worker.version_log.as_mut());
         let delays = match driven {
+            Driven::Annulus(plan) if let Some(size) = extras.batch => load::measure(
+                load,
+                extras,
+                |i| Batches::new(plan.connect(i), size),
+                &mut report,
+                log,
+            ),
             Driven::Annulus(plan) => {
                 load::measure(load, extras, |i| plan.connect(i), &mut report, log)
             }

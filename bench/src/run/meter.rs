@@ -152,7 +152,7 @@ impl Meter {
         if !self.pids.is_empty() && before.process.cpu_us.and(after.process.cpu_us).is_none() {
             warn("server_source", format!("cannot find the process of --server-pid {pid}"));
         }
-        if is_other_process {
+        if is_other_process && !self.pids.is_empty() {
             let message = format!(
                 "the CPU time of --server-pid {pid} is ignored, because it is too low for this run; check that it \
                  is the server's process, or run for longer"

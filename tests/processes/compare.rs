@@ -69,7 +69,7 @@ fn compare_removes_its_servers_after_sigterm() {
 #[test]
 fn compare_measures_a_cluster_in_both_modes_with_tls() {
     let dir = scratch();
-    let flags = "compare --nodes 3 --tls clients --with annulus --keys 30 --conns 3 --duration 100ms --rounds 1 \
+    let flags = "compare --nodes 3 --tls clients --with annulus --keys 30 --conns 3 --duration 300ms --rounds 1 \
                  --workloads get-1 --dir . --json";
     let output = plain_command(bench())
         .args(flags.split_whitespace())

@@ -11,6 +11,7 @@ use std::path::Path;
 
 use annulus_net::hex;
 use clap::ValueEnum;
+use serde_json::Value;
 
 use super::process::{START_TIME_MAX, failed, free_ports, retry};
 use super::server::{Server, Variant};
@@ -151,20 +152,25 @@ pub(super) fn annulus(server: &mut Server, layout: Layout) -> Result<(), Failed>
         (server.program.name, server.dir.join("node-0"), addresses(&clients[..1]));
     let mut variables = vec![("ANNULUS_ADDR", first.as_str())];
     variables.extend(is_named.then_some(("ANNULUS_CLUSTER_SECRET_FILE", SECRET)));
-    let mut run = |line: &str| {
-        retry(name, &mut server.processes, || server.program.run(&dir, line, &variables))
-    };
+    let (processes, run) =
+        (&mut server.processes, |line: &str| server.program.run(&dir, line, &variables));
+    let formed = || check_nodes(&run("status --wait --json")?, layout.nodes);
     if is_named {
-        run("init --data-dir data --wait 10s")?;
+        retry(name, processes, || run("init --data-dir data --wait 10s"))?;
     }
-    run("status --check")?;
+    retry(name, processes, formed)?;
     for mode in ["lww", "linearizable"] {
-        run(&format!("ns create {mode} --mode {mode} --n {} --availability cp", layout.nodes))?;
+        let create =
+            format!("ns create {mode} --mode {mode} --n {} --availability cp", layout.nodes);
+        // An attempt that has timed out may have created it.
+        retry(name, processes, || {
+            run(&create).or_else(|error| run(&format!("export --ns {mode}")).map_err(|_| error))
+        })?;
     }
-    run("status --wait --check")?;
+    retry(name, processes, formed)?;
     if is_named {
-        let login =
-            run("user add bench --read lww,linearizable --write lww,linearizable --observe")?;
+        let add = "user add bench --read lww,linearizable --write lww,linearizable --observe";
+        let login = retry(name, processes, || run(add))?;
         let invalid = |error| failed(format!("{name} printed an invalid login: {error}"));
         server.login = Some(login.trim().parse().map_err(invalid)?);
     }
@@ -181,6 +187,16 @@ pub(super) fn annulus(server: &mut Server, layout: Layout) -> Result<(), Failed>
         variant(mode, format!("--addr {} --replica-aware --ns {mode}", addresses(clients)), guarantee)
     }));
     Ok(())
+}
+
+/// Succeeds if the status of Annulus lists this many running nodes. Earlier releases lack `status --check`.
+fn check_nodes(status: &str, count: usize) -> io::Result<()> {
+    let status: Value = serde_json::from_str(status)?;
+    let nodes = status["nodes"].as_array().into_iter().flatten();
+    match nodes.filter(|node| node["state"] == "up" && node["gossip"] == "alive").count() {
+        running if running == count => Ok(()),
+        running => Err(io::Error::other(format!("{running} of {count} nodes are up"))),
+    }
 }
 
 /// A primary of Redis or Valkey with its replicas. Each node also has a plain port, which reports the replication.

@@ -103,6 +103,27 @@ impl SimDisk {
         self.shared.op_count.get()
     }
 
+    /// Bytes of the reads submitted so far.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn read_bytes(&self) -> u64 {
+        self.shared.read_bytes.get()
+    }
+
+    /// Bytes of the writes submitted so far.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn written_bytes(&self) -> u64 {
+        self.shared.written_bytes.get()
+    }
+
+    /// Turns a meter off while the caller of an operation creates the simulator's task for it.
+    /// `set_counting` turns the meter on or off, and returns whether it was on.
+    #[doc(hidden)]
+    pub fn exclude_from_meter(&self, set_counting: fn(bool) -> bool) {
+        self.shared.set_counting.set(set_counting);
+    }
+
     /// The latest operations, oldest first, at most 8192.
     #[must_use]
     pub fn op_log(&self) -> Vec<OpRecord> {

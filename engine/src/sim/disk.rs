@@ -78,6 +78,10 @@ pub(super) struct Shared {
     pub(super) op_count: Cell<u64>,
     pub(super) observer: RefCell<Option<Observer>>,
     pub(super) dead: Cell<bool>,
+    pub(super) read_bytes: Cell<u64>,
+    pub(super) written_bytes: Cell<u64>,
+    /// See [`SimDisk::exclude_from_meter`].
+    pub(super) set_counting: Cell<fn(bool) -> bool>,
 }
 
 /// Called before and after each change of the disk.
@@ -153,6 +157,9 @@ impl SimDisk {
                 op_count: Cell::new(0),
                 observer: RefCell::default(),
                 dead: Cell::new(false),
+                read_bytes: Cell::new(0),
+                written_bytes: Cell::new(0),
+                set_counting: Cell::new(|_| false),
             }),
         }
     }
@@ -178,6 +185,11 @@ impl SimDisk {
     pub(super) async fn begin(&self, op: Op, path: &Path, offset: u64, len: usize) -> Verdict {
         let shared = &self.shared;
         shared.op_count.set(shared.op_count.get() + 1);
+        match op {
+            Op::Read => shared.read_bytes.update(|bytes| bytes + to_u64(len)),
+            Op::Write => shared.written_bytes.update(|bytes| bytes + to_u64(len)),
+            _ => {}
+        }
         let fault = shared.rules.borrow_mut().iter_mut().fold(None, |fault, rule| {
             // Every rule counts the operation, also those after one that applies.
             let struck = rule.strike(op, path);
@@ -271,11 +283,15 @@ impl SimDisk {
             answer: Option<T>,
             waker: Option<Waker>,
         }
+        let set_counting = self.shared.set_counting.get();
+        let was_counting = set_counting(false);
         let runtime = self.shared.runtime.clone();
         let mut operation = Some(operation);
         let slot = Rc::new(RefCell::new(Slot { answer: None, waker: None }));
+        set_counting(was_counting);
         std::future::poll_fn(move |context| {
             if let Some(operation) = operation.take() {
+                let was_counting = set_counting(false);
                 let slot = slot.clone();
                 runtime.spawn(Class::Foreground, async move {
                     let answer = operation.await;
@@ -285,6 +301,7 @@ impl SimDisk {
                         waker.wake();
                     }
                 });
+                set_counting(was_counting);
             }
             let mut slot = slot.borrow_mut();
             match slot.answer.take() {

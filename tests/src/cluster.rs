@@ -30,6 +30,7 @@ mod findings;
 mod history_log;
 mod host;
 mod items;
+pub(crate) mod lockstep;
 mod members;
 mod monitor;
 mod nodes;

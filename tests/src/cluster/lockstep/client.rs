@@ -1,0 +1,190 @@
+//! The clients of the lockstep cluster. They send the same requests as `annulus-bench`.
+//!
+//! Invariant: every request succeeds and every GET returns one value, or the run panics. An error is usually cheaper
+//! than a result, so it must not be counted as one.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use annulus_engine::model::{Instant, Token};
+use annulus_engine::sim::Rng;
+use annulus_net::client_connection::{ClientConnection, Event, Unsent};
+use annulus_net::wire::fields::OperationFlags;
+use annulus_net::wire::hello::{FEATURE_NO_CONTEXT, Hello};
+use annulus_net::wire::operation::Get;
+use annulus_net::wire::request::Outgoing;
+use annulus_net::wire::response::{ReadReply, decode_failure, decode_write};
+use annulus_net::wire::{Level, Operation, Put, Status, Ttl, WriteOptions};
+use annulus_node::metadata::namespaces::Mode;
+
+use super::NAMESPACE;
+use super::node::Node;
+
+pub(crate) const KEY_SIZE: usize = 16;
+pub(crate) const VALUE_SIZE: usize = 100;
+const TIMEOUT_NANOS: u64 = 1_000_000_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    Get,
+    Put,
+}
+
+/// A key that the clients know.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct KeyId(usize);
+
+struct Key {
+    bytes: [u8; KEY_SIZE],
+    /// From the reply to its last PUT, so that the next one replaces the value and adds no sibling.
+    context: Option<Vec<u8>>,
+}
+
+struct Connection {
+    node: usize,
+    /// The position of its socket in that node.
+    socket: usize,
+    wire: ClientConnection,
+    is_open: bool,
+    unsent: VecDeque<(Access, KeyId)>,
+    /// By request id.
+    unanswered: BTreeMap<u32, (Access, KeyId)>,
+}
+
+pub(super) struct Clients {
+    mode: Mode,
+    rng: Rng,
+    keys: Vec<Key>,
+    connections: Vec<Connection>,
+}
+
+/// `k` and the number in 15 digits.
+pub(super) fn key_of(mut number: u64) -> [u8; KEY_SIZE] {
+    let (mut key, mut position) = (*b"k000000000000000", KEY_SIZE);
+    while number > 0 {
+        position -= 1;
+        key[position] += (number % 10) as u8;
+        number /= 10;
+    }
+    key
+}
+
+impl Clients {
+    pub(super) fn new(mode: Mode) -> Clients {
+        Clients { mode, rng: Rng::new(1), keys: Vec::new(), connections: Vec::new() }
+    }
+
+    /// Opens the next connection.
+    pub(super) fn connect(&mut self, nodes: &mut [Node], node: usize, now: Instant) {
+        let socket = nodes[node].accept();
+        let sockets = &mut nodes[node].sockets;
+        let hello = Hello { features: FEATURE_NO_CONTEXT, ..Hello::default() };
+        let deadline = now.after_nanos(TIMEOUT_NANOS);
+        let wire = ClientConnection::new(&hello, deadline, &mut sockets.all[socket].input);
+        sockets.readable.push(socket);
+        let (unsent, unanswered) = (VecDeque::new(), BTreeMap::new());
+        self.connections.push(Connection {
+            node,
+            socket,
+            wire,
+            is_open: false,
+            unsent,
+            unanswered,
+        });
+    }
+
+    pub(super) fn are_connected(&self) -> bool {
+        self.connections.iter().all(|it| it.is_open)
+    }
+
+    pub(super) fn are_idle(&self) -> bool {
+        self.connections.iter().all(|it| it.unsent.is_empty() && it.unanswered.is_empty())
+    }
+
+    pub(super) fn add_key(&mut self, bytes: [u8; KEY_SIZE]) -> KeyId {
+        self.keys.push(Key { bytes, context: None });
+        KeyId(self.keys.len() - 1)
+    }
+
+    pub(super) fn submit(&mut self, connection: usize, access: Access, key: KeyId) {
+        self.connections[connection].unsent.push_back((access, key));
+    }
+
+    /// Passes the queued requests to the nodes, as far as the windows allow.
+    pub(super) fn send(&mut self, now: Instant, nodes: &mut [Node]) {
+        for connection in self.connections.iter_mut().filter(|it| !it.unsent.is_empty()) {
+            let sockets = &mut nodes[connection.node].sockets;
+            let input = &mut sockets.all[connection.socket].input;
+            while let Some(&(access, key)) = connection.unsent.front() {
+                // Half of a value is compressible.
+                let mut value = [0; VALUE_SIZE];
+                self.rng.fill(&mut value[..VALUE_SIZE / 2]);
+                let request = Outgoing::Operation(operation(access, &self.keys[key.0], &value));
+                match connection.wire.send(now, now.after_nanos(TIMEOUT_NANOS), 0, &request, input)
+                {
+                    Ok(id) => connection.unanswered.insert(id, (access, key)),
+                    Err(Unsent::WindowFull) => break,
+                    Err(error) => panic!("cannot send a request: {error}"),
+                };
+                connection.unsent.pop_front();
+            }
+            if !input.is_empty() {
+                sockets.readable.push(connection.socket);
+            }
+        }
+    }
+
+    /// Takes the nodes' output, and checks the replies.
+    pub(super) fn receive(&mut self, nodes: &mut [Node]) {
+        for Connection { node, socket, wire, is_open, unanswered, .. } in &mut self.connections {
+            let out = &mut nodes[*node].sockets.all[*socket].out;
+            if out.is_empty() {
+                continue;
+            }
+            let received = wire.receive(out, &mut |event| match event {
+                Event::Welcome(_) => *is_open = true,
+                Event::Reply(reply) => {
+                    let (status, body) = (reply.status, reply.body);
+                    assert_eq!(status, Status::OK, "{:?}", decode_failure(status, body));
+                    match unanswered.remove(&reply.id).expect("the request was sent") {
+                        (Access::Get, _) => {
+                            let values = ReadReply::decode(body).expect("a valid reply").values;
+                            assert!(matches!(&*values, [it] if it.value.len() == VALUE_SIZE));
+                        }
+                        (Access::Put, key) if self.mode == Mode::Siblings => {
+                            let context = decode_write(body).expect("a valid reply").context;
+                            self.keys[key.0].context = Some(context.to_vec());
+                        }
+                        (Access::Put, _) => {}
+                    }
+                }
+                other => panic!("unexpected event: {other:?}"),
+            });
+            received.expect("the frames are intact");
+            out.clear();
+        }
+    }
+}
+
+fn operation<'a>(access: Access, key: &'a Key, value: &'a [u8]) -> Operation<'a> {
+    // The token is not sent.
+    let (token, namespace) = (Token::MIN, NAMESPACE);
+    match access {
+        Access::Get => Operation::Get(Get {
+            token,
+            namespace,
+            key: &key.bytes,
+            level: Level::Default,
+            primary: Level::Default,
+            max_staleness_ms: 0,
+            flags: OperationFlags::NO_CONTEXT,
+        }),
+        Access::Put => Operation::Put(Put {
+            token,
+            namespace,
+            key: &key.bytes,
+            value: value.into(),
+            ttl: Ttl::Never,
+            options: WriteOptions { context: key.context.as_deref(), ..WriteOptions::default() },
+        }),
+    }
+}

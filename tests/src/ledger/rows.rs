@@ -1,0 +1,190 @@
+//! The rows of the ledger. The rows of a group share a cluster, and each group runs in its own process.
+//!
+//! Invariant: the rows of requests see a steady state. Every key has been written before, and rounds that are not counted
+//! have just grown the buffers and written to every partition. No two rows use the same key.
+
+use annulus_node::metadata::namespaces::Mode;
+
+use crate::cluster::lockstep::{
+    Access, CONNECTIONS, KEY_SIZE, KeySet, LockstepCluster, LockstepOptions, SET_KEYS, VALUE_SIZE,
+};
+
+/// Time for the replicas to exchange what they have seen, and for the reservations of linearizable keys to expire.
+const SETTLE_NANOS: u64 = 3_000_000_000;
+/// Enough for a partition per key of a set. With the server's default of 15, starting the nodes would take most of the time.
+const PARTITION_BITS: u32 = 13;
+/// A flush also has a cost per partition. The tables of the storage rows are some 100 times smaller than a full memtable,
+/// so their cluster has 128 times fewer partitions than the default.
+const STORAGE_PARTITION_BITS: u32 = 8;
+/// Key sets of a table in the storage rows.
+const TABLE_SETS: usize = 6;
+
+/// Uses a whole key set.
+const DEPTH_16: Shape = Shape { connections: CONNECTIONS, depth: 16, rounds: 1 };
+/// A read from disk takes so many instructions that more connections would take too long.
+const FEW_DEPTH_16: Shape = Shape { connections: 12, ..DEPTH_16 };
+const DEPTH_1: Shape = Shape { connections: CONNECTIONS, depth: 1, rounds: 8 };
+const LONE: Shape = Shape { connections: 1, depth: 1, rounds: 16 };
+
+/// Key sets, by position. The first two are flushed, and the others stay in the memtable.
+const SETS: usize = 6;
+const FLUSHED_SETS: usize = 2;
+
+/// What is sent before the rows, and from which key set.
+const WARM_UP: [(Access, usize, Shape); 3] =
+    [(Access::Get, 0, FEW_DEPTH_16), (Access::Get, 2, DEPTH_16), (Access::Put, 2, DEPTH_16)];
+/// Each row of requests: its name after that of its group, what it sends, and from which key set.
+const REQUEST_ROWS: [(&str, Access, usize, Shape); 6] = [
+    ("get-disk-d16", Access::Get, 1, FEW_DEPTH_16),
+    ("get-memory-d16", Access::Get, 3, DEPTH_16),
+    ("get-memory-lone", Access::Get, 4, LONE),
+    ("put-d16", Access::Put, 5, DEPTH_16),
+    ("put-d1", Access::Put, 4, DEPTH_1),
+    ("put-lone", Access::Put, 4, LONE),
+];
+const STORAGE_ROWS: [&str; 2] = ["flush", "compaction"];
+
+/// All groups, in the order of the ledger.
+pub const GROUPS: [Group; 7] = [
+    Group { name: "1n-lww", work: Work::Requests(1, Mode::Lww) },
+    Group { name: "1n-siblings", work: Work::Requests(1, Mode::Siblings) },
+    Group { name: "1n-linearizable", work: Work::Requests(1, Mode::Linearizable) },
+    Group { name: "3n-lww", work: Work::Requests(3, Mode::Lww) },
+    Group { name: "3n-siblings", work: Work::Requests(3, Mode::Siblings) },
+    Group { name: "3n-linearizable", work: Work::Requests(3, Mode::Linearizable) },
+    Group { name: "kib", work: Work::Storage },
+];
+
+/// Counts instructions and allocations.
+#[derive(Clone, Copy, Debug)]
+pub struct Meter {
+    /// Turns the meter on or off, and returns whether it was on.
+    pub set_counting: fn(bool) -> bool,
+    /// Called once, when the set-up is complete.
+    pub start: fn(),
+    /// Called after each row, with its requests or KiB and its totals of [`IO_COLUMNS`](super::IO_COLUMNS).
+    pub end_row: fn(units: u64, io: [u64; 5]),
+}
+
+/// Rows that share a cluster.
+#[derive(Clone, Copy, Debug)]
+pub struct Group {
+    /// The prefix of its rows' names.
+    pub name: &'static str,
+    work: Work,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Work {
+    /// On this many nodes.
+    Requests(u8, Mode),
+    Storage,
+}
+
+/// In a round, each of `connections` sends `depth` requests at once, and all wait for the last reply.
+#[derive(Clone, Copy, Debug)]
+struct Shape {
+    connections: usize,
+    depth: usize,
+    /// Rounds that are counted.
+    rounds: usize,
+}
+
+impl Group {
+    /// The names of its rows, in the order in which they run.
+    #[must_use]
+    pub fn rows(&self) -> Vec<String> {
+        let rows = match self.work {
+            Work::Requests(..) => &REQUEST_ROWS.map(|(name, ..)| name)[..],
+            Work::Storage => &STORAGE_ROWS,
+        };
+        rows.iter().map(|row| format!("{}-{row}", self.name)).collect()
+    }
+
+    /// Runs all its rows.
+    ///
+    /// # Panics
+    /// When a request fails.
+    pub fn run(&self, meter: &Meter) {
+        match self.work {
+            Work::Requests(nodes, mode) => run_requests(nodes, mode, meter),
+            Work::Storage => run_storage(meter),
+        }
+    }
+}
+
+/// Sends the rounds of a shape, with the last keys of the set, and removes those keys.
+fn send(cluster: &mut LockstepCluster, access: Access, keys: &mut KeySet, shape: Shape) {
+    for _ in 0..shape.rounds {
+        for connection in 0..shape.connections {
+            let node = connection % keys.len();
+            for _ in 0..shape.depth {
+                cluster.submit(connection, access, keys[node].pop().expect("an unused key"));
+            }
+        }
+        cluster.finish_requests();
+    }
+}
+
+fn write_all(cluster: &mut LockstepCluster, sets: &[KeySet]) {
+    sets.iter().for_each(|keys| send(cluster, Access::Put, &mut keys.clone(), DEPTH_16));
+}
+
+fn run_requests(nodes: u8, mode: Mode, meter: &Meter) {
+    let options = LockstepOptions { nodes, mode, partition_bits: PARTITION_BITS };
+    let cluster = &mut LockstepCluster::new(options, meter.set_counting);
+    let mut sets = cluster.key_sets::<SETS>();
+    write_all(cluster, &sets[..FLUSHED_SETS]);
+    cluster.flush();
+    write_all(cluster, &sets[FLUSHED_SETS..]);
+    cluster.idle(SETTLE_NANOS);
+    for (access, set, shape) in WARM_UP {
+        send(cluster, access, &mut sets[set].clone(), shape);
+    }
+    (meter.start)();
+    for (_, access, set, shape) in REQUEST_ROWS {
+        let requests = shape.rounds * shape.connections * shape.depth;
+        count_row(cluster, meter, requests, |cluster| send(cluster, access, &mut sets[set], shape));
+    }
+}
+
+fn run_storage(meter: &Meter) {
+    let partition_bits = STORAGE_PARTITION_BITS;
+    let options = LockstepOptions { nodes: 1, mode: Mode::Lww, partition_bits };
+    let cluster = &mut LockstepCluster::new(options, meter.set_counting);
+    let sets = cluster.key_sets::<TABLE_SETS>();
+    write_all(cluster, &sets);
+    cluster.flush();
+    cluster.idle(SETTLE_NANOS);
+    write_all(cluster, &sets);
+    (meter.start)();
+    let records = TABLE_SETS * SET_KEYS;
+    let table_kib = records * (KEY_SIZE + VALUE_SIZE) / 1024;
+    count_row(cluster, meter, table_kib, LockstepCluster::flush);
+    // The second table makes the engine merge both.
+    assert_eq!(cluster.stats().table_records, 2 * records as u64);
+    count_row(cluster, meter, 2 * table_kib, |cluster| {
+        cluster.run_until(|cluster| cluster.stats().table_records == records as u64);
+    });
+}
+
+fn count_row(
+    cluster: &mut LockstepCluster,
+    meter: &Meter,
+    units: usize,
+    work: impl FnOnce(&mut LockstepCluster),
+) {
+    let before = cluster.io_totals();
+    cluster.is_metered = true;
+    work(cluster);
+    cluster.is_metered = false;
+    let after = cluster.io_totals();
+    let io = [
+        after.peer_messages - before.peer_messages,
+        after.peer_bytes - before.peer_bytes,
+        after.log_bytes - before.log_bytes,
+        after.read_bytes - before.read_bytes,
+        after.written_bytes - before.written_bytes,
+    ];
+    (meter.end_row)(units as u64, io);
+}

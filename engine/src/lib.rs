@@ -30,6 +30,8 @@ pub mod shard;
 pub mod sim;
 pub mod sstable;
 pub mod tables;
+#[doc(hidden)]
+pub mod timing;
 
 use annulus_model::prefetch;
 

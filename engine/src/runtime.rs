@@ -3,9 +3,12 @@
 //! Production: `driver/executor.rs` (a glommio executor). Simulation: `sim/executor.rs`.
 //! Everything here belongs to one thread; nothing is `Send`.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::rc::Rc;
 
 use crate::model::{HostClocks, Instant, NodeClock, WallMicros};
+use crate::timing::ShardTiming;
 
 /// How urgent a task is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,4 +46,36 @@ pub trait Runtime: Clone + 'static {
     fn spawn(&self, class: Class, task: impl Future<Output = ()> + 'static);
     /// A seed for random choices; the same in each run of one simulation.
     fn seed(&self) -> u64;
+    /// Where the thread's time is recorded, if it is.
+    #[doc(hidden)]
+    #[inline]
+    fn timing(&self) -> Option<&Rc<ShardTiming>> {
+        None
+    }
+}
+
+/// Runs `work`, and attributes its time to the task with this name.
+#[inline]
+#[doc(hidden)]
+pub fn run_as<R: Runtime, T>(runtime: &R, task: &'static str, work: impl FnOnce() -> T) -> T {
+    let began = runtime.timing().map(|timing| (timing, runtime.now()));
+    let output = work();
+    if let Some((timing, began)) = began {
+        timing.stalls.note_task(task, began, runtime.now());
+    }
+    output
+}
+
+/// Attributes the time of each poll of `future` to the task with this name.
+#[doc(hidden)]
+pub fn named<R: Runtime, F: Future>(
+    runtime: &R,
+    task: &'static str,
+    future: F,
+) -> impl Future<Output = F::Output> + use<R, F> {
+    let runtime = runtime.clone();
+    async move {
+        let mut future = pin!(future);
+        poll_fn(|context| run_as(&runtime, task, || future.as_mut().poll(context))).await
+    }
 }

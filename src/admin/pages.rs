@@ -72,6 +72,7 @@ async fn metrics(State(shared): State<Shared>) -> Result<impl IntoResponse, Stat
     let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
     let mut text = collected.node.to_prometheus_with(&shared.source.backup_metrics());
     text += &RowCacheMetrics::to_prometheus(&shared.source.row_cache_metrics());
+    text += &shared.source.timing_metrics().to_prometheus();
     if let Some(report) = shared.source.health_report() {
         text += &report.into_metrics(shared.source.ready().is_ok()).to_prometheus();
     }

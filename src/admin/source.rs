@@ -8,7 +8,7 @@ use annulus_net::login::Credential;
 use annulus_net::wire::status::Status;
 use annulus_node::health::{ClusterHealth, Fault, Faults, Traffic};
 use annulus_node::metrics::{
-    BackupMetrics, HealthMetrics, NodeSnapshot, RowCacheMetrics, ShardSnapshot,
+    BackupMetrics, HealthMetrics, NodeSnapshot, RowCacheMetrics, ShardSnapshot, TimingMetrics,
 };
 use futures_channel::{mpsc, oneshot};
 use rustls::ServerConfig;
@@ -106,6 +106,12 @@ pub trait Source: Send + Sync + 'static {
     /// The row cache of each shard, as of its last reply to [`Source::ask`].
     fn row_cache_metrics(&self) -> Vec<&RowCacheMetrics> {
         Vec::new()
+    }
+
+    /// The histograms that explain latency, as of the shards' last replies to [`Source::ask`].
+    #[doc(hidden)]
+    fn timing_metrics(&self) -> TimingMetrics {
+        TimingMetrics::default()
     }
 
     /// TLS for connections that begin with it.

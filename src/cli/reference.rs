@@ -12,6 +12,7 @@ use annulus_net::wire::{Class, Status};
 use annulus_node::EXTENDED_COMMANDS;
 use annulus_node::metrics::{
     BackupMetrics, HealthMetrics, NodeSnapshot, ReplicationLag, RowCacheMetrics, ShardSnapshot,
+    TimingMetrics,
 };
 use clap::{Arg, Args as _, Command, CommandFactory as _};
 
@@ -230,6 +231,7 @@ fn metrics() -> String {
     backups.archive_lag_seconds = Some(0);
     let exposition = complete_snapshot().to_prometheus_with(&backups)
         + &HealthMetrics::example().to_prometheus()
+        + &TimingMetrics::example().to_prometheus()
         + &RowCacheMetrics::to_prometheus(&[&RowCacheMetrics::default()]);
     let mut metrics: BTreeMap<&str, Metric<'_>> = BTreeMap::new();
     let mut current = "";

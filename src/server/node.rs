@@ -21,7 +21,7 @@ use annulus_node::metadata::member_commands::ConfiguredLocation;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metadata::users;
 use annulus_node::metrics::{
-    BackupMetrics, Limits, NodeSnapshot, Process, RowCacheMetrics, ShardSnapshot,
+    BackupMetrics, Limits, NodeSnapshot, Process, RowCacheMetrics, ShardSnapshot, TimingMetrics,
 };
 use annulus_node::{Load, Message};
 use futures_channel::{mpsc, oneshot};
@@ -568,6 +568,12 @@ impl Source for Node {
 
     fn row_cache_metrics(&self) -> Vec<&RowCacheMetrics> {
         self.health().iter().map(|shard| &shard.row_cache).collect()
+    }
+
+    fn timing_metrics(&self) -> TimingMetrics {
+        let mut sum = TimingMetrics::default();
+        self.health().iter().for_each(|shard| shard.add_timing_to(&mut sum));
+        sum
     }
 
     fn ask_status(&self, reply: oneshot::Sender<(Status, Vec<u8>)>) {

@@ -1,5 +1,6 @@
 //! One shard's thread: opens the shard, then runs its event loop (`turn.rs`) until it is stopped.
 
+mod probe;
 mod turn;
 
 use std::rc::Rc;
@@ -41,6 +42,7 @@ use crate::services::Services;
 use crate::start::claim;
 use crate::start::formation::Listeners;
 use crate::start::initial::random_numbers;
+use crate::thread::probe::KernelProbe;
 use crate::thread::turn::{Envelopes, Served, Waiting};
 
 /// Lower bound of the limit for a connection's long replies, in bytes; from a quarter of the limit on it is
@@ -270,6 +272,7 @@ pub(crate) async fn run(
         spin_us: u64::try_from(node.config().spin.as_micros()).unwrap_or(0),
         slice_us: u64::try_from(node.config().slice.as_micros()).unwrap_or(200),
     };
+    runtime.stalls().start(Box::new(KernelProbe::new()), runtime.now());
     host(&ring, &runtime, host_options, |now, completions| served.turn(now, completions)).await;
     // It may have been reopened since the start: see the shard server's `revive`.
     let shard = served.server.shard().clone();

@@ -4,7 +4,7 @@
 //! and tested on texts; [`Host::probe`] applies them to the running system.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Resources of the machine that the process may use.
 #[derive(Clone, Debug, Default, PartialEq, serde::Serialize)]
@@ -122,8 +122,26 @@ fn parse_kib(text: &str) -> Option<u64> {
 #[derive(Default)]
 struct Limits {
     cpu_cores: Option<f64>,
+    /// The cgroup that sets `cpu_cores`.
+    cpu_dir: Option<PathBuf>,
     memory: Option<u64>,
     hierarchy: Option<u8>,
+}
+
+impl Limits {
+    fn lower_cpu(&mut self, found: Option<f64>, dir: &Path) {
+        if found.is_some_and(|cores| self.cpu_cores.is_none_or(|limit| cores < limit)) {
+            (self.cpu_cores, self.cpu_dir) = (found, Some(dir.to_owned()));
+        }
+    }
+}
+
+/// The directory of the cgroup with the lowest CPU quota for this process, if there is a quota.
+#[doc(hidden)]
+#[must_use]
+pub fn cpu_quota_cgroup() -> Option<PathBuf> {
+    let membership = fs::read_to_string("/proc/self/cgroup").ok()?;
+    cgroup_limits(Path::new("/sys/fs/cgroup"), &membership).cpu_dir
 }
 
 /// The tightest limits from the process's cgroup up to the root of the mount.
@@ -141,7 +159,7 @@ fn cgroup_limits(root: &Path, membership: &str) -> Limits {
             limits.hierarchy = Some(2);
             for dir in up_to_root(root, path) {
                 let read = |name: &str| fs::read_to_string(dir.join(name)).unwrap_or_default();
-                lower(&mut limits.cpu_cores, parse_cpu_max(&read("cpu.max")));
+                limits.lower_cpu(parse_cpu_max(&read("cpu.max")), &dir);
                 // Above `memory.high` the kernel throttles a process almost to a halt.
                 for name in ["memory.max", "memory.high"] {
                     lower(&mut limits.memory, read(name).trim().parse().ok());
@@ -162,7 +180,7 @@ fn cgroup_limits(root: &Path, membership: &str) -> Limits {
                 if has("cpu") {
                     let (quota, period) = (read("cpu.cfs_quota_us"), read("cpu.cfs_period_us"));
                     let joined = format!("{} {}", quota.trim(), period.trim());
-                    lower(&mut limits.cpu_cores, parse_cpu_max(&joined));
+                    limits.lower_cpu(parse_cpu_max(&joined), &dir);
                 }
                 if has("memory") {
                     // Version 1 represents "unlimited" by a number near 2^63.
@@ -177,7 +195,7 @@ fn cgroup_limits(root: &Path, membership: &str) -> Limits {
 
 /// The directories from the cgroup's own up to the mount. A path that is not visible in the mount
 /// (in a container) is skipped, because reading it fails.
-fn up_to_root<'a>(mount: &'a Path, path: &str) -> impl Iterator<Item = std::path::PathBuf> + 'a {
+fn up_to_root<'a>(mount: &'a Path, path: &str) -> impl Iterator<Item = PathBuf> + 'a {
     let mut next = Some(mount.join(path));
     std::iter::from_fn(move || {
         let dir = next.take()?;

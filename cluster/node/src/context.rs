@@ -27,6 +27,7 @@ pub(crate) mod reply;
 pub(crate) mod serving;
 pub(crate) mod sizes;
 pub(crate) mod tasks;
+pub(crate) mod timing;
 pub(crate) mod trace;
 pub(crate) mod truncation;
 pub(crate) mod view;
@@ -74,6 +75,7 @@ use crate::context::reply::failure_of;
 use crate::context::serving::ServingState;
 use crate::context::sizes::Sizes;
 use crate::context::tasks::Tasks;
+use crate::context::timing::Timings;
 use crate::context::truncation::Truncations;
 use crate::context::view::{ReplicaStatus, View};
 use crate::context::waiting::WaitingTasks;
@@ -115,6 +117,7 @@ pub(crate) struct Context<D: Disk, R: Runtime> {
     pub(crate) tasks: Tasks<D, R>,
     pub(crate) waiting: WaitingTasks,
     pub(crate) metrics: Rc<RefCell<ShardMetrics>>,
+    pub(crate) timings: Rc<Timings>,
     /// Writes that were appended to the log and are not answered yet.
     pub(crate) writes: WriteQueue,
     pub(crate) admission: Admission,
@@ -150,6 +153,11 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     /// Runs a task in the background. Its result is handled in a later loop iteration.
     pub(crate) fn spawn(&self, task: impl Future<Output = Done> + 'static) {
         self.tasks.push(Box::pin(task));
+    }
+
+    /// The same for a task that may compute for long. Stalls report it under this name.
+    pub(crate) fn spawn_as(&self, name: &'static str, task: impl Future<Output = Done> + 'static) {
+        self.spawn(annulus_engine::runtime::named(&self.runtime, name, task));
     }
 
     /// A pause for a task. It counts from the present, not from `now`: in a slow loop iteration, a task that is started

@@ -54,6 +54,7 @@ use crate::context::quotas::{NodeQuotas, Quotas};
 use crate::context::serving::ServingState;
 use crate::context::sizes::{self, Sizes};
 use crate::context::tasks::Tasks;
+use crate::context::timing::Timings;
 use crate::context::waiting::WaitingTasks;
 use crate::context::writes::WriteQueue;
 use crate::context::{Context, Network, Watched};
@@ -68,7 +69,7 @@ use crate::frontend::prefetch::PrefetchBatch;
 use crate::frontend::slow_readers::disconnect_slow_readers;
 use crate::health::{Faults, NodeCondition, Traffic};
 use crate::metadata::namespaces::Schema;
-use crate::metrics::{NamespaceNumbers, ShardSnapshot};
+use crate::metrics::{NamespaceNumbers, ShardSnapshot, TimingMetrics};
 use crate::replication::anti_entropy::replication_lag;
 use crate::replication::clock::Clock;
 use crate::replication::stored_bytes::StoredBytesPoll;
@@ -166,6 +167,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             Replication::new(options.replication, cluster, map, clock, floor, now);
         replication.restore_handovers(&shard);
         let memory = MemoryBudget::new(options.message_memory);
+        let timings = Timings::new(map.own(), runtime.timing().cloned().unwrap_or_default());
         ShardServer {
             cx: Context {
                 store: shard,
@@ -184,6 +186,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                 tasks: Tasks::new(),
                 waiting: WaitingTasks::default(),
                 metrics: Rc::default(),
+                timings: Rc::new(timings),
                 writes: WriteQueue::default(),
                 admission: Admission::new(now),
                 mesh: Mesh::default(),
@@ -251,6 +254,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let now = now.max(self.cx.runtime.now());
         self.cx.now = now;
         self.cx.pauses().tick(now);
+        self.cx.timings.begin_turn();
         self.cx.admission.begin_turn(now);
         self.cx.admission.set_replicas(self.replication.window(&self.cx.network.topology, now));
         // Ids of writes are compared with timestamps, so they follow those even where they run far ahead.
@@ -538,6 +542,13 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.replication.repair.note_in(&self.cx, census, &mut snapshot);
         self.replication.gossip.note_numbers(&mut snapshot);
         snapshot
+    }
+
+    /// The histograms that explain the shard's latency.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn timing_metrics(&self) -> TimingMetrics {
+        self.cx.timings.metrics()
     }
 
     /// Starts a compaction that an operator has requested: see [`Shard::request_compaction`].

@@ -12,6 +12,7 @@ mod process;
 mod prometheus;
 mod quota;
 mod row_cache;
+mod timing;
 mod usage;
 
 use std::collections::BTreeMap;
@@ -28,6 +29,8 @@ pub use crate::metrics::process::{LOG_LINES_LOST, Process};
 pub use crate::metrics::quota::QuotaLimit;
 pub(crate) use crate::metrics::quota::QuotaNumbers;
 pub use crate::metrics::row_cache::RowCacheMetrics;
+#[doc(hidden)]
+pub use crate::metrics::timing::TimingMetrics;
 pub use crate::metrics::usage::NamespaceNumbers;
 pub(crate) use crate::metrics::usage::{StoredSize, Usage};
 

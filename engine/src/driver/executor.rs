@@ -38,6 +38,7 @@ use crate::io_backend::{self, IoBackend};
 use crate::model::timestamp::EPOCH_UNIX_MICROS;
 use crate::model::{HostClocks, Instant, NodeClock, WallMicros};
 use crate::runtime::{Class, Runtime};
+use crate::timing::{ShardTiming, StallDetector};
 
 /// Shares of the shard's own loop and of its background tasks in the executor.
 const HOST_SHARES: usize = 1000;
@@ -78,6 +79,7 @@ struct Inner {
     seed: u64,
     /// Shared by the node's shards.
     clock: Option<Arc<NodeClock>>,
+    timing: Rc<ShardTiming>,
 }
 
 /// Where background tasks run.
@@ -191,7 +193,16 @@ impl ShardRuntime {
             ring: ring.clone(),
             seed,
             clock,
+            timing: Rc::default(),
         }))
+    }
+
+    /// The stall detector of this thread.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn stalls(&self) -> &StallDetector {
+        &self.0.timing.stalls
     }
 
     /// Polls the foreground tasks that were woken. Returns whether there were any.
@@ -284,8 +295,10 @@ impl ShardRuntime {
     fn give_back(&self) {
         let inner = &*self.0;
         let Some(waker) = inner.waiting.take() else { return };
-        let is_due = || self.next_wake_up().is_some_and(|at| at <= self.now());
+        let now = self.now();
+        let is_due = || self.next_wake_up().is_some_and(|at| at <= now);
         if self.has_background_work() && !inner.ring.is_ready() && !is_due() {
+            self.stalls().end_step(now);
             return inner.waiting.set(Some(waker));
         }
         waker.wake();
@@ -384,6 +397,11 @@ impl Runtime for ShardRuntime {
 
     fn seed(&self) -> u64 {
         self.0.seed
+    }
+
+    #[inline]
+    fn timing(&self) -> Option<&Rc<ShardTiming>> {
+        Some(&self.0.timing)
     }
 }
 

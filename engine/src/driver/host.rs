@@ -27,6 +27,7 @@ use super::spin::{SpinPolicy, Waited};
 use crate::io_backend::IoBackend;
 use crate::model::Instant;
 use crate::runtime::Runtime;
+use crate::timing::Wait;
 
 /// Result of one iteration of the shard's own code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,6 +92,7 @@ pub async fn host(
         let mut busy = ring.turn(&mut completions) > 0;
         received += completions.len();
         let now = runtime.now();
+        runtime.stalls().end_step(now);
         let since = *running_since.get_or_insert(now);
         busy |= runtime.fire(now);
         busy |= runtime.poll_foreground();
@@ -129,8 +131,9 @@ pub async fn host(
 /// `received`: network completions since the last wait.
 fn idle(ring: &Ring, runtime: &ShardRuntime, spin: &mut SpinPolicy, received: usize) {
     let sleep = || {
-        let before = runtime.now();
-        ring.sleep(runtime.next_wake_up().map(|at| at.nanos_since(before)));
+        let (before, wake_up) = (runtime.now(), runtime.next_wake_up());
+        runtime.stalls().begin_wait(before, Wait::Sleep(wake_up));
+        ring.sleep(wake_up.map(|at| at.nanos_since(before)));
         before
     };
     // Spinning would take the core from the kernel's own part of a durable write, and with many
@@ -179,11 +182,13 @@ fn yield_core() {
 
 /// Spins on shared memory for at most `budget` nanoseconds. Returns whether there is work.
 fn spin_until_ready(ring: &Ring, runtime: &ShardRuntime, budget: u64) -> bool {
-    let mut end = runtime.now().after_nanos(budget);
+    let began = runtime.now();
+    let mut end = began.after_nanos(budget);
     let wake_up = runtime.next_wake_up();
     if let Some(at) = wake_up {
         end = end.min(at);
     }
+    runtime.stalls().begin_wait(began, Wait::Spin(end));
     loop {
         for _ in 0..8 {
             if ring.is_ready() {

@@ -29,7 +29,7 @@ use crate::error::{Error, Result};
 use crate::model::limits::KEY_SIZE_MAX;
 use crate::model::{Kind, RecordRef};
 use crate::options::{Durability, LogOptions};
-use crate::runtime::{Class, Runtime};
+use crate::runtime::{Class, Runtime, named};
 
 /// Called once for each record, including control records, in order, when it may become visible.
 /// Must not append.
@@ -184,8 +184,14 @@ impl<D: Disk, R: Runtime> CommitLog<D, R> {
             state: RefCell::new(state),
             sink: RefCell::new(sink),
         });
-        runtime.spawn(Class::Foreground, task::write(Rc::clone(&shared)));
-        runtime.spawn(Class::Background, prepare::prepare(Rc::clone(&shared)));
+        runtime.spawn(
+            Class::Foreground,
+            named(&runtime, "commit log", task::write(Rc::clone(&shared))),
+        );
+        runtime.spawn(
+            Class::Background,
+            named(&runtime, "log segments", prepare::prepare(Rc::clone(&shared))),
+        );
         Ok(CommitLog { _owner: Rc::new(Owner(Rc::clone(&shared))), shared })
     }
 

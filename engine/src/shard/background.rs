@@ -19,7 +19,7 @@ use crate::compaction::pace::{DELAY_FULL_MAX_NANOS, delay_max};
 use crate::compaction::{SharedSpace, Unflushed, write_delay};
 use crate::disk::{Disk, File, OpenMode, WriteMode, remove_if_present};
 use crate::model::Instant;
-use crate::runtime::{Class, Runtime};
+use crate::runtime::{Class, Runtime, named};
 use crate::sstable::{Located, TableId, TableOptions};
 use crate::{Error, Result};
 
@@ -80,7 +80,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     ) {
         let state = Rc::clone(&self.state);
         state.set_running(name, true);
-        let running = task(self.clone());
+        let running = named(&state.runtime, name.name(), task(self.clone()));
         self.state.runtime.spawn(Class::Background, async move {
             running.await;
             state.set_running(name, false);

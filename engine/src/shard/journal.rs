@@ -18,7 +18,7 @@ use crate::journal::{FILE_HEADER_SIZE, JournalEntry, seal_file};
 use crate::log::ReplayItem;
 use crate::model::causality::KeyState;
 use crate::model::{Instant, Kind, Record, RecordRef};
-use crate::runtime::{Class, Runtime};
+use crate::runtime::{Class, Runtime, named};
 use crate::{Error, Result};
 
 /// A file is written when it has this many bytes.
@@ -246,7 +246,8 @@ impl<D: Disk, R: Runtime> Writer<D, R> {
         progress.size += size as u64;
         let writer = Rc::clone(self);
         self.runtime.spawn(Class::Foreground, async move {
-            let written = write(&writer.disk, &path, buffer).await;
+            let written =
+                named(&writer.runtime, "backup", write(&writer.disk, &path, buffer)).await;
             let progress = &mut *writer.progress.borrow_mut();
             progress.pending_size -= size;
             match written {

@@ -5,12 +5,13 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{PoisonError, RwLock};
 
 use annulus_engine::log::LogStats;
 use annulus_engine::model::Instant;
 use annulus_engine::shard::{BackgroundTask, Closing, ClosingStage};
 use annulus_node::health::Faults;
-use annulus_node::metrics::{DiskLevel, RowCacheMetrics};
+use annulus_node::metrics::{DiskLevel, RowCacheMetrics, TimingMetrics};
 
 /// Shortest time between two updates, in nanoseconds.
 pub(crate) const NOTE_NANOS: u64 = 100_000_000;
@@ -89,6 +90,8 @@ pub(crate) struct ShardHealth {
     votes_below: AtomicU64,
     /// Updated with each snapshot of its metrics.
     pub(crate) row_cache: RowCacheMetrics,
+    /// Likewise.
+    timing: RwLock<TimingMetrics>,
 }
 
 impl ShardHealth {
@@ -112,7 +115,19 @@ impl ShardHealth {
             is_stall_logged: AtomicBool::new(false),
             votes_below: AtomicU64::new(0),
             row_cache: RowCacheMetrics::default(),
+            timing: RwLock::default(),
         }
+    }
+
+    /// Skips the update instead of waiting for a reader.
+    pub(crate) fn publish_timing(&self, metrics: TimingMetrics) {
+        if let Ok(mut published) = self.timing.try_write() {
+            *published = metrics;
+        }
+    }
+
+    pub(crate) fn add_timing_to(&self, sum: &mut TimingMetrics) {
+        sum.merge(&self.timing.read().unwrap_or_else(PoisonError::into_inner));
     }
 
     pub(crate) fn phase(&self) -> Phase {

@@ -13,7 +13,7 @@ use annulus_cluster::anti_entropy::{Census, PeerShard};
 use annulus_cluster::rebalance::MemberState;
 use annulus_engine::driver::{Completion, RingDisk, ShardRuntime, Turn};
 use annulus_engine::model::{Instant, Timestamp};
-use annulus_engine::runtime::{Class, Runtime};
+use annulus_engine::runtime::{Class, Runtime, named, run_as};
 use annulus_net::driver::{ConnId, Connections, Event, ListenerKind, MeshPort, Sockets};
 use annulus_net::wire::peer::{PeerHello, PeerRefusal};
 use annulus_node::metadata::namespaces::Schema;
@@ -201,8 +201,10 @@ impl Served {
         worked |= self.sockets.turn(now, &[], |all, event| on_event(server, all, event));
         let connections = self.sockets.connections();
         // Other nodes connect before this one may dial them. Its replies would be dropped until then.
-        if !peers.links.is_held() {
-            envelopes.deliver(server, &mut SocketWires(connections));
+        if !peers.links.is_held() && !envelopes.senders.is_empty() {
+            run_as(&self.runtime, "peer messages", || {
+                envelopes.deliver(server, &mut SocketWires(connections));
+            });
         }
         worked |= port.drain(|_, parcel| match parcel {
             ShardMessage::Message(message) => {
@@ -415,7 +417,9 @@ impl Served {
         let schema = self.node.schema();
         if !Arc::ptr_eq(&schema, &self.schema) {
             self.recorder.note_schema(&schema);
-            self.server.set_schema(Rc::new((*schema).clone()));
+            run_as(&self.runtime, "schema change", || {
+                self.server.set_schema(Rc::new((*schema).clone()));
+            });
             if schema.secrets() != self.schema.secrets() {
                 self.follow_secrets(now, &schema);
             }
@@ -458,7 +462,9 @@ impl Served {
                 ShardRequest::Files(step, dir, reply) => self.snapshot_files(step, dir, reply),
                 ShardRequest::Recorder(name, request) => {
                     let shard = (self.server.shard(), &*self.schema);
-                    request.execute(&name, &mut self.recorder, shard, &self.runtime);
+                    run_as(&self.runtime, "backup", || {
+                        request.execute(&name, &mut self.recorder, shard, &self.runtime);
+                    });
                 }
             }
         }
@@ -508,6 +514,7 @@ impl Served {
     fn snapshot(&self, census: &Census) -> ShardSnapshot {
         let mut snapshot = self.server.snapshot(census);
         self.health().row_cache.update(self.server.shard().row_cache_stats());
+        self.health().publish_timing(self.server.timing_metrics());
         let (links, incoming) = (self.peers.links.stats(), self.peers.incoming.stats());
         let refused = |index: usize| links.refusals[index] + incoming.refusals[index];
         let counters = &mut snapshot.metrics.counters;
@@ -536,7 +543,7 @@ impl Served {
         reply: futures_channel::oneshot::Sender<Result<Timestamp, ServiceError>>,
     ) {
         let shard = self.server.shard().clone();
-        self.runtime.spawn(Class::Foreground, async move {
+        let task = async move {
             let made = match step {
                 FilesStep::Make => shard.snapshot(&dir).await,
                 FilesStep::Begin => shard.begin_snapshot(&dir).await,
@@ -550,7 +557,8 @@ impl Served {
             let made = made.map(|()| shard.clock_last()).map_err(ServiceError::from);
             // The requester may have timed out.
             let _ = reply.send(made);
-        });
+        };
+        self.runtime.spawn(Class::Foreground, named(&self.runtime, "backup", task));
     }
 }
 

@@ -206,7 +206,7 @@ pub(crate) fn turn<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
     let (schema, topology) = (Rc::clone(&cx.schema), Rc::clone(&cx.network.topology));
     let rules = CountingRules::new(&schema, cx.wall);
     let estimates_groups = part < 1.0 && cx.schema.iter().any(|it| it.id.has_items());
-    cx.spawn(async move {
+    cx.spawn_as("size estimate", async move {
         let mut estimates = if estimates_groups { shard.large_groups().await } else { Vec::new() };
         estimates.retain(|it| runs.iter().any(|run| run.contains(it.token)));
         let mut census = GroupCensus::new(estimates);

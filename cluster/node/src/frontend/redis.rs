@@ -668,6 +668,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     pub(crate) fn resume(&mut self, wires: &mut dyn Wires) -> bool {
         memory::pass_on_reply_memory(self, wires);
         let mut worked = memory::check_inputs(self, wires);
+        self.note_scripts();
         script::begin_iteration();
         if !self.connections.redis.turns.is_empty() {
             self.give_turns(wires);
@@ -680,7 +681,16 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         worked |= queue::run(&mut self.requests(), &mut finished);
         self.deliver(finished, wires);
         info::turn(self.cx, &mut self.connections.redis);
+        self.note_scripts();
         worked
+    }
+
+    /// Attributes a long loop iteration to scripts if they have used up their time.
+    #[inline]
+    fn note_scripts(&self) {
+        if script::must_yield() {
+            self.cx.timings.thread.stalls.name_rest("Redis scripts");
+        }
     }
 
     /// Continues the work that waits for scripts to run again, as far as the time of this loop iteration allows.

@@ -355,13 +355,24 @@ fn histogram(
     latency: &Latency,
     borders: impl Iterator<Item = (u64, u64)>,
 ) {
+    write_histogram(text, name, label, latency.count(), latency.sum_nanos(), borders);
+}
+
+pub(super) fn write_histogram(
+    text: &mut String,
+    name: &str,
+    label: &str,
+    count: u64,
+    sum_nanos: u64,
+    borders: impl Iterator<Item = (u64, u64)>,
+) {
     let mut emit =
         |line: std::fmt::Arguments<'_>| text.write_fmt(line).expect("a string takes all");
     for (border, below) in borders {
         let le = border as f64 / 1e9;
         emit(format_args!("annulus_{name}_bucket{{{label},le=\"{le}\"}} {below}\n"));
     }
-    let (count, sum) = (latency.count(), latency.sum_nanos() as f64 / 1e9);
+    let sum = sum_nanos as f64 / 1e9;
     emit(format_args!("annulus_{name}_bucket{{{label},le=\"+Inf\"}} {count}\n"));
     emit(format_args!(
         "annulus_{name}_sum{{{label}}} {sum}\nannulus_{name}_count{{{label}}} {count}\n"
@@ -385,6 +396,7 @@ mod tests {
     fn text() -> String {
         node().to_prometheus_with(&BackupMetrics { error: None, archive_lag_seconds: Some(5) })
             + &crate::metrics::HealthMetrics::example().to_prometheus()
+            + &crate::metrics::TimingMetrics::example().to_prometheus()
     }
 
     #[test]

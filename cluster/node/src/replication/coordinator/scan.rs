@@ -170,7 +170,7 @@ fn read_local_page<D: Disk, R: Runtime>(
         let Some(memory) = try_reserve(cx.memory(), purpose, bytes) else {
             // The replicas are chosen again afterwards, because the topology may change meanwhile.
             let memory = reserve(cx, purpose, bytes, deadline);
-            return cx.spawn(async move {
+            return cx.spawn_as("scan", async move {
                 Done::Scan(Box::new((request, PageStep::Reserved(memory.await))))
             });
         };
@@ -179,7 +179,7 @@ fn read_local_page<D: Disk, R: Runtime>(
     let format = PageFormat { flags: request.flags, is_register, secret: cx.secret, wall: cx.wall };
     let page = page_of(cx, &request.scan());
     let (shard, began) = (cx.store.clone(), cx.now);
-    cx.spawn(async move {
+    cx.spawn_as("scan", async move {
         let (local, last) =
             match local::read(&shard, &request.scan(), &replicas, &format, page).await {
                 Ok((local, last)) => (Ok(local), last),

@@ -75,7 +75,7 @@ pub(super) fn query_members<D: Disk, R: Runtime>(
     own: Witness,
 ) {
     let mut replies = present::query_members(replication, cx, &poll, &[]);
-    cx.spawn(async move {
+    cx.spawn_as("change feed", async move {
         let (mut is_denied, mut silent) = (own == Witness::Denies, None);
         let checked = loop {
             match replies.next().await {

@@ -170,7 +170,7 @@ impl CatchUp {
             cx.schema.iter().map(|namespace| (namespace.id, namespace.mode)).collect();
         let late = cx.late.clone();
         let (shard, runtime, raw) = (cx.store.clone(), cx.runtime.clone(), raw.to_vec());
-        cx.spawn(async move {
+        cx.spawn_as("catch-up", async move {
             let mut page = MergedPage { last: Lsn(0), merged: 0, is_spoiled: false, next };
             let merged = merge_page(&shard, &runtime, &raw, &modes, &late, &mut page).await;
             drop(token);
@@ -312,7 +312,7 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
     let range = TokenRange { first, last: range.last };
     let (shard, incarnation) = (cx.store.clone(), cx.store.incarnation(partition));
     let schema = Rc::clone(&cx.schema);
-    cx.spawn(async move {
+    cx.spawn_as("catch-up", async move {
         let mut page = RecordPage::new();
         let mut last_namespace = NamespaceId(0);
         let (mut next, mut scanned_bytes) = (None, 0);

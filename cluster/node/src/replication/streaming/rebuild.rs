@@ -207,7 +207,7 @@ impl Rebuild {
         };
         filling.session.merging = true;
         let (id, raw) = (*id, raw.to_vec());
-        cx.spawn(async move { Done::Rebuilt { id, page: page.merge(&raw).await } });
+        cx.spawn_as("rebuild", async move { Done::Rebuilt { id, page: page.merge(&raw).await } });
     }
 
     /// A page has been merged.

@@ -395,7 +395,7 @@ impl Repair {
     ) {
         let (shard, schema) = (cx.store.clone(), Rc::clone(&cx.schema));
         let repairer = Rc::clone(repairer);
-        cx.spawn(async move {
+        cx.spawn_as("repair", async move {
             let mut bytes = 0;
             let request =
                 ScanRequest { range, after: None, namespace: None, newer_than: Timestamp::ZERO };
@@ -511,7 +511,7 @@ impl Repair {
         let mut seen = Vec::new();
         cx.store.with_seen(partition, |set| set.encode(&mut seen));
         let (shard, incarnation) = (cx.store.clone(), cx.store.incarnation(partition));
-        cx.spawn(async move {
+        cx.spawn_as("repair", async move {
             let mut page = RecordPage::new();
             for token in tokens {
                 let range = TokenRange { first: token, last: token };
@@ -591,7 +591,7 @@ impl Repair {
             votes: Rc::clone(&self.votes),
         };
         let (raw, id) = (raw.to_vec(), id.encode());
-        cx.spawn(async move {
+        cx.spawn_as("repair", async move {
             let merged = merge.page(&raw).await;
             Done::RepairMerged { from, id, merged }
         });

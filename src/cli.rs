@@ -49,6 +49,7 @@ mod scan;
 #[cfg(feature = "uring")]
 mod serve;
 mod shell;
+mod slow;
 mod tips;
 mod top;
 mod user;
@@ -314,6 +315,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Status(arguments) => admin::status(arguments),
         Command::Top(arguments) => top::run(arguments),
         Command::Hot(arguments) => hot::run(arguments),
+        Command::Slow(arguments) => slow::run(arguments),
         Command::Config(arguments) => config::run(arguments),
         Command::Decommission(arguments) => members::decommission(arguments),
         Command::Finalize(arguments) => admin::finalize(arguments),

@@ -54,6 +54,22 @@ pub trait Runtime: Clone + 'static {
     }
 }
 
+/// Records the duration of a block read.
+#[inline]
+pub(crate) fn note_disk_read(runtime: &impl Runtime, nanos: u64) {
+    if let Some(timing) = runtime.timing() {
+        timing.disk_reads.borrow_mut().record(nanos, 1);
+    }
+}
+
+/// Records the duration of a sync of the commit log.
+#[inline]
+pub(crate) fn note_log_sync(runtime: &impl Runtime, nanos: u64) {
+    if let Some(timing) = runtime.timing() {
+        timing.log_syncs.borrow_mut().record(nanos, 1);
+    }
+}
+
 /// Runs `work`, and attributes its time to the task with this name.
 #[inline]
 #[doc(hidden)]

@@ -5,6 +5,8 @@
 mod histogram;
 mod stalls;
 
+use std::cell::RefCell;
+
 pub use crate::timing::histogram::Histogram;
 pub use crate::timing::stalls::{
     LongStep, STALL_NANOS, SchedulerDelays, StallCause, StallDetector, ThreadProbe, ThreadUsage,
@@ -16,4 +18,8 @@ pub use crate::timing::stalls::{
 pub struct ShardTiming {
     /// Finds the times in which the shard did not look for requests.
     pub stalls: StallDetector,
+    /// Reads of table blocks for requests.
+    pub disk_reads: RefCell<Histogram>,
+    /// Syncs and durable writes of the commit log.
+    pub log_syncs: RefCell<Histogram>,
 }

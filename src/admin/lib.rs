@@ -1,5 +1,5 @@
 //! The admin HTTP address: `/metrics`, `/stats`, the probes (`probes.rs`), and the console, a page for people, with the
-//! documents `/cluster`, `/history` and `/hot` that it shows.
+//! documents `/cluster`, `/history`, `/hot` and `/slow` that it shows.
 //!
 //! Invariant: read-only; requests cannot change the node, and reach the shards' threads at most once per
 //! [`COLLECT_INTERVAL`]. It runs on a thread of its own. Only GET and HEAD, and OPTIONS for load balancers; a

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use annulus_net::login::Credential;
 use annulus_net::wire::status::Status;
-use annulus_node::commands::{Attention, ClusterStatus, HotReply};
+use annulus_node::commands::{Attention, ClusterStatus, HotReply, SlowReply};
 use annulus_node::metrics::RowCacheMetrics;
 use axum::Router;
 use axum::extract::{Request, State};
@@ -16,8 +16,10 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use futures_channel::oneshot;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
+use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::collect::COLLECT_TIMEOUT;
@@ -40,6 +42,7 @@ pub(super) fn router(shared: Shared) -> Router {
     probes::routes()
         .route("/", get(console).options(probes::ready))
         .route("/hot", get(hot))
+        .route("/slow", get(slow))
         .route("/login", get(login))
         .route("/cluster", get(cluster))
         .route("/history", get(past))
@@ -131,16 +134,29 @@ async fn hot(State(shared): State<Shared>, request: Request) -> Response {
     if !may_see_keys(shared.source.as_ref(), &request) {
         return (StatusCode::FORBIDDEN, "hot keys require the admin permission\n").into_response();
     }
-    let mut last = shared.hot.lock().await;
+    cached::<HotReply>(&shared.hot, |reply| shared.source.request_hot_keys(reply)).await
+}
+
+/// The slow log of the whole cluster, without keys.
+async fn slow(State(shared): State<Shared>) -> Response {
+    cached::<SlowReply>(&shared.slow, |reply| shared.source.request_slow_log(reply)).await
+}
+
+/// A document for which all nodes get a request, unless it was collected very recently.
+async fn cached<T: DeserializeOwned + Serialize>(
+    last: &Mutex<Option<(Instant, String)>>,
+    request: impl FnOnce(oneshot::Sender<(Status, Vec<u8>)>),
+) -> Response {
+    let mut last = last.lock().await;
     let (_, document) = match last.take().filter(|(at, _)| at.elapsed() < CLUSTER_INTERVAL) {
         Some(recent) => last.insert(recent),
         None => {
             let (reply, answer) = oneshot::channel();
-            shared.source.request_hot_keys(reply);
-            let Some(hot) = parsed::<HotReply>(answer).await else {
+            request(reply);
+            let Some(document) = parsed::<T>(answer).await else {
                 return StatusCode::SERVICE_UNAVAILABLE.into_response();
             };
-            last.insert((Instant::now(), format!("{}\n", json!(hot))))
+            last.insert((Instant::now(), format!("{}\n", json!(document))))
         }
     };
     ([(header::CONTENT_TYPE, "application/json")], document.clone()).into_response()
@@ -168,7 +184,7 @@ async fn other(shared: State<Shared>, method: Method) -> Response {
         Method::OPTIONS => probes::ready(shared).await,
         _ => (
             StatusCode::NOT_FOUND,
-            "/ /metrics /health /ready /safe-to-stop /stats /cluster /history /hot\n",
+            "/ /metrics /health /ready /safe-to-stop /stats /cluster /history /hot /slow\n",
         )
             .into_response(),
     }

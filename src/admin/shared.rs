@@ -23,6 +23,8 @@ pub(super) struct Shared {
     pub(super) cluster: Arc<Mutex<Option<(Instant, String)>>>,
     /// The same for `/hot`.
     pub(super) hot: Arc<Mutex<Option<(Instant, String)>>>,
+    /// The same for `/slow`.
+    pub(super) slow: Arc<Mutex<Option<(Instant, String)>>>,
 }
 
 impl Shared {
@@ -34,7 +36,7 @@ impl Shared {
         tokio::task::spawn_local(history::keep(source.clone(), history.clone()));
         tokio::task::spawn_local(history::keep_traffic(source.clone(), history.clone()));
         let (hosts, cluster, hot) = (Arc::new(hosts), Arc::default(), Arc::default());
-        Shared { hosts, source, requests, history, cluster, hot }
+        Shared { hosts, source, requests, history, cluster, hot, slow: Arc::default() }
     }
 
     pub(super) fn collected(

@@ -98,6 +98,10 @@ pub trait Source: Send + Sync + 'static {
     /// Requests the hot keys of the whole cluster. Returns at once, and drops `reply` if it cannot answer.
     fn request_hot_keys(&self, _reply: oneshot::Sender<(Status, Vec<u8>)>) {}
 
+    /// Requests the reply of `slow`, without keys. Returns at once, and drops `reply` if it cannot answer.
+    #[doc(hidden)]
+    fn request_slow_log(&self, _reply: oneshot::Sender<(Status, Vec<u8>)>) {}
+
     /// Whether a client with this login, or without one, may see the keys of all namespaces.
     fn may_see_keys(&self, _login: Option<Credential<'_>>) -> bool {
         false

@@ -48,7 +48,7 @@ pub(crate) use crate::cli::arguments::node::{DoctorArguments, InitArguments, Ins
 pub(crate) use crate::cli::arguments::operate::{
     CheckedStatusArguments, CompactArguments, CompletionsArguments, ConfigArguments, ConfigCommand,
     ConfigSetArguments, ConfigShowArguments, ExtrasArguments, HotArguments, PlanArguments,
-    TopArguments,
+    SlowArguments, TopArguments,
 };
 use crate::config::LISTEN_DEFAULT;
 
@@ -283,6 +283,12 @@ pub(crate) enum Command {
         annulus hot --watch\n\n\
         Rates cover the last 10 seconds. Under heavy load they are estimated from a sample.")]
     Hot(HotArguments),
+    /// Show the slowest recent requests and their causes.
+    #[command(after_help = "Examples:\n  \
+        annulus slow\n  \
+        annulus slow --why\n\n\
+        Covers all nodes and the last 5 to 10 minutes. A key is shown only if you may read its namespace.")]
+    Slow(SlowArguments),
     /// Show and change the options of running nodes.
     #[command(after_help = "Examples:\n  \
         annulus config show\n  \

@@ -18,7 +18,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
         "Read and write data",
         &["put", "get", "del", "range", "scan", "shell", "import", "export", "changes", "ns"],
     ),
-    ("Monitor", &["status", "top", "hot", "stats", "ring"]),
+    ("Monitor", &["status", "top", "hot", "slow", "stats", "ring"]),
     (
         "Manage the cluster",
         &[

@@ -16,6 +16,7 @@ use annulus_engine::model::{ClockState, NamespaceId, NodeClock, OriginId, Timest
 use annulus_net::driver::{ClientSlots, Detached, Mesh};
 use annulus_net::login::Credential;
 use annulus_net::wire::status::Status;
+use annulus_node::commands::SlowLog;
 use annulus_node::metadata::acceptor::Registers;
 use annulus_node::metadata::member_commands::ConfiguredLocation;
 use annulus_node::metadata::namespaces::Schema;
@@ -122,6 +123,8 @@ pub(crate) enum ShardRequest {
     Load(mpsc::UnboundedSender<Load>),
     /// The same for the whole cluster, as the reply to `hot`.
     HotKeys(oneshot::Sender<(Status, Vec<u8>)>),
+    /// Its slow log, which it then forgets if the flag is set.
+    SlowLog(bool, mpsc::UnboundedSender<SlowLog>),
     /// The reply to a command without arguments.
     Command(&'static str, oneshot::Sender<(Status, Vec<u8>)>),
     /// A snapshot of its files in this directory. The reply has the greatest timestamp that it has used.
@@ -589,6 +592,10 @@ impl Source for Node {
 
     fn health_report(&self) -> Option<HealthReport> {
         self.monitor().report(self)
+    }
+
+    fn request_slow_log(&self, reply: oneshot::Sender<(Status, Vec<u8>)>) {
+        self.send_to_shard(self.running_shard(), || ShardRequest::Command("slow", reply));
     }
 
     fn request_hot_keys(&self, reply: oneshot::Sender<(Status, Vec<u8>)>) {

@@ -29,7 +29,7 @@ use annulus_node::metadata::namespaces::{Refusal, Schema};
 use annulus_node::metadata::secret::ClusterSecret;
 use annulus_node::metadata::upgrade;
 use annulus_node::metrics::{CursorLag, NodeSnapshot};
-use annulus_node::{AdminJob, HotKey, Load, NodeServices, Recalled, Vote};
+use annulus_node::{AdminJob, HotKey, Load, NodeServices, Recalled, SlowLogs, Vote};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_channel::mpsc;
@@ -70,6 +70,13 @@ impl NodeServices for Services {
     fn execute(&self, command: AdminCommand) -> AdminJob {
         let services = self.clone();
         Box::pin(async move { Ok(services.run_command(command).await?) })
+    }
+
+    fn slow_logs_of_shards(&self, reset: bool) -> Option<SlowLogs> {
+        let services = self.clone();
+        Some(Box::pin(async move {
+            services.replies_of_shards(|reply| ShardRequest::SlowLog(reset, reply)).await
+        }))
     }
 
     fn client_address(&self) -> String {

@@ -29,6 +29,7 @@ pub mod recovery;
 pub(crate) mod redis;
 mod repair;
 mod ring;
+mod slow;
 mod status;
 mod user_change;
 mod user_set;
@@ -57,6 +58,11 @@ pub use crate::commands::namespaces::{NsOutcome, apply_to_namespaces};
 pub use crate::commands::permissions::{LAST_ADMINISTRATOR, PermissionChange};
 pub use crate::commands::repair::RepairReply;
 pub use crate::commands::ring::{Copies, Imbalance, Replica, RingReply, RingReport, RingRow};
+pub(crate) use crate::commands::slow::{LatencyProfile, NODE_SLOW_LOG, ROWS_MAX as SLOW_ROWS_MAX};
+#[doc(hidden)]
+pub use crate::commands::slow::{
+    SilentNode, SlowLog, SlowQuery, SlowReply, SlowRequest, Stall, TailVerdict,
+};
 pub use crate::commands::status::{
     MemberInfo, MemberStatus, MovesRow, NodeRow, Placement, StatusReply,
 };

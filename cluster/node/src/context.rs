@@ -81,7 +81,7 @@ use crate::context::view::{ReplicaStatus, View};
 use crate::context::waiting::WaitingTasks;
 use crate::context::writes::{WriteQueue, WriteSample};
 use crate::metadata::namespaces::{Mode, Namespace, Schema};
-use crate::metrics::{ShardMetrics, Usage};
+use crate::metrics::{ShardMetrics, Stage, Usage};
 
 /// Most tasks (disk reads, conditional writes, scans) of one shard at a time.
 pub(crate) const TASKS_MAX: usize = 4096;
@@ -390,6 +390,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         deadline: Instant,
         origin: Origin,
     ) -> Result<(), Origin> {
+        self.timings.enter(Some(&origin), Stage::Shard);
         self.mesh.forward(self.map.own(), shard, opcode, body, deadline, origin)?;
         self.metrics.borrow_mut().counters.hops_out += 1;
         Ok(())

@@ -42,7 +42,7 @@ use annulus_net::wire::hello::{Node as WireNode, Run};
 use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
 
-use crate::commands::AdminRequest;
+use crate::commands::{AdminRequest, SlowLog};
 use crate::context::admin::{self, NodeServices};
 use crate::context::admission::Admission;
 use crate::context::answer::{Answer, Origin, Responder};
@@ -167,7 +167,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             Replication::new(options.replication, cluster, map, clock, floor, now);
         replication.restore_handovers(&shard);
         let memory = MemoryBudget::new(options.message_memory);
-        let timings = Timings::new(map.own(), runtime.timing().cloned().unwrap_or_default());
+        let timings = Timings::new(map.own(), runtime.timing().cloned().unwrap_or_default(), now);
         ShardServer {
             cx: Context {
                 store: shard,
@@ -254,7 +254,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let now = now.max(self.cx.runtime.now());
         self.cx.now = now;
         self.cx.pauses().tick(now);
-        self.cx.timings.begin_turn();
+        self.cx.timings.begin_turn(now, self.cx.wall);
         self.cx.admission.begin_turn(now);
         self.cx.admission.set_replicas(self.replication.window(&self.cx.network.topology, now));
         // Ids of writes are compared with timestamps, so they follow those even where they run far ahead.
@@ -391,6 +391,19 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let answered_at_once = self.cx.watched.usage.get_mut().end_turn(nanos);
         metrics.read_latency.record_many(nanos, answered_at_once);
         metrics.own_reads.record_many(nanos, answered_at_once);
+        self.cx.timings.end_turn(nanos);
+    }
+
+    /// Records that a client's socket has taken this long to accept replies.
+    #[doc(hidden)]
+    pub fn note_delayed_send(&self, nanos: u64) {
+        self.cx.timings.note_delayed_send(nanos);
+    }
+
+    /// The slowest recent requests and stalls of this shard. If `reset`, the shard then forgets them.
+    #[doc(hidden)]
+    pub fn slow_log(&self, reset: bool) -> SlowLog {
+        self.cx.slow_log(reset)
     }
 
     /// Records how many bytes all connections have sent so far.

@@ -52,6 +52,7 @@ pub use crate::replication::feed::FeedRule;
 // For the program and for backups; not a stable interface.
 #[doc(hidden)]
 pub use crate::{
+    context::admin::SlowLogs,
     frontend::audit::{AUDIT, AuditedClient, Port as AuditedPort},
     replication::with_client_record,
 };

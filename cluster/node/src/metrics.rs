@@ -30,7 +30,7 @@ pub use crate::metrics::quota::QuotaLimit;
 pub(crate) use crate::metrics::quota::QuotaNumbers;
 pub use crate::metrics::row_cache::RowCacheMetrics;
 #[doc(hidden)]
-pub use crate::metrics::timing::TimingMetrics;
+pub use crate::metrics::timing::{Stage, TimingMetrics};
 pub use crate::metrics::usage::NamespaceNumbers;
 pub(crate) use crate::metrics::usage::{StoredSize, Usage};
 

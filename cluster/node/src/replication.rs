@@ -23,6 +23,7 @@
 //!                       rebalance.rs      partitions that move, split, or lose a replica for good
 //! operator command   -> commands.rs       replies for the whole cluster; changes go to `consensus.rs`
 //!                       status.rs         collects the status and the hot keys of all nodes
+//!                       slow.rs           collects the slow logs of all nodes
 //!                       recovery.rs       replaces nodes that have lost their data
 //!                       stop.rs           stops a node for `annulus drain`
 //! clean stop         -> handover.rs       lets `as_of` and cursors pass this node while it is down
@@ -55,6 +56,7 @@ pub(crate) mod recovery;
 pub(crate) mod redis_options;
 pub(crate) mod replica;
 pub(crate) mod settings;
+mod slow;
 mod status;
 mod stop;
 pub(crate) mod stored_bytes;

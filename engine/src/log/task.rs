@@ -25,7 +25,7 @@ use crate::disk::{Disk, File, WriteMode};
 use crate::error::Result;
 use crate::model::Instant;
 use crate::options::Durability;
-use crate::runtime::Runtime;
+use crate::runtime::{Runtime, note_log_sync};
 
 /// Delay before space is requested again on a full disk.
 pub(super) const FULL_RETRY_NANOS: u64 = 100_000_000;
@@ -334,7 +334,9 @@ impl<D: Disk, R: Runtime> Writer<D, R> {
         let freed = {
             let mut state = self.shared.state.borrow_mut();
             if mode == WriteMode::Durable {
-                state.stats.sync_nanos += self.shared.runtime.now().nanos_since(began);
+                let nanos = self.shared.runtime.now().nanos_since(began);
+                state.stats.sync_nanos += nanos;
+                note_log_sync(&self.shared.runtime, nanos);
             }
             if let Some(used) = state.used.iter_mut().find(|used| used.id == segment) {
                 used.writes -= 1;
@@ -407,6 +409,7 @@ impl<D: Disk, R: Runtime> Writer<D, R> {
             }
             let nanos = shared.runtime.now().nanos_since(now);
             shared.state.borrow_mut().stats.sync_nanos += nanos;
+            note_log_sync(&shared.runtime, nanos);
             Ok(())
         }));
     }

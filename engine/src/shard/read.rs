@@ -451,6 +451,7 @@ impl Search {
         stats.block_bytes_read += u64::from(handle.len);
         stats.block_read_nanos += nanos;
         state.read_times.record(nanos);
+        crate::runtime::note_disk_read(&state.runtime, nanos);
 
         let mut cache = state.cache.borrow_mut();
         let block = cache.share(block);

@@ -272,6 +272,8 @@ pub(super) struct Connection {
     pub(super) address: Option<Box<socket2::SockAddr>>,
     /// When the connect or send in flight, or the closing, last made progress.
     pub(super) progress: Instant,
+    /// When the first piece of `in_flight` was queued.
+    pub(super) send_began: Instant,
     /// Bytes that the peer had acknowledged at the last check.
     pub(super) acked: u64,
     /// Counted among the clients' connections.
@@ -306,6 +308,7 @@ impl Connection {
             ended: None,
             address: None,
             progress: Instant(0),
+            send_began: Instant(0),
             acked: 0,
             has_client_slot: false,
             is_new: true,

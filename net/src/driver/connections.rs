@@ -51,6 +51,8 @@ const LINGER_MS: u64 = 2_000;
 const CLOSE_TIMEOUT_MS: u64 = 5_000;
 /// Maximum connections at a time that are sent an error because the limit is reached.
 const REFUSALS_MAX: usize = 256;
+/// Most durations of delayed sends that are kept until the owner takes them.
+const DELAYED_SENDS_MAX: usize = 64;
 
 /// The connections of one shard. Calls with a stale id have no effect.
 pub struct Connections {
@@ -76,6 +78,10 @@ pub struct Connections {
     half_open: VecDeque<ConnId>,
     notices: Vec<Notice>,
     now: Instant,
+    /// The time of the previous loop iteration.
+    previous_now: Instant,
+    /// The durations of sends to clients that the kernel did not accept at once, in nanoseconds.
+    delayed_sends: Vec<u64>,
     /// Connections that the tick watches: connecting, sending, closing, lingering.
     dialing: usize,
     sending: usize,
@@ -108,6 +114,8 @@ impl Connections {
             half_open: VecDeque::new(),
             notices: Vec::new(),
             now: Instant(0),
+            previous_now: Instant(0),
+            delayed_sends: Vec::new(),
             dialing: 0,
             sending: 0,
             leaving: 0,
@@ -417,7 +425,18 @@ impl Connections {
     }
 
     pub(super) fn set_now(&mut self, now: Instant) {
-        self.now = now;
+        if now != self.now {
+            (self.previous_now, self.now) = (self.now, now);
+        }
+    }
+
+    /// Passes on the durations of the sends to clients that have taken more than one loop iteration, in nanoseconds.
+    #[doc(hidden)]
+    #[inline]
+    pub fn take_delayed_sends(&mut self, take: impl FnMut(u64)) {
+        if !self.delayed_sends.is_empty() {
+            self.delayed_sends.drain(..).for_each(take);
+        }
     }
 
     pub(super) fn take_notices(&mut self) -> Vec<Notice> {
@@ -524,6 +543,13 @@ impl Connections {
                 let connection = &mut self.table[index as usize];
                 connection.sent += sent;
                 self.stats.sent_bytes += sent as u64;
+                if connection.send_began < self.previous_now
+                    && connection.sent == connection.in_flight.len()
+                    && connection.listener_kind != ListenerKind::Peers
+                    && self.delayed_sends.len() < DELAYED_SENDS_MAX
+                {
+                    self.delayed_sends.push(now.nanos_since(connection.send_began));
+                }
             }
             Err(_) if matches!(-result, libc::EINTR | libc::EAGAIN) => {}
             Err(_) => {
@@ -564,6 +590,7 @@ impl Connections {
         if connection.sent == connection.in_flight.len() {
             connection.in_flight.clear();
             connection.sent = 0;
+            connection.send_began = self.now;
             match &mut connection.layer {
                 Layer::Tls(session) => {
                     if connection.in_flight.capacity() == 0 {

@@ -259,7 +259,6 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("bgrewriteaof", "the log is compacted by itself"),
     ("shutdown", "send the process SIGTERM"),
     ("monitor", "/metrics has counters"),
-    ("slowlog", "/metrics has latencies"),
     ("replicaof", "`annulus serve --join` adds a node"),
     ("slaveof", "`annulus serve --join` adds a node"),
 ];

@@ -56,6 +56,24 @@ pub(crate) struct HotArguments {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct SlowArguments {
+    /// Show only what dominates the time above the 99th percentile, and what to try.
+    #[arg(long)]
+    pub(crate) why: bool,
+    /// Number of requests and of stalls to show.
+    #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=128))]
+    pub(crate) limit: u32,
+    /// Then clear the log on all nodes, so that the next call covers only later requests.
+    #[arg(long)]
+    pub(crate) reset: bool,
+    /// Show all columns, even if the terminal is too narrow.
+    #[arg(long)]
+    pub(crate) wide: bool,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct CompactArguments {
     /// Compact only this node, as shown by `annulus status`. By default, all nodes compact at the
     /// same time.

@@ -253,6 +253,7 @@ impl Served {
             }
         }
         connections.flush();
+        connections.take_delayed_sends(|nanos| server.note_delayed_send(nanos));
         self.server.end_turn();
         worked |= self.count();
         if now >= self.next_note {
@@ -451,6 +452,9 @@ impl Served {
                 }
                 ShardRequest::Load(reply) => {
                     let _ = reply.unbounded_send(self.server.load_by_key());
+                }
+                ShardRequest::SlowLog(reset, reply) => {
+                    let _ = reply.unbounded_send(self.server.slow_log(reset));
                 }
                 ShardRequest::HotKeys(reply) => self.server.gather_hot_keys(reply),
                 ShardRequest::Compact(only) => self.server.start_compaction(only),

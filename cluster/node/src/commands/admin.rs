@@ -15,8 +15,9 @@ use crate::commands::recovery::Recover;
 use crate::commands::redis::{REDIS_OPTIONS, REDIS_SCRIPTS, ScriptRequest};
 use crate::commands::{
     BackupBegin, BackupEnd, BackupOf, BackupRead, CertRotate, CompactRequest, ConfigSet,
-    GuardedDrop, JournalRequest, JournalStep, Named, NamespaceChange, PermissionChange, Renewal,
-    RepairQuery, RingQuery, UserAdd, UserRotate, UserSet, check_snapshot_name, read,
+    GuardedDrop, JournalRequest, JournalStep, NODE_SLOW_LOG, Named, NamespaceChange,
+    PermissionChange, Renewal, RepairQuery, RingQuery, SlowQuery, UserAdd, UserRotate, UserSet,
+    check_snapshot_name, read,
 };
 use crate::metadata::member_commands::{
     ACCEPT_LOSS, ADOPT, DRAIN, Drain, GET_LOCATION, JOIN, Join, LEAVE, LIVE_NODES, MemberArgs,
@@ -96,6 +97,8 @@ admin_requests! {
         Stats = "stats", changes: false;
         /// Lists the keys and partitions with the most load on this node.
         Hot = "hot", changes: false;
+        /// Lists the slowest recent requests and stalls of all nodes.
+        Slow(it: SlowQuery) = "slow", changes: it.reset;
         /// Lists the replicas of partitions.
         Ring(it: RingQuery) = "ring", changes: false;
         /// Lists the options of this node.
@@ -201,6 +204,8 @@ admin_requests! {
         RedisOptions = REDIS_OPTIONS, changes: false;
         /// Reads or changes this node's cache of Redis scripts.
         RedisScripts(it: ScriptRequest) = REDIS_SCRIPTS, changes: !matches!(it, ScriptRequest::Find(_));
+        /// Returns this node's part of `slow`.
+        NodeSlowLog(it: SlowQuery) = NODE_SLOW_LOG, changes: it.reset;
     }
     other {
         /// Creates a namespace, or changes namespaces.
@@ -309,6 +314,7 @@ mod tests {
             AdminRequest::NsTruncate(Named { name: "a".into() }),
             AdminRequest::Compact(CompactRequest { namespace: Some("a".into()) }),
             AdminRequest::CompactStatus,
+            AdminRequest::Slow(SlowQuery::default()),
             AdminRequest::UserGrant(change.clone()),
             AdminRequest::UserRevoke(change),
             AdminRequest::MembersPeers,
@@ -343,6 +349,7 @@ mod tests {
             AdminRequest::AcceptLoss,
             AdminRequest::LiveNodes,
             AdminRequest::RedisOptions,
+            AdminRequest::NodeSlowLog(SlowQuery::default()),
             AdminRequest::RedisScripts(ScriptRequest::Flush),
         ] {
             let (name, arguments) = (command.name(), command.arguments());

@@ -109,6 +109,9 @@ pub enum AdminCommand {
     UserImport(UserSet),
     /// `backup.journal`: a step of recording this node's writes for a backup or the archive.
     BackupJournal(JournalRequest),
+    /// `slow`: the slowest recent requests and stalls of all nodes.
+    #[doc(hidden)]
+    Slow(crate::commands::SlowQuery),
     /// A command that only other nodes may send.
     Peer(PeerCommand),
 }
@@ -140,6 +143,9 @@ pub enum PeerCommand {
     /// `members.scripts`: reads or changes this node's cache of Redis scripts.
     #[doc(hidden)]
     RedisScripts(crate::commands::redis::ScriptRequest),
+    /// `members.slow`: returns this node's part of `slow`.
+    #[doc(hidden)]
+    NodeSlowLog(crate::commands::SlowQuery),
 }
 
 /// Converts in both directions. The lists name the variants that [`AdminRequest`] has under the same name.
@@ -190,9 +196,9 @@ conversions! {
         BackupEnd(it) BackupRead(it) BackupDrop(it) Hot ConfigShow ConfigSet(it);
     AdminCommand: Stats NsTruncate(it) RedisFlush(it) RedisCreate(it) Compact(it) CompactStatus MembersJoin(it)
         MembersAddress(it) MembersRejoin(it) MembersPeers MembersRecover(it) Rebalance UserGrant(it) UserRevoke(it)
-        UserExport UserImport(it) BackupJournal(it) MapSet(it) MembersStay(it);
+        UserExport UserImport(it) BackupJournal(it) MapSet(it) MembersStay(it) Slow(it);
     PeerCommand: AdoptSchema(it) Stopping PlannedStop(it) Location StoredBytes StopBefore(it) AcceptLoss LiveNodes
-        RedisOptions RedisScripts(it) WithdrawnStop(it);
+        RedisOptions RedisScripts(it) WithdrawnStop(it) NodeSlowLog(it);
 }
 
 impl From<Command> for AdminCommand {

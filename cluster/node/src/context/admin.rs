@@ -11,7 +11,7 @@ use annulus_net::wire::hello::{self, NamespaceInfo};
 use annulus_net::wire::status::Status;
 
 use crate::commands::change::SchemaChange;
-use crate::commands::{AdminCommand, NsOutcome};
+use crate::commands::{AdminCommand, NsOutcome, SlowLog};
 use crate::metadata::member_commands::{ConfiguredLocation, Planned};
 use crate::metadata::namespaces::{Mode, Schema};
 use crate::metrics::{Gauges, ReplicationLag, ShardMetrics, ShardSnapshot};
@@ -24,6 +24,9 @@ pub type Vote = Pin<Box<dyn Future<Output = Result<Vec<u8>, String>>>>;
 
 /// Whether this node has acceptor state for a register, or why that is unknown.
 pub type Recalled = Pin<Box<dyn Future<Output = Result<bool, String>>>>;
+
+/// The slow logs of the shards of a node.
+pub type SlowLogs = Pin<Box<dyn Future<Output = Vec<SlowLog>>>>;
 
 /// The message with which a [`Vote`] or a [`Recalled`] has failed.
 #[derive(Debug, thiserror::Error)]
@@ -78,6 +81,12 @@ pub trait NodeServices {
 
     /// Adopts another node's newer schema.
     fn adopt_schema(&self, bytes: &[u8]) -> AdminJob;
+
+    /// The slow logs of all shards, which then forget them if `reset`. With `None`, the caller uses only its own.
+    #[doc(hidden)]
+    fn slow_logs_of_shards(&self, _reset: bool) -> Option<SlowLogs> {
+        None
+    }
 
     /// Stops the node, as an operator has asked.
     fn stop(&self) {}

@@ -23,9 +23,11 @@ use crate::context::reply::{
     ReadKey, Target, WriteError, client_message, context_after_write, context_of,
     deadline_overload, failure_of, sign, with_read_answer, with_record_of,
 };
+use crate::context::timing::Label;
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::{Mode, Namespace};
+use crate::metrics::Stage;
 
 /// Most earlier IDs of a truncated namespace against which the signature of a context is checked.
 const CONTEXT_IDS_MAX: usize = 64;
@@ -84,15 +86,17 @@ impl OwnedMutation {
     }
 
     /// Reads the key, appends the write if its condition holds, and waits until it is visible. `is_late` is from
-    /// [`Context::lateness_check`].
+    /// [`Context::lateness_check`]. `logged` is called between the append and the wait.
     pub(crate) async fn apply<D: Disk, R: Runtime>(
         &self,
         shard: &Shard<D, R>,
         is_late: impl Fn() -> bool,
+        logged: impl FnOnce(),
     ) -> Result<Outcome, WriteError> {
         let outcome = shard.apply_after_read_unless(&self.as_ref(), is_late).await;
         let outcome = outcome.map_err(WriteError::NotStarted)?;
         if let Outcome::Applied(applied) = &outcome {
+            logged();
             shard.wait_visible(applied.lsn).await.map_err(WriteError::MayBeApplied)?;
         }
         Ok(outcome)
@@ -193,6 +197,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         } else {
             Vec::new()
         };
+        let is_forwarded = target.is_forwarded();
         let mut target = Some(target);
         let shard = &self.store;
         let Get { namespace, token, flags, .. } = *get;
@@ -214,6 +219,8 @@ impl<D: Disk, R: Runtime> Context<D, R> {
                 counters.get_hits += u64::from(hit);
                 counters.get_memory_hits += u64::from(hit);
                 self.watched.usage.get_mut().got_at_once();
+                self.timings
+                    .count_immediate(is_forwarded, || Label::new("get", namespace, get.key));
                 self.admission.answered();
             }
             (Probe::Pending(_), Some(target)) if self.tasks.len() >= TASKS_MAX => {
@@ -235,7 +242,9 @@ impl<D: Disk, R: Runtime> Context<D, R> {
                 target.answer(&Answer::Failure(deadline_overload()));
             }
             (Probe::Pending(read), Some(target)) => {
-                let task = self.waiting.add(target.defer(), deadline, Status::EXPIRED);
+                let origin =
+                    self.timings.defer(target, Stage::Disk, Label::new("get", namespace, get.key));
+                let task = self.waiting.add(origin, deadline, Status::EXPIRED);
                 let (base, began) = (self.read_base(namespace, token), self.now);
                 let reader = Reader::Client { task, key, mode, as_of, trace, base, began };
                 self.tasks.read(&self.store, read, reader);
@@ -272,10 +281,12 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         let may_answer = not_before == self.now && !trace && self.writes.is_empty();
         if may_answer && self.store.visible() >= applied.lsn {
             self.count_write(sample);
+            self.timings.count_immediate(target.is_forwarded(), || Label::of_mutation(&mutation));
             self.admission.answered();
             return target.answer(&Answer::Written(self.write_info(&applied, &[], &[])));
         }
-        let origin = Some(WriteOrigin::Request(target.defer()));
+        let origin = self.timings.defer(target, Stage::LogSync, Label::of_mutation(&mutation));
+        let origin = Some(WriteOrigin::Request(origin));
         let namespace = write.namespace;
         self.writes.push(Waiting {
             applied,
@@ -404,13 +415,14 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         mutation: &Mutation<'_>,
     ) {
         assert!(self.tasks.len() < TASKS_MAX, "`append` has checked for room");
-        let task = self.waiting.add(target.defer(), deadline, Status::MAY_BE_APPLIED);
+        let (origin, logged) = self.timings.defer_until_read(target, mutation);
+        let task = self.waiting.add(origin, deadline, Status::MAY_BE_APPLIED);
         let (shard, secret, wall) = (self.store.clone(), self.secret, self.wall);
         let sample = WriteSample::of_mutation(self.now, mutation);
         let Mutation { token, namespace, .. } = *mutation;
         let (mutation, is_late) = (OwnedMutation::of(mutation), self.lateness_check(deadline));
         self.spawn(async move {
-            let outcome = mutation.apply(&shard, is_late).await;
+            let outcome = mutation.apply(&shard, is_late, logged).await;
             let mut context = Vec::new();
             if let Ok(Outcome::Applied(applied)) = &outcome
                 && mutation.merge == Merge::Siblings

@@ -47,6 +47,12 @@ impl Target<'_, '_> {
         }
     }
 
+    /// Whether the client is connected to another shard or node.
+    #[inline]
+    pub(crate) fn is_forwarded(&self) -> bool {
+        matches!(self, Target::Shard(..) | Target::Forward(..) | Target::Held(..))
+    }
+
     #[inline]
     pub(crate) fn answer(self, answer: &Answer<'_>) {
         match self {

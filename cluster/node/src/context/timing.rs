@@ -1,51 +1,373 @@
 //! Records why the requests of a shard take their time.
 //!
-//! Invariant: this only observes. No decision of the shard depends on it.
+//! ```text
+//! answered at once -> counted; one sample for all of them at the end of the loop iteration -+-> histograms
+//! must wait        -> `track` -> `enter`, `waited` -> `finish` -> a sample at that end  -----+-> slow_log.rs
+//! ```
+//! `request.rs` divides the time of a waiting request into stages. A shard that executes a request for another shard or
+//! node records its own part, and `commands/slow/verdict.rs` connects the parts.
+//!
+//! Invariant: this only observes, and reads no clock. No decision of the shard depends on it. Once the tables have
+//! grown, a request allocates nothing here.
 
-use std::cell::RefCell;
+mod request;
+mod slow_log;
+
+use std::cell::{Cell, RefCell};
+use std::future::Future;
 use std::rc::Rc;
 
+use ahash::AHashMap;
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{Instant, NamespaceId, WallMicros};
+use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::Mutation;
 use annulus_engine::timing::{LongStep, ShardTiming};
+use annulus_net::wire::status::{Class, Status};
 
-use crate::metrics::TimingMetrics;
+use crate::commands::{SlowLog, SlowQuery};
+use crate::context::Context;
+use crate::context::answer::{Answer, Origin, PeerRequest};
+use crate::context::reply::Target;
+pub(crate) use crate::context::timing::request::Label;
+use crate::context::timing::request::{Blocker, Clock, RequestId, Role, Sample, Tracked};
+use crate::context::timing::slow_log::RecentRequests;
+use crate::metrics::{Stage, TimingMetrics};
 
 /// A stall of this length is logged, in nanoseconds. The log limits the rate of repeated warnings.
 const WARNING_NANOS: u64 = 250_000_000;
+/// Most waiting requests that are timed at once.
+const TRACKED_MAX: usize = 3584;
+/// A request that gets no answer, for example because its connection was closed, is forgotten after this time, and at
+/// most [`SWEEP_NANOS`] later.
+const TRACKED_NANOS_MAX: u64 = 120_000_000_000;
+const SWEEP_NANOS: u64 = 10_000_000_000;
 
 /// The measurements of one shard.
 pub(crate) struct Timings {
     shard: u32,
     pub(crate) thread: Rc<ShardTiming>,
-    metrics: RefCell<TimingMetrics>,
+    /// The requests that this loop iteration has answered at once: of clients, and forwarded ones.
+    immediate: [Cell<u64>; 2],
+    state: RefCell<State>,
+}
+
+struct State {
+    clock: Clock,
+    wall: WallMicros,
+    /// The longest that a request of this loop iteration can have waited in its socket.
+    socket_nanos: u64,
+    last_stall: Option<LongStep>,
+    /// The first request of each count in `immediate`.
+    first_immediate: [Label; 2],
+    tracked: AHashMap<RequestId, Tracked>,
+    /// Their replies leave at the end of this loop iteration.
+    finished: Vec<Sample>,
+    next_sweep: Instant,
+    metrics: TimingMetrics,
+    recent: RecentRequests,
 }
 
 impl Timings {
-    pub(crate) fn new(shard: u32, thread: Rc<ShardTiming>) -> Timings {
-        Timings { shard, thread, metrics: RefCell::default() }
+    pub(crate) fn new(shard: u32, thread: Rc<ShardTiming>, now: Instant) -> Timings {
+        let state = State {
+            clock: Clock { now, stalled_nanos: 0 },
+            wall: WallMicros(0),
+            socket_nanos: 0,
+            last_stall: None,
+            first_immediate: [Label::without_key("get"); 2],
+            tracked: AHashMap::new(),
+            finished: Vec::new(),
+            next_sweep: now,
+            metrics: TimingMetrics::default(),
+            recent: RecentRequests::new(now),
+        };
+        Timings { shard, thread, immediate: Default::default(), state: RefCell::new(state) }
     }
 
     /// Records what has happened since the last loop iteration.
     #[inline]
-    pub(crate) fn begin_turn(&self) {
-        self.thread.stalls.take_long_steps(|step| self.note_long_step(step));
+    pub(crate) fn begin_turn(&self, now: Instant, wall: WallMicros) {
+        let state = &mut *self.state.borrow_mut();
+        // A caller need not end its loop iterations.
+        if !state.finished.is_empty() {
+            state.record_finished(&self.thread, 0);
+        }
+        (state.clock.now, state.wall) = (now, wall);
+        let socket_nanos =
+            self.thread.stalls.take_long_steps(|step| state.note_long_step(self.shard, step));
+        state.socket_nanos = socket_nanos;
+        if now >= state.next_sweep {
+            state.sweep();
+        }
     }
 
-    #[cold]
-    fn note_long_step(&self, step: LongStep) {
-        let metrics = &mut *self.metrics.borrow_mut();
-        if let Some(nanos) = step.cpu_nanos {
-            metrics.step_cpu.entry(step.task).or_default().record(nanos, 1);
+    /// Records the requests that were answered in a loop iteration of this length.
+    #[inline]
+    pub(crate) fn end_turn(&self, nanos: u64) {
+        let state = &mut *self.state.borrow_mut();
+        for (at, role) in [Role::Client, Role::Forwarded].into_iter().enumerate() {
+            let count = self.immediate[at].take();
+            if count > 0 {
+                let mut sample = Sample::new(state.first_immediate[at], role);
+                sample.count = count;
+                sample.add(Stage::Socket, state.socket_nanos);
+                sample.add(Stage::Queue, nanos);
+                state.record(&self.thread, &sample, nanos);
+            }
         }
-        let Some(cause) = step.cause else { return };
-        metrics.stalls[cause as usize].record(step.nanos, 1);
-        if step.nanos >= WARNING_NANOS {
-            let (shard, ms, cause) = (self.shard, step.nanos / 1_000_000, cause.name());
-            tracing::warn!(shard, ms, cause, task = step.task, "a stall has delayed requests");
+        if !state.finished.is_empty() {
+            state.record_finished(&self.thread, nanos);
         }
+    }
+
+    /// Counts a request that is answered at once. Only the first one of a loop iteration is labelled.
+    #[inline]
+    pub(crate) fn count_immediate(&self, is_forwarded: bool, label: impl FnOnce() -> Label) {
+        let at = usize::from(is_forwarded);
+        let count = self.immediate[at].get();
+        self.immediate[at].set(count + 1);
+        if count == 0 {
+            self.state.borrow_mut().first_immediate[at] = label();
+        }
+    }
+
+    /// Runs a step of a tracked request of a client, so that an immediate answer is not counted as another request.
+    pub(crate) fn within_tracked<T>(&self, step: impl FnOnce() -> T) -> T {
+        let count = self.immediate[0].get();
+        let output = step();
+        self.immediate[0].set(count);
+        output
+    }
+
+    /// Like [`Target::defer`] and [`Timings::track`].
+    pub(crate) fn defer(&self, target: Target<'_, '_>, stage: Stage, label: Label) -> Origin {
+        let origin = target.defer();
+        self.track(&origin, stage, label);
+        origin
+    }
+
+    /// Defers a write that reads its key first. Call the returned function when the write is in the log.
+    pub(crate) fn defer_until_read(
+        self: &Rc<Self>,
+        target: Target<'_, '_>,
+        mutation: &Mutation<'_>,
+    ) -> (Origin, impl FnOnce() + use<>) {
+        let origin = self.defer(target, Stage::Disk, Label::of_mutation(mutation));
+        let (timings, id) = (Rc::clone(self), RequestId::of(&origin));
+        (origin, move || timings.update(id, |it, clock| it.enter(clock, Stage::LogSync.into())))
+    }
+
+    /// A request waits in this stage from now on. Its time begins now, unless it is tracked already.
+    pub(crate) fn track(&self, origin: &Origin, stage: Stage, label: Label) {
+        if let Some(id) = RequestId::of(origin) {
+            self.state.borrow_mut().track(id, Role::of(origin), stage, label);
+        }
+    }
+
+    /// A tracked request waits for something else from now on.
+    pub(crate) fn enter(&self, origin: Option<&Origin>, blocker: impl Into<Blocker>) {
+        self.update(origin.and_then(RequestId::of), |it, clock| it.enter(clock, blocker.into()));
+    }
+
+    /// One of the things that a tracked request waits for has happened. It gets the time since the previous event.
+    pub(crate) fn waited(&self, origin: Option<&Origin>, blocker: impl Into<Blocker>) {
+        self.update(origin.and_then(RequestId::of), |it, clock| it.waited(clock, blocker.into()));
+    }
+
+    /// A write that was appended at `began` is visible, and the throttle has held it until `not_before`.
+    pub(crate) fn logged(&self, origin: Option<&Origin>, began: Instant, not_before: Instant) {
+        if let Some(Origin::Replica { .. }) = origin {
+            return self.state.borrow_mut().record_replica_write(began, not_before);
+        }
+        self.update(origin.and_then(RequestId::of), |it, clock| {
+            if not_before > began {
+                it.waited(Clock { now: not_before, ..clock }, Stage::Throttle.into());
+            }
+            it.waited(clock, Stage::LogSync.into());
+        });
+    }
+
+    #[inline]
+    fn update(&self, id: Option<RequestId>, update: impl FnOnce(&mut Tracked, Clock)) {
+        let state = &mut *self.state.borrow_mut();
+        if let Some(tracked) = id.and_then(|id| state.tracked.get_mut(&id)) {
+            update(tracked, state.clock);
+        }
+    }
+
+    /// A request is answered. `answer` is `None` if the caller does not know it.
+    pub(crate) fn finish(&self, id: Option<TrackingId>, answer: Option<&Answer<'_>>) {
+        let state = &mut *self.state.borrow_mut();
+        let Some(tracked) = id.and_then(|id| state.tracked.remove(&id.0)) else { return };
+        let mut sample = tracked.end(state.clock);
+        sample.error = answer.and_then(error_of);
+        state.finished.push(sample);
+    }
+
+    /// An operation has ended that the shard ran on behalf of these tracked requests. They get its stages.
+    pub(crate) fn finish_for<'a>(&self, own: &Origin, clients: impl Iterator<Item = &'a Origin>) {
+        let state = &mut *self.state.borrow_mut();
+        let Some(mut own) = RequestId::of(own).and_then(|id| state.tracked.remove(&id)) else {
+            return;
+        };
+        own.enter(state.clock, Stage::Queue.into());
+        for id in clients.filter_map(RequestId::of) {
+            if let Some(client) = state.tracked.get_mut(&id) {
+                client.absorb(state.clock, &own);
+            }
+        }
+    }
+
+    /// A read for another node's coordinator waits for the disk.
+    pub(crate) fn track_replica_read(&self, request: PeerRequest) {
+        let (id, label) = (RequestId::of_replica_read(request), Label::without_key("get"));
+        self.state.borrow_mut().track(id, Role::Replica, Stage::Disk, label);
+    }
+
+    /// That read has ended.
+    pub(crate) fn finish_replica_read(&self, request: PeerRequest) {
+        self.finish(Some(TrackingId(RequestId::of_replica_read(request))), None);
+    }
+
+    /// A client's socket has taken this long to accept replies.
+    pub(crate) fn note_delayed_send(&self, nanos: u64) {
+        let mut sample = Sample::new(Label::without_key("send"), Role::Send);
+        sample.add(Stage::Send, nanos);
+        self.state.borrow_mut().record(&self.thread, &sample, 0);
     }
 
     /// The histograms since the start.
     pub(crate) fn metrics(&self) -> TimingMetrics {
-        self.metrics.borrow().clone()
+        TimingMetrics {
+            disk_reads: self.thread.disk_reads.borrow().clone(),
+            log_syncs: self.thread.log_syncs.borrow().clone(),
+            ..self.state.borrow().metrics.clone()
+        }
+    }
+}
+
+/// Identifies a request after its origin has been consumed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TrackingId(RequestId);
+
+impl TrackingId {
+    /// `None` if requests of this origin are never tracked.
+    #[inline]
+    pub(crate) fn of(origin: &Origin) -> Option<TrackingId> {
+        RequestId::of(origin).map(TrackingId)
+    }
+}
+
+fn error_of(answer: &Answer<'_>) -> Option<Status> {
+    match answer {
+        Answer::Failure(failure) => Some(failure.status),
+        Answer::Raw(status, _) if status.class() != Class::Answered => Some(*status),
+        _ => None,
+    }
+}
+
+impl State {
+    fn track(&mut self, id: RequestId, role: Role, stage: Stage, label: Label) {
+        let (clock, socket_nanos) = (self.clock, self.socket_nanos);
+        if self.tracked.len() >= TRACKED_MAX && !self.tracked.contains_key(&id) {
+            self.metrics.untimed += 1;
+            return;
+        }
+        self.tracked.entry(id).and_modify(|it| it.enter(clock, stage.into())).or_insert_with(
+            || {
+                let mut sample = Sample::new(label, role);
+                sample.add(Stage::Socket, socket_nanos);
+                Tracked::new(sample, clock, stage)
+            },
+        );
+    }
+
+    /// These writes are not tracked, because they wait for one thing only.
+    fn record_replica_write(&mut self, began: Instant, not_before: Instant) {
+        let nanos = self.clock.now.nanos_since(began);
+        let stall = self.last_stall.filter(|it| it.ended > began);
+        let stalled_nanos = stall.map_or(0, |it| it.nanos.min(nanos));
+        let throttled_nanos = not_before.nanos_since(began).min(nanos - stalled_nanos);
+        let mut stages = [0; Stage::ALL.len()];
+        stages[Stage::Queue as usize] = stalled_nanos;
+        stages[Stage::Throttle as usize] = throttled_nanos;
+        stages[Stage::LogSync as usize] = nanos - stalled_nanos - throttled_nanos;
+        self.recent.count_replica_work(nanos, &stages);
+    }
+
+    fn record_finished(&mut self, thread: &ShardTiming, turn_nanos: u64) {
+        let mut finished = std::mem::take(&mut self.finished);
+        for sample in &mut finished {
+            sample.add(Stage::Queue, turn_nanos);
+            self.record(thread, sample, turn_nanos);
+        }
+        finished.clear();
+        self.finished = finished;
+    }
+
+    fn record(&mut self, thread: &ShardTiming, sample: &Sample, turn_nanos: u64) {
+        if sample.role == Role::Replica {
+            return self.recent.count_replica_work(sample.nanos, &sample.stages);
+        }
+        if sample.role == Role::Client {
+            self.metrics.responses.record(sample.nanos, sample.count);
+        }
+        for (histogram, nanos) in self.metrics.stages.iter_mut().zip(sample.stages) {
+            if nanos > 0 {
+                histogram.record(nanos, sample.count);
+            }
+        }
+        let ended = self.clock.now.after_nanos(turn_nanos);
+        self.recent.add(sample, ended, &thread.stalls);
+    }
+
+    #[cold]
+    fn note_long_step(&mut self, shard: u32, step: LongStep) {
+        self.recent.add_step(step);
+        if let Some(nanos) = step.cpu_nanos {
+            self.metrics.step_cpu.entry(step.task).or_default().record(nanos, 1);
+        }
+        let Some(cause) = step.cause else { return };
+        self.clock.stalled_nanos += step.nanos;
+        self.last_stall = Some(step);
+        self.metrics.stalls[cause as usize].record(step.nanos, 1);
+        if step.nanos >= WARNING_NANOS {
+            let (ms, cause) = (step.nanos / 1_000_000, cause.name());
+            tracing::warn!(shard, ms, cause, task = step.task, "a stall has delayed requests");
+        }
+    }
+
+    #[cold]
+    fn sweep(&mut self) {
+        let now = self.clock.now;
+        self.next_sweep = now.after_nanos(SWEEP_NANOS);
+        self.tracked.retain(|_, it| now.nanos_since(it.began) < TRACKED_NANOS_MAX);
+        self.recent.expire(now);
+    }
+}
+
+impl<D: Disk, R: Runtime> Context<D, R> {
+    /// The slow log of this shard, with all keys. If `reset`, the shard then forgets it.
+    pub(crate) fn slow_log(&self, reset: bool) -> SlowLog {
+        let state = &mut *self.timings.state.borrow_mut();
+        let name_of = |id: NamespaceId| self.schema.resolve(id).map(|it| it.name.clone());
+        let own = self.network.topology.own();
+        let log = state.recent.report(own, self.map, (state.clock.now, state.wall), name_of);
+        if reset {
+            state.recent = RecentRequests::new(self.now);
+        }
+        log
+    }
+
+    /// The same for all shards of this node.
+    pub(crate) fn slow_log_of_node(
+        &self,
+        query: &SlowQuery,
+    ) -> impl Future<Output = SlowLog> + use<D, R> {
+        let own = || Box::pin(std::future::ready(vec![self.slow_log(query.reset)]));
+        let shards = self.services.slow_logs_of_shards(query.reset).unwrap_or_else(|| own());
+        let (node, limit) = (self.network.topology.own().0, query.row_limit());
+        async move { SlowLog { node, ..SlowLog::default() }.merge(shards.await, limit) }
     }
 }

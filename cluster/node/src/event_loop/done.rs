@@ -19,12 +19,32 @@ use crate::context::reply::{
 };
 use crate::context::{Context, sizes};
 use crate::frontend::clients::Clients;
+use crate::metrics::Stage;
 use crate::replication::Replication;
 use crate::replication::coordinator::scan::quorum::continue_page;
 use crate::replication::streaming::catch_up::send_page;
 use crate::replication::truncation::note_switch_reply;
 
 impl Done {
+    /// Attributes the last wait of a replicated request to this shard's own part of it.
+    #[inline]
+    fn time_wait<D: Disk, R: Runtime>(&self, cx: &Context<D, R>, replication: &Replication) {
+        let Replication { operations, keys, .. } = replication;
+        match self {
+            Done::Read(Reader::Coordinator { op, .. }, _) => {
+                cx.timings.waited(operations.origin_of(*op), Stage::Disk)
+            }
+            Done::Read(Reader::Peer { request, .. }, _) => cx.timings.finish_replica_read(*request),
+            Done::KeyRead(read) if read.from.is_none() => {
+                cx.timings.waited(keys.origin_of(read.id), Stage::Disk)
+            }
+            Done::KeyBalloted { id, .. } | Done::ProposalSynced { id, .. } => {
+                cx.timings.waited(keys.origin_of(*id), Stage::LogSync)
+            }
+            _ => {}
+        }
+    }
+
     /// Sends the answer of a finished task, or continues the operation that began it.
     pub(crate) fn finish<D: Disk, R: Runtime>(
         self,
@@ -32,6 +52,7 @@ impl Done {
         replication: &mut Replication,
         clients: &mut Clients<'_>,
     ) {
+        self.time_wait(cx, replication);
         match self {
             Done::Read(Reader::Client { task, key, mode, as_of, trace, base, began }, found) => {
                 let nanos = cx.now.nanos_since(began);

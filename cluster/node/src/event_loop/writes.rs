@@ -46,6 +46,12 @@ pub(crate) fn answer_visible<D: Disk, R: Runtime>(
         cx.metrics.borrow_mut().own_writes.record(nanos);
         // It was answered at its deadline, or is a read repair.
         let Some(origin) = origin else { continue };
+        let request = match &origin {
+            WriteOrigin::Request(origin) => Some(origin),
+            WriteOrigin::Operation(op) => replication.operations.origin_of(*op),
+            WriteOrigin::Proposal(id) => replication.keys.origin_of(*id),
+        };
+        cx.timings.logged(request, began, not_before);
         // Writes that other nodes coordinate are counted there, those that this shard coordinates when they
         // are answered.
         if matches!(&origin, WriteOrigin::Request(origin) if origin.is_client()) {

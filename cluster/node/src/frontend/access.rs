@@ -7,6 +7,7 @@
 //! Otherwise each client has a login, and each admitted request has the permission that it needs.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::rc::Rc;
 
@@ -373,6 +374,12 @@ pub(super) fn permits_on_cluster(schema: &Schema, user: Option<&User>, wanted: u
     }
 }
 
+/// The names of the namespaces whose keys the user may read.
+pub(super) fn readable_namespaces(schema: &Schema, user: Option<&User>) -> BTreeSet<String> {
+    let readable = schema.iter().filter(|it| check(schema, user, Action::Scan(it.id)).is_ok());
+    readable.map(|it| it.name.clone()).collect()
+}
+
 /// The permissions that an operation needs on its namespace.
 fn operation_permission(operation: &Operation<'_>) -> u8 {
     let flags = match operation {
@@ -402,6 +409,8 @@ fn check_command(
     match command {
         // Every client receives this certificate when it connects.
         AdminRequest::CertCa => Ok(()),
+        // Its reply has only the keys that the user may read.
+        AdminRequest::Slow(query) if !query.reset => require(on_cluster(cluster_right::OBSERVE), Permission::Observe),
         AdminRequest::Stats
         | AdminRequest::Status
         | AdminRequest::Ring(_)
@@ -436,6 +445,7 @@ fn check_command(
         | AdminRequest::ConfigSet(_)
         // It shows keys of all namespaces.
         | AdminRequest::Hot
+        | AdminRequest::Slow(_)
         | AdminRequest::Finalize
         | AdminRequest::Split
         | AdminRequest::SnapshotCreate(_)
@@ -474,6 +484,7 @@ fn check_command(
         | AdminRequest::StoredBytes
         | AdminRequest::LiveNodes
         | AdminRequest::RedisOptions
+        | AdminRequest::NodeSlowLog(_)
         | AdminRequest::RedisScripts(_) => Err(Permission::Node),
     }
 }
@@ -595,7 +606,8 @@ pub(super) fn redis_rule(verb: Verb) -> RedisRule {
 
 pub(super) fn extended_rule(verb: ExtendedVerb) -> RedisRule {
     match verb {
-        ExtendedVerb::Latency | ExtendedVerb::Script => RedisRule::Login,
+        // SLOWLOG is also checked as the admin command `slow`.
+        ExtendedVerb::Latency | ExtendedVerb::Script | ExtendedVerb::Slowlog => RedisRule::Login,
         // The commands of a script are checked when it runs them.
         ExtendedVerb::Eval
         | ExtendedVerb::EvalRo
@@ -610,6 +622,27 @@ mod tests {
     use annulus_net::redis::table::{COMMANDS, Class};
 
     use super::*;
+    use crate::commands::SlowQuery;
+    use crate::metadata::compression::Compression;
+    use crate::metadata::users::StoredSecret;
+
+    #[test]
+    fn observer_sees_the_slow_log_with_only_readable_keys() {
+        let mut schema = Schema::new(Compression::Lz4);
+        schema.raise(2);
+        let carts = schema.create("carts", &Settings::default(), Compression::Lz4).unwrap();
+        let namespaces = [(carts, right::READ), (NamespaceId(0), right::WRITE)].into();
+        let rights = Rights { cluster: cluster_right::OBSERVE, everywhere: 0, namespaces };
+        let secret = StoredSecret { hash: SecretHash([1; 32]), until: WallMicros(0) };
+        schema.add_user("shop", secret, rights, WallMicros(0)).unwrap();
+        let user = User { name: "shop".into(), secret: secret.hash.number(), from: None };
+        assert_eq!(readable_namespaces(&schema, Some(&user)), ["carts".to_owned()].into());
+        let slow = |reset| {
+            let command = AdminRequest::Slow(SlowQuery { reset, ..SlowQuery::default() });
+            check(&schema, Some(&user), Action::Command(&command))
+        };
+        assert_eq!([false, true].map(slow), [Ok(()), Err(Denial::NoPermission(Permission::Admin))]);
+    }
 
     /// The connection answers the commands of its class before any database is checked.
     #[test]

@@ -15,6 +15,7 @@ use crate::commands::redis::{ScriptRequest, SharedScript};
 use crate::context::Context;
 use crate::context::answer::{Answer, ConnectionKey, Origin, QueueNumber, Responder};
 use crate::context::mesh::Message;
+use crate::context::timing::TrackingId;
 use crate::frontend::Wires;
 use crate::frontend::handler::refusal_of_batch_read;
 use crate::frontend::native::connections::{BatchInProgress, Connections};
@@ -39,6 +40,10 @@ impl Responder for Clients<'_> {
     ) {
         if origin.is_client() {
             cx.count_failure(answer);
+            match self.connections.redis.queues.clients_of(&origin) {
+                Some(clients) => cx.timings.finish_for(&origin, clients),
+                None => cx.timings.finish(TrackingId::of(&origin), Some(answer)),
+            }
         }
         match origin {
             Origin::Connection(connection, ticket) => {

@@ -32,9 +32,11 @@ use crate::context::done::Done;
 use crate::context::mesh::overloaded;
 use crate::context::quotas::{Account, Demand};
 use crate::context::reply::Target;
+use crate::context::timing::Label;
 use crate::frontend::access::{self, Action, Denial};
 use crate::frontend::audit::{AuditedClient, PendingChange, Port, Rejection};
 use crate::frontend::native::connections::Connections;
+use crate::metrics::Stage;
 use crate::replication::Replication;
 use crate::replication::coordinator::scan::route_scan;
 
@@ -143,8 +145,8 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         };
         if self.cx.mesh.can_forward() {
             let body = operation.with_namespace(namespace.id).to_pieces();
-            let forwarded =
-                self.cx.forward(shard, operation.opcode(), body, deadline, target.defer());
+            let origin = self.cx.timings.defer(target, Stage::Shard, Label::of(operation));
+            let forwarded = self.cx.forward(shard, operation.opcode(), body, deadline, origin);
             assert!(forwarded.is_ok(), "the mesh had room for the request");
         } else {
             target.answer(&Answer::Failure(overloaded()));

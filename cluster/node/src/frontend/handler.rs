@@ -22,7 +22,7 @@ use crate::context::mesh::{REDIS_CHANGE, REDIS_RELAY, with_operation};
 use crate::context::quotas::Demand;
 use crate::context::reply::Target;
 use crate::frontend::BATCH_RESULT_BYTES_MAX;
-use crate::frontend::access::Action;
+use crate::frontend::access::{Action, readable_namespaces};
 use crate::frontend::audit::{AuditedClient, Port};
 use crate::frontend::entry::{RequestHandler, account, admit, authorize, charge, demand_of};
 use crate::frontend::native::batch_quota::BatchQuota;
@@ -149,7 +149,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         replies: &mut Replies<'_>,
         ticket: Ticket,
         deadline: Instant,
-        command: Result<AdminRequest, ParseError>,
+        mut command: Result<AdminRequest, ParseError>,
     ) {
         let action = command.as_ref().map_or(Action::InvalidCommand, Action::Command);
         match admit(self.cx, Port::Native, replies.user(), action) {
@@ -159,6 +159,9 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                         commands::list_for_older_client(&self.cx.schema, |id| replies.supports(id))
                 {
                     return replies.json(ticket, list.to_string().into());
+                }
+                if let Ok(AdminRequest::Slow(query)) = &mut command {
+                    query.readable = readable_namespaces(&self.cx.schema, replies.user());
                 }
                 let client = AuditedClient::of(Port::Native, replies.user(), replies.client_ip());
                 let origin = Origin::Connection(connection, ticket);

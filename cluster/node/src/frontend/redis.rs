@@ -10,7 +10,7 @@
 //! `step.rs` has the state of an operation and `operation.rs` its reads and writes. `connection.rs` has the commands
 //! that need no key, `transaction.rs` plans EXEC, `watch.rs` compares watched keys, `database.rs` has the commands on
 //! whole databases, `walk.rs` their pages, `ports.rs` the other nodes' ports,
-//! `cluster.rs` what clients of clusters ask, `info.rs` INFO, `output.rs` the memory for replies,
+//! `cluster.rs` what clients of clusters ask, `info.rs` INFO, `slowlog.rs` SLOWLOG, `output.rs` the memory for replies,
 //! `memory.rs` the connections that wait for memory, `permissions.rs` who may run what, `quota.rs` how much,
 //! `error.rs` why a command is refused. `table.rs` lists all commands, `scripting.rs` begins those of `extended.rs`,
 //! `script.rs` runs Lua scripts, `turns.rs` decides whose script runs next, and `script_sharing.rs` exchanges
@@ -46,6 +46,7 @@ pub(crate) mod script_sharing;
 mod scripting;
 pub(crate) mod session;
 mod single_key;
+mod slowlog;
 mod step;
 mod table;
 pub(crate) mod transaction;
@@ -557,6 +558,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             }
             Step::Ports => {
                 ports::request(self, origin);
+                Ok(())
+            }
+            Step::Slowlog(command) => {
+                command.begin(self.cx, user, origin);
                 Ok(())
             }
             Step::Scripts(step) => {

@@ -1,10 +1,63 @@
 //! Histograms that explain latency. They travel beside a shard's snapshot, whose fields are released.
 
 use std::collections::BTreeMap;
+use std::fmt::Write as _;
 
 use annulus_engine::timing::{Histogram, StallCause};
+use serde::{Deserialize, Serialize};
 
 use crate::metrics::prometheus::{heading, write_histogram};
+
+/// A part of a request's time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Stage {
+    /// Before the shard read the request. This is an upper bound: the time since the shard last looked for requests.
+    Socket,
+    /// Behind other requests, in the loop iteration that replies, and in stalls of the shard.
+    Queue,
+    /// On another shard of the node.
+    Shard,
+    /// Reading from disk.
+    Disk,
+    /// Until the commit log is durable.
+    LogSync,
+    /// Until other nodes have replied.
+    Replicas,
+    /// A delay that lets compaction catch up.
+    Throttle,
+    /// Until the client's socket has accepted the reply.
+    Send,
+}
+
+impl Stage {
+    /// All stages, in the order of their discriminants.
+    pub const ALL: [Stage; 8] = [
+        Stage::Socket,
+        Stage::Queue,
+        Stage::Shard,
+        Stage::Disk,
+        Stage::LogSync,
+        Stage::Replicas,
+        Stage::Throttle,
+        Stage::Send,
+    ];
+
+    /// Its name in metrics and JSON.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Stage::Socket => "socket",
+            Stage::Queue => "queue",
+            Stage::Shard => "shard",
+            Stage::Disk => "disk",
+            Stage::LogSync => "log_sync",
+            Stage::Replicas => "replicas",
+            Stage::Throttle => "throttle",
+            Stage::Send => "send",
+        }
+    }
+}
 
 /// The histograms of a shard, or their sums over a node.
 #[doc(hidden)]
@@ -14,12 +67,25 @@ pub struct TimingMetrics {
     pub(crate) stalls: [Histogram; StallCause::ALL.len()],
     /// The CPU time of long steps, by task.
     pub(crate) step_cpu: BTreeMap<&'static str, Histogram>,
+    /// By [`Stage`].
+    pub(crate) stages: [Histogram; Stage::ALL.len()],
+    /// The sum of the stages of each request of a client.
+    pub(crate) responses: Histogram,
+    pub(crate) disk_reads: Histogram,
+    pub(crate) log_syncs: Histogram,
+    /// Requests that are in no histogram.
+    pub(crate) untimed: u64,
 }
 
 impl TimingMetrics {
     /// Adds another shard's histograms.
     pub fn merge(&mut self, other: &TimingMetrics) {
         self.stalls.iter_mut().zip(&other.stalls).for_each(|(own, other)| own.merge(other));
+        self.stages.iter_mut().zip(&other.stages).for_each(|(own, other)| own.merge(other));
+        self.responses.merge(&other.responses);
+        self.disk_reads.merge(&other.disk_reads);
+        self.log_syncs.merge(&other.log_syncs);
+        self.untimed += other.untimed;
         for (task, other) in &other.step_cpu {
             self.step_cpu.entry(*task).or_default().merge(other);
         }
@@ -51,6 +117,18 @@ impl TimingMetrics {
         let help = "CPU time of the loop iterations and background steps that used 0.5 ms or more, by their longest task.";
         let steps = self.step_cpu.iter().map(|(task, it)| (*task, it));
         write("step_cpu_seconds", help, "task", 20, steps.collect());
+        let help = "Time of requests in each stage that they have passed. The stage `total` is the sum, on the shard of the client.";
+        let stages = Stage::ALL.map(Stage::name).into_iter().zip(&self.stages);
+        let stages = stages.chain([("total", &self.responses)]);
+        write("request_stage_seconds", help, "stage", 12, stages.collect());
+        let help = "Duration of block reads for requests (`read`) and of syncs of the commit log (`sync`).";
+        let operations = vec![("read", &self.disk_reads), ("sync", &self.log_syncs)];
+        write("disk_seconds", help, "operation", 14, operations);
+        let help =
+            "Requests whose stages were not timed, because too many were waiting on their shard.";
+        heading(&mut text, "requests_untimed_total", help, "counter");
+        writeln!(text, "annulus_requests_untimed_total {}", self.untimed)
+            .expect("a string takes all");
         text
     }
 }

@@ -89,6 +89,7 @@ impl Commands<'_> {
         let namespaces = |command| base(SchemaChange::Namespaces(command).at(wall));
         let change = match command {
             AdminRequest::Status => return self.gather_status(cx, origin),
+            AdminRequest::Slow(query) => return self.gather_slow_logs(cx, origin, query),
             AdminRequest::Finalize => return self.finalize(cx, origin, deadline),
             AdminRequest::MembersStop(which) => {
                 return self.stop_member(cx, origin, deadline, which);
@@ -183,6 +184,7 @@ impl Commands<'_> {
             | AdminRequest::StoredBytes
             | AdminRequest::LiveNodes
             | AdminRequest::RedisOptions
+            | AdminRequest::NodeSlowLog(_)
             | AdminRequest::RedisScripts(_) => {
                 unreachable!("a client's command is never parsed into this")
             }
@@ -317,6 +319,7 @@ impl Commands<'_> {
             Ok(AdminRequest::Status) => {
                 self.report_status(cx, origin);
             }
+            Ok(AdminRequest::NodeSlowLog(query)) => Self::report_slow_log(cx, origin, &query),
             Ok(AdminRequest::Hot) => execute_locally(cx, origin, AdminRequest::Hot),
             Ok(AdminRequest::MembersStop(_)) => {
                 cx.services.stop();

@@ -48,10 +48,12 @@ use crate::context::local::ResolvedOperation;
 use crate::context::mesh::REDIS_CHANGE;
 use crate::context::reply::Target;
 use crate::context::serving::RequestKind;
+use crate::context::timing::Label;
 use crate::context::truncation::HeldRequest;
 use crate::context::view::View;
 use crate::health::Fault;
 use crate::metadata::namespaces::{Availability, Mode, Namespace, QuorumRule};
+use crate::metrics::Stage;
 use crate::replication::Replication;
 use crate::replication::conditions::faults_of;
 use crate::replication::coordinator::current::ReadSet;
@@ -266,8 +268,9 @@ impl Replication {
         debug_assert_ne!(to.node, cx.network.topology.own(), "a node does not forward to itself");
         let mut body = Vec::with_capacity(request.size());
         request.for_any_receiver().encode(&mut body);
+        let origin = cx.timings.defer(target, Stage::Replicas, Label::of(request));
         let request = ForwardRequest { opcode: request.opcode(), hops, body };
-        if let Err(origin) = self.forwards.forward(cx, to, request, deadline, target.defer()) {
+        if let Err(origin) = self.forwards.forward(cx, to, request, deadline, origin) {
             let what = "overloaded: cannot forward the request to a replica of the key";
             self.forwards.refuse_later(origin, Status::BUSY, what);
         }

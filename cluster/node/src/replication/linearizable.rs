@@ -241,6 +241,11 @@ impl Keys {
         self.operations.values_mut().for_each(|it| it.has_met_restart = true);
     }
 
+    /// Where the answer of an operation goes, while a client waits for it.
+    pub(crate) fn origin_of(&self, id: u64) -> Option<&Origin> {
+        self.operations.get(&id)?.origin.as_ref()
+    }
+
     /// Whether operations are in the queue of this token.
     #[inline]
     pub(crate) fn has_proposals(&self, token: Token) -> bool {

@@ -120,6 +120,7 @@ impl Replication {
         if !split::is_fit(cx, &mut self.operations, &mut self.keys, from, splits, &message) {
             return None;
         }
+        self.time_reply(cx, from.node, &message);
         match message {
             PeerMessage::Write { id, epoch, record, .. } if cx.is_fenced(epoch, record.token) => {
                 if id != 0 {

@@ -225,6 +225,7 @@ impl Replica {
             }
             Probe::Pending(read) => {
                 let base = cx.read_base(namespace, token);
+                cx.timings.track_replica_read(request);
                 cx.tasks.read(&cx.store, read, Reader::Peer { request, want, status, base });
             }
         }

@@ -252,7 +252,9 @@ impl<F: File> Cursor<F> {
             let stats = &mut *state.stats.borrow_mut();
             stats.blocks_read += 1;
             stats.block_bytes_read += read_bytes;
-            stats.block_read_nanos += state.runtime.now().nanos_since(began);
+            let nanos = state.runtime.now().nanos_since(began);
+            stats.block_read_nanos += nanos;
+            crate::runtime::note_disk_read(&state.runtime, nanos);
         }
         let mut cache = state.cache.borrow_mut();
         let loaded = cache.share(loaded);

@@ -12,6 +12,7 @@ pub(crate) mod peer_input;
 mod redis;
 pub(crate) mod scans;
 pub(crate) mod single;
+mod slow;
 mod split;
 pub(crate) mod sync;
 pub(crate) mod truncation;

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use super::*;
 
 mod disk_reads;
+mod slow;
 
 const CONNECTION: ConnectionKey = ConnectionKey(7);
 const SECOND: u64 = 1_000_000_000;

@@ -3,6 +3,8 @@
 //! Invariant: a held operation was not begun; it is begun or answered in the loop iteration in which no
 //! earlier one blocks it any more, or refused as not started when its deadline passes.
 
+use std::rc::Rc;
+
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Token};
 use annulus_engine::runtime::Runtime;
@@ -16,6 +18,7 @@ use annulus_net::wire::status::Status;
 use crate::context::answer::{Answer, ConnectionKey, Origin, QueueNumber};
 use crate::context::mesh::with_operation;
 use crate::context::reply::Target;
+use crate::context::timing::{Label, TrackingId};
 use crate::frontend::Wires;
 use crate::frontend::entry::{RequestHandler, account};
 use crate::frontend::handler::refusal_of_batch_read;
@@ -25,6 +28,7 @@ use crate::frontend::native::pages::begin_pages;
 use crate::frontend::native::sessions::Session;
 use crate::frontend::native::work::SessionWork;
 use crate::metadata::namespaces::Mode;
+use crate::metrics::Stage;
 
 /// The request that an operation belongs to.
 pub(crate) enum ParentRequest<'a> {
@@ -85,6 +89,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                     Origin::Batch { batch, index, verb, place: 0 }
                 }
             };
+            self.cx.timings.track(&origin, Stage::Queue, Label::of(operation));
             let held = Held {
                 origin,
                 deadline: moment.deadline,
@@ -240,7 +245,12 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             // An earlier operation on the key still blocks it.
             let Some(held) = work.order.take(number, access) else { break };
             worked = true;
-            let is_under_way = self.begin_held(connection, work, replies, number, held);
+            let (timings, id) = (Rc::clone(&self.cx.timings), TrackingId::of(&held.origin));
+            let is_under_way =
+                timings.within_tracked(|| self.begin_held(connection, work, replies, number, held));
+            if !is_under_way {
+                timings.finish(id, None);
+            }
             work.order.began(number, is_under_way.then_some(access));
         }
         worked

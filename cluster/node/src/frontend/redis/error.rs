@@ -27,6 +27,8 @@ pub(super) enum CommandError {
         "NOPERM 'script|flush' needs the permission `admin`: `annulus user list` shows the permissions"
     )]
     MayNotFlushScripts,
+    #[error("NOPERM 'slowlog' needs the permission `observe`, and `admin` for RESET")]
+    MayNotUseSlowlog,
     #[error(
         "ERR database {database} cannot be used: the namespace `{namespace}` has the mode `siblings`; select \
          another database, or drop the namespace"

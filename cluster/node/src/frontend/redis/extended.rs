@@ -17,6 +17,7 @@ pub(crate) enum ExtendedVerb {
     EvalshaRo,
     Latency,
     Script,
+    Slowlog,
 }
 
 /// An entry of [`EXTENDED_COMMANDS`].
@@ -39,6 +40,7 @@ pub static EXTENDED_COMMANDS: &[ExtendedCommand] = &[
     ExtendedCommand { verb: ExtendedVerb::EvalshaRo, name: "evalsha_ro", arity: -3 },
     ExtendedCommand { verb: ExtendedVerb::Latency, name: "latency", arity: -2 },
     ExtendedCommand { verb: ExtendedVerb::Script, name: "script", arity: -2 },
+    ExtendedCommand { verb: ExtendedVerb::Slowlog, name: "slowlog", arity: -2 },
 ];
 
 /// Why the number of keys of EVAL is invalid. The text of each error is its reply.
@@ -68,7 +70,7 @@ impl ExtendedCommand {
     pub fn class(&self) -> Option<Class> {
         match self.verb {
             ExtendedVerb::Delifeq => Some(Class::Key),
-            ExtendedVerb::Latency => Some(Class::Connection),
+            ExtendedVerb::Latency | ExtendedVerb::Slowlog => Some(Class::Connection),
             ExtendedVerb::Eval
             | ExtendedVerb::EvalRo
             | ExtendedVerb::Evalsha
@@ -87,7 +89,7 @@ impl ExtendedCommand {
     pub(crate) fn keys(&self, arguments: Arguments<'_>) -> Result<Range<usize>, KeyCountError> {
         match self.verb {
             ExtendedVerb::Delifeq => Ok(1..2),
-            ExtendedVerb::Latency | ExtendedVerb::Script => Ok(0..0),
+            ExtendedVerb::Latency | ExtendedVerb::Script | ExtendedVerb::Slowlog => Ok(0..0),
             ExtendedVerb::Eval
             | ExtendedVerb::EvalRo
             | ExtendedVerb::Evalsha
@@ -103,7 +105,9 @@ impl ExtendedCommand {
             ExtendedVerb::EvalRo | ExtendedVerb::EvalshaRo => {
                 (&["readonly", "noscript", "movablekeys"], 0)
             }
-            ExtendedVerb::Latency | ExtendedVerb::Script => (&["noscript"], 0),
+            ExtendedVerb::Latency | ExtendedVerb::Script | ExtendedVerb::Slowlog => {
+                (&["noscript"], 0)
+            }
         };
         reply.array(7);
         reply.bulk(self.name.as_bytes());
@@ -115,7 +119,7 @@ impl ExtendedCommand {
         reply.array(1);
         reply.simple(match self.verb {
             ExtendedVerb::Delifeq => "@write",
-            ExtendedVerb::Latency => "@admin",
+            ExtendedVerb::Latency | ExtendedVerb::Slowlog => "@admin",
             _ => "@scripting",
         });
     }

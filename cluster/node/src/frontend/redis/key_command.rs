@@ -48,7 +48,8 @@ impl KeyCommand {
             ExtendedVerb::Evalsha
             | ExtendedVerb::EvalshaRo
             | ExtendedVerb::Latency
-            | ExtendedVerb::Script => None,
+            | ExtendedVerb::Script
+            | ExtendedVerb::Slowlog => None,
         }
     }
 

@@ -8,7 +8,7 @@
 //! | SCRIPT FLUSH | `admin` on the cluster |
 //! | FLUSHDB, FLUSHALL | `govern` on every database that is emptied |
 //! | the first command in a database that does not exist | `admin` on the cluster |
-//! | the counters in INFO | `observe` on the cluster |
+//! | the counters in INFO, SLOWLOG | `observe` on the cluster; `admin` for SLOWLOG RESET |
 //!
 //! Invariant: a refused command has changed nothing. A queue executes the changes of many users, so all
 //! permissions of a write are checked before it is sent there. The commands of a transaction are checked when they
@@ -29,6 +29,7 @@ use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::extended::{ExtendedCommand, ExtendedVerb};
 use crate::frontend::redis::session::RedisSession;
 use crate::frontend::redis::single_key::plain_set;
+use crate::frontend::redis::slowlog::Slowlog;
 use crate::frontend::redis::table::{self, TableEntry};
 use crate::frontend::redis::transaction::{Transaction, selected_database};
 use crate::metadata::redis::namespace_of;
@@ -97,6 +98,17 @@ pub(super) fn authorize_script_flush<D: Disk, R: Runtime>(
 ) -> Result<(), CommandError> {
     entry::authorize(cx, Port::Redis, session.client.user.as_ref(), Action::RedisScriptFlush)
         .map_err(|_| CommandError::MayNotFlushScripts)
+}
+
+/// Checks that the connection's user may run this subcommand of SLOWLOG.
+pub(super) fn authorize_slowlog<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    session: &RedisSession,
+    command: Slowlog,
+) -> Result<(), CommandError> {
+    let (user, command) = (session.client.user.as_ref(), command.command());
+    entry::authorize(cx, Port::Redis, user, Action::Command(&command))
+        .map_err(|_| CommandError::MayNotUseSlowlog)
 }
 
 /// Whether the connection's user has this permission on the cluster.
@@ -168,6 +180,11 @@ fn authorize_queued_extended<D: Disk, R: Runtime>(
             authorize_script_flush(handler.cx, session)
         }
         ExtendedVerb::Latency | ExtendedVerb::Script => Ok(()),
+        ExtendedVerb::Slowlog => match Slowlog::parse(arguments) {
+            Ok(command) => authorize_slowlog(handler.cx, session, command),
+            // EXEC reports the error.
+            Err(_) => Ok(()),
+        },
         ExtendedVerb::Delifeq
         | ExtendedVerb::Eval
         | ExtendedVerb::EvalRo

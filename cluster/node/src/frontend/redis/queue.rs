@@ -14,6 +14,7 @@
 //! read that began after its change had arrived.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::rc::Rc;
 
 use ahash::AHashMap;
 use annulus_engine::disk::Disk;
@@ -266,6 +267,19 @@ impl ChangeQueues {
             }
         }
         false
+    }
+
+    /// If `origin` is that of a queue's own operation, the origins of the changes that depend on the operation.
+    #[inline]
+    pub(crate) fn clients_of(
+        &self,
+        origin: &Origin,
+    ) -> Option<impl Iterator<Item = &Origin> + use<'_>> {
+        let Origin::Redis(QUEUES, place) = origin else { return None };
+        let queue = self.queues.get(&(Token(place.slot), NamespaceId(place.part)))?;
+        let (InFlight::Read { count, .. } | InFlight::Write { count, .. }) =
+            queue.in_flight.as_ref()?;
+        Some(queue.changes.iter().take(*count).map(|it| &it.origin))
     }
 
     /// Takes the answer to an operation whose origin is [`QUEUES`].
@@ -640,7 +654,8 @@ impl Queue {
         let place = RedisOperationId { slot: self.id.0.0, part: self.id.1.0 };
         requests.cx.admission.took();
         let target = Target::Redis(&mut take, QUEUES, place);
-        requests.route_via_first_replica(target, deadline, operation);
+        let timings = Rc::clone(&requests.cx.timings);
+        timings.within_tracked(|| requests.route_via_first_replica(target, deadline, operation));
         outcome
     }
 

@@ -20,12 +20,14 @@ use crate::context::Context;
 use crate::context::answer::{Answer, ConnectionKey, Origin, RedisOperationId};
 use crate::context::mesh::{REDIS_CHANGE, REDIS_RELAY, overloaded};
 use crate::context::reply::Target;
+use crate::context::timing::Label;
 use crate::frontend::entry::RequestHandler;
 use crate::frontend::redis::RedisConnections;
 use crate::frontend::redis::change::{BlindSet, Change, METERED_LEVEL, WHOLE_TRANSACTION_LEVEL};
 use crate::frontend::redis::message::{self, RedisWrite};
 use crate::frontend::redis::operation::is_exact;
 use crate::frontend::redis::step::ChangeStep;
+use crate::metrics::Stage;
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::Route;
 
@@ -55,6 +57,7 @@ pub(super) fn submit<D: Disk, R: Runtime>(
     let token = Token::of(change.namespace, &change.key, cx.server_info.welcome.hash_seed);
     let has_returned = std::mem::take(&mut step.is_forwarded);
     let shard = cx.map.shard_of(token);
+    track(cx, &origin, &change);
     if !has_returned
         && let Some(route) = remote_queue(cx, replication, token, change.namespace)
         && change.size() <= FORWARDED_BYTES_MAX
@@ -82,6 +85,11 @@ pub(super) fn submit<D: Disk, R: Runtime>(
         cx.forward(shard, REDIS_CHANGE, message::encode(token, &change).into(), deadline, origin)
     };
     sent.map_err(|_| overloaded())
+}
+
+/// Begins to time a change that is about to be queued or forwarded.
+fn track<D: Disk, R: Runtime>(cx: &Context<D, R>, origin: &Origin, change: &Change) {
+    cx.timings.track(origin, Stage::Queue, Label::new("change", change.namespace, &change.key));
 }
 
 /// The other node that should queue the changes of a key, if any.
@@ -112,6 +120,7 @@ pub(crate) fn relay_from_shard<D: Disk, R: Runtime>(
     let (token, namespace) =
         message::decode_target(body).expect("a shard of this node has encoded it");
     let origin = Origin::Shard { shard, id };
+    cx.timings.track(&origin, Stage::Queue, Label::without_key("change"));
     let is_sent = remote_queue(cx, replication, token, namespace).is_some_and(|route| {
         replication.forward_redis_change(cx, route, deadline, body.to_vec(), origin).is_ok()
     });
@@ -144,8 +153,11 @@ pub(super) fn set<D: Disk, R: Runtime>(
         if !must_wait {
             return;
         }
-        requests.connections.redis.queues.push(token, Change::set(set), origin, deadline)
+        let change = Change::set(set);
+        track(requests.cx, &origin, &change);
+        requests.connections.redis.queues.push(token, change, origin, deadline)
     } else {
+        requests.cx.timings.track(&origin, Stage::Shard, Label::new("put", set.namespace, set.key));
         let body = message::encode_set(token, set).into();
         requests.cx.forward(shard, REDIS_CHANGE, body, deadline, origin)
     };
@@ -182,6 +194,7 @@ pub(crate) fn receive_from_shard<D: Disk, R: Runtime>(
         }
     };
     let origin = Origin::Shard { shard, id };
+    track(requests.cx, &origin, &change);
     if requests.connections.redis.queues.push(token, change, origin, deadline).is_err() {
         let target = Target::Shard(&mut requests.cx.mesh.outbox, shard, id);
         target.answer(&Answer::Failure(overloaded()));
@@ -204,6 +217,7 @@ pub(crate) fn receive_from_node<D: Disk, R: Runtime>(
             if cx.map.shard_of(token) == cx.map.own()
                 && (redis.scripts.is_some() || !change.has_script()) =>
         {
+            track(cx, &origin, &change);
             redis
                 .queues
                 .push(token, change, origin, deadline)

@@ -24,10 +24,13 @@ use crate::frontend::redis::connection::LOG_IN;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::extended::{ExtendedCommand, ExtendedVerb, KeyCountError};
 use crate::frontend::redis::key_command::KeyCommand;
-use crate::frontend::redis::permissions::{authorize_extended, authorize_script_flush};
+use crate::frontend::redis::permissions::{
+    authorize_extended, authorize_script_flush, authorize_slowlog,
+};
 use crate::frontend::redis::script::cache::{Origin, ShardScripts};
 use crate::frontend::redis::script::{self, Digest, Reader, SourceError, Writes};
 use crate::frontend::redis::session::{Access, RedisSession};
+use crate::frontend::redis::slowlog::{Slowlog, SlowlogError};
 use crate::frontend::redis::step::{ScriptsStep, Step};
 use crate::frontend::redis::turns::{ScriptClient, Waiter};
 use crate::frontend::redis::{Begun, RedisHandler, check_key, info, quota, refuse, script_sharing};
@@ -56,6 +59,8 @@ enum Refusal {
     KeyCount(#[from] KeyCountError),
     #[error(transparent)]
     Source(#[from] SourceError),
+    #[error(transparent)]
+    Slowlog(#[from] SlowlogError),
 }
 
 /// Begins a command, or adds it to the transaction that is being gathered.
@@ -83,6 +88,8 @@ pub(super) fn begin<D: Disk, R: Runtime>(
         queue(handler, session, command, arguments, out)
     } else if command.verb == ExtendedVerb::Script {
         manage(handler, session, arguments, out)
+    } else if command.verb == ExtendedVerb::Slowlog {
+        begin_slowlog(handler.cx, session, arguments)
     } else if command.verb == ExtendedVerb::Latency {
         session.reply(out, |reply| info::latency(arguments, reply));
         Ok(Begun::Yes)
@@ -106,7 +113,7 @@ fn uses_lua(
     let is_keyless = command.keys(arguments).is_ok_and(|keys| keys.is_empty());
     let is_cached = |it: &mut ShardScripts| it.find(Digest::of(arguments.get(1))).is_some();
     match command.verb {
-        ExtendedVerb::Delifeq | ExtendedVerb::Latency => false,
+        ExtendedVerb::Delifeq | ExtendedVerb::Latency | ExtendedVerb::Slowlog => false,
         ExtendedVerb::Script => true,
         ExtendedVerb::Evalsha | ExtendedVerb::EvalshaRo => is_keyless,
         ExtendedVerb::Eval | ExtendedVerb::EvalRo => {
@@ -178,7 +185,10 @@ fn resolve(
     arguments: Arguments<'_>,
 ) -> Result<OwnedArguments, Refusal> {
     let (is_digest, is_read_only) = match command.verb {
-        ExtendedVerb::Delifeq | ExtendedVerb::Latency | ExtendedVerb::Script => {
+        ExtendedVerb::Delifeq
+        | ExtendedVerb::Latency
+        | ExtendedVerb::Script
+        | ExtendedVerb::Slowlog => {
             return Ok(arguments.to_owned());
         }
         ExtendedVerb::Eval => (false, false),
@@ -280,6 +290,24 @@ fn execute<D: Disk, R: Runtime>(
     session.quota.charge(|| quota::demand(1, arguments));
     let change = Change::new(namespace, key, session.client.is_resp3);
     session.enter_change(token, change.with(key_command, resolved));
+    Ok(Begun::Yes)
+}
+
+fn begin_slowlog<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    session: &mut RedisSession,
+    arguments: Arguments<'_>,
+) -> Result<Begun, Refusal> {
+    let command = Slowlog::parse(arguments)?;
+    authorize_slowlog(cx, session, command)?;
+    if !session.is_idle() {
+        return Ok(Begun::Later);
+    }
+    if command == Slowlog::Reset {
+        let (user, from) = (session.client.user.as_ref(), session.client.caller.from);
+        AuditedClient::of(Port::Redis, user, from).changed("slowlog|reset", &Subject::cluster());
+    }
+    session.enter_alone(Step::Slowlog(command));
     Ok(Begun::Yes)
 }
 

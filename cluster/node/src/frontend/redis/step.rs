@@ -18,6 +18,7 @@ use crate::frontend::redis::change::{
     Change, DISCARDED, Framing, ReplyContext, entry_of, returns_data, version_of,
 };
 use crate::frontend::redis::operation::{Expected, UNEXPECTED, error_of, with_decoded};
+use crate::frontend::redis::slowlog::Slowlog;
 use crate::frontend::redis::transaction::{Replay, Watched};
 use crate::frontend::redis::transfer::Transfer;
 use crate::frontend::redis::walk::Walk;
@@ -59,6 +60,8 @@ pub(crate) enum Step {
     /// Empties namespaces.
     Flush(Box<AdminRequest>),
     Scripts(Box<ScriptsStep>),
+    /// Its answer is the encoded reply.
+    Slowlog(Slowlog),
 }
 
 /// A request to the script caches of the other nodes.
@@ -264,6 +267,7 @@ impl Step {
             (Step::Get { is_loose }, Answer::Read(_, values)) => get(values, *is_loose, reply),
             (Step::Set, Answer::Written(_) | Answer::Raw(..)) => reply.simple("OK"),
             (Step::Ports, _) => {}
+            (Step::Slowlog(_), Answer::Raw(_, body)) => body.copy_to(reply.out),
             (Step::Scripts(step), _) => reply.out.append(&mut step.reply),
             // Another client was faster.
             (Step::Create(_), Answer::Failure(failure)) if failure.status == Status::FAILED => {}

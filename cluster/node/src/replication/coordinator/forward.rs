@@ -262,6 +262,7 @@ impl Forwards {
         let is_read = matches!(opcode, Opcode::Get | Opcode::Scan | Opcode::Changes);
         let (read, untimed) =
             if is_read { (Some(request), None) } else { (None, is_untimed.then_some(request)) };
+        cx.timings.enter(Some(&origin), route.node);
         let to = Destination { route, opcode, read, untimed, sent: now };
         self.requests.insert(id, Forwarded { origin, deadline, to });
         Ok(())

@@ -102,6 +102,11 @@ impl Operations {
         self.coordinator.next_timeout().into_iter().chain(self.queue.next_check()).min()
     }
 
+    /// Where the answer of an operation goes, while a client waits for it.
+    pub(crate) fn origin_of(&self, op: OpId) -> Option<&Origin> {
+        self.coordinator.payload(op).map(|operation| &operation.origin)
+    }
+
     /// Adds a step to the operation's trace, if the client wants one.
     pub(in crate::replication) fn note(&mut self, op: OpId, note: impl FnOnce(&mut Trace)) {
         if let Some(operation) = self.coordinator.payload_mut(op)
@@ -217,6 +222,7 @@ impl Operations {
             let key = SmallVec::<[u8; 32]>::from_slice(key);
             return self.read_here(cx, replica, op, token, namespace, &key);
         }
+        cx.timings.enter(self.origin_of(op), to);
         let message = PeerMessage::Read {
             id: op.0,
             deadline_us: micros_until(moment.now, deadline),

@@ -36,6 +36,8 @@ use crate::context::mesh::with_operation;
 use crate::context::pause::WAS_PAUSED;
 use crate::context::reply::{Target, deadline_overload};
 use crate::context::serving::RequestKind;
+use crate::context::timing::Label;
+use crate::metrics::Stage;
 use crate::replication::Replication;
 
 /// A request begins only while it has a quarter of its time left, or this many nanoseconds. A write that began at its
@@ -68,6 +70,7 @@ pub(super) fn wait<D: Disk, R: Runtime>(
         let failure = Failure::new(Status::BUSY, what).retry_after(5);
         return replication.forwards.refusals.push((origin, failure));
     }
+    cx.timings.track(&origin, Stage::Queue, Label::of(request));
     let left_nanos = deadline.nanos_since(cx.now);
     let queued = QueuedRequest {
         origin,

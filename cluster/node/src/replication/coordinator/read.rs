@@ -26,8 +26,10 @@ use crate::context::admission::WaitStage;
 use crate::context::done::Reader;
 use crate::context::memory::UNCHARGED_VALUE_SIZE;
 use crate::context::reply::Target;
+use crate::context::timing::Label;
 use crate::context::trace::{Step, Subject, Trace};
 use crate::context::view::ReplicaStatus;
+use crate::metrics::Stage;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::coordinator::operations::{Operation, OperationKind, Operations};
 use crate::replication::coordinator::{MISROUTED_READ, NoRoom, Quorums};
@@ -74,8 +76,9 @@ impl Operations {
         let primaries = replicas;
         let request =
             ReadRequest { requirement, primaries, others, fallbacks, freshness, deadline };
+        let label = Label::new("get", get.namespace, get.key);
         let operation = Operation {
-            origin: target.defer(),
+            origin: cx.timings.defer(target, Stage::Replicas, label),
             token: get.token,
             namespace: get.namespace,
             epoch: cx.network.topology.generation(),
@@ -201,6 +204,7 @@ impl Operations {
             });
         }
         if let Probe::Pending(read) = probe {
+            cx.timings.enter(self.origin_of(op), Stage::Disk);
             let base = cx.read_base(namespace, token);
             cx.tasks.read(&shard, read, Reader::Coordinator { op, status, base });
         }

@@ -21,9 +21,11 @@ use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::{Done, OwnWrite};
 use crate::context::local::{Appended, OwnedMutation};
 use crate::context::reply::{Target, WriteError, context_after_write, sign};
+use crate::context::timing::Label;
 use crate::context::trace::{Step, Subject, Trace};
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, TASKS_MAX};
+use crate::metrics::Stage;
 use crate::replication::coordinator::forward::micros_until;
 use crate::replication::coordinator::operations::{Operation, OperationKind, Operations};
 use crate::replication::coordinator::{NoRoom, Quorums};
@@ -139,7 +141,7 @@ impl Operations {
         };
         let sample = WriteSample::of_mutation(cx.now, mutation);
         let write = LoggedWrite {
-            origin: target.defer(),
+            origin: cx.timings.defer(target, Stage::Replicas, Label::of_mutation(mutation)),
             deadline,
             plan,
             epoch: cx.network.topology.generation(),
@@ -219,7 +221,8 @@ impl Operations {
         plan: WriteOp,
         flags: OperationFlags,
     ) {
-        let task = cx.waiting.add(target.defer(), deadline, Status::MAY_BE_APPLIED);
+        let (origin, logged) = cx.timings.defer_until_read(target, mutation);
+        let task = cx.waiting.add(origin, deadline, Status::MAY_BE_APPLIED);
         self.own_writes += 1;
         let own = OwnWrite {
             task,
@@ -234,7 +237,7 @@ impl Operations {
         let shard = cx.store.clone();
         let (mutation, is_late) = (OwnedMutation::of(mutation), cx.lateness_check(deadline));
         cx.spawn(async move {
-            let mut outcome = mutation.apply(&shard, is_late).await;
+            let mut outcome = mutation.apply(&shard, is_late, logged).await;
             let mut record = None;
             if matches!(outcome, Ok(Outcome::Applied(_))) {
                 let written = async {
@@ -279,6 +282,7 @@ impl Operations {
                     context = sign(covered, &state, cx.secret, own.namespace, own.token);
                 }
                 let record = record.as_ref();
+                cx.timings.enter(Some(&origin), Stage::Replicas);
                 let trace = own.traced.then(|| Trace::begun(own.sample.began));
                 let OwnWrite { deadline, plan, epoch, sample, .. } = *own;
                 let write = LoggedWrite { origin, deadline, plan, epoch, context, sample, trace };

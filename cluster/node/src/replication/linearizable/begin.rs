@@ -23,9 +23,11 @@ use annulus_net::wire::status::Status;
 use crate::context::answer::Origin;
 use crate::context::local::ResolvedOperation;
 use crate::context::reply::Target;
+use crate::context::timing::Label;
 use crate::context::trace::Trace;
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Namespace;
+use crate::metrics::Stage;
 use crate::replication::coordinator::defaults;
 use crate::replication::ids::WriteId;
 use crate::replication::linearizable::{Begun, Keys, Operation, Write};
@@ -104,7 +106,8 @@ impl Keys {
             cx.metrics.borrow_mut().counters.gets += 1;
         }
         let begun = Begun { token, namespace, key: key.to_vec(), goal, write, needed };
-        self.begin(cx, replica, begun, flags, deadline, Some(target.defer()));
+        let origin = cx.timings.defer(target, Stage::Replicas, Label::of(request));
+        self.begin(cx, replica, begun, flags, deadline, Some(origin));
     }
 
     pub(super) fn begin<D: Disk, R: Runtime>(

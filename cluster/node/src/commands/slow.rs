@@ -1,0 +1,271 @@
+//! The command `slow`: the slowest recent requests and stalls of all nodes, and what dominates the tail.
+//!
+//! Invariant: a [`SlowReply`] contains only the keys of the namespaces in [`SlowQuery::readable`].
+
+mod verdict;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+pub use crate::commands::slow::verdict::TailVerdict;
+use crate::metrics::Stage;
+
+/// The command with which a node requests another node's [`SlowLog`].
+pub(crate) const NODE_SLOW_LOG: &str = "members.slow";
+/// The default and the greatest number of requests and of stalls in a reply.
+const ROWS_DEFAULT: usize = 20;
+pub(crate) const ROWS_MAX: usize = 128;
+
+/// The arguments of `slow`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SlowQuery {
+    /// Most requests and most stalls in the reply.
+    pub limit: Option<usize>,
+    /// Whether the nodes forget what they report.
+    pub reset: bool,
+    /// The namespaces that the user may read. The node fills this in; a client cannot send it.
+    #[serde(skip)]
+    pub readable: BTreeSet<String>,
+}
+
+impl SlowQuery {
+    pub(crate) fn row_limit(&self) -> usize {
+        self.limit.unwrap_or(ROWS_DEFAULT).min(ROWS_MAX)
+    }
+}
+
+/// A slow request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlowRequest {
+    /// Unique on its node, and greater for later requests.
+    pub id: u64,
+    /// The node that has recorded it.
+    pub node: u32,
+    /// The shard of that node.
+    pub shard: u32,
+    /// When it was answered.
+    pub ended_unix_us: u64,
+    /// Its latency.
+    pub duration_us: u64,
+    /// `get`, `put`, `delete`, `change` for a Redis command that writes, or `send` for replies that a client was slow
+    /// to accept.
+    pub operation: String,
+    /// Its namespace.
+    pub ns: Option<String>,
+    /// The beginning of its key, if the user may read it.
+    pub key_base64: Option<String>,
+    /// The size of the whole key, if the user may read it.
+    pub key_size: Option<usize>,
+    /// How many requests it stands for, all of which one loop iteration has answered from memory.
+    pub count: u64,
+    /// Whether its client is connected to another shard or node.
+    pub forwarded: bool,
+    /// The status with which it has failed.
+    pub error: Option<String>,
+    /// Where its time went.
+    pub stages_us: BTreeMap<Stage, u64>,
+    /// The replica that it has waited for longest.
+    pub replica: Option<u32>,
+    /// What else the shard was doing.
+    pub tasks: Vec<String>,
+    /// The cause of a stall of the shard at that time.
+    pub stall: Option<String>,
+}
+
+impl SlowRequest {
+    /// Its stages, the longest first. The stage of the replicas has the ID of the node.
+    #[must_use]
+    pub fn stages(&self) -> Vec<(String, u64)> {
+        let name = |stage: Stage| match self.replica.filter(|_| stage == Stage::Replicas) {
+            Some(node) => format!("replica {node}"),
+            None => stage.name().to_owned(),
+        };
+        let mut stages: Vec<_> = self.stages_us.iter().map(|(it, us)| (name(*it), *us)).collect();
+        stages.sort_by_key(|it| Reverse(it.1));
+        stages
+    }
+
+    /// Whether another shard has recorded its part of this request as `inner`.
+    fn includes(&self, inner: &SlowRequest) -> bool {
+        !self.forwarded
+            && inner.forwarded
+            && self.stages_us.contains_key(&Stage::Shard)
+            && (&self.ns, &self.key_base64) == (&inner.ns, &inner.key_base64)
+            && self.ended_unix_us.abs_diff(inner.ended_unix_us) < self.duration_us / 2
+    }
+
+    /// Replaces the wait for the other shard by what that shard has waited for.
+    fn absorb(&mut self, inner: SlowRequest) {
+        let mut left_us = self.stages_us.remove(&Stage::Shard).unwrap_or(0);
+        for (stage, us) in inner.stages_us {
+            let stage = if stage == Stage::Socket { Stage::Shard } else { stage };
+            *self.stages_us.entry(stage).or_default() += us.min(left_us);
+            left_us -= us.min(left_us);
+        }
+        *self.stages_us.entry(Stage::Shard).or_default() += left_us;
+        self.stages_us.retain(|_, us| *us > 0);
+        (self.shard, self.replica, self.tasks) = (inner.shard, inner.replica, inner.tasks);
+        self.stall = inner.stall.or(self.stall.take());
+    }
+}
+
+/// A time in which a shard did not look for requests.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stall {
+    /// Its node.
+    pub node: u32,
+    /// The shard of that node.
+    pub shard: u32,
+    /// When it ended.
+    pub ended_unix_us: u64,
+    /// Its length.
+    pub duration_us: u64,
+    /// The name of its cause.
+    pub cause: String,
+    /// The task that took most of the time.
+    pub task: String,
+}
+
+/// Requests of similar latency. Times are sums in nanoseconds.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LatencyBucket {
+    pub(crate) count: u64,
+    pub(crate) stages: BTreeMap<Stage, u64>,
+    /// The part of [`Stage::Replicas`] that each node has caused.
+    pub(crate) replicas: BTreeMap<u32, u64>,
+}
+
+impl LatencyBucket {
+    /// The numbers may come from another node, so they saturate.
+    fn add(&mut self, other: &LatencyBucket) {
+        fn add_all<K: Copy + Ord>(sums: &mut BTreeMap<K, u64>, more: &BTreeMap<K, u64>) {
+            for (key, nanos) in more {
+                let sum = sums.entry(*key).or_default();
+                *sum = sum.saturating_add(*nanos);
+            }
+        }
+        self.count = self.count.saturating_add(other.count);
+        add_all(&mut self.stages, &other.stages);
+        add_all(&mut self.replicas, &other.replicas);
+    }
+}
+
+/// Buckets by the latency that their requests are below, in nanoseconds.
+pub(crate) type LatencyProfile = BTreeMap<u64, LatencyBucket>;
+
+fn add_profile(sum: &mut LatencyProfile, more: &LatencyProfile) {
+    more.iter().for_each(|(end, bucket)| sum.entry(*end).or_default().add(bucket));
+}
+
+/// What a shard or a node has recorded recently.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlowLog {
+    pub(crate) node: u32,
+    pub(crate) requests: Vec<SlowRequest>,
+    pub(crate) stalls: Vec<Stall>,
+    pub(crate) step_cpu_us_max: BTreeMap<String, u64>,
+    /// All requests of its clients.
+    pub(crate) clients: LatencyProfile,
+    /// Its work for other shards and nodes.
+    pub(crate) served: LatencyProfile,
+}
+
+impl SlowLog {
+    pub(crate) fn note_step_cpu(&mut self, task: String, cpu_us: u64) {
+        let longest = self.step_cpu_us_max.entry(task).or_default();
+        *longest = cpu_us.max(*longest);
+    }
+
+    /// Adds the logs of shards of the node. A request that has passed through two shards gets one row.
+    pub(crate) fn merge(mut self, others: Vec<SlowLog>, limit: usize) -> SlowLog {
+        for other in others {
+            add_profile(&mut self.clients, &other.clients);
+            add_profile(&mut self.served, &other.served);
+            self.add_rows(other);
+        }
+        // The verdict needs some stalls, however few rows the client wants.
+        self.keep_longest(2 * limit, limit.max(ROWS_DEFAULT));
+        let (inner, mut rows): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.requests).into_iter().partition(|it| it.forwarded);
+        let mut is_joined = vec![false; rows.len()];
+        for inner in inner {
+            match (0..is_joined.len()).find(|at| !is_joined[*at] && rows[*at].includes(&inner)) {
+                Some(at) => {
+                    is_joined[at] = true;
+                    rows[at].absorb(inner);
+                }
+                None => rows.push(inner),
+            }
+        }
+        self.requests = rows;
+        self.keep_longest(limit, usize::MAX);
+        self
+    }
+
+    fn add_rows(&mut self, other: SlowLog) {
+        self.requests.extend(other.requests);
+        self.stalls.extend(other.stalls);
+        other.step_cpu_us_max.into_iter().for_each(|(task, us)| self.note_step_cpu(task, us));
+    }
+
+    fn keep_longest(&mut self, requests: usize, stalls: usize) {
+        self.requests.sort_by_key(|it| Reverse(it.duration_us));
+        self.requests.truncate(requests);
+        self.stalls.sort_by_key(|it| Reverse(it.duration_us));
+        self.stalls.truncate(stalls);
+    }
+}
+
+/// A node whose requests are not in the reply.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SilentNode {
+    /// Its ID.
+    pub node: u32,
+    /// Why.
+    pub reason: String,
+}
+
+/// The reply of `slow`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct SlowReply {
+    /// What dominates the tail; `None` if there were no requests.
+    pub verdict: Option<TailVerdict>,
+    /// The slowest first.
+    pub requests: Vec<SlowRequest>,
+    /// The longest first.
+    pub stalls: Vec<Stall>,
+    /// The most CPU time of one loop iteration or background step, for each task that has needed 0.5 ms or more.
+    pub step_cpu_us_max: BTreeMap<String, u64>,
+    /// The nodes that are left out.
+    pub not_reporting: Vec<SilentNode>,
+}
+
+impl SlowReply {
+    /// Combines the logs of nodes.
+    pub(crate) fn new(nodes: Vec<SlowLog>, query: &SlowQuery) -> SlowReply {
+        let (verdict, mut all) = (TailVerdict::of(&nodes), SlowLog::default());
+        nodes.into_iter().for_each(|node| all.add_rows(node));
+        all.keep_longest(query.row_limit(), query.row_limit());
+        let SlowLog { mut requests, stalls, step_cpu_us_max, .. } = all;
+        for request in &mut requests {
+            if !request.ns.as_ref().is_some_and(|ns| query.readable.contains(ns)) {
+                (request.key_base64, request.key_size) = (None, None);
+            }
+        }
+        SlowReply { verdict, requests, stalls, step_cpu_us_max, not_reporting: Vec::new() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_cannot_claim_readable_namespaces() {
+        let query: SlowQuery = serde_json::from_str(r#"{"readable": ["default"]}"#).unwrap();
+        assert_eq!(query, SlowQuery::default());
+    }
+}

@@ -1,0 +1,73 @@
+//! `slow` names the replica that requests wait for, what that replica waits for, and the nodes that do not report.
+
+use super::*;
+use crate::commands::{SlowQuery, SlowReply};
+use crate::metadata::namespaces::Mode;
+
+const CONNECTION: ConnectionKey = ConnectionKey(1);
+
+/// Two of three nodes, so that a quorum needs node 2. Also returns a key whose first replica is node 1.
+fn two_running(mode: Mode) -> (Cluster, String) {
+    let mut cluster = Cluster::new(3);
+    let (status, reply) =
+        cluster.create(1, "redis-0", Settings { mode: Some(mode), ..Settings::default() });
+    assert_eq!(status, Status::OK);
+    cluster.run(2_000 * MS);
+    cluster.cut_off(3);
+    let namespace = NamespaceId(u32::try_from(reply["id"].as_u64().unwrap()).unwrap());
+    let server = &mut cluster.nodes[0].server;
+    server.accepted_redis(CONNECTION, None, false);
+    let is_on_first = |key: &String| {
+        let partition = Token::of(namespace, key.as_bytes(), 3).partition(BITS);
+        server.cx.network.topology.replicas(partition)[0] == NodeId(1)
+    };
+    let key = (0..).map(|number| format!("key{number}")).find(is_on_first).unwrap();
+    (cluster, key)
+}
+
+fn send(cluster: &mut Cluster, command: &str) {
+    let server = &mut cluster.nodes[0].server;
+    server.tick(cluster.executor.runtime().now());
+    server.received_redis(CONNECTION, format!("{command}\r\n").as_bytes(), &mut Vec::new(), 0);
+}
+
+fn slow(cluster: &mut Cluster, reset: bool) -> SlowReply {
+    let command = AdminCommand::Slow(SlowQuery { reset, ..SlowQuery::default() });
+    let (status, json) = cluster.admin(2, &command);
+    assert_eq!(status, Status::OK);
+    serde_json::from_slice(&json).unwrap()
+}
+
+#[test]
+fn slow_log_sync_of_a_replica_is_named_with_its_node() {
+    for mode in [Mode::Lww, Mode::Linearizable] {
+        let (mut cluster, key) = two_running(mode);
+        let delay = Rule::nth(Op::Write, 1, Fault::Delay(80 * MS)).on("log/").forever();
+        cluster.nodes[1].disk.inject(delay);
+        send(&mut cluster, &format!("SET {key} v"));
+        cluster.run(500 * MS);
+        let reply = slow(&mut cluster, true);
+        let (verdict, slowest) = (reply.verdict.as_ref().unwrap(), &reply.requests[0]);
+        assert!(verdict.summary.ends_with("above p99 is log syncs on node 2."), "{reply:#?}");
+        assert_eq!((slowest.node, slowest.stages()[0].0.as_str()), (1, "replica 2"));
+        assert_eq!((slowest.ns.as_deref(), &slowest.key_base64), (Some("redis-0"), &None));
+        assert_eq!(reply.not_reporting.iter().map(|it| it.node).collect::<Vec<_>>(), [3]);
+        assert_eq!(slow(&mut cluster, false).requests, []);
+    }
+}
+
+#[test]
+fn late_reply_of_a_replica_is_named() {
+    for mode in [Mode::Lww, Mode::Linearizable] {
+        let (mut cluster, key) = two_running(mode);
+        cluster.paused = Some(2);
+        send(&mut cluster, &format!("GET {key}"));
+        cluster.run(80 * MS);
+        cluster.paused = None;
+        cluster.run(20 * MS);
+        let reply = slow(&mut cluster, false);
+        let verdict = reply.verdict.as_ref().unwrap();
+        assert_eq!((verdict.cause.as_str(), verdict.node), ("replicas", 2), "{reply:#?}");
+        assert_eq!(reply.requests[0].replica, Some(2));
+    }
+}

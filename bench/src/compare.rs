@@ -360,7 +360,7 @@ fn start_all(
         print_message(&format!("loading {}", program.name));
         let mut server = Server::new(program.clone(), dir, cores.cloned(), command.memory());
         match layout.zip(program.kind.cluster) {
-            Some((layout, start)) => start(&mut server, layout)?,
+            Some((layout, kind)) => cluster::start(&mut server, kind, layout)?,
             None => {
                 server.start(program.kind.single.expect("the program was chosen for one node"))?
             }

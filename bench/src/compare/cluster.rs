@@ -14,7 +14,7 @@ use clap::ValueEnum;
 use serde_json::Value;
 
 use super::process::{START_TIME_MAX, failed, free_ports, retry};
-use super::server::{Server, Variant};
+use super::server::{Replication, Server, Variant};
 use super::{file_error, words};
 use crate::run::Failed;
 
@@ -69,7 +69,13 @@ impl Layout {
 }
 
 /// Starts the nodes of a server, and waits until they form a cluster.
-pub(super) type Start = fn(&mut Server, Layout) -> Result<(), Failed>;
+pub(super) fn start(server: &mut Server, kind: Replication, layout: Layout) -> Result<(), Failed> {
+    match kind {
+        Replication::Annulus => annulus(server, layout),
+        Replication::Redis => redis(server, layout),
+        Replication::Etcd => etcd(server, layout),
+    }
+}
 
 /// Writes a self-signed certificate for loopback, its key and a cluster secret into the directory of all servers.
 pub(super) fn write_secrets(dir: &Path) -> Result<(), Failed> {
@@ -122,7 +128,7 @@ fn variant(mode: &'static str, flags: String, guarantee: String) -> Variant {
 
 /// Annulus, with one namespace for each mode. On loopback, only a named cluster encrypts the connections between
 /// its nodes. Such a cluster also requires a login.
-pub(super) fn annulus(server: &mut Server, layout: Layout) -> Result<(), Failed> {
+fn annulus(server: &mut Server, layout: Layout) -> Result<(), Failed> {
     let ports = free_ports(2 * layout.nodes)?;
     let (clients, peers) = ports.split_at(layout.nodes);
     let is_named = layout.encryption == Encryption::All;
@@ -203,7 +209,7 @@ fn check_nodes(status: &str, count: usize) -> io::Result<()> {
 ///
 /// With `appendfsync always`, a replica syncs before it sends its confirmation, so `WAIT` suffices. `WAITAOF` would
 /// wait for a timer of the replicas.
-pub(super) fn redis(server: &mut Server, layout: Layout) -> Result<(), Failed> {
+fn redis(server: &mut Server, layout: Layout) -> Result<(), Failed> {
     let ports = free_ports(2 * layout.nodes)?;
     let (plain, encrypted) = ports.split_at(layout.nodes);
     let primary = |has_tls: bool| if has_tls { encrypted[0] } else { plain[0] };
@@ -269,7 +275,7 @@ fn check_replica(port: u16) -> io::Result<()> {
 }
 
 /// Members of etcd. Connections are spread over all of them, as etcd's own client does.
-pub(super) fn etcd(server: &mut Server, layout: Layout) -> Result<(), Failed> {
+fn etcd(server: &mut Server, layout: Layout) -> Result<(), Failed> {
     let ports = free_ports(2 * layout.nodes)?;
     let (clients, peers) = ports.split_at(layout.nodes);
     let suffix = layout.encryption.scheme_suffix();

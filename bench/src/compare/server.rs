@@ -16,7 +16,7 @@ use core_affinity::CoreId;
 
 use super::page_cache::PageCache;
 use super::process::{Process, START_TIME_MAX, failed, free_ports, isolated_command, pause, retry};
-use super::{MIB, cluster, file_error, words};
+use super::{MIB, file_error, words};
 use crate::backend::Backend;
 use crate::page::comparison::{Role, ServerInfo};
 use crate::run::{Failed, now};
@@ -78,7 +78,14 @@ pub(super) struct Kind {
     /// How to run it as one node, if that can be compared.
     pub(super) single: Option<Single>,
     /// How to run it as a cluster, if that can be compared.
-    pub(super) cluster: Option<cluster::Start>,
+    pub(super) cluster: Option<Replication>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Replication {
+    Annulus,
+    Redis,
+    Etcd,
 }
 
 #[derive(Clone, Copy)]
@@ -110,7 +117,7 @@ pub(super) static ANNULUS: Kind = Kind {
         options: annulus_options,
         target: |it| format!("--addr 127.0.0.1:{} --admin 127.0.0.1:{}", it.port, it.admin_port),
     }),
-    cluster: Some(cluster::annulus),
+    cluster: Some(Replication::Annulus),
 };
 
 const REDIS: Single = Single {
@@ -124,8 +131,8 @@ const fn in_memory(program: &'static str, single: Single) -> Kind {
 }
 
 pub(super) static OTHERS: [Kind; 7] = [
-    Kind { cluster: Some(cluster::redis), ..in_memory("redis-server", REDIS) },
-    Kind { cluster: Some(cluster::redis), ..in_memory("valkey-server", REDIS) },
+    Kind { cluster: Some(Replication::Redis), ..in_memory("redis-server", REDIS) },
+    Kind { cluster: Some(Replication::Redis), ..in_memory("valkey-server", REDIS) },
     in_memory(
         "keydb-server",
         Single { options: |it| [redis_options(it), words("--server-threads 1")].concat(), ..REDIS },
@@ -154,7 +161,7 @@ pub(super) static OTHERS: [Kind; 7] = [
         single: Some(Single { options: kvrocks_options, ..REDIS }),
         cluster: None,
     },
-    Kind { program: "etcd", reads_from_disk: true, single: None, cluster: Some(cluster::etcd) },
+    Kind { program: "etcd", reads_from_disk: true, single: None, cluster: Some(Replication::Etcd) },
 ];
 
 fn annulus_options(Settings { port, admin_port, memory }: Settings) -> Vec<String> {

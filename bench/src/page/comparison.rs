@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 use super::chart::{Chart, Metric, grouped};
 use super::plot::{escape, time};
-use super::ratio::Ratio;
+use super::ratio::{Ratio, Rounds};
 use super::{Run, STYLE, cpu, latency_by_percentile};
 use crate::backend::Backend;
 use crate::limits::Multiple;
@@ -86,10 +86,8 @@ impl Entry {
         Entry { server, info, run, writer: None, rounds, limits, memory_bytes: None, warnings }
     }
 
-    /// The least and the greatest value of a figure in all rounds.
-    pub(super) fn range(&self, metric: Metric) -> Option<(f64, f64)> {
-        let values = || self.rounds.iter().filter_map(|round| metric.of(round));
-        values().reduce(f64::min).zip(values().reduce(f64::max))
+    fn rounds(&self) -> Rounds<'_> {
+        Rounds { server: &self.server, median: &self.run.summary, all: &self.rounds }
     }
 
     fn multiple(&self, name: &str) -> Option<String> {
@@ -129,8 +127,9 @@ impl Compared {
         let mut metrics = vec![self.metric, Metric::Cpu];
         metrics.dedup();
         let pairs = || self.own().flat_map(|own| self.others(own).map(move |other| (own, other)));
-        let of_metric =
-            |metric| pairs().filter_map(move |(own, other)| Ratio::new(metric, own, other));
+        let of_metric = |metric| {
+            pairs().filter_map(move |(own, other)| Ratio::new(metric, own.rounds(), other.rounds()))
+        };
         metrics.into_iter().flat_map(of_metric).collect()
     }
 
@@ -149,10 +148,11 @@ impl Compared {
             let best =
                 self.others(own).reduce(|one, two| if rank(two) < rank(one) { two } else { one });
             let value = metric.format(metric.of(&own.run.summary)?);
-            let result = match best.and_then(|other| Ratio::new(metric, own, other)) {
-                Some(ratio) => ratio.to_string(),
-                None => format!("{} has a {} of {value}", own.server, metric.name()),
-            };
+            let result =
+                match best.and_then(|other| Ratio::new(metric, own.rounds(), other.rounds())) {
+                    Some(ratio) => ratio.to_string(),
+                    None => format!("{} has a {} of {value}", own.server, metric.name()),
+                };
             Some(format!("{}: {result}.", self.title))
         };
         self.own().filter_map(sentence).collect()
@@ -161,7 +161,7 @@ impl Compared {
     /// A column for each server, and a row for each figure that a server has.
     fn table(&self) -> String {
         let range = |entry: &Entry| {
-            let (least, most) = entry.range(self.metric)?;
+            let (least, most) = entry.rounds().range(self.metric)?;
             Some(format!("{}<br>to {}", self.metric.format(least), self.metric.format(most)))
         };
         let range_name = format!("{} in all rounds", self.metric.name());

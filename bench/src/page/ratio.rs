@@ -9,7 +9,7 @@ use std::fmt;
 use serde::Serialize;
 
 use super::chart::Metric;
-use super::comparison::Entry;
+use crate::report::Summary;
 
 /// The rounds of two equal servers are apart by accident in one of 3 comparisons with two rounds, in one of 10 with
 /// three, and in one of 126 with five.
@@ -21,6 +21,22 @@ enum Verdict {
     Differs,
     Overlaps,
     TooFewRounds,
+}
+
+/// The results of one server.
+#[derive(Clone, Copy)]
+pub(super) struct Rounds<'a> {
+    pub(super) server: &'a str,
+    pub(super) median: &'a Summary,
+    pub(super) all: &'a [Summary],
+}
+
+impl Rounds<'_> {
+    /// The least and the greatest value of a figure.
+    pub(super) fn range(self, metric: Metric) -> Option<(f64, f64)> {
+        let values = || self.all.iter().filter_map(|round| metric.of(round));
+        values().reduce(f64::min).zip(values().reduce(f64::max))
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -37,19 +53,19 @@ pub(crate) struct Ratio {
 
 impl Ratio {
     /// `None` if a server lacks the figure.
-    pub(super) fn new(metric: Metric, own: &Entry, other: &Entry) -> Option<Ratio> {
+    pub(super) fn new(metric: Metric, own: Rounds<'_>, other: Rounds<'_>) -> Option<Ratio> {
         let ((own_least, own_most), (other_least, other_most)) =
             (own.range(metric)?, other.range(metric)?);
         let (least, most) = (own_least / other_most, own_most / other_least);
-        let verdict = if own.rounds.len().min(other.rounds.len()) < ROUNDS_MIN {
+        let verdict = if own.all.len().min(other.all.len()) < ROUNDS_MIN {
             Verdict::TooFewRounds
         } else if least > 1.0 || most < 1.0 {
             Verdict::Differs
         } else {
             Verdict::Overlaps
         };
-        let ratio = metric.of(&own.run.summary)? / metric.of(&other.run.summary)?;
-        let (server, other) = (own.server.clone(), other.server.clone());
+        let ratio = metric.of(own.median)? / metric.of(other.median)?;
+        let (server, other) = (own.server.to_owned(), other.server.to_owned());
         Some(Ratio { server, other, metric, ratio, least, most, verdict })
     }
 }

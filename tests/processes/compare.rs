@@ -13,7 +13,7 @@ fn compare_reports_every_server_and_removes_only_its_own_files() {
     let dir = scratch();
     fs::create_dir(dir.path().join("annulus")).expect("a new directory");
     fs::write(dir.path().join("annulus/mine"), "kept").expect("a new file");
-    let flags = "compare --with annulus --keys 500 --conns 2 --duration 300ms --rounds 1 --memory-mb 256 \
+    let flags = "compare --with annulus --keys 500 --conns 2 --duration 1s --rounds 1 --memory-mb 256 \
                  --workloads get-4 --dir . --html page.html --svg chart.svg --json --baseline";
     let output = plain_command(bench())
         .args(flags.split_whitespace())
@@ -69,8 +69,16 @@ fn compare_removes_its_servers_after_sigterm() {
 #[test]
 fn compare_measures_a_cluster_in_both_modes_with_tls() {
     let dir = scratch();
-    let flags = "compare --nodes 3 --tls clients --with annulus --keys 30 --conns 3 --duration 300ms --rounds 1 \
-                 --workloads get-1 --dir . --json";
+    let flags = "compare --nodes 3 --tls clients --with annulus --keys 30 --conns 3 --duration 1s --rounds 1 \
+                 --workloads get-1 --dir . --json --annulus small";
+    // Small nodes start faster. A shell writes the script, because a file that this process has open cannot be run.
+    let script = format!(
+        "#!/bin/sh\nANNULUS_PARTITION_BITS=6 ANNULUS_SEGMENT_SIZE=1MiB exec '{}' \"$@\"",
+        binary().display()
+    );
+    let write = ["-c", "printf %s \"$0\" > small && chmod +x small", &script];
+    let written = Command::new("sh").args(write).current_dir(dir.path()).status();
+    assert!(written.expect("a shell starts").success());
     let output = plain_command(bench())
         .args(flags.split_whitespace())
         .current_dir(dir.path())
@@ -89,5 +97,5 @@ fn compare_measures_a_cluster_in_both_modes_with_tls() {
         assert!(details["rounds"][0]["server"]["cpu_us_per_op"].is_number(), "{details}");
         assert!(!details["warnings"].to_string().contains("of 3 nodes"), "{details}");
     }
-    assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 0);
+    assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 1, "only the script");
 }

@@ -14,7 +14,7 @@
 //! - X's next timestamp is above the clock in some member's reply to its new boot epoch. That member stopped vouching
 //!   when it replied, and its clock never goes back, so the reply is above all that it has vouched for.
 //! - That member is among those whose vouching is required: X relies only on the members of its topology, and a handover
-//!   ends when a member is removed. A new data directory has forgotten its clock, and welcomes nobody.
+//!   ends when a member is removed. A new data directory has forgotten its clock, and sends no welcome.
 //!
 //! X's last round went only to the replicas of X's topology. So a shard vouches in a later topology only if it has
 //! *absorbed* that round before the change: it had all that X had announced to it. A new replica cannot wait for X to

@@ -19,7 +19,7 @@ use crate::cache::BlockCache;
 use crate::disk::Disk;
 use crate::log::{Control, OnDamage};
 use crate::model::{PartitionId, Record, Token};
-use crate::options::Durability;
+use crate::options::{Durability, Options};
 use crate::runtime::Runtime;
 use crate::shard::recover;
 use crate::{Error, Result};
@@ -48,12 +48,15 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             on_damage: OnDamage::Refuse,
             pool: old.tables.hand_over(),
         };
+        // Replicas that were added since the start may have the writes that the failed log has lost.
+        let options =
+            Options { alone: old.options.alone && old.shared_groups.get() == 0, ..old.options };
         let shard = recover::prepare(
             old.disk.clone(),
             old.runtime.clone(),
             &old.dir,
             &old.identity,
-            old.options,
+            options,
             startup,
         )
         .await?;
@@ -63,7 +66,6 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             new.versions.borrow_mut().raise(timestamp, sequence);
         }
         new.has_crash_gaps.set(true);
-        new.shared_groups.set(old.shared_groups.get());
         new.handover.is_suspended.set(old.handover.is_suspended.get());
         // Tables keep their ids, so cached blocks stay valid.
         new.cache.swap(&old.cache);

@@ -9,7 +9,7 @@ use crate::model::causality::{BoundContext, ContextSecret, KeyState};
 use crate::model::value::PIECE_SIZE;
 use crate::model::{Context, Dot, Kind, PartitionId, SeenSet, Timestamp, VersionVector};
 use crate::options::Durability;
-use crate::sim::Rng;
+use crate::sim::{Fault, Op, Rng, Rule};
 
 const BITS: u32 = 6;
 
@@ -363,6 +363,24 @@ fn shard_that_has_got_other_replicas_closes_cleanly_and_keeps_its_void() {
     let wall = world.executor.runtime().wall();
     let applied = shard.apply(&mutation("k", Some(b"v"), 0), wall).expect("taken");
     assert!(!announced.is_empty() && !announced.contains(applied.dot));
+}
+
+#[test]
+fn reopened_shard_that_has_got_other_replicas_does_not_void_a_lost_write() {
+    let mut world = replicated();
+    world.options.alone = true;
+    let shard = world.open();
+    let partition = shard.partition_of(Token::of_key(b"k", 3));
+    shard.note_shared(partition.placement_group(shard.partition_bits()));
+    let wall = world.executor.runtime().wall();
+    let first = shard.apply(&mutation("k", Some(b"1"), 0), wall).expect("taken");
+    world.run(shard.wait_durable(first.lsn)).expect("durable");
+    world.disk.inject(Rule::nth(Op::Write, 1, Fault::NoDescriptor).on(".log"));
+    let lost = shard.apply(&mutation("k", Some(b"2"), 0), wall).expect("taken");
+    assert!(world.run(shard.wait_durable(lost.lsn)).is_err());
+    world.disk.clear_faults();
+    let shard = world.run(shard.reopen()).expect("opens");
+    assert!(shard.has_gap(partition) && !shard.seen(partition).contains(lost.dot));
 }
 
 /// Found by seed 3693 of the cluster scenarios. After a crash everything up to the reserved ceiling

@@ -350,10 +350,8 @@ fn serve_until_stopped(
         }
     };
     let why = ended.as_ref().map_or_else(String::as_str, |why| *why);
-    if node.is_to_stop() {
-        *exit_listener = listen_for_peers(peer).ok();
-    }
     let finished = finish(&node, threads, &receiver, why);
+    *exit_listener = node.exit_listener().and_then(|listener| listener.try_clone().ok());
     node.admission.save_new_boots(&config.data_dir);
     retire::erase_secret_if_removed(&node);
     if node.is_decommissioned() && node.settings.cluster_secret_file().is_some() {

@@ -278,6 +278,8 @@ pub(crate) async fn run(
     let shard = served.server.shard().clone();
     tracing::debug!(shard = index, idle = served.server.is_idle(), "drained");
     let recorder = std::mem::replace(&mut served.recorder, Recorder::new(runtime.clone()));
+    // Opened before this shard's listener closes, so that the port stays open.
+    node.exit_listener();
     drop(served);
     let closed = drive(&ring, &runtime, close(&shard, health, &runtime)).await;
     if closed.is_ok() {

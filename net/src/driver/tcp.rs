@@ -266,9 +266,22 @@ impl Sockets {
 
     /// Accepts no further connections, and closes the listening sockets.
     pub fn stop_accepting(&mut self) {
+        self.close_listeners(|_| true);
+    }
+
+    /// The same for all but other nodes. Those dial a link when they first need it, which may be during a stop.
+    #[doc(hidden)]
+    pub fn stop_accepting_clients(&mut self) {
+        self.close_listeners(|kind| kind != ListenerKind::Peers);
+    }
+
+    fn close_listeners(&mut self, is_selected: fn(ListenerKind) -> bool) {
         let ring = self.ring.clone();
         for (index, listener) in self.parts_mut().listeners.iter_mut().enumerate() {
-            let Some(socket) = listener.socket.take() else { continue };
+            let Some(socket) = listener.socket.take_if(|_| is_selected(listener.listener_kind))
+            else {
+                continue;
+            };
             // Wakes the accept in flight, which holds the socket open until then.
             // SAFETY: an open descriptor and no memory.
             unsafe { libc::shutdown(socket.as_raw_fd(), libc::SHUT_RDWR) };

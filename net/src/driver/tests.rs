@@ -590,6 +590,22 @@ fn shard_keeps_serving_after_it_stops_accepting() {
 }
 
 #[test]
+fn other_nodes_can_connect_after_clients_no_longer_can() {
+    let [clients, peers] = [(); 2].map(|()| listen("127.0.0.1:0".parse().unwrap()).unwrap());
+    let addresses = [&clients, &peers].map(|listener| listener.local_addr().unwrap());
+    start_shard(Default::default(), move |ring, _| async move {
+        let mut sockets = Sockets::new(&ring, Some(clients), Limits::default()).unwrap();
+        sockets.accept_from(peers, ListenerKind::Peers);
+        sockets.stop_accepting_clients();
+        assert_eq!(addresses.map(|address| TcpStream::connect(address).is_ok()), [false, true]);
+    })
+    .unwrap()
+    .join()
+    .unwrap()
+    .unwrap();
+}
+
+#[test]
 fn clients_leave_descriptors_for_files_and_other_nodes() {
     // The standard streams use the descriptors 0 to 2, so every connection is refused.
     let limits = Limits { descriptors: 3, ..Limits::default() };

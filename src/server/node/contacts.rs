@@ -3,7 +3,7 @@
 //! Invariant: each change is counted, so that shards read the addresses again only after one.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{OnceLock, RwLock};
 
@@ -28,6 +28,8 @@ pub(super) struct Contacts {
     addresses_known: AtomicU64,
     /// Whether the names of members must be resolved.
     names_wanted: AtomicBool,
+    /// See [`Node::exit_listener`].
+    exit_listener: OnceLock<Option<TcpListener>>,
 }
 
 impl Contacts {
@@ -41,6 +43,7 @@ impl Contacts {
             addresses: RwLock::default(),
             addresses_known: AtomicU64::new(1),
             names_wanted: AtomicBool::new(true),
+            exit_listener: OnceLock::new(),
         }
     }
 
@@ -61,6 +64,13 @@ impl Contacts {
 }
 
 impl Node {
+    /// After `members.stop`, a socket that keeps the peer port open until the process exits. It never serves a connection,
+    /// so the first call must not come before a shard has ended its loop.
+    pub(crate) fn exit_listener(&self) -> Option<&TcpListener> {
+        let listen = || annulus_net::driver::listen_for_peers(self.contacts.peer).ok();
+        self.is_to_stop().then(|| self.contacts.exit_listener.get_or_init(listen))?.as_ref()
+    }
+
     /// The peer address that the node is bound to.
     pub(crate) fn peer_address(&self) -> SocketAddr {
         self.contacts.peer

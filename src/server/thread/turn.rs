@@ -486,7 +486,7 @@ impl Served {
             if let Some(seen) = self.peers.incoming.take_boots(now, true) {
                 self.node.admission.note_seen(seen);
             }
-            self.sockets.stop_accepting();
+            self.sockets.stop_accepting_clients();
             self.server.drain(&mut SocketWires(self.sockets.connections()));
             self.wake_at(until);
         }

@@ -255,7 +255,7 @@ impl NodeSnapshot {
         heading(
             text,
             name,
-            "Age of the newest change feed cursor that this node can issue.",
+            "Age of the newest change feed cursor that this node can issue. Absent while a full disk has left the node behind.",
             "gauge",
         );
         for (namespace, numbers, _) in &all {

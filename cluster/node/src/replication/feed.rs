@@ -139,12 +139,14 @@ impl Feeds {
         (self.is_draining, self.checked.1) = (true, Instant(0));
     }
 
-    /// How far the watermark of each namespace with a feed is behind.
+    /// How far the watermark of each namespace with a feed is behind. A replica that has refused writes reports nothing,
+    /// because readers use the other replicas.
     pub(crate) fn lags<D: Disk, R: Runtime>(
         &self,
         cx: &Context<D, R>,
     ) -> BTreeMap<NamespaceId, CursorLag> {
-        let ids = cx.schema.feeds().map(|(namespace, _)| namespace.id);
+        let feeds = cx.schema.feeds().filter(|_| !cx.watched.serving.is_behind);
+        let ids = feeds.map(|(namespace, _)| namespace.id);
         ids.filter_map(|id| Some((id, self.coverages.lag(cx, id.placement_group())?))).collect()
     }
 

@@ -109,6 +109,28 @@ fn two_full_disks_of_five_hide_no_write_until_they_have_caught_up() {
 }
 
 #[test]
+fn full_replica_reports_no_lag_of_a_feed_that_the_others_serve() {
+    let mut cluster = Cluster::new(3);
+    for node in &cluster.nodes {
+        let mut schema = node.services.schema();
+        schema.raise(crate::metadata::upgrade::LEVELS.highest);
+        schema.set_feed("default", 3_600_000, WallMicros(1)).unwrap();
+        node.services.set(schema);
+    }
+    let reporting = |cluster: &Cluster| {
+        [0, 1, 2].map(|at| {
+            let server = &cluster.nodes[at].server;
+            !server.replication.feeds.lags(&server.cx).is_empty()
+        })
+    };
+    cluster.run(3_000 * MS);
+    assert_eq!(reporting(&cluster), [true; 3]);
+    set_capacity(&cluster, &[1], FULL_DISK_BYTES);
+    cluster.run(2_500 * MS);
+    assert_eq!(reporting(&cluster), [false, true, true]);
+}
+
+#[test]
 fn node_that_cannot_store_a_topology_is_not_the_planner() {
     let mut cluster = Cluster::new(3);
     for (is_outdated, planner) in [(true, 2), (false, 1)] {

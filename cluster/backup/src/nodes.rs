@@ -44,12 +44,8 @@ pub(super) struct ReachableNodes {
     pub(super) outdated: Vec<u32>,
 }
 
-/// The IDs and client addresses of all nodes.
-pub(super) async fn members(connector: &Connector) -> Result<Vec<(u32, Option<String>)>> {
-    Ok(rows(connector).await?.into_iter().map(|row| (row.id, row.address)).collect())
-}
-
-async fn rows(connector: &Connector) -> Result<Vec<NodeRow>> {
+/// The status of all nodes.
+pub(super) async fn rows(connector: &Connector) -> Result<Vec<NodeRow>> {
     let client = connector.connect(None).await?;
     let status: StatusReply = send_command(&client, &Command::Status, FLUSH_TIMEOUT).await?;
     let addresses = status.nodes.iter().filter_map(|row| row.address.clone());
@@ -59,17 +55,14 @@ async fn rows(connector: &Connector) -> Result<Vec<NodeRow>> {
 
 /// Connects to all nodes.
 pub(super) async fn reach(connector: &Connector) -> Result<ReachableNodes> {
-    let probes =
-        rows(connector).await?.into_iter().map(async |NodeRow { id, address, state, .. }| {
-            let timeout = if state == "down" { DOWN_TIMEOUT } else { REPLY_TIMEOUT };
-            let connected =
-                tokio::time::timeout(timeout, Node::connect(connector, id, address)).await;
-            let Ok(Ok(node)) = connected else { return (id, None) };
-            let probe = node.journal_command("probe", JournalStep::Renew);
-            let reply =
-                node.client().admin(probe.name(), &probe.arguments(), Some(REPLY_TIMEOUT)).await;
-            (id, Some((node, reply)))
-        });
+    let probes = rows(connector).await?.into_iter().map(async |row| {
+        let id = row.id;
+        let Some(node) = Node::of_row(connector, row).await else { return (id, None) };
+        let probe = node.journal_command("probe", JournalStep::Renew);
+        let reply =
+            node.client().admin(probe.name(), &probe.arguments(), Some(REPLY_TIMEOUT)).await;
+        (id, Some((node, reply)))
+    });
     let mut reached =
         ReachableNodes { nodes: Vec::new(), unreachable: Vec::new(), outdated: Vec::new() };
     for (id, probed) in join_all(probes).await {
@@ -107,6 +100,13 @@ pub(super) async fn full_nodes(connector: &Connector) -> Vec<u32> {
 }
 
 impl Node {
+    /// Connects to a node of the status. A node that is down gets little time.
+    pub(super) async fn of_row(connector: &Connector, row: NodeRow) -> Option<Node> {
+        let timeout = if row.state == "down" { DOWN_TIMEOUT } else { REPLY_TIMEOUT };
+        let connecting = Node::connect(connector, row.id, row.address);
+        tokio::time::timeout(timeout, connecting).await.ok()?.ok()
+    }
+
     pub(super) async fn connect(
         connector: &Connector,
         id: u32,

@@ -131,11 +131,11 @@ pub async fn release(connector: &Connector, which: Leases) {
     if names.is_empty() {
         return;
     }
-    let Ok(members) = super::nodes::members(connector).await else { return };
-    join_all(members.into_iter().map(async |(id, address)| {
-        let Ok(node) = super::nodes::Node::connect(connector, id, address).await else { return };
+    let Ok(rows) = super::nodes::rows(connector).await else { return };
+    join_all(rows.into_iter().map(async |row| {
+        let Some(node) = super::nodes::Node::of_row(connector, row).await else { return };
         for name in &names {
-            let command = Command::BackupDrop(BackupOf { node: id, name: name.clone() });
+            let command = Command::BackupDrop(BackupOf { node: node.id, name: name.clone() });
             let _ = node.call::<Value>(&command, REPLY_TIMEOUT).await;
         }
     }))

@@ -8,6 +8,7 @@ use std::future::Future;
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
+use annulus_cluster::membership::Status as MemberStatus;
 use annulus_cluster::rebalance::ClusterMap;
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
@@ -27,6 +28,8 @@ use crate::replication::conditions;
 
 /// Timeout for another node's reply, in nanoseconds.
 const STATUS_NANOS: u64 = 1_000_000_000;
+/// The same for a connected node that gossip has declared down, such as a paused one.
+const DOWN_STATUS_NANOS: u64 = 100_000_000;
 
 /// What became of a request to another node.
 enum PeerReply<T> {
@@ -124,9 +127,12 @@ impl Commands<'_> {
         cx: &mut Context<D, R>,
         command: &Command,
     ) -> impl Future<Output = Vec<(NodeId, PeerReply<T>)>> + use<T, D, R> {
-        let deadline = cx.now.after_nanos(STATUS_NANOS);
+        let views = self.gossip.views();
         let peers: Vec<NodeId> = cx.network.peers.keys().copied().collect();
         let request = |node: NodeId| {
+            let is_down = views.iter().any(|it| it.node == node && it.status == MemberStatus::Down);
+            let deadline =
+                cx.now.after_nanos(if is_down { DOWN_STATUS_NANOS } else { STATUS_NANOS });
             let pending = self.forwards.send_to_member(cx, node, deadline, command.name(), "{}")?;
             let runtime = cx.runtime.clone();
             Some(async move {

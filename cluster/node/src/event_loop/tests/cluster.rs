@@ -356,6 +356,17 @@ fn missed_schema_is_delivered_automatically() {
     assert!(cluster.nodes[2].services.schema.borrow().by_name("a").is_some());
 }
 
+#[test]
+fn status_waits_only_briefly_for_a_paused_node_that_is_known_to_be_down() {
+    let mut cluster = Cluster::new(3);
+    cluster.run(1_000 * MS);
+    cluster.paused = Some(3);
+    cluster.run(10_000 * MS);
+    let began = cluster.executor.runtime().now();
+    assert_eq!(cluster.admin(1, &Command::Status).0, Status::OK);
+    assert!(cluster.executor.runtime().now().nanos_since(began) < 200 * MS);
+}
+
 /// Every node sent the whole schema to every other node, however large the cluster and the schema were.
 #[test]
 fn schema_is_not_repeated_to_nodes_that_have_it() {

@@ -19,7 +19,6 @@ use crate::metrics::DiskLevel;
 use crate::replication::completion;
 use crate::replication::consensus::Registers;
 use crate::replication::membership::Gossip;
-use crate::replication::rebalance::absent::starts_of;
 
 /// A suspected node counts as unreachable when its last report is this old, in nanoseconds. Until then it may only
 /// have missed one probe.
@@ -31,7 +30,8 @@ pub(crate) fn of_members<D: Disk, R: Runtime>(
     gossip: &Gossip,
 ) -> Vec<NodeCondition> {
     let is_current = |stop: &Planned| {
-        let is_back = stop.starts.is_some() && starts_of(gossip, NodeId(stop.node)) > stop.starts;
+        let is_back =
+            stop.starts.is_some() && gossip.boot_epoch_of(NodeId(stop.node)) > stop.starts;
         cx.wall.0 < stop.until_us && !is_back
     };
     let planned = cx.services.planned_stops().into_iter();

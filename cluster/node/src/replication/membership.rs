@@ -4,6 +4,7 @@
 //! sent at each change and once a second, so a message that a full inbox dropped does no harm. Gossip
 //! status and link state are separate: see `annulus_cluster::coordinator::health`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use annulus_cluster::anti_entropy::PeerShard;
@@ -41,6 +42,8 @@ pub(crate) struct Gossip {
     machine: Option<Membership>,
     /// As last received from that shard, in the order of node IDs.
     views: Arc<[MemberView]>,
+    /// The latest boot epochs in which nodes have sent their schema's epoch. They do so when a link comes up.
+    boot_epochs: BTreeMap<NodeId, u64>,
     next_broadcast: Instant,
     /// Load of the whole node, as the server measures it.
     load: u64,
@@ -67,7 +70,8 @@ impl Gossip {
             Membership::new(now, own, boot_epoch, topology.nodes(), options, rng)
         });
         let (views, faults, traffic) = (Arc::from([]), Faults::default(), None);
-        Gossip { machine, views, next_broadcast: now, load: 0, faults, traffic, clock }
+        let boot_epochs = BTreeMap::from([(own, boot_epoch)]);
+        Gossip { machine, views, boot_epochs, next_broadcast: now, load: 0, faults, traffic, clock }
     }
 
     pub(super) fn next_timeout(&self) -> Option<Instant> {
@@ -84,6 +88,17 @@ impl Gossip {
     pub(super) fn view(&self, node: NodeId) -> Option<&MemberView> {
         let at = self.views.binary_search_by_key(&node, |view| view.node).ok()?;
         Some(&self.views[at])
+    }
+
+    pub(super) fn note_boot_epoch(&mut self, node: NodeId, boot_epoch: u64) {
+        let known = self.boot_epochs.entry(node).or_default();
+        *known = boot_epoch.max(*known);
+    }
+
+    /// The latest known boot epoch of a member. After a start, gossip alone can take a second to report it.
+    pub(crate) fn boot_epoch_of(&self, node: NodeId) -> Option<u64> {
+        let reported = self.view(node).map(|view| view.incarnation >> 32);
+        reported.max(self.boot_epochs.get(&node).copied()).filter(|epoch| *epoch > 0)
     }
 
     /// Adds the protocol's counters to the shard's metrics.

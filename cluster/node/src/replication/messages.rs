@@ -107,6 +107,9 @@ impl Replication {
             return None;
         }
         self.forwards.targets.message_received(from.node);
+        if matches!(message, PeerMessage::Settings { .. }) {
+            self.gossip.note_boot_epoch(from.node, boot_epoch);
+        }
         if may_wait && early::is_replica_request_early(cx, &message) {
             return Some(Early::of(&message));
         }

@@ -367,6 +367,22 @@ fn status_waits_only_briefly_for_a_paused_node_that_is_known_to_be_down() {
     assert!(cluster.executor.runtime().now().nanos_since(began) < 200 * MS);
 }
 
+/// A drain records this epoch. Without it, a node that restarted at once stayed drained.
+#[test]
+fn boot_epoch_of_a_node_is_known_before_its_gossip_arrives() {
+    let mut cluster = Cluster::apart(2);
+    cluster.meet();
+    cluster.turn();
+    let is_notice =
+        |bytes: &[u8]| matches!(PeerMessage::decode(bytes), Ok(PeerMessage::Settings { .. }));
+    cluster.nodes[0].inbox.retain(|(_, bytes)| is_notice(bytes));
+    let known =
+        |cluster: &Cluster| cluster.nodes[0].server.replication.gossip.boot_epoch_of(NodeId(2));
+    assert_eq!(known(&cluster), None);
+    cluster.turn();
+    assert_eq!(known(&cluster), Some(1));
+}
+
 /// Every node sent the whole schema to every other node, however large the cluster and the schema were.
 #[test]
 fn schema_is_not_repeated_to_nodes_that_have_it() {

@@ -78,11 +78,6 @@ fn is_alive(gossip: &Gossip, node: NodeId) -> bool {
     gossip.view(node).is_some_and(|view| view.status == Belief::Alive)
 }
 
-/// A node's boot epoch, from gossip.
-pub(in crate::replication) fn starts_of(gossip: &Gossip, node: NodeId) -> Option<u64> {
-    gossip.view(node).map(|view| view.incarnation >> 32).filter(|starts| *starts > 0)
-}
-
 impl Absent {
     /// Changes after how many nanoseconds a node that is down is removed.
     pub(crate) fn replace_after(&mut self, after: Option<u64>) {
@@ -176,7 +171,7 @@ impl Absent {
             }
         }
         let until_us = cx.wall.0.saturating_add(for_ms * 1000);
-        let starts = starts_of(gossip, NodeId(node));
+        let starts = gossip.boot_epoch_of(NodeId(node));
         let planned = Planned { node, until_us, starts };
         if (PlannedStop { until: WallMicros(until_us), starts }).is_ending(cx.wall) {
             let known = self.absences.planned().filter(|(id, _)| id.0 == node);
@@ -265,7 +260,7 @@ impl Absent {
             return;
         }
         self.next_look = now.after_nanos(LOOK_NANOS);
-        self.absences.end_planned(wall, |node| starts_of(gossip, node));
+        self.absences.end_planned(wall, |node| gossip.boot_epoch_of(node));
         self.withdrawals.retain(|stop| wall.0 < stop.until_us);
         self.share_planned(cx);
         if let Some(node) = self.next_recipient(&cx.network.peers) {

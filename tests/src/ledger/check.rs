@@ -19,18 +19,16 @@ pub struct Comparison {
     pub risen: Vec<String>,
     /// Counts that fell by more than [`FALL_PERCENT_MAX`].
     pub fallen: Vec<String>,
+    /// Cache misses that changed by that much. They depend on addresses, and so on the build's directory and on the
+    /// environment, by more than the limit.
+    pub changed_misses: Vec<String>,
     /// Counts that were not compared, and why.
     pub skipped: Vec<String>,
 }
 
-/// The change of a count that is ignored whatever its percentage: one more allocation for a buffer, or a few cache
-/// lines that collide, can double a count that is almost zero.
-fn slack(column: &str) -> f64 {
-    match column {
-        "l1-misses" | "ll-misses" => 1.0,
-        _ => 0.01,
-    }
-}
+/// The change of a count that is ignored whatever its percentage: one more allocation for a buffer can double a count
+/// that is almost zero.
+const SLACK: f64 = 0.01;
 
 /// Compares the counts that were measured with this profile and build.
 #[must_use]
@@ -73,10 +71,11 @@ impl Comparison {
                 let new = counts[position];
                 let percent = (new - old) / old * 100.0;
                 let list = match percent {
-                    _ if (new - old).abs() <= slack(column) => continue,
-                    _ if percent > RISE_PERCENT_MAX => &mut self.risen,
-                    _ if percent < -FALL_PERCENT_MAX => &mut self.fallen,
-                    _ => continue,
+                    _ if (new - old).abs() <= SLACK => continue,
+                    _ if (-FALL_PERCENT_MAX..=RISE_PERCENT_MAX).contains(&percent) => continue,
+                    _ if column.ends_with("-misses") => &mut self.changed_misses,
+                    _ if percent > 0.0 => &mut self.risen,
+                    _ => &mut self.fallen,
                 };
                 let (old, new) = (format_count(old), format_count(new));
                 list.push(format!("{column} of {row}: {old} -> {new} ({percent:+.1}%)"));
@@ -119,6 +118,14 @@ mod tests {
             let line = format!("instructions, l1-misses, ll-misses, allocations: {reason}");
             assert!(comparison.skipped.contains(&line), "{comparison:?}");
         }
+    }
+
+    #[test]
+    fn rise_of_cache_misses_is_reported_separately() {
+        let file = |count| format!("[dev] rustc 1\nrow l1-misses\nput {count}").parse().unwrap();
+        let (measured, recorded): (LedgerFile, LedgerFile) = (file(110), file(100));
+        let comparison = compare(&measured.0["dev"].table, &recorded, "dev", "rustc 1");
+        assert_eq!((comparison.risen.len(), comparison.changed_misses.len()), (0, 1));
     }
 
     #[test]

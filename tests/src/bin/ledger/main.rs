@@ -120,6 +120,7 @@ fn check(arguments: &Arguments, measured: &Table, file: &LedgerFile) -> ExitCode
         }
     };
     print(&comparison.skipped, "NOT COMPARED:");
+    print(&comparison.changed_misses, "Cache misses changed, which does not fail the check:");
     print(
         &comparison.fallen,
         &format!("Fell by more than {FALL_PERCENT_MAX}%. Update the file with --record:"),

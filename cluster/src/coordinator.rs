@@ -18,9 +18,11 @@
 //! passed: this measures slow nodes and bounds what is in flight to them.
 //!
 //! `plan` chooses the node that runs a request, [`quorum`] computes how many replicas must reply, [`scope`] among
-//! which ones, [`health`] selects the nodes; [`relay`] sends writes to other data centres.
+//! which ones, [`health`] selects the nodes; [`relay`] sends writes to other data centres. `batch` lets several
+//! requests share one operation.
 
 mod action;
+mod batch;
 mod buffers;
 mod fallbacks;
 pub mod health;
@@ -97,6 +99,13 @@ impl Op {
         }
     }
 
+    fn has_outstanding(&self) -> bool {
+        match self {
+            Op::Write(op) => op.outstanding().next().is_some(),
+            Op::Read(op) => op.outstanding().next().is_some(),
+        }
+    }
+
     fn outstanding(&self) -> Inline<NodeId, TARGETS_MAX> {
         let mut nodes = Inline::new(NodeId(0));
         let mut push = |node| {
@@ -118,12 +127,20 @@ struct Entry<P> {
     /// `None` once the operation is finished.
     payload: Option<P>,
     bytes: usize,
+    /// The requests that share it. Each of its messages counts this often in the window of its node.
+    requests: u32,
     hedges: u8,
     /// A reply was late, and there was no budget for a hedge.
     is_denied: bool,
 }
 
 impl<P> Entry<P> {
+    #[inline(always)]
+    fn new(op: Op, began: Instant, deadline: Instant, bytes: usize, payload: P) -> Entry<P> {
+        let payload = Some(payload);
+        Entry { op, began, deadline, payload, bytes, requests: 1, hedges: 0, is_denied: false }
+    }
+
     /// Microseconds since it began.
     fn elapsed_us(&self, now: Instant) -> u32 {
         u32::try_from(now.nanos_since(self.began) / 1000).unwrap_or(u32::MAX)
@@ -146,7 +163,9 @@ pub struct Coordinator<P> {
     health: Health,
     buffers: Buffers,
     bytes: usize,
-    /// Operations that are not finished.
+    /// Requests of the operations in the table.
+    requests: usize,
+    /// Requests of the operations that are not finished.
     unanswered: usize,
     /// In reads: a hedge costs [`READS_PER_HEDGE`].
     hedge_tokens: u32,
@@ -167,6 +186,7 @@ impl<P> Coordinator<P> {
             health: Health::new(),
             buffers: Buffers::default(),
             bytes: 0,
+            requests: 0,
             unanswered: 0,
             hedge_tokens: READS_PER_HEDGE,
             hedges_paused_until: Instant(0),
@@ -232,11 +252,9 @@ impl<P> Coordinator<P> {
                 self.counters.busy += 1;
                 return Err(overload_refusal());
             }
-            // Backlogs leave a quarter of the table to the operations that clients wait for.
-            if self.table.len() < self.options.operations_max / 4 * 3 {
-                let has_backlog = |node| {
-                    health.keeps_up(now, node) && !health.is_far(node) && !fallbacks.contains(&node)
-                };
+            if self.has_room_for_backlogs() {
+                let has_backlog =
+                    |node| self.takes_backlog(now, node) && !fallbacks.contains(&node);
                 plan = plan_among(fallbacks, &|node| health.is_healthy(node) || has_backlog(node));
             }
         }
@@ -263,6 +281,16 @@ impl<P> Coordinator<P> {
         Err(refusal)
     }
 
+    /// Backlogs leave a quarter of the table to the operations that clients wait for.
+    fn has_room_for_backlogs(&self) -> bool {
+        self.requests < self.options.operations_max / 4 * 3
+    }
+
+    /// Whether a replica is sent writes beyond its window.
+    fn takes_backlog(&self, now: Instant, node: NodeId) -> bool {
+        self.has_room_for_backlogs() && self.health.keeps_up(now, node) && !self.health.is_far(node)
+    }
+
     /// Begins a write that has been appended here; never refused. `bytes` is the size of the payload.
     /// It is not sent to nodes in other data centres: [`Relays`] does that.
     pub fn begin_write(
@@ -276,18 +304,8 @@ impl<P> Coordinator<P> {
     ) -> OpId {
         plan.relay(|node| self.health.is_far(node));
         self.counters.writes += 1;
-        self.unanswered += 1;
-        self.bytes += bytes;
-        let entry = Entry {
-            op: Op::Write(plan),
-            began: moment.now,
-            deadline,
-            payload: Some(payload),
-            bytes,
-            hedges: 0,
-            is_denied: false,
-        };
-        let op = self.table.insert(deadline, entry);
+        let entry = Entry::new(Op::Write(plan), moment.now, deadline, bytes, payload);
+        let op = self.insert(deadline, entry);
         for to in plan.outstanding() {
             self.health.sent(moment.now, to);
             if to != self.me {
@@ -312,7 +330,7 @@ impl<P> Coordinator<P> {
             return;
         };
         if let Some(waited) = entry.waited(moment.now, from) {
-            self.health.answered(moment.now, from, Verb::Write, waited);
+            self.health.answered_batch(moment.now, from, Verb::Write, waited, entry.requests);
         }
         let Op::Write(write) = &mut entry.op else { return };
         let decision = write.acked(from, is_durable);
@@ -332,7 +350,7 @@ impl<P> Coordinator<P> {
             }
             Decision::Also(to) => {
                 self.counters.replacements += 1;
-                self.health.sent(now, to);
+                self.health.sent_batch(now, to, self.requests_of(op));
                 out.push(Action::SendWrite { to, op });
             }
         }
@@ -376,21 +394,9 @@ impl<P> Coordinator<P> {
             return Err((unavailable(TOO_FEW_TO_READ), payload));
         }
         self.counters.reads += 1;
-        self.unanswered += 1;
-        self.hedge_tokens = (self.hedge_tokens + 1).min(HEDGES_SAVED_MAX * READS_PER_HEDGE);
+        self.earn_hedge();
         let due = self.hedge_due(moment.now, &read, &requests).min(deadline);
-        let op = self.table.insert(
-            due,
-            Entry {
-                op: Op::Read(read),
-                began: moment.now,
-                deadline,
-                payload: Some(payload),
-                bytes: 0,
-                hedges: 0,
-                is_denied: false,
-            },
-        );
+        let op = self.insert(due, Entry::new(Op::Read(read), moment.now, deadline, 0, payload));
         self.send(moment.now, op, &requests, out);
         Ok(op)
     }
@@ -453,7 +459,7 @@ impl<P> Coordinator<P> {
             return None;
         };
         if let Some(waited) = entry.waited(moment.now, from) {
-            self.health.answered(moment.now, from, Verb::Read, waited);
+            self.health.answered_batch(moment.now, from, Verb::Read, waited, entry.requests);
         }
         match &mut entry.op {
             Op::Read(read) => Some((read, &mut self.buffers)),
@@ -501,9 +507,9 @@ impl<P> Coordinator<P> {
             }
         };
         out.push(Action::Answer { op, outcome });
-        // From here on only the deadline matters.
-        if let Some(deadline) = self.table.get(op).map(|entry| entry.deadline) {
-            self.table.set_due(op, deadline);
+        // From here on only the deadline matters, and only for outstanding requests.
+        if let Some(entry) = self.table.get(op).filter(|entry| entry.op.has_outstanding()) {
+            self.table.set_due(op, entry.deadline);
         }
     }
 
@@ -524,7 +530,7 @@ impl<P> Coordinator<P> {
 
     fn send(&mut self, now: Instant, op: OpId, requests: &ReadRequests, out: &mut Vec<Action>) {
         for (to, want) in requests.iter().copied() {
-            self.health.sent(now, to);
+            self.health.sent_batch(now, to, self.requests_of(op));
             out.push(Action::SendRead { to, op, want });
         }
     }
@@ -599,6 +605,7 @@ impl<P> Coordinator<P> {
             return;
         };
         let Some(waited) = entry.waited(moment.now, from) else { return };
+        self.health.drop_followers(from, entry.requests - 1);
         if failure == Failure::Busy {
             self.health.busy(moment.now, from, entry.op.verb(), waited);
             self.hedges_paused_until = moment.now.after_nanos(HEDGE_PAUSE_NANOS);
@@ -680,6 +687,7 @@ impl<P> Coordinator<P> {
         let Some(entry) = self.table.get_mut(op) else { return };
         for node in entry.op.outstanding().iter() {
             let waited = entry.waited(moment.now, *node).unwrap_or(0);
+            self.health.drop_followers(*node, entry.requests - 1);
             self.health.failed(moment.now, *node, entry.op.verb(), waited);
         }
         match &mut entry.op {
@@ -732,6 +740,11 @@ impl<P> Coordinator<P> {
         self.table.set_due(op, due);
     }
 
+    /// A read begins. The followers of a batch neither earn hedges nor pay for them.
+    fn earn_hedge(&mut self) {
+        self.hedge_tokens = (self.hedge_tokens + 1).min(HEDGES_SAVED_MAX * READS_PER_HEDGE);
+    }
+
     /// When the replies to these requests count as late; never if there is no other node to hedge with.
     fn hedge_due(&self, now: Instant, read: &ReadOp, requests: &ReadRequests) -> Instant {
         let delay = requests.iter().map(|(node, _)| self.health.hedge_delay(*node)).max();
@@ -742,6 +755,17 @@ impl<P> Coordinator<P> {
     }
 
     // ---- the table --------------------------------------------------------------------------
+
+    #[inline(always)]
+    fn insert(&mut self, due: Instant, entry: Entry<P>) -> OpId {
+        (self.requests, self.unanswered) = (self.requests + 1, self.unanswered + 1);
+        self.bytes += entry.bytes;
+        self.table.insert(due, entry)
+    }
+
+    fn requests_of(&self, op: OpId) -> u32 {
+        self.table.get(op).map_or(1, |entry| entry.requests)
+    }
 
     /// What the shard server keeps with an operation; `None` if it is finished or unknown.
     #[must_use]
@@ -770,7 +794,7 @@ impl<P> Coordinator<P> {
             Op::Write(_) => None,
         };
         self.bytes -= std::mem::take(&mut entry.bytes);
-        self.unanswered -= 1;
+        self.unanswered -= entry.requests as usize;
         self.release(op);
         Some(Finished { payload, state, began })
     }
@@ -779,15 +803,19 @@ impl<P> Coordinator<P> {
     fn release(&mut self, op: OpId) {
         if let Some(entry) = self.table.get(op)
             && entry.payload.is_none()
-            && entry.op.outstanding().is_empty()
+            && !entry.op.has_outstanding()
         {
+            self.requests -= entry.requests as usize;
             self.table.remove(op);
         }
     }
 
+    fn is_full(&self) -> bool {
+        self.requests >= self.options.operations_max || self.bytes >= self.options.bytes_max
+    }
+
     fn admit(&mut self) -> Result<(), Refusal> {
-        let is_full = self.table.len() >= self.options.operations_max;
-        if is_full || self.bytes >= self.options.bytes_max {
+        if self.is_full() {
             self.counters.busy += 1;
             return Err(Refusal::new(
                 Status::BUSY,
@@ -803,7 +831,7 @@ impl<P> Coordinator<P> {
         self.table.len()
     }
 
-    /// Operations whose clients wait.
+    /// Requests whose clients wait.
     #[doc(hidden)]
     #[must_use]
     pub fn unanswered(&self) -> usize {

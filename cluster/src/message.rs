@@ -15,6 +15,8 @@ use annulus_engine::model::{NamespaceId, PartitionId, RecordRef, Timestamp, Toke
 use crate::consensus::{AcceptResult, Ballot, PrepareResult, RegisterId, State};
 use crate::member::{NodeId, PeerShard};
 
+#[doc(hidden)]
+pub mod batch;
 mod check;
 mod codec;
 pub mod envelope;
@@ -410,6 +412,9 @@ mod kind {
     pub(super) const ROOM: u8 = 20;
     pub(super) const MOVING: u8 = 21;
     pub(super) const RELAY: u8 = 22;
+    pub(super) const WRITES: u8 = 40;
+    pub(super) const DIGESTS: u8 = 41;
+    pub(super) const DIGESTS_DONE: u8 = 42;
 }
 
 impl<'a> PeerMessage<'a> {

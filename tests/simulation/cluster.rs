@@ -29,6 +29,13 @@ fn guarantees_hold_under_node_faults() {
 }
 
 #[test]
+fn guarantees_hold_for_batches_under_node_faults() {
+    let stats = run_seeds(0..8, ClusterScenario::draw_with_batches);
+    let batches: u64 = stats.iter().map(|it| it.batches).sum();
+    assert!(batches > 1_000, "{stats:?}");
+}
+
+#[test]
 fn same_seed_gives_the_same_scenario() {
     for seed in [3, 8] {
         let scenario = ClusterScenario::draw(seed);

@@ -281,7 +281,7 @@ impl SimCluster {
         }
         SimCluster {
             network,
-            streams: Streams::new(rng.next_u64(), 400_000),
+            streams: Streams::new(rng.next_u64(), 400_000, options.gather_nanos),
             routes: BTreeMap::new(),
             executor,
             rng,

@@ -69,6 +69,8 @@ pub struct ScenarioStats {
     pub answered: u64,
     /// Loop iterations of all shard servers.
     pub turns: u64,
+    /// Messages between nodes that carried a batch.
+    pub batches: u64,
     /// Changes of namespaces that operators know to be made.
     pub changes: u64,
     /// How often partitions were split.
@@ -152,6 +154,7 @@ impl ClusterScenario {
             cluster.drive_until(begin.after_nanos(self.nanos), |_| false);
             self.heal(cluster)?;
         }
+        let batches = cluster.network().traffic().batches;
         let stats = ScenarioStats {
             calls: cluster.histories().map(|(_, history)| history.events.len() as u64).sum(),
             answered: cluster
@@ -161,6 +164,7 @@ impl ClusterScenario {
                 .map(|(_, count)| count)
                 .sum(),
             turns: cluster.turns(),
+            batches,
             changes: cluster.changes_of_namespaces().0,
             splits: cluster.partitioning().splits,
             is_rebalanced: !self.options.starts_balanced

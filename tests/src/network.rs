@@ -10,6 +10,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use annulus_cluster::message::batch::BatchMessage;
+use annulus_cluster::message::envelope;
 use annulus_engine::model::Instant;
 use annulus_engine::sim::Rng;
 use annulus_net::wire::boots::LastSeen;
@@ -110,6 +112,8 @@ struct Flapping {
 pub struct Traffic {
     /// Messages sent.
     pub sent: u64,
+    /// Of them, those that carry a batch.
+    pub batches: u64,
     /// Bytes sent.
     pub bytes: u64,
     /// Messages that arrived, counting each copy.
@@ -258,6 +262,8 @@ impl Network {
         }
         self.connections.insert((packet.to, packet.from, packet.lane));
         self.traffic.sent += 1;
+        let (_, message) = envelope::open(&packet.bytes);
+        self.traffic.batches += u64::from(BatchMessage::decode(message).is_some());
         self.traffic.bytes += packet.bytes.len() as u64;
         if !self.is_open(way.0, way.1, now) {
             self.traffic.cut += 1;

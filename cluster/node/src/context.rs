@@ -48,7 +48,8 @@ use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::ContextSecret;
 use annulus_engine::model::{
-    Instant, NamespaceId, PartitionId, Pieces, RecordRef, Token, VersionVector, WallMicros,
+    Instant, NamespaceId, PartitionId, Pieces, RecordRef, Timestamp, Token, VersionVector,
+    WallMicros,
 };
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Shard};
@@ -283,12 +284,17 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         tracking: &Tracking,
         partition: PartitionId,
     ) -> ReplicaStatus {
-        let view = View { shard: &self.store, wall: self.wall };
         let topology = &self.network.topology;
         ReplicaStatus {
-            as_of: tracking.as_of(partition, &view),
+            as_of: self.as_of(tracking, partition),
             is_primary: topology.is_replica_of(partition, topology.own()),
         }
+    }
+
+    /// This replica has all writes of the partition up to this timestamp.
+    #[inline]
+    pub(crate) fn as_of(&self, tracking: &Tracking, partition: PartitionId) -> Timestamp {
+        tracking.as_of(partition, &View { shard: &self.store, wall: self.wall })
     }
 
     /// Whether this replica must not count for reads of the partition: its data directory replaces a lost one, and
@@ -340,22 +346,27 @@ impl<D: Disk, R: Runtime> Context<D, R> {
 
     /// Counts a successful client read that had to wait.
     pub(crate) fn count_read(&self, nanos: u64) {
-        self.metrics.borrow_mut().read_latency.record(nanos);
-        self.watched.usage.borrow_mut().got(nanos);
+        self.count_reads(nanos, 1);
     }
 
-    /// Counts a successful client write.
+    /// The same for this many reads.
+    pub(crate) fn count_reads(&self, nanos: u64, count: u32) {
+        self.metrics.borrow_mut().read_latency.record_many(nanos, count.into());
+        (0..count).for_each(|_| self.watched.usage.borrow_mut().got(nanos));
+    }
+
+    /// Counts successful client writes.
     pub(crate) fn count_write(&self, sample: WriteSample) {
-        let WriteSample { began, bytes, is_put } = sample;
+        let WriteSample { began, bytes, count, is_put } = sample;
         let metrics = &mut *self.metrics.borrow_mut();
         let nanos = self.now.nanos_since(began);
-        metrics.write_latency.record(nanos);
-        self.watched.usage.borrow_mut().wrote(nanos);
+        metrics.write_latency.record_many(nanos, count.into());
+        (0..count).for_each(|_| self.watched.usage.borrow_mut().wrote(nanos));
         metrics.counters.user_write_bytes += bytes as u64;
         if is_put {
-            metrics.counters.puts += 1;
+            metrics.counters.puts += u64::from(count);
         } else {
-            metrics.counters.deletes += 1;
+            metrics.counters.deletes += u64::from(count);
         }
     }
 

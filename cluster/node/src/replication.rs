@@ -217,7 +217,11 @@ impl Replication {
         let mut replication = Replication {
             operations: Operations::new(coordinator),
             forwards: Forwards::new(&topology, now),
-            replica: Replica { tracking, hints: Hints::new(options.room_bytes_max) },
+            replica: Replica {
+                tracking,
+                hints: Hints::new(options.room_bytes_max),
+                reply: Vec::new(),
+            },
             moves,
             absent: Absent::new(options.replace_after, now),
             boot_epoch: (options.life, 0),

@@ -194,15 +194,23 @@ impl Window {
 
     /// Allows a quarter more than [`Health::window`] reports: the window may have shrunk since clients
     /// received it, by at most an eighth each time.
+    #[inline]
     fn is_open(&self) -> bool {
         f64::from(self.in_flight) < self.limit * 1.25
     }
 
-    fn answered(&mut self, gradient: f64) {
-        self.answers += 1;
-        if f64::from(self.answers) < (self.limit / 2.0).max(8.0) {
-            return;
+    /// A reply has ended this many requests. The window changes as if each had its own reply.
+    fn answered(&mut self, gradient: f64, requests: u32) {
+        for _ in 0..requests {
+            self.in_flight = self.in_flight.saturating_sub(1);
+            self.answers += 1;
+            if self.answers >= 8 && f64::from(self.answers) * 2.0 >= self.limit {
+                self.adjust(gradient);
+            }
         }
+    }
+
+    fn adjust(&mut self, gradient: f64) {
         self.answers = 0;
         let is_used = f64::from(self.in_flight) * 2.0 >= self.limit;
         let aim = self.limit * gradient + self.limit.sqrt();
@@ -275,6 +283,7 @@ impl Peer {
         !self.is_silent(now) && self.window.in_flight < BACKLOG_MAX
     }
 
+    #[inline]
     fn peer_status(&self) -> PeerStatus {
         if self.is_linked { self.detected } else { PeerStatus::Down }
     }
@@ -447,11 +456,17 @@ impl Health {
     /// A request has been sent.
     #[inline]
     pub fn sent(&mut self, now: Instant, node: NodeId) {
+        self.sent_batch(now, node, 1);
+    }
+
+    /// A message with this many requests has been sent.
+    #[inline]
+    pub(super) fn sent_batch(&mut self, now: Instant, node: NodeId, requests: u32) {
         let peer = self.peer(node);
         if peer.window.in_flight == 0 {
             peer.unanswered_since = now;
         }
-        peer.window.in_flight += 1;
+        peer.window.in_flight += requests;
     }
 
     /// Whether a node has requests and has replied to none of them for [`SILENT_NANOS`].
@@ -469,14 +484,32 @@ impl Health {
     /// A request was answered, `nanos` after it had been sent.
     #[inline]
     pub fn answered(&mut self, now: Instant, node: NodeId, verb: Verb, nanos: u64) {
+        self.answered_batch(now, node, verb, nanos, 1);
+    }
+
+    /// The same for a message with this many requests. It is one sample of the latency.
+    #[inline]
+    pub(super) fn answered_batch(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        verb: Verb,
+        nanos: u64,
+        requests: u32,
+    ) {
         let peer = self.peer(node);
-        peer.window.in_flight = peer.window.in_flight.saturating_sub(1);
         peer.sampled = now;
         peer.unanswered_since = now;
         let latencies = peer.latencies(verb);
         latencies.add(nanos);
         let gradient = latencies.gradient();
-        peer.window.answered(gradient);
+        peer.window.answered(gradient, requests);
+    }
+
+    /// Removes the followers of a failed batch from the window. The failure is reported once, for its leader.
+    pub(super) fn drop_followers(&mut self, node: NodeId, followers: u32) {
+        let window = &mut self.peer(node).window;
+        window.in_flight = window.in_flight.saturating_sub(followers);
     }
 
     /// A request was refused for a reason unrelated to load.
@@ -570,20 +603,32 @@ impl Health {
         })
     }
 
-    fn find(&self, node: NodeId) -> Option<&Peer> {
-        let at = self.peers.binary_search_by_key(&node, |peer| peer.node).ok()?;
-        Some(&self.peers[at])
+    /// The index of a node, or where it belongs.
+    #[inline]
+    fn position(&self, node: NodeId) -> Result<usize, usize> {
+        // The IDs of most clusters have no holes.
+        let guess = (node.0 as usize).wrapping_sub(1);
+        match self.peers.get(guess) {
+            Some(peer) if peer.node == node => Ok(guess),
+            _ => self.peers.binary_search_by_key(&node, |peer| peer.node),
+        }
     }
 
+    #[inline]
+    fn find(&self, node: NodeId) -> Option<&Peer> {
+        self.position(node).ok().map(|at| &self.peers[at])
+    }
+
+    #[inline]
     fn peer(&mut self, node: NodeId) -> &mut Peer {
-        let at = match self.peers.binary_search_by_key(&node, |peer| peer.node) {
-            Ok(at) => at,
-            Err(at) => {
-                self.peers.insert(at, Peer::new(node));
-                at
-            }
-        };
+        let at = self.position(node).unwrap_or_else(|at| self.add(at, node));
         &mut self.peers[at]
+    }
+
+    #[cold]
+    fn add(&mut self, at: usize, node: NodeId) -> usize {
+        self.peers.insert(at, Peer::new(node));
+        at
     }
 }
 

@@ -23,6 +23,7 @@ use super::quorum::{Counted, Requirement};
 use super::write::{OTHERS_MAX, OtherReplicas, TARGETS_MAX};
 use crate::member::NodeId;
 use crate::message::Want;
+use crate::message::batch::KeyDigest;
 
 /// Digest of a replica's state of a key: equal for states with the same values. Zero means no record.
 ///
@@ -31,6 +32,7 @@ use crate::message::Want;
 ///
 /// # Errors
 /// [`InvalidState`] if the value of a `Siblings` record is not a valid key state.
+#[inline]
 pub fn digest(record: &RecordRef<'_>) -> Result<u64, InvalidState> {
     let start = 0x9e37_79b9_7f4a_7c15;
     let sum = match record.kind {
@@ -43,11 +45,13 @@ pub fn digest(record: &RecordRef<'_>) -> Result<u64, InvalidState> {
     Ok(sum.max(1))
 }
 
+#[inline]
 fn mix_version(sum: u64, timestamp: Timestamp, dot: Dot) -> u64 {
     mix(mix(mix(sum, timestamp.0), u64::from(dot.origin.0)), dot.sequence)
 }
 
 /// Finalizer of splitmix64 (Steele, Lea and Flood, 2014), applied to both.
+#[inline]
 fn mix(sum: u64, word: u64) -> u64 {
     let mut z = sum.rotate_left(25) ^ word.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -85,6 +89,7 @@ enum State {
 }
 
 impl State {
+    #[inline]
     fn is_outstanding(self) -> bool {
         matches!(self, State::Digesting | State::Reading | State::Fetching)
     }
@@ -222,6 +227,23 @@ impl ReadOp {
             targets,
             merged: None,
             merged_digest: 0,
+        }
+    }
+
+    /// Requests the local state of a read that has sent no requests, and records a digest that is known already.
+    pub(super) fn resume(
+        &mut self,
+        known: Option<(NodeId, KeyDigest)>,
+        requests: &mut ReadRequests,
+    ) {
+        if let Some(own) = self.target(self.me) {
+            own.state = State::Reading;
+            requests.push((own.node, Want::Full));
+        }
+        if let Some((node, KeyDigest { as_of, digest })) = known
+            && let Some(target) = self.target(node)
+        {
+            (target.state, target.digest, target.as_of) = (State::Digested, digest, as_of);
         }
     }
 
@@ -382,7 +404,11 @@ impl ReadOp {
         loop {
             let tally = self.tally(None);
             let (coverage, hoped) = (tally.coverage, tally.hoped);
-            let (set, only_primaries, verdict) = if self.sets().all(|set| self.is_enough(set)) {
+            let tally_of = |set| if self.others.is_empty() { tally } else { self.tally(Some(set)) };
+            let is_met =
+                |set, by: ReadCoverage| self.need(set).may_be_met(by.answers, by.primaries);
+            let is_enough = self.sets().all(|set| is_met(set, tally_of(set).coverage));
+            let (set, only_primaries, verdict) = if is_enough {
                 let Freshness { at_least, stale_ok } = self
                     .freshness
                     .unwrap_or(Freshness { at_least: Timestamp::ZERO, stale_ok: true });
@@ -398,8 +424,8 @@ impl ReadOp {
                     true,
                     if stale_ok { Verdict::Done(coverage) } else { Verdict::Stale(coverage) },
                 )
-            } else if let Some(set) = self.sets().find(|set| !self.can_still_succeed(*set)) {
-                let (need, tally) = (self.need(set), self.tally(Some(set)));
+            } else if let Some(set) = self.sets().find(|set| !is_met(*set, tally_of(*set).hoped)) {
+                let (need, tally) = (self.need(set), tally_of(set));
                 let verdict = match tally.damaged >= need.n {
                     true => Verdict::Corrupt,
                     false => Verdict::Unavailable,
@@ -441,6 +467,7 @@ impl ReadOp {
     }
 
     /// The nodes with an outstanding request.
+    #[inline]
     pub fn outstanding(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.targets.iter().filter(|target| target.state.is_outstanding()).map(|target| target.node)
     }
@@ -525,12 +552,6 @@ impl ReadOp {
     /// Whether the replies that count for this requirement are enough.
     fn is_enough(&self, set: u8) -> bool {
         let ReadCoverage { answers, primaries, .. } = self.tally(Some(set)).coverage;
-        self.need(set).may_be_met(answers, primaries)
-    }
-
-    /// Whether they would be enough if all outstanding requests were answered.
-    fn can_still_succeed(&self, set: u8) -> bool {
-        let ReadCoverage { answers, primaries, .. } = self.tally(Some(set)).hoped;
         self.need(set).may_be_met(answers, primaries)
     }
 

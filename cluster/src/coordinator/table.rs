@@ -23,6 +23,7 @@ pub(super) const SLOTS_MAX: usize = 1 << INDEX_BITS;
 const STALE_MAX: usize = 64;
 
 impl OpId {
+    #[inline]
     fn index(self) -> usize {
         usize::try_from(self.0 & (SLOTS_MAX as u64 - 1)).expect("20 bits")
     }
@@ -100,6 +101,14 @@ impl<T> Table<T> {
         }
     }
 
+    /// Makes an item due at this time at the latest.
+    #[inline]
+    pub(super) fn bring_forward(&mut self, id: OpId, due: Instant) {
+        if self.slot(id).is_some_and(|slot| due < slot.due) {
+            self.set_due(id, due);
+        }
+    }
+
     /// Takes the next item that is due. It stays in the table, and is not due again until
     /// [`Table::set_due`].
     pub(super) fn pop_due(&mut self, now: Instant) -> Option<OpId> {
@@ -115,6 +124,9 @@ impl<T> Table<T> {
 
     /// When the next item is due.
     pub(super) fn next_due(&mut self) -> Option<Instant> {
+        if self.len() == 0 {
+            self.queue.clear();
+        }
         while let Some(Reverse((due, id))) = self.queue.peek().copied() {
             if self.slot(id).is_some_and(|slot| slot.due == due) {
                 return Some(due);

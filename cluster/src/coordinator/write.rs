@@ -78,6 +78,7 @@ impl WriteTarget {
         self.is_in(set) || self.is_fallback()
     }
 
+    #[inline]
     fn is_fallback(&self) -> bool {
         !self.is_primary && self.others == 0
     }
@@ -253,7 +254,24 @@ impl WriteOp {
         }
     }
 
+    /// The replicas, and the fallback replicas that it is sent to.
+    #[inline]
+    pub(super) fn nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let is_used = |it: &&WriteTarget| it.state != State::Spare || !it.is_fallback();
+        self.targets.iter().filter(is_used).map(|target| target.node)
+    }
+
+    pub(super) fn is_replica(&self, node: NodeId) -> bool {
+        self.targets.iter().any(|target| target.node == node && target.is_primary)
+    }
+
+    /// The acknowledgements that it needs.
+    pub(super) fn needed(&self) -> usize {
+        self.requirement.needed().into()
+    }
+
     /// The nodes that it has been sent to, or must be sent to next, and that have not replied.
+    #[inline]
     pub fn outstanding(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.targets
             .iter()
@@ -281,9 +299,10 @@ impl WriteOp {
     }
 
     fn answer_if_met(&mut self) -> Decision {
-        let is_met = self.requirement.counting(self.counted).is_met(self.acks_here())
-            && self.is_met_in_other_sets();
-        if self.is_answered || !is_met {
+        if self.is_answered
+            || !self.requirement.counting(self.counted).is_met(self.acks_here())
+            || !self.is_met_in_other_sets()
+        {
             return Decision::Wait;
         }
         let acks = self.acks();

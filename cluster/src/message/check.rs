@@ -65,6 +65,7 @@ impl Reason {
 ///
 /// # Errors
 /// The first rule broken; the record must not be merged.
+#[inline]
 pub fn check_record(
     record: &RecordRef<'_>,
     hash_seed: u64,
@@ -94,6 +95,7 @@ pub fn check_record(
     Ok(record.token.partition(partition_bits))
 }
 
+#[inline]
 fn is_ahead_at_most(stamp: Timestamp, wall: WallMicros) -> bool {
     stamp.wall().0.saturating_sub(wall.0) <= CLOCK_OFFSET_MAX_US
 }

@@ -439,6 +439,7 @@ pub(super) fn list<'a, T>(
     Ok(elements)
 }
 
+#[inline]
 pub(super) fn flag(reader: &mut Reader<'_>) -> Result<bool, Malformed> {
     match reader.u8()? {
         0 => Ok(false),
@@ -455,6 +456,7 @@ pub(super) fn partition(reader: &mut Reader<'_>) -> Result<PartitionId, Malforme
 }
 
 /// A key that may be empty.
+#[inline]
 pub(super) fn key<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Malformed> {
     match reader.short_bytes()? {
         key if key.len() > KEY_SIZE_MAX => Err(Malformed("key is too long")),

@@ -34,35 +34,54 @@ const fn value_size_max(kind: Kind) -> usize {
 }
 
 /// Appends a record.
+#[inline]
 pub(super) fn encode(record: &RecordRef<'_>, out: &mut Vec<u8>) {
-    out.put_u64(record.token.0);
-    out.put_u64(record.timestamp.0);
-    out.put_u64(record.dot.sequence);
-    out.put_u64(record.expiry_ms);
-    out.put_u32(record.dot.origin.0);
-    out.put_u32(record.namespace.0);
-    out.put_u32(record.incarnation);
-    out.put_u32(size_u32(record.value.len()));
-    out.put_u16(size_u16(record.key.len()));
-    out.put_u8(record.kind as u8);
-    out.put_u8(0);
+    let mut header = [0; RECORD_HEADER_SIZE];
+    header[0..8].copy_from_slice(&record.token.0.to_le_bytes());
+    header[8..16].copy_from_slice(&record.timestamp.0.to_le_bytes());
+    header[16..24].copy_from_slice(&record.dot.sequence.to_le_bytes());
+    header[24..32].copy_from_slice(&record.expiry_ms.to_le_bytes());
+    header[32..36].copy_from_slice(&record.dot.origin.0.to_le_bytes());
+    header[36..40].copy_from_slice(&record.namespace.0.to_le_bytes());
+    header[40..44].copy_from_slice(&record.incarnation.to_le_bytes());
+    header[44..48].copy_from_slice(&size_u32(record.value.len()).to_le_bytes());
+    header[48..50].copy_from_slice(&size_u16(record.key.len()).to_le_bytes());
+    header[50] = record.kind as u8;
+    out.put(&header);
     out.put(record.key);
     record.value.copy_to(out);
 }
 
+/// The `N` bytes of a header at this offset.
+#[inline]
+fn field<const N: usize>(header: &[u8; RECORD_HEADER_SIZE], offset: usize) -> [u8; N] {
+    std::array::from_fn(|at| header[offset + at])
+}
+
+/// The token of a record and its size with the header. Nothing is checked.
+#[inline]
+pub(super) fn peek(header: &[u8; RECORD_HEADER_SIZE]) -> (Token, usize) {
+    let value_size = u32::from_le_bytes(field(header, 44)) as usize;
+    let key_size = usize::from(u16::from_le_bytes(field(header, 48)));
+    (Token(u64::from_le_bytes(field(header, 0))), RECORD_HEADER_SIZE + key_size + value_size)
+}
+
 /// Reads a record and checks what can be checked without knowing the cluster.
+#[inline]
 pub(super) fn decode<'a>(reader: &mut Reader<'a>) -> Result<RecordRef<'a>, Malformed> {
-    let token = Token(reader.u64()?);
-    let timestamp = Timestamp(reader.u64()?);
-    let sequence = reader.u64()?;
-    let expiry_ms = reader.u64()?;
-    let origin = OriginId(reader.u32()?);
-    let namespace = NamespaceId(reader.u32()?);
-    let incarnation = reader.u32()?;
-    let value_size = reader.u32()? as usize;
-    let key_size = usize::from(reader.u16()?);
-    let kind = Kind::from_u8(reader.u8()?).ok_or(Malformed("unknown kind of record"))?;
-    reader.reserved(1)?;
+    // With one check of the length, those of the single fields are compiled away.
+    let header = &mut Reader::new(reader.bytes(RECORD_HEADER_SIZE)?);
+    let token = Token(header.u64()?);
+    let timestamp = Timestamp(header.u64()?);
+    let sequence = header.u64()?;
+    let expiry_ms = header.u64()?;
+    let origin = OriginId(header.u32()?);
+    let namespace = NamespaceId(header.u32()?);
+    let incarnation = header.u32()?;
+    let value_size = header.u32()? as usize;
+    let key_size = usize::from(header.u16()?);
+    let kind = Kind::from_u8(header.u8()?).ok_or(Malformed("unknown kind of record"))?;
+    header.reserved(1)?;
     if key_size == 0 || key_size > KEY_SIZE_MAX {
         return Err(Malformed("key of a record is empty or too long"));
     }

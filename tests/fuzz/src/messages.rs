@@ -2,11 +2,21 @@
 //! has two encodings. Used by the fuzz target and, over the stored corpus, by
 //! `cluster/tests/corpus.rs`.
 
+use annulus_cluster::message::batch::{BatchMessage, REQUESTS_MAX, peek_tokens};
 use annulus_cluster::message::{PeerMessage, ReadResult, check_record};
 use annulus_engine::model::WallMicros;
 
 /// Input from a peer that has passed the handshake.
 pub(crate) fn messages(data: &[u8]) {
+    if let Some(Ok(message)) = BatchMessage::decode(data) {
+        let count = match message {
+            BatchMessage::Writes(it) => it.records().flatten().count(),
+            BatchMessage::Digests(it) => it.keys().flatten().count(),
+            BatchMessage::DigestsDone(it) => it.digests().flatten().count(),
+        };
+        assert!(count <= REQUESTS_MAX);
+        peek_tokens(data, |_, _| {});
+    }
     let Ok(message) = PeerMessage::decode(data) else { return };
     let mut bytes = Vec::new();
     message.encode(&mut bytes);

@@ -43,6 +43,7 @@ const KINDS: &[Kind] = &[
     ("registers", |seed| run_cluster(&ClusterScenario::draw_registers(seed))),
     ("periodic", |seed| run_cluster(&ClusterScenario::draw_periodic_registers(seed))),
     ("order", |seed| run_cluster(&ClusterScenario::draw_with_bursts(seed))),
+    ("batches", |seed| run_cluster(&ClusterScenario::draw_with_batches(seed))),
     ("members", |seed| run_cluster(&ClusterScenario::draw_with_members(seed))),
     ("joins", |seed| run_cluster(&ClusterScenario::draw_with_killed_joiner(seed))),
     ("losses", |seed| run_cluster(&ClusterScenario::draw_with_lost_machines(seed))),

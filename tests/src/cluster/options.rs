@@ -117,6 +117,8 @@ pub struct ClusterOptions {
     pub mix: CallMix,
     /// The longest pause between two calls of a client, in nanoseconds.
     pub pause_max: u64,
+    /// If not 0, the requests of all clients arrive together at this interval, in nanoseconds.
+    pub gather_nanos: u64,
 }
 
 impl ClusterOptions {
@@ -167,6 +169,7 @@ impl ClusterOptions {
             partition_bits: 3,
             mix,
             pause_max: 1_000_000_000,
+            gather_nanos: 0,
         }
     }
 }

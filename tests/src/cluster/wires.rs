@@ -50,6 +50,8 @@ pub(super) struct Streams {
     rng: Rng,
     /// The longest delay of a piece, in nanoseconds.
     delay_max: u64,
+    /// If not 0, bytes reach the shards only at multiples of this many nanoseconds.
+    gather_nanos: u64,
     under_way: BTreeMap<(Instant, u64), Delivery>,
     next: u64,
     /// When the last piece of a stream arrives; true is the direction to the shard.
@@ -57,10 +59,11 @@ pub(super) struct Streams {
 }
 
 impl Streams {
-    pub(super) fn new(seed: u64, delay_max: u64) -> Streams {
+    pub(super) fn new(seed: u64, delay_max: u64, gather_nanos: u64) -> Streams {
         Streams {
             rng: Rng::new(seed ^ 0x57EA_0000_0000_0001),
             delay_max,
+            gather_nanos,
             under_way: BTreeMap::new(),
             next: 0,
             ends: BTreeMap::new(),
@@ -138,7 +141,13 @@ impl Streams {
     fn launch(&mut self, now: Instant, key: ConnectionKey, up: bool, delivery: Delivery) {
         let delay = self.rng.between(5_000, self.delay_max.max(5_000));
         let end = self.ends.entry((key, up)).or_default();
-        let arrival = now.after_nanos(delay).max(end.after_nanos(1));
+        let arrival = match now.after_nanos(delay) {
+            // Pieces with the same time arrive in the order of sending.
+            at if up && self.gather_nanos > 0 => {
+                Instant(at.0.next_multiple_of(self.gather_nanos)).max(*end)
+            }
+            at => at.max(end.after_nanos(1)),
+        };
         *end = arrival;
         if self.ends.len() > 1024 {
             self.ends.retain(|_, end| *end > now);

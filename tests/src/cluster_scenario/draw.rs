@@ -98,6 +98,7 @@ impl ClusterScenario {
             partition_bits: 3,
             mix,
             pause_max: [10, 40, 200][rng.index(3)] * MS,
+            gather_nanos: 0,
         };
         let severity = Severity {
             fault_count: [0, 2, 5, 10][rng.index(4)],
@@ -252,6 +253,36 @@ impl ClusterScenario {
         (scenario.options.nodes, scenario.options.replicas) = (1, 1);
         scenario.options.mix.levels = vec![Level::Default, Level::ONE];
         scenario.options.bursts = vec![LWW];
+        scenario
+    }
+
+    /// A scenario of many clients whose similar requests arrive together, so that they form batches. Some have a
+    /// topology change, and all have the other faults.
+    #[must_use]
+    pub fn draw_with_batches(seed: u64) -> ClusterScenario {
+        let mut rng = Rng::new(seed ^ 0xBA7E);
+        let kinds: [fn(u64) -> ClusterScenario; 6] = [
+            ClusterScenario::draw,
+            ClusterScenario::draw,
+            ClusterScenario::draw_with_members,
+            ClusterScenario::draw_with_splits,
+            ClusterScenario::draw_with_mixed_shard_counts,
+            ClusterScenario::draw_with_replica_counts,
+        ];
+        let mut scenario = kinds[rng.index(kinds.len())](seed);
+        let options = &mut scenario.options;
+        if options.nodes == 1 {
+            (options.nodes, options.replicas) = (3, 3);
+        }
+        (options.finalized, options.clients) = (true, 6 * options.nodes);
+        (options.gather_nanos, options.pause_max) = (50 * MS, 20 * MS);
+        let mix = &mut options.mix;
+        mix.targets =
+            vec![Target { namespace: LWW, keys: 12, weights: [8, 8, 2, 0, 0], ttl_one_in: 0 }];
+        mix.levels = vec![mix.levels[rng.index(mix.levels.len())]];
+        mix.flags = vec![mix.flags[rng.index(mix.flags.len())]];
+        mix.deadline_ms = [(400, 404), (2_000, 2_040)][rng.index(2)];
+        scenario.nanos = scenario.nanos.clamp(1_000 * MS, 4_000 * MS);
         scenario
     }
 

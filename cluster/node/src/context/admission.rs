@@ -93,8 +93,8 @@ impl Stage {
         capacity: None,
     };
 
-    fn took(&mut self, nanos: u64) {
-        self.through += 1;
+    fn took(&mut self, nanos: u64, count: u32) {
+        self.through += count;
         self.least = self.least.min(nanos);
     }
 
@@ -228,14 +228,20 @@ impl Admission {
     /// Records that a request that waited in this place was answered, `nanos` after it was received.
     #[inline]
     pub(crate) fn record_wait(&mut self, place: WaitStage, nanos: u64) {
-        self.stages[place as usize].took(nanos);
+        self.record_waits(place, nanos, 1);
     }
 
-    /// The same for a write that has waited only for the disk, and leaves no backlog in the log.
+    /// The same for this many requests.
     #[inline]
-    pub(crate) fn record_disk_time(&mut self, nanos: u64) {
+    pub(crate) fn record_waits(&mut self, place: WaitStage, nanos: u64, count: u32) {
+        self.stages[place as usize].took(nanos, count);
+    }
+
+    /// The same for writes that have waited only for the disk, and leave no backlog in the log.
+    #[inline]
+    pub(crate) fn record_disk_time(&mut self, nanos: u64, count: u32) {
         let stage = &mut self.stages[WaitStage::Log as usize];
-        stage.took(nanos);
+        stage.took(nanos, count);
         stage.was_drained = true;
     }
 
@@ -423,7 +429,7 @@ mod tests {
                 let nanos = if interval < 5 { MS } else { 50 * MS };
                 match has_backlog {
                     true => admission.record_wait(WaitStage::Log, nanos),
-                    false => admission.record_disk_time(nanos),
+                    false => admission.record_disk_time(nanos, 1),
                 }
                 admission.begin_turn(Instant(interval * INTERVAL_NANOS));
             }

@@ -285,7 +285,11 @@ impl<D: Disk, R: Runtime> Context<D, R> {
             self.admission.answered();
             return target.answer(&Answer::Written(self.write_info(&applied, &[], &[])));
         }
-        let origin = self.timings.defer(target, Stage::LogSync, Label::of_mutation(&mutation));
+        let label = || Label::of_mutation(&mutation);
+        let origin = match not_before == self.now {
+            true => self.timings.defer_logged(target, label),
+            false => self.timings.defer(target, Stage::LogSync, label()),
+        };
         let origin = Some(WriteOrigin::Request(origin));
         let namespace = write.namespace;
         self.writes.push(Waiting {

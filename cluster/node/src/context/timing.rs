@@ -5,11 +5,13 @@
 //! must wait        -> `track` -> `enter`, `waited` -> `finish` -> a sample at that end  -----+-> slow_log.rs
 //! ```
 //! `request.rs` divides the time of a waiting request into stages. A shard that executes a request for another shard or
-//! node records its own part, and `commands/slow/verdict.rs` connects the parts.
+//! node records its own part, and `commands/slow/verdict.rs` connects the parts. Requests that wait together share a
+//! sample (`followers.rs`).
 //!
 //! Invariant: this only observes, and reads no clock. No decision of the shard depends on it. Once the tables have
 //! grown, a request allocates nothing here.
 
+mod followers;
 mod request;
 mod slow_log;
 
@@ -29,6 +31,7 @@ use crate::commands::{SlowLog, SlowQuery};
 use crate::context::Context;
 use crate::context::answer::{Answer, Origin, PeerRequest};
 use crate::context::reply::Target;
+pub(crate) use crate::context::timing::followers::Follower;
 pub(crate) use crate::context::timing::request::Label;
 use crate::context::timing::request::{Blocker, Clock, RequestId, Role, Sample, Tracked};
 use crate::context::timing::slow_log::RecentRequests;
@@ -49,6 +52,8 @@ pub(crate) struct Timings {
     pub(crate) thread: Rc<ShardTiming>,
     /// The requests that this loop iteration has answered at once: of clients, and forwarded ones.
     immediate: [Cell<u64>; 2],
+    /// Whether [`Timings::within_tracked`] is running.
+    is_within_tracked: Cell<bool>,
     state: RefCell<State>,
 }
 
@@ -61,6 +66,8 @@ struct State {
     /// The first request of each count in `immediate`.
     first_immediate: [Label; 2],
     tracked: AHashMap<RequestId, Tracked>,
+    /// The latest tracked write of this loop iteration that waits only for the log.
+    logged_write: Option<RequestId>,
     /// Their replies leave at the end of this loop iteration.
     finished: Vec<Sample>,
     next_sweep: Instant,
@@ -77,12 +84,14 @@ impl Timings {
             last_stall: None,
             first_immediate: [Label::without_key("get"); 2],
             tracked: AHashMap::new(),
+            logged_write: None,
             finished: Vec::new(),
             next_sweep: now,
             metrics: TimingMetrics::default(),
             recent: RecentRequests::new(now),
         };
-        Timings { shard, thread, immediate: Default::default(), state: RefCell::new(state) }
+        let (immediate, is_within_tracked) = Default::default();
+        Timings { shard, thread, immediate, is_within_tracked, state: RefCell::new(state) }
     }
 
     /// Records what has happened since the last loop iteration.
@@ -93,7 +102,7 @@ impl Timings {
         if !state.finished.is_empty() {
             state.record_finished(&self.thread, 0);
         }
-        (state.clock.now, state.wall) = (now, wall);
+        (state.clock.now, state.wall, state.logged_write) = (now, wall, None);
         let socket_nanos =
             self.thread.stalls.take_long_steps(|step| state.note_long_step(self.shard, step));
         state.socket_nanos = socket_nanos;
@@ -134,8 +143,9 @@ impl Timings {
 
     /// Runs a step of a tracked request of a client, so that an immediate answer is not counted as another request.
     pub(crate) fn within_tracked<T>(&self, step: impl FnOnce() -> T) -> T {
-        let count = self.immediate[0].get();
+        let (count, was_within) = (self.immediate[0].get(), self.is_within_tracked.replace(true));
         let output = step();
+        self.is_within_tracked.set(was_within);
         self.immediate[0].set(count);
         output
     }
@@ -175,10 +185,16 @@ impl Timings {
         self.update(origin.and_then(RequestId::of), |it, clock| it.waited(clock, blocker.into()));
     }
 
-    /// A write that was appended at `began` is visible, and the throttle has held it until `not_before`.
-    pub(crate) fn logged(&self, origin: Option<&Origin>, began: Instant, not_before: Instant) {
+    /// This many writes that were appended at `began` are visible, and the throttle has held them until `not_before`.
+    pub(crate) fn logged(
+        &self,
+        origin: Option<&Origin>,
+        began: Instant,
+        not_before: Instant,
+        count: u32,
+    ) {
         if let Some(Origin::Replica { .. }) = origin {
-            return self.state.borrow_mut().record_replica_write(began, not_before);
+            return self.state.borrow_mut().record_replica_writes(began, not_before, count);
         }
         self.update(origin.and_then(RequestId::of), |it, clock| {
             if not_before > began {
@@ -284,7 +300,7 @@ impl State {
     }
 
     /// These writes are not tracked, because they wait for one thing only.
-    fn record_replica_write(&mut self, began: Instant, not_before: Instant) {
+    fn record_replica_writes(&mut self, began: Instant, not_before: Instant, count: u32) {
         let nanos = self.clock.now.nanos_since(began);
         let stall = self.last_stall.filter(|it| it.ended > began);
         let stalled_nanos = stall.map_or(0, |it| it.nanos.min(nanos));
@@ -293,7 +309,7 @@ impl State {
         stages[Stage::Queue as usize] = stalled_nanos;
         stages[Stage::Throttle as usize] = throttled_nanos;
         stages[Stage::LogSync as usize] = nanos - stalled_nanos - throttled_nanos;
-        self.recent.count_replica_work(nanos, &stages);
+        self.recent.count_replica_work(nanos, &stages, count.into());
     }
 
     fn record_finished(&mut self, thread: &ShardTiming, turn_nanos: u64) {
@@ -308,7 +324,7 @@ impl State {
 
     fn record(&mut self, thread: &ShardTiming, sample: &Sample, turn_nanos: u64) {
         if sample.role == Role::Replica {
-            return self.recent.count_replica_work(sample.nanos, &sample.stages);
+            return self.recent.count_replica_work(sample.nanos, &sample.stages, 1);
         }
         if sample.role == Role::Client {
             self.metrics.responses.record(sample.nanos, sample.count);

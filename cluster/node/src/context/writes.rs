@@ -22,12 +22,13 @@ pub(crate) enum WriteOrigin {
     Proposal(u64),
 }
 
-/// What the metrics count of a write.
+/// What the metrics count of a write, or of the writes of a batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WriteSample {
     pub(crate) began: Instant,
-    /// Size of the key and the value.
+    /// Size of the keys and the values.
     pub(crate) bytes: usize,
+    pub(crate) count: u32,
     pub(crate) is_put: bool,
 }
 
@@ -35,18 +36,26 @@ impl WriteSample {
     #[inline]
     pub(crate) fn of_mutation(began: Instant, mutation: &Mutation<'_>) -> WriteSample {
         let bytes = mutation.key.len() + mutation.value.map_or(0, |value| value.len());
-        WriteSample { began, bytes, is_put: mutation.value.is_some() }
+        WriteSample { began, bytes, count: 1, is_put: mutation.value.is_some() }
     }
 
     #[inline]
     pub(crate) fn of_record(began: Instant, record: &RecordRef<'_>) -> WriteSample {
         let bytes = record.key.len() + record.value.len();
-        WriteSample { began, bytes, is_put: record.kind == Kind::Put }
+        WriteSample { began, bytes, count: 1, is_put: record.kind == Kind::Put }
+    }
+
+    /// Adds a write of this size.
+    #[inline]
+    pub(crate) fn add(&mut self, bytes: usize) {
+        (self.bytes, self.count) = (self.bytes + bytes, self.count + 1);
     }
 }
 
+/// A write, or the writes of a batch.
 #[derive(Debug)]
 pub(crate) struct Waiting {
+    /// Of the last write.
     pub(crate) applied: Applied,
     pub(crate) deadline: Instant,
     /// Earliest time of the answer: throttles writers when compaction is behind.
@@ -62,6 +71,8 @@ pub(crate) struct Waiting {
 #[derive(Debug, Default)]
 pub(crate) struct WriteQueue {
     pub(crate) waiting: VecDeque<Waiting>,
+    /// The writes in `waiting`.
+    count: usize,
 }
 
 impl WriteQueue {
@@ -71,7 +82,32 @@ impl WriteQueue {
             self.waiting.back().is_none_or(|last| last.applied.lsn < waiting.applied.lsn),
             "the queue is in the order of the log"
         );
+        self.count += waiting.sample.count as usize;
         self.waiting.push_back(waiting);
+    }
+
+    /// Lets an operation also wait for a write that has just been appended.
+    #[inline]
+    pub(crate) fn join(&mut self, op: OpId, applied: Applied, not_before: Instant, bytes: usize) {
+        let is_it =
+            |it: &Waiting| matches!(it.origin, Some(WriteOrigin::Operation(id)) if id == op);
+        if !self.waiting.back().is_some_and(is_it) {
+            let at = self.waiting.iter().rposition(is_it);
+            let waiting = at.and_then(|at| self.waiting.remove(at));
+            self.waiting.push_back(waiting.expect("a batch is closed when its local part ends"));
+        }
+        let waiting = self.waiting.back_mut().expect("the operation is the last one");
+        (waiting.applied, waiting.not_before) = (applied, waiting.not_before.max(not_before));
+        waiting.sample.add(bytes);
+        self.count += 1;
+    }
+
+    /// Removes the first entry.
+    #[inline]
+    pub(crate) fn pop(&mut self) -> Option<Waiting> {
+        let waiting = self.waiting.pop_front()?;
+        self.count -= waiting.sample.count as usize;
+        Some(waiting)
     }
 
     #[inline]
@@ -81,7 +117,7 @@ impl WriteQueue {
 
     #[inline]
     pub(crate) fn len(&self) -> usize {
-        self.waiting.len()
+        self.count
     }
 
     /// When the first answer may be sent, if only the throttle delays it.

@@ -34,16 +34,16 @@ pub(crate) fn answer_visible<D: Disk, R: Runtime>(
         if front.applied.lsn > visible || front.not_before > cx.now {
             break;
         }
-        let waiting = cx.writes.waiting.pop_front().expect("the queue has a front");
+        let waiting = cx.writes.pop().expect("the queue has a front");
         let Waiting { applied, not_before, sample, namespace, origin, trace, .. } = waiting;
-        let began = sample.began;
+        let (began, count) = (sample.began, sample.count);
         worked = true;
         let nanos = cx.now.nanos_since(began);
         match has_backlog || not_before > began {
-            true => cx.admission.record_wait(WaitStage::Log, nanos),
-            false => cx.admission.record_disk_time(nanos),
+            true => cx.admission.record_waits(WaitStage::Log, nanos, count),
+            false => cx.admission.record_disk_time(nanos, count),
         }
-        cx.metrics.borrow_mut().own_writes.record(nanos);
+        cx.metrics.borrow_mut().own_writes.record_many(nanos, count.into());
         // It was answered at its deadline, or is a read repair.
         let Some(origin) = origin else { continue };
         let request = match &origin {
@@ -51,7 +51,7 @@ pub(crate) fn answer_visible<D: Disk, R: Runtime>(
             WriteOrigin::Operation(op) => replication.operations.origin_of(*op),
             WriteOrigin::Proposal(id) => replication.keys.origin_of(*id),
         };
-        cx.timings.logged(request, began, not_before);
+        cx.timings.logged(request, began, not_before, count);
         // Writes that other nodes coordinate are counted there, those that this shard coordinates when they
         // are answered.
         if matches!(&origin, WriteOrigin::Request(origin) if origin.is_client()) {
@@ -78,7 +78,7 @@ pub(crate) fn abandon<D: Disk, R: Runtime>(
     clients: &mut Clients<'_>,
     message: &str,
 ) {
-    for waiting in std::mem::take(&mut cx.writes.waiting) {
+    for waiting in std::mem::take(&mut cx.writes).waiting {
         if let Some(origin) = waiting.origin {
             let failure = Failure::new(Status::MAY_BE_APPLIED, message);
             answer_write(cx, replication, clients, origin, &Answer::Failure(failure));

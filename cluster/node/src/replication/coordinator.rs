@@ -5,12 +5,14 @@
 //! read:  gate -> plan -> own replica at once, digests of the others -> merge -> reply, read repair
 //! ```
 //! This file has what both begin with; `write.rs` and `read.rs` the rest of each, `operations.rs` carries out
-//! the coordinator's decisions. A request that finds no room waits in `queue.rs`.
+//! the coordinator's decisions. A request that finds no room waits in `queue.rs`. Similar requests of one loop
+//! iteration share a plan and its messages (`batches.rs`).
 //!
 //! Invariant: the coordinator's decisions are carried out at the end of the loop iteration, never in the
 //! middle of a request, so that replies find their connection. A write that was refused as not started was
 //! neither appended here nor sent to another node.
 
+mod batches;
 mod current;
 pub(crate) mod forward;
 mod lanes;
@@ -96,6 +98,8 @@ struct PlacedRequest<'a> {
     scope: Scope,
     /// The node that the client sent it to.
     entry: NodeId,
+    /// How often it was forwarded.
+    hops: u8,
 }
 
 /// The replicas among which the request's consistency level must be met.
@@ -305,13 +309,7 @@ impl Replication {
     fn as_of<D: Disk, R: Runtime>(&self, cx: &Context<D, R>, token: Token) -> Timestamp {
         match cx.network.topology.is_alone() {
             true => cx.store.complete_up_to(cx.wall),
-            false => {
-                cx.replica_freshness(
-                    &self.replica.tracking,
-                    token.partition(cx.map.partition_bits()),
-                )
-                .as_of
-            }
+            false => cx.as_of(&self.replica.tracking, token.partition(cx.map.partition_bits())),
         }
     }
 
@@ -418,6 +416,26 @@ impl Replication {
             cx.execute_single_replica(target, deadline, request);
             return Ok(());
         }
+        self.try_begin_replicated(cx, target, deadline, hops, request, namespace, obstacle)
+    }
+
+    #[inline(never)]
+    #[expect(clippy::too_many_arguments, reason = "all of it is one request's")]
+    fn try_begin_replicated<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        target: Target<'_, '_>,
+        deadline: Instant,
+        hops: u8,
+        request: &Request<'_>,
+        namespace: &Namespace,
+        obstacle: Option<Obstacle>,
+    ) -> Result<(), NoRoom> {
+        let target = match obstacle {
+            None => self.join_batch(cx, target, deadline, hops, request, namespace),
+            Some(_) => Some(target),
+        };
+        let Some(target) = target else { return Ok(()) };
         self.try_begin_as_planned(cx, target, deadline, hops, request, namespace, obstacle)
     }
 
@@ -472,6 +490,7 @@ impl Replication {
                     replicas,
                     scope,
                     entry,
+                    hops,
                 };
                 return self.run_on_quorums(cx, target, deadline, placed);
             }
@@ -572,8 +591,9 @@ impl Replication {
             cx.refuse(target, failure);
             Ok(())
         };
-        let PlacedRequest { request, namespace, topology, partition, replicas, scope, entry } =
-            placed;
+        let PlacedRequest {
+            request, namespace, topology, partition, replicas, scope, entry, ..
+        } = placed;
         let needed = |replicas: &[NodeId]| {
             let copies = u8::try_from(replicas.len()).unwrap_or(u8::MAX);
             requirement_of(&defaults(cx, namespace, copies), request)
@@ -626,8 +646,12 @@ impl Replication {
                     return Ok(());
                 }
                 let Replication { operations, replica, forwards, .. } = self;
-                return operations
-                    .read_replicas(cx, replica, forwards, target, deadline, get, quorums);
+                let leader = operations
+                    .read_replicas(cx, replica, forwards, target, deadline, get, quorums)?;
+                if let Some(op) = leader.filter(|_| set.is_none() && !alone) {
+                    operations.batches.open(cx, op, deadline, &placed, &quorums);
+                }
+                return Ok(());
             }
             Ok(ResolvedOperation::Write(write)) => write,
             Err(failure) => return refuse(cx, target, failure),
@@ -641,7 +665,16 @@ impl Replication {
             Err(failure) => return refuse(cx, target, failure),
         };
         let mutation = Mutation { context: context.as_ref(), ..mutation };
-        let (replica, flags) = (&mut self.replica, write.options.flags);
-        self.operations.write_replicas(cx, replica, target, deadline, &mutation, quorums, flags)
+        let (operations, replica) = (&mut self.operations, &mut self.replica);
+        let flags = write.options.flags;
+        let leader =
+            operations.write_replicas(cx, replica, target, deadline, &mutation, quorums, flags)?;
+        // A relay carries one record.
+        if let Some(op) =
+            leader.filter(|_| !replicas.iter().any(|it| operations.health().is_far(*it)))
+        {
+            operations.batches.open(cx, op, deadline, &placed, &quorums);
+        }
+        Ok(())
     }
 }

@@ -5,12 +5,13 @@
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
-use annulus_cluster::message::{PeerMessage, ReadResult, Reason, WriteResult, envelope};
+use annulus_cluster::message::batch::BatchMessage;
+use annulus_cluster::message::{PeerMessage, ReadResult, envelope};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::Token;
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::changes::{ChangesRequest, OWN_CLOCK};
-use annulus_net::wire::codec::Reader;
+use annulus_net::wire::codec::{Malformed, Reader};
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::operation::Operation;
 use annulus_net::wire::response::Failure;
@@ -85,14 +86,17 @@ impl Replication {
         clients: &mut impl Responder,
     ) -> Option<Early> {
         let (splits, bytes) = envelope::open(envelope);
-        let message = match PeerMessage::decode(bytes) {
-            Ok(message) => message,
-            Err(malformed) => {
-                cx.metrics.borrow_mut().counters.peer_refused += 1;
-                tracing::warn!(node = from.node.0, %malformed, "refused a malformed message from a peer");
-                return None;
+        if let Some(batch) = BatchMessage::decode(bytes) {
+            let batch = batch.map_err(|malformed| refuse_malformed(cx, from, malformed)).ok()?;
+            if cx.network.topology.node(from.node).is_none() {
+                cx.correct(from);
+            } else if self.is_of_current_boot(from, boot_epoch) {
+                return self.dispatch_batch(cx, from, splits, &batch, may_wait, clients);
             }
-        };
+            return None;
+        }
+        let message =
+            PeerMessage::decode(bytes).map_err(|it| refuse_malformed(cx, from, it)).ok()?;
         if cx.network.topology.node(from.node).is_none() {
             // The sender is not in our topology. One of us is outdated; the schema exchange decides which.
             match message {
@@ -101,12 +105,9 @@ impl Replication {
             }
             return None;
         }
-        // Each lane has its own connection, so an envelope can arrive after the news of its sender's
-        // restart. If its write was lost in that crash, only this replica would have it.
-        if self.has_started_since(from, boot_epoch) {
+        if !self.is_of_current_boot(from, boot_epoch) {
             return None;
         }
-        self.forwards.targets.message_received(from.node);
         if matches!(message, PeerMessage::Settings { .. }) {
             self.gossip.note_boot_epoch(from.node, boot_epoch);
         }
@@ -126,11 +127,7 @@ impl Replication {
         self.time_reply(cx, from.node, &message);
         match message {
             PeerMessage::Write { id, epoch, record, .. } if cx.is_fenced(epoch, record.token) => {
-                if id != 0 {
-                    let result = WriteResult::Refused(Status::UNAVAILABLE.0, Reason::Epoch);
-                    cx.network.answer_write(from, id, result);
-                }
-                cx.correct(from);
+                cx.refuse_fenced_write(from, id);
             }
             PeerMessage::Read { id, epoch, token, namespace, .. }
                 if cx.is_fenced(epoch, token) || cx.has_missed_truncation(from.node, namespace) =>
@@ -189,6 +186,61 @@ impl Replication {
             }
             PeerMessage::Moving { .. } => self.moves.handle_moves_report(cx, from, &message),
             background => self.exchange(cx, from, &background, bytes),
+        }
+        None
+    }
+
+    /// Whether the sender of a message has not restarted since, and is therefore known to run.
+    ///
+    /// Each lane has its own connection, so an envelope can arrive after the news of its sender's restart. If its write
+    /// was lost in that crash, only this replica would have it.
+    #[inline]
+    fn is_of_current_boot(&mut self, from: PeerShard, boot_epoch: u64) -> bool {
+        let is_current = !self.has_started_since(from, boot_epoch);
+        if is_current {
+            self.forwards.targets.message_received(from.node);
+        }
+        is_current
+    }
+
+    /// Passes a batch to its service, unless it is early and `may_wait`. `splits` is the mark of its envelope.
+    fn dispatch_batch<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        from: PeerShard,
+        splits: u32,
+        batch: &BatchMessage<'_>,
+        may_wait: bool,
+        clients: &mut impl Responder,
+    ) -> Option<Early> {
+        let is_splitting =
+            splits != cx.map.partitioning().splits || !cx.network.fence.behind.is_empty();
+        match batch {
+            BatchMessage::Writes(writes) => {
+                // Otherwise the rules have one result for all writes, which are of one namespace.
+                let is_each_checked =
+                    is_splitting || writes.epoch > cx.network.topology.generation();
+                let checked =
+                    || writes.messages().take(if is_each_checked { usize::MAX } else { 1 });
+                if may_wait
+                    && let Some(it) = checked().find(|it| early::is_replica_request_early(cx, it))
+                {
+                    return Some(Early::of(&it));
+                }
+                let Replication { operations, keys, replica, .. } = self;
+                if !is_splitting
+                    || checked().all(|it| split::is_fit(cx, operations, keys, from, splits, &it))
+                {
+                    replica.write_batch(cx, from, writes);
+                }
+            }
+            // The followers continue by themselves when their leader ends.
+            BatchMessage::Digests(_) | BatchMessage::DigestsDone(_) if is_splitting => {}
+            BatchMessage::Digests(request) if request.epoch > cx.network.topology.generation() => {}
+            BatchMessage::Digests(request) => self.replica.read_digests(cx, from, request),
+            BatchMessage::DigestsDone(reply) => {
+                self.operations.digests_done(cx, from.node, reply, clients);
+            }
         }
         None
     }
@@ -252,6 +304,9 @@ impl Replication {
         cx.network.idempotency_keys.note_peer_change(cx.now);
         self.forwards.targets.link_up(cx.now, node);
         self.note_shard_count(cx, node, shard_count);
+        if shard_count != cx.map.count() {
+            self.operations.batches.note_shard_count(shard_count);
+        }
         self.operations.coordinator.peer_up(node);
         if cx.network.fence.behind.contains(&node) {
             self.operations.coordinator.health_mut().set_linked(node, false);
@@ -436,4 +491,14 @@ impl Replication {
         clients.answer(cx, origin, &Answer::Failure(failure));
         None
     }
+}
+
+#[cold]
+fn refuse_malformed<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    from: PeerShard,
+    malformed: Malformed,
+) {
+    cx.metrics.borrow_mut().counters.peer_refused += 1;
+    tracing::warn!(node = from.node.0, %malformed, "refused a malformed message from a peer");
 }

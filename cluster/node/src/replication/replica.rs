@@ -4,6 +4,8 @@
 //! acknowledged only when it is visible here, which in `sync` mode means durable. A damaged range is
 //! reported as unknown, never as absent.
 
+mod batches;
+
 use annulus_cluster::anti_entropy::{Census, PeerShard, Tracking};
 use annulus_cluster::coordinator::read::digest;
 use annulus_cluster::linearizable::value;
@@ -36,6 +38,8 @@ pub(crate) struct Replica {
     pub(crate) tracking: Tracking,
     /// Records kept here for other replicas.
     pub(super) hints: Hints,
+    /// Memory for the reply to a batch of reads.
+    pub(super) reply: Vec<u8>,
 }
 
 impl Replica {
@@ -128,20 +132,8 @@ impl Replica {
             Ok(MergedIn::Applied(lsn)) => {
                 self.hints.keep(hint);
                 let applied = Applied { lsn, timestamp: record.timestamp, dot: record.dot };
-                // The other replicas can be a quorum, so the coordinator's own delay would slow no client down.
                 let sample = WriteSample::of_record(cx.now, record);
-                let not_before = cx.throttle(sample.bytes);
-                cx.writes.push(Waiting {
-                    applied,
-                    deadline,
-                    not_before,
-                    sample,
-                    namespace: record.namespace,
-                    origin: origin.map(|PeerRequest { from, id }| {
-                        WriteOrigin::Request(Origin::Replica { from, id })
-                    }),
-                    trace: false,
-                });
+                acknowledge_when_visible(cx, origin, deadline, applied, record.namespace, sample);
             }
             Ok(MergedIn::Duplicate) => {
                 if let Some(PeerRequest { from, id }) = origin {
@@ -263,6 +255,23 @@ impl Replica {
     ) -> bool {
         self.tracking.count(census, COUNTED_AT_ONCE, &View { shard: &cx.store, wall: cx.wall })
     }
+}
+
+/// Queues the reply to writes of another coordinator, the last of which is `applied`.
+fn acknowledge_when_visible<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    origin: Option<PeerRequest>,
+    deadline: Instant,
+    applied: Applied,
+    namespace: NamespaceId,
+    sample: WriteSample,
+) {
+    // The other replicas can be a quorum, so the coordinator's own delay would slow no client down.
+    let not_before = cx.throttle(sample.bytes);
+    let origin =
+        origin.map(|PeerRequest { from, id }| WriteOrigin::Request(Origin::Replica { from, id }));
+    let trace = false;
+    cx.writes.push(Waiting { applied, deadline, not_before, sample, namespace, origin, trace });
 }
 
 /// A record as other nodes see it: a siblings state complete with its partition's version vector, a

@@ -174,9 +174,9 @@ pub(super) struct Clock {
 }
 
 /// A request that waits.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Tracked {
-    sample: Sample,
+    pub(super) sample: Sample,
     pub(super) began: Instant,
     /// The time up to here is in the sample.
     last_event: Clock,

@@ -129,8 +129,8 @@ impl RecentRequests {
     }
 
     #[inline]
-    pub(super) fn count_replica_work(&mut self, nanos: u64, stages: &Stages) {
-        self.current.served.add(nanos, stages, None, 1);
+    pub(super) fn count_replica_work(&mut self, nanos: u64, stages: &Stages, count: u64) {
+        self.current.served.add(nanos, stages, None, count);
     }
 
     #[inline]

@@ -1,5 +1,6 @@
 //! Tests of a cluster of shard servers, which `cluster/harness.rs` runs in memory.
 
+mod batches;
 mod burst;
 mod data_centres;
 mod full_disks;

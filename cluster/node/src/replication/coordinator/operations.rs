@@ -26,6 +26,7 @@ use crate::context::reply::{ReadKey, with_read_answer};
 use crate::context::trace::{Subject, Trace};
 use crate::context::writes::WriteSample;
 use crate::context::{Context, Network};
+use crate::replication::coordinator::batches::{Batches, ReadFollowers, WriteFollowers};
 use crate::replication::coordinator::forward::{Forwards, micros_until};
 use crate::replication::coordinator::lanes::Lanes;
 use crate::replication::coordinator::relay::RelayedWrites;
@@ -52,19 +53,33 @@ pub(super) enum OperationKind {
         envelope: Vec<u8>,
         version: Version,
         context: Vec<u8>,
+        /// Of all its writes.
         sample: WriteSample,
+        followers: Option<Box<WriteFollowers>>,
     },
     Read {
         key: SmallVec<[u8; 32]>,
         flags: OperationFlags,
         /// The memory of a large value that has been read.
         value: Charge,
+        /// Earlier than the operation if the read began in a batch.
+        began: Instant,
+        followers: Option<Box<ReadFollowers>>,
     },
+}
+
+impl OperationKind {
+    #[inline]
+    pub(super) fn read(key: &[u8], flags: OperationFlags, began: Instant) -> OperationKind {
+        let (key, value) = (SmallVec::from_slice(key), Charge::default());
+        OperationKind::Read { key, flags, value, began, followers: None }
+    }
 }
 
 /// Operations over replicas that are in progress.
 pub(crate) struct Operations {
     pub(in crate::replication) coordinator: Coordinator<Operation>,
+    pub(in crate::replication) batches: Batches,
     /// Writes on their way to other data centres.
     pub(in crate::replication) relays: RelayedWrites,
     /// Decisions of the coordinator, to be carried out at the end of the loop iteration.
@@ -81,6 +96,7 @@ impl Operations {
     pub(in crate::replication) fn new(coordinator: Coordinator<Operation>) -> Operations {
         Operations {
             coordinator,
+            batches: Batches::default(),
             relays: RelayedWrites::default(),
             actions: Vec::new(),
             acting: Vec::new(),
@@ -131,6 +147,7 @@ impl Operations {
         moment: Moment,
         node: NodeId,
     ) {
+        self.batches.close();
         let Operations { coordinator, relays, actions, .. } = self;
         coordinator.peer_down(moment, node, actions);
         relays.peer_down(network, coordinator.health_mut(), moment.now, node);
@@ -144,6 +161,7 @@ impl Operations {
         forwards: &mut Forwards,
         clients: &mut impl Responder,
     ) -> bool {
+        self.batches.close();
         let moment = cx.moment();
         if self.coordinator.next_timeout().is_some_and(|at| at <= moment.now) {
             let actions = &mut self.actions;
@@ -208,7 +226,11 @@ impl Operations {
         let deadline = self.coordinator.deadline(op).unwrap_or(moment.now);
         // The client has its answer already.
         let Some(Operation {
-            token, namespace, epoch, what: OperationKind::Read { key, .. }, ..
+            token,
+            namespace,
+            epoch,
+            what: OperationKind::Read { key, followers, .. },
+            ..
         }) = self.coordinator.payload(op)
         else {
             return;
@@ -234,7 +256,13 @@ impl Operations {
         };
         let bits = cx.network.topology.partition_bits();
         match cx.network.peer_shard(to, token.partition(bits)) {
-            Some(to) => cx.network.post(to, Lane::Foreground, &message),
+            Some(to) => {
+                // First, so that its reply arrives before the leader ends.
+                if let Some(followers) = followers.as_ref().filter(|_| want == Want::Digest) {
+                    cx.network.outbox.post_bytes(to, Lane::Foreground, followers.message());
+                }
+                cx.network.post(to, Lane::Foreground, &message);
+            }
             None => {
                 let actions = &mut self.actions;
                 self.coordinator.failed(moment, op, to, Lack::Lost, actions);
@@ -274,42 +302,45 @@ impl Operations {
         outcome: Ended,
         clients: &mut impl Responder,
     ) {
+        self.release_followers(cx, op);
         let finished = self.coordinator.finish(op);
         debug_assert!(finished.is_some(), "an operation is answered once");
         let Some(finished) = finished else { return };
         let Finished { payload, state, began } = finished;
-        cx.admission.record_wait(WaitStage::Replicas, cx.now.nanos_since(began));
         let Operation { origin, token, namespace, what, trace, .. } = payload;
+        let count = if let OperationKind::Write { sample, .. } = &what { sample.count } else { 1 };
+        cx.admission.record_waits(WaitStage::Replicas, cx.now.nanos_since(began), count);
         let trace = trace.map_or_else(String::new, |trace| trace.end(cx.now));
         cx.watched.usage.get_mut().enter(namespace);
         match (outcome, what) {
-            (Ended::Written(acks), OperationKind::Write { envelope, version, context, sample }) => {
-                self.coordinator.buffers().give_back(envelope);
-                cx.count_write(sample);
-                let window_ms = cx.store.durability_window_ms();
+            (
+                Ended::Written(acks) | Ended::MayBeApplied(acks),
+                OperationKind::Write { mut envelope, version, context, sample, followers },
+            ) => {
                 let Acks { total, primary, durable } = acks;
-                let info = WriteInfo {
-                    version,
-                    acks: total,
-                    primary,
-                    durable,
-                    window_ms,
-                    context: &context,
-                    trace: trace.as_bytes(),
+                let answer = if matches!(outcome, Ended::Written(_)) {
+                    cx.count_write(sample);
+                    Answer::Written(WriteInfo {
+                        version,
+                        acks: total,
+                        primary,
+                        durable,
+                        window_ms: cx.store.durability_window_ms(),
+                        context: &context,
+                        trace: trace.as_bytes(),
+                    })
+                } else {
+                    let message = "too few replicas have acknowledged the write in time";
+                    let failure = Failure::new(Status::MAY_BE_APPLIED, message);
+                    Answer::Failure(Failure { acks: total, primary, durable, ..failure })
                 };
-                clients.answer(cx, origin, &Answer::Written(info));
+                if let Some(followers) = followers {
+                    self.answer_followers(cx, followers, &mut envelope, &origin, &answer, clients);
+                }
+                self.coordinator.buffers().give_back(envelope);
+                clients.answer(cx, origin, &answer);
             }
-            (Ended::MayBeApplied(acks), _) => {
-                let message = "too few replicas have acknowledged the write in time";
-                let failure = Failure {
-                    acks: acks.total,
-                    primary: acks.primary,
-                    durable: acks.durable,
-                    ..Failure::new(Status::MAY_BE_APPLIED, message)
-                };
-                clients.answer(cx, origin, &Answer::Failure(failure));
-            }
-            (Ended::Read(info), OperationKind::Read { flags, .. }) => {
+            (Ended::Read(info), OperationKind::Read { flags, began, .. }) => {
                 let nanos = cx.now.nanos_since(began);
                 cx.count_read(nanos);
                 let record = state.as_ref().map(Record::as_ref);
@@ -332,7 +363,7 @@ impl Operations {
             }
             (outcome, _) => {
                 debug_assert!(
-                    !matches!(outcome, Ended::Written(_) | Ended::Read(_)),
+                    !matches!(outcome, Ended::Written(_) | Ended::MayBeApplied(_) | Ended::Read(_)),
                     "the outcome is of the operation's kind"
                 );
                 let status = outcome.error().unwrap_or(Status::UNAVAILABLE);

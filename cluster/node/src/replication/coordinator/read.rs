@@ -15,11 +15,10 @@ use annulus_engine::model::{
 };
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Found, Probe};
-use annulus_net::server_connection::{Charge, MemoryBudget, Purpose};
+use annulus_net::server_connection::{MemoryBudget, Purpose};
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::operation::Get;
 use annulus_net::wire::status::Status;
-use smallvec::SmallVec;
 
 use crate::context::Context;
 use crate::context::admission::WaitStage;
@@ -48,6 +47,7 @@ impl Operations {
     }
 
     /// Begins a read. This shard's own replica is read at once, while the prefetched record is in the core's cache.
+    /// Returns the operation if it has begun with that replica.
     #[expect(clippy::too_many_arguments, reason = "all of it is one request's")]
     pub(super) fn read_replicas<D: Disk, R: Runtime>(
         &mut self,
@@ -58,7 +58,7 @@ impl Operations {
         deadline: Instant,
         get: &Get<'_>,
         Quorums { requirement, replicas, others, fallbacks, .. }: Quorums<'_>,
-    ) -> Result<(), NoRoom> {
+    ) -> Result<Option<OpId>, NoRoom> {
         if self.would_miss_deadline(cx, deadline) {
             return Err(NoRoom(target.defer()));
         }
@@ -82,20 +82,18 @@ impl Operations {
             token: get.token,
             namespace: get.namespace,
             epoch: cx.network.topology.generation(),
-            what: OperationKind::Read {
-                key: SmallVec::from_slice(get.key),
-                flags: get.flags,
-                value: Charge::default(),
-            },
+            what: OperationKind::read(get.key, get.flags, cx.now),
             trace: Trace::wanted(get.flags, cx.now),
         };
         let (earlier, actions) = (self.actions.len(), &mut self.actions);
+        let mut leader = None;
         match self.coordinator.begin_read(moment, &request, |_| true, operation, actions) {
             Ok(op) => {
                 let own = Action::SendRead { to: cx.network.topology.own(), op, want: Want::Full };
                 if actions.get(earlier) == Some(&own) {
                     actions.remove(earlier);
                     self.send_read(cx, replica, cx.network.topology.own(), op, Want::Full);
+                    leader = Some(op);
                 }
             }
             Err((refusal, operation)) if refusal.status == Status::BUSY => {
@@ -106,7 +104,7 @@ impl Operations {
             }
         }
         cx.metrics.borrow_mut().counters.gets += 1;
-        Ok(())
+        Ok(leader)
     }
 
     /// A replica has replied to a read.
@@ -185,29 +183,33 @@ impl Operations {
             return self.coordinator.failed(cx.moment(), op, own, Lack::Refused, &mut self.actions);
         }
         let status = cx.replica_freshness(&replica.tracking, partition);
-        let ReplicaStatus { as_of, is_primary } = status;
-        let (moment, shard) = (cx.moment(), cx.store.clone());
-        let own = cx.network.topology.own();
-        let mut found_here = None;
-        let Operations { coordinator, actions, .. } = self;
-        let probe = shard.probe(token, namespace, key, |found| {
-            let found = found.map(|record| replica::outgoing(&shard, &record));
-            let record = found.as_ref().map(|record| record.as_ref());
-            debug_assert!(record.is_none_or(|it| it.key == key), "only the requested key counts");
-            found_here = Some(record.is_some());
-            charge_value(coordinator, cx.memory(), op, record.as_ref());
-            coordinator.full(moment, op, own, as_of, is_primary, record.as_ref(), actions);
+        let probe = cx.store.probe(token, namespace, key, |found| {
+            debug_assert!(found.is_none_or(|it| it.key == key), "only the requested key counts");
+            self.take_local(cx, op, status, found.as_ref());
         });
-        if found_here.is_some() {
-            self.note(op, |trace| {
-                trace.replied(moment.now, own, Subject::State, as_of, found_here)
-            });
-        }
         if let Probe::Pending(read) = probe {
             cx.timings.enter(self.origin_of(op), Stage::Disk);
             let base = cx.read_base(namespace, token);
-            cx.tasks.read(&shard, read, Reader::Coordinator { op, status, base });
+            cx.tasks.read(&cx.store, read, Reader::Coordinator { op, status, base });
         }
+    }
+
+    /// Passes a read the record that this shard has found without the disk.
+    pub(super) fn take_local<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        op: OpId,
+        ReplicaStatus { as_of, is_primary }: ReplicaStatus,
+        found: Option<&RecordRef<'_>>,
+    ) {
+        let (moment, own) = (cx.moment(), cx.network.topology.own());
+        let found = found.map(|record| replica::outgoing(&cx.store, record));
+        let record = found.as_ref().map(|record| record.as_ref());
+        let is_found = Some(record.is_some());
+        self.note(op, |trace| trace.replied(moment.now, own, Subject::State, as_of, is_found));
+        let Operations { coordinator, actions, .. } = self;
+        charge_value(coordinator, cx.memory(), op, record.as_ref());
+        coordinator.full(moment, op, own, as_of, is_primary, record.as_ref(), actions);
     }
 
     /// This shard's own read from disk is done.

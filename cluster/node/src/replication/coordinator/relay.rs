@@ -11,12 +11,11 @@
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::coordinator::scope::by_dc;
 use annulus_cluster::coordinator::{Health, OpId, Relays};
-use annulus_cluster::message::{PeerMessage, Reason, WriteResult};
+use annulus_cluster::message::{PeerMessage, WriteResult};
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, PartitionId, RecordRef};
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::status::Status;
 
 use crate::context::links::Lane;
 use crate::context::{Context, Network};
@@ -51,9 +50,7 @@ impl Replica {
             return cx.count_peer_refusal(from);
         }
         if cx.is_fenced(*epoch, record.token) {
-            let result = WriteResult::Refused(Status::UNAVAILABLE.0, Reason::Epoch);
-            cx.network.answer_write(*origin, *id, result);
-            return cx.correct(*origin);
+            return cx.refuse_fenced_write(*origin, *id);
         }
         if *is_first {
             let partition = record.token.partition(cx.map.partition_bits());

@@ -26,6 +26,7 @@ use crate::context::trace::{Step, Subject, Trace};
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, TASKS_MAX};
 use crate::metrics::Stage;
+use crate::replication::coordinator::batches::WriteFollowers;
 use crate::replication::coordinator::forward::micros_until;
 use crate::replication::coordinator::operations::{Operation, OperationKind, Operations};
 use crate::replication::coordinator::{NoRoom, Quorums};
@@ -54,7 +55,24 @@ struct LoggedWrite {
     trace: Option<Box<Trace>>,
 }
 
+/// The record of a write that needed no read.
+#[inline]
+pub(super) fn record_of<'a>(mutation: &Mutation<'a>, applied: &Applied) -> RecordRef<'a> {
+    RecordRef {
+        token: mutation.token,
+        namespace: mutation.namespace,
+        incarnation: 0,
+        kind: if mutation.value.is_some() { Kind::Put } else { Kind::Delete },
+        dot: applied.dot,
+        timestamp: applied.timestamp,
+        expiry_ms: mutation.expiry_ms,
+        key: mutation.key,
+        value: mutation.value.unwrap_or_default(),
+    }
+}
+
 impl Operations {
+    /// Begins a write. Returns its operation if the write is in the log already, and small enough to lead a batch.
     #[expect(clippy::too_many_arguments, reason = "all of it is one request's")]
     pub(super) fn write_replicas<D: Disk, R: Runtime>(
         &mut self,
@@ -65,7 +83,7 @@ impl Operations {
         mutation: &Mutation<'_>,
         Quorums { requirement, replicas, others, data_centres, fallbacks }: Quorums<'_>,
         flags: OperationFlags,
-    ) -> Result<(), NoRoom> {
+    ) -> Result<Option<OpId>, NoRoom> {
         let may_need_task =
             mutation.merge == Merge::Siblings || !matches!(mutation.condition, Condition::None);
         let has_no_task = || {
@@ -83,12 +101,16 @@ impl Operations {
         match coordinator.plan_write_to_all(cx.now, requirement, replicas, others, fallbacks) {
             Ok(mut plan) => {
                 plan.set_data_centres(data_centres);
-                self.write_as_planned(cx, replica, target, deadline, mutation, plan, flags);
+                let op =
+                    self.write_as_planned(cx, replica, target, deadline, mutation, plan, flags);
+                Ok(op.filter(|_| WriteFollowers::fits(mutation)))
             }
-            Err(refusal) if refusal.status == Status::BUSY => return Err(NoRoom(target.defer())),
-            Err(refusal) => cx.refuse(target, refusal.into()),
+            Err(refusal) if refusal.status == Status::BUSY => Err(NoRoom(target.defer())),
+            Err(refusal) => {
+                cx.refuse(target, refusal.into());
+                Ok(None)
+            }
         }
-        Ok(())
     }
 
     #[inline]
@@ -102,7 +124,7 @@ impl Operations {
         mutation: &Mutation<'_>,
         plan: WriteOp,
         flags: OperationFlags,
-    ) {
+    ) -> Option<OpId> {
         // This write is a hint only if no replica of the key can be reached.
         let bytes = size_of(mutation.key, mutation.value.unwrap_or_default());
         let hint = match replica.hints.admit(
@@ -116,29 +138,21 @@ impl Operations {
                 let what =
                     "no replica of the key is reachable, and this node cannot store more hints";
                 let failure = Failure::new(Status::UNAVAILABLE, what).retry_after(FULL_PAUSE_MS);
-                return cx.refuse(target, failure);
+                cx.refuse(target, failure);
+                return None;
             }
         };
         let (target, applied) = match cx.append(target, deadline, mutation) {
             Appended::Logged(target, applied) => (target, applied),
             Appended::NeedsRead(target) => {
                 replica.hints.keep(hint);
-                return self.write_replicas_after_read(cx, target, deadline, mutation, plan, flags);
+                self.write_replicas_after_read(cx, target, deadline, mutation, plan, flags);
+                return None;
             }
-            Appended::ConditionFalse | Appended::Refused => return,
+            Appended::ConditionFalse | Appended::Refused => return None,
         };
         replica.hints.keep(hint);
-        let record = RecordRef {
-            token: mutation.token,
-            namespace: mutation.namespace,
-            incarnation: 0,
-            kind: if mutation.value.is_some() { Kind::Put } else { Kind::Delete },
-            dot: applied.dot,
-            timestamp: applied.timestamp,
-            expiry_ms: mutation.expiry_ms,
-            key: mutation.key,
-            value: mutation.value.unwrap_or_default(),
-        };
+        let record = record_of(mutation, &applied);
         let sample = WriteSample::of_mutation(cx.now, mutation);
         let write = LoggedWrite {
             origin: cx.timings.defer(target, Stage::Replicas, Label::of_mutation(mutation)),
@@ -161,6 +175,7 @@ impl Operations {
             origin: Some(WriteOrigin::Operation(op)),
             trace: false,
         });
+        Some(op)
     }
 
     /// Registers a write that was appended here, and prepares its message to the other replicas.
@@ -183,7 +198,7 @@ impl Operations {
             token: record.token,
             namespace: record.namespace,
             epoch,
-            what: OperationKind::Write { envelope, version, context, sample },
+            what: OperationKind::Write { envelope, version, context, sample, followers: None },
             trace,
         };
         let actions = &mut self.actions;
@@ -322,6 +337,7 @@ impl Operations {
         op: OpId,
         answer: &Answer<'_>,
     ) {
+        self.batches.close();
         if !matches!(answer, Answer::Failure(_)) {
             return self.own_ack(cx, op);
         }

@@ -58,7 +58,12 @@ pub(super) fn answer<D: Disk, R: Runtime>(
         }
         Ended::Written((timestamp, dot), acks) => {
             let is_put = operation.write.is_some_and(|write| write.value.is_some());
-            cx.count_write(WriteSample { began: operation.began, bytes: operation.bytes, is_put });
+            cx.count_write(WriteSample {
+                began: operation.began,
+                bytes: operation.bytes,
+                count: 1,
+                is_put,
+            });
             let window_ms = if serve::must_sync(cx) { 0 } else { cx.store.durability_window_ms() };
             let info = WriteInfo {
                 version: fields::Version { timestamp, dot },

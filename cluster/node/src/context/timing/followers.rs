@@ -1,0 +1,116 @@
+//! Times requests that begin in one loop iteration and wait for the same events. Only the first one, the leader, is
+//! tracked. Its followers get its stages, and appear in the slow log as one entry with their number.
+//!
+//! Invariant: each request is counted once. A follower that has waited before is tracked by itself.
+
+use super::request::{Label, RequestId, Role, Tracked};
+use super::{State, TRACKED_MAX, Timings, error_of};
+use crate::context::answer::{Answer, Origin};
+use crate::context::reply::Target;
+use crate::metrics::Stage;
+
+/// A request that shares the operation of another one.
+#[derive(Debug)]
+pub(crate) struct Follower {
+    pub(crate) origin: Origin,
+    is_tracked: bool,
+}
+
+impl Timings {
+    #[inline]
+    fn may_have_waited(&self, target: &Target<'_, '_>) -> bool {
+        self.is_within_tracked.get() || matches!(target, Target::Held(..))
+    }
+
+    /// Defers a write that waits only for the next sync of the log.
+    #[inline]
+    pub(crate) fn defer_logged(
+        &self,
+        target: Target<'_, '_>,
+        label: impl FnOnce() -> Label,
+    ) -> Origin {
+        if self.may_have_waited(&target) {
+            return self.defer(target, Stage::LogSync, label());
+        }
+        let (origin, state) = (target.defer(), &mut *self.state.borrow_mut());
+        let role = Role::of(&origin);
+        let leader = state.logged_write.and_then(|id| state.tracked.get_mut(&id));
+        if let Some(leader) = leader.filter(|it| it.sample.role == role) {
+            leader.sample.count += 1;
+        } else if let Some(id) = RequestId::of(&origin) {
+            state.track(id, role, Stage::LogSync, label());
+            state.logged_write = Some(id);
+        }
+        origin
+    }
+
+    /// Defers a request that joins an operation over replicas.
+    #[inline]
+    pub(crate) fn defer_follower(
+        &self,
+        target: Target<'_, '_>,
+        label: impl FnOnce() -> Label,
+    ) -> Follower {
+        let is_tracked = self.may_have_waited(&target);
+        let origin = match is_tracked {
+            true => self.defer(target, Stage::Replicas, label()),
+            false => target.defer(),
+        };
+        Follower { origin, is_tracked }
+    }
+
+    /// These followers are about to be answered. `label` is that of the first one.
+    pub(crate) fn finish_followers<'a>(
+        &self,
+        leader: &Origin,
+        label: Label,
+        followers: impl Iterator<Item = &'a Follower>,
+        answer: Option<&Answer<'_>>,
+    ) {
+        let state = &mut *self.state.borrow_mut();
+        let leader = state.stages_so_far(Some(leader));
+        let mut counts = [(Role::Client, 0), (Role::Forwarded, 0)];
+        for Follower { origin, is_tracked } in followers {
+            if !is_tracked {
+                counts[usize::from(Role::of(origin) == Role::Forwarded)].1 += 1;
+            } else if let Some(leader) = &leader
+                && let Some(own) = RequestId::of(origin).and_then(|id| state.tracked.get_mut(&id))
+            {
+                own.absorb(state.clock, leader);
+            }
+        }
+        for (role, count) in counts.into_iter().filter(|(_, count)| *count > 0) {
+            match &leader {
+                Some(Tracked { sample, .. }) => {
+                    let error = answer.and_then(error_of);
+                    state.finished.push(super::Sample { label, role, count, error, ..*sample });
+                }
+                None => state.metrics.untimed += count,
+            }
+        }
+    }
+
+    /// A follower continues by itself, with the stages that its leader has had so far.
+    pub(crate) fn track_like(&self, leader: Option<&Origin>, origin: &Origin, label: Label) {
+        let state = &mut *self.state.borrow_mut();
+        let Some(id) = RequestId::of(origin) else { return };
+        let (has_room, role) = (state.tracked.len() < TRACKED_MAX, Role::of(origin));
+        match (state.stages_so_far(leader), state.tracked.get_mut(&id)) {
+            (Some(leader), Some(own)) => own.absorb(state.clock, &leader),
+            (Some(mut own), None) if has_room => {
+                (own.sample.label, own.sample.role) = (label, role);
+                state.tracked.insert(id, own);
+            }
+            _ => state.track(id, role, Stage::Replicas, label),
+        }
+    }
+}
+
+impl State {
+    /// A copy of a tracked request, with its time up to now divided into stages.
+    fn stages_so_far(&self, origin: Option<&Origin>) -> Option<Tracked> {
+        let mut tracked = self.tracked.get(&RequestId::of(origin?)?)?.clone();
+        tracked.enter(self.clock, Stage::Replicas.into());
+        Some(tracked)
+    }
+}

@@ -1,0 +1,358 @@
+//! The followers of a read. Each is read here at once. Whenever the leader requests a digest from a replica, one more
+//! message requests the digests of all followers.
+//!
+//! A follower is answered when enough replicas have sent the digest of its local record. It *continues* as a read of its
+//! own if a digest differs, if a replica does not have the key in memory, or if the leader ends first. The leader
+//! therefore provides timers, hedging and failover, and a replica may ignore the followers' message for any reason.
+//!
+//! Invariant: a follower that is still waiting has the digest of every replica in `replied`, and each of those was read
+//! after the follower arrived.
+
+use std::ops::Range;
+
+use annulus_cluster::NodeId;
+use annulus_cluster::coordinator::{OpId, ReadRequest, digest};
+use annulus_cluster::message::batch::{Digests, DigestsDone, KeyDigest};
+use annulus_engine::disk::Disk;
+use annulus_engine::model::causality::KeyState;
+use annulus_engine::model::{Dot, Instant, Kind, NamespaceId, RecordRef, Timestamp, Token, Value};
+use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::Probe;
+use annulus_net::server_connection::{Charge, Purpose};
+use annulus_net::wire::operation::Get;
+use annulus_net::wire::response::ReadInfo;
+use smallvec::SmallVec;
+
+use super::{BYTES_MAX, OpenBatch};
+use crate::context::Context;
+use crate::context::admission::WaitStage;
+use crate::context::answer::{Origin, Responder};
+use crate::context::done::Reader;
+use crate::context::memory::UNCHARGED_VALUE_SIZE;
+use crate::context::reply::{ReadKey, Target, with_read_answer};
+use crate::context::timing::{Follower, Label};
+use crate::context::view::ReplicaStatus;
+use crate::metrics::Stage;
+use crate::replication::coordinator::operations::{Operation, OperationKind, Operations};
+use crate::replication::replica::Replica;
+
+/// Largest value that a follower keeps in its batch, in bytes.
+const VALUE_SIZE_MAX: usize = BYTES_MAX / 4;
+
+/// The reads that have joined an operation.
+#[derive(Debug, Default)]
+pub(in crate::replication) struct ReadFollowers {
+    /// The batch as it was when the first of them joined.
+    batch: Option<(OpenBatch, Instant)>,
+    reads: Vec<FollowingRead>,
+    /// The encoded request for their digests, which contains their keys.
+    message: Vec<u8>,
+    values: Vec<u8>,
+    /// The memory of `values`, if one of them is large.
+    memory: Charge,
+    replied: SmallVec<[NodeId; 4]>,
+}
+
+#[derive(Debug)]
+struct FollowingRead {
+    /// `None` once it is answered or continues by itself.
+    follower: Option<Follower>,
+    deadline: Instant,
+    token: Token,
+    /// In `message`.
+    key: Range<usize>,
+    /// Of the local record; `as_of` is the greatest of the replicas that have the same digest.
+    found: KeyDigest,
+    record: Option<LocalRecord>,
+}
+
+/// A put or a tombstone, without its key.
+#[derive(Debug)]
+struct LocalRecord {
+    kind: Kind,
+    dot: Dot,
+    timestamp: Timestamp,
+    expiry_ms: u64,
+    /// In `values`.
+    value: Range<usize>,
+}
+
+impl FollowingRead {
+    #[inline]
+    fn record<'a>(
+        &self,
+        namespace: NamespaceId,
+        message: &'a [u8],
+        values: &'a [u8],
+    ) -> Option<RecordRef<'a>> {
+        self.record.as_ref().map(|it| RecordRef {
+            token: self.token,
+            namespace,
+            incarnation: 0,
+            kind: it.kind,
+            dot: it.dot,
+            timestamp: it.timestamp,
+            expiry_ms: it.expiry_ms,
+            key: &message[self.key.clone()],
+            value: Value::Whole(&values[it.value.clone()]),
+        })
+    }
+}
+
+impl ReadFollowers {
+    /// The request for their digests.
+    pub(in crate::replication::coordinator) fn message(&self) -> &[u8] {
+        &self.message
+    }
+}
+
+/// A read that is admitted, and needs an operation of its own.
+struct ContinuedRead<'a> {
+    origin: Origin,
+    began: Instant,
+    deadline: Instant,
+    token: Token,
+    key: &'a [u8],
+    known: Option<(NodeId, KeyDigest)>,
+}
+
+impl Operations {
+    /// Reads a key here, and adds the read to the open batch with the index `at`. A read that needs the disk or finds a
+    /// large value continues by itself.
+    #[inline]
+    pub(super) fn follow_read<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        replica: &Replica,
+        at: usize,
+        target: Target<'_, '_>,
+        deadline: Instant,
+        get: &Get<'_>,
+    ) {
+        let Get { token, namespace, key, .. } = *get;
+        cx.metrics.borrow_mut().counters.gets += 1;
+        let as_of = cx.as_of(&replica.tracking, token.partition(cx.map.partition_bits()));
+        let mut target = Some(target);
+        let continue_alone = |this: &mut Operations, target: Target<'_, '_>| {
+            let origin =
+                cx.timings.defer(target, Stage::Replicas, Label::new("get", namespace, key));
+            let read = ContinuedRead { origin, began: cx.now, deadline, token, key, known: None };
+            let batch = this.batches.open[at].clone();
+            this.continue_read(cx, &batch, read)
+        };
+        let probe = cx.store.probe(token, namespace, key, |found| {
+            let target = target.take().expect("a probe visits the key once");
+            let record = found.as_ref();
+            if record.is_some_and(|it| it.kind == Kind::Siblings || it.value.len() > VALUE_SIZE_MAX)
+            {
+                let op = continue_alone(self, target);
+                return self.take_local(cx, op, ReplicaStatus { as_of, is_primary: true }, record);
+            }
+            let follower = cx.timings.defer_follower(target, || Label::new("get", namespace, key));
+            self.add_follower(cx, at, (follower, deadline), get, as_of, record);
+        });
+        if let (Probe::Pending(read), Some(target)) = (probe, target) {
+            let op = continue_alone(self, target);
+            cx.timings.enter(self.origin_of(op), Stage::Disk);
+            let (status, base) =
+                (ReplicaStatus { as_of, is_primary: true }, cx.read_base(namespace, token));
+            cx.tasks.read(&cx.store, read, Reader::Coordinator { op, status, base });
+        }
+    }
+
+    #[inline]
+    fn add_follower<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        at: usize,
+        (follower, deadline): (Follower, Instant),
+        get: &Get<'_>,
+        as_of: Timestamp,
+        record: Option<&RecordRef<'_>>,
+    ) {
+        let batch = &mut self.batches.open[at];
+        let operation = self.coordinator.join(cx.now, batch.op, deadline, 0);
+        let OperationKind::Read { followers, .. } = &mut operation.what else {
+            unreachable!("the requests of a batch have one opcode");
+        };
+        let followers = &mut **followers.get_or_insert_with(|| {
+            let mut followers = self.batches.spare_reads.take();
+            followers.batch = Some((batch.clone(), cx.now));
+            Digests::begin(&mut followers.message, batch.op.0, batch.kind.epoch, get.namespace);
+            followers
+        });
+        let ReadFollowers { reads, message, values, memory, .. } = followers;
+        Digests::push(message, get.token, get.key);
+        let digest = record.map_or(0, |it| digest(it).expect("only siblings can be invalid"));
+        let record = record.map(|it| {
+            let start = values.len();
+            it.value.copy_to(values);
+            if it.value.len() > UNCHARGED_VALUE_SIZE {
+                memory.set(cx.memory(), Purpose::Values, values.len());
+            }
+            let RecordRef { kind, dot, timestamp, expiry_ms, .. } = *it;
+            LocalRecord { kind, dot, timestamp, expiry_ms, value: start..values.len() }
+        });
+        reads.push(FollowingRead {
+            follower: Some(follower),
+            deadline,
+            token: get.token,
+            key: message.len() - get.key.len()..message.len(),
+            found: KeyDigest { as_of, digest },
+            record,
+        });
+        (batch.requests, batch.bytes) = (batch.requests + 1, message.len() + values.len());
+    }
+
+    fn continue_read<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        batch: &OpenBatch,
+        ContinuedRead { origin, began, deadline, token, key, known }: ContinuedRead<'_>,
+    ) -> OpId {
+        let request = ReadRequest {
+            requirement: batch.requirement,
+            primaries: &batch.replicas,
+            others: &[],
+            fallbacks: &batch.fallbacks,
+            freshness: None,
+            deadline,
+        };
+        let operation = Operation {
+            origin,
+            token,
+            namespace: batch.kind.namespace,
+            epoch: batch.kind.epoch,
+            what: OperationKind::read(key, batch.kind.flags, began),
+            trace: None,
+        };
+        self.coordinator.continue_read(cx.moment(), &request, known, operation, &mut self.actions)
+    }
+
+    /// Lets the follower with the index `at` continue by itself, unless it has ended.
+    fn continue_follower<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        followers: &mut ReadFollowers,
+        at: usize,
+        known: Option<(NodeId, KeyDigest)>,
+    ) {
+        let ReadFollowers { batch, reads, message, values, .. } = followers;
+        let (read, (batch, began)) = (&mut reads[at], batch.as_ref().expect("it has a follower"));
+        let Some(Follower { origin, .. }) = read.follower.take() else { return };
+        let (key, namespace) = (&message[read.key.clone()], batch.kind.namespace);
+        cx.timings.track_like(self.origin_of(batch.op), &origin, Label::new("get", namespace, key));
+        let FollowingRead { deadline, token, .. } = *read;
+        let continued = ContinuedRead { origin, began: *began, deadline, token, key, known };
+        let op = self.continue_read(cx, batch, continued);
+        let status = ReplicaStatus { as_of: read.found.as_of, is_primary: true };
+        self.take_local(cx, op, status, read.record(namespace, message, values).as_ref());
+    }
+
+    /// The leader is about to be answered: its remaining followers continue by themselves.
+    pub(in crate::replication::coordinator) fn release_followers<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        op: OpId,
+    ) {
+        if let Some(mut followers) = self.followers_of(op).and_then(Option::take) {
+            (0..followers.reads.len())
+                .for_each(|at| self.continue_follower(cx, &mut followers, at, None));
+            self.recycle(followers);
+        }
+    }
+
+    fn followers_of(&mut self, op: OpId) -> Option<&mut Option<Box<ReadFollowers>>> {
+        match &mut self.coordinator.payload_mut(op)?.what {
+            OperationKind::Read { followers, .. } => Some(followers),
+            OperationKind::Write { .. } => None,
+        }
+    }
+
+    fn recycle(&mut self, mut followers: Box<ReadFollowers>) {
+        debug_assert!(followers.reads.iter().all(|it| it.follower.is_none()), "none is forgotten");
+        followers.reads.clear();
+        followers.message.clear();
+        followers.values.clear();
+        followers.replied.clear();
+        followers.memory = Charge::default();
+        self.batches.spare_reads.give_back(followers);
+    }
+
+    /// A replica has sent the digests of a read's followers.
+    pub(in crate::replication) fn digests_done<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        from: NodeId,
+        reply: &DigestsDone<'_>,
+        clients: &mut impl Responder,
+    ) {
+        let op = OpId(reply.id);
+        let counts = |it: &mut Box<ReadFollowers>| {
+            it.batch.as_ref().is_some_and(|(batch, _)| batch.replicas.contains(&from))
+                && !it.replied.contains(&from)
+                && reply.has_count(it.reads.len())
+        };
+        let Some(mut followers) = self.followers_of(op).and_then(|it| it.take_if(counts)) else {
+            return;
+        };
+        cx.timings.waited(self.origin_of(op), from);
+        let mut digests = reply.digests();
+        for at in 0..followers.reads.len() {
+            let own = &mut followers.reads[at].found;
+            match digests.next().and_then(Result::ok).flatten() {
+                Some(theirs) if theirs.digest == own.digest => {
+                    own.as_of = own.as_of.max(theirs.as_of)
+                }
+                theirs => {
+                    self.continue_follower(cx, &mut followers, at, theirs.map(|it| (from, it)))
+                }
+            }
+        }
+        followers.replied.push(from);
+        let answers = u8::try_from(followers.replied.len() + 1).expect("they are replicas");
+        let (batch, _) = followers.batch.as_ref().expect("checked above");
+        if batch.requirement.may_be_met(answers, answers) {
+            self.answer_reads(cx, &mut followers, answers, clients);
+            self.recycle(followers);
+        } else {
+            *self.followers_of(op).expect("the leader is not finished") = Some(followers);
+        }
+    }
+
+    /// Answers the waiting followers with their local records, which this many replicas have.
+    fn answer_reads<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        ReadFollowers { batch, reads, message, values, .. }: &mut ReadFollowers,
+        answers: u8,
+        clients: &mut impl Responder,
+    ) {
+        let (batch, began) = batch.as_ref().expect("it has a follower");
+        let (namespace, flags) = (batch.kind.namespace, batch.kind.flags);
+        let Some(first) = reads.iter().find(|it| it.follower.is_some()) else { return };
+        if let Some(leader) = self.origin_of(batch.op) {
+            let label = Label::new("get", namespace, &message[first.key.clone()]);
+            let waiting = reads.iter().filter_map(|it| it.follower.as_ref());
+            cx.timings.finish_followers(leader, label, waiting, None);
+        }
+        cx.watched.usage.get_mut().enter(namespace);
+        let (mut count, mut hits) = (0, 0);
+        for read in reads {
+            let Some(Follower { origin, .. }) = read.follower.take() else { continue };
+            let (record, as_of) = (read.record(namespace, message, values), read.found.as_of);
+            let key = ReadKey::new(cx, namespace, read.token, flags);
+            let info = ReadInfo { as_of, answers, primaries: answers, context: &[], trace: &[] };
+            let context = |state: &KeyState<'_>| state.context();
+            with_read_answer(key, record.as_ref(), cx.wall, info, context, |answer| {
+                hits += u64::from(answer.is_hit());
+                clients.answer(cx, origin, answer);
+            });
+            count += 1;
+        }
+        let nanos = cx.now.nanos_since(*began);
+        cx.admission.record_waits(WaitStage::Replicas, nanos, count);
+        cx.count_reads(nanos, count);
+        cx.metrics.borrow_mut().counters.get_hits += hits;
+    }
+}

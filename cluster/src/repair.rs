@@ -19,6 +19,7 @@ pub mod scrub;
 pub mod session;
 pub mod status;
 pub mod sum;
+mod touch_filter;
 mod walk;
 
 pub use events::{Local, Moment, Output, RepairOptions, Suspicion, TreeRequest};

@@ -24,6 +24,7 @@ use super::reads::{ReadId, Reads};
 use super::scrub::{ScrubPosition, Scrubber};
 use super::status::{LastRound, Outcome, RepairStatus};
 use super::sum::{HashSeed, Hour};
+use super::touch_filter::TouchFilter;
 use super::walk::{Pair, Step, Walk};
 use crate::member::NodeId;
 use crate::message::{PeerMessage, TreeResult};
@@ -60,6 +61,7 @@ pub struct Repairer {
     /// Spreads the rounds.
     jitter: u64,
     trees: PartitionMap<MerkleTree>,
+    touched: TouchFilter,
     /// Where to search for the next dirty leaf.
     cursors: BTreeMap<PartitionId, u32>,
     pairs: BTreeMap<Pair, Option<LastRound>>,
@@ -98,6 +100,7 @@ impl Repairer {
             seed,
             jitter,
             trees: PartitionMap::default(),
+            touched: TouchFilter::new(partition_bits, 0),
             cursors: BTreeMap::new(),
             pairs: BTreeMap::new(),
             due: BTreeSet::new(),
@@ -137,6 +140,7 @@ impl Repairer {
                 self.trees.insert(partition, MerkleTree::unread(partition, bits, keys, seed));
             }
         }
+        self.touched.reset(partition, self.trees.get(&partition).map_or(0, MerkleTree::leaf_bits));
         let range = (partition, NodeId(0))..=(partition, NodeId(u32::MAX));
         let known: Vec<Pair> = self.pairs.range(range).map(|(pair, _)| *pair).collect();
         for pair in known.iter().filter(|(_, peer)| !peers.contains(peer)) {
@@ -182,7 +186,14 @@ impl Repairer {
     }
 
     /// Records a write that has become visible and is marked as seen; its previous version is not known.
+    #[inline]
     pub fn touch(&mut self, token: Token) {
+        if self.touched.insert(token) {
+            self.touch_leaf(token);
+        }
+    }
+
+    fn touch_leaf(&mut self, token: Token) {
         if let Some(tree) = self.trees.get_mut(&token.partition(self.partition_bits)) {
             tree.touch(token);
         }
@@ -269,6 +280,7 @@ impl Repairer {
             }
         }
         if let Some(open) = self.reads.open_next(moment.now, self.hour, &self.trees) {
+            self.touched.clear(open.partition);
             self.outputs.push_back(Output::Read {
                 id: open.id,
                 partition: open.partition,

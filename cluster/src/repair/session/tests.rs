@@ -29,6 +29,33 @@ fn age(world: &mut World, at: usize, token: Token) {
 }
 
 #[test]
+fn repeated_write_keeps_its_leaf_dirty_during_and_after_a_reading() {
+    let mut world = World::new(&[0], quick(), 1);
+    let moment = world.moment();
+    let replica = &mut world.replicas[0];
+    let (repairer, seen) = (&mut replica.repairer, &replica.seen);
+    let dirty = |repairer: &Repairer| repairer.tree(PARTITION).unwrap().dirty_count();
+    repairer.touch(Token(1));
+    for is_overtaken in [true, false] {
+        repairer.reads.want(PARTITION, Node::ROOT);
+        repairer.poll(moment, seen);
+        let Some(Output::Read { id, .. }) = repairer.next_output() else { panic!("no reading") };
+        if is_overtaken {
+            repairer.touch(Token(1));
+        }
+        repairer.read_done(id, 0, moment, seen);
+        assert_eq!(dirty(repairer), u32::from(is_overtaken));
+    }
+    repairer.touch(Token(1));
+    assert_eq!(dirty(repairer), 1);
+
+    repairer.drop_partition(PARTITION);
+    repairer.set_partition(PARTITION, 0, &[], moment.now);
+    repairer.touch(Token(1));
+    assert_eq!(dirty(repairer), 1);
+}
+
+#[test]
 fn equal_replicas_compare_their_roots_and_read_nothing() {
     let mut world = World::new(&[0, 0], quick(), 1);
     (0..300).for_each(|key| world.write_everywhere(key));

@@ -240,6 +240,7 @@ struct Local {
 
 /// What a replica of a partition can tell a reader about the writes of others.
 #[derive(Clone, Copy, Debug, Default)]
+#[repr(align(32))] // So that none lies in two cache lines.
 struct Known {
     /// [`Tracking::received`] at that time.
     received: u64,
@@ -585,6 +586,7 @@ impl Tracking {
     }
 
     /// Whether this node is one of the partition's replicas.
+    #[inline]
     #[must_use]
     pub fn is_holder(&self, partition: PartitionId) -> bool {
         self.index_of(partition).is_some_and(|at| self.is_held[at])

@@ -296,8 +296,15 @@ impl Topology {
     }
 
     /// The member with this id.
+    #[inline]
     #[must_use]
     pub fn node(&self, id: NodeId) -> Option<&NodeInfo> {
+        // IDs are assigned in order from 1, so this is the position until a member is removed.
+        let guess = self.nodes.get((id.0 as usize).wrapping_sub(1)).filter(|node| node.id == id);
+        guess.or_else(|| self.search_node(id))
+    }
+
+    fn search_node(&self, id: NodeId) -> Option<&NodeInfo> {
         let at = self.nodes.binary_search_by_key(&id, |node| node.id).ok()?;
         Some(&self.nodes[at])
     }
@@ -316,6 +323,7 @@ impl Topology {
     }
 
     /// Whether this is a single node.
+    #[inline]
     #[must_use]
     pub fn is_alone(&self) -> bool {
         self.nodes.len() <= 1
@@ -363,6 +371,7 @@ impl Topology {
 
     /// The other replicas on which a write must reach its consistency level as well, while the partition
     /// moves.
+    #[inline]
     #[must_use]
     pub fn other_replicas(&self, partition: PartitionId) -> Option<&[NodeId]> {
         if self.places.is_empty() {
@@ -415,12 +424,14 @@ impl Topology {
     }
 
     /// Whether reads of the partition use `own`.
+    #[inline]
     #[must_use]
     pub fn is_replica(&self, partition: PartitionId) -> bool {
         self.replicas(partition).contains(&self.own)
     }
 
     /// Whether a node is a replica of the partition that receives its writes.
+    #[inline]
     #[must_use]
     pub fn is_replica_of(&self, partition: PartitionId, node: NodeId) -> bool {
         self.replicas(partition).contains(&node)
@@ -477,6 +488,7 @@ impl Topology {
 
     /// Whether `own` is force-removed while it runs: what it alone has is lost, so it may acknowledge
     /// nothing, and its data may be stale.
+    #[inline]
     #[must_use]
     pub fn is_replaced(&self) -> bool {
         self.replaced.contains(&self.own)

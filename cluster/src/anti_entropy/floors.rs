@@ -5,7 +5,7 @@
 //! tombstone at or below it has nothing left to hide.
 
 use annulus_engine::model::seen::SeenSet;
-use annulus_engine::model::{Dot, Instant, PartitionId, Timestamp, VersionVector};
+use annulus_engine::model::{Dot, Instant, PartitionId, Timestamp, VersionVector, prefetch};
 
 use super::{Known, Peer, Replica, Tracking, origin_of};
 use crate::member::NodeId;
@@ -112,10 +112,12 @@ impl Tracking {
         known.others.min(self.own_promise(replica)).max(known.complete)
     }
 
-    /// Loads what [`Tracking::as_of`] reads. In a loop over many partitions their cache misses overlap.
+    /// Prefetches what [`Tracking::as_of`] reads.
     #[inline]
     pub fn prefetch(&self, partition: PartitionId) {
-        std::hint::black_box(self.index_of(partition).map(|at| self.known[at].get().received));
+        if let Some(at) = self.index_of(partition) {
+            prefetch::value(&self.known[at]);
+        }
     }
 
     /// A replica computes it once for all messages received, since it stays true; the hints of a fallback

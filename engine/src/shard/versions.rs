@@ -277,11 +277,10 @@ impl Unsettled {
 
     #[inline]
     fn settle(&mut self, visible: Lsn) {
-        while self.waiting.front().is_some_and(|(oldest, ..)| *oldest <= visible) {
-            self.waiting.pop_front();
-        }
-        while self.own.front().is_some_and(|(oldest, _)| *oldest <= visible) {
-            self.own.pop_front();
+        // `own` is a part of `waiting`.
+        if self.waiting.front().is_some_and(|(oldest, _)| *oldest <= visible) {
+            self.waiting.drain(..self.waiting.partition_point(|(lsn, _)| *lsn <= visible));
+            self.own.drain(..self.own.partition_point(|(lsn, _)| *lsn <= visible));
         }
     }
 

@@ -18,6 +18,7 @@ mod arena;
 mod directory;
 mod entry;
 mod items;
+mod recent;
 mod shared;
 mod slots;
 
@@ -26,6 +27,7 @@ use std::cmp::Ordering;
 use arena::{Arena, ArenaOffset};
 use directory::{Directory, SlotPosition};
 pub(crate) use items::Items;
+pub(crate) use recent::RecentSlots;
 use shared::SharedValues;
 
 use crate::model::causality::supersedes;
@@ -82,54 +84,105 @@ impl Memtable {
     /// # Panics
     /// If the key is empty or longer than `KEY_SIZE_MAX`: the shard rejects such requests.
     pub fn insert(&mut self, record: &RecordRef<'_>) -> Inserted {
+        self.insert_near(None, record)
+    }
+
+    /// As [`Memtable::insert`], without a search if the token was prefetched.
+    #[inline]
+    pub(crate) fn insert_recent(
+        &mut self,
+        recent: &RecentSlots,
+        record: &RecordRef<'_>,
+    ) -> Inserted {
+        self.insert_near(recent.get(record.token), record)
+    }
+
+    #[inline(always)]
+    fn insert_near(&mut self, guess: Option<SlotPosition>, record: &RecordRef<'_>) -> Inserted {
+        let mut found = self.directory.find_token(guess, record.token);
+        let (spot, address, is_newer) = loop {
+            match found {
+                Ok((spot, address)) => {
+                    let entry = self.entry(record.token, address);
+                    if entry.is_key(record.namespace, record.key) {
+                        break (spot, address, supersedes(record, &entry));
+                    }
+                }
+                Err(spot) if !self.directory.is_divided(spot.leaf, record.token) => {
+                    return self.insert_new(spot, record);
+                }
+                Err(_) => {}
+            }
+            // Other keys have the same token. A search by key finds the entry or ends the insert.
+            found = self.find(record.token, record.namespace, record.key);
+            if let Err(spot) = found {
+                return self.insert_new(spot, record);
+            }
+        };
+        if !is_newer {
+            return Inserted::Kept;
+        }
+        self.overwrite(spot, address, record);
+        Inserted::Replaced
+    }
+
+    /// Inserts a key that has no entry.
+    #[inline(never)]
+    fn insert_new(&mut self, mut spot: SlotPosition, record: &RecordRef<'_>) -> Inserted {
         if self.len == 0 {
             self.base = record.timestamp;
         }
-        let found = self.directory.find(record.token, |address| {
-            let entry = self.entry(record.token, address);
-            entry.namespace.cmp(&record.namespace).then_with(|| entry.key.cmp(record.key))
-        });
-        match found {
-            Ok((spot, address)) => {
-                if !supersedes(record, &self.entry(record.token, address)) {
-                    return Inserted::Kept;
-                }
-                self.overwrite(spot, address, record);
-                Inserted::Replaced
-            }
-            Err(spot) => {
-                let address = self.append(record);
-                let mut spot = spot;
-                while !self.directory.insert(spot, record.token, address) {
-                    spot = match self.find(record.token, record.namespace, record.key) {
-                        Ok(_) => unreachable!("the key was not there"),
-                        Err(spot) => spot,
-                    };
-                }
-                self.len += 1;
-                Inserted::New
-            }
+        let address = self.append(record);
+        while !self.directory.insert(spot, record.token, address) {
+            spot = match self.find(record.token, record.namespace, record.key) {
+                Ok(_) => unreachable!("the key was not there"),
+                Err(spot) => spot,
+            };
         }
+        self.len += 1;
+        Inserted::New
     }
 
     /// The record of this key.
     #[inline]
     #[must_use]
     pub fn get(&self, token: Token, namespace: NamespaceId, key: &[u8]) -> Option<RecordRef<'_>> {
-        let leaf = &self.directory.leaves()[self.directory.leaf_of(token)];
-        let slot = leaf.seek(token);
-        let record = self.entry(token, leaf.at(slot, token)?);
-        if record.is_key(namespace, key) {
-            return Some(record);
+        self.get_near(None, token, namespace, key)
+    }
+
+    /// As [`Memtable::get`], without a search if the token was prefetched.
+    #[inline]
+    pub(crate) fn get_recent(
+        &self,
+        recent: &RecentSlots,
+        token: Token,
+        namespace: NamespaceId,
+        key: &[u8],
+    ) -> Option<RecordRef<'_>> {
+        self.get_near(recent.get(token), token, namespace, key)
+    }
+
+    #[inline(always)]
+    fn get_near(
+        &self,
+        guess: Option<SlotPosition>,
+        token: Token,
+        namespace: NamespaceId,
+        key: &[u8],
+    ) -> Option<RecordRef<'_>> {
+        let (_, mut address) = self.directory.find_token(guess, token).ok()?;
+        loop {
+            let record = self.entry(token, address);
+            if record.is_key(namespace, key) {
+                return Some(record);
+            }
+            // Another key has the same token: search by key, also in the leaves before this one.
+            (_, address) = self.find(token, namespace, key).ok()?;
         }
-        // Another key has the same token: search by key, also in the leaves before this one.
-        let (_, address) = self.find(token, namespace, key).ok()?;
-        Some(self.entry(token, address))
     }
 
     /// Prefetches the slot of this token, without waiting. Call it for all requests of a batch
-    /// before the first of them is processed, then [`Memtable::prefetch_entry`] for all. Even so, CPU
-    /// cache misses in the memtable take 27% of a pipelined GET and 13% of a pipelined periodic PUT.
+    /// before the first of them is processed, then [`Memtable::prefetch_entry`] for all.
     #[inline]
     pub fn prefetch(&self, token: Token) {
         self.directory.leaves()[self.directory.leaf_of(token)].prefetch(token);
@@ -138,25 +191,29 @@ impl Memtable {
     /// Prefetches the token's entry. Waits for the slot unless it was prefetched.
     #[inline]
     pub fn prefetch_entry(&self, token: Token) {
-        self.try_prefetch_entry(token);
+        if let Ok((_, address)) = self.directory.search_token(token) {
+            prefetch::record(self.arena.tail(address));
+        }
     }
 
-    /// The same; returns whether the token has an entry.
+    /// The same, and remembers the slot in `recent`. Returns whether the token has an entry.
     #[inline]
-    pub(crate) fn try_prefetch_entry(&self, token: Token) -> bool {
-        let leaf = &self.directory.leaves()[self.directory.leaf_of(token)];
-        let Some(address) = leaf.at(leaf.seek(token), token) else { return false };
+    pub(crate) fn prefetch_recent(&self, recent: &RecentSlots, token: Token) -> bool {
+        let Ok((spot, address)) = self.directory.search_token(token) else { return false };
         prefetch::record(self.arena.tail(address));
+        recent.set(token, spot);
         true
     }
 
     /// Bytes allocated: index, entries, and space reserved for both.
+    #[inline]
     #[must_use]
     pub fn bytes(&self) -> usize {
         size_of::<Memtable>() + self.arena.bytes() + self.values.bytes() + self.directory.bytes()
     }
 
     /// Whether the memtable has used up its budget and should be sealed.
+    #[inline]
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.bytes() >= self.budget || self.arena.is_nearly_exhausted()
@@ -246,6 +303,7 @@ impl Memtable {
         entry::decode(self.arena.tail(address), token, self.base, &self.values)
     }
 
+    #[inline(never)]
     fn find(
         &self,
         token: Token,
@@ -258,6 +316,7 @@ impl Memtable {
         })
     }
 
+    #[inline]
     fn note(&mut self, record: &RecordRef<'_>) {
         self.max_timestamp = self.max_timestamp.max(record.timestamp);
         if record.expiry_ms != 0 {
@@ -278,7 +337,22 @@ impl Memtable {
         }
     }
 
+    #[inline(always)]
     fn overwrite(&mut self, spot: SlotPosition, address: ArenaOffset, record: &RecordRef<'_>) {
+        if entry::overwrite_same_size(self.arena.tail_mut(address), record, self.base) {
+            self.note(record);
+        } else {
+            self.overwrite_resized(spot, address, record);
+        }
+    }
+
+    #[inline(never)]
+    fn overwrite_resized(
+        &mut self,
+        spot: SlotPosition,
+        address: ArenaOffset,
+        record: &RecordRef<'_>,
+    ) {
         let header = entry::header(record, self.base);
         let value_len = record.value.whole().map_or(entry::NUMBER_SIZE, <[u8]>::len);
         let needed = header.bytes().len() + record.key.len() + value_len;

@@ -5,11 +5,17 @@
 //! exact again, by replay on top of the state that the manifest stored at the last flush. Dropping
 //! a partition increments its generation and clears `seen`.
 //!
-//! On the write path, called by the log's sink: marking a dot in order allocates nothing. The copy
-//! in a sealed memtable shares every set until it is next modified.
+//! On the write path, called by the log's sink: marking a dot in order changes one cache line
+//! (`last_dots.rs`) and allocates nothing. The copy in a sealed memtable shares every set until it
+//! is next modified.
 
+mod last_dots;
+
+use std::cell::{Ref, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+
+use last_dots::{LastDots, LastDotsTable};
 
 use crate::log::{Control, ReplayItem};
 use crate::model::causality::KeyState;
@@ -29,8 +35,11 @@ pub(crate) struct Replicas {
     /// Partition bits after `splits` splits.
     bits: u32,
     splits: u32,
-    /// Indexed by partition.
-    entries: Vec<Replica>,
+    /// Indexed by partition. A set may lag behind `last_dots`: read it through [`Replicas::of`].
+    entries: Vec<RefCell<Replica>>,
+    last_dots: LastDotsTable,
+    /// Whether any partition has another generation than the first.
+    has_dropped: bool,
     /// Shared by all partitions without writes since [`Replicas::void`].
     untouched: Rc<SeenSet>,
 }
@@ -46,7 +55,14 @@ impl Replicas {
                 *entry = replica.clone();
             }
         }
-        Replicas { bits, splits: layout.splits, entries, untouched: Rc::default() }
+        Replicas {
+            bits,
+            splits: layout.splits,
+            has_dropped: entries.iter().any(|entry| entry.incarnation != FIRST_INCARNATION),
+            entries: entries.into_iter().map(RefCell::new).collect(),
+            last_dots: LastDotsTable::new(bits),
+            untouched: Rc::default(),
+        }
     }
 
     /// The partition of a token.
@@ -66,22 +82,43 @@ impl Replicas {
     }
 
     /// The state of a partition of the ring.
-    #[inline]
-    pub(crate) fn of(&self, partition: PartitionId) -> &Replica {
-        &self.entries[partition.0 as usize]
+    pub(crate) fn of(&self, partition: PartitionId) -> Ref<'_, Replica> {
+        self.update_set(partition);
+        self.entries[partition.0 as usize].borrow()
+    }
+
+    /// Writes the partition's last dots to its set. No reader can hold a set that lags: marking a dot requires
+    /// `&mut self`, and the first reader after that updates the set.
+    fn update_set(&self, partition: PartitionId) {
+        if let Some(line) = self.last_dots.get(partition).filter(|line| line.is_ahead()) {
+            line.write_to(Rc::make_mut(&mut self.entries[partition.0 as usize].borrow_mut().seen));
+        }
+    }
+
+    /// Changes the partition's set in another way than by a dot in order.
+    fn change_set(&mut self, partition: PartitionId, change: impl FnOnce(&mut SeenSet)) {
+        self.update_set(partition);
+        let set = Rc::make_mut(&mut self.entries[partition.0 as usize].get_mut().seen);
+        change(set);
+        if let Some(line) = self.last_dots.get_mut(partition) {
+            line.reload(set);
+        }
     }
 
     /// The state of a partition of a ring of `2^bits`, which may include splits that are not
     /// visible here yet: each half begins with the state of the whole.
     #[inline]
-    pub(crate) fn of_part(&self, partition: PartitionId, bits: u32) -> &Replica {
+    pub(crate) fn of_part(&self, partition: PartitionId, bits: u32) -> Ref<'_, Replica> {
         self.of(partition.whole(bits - self.bits))
     }
 
     /// The generation of the token's partition.
     #[inline]
     pub(crate) fn incarnation(&self, token: Token) -> u32 {
-        self.of(self.partition(token)).incarnation
+        if !self.has_dropped {
+            return FIRST_INCARNATION;
+        }
+        self.entries[self.partition(token).0 as usize].borrow().incarnation
     }
 
     /// Whether the record belongs to the current generation of its partition.
@@ -90,37 +127,75 @@ impl Replicas {
         record.incarnation >= self.incarnation(record.token)
     }
 
-    /// Prefetches the state of the token's partition.
+    /// Prefetches what a write needs of the token's partition.
     #[inline]
     pub(crate) fn prefetch(&self, token: Token) {
-        prefetch::value(self.of(self.partition(token)));
+        let partition = self.partition(token);
+        if let Some(line) = self.last_dots.get(partition) {
+            prefetch::value(line);
+        }
+        if self.has_dropped {
+            self.prefetch_entry(token);
+        }
     }
 
-    /// Prefetches the partition's set of writes. Waits for the state unless it was prefetched.
+    /// Prefetches the partition's generation, and the address of its set.
     #[inline]
-    pub(crate) fn prefetch_seen(&self, token: Token) {
-        prefetch::shared(&self.of(self.partition(token)).seen);
+    pub(crate) fn prefetch_entry(&self, token: Token) {
+        prefetch::value(&self.entries[self.partition(token).0 as usize]);
+    }
+
+    /// Prefetches the partition's set. Waits for its address unless that was prefetched.
+    #[inline]
+    pub(crate) fn prefetch_set(&self, token: Token) {
+        prefetch::shared(&self.entries[self.partition(token).0 as usize].borrow().seen);
     }
 
     /// Prefetches what the set has of each origin. Waits for the set unless it was prefetched.
     #[inline]
     pub(crate) fn prefetch_origins(&self, token: Token) {
-        self.of(self.partition(token)).seen.prefetch();
+        self.entries[self.partition(token).0 as usize].borrow().seen.prefetch();
     }
 
-    /// Marks the writes in a record as seen.
+    /// Whether the token's partition has seen this write.
     #[inline]
-    pub(crate) fn mark(&mut self, record: &RecordRef<'_>) {
-        let partition = self.partition(record.token);
-        let seen = Rc::make_mut(&mut self.entries[partition.0 as usize].seen);
-        seen.see(record.dot, record.timestamp);
+    pub(crate) fn has_seen(&self, token: Token, dot: Dot) -> bool {
+        let partition = self.partition(token);
+        let known = self.last_dots.get(partition).and_then(|line| line.contains(dot));
+        known.unwrap_or_else(|| self.of(partition).seen.contains(dot))
+    }
+
+    /// Marks the writes in a record of this partition as seen.
+    #[inline]
+    pub(crate) fn mark(&mut self, partition: PartitionId, record: &RecordRef<'_>) {
+        self.see(partition, record.dot, record.timestamp);
         if record.kind == Kind::Siblings {
-            // Each dot belongs to one key, so the siblings in its state have been merged.
-            if let Ok(state) = KeyState::of_record(record) {
-                for sibling in state.siblings() {
-                    seen.see(sibling.dot, sibling.timestamp);
-                }
+            self.mark_siblings(partition, record);
+        }
+    }
+
+    /// Each dot belongs to one key, so the siblings in its state have been merged.
+    fn mark_siblings(&mut self, partition: PartitionId, record: &RecordRef<'_>) {
+        if let Ok(state) = KeyState::of_record(record) {
+            for sibling in state.siblings() {
+                self.see(partition, sibling.dot, sibling.timestamp);
             }
+        }
+    }
+
+    #[inline]
+    fn see(&mut self, partition: PartitionId, dot: Dot, stamp: Timestamp) {
+        if !self.last_dots.get_mut(partition).is_some_and(|line| line.advance(dot, stamp)) {
+            self.see_in_set(partition, dot, stamp);
+        }
+    }
+
+    #[inline(never)]
+    fn see_in_set(&mut self, partition: PartitionId, dot: Dot, stamp: Timestamp) {
+        self.update_set(partition);
+        let set = Rc::make_mut(&mut self.entries[partition.0 as usize].get_mut().seen);
+        if set.see(dot, stamp) {
+            self.last_dots.get_or_insert(partition).load(dot.origin, set);
         }
     }
 
@@ -129,10 +204,10 @@ impl Replicas {
     pub(crate) fn control(&mut self, control: &Control<'_>) -> Option<(PartitionId, u32)> {
         match *control {
             Control::Seen { partition, incarnation, seen } => {
-                let entry = self.entries.get_mut(partition.0 as usize)?;
+                let entry = self.entries.get_mut(partition.0 as usize)?.get_mut();
                 match SeenSet::decode(seen) {
                     Ok(seen) if entry.incarnation == incarnation => {
-                        Rc::make_mut(&mut entry.seen).union(&seen);
+                        self.change_set(partition, |set| set.union(&seen));
                     }
                     Ok(_) => {}
                     // The checksum was valid, so this is a bug elsewhere; missing dots are safe.
@@ -141,17 +216,23 @@ impl Replicas {
                 None
             }
             Control::DropPartition { partition, incarnation } => {
-                let entry = self.entries.get_mut(partition.0 as usize)?;
+                let entry = self.entries.get_mut(partition.0 as usize)?.get_mut();
                 if entry.incarnation > incarnation {
                     return None;
                 }
                 *entry = Replica { incarnation: incarnation.checked_add(1)?, ..Replica::default() };
+                self.has_dropped = true;
+                if let Some(line) = self.last_dots.get_mut(partition) {
+                    *line = LastDots::default();
+                }
                 Some((partition, incarnation))
             }
             Control::Split => {
                 if self.bits < PARTITION_BITS_MAX {
+                    self.partitions().for_each(|partition| self.update_set(partition));
                     self.entries = twice(&self.entries);
                     (self.bits, self.splits) = (self.bits + 1, self.splits + 1);
+                    self.last_dots = LastDotsTable::new(self.bits);
                 }
                 None
             }
@@ -165,11 +246,13 @@ impl Replicas {
         let mut untouched = SeenSet::new();
         untouched.void_up_to(origin, sequence, stamp);
         self.untouched = Rc::new(untouched);
-        for entry in &mut self.entries {
+        for partition in self.partitions() {
+            self.update_set(partition);
+            let entry = self.entries[partition.0 as usize].get_mut();
             if entry.seen.is_empty() {
                 entry.seen = Rc::clone(&self.untouched);
             } else if entry.seen.of(origin).base() < sequence {
-                Rc::make_mut(&mut entry.seen).void_up_to(origin, sequence, stamp);
+                self.change_set(partition, |set| set.void_up_to(origin, sequence, stamp));
             }
         }
     }
@@ -188,15 +271,16 @@ impl Replicas {
         known: Option<&BTreeMap<PartitionId, Replica>>,
     ) -> Vec<(PartitionId, Replica)> {
         let nothing = Replica::default();
-        let is_changed = |(partition, entry): &(PartitionId, &Replica)| {
+        let is_changed = |(partition, entry): &(PartitionId, Ref<'_, Replica>)| {
             let before = known.and_then(|known| known.get(partition)).unwrap_or(&nothing);
             let is_same = Rc::ptr_eq(&entry.seen, &before.seen)
                 || (Rc::ptr_eq(&entry.seen, &self.untouched) && before.seen.is_empty())
                 || entry.seen == before.seen;
             entry.incarnation != before.incarnation || !is_same
         };
-        let entries = self.partitions().zip(&self.entries).filter(is_changed);
-        entries.map(|(partition, entry)| (partition, entry.clone())).collect()
+        let entries = self.partitions().map(|partition| (partition, self.of(partition)));
+        let changed = entries.filter(is_changed);
+        changed.map(|(partition, entry)| (partition, Replica::clone(&entry))).collect()
     }
 }
 
@@ -218,3 +302,6 @@ pub(crate) fn set_of(dots: impl IntoIterator<Item = (Dot, Timestamp)>) -> SeenSe
 pub(crate) fn twice<T: Clone>(whole: &[T]) -> Vec<T> {
     whole.iter().flat_map(|item| [item.clone(), item.clone()]).collect()
 }
+
+#[cfg(test)]
+mod tests;

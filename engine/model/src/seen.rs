@@ -323,6 +323,21 @@ impl SeenSet {
         true
     }
 
+    /// Adds all dots of an origin from its last one up to `last`, whose timestamp is `stamp`. Does nothing if the set
+    /// contains no dot of the origin.
+    #[doc(hidden)]
+    pub fn extend_last_run(&mut self, last: Dot, stamp: Timestamp) {
+        let Ok(at) = self.position_of(last.origin) else { return };
+        let seen = &mut self.origins[at].1;
+        if !(1..last.sequence).contains(&seen.last()) {
+            return;
+        }
+        match seen.above.last_entry() {
+            Some(mut run) => *run.get_mut() = Run { last: last.sequence, stamp },
+            None => (seen.base, seen.base_stamp) = (last.sequence, stamp),
+        }
+    }
+
     /// Prefetches the first three origins: the usual number of replicas.
     #[doc(hidden)]
     #[inline]

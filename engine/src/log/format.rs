@@ -17,6 +17,7 @@ use crate::model::limits::KEY_SIZE_MAX;
 use crate::model::{
     Dot, Kind, NamespaceId, OriginId, PartitionId, RecordRef, Timestamp, Token, Value,
 };
+use crate::prefetch;
 
 /// Version of the format, in every segment header.
 pub const VERSION: u32 = 1;
@@ -37,6 +38,9 @@ pub const BATCH_ALIGNMENT_MIN: usize = 512;
 /// Maximum size of a batch in bytes: one record of the largest size that the engine logs, with some
 /// margin. A greater length in a header means corruption.
 pub const BATCH_SIZE_CEILING: usize = 64 << 20;
+
+/// How far [`Records::peek_tokens`] prefetches ahead, in bytes.
+const PEEK_AHEAD_SIZE: usize = 2048;
 
 const KIND_CEILING: u8 = 0x81;
 const KIND_DROP_PARTITION: u8 = 0x82;
@@ -418,7 +422,7 @@ pub fn encode_control(buf: &mut AlignedBuf, salt: u64, lsn: Lsn, control: Contro
     encode_parts(buf, salt, lsn, &header, &[], value);
 }
 
-#[inline]
+#[inline(always)]
 fn encode_parts(
     buf: &mut AlignedBuf,
     salt: u64,
@@ -437,8 +441,14 @@ fn encode_parts(
     // One pass over bytes that have just been copied and are in the nearest cache.
     let checksum = salted(salt, lsn.0, &buf[start + 4..]);
     buf[start..start + 4].copy_from_slice(&checksum.to_le_bytes());
-    let padding = buf.len().next_multiple_of(RECORD_ALIGNMENT) - buf.len();
-    buf.extend_from_slice(&[0; RECORD_ALIGNMENT][..padding]);
+    let end = buf.len().next_multiple_of(RECORD_ALIGNMENT);
+    if buf.capacity() - buf.len() >= RECORD_ALIGNMENT {
+        // One store, where padding of a variable length would be a call.
+        buf.extend_from_slice(&[0; RECORD_ALIGNMENT]);
+        buf.truncate(end);
+    } else {
+        buf.resize(end);
+    }
 }
 
 /// Iterates over the records of a batch. Ends after the first [`Invalid`].
@@ -464,7 +474,25 @@ impl<'a> Records<'a> {
         Records { rest: bytes, next: first.0, salt: None }
     }
 
+    /// Reads the tokens of the next records into `tokens`, without advancing, and returns those that were read. The token
+    /// of a control record means nothing.
     #[inline]
+    pub(super) fn peek_tokens<'t>(&self, tokens: &'t mut [Token]) -> &'t [Token] {
+        let (mut rest, mut count) = (self.rest, 0);
+        while count < tokens.len()
+            && let Some(bytes) = rest.first_chunk::<RECORD_HEADER_SIZE>()
+        {
+            let header: RecordHeader = bytemuck::pod_read_unaligned(bytes);
+            let size = record_size(header.key_size.into(), header.value_size as usize);
+            // Each header gives the address of the next, and the buffer has gone cold during the sync.
+            rest.get(PEEK_AHEAD_SIZE..).into_iter().for_each(prefetch::record);
+            tokens[count] = Token(header.token);
+            (rest, count) = (rest.get(size..).unwrap_or_default(), count + 1);
+        }
+        &tokens[..count]
+    }
+
+    #[inline(always)]
     fn take(&mut self) -> Result<(Lsn, ReplayItem<'a>), Invalid> {
         let cut_off = Invalid("truncated record");
         let lsn = Lsn(self.next);
@@ -508,7 +536,7 @@ impl RecordHeader {
     }
 
     /// The item that header, key and value describe.
-    #[inline]
+    #[inline(always)]
     pub(super) fn item<'a>(
         &self,
         key: &'a [u8],
@@ -530,26 +558,31 @@ impl RecordHeader {
                 value,
             }));
         }
+        self.control(key, value).map(ReplayItem::Control)
+    }
+
+    #[cold]
+    fn control<'a>(self, key: &[u8], value: Value<'a>) -> Result<Control<'a>, Invalid> {
         if !key.is_empty() || (!value.is_empty() && self.kind != KIND_SEEN) || self.reserved != 0 {
             return Err(Invalid("invalid control record fields"));
         }
         let partition = || u32::try_from(self.token).map(PartitionId);
         match self.kind {
-            KIND_CEILING => Ok(ReplayItem::Control(Control::Ceiling {
+            KIND_CEILING => Ok(Control::Ceiling {
                 timestamp: Timestamp(self.timestamp),
                 sequence: self.sequence,
-            })),
-            KIND_DROP_PARTITION => Ok(ReplayItem::Control(Control::DropPartition {
+            }),
+            KIND_DROP_PARTITION => Ok(Control::DropPartition {
                 partition: partition().map_err(|_| Invalid("invalid partition number"))?,
                 incarnation: self.incarnation,
-            })),
-            KIND_SEEN => Ok(ReplayItem::Control(Control::Seen {
+            }),
+            KIND_SEEN => Ok(Control::Seen {
                 partition: partition().map_err(|_| Invalid("invalid partition number"))?,
                 incarnation: self.incarnation,
                 seen: value.whole().ok_or(Invalid("invalid control record fields"))?,
-            })),
-            KIND_SPLIT => Ok(ReplayItem::Control(Control::Split)),
-            KIND_CLOSE => Ok(ReplayItem::Control(Control::Close)),
+            }),
+            KIND_SPLIT => Ok(Control::Split),
+            KIND_CLOSE => Ok(Control::Close),
             _ => Err(Invalid("unknown record kind")),
         }
     }
@@ -558,7 +591,7 @@ impl RecordHeader {
 impl<'a> Iterator for Records<'a> {
     type Item = Result<(Lsn, ReplayItem<'a>), Invalid>;
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         if self.rest.is_empty() {
             return None;

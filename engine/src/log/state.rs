@@ -9,14 +9,14 @@ use std::path::PathBuf;
 use std::task::Waker;
 
 use super::Lsn;
-use super::format::{BATCH_HEADER_SIZE, Control, encode_control};
+use super::format::{BATCH_HEADER_SIZE, Control, Records, encode_control};
 use super::large::Large;
 use super::segments::{Segment, SegmentMaker};
-use super::writer::{LogStats, Sink};
+use super::writer::{LogStats, Prefetcher, Sink};
 use crate::buffer::AlignedBuf;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::model::Kind;
+use crate::model::{Kind, Token};
 use crate::options::LogOptions;
 use crate::runtime::Runtime;
 
@@ -35,6 +35,7 @@ pub(super) struct Shared<D: Disk, R: Runtime> {
     pub(super) pending: Cell<usize>,
     pub(super) state: RefCell<State<D::File>>,
     pub(super) sink: RefCell<Sink>,
+    pub(super) prefetcher: RefCell<Option<Prefetcher>>,
 }
 
 /// Records that are written together.
@@ -141,6 +142,9 @@ const ROOM_KEPT: u64 = 64 << 10;
 /// The part of [`ROOM_KEPT`] that control records may not use either.
 pub(super) const ROOM_KEPT_URGENT: u64 = 16 << 10;
 
+/// Records whose memory is prefetched together: more than a core has misses in flight, and few enough for its first cache.
+const SHOWN_GROUP_LEN: usize = 32;
+
 /// Priority of an append. On a full disk the higher ones may use more of the last segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Urgency {
@@ -164,7 +168,7 @@ fn buffer(batch_size: usize) -> AlignedBuf {
 }
 
 impl<D: Disk, R: Runtime> Shared<D, R> {
-    #[inline]
+    #[inline(always)]
     pub(super) fn append_with(
         &self,
         size: usize,
@@ -227,6 +231,29 @@ impl<D: Disk, R: Runtime> Shared<D, R> {
             return Err(Error::Busy { what: "the commit log's write queue is full" });
         }
         Ok(pending)
+    }
+
+    /// Passes the records of a durable batch to the sink. Each group of them is announced to the prefetcher first, so that
+    /// their cache misses overlap.
+    pub(super) fn show(&self, mut records: Records<'_>) {
+        let (mut sink, prefetcher) = (self.sink.borrow_mut(), self.prefetcher.borrow());
+        let mut tokens = [Token::MIN; SHOWN_GROUP_LEN];
+        loop {
+            let group = records.peek_tokens(&mut tokens);
+            match (group, &*prefetcher) {
+                ([], _) => return,
+                // A single record has nothing to overlap with.
+                ([_], _) | (_, None) => {}
+                (_, Some(prefetch)) => prefetch(group),
+            }
+            for _ in group {
+                let Some(Ok((lsn, item))) = records.next() else {
+                    unreachable!("the log encoded it")
+                };
+                self.visible.set(lsn.0);
+                sink(lsn, &item);
+            }
+        }
     }
 
     /// Size of a pooled buffer.

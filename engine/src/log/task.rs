@@ -375,12 +375,7 @@ impl<D: Disk, R: Runtime> Writer<D, R> {
             sink(Lsn(batch.first), &item.expect("the log made it"));
         } else if self.window_nanos.is_none() {
             let records = &batch.buf[BATCH_HEADER_SIZE..BATCH_HEADER_SIZE + records_size];
-            let mut sink = self.shared.sink.borrow_mut();
-            for item in Records::trusted(records, Lsn(batch.first)) {
-                let (lsn, item) = item.expect("the log encoded it");
-                self.shared.visible.set(lsn.0);
-                sink(lsn, &item);
-            }
+            self.shared.show(Records::trusted(records, Lsn(batch.first)));
         }
         self.shared.visible.set(self.shared.visible.get().max(batch.last()));
         self.shared.wake_waiters(batch.last());

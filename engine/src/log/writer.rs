@@ -27,13 +27,16 @@ use super::{Lsn, prepare, task};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::limits::KEY_SIZE_MAX;
-use crate::model::{Kind, RecordRef};
+use crate::model::{Kind, RecordRef, Token};
 use crate::options::{Durability, LogOptions};
 use crate::runtime::{Class, Runtime, named};
 
 /// Called once for each record, including control records, in order, when it may become visible.
 /// Must not append.
 pub type Sink = Box<dyn FnMut(Lsn, &ReplayItem<'_>)>;
+
+/// Called with the tokens of the records that the sink will receive next. Must not append.
+pub(super) type Prefetcher = Box<dyn Fn(&[Token])>;
 
 /// Maximum size of a record, so that a batch of one always fits [`BATCH_SIZE_CEILING`].
 const RECORD_SIZE_MAX: usize = BATCH_SIZE_CEILING / 2;
@@ -183,6 +186,7 @@ impl<D: Disk, R: Runtime> CommitLog<D, R> {
             pending: Cell::new(0),
             state: RefCell::new(state),
             sink: RefCell::new(sink),
+            prefetcher: RefCell::new(None),
         });
         runtime.spawn(
             Class::Foreground,
@@ -193,6 +197,11 @@ impl<D: Disk, R: Runtime> CommitLog<D, R> {
             named(&runtime, "log segments", prepare::prepare(Rc::clone(&shared))),
         );
         Ok(CommitLog { _owner: Rc::new(Owner(Rc::clone(&shared))), shared })
+    }
+
+    /// In `Sync` mode, has `prefetch` called with the tokens of each group of records before the sink receives them.
+    pub(crate) fn set_prefetcher(&self, prefetch: impl Fn(&[Token]) + 'static) {
+        self.shared.prefetcher.replace(Some(Box::new(prefetch)));
     }
 
     /// Appends a record to the open batch and returns its number. Costs a copy and a checksum; a

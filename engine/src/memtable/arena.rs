@@ -46,6 +46,7 @@ impl Arena {
     }
 
     /// Bytes allocated, used or not, with the chunks' own headers.
+    #[inline]
     pub(super) fn bytes(&self) -> usize {
         self.allocated
             + self.chunks.capacity() * size_of::<Vec<u8>>()
@@ -53,6 +54,7 @@ impl Arena {
     }
 
     /// Whether fewer than one in sixteen of all chunk numbers are left.
+    #[inline]
     pub(super) fn is_nearly_exhausted(&self) -> bool {
         let most = 1usize << (32 - self.offset_bits);
         self.chunks.len() >= most - most / 16
@@ -112,6 +114,7 @@ impl Arena {
         self.chunks.len() - 1
     }
 
+    #[inline]
     fn locate(&self, address: ArenaOffset) -> (usize, usize) {
         debug_assert_ne!(address, ArenaOffset::NONE);
         let number = (address.0 - 1) as usize;
@@ -126,6 +129,7 @@ impl Arena {
     }
 
     /// The same, mutable.
+    #[inline]
     pub(super) fn tail_mut(&mut self, address: ArenaOffset) -> &mut [u8] {
         let (chunk, offset) = self.locate(address);
         &mut self.chunks[chunk][offset..]

@@ -40,6 +40,7 @@ impl Directory {
         Directory { firsts: vec![0], leaves: vec![leaf], below, bits, leaf_bytes }
     }
 
+    #[inline]
     pub(super) fn bytes(&self) -> usize {
         self.leaf_bytes
             + self.firsts.capacity() * size_of::<u64>()
@@ -47,6 +48,7 @@ impl Directory {
             + self.below.capacity() * size_of::<u32>()
     }
 
+    #[inline]
     pub(super) fn leaves(&self) -> &[Leaf] {
         &self.leaves
     }
@@ -69,10 +71,42 @@ impl Directory {
     #[inline]
     fn leaves_of(&self, token: Token) -> Range<usize> {
         let last = self.leaf_of(token);
-        if last == 0 || self.firsts[last - 1] != token.0 {
+        if !self.is_divided(last, token) {
             return last..last + 1;
         }
         self.firsts[..last].partition_point(|first| *first < token.0)..last + 1
+    }
+
+    /// Whether leaves before `last`, the result of [`Directory::leaf_of`], may hold the token too.
+    #[inline]
+    pub(super) fn is_divided(&self, last: usize, token: Token) -> bool {
+        last > 0 && self.firsts[last - 1] == token.0
+    }
+
+    /// Position of an entry of this token (`Ok`), or the token's position in its last leaf (`Err`).
+    #[inline(always)]
+    pub(super) fn search_token(
+        &self,
+        token: Token,
+    ) -> Result<(SlotPosition, ArenaOffset), SlotPosition> {
+        let leaf = self.leaf_of(token);
+        let spot = SlotPosition { leaf, slot: self.leaves[leaf].seek(token) };
+        self.leaves[leaf].at(spot.slot, token).map(|address| (spot, address)).ok_or(spot)
+    }
+
+    /// The same, without a search if the slot `guess` contains the token.
+    #[inline(always)]
+    pub(super) fn find_token(
+        &self,
+        guess: Option<SlotPosition>,
+        token: Token,
+    ) -> Result<(SlotPosition, ArenaOffset), SlotPosition> {
+        let check =
+            |spot: SlotPosition| Some((spot, self.leaves.get(spot.leaf)?.at(spot.slot, token)?));
+        match guess.and_then(check) {
+            Some(found) => Ok(found),
+            None => self.search_token(token),
+        }
     }
 
     /// Position of the entry of this token and key (`Ok`), or where to insert it (`Err`). `order`

@@ -78,8 +78,24 @@ impl Header {
 }
 
 /// The header of a record in a memtable whose timestamps are around `base`.
-#[inline]
 pub(super) fn header(record: &RecordRef<'_>, base: Timestamp) -> Header {
+    let words = header_words(record, base);
+    let mut header = Header { bytes: [0; 48], len: header_len(words[0]) };
+    for (bytes, word) in header.bytes.chunks_exact_mut(8).zip(words) {
+        bytes.copy_from_slice(&word.to_le_bytes());
+    }
+    header
+}
+
+/// Bytes of the header that begins with this word.
+#[inline]
+fn header_len(shape: u64) -> usize {
+    WORDS[small(cut(shape, 14, 2)) as usize] * 8
+}
+
+/// The words of a header; its layout determines how many of them are stored.
+#[inline(always)]
+fn header_words(record: &RecordRef<'_>, base: Timestamp) -> [u64; 6] {
     assert!((1..=KEY_SIZE_MAX).contains(&record.key.len()), "the shard refuses such keys");
     let is_shared = record.value.whole().is_none();
     let value_len = if is_shared { NUMBER_SIZE } else { record.value.len() };
@@ -102,7 +118,7 @@ pub(super) fn header(record: &RecordRef<'_>, base: Timestamp) -> Header {
         _ => SMALL,
     };
     let shape = (record.key.len() as u64 - 1) | (record.kind as u64) << 12 | layout << 14;
-    let words = if is_whole {
+    if is_whole {
         [
             if is_shared { shape | IS_SHARED } else { shape },
             value_len | namespace << 32,
@@ -121,12 +137,7 @@ pub(super) fn header(record: &RecordRef<'_>, base: Timestamp) -> Header {
             0,
             0,
         ]
-    };
-    let mut header = Header { bytes: [0; 48], len: WORDS[small(layout & 3) as usize] * 8 };
-    for (bytes, word) in header.bytes.chunks_exact_mut(8).zip(words) {
-        bytes.copy_from_slice(&word.to_le_bytes());
     }
-    header
 }
 
 #[inline]
@@ -165,7 +176,7 @@ pub(super) fn decode<'a>(
     if layout != SMALL {
         decode_more(&mut record, &mut value_len, bytes, layout);
     }
-    let start = WORDS[small(layout & 3) as usize] * 8;
+    let start = header_len(shape);
     let key_len = key_len(shape);
     let (key, value) = bytes[start..start + key_len + value_len].split_at(key_len);
     (record.key, record.value) = (key, Value::Whole(value));
@@ -188,6 +199,7 @@ pub(super) fn shared(bytes: &[u8]) -> Option<u32> {
     Some(number(&bytes[WORDS[small(WHOLE) as usize] * 8 + key_len(shape)..]))
 }
 
+#[inline]
 fn key_len(shape: u64) -> usize {
     small(cut(shape, 0, 12)) as usize + 1
 }
@@ -219,12 +231,44 @@ pub(super) fn room(bytes: &[u8]) -> usize {
     let (shape, fields) = (word(bytes, 0), word(bytes, 1));
     let layout = cut(shape, 14, 2);
     let value_len = small(cut(fields, 0, if layout == WHOLE { 32 } else { 16 })) as usize;
-    let end = WORDS[small(layout & 3) as usize] * 8 + key_len(shape) + value_len;
+    let end = header_len(shape) + key_len(shape) + value_len;
     if shape & HAS_ROOM == 0 {
         return Arena::rounded(end);
     }
     let note = bytes[end..].first_chunk().expect("the header says that it follows");
     u32::from_le_bytes(*note) as usize
+}
+
+/// Writes a record over the entry of its key at the front of `bytes`, if both have the same short layout and value size.
+/// The key and the size of the place then stay where they are. Returns whether it did.
+#[inline(always)]
+pub(super) fn overwrite_same_size(
+    bytes: &mut [u8],
+    record: &RecordRef<'_>,
+    base: Timestamp,
+) -> bool {
+    let Value::Whole(value) = record.value else { return false };
+    let (old_shape, old_fields) = (word(bytes, 0), word(bytes, 1));
+    let [shape, fields, third, fourth, ..] = header_words(record, base);
+    let layout = cut(shape, 14, 2);
+    if layout == WHOLE || layout != cut(old_shape, 14, 2) || cut(fields ^ old_fields, 0, 16) != 0 {
+        return false;
+    }
+    set_word(bytes, 0, shape | (old_shape & HAS_ROOM));
+    set_word(bytes, 1, fields);
+    if layout != SMALL {
+        set_word(bytes, 2, third);
+    }
+    if layout == LARGE {
+        set_word(bytes, 3, fourth);
+    }
+    bytes[header_len(shape) + record.key.len()..][..value.len()].copy_from_slice(value);
+    true
+}
+
+#[inline]
+fn set_word(bytes: &mut [u8], index: usize, word: u64) {
+    bytes[index * 8..][..8].copy_from_slice(&word.to_le_bytes());
 }
 
 /// Writes an entry over another whose place has `room` bytes; the caller has checked that it fits.
@@ -238,8 +282,7 @@ pub(super) fn overwrite(bytes: &mut [u8], room: usize, header: &Header, key: &[u
     // small for the note is lost: it is below two units.
     if let Some(note) = bytes[..room].get_mut(end..end + ROOM_SIZE) {
         note.copy_from_slice(&u32::try_from(room).expect("entries are below 4 GiB").to_le_bytes());
-        let shape = word(bytes, 0) | HAS_ROOM;
-        bytes[..8].copy_from_slice(&shape.to_le_bytes());
+        set_word(bytes, 0, word(bytes, 0) | HAS_ROOM);
     }
 }
 
@@ -290,6 +333,20 @@ mod tests {
             let room_before = bytes.len() + 9;
             let mut address = vec![0xee; room_before];
             overwrite(&mut address, room_before, &header, &key, &value);
+            prop_assert_eq!(decode(&address, record.token, Timestamp(base), &apart), record);
+            prop_assert_eq!(room(&address), room_before);
+            let other_value = vec![3; value.len()];
+            let other = RecordRef {
+                dot: Dot { origin: OriginId(ids[2] ^ 0x101), sequence: sequence ^ 1 },
+                expiry_ms: expiry_ms & !2,
+                value: Value::Whole(&other_value),
+                ..record
+            };
+            let is_written = overwrite_same_size(&mut address, &other, Timestamp(base));
+            let expected = if is_written { other } else { record };
+            prop_assert_eq!(decode(&address, record.token, Timestamp(base), &apart), expected);
+            let is_short = header.bytes().len() < 48;
+            prop_assert_eq!(overwrite_same_size(&mut address, &record, Timestamp(base)), is_short);
             prop_assert_eq!(decode(&address, record.token, Timestamp(base), &apart), record);
             prop_assert_eq!(room(&address), room_before);
             let (mut apart, pieces) = (apart, Pieces::new(vec![Piece::new(value.clone()); 2]));

@@ -50,6 +50,7 @@ impl SharedValues {
     }
 
     /// Bytes of the values, also of those shared with other owners.
+    #[inline]
     pub(super) fn bytes(&self) -> usize {
         self.allocated
             + self.values.capacity() * std::mem::size_of::<Option<Pieces>>()

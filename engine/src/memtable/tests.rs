@@ -239,3 +239,26 @@ fn equal_tokens_and_keys_stay_distinct_across_namespaces() {
     memtable.prefetch(Token(5));
     memtable.prefetch_entry(Token(5));
 }
+
+proptest! {
+    #[test]
+    fn outdated_positions_change_no_result(records in prop::collection::vec(records(), 0..300)) {
+        let (mut memtable, mut model) = (Memtable::new(1 << 20), Model::new());
+        let recent = RecentSlots::new();
+        // The inserts of a group move the slots that were found for it.
+        for group in records.chunks(16) {
+            for record in group {
+                memtable.prefetch_recent(&recent, record.token);
+            }
+            for record in group {
+                let inserted = memtable.insert_recent(&recent, &record.as_ref());
+                prop_assert_eq!(inserted, insert_model(&mut model, record));
+            }
+        }
+        check(&memtable, &model);
+        for ((token, namespace, key), record) in &model {
+            let found = memtable.get_recent(&recent, *token, *namespace, key);
+            prop_assert_eq!(found, Some(record.as_ref()));
+        }
+    }
+}

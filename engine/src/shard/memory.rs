@@ -6,6 +6,7 @@
 //! ones from newest to oldest. Records of a dropped partition generation are never found; the
 //! active memtable contains none.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
@@ -13,7 +14,7 @@ use super::notify::Notify;
 use super::progress::Changed;
 use super::touched::Touched;
 use crate::log::{Control, Lsn, ReplayItem};
-use crate::memtable::Memtable;
+use crate::memtable::{Memtable, RecentSlots};
 use crate::model::{NamespaceId, RecordRef, Timestamp, Token};
 use crate::replicas::{Replicas, is_shown};
 
@@ -30,6 +31,10 @@ pub(crate) struct Sealed {
 /// The active memtable and the sealed ones.
 pub(crate) struct Memory {
     active: Memtable,
+    /// Where prefetches found tokens in the active memtable.
+    recent: RecentSlots,
+    /// Calls of [`Memory::get`].
+    lookups: Cell<u64>,
     last: Lsn,
     /// Last record of the newest sealed memtable.
     sealed_last: Lsn,
@@ -40,6 +45,8 @@ pub(crate) struct Memory {
     epoch: u64,
     /// Oldest first.
     sealed: VecDeque<Rc<Sealed>>,
+    /// Bytes of the sealed memtables.
+    sealed_bytes: usize,
     /// Greatest timestamp in any sealed memtable.
     sealed_max: Timestamp,
     changed_partitions: Changed,
@@ -56,6 +63,8 @@ impl Memory {
         let touched = Touched::new(replicas.bits());
         Memory {
             active: Memtable::new(budget_bytes),
+            recent: RecentSlots::new(),
+            lookups: Cell::new(0),
             changed_partitions,
             touched,
             last: Lsn::default(),
@@ -64,6 +73,7 @@ impl Memory {
             budget_bytes,
             epoch: 0,
             sealed: VecDeque::new(),
+            sealed_bytes: 0,
             sealed_max: Timestamp::ZERO,
             changed: Rc::default(),
         }
@@ -78,33 +88,37 @@ impl Memory {
                 if !self.replicas.is_current(record) {
                     return;
                 }
-                self.replicas.mark(record);
                 let partition = self.replicas.partition(record.token);
+                self.replicas.mark(partition, record);
                 self.changed_partitions.note(partition);
                 self.touched.note(record.token, partition);
-                self.active.insert(record);
+                self.active.insert_recent(&self.recent, record);
                 if self.active.is_full() {
                     self.seal();
                 }
             }
             ReplayItem::Control(control) if is_shown(item) => {
                 self.last = lsn;
-                if let Control::Seen { partition, .. } | Control::DropPartition { partition, .. } =
-                    control
-                {
-                    self.changed_partitions.note(*partition);
-                }
-                if *control == Control::Split {
-                    self.changed_partitions.split();
-                    self.touched.split();
-                }
-                if let Some((partition, incarnation)) = self.replicas.control(control) {
-                    let bits = self.replicas.bits();
-                    self.active.remove_partition(partition, bits, incarnation);
-                    self.touched.note_whole(partition);
-                }
+                self.show_control(control);
             }
             ReplayItem::Control(_) => {}
+        }
+    }
+
+    #[cold]
+    fn show_control(&mut self, control: &Control<'_>) {
+        if let Control::Seen { partition, .. } | Control::DropPartition { partition, .. } = control
+        {
+            self.changed_partitions.note(*partition);
+        }
+        if *control == Control::Split {
+            self.changed_partitions.split();
+            self.touched.split();
+        }
+        if let Some((partition, incarnation)) = self.replicas.control(control) {
+            let bits = self.replicas.bits();
+            self.active.remove_partition(partition, bits, incarnation);
+            self.touched.note_whole(partition);
         }
     }
 
@@ -131,6 +145,7 @@ impl Memory {
         self.epoch += 1;
         self.sealed_max = self.sealed_max.max(memtable.max_timestamp());
         self.sealed_last = self.last;
+        self.sealed_bytes += memtable.bytes();
         let (last, replicas) = (self.last, self.replicas.clone());
         self.sealed.push_back(Rc::new(Sealed { memtable, last, replicas }));
         self.changed.notify();
@@ -155,6 +170,7 @@ impl Memory {
     }
 
     /// Tokens that were written and not yet taken.
+    #[inline]
     pub(crate) fn touched(&mut self) -> &mut Touched {
         &mut self.touched
     }
@@ -172,7 +188,9 @@ impl Memory {
     /// Removes the oldest sealed memtable, after its tables went live.
     pub(crate) fn remove_oldest_sealed(&mut self) {
         self.epoch += 1;
-        self.sealed.pop_front().expect("a flush ends with the memtable that it began with");
+        let oldest =
+            self.sealed.pop_front().expect("a flush ends with the memtable that it began with");
+        self.sealed_bytes -= oldest.memtable.bytes();
         self.sealed_max = self
             .sealed
             .iter()
@@ -193,10 +211,23 @@ impl Memory {
         namespace: NamespaceId,
         key: &[u8],
     ) -> Option<RecordRef<'_>> {
-        let mut best = self.active.get(token, namespace, key);
-        if self.sealed.is_empty() || best.is_some_and(|found| found.timestamp > self.sealed_max) {
-            return best;
+        self.lookups.set(self.lookups.get() + 1);
+        let found = self.active.get_recent(&self.recent, token, namespace, key);
+        if self.sealed.is_empty() || found.is_some_and(|found| found.timestamp > self.sealed_max) {
+            return found;
         }
+        self.get_sealed(found, token, namespace, key)
+    }
+
+    /// The newest of `best` and the key's records in the sealed memtables.
+    #[inline(never)]
+    fn get_sealed<'a>(
+        &'a self,
+        mut best: Option<RecordRef<'a>>,
+        token: Token,
+        namespace: NamespaceId,
+        key: &[u8],
+    ) -> Option<RecordRef<'a>> {
         for sealed in self.sealed.iter().rev() {
             if let Some(found) = sealed.memtable.get(token, namespace, key)
                 && self.replicas.is_current(&found)
@@ -206,6 +237,11 @@ impl Memory {
             }
         }
         best
+    }
+
+    #[inline]
+    pub(crate) fn lookups(&self) -> u64 {
+        self.lookups.get()
     }
 
     /// Prefetches the cache line where a key's search begins.
@@ -218,7 +254,18 @@ impl Memory {
     /// memtable has the token.
     #[inline]
     pub(crate) fn prefetch_entry(&self, token: Token) -> bool {
-        self.active.try_prefetch_entry(token)
+        self.active.prefetch_recent(&self.recent, token)
+    }
+
+    /// Prefetches what [`Memory::show`] needs for the records of a small group of tokens.
+    pub(crate) fn prefetch_inserts(&self, tokens: &[Token]) {
+        for token in tokens {
+            self.prefetch(*token);
+            self.replicas.prefetch(*token);
+        }
+        for token in tokens {
+            self.prefetch_entry(*token);
+        }
     }
 
     /// The memtables, newest first.
@@ -227,11 +274,13 @@ impl Memory {
     }
 
     /// Changes when the active memtable is sealed or a sealed one is removed.
+    #[inline]
     pub(crate) fn epoch(&self) -> u64 {
         self.epoch
     }
 
     /// Sealed memtables that wait for a flush.
+    #[inline]
     pub(crate) fn sealed_count(&self) -> usize {
         self.sealed.len()
     }
@@ -242,8 +291,9 @@ impl Memory {
     }
 
     /// Memory held, in bytes.
+    #[inline]
     pub(crate) fn bytes(&self) -> usize {
-        self.newest_first().map(Memtable::bytes).sum()
+        self.active.bytes() + self.sealed_bytes
     }
 
     /// Number of keys; a key counts once for each memtable that contains it.

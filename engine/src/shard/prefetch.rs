@@ -11,6 +11,7 @@ use smallvec::SmallVec;
 use super::Shard;
 use crate::disk::Disk;
 use crate::model::{NamespaceId, Token};
+use crate::options::Durability;
 use crate::prefetch;
 use crate::runtime::Runtime;
 use crate::sstable::Located;
@@ -35,22 +36,47 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         }
     }
 
-    /// Prefetches the memtable entries of keys that will be written, and the state of their partitions.
+    /// Prefetches what blind writes of these keys need in order to be appended. In `sync` mode that excludes their
+    /// memtable entries: those are needed after the sync, and the log has them prefetched then.
     pub fn prefetch_writes(&self, tokens: &[Token]) {
+        let (memory, versions) = (self.state.memory.borrow(), self.state.versions.borrow());
+        for group in tokens.chunks(GROUP_LEN) {
+            group.iter().for_each(|token| versions.prefetch(self.partition_of(*token)));
+            match self.state.options.log.durability {
+                Durability::Sync => {
+                    group.iter().for_each(|token| memory.replicas().prefetch(*token))
+                }
+                Durability::Periodic { .. } => memory.prefetch_inserts(group),
+            }
+        }
+    }
+
+    /// The same for writes that first read their keys and the seen-sets of their partitions.
+    #[doc(hidden)]
+    pub fn prefetch_updates(&self, tokens: &[Token]) {
         let (memory, versions) = (self.state.memory.borrow(), self.state.versions.borrow());
         let replicas = memory.replicas();
         for group in tokens.chunks(GROUP_LEN) {
             for token in group {
                 memory.prefetch(*token);
                 replicas.prefetch(*token);
+                replicas.prefetch_entry(*token);
                 versions.prefetch(self.partition_of(*token));
             }
             for token in group {
                 memory.prefetch_entry(*token);
-                replicas.prefetch_seen(*token);
+                replicas.prefetch_set(*token);
             }
             group.iter().for_each(|token| replicas.prefetch_origins(*token));
         }
+    }
+
+    /// Number of point reads so far, including those of writes.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn lookups(&self) -> u64 {
+        self.state.memory.borrow().lookups()
     }
 
     /// Follows each token into the newest table whose filter has it.

@@ -23,21 +23,25 @@ use crate::sstable::format::PartitionRun;
 #[derive(Debug, Default)]
 pub(crate) struct Changed {
     list: Vec<PartitionId>,
-    is_listed: Vec<bool>,
+    /// One bit for each partition.
+    is_listed: Vec<u64>,
+    bits: u32,
 }
 
 impl Changed {
     /// For a ring of `2^bits`.
     pub(crate) fn new(bits: u32) -> Changed {
-        Changed { list: Vec::new(), is_listed: vec![false; 1 << bits] }
+        Changed { list: Vec::new(), is_listed: vec![0; (1usize << bits).div_ceil(64)], bits }
     }
 
     #[inline]
     pub(crate) fn note(&mut self, partition: PartitionId) {
-        if let Some(is_listed) = self.is_listed.get_mut(partition.0 as usize)
-            && !*is_listed
+        let bit = 1 << (partition.0 % 64);
+        if partition.0 >> self.bits == 0
+            && let Some(word) = self.is_listed.get_mut(partition.0 as usize / 64)
+            && *word & bit == 0
         {
-            *is_listed = true;
+            *word |= bit;
             self.list.push(partition);
         }
     }
@@ -49,13 +53,13 @@ impl Changed {
     /// Replaces each partition by its two halves.
     pub(super) fn split(&mut self) {
         let progress = self.take();
-        self.is_listed = vec![false; self.is_listed.len() * 2];
+        *self = Changed::new(self.bits + 1);
         progress.into_iter().flat_map(|whole| whole.parts(1)).for_each(|part| self.note(part));
     }
 
     pub(super) fn take(&mut self) -> Vec<PartitionId> {
         for partition in &self.list {
-            self.is_listed[partition.0 as usize] = false;
+            self.is_listed[partition.0 as usize / 64] = 0;
         }
         std::mem::take(&mut self.list)
     }
@@ -86,7 +90,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     #[must_use]
     pub fn lost_after(&self) -> Option<Timestamp> {
         let mut gaps = self.state.gaps.borrow_mut();
-        let found = gaps.iter().rposition(|partition| self.has_gap(*partition));
+        let found = gaps.iter().rposition(|partition| self.is_gap_open(*partition));
         match found {
             // Called by each read: check this partition first next time.
             Some(found) => {
@@ -124,7 +128,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         gaps.sort_unstable();
         gaps.dedup();
         let open: Vec<PartitionId> =
-            gaps.iter().copied().filter(|partition| self.has_gap(*partition)).collect();
+            gaps.iter().copied().filter(|partition| self.is_gap_open(*partition)).collect();
         if !self.is_dropping() {
             gaps.clone_from(&open);
         }
@@ -141,6 +145,15 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// declared void: see [`Shard::declare_own_void`].
     #[must_use]
     pub fn has_gap(&self, partition: PartitionId) -> bool {
+        // Each linearizable request asks, and the list is normally empty.
+        if self.state.gaps.borrow().is_empty() {
+            debug_assert!(!self.is_gap_open(partition), "the list contains every open gap");
+            return false;
+        }
+        self.is_gap_open(partition)
+    }
+
+    fn is_gap_open(&self, partition: PartitionId) -> bool {
         !self.state.versions.borrow().is_forgotten(partition) && self.lacks_own_writes(partition)
     }
 

@@ -376,6 +376,8 @@ async fn prepare_with<D: Disk, R: Runtime>(
         Ok(log) => log,
         Err(error) => return spill.abandon(error).await,
     };
+    let prefetched = Rc::clone(&memory);
+    log.set_prefetcher(move |tokens| prefetched.borrow().prefetch_inserts(tokens));
     let versions = versions(&memory, &identity, &options, &found, floor, is_clean);
     let committed = match gave_up {
         None => spill.commit(&log, versions.ceiling()).await,

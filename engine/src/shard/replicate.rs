@@ -37,6 +37,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// # Errors
     /// `Invalid` (sizes, kind), `ClockSkew` (a timestamp too far ahead of the clock), `Full`,
     /// `Busy`, `Poisoned`. State: unchanged.
+    #[inline]
     pub fn merge_in(&self, record: &RecordRef<'_>, wall: WallMicros) -> Result<MergedIn> {
         if self.has_seen(record.token, record.dot) && !self.is_unknown(record.token) {
             return Ok(MergedIn::Duplicate);
@@ -49,6 +50,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     ///
     /// # Errors
     /// As [`Shard::merge_in`].
+    #[inline]
     pub fn merge_again(&self, record: &RecordRef<'_>, wall: WallMicros) -> Result<Lsn> {
         self.merge_as(record.kind, record, wall)
     }
@@ -59,16 +61,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// # Errors
     /// As [`Shard::merge_in`].
     pub fn merge_as(&self, kind: Kind, record: &RecordRef<'_>, wall: WallMicros) -> Result<Lsn> {
-        if record.kind == Kind::Siblings || record.dot.sequence == 0 {
-            return Err(Error::Invalid {
-                what: "expected the record of a single write".to_owned(),
-            });
-        }
-        if record.value.len() > limits::VALUE_SIZE_CEILING {
-            return Err(Error::Invalid {
-                what: format!("a value of {} bytes exceeds the maximum size", record.value.len()),
-            });
-        }
+        check_single_write(record)?;
         self.admit(record.key, record.value.len(), kind == Kind::Put)?;
         self.clock_observe(record.timestamp, wall)?;
         let incarnation = self.state.incarnation_of(record.token);
@@ -349,11 +342,10 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     }
 
     /// Whether this write has been merged into the token's partition here.
+    #[inline]
     #[must_use]
     pub fn has_seen(&self, token: Token, dot: Dot) -> bool {
-        let memory = self.state.memory.borrow();
-        let replicas = memory.replicas();
-        replicas.of(replicas.partition(token)).seen.contains(dot)
+        self.state.memory.borrow().replicas().has_seen(token, dot)
     }
 
     /// Marks the sequences of own writes that other replicas return as used.
@@ -379,4 +371,20 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         }
         self.merge_in_state(record).await
     }
+}
+
+/// Refuses a received record that is not a put or delete of a valid size.
+#[inline]
+fn check_single_write(record: &RecordRef<'_>) -> Result<()> {
+    #[cold]
+    fn too_large(size: usize) -> Error {
+        Error::Invalid { what: format!("a value of {size} bytes exceeds the maximum size") }
+    }
+    if record.kind == Kind::Siblings || record.dot.sequence == 0 {
+        return Err(Error::Invalid { what: "expected the record of a single write".to_owned() });
+    }
+    if record.value.len() > limits::VALUE_SIZE_CEILING {
+        return Err(too_large(record.value.len()));
+    }
+    Ok(())
 }

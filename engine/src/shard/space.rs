@@ -64,6 +64,7 @@ impl Thresholds {
     }
 
     /// Whether the memory of all shards fits on the disk in addition to the reserved space.
+    #[inline]
     fn takes_data(&self, free: u64, unflushed: u64) -> bool {
         self.refuse == 0
             || free >= self.refuse.saturating_add(unflushed.saturating_mul(self.shards))

@@ -323,29 +323,21 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     }
 
     /// Refuses an invalid write before anything is changed.
+    #[inline(always)]
     fn admit_mutation(&self, mutation: &Mutation<'_>) -> Result<()> {
         let size = mutation.value.map_or(0, |value| value.len());
         let size_max = self.state.options.value_size_max;
         if size > size_max {
-            return Err(Error::Invalid {
-                what: format!(
-                    "a value can have at most {size_max} bytes (`value-size-max`), but this one has {size}",
-                ),
-            });
+            return Err(value_too_large(size, size_max));
         }
         self.admit(mutation.key, size, mutation.value.is_some())
     }
 
     /// As [`Shard::admit_mutation`], for any record with a value of `size` bytes.
+    #[inline(always)]
     pub(super) fn admit(&self, key: &[u8], size: usize, is_put: bool) -> Result<()> {
         if key.is_empty() || key.len() > limits::KEY_SIZE_MAX {
-            return Err(Error::Invalid {
-                what: format!(
-                    "invalid key size: expected 1 to {} bytes, got {}",
-                    limits::KEY_SIZE_MAX,
-                    key.len()
-                ),
-            });
+            return Err(invalid_key_size(key.len()));
         }
         let memory = self.state.memory.borrow();
         let held = memory.bytes() + self.coming_bytes();
@@ -420,6 +412,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
 
     /// Assigns timestamp and dot to a new write; reserves a new ceiling in the log if necessary.
     /// The dot is used up by [`Shard::issue`], when the log has accepted the write.
+    #[inline(always)]
     fn stamp(&self, mutation: &Mutation<'_>, wall: WallMicros) -> Result<(Timestamp, Dot)> {
         self.state.handover.admit_version()?;
         let mut versions = self.state.versions.borrow_mut();
@@ -502,6 +495,21 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let after = (state.writes_of(key_token), state.dropped_at.get());
         Ok((before == after).then_some(current))
     }
+}
+
+#[cold]
+fn value_too_large(size: usize, size_max: usize) -> Error {
+    Error::Invalid {
+        what: format!(
+            "a value can have at most {size_max} bytes (`value-size-max`), but this one has {size}",
+        ),
+    }
+}
+
+#[cold]
+fn invalid_key_size(size: usize) -> Error {
+    let size_max = limits::KEY_SIZE_MAX;
+    Error::Invalid { what: format!("invalid key size: expected 1 to {size_max} bytes, got {size}") }
 }
 
 /// Whether a sibling was deleted after the client had read the version `read`. That leaves the greatest live version

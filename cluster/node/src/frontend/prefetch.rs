@@ -22,6 +22,9 @@ const KEYS_MAX: usize = 1024;
 pub(crate) struct PrefetchBatch {
     read: Vec<Token>,
     written: Vec<Token>,
+    /// The shard's count of lookups at which half of the last prefetched writes have read their keys. The bytes of a
+    /// request do not show whether its namespace reads before it writes, so the last batch decides for the next.
+    updates_from: u64,
 }
 
 impl PrefetchBatch {
@@ -77,9 +80,23 @@ impl PrefetchBatch {
         // A single request has nothing to overlap with.
         if self.len() > 1 {
             shard.prefetch(&self.read);
-            shard.prefetch_writes(&self.written);
+            self.fetch_written(shard);
         }
+        self.updates_from += self.read.len() as u64;
         self.read.clear();
         self.written.clear();
+    }
+
+    fn fetch_written<D: Disk, R: Runtime>(&mut self, shard: &Shard<D, R>) {
+        if self.written.is_empty() {
+            return;
+        }
+        let lookups = shard.lookups();
+        if lookups >= self.updates_from {
+            shard.prefetch_updates(&self.written);
+        } else {
+            shard.prefetch_writes(&self.written);
+        }
+        self.updates_from = lookups + self.written.len().div_ceil(2) as u64;
     }
 }

@@ -24,6 +24,7 @@ fn prefetching_changes_no_counter_and_no_result() {
 
     shard.prefetch(&tokens);
     shard.prefetch_writes(&tokens);
+    shard.prefetch_updates(&tokens);
 
     assert_eq!(counters(), before);
     for (number, key) in keys.iter().enumerate() {

@@ -1,0 +1,84 @@
+//! Compares the state of the partitions with plain seen-sets that receive every dot.
+
+use super::*;
+use crate::model::rng::Rng;
+
+const BITS: u32 = 1;
+
+fn assert_same(replicas: &Replicas, model: &[SeenSet], seed: u64) {
+    for (partition, set) in replicas.partitions().zip(model) {
+        assert_eq!(*replicas.of(partition).seen, *set, "seed {seed}");
+    }
+}
+
+#[test]
+fn sets_contain_exactly_the_marked_dots_whenever_they_are_read() {
+    for seed in 0..20 {
+        let mut rng = Rng::new(seed);
+        let mut below = |end: u32| u32::try_from(rng.next_u64() % u64::from(end)).unwrap();
+        let mut replicas = Replicas::new(BITS, &Layout::default());
+        let mut model = vec![SeenSet::new(); 1 << BITS];
+        let mut sealed = (replicas.clone(), model.clone());
+        // With more than three origins, they replace each other in a line.
+        let origins = 1 + below(5);
+        for step in 1..1000 {
+            let partition = PartitionId(below(1 << replicas.bits()));
+            let token = partition.range(replicas.bits()).first;
+            let set = &mut model[partition.0 as usize];
+            let (origin, stamp) = (OriginId(below(origins)), Timestamp(step));
+            // Mostly the next dot, otherwise one near it.
+            let distance = if below(8) == 0 { below(9) } else { 5 };
+            let sequence = (set.last(origin) + u64::from(distance)).saturating_sub(4);
+            let dot = Dot { origin, sequence };
+            assert_eq!(replicas.has_seen(token, dot), set.contains(dot), "seed {seed}");
+            let incarnation = replicas.incarnation(token);
+            match below(200) {
+                0 => {
+                    replicas.control(&Control::DropPartition { partition, incarnation });
+                    assert_eq!(replicas.incarnation(token), incarnation + 1);
+                    *set = SeenSet::new();
+                }
+                1 if model.len() < 8 => {
+                    replicas.control(&Control::Split);
+                    model = twice(&model);
+                }
+                2..4 => {
+                    replicas.void(origin, sequence, stamp);
+                    let lacking = model.iter_mut().filter(|set| set.of(origin).base() < sequence);
+                    lacking.for_each(|set| set.void_up_to(origin, sequence, stamp));
+                }
+                4..10 => {
+                    let (adopted, mut seen) = (set_of([(dot, stamp)]), Vec::new());
+                    adopted.encode(&mut seen);
+                    replicas.control(&Control::Seen { partition, incarnation, seen: &seen });
+                    model[partition.0 as usize].union(&adopted);
+                }
+                10..14 => {
+                    assert_same(&sealed.0, &sealed.1, seed);
+                    sealed = (replicas.clone(), model.clone());
+                }
+                14..18 => assert_same(&replicas, &model, seed),
+                _ => {
+                    replicas.see(partition, dot, stamp);
+                    model[partition.0 as usize].see(dot, stamp);
+                }
+            }
+        }
+        assert_same(&replicas, &model, seed);
+    }
+}
+
+#[test]
+fn dots_in_order_do_not_copy_a_shared_set() {
+    let mut replicas = Replicas::new(BITS, &Layout::default());
+    let dot = |origin, sequence| Dot { origin: OriginId(origin), sequence };
+    (1..=3).for_each(|origin| replicas.see(PartitionId(0), dot(origin, 7), Timestamp(1)));
+    let announced = Rc::clone(&replicas.of(PartitionId(0)).seen);
+    for origin in 1..=3 {
+        assert!(!replicas.has_seen(Token::MIN, dot(origin, 8)));
+        replicas.see(PartitionId(0), dot(origin, 8), Timestamp(2));
+    }
+    assert!(Rc::ptr_eq(&announced, &replicas.entries[0].borrow().seen));
+    assert_eq!(replicas.of(PartitionId(0)).seen.last(OriginId(3)), 8);
+    assert_eq!(announced.last(OriginId(3)), 7);
+}

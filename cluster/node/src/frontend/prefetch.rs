@@ -4,7 +4,7 @@
 //!
 //! Invariant: only a hint. Any bytes will do, and no request depends on it.
 
-use annulus_cluster::message::peek as peer;
+use annulus_cluster::message::{batch, peek as peer};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{NamespaceId, Token};
 use annulus_engine::runtime::Runtime;
@@ -52,8 +52,9 @@ impl PrefetchBatch {
     /// A message of another node.
     #[inline]
     pub(crate) fn peer(&mut self, message: &[u8]) {
-        if let Some((token, is_write)) = peer::token(message) {
-            self.add(token, is_write);
+        match peer::token(message) {
+            Some((token, is_write)) => self.add(token, is_write),
+            None => batch::peek_tokens(message, |token, is_write| self.add(token, is_write)),
         }
     }
 

@@ -6,7 +6,7 @@
 //! visible, no promise of this shard ("no own write at or below this timestamp is missing") covers
 //! its timestamp. If the log does not accept a void, it is retried later.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeSet, VecDeque};
 
 use super::{Shard, ShardState};
 use crate::disk::Disk;
@@ -17,6 +17,9 @@ use crate::model::{
 use crate::replicas::set_of;
 use crate::runtime::Runtime;
 use crate::{Error, Result};
+
+/// The list of versions gives back its memory beyond this many entries when it becomes empty.
+const CAPACITY_KEPT: usize = 4096;
 
 #[derive(Clone, Copy, Debug)]
 enum ReservationState {
@@ -31,7 +34,10 @@ enum ReservationState {
 /// The reserved versions of this shard that are undecided.
 #[derive(Debug, Default)]
 pub(crate) struct Reserved {
-    versions: BTreeMap<Timestamp, ReservationState>,
+    /// Sorted by timestamp, which is the order in which they are drawn.
+    versions: VecDeque<(Timestamp, ReservationState)>,
+    /// The versions whose void is not in the log yet.
+    late: BTreeSet<Timestamp>,
     /// Undecided versions at the time of a split, and the half that will not get them.
     elsewhere: Vec<(PartitionId, Timestamp, Dot)>,
 }
@@ -40,16 +46,45 @@ impl Reserved {
     /// The smallest timestamp of an undecided version.
     #[inline]
     pub(super) fn oldest(&mut self, visible: Lsn) -> Option<Timestamp> {
-        while let Some(first) = self.versions.first_entry()
-            && matches!(first.get(), ReservationState::Ends(lsn) if *lsn <= visible)
-        {
-            first.remove();
+        while let Some((stamp, state)) = self.versions.front() {
+            if !matches!(state, ReservationState::Ends(lsn) if *lsn <= visible) {
+                return Some(*stamp);
+            }
+            self.versions.pop_front();
         }
-        self.versions.first_key_value().map(|(stamp, _)| *stamp)
+        if self.versions.capacity() > CAPACITY_KEPT {
+            self.versions.shrink_to(CAPACITY_KEPT);
+        }
+        None
     }
 
-    fn end(&mut self, stamp: Timestamp, fate: ReservationState) {
-        self.versions.insert(stamp, fate);
+    fn set(&mut self, stamp: Timestamp, state: ReservationState) {
+        if matches!(state, ReservationState::Void(..)) {
+            self.late.insert(stamp);
+        } else if !self.late.is_empty() {
+            self.late.remove(&stamp);
+        }
+        if self.versions.back().is_none_or(|(last, _)| *last < stamp) {
+            return self.versions.push_back((stamp, state));
+        }
+        match self.position(stamp) {
+            Ok(at) => self.versions[at].1 = state,
+            // It was drawn before the shard was reopened.
+            Err(at) => self.versions.insert(at, (stamp, state)),
+        }
+    }
+
+    fn position(&self, stamp: Timestamp) -> std::result::Result<usize, usize> {
+        self.versions.binary_search_by_key(&stamp, |(stamp, _)| *stamp)
+    }
+
+    /// The oldest version whose void is not in the log yet.
+    fn first_late(&self) -> Option<(Timestamp, Token, Dot)> {
+        let stamp = *self.late.first()?;
+        match self.position(stamp).map(|at| self.versions[at].1) {
+            Ok(ReservationState::Void(token, dot)) => Some((stamp, token, dot)),
+            _ => unreachable!("a version is late only while it is to be voided"),
+        }
     }
 
     /// Splits each partition, on a ring that has `2^bits` afterwards: an undecided version belongs
@@ -101,7 +136,10 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         versions.issue(partition, sequence);
         drop(versions);
         let dot = Dot { origin: self.state.identity.node, sequence };
-        self.state.reserved.borrow_mut().end(stamp, ReservationState::Open(token, dot));
+        let mut reserved = self.state.reserved.borrow_mut();
+        // Removing the versions that have ended keeps the searches short.
+        reserved.oldest(self.state.log.visible());
+        reserved.set(stamp, ReservationState::Open(token, dot));
         Ok((stamp, dot))
     }
 
@@ -124,33 +162,27 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         wall: WallMicros,
     ) -> Result<Lsn> {
         let lsn = self.merge_as(kind, record, wall)?;
-        self.state.reserved.borrow_mut().end(record.timestamp, ReservationState::Ends(lsn));
+        self.state.reserved.borrow_mut().set(record.timestamp, ReservationState::Ends(lsn));
         Ok(lsn)
     }
 
     /// Declares that no write has this version: immediately, or as soon as the log accepts it.
     pub fn void_reserved(&self, token: Token, (stamp, dot): (Timestamp, Dot)) {
-        self.state.reserved.borrow_mut().end(stamp, ReservationState::Void(token, dot));
+        self.state.reserved.borrow_mut().set(stamp, ReservationState::Void(token, dot));
         self.void_late();
     }
 
     pub(super) fn void_late(&self) {
-        let (elsewhere, late): (Vec<_>, Vec<(Timestamp, Token, Dot)>) = {
-            let reserved = self.state.reserved.borrow();
-            let late = reserved.versions.iter().filter_map(|(stamp, fate)| match fate {
-                ReservationState::Void(token, dot) => Some((*stamp, *token, *dot)),
-                ReservationState::Open(..) | ReservationState::Ends(_) => None,
-            });
-            (reserved.elsewhere.clone(), late.collect())
-        };
-        for (partition, stamp, dot) in elsewhere {
+        let elsewhere = || self.state.reserved.borrow().elsewhere.first().copied();
+        while let Some((partition, stamp, dot)) = elsewhere() {
             let Ok(_) = self.adopt_seen(partition, &set_of([(dot, stamp)])) else { return };
             self.state.reserved.borrow_mut().elsewhere.remove(0);
         }
-        for (stamp, token, dot) in late {
+        let late = || self.state.reserved.borrow().first_late();
+        while let Some((stamp, token, dot)) = late() {
             let partition = self.partition_of(token);
             let Ok(lsn) = self.adopt_seen(partition, &set_of([(dot, stamp)])) else { return };
-            self.state.reserved.borrow_mut().end(stamp, ReservationState::Ends(lsn));
+            self.state.reserved.borrow_mut().set(stamp, ReservationState::Ends(lsn));
         }
     }
 
@@ -231,6 +263,10 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// it may return.
     #[must_use]
     pub fn is_founded(&self, partition: PartitionId) -> bool {
+        if self.state.gaps.borrow().is_empty() {
+            debug_assert!(!self.has_gap(partition), "every gap is listed");
+            return true;
+        }
         let first =
             crate::shard::recover::first_sequence(&self.state.identity, &self.state.options);
         !self.has_gap(partition)
@@ -246,12 +282,32 @@ mod tests {
     fn promises_wait_for_reserved_versions_in_any_order() {
         let mut reserved = Reserved::default();
         for stamp in [5, 7, 9] {
-            reserved.end(Timestamp(stamp), ReservationState::Open(Token::MIN, Dot::default()));
+            reserved.set(Timestamp(stamp), ReservationState::Open(Token::MIN, Dot::default()));
         }
-        reserved.end(Timestamp(7), ReservationState::Ends(Lsn(1)));
+        reserved.set(Timestamp(7), ReservationState::Ends(Lsn(1)));
         assert_eq!(reserved.oldest(Lsn(1)), Some(Timestamp(5)));
-        reserved.end(Timestamp(5), ReservationState::Ends(Lsn(2)));
+        reserved.set(Timestamp(5), ReservationState::Ends(Lsn(2)));
         assert_eq!(reserved.oldest(Lsn(1)), Some(Timestamp(5)));
         assert_eq!(reserved.oldest(Lsn(2)), Some(Timestamp(9)));
+    }
+
+    #[test]
+    fn voids_are_retried_oldest_first_until_they_are_logged() {
+        let mut reserved = Reserved::default();
+        let (token, dot) = (Token::MIN, Dot::default());
+        for stamp in [5, 7, 9] {
+            reserved.set(Timestamp(stamp), ReservationState::Open(token, dot));
+        }
+        assert_eq!(reserved.first_late(), None);
+        // An earlier instance of the shard has drawn version 3.
+        for stamp in [9, 3] {
+            reserved.set(Timestamp(stamp), ReservationState::Void(token, dot));
+        }
+        assert_eq!(reserved.oldest(Lsn(0)), Some(Timestamp(3)));
+        for stamp in [3, 9] {
+            assert_eq!(reserved.first_late(), Some((Timestamp(stamp), token, dot)));
+            reserved.set(Timestamp(stamp), ReservationState::Ends(Lsn(1)));
+        }
+        assert_eq!((reserved.first_late(), reserved.oldest(Lsn(1))), (None, Some(Timestamp(5))));
     }
 }

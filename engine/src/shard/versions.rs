@@ -234,20 +234,31 @@ impl Versions {
     }
 }
 
-/// Writes that are logged but not visible, and how often each token was written recently. Tokens are those of
+/// Writes that are logged but not visible, and when each token was last written. Tokens are those of
 /// [`Token::for_key`], so that the items of a group do not wait for each other.
 #[derive(Debug)]
 pub(crate) struct Unsettled {
-    waiting: VecDeque<(Lsn, Token)>,
+    /// The latest writes without a gap, so a write's number gives its position.
+    waiting: VecDeque<UnsettledWrite>,
     /// Those with a timestamp of this shard, in the order of their timestamps.
     own: VecDeque<(Lsn, Timestamp)>,
     /// Number of writes so far.
     count: u64,
-    /// Write counters by remixed token: equal counters mean that the token was not written.
-    counters: Box<[u32; 1 << COUNTER_BITS]>,
+    /// The number of the latest write: `count`, wrapped around.
+    number: u32,
+    /// The number of the latest write to each slot of remixed tokens.
+    latest: Box<[u32; 1 << SLOT_BITS]>,
 }
 
-const COUNTER_BITS: u32 = 10;
+#[derive(Debug)]
+struct UnsettledWrite {
+    lsn: Lsn,
+    token: Token,
+    /// The number of the previous write to the same slot.
+    previous: u32,
+}
+
+const SLOT_BITS: u32 = 10;
 
 impl Unsettled {
     pub(crate) fn new() -> Unsettled {
@@ -255,7 +266,8 @@ impl Unsettled {
             waiting: VecDeque::new(),
             own: VecDeque::new(),
             count: 0,
-            counters: Box::new([0; 1 << COUNTER_BITS]),
+            number: 0,
+            latest: Box::new([0; 1 << SLOT_BITS]),
         }
     }
 
@@ -264,11 +276,12 @@ impl Unsettled {
     pub(crate) fn push(&mut self, lsn: Lsn, record: &RecordRef<'_>, is_own: bool, visible: Lsn) {
         let token = record.token.for_key(record.namespace, record.key);
         self.count += 1;
-        let counter = &mut self.counters[token.slot(COUNTER_BITS)];
-        *counter = counter.wrapping_add(1);
+        self.number = self.number.wrapping_add(1);
+        let previous = std::mem::replace(&mut self.latest[token.slot(SLOT_BITS)], self.number);
         self.settle(visible);
+        debug_assert!(lsn > visible || self.waiting.is_empty(), "writes become visible in order");
         if lsn > visible {
-            self.waiting.push_back((lsn, token));
+            self.waiting.push_back(UnsettledWrite { lsn, token, previous });
             if is_own {
                 self.own.push_back((lsn, record.timestamp));
             }
@@ -278,8 +291,8 @@ impl Unsettled {
     #[inline]
     fn settle(&mut self, visible: Lsn) {
         // `own` is a part of `waiting`.
-        if self.waiting.front().is_some_and(|(oldest, _)| *oldest <= visible) {
-            self.waiting.drain(..self.waiting.partition_point(|(lsn, _)| *lsn <= visible));
+        if self.waiting.front().is_some_and(|oldest| oldest.lsn <= visible) {
+            self.waiting.drain(..self.waiting.partition_point(|write| write.lsn <= visible));
             self.own.drain(..self.own.partition_point(|(lsn, _)| *lsn <= visible));
         }
     }
@@ -297,18 +310,30 @@ impl Unsettled {
     }
 
     /// The last write of the token that may not be visible.
+    #[inline]
     pub(crate) fn last_of(&self, token: Token) -> Option<Lsn> {
-        self.waiting.iter().rev().find(|(_, other)| *other == token).map(|(lsn, _)| *lsn)
+        let (mut number, mut end) = (self.writes_of(token), self.waiting.len());
+        loop {
+            let age = self.number.wrapping_sub(number) as usize;
+            // A number from before a wrap-around may point anywhere, so the search only moves backwards.
+            end = self.waiting.len().checked_sub(age + 1).filter(|at| *at < end)?;
+            let write = &self.waiting[end];
+            if write.token == token {
+                return Some(write.lsn);
+            }
+            number = write.previous;
+        }
     }
 
     /// Whether a write of a matching token is not visible.
     pub(crate) fn has(&self, visible: Lsn, mut is_wanted: impl FnMut(Token) -> bool) -> bool {
-        self.waiting.iter().any(|(lsn, token)| *lsn > visible && is_wanted(*token))
+        self.waiting.iter().any(|write| write.lsn > visible && is_wanted(write.token))
     }
 
     /// A number that changes with each write of the token (and of a few others).
+    #[inline]
     pub(crate) fn writes_of(&self, token: Token) -> u32 {
-        self.counters[token.slot(COUNTER_BITS)]
+        self.latest[token.slot(SLOT_BITS)]
     }
 }
 
@@ -388,5 +413,22 @@ mod tests {
         assert_eq!(unsettled.oldest(Lsn(2)), Some(Timestamp(12)));
         assert_eq!(unsettled.last_of(Token(7)), None);
         assert_eq!(unsettled.last_of(Token(9)), Some(Lsn(3)));
+    }
+
+    #[test]
+    fn last_write_is_found_among_more_writes_than_slots_and_across_a_wrap_around() {
+        const TOKENS: u64 = 3000;
+        const WAITING: u64 = 2500;
+        let mut unsettled = Unsettled { number: u32::MAX - 5000, ..Unsettled::new() };
+        let mut last = vec![0; 3000];
+        for lsn in 1..=6000u64 {
+            let token = lsn * lsn % 7919 % TOKENS;
+            unsettled.push(Lsn(lsn), &record(token, lsn), false, Lsn(lsn.saturating_sub(WAITING)));
+            last[usize::try_from(token).unwrap()] = lsn;
+        }
+        for (token, lsn) in (0..).zip(last) {
+            let expected = (lsn > 6000 - WAITING).then_some(Lsn(lsn));
+            assert_eq!(unsettled.last_of(Token(token)), expected, "token {token}");
+        }
     }
 }

@@ -8,6 +8,8 @@ use super::{envelope, kind};
 
 /// Bytes of a read or write before its token: kind, id, time left and epoch.
 const HEAD_SIZE: usize = 17;
+/// The same for a linearizable key: kind, id, epoch and a timestamp.
+const KEY_HEAD_SIZE: usize = 21;
 
 /// The token of the key that a read or write is about, and whether it is a write. `envelope` is a message behind
 /// the sender's mark, if it has one.
@@ -15,12 +17,14 @@ const HEAD_SIZE: usize = 17;
 #[must_use]
 pub fn token(envelope: &[u8]) -> Option<(Token, bool)> {
     let (_, message) = envelope::open(envelope);
-    let is_write = match *message.first()? {
-        kind::WRITE => true,
-        kind::READ => false,
+    let (head_size, is_write) = match *message.first()? {
+        kind::WRITE => (HEAD_SIZE, true),
+        kind::READ => (HEAD_SIZE, false),
+        kind::KEY_ACCEPT => (KEY_HEAD_SIZE, true),
+        kind::KEY_REQUEST => (KEY_HEAD_SIZE, false),
         _ => return None,
     };
-    let token = message.get(HEAD_SIZE..)?.first_chunk()?;
+    let token = message.get(head_size..)?.first_chunk()?;
     Some((Token(u64::from_le_bytes(*token)), is_write))
 }
 
@@ -29,7 +33,7 @@ mod tests {
     use annulus_engine::model::{Dot, Kind, NamespaceId, OriginId, RecordRef, Timestamp, Value};
 
     use super::*;
-    use crate::message::{PeerMessage, Want};
+    use crate::message::{KeyRequest, PeerMessage, Want};
 
     #[test]
     fn peeked_token_matches_the_message() {
@@ -50,9 +54,16 @@ mod tests {
         let read =
             PeerMessage::Read { id: 5, deadline_us: 6, epoch: 7, token, namespace, key, want };
         let other = PeerMessage::Room { is_left: true };
-        for (message, expected) in
-            [(write, Some((token, true))), (read, Some((token, false))), (other, None)]
-        {
+        let accept = PeerMessage::KeyAccept { id: 5, epoch: 7, until: Timestamp(8), record };
+        let request = KeyRequest { ballot: Timestamp(8), token, namespace, key, want };
+        let prepare = PeerMessage::KeyAsk { id: 5, epoch: 7, ask: request };
+        for (message, expected) in [
+            (write, Some((token, true))),
+            (read, Some((token, false))),
+            (accept, Some((token, true))),
+            (prepare, Some((token, false))),
+            (other, None),
+        ] {
             for splits in 0..2 {
                 let mut bytes: Vec<u8> = envelope::mark(splits).into_iter().collect();
                 message.encode(&mut bytes);

@@ -17,7 +17,7 @@
 //!        ACCEPT record(ballot) -> those that promised; they accept if the promise is still in memory
 //!        a majority <- it is on their disks: done
 //! next:  an ACCEPT also promises the ballots of a short time to come: ACCEPT alone
-//! read:  ASK 0 -> replicas; a majority that holds the same record: it is chosen, done
+//! read:  ASK 0 -> a majority, then the others; a majority that holds the same record: it is chosen, done
 //!        otherwise like a write that puts the greatest record again, under its old version
 //! ```
 //!
@@ -84,12 +84,14 @@ pub struct Head {
 
 impl Head {
     /// The head of a stored record.
+    #[inline]
     #[must_use]
     pub fn of(record: &RecordRef<'_>) -> Head {
         value::head_of(record)
     }
 
     /// Whether there is a value at this time.
+    #[inline]
     #[must_use]
     pub fn is_live(&self, wall: WallMicros) -> bool {
         self.is_put && (self.expiry_ms == 0 || wall.as_millis() < self.expiry_ms)
@@ -115,6 +117,7 @@ pub use self::AcceptedState as Shown;
 
 impl AcceptedState {
     /// Whether both have the same record, apart from purges.
+    #[inline]
     #[must_use]
     pub fn agrees(&self, other: &AcceptedState, wall: WallMicros) -> bool {
         match (&self.head, &other.head) {
@@ -123,5 +126,37 @@ impl AcceptedState {
             (Some(head), None) => head.may_be_purged(other.purged, wall),
             (None, Some(head)) => head.may_be_purged(self.purged, wall),
         }
+    }
+}
+
+/// What a replica holds, and the recent writes that its record remembers. One instance is reused for all replies.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct Contents {
+    /// The head of the record, and the purge floor.
+    pub accepted: AcceptedState,
+    /// The idempotency keys in the record's header.
+    pub memory: Memory,
+}
+
+impl Default for Contents {
+    fn default() -> Contents {
+        let accepted = AcceptedState { purged: Timestamp::ZERO, head: None };
+        Contents { accepted, memory: Memory::default() }
+    }
+}
+
+impl Contents {
+    /// Overwrites it with a replica's reply. Returns whether the record, if any, [is valid](value::is_valid).
+    #[inline]
+    pub fn read(&mut self, purged: Timestamp, record: Option<&RecordRef<'_>>) -> bool {
+        let Some(record) = record else {
+            self.accepted = AcceptedState { purged, head: None };
+            self.memory.clear();
+            return true;
+        };
+        let (head, is_valid) = value::parse(record, &mut self.memory);
+        self.accepted = AcceptedState { purged, head: Some(head) };
+        is_valid
     }
 }

@@ -11,8 +11,6 @@
 //! for its proposer, which needs no ASK for its next writes. Those writes do not extend that limit: a
 //! proposer that is refused because of it knows which ballot will succeed.
 
-use std::collections::BTreeMap;
-
 use annulus_engine::model::{PartitionId, Timestamp, Token};
 
 use super::latest::Latest;
@@ -46,13 +44,22 @@ impl Promise {
     }
 }
 
+/// The floors of one partition.
+#[derive(Clone, Copy, Debug, Default)]
+struct Floors {
+    promised: Timestamp,
+    purged: Timestamp,
+}
+
 /// The ballots that a shard has promised for its keys. By token: keys with the same token share their promises.
 #[derive(Clone, Debug)]
 pub struct Promises {
     partition_bits: u32,
     floor: Timestamp,
-    floors: BTreeMap<PartitionId, Timestamp>,
-    purged: BTreeMap<PartitionId, Timestamp>,
+    /// Indexed by partition; those beyond the end have no floors.
+    floors: Vec<Floors>,
+    /// The greatest promised floor of any partition. Most ballots are above it, and need no look at `floors`.
+    floor_max: Timestamp,
     held: Latest<Promise>,
 }
 
@@ -63,8 +70,8 @@ impl Promises {
         Promises {
             partition_bits,
             floor,
-            floors: BTreeMap::new(),
-            purged: BTreeMap::new(),
+            floors: Vec::new(),
+            floor_max: floor,
             held: Latest::new(PROMISES_MAX),
         }
     }
@@ -72,11 +79,7 @@ impl Promises {
     /// Splits each partition in two: both halves inherit its floors.
     pub fn split(&mut self) {
         self.partition_bits += 1;
-        for floors in [&mut self.floors, &mut self.purged] {
-            let whole = std::mem::take(floors).into_iter();
-            *floors =
-                whole.flat_map(|(id, floor)| id.parts(1).map(move |id| (id, floor))).collect();
-        }
+        self.floors = self.floors.iter().flat_map(|whole| [*whole; 2]).collect();
     }
 
     /// The same, empty, with another limit on the promises that are kept.
@@ -88,27 +91,26 @@ impl Promises {
     /// The ballot up to which everything counts as promised in the token's partition.
     #[must_use]
     pub fn floor_of(&self, token: Token) -> Timestamp {
-        let own = self.floors.get(&token.partition(self.partition_bits));
-        own.map_or(self.floor, |own| self.floor.max(*own))
+        self.floor.max(self.floors_of(token).promised)
     }
 
     /// Refuses ballots of a partition up to `floor` from here on.
     pub fn raise(&mut self, partition: PartitionId, floor: Timestamp) {
-        let own = self.floors.entry(partition).or_default();
-        *own = (*own).max(floor);
+        self.floor_max = self.floor_max.max(floor);
+        let floors = self.floors_mut(partition);
+        floors.promised = floors.promised.max(floor);
     }
 
     /// Raises the purge floor of a partition: dead records at or below it may be removed.
     pub fn purge(&mut self, partition: PartitionId, floor: Timestamp) {
-        let purged = self.purged.entry(partition).or_default();
-        *purged = (*purged).max(floor);
+        let floors = self.floors_mut(partition);
+        floors.purged = floors.purged.max(floor);
     }
 
     /// The purge floor of the token's partition: dead records at or below it may be gone.
     #[must_use]
     pub fn purged_of(&self, token: Token) -> Timestamp {
-        let purged = self.purged.get(&token.partition(self.partition_bits));
-        purged.copied().unwrap_or(Timestamp::ZERO)
+        self.floors_of(token).purged
     }
 
     /// Reserves a ballot: nothing below it is merged from here on. To be granted when what the key holds has
@@ -122,10 +124,7 @@ impl Promises {
         ballot: Timestamp,
         proposer: NodeId,
     ) -> Result<(), Timestamp> {
-        let promised = self.promised(token, proposer);
-        if ballot <= promised {
-            return Err(promised);
-        }
+        self.check_above(token, ballot, proposer)?;
         self.put(token, Promise { ballot, proposer, from: ballot, is_granted: false });
         Ok(())
     }
@@ -154,7 +153,8 @@ impl Promises {
     /// to its proposer is a late ACCEPT.
     #[must_use]
     pub fn may_merge(&self, token: Token, timestamp: Timestamp, proposer: NodeId) -> bool {
-        timestamp > self.promised(token, proposer) || self.accepts(token, timestamp, proposer)
+        self.check_above(token, timestamp, proposer).is_ok()
+            || self.accepts(token, timestamp, proposer)
     }
 
     /// The log has an accepted record. Promises further ballots up to `until` to its proposer; none if that
@@ -166,10 +166,11 @@ impl Promises {
         proposer: NodeId,
         until: Timestamp,
     ) {
-        self.merged(token, ballot);
         if until > ballot {
             let from = Timestamp(ballot.0 + 1);
             self.put(token, Promise { ballot: until, proposer, from, is_granted: true });
+        } else {
+            self.merged(token, ballot);
         }
     }
 
@@ -200,16 +201,41 @@ impl Promises {
         self.held.len() == 0
     }
 
-    fn promised(&self, token: Token, proposer: NodeId) -> Timestamp {
+    /// Fails with the greatest ballot that is refused to the proposer, unless `ballot` is above it.
+    fn check_above(
+        &self,
+        token: Token,
+        ballot: Timestamp,
+        proposer: NodeId,
+    ) -> Result<(), Timestamp> {
         let held = self.held.get(token);
         let held = held.map_or(Timestamp::ZERO, |promise| promise.against(proposer));
-        self.floor_of(token).max(held)
+        if ballot > held.max(self.floor_max) {
+            return Ok(());
+        }
+        let promised = self.floor_of(token).max(held);
+        if ballot > promised { Ok(()) } else { Err(promised) }
     }
 
     fn put(&mut self, token: Token, promise: Promise) {
-        if let Some((oldest, forgotten)) = self.held.put(token, promise) {
-            self.raise(oldest.partition(self.partition_bits), forgotten.ballot);
+        let (place, evicted) = self.held.put(token, || promise);
+        let before = std::mem::replace(place, promise);
+        if let Some(oldest) = evicted {
+            self.raise(oldest.partition(self.partition_bits), before.ballot);
         }
+    }
+
+    fn floors_of(&self, token: Token) -> Floors {
+        let partition = token.partition(self.partition_bits);
+        self.floors.get(partition.0 as usize).copied().unwrap_or_default()
+    }
+
+    fn floors_mut(&mut self, partition: PartitionId) -> &mut Floors {
+        let at = partition.0 as usize;
+        if at >= self.floors.len() {
+            self.floors.resize(at + 1, Floors::default());
+        }
+        &mut self.floors[at]
     }
 }
 
@@ -291,6 +317,7 @@ mod tests {
         assert_eq!(promises.prepare(Token(1), Timestamp(20), P), Err(Timestamp(20)));
         // Another partition is not affected.
         assert_eq!(promises.floor_of(Token(u64::MAX)), Timestamp(10));
+        assert_eq!(promises.prepare(Token(u64::MAX), Timestamp(11), P), Ok(()));
     }
 
     #[test]

@@ -1,68 +1,120 @@
 //! A bounded map by token that keeps the entries that were put last.
 //!
-//! Each write of a register puts two and takes one, at the cost of a hash and a push to a queue. Taken
-//! and replaced entries stay in the queue until they reach its front, or make up half of it.
+//! The entries form a linked list in one array, and a hash table contains their positions. A new entry takes the place
+//! of a removed one and inherits its value, so a full map allocates nothing, even for values with buffers.
 
-use std::collections::VecDeque;
+use std::collections::hash_map::Entry;
 
 use ahash::AHashMap;
 use annulus_engine::model::Token;
+
+/// The position of no node.
+const NONE: u32 = u32::MAX;
+
+#[derive(Clone, Debug)]
+struct Node<T> {
+    token: Token,
+    older: u32,
+    newer: u32,
+    value: T,
+}
 
 /// A map by token that drops its oldest entries when it is full.
 #[derive(Clone, Debug)]
 pub(super) struct Latest<T> {
     most: usize,
-    values: AHashMap<Token, (u64, T)>,
-    /// By the number under which each was put.
-    order: VecDeque<(u64, Token)>,
-    next: u64,
+    positions: AHashMap<Token, u32>,
+    nodes: Vec<Node<T>>,
+    /// The nodes that are not in the list.
+    free: Vec<u32>,
+    oldest: u32,
+    newest: u32,
 }
 
 impl<T> Latest<T> {
     /// An empty map; `most` is 1 at least.
     pub(super) fn new(most: usize) -> Latest<T> {
-        Latest { most: most.max(1), values: AHashMap::new(), order: VecDeque::new(), next: 0 }
+        let (positions, nodes, free) = (AHashMap::new(), Vec::new(), Vec::new());
+        Latest { most: most.max(1), positions, nodes, free, oldest: NONE, newest: NONE }
     }
 
-    /// Inserts or replaces a value. Returns the oldest entry if there are too many.
-    pub(super) fn put(&mut self, token: Token, value: T) -> Option<(Token, T)> {
-        self.next += 1;
-        self.values.insert(token, (self.next, value));
-        self.order.push_back((self.next, token));
-        if self.order.len() > 2 * self.most {
-            let values = &self.values;
-            self.order
-                .retain(|(number, token)| values.get(token).is_some_and(|it| it.0 == *number));
-        }
-        debug_assert!(self.order.len() <= 2 * self.most, "the queue is bounded");
-        while self.values.len() > self.most {
-            let (number, oldest) = self.order.pop_front()?;
-            if self.values.get(&oldest).is_some_and(|it| it.0 == number) {
-                return self.take(oldest).map(|value| (oldest, value));
+    /// Makes the token the newest entry, and returns its value, which the caller must overwrite. If the map was full,
+    /// also returns the token that was evicted: the value is still that of the evicted entry.
+    #[inline]
+    pub(super) fn put(&mut self, token: Token, new: impl FnOnce() -> T) -> (&mut T, Option<Token>) {
+        let mut evicted = None;
+        let at = match self.positions.entry(token) {
+            Entry::Occupied(entry) => {
+                let at = *entry.get();
+                self.unlink(at);
+                at
             }
+            Entry::Vacant(entry) => match self.free.pop() {
+                Some(at) => *entry.insert(at),
+                None if self.nodes.len() < self.most => {
+                    let at = u32::try_from(self.nodes.len()).expect("fewer than 2^32 entries");
+                    self.nodes.push(Node { token, older: NONE, newer: NONE, value: new() });
+                    *entry.insert(at)
+                }
+                None => {
+                    let at = *entry.insert(self.oldest);
+                    let oldest = self.nodes[at as usize].token;
+                    self.positions.remove(&oldest);
+                    self.unlink(at);
+                    evicted = Some(oldest);
+                    at
+                }
+            },
+        };
+        let older = std::mem::replace(&mut self.newest, at);
+        match self.nodes.get_mut(older as usize) {
+            Some(older) => older.newer = at,
+            None => self.oldest = at,
         }
-        None
+        let node = &mut self.nodes[at as usize];
+        (node.token, node.older, node.newer) = (token, older, NONE);
+        (&mut node.value, evicted)
     }
 
-    pub(super) fn take(&mut self, token: Token) -> Option<T> {
-        self.values.remove(&token).map(|(_, value)| value)
+    /// Removes an entry. Its value stays in place for a later entry to overwrite.
+    #[inline]
+    pub(super) fn take(&mut self, token: Token) -> Option<&T> {
+        let at = self.positions.remove(&token)?;
+        self.unlink(at);
+        self.free.push(at);
+        Some(&self.nodes[at as usize].value)
     }
 
+    #[inline]
     pub(super) fn get(&self, token: Token) -> Option<&T> {
-        self.values.get(&token).map(|(_, value)| value)
+        self.positions.get(&token).map(|at| &self.nodes[*at as usize].value)
     }
 
+    #[inline]
     pub(super) fn get_mut(&mut self, token: Token) -> Option<&mut T> {
-        self.values.get_mut(&token).map(|(_, value)| value)
+        self.positions.get(&token).map(|at| &mut self.nodes[*at as usize].value)
     }
 
-    /// All values, unordered.
+    /// All values, including those of removed entries.
     pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
-        self.values.values_mut().map(|(_, value)| value)
+        self.nodes.iter_mut().map(|node| &mut node.value)
     }
 
     pub(super) fn len(&self) -> usize {
-        self.values.len()
+        self.positions.len()
+    }
+
+    #[inline]
+    fn unlink(&mut self, at: u32) {
+        let Node { older, newer, .. } = self.nodes[at as usize];
+        match self.nodes.get_mut(older as usize) {
+            Some(node) => node.newer = newer,
+            None => self.oldest = newer,
+        }
+        match self.nodes.get_mut(newer as usize) {
+            Some(node) => node.older = older,
+            None => self.newest = older,
+        }
     }
 }
 
@@ -70,26 +122,39 @@ impl<T> Latest<T> {
 mod tests {
     use super::*;
 
+    fn put<T: Copy>(latest: &mut Latest<T>, token: u64, value: T) -> Option<(Token, T)> {
+        let (place, evicted) = latest.put(Token(token), || value);
+        let before = std::mem::replace(place, value);
+        evicted.map(|token| (token, before))
+    }
+
     #[test]
     fn eviction_removes_the_least_recently_put_entry() {
         let mut latest = Latest::new(2);
-        assert_eq!(latest.put(Token(1), 'a'), None);
-        assert_eq!(latest.put(Token(2), 'b'), None);
-        assert_eq!(latest.put(Token(1), 'c'), None);
-        assert_eq!(latest.put(Token(3), 'd'), Some((Token(2), 'b')));
+        assert_eq!(put(&mut latest, 1, 'a'), None);
+        assert_eq!(put(&mut latest, 2, 'b'), None);
+        assert_eq!(put(&mut latest, 1, 'c'), None);
+        assert_eq!(put(&mut latest, 3, 'd'), Some((Token(2), 'b')));
         assert_eq!((latest.get(Token(1)), latest.len()), (Some(&'c'), 2));
     }
 
     #[test]
-    fn values_and_eviction_order_are_bounded() {
-        let mut latest = Latest::new(8);
-        for number in 0..1000 {
-            let token = Token(number % 11);
-            latest.put(token, number);
-            if number % 3 == 0 {
-                assert_eq!(latest.take(token), Some(number));
+    fn map_is_bounded_and_behaves_like_a_list() {
+        for most in [1, 8] {
+            let (mut latest, mut list) = (Latest::new(most), Vec::new());
+            for number in 0..1000u64 {
+                let token = number * number % 101 % 13;
+                let at = list.iter().position(|(other, _)| *other == Token(token));
+                let before = at.map(|at| list.remove(at).1);
+                if number % 4 == 0 {
+                    assert_eq!(latest.take(Token(token)).copied(), before);
+                } else {
+                    list.push((Token(token), number));
+                    let evicted = (list.len() > most).then(|| list.remove(0));
+                    assert_eq!(put(&mut latest, token, number), evicted);
+                }
+                assert!(latest.len() == list.len() && latest.nodes.len() <= most);
             }
-            assert!(latest.len() <= 8 && latest.order.len() <= 17);
         }
     }
 }

@@ -59,19 +59,44 @@ impl Memory {
     /// The memory after a write was made, with an id or without.
     #[must_use]
     pub fn after(&self, once: Option<OnceId>, version: Version) -> Memory {
+        let mut memory = self.clone();
+        memory.add(once, version);
+        memory
+    }
+
+    /// Changes it to the memory [after](Memory::after) a write.
+    pub(super) fn add(&mut self, once: Option<OnceId>, version: Version) {
         let is_needed = |number: u64| number >= version.0.wall().0.saturating_sub(COPIES_US);
         let is_other = |id: &OnceId| once.is_none_or(|once| once.client != id.client);
-        let before = self.made.iter().copied();
-        let mut made: Vec<_> =
-            before.filter(|(id, _)| is_needed(id.number) && is_other(id)).collect();
+        let Memory { made, forgotten } = self;
+        made.retain(|(id, _)| is_needed(id.number) && is_other(id));
         made.extend(once.map(|once| (once, version)));
-        let mut forgotten = if is_needed(self.forgotten) { self.forgotten } else { 0 };
+        if !is_needed(*forgotten) {
+            *forgotten = 0;
+        }
         if made.len() > CLIENTS_MAX
             && let Some(oldest) = (0..made.len()).min_by_key(|at| made[*at].0.number)
         {
-            forgotten = forgotten.max(made.remove(oldest).0.number);
+            *forgotten = (*forgotten).max(made.remove(oldest).0.number);
         }
-        Memory { made, forgotten }
+    }
+
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.made.is_empty() && self.forgotten == 0
+    }
+
+    #[inline]
+    pub(super) fn clear(&mut self) {
+        self.made.clear();
+        self.forgotten = 0;
+    }
+
+    /// Copies another memory into the buffer of this one.
+    #[inline]
+    pub(super) fn copy_from(&mut self, other: &Memory) {
+        self.made.clone_from(&other.made);
+        self.forgotten = other.forgotten;
     }
 }
 

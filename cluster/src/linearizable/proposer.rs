@@ -8,6 +8,9 @@
 //!                        +-------------------------+   accepted by a majority: Ended
 //! next:  turn_came(kept) -> Ballot -> Propose: promised with the previous ACCEPT
 //! ```
+//! A read may [begin with a bare majority](KeyOp::begin_read), and keep the other replicas as *spares*. That changes
+//! no rule: to the protocol, a spare is a replica whose ASK is delayed.
+//!
 //! `step.rs` defines input and output, `vote.rs` counts the replies, `evaluate.rs` decides what follows
 //! from them.
 //!
@@ -24,13 +27,11 @@ mod evaluate;
 mod step;
 mod vote;
 
-use std::collections::BTreeMap;
-
 use annulus_engine::model::{Instant, Timestamp};
 
 use super::once::{Earlier, is_in_time};
 use super::recent::Kept;
-use super::{AcceptedState, Memory, Version};
+use super::{AcceptedState, Contents, Head, Memory, Version};
 use crate::clock::Moment;
 use crate::member::NodeId;
 use crate::member::majority;
@@ -50,6 +51,8 @@ const RESUME_NANOS: u64 = 5_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Vote {
+    /// It was not sent the request yet.
+    Spare,
     /// No reply.
     Silent,
     /// It returned this, and has promised the ballot if there is one.
@@ -68,24 +71,24 @@ struct Voter {
     node: NodeId,
     vote: Vote,
     groups: u8,
+    /// The latest round began without it.
+    is_spare: bool,
+    /// Its entry in `memories` belongs to its latest reply. Otherwise its record remembers no write.
+    remembers: bool,
 }
 
-fn voters_of(groups: &[impl AsRef<[NodeId]>]) -> Vec<Voter> {
-    let mut voters: Vec<Voter> = Vec::new();
-    for (group, replicas) in groups.iter().enumerate() {
-        for node in replicas.as_ref() {
-            match voters.iter_mut().find(|voter| voter.node == *node) {
-                Some(voter) => voter.groups |= 1 << group,
-                None => voters.push(Voter { node: *node, vote: Vote::Silent, groups: 1 << group }),
-            }
-        }
+impl Voter {
+    /// Awaits its reply, and returns the step that requests it.
+    fn request(&mut self, me: NodeId, ballot: Timestamp, want: Want) -> Step {
+        self.vote = Vote::Silent;
+        // The local record is as cheap as its head.
+        let want = if self.node == me { Want::Full } else { want };
+        Step::Ask { to: self.node, ballot, want }
     }
-    voters
 }
 
-fn sizes_of(groups: &[impl AsRef<[NodeId]>]) -> Vec<usize> {
-    groups.iter().map(|replicas| replicas.as_ref().len()).collect()
-}
+/// One for each bit of [`Voter::groups`].
+const GROUPS_MAX: usize = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Proposal {
@@ -108,6 +111,8 @@ enum Phase {
         want: Want,
         /// Set when the replies are not enough: how long to wait for the others.
         patience: Option<Instant>,
+        /// Set while a read has not contacted its spares: when it does so at the latest.
+        hedge_at: Option<Instant>,
     },
     /// For the local append.
     Proposing(Proposal),
@@ -127,12 +132,14 @@ pub struct KeyOp {
     deadline: Instant,
     voters: Vec<Voter>,
     /// Number of replicas of each group.
-    sizes: Vec<usize>,
+    sizes: [u16; GROUPS_MAX],
+    group_count: usize,
     phase: Phase,
-    /// What replicas promised with the previous ACCEPT, until it is used or turns out to be void.
-    kept: Option<Kept>,
-    /// The writes that the key remembers, by replica that replied.
-    memories: BTreeMap<NodeId, Memory>,
+    /// The ballots that replicas promised with the previous ACCEPT, and its record, until the promise is used or turns
+    /// out to be void.
+    kept: Option<(Timestamp, Head)>,
+    /// The writes that the key remembers according to each replica, in the order of `voters`.
+    memories: Vec<Memory>,
     /// Those in the state that is built upon.
     memory: Memory,
     /// A majority has accepted the last proposal.
@@ -166,16 +173,46 @@ impl KeyOp {
         deadline: Instant,
         seed: u64,
     ) -> KeyOp {
+        let mut operation = KeyOp::unstarted(me, goal, needed, deadline, seed);
+        operation.set_voters(groups);
+        operation
+    }
+
+    /// Replaces it with a [new](KeyOp::new) operation that reuses its buffers.
+    #[doc(hidden)]
+    #[inline]
+    pub fn reset(
+        &mut self,
+        me: NodeId,
+        groups: &[impl AsRef<[NodeId]>],
+        goal: Goal,
+        needed: usize,
+        deadline: Instant,
+        seed: u64,
+    ) {
+        self.memory.clear();
+        *self = KeyOp {
+            voters: std::mem::take(&mut self.voters),
+            memories: std::mem::take(&mut self.memories),
+            memory: std::mem::take(&mut self.memory),
+            ..KeyOp::unstarted(me, goal, needed, deadline, seed)
+        };
+        self.set_voters(groups);
+    }
+
+    #[inline]
+    fn unstarted(me: NodeId, goal: Goal, needed: usize, deadline: Instant, seed: u64) -> KeyOp {
         KeyOp {
             me,
             goal,
             needed,
             deadline,
-            voters: voters_of(groups),
-            sizes: sizes_of(groups),
+            voters: Vec::new(),
+            sizes: [0; GROUPS_MAX],
+            group_count: 0,
             phase: Phase::Waiting,
             kept: None,
-            memories: BTreeMap::new(),
+            memories: Vec::new(),
             memory: Memory::default(),
             is_accepted: false,
             is_resumable: false,
@@ -190,7 +227,30 @@ impl KeyOp {
         }
     }
 
+    #[inline]
+    fn set_voters(&mut self, groups: &[impl AsRef<[NodeId]>]) {
+        assert!(groups.len() <= GROUPS_MAX, "a key has at most {GROUPS_MAX} groups of replicas");
+        self.voters.clear();
+        self.group_count = groups.len();
+        for (group, replicas) in groups.iter().enumerate() {
+            self.sizes[group] = u16::try_from(replicas.as_ref().len()).unwrap_or(u16::MAX);
+            for &node in replicas.as_ref() {
+                match self.voters.iter_mut().find(|voter| voter.node == node) {
+                    Some(voter) => voter.groups |= 1 << group,
+                    None => self.voters.push(Voter {
+                        node,
+                        vote: Vote::Silent,
+                        groups: 1 << group,
+                        is_spare: false,
+                        remembers: false,
+                    }),
+                }
+            }
+        }
+    }
+
     /// Its purpose.
+    #[inline]
     #[must_use]
     pub fn goal(&self) -> Goal {
         self.goal
@@ -203,18 +263,21 @@ impl KeyOp {
     }
 
     /// When it must have ended.
+    #[inline]
     #[must_use]
     pub fn deadline(&self) -> Instant {
         self.deadline
     }
 
     /// Whether it has ended: a proposal that it requested before must not be made any more.
+    #[inline]
     #[must_use]
     pub fn is_over(&self) -> bool {
         matches!(self.phase, Phase::Over)
     }
 
     /// Whether it has ended before its deadline in a way that [`KeyOp::resume`] can continue from.
+    #[inline]
     #[must_use]
     pub fn is_resumable(&self) -> bool {
         self.is_resumable
@@ -231,12 +294,14 @@ impl KeyOp {
     /// voids the ballot, keeps the operation's place in the queue, and drops replies to earlier rounds.
     pub fn resume(&mut self, moment: Moment, groups: &[impl AsRef<[NodeId]>]) {
         assert!(std::mem::take(&mut self.is_resumable), "its outcome is final");
-        (self.voters, self.sizes, self.kept) = (voters_of(groups), sizes_of(groups), None);
+        self.set_voters(groups);
+        self.kept = None;
         self.phase = Phase::Pausing(moment.now.after_nanos(RESUME_NANOS));
     }
 
     /// Whether it may have to propose or merge a record that a replica returns from now on.
     #[doc(hidden)]
+    #[inline]
     #[must_use]
     pub fn needs_records(&self) -> bool {
         self.want_whole
@@ -252,6 +317,7 @@ impl KeyOp {
     }
 
     /// How often it was overruled.
+    #[inline]
     #[must_use]
     pub fn conflicts(&self) -> u32 {
         self.conflicts
@@ -259,30 +325,55 @@ impl KeyOp {
 
     /// The timestamp up to which the replicas have already promised its ballots, if it proposes without
     /// ASK.
+    #[inline]
     #[must_use]
     pub fn promised_until(&self) -> Option<Timestamp> {
-        self.kept.as_ref().map(|kept| kept.until)
+        self.kept.as_ref().map(|(until, _)| *until)
     }
 
     /// The writes that the key remembers once the client's write is made as this version.
     #[must_use]
     pub fn memory(&self, version: Version) -> Memory {
+        let mut memory = Memory::default();
+        self.memory_into(version, &mut memory);
+        memory
+    }
+
+    /// As [`KeyOp::memory`], but overwrites `memory`.
+    #[doc(hidden)]
+    pub fn memory_into(&self, version: Version, memory: &mut Memory) {
         let once = if let Goal::Write(_, once) = self.goal { once } else { None };
-        self.memory.after(once, version)
+        memory.copy_from(&self.memory);
+        memory.add(once, version);
+    }
+
+    /// If a spare has replied in the latest round: the other replicas that the read began with, and the spares that
+    /// replied, each with whether it has replied.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn race_with_spares(&self) -> Option<impl Iterator<Item = (NodeId, bool)>> {
+        let has_replied = |voter: &Voter| matches!(voter.vote, Vote::Replied(_));
+        let others = self.voters.iter().filter(|voter| voter.node != self.me);
+        let racers = others.filter(move |voter| !voter.is_spare || has_replied(voter));
+        let is_raced = self.voters.iter().any(|voter| voter.is_spare && has_replied(voter));
+        is_raced.then(|| racers.map(move |voter| (voter.node, has_replied(voter))))
     }
 
     /// Whether a majority has accepted the last proposal and made the promise requested with it.
+    #[inline]
     #[must_use]
     pub fn is_accepted(&self) -> bool {
         self.is_accepted
     }
 
     /// When [`KeyOp::handle_timeout`] must be called at the latest.
+    #[inline]
     #[must_use]
     pub fn next_timeout(&self) -> Instant {
         let sooner = match self.phase {
             Phase::Pausing(until) => Some(until),
-            Phase::Preparing { patience, .. } => patience,
+            Phase::Preparing { patience, hedge_at, .. } => hedge_at.or(patience),
             _ => None,
         };
         sooner.map_or(self.deadline, |sooner| sooner.min(self.deadline))
@@ -296,18 +387,44 @@ impl KeyOp {
         }
     }
 
+    /// Begins a read with this replica and `others`, which should make a majority. The remaining replicas are contacted
+    /// when these cannot agree, or at `hedge_at`.
+    #[doc(hidden)]
+    pub fn begin_read(&mut self, others: &[NodeId], hedge_at: Instant, out: &mut Vec<Step>) {
+        assert!(matches!(self.goal, Goal::Read), "a write needs the promise of every replica");
+        let (version, want, hedge_at) = (Version::default(), Want::Digest, Some(hedge_at));
+        self.phase = Phase::Preparing { version, want, patience: None, hedge_at };
+        for voter in &mut self.voters {
+            voter.is_spare = voter.node != self.me && !others.contains(&voter.node);
+            if voter.is_spare {
+                voter.vote = Vote::Spare;
+            } else {
+                out.push(voter.request(self.me, Timestamp::ZERO, want));
+            }
+        }
+    }
+
     /// All earlier operations in the queue have ended. `kept`: the state that the last one left.
     pub fn begin_after_queue(&mut self, moment: Moment, kept: Option<Kept>, out: &mut Vec<Step>) {
+        self.leave_queue(moment, kept.as_ref(), out);
+    }
+
+    /// As [`KeyOp::begin_after_queue`], with a borrowed state.
+    #[doc(hidden)]
+    pub fn leave_queue(&mut self, moment: Moment, kept: Option<&Kept>, out: &mut Vec<Step>) {
         match (self.phase, self.goal) {
             (Phase::Waiting, Goal::Write(expect, once)) => {
                 // ASK is needed if the condition seems to be false, if the write was made before, or if
                 // more than a majority must have the write.
-                let is_enough = self.sizes.iter().all(|size| self.needed <= majority(*size));
-                let holds = |kept: &Kept| expect.holds(Some(&kept.head), moment.wall);
-                let is_new = |kept: &Kept| {
-                    once.is_none_or(|once| kept.memory.earlier(once) == Earlier::Never)
+                let is_usable = |kept: &&Kept| {
+                    self.sizes().all(|size| self.needed <= majority(size))
+                        && expect.holds(Some(&kept.head), moment.wall)
+                        && once.is_none_or(|once| kept.memory.earlier(once) == Earlier::Never)
                 };
-                self.kept = kept.filter(|kept| is_enough && holds(kept) && is_new(kept));
+                if let Some(kept) = kept.filter(is_usable) {
+                    self.kept = Some((kept.until, kept.head));
+                    self.memory.copy_from(&kept.memory);
+                }
                 self.draw_ballot(out);
             }
             (Phase::Waiting, _) => self.send_requests(Version::default(), Want::Full, out),
@@ -325,10 +442,10 @@ impl KeyOp {
         {
             return self.forget(out);
         }
-        match self.kept.as_ref().filter(|kept| version.0 <= kept.until) {
-            Some(kept) => {
-                let accepted = AcceptedState { purged: Timestamp::ZERO, head: Some(kept.head) };
-                (self.memory, self.base) = (kept.memory.clone(), Some(kept.head.version));
+        match self.kept.filter(|(until, _)| version.0 <= *until) {
+            Some((_, head)) => {
+                let accepted = AcceptedState { purged: Timestamp::ZERO, head: Some(head) };
+                self.base = Some(head.version);
                 self.voters.iter_mut().for_each(|voter| voter.vote = Vote::Replied(accepted));
                 let then = Ended::Written(version, 0);
                 self.phase = Phase::Proposing(Proposal { version, then, is_own: true });
@@ -357,13 +474,33 @@ impl KeyOp {
         (accepted, memory, is_whole): (AcceptedState, Memory, bool),
         out: &mut Vec<Step>,
     ) -> bool {
-        if matches!(self.phase, Phase::Preparing { want: Want::Full, .. }) && !is_whole {
+        self.take_reply(moment, from, ballot, (&Contents { accepted, memory }, is_whole), out)
+    }
+
+    /// As [`KeyOp::handle_reply`], with borrowed contents.
+    #[doc(hidden)]
+    pub fn take_reply(
+        &mut self,
+        moment: Moment,
+        from: NodeId,
+        ballot: Timestamp,
+        (contents, is_whole): (&Contents, bool),
+        out: &mut Vec<Step>,
+    ) -> bool {
+        let lacks_value =
+            matches!(self.phase, Phase::Preparing { want: Want::Full, .. }) && !is_whole;
+        if lacks_value || self.ballot() != Some(ballot) {
             return false;
         }
-        if self.ballot() != Some(ballot) || !self.note(from, Vote::Replied(accepted)) {
-            return false;
+        let Some(at) = self.note(from, Vote::Replied(contents.accepted)) else { return false };
+        let remembers = matches!(self.goal, Goal::Write(..)) && !contents.memory.is_empty();
+        self.voters[at].remembers = remembers;
+        if remembers {
+            if self.memories.len() <= at {
+                self.memories.resize_with(self.voters.len(), Memory::default);
+            }
+            self.memories[at].copy_from(&contents.memory);
         }
-        self.memories.insert(from, memory);
         match self.phase {
             Phase::Preparing { .. } => self.evaluate(moment, out),
             // One more replica that may accept it.
@@ -382,7 +519,7 @@ impl KeyOp {
         seen: Timestamp,
         out: &mut Vec<Step>,
     ) {
-        if self.ballot() == Some(ballot) && self.note(from, Vote::Refused) {
+        if self.ballot() == Some(ballot) && self.note(from, Vote::Refused).is_some() {
             out.push(Step::Observe(seen));
             self.evaluate(moment, out);
         }
@@ -397,7 +534,8 @@ impl KeyOp {
         out: &mut Vec<Step>,
     ) {
         let is_awaited = matches!(self.phase, Phase::Accepting(_));
-        if is_awaited && self.ballot() == Some(ballot) && self.note(from, Vote::Accepted) {
+        if is_awaited && self.ballot() == Some(ballot) && self.note(from, Vote::Accepted).is_some()
+        {
             self.evaluate(moment, out);
         }
     }
@@ -442,6 +580,10 @@ impl KeyOp {
                 Goal::Read if !self.want_whole => self.begin(out),
                 _ => self.draw_ballot(out),
             },
+            Phase::Preparing { hedge_at: Some(at), .. } if at <= moment.now => {
+                self.contact_spares(out);
+                self.evaluate(moment, out);
+            }
             Phase::Preparing { version, patience: Some(until), .. } if until <= moment.now => {
                 match version.0 {
                     Timestamp::ZERO => self.settle(out),
@@ -468,13 +610,18 @@ impl KeyOp {
     }
 
     fn send_requests(&mut self, version: Version, want: Want, out: &mut Vec<Step>) {
-        self.phase = Phase::Preparing { version, want, patience: None };
+        self.phase = Phase::Preparing { version, want, patience: None, hedge_at: None };
         for voter in &mut self.voters {
-            voter.vote = Vote::Silent;
-            // The local record is as cheap as its head.
-            let want = if voter.node == self.me { Want::Full } else { want };
-            out.push(Step::Ask { to: voter.node, ballot: version.0, want });
+            voter.is_spare = false;
+            out.push(voter.request(self.me, version.0, want));
         }
+    }
+
+    fn contact_spares(&mut self, out: &mut Vec<Step>) {
+        let Phase::Preparing { want, hedge_at, .. } = &mut self.phase else { return };
+        *hedge_at = None;
+        let spares = self.voters.iter_mut().filter(|voter| voter.vote == Vote::Spare);
+        out.extend(spares.map(|voter| voter.request(self.me, Timestamp::ZERO, *want)));
     }
 
     fn draw_ballot(&mut self, out: &mut Vec<Step>) {

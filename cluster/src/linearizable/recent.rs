@@ -5,10 +5,10 @@
 //! built on a state that is in doubt. The promises themselves are in the memory of the majority: an
 //! outdated entry costs time, never correctness.
 
-use annulus_engine::model::{NamespaceId, Timestamp, Token};
+use annulus_engine::model::{NamespaceId, RecordRef, Timestamp, Token};
 
 use super::latest::Latest;
-use super::{Head, Memory};
+use super::{Head, Memory, value};
 
 /// Most keys with an entry.
 pub const RECENT_MAX: usize = 4096;
@@ -55,8 +55,38 @@ impl Recent {
         epoch: u32,
         kept: Kept,
     ) {
+        let Kept { until, head, memory } = kept;
+        self.put(token, (namespace, key), epoch, until, head).memory = memory;
+    }
+
+    /// As [`Recent::keep`] for a record whose ballots are promised up to `until`. It reuses the buffers of an old entry.
+    #[doc(hidden)]
+    pub fn keep_record(&mut self, record: &RecordRef<'_>, epoch: u32, until: Timestamp) {
+        let key = (record.namespace, record.key);
+        let kept = self.put(record.token, key, epoch, until, Head::of(record));
+        value::parse(record, &mut kept.memory);
+    }
+
+    /// Sets everything in the key's entry except the memory.
+    #[inline]
+    fn put(
+        &mut self,
+        token: Token,
+        (namespace, key): (NamespaceId, &[u8]),
+        epoch: u32,
+        until: Timestamp,
+        head: Head,
+    ) -> &mut Kept {
         // Without its entry the oldest key needs an ASK.
-        drop(self.entries.put(token, Entry { kept, epoch, namespace, key: key.to_vec() }));
+        let (entry, _) = self.entries.put(token, || {
+            let kept = Kept { until, head, memory: Memory::default() };
+            Entry { kept, epoch, namespace, key: Vec::new() }
+        });
+        (entry.epoch, entry.namespace) = (epoch, namespace);
+        (entry.kept.until, entry.kept.head) = (until, head);
+        entry.key.clear();
+        entry.key.extend_from_slice(key);
+        &mut entry.kept
     }
 
     /// Removes and returns the entry of the key, if it is of the same topology epoch.
@@ -66,9 +96,20 @@ impl Recent {
         (namespace, key): (NamespaceId, &[u8]),
         epoch: u32,
     ) -> Option<Kept> {
+        self.take_in_place(token, (namespace, key), epoch).cloned()
+    }
+
+    /// As [`Recent::take`], without a copy.
+    #[doc(hidden)]
+    pub fn take_in_place(
+        &mut self,
+        token: Token,
+        (namespace, key): (NamespaceId, &[u8]),
+        epoch: u32,
+    ) -> Option<&Kept> {
         let entry = self.entries.take(token)?;
         let is_same = entry.namespace == namespace && entry.key == key && entry.epoch == epoch;
-        is_same.then_some(entry.kept)
+        is_same.then_some(&entry.kept)
     }
 
     /// Removes all entries: a replica was lost or has restarted.

@@ -71,35 +71,50 @@ pub fn stored(
     version: Version,
     memory: &Memory,
 ) -> (Kind, u64, Vec<u8>) {
-    let remembers = *memory != Memory::default();
+    let mut bytes = Vec::new();
+    let (kind, expiry_ms) = store_into(value, expiry_ms, version, memory, &mut bytes);
+    (kind, expiry_ms, bytes)
+}
+
+/// As [`stored`], but the value replaces the contents of `bytes`.
+#[doc(hidden)]
+pub fn store_into(
+    value: Option<&[u8]>,
+    expiry_ms: u64,
+    version: Version,
+    memory: &Memory,
+    bytes: &mut Vec<u8>,
+) -> (Kind, u64) {
+    bytes.clear();
+    let remembers = !memory.is_empty();
     let kept_until = version.0.wall().as_millis() + KEPT_MS;
     let gone = match value {
-        None if !remembers => return (Kind::Delete, 0, Vec::new()),
+        None if !remembers => return (Kind::Delete, 0),
         None => Some(0),
         Some(_) => (remembers && (1..kept_until).contains(&expiry_ms)).then_some(expiry_ms),
     };
-    let mut bytes = vec![0];
+    bytes.push(0);
     if let Some(gone) = gone {
         bytes[0] |= GONE;
         bytes.put_u64(gone);
     }
-    let (own, others): (Vec<_>, Vec<_>) =
-        memory.made.iter().partition(|(_, made)| *made == version);
-    for (id, _) in &own {
+    for (id, _) in memory.made.iter().filter(|(_, made)| *made == version) {
         bytes[0] |= ONCE;
-        put_id(*id, &mut bytes);
+        put_id(*id, bytes);
     }
-    if !others.is_empty() || memory.forgotten > 0 {
+    let others = memory.made.iter().filter(|(_, made)| *made != version);
+    let count = others.clone().count();
+    if count > 0 || memory.forgotten > 0 {
         bytes[0] |= OTHERS;
-        bytes.put_u8(u8::try_from(others.len()).unwrap_or(u8::MAX));
+        bytes.put_u8(u8::try_from(count).unwrap_or(u8::MAX));
         bytes.put_u64(memory.forgotten);
         for (id, version) in others {
-            put_id(id, &mut bytes);
-            put_version(version, &mut bytes);
+            put_id(*id, bytes);
+            put_version(*version, bytes);
         }
     }
     bytes.extend_from_slice(value.unwrap_or_default());
-    (Kind::Put, if gone.is_some() { kept_until } else { expiry_ms }, bytes)
+    (Kind::Put, if gone.is_some() { kept_until } else { expiry_ms })
 }
 
 /// The value with which a record is put again under a greater ballot.
@@ -166,6 +181,7 @@ pub fn with_missing_header(record: &RecordRef<'_>) -> Option<Record> {
 }
 
 /// Size of the header of a stored value, in bytes.
+#[inline]
 #[must_use]
 pub fn head_size(record: &RecordRef<'_>) -> usize {
     with_start(record, |start| start.size)
@@ -178,33 +194,49 @@ pub fn version_of(record: &RecordRef<'_>) -> Version {
 }
 
 /// The head of a stored record.
+#[inline]
 #[must_use]
 pub(super) fn head_of(record: &RecordRef<'_>) -> Head {
-    let gone = with_start(record, |start| start.gone);
-    Head {
-        stored: record.version(),
-        version: version_of(record),
-        is_put: record.kind == Kind::Put && gone != Some(0),
-        expiry_ms: gone.unwrap_or(record.expiry_ms),
-        kept_until_ms: match (record.kind, record.expiry_ms) {
-            (Kind::Put, 0) => u64::MAX,
-            (Kind::Put, expiry_ms) => expiry_ms,
-            _ => 0,
-        },
-    }
+    with_start(record, |start| start.head(record))
 }
 
 /// The writes that a stored record remembers.
 #[must_use]
 pub fn memory_of(record: &RecordRef<'_>) -> Memory {
-    let version = version_of(record);
+    let mut memory = Memory::default();
+    parse(record, &mut memory);
+    memory
+}
+
+/// Reads the header once: returns the head and whether the record [is valid](is_valid), and overwrites `memory` with
+/// the writes that the record remembers.
+#[inline]
+pub(super) fn parse(record: &RecordRef<'_>, memory: &mut Memory) -> (Head, bool) {
     with_start(record, |start| {
-        let mut others = Reader::new(start.others);
-        let entry = || Some((id(&mut others).ok()?, read_version(&mut others).ok()?));
-        let mut made: Vec<(OnceId, Version)> = std::iter::from_fn(entry).collect();
-        made.extend(start.id.map(|id| (id, version)));
-        Memory { made, forgotten: start.forgotten }
+        let head = start.head(record);
+        memory.made.clear();
+        memory.forgotten = start.forgotten;
+        if start.form & (ONCE | OTHERS) != 0 {
+            let mut others = Reader::new(start.others);
+            let entry = || Some((id(&mut others).ok()?, read_version(&mut others).ok()?));
+            memory.made.extend(std::iter::from_fn(entry));
+            memory.made.extend(start.id.map(|id| (id, head.version)));
+        }
+        (head, start.is_valid(record.kind))
     })
+}
+
+/// As [`without_value`], but `bytes` is used only if the value is in pieces.
+#[doc(hidden)]
+#[inline]
+#[must_use]
+pub fn header_only<'a>(record: &RecordRef<'a>, bytes: &'a mut Vec<u8>) -> RecordRef<'a> {
+    match record.value {
+        Value::Whole(all) => {
+            RecordRef { value: Value::Whole(&all[..head_size(record)]), ..*record }
+        }
+        Value::Pieces(_) => without_value(record, bytes),
+    }
 }
 
 /// The record with the header of its value alone, for replies that need no value. `bytes` holds the
@@ -216,13 +248,10 @@ pub fn without_value<'a>(record: &RecordRef<'a>, bytes: &'a mut Vec<u8>) -> Reco
 }
 
 /// Whether the record can be one of a register.
+#[inline]
 #[must_use]
 pub fn is_valid(record: &RecordRef<'_>) -> bool {
-    match record.kind {
-        Kind::Put => with_start(record, |start| start.is_left_out || start.size > 0),
-        Kind::Delete => true,
-        Kind::Siblings => false,
-    }
+    with_start(record, |start| start.is_valid(record.kind))
 }
 
 /// The header.
@@ -268,9 +297,43 @@ impl<'a> Start<'a> {
         start.size = bytes.len() - reader.remaining();
         Ok(start)
     }
+
+    #[inline]
+    fn head(&self, record: &RecordRef<'_>) -> Head {
+        Head {
+            stored: record.version(),
+            version: self.version.unwrap_or(record.version()),
+            is_put: record.kind == Kind::Put && self.gone != Some(0),
+            expiry_ms: self.gone.unwrap_or(record.expiry_ms),
+            kept_until_ms: match (record.kind, record.expiry_ms) {
+                (Kind::Put, 0) => u64::MAX,
+                (Kind::Put, expiry_ms) => expiry_ms,
+                _ => 0,
+            },
+        }
+    }
+
+    #[inline]
+    fn is_valid(&self, kind: Kind) -> bool {
+        match kind {
+            Kind::Put => self.is_left_out || self.size > 0,
+            Kind::Delete => true,
+            Kind::Siblings => false,
+        }
+    }
 }
 
+#[inline]
 fn with_start<T>(record: &RecordRef<'_>, read: impl FnOnce(&Start<'_>) -> T) -> T {
+    match plain(record) {
+        Some(_) => read(&Start { size: PLAIN_HEADER.len(), ..Start::default() }),
+        None => with_parsed_start(record, read),
+    }
+}
+
+/// Not inlined, so that a plain header costs its callers only a few instructions.
+#[inline(never)]
+fn with_parsed_start<T>(record: &RecordRef<'_>, read: impl FnOnce(&Start<'_>) -> T) -> T {
     if record.kind != Kind::Put {
         return read(&Start::default());
     }
@@ -354,6 +417,10 @@ mod tests {
             let head = head_of(&written);
             assert_eq!(head.version, version(5));
             assert_eq!(&first[head_size(&written)..], b"some value");
+            assert_eq!(
+                header_only(&written, &mut Vec::new()),
+                without_value(&written, &mut Vec::new())
+            );
             let second = again(&written);
             let put_again = record(Value::Whole(&second), version(9));
             let third = again(&put_again);

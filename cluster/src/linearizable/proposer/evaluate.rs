@@ -32,16 +32,18 @@ impl KeyOp {
     /// A record that a majority holds is chosen.
     fn evaluate_reads(&mut self, moment: Moment, want: Want, out: &mut Vec<Step>) {
         let has_replied = |vote: &Vote| matches!(vote, Vote::Replied(_));
-        if let Some((from, accepted, agreed)) = self.greatest(moment.wall)
-            && self.is_chosen(&accepted, moment.wall)
-            && self.is_new_enough(&accepted)
+        let is_majority = self.have_majority(has_replied);
+        if is_majority
+            && let Some((from, accepted, agreed)) = self.greatest(moment.wall)
+            && self.is_chosen(accepted, moment.wall)
+            && self.is_new_enough(accepted)
         {
-            let own = self.replies().find(|(node, _)| *node == self.me);
+            let own = self.own_reply();
             let stored = |accepted: &AcceptedState| accepted.head.map(|head| head.stored);
-            let is_here = own.is_some_and(|(_, own)| match self.goal {
+            let is_here = own.is_some_and(|own| match self.goal {
                 // A repair needs the tombstone itself, even if it may have been purged here.
-                Goal::Mend(_) => stored(&own) == stored(&accepted),
-                Goal::Read | Goal::Write(..) => own.agrees(&accepted, moment.wall),
+                Goal::Mend(_) => stored(own) == stored(accepted),
+                Goal::Read | Goal::Write(..) => own.agrees(accepted, moment.wall),
             });
             if is_here || want == Want::Full {
                 if !is_here && (own.is_some() || matches!(self.goal, Goal::Mend(_))) {
@@ -50,12 +52,24 @@ impl KeyOp {
                 return self.end_as(from, agreed, out);
             }
         }
+        if matches!(self.phase, Phase::Preparing { hedge_at: Some(_), .. }) {
+            let may_reply = |vote: &Vote| matches!(vote, Vote::Silent | Vote::Replied(_));
+            if !is_majority && self.have_majority(may_reply) {
+                return;
+            }
+            let both = self.own_reply().zip(self.greatest(moment.wall));
+            if both.is_some_and(|(own, (_, greatest, _))| !own.agrees(greatest, moment.wall)) {
+                // The value is not here, so more versions would not end the read.
+                return self.settle(out);
+            }
+            self.contact_spares(out);
+        }
         let done = self.count(|vote| *vote == Vote::Failed) + self.count(has_replied);
         if self.miss_majority(|vote| *vote == Vote::Failed) {
             self.give_up(false, out);
         } else if done == self.voters.len() {
             self.settle(out);
-        } else if self.have_majority(has_replied) {
+        } else if is_majority {
             self.wait_for_others(moment);
         }
     }
@@ -89,7 +103,7 @@ impl KeyOp {
         let is_lost = |vote: &Vote| matches!(vote, Vote::Failed | Vote::Refused);
         let has_replied = |vote: &Vote| matches!(vote, Vote::Replied(_));
         let own = self.voters.iter().find(|voter| voter.node == self.me);
-        match own.map(|voter| voter.vote) {
+        match own.map(|voter| &voter.vote) {
             Some(Vote::Replied(_)) if self.have_majority(has_replied) => {
                 self.promised(moment, version, want, out);
             }
@@ -104,7 +118,7 @@ impl KeyOp {
 
     /// A majority, this replica among it, has promised the ballot.
     fn promised(&mut self, moment: Moment, version: Version, want: Want, out: &mut Vec<Step>) {
-        let Some((from, accepted, agreed)) = self.greatest(moment.wall) else { return };
+        let Some((from, &accepted, agreed)) = self.greatest(moment.wall) else { return };
         let is_chosen = self.is_chosen(&accepted, moment.wall) && self.is_new_enough(&accepted);
         let answers = u8::try_from(agreed).unwrap_or(u8::MAX);
         let again = |then| (Step::ProposeSame(from), Proposal { version, then, is_own: false });
@@ -113,7 +127,10 @@ impl KeyOp {
             Goal::Mend(_) => again(Ended::Mended),
             Goal::Read => again(Ended::Read { from, answers }),
             Goal::Write(expect, once) => {
-                self.memory = self.memories.remove(&from).unwrap_or_default();
+                match self.voters.iter().position(|it| it.node == from && it.remembers) {
+                    Some(at) => self.memory.copy_from(&self.memories[at]),
+                    None => self.memory.clear(),
+                }
                 let live = accepted.head.filter(|head| head.is_live(moment.wall));
                 let found = live.map(|head| head.version);
                 match self.earlier(once, accepted.head) {

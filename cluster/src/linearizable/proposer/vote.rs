@@ -10,11 +10,16 @@ use crate::linearizable::AcceptedState;
 use crate::member::{NodeId, majority};
 
 impl KeyOp {
+    /// The number of replicas of each group.
+    pub(super) fn sizes(&self) -> impl Iterator<Item = usize> {
+        self.sizes[..self.group_count].iter().map(|size| usize::from(*size))
+    }
+
     /// For each group, the number of replicas for which this holds, and its size.
     fn by_group(&self, holds: impl Fn(&Vote) -> bool) -> impl Iterator<Item = (usize, usize)> {
-        self.sizes.iter().enumerate().map(move |(group, size)| {
+        self.sizes().enumerate().map(move |(group, size)| {
             let of_group = self.voters.iter().filter(|voter| voter.groups & 1 << group != 0);
-            (of_group.filter(|voter| holds(&voter.vote)).count(), *size)
+            (of_group.filter(|voter| holds(&voter.vote)).count(), size)
         })
     }
 
@@ -63,13 +68,13 @@ impl KeyOp {
         self.voters.iter().filter(|voter| is_counted(&voter.vote)).count()
     }
 
-    /// Records a vote; returns whether it is new.
-    pub(super) fn note(&mut self, from: NodeId, vote: Vote) -> bool {
-        let Some(voter) = self.voters.iter_mut().find(|voter| voter.node == from) else {
-            return false;
-        };
+    /// Records a vote. If it is new, returns the replica's position in `voters`.
+    #[inline]
+    pub(super) fn note(&mut self, from: NodeId, vote: Vote) -> Option<usize> {
+        let at = self.voters.iter().position(|voter| voter.node == from)?;
+        let voter = &mut self.voters[at];
         let is_new = matches!(
-            (voter.vote, vote),
+            (&voter.vote, &vote),
             (Vote::Silent, Vote::Replied(_) | Vote::Refused | Vote::Accepted)
                 | (Vote::Replied(_), Vote::Refused | Vote::Accepted)
         );
@@ -78,12 +83,12 @@ impl KeyOp {
             let answered = self.count(|vote| matches!(vote, Vote::Replied(_) | Vote::Refused));
             self.answered = self.answered.max(u8::try_from(answered).unwrap_or(u8::MAX));
         }
-        is_new
+        is_new.then_some(at)
     }
 
     /// The replicas that replied, with what they hold.
-    pub(super) fn replies(&self) -> impl Iterator<Item = (NodeId, AcceptedState)> + '_ {
-        self.voters.iter().filter_map(|voter| match voter.vote {
+    pub(super) fn replies(&self) -> impl Iterator<Item = (NodeId, &AcceptedState)> {
+        self.voters.iter().filter_map(|voter| match &voter.vote {
             Vote::Replied(accepted) => Some((voter.node, accepted)),
             _ => None,
         })
@@ -91,12 +96,16 @@ impl KeyOp {
 
     /// The replica with the greatest record, and how many agree with it. Among equals the local one, whose
     /// value needs no request.
-    pub(super) fn greatest(&self, wall: WallMicros) -> Option<(NodeId, AcceptedState, usize)> {
-        let key = |(node, accepted): &(NodeId, AcceptedState)| {
-            (accepted.head.map(|head| head.stored), *node == self.me)
-        };
-        let (node, accepted) = self.replies().max_by_key(key)?;
-        let agreed = self.replies().filter(|(_, other)| other.agrees(&accepted, wall)).count();
+    pub(super) fn greatest(&self, wall: WallMicros) -> Option<(NodeId, &AcceptedState, usize)> {
+        let (node, accepted) = self.replies().max_by_key(|&(node, accepted)| {
+            (accepted.head.as_ref().map(|head| &head.stored), node == self.me)
+        })?;
+        let agreed = self.replies().filter(|(_, other)| other.agrees(accepted, wall)).count();
         Some((node, accepted, agreed))
+    }
+
+    /// What this replica holds, if it has replied.
+    pub(super) fn own_reply(&self) -> Option<&AcceptedState> {
+        self.replies().find(|(node, _)| *node == self.me).map(|(_, accepted)| accepted)
     }
 }

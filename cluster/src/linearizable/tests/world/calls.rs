@@ -243,7 +243,15 @@ impl World {
             Some(Call::Read) | None => None,
         };
         let mut steps = Vec::new();
-        machine.begin(&mut steps);
+        if goal == Goal::Read && seed % 2 == 0 {
+            let mut others: Vec<NodeId> =
+                nodes.iter().copied().filter(|it| *it != id(at)).collect();
+            let first = usize::try_from(seed / 2 % 64).unwrap() % others.len().max(1);
+            others.rotate_left(first);
+            machine.begin_read(&others[..nodes.len() / 2], Instant(self.now + MS), &mut steps);
+        } else {
+            machine.begin(&mut steps);
+        }
         let whole = BTreeMap::new();
         let until = Timestamp::ZERO;
         let op_of = Op { machine, event, write, version: None, record: None, until, whole };

@@ -5,7 +5,7 @@
 
 use annulus_cluster::linearizable::{Ended, Head};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Record, RecordRef, Value};
+use annulus_engine::model::Value;
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::{self, OperationFlags};
 use annulus_net::wire::response::{Failure, ReadInfo, ValueRef, WriteInfo};
@@ -16,34 +16,35 @@ use crate::context::answer::{Answer, Responder};
 use crate::context::reply::failure_of;
 use crate::context::reply::{ReadKey, with_client_record};
 use crate::context::writes::WriteSample;
-use crate::replication::linearizable::{Operation, serve};
+use crate::replication::linearizable::operation::Operation;
+use crate::replication::linearizable::serve;
 
 /// Replies to the client, if one waits.
 pub(super) fn answer<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
-    operation: Operation,
+    operation: &mut Operation,
     ended: Ended,
     clients: &mut impl Responder,
 ) {
     // A repair has no client.
-    let Some(origin) = operation.origin else { return };
-    let trace = operation.trace.map_or_else(String::new, |trace| trace.end(cx.now));
+    let Some(origin) = operation.origin.take() else { return };
+    let trace = operation.trace.take().map_or_else(String::new, |trace| trace.end(cx.now));
     let trace = trace.as_bytes();
     cx.watched.usage.get_mut().enter(operation.namespace);
     match ended {
         Ended::Read { from, answers } => {
             let nanos = cx.now.nanos_since(operation.began);
             cx.count_read(nanos);
-            let found = operation.whole.get(&from).and_then(Option::as_ref);
-            let Operation { namespace, token, .. } = operation;
+            let found = operation.returned_by(from);
+            let head = found.as_ref().map(Head::of);
+            let Operation { namespace, token, .. } = *operation;
             let flags = OperationFlags::default();
             let key = ReadKey::new(cx, namespace, token, flags);
-            let version = found.map_or(key.purged, |found| Head::of(&found.as_ref()).version.0);
+            let version = head.map_or(key.purged, |head| head.version.0);
             let context = &key.context_of(version);
             let info =
                 ReadInfo { as_of: operation.as_of, answers, primaries: answers, context, trace };
-            let is_live = |found: &RecordRef<'_>| Head::of(found).is_live(cx.wall);
-            let found = found.map(Record::as_ref).filter(is_live);
+            let found = found.filter(|_| head.is_some_and(|head| head.is_live(cx.wall)));
             let Some(found) = found else {
                 return clients.answer(cx, origin, &Answer::Read(info, &[]));
             };
@@ -57,13 +58,9 @@ pub(super) fn answer<D: Disk, R: Runtime>(
             });
         }
         Ended::Written((timestamp, dot), acks) => {
-            let is_put = operation.write.is_some_and(|write| write.value.is_some());
-            cx.count_write(WriteSample {
-                began: operation.began,
-                bytes: operation.bytes,
-                count: 1,
-                is_put,
-            });
+            let is_put = operation.write.is_some_and(|write| write.is_put);
+            let bytes = operation.request.len();
+            cx.count_write(WriteSample { began: operation.began, bytes, count: 1, is_put });
             let window_ms = if serve::must_sync(cx) { 0 } else { cx.store.durability_window_ms() };
             let info = WriteInfo {
                 version: fields::Version { timestamp, dot },

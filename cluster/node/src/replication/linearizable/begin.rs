@@ -2,19 +2,15 @@
 //!
 //! Invariant: a refused operation was not begun: no version was drawn, and nothing was written or sent.
 
-use std::collections::BTreeMap;
-use std::rc::Rc;
-
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::quorum::majority;
 use annulus_cluster::coordinator::{Health, Requirement};
-use annulus_cluster::linearizable::{Expect, Goal, KeyOp, Step};
+use annulus_cluster::linearizable::{Expect, Goal, Step};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::VALUE_SIZE_CEILING;
-use annulus_engine::model::{Instant, Timestamp};
+use annulus_engine::model::{Instant, Timestamp, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Condition;
-use annulus_net::server_connection::Charge;
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::operation::Operation as Request;
 use annulus_net::wire::response::Failure;
@@ -30,11 +26,14 @@ use crate::metadata::namespaces::Namespace;
 use crate::metrics::Stage;
 use crate::replication::coordinator::defaults;
 use crate::replication::ids::WriteId;
-use crate::replication::linearizable::{Begun, Keys, Operation, Write};
+use crate::replication::linearizable::operation::Write;
+use crate::replication::linearizable::table::INDEX_LEN;
+use crate::replication::linearizable::{Begun, Keys};
 use crate::replication::replica::Replica;
 
 /// Limits of a shard: operations in progress, and bytes of their keys and values.
 const OPERATIONS_MAX: usize = 8 << 10;
+const _: () = assert!(2 * OPERATIONS_MAX <= INDEX_LEN);
 const BYTES_MAX: usize = 64 << 20;
 /// Most operations that do not wait for an earlier one on their key. More would only queue at the replicas, where
 /// catch-up takes a proposal that is late for a missed one, and overrules it.
@@ -48,7 +47,7 @@ impl Keys {
     /// Whether a client's operation may begin.
     #[inline]
     pub(in crate::replication) fn has_room(&self, health: &Health) -> bool {
-        let running = self.operations.len() - self.queued;
+        let running = self.operations.len() - self.queues.waiting();
         (running < RUNNING_MAX || (running < RUNNING_FAR_MAX && health.has_far()))
             && self.operations.len() < OPERATIONS_MAX
             && self.bytes < BYTES_MAX
@@ -92,7 +91,7 @@ impl Keys {
             Ok(requirement) => usize::from(requirement.needed()),
             Err(refusal) => return cx.refuse(target, refusal.into()),
         };
-        let (goal, write) = match goal_of(cx, request) {
+        let (goal, write, value) = match goal_of(cx, request) {
             Ok(goal) => goal,
             Err(failure) => return cx.refuse(target, failure),
         };
@@ -102,93 +101,92 @@ impl Keys {
             Request::Delete(delete) => (delete.token, delete.namespace, delete.key),
         };
         debug_assert!(self.operations.len() < OPERATIONS_MAX, "the caller has checked for room");
-        if goal == Goal::Read {
+        if write.is_none() {
             cx.metrics.borrow_mut().counters.gets += 1;
         }
-        let begun = Begun { token, namespace, key: key.to_vec(), goal, write, needed };
+        let begun = Begun { token, namespace, key, goal, write, value, needed };
         let origin = cx.timings.defer(target, Stage::Replicas, Label::of(request));
-        self.begin(cx, replica, begun, flags, deadline, Some(origin));
+        self.begin(cx, replica, &begun, flags, deadline, Some(origin));
     }
 
+    /// Returns the ID of the operation.
     pub(super) fn begin<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         replica: &Replica,
-        begun: Begun,
+        begun: &Begun<'_>,
         flags: OperationFlags,
         deadline: Instant,
         origin: Option<Origin>,
-    ) {
-        let now = cx.now;
-        let partition = begun.token.partition(cx.map.partition_bits());
-        let as_of = cx.replica_freshness(&replica.tracking, partition).as_of;
-        let topology = Rc::clone(&cx.network.topology);
-        let own = topology.own();
-        let groups = topology.voters(partition);
-        self.next_id += 1;
-        let id = self.next_id;
+    ) -> u64 {
+        let Begun { token, goal, needed, .. } = *begun;
+        let (now, topology) = (cx.now, &cx.network.topology);
+        let (own, partition) = (topology.own(), token.partition(cx.map.partition_bits()));
+        let is_read = matches!(goal, Goal::Read);
+        let slot = self.operations.insert();
+        let operation = &mut self.operations[slot];
+        let id = operation.id;
         assert_eq!(WriteId::decode(id), WriteId::Linearizable(id), "replies find it by its ID");
         assert_eq!(
             origin.is_none(),
-            matches!(begun.goal, Goal::Mend(_)),
+            matches!(goal, Goal::Mend(_)),
             "exactly the repairs have no client"
         );
+        operation.origin = origin;
+        (operation.own, operation.epoch, operation.began) = (own, topology.generation(), now);
+        (operation.token, operation.namespace) = (token, begun.namespace);
+        (operation.key_size, operation.write) = (begun.key.len(), begun.write);
+        operation.request.reserve(begun.key.len() + begun.value.len());
+        operation.request.extend_from_slice(begun.key);
+        begun.value.copy_to(&mut operation.request);
+        self.bytes += operation.request.len();
+        operation.version_only = flags.has(OperationFlags::VERSION_ONLY);
+        operation.trace = Trace::wanted(flags, now);
+        operation.as_of = match is_read {
+            true => cx.replica_freshness(&replica.tracking, partition).as_of,
+            false => Timestamp::ZERO,
+        };
         // So that different nodes wait for different times.
         let seed = id.rotate_left(32) ^ u64::from(own.0);
-        let machine = KeyOp::new(own, &groups, begun.goal, begun.needed, deadline, seed);
-        let value = begun.write.as_ref().and_then(|write| write.value.as_ref());
-        let bytes = begun.key.len() + value.map_or(0, Vec::len);
-        self.bytes += bytes;
-        let operation = Operation {
-            machine,
-            origin,
-            token: begun.token,
-            namespace: begun.namespace,
-            key: begun.key,
-            write: begun.write,
-            version_only: flags.has(OperationFlags::VERSION_ONLY),
-            epoch: topology.generation(),
-            as_of,
-            version: None,
-            record: None,
-            until: Timestamp::ZERO,
-            whole: BTreeMap::new(),
-            whole_memory: Charge::default(),
-            bytes,
-            began: now,
-            due: deadline,
-            trace: Trace::wanted(flags, now),
-            log_refusal: None,
-            has_met_busy: false,
-            has_met_restart: false,
-        };
-        self.timers.insert((deadline, id));
-        let replaced = self.operations.insert(id, operation);
-        assert!(replaced.is_none(), "an operation ID is used once");
-        let earlier = self.steps.len();
-        self.drive(id, |machine, out| machine.begin(out));
-        // The own replica is read at once, so that a large value is charged before the next read is admitted.
-        let is_own_read = |(_, step): &(u64, Step)| matches!(step, Step::Ask { to, ballot, .. } if *to == own && *ballot == Timestamp::ZERO);
-        if let Some(at) = self.steps[earlier..].iter().position(is_own_read)
-            && let (_, Step::Ask { to, ballot, want }) = self.steps.remove(earlier + at)
-        {
-            return self.send_to_replica(cx, to, id, ballot, want);
+        let mut targets = None;
+        if topology.other_replicas(partition).is_some() {
+            operation.machine.reset(own, &topology.voters(partition), goal, needed, deadline, seed);
+        } else {
+            let replicas = topology.replicas(partition);
+            operation.machine.reset(own, &[replicas], goal, needed, deadline, seed);
+            // While the key is being written, its replicas are likely to differ.
+            if is_read && !self.queues.contains(token) {
+                targets = self.read_targets.choose(topology, replicas, now, id);
+            }
         }
+        operation.has_spares = targets.is_some();
+        operation.drive(|machine, out| match targets {
+            Some((others, hedge_at)) => machine.begin_read(others, hedge_at, out),
+            None => machine.begin(out),
+        });
         // A later write that bypasses the protocol must find this one in the queue.
-        if topology.is_alone() && self.steps.last() == Some(&(id, Step::Line)) {
-            self.steps.pop();
-            self.join_queue(cx.moment(), id);
+        if topology.is_alone() && operation.pop_step_if(|it| matches!(it, Step::Line)).is_some() {
+            self.join_queue(cx.moment(), slot);
         }
+        // A read sends its requests at once, so that a large value is charged before the next read is admitted.
+        let is_request = |step: &Step| is_read && matches!(step, Step::Ask { .. });
+        while let Some(Step::Ask { to, ballot, want }) =
+            self.operations[slot].pop_step_if(is_request)
+        {
+            self.send_to_replica(cx, slot, to, ballot, want);
+        }
+        self.operations.schedule(slot);
+        id
     }
 }
 
 /// The goal of the operation, and the value to write.
-fn goal_of<D: Disk, R: Runtime>(
+fn goal_of<'a, D: Disk, R: Runtime>(
     cx: &Context<D, R>,
-    request: &Request<'_>,
-) -> Result<(Goal, Option<Write>), Failure<'static>> {
+    request: &'a Request<'a>,
+) -> Result<(Goal, Option<Write>, Value<'a>), Failure<'static>> {
     let ResolvedOperation::Write(write) = cx.resolve_operation(request)? else {
-        return Ok((Goal::Read, None));
+        return Ok((Goal::Read, None, Value::EMPTY));
     };
     let size_max = VALUE_SIZE_CEILING - HEAD_SIZE_MAX;
     if write.value.is_some_and(|value| value.len() > size_max) {
@@ -206,6 +204,6 @@ fn goal_of<D: Disk, R: Runtime>(
         Condition::Version(timestamp, dot) => Expect::Version((timestamp, dot)),
     };
     let goal = Goal::Write(expect, write.options.once);
-    let value = write.value.map(|value| value.to_vec());
-    Ok((goal, Some(Write { value, expiry_ms: write.expiry_ms })))
+    let kind = Write { is_put: write.value.is_some(), expiry_ms: write.expiry_ms };
+    Ok((goal, Some(kind), write.value.unwrap_or_default()))
 }

@@ -6,8 +6,7 @@
 //! Invariant: a held ACCEPT passes all checks only when it is released, so holding it equals a delay in the network.
 //! An ACCEPT that was held while a node restarted is refused, as a message of an earlier boot epoch would be.
 
-use std::collections::BTreeMap;
-
+use ahash::AHashMap;
 use annulus_engine::model::{Record, RecordRef, Timestamp, Token};
 
 use crate::context::answer::PeerRequest;
@@ -43,7 +42,7 @@ struct UnfinishedPromise {
 /// The latest unfinished ASK of each key, with the ACCEPTs that wait for it.
 #[derive(Debug, Default)]
 pub(super) struct HeldAccepts {
-    promises: BTreeMap<Token, UnfinishedPromise>,
+    promises: AHashMap<Token, UnfinishedPromise>,
     bytes: usize,
 }
 
@@ -58,6 +57,7 @@ impl HeldAccepts {
     }
 
     /// Returns whether the ACCEPT is held.
+    #[inline]
     pub(super) fn hold(&mut self, accept: Accept, record: &RecordRef<'_>) -> bool {
         let Some(promise) = self.promises.get_mut(&record.token) else { return false };
         if self.bytes >= HELD_BYTES_MAX || record.timestamp < promise.ballot {
@@ -78,7 +78,7 @@ impl HeldAccepts {
         accepts
     }
 
-    /// A node has restarted.
+    /// A node has restarted. The order of the hash table does not matter here.
     pub(super) fn void(&mut self) {
         let accepts = self.promises.values_mut().flat_map(|promise| &mut promise.accepts);
         accepts.for_each(|held| held.is_void = true);

@@ -12,12 +12,14 @@
 use std::cell::RefCell;
 
 use annulus_cluster::anti_entropy::PeerShard;
-use annulus_cluster::linearizable::{AcceptedState, Head, Memory, Promises, value};
+use annulus_cluster::coordinator::Moment;
+use annulus_cluster::linearizable::{Promises, value};
 use annulus_cluster::message::{KeyRequest, KeyResult, PeerMessage, Reason, Want, WriteResult};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
+use annulus_engine::log::Lsn;
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
-use annulus_engine::model::{Record, RecordRef, Timestamp};
+use annulus_engine::model::{Record, RecordRef, Timestamp, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Probe};
 use annulus_net::wire::status::Status;
@@ -27,31 +29,40 @@ use crate::context::done::{Done, KeyRead};
 use crate::context::links::Lane;
 use crate::context::reply::failure_of;
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
-use crate::context::{Context, TASKS_MAX};
+use crate::context::{Context, Network, TASKS_MAX};
 use crate::metadata::namespaces::Mode;
-use crate::replication::linearizable::held::{Accept, HeldAccepts};
+use crate::replication::linearizable::Keys;
+use crate::replication::linearizable::held::{Accept, HeldAccept};
 
-/// The reply of this shard, as a replica of a key, to its own proposer.
-#[expect(clippy::large_enum_variant, reason = "lives for one call")]
-pub(super) enum LocalReply {
-    /// All that it holds.
-    Contents(Contents, Option<Record>),
-    /// It has promised this ballot to another proposer.
+/// An ASK without its key.
+#[derive(Clone, Copy)]
+struct Query {
+    /// `None` for this shard's own operation `id`.
+    from: Option<PeerShard>,
+    id: u64,
+    epoch: u32,
+    ballot: Timestamp,
+    token: Token,
+    want: Want,
+}
+
+impl Query {
+    fn done(self, found: Result<Option<Record>, Error>) -> Done {
+        let Query { from, id, epoch, ballot, token, want } = self;
+        Done::KeyRead(KeyRead { from, id, epoch, ballot, token, want, found })
+    }
+}
+
+/// Why a replica does not return what it holds.
+#[derive(Clone, Copy)]
+enum Refusal {
+    /// It has promised or stored this ballot.
     Conflict(Timestamp),
-    /// With this status.
-    Refused(u16),
+    Status(Status),
 }
 
-/// What a replica holds, and the recent writes that the record remembers.
-pub(super) struct Contents {
-    pub(super) accepted: AcceptedState,
-    pub(super) memory: Memory,
-}
-
-pub(super) fn contents_of(purged: Timestamp, record: Option<&RecordRef<'_>>) -> Contents {
-    let memory = record.map(value::memory_of).unwrap_or_default();
-    Contents { accepted: AcceptedState { purged, head: record.map(Head::of) }, memory }
-}
+/// The size of the value that the own proposer has kept from the reply; zero for other proposers.
+type Served = Result<usize, Refusal>;
 
 /// Whether this shard has to sync its log before it votes. A single node does not: it has no majority to keep, and
 /// a crash only takes its latest writes, as in its other namespaces.
@@ -65,183 +76,232 @@ fn may_promise(record: &RecordRef<'_>, until: Timestamp) -> bool {
     until.wall().0.saturating_sub(record.timestamp.wall().0) <= CLOCK_OFFSET_MAX_US
 }
 
-/// A proposer's request; `from` is `None` for this shard's own operation `id`.
-pub(super) fn handle_request<D: Disk, R: Runtime>(
+impl Keys {
+    /// A proposer's request; `from` is `None` for this shard's own operation `id`.
+    pub(in crate::replication) fn handle_request<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        from: Option<PeerShard>,
+        id: u64,
+        epoch: u32,
+        request: &KeyRequest<'_>,
+    ) {
+        let KeyRequest { ballot, token, want, .. } = *request;
+        let query = Query { from, id, epoch, ballot, token, want };
+        let ceiling = prepare(cx, &self.promises, &query, request);
+        let served = ceiling.and_then(|ceiling| self.read_key(cx, query, request, ceiling));
+        self.finish_query(cx, &query, served);
+    }
+
+    /// Replies with the key's record: at once if it is in memory and nothing must be synced, or else after a task.
+    fn read_key<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        query: Query,
+        request: &KeyRequest<'_>,
+        ceiling: Option<Lsn>,
+    ) -> Served {
+        let KeyRequest { ballot, token, namespace, key, .. } = *request;
+        let is_settled = ballot == Timestamp::ZERO || !cx.store.is_settling(token);
+        let must_sync = must_sync(cx);
+        let is_synced = !must_sync || cx.store.durable() >= cx.store.appended();
+        let mut pending = None;
+        if ceiling.is_none() && is_settled && is_synced {
+            let moment = cx.moment();
+            let probe = cx.store.probe(token, namespace, key, |record| {
+                self.show(&mut cx.network, moment, &query, record.as_ref())
+            });
+            match probe {
+                Probe::Done(served) => return served,
+                // A promise must also cover the writes that are logged during the disk read.
+                Probe::Pending(read) => pending = (ballot == Timestamp::ZERO).then_some(read),
+            }
+        }
+        if cx.tasks.len() >= TASKS_MAX {
+            return Err(Refusal::Status(Status::BUSY));
+        }
+        let shard = cx.store.clone();
+        if let Some(read) = pending {
+            cx.spawn(async move {
+                let found = read.finish(&shard).await;
+                query.done(found.map(|found| found.record().map(|it| it.to_owned())))
+            });
+            return Ok(0);
+        }
+        if query.from.is_some() && ballot > Timestamp::ZERO {
+            self.held.promise_waits(token, ballot);
+        }
+        let key = key.to_vec();
+        cx.spawn(async move {
+            let found = async {
+                if let Some(ceiling) = ceiling {
+                    shard.wait_durable(ceiling).await?;
+                    debug_assert!(shard.durable() >= ceiling, "a promise needs a durable ceiling");
+                }
+                let found = shard.get_taken(token, namespace, &key).await?;
+                if must_sync {
+                    shard.wait_durable(shard.appended()).await?;
+                }
+                Ok(found)
+            };
+            query.done(found.await)
+        });
+        Ok(0)
+    }
+
+    /// A task has read a key for a proposer.
+    pub(crate) fn read_done<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, read: KeyRead) {
+        let KeyRead { from, id, epoch, ballot, token, want, found } = read;
+        let (query, moment) = (Query { from, id, epoch, ballot, token, want }, cx.moment());
+        let served = match &found {
+            _ if cx.is_fenced(epoch, token) => Err(Refusal::Status(Status::UNAVAILABLE)),
+            Ok(found) => {
+                let record = found.as_ref().map(Record::as_ref);
+                self.show(&mut cx.network, moment, &query, record.as_ref())
+            }
+            Err(error) => {
+                cx.damage_met |= matches!(error, Error::Corrupt { .. });
+                Err(Refusal::Status(failure_of(error, "").status))
+            }
+        };
+        self.finish_query(cx, &query, served);
+        for HeldAccept { accept: held, record, is_void } in self.held.release(token, ballot) {
+            if is_void {
+                refuse_ballot(cx, held.request);
+            } else {
+                accept(cx, &self.promises, held, &record.as_ref());
+            }
+        }
+    }
+
+    /// Grants the ballot, if there is one, and passes the key's record to the proposer.
+    fn show(
+        &mut self,
+        network: &mut Network,
+        moment: Moment,
+        query: &Query,
+        record: Option<&RecordRef<'_>>,
+    ) -> Served {
+        let Query { from, id, ballot, token, want, .. } = *query;
+        if ballot > Timestamp::ZERO {
+            let seen = record.map_or(Timestamp::ZERO, |record| record.timestamp);
+            if seen >= ballot || !self.promises.borrow_mut().grant(token, ballot) {
+                return Err(Refusal::Conflict(seen.max(ballot)));
+            }
+        }
+        // A proposer uses the purge floor only to explain a missing record.
+        let purged = match record {
+            Some(_) => Timestamp::ZERO,
+            None => self.promises.borrow().purged_of(token),
+        };
+        let Some(from) = from else {
+            // The operation has ended while a task read the key.
+            let Some(slot) = self.operations.find(id) else { return Ok(0) };
+            self.contents.read(purged, record);
+            let (operation, contents) = (&mut self.operations[slot], &self.contents);
+            let size =
+                operation.take_contents(moment, operation.own, ballot, contents, Some(record));
+            self.operations.schedule(slot);
+            return Ok(size);
+        };
+        let with_header = record.and_then(value::with_header);
+        let record = with_header.as_ref().map(Record::as_ref).or(record.copied());
+        let mut header = Vec::new();
+        let record = match want {
+            Want::Full => record,
+            Want::Digest => record.map(|it| value::header_only(&it, &mut header)),
+        };
+        let result = KeyResult::Shown { purged, want, record };
+        network.post(from, Lane::Foreground, &PeerMessage::KeySaid { id, ballot, result });
+        Ok(0)
+    }
+
+    /// Sends the refusal, or charges the value that the own proposer has kept.
+    #[inline]
+    fn finish_query<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        query: &Query,
+        served: Served,
+    ) {
+        let Query { from, id, ballot, .. } = *query;
+        let result = match served {
+            Ok(0) => return,
+            Ok(size) => {
+                let slot = self.operations.find(id).expect("it has just kept a value");
+                return self.operations[slot].charge(cx, size);
+            }
+            Err(Refusal::Conflict(seen)) => KeyResult::Conflict(seen),
+            Err(Refusal::Status(status)) => KeyResult::Refused(status.0),
+        };
+        let own = cx.network.topology.own();
+        match from {
+            Some(to) => {
+                cx.network.post(to, Lane::Foreground, &PeerMessage::KeySaid { id, ballot, result })
+            }
+            None => self.handle_reply(cx, own, id, ballot, &result),
+        }
+    }
+
+    /// Another proposer requests that this replica accepts a record.
+    pub(in crate::replication) fn handle_accept<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        request: Accept,
+        record: &RecordRef<'_>,
+    ) {
+        if !self.held.hold(request, record) {
+            accept(cx, &self.promises, request, record);
+        }
+    }
+}
+
+/// Checks that this replica votes on the key, and reserves the ballot, if there is one. Returns the log record that must
+/// be durable before the reply.
+fn prepare<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     promises: &RefCell<Promises>,
-    held: &mut HeldAccepts,
-    from: Option<PeerShard>,
-    id: u64,
-    epoch: u32,
+    query: &Query,
     request: &KeyRequest<'_>,
-) -> Option<LocalReply> {
-    let KeyRequest { ballot, token, namespace, key, want } = *request;
-    let refuse = |cx: &mut Context<D, R>, status: Status| {
-        reply_to_proposer(cx, from, id, ballot, &KeyResult::Refused(status.0))
-    };
-    let partition = token.partition(cx.map.partition_bits());
-    let proposer = from.map_or(cx.network.topology.own(), |from| from.node);
+) -> Result<Option<Lsn>, Refusal> {
+    let KeyRequest { ballot, token, namespace, key, .. } = *request;
+    let (own, partition) = (cx.network.topology.own(), token.partition(cx.map.partition_bits()));
+    let proposer = query.from.map_or(own, |from| from.node);
     let is_replica = cx.served_namespace(proposer, namespace).is_some_and(|namespace| {
-        namespace.mode == Mode::Linearizable
-            && cx.network.topology.is_replica_of(partition, cx.network.topology.own())
+        namespace.mode == Mode::Linearizable && cx.network.topology.is_replica_of(partition, own)
     });
-    let is_token = token.is_of(namespace, key, cx.server_info.welcome.hash_seed);
+    // This node has checked the token of an own operation already.
+    let is_token =
+        query.from.is_none() || token.is_of(namespace, key, cx.server_info.welcome.hash_seed);
     if !is_replica || !cx.map.is_own(partition) || !is_token {
         cx.metrics.borrow_mut().counters.peer_refused += 1;
-        return refuse(cx, Status::BAD_REQUEST);
+        return Err(Refusal::Status(Status::BAD_REQUEST));
     }
-    if cx.is_fenced(epoch, token) {
-        if let Some(from) = from {
+    if cx.is_fenced(query.epoch, token) {
+        if let Some(from) = query.from {
             cx.correct(from);
         }
-        return refuse(cx, Status::UNAVAILABLE);
+        return Err(Refusal::Status(Status::UNAVAILABLE));
     }
     if !cx.store.is_founded(partition) {
-        return refuse(cx, Status::UNAVAILABLE);
+        return Err(Refusal::Status(Status::UNAVAILABLE));
     }
-    let mut ceiling = None;
-    if ballot > Timestamp::ZERO {
-        let promised = promises.borrow_mut().prepare(token, ballot, proposer);
-        if let Err(seen) = promised {
-            return reply_to_proposer(cx, from, id, ballot, &KeyResult::Conflict(seen));
-        }
-        ceiling = match cx.store.ceiling_above(ballot, cx.wall) {
-            Ok(ceiling) => ceiling,
-            Err(error) => return refuse(cx, failure_of(&error, "").status),
-        };
+    if ballot == Timestamp::ZERO {
+        return Ok(None);
     }
-    let is_settled = ballot == Timestamp::ZERO || !cx.store.is_settling(token);
-    let shard = cx.store.clone();
-    let must_sync = must_sync(cx);
-    let is_synced = !must_sync || shard.durable() >= shard.appended();
-    if ceiling.is_none() && is_settled && is_synced {
-        let mut found = None;
-        let probe = shard.probe(token, namespace, key, |record| {
-            // The own proposer needs the value; a head has none.
-            let record = record.map(|record| record.to_owned());
-            found = Some(record);
-        });
-        match (probe, found) {
-            (Probe::Done(()), Some(found)) => {
-                let found = Ok(found);
-                let read = KeyRead { from, id, epoch, ballot, token, want, found };
-                return read_done(cx, promises, read);
-            }
-            (Probe::Pending(read), _) if ballot == Timestamp::ZERO => {
-                if cx.tasks.len() >= TASKS_MAX {
-                    return refuse(cx, Status::BUSY);
-                }
-                cx.spawn(async move {
-                    let found = read.finish(&shard).await;
-                    let found = found.map(|found| found.record().map(|it| it.to_owned()));
-                    Done::KeyRead(KeyRead { from, id, epoch, ballot, token, want, found })
-                });
-                return None;
-            }
-            _ => {}
-        }
-    }
-    if cx.tasks.len() >= TASKS_MAX {
-        return refuse(cx, Status::BUSY);
-    }
-    if from.is_some() && ballot > Timestamp::ZERO {
-        held.promise_waits(token, ballot);
-    }
-    let key = key.to_vec();
-    cx.spawn(async move {
-        let found = async {
-            if let Some(ceiling) = ceiling {
-                shard.wait_durable(ceiling).await?;
-                debug_assert!(shard.durable() >= ceiling, "a promise needs a durable ceiling");
-            }
-            let found = shard.get_taken(token, namespace, &key).await?;
-            if must_sync {
-                shard.wait_durable(shard.appended()).await?;
-            }
-            Ok(found)
-        };
-        let found = found.await;
-        Done::KeyRead(KeyRead { from, id, epoch, ballot, token, want, found })
-    });
-    None
-}
-
-/// A key was read: replies to its proposer.
-pub(super) fn read_done<D: Disk, R: Runtime>(
-    cx: &mut Context<D, R>,
-    promises: &RefCell<Promises>,
-    read: KeyRead,
-) -> Option<LocalReply> {
-    let KeyRead { from, id, epoch, ballot, token, want, found } = read;
-    if cx.is_fenced(epoch, token) {
-        let refused = KeyResult::Refused(Status::UNAVAILABLE.0);
-        return reply_to_proposer(cx, from, id, ballot, &refused);
-    }
-    let found = match found {
-        Ok(found) => found,
-        Err(error) => {
-            let status = failure_of(&error, "").status;
-            if matches!(error, Error::Corrupt { .. }) {
-                cx.damage_met = true;
-            }
-            return reply_to_proposer(cx, from, id, ballot, &KeyResult::Refused(status.0));
-        }
-    };
-    let mut known = promises.borrow_mut();
-    let purged = known.purged_of(token);
-    if ballot > Timestamp::ZERO {
-        let seen = found.as_ref().map_or(Timestamp::ZERO, |record| record.timestamp);
-        if seen >= ballot || !known.grant(token, ballot) {
-            drop(known);
-            let seen = seen.max(ballot);
-            return reply_to_proposer(cx, from, id, ballot, &KeyResult::Conflict(seen));
-        }
-    }
-    drop(known);
-    let record = found.as_ref().map(Record::as_ref);
-    let Some(from) = from else {
-        return Some(LocalReply::Contents(contents_of(purged, record.as_ref()), found));
-    };
-    let with_header = record.as_ref().and_then(value::with_header);
-    let record = with_header.as_ref().map(Record::as_ref).or(record);
-    let mut beginning = Vec::new();
-    let record = match want {
-        Want::Full => record,
-        Want::Digest => record.map(|it| value::without_value(&it, &mut beginning)),
-    };
-    let result = KeyResult::Shown { purged, want, record };
-    cx.network.post(from, Lane::Foreground, &PeerMessage::KeySaid { id, ballot, result });
-    None
-}
-
-/// Replies to a proposer; returns the reply if it is this shard's own.
-fn reply_to_proposer<D: Disk, R: Runtime>(
-    cx: &mut Context<D, R>,
-    from: Option<PeerShard>,
-    id: u64,
-    ballot: Timestamp,
-    result: &KeyResult<'_>,
-) -> Option<LocalReply> {
-    let Some(from) = from else {
-        return Some(match result {
-            KeyResult::Conflict(seen) => LocalReply::Conflict(*seen),
-            KeyResult::Refused(status) => LocalReply::Refused(*status),
-            KeyResult::Shown { .. } => unreachable!("`read_done` returns the own record itself"),
-        });
-    };
-    let message = PeerMessage::KeySaid { id, ballot, result: *result };
-    cx.network.post(from, Lane::Foreground, &message);
-    None
+    promises.borrow_mut().prepare(token, ballot, proposer).map_err(Refusal::Conflict)?;
+    let ceiling = cx.store.ceiling_above(ballot, cx.wall);
+    ceiling.map_err(|error| Refusal::Status(failure_of(&error, "").status))
 }
 
 /// Refuses an ACCEPT whose ballot is not the promised one.
-pub(super) fn refuse_ballot<D: Disk, R: Runtime>(cx: &mut Context<D, R>, request: PeerRequest) {
+fn refuse_ballot<D: Disk, R: Runtime>(cx: &mut Context<D, R>, request: PeerRequest) {
     let result = WriteResult::Refused(Status::CONDITION_FALSE.0, Reason::Status);
     cx.network.answer_write(request.from, request.id, result);
 }
 
 /// A proposer asks to accept a record, and to promise its ballots up to `until`.
-pub(super) fn accept<D: Disk, R: Runtime>(
+fn accept<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     promises: &RefCell<Promises>,
     Accept { request, epoch, until }: Accept,

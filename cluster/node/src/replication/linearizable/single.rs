@@ -168,7 +168,7 @@ fn append<'r, 's, D: Disk, R: Runtime>(
         }
     }
     // The next proposal must not build on the record that this write replaces.
-    keys.recent.take(token, (namespace, key), cx.network.topology.generation());
+    keys.recent.take_in_place(token, (namespace, key), cx.network.topology.generation());
     let buffer = &mut keys.single.buffer;
     let value = write.value.map(|value| {
         buffer.clear();

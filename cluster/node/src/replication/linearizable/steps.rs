@@ -1,14 +1,14 @@
 //! Carries out the steps of operations on registers: request promises, draw versions, propose, merge.
 //!
 //! Invariant: a record is in this shard's log before another replica is asked to accept it, and only if the
-//! promise still holds here.
+//! promise still holds here. The steps of one operation are carried out in order, and without interruption.
 
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::Moment;
-use annulus_cluster::linearizable::{Goal, Step, Version, value};
+use annulus_cluster::linearizable::{Goal, Step, value};
 use annulus_cluster::message::{KeyRequest, PeerMessage, Want};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Kind, Record, Timestamp, WallMicros};
+use annulus_engine::model::{Timestamp, Value, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Applied;
 use annulus_net::wire::fields::OperationFlags;
@@ -17,9 +17,9 @@ use crate::context::Context;
 use crate::context::answer::Responder;
 use crate::context::done::Done;
 use crate::context::links::Lane;
-use crate::context::trace::{self, Subject};
+use crate::context::trace::Subject;
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
-use crate::replication::linearizable::{Begun, Keys, Operation, Repair, Resend, Write};
+use crate::replication::linearizable::{Begun, Keys, Repair, Resend, Slot};
 use crate::replication::replica::Replica;
 
 /// Most keys under repair at a time, and the timeout of a repair in nanoseconds.
@@ -43,35 +43,26 @@ impl Keys {
         if !cx.network.topology.is_alone() {
             self.single.note_cluster(cx.wall.as_millis());
         }
-        while let Some((due, id)) = self.timers.first().copied()
-            && due <= moment.now
-        {
-            self.timers.remove(&(due, id));
-            self.drive(id, |machine, out| machine.handle_timeout(moment, out));
-            if let Some(operation) = self.operations.get(&id) {
-                self.timers.insert((operation.due, id));
-                if operation.due <= moment.now {
-                    break;
-                }
-            }
+        while let Some(slot) = self.operations.pop_expired(moment.now) {
+            self.operations.drive(slot, |machine, out| machine.handle_timeout(moment, out));
         }
         while let Some(Resend { id, to, ballot, .. }) =
             self.resends.pop_front_if(|it| it.due <= moment.now)
         {
-            if self.awaits_acceptance(id, to, ballot) {
-                self.send_accept(cx, to, id);
+            if let Some(slot) = self.operations.find(id)
+                && self.operations[slot].machine.awaits_acceptance(to, ballot)
+            {
+                self.send_accept(cx, slot, to);
+                self.operations.schedule(slot);
             }
         }
         let mut worked = self.start_key_repairs(cx, replica);
-        while !self.steps.is_empty() {
+        while let Some(slot) = self.operations.pop_ready() {
             worked = true;
-            for (id, step) in std::mem::take(&mut self.steps) {
-                self.step(cx, id, step, clients);
-            }
+            self.run_steps(cx, slot, clients);
         }
-        debug_assert_eq!(self.timers.len(), self.operations.len(), "one timer for each operation");
         debug_assert!(
-            !self.operations.is_empty()
+            self.operations.len() > 0
                 || (self.bytes == 0 && self.queues.is_empty() && self.repairing.is_empty()),
             "operations leave nothing behind"
         );
@@ -95,11 +86,10 @@ impl Keys {
             }
             worked = true;
             cx.metrics.borrow_mut().counters.keys_mended += 1;
-            let (goal, write) = (Goal::Mend(late.timestamp), None);
-            let begun = Begun { token, namespace, key: key.clone(), goal, write, needed: 0 };
-            self.begin(cx, replica, begun, OperationFlags::default(), deadline, None);
-            self.repairing
-                .insert(self.next_id, Repair { namespace, key, value_size: late.value_size });
+            let (goal, value) = (Goal::Mend(late.timestamp), Value::EMPTY);
+            let begun = Begun { token, namespace, key: &key, goal, write: None, value, needed: 0 };
+            let id = self.begin(cx, replica, &begun, OperationFlags::default(), deadline, None);
+            self.repairing.insert(id, Repair { namespace, key, value_size: late.value_size });
         }
         worked
     }
@@ -109,112 +99,105 @@ impl Keys {
             && self.repairing.values().map(|it| it.value_size).sum::<usize>() < KEY_REPAIR_BYTES_MAX
     }
 
-    fn step<D: Disk, R: Runtime>(
+    /// Carries out the steps of an operation, including those that follow from them.
+    fn run_steps<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        id: u64,
-        step: Step,
+        slot: Slot,
         clients: &mut impl Responder,
     ) {
-        let moment = cx.moment();
-        match step {
-            Step::Ask { to, ballot, want } => self.send_to_replica(cx, to, id, ballot, want),
-            Step::Line => self.join_queue(moment, id),
-            Step::Ballot => self.draw_version(cx, id),
-            Step::Void => self.void_version(cx, id),
-            Step::ProposeOwn => self.propose_record(cx, id, None),
-            Step::ProposeSame(of) => self.propose_record(cx, id, Some(of)),
-            Step::Accept(to) => self.send_accept(cx, to, id),
-            Step::Observe(seen) => {
-                // A timestamp too far ahead is passed when this clock has reached it.
-                let _ = cx.store.clock_observe(seen, cx.wall);
+        while let Some(step) = self.operations[slot].pop_step_if(|_| true) {
+            match step {
+                Step::Ask { to, ballot, want } => self.send_to_replica(cx, slot, to, ballot, want),
+                Step::Line => self.join_queue(cx.moment(), slot),
+                Step::Ballot => self.draw_version(cx, slot),
+                Step::Void => self.void_version(cx, slot),
+                Step::ProposeOwn => self.propose_record(cx, slot, None),
+                Step::ProposeSame(of) => self.propose_record(cx, slot, Some(of)),
+                Step::Accept(to) => self.send_accept(cx, slot, to),
+                Step::Observe(seen) => {
+                    // A timestamp too far ahead is passed when this clock has reached it.
+                    let _ = cx.store.clock_observe(seen, cx.wall);
+                }
+                Step::Learn(from) => self.learn(cx, slot, from),
+                Step::End(ended) => return self.end(cx, slot, ended, clients),
             }
-            Step::Learn(from) => self.learn(cx, id, from),
-            Step::End(ended) => self.end(cx, id, ended, clients),
         }
+        self.operations.finish_steps(slot);
     }
 
     pub(super) fn send_to_replica<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
+        slot: Slot,
         to: NodeId,
-        id: u64,
         ballot: Timestamp,
         want: Want,
     ) {
-        let now = cx.now;
+        let operation = &mut self.operations[slot];
         let what = if ballot == Timestamp::ZERO { Subject::State } else { Subject::Promise };
-        self.note(id, |trace| trace.request_sent(now, to, what));
-        // An earlier step has ended the operation.
-        let Some(operation) = self.operations.get(&id) else { return };
-        let (token, namespace, epoch) = (operation.token, operation.namespace, operation.epoch);
-        let key = operation.key.clone();
-        let request = KeyRequest { ballot, token, namespace, key: &key, want };
-        if to == cx.network.topology.own() {
-            return self.handle_request(cx, None, id, epoch, &request);
+        operation.note(|trace| trace.request_sent(cx.now, to, what));
+        let (id, epoch) = (operation.id, operation.epoch);
+        let (token, namespace) = (operation.token, operation.namespace);
+        if to == operation.own {
+            // The reply of the own replica changes the operation while the key is borrowed, but does not read the key.
+            let bytes = std::mem::take(&mut operation.request);
+            let key = &bytes[..operation.key_size];
+            self.handle_request(
+                cx,
+                None,
+                id,
+                epoch,
+                &KeyRequest { ballot, token, namespace, key, want },
+            );
+            self.operations[slot].request = bytes;
+            return;
         }
         let partition = token.partition(cx.network.topology.partition_bits());
         // A node that has not split its partitions would promise, and then refuse the write.
         let is_behind = cx.network.fence.behind.contains(&to);
         match cx.network.peer_shard(to, partition).filter(|_| !is_behind) {
             Some(to) => {
+                let request = KeyRequest { ballot, token, namespace, key: operation.key(), want };
                 let message = PeerMessage::KeyAsk { id, epoch, ask: request };
                 cx.network.post(to, Lane::Foreground, &message);
             }
-            None => self.replica_failed(cx, to, id),
+            None => operation.replica_failed(cx.moment(), to),
         }
     }
 
-    pub(super) fn replica_failed<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        node: NodeId,
-        id: u64,
-    ) {
-        let moment = cx.moment();
-        self.note(id, |trace| trace.add(moment.now, trace::Step::NoAnswer { node: node.0 }));
-        self.drive(id, |machine, out| machine.failed(moment, node, out));
-    }
-
-    fn draw_version<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, id: u64) {
-        self.void_version(cx, id);
-        let (wall, shard) = (cx.wall, cx.store.clone());
-        // An earlier step has ended the operation.
-        let Some(operation) = self.operations.get_mut(&id) else { return };
+    fn draw_version<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, slot: Slot) {
+        self.void_version(cx, slot);
+        let (wall, operation) = (cx.wall, &mut self.operations[slot]);
         if operation.write.is_some() && cx.pauses().has_interrupted(operation.began, cx.now) {
             // Its client may have given up before the deadline, and written the key through another node.
             let timeout = Moment { now: operation.machine.deadline(), wall };
-            self.drive(id, |machine, out| machine.handle_timeout(timeout, out));
-            return;
+            return operation.drive(|machine, out| machine.handle_timeout(timeout, out));
         }
-        let drawn = shard.reserve_version(operation.token, wall);
-        let version = match drawn {
-            Ok(version) => version,
-            Err(error) => {
-                operation.note_log_error(error);
-                self.drive(id, |machine, out| machine.not_balloted(out));
-                return;
+        let drawn = cx.store.reserve_version(operation.token, wall).and_then(|version| {
+            operation.version = Some(version);
+            Ok((version, cx.store.ceiling_above(version.0, wall)?))
+        });
+        match drawn {
+            Ok((version, None)) => operation.drive(|machine, out| machine.balloted(version, out)),
+            Ok((version, Some(lsn))) => {
+                let (shard, id) = (cx.store.clone(), operation.id);
+                cx.spawn(async move {
+                    let is_drawn = shard.wait_durable(lsn).await.is_ok();
+                    Done::KeyBalloted { id, version, is_drawn }
+                });
             }
-        };
-        assert!(operation.version.is_none(), "the previous version was voided");
-        operation.version = Some(version);
-        match shard.ceiling_above(version.0, wall) {
-            Ok(None) => self.balloted(id, version, true),
-            Ok(Some(lsn)) => cx.spawn(async move {
-                let is_drawn = shard.wait_durable(lsn).await.is_ok();
-                Done::KeyBalloted { id, version, is_drawn }
-            }),
             Err(error) => {
                 operation.note_log_error(error);
-                self.balloted(id, version, false);
+                operation.drive(|machine, out| machine.not_balloted(out));
             }
         }
     }
 
-    pub(super) fn void_version<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, id: u64) {
-        if let Some(operation) = self.operations.get_mut(&id)
-            && let Some(version) = operation.version.take()
-        {
+    #[inline]
+    pub(super) fn void_version<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, slot: Slot) {
+        let operation = &mut self.operations[slot];
+        if let Some(version) = operation.version.take() {
             cx.store.void_reserved(operation.token, version);
         }
     }
@@ -223,122 +206,88 @@ impl Keys {
     fn propose_record<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        id: u64,
+        slot: Slot,
         same: Option<NodeId>,
     ) {
         let (moment, wall) = (cx.moment(), cx.runtime.stamping(cx.wall));
-        let (own, confirmed) = (cx.network.topology.own(), cx.network.fence.confirmed);
-        // An earlier step has ended the operation.
-        let Some(operation) = self.operations.get_mut(&id) else { return };
+        let operation = &mut self.operations[slot];
+        let (own, token) = (operation.own, operation.token);
         // An earlier step has voided the version.
         let Some(version) = operation.version else { return };
         if operation.machine.is_over() {
             // After a long pause of the node, its deadline has passed in this iteration.
             return;
         }
-        if operation.epoch < confirmed {
+        if operation.epoch < cx.network.fence.confirmed {
             // Its replicas are no longer those of the key.
-            self.drive(id, |machine, out| machine.not_proposed(moment, false, out));
-            return;
+            return operation.drive(|machine, out| machine.not_proposed(moment, false, out));
         }
-        if !self.promises.borrow().accepts(operation.token, version.0, own) {
-            self.drive(id, |machine, out| machine.not_proposed(moment, true, out));
-            return;
+        if !self.promises.borrow().accepts(token, version.0, own) {
+            return operation.drive(|machine, out| machine.not_proposed(moment, true, out));
         }
-        let record = operation.proposal(version, same);
+        operation.build_proposal(version, same, &mut self.contents.memory, &mut self.draft);
+        let record = operation.record(&self.draft).expect("a proposal is a record");
         // Writes that use the promise do not extend it, so that other proposers get their turn.
         let until = operation.machine.promised_until();
         let until = until.unwrap_or(Timestamp::new(WallMicros(wall.0 + PROMISED_US), 0));
         let ceiling = cx.store.ceiling_before(until, wall);
-        let effect = value::effect(&record.as_ref(), wall);
-        let append = |()| cx.store.apply_reserved_as(effect, &record.as_ref(), wall);
+        let append = |()| cx.store.apply_reserved_as(value::effect(&record, wall), &record, wall);
         let lsn = match ceiling.and_then(append) {
             Ok(lsn) => lsn,
             Err(error) => {
                 tracing::debug!(%error, "cannot append a linearizable write to the log");
+                self.draft.clear();
                 operation.note_log_error(error);
-                self.drive(id, |machine, out| machine.not_proposed(moment, false, out));
-                return;
+                return operation.drive(|machine, out| machine.not_proposed(moment, false, out));
             }
         };
+        let sample = WriteSample::of_record(cx.now, &record);
+        self.promises.borrow_mut().accepted(token, version.0, own, until);
         (operation.version, operation.until) = (None, until);
-        self.promises.borrow_mut().accepted(record.token, version.0, own, until);
-        let sample = WriteSample::of_record(cx.now, &record.as_ref());
-        let deadline = operation.machine.deadline();
-        let namespace = record.namespace;
-        if let Some(trace) = &mut operation.trace {
-            trace.stamped(moment.now, &record.as_ref());
+        std::mem::swap(&mut operation.proposal, &mut self.draft);
+        self.draft.clear();
+        if let Some(mut trace) = operation.trace.take() {
+            trace.stamped(
+                moment.now,
+                &operation.record(&operation.proposal).expect("it was logged"),
+            );
+            operation.trace = Some(trace);
         }
-        operation.record = Some(record);
-        self.drive(id, |machine, out| machine.proposed(out));
+        operation.drive(|machine, out| machine.proposed(out));
         let not_before = cx.throttle(sample.bytes);
         cx.writes.push(Waiting {
             applied: Applied { lsn, timestamp: version.0, dot: version.1 },
-            deadline,
+            deadline: operation.machine.deadline(),
             not_before,
             sample,
-            namespace,
-            origin: Some(WriteOrigin::Proposal(id)),
+            namespace: operation.namespace,
+            origin: Some(WriteOrigin::Proposal(operation.id)),
             trace: false,
         });
     }
-}
 
-impl Operation {
-    /// The proposed record: the client's, or that of a replica once more.
-    fn proposal(&self, version: Version, same: Option<NodeId>) -> Record {
-        let (timestamp, dot) = version;
-        let returned = same.and_then(|of| self.whole.get(&of)).and_then(Option::as_ref);
-        let (kind, expiry_ms, value) = match (same, returned, &self.write) {
-            (Some(_), Some(returned), _) => {
-                let returned = returned.as_ref();
-                (returned.kind, returned.expiry_ms, value::again(&returned))
-            }
-            (None, _, Some(Write { value, expiry_ms })) => {
-                let memory = self.machine.memory(version);
-                value::stored(value.as_deref(), *expiry_ms, version, &memory)
-            }
-            _ => (Kind::Delete, 0, Vec::new()),
+    fn send_accept<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, slot: Slot, to: NodeId) {
+        let operation = &mut self.operations[slot];
+        operation.note(|trace| trace.request_sent(cx.now, to, Subject::Accept));
+        let partition = operation.token.partition(cx.network.topology.partition_bits());
+        let Some(peer) = cx.network.peer_shard(to, partition) else {
+            return operation.replica_failed(cx.moment(), to);
         };
-        Record {
-            token: self.token,
-            namespace: self.namespace,
-            incarnation: 0,
-            kind,
-            dot,
-            timestamp,
-            expiry_ms,
-            key: self.key.clone(),
-            value,
-        }
-    }
-}
-
-impl Keys {
-    fn send_accept<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, to: NodeId, id: u64) {
-        let now = cx.now;
-        self.note(id, |trace| trace.request_sent(now, to, Subject::Accept));
-        // An earlier step has ended the operation.
-        let Some(operation) = self.operations.get(&id) else { return };
-        debug_assert!(operation.record.is_some(), "a proposal is logged here before it is sent");
-        let Some(record) = &operation.record else { return };
-        let partition = record.token.partition(cx.network.topology.partition_bits());
-        let (epoch, until) = (operation.epoch, operation.until);
-        let message = PeerMessage::KeyAccept { id, epoch, until, record: record.as_ref() };
-        match cx.network.peer_shard(to, partition) {
-            Some(to) => cx.network.post(to, Lane::Foreground, &message),
-            None => self.replica_failed(cx, to, id),
-        }
+        let record = operation.record(&operation.proposal);
+        let record = record.expect("a proposal is logged here before it is sent");
+        let (id, epoch, until) = (operation.id, operation.epoch, operation.until);
+        cx.network.post(
+            peer,
+            Lane::Foreground,
+            &PeerMessage::KeyAccept { id, epoch, until, record },
+        );
     }
 
     /// A record that a replica returned is known to be chosen, and is merged here.
-    fn learn<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, id: u64, from: NodeId) {
-        let wall = cx.wall;
-        // An earlier step has ended the operation.
-        let Some(operation) = self.operations.get(&id) else { return };
+    fn learn<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, slot: Slot, from: NodeId) {
         // That replica has no record of the key.
-        let Some(Some(record)) = operation.whole.get(&from) else { return };
-        match cx.store.merge_as(value::effect(&record.as_ref(), wall), &record.as_ref(), wall) {
+        let Some(record) = self.operations[slot].returned_by(from) else { return };
+        match cx.store.merge_as(value::effect(&record, cx.wall), &record, cx.wall) {
             Ok(_) => {
                 self.promises.borrow_mut().merged(record.token, record.timestamp);
                 cx.metrics.borrow_mut().counters.keys_learned += 1;

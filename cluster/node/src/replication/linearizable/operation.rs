@@ -1,0 +1,351 @@
+//! The state of one operation on a linearizable key: the request, the state machine, and the records that it needs.
+//!
+//! Invariant: [`Operation::clear`] leaves nothing of an operation but small empty buffers, and fields that the next
+//! operation in the slot overwrites when it begins.
+
+use annulus_cluster::NodeId;
+use annulus_cluster::coordinator::Moment;
+use annulus_cluster::linearizable::{Contents, Ended, Goal, KeyOp, Memory, Step, Version, value};
+use annulus_engine::Error;
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{Instant, Kind, NamespaceId, RecordRef, Timestamp, Token, Value};
+use annulus_engine::runtime::Runtime;
+use annulus_net::server_connection::{Charge, Purpose};
+
+use crate::context::Context;
+use crate::context::answer::Origin;
+use crate::context::memory::UNCHARGED_VALUE_SIZE;
+use crate::context::trace::{self, Subject, Trace};
+
+/// For how long after its start an operation is resumed while its partition moves or a replica is busy, in nanoseconds.
+const RESUMING_NANOS_MAX: u64 = 3_000_000_000;
+/// Largest buffer that is kept for the next operation, in bytes.
+const BUFFER_SIZE_MAX: usize = 2 << 10;
+
+/// A put or delete.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Write {
+    pub(super) is_put: bool,
+    pub(super) expiry_ms: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct RecordFields {
+    kind: Kind,
+    incarnation: u32,
+    version: Version,
+    expiry_ms: u64,
+}
+
+/// A record of the operation's key, or none.
+#[derive(Debug, Default)]
+pub(super) struct RecordBuffer {
+    fields: Option<RecordFields>,
+    value: Vec<u8>,
+}
+
+impl RecordBuffer {
+    #[inline]
+    fn set(&mut self, record: Option<&RecordRef<'_>>) {
+        self.value.clear();
+        self.fields = record.map(|record| {
+            record.value.copy_to(&mut self.value);
+            let RecordRef { kind, incarnation, expiry_ms, .. } = *record;
+            RecordFields { kind, incarnation, version: record.version(), expiry_ms }
+        });
+    }
+
+    #[inline]
+    pub(super) fn clear(&mut self) {
+        self.fields = None;
+        recycle(&mut self.value);
+    }
+}
+
+#[inline]
+fn recycle(buffer: &mut Vec<u8>) {
+    buffer.clear();
+    if buffer.capacity() > BUFFER_SIZE_MAX {
+        *buffer = Vec::new();
+    }
+}
+
+/// One operation, or the buffers that the previous one has left in its slot.
+#[derive(Debug)]
+pub(super) struct Operation {
+    pub(super) id: u64,
+    pub(super) machine: KeyOp,
+    /// What the machine has requested, of which `steps_done` have been taken.
+    steps: Vec<Step>,
+    steps_done: usize,
+    /// It is in the list of operations that have steps, or its steps are being carried out.
+    pub(super) is_ready: bool,
+    /// The time of its timer.
+    pub(super) due: Option<Instant>,
+    /// `None` for repairs.
+    pub(super) origin: Option<Origin>,
+    pub(super) own: NodeId,
+    pub(super) token: Token,
+    pub(super) namespace: NamespaceId,
+    /// The key, followed by the client's value.
+    pub(super) request: Vec<u8>,
+    pub(super) key_size: usize,
+    pub(super) write: Option<Write>,
+    pub(super) version_only: bool,
+    /// A read that began with a bare majority.
+    pub(super) has_spares: bool,
+    /// The topology generation that gave its replicas.
+    pub(super) epoch: u32,
+    /// For a read: every write up to this timestamp was here before anything was read.
+    pub(super) as_of: Timestamp,
+    pub(super) began: Instant,
+    pub(super) trace: Option<Box<Trace>>,
+    /// The version that was drawn and not used.
+    pub(super) version: Option<Version>,
+    /// The latest proposal that is in the own log.
+    pub(super) proposal: RecordBuffer,
+    /// With the proposal, replicas promise this proposer's ballots up to this timestamp.
+    pub(super) until: Timestamp,
+    /// The full records that this replica and the others returned, if the operation may need them.
+    own_record: RecordBuffer,
+    other_records: Vec<(NodeId, RecordBuffer)>,
+    /// The memory of those records, including the ones that are still to come.
+    records_memory: Charge,
+    /// The error of the own log, if it was full or busy.
+    pub(super) log_refusal: Option<Box<Error>>,
+    /// A replica or the own log was busy in the current round.
+    pub(super) has_met_busy: bool,
+    /// A replica began a boot epoch in the current round, so its vote was discarded although it can vote again.
+    pub(super) has_met_restart: bool,
+}
+
+impl Operation {
+    /// The contents of a new slot.
+    pub(super) fn vacant() -> Operation {
+        let own = NodeId(0);
+        Operation {
+            id: 0,
+            machine: KeyOp::new(own, &[[own]], Goal::Read, 0, Instant(0), 0),
+            steps: Vec::new(),
+            steps_done: 0,
+            is_ready: false,
+            due: None,
+            origin: None,
+            own,
+            token: Token::MIN,
+            namespace: NamespaceId(0),
+            request: Vec::new(),
+            key_size: 0,
+            write: None,
+            version_only: false,
+            has_spares: false,
+            epoch: 0,
+            as_of: Timestamp::ZERO,
+            began: Instant(0),
+            trace: None,
+            version: None,
+            proposal: RecordBuffer::default(),
+            until: Timestamp::ZERO,
+            own_record: RecordBuffer::default(),
+            other_records: Vec::new(),
+            records_memory: Charge::default(),
+            log_refusal: None,
+            has_met_busy: false,
+            has_met_restart: false,
+        }
+    }
+
+    /// The operation has ended.
+    pub(super) fn clear(&mut self) {
+        assert!(self.version.is_none(), "a drawn version ends as a record or as a void");
+        debug_assert!(self.origin.is_none() && !self.has_steps(), "its end is its last step");
+        (self.is_ready, self.due, self.trace, self.log_refusal) = (false, None, None, None);
+        (self.has_met_busy, self.has_met_restart) = (false, false);
+        recycle(&mut self.request);
+        self.proposal.clear();
+        self.own_record.clear();
+        self.other_records.clear();
+        self.records_memory = Charge::default();
+    }
+
+    #[inline]
+    pub(super) fn key(&self) -> &[u8] {
+        &self.request[..self.key_size]
+    }
+
+    /// Passes an event to the state machine. Outside of its own steps, the operation must be scheduled afterwards.
+    #[inline]
+    pub(super) fn drive(&mut self, handle: impl FnOnce(&mut KeyOp, &mut Vec<Step>)) {
+        handle(&mut self.machine, &mut self.steps);
+    }
+
+    #[inline]
+    pub(super) fn has_steps(&self) -> bool {
+        !self.steps.is_empty()
+    }
+
+    /// Removes and returns the oldest step, if it is a wanted one.
+    #[inline]
+    pub(super) fn pop_step_if(&mut self, is_wanted: impl FnOnce(&Step) -> bool) -> Option<Step> {
+        let step = *self.steps.get(self.steps_done).filter(|step| is_wanted(step))?;
+        self.steps_done += 1;
+        if self.steps_done == self.steps.len() {
+            self.steps.clear();
+            self.steps_done = 0;
+        }
+        Some(step)
+    }
+
+    /// Adds a step to the trace, if the client wants one.
+    #[inline]
+    pub(super) fn note(&mut self, note: impl FnOnce(&mut Trace)) {
+        if let Some(trace) = &mut self.trace {
+            note(trace);
+        }
+    }
+
+    /// The record in a buffer, with this operation's key.
+    #[inline]
+    pub(super) fn record<'a>(&'a self, buffer: &'a RecordBuffer) -> Option<RecordRef<'a>> {
+        let RecordFields { kind, incarnation, version: (timestamp, dot), expiry_ms } =
+            buffer.fields?;
+        let (token, namespace, key) = (self.token, self.namespace, self.key());
+        let value = Value::Whole(&buffer.value);
+        Some(RecordRef {
+            token,
+            namespace,
+            incarnation,
+            kind,
+            dot,
+            timestamp,
+            expiry_ms,
+            key,
+            value,
+        })
+    }
+
+    /// The ballot of the latest proposal.
+    #[inline]
+    pub(super) fn proposed_ballot(&self) -> Option<Timestamp> {
+        self.proposal.fields.as_ref().map(|fields| fields.version.0)
+    }
+
+    /// The full record that a replica has returned last, if it has one.
+    #[inline]
+    pub(super) fn returned_by(&self, node: NodeId) -> Option<RecordRef<'_>> {
+        if node == self.own {
+            return self.record(&self.own_record);
+        }
+        self.record(&self.other_records.iter().find(|(from, _)| *from == node)?.1)
+    }
+
+    /// Builds the proposal in `out`: the client's write, or the record of the replica `same` once more. `memory` is
+    /// scratch space.
+    pub(super) fn build_proposal(
+        &self,
+        version: Version,
+        same: Option<NodeId>,
+        memory: &mut Memory,
+        out: &mut RecordBuffer,
+    ) {
+        out.value.clear();
+        let (kind, expiry_ms) = match (same, same.and_then(|of| self.returned_by(of)), self.write) {
+            (Some(_), Some(returned), _) => {
+                out.value = value::again(&returned);
+                (returned.kind, returned.expiry_ms)
+            }
+            (None, _, Some(Write { is_put, expiry_ms })) => {
+                self.machine.memory_into(version, memory);
+                let value = is_put.then(|| &self.request[self.key_size..]);
+                value::store_into(value, expiry_ms, version, memory, &mut out.value)
+            }
+            _ => (Kind::Delete, 0),
+        };
+        out.fields = Some(RecordFields { kind, incarnation: 0, version, expiry_ms });
+    }
+
+    /// A replica has replied with what it holds. `whole` is its record, unless it has returned only the header. Returns
+    /// the size of the value that is kept, for [`Operation::charge`].
+    pub(super) fn take_contents(
+        &mut self,
+        moment: Moment,
+        from: NodeId,
+        ballot: Timestamp,
+        contents: &Contents,
+        whole: Option<Option<&RecordRef<'_>>>,
+    ) -> usize {
+        self.note(|trace| {
+            let what = if whole.is_some() { Subject::Record } else { Subject::Head };
+            let found = Some(contents.accepted.head.is_some());
+            trace.replied(moment.now, from, what, Timestamp::ZERO, found);
+        });
+        let reply = (contents, whole.is_some());
+        let is_new = self.machine.take_reply(moment, from, ballot, reply, &mut self.steps);
+        let needs_records = self.machine.needs_records();
+        // A write needs no record, unless it has to propose that record again.
+        let Some(record) = whole.filter(|_| is_new && (needs_records || self.write.is_none()))
+        else {
+            return 0;
+        };
+        let buffer = if from == self.own {
+            &mut self.own_record
+        } else {
+            self.other_records.retain(|(node, _)| *node != from);
+            self.other_records.push((from, RecordBuffer::default()));
+            &mut self.other_records.last_mut().expect("just pushed").1
+        };
+        match record {
+            Some(record) if self.version_only && !needs_records => {
+                buffer.set(Some(&value::header_only(record, &mut Vec::new())));
+            }
+            _ => buffer.set(record),
+        }
+        buffer.value.len()
+    }
+
+    /// Charges the memory of a large value that a replica has returned, once for each replica.
+    #[inline]
+    pub(super) fn charge<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, value_size: usize) {
+        if value_size > UNCHARGED_VALUE_SIZE {
+            let partition = self.token.partition(cx.map.partition_bits());
+            let bytes = value_size * cx.network.topology.replicas(partition).len();
+            let memory = &mut self.records_memory;
+            memory.set(cx.memory(), Purpose::Values, bytes.max(memory.bytes()));
+        }
+    }
+
+    /// A replica cannot be reached, or does not vote.
+    pub(super) fn replica_failed(&mut self, moment: Moment, node: NodeId) {
+        self.note(|trace| trace.add(moment.now, trace::Step::NoAnswer { node: node.0 }));
+        self.machine.failed(moment, node, &mut self.steps);
+    }
+
+    /// Keeps an error of the own log that tells the client more than a missing majority would.
+    pub(super) fn note_log_error(&mut self, error: Error) {
+        self.has_met_busy |= matches!(error, Error::Busy { .. });
+        self.log_refusal =
+            matches!(error, Error::Full { .. } | Error::Busy { .. }).then(|| Box::new(error));
+    }
+
+    /// Whether a client's operation may have failed only because a replica is busy or has restarted, or because its
+    /// partition moves: its topology is outdated, a replica has another one, or a new replica does not vote yet.
+    pub(super) fn should_resume<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        ended: Ended,
+    ) -> bool {
+        if !self.machine.is_resumable() || self.origin.is_none() {
+            return false;
+        }
+        let topology = &cx.network.topology;
+        let partition = self.token.partition(topology.partition_bits());
+        let is_recent = cx.now.nanos_since(self.began) < RESUMING_NANOS_MAX;
+        let is_moving = topology.other_replicas(partition).is_some()
+            && self.machine.has_failed_replicas()
+            && is_recent;
+        // A client cannot simply repeat a write with an unknown outcome, so that one waits until its deadline.
+        let is_busy = self.has_met_busy && (is_recent || matches!(ended, Ended::MayBeApplied(_)));
+        (is_moving || is_busy || self.has_met_restart || self.epoch != topology.generation())
+            && topology.is_replica_of(partition, topology.own())
+    }
+}

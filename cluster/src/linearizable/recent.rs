@@ -59,7 +59,7 @@ impl Recent {
         self.put(token, (namespace, key), epoch, until, head).memory = memory;
     }
 
-    /// As [`Recent::keep`] for a record whose ballots are promised up to `until`. It reuses the buffers of an old entry.
+    /// As [`Recent::keep`] for a record whose ballots are promised up to `until`. It reuses old buffers.
     #[doc(hidden)]
     pub fn keep_record(&mut self, record: &RecordRef<'_>, epoch: u32, until: Timestamp) {
         let key = (record.namespace, record.key);

@@ -42,8 +42,8 @@ pub(super) struct ReadTargets {
 }
 
 impl ReadTargets {
-    /// The other replicas with which the read `id` begins, and when it contacts the rest. `None` if it should contact all
-    /// at once, because too few replicas are near and not avoided.
+    /// The other replicas with which the read `id` begins, and when it contacts the rest. `None` if it should contact
+    /// all at once, because too few replicas are near and not avoided.
     pub(super) fn choose(
         &mut self,
         topology: &Rc<Topology>,

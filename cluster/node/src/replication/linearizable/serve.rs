@@ -256,8 +256,8 @@ impl Keys {
     }
 }
 
-/// Checks that this replica votes on the key, and reserves the ballot, if there is one. Returns the log record that must
-/// be durable before the reply.
+/// Checks that this replica votes on the key, and reserves the ballot, if there is one. Returns the log record that
+/// must be durable before the reply.
 fn prepare<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     promises: &RefCell<Promises>,

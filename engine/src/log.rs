@@ -37,6 +37,7 @@ pub mod format;
 mod lag;
 mod large;
 pub mod loss;
+mod ordered;
 mod prepare;
 pub mod replay;
 mod segments;

@@ -12,13 +12,11 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::Poll;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesOrdered;
-
 use super::Lsn;
 use super::format::{BATCH_HEADER_SIZE, BatchHeader, Records, SEGMENT_HEADER_SIZE};
 use super::lag::Lag;
 use super::large;
+use super::ordered::OrderedFutures;
 use super::segments::{Segment, never, zero};
 use super::state::{Batch, Shared, Used};
 use crate::disk::{Disk, File, WriteMode};
@@ -31,6 +29,31 @@ use crate::runtime::{Runtime, note_log_sync};
 pub(super) const FULL_RETRY_NANOS: u64 = 100_000_000;
 
 type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
+
+/// A write that is about to start.
+struct BatchWrite<D: Disk, R: Runtime> {
+    shared: Rc<Shared<D, R>>,
+    batch: Batch,
+    header: BatchHeader,
+    segment: u64,
+    place: large::WriteLocation<D::File>,
+    began: Instant,
+}
+
+impl<D: Disk, R: Runtime> BatchWrite<D, R> {
+    async fn run(self) -> Done<D::File> {
+        let BatchWrite { shared, mut batch, header, segment, place, began } = self;
+        let (file, mode) = (place.file.clone(), place.mode);
+        let result;
+        match &batch.large {
+            // Boxed, because its state would enlarge the future of every write.
+            Some(record) => result = Box::pin(large::write(&shared, place, &header, record)).await,
+            None => (batch.buf, result) = file.write_at(place.offset, batch.buf, mode).await,
+        }
+        let records_size = header.records_size as usize;
+        Done { batch, records_size, segment, file, mode, began, result }
+    }
+}
 
 /// A completed write.
 struct Done<F> {
@@ -51,14 +74,16 @@ enum Event<F> {
 }
 
 /// The writer task's own state.
-struct Writer<D: Disk, R: Runtime> {
+struct Writer<D: Disk, R: Runtime, W: Future> {
     shared: Rc<Shared<D, R>>,
     window_nanos: Option<u64>,
     /// Periodic: how long records have waited to become durable.
     lag: Option<Lag>,
     current: Option<Segment<D::File>>,
     offset: u64,
-    flight: FuturesOrdered<Boxed<Done<D::File>>>,
+    flight: OrderedFutures<W>,
+    /// [`BatchWrite::run`]. It is a field because the type of its future has no name.
+    start: fn(BatchWrite<D, R>) -> W,
     sync: Option<Boxed<Result<()>>>,
     /// The last record that the sync in progress covers.
     sync_covers: u64,
@@ -92,7 +117,8 @@ pub(super) async fn write<D: Disk, R: Runtime>(shared: Rc<Shared<D, R>>) {
         lag: window_nanos.map(Lag::new),
         current: None,
         offset: 0,
-        flight: FuturesOrdered::new(),
+        flight: OrderedFutures::new(),
+        start: BatchWrite::run,
         sync: None,
         sync_covers: 0,
         dirty: Vec::new(),
@@ -108,7 +134,7 @@ pub(super) async fn write<D: Disk, R: Runtime>(shared: Rc<Shared<D, R>>) {
     };
     writer.run().await;
     // When its tasks have ended, the log has no operation in progress.
-    while writer.flight.next().await.is_some() {}
+    while poll_fn(|context| writer.flight.poll_next(context)).await.is_some() {}
     if let Some(sync) = writer.sync.take() {
         let _ = sync.await;
     }
@@ -116,7 +142,7 @@ pub(super) async fn write<D: Disk, R: Runtime>(shared: Rc<Shared<D, R>>) {
     shared.end_task();
 }
 
-impl<D: Disk, R: Runtime> Writer<D, R> {
+impl<D: Disk, R: Runtime, W: Future<Output = Done<D::File>>> Writer<D, R, W> {
     async fn run(&mut self) {
         while !self.is_over() {
             self.submit().await;
@@ -162,7 +188,7 @@ impl<D: Disk, R: Runtime> Writer<D, R> {
     /// Padded size of the batch to write now, if any; sets `wake_at` if there is none.
     fn due(&mut self) -> Option<u64> {
         let idle = self.flight.is_empty();
-        let now = self.now_if_timed();
+        let has_passed = |deadline| self.shared.runtime.now() >= deadline;
         let mut state = self.shared.state.borrow_mut();
         state.wake_at = usize::MAX;
         let len = if let Some(batch) = state.sealed.front() {
@@ -181,11 +207,11 @@ impl<D: Disk, R: Runtime> Writer<D, R> {
                 Some((_, since)) => {
                     let deadline =
                         since.after_nanos(self.shared.options.write_delay_ms * 1_000_000);
-                    now >= deadline || state.sync_until >= state.open.first
+                    has_passed(deadline) || state.sync_until >= state.open.first
                 }
             };
             due.then(|| state.open.buf.len())?
-        } else if idle && self.quiet_deadline().is_some_and(|deadline| now >= deadline) {
+        } else if idle && self.quiet_deadline().is_some_and(has_passed) {
             BATCH_HEADER_SIZE
         } else {
             let overlap = self.shared.options.overlap_size + BATCH_HEADER_SIZE;
@@ -305,27 +331,15 @@ impl<D: Disk, R: Runtime> Writer<D, R> {
         }
         self.claimed = self.claimed.max(synced);
         self.quiet_since = None;
-        let (file, offset, id) = (segment.file.clone(), self.offset, segment.id);
-        let (alignment, began) = (segment.alignment, self.shared.runtime.now());
+        let place = large::WriteLocation { file: segment.file.clone(), offset: self.offset, mode };
         self.offset += size;
-        if batch.large.is_some() {
-            let shared = Rc::clone(&self.shared);
-            self.flight.push_back(Box::pin(async move {
-                let place = large::WriteLocation { file: file.clone(), offset, mode };
-                let record = batch.large.as_ref().expect("asked above");
-                let result = large::write(&shared, place, &header, record).await;
-                Done { batch, records_size, segment: id, file, mode, began, result }
-            }));
-            return;
+        if batch.large.is_none() {
+            batch.buf.pad_to(segment.alignment);
+            batch.buf[..BATCH_HEADER_SIZE].copy_from_slice(bytemuck::bytes_of(&header));
         }
-        batch.buf.pad_to(alignment);
-        batch.buf[..BATCH_HEADER_SIZE].copy_from_slice(bytemuck::bytes_of(&header));
-        self.flight.push_back(Box::pin(async move {
-            let Batch { buf, first, count, close, large } = batch;
-            let (buf, result) = file.write_at(offset, buf, mode).await;
-            let batch = Batch { buf, first, count, close, large };
-            Done { batch, records_size, segment: id, file, mode, began, result }
-        }));
+        let (shared, began) = (Rc::clone(&self.shared), self.shared.runtime.now());
+        let write = BatchWrite { shared, batch, header, segment: segment.id, place, began };
+        self.flight.push_back((self.start)(write));
     }
 
     /// Handles a completed write; all earlier writes have completed.
@@ -452,15 +466,6 @@ impl<D: Disk, R: Runtime> Writer<D, R> {
         self.quiet_since.filter(|_| quiet > 0).map(|since| since.after_nanos(quiet))
     }
 
-    /// The current time, if any deadline is set.
-    fn now_if_timed(&self) -> Instant {
-        if self.open_since.is_some() || self.quiet_since.is_some() {
-            self.shared.runtime.now()
-        } else {
-            Instant(0)
-        }
-    }
-
     fn deadline(&self) -> Option<Instant> {
         let delay = self.shared.options.write_delay_ms * 1_000_000;
         let open = self.open_since.map(|(_, since)| since.after_nanos(delay));
@@ -495,9 +500,7 @@ impl<D: Disk, R: Runtime> Writer<D, R> {
             self.timer = Some((deadline, Box::pin(sleep)));
         }
         poll_fn(|context| {
-            if !self.flight.is_empty()
-                && let Poll::Ready(Some(done)) = self.flight.poll_next_unpin(context)
-            {
+            if let Poll::Ready(Some(done)) = self.flight.poll_next(context) {
                 return Poll::Ready(Event::Written(done));
             }
             if let Some(sync) = &mut self.sync

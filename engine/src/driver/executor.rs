@@ -15,7 +15,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::future::{Future, poll_fn};
+use std::future::{Future, pending, poll_fn};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -64,7 +64,11 @@ struct Inner {
     signal: Arc<Signal>,
     woken: Arc<ForegroundWaker>,
     waker: Waker,
+    /// Includes a task that is never woken. A set that has polled all its tasks wakes itself, so each poll of a lone
+    /// log writer would cost another loop iteration.
     foreground: RefCell<FuturesUnordered<Task>>,
+    /// The foreground tasks that have yielded in the present poll.
+    yielded: RefCell<Vec<Waker>>,
     /// Started since the last poll, perhaps by a foreground task that is being polled.
     started: RefCell<Vec<Task>>,
     polling_foreground: Cell<bool>,
@@ -182,7 +186,8 @@ impl ShardRuntime {
             signal,
             waker: Waker::from(Arc::clone(&woken)),
             woken,
-            foreground: RefCell::default(),
+            foreground: RefCell::new([Box::pin(pending()) as Task].into_iter().collect()),
+            yielded: RefCell::default(),
             started: RefCell::default(),
             polling_foreground: Cell::new(false),
             timers: RefCell::default(),
@@ -223,22 +228,21 @@ impl ShardRuntime {
             }
         }
         inner.polling_foreground.set(false);
+        inner.yielded.borrow_mut().drain(..).for_each(Waker::wake);
         true
     }
 
-    /// Wakes every timer that is due. Returns whether there were any.
-    pub(crate) fn fire(&self, now: Instant) -> bool {
-        let mut any = false;
+    /// Wakes every timer that is due.
+    pub(crate) fn fire(&self, now: Instant) {
         loop {
             let mut timers = self.0.timers.borrow_mut();
             let Some(first) = timers.queue.first_entry().filter(|first| first.key().0 <= now)
             else {
-                return any;
+                return;
             };
             let waker = first.remove();
             drop(timers);
             waker.wake();
-            any = true;
         }
     }
 
@@ -278,6 +282,19 @@ impl ShardRuntime {
                 true => Poll::Ready(()),
                 false => Poll::Pending,
             }
+        })
+        .await;
+    }
+
+    /// Suspends a foreground task until the next [`ShardRuntime::poll_foreground`].
+    async fn yield_foreground(&self) {
+        let mut has_yielded = false;
+        poll_fn(|context| {
+            if std::mem::replace(&mut has_yielded, true) {
+                return Poll::Ready(());
+            }
+            self.0.yielded.borrow_mut().push(context.waker().clone());
+            Poll::Pending
         })
         .await;
     }
@@ -349,7 +366,7 @@ impl Runtime for ShardRuntime {
         let runtime = self.clone();
         async move {
             if runtime.0.polling_foreground.get() {
-                YieldOnce(false).await;
+                runtime.yield_foreground().await;
             } else {
                 runtime.yield_queue().await;
             }
@@ -471,6 +488,13 @@ impl Future for Sleep {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        // A timer that has not fired needs no clock: its task is polled for other events far more often.
+        if let Some(key) = &self.key
+            && let Some(waker) = self.runtime.0.timers.borrow_mut().queue.get_mut(key)
+        {
+            waker.clone_from(context.waker());
+            return Poll::Pending;
+        }
         let runtime = self.runtime.clone();
         if runtime.now() >= self.deadline {
             return Poll::Ready(());

@@ -15,7 +15,7 @@
 //! spin: a lone durable put then takes as long at half the CPU, and is disturbed less by other threads. Nor
 //! does it spin while many clients are active: with 50 connections a request then takes 7 to 9 % less CPU
 //! time, at the same rate and latency. A log write in flight needs the core for the kernel's worker, so a
-//! shard that does not sleep soon yields it.
+//! shard that stays busy yields it.
 
 use std::future::Future;
 use std::hint;
@@ -61,15 +61,16 @@ impl Default for HostOptions {
 /// Network completions between two waits from which on the shard does not spin: many clients are connected, so
 /// that their requests wait for each other and not for the wake-up.
 const CROWD_MIN: usize = 16;
-/// How long the shard keeps its core while a log write is in flight, in nanoseconds. With three nodes
-/// on two cores, not yielding at all made no difference beyond the 10% measurement noise.
-const YIELD_NANOS: u64 = 30_000;
+/// How long a busy shard keeps its core while a log write is in flight, in nanoseconds. Most shards sleep sooner. With
+/// three nodes on two cores, a yield every 30 us raised the CPU time of a put by 13 to 27 %.
+const YIELD_NANOS: u64 = 250_000;
 /// File operations in flight from which on the shard does not spin: each sleep ends with several.
 const SLEEP_OPERATIONS_MIN: usize = 8;
 
 /// Runs a shard until `turn` returns `Stop`. Each iteration reaps completions, fires timers, polls
 /// the foreground tasks, calls `turn` with the time and the network's completions, and polls the
 /// foreground tasks again for what `turn` woke; the next iteration submits what all of them queued.
+/// Completions and timers cause no further iteration, because `turn` runs after them.
 pub async fn host(
     ring: &Ring,
     runtime: &ShardRuntime,
@@ -87,15 +88,17 @@ pub async fn host(
     // When the thread got the core after its last wait or yield.
     let mut running_since = None;
     loop {
-        ring.signal().clear();
         completions.clear();
-        let mut busy = ring.turn(&mut completions) > 0;
+        ring.turn(&mut completions);
         received += completions.len();
         let now = runtime.now();
         runtime.stalls().end_step(now);
         let since = *running_since.get_or_insert(now);
-        busy |= runtime.fire(now);
-        busy |= runtime.poll_foreground();
+        runtime.fire(now);
+        // This iteration serves the wake-ups so far, including those of the completions and timers above.
+        ring.signal().clear();
+        runtime.poll_foreground();
+        let mut busy = false;
         match turn(now, &completions) {
             Turn::Busy => busy = true,
             Turn::Idle => runtime.set_next_turn(None),
@@ -106,6 +109,8 @@ pub async fn host(
         if busy || ring.is_ready() {
             if ring.log_writes_in_flight() && now.nanos_since(since) >= YIELD_NANOS {
                 running_since = None;
+                // The disk and the other nodes can work meanwhile.
+                ring.submit();
                 yield_core();
             }
             if runtime.has_background_work() && now.nanos_since(slice_start) > slice {
@@ -118,7 +123,10 @@ pub async fn host(
             runtime.yield_to_background().await;
             slice_start = runtime.now();
         } else {
-            idle(ring, runtime, &mut spin, received);
+            match spin_us {
+                0 => _ = sleep(ring, runtime),
+                _ => idle(ring, runtime, &mut spin, received),
+            }
             (received, running_since) = (0, None);
         }
     }
@@ -130,30 +138,32 @@ pub async fn host(
 ///
 /// `received`: network completions since the last wait.
 fn idle(ring: &Ring, runtime: &ShardRuntime, spin: &mut SpinPolicy, received: usize) {
-    let sleep = || {
-        let (before, wake_up) = (runtime.now(), runtime.next_wake_up());
-        runtime.stalls().begin_wait(before, Wait::Sleep(wake_up));
-        ring.sleep(wake_up.map(|at| at.nanos_since(before)));
-        before
-    };
     // Spinning would take the core from the kernel's own part of a durable write, and with many
     // operations in flight the sleep is short.
     let (file_operations, _) = ring.in_flight();
     if ring.log_writes_in_flight() || file_operations >= SLEEP_OPERATIONS_MIN {
-        sleep();
+        sleep(ring, runtime);
         return;
     }
     let budget = spin.begin(file_operations > 0);
     let waited = if budget == 0 || received >= CROWD_MIN {
-        let before = sleep();
+        let before = sleep(ring, runtime);
         Waited::Slept(runtime.now().nanos_since(before))
     } else if spin_until_ready(ring, runtime, budget) {
         Waited::SpinHit
     } else {
-        sleep();
+        sleep(ring, runtime);
         Waited::SpinMissed
     };
     spin.end(waited);
+}
+
+/// Sleeps until there is work or a timer is due. Returns when the sleep began.
+fn sleep(ring: &Ring, runtime: &ShardRuntime) -> Instant {
+    let (before, wake_up) = (runtime.now(), runtime.next_wake_up());
+    runtime.stalls().begin_wait(before, Wait::Sleep(wake_up));
+    ring.sleep(wake_up.map(|at| at.nanos_since(before)));
+    before
 }
 
 /// Runs `future` to completion together with the ring, where no [`host`] loop runs: at start, at

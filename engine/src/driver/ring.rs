@@ -326,7 +326,7 @@ impl Ring {
             }
             Io::Threads(fallback) => fallback.is_ready(),
         };
-        ready || self.0.signal.is_pending()
+        ready || self.0.signal.is_pending() || !self.0.backlog.borrow().is_empty()
     }
 
     /// Submits queued entries, before the shard yields its core.

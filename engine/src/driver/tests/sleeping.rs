@@ -144,3 +144,45 @@ fn remote_wakeup_works_despite_a_busy_background_task() {
     assert!(shard.is_finished(), "no turn within {:?}", since.elapsed());
     shard.join().unwrap().unwrap();
 }
+
+#[test]
+fn timer_of_a_foreground_task_costs_one_iteration() {
+    const SLEEPS: u32 = 20;
+    let iterations = on_shard(|ring, runtime| async move {
+        let (slept, other) = (Rc::new(Cell::new(0)), runtime.clone());
+        let counter = Rc::clone(&slept);
+        runtime.spawn(Class::Foreground, async move {
+            loop {
+                other.sleep_until(other.now().after_nanos(MS)).await;
+                counter.set(counter.get() + 1);
+            }
+        });
+        let mut iterations = 0;
+        host(&ring, &runtime, HostOptions { spin_us: 0, slice_us: 200 }, |_, _| {
+            iterations += 1;
+            if slept.get() >= SLEEPS { Turn::Stop } else { Turn::Idle }
+        })
+        .await;
+        iterations
+    });
+    // A few more start the loop. A stalled host only lowers the number.
+    assert!(iterations < SLEEPS * 3 / 2, "{iterations}");
+}
+
+#[test]
+fn yielding_foreground_task_takes_one_step_per_poll() {
+    on_shard(|_, runtime| async move {
+        let (steps, other) = (Rc::new(Cell::new(0)), runtime.clone());
+        let counter = Rc::clone(&steps);
+        runtime.spawn(Class::Foreground, async move {
+            loop {
+                counter.set(counter.get() + 1);
+                other.yield_now().await;
+            }
+        });
+        for polls in 1..=3 {
+            assert!(runtime.poll_foreground());
+            assert_eq!(steps.get(), polls);
+        }
+    });
+}

@@ -155,12 +155,15 @@ pub(crate) struct Replication {
     handovers: Handovers,
     /// The last result of [`Replication::window`], and until when it may be reused.
     window: (Option<u32>, Instant),
+    /// Until then, only a timer of theirs makes a loop iteration visit the background services.
+    next_background: Instant,
 }
 
-/// Up to this many nodes, the largest request window is computed in every loop iteration.
-const WINDOW_EXACT_NODES_MAX: usize = 16;
-/// How long it is reused with more nodes, in nanoseconds.
+/// How long the largest request window is reused, in nanoseconds.
 const WINDOW_REUSE_NANOS: u64 = 1_000_000;
+/// How long loop iterations skip the background services while the topology is settled, in nanoseconds. A service that
+/// must run at a certain time, or at once, reports that in [`Replication::background_timeout`].
+const BACKGROUND_PAUSE_NANOS: u64 = 1_000_000;
 
 /// First request id of a boot epoch. Ids of earlier epochs are never reused.
 pub(crate) fn first_id(boot_epoch: u64) -> u64 {
@@ -240,6 +243,7 @@ impl Replication {
             missed_writes: MissedWrites::default(),
             handovers: Handovers::new(now),
             window: (None, now),
+            next_background: now,
         };
         replication.operations.note_distances(&topology);
         replication
@@ -255,9 +259,15 @@ impl Replication {
         let requests =
             operations.into_iter().chain(forwards).chain(relays).chain(self.early.next_timeout());
         let soonest = requests.chain(registers).chain(keys).chain(self.feeds.next_timeout()).min();
-        let background = self.anti_entropy.next_exchange.min(self.repair.next_timeout());
-        let background = self.gossip.next_timeout().map_or(background, |at| at.min(background));
+        let background = self.background_timeout();
         soonest.map_or(background, |at| at.min(background))
+    }
+
+    /// The first timer of the background services.
+    #[inline]
+    fn background_timeout(&self) -> Instant {
+        let first = self.anti_entropy.next_exchange.min(self.repair.next_timeout());
+        self.gossip.next_timeout().map_or(first, |at| at.min(first))
     }
 
     /// Whether the other node is known to have restarted since boot epoch `start`.
@@ -267,12 +277,12 @@ impl Replication {
             .knows_later_boot_epoch(from, tracking_boot_epoch(start, BOOT_EPOCHS_PER_START - 1))
     }
 
-    /// The largest request window among the other replicas. Finding it visits every node, so a large cluster reuses
-    /// the result for a short time.
+    /// The largest request window among the other replicas. Finding it visits every node, so the result is reused
+    /// for a short time.
     #[inline]
     pub(crate) fn window(&mut self, topology: &Topology, now: Instant) -> Option<u32> {
         let (window, until) = &mut self.window;
-        if topology.nodes().len() <= WINDOW_EXACT_NODES_MAX || now >= *until {
+        if now >= *until {
             *window = self.operations.coordinator.health().window(topology.own());
             *until = now.after_nanos(WINDOW_REUSE_NANOS);
         }
@@ -370,6 +380,7 @@ impl Replication {
         cx: &mut Context<D, R>,
         previous: &Schema,
     ) {
+        self.next_background = cx.now;
         let mut moved = Some(Vec::new());
         let schema = Rc::clone(&cx.schema);
         let placement_groups = schema.placement_groups();
@@ -487,32 +498,13 @@ impl Replication {
         worked |= self.registers.turn(cx);
         worked |= feed::turn(self, cx);
         let handover_step = Handovers::turn(self, cx);
-        let Replication { anti_entropy, replica, moves, catch_up, rebuild, feeds, .. } = self;
-        if anti_entropy.turn(cx, replica, moves, catch_up, rebuild, feeds) {
-            let schema = Rc::clone(&cx.schema);
-            self.spread_settings(cx, &schema);
+        if cx.now >= self.next_background.min(self.background_timeout()) {
+            self.background_turn(cx);
         }
         if let Some(at) = handover_step {
             self.anti_entropy.next_exchange = self.anti_entropy.next_exchange.min(at);
         }
         self.missed_writes.turn(cx, &mut self.replica.tracking);
-        self.settings.turn(cx);
-        let (health, settings) = (self.operations.health(), &self.settings);
-        let lacks_schema = |node, generation| {
-            health.peer_status(node) == PeerStatus::Healthy
-                && !settings.has_reached(node, generation)
-        };
-        if self.moves.confirm_map(cx, lacks_schema) {
-            self.replica.hints.end_grace();
-            self.replica.tracking.set_epoch(cx.network.fence.confirmed);
-        }
-        self.moves.turn(cx, &self.gossip, &self.replica, &mut self.registers);
-        self.moves.places_turn(cx, &self.gossip, &mut self.forwards);
-        self.absent.turn(cx, &self.gossip, &mut self.registers, &mut self.forwards);
-        self.repair.turn(cx);
-        if let Some(views) = self.gossip.turn(cx) {
-            self.gossip.take_views(cx, &mut self.operations, &mut self.forwards, views);
-        }
         worked |= self.forwards.expire_forwards(cx, clients);
         let mark = envelope::mark(cx.map.partitioning().splits);
         let mut not_sent = Vec::new();
@@ -531,5 +523,36 @@ impl Replication {
             );
         }
         worked
+    }
+
+    /// Visits the services that no request waits for. Not inlined, so that the code of a loop iteration stays small.
+    #[inline(never)]
+    fn background_turn<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
+        let Replication { anti_entropy, replica, moves, catch_up, rebuild, feeds, .. } = self;
+        if anti_entropy.turn(cx, replica, moves, catch_up, rebuild, feeds) {
+            let schema = Rc::clone(&cx.schema);
+            self.spread_settings(cx, &schema);
+        }
+        self.settings.turn(cx);
+        let (health, settings) = (self.operations.health(), &self.settings);
+        let lacks_schema = |node, generation| {
+            health.peer_status(node) == PeerStatus::Healthy
+                && !settings.has_reached(node, generation)
+        };
+        if self.moves.confirm_map(cx, lacks_schema) {
+            self.replica.hints.end_grace();
+            self.replica.tracking.set_epoch(cx.network.fence.confirmed);
+        }
+        self.moves.turn(cx, &self.gossip, &self.replica, &mut self.registers);
+        self.moves.places_turn(cx, &self.gossip, &mut self.forwards);
+        self.absent.turn(cx, &self.gossip, &mut self.registers, &mut self.forwards);
+        self.repair.turn(cx);
+        if let Some(views) = self.gossip.turn(cx) {
+            self.gossip.take_views(cx, &mut self.operations, &mut self.forwards, views);
+        }
+        // The steps of a move follow each other's messages, and have no timers.
+        if self.moves.is_confirmed() && cx.schema.map().is_none_or(ClusterMap::is_settled) {
+            self.next_background = cx.now.after_nanos(BACKGROUND_PAUSE_NANOS);
+        }
     }
 }

@@ -12,7 +12,7 @@ use annulus_engine::model::seen::SeenSet;
 use annulus_engine::model::{Instant, PartitionId, Timestamp};
 
 use super::handover::{Handover, Round, Signal};
-use super::{Announced, BadTrack, Entry, Options, PeerShard, Replica, Tracking, origin_of};
+use super::{Announced, BadTrack, Entry, Options, Peer, PeerShard, Replica, Tracking, origin_of};
 use crate::message::{PeerMessage, TrackEntry};
 
 /// A version is a boot epoch and, in this many bits, a count of the changes in it.
@@ -24,6 +24,8 @@ const ENTRY_SIZE: usize = 16;
 const PARTITIONS_AT_ONCE: usize = 64;
 /// Partitions whose state is copied into a snapshot between two polls, some 100 us as well.
 const TAKEN_AT_ONCE: usize = 512;
+/// Floors slow down with rounds once these are this many times less frequent than at light load.
+const SLOW_ROUNDS_FACTOR: u64 = 3;
 
 pub(super) fn first_version(boot_epoch: u64) -> u128 {
     (u128::from(boot_epoch) << BOOT_EPOCH_SHIFT) + 1
@@ -31,6 +33,13 @@ pub(super) fn first_version(boot_epoch: u64) -> u128 {
 
 fn boot_epoch_of(version: u128) -> u64 {
     u64::try_from(version >> BOOT_EPOCH_SHIFT).expect("half of the bits")
+}
+
+/// Prefetches what the peer has announced for these partitions. Each set is several cache misses away, which overlap
+/// only in a loop that does nothing else.
+fn prefetch_entries<T>(peer: &Peer, lines: &[(PartitionId, T)]) {
+    let entries = lines.iter().filter_map(|(partition, _)| peer.entries.get(partition));
+    entries.for_each(|entry| entry.seen.prefetch());
 }
 
 /// The data of a round beside its lines.
@@ -166,7 +175,10 @@ impl Tracking {
     /// them are true: they only contain more than the last round.
     fn release(&mut self, mut snapshot: Snapshot) {
         let rest = snapshot.candidates.len().saturating_sub(PARTITIONS_AT_ONCE);
-        for (partition, seen) in snapshot.candidates.split_off(rest) {
+        let candidates = &snapshot.candidates[rest..];
+        candidates.iter().for_each(|(_, seen)| seen.prefetch());
+        self.peers.values().for_each(|peer| prefetch_entries(peer, candidates));
+        for (partition, seen) in snapshot.candidates.drain(rest..) {
             self.note_change(partition, seen, snapshot.round_header.promise);
         }
         match rest {
@@ -203,6 +215,14 @@ impl Tracking {
         self.locals[at].announced = Announced { version, seen, complete };
         self.note_fallback(partition);
         self.moved.insert(partition);
+    }
+
+    /// The interval between updates of the floors. While writes change thousands of partitions in every round, all
+    /// floors change too, and computing them after each round would cost a third as much as the round.
+    pub(super) fn floors_pause(&self) -> u64 {
+        let slow_pause = self.options.announce_every.saturating_mul(SLOW_ROUNDS_FACTOR);
+        let factor = self.announce_pause.checked_div(slow_pause).unwrap_or(1).max(1);
+        self.options.floors_every.saturating_mul(factor)
     }
 
     /// Whether a round has begun that the next poll continues, or catch-ups are about to end.
@@ -459,6 +479,7 @@ impl Tracking {
         }
         if version > peer.version {
             peer.version = version;
+            prefetch_entries(peer, &entries);
             for (partition, entry) in entries {
                 self.take_entry(now, from, partition, entry, replica);
             }

@@ -220,7 +220,7 @@ impl Tracking {
     /// pauses for [`Options::floors_every`](super::Options): only disk space waits for them.
     pub fn take_floors(&mut self, now: Instant) -> Vec<Floor> {
         let rested = self.floors_at.map_or(u64::MAX, |at| now.nanos_since(at));
-        if rested < self.options.floors_every {
+        if rested < self.floors_pause() {
             return Vec::new();
         }
         let count = self.moved.len().min(FLOORS_AT_ONCE);

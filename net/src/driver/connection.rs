@@ -201,6 +201,7 @@ pub(super) fn tag(purpose: Purpose, id: ConnId) -> u64 {
         | u64::from(id.index)
 }
 
+#[inline]
 pub(super) fn untag(user_data: u64) -> (Option<Purpose>, ConnId) {
     let purpose = match user_data >> PURPOSE_SHIFT & 7 {
         0 => Some(Purpose::Accept),
@@ -276,6 +277,8 @@ pub(super) struct Connection {
     pub(super) send_began: Instant,
     /// Bytes that the peer had acknowledged at the last check.
     pub(super) acked: u64,
+    /// Counts the receives from another node, and wraps around.
+    pub(super) receives: u8,
     /// Counted among the clients' connections.
     pub(super) has_client_slot: bool,
     /// Nobody has asked for its certificate yet.
@@ -310,6 +313,7 @@ impl Connection {
             progress: Instant(0),
             send_began: Instant(0),
             acked: 0,
+            receives: 0,
             has_client_slot: false,
             is_new: true,
             out: Vec::new(),

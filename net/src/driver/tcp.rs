@@ -264,6 +264,14 @@ impl Sockets {
         any || !completions.is_empty()
     }
 
+    /// Whether the completion only reports the end of a send. The owner's work in the same iteration sees its effects.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn is_send(completion: &Completion) -> bool {
+        untag(completion.user_data).0 == Some(Purpose::Send)
+    }
+
     /// Accepts no further connections, and closes the listening sockets.
     pub fn stop_accepting(&mut self) {
         self.close_listeners(|_| true);
@@ -350,6 +358,7 @@ impl Parts {
         handler: &mut impl FnMut(&mut Connections, Event<'_>),
     ) {
         if let (Some(buffer), Ok(len)) = (completion.buffer(), usize::try_from(completion.result)) {
+            self.connections.delay_acks(id);
             let bytes = self.buffers.claim(buffer, len);
             if len > 0
                 && let Some(bytes) = self.connections.received(id, bytes)

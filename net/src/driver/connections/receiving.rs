@@ -7,9 +7,11 @@
 //!
 //! Invariant: a connection has at most one receive in flight, of either kind.
 
+use std::os::fd::BorrowedFd;
+
 use io_uring::{opcode, squeue, types};
 
-use super::{ConnId, Connections, ListenerKind, Purpose, tag};
+use super::{ConnId, Connection, Connections, ListenerKind, Purpose, tag};
 
 /// Size of a receive buffer, in bytes.
 pub(in crate::driver) const BUFFER_SIZE: u32 = 16 << 10;
@@ -17,8 +19,28 @@ pub(in crate::driver) const BUFFER_SIZE: u32 = 16 << 10;
 const HELD_MAX: usize = 64 << 10;
 /// How long they stay so after the last pause, in nanoseconds.
 const RATIONED_NANOS: u64 = 1_000_000_000;
+/// Receives from another node after which delayed acknowledgements are requested again.
+const DELAY_ACKS_EVERY: u8 = 64;
 
 impl Connections {
+    /// Counts a receive, and keeps the kernel from acknowledging every segment of another node.
+    ///
+    /// Messages between nodes flow one way, so no reply carries the acknowledgement, and Linux sends a packet for each.
+    /// With delayed acknowledgements it sends one for every second segment. It leaves that mode after a pause or a loss.
+    /// The sender does not wait for them, because it has `TCP_NODELAY`.
+    #[inline]
+    pub(in crate::driver) fn delay_acks(&mut self, id: ConnId) {
+        let is_peer = |it: &&mut Connection| it.listener_kind == ListenerKind::Peers;
+        let Some(connection) = self.find_open(id).filter(is_peer) else { return };
+        connection.receives = connection.receives.wrapping_add(1);
+        if connection.receives.is_multiple_of(DELAY_ACKS_EVERY) {
+            // SAFETY: the table owns the descriptor of an open connection, and is borrowed meanwhile.
+            let socket = unsafe { BorrowedFd::borrow_raw(connection.fd) };
+            // A failure only costs packets.
+            let _ = socket2::SockRef::from(&socket).set_tcp_quickack(false);
+        }
+    }
+
     /// Whether connections of this door receive one buffer at a time.
     pub(super) fn is_rationed(&self, listener_kind: ListenerKind) -> bool {
         self.now < self.rationed_until && listener_kind != ListenerKind::Peers

@@ -5,7 +5,7 @@
 //! dialer    PEER_HELLO ----------------->   listener: checks; refuses, hands over, or
 //!           <----------------- PEER_WELCOME (or PEER_CLOSE with the reason)
 //!           PEER_BOOTS ----------------->   checks that the node is no copy (from version 2 on)
-//!           PEER_MESSAGE, PEER_MESSAGE ->   messages, until the connection closes
+//!           PEER_MESSAGE, PEER_PACK ---->   messages, one or several a frame, until the connection closes
 //! ```
 //!
 //! Invariants: messages go one way only, so that a connection has one writer and one reader of
@@ -16,6 +16,7 @@
 
 mod dialer;
 mod listener;
+mod pack;
 
 use annulus_engine::model::OriginId;
 

@@ -114,6 +114,9 @@ fn seeds() -> Vec<(String, Vec<u8>)> {
     seeds.push(("peer/hello".to_owned(), vec![7]));
     let message = [&[7, 0x40, 0, 5, 0], &b"hello"[..], &[0x40, 0, 3, 0], b"you"].concat();
     seeds.push(("peer/messages".to_owned(), message));
+    // The empty list of boots completes the handshake.
+    let pack = b"\x07\x42\0\x01\0\0\x43\0\x0e\0\x05\0hello\0\0\x03\0you";
+    seeds.push(("peer/pack".to_owned(), pack.to_vec()));
     let mut slices = vec![3];
     for (offset, piece) in [(0u32, &[1; 30][..]), (30, &[2; 30]), (60, &[3; 10])] {
         let size = u8::try_from(8 + piece.len()).expect("small");

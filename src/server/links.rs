@@ -50,6 +50,8 @@ use crate::links::source::Source;
 const NANOS_PER_MS: u64 = 1_000_000;
 /// The refusal that a node receives that was removed while it was away.
 const REMOVED: Ended = Ended::Refused(PeerRefusal::Removed);
+/// Links that are found without a search.
+const RECENT_LINKS: usize = 32;
 
 /// Most connections of a shard from and to other nodes. A node with as many shards needs four: two lanes in
 /// each direction. The rest is for nodes with more shards, and for connections that are being replaced.
@@ -74,6 +76,9 @@ pub(crate) struct LinkOptions {
     pub(crate) queue_bytes_max: usize,
     /// Whether links begin with TLS; else only to nodes that have asked for it.
     pub(crate) by_tls: bool,
+    /// How long a new link sends each message in its own frame, in milliseconds. A node that was downgraded and has
+    /// missed `finalize` can then read the schema, which makes it exit with an explanation.
+    pub(crate) unpacked_ms: u64,
 }
 
 impl Default for LinkOptions {
@@ -83,6 +88,7 @@ impl Default for LinkOptions {
             back_off_ms_max: 2_000,
             queue_bytes_max: 16 << 20,
             by_tls: false,
+            unpacked_ms: 1_000,
         }
     }
 }
@@ -175,6 +181,8 @@ pub(crate) struct LinkSet {
     peers: Vec<Peer>,
     links: Vec<Link>,
     index: BTreeMap<(NodeId, u32, Lane), usize>,
+    /// Results of `index`, by a hash of the key. They may be outdated.
+    recent: [usize; RECENT_LINKS],
     slots: Slots<usize>,
     /// Links with something to send or to begin.
     dirty: Vec<usize>,
@@ -191,8 +199,8 @@ pub(crate) struct LinkSet {
     log_end: u64,
     now: Instant,
     rng: Rng,
-    /// The message being sent.
-    scratch: Vec<u8>,
+    /// Whether all nodes support frames with several messages.
+    may_pack: bool,
     /// Messages that are delayed, for tests.
     delay: Delay,
     stats: LinkStats,
@@ -227,6 +235,7 @@ impl LinkSet {
             peers,
             links: Vec::new(),
             index: BTreeMap::new(),
+            recent: [0; RECENT_LINKS],
             slots: Slots::default(),
             dirty: Vec::new(),
             due: None,
@@ -237,7 +246,7 @@ impl LinkSet {
             log_end: 0,
             now: Instant(0),
             rng: Rng::new(seed),
-            scratch: Vec::new(),
+            may_pack: false,
             delay: Delay::default(),
             stats: LinkStats::default(),
         };
@@ -276,6 +285,11 @@ impl LinkSet {
     /// Sets the last durable record of this shard's log, which messages report.
     pub(crate) fn set_log_end(&mut self, log_end: u64) {
         self.log_end = log_end;
+    }
+
+    /// Sets whether the short messages that a loop iteration sends over a link share a frame.
+    pub(crate) fn set_packing(&mut self, may_pack: bool) {
+        self.may_pack = may_pack;
     }
 
     /// Replaces what is known of the boots of other nodes.
@@ -677,36 +691,54 @@ impl LinkSet {
         if self.is_held {
             return None;
         }
-        let index = match self.index.get(&(to, shard, lane)) {
-            Some(index) => *index,
-            None => {
-                let peer = self.peer(to)?;
-                if self.peers[peer].shard_count.is_some_and(|count| shard >= count) {
-                    return None;
-                }
-                let index = self.add(peer, shard, lane);
-                self.begin(index);
-                index
-            }
-        };
-        // A link that waits for its next dial has just failed.
-        if matches!(self.links[index].state, State::Asleep(_) | State::Gone) {
-            return None;
-        }
-        self.scratch.clear();
-        self.scratch.extend_from_slice(message);
+        let index = self.link_to(to, shard, lane)?;
         let link = &mut self.links[index];
+        let up_nanos = match link.state {
+            // A link that waits for its next dial has just failed.
+            State::Asleep(_) | State::Gone => return None,
+            State::Begun | State::Dialling(_) | State::Greeting(_) => 0,
+            State::Up(_, since) => self.now.nanos_since(since),
+        };
         let waits = link.queued();
-        if self.scratch.len() > self.peer_info.options.message_size_max
-            || (waits > 0 && waits + self.scratch.len() > self.options.queue_bytes_max)
+        if message.len() > self.peer_info.options.message_size_max
+            || (waits > 0 && waits + message.len() > self.options.queue_bytes_max)
         {
             return None;
         }
         let dialer = link.dialer.as_mut()?;
         dialer.set_log_end(self.log_end);
-        dialer.message(&mut self.scratch, &mut link.out);
+        dialer.set_packing(self.may_pack && up_nanos >= self.options.unpacked_ms * NANOS_PER_MS);
+        dialer.send(message, &mut link.out);
         link.has_messages = true;
         self.set_dirty(index);
         Some(())
+    }
+
+    /// Finds the link, or adds and begins it. `None` if there is no such node or shard.
+    #[inline]
+    fn link_to(&mut self, to: NodeId, shard: u32, lane: Lane) -> Option<usize> {
+        let target = PeerTarget { node: OriginId(to.0), shard, lane: lane.as_u8() };
+        let hash = to.0.wrapping_add(shard.wrapping_mul(7)) << 1 | u32::from(target.lane);
+        let place = hash as usize % RECENT_LINKS;
+        // `index` contains exactly the links that are not gone.
+        let is_wanted = |link: &Link| link.target == target && link.state != State::Gone;
+        if !self.links.get(self.recent[place]).is_some_and(is_wanted) {
+            self.recent[place] = self.search_or_add(to, shard, lane)?;
+        }
+        Some(self.recent[place])
+    }
+
+    #[inline(never)]
+    fn search_or_add(&mut self, to: NodeId, shard: u32, lane: Lane) -> Option<usize> {
+        if let Some(index) = self.index.get(&(to, shard, lane)) {
+            return Some(*index);
+        }
+        let peer = self.peer(to)?;
+        if self.peers[peer].shard_count.is_some_and(|count| shard >= count) {
+            return None;
+        }
+        let index = self.add(peer, shard, lane);
+        self.begin(index);
+        Some(index)
     }
 }

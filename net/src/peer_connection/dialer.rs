@@ -2,13 +2,14 @@
 //!
 //! Invariant: only the PEER_HELLO is sent before the PEER_WELCOME has arrived. Messages of up to a
 //! frame are sent in their order; longer ones in theirs, one at a time, slice by slice, with short
-//! ones between the slices.
+//! ones between the slices. Packed messages become a frame before any later message does.
 
 use std::collections::VecDeque;
 use std::mem;
 
 use annulus_engine::model::{Instant, OriginId};
 
+use super::pack::{PACKED_MESSAGE_SIZE_MAX, Pack};
 use super::{LocalPeerInfo, NANOS_PER_MS, refusal_of};
 use crate::wire::boots::{Boot, BootReport, Connected};
 use crate::wire::decoder::FrameDecoder;
@@ -38,6 +39,9 @@ pub struct PeerDialer {
     /// Messages that wait: all of them before the welcome, long ones afterwards.
     waiting: VecDeque<Vec<u8>>,
     waiting_bytes: usize,
+    /// Short messages that wait for the end of the loop iteration. Empty before the welcome.
+    pack: Pack,
+    may_pack: bool,
     target: PeerTarget,
     welcome: Option<PeerWelcome>,
     /// The text of the other end's PEER_CLOSE.
@@ -73,6 +77,8 @@ impl PeerDialer {
             writer,
             waiting: VecDeque::new(),
             waiting_bytes: 0,
+            pack: Pack::default(),
+            may_pack: false,
             target,
             welcome: None,
             close_reason: String::new(),
@@ -122,8 +128,16 @@ impl PeerDialer {
     }
 
     /// Sets the record up to which the log here is durable; later messages carry it.
+    #[inline]
     pub fn set_log_end(&mut self, log_end: u64) {
         self.log_end = log_end;
+    }
+
+    /// Sets whether the other end is known to support PEER_PACK.
+    #[doc(hidden)]
+    #[inline]
+    pub fn set_packing(&mut self, may_pack: bool) {
+        self.may_pack = may_pack;
     }
 
     /// Handles bytes read from the socket. Returns whether the connection has become ready; then
@@ -177,21 +191,37 @@ impl PeerDialer {
     /// Sends a message, or keeps it until it can be sent. Takes the bytes out of `body`, and its
     /// memory too if they have to wait.
     pub fn message(&mut self, body: &mut Vec<u8>, out: &mut Vec<u8>) {
-        if self.welcome.is_some() && body.len() <= FRAME_BODY_MAX {
-            let head = self.head();
-            self.writer.message(out, head, body.len(), |out| out.extend_from_slice(body));
-            body.clear();
+        if self.must_wait(body) {
+            self.keep(mem::take(body));
         } else {
-            self.waiting_bytes += body.len();
-            self.waiting.push_back(mem::take(body));
+            self.write_frame(body, out);
+            body.clear();
         }
     }
 
-    /// Turns long messages into frames while `out` is shorter than `until`.
+    /// As [`PeerDialer::message`], but with packing a short message stays here until [`PeerDialer::fill_output`], so
+    /// that later ones can share its frame.
+    #[doc(hidden)]
+    #[inline]
+    pub fn send(&mut self, message: &[u8], out: &mut Vec<u8>) {
+        if self.must_wait(message) {
+            self.keep(message.to_vec());
+        } else if self.may_pack && message.len() <= PACKED_MESSAGE_SIZE_MAX {
+            if !self.pack.has_room(message) {
+                self.flush_pack(out);
+            }
+            self.pack.push(message);
+        } else {
+            self.write_frame(message, out);
+        }
+    }
+
+    /// Turns the packed messages into a frame, and long messages while `out` is shorter than `until`.
     pub fn fill_output(&mut self, out: &mut Vec<u8>, until: usize) {
         if self.welcome.is_none() {
             return;
         }
+        self.flush_pack(out);
         loop {
             self.writer.flush_slices(out, until);
             if self.writer.queued_bytes() > 0 {
@@ -206,9 +236,10 @@ impl PeerDialer {
     }
 
     /// Bytes of messages that wait here.
+    #[inline]
     #[must_use]
     pub fn queued_bytes(&self) -> usize {
-        self.waiting_bytes + self.writer.queued_bytes()
+        self.pack.size() + self.waiting_bytes + self.writer.queued_bytes()
     }
 
     /// When [`PeerDialer::handle_timeout`] must be called, if nothing happens earlier.
@@ -274,6 +305,28 @@ impl PeerDialer {
         }
         self.welcome = Some(welcome);
         Ok(())
+    }
+
+    #[inline]
+    fn must_wait(&self, message: &[u8]) -> bool {
+        self.welcome.is_none() || message.len() > FRAME_BODY_MAX
+    }
+
+    fn keep(&mut self, message: Vec<u8>) {
+        self.waiting_bytes += message.len();
+        self.waiting.push_back(message);
+    }
+
+    /// Appends a message in a frame of its own.
+    fn write_frame(&mut self, message: &[u8], out: &mut Vec<u8>) {
+        let head = self.head();
+        self.pack.flush(&mut self.writer, head, out);
+        self.writer.message(out, head, message.len(), |out| out.extend_from_slice(message));
+    }
+
+    fn flush_pack(&mut self, out: &mut Vec<u8>) {
+        let head = self.head();
+        self.pack.flush(&mut self.writer, head, out);
     }
 
     /// Header fields of the next message.

@@ -6,14 +6,15 @@
 
 use annulus_engine::model::Instant;
 
+use super::pack::unpack;
 use super::{LocalPeerInfo, NANOS_PER_MS, is_plain, log_end_of, push_close, refusal_of};
 use crate::wire::boots::{Boot, BootInfo, BootList, Connected, LastSeen};
 use crate::wire::codec::Reader;
 use crate::wire::decoder::{Frame, FrameDecoder};
 use crate::wire::frame::FRAME_BODY_MAX;
 use crate::wire::peer::{
-    PEER_BOOTS, PEER_HANDSHAKE_BODY_MAX, PEER_HELLO, PEER_LANES, PEER_MESSAGE, PEER_VERSION_BOOTS,
-    PEER_WELCOME, PEER_WELCOME_SIZE, PeerHello, PeerRefusal, PeerWelcome,
+    PEER_BOOTS, PEER_HANDSHAKE_BODY_MAX, PEER_HELLO, PEER_LANES, PEER_MESSAGE, PEER_PACK,
+    PEER_VERSION_BOOTS, PEER_WELCOME, PEER_WELCOME_SIZE, PeerHello, PeerRefusal, PeerWelcome,
 };
 use crate::wire::slices::{FrameWriter, Gathered, Head, Reassembly, ReassemblyLimits};
 
@@ -156,7 +157,7 @@ impl PeerListener {
                 }
             };
             let mut header = frame.header;
-            if self.greeted.is_some() && header.opcode == PEER_MESSAGE {
+            if self.greeted.is_some() && matches!(header.opcode, PEER_MESSAGE | PEER_PACK) {
                 if let Some(seen) = &mut self.seen {
                     seen.log_end = seen.log_end.max(log_end_of(&header));
                 }
@@ -169,6 +170,12 @@ impl PeerListener {
                 PEER_MESSAGE => {
                     handler(peer, frame.body);
                     continue;
+                }
+                PEER_PACK if is_plain(&header) && !header.is_slice() => {
+                    match unpack(frame.body, |message| handler(peer, message)) {
+                        Ok(()) => continue,
+                        Err(refusal) => Err(refusal),
+                    }
                 }
                 _ => Err(PeerRefusal::Unexpected),
             };

@@ -5,7 +5,9 @@ use proptest::prelude::*;
 use super::*;
 use crate::wire::boots::{Boot, Connected, LastSeen};
 use crate::wire::frame::{Opcode, REPLY};
-use crate::wire::peer::{PEER_HELLO, PEER_HELLO_SIZE, PEER_MESSAGE, PEER_WELCOME, PeerWelcome};
+use crate::wire::peer::{
+    PEER_HELLO, PEER_HELLO_SIZE, PEER_MESSAGE, PEER_PACK, PEER_WELCOME, PeerWelcome,
+};
 use annulus_engine::model::Instant;
 
 const SESSION: u64 = 0xfeed_0000_1234_5678;
@@ -69,7 +71,7 @@ impl Pair {
     }
 
     fn send(&mut self, message: &[u8]) {
-        self.dialer.message(&mut message.to_vec(), &mut self.there);
+        self.dialer.send(message, &mut self.there);
     }
 
     fn send_all(&mut self) {
@@ -302,12 +304,15 @@ fn oversized_frame_or_message_is_refused_before_allocation() {
 
 #[test]
 fn unexpected_frames_are_refused() {
-    let strange: [Head; 5] = [
+    let strange: [Head; 8] = [
         head(Opcode::Get.request()),
         head(PEER_WELCOME),
         Head { request_id: 1, ..head(PEER_MESSAGE) },
         Head { code: 1, ..head(PEER_MESSAGE) },
         Head { flags: flag::HOT, ..head(PEER_MESSAGE) },
+        Head { request_id: 1, ..head(PEER_PACK) },
+        Head { code: 1, ..head(PEER_PACK) },
+        Head { flags: flag::SLICE, ..head(PEER_PACK) },
     ];
     for head in strange {
         let mut pair = Pair::greeted();
@@ -533,8 +538,52 @@ fn short_message_interleaves_with_ordered_large_messages() {
     assert_eq!(pair.listener.memory(), 0);
 }
 
+#[test]
+fn short_messages_share_a_frame_only_with_packing() {
+    let sent = |may_pack, messages: &[&[u8]]| {
+        let mut pair = Pair::greeted();
+        pair.dialer.set_packing(may_pack);
+        messages.iter().for_each(|message| pair.send(message));
+        pair.send_all();
+        assert_eq!(pair.dialer.queued_bytes(), 0);
+        pair.there
+    };
+    let first = frame(SESSION, head(PEER_MESSAGE), b"one");
+    let second = frame(SESSION + first.len() as u64, head(PEER_MESSAGE), b"four");
+    assert_eq!(sent(true, &[b"one"]), first);
+    assert_eq!(sent(false, &[b"one", b"four"]), [first, second].concat());
+    let pack = frame(SESSION, head(PEER_PACK), b"\x03\0one\x04\0four");
+    assert_eq!(sent(true, &[b"one", b"four"]), pack);
+}
+
+#[test]
+fn full_packs_keep_the_order_and_report_the_log_end() {
+    let mut pair = pair_with_boots(|_| {});
+    pair.deliver().unwrap();
+    assert_eq!(pair.answer(), Ok(true));
+    pair.dialer.set_packing(true);
+    pair.dialer.set_log_end(7 << 32 | 9);
+    let messages: Vec<Vec<u8>> = (0..=u8::MAX).map(|byte| vec![byte; 1000]).collect();
+    messages.iter().for_each(|message| pair.send(message));
+    pair.send_all();
+    pair.deliver().unwrap();
+    assert_eq!(pair.received, messages);
+    let mut boots = BootInfo::default();
+    pair.listener.note_boots(Instant(0), &mut boots);
+    assert_eq!(boots.last_seen[&(OriginId(1), 0)], seen(11, 6, 7 << 32 | 9));
+}
+
+#[test]
+fn truncated_pack_is_refused() {
+    for body in [&b"\x03"[..], b"\x03\0on", b"\xff\xffone"] {
+        let mut pair = Pair::greeted();
+        pair.there = frame(SESSION, head(PEER_PACK), body);
+        pair.expect_refusal(PeerRefusal::Unexpected);
+    }
+}
+
 fn messages() -> impl Strategy<Value = Vec<Vec<u8>>> {
-    let size = prop_oneof![8 => 0usize..200, 1 => 30_000usize..100_000];
+    let size = prop_oneof![8 => 0usize..200, 2 => 2_040usize..2_060, 1 => 30_000usize..100_000];
     let message = (size, any::<u8>()).prop_map(|(size, byte)| vec![byte; size]);
     prop::collection::vec(message, 1..8)
 }
@@ -546,9 +595,11 @@ proptest! {
     fn messages_parse_identically_at_any_split(
         messages in messages(),
         early in 0usize..4,
+        may_pack: bool,
         cuts in prop::collection::vec(any::<prop::sample::Index>(), 0..12),
     ) {
         let mut pair = Pair::new();
+        pair.dialer.set_packing(may_pack);
         for message in messages.iter().take(early) {
             pair.send(message);
         }
@@ -581,9 +632,24 @@ proptest! {
     }
 
     #[test]
-    fn changed_byte_is_detected(at: prop::sample::Index, by in 1u8..) {
+    fn arbitrary_pack_is_refused_or_consumed_exactly(body in prop::collection::vec(
+        prop_oneof![4 => Just(0u8), 2 => 1u8..4, 1 => any::<u8>()], 0..12,
+    )) {
         let mut pair = Pair::greeted();
-        pair.send(b"a message");
+        let outcome = pair.deliver_bytes(&frame(SESSION, head(PEER_PACK), &body));
+        let encode = |it: &Vec<u8>| [&u16::try_from(it.len()).unwrap().to_le_bytes(), &it[..]].concat();
+        let delivered: Vec<u8> = pair.received.iter().flat_map(encode).collect();
+        prop_assert!(body.starts_with(&delivered));
+        let expected = if delivered == body { Ok(PeerReceived::Continue) } else { Err(PeerRefusal::Unexpected) };
+        prop_assert_eq!(outcome, expected);
+    }
+
+    #[test]
+    fn changed_byte_is_detected(at: prop::sample::Index, by in 1u8.., count in 1..3) {
+        let mut pair = Pair::greeted();
+        pair.dialer.set_packing(true);
+        (0..count).for_each(|_| pair.send(b"a message"));
+        pair.send_all();
         let mut bytes = std::mem::take(&mut pair.there);
         let at = at.index(bytes.len());
         bytes[at] ^= by;

@@ -58,6 +58,9 @@ pub const PEER_HELLO: u8 = 0x41;
 pub const PEER_WELCOME: u8 = PEER_HELLO | REPLY;
 /// Opcode of the boots of the dialling end's directory: after the welcome, before the first message.
 pub const PEER_BOOTS: u8 = 0x42;
+/// Opcode of several short messages in one frame. Sent only when all nodes support it.
+#[doc(hidden)]
+pub const PEER_PACK: u8 = 0x43;
 /// Opcode of the last frame of a listener that ends a connection: `code` is the [`PeerRefusal`],
 /// the body its text.
 pub const PEER_CLOSE: u8 = Opcode::Close as u8 | REPLY;

@@ -103,7 +103,8 @@ impl Side {
         peers: Vec<PeerAddress>,
         mesh: Arc<Mesh<Detached>>,
     ) -> Side {
-        let options = LinkOptions { back_off_ms_max: 100, ..LinkOptions::default() };
+        let options =
+            LinkOptions { back_off_ms_max: 100, unpacked_ms: 0, ..LinkOptions::default() };
         Side::start_with(peer_info, listener, peers, mesh, options)
     }
 
@@ -123,7 +124,9 @@ impl Side {
                 sockets.accept_from(listener, annulus_net::driver::ListenerKind::Peers);
             }
             let seed = peer_info.life << 8 | u64::from(peer_info.node.0);
-            let links = LinkSet::new(peer_info.clone(), &peers, options, seed);
+            let mut links = LinkSet::new(peer_info.clone(), &peers, options, seed);
+            // As during `finalize`, only one direction packs its messages.
+            links.set_packing(peer_info.node == OriginId(1));
             let incoming = IncomingSet::new(peer_info.clone(), !seed);
             let mut turning = SideLoop {
                 peers: PeerSockets::new(links, incoming),

@@ -17,6 +17,7 @@ use annulus_engine::runtime::{Class, Runtime, named, run_as};
 use annulus_net::driver::{ConnId, Connections, Event, ListenerKind, MeshPort, Sockets};
 use annulus_net::wire::peer::{PeerHello, PeerRefusal};
 use annulus_node::metadata::namespaces::Schema;
+use annulus_node::metadata::upgrade::PACK_LEVEL;
 use annulus_node::metrics::ShardSnapshot;
 use annulus_node::{ConnectionKey, Message, NoLinks, Peers, ShardServer, Verdict, Wires};
 
@@ -192,11 +193,13 @@ impl Served {
                 None => {}
             }
         };
-        let (mut worked, mut rest) = (false, completions);
+        // Most iterations that answer a request are followed by one that only reaps its sends. That one may be the last.
+        let (mut worked, mut rest) = (!completions.iter().all(Sockets::is_send), completions);
+        worked |= self.sockets.handle(now, &[], |all, event| on_event(server, all, event));
         while !rest.is_empty() {
             let part;
             (part, rest) = rest.split_at(prefetch(server, &self.sockets, rest));
-            worked |= self.sockets.handle(now, part, |all, event| on_event(server, all, event));
+            self.sockets.handle(now, part, |all, event| on_event(server, all, event));
         }
         worked |= self.sockets.turn(now, &[], |all, event| on_event(server, all, event));
         let connections = self.sockets.connections();
@@ -229,6 +232,7 @@ impl Served {
             let no_links = &mut NoLinks;
             worked |= server.turn(&mut SocketWires(connections), &mut MeshPeers(port), no_links);
         } else {
+            peers.links.set_packing(self.schema.level() >= PACK_LEVEL);
             peers.links.set_log_end(server.shard().durable().0);
             for change in peers.links.take_changes() {
                 match change {

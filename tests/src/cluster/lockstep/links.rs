@@ -41,7 +41,6 @@ pub(super) struct FramedLinks {
     info: LocalPeerInfo,
     outgoing: Vec<Outgoing>,
     incoming: Vec<Incoming>,
-    scratch: Vec<u8>,
     /// The record up to which this node's log is durable.
     pub(super) log_end: u64,
     pub(super) sent_messages: u64,
@@ -68,7 +67,6 @@ impl FramedLinks {
             },
             outgoing: Vec::new(),
             incoming: Vec::new(),
-            scratch: Vec::new(),
             log_end: 0,
             sent_messages: 0,
             sent_bytes: 0,
@@ -85,9 +83,19 @@ impl FramedLinks {
             let greeted = listener.receive(now, &hello, &other.info, &mut welcome, &mut |_, _| {});
             greeted.expect("the dialer is a member");
             assert_eq!(dialer.receive(&welcome, &self.info, &mut out), Ok(true));
+            dialer.set_packing(true);
             self.outgoing.push(Outgoing { dialer, out });
             let from = self.info.node;
             other.incoming.push(Incoming { from, lane, listener, input: Vec::new() });
+        }
+    }
+
+    /// Turns the messages of a loop iteration into frames.
+    pub(super) fn flush(&mut self) {
+        for Outgoing { dialer, out } in &mut self.outgoing {
+            if dialer.queued_bytes() > 0 {
+                dialer.fill_output(out, usize::MAX);
+            }
         }
     }
 
@@ -132,12 +140,8 @@ impl Links for FramedLinks {
         let target = PeerTarget { node: OriginId(to.node.0), shard: to.shard, lane: lane.as_u8() };
         let link = self.outgoing.iter_mut().find(|it| it.dialer.target() == target);
         let Outgoing { dialer, out } = link.ok_or(LinkDown)?;
-        self.scratch.extend_from_slice(message);
         dialer.set_log_end(self.log_end);
-        dialer.message(&mut self.scratch, out);
-        if dialer.queued_bytes() > 0 {
-            dialer.fill_output(out, usize::MAX);
-        }
+        dialer.send(message, out);
         self.sent_messages += 1;
         Ok(())
     }

@@ -169,6 +169,7 @@ impl Node {
         self.receive_messages();
         self.links.log_end = self.server.shard().durable().0;
         let worked = self.server.turn(&mut self.sockets, &mut NoMesh, &mut self.links) || has_input;
+        self.links.flush();
         self.server.end_turn();
         if !worked {
             self.server.note_idle();

@@ -218,6 +218,20 @@ impl Net {
 }
 
 #[test]
+fn floors_slow_down_only_while_rounds_are_slow() {
+    let mut tracking = Tracking::new(NodeId(1), 1, Options::default(), shared(3, 3));
+    let mut is_reported = |at_ms: u64, announce_pause_ms: u64| {
+        tracking.announce_pause = announce_pause_ms * MS;
+        tracking.moved.insert(P);
+        !tracking.take_floors(Instant(at_ms * MS)).is_empty()
+    };
+    assert!(is_reported(0, 2_000));
+    assert!(!is_reported(5_999, 2_000));
+    assert!(is_reported(6_000, 2_000));
+    assert!(is_reported(8_000, 200), "the writes have ended");
+}
+
+#[test]
 fn purge_covers_only_writes_that_all_replicas_have() {
     let mut net = Net::new(3, 3);
     for node in 1..=3 {

@@ -9,6 +9,7 @@
 mod client;
 mod links;
 mod node;
+mod redis;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -26,11 +27,13 @@ use annulus_node::metadata::secret::ClusterSecret;
 pub(crate) use self::client::{Access, KEY_SIZE, KeyId, VALUE_SIZE};
 use self::client::{Clients, key_of};
 use self::node::Node;
+pub(crate) use self::node::Protocol;
+use self::redis::RedisClients;
 use super::host::{CLUSTER, node_id};
 use super::options::peer_address;
 use crate::workload::HASH_SEED;
 
-/// Client connections of the whole cluster. Connection `i` leads to node `i % nodes`.
+/// Client connections of the whole cluster, per protocol. Connection `i` leads to node `i % nodes`.
 pub(crate) const CONNECTIONS: usize = 48;
 /// Keys of a [`KeySet`].
 pub(crate) const SET_KEYS: usize = 16 * CONNECTIONS;
@@ -69,6 +72,7 @@ pub(crate) struct LockstepCluster {
     nodes: Vec<Node>,
     disks: SimExecutor,
     clients: Clients,
+    redis: RedisClients,
     now: Instant,
     set_counting: fn(bool) -> bool,
     /// Whether the meter runs while a node does.
@@ -85,6 +89,7 @@ impl LockstepCluster {
             nodes: (0..u32::from(count)).map(open).collect(),
             disks,
             clients: Clients::new(options.mode),
+            redis: RedisClients::new(),
             now: Instant(0),
             set_counting,
             is_metered: false,
@@ -97,6 +102,17 @@ impl LockstepCluster {
         }
         cluster.run_until(|cluster| cluster.clients.are_connected());
         cluster
+    }
+
+    /// Opens the connections of [`Protocol::Redis`].
+    pub(crate) fn connect_redis(&mut self) {
+        let count = self.nodes.len();
+        (0..CONNECTIONS).for_each(|index| self.redis.connect(&mut self.nodes, index % count));
+    }
+
+    /// Makes each node sample hot keys as after a long time with this many requests per second.
+    pub(crate) fn assume_request_rate(&mut self, per_second: u64) {
+        self.nodes.iter_mut().for_each(|node| node.server.assume_request_rate(per_second));
     }
 
     fn connect_nodes(&mut self) {
@@ -140,13 +156,24 @@ impl LockstepCluster {
     }
 
     /// Queues a request, which the next step sends.
-    pub(crate) fn submit(&mut self, connection: usize, access: Access, key: KeyId) {
-        self.clients.submit(connection, access, key);
+    pub(crate) fn submit(
+        &mut self,
+        protocol: Protocol,
+        connection: usize,
+        access: Access,
+        key: KeyId,
+    ) {
+        match protocol {
+            Protocol::Native => self.clients.submit(connection, access, key),
+            Protocol::Redis => {
+                self.redis.submit(&mut self.nodes, connection, access, self.clients.key(key));
+            }
+        }
     }
 
     /// Runs until all requests are answered, and the slowest replica has finished its share of them.
     pub(crate) fn finish_requests(&mut self) {
-        self.run_until(|cluster| cluster.clients.are_idle());
+        self.run_until(|cluster| cluster.clients.are_idle() && cluster.redis.are_idle());
         while self.step() {}
     }
 
@@ -200,6 +227,7 @@ impl LockstepCluster {
             }
         }
         self.clients.receive(&mut self.nodes);
+        self.redis.receive(&mut self.nodes);
         worked
     }
 
@@ -230,11 +258,12 @@ fn poll_ready(executor: &SimExecutor) -> bool {
     polled
 }
 
-/// The schema of a new cluster of the highest format version, with the default consistency levels.
+/// The schema of a new cluster of the highest format version, with the default consistency levels. Its namespace is also
+/// the first Redis database.
 fn schema(LockstepOptions { nodes, mode, partition_bits }: LockstepOptions) -> Schema {
     let mut schema = Schema::new(Compression::Lz4).with_secret(ClusterSecret([9; 32]));
     let settings = Settings { mode: Some(mode), ..Settings::default() };
-    assert_eq!(schema.create("ledger", &settings, Compression::Lz4), Ok(NAMESPACE));
+    assert_eq!(schema.create("redis-0", &settings, Compression::Lz4), Ok(NAMESPACE));
     let member = |node| NodeInfo {
         id: node_id(node),
         peer: peer_address(node, 1),

@@ -1,16 +1,24 @@
 //! The rows of the ledger. The rows of a group share a cluster, and each group runs in its own process.
 //!
-//! Invariant: the rows of requests see a steady state. Every key has been written before, and rounds that are not counted
-//! have just grown the buffers and written to every partition. No two rows use the same key.
+//! Invariant: the rows of requests see a steady state. The nodes have left their start-up behind, every key has been
+//! written before, and rounds that are not counted have just grown the buffers and written to every partition. No row
+//! uses a key that an earlier row has written.
 
 use annulus_node::metadata::namespaces::Mode;
 
 use crate::cluster::lockstep::{
-    Access, CONNECTIONS, KEY_SIZE, KeySet, LockstepCluster, LockstepOptions, SET_KEYS, VALUE_SIZE,
+    Access, CONNECTIONS, KEY_SIZE, KeySet, LockstepCluster, LockstepOptions, Protocol, SET_KEYS,
+    VALUE_SIZE,
 };
 
 /// Time for the replicas to exchange what they have seen, and for the reservations of linearizable keys to expire.
 const SETTLE_NANOS: u64 = 3_000_000_000;
+/// For this long after a cluster's start, its nodes check each request for obstacles.
+const START_NANOS: u64 = 5_000_000_000;
+/// For this long after the nodes have connected, Redis writes get idempotency keys.
+const REDIS_START_NANOS: u64 = 10_000_000_000;
+/// Requests per second and node for which hot keys are sampled. The virtual time of the rows implies no realistic rate.
+const REQUEST_RATE: u64 = 100_000;
 /// Enough for a partition per key of a set. With the server's default of 15, starting the nodes would take most of the time.
 const PARTITION_BITS: u32 = 13;
 /// A flush also has a cost per partition. The tables of the storage rows are some 100 times smaller than a full memtable,
@@ -20,11 +28,13 @@ const STORAGE_PARTITION_BITS: u32 = 8;
 const TABLE_SETS: usize = 6;
 
 /// Uses a whole key set.
-const DEPTH_16: Shape = Shape { connections: CONNECTIONS, depth: 16, rounds: 1 };
+const DEPTH_16: Shape =
+    Shape { protocol: Protocol::Native, connections: CONNECTIONS, depth: 16, rounds: 1 };
 /// A read from disk takes so many instructions that more connections would take too long.
 const FEW_DEPTH_16: Shape = Shape { connections: 12, ..DEPTH_16 };
-const DEPTH_1: Shape = Shape { connections: CONNECTIONS, depth: 1, rounds: 8 };
-const LONE: Shape = Shape { connections: 1, depth: 1, rounds: 16 };
+const DEPTH_1: Shape = Shape { depth: 1, rounds: 8, ..DEPTH_16 };
+const LONE: Shape = Shape { connections: 1, depth: 1, rounds: 16, ..DEPTH_16 };
+const REDIS_DEPTH_16: Shape = Shape { protocol: Protocol::Redis, ..DEPTH_16 };
 
 /// Key sets, by position. The first two are flushed, and the others stay in the memtable.
 const SETS: usize = 6;
@@ -42,6 +52,13 @@ const REQUEST_ROWS: [(&str, Access, usize, Shape); 6] = [
     ("put-d1", Access::Put, 4, DEPTH_1),
     ("put-lone", Access::Put, 4, LONE),
 ];
+/// The same for the rows that follow on a linearizable cluster, as Redis databases are. They have names of their own.
+const REDIS_ROWS: [(&str, Access, usize, Shape); 2] = [
+    ("3n-redis-get-memory-d16", Access::Get, 3, REDIS_DEPTH_16),
+    ("3n-redis-set-d16", Access::Put, 3, REDIS_DEPTH_16),
+];
+const REDIS_WARM_UP: [(Access, usize, Shape); 2] =
+    [(Access::Get, 2, REDIS_DEPTH_16), (Access::Put, 2, REDIS_DEPTH_16)];
 const STORAGE_ROWS: [&str; 2] = ["flush", "compaction"];
 
 /// All groups, in the order of the ledger.
@@ -69,7 +86,7 @@ pub struct Meter {
 /// Rows that share a cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct Group {
-    /// The prefix of its rows' names.
+    /// The prefix of its rows' names, except for those of the Redis protocol.
     pub name: &'static str,
     work: Work,
 }
@@ -84,6 +101,7 @@ enum Work {
 /// In a round, each of `connections` sends `depth` requests at once, and all wait for the last reply.
 #[derive(Clone, Copy, Debug)]
 struct Shape {
+    protocol: Protocol,
     connections: usize,
     depth: usize,
     /// Rounds that are counted.
@@ -98,7 +116,11 @@ impl Group {
             Work::Requests(..) => &REQUEST_ROWS.map(|(name, ..)| name)[..],
             Work::Storage => &STORAGE_ROWS,
         };
-        rows.iter().map(|row| format!("{}-{row}", self.name)).collect()
+        let mut rows: Vec<_> = rows.iter().map(|row| format!("{}-{row}", self.name)).collect();
+        if matches!(self.work, Work::Requests(nodes, mode) if has_redis_rows(nodes, mode)) {
+            rows.extend(REDIS_ROWS.map(|(name, ..)| name.to_owned()));
+        }
+        rows
     }
 
     /// Runs all its rows.
@@ -113,13 +135,20 @@ impl Group {
     }
 }
 
+fn has_redis_rows(nodes: u8, mode: Mode) -> bool {
+    (nodes, mode) == (3, Mode::Linearizable)
+}
+
 /// Sends the rounds of a shape, with the last keys of the set, and removes those keys.
 fn send(cluster: &mut LockstepCluster, access: Access, keys: &mut KeySet, shape: Shape) {
     for _ in 0..shape.rounds {
         for connection in 0..shape.connections {
-            let node = connection % keys.len();
-            for _ in 0..shape.depth {
-                cluster.submit(connection, access, keys[node].pop().expect("an unused key"));
+            for position in 0..shape.depth {
+                // A Redis client does not know the first replica of a key.
+                let offset = if shape.protocol == Protocol::Redis { position } else { 0 };
+                let node = (connection + offset) % keys.len();
+                let key = keys[node].pop().expect("an unused key");
+                cluster.submit(shape.protocol, connection, access, key);
             }
         }
         cluster.finish_requests();
@@ -137,14 +166,34 @@ fn run_requests(nodes: u8, mode: Mode, meter: &Meter) {
     write_all(cluster, &sets[..FLUSHED_SETS]);
     cluster.flush();
     write_all(cluster, &sets[FLUSHED_SETS..]);
-    cluster.idle(SETTLE_NANOS);
-    for (access, set, shape) in WARM_UP {
+    let has_redis = has_redis_rows(nodes, mode);
+    let t0 = std::time::Instant::now(); //TMP
+    cluster.idle(match nodes {
+        1 => SETTLE_NANOS,
+        _ if has_redis => REDIS_START_NANOS,
+        _ => START_NANOS,
+    });
+    eprintln!("idle {:?}", t0.elapsed()); //TMP
+    cluster.assume_request_rate(REQUEST_RATE);
+    if has_redis {
+        cluster.connect_redis();
+    }
+    for (access, set, shape) in
+        WARM_UP.into_iter().chain(REDIS_WARM_UP.into_iter().filter(|_| has_redis))
+    {
         send(cluster, access, &mut sets[set].clone(), shape);
     }
+    let unused = sets.clone();
     (meter.start)();
-    for (_, access, set, shape) in REQUEST_ROWS {
+    let mut run_row = |access, keys: &mut KeySet, shape: Shape| {
         let requests = shape.rounds * shape.connections * shape.depth;
-        count_row(cluster, meter, requests, |cluster| send(cluster, access, &mut sets[set], shape));
+        count_row(cluster, meter, requests, |cluster| send(cluster, access, keys, shape));
+    };
+    for (_, access, set, shape) in REQUEST_ROWS {
+        run_row(access, &mut sets[set], shape);
+    }
+    for (_, access, set, shape) in REDIS_ROWS.into_iter().filter(|_| has_redis) {
+        run_row(access, &mut unused[set].clone(), shape);
     }
 }
 

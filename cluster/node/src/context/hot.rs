@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use ahash::AHashMap;
 use annulus_engine::model::items::{GroupSize, split_item_key};
 use annulus_engine::model::rng::Rng;
 use annulus_engine::model::{Instant, NamespaceId, Token};
@@ -32,14 +33,6 @@ pub struct HotKey {
     pub reads: u64,
     #[doc(hidden)]
     pub writes: u64,
-    /// The count that it took over, which may be another key's.
-    inherited: u64,
-}
-
-impl HotKey {
-    fn count(&self) -> u64 {
-        self.reads + self.writes + self.inherited
-    }
 }
 
 /// What was counted in a window.
@@ -66,6 +59,62 @@ struct Sample<'a> {
     is_read: bool,
 }
 
+/// The counts of a window. A sample finds them in no cache, so it reads as few lines as possible.
+#[derive(Default)]
+struct Window {
+    /// For each of `keys`, its token and its count, including the count that it took over from another key.
+    counts: Vec<(Token, u64)>,
+    keys: Vec<HotKey>,
+    partitions: AHashMap<u32, u64>,
+}
+
+impl Window {
+    fn add(&mut self, partition: u32, sample: Sample<'_>, weight: u64) {
+        let Sample { token, namespace, key, is_read } = sample;
+        *self.partitions.entry(partition).or_default() += weight;
+        let at =
+            self.find(token, namespace, key).unwrap_or_else(|| self.admit(token, namespace, key));
+        self.counts[at].1 += weight;
+        match is_read {
+            true => self.keys[at].reads += weight,
+            false => self.keys[at].writes += weight,
+        }
+    }
+
+    fn find(&self, token: Token, namespace: NamespaceId, key: &[u8]) -> Option<usize> {
+        let mut all = self.counts.iter().zip(&self.keys);
+        all.position(|(count, it)| count.0 == token && it.namespace == namespace && it.key == key)
+    }
+
+    /// Gives a new key a place, which is that of the key with the lowest count if there are too many.
+    fn admit(&mut self, token: Token, namespace: NamespaceId, key: &[u8]) -> usize {
+        if self.keys.len() < KEYS_MAX {
+            self.counts.push((token, 0));
+            self.keys.push(HotKey { token, namespace, key: key.to_vec(), reads: 0, writes: 0 });
+            return self.keys.len() - 1;
+        }
+        let counts = self.counts.iter().map(|it| it.1).enumerate();
+        let (at, _) = counts.min_by_key(|it| it.1).expect("there are many");
+        let least = &mut self.keys[at];
+        least.key.clear();
+        least.key.extend_from_slice(key);
+        (least.token, least.namespace, least.reads, least.writes) = (token, namespace, 0, 0);
+        self.counts[at].0 = token;
+        at
+    }
+
+    fn clear(&mut self) {
+        self.counts.clear();
+        self.keys.clear();
+        self.partitions.clear();
+    }
+
+    fn to_load(&self, nanos: u64) -> Load {
+        let partitions = self.partitions.iter().map(|(id, count)| (*id, *count)).collect();
+        Load { nanos, keys: self.keys.clone(), partitions, groups: Vec::new() }
+    }
+}
+
 /// Counts the load of a shard's clients.
 pub(crate) struct HotKeys {
     /// Requests until the next one that is looked at.
@@ -77,8 +126,10 @@ pub(crate) struct HotKeys {
     looked_at: u64,
     /// When the rate was last checked.
     step_began: Instant,
-    load: Load,
-    last: Load,
+    current: Window,
+    /// The previous window, and its length.
+    last: Window,
+    last_nanos: u64,
 }
 
 impl HotKeys {
@@ -90,9 +141,15 @@ impl HotKeys {
             began: now,
             looked_at: 0,
             step_began: now,
-            load: Load::default(),
-            last: Load::default(),
+            current: Window::default(),
+            last: Window::default(),
+            last_nanos: 0,
         }
+    }
+
+    /// Begins a window as if the previous one had counted this many requests per second.
+    pub(crate) fn assume_rate(&mut self, now: Instant, per_second: u64) {
+        self.begin_window(now, per_second * (WINDOW_NANOS / 1_000_000_000));
     }
 
     /// Counts a request of a client.
@@ -137,32 +194,7 @@ impl HotKeys {
     fn sample(&mut self, now: Instant, partition_bits: u32, sample: Sample<'_>) {
         self.turn(now);
         self.looked_at += 1;
-        let (weight, Sample { token, namespace, key, is_read }) = (self.weight, sample);
-        *self.load.partitions.entry(token.partition(partition_bits).0).or_default() += weight;
-        let keys = &mut self.load.keys;
-        let is_it = |it: &HotKey| it.token == token && it.namespace == namespace && it.key == key;
-        let found = match keys.iter().position(is_it) {
-            Some(found) => &mut keys[found],
-            None if keys.len() < KEYS_MAX => {
-                let key = key.to_vec();
-                keys.push(HotKey { token, namespace, key, reads: 0, writes: 0, inherited: 0 });
-                keys.last_mut().expect("just pushed")
-            }
-            None => {
-                let least = keys.iter_mut().min_by_key(|it| it.count()).expect("there are many");
-                let inherited = least.count();
-                least.key.clear();
-                least.key.extend_from_slice(key);
-                (least.token, least.namespace) = (token, namespace);
-                (least.reads, least.writes, least.inherited) = (0, 0, inherited);
-                least
-            }
-        };
-        match is_read {
-            true => found.reads += weight,
-            false => found.writes += weight,
-        }
-        assert!(self.load.keys.len() <= KEYS_MAX, "the number of counted keys is bounded");
+        self.current.add(sample.token.partition(partition_bits).0, sample, self.weight);
         if self.looked_at.is_multiple_of(SAMPLES_PER_STEP) {
             let nanos = now.nanos_since(std::mem::replace(&mut self.step_began, now));
             if nanos < WINDOW_NANOS / SAMPLES_PER_WINDOW * SAMPLES_PER_STEP / 2 {
@@ -180,11 +212,19 @@ impl HotKeys {
         if nanos < WINDOW_NANOS {
             return;
         }
-        let load = Load { nanos, ..std::mem::take(&mut self.load) };
-        let requests: u64 = load.partitions.values().sum();
+        let requests = self.current.partitions.values().sum();
+        std::mem::swap(&mut self.current, &mut self.last);
+        self.last_nanos = nanos;
         // After a long pause nothing is known of the time just before.
-        self.last = if nanos < 2 * WINDOW_NANOS { load } else { Load::default() };
-        self.weight = (requests / SAMPLES_PER_WINDOW).max(1);
+        if nanos >= 2 * WINDOW_NANOS {
+            self.last.clear();
+        }
+        self.current.clear();
+        self.begin_window(now, requests);
+    }
+
+    fn begin_window(&mut self, now: Instant, expected_requests: u64) {
+        self.weight = (expected_requests / SAMPLES_PER_WINDOW).max(1);
         (self.began, self.step_began, self.looked_at, self.left) = (now, now, 0, 0);
     }
 
@@ -192,10 +232,8 @@ impl HotKeys {
     pub(crate) fn load(&mut self, now: Instant) -> Load {
         self.turn(now);
         match self.last.partitions.is_empty() {
-            false => self.last.clone(),
-            true => {
-                Load { nanos: now.nanos_since(self.began).max(1_000_000_000), ..self.load.clone() }
-            }
+            false => self.last.to_load(self.last_nanos),
+            true => self.current.to_load(now.nanos_since(self.began).max(1_000_000_000)),
         }
     }
 }

@@ -85,6 +85,13 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.cx.pauses().note_idle();
     }
 
+    /// Samples hot keys as after a long time with this many requests per second, for measurements that are too short
+    /// to reach that state.
+    #[doc(hidden)]
+    pub fn assume_request_rate(&mut self, per_second: u64) {
+        self.cx.watched.hot.assume_rate(self.cx.now, per_second);
+    }
+
     /// A number that changes with each native request that no quota applies to.
     #[inline]
     fn unlimited_requests(&self) -> u32 {

@@ -17,7 +17,7 @@ use annulus_net::wire::{Level, Operation, Put, Status, Ttl, WriteOptions};
 use annulus_node::metadata::namespaces::Mode;
 
 use super::NAMESPACE;
-use super::node::Node;
+use super::node::{Node, Protocol};
 
 pub(crate) const KEY_SIZE: usize = 16;
 pub(crate) const VALUE_SIZE: usize = 100;
@@ -68,6 +68,13 @@ pub(super) fn key_of(mut number: u64) -> [u8; KEY_SIZE] {
     key
 }
 
+/// Half of it is compressible.
+pub(super) fn new_value(rng: &mut Rng) -> [u8; VALUE_SIZE] {
+    let mut value = [0; VALUE_SIZE];
+    rng.fill(&mut value[..VALUE_SIZE / 2]);
+    value
+}
+
 impl Clients {
     pub(super) fn new(mode: Mode) -> Clients {
         Clients { mode, rng: Rng::new(1), keys: Vec::new(), connections: Vec::new() }
@@ -75,7 +82,7 @@ impl Clients {
 
     /// Opens the next connection.
     pub(super) fn connect(&mut self, nodes: &mut [Node], node: usize, now: Instant) {
-        let socket = nodes[node].accept();
+        let socket = nodes[node].accept(Protocol::Native);
         let sockets = &mut nodes[node].sockets;
         let hello = Hello { features: FEATURE_NO_CONTEXT, ..Hello::default() };
         let deadline = now.after_nanos(TIMEOUT_NANOS);
@@ -105,6 +112,10 @@ impl Clients {
         KeyId(self.keys.len() - 1)
     }
 
+    pub(super) fn key(&self, key: KeyId) -> &[u8; KEY_SIZE] {
+        &self.keys[key.0].bytes
+    }
+
     pub(super) fn submit(&mut self, connection: usize, access: Access, key: KeyId) {
         self.connections[connection].unsent.push_back((access, key));
     }
@@ -115,9 +126,7 @@ impl Clients {
             let sockets = &mut nodes[connection.node].sockets;
             let input = &mut sockets.all[connection.socket].input;
             while let Some(&(access, key)) = connection.unsent.front() {
-                // Half of a value is compressible.
-                let mut value = [0; VALUE_SIZE];
-                self.rng.fill(&mut value[..VALUE_SIZE / 2]);
+                let value = new_value(&mut self.rng);
                 let request = Outgoing::Operation(operation(access, &self.keys[key.0], &value));
                 match connection.wire.send(now, now.after_nanos(TIMEOUT_NANOS), 0, &request, input)
                 {

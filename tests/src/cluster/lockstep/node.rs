@@ -39,6 +39,13 @@ use crate::workload::HASH_SEED;
 /// Keys that are prefetched together, as in the server.
 const PREFETCHED_KEYS: usize = 64;
 
+/// What a client's connection speaks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Protocol {
+    Native,
+    Redis,
+}
+
 /// The buffers of a client's connection.
 #[derive(Default)]
 pub(super) struct Socket {
@@ -132,10 +139,14 @@ impl Node {
     }
 
     /// Accepts a client's connection, and returns the position of its socket.
-    pub(super) fn accept(&mut self) -> usize {
+    pub(super) fn accept(&mut self, protocol: Protocol) -> usize {
         let position = self.sockets.all.len();
         self.sockets.all.push(Socket::default());
-        self.server.accepted(ConnectionKey(position as u64));
+        let connection = ConnectionKey(position as u64);
+        match protocol {
+            Protocol::Native => self.server.accepted(connection),
+            Protocol::Redis => self.server.accepted_redis(connection, None, false),
+        }
         position
     }
 
@@ -190,8 +201,11 @@ impl Node {
             server.run_prefetch();
             for &position in &rest[..count] {
                 let Socket { input, out } = &mut all[position];
-                let unsent = out.len();
-                let verdict = server.received(ConnectionKey(position as u64), input, out, unsent);
+                let (connection, unsent) = (ConnectionKey(position as u64), out.len());
+                let verdict = match server.is_redis(connection) {
+                    true => server.received_redis(connection, input, out, unsent),
+                    false => server.received(connection, input, out, unsent),
+                };
                 assert_eq!(verdict, Verdict::Keep);
                 input.clear();
             }

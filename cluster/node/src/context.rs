@@ -26,6 +26,7 @@ pub(crate) mod quotas;
 pub(crate) mod reply;
 pub(crate) mod serving;
 pub(crate) mod sizes;
+pub(crate) mod spare;
 pub(crate) mod tasks;
 pub(crate) mod timing;
 pub(crate) mod trace;
@@ -75,6 +76,7 @@ use crate::context::quotas::Quotas;
 use crate::context::reply::failure_of;
 use crate::context::serving::ServingState;
 use crate::context::sizes::Sizes;
+use crate::context::spare::SpareBuffers;
 use crate::context::tasks::Tasks;
 use crate::context::timing::Timings;
 use crate::context::truncation::Truncations;
@@ -420,6 +422,8 @@ pub(crate) struct Network {
     /// Nodes to which a link is up.
     pub(crate) peers: BTreeMap<NodeId, Peer>,
     pub(crate) outbox: Outbox,
+    /// For the bodies of forwarded requests and their replies.
+    pub(crate) buffers: SpareBuffers<Vec<u8>, { 1 << 20 }>,
     /// Refuses requests that began under an older topology.
     pub(crate) fence: Fence,
     /// Which nodes have switched to the new IDs of truncated namespaces.
@@ -440,6 +444,7 @@ impl Network {
             topology,
             peers: BTreeMap::new(),
             outbox: Outbox::default(),
+            buffers: SpareBuffers::default(),
             fence,
             truncations: Truncations::default(),
             redis: Default::default(),

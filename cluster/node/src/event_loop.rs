@@ -629,10 +629,12 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                     let answer = Answer::Raw(status, body.value());
                     Clients { connections, wires }.answer(cx, origin, &answer);
                 }
+                cx.mesh.outbox.recycle(body);
             }
             Message::Request { from, id, deadline, opcode, body } => {
                 cx.metrics.borrow_mut().counters.hops_in += 1;
                 self.requests().handle_from_shard(from, id, deadline, opcode, &body);
+                self.cx.mesh.outbox.recycle(body);
             }
             Message::Members(views) => {
                 let Replication { gossip, operations, forwards, .. } = &mut **replication;

@@ -155,6 +155,36 @@ impl Pieces {
         Pieces::new(rest)
     }
 
+    /// The capacity of the buffer that [`Pieces::refill`] may reuse, in bytes; 0 if there is none.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn reusable_capacity(&self) -> usize {
+        match &*self.list {
+            [only] if let Memory::Heap(bytes) = &*only.memory => bytes.capacity(),
+            _ => 0,
+        }
+    }
+
+    /// The bytes that `fill` appends to an empty buffer. Allocates nothing if `self` is one large enough piece that
+    /// has no other owner.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn refill(mut self, fill: impl FnOnce(&mut Vec<u8>)) -> Pieces {
+        if let Some([only]) = Arc::get_mut(&mut self.list)
+            && let Some(Memory::Heap(bytes)) = Arc::get_mut(&mut only.memory)
+        {
+            bytes.clear();
+            fill(bytes);
+            (only.start, only.len, self.len) = (0, bytes.len(), bytes.len());
+            return if self.is_empty() { Pieces::default() } else { self };
+        }
+        let mut bytes = Vec::new();
+        fill(&mut bytes);
+        bytes.into()
+    }
+
     /// The bytes as a value: one slice if there is but one piece.
     #[inline]
     #[must_use]
@@ -169,7 +199,10 @@ impl Pieces {
 
 impl From<Vec<u8>> for Pieces {
     fn from(bytes: Vec<u8>) -> Pieces {
-        Pieces::new(vec![Piece::new(bytes)])
+        match bytes.len() {
+            0 => Pieces::default(),
+            len => Pieces { list: Arc::new([Piece::new(bytes)]), len },
+        }
     }
 }
 

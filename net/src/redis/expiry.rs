@@ -24,14 +24,14 @@ impl Unit {
     /// The unit of an option of SET and GETEX.
     #[must_use]
     pub fn of_option(name: &[u8]) -> Option<Unit> {
-        let unit = |is_seconds, is_moment| Some(Unit { is_seconds, is_moment });
-        match name.to_ascii_uppercase().as_slice() {
-            b"EX" => unit(true, false),
-            b"PX" => unit(false, false),
-            b"EXAT" => unit(true, true),
-            b"PXAT" => unit(false, true),
-            _ => None,
-        }
+        let (first, rest) = name.split_first()?;
+        let is_seconds = match first.to_ascii_uppercase() {
+            b'E' => true,
+            b'P' => false,
+            _ => return None,
+        };
+        let is_moment = rest.eq_ignore_ascii_case(b"XAT");
+        (is_moment || rest.eq_ignore_ascii_case(b"X")).then_some(Unit { is_seconds, is_moment })
     }
 
     /// The moment that a number means, at this time. It may lie in the past; then it is at least 1.

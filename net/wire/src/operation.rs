@@ -295,15 +295,12 @@ impl Operation<'_> {
     /// What [`Operation::encode`] appends, in pieces: the pieces of the value are shared, not copied.
     #[must_use]
     pub fn to_pieces(&self) -> Pieces {
+        let Operation::Put(put @ Put { value: Value::Pieces(value), .. }) = self else {
+            let mut body = Vec::with_capacity(self.size());
+            self.encode(&mut body);
+            return body.into();
+        };
         let mut head = Vec::new();
-        let Operation::Put(put) = self else {
-            self.encode(&mut head);
-            return head.into();
-        };
-        let Value::Pieces(value) = put.value else {
-            self.encode(&mut head);
-            return head.into();
-        };
         let size = size_u32(value.len());
         encode_write(&mut head, Opcode::Put, put.namespace, put.key, &put.options, put.ttl, size);
         Pieces::new([&[Piece::new(head)], value.list()].concat())

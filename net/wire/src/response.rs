@@ -629,25 +629,43 @@ impl<'a> ReadReply<'a> {
     /// # Errors
     /// [`Malformed`] when the body is malformed.
     pub fn decode(body: &'a [u8]) -> Result<ReadReply<'a>, Malformed> {
-        let mut reader = Reader::new(body);
-        let as_of = Timestamp(reader.u64()?);
-        let count = reader.u16()?;
-        let context_size = usize::from(reader.u16()?);
-        let answers = reader.u8()?;
-        let primaries = reader.u8()?;
-        reader.reserved(2)?;
         let mut values = Vec::new();
-        for _ in 0..count {
-            let version = Version::decode(&mut reader)?;
-            let size = reader.u32()? as usize;
-            let expiry_ms = reader.u64()?;
-            let value = Value::Whole(reader.bytes(size)?);
-            values.push(ValueRef { version, expiry_ms, value });
-        }
-        let context = reader.bytes(context_size)?;
-        let trace = reader.rest();
-        Ok(ReadReply { facts: ReadInfo { as_of, answers, primaries, context, trace }, values })
+        let facts = decode_read(body, |value| values.push(value))?;
+        Ok(ReadReply { facts, values })
     }
+}
+
+/// Like [`ReadReply::decode`] without an allocation, for callers that need no siblings.
+///
+/// # Errors
+/// [`Malformed`] when the body is malformed.
+#[doc(hidden)]
+pub fn decode_first_value(body: &[u8]) -> Result<(ReadInfo<'_>, Option<ValueRef<'_>>), Malformed> {
+    let mut first = None;
+    let info = decode_read(body, |value| first = first.or(Some(value)))?;
+    Ok((info, first))
+}
+
+#[inline]
+fn decode_read<'a>(
+    body: &'a [u8],
+    mut visit: impl FnMut(ValueRef<'a>),
+) -> Result<ReadInfo<'a>, Malformed> {
+    let mut reader = Reader::new(body);
+    let as_of = Timestamp(reader.u64()?);
+    let count = reader.u16()?;
+    let context_size = usize::from(reader.u16()?);
+    let answers = reader.u8()?;
+    let primaries = reader.u8()?;
+    reader.reserved(2)?;
+    for _ in 0..count {
+        let version = Version::decode(&mut reader)?;
+        let size = reader.u32()? as usize;
+        let expiry_ms = reader.u64()?;
+        visit(ValueRef { version, expiry_ms, value: Value::Whole(reader.bytes(size)?) });
+    }
+    let context = reader.bytes(context_size)?;
+    Ok(ReadInfo { as_of, answers, primaries, context, trace: reader.rest() })
 }
 
 /// Reads the answer to a write.

@@ -9,6 +9,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Replies, Ticket};
 use annulus_net::wire::fields::Version;
 use annulus_net::wire::frame::{FRAME_BODY_MAX, Opcode};
+use annulus_net::wire::operation::Operation;
 use annulus_net::wire::response::{
     self, BatchResults, Failure, Page, ReadInfo, ValueRef, WriteInfo,
 };
@@ -153,10 +154,16 @@ impl Answer<'_> {
         }
     }
 
+    /// Whether the body exceeds a frame, so that it is kept in pieces.
+    #[inline]
+    pub(crate) fn is_long(&self) -> bool {
+        self.read_size() > FRAME_BODY_MAX
+    }
+
     /// Status and body, for another shard to forward. The pieces of a long value are shared, not copied.
     pub(crate) fn to_pieces(&self) -> (Status, Pieces) {
         match self {
-            Answer::Read(info, values) if response::read_size(info, values) > FRAME_BODY_MAX => {
+            Answer::Read(info, values) if self.is_long() => {
                 (response::read_status(values), response::read_in_pieces(info, values))
             }
             _ => {
@@ -166,32 +173,37 @@ impl Answer<'_> {
         }
     }
 
-    /// Status and body, for another node to forward.
+    /// Status and body.
     pub(crate) fn to_bytes(&self) -> (Status, Vec<u8>) {
         let mut body = Vec::new();
-        let status = match self {
+        (self.encode(&mut body), body)
+    }
+
+    /// Appends the body, and returns the status.
+    pub(crate) fn encode(&self, body: &mut Vec<u8>) -> Status {
+        body.reserve(self.read_size());
+        match self {
             Answer::Read(info, values) => {
-                response::encode_read(&mut body, info, values);
+                response::encode_read(body, info, values);
                 response::read_status(values)
             }
             Answer::Written(info) => {
-                response::encode_write(&mut body, info);
+                response::encode_write(body, info);
                 Status::OK
             }
             Answer::ConditionFalse(info) => {
-                response::encode_write(&mut body, info);
+                response::encode_write(body, info);
                 Status::CONDITION_FALSE
             }
             Answer::Failure(failure) => {
-                response::encode_failure(&mut body, failure);
+                response::encode_failure(body, failure);
                 failure.status
             }
             Answer::Raw(status, bytes) => {
-                bytes.copy_to(&mut body);
+                bytes.copy_to(body);
                 *status
             }
-        };
-        (status, body)
+        }
     }
 }
 
@@ -218,14 +230,16 @@ pub(crate) trait Responder {
         answer: &Answer<'_>,
     );
 
-    /// Queues an encoded Redis change that another node has forwarded, or answers that it is refused.
-    fn queue_redis_change<D: Disk, R: Runtime>(
+    /// Takes an encoded Redis write that another node has forwarded. Returns a put if the caller should execute that for
+    /// the request. Otherwise the write was queued or refused.
+    fn receive_redis_write<'a, D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        origin: Origin,
+        request: PeerRequest,
         deadline: Instant,
-        body: &[u8],
-    );
+        body: &'a [u8],
+        has_proposals: impl FnOnce(Token) -> bool,
+    ) -> Option<Operation<'a>>;
 
     /// Executes another node's request on the cache of Redis scripts. Returns the script that it asks for, if any.
     fn serve_script_request(&mut self, request: &ScriptRequest) -> Option<SharedScript>;

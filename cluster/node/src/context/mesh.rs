@@ -8,16 +8,17 @@ use std::sync::Arc;
 
 use annulus_cluster::Partitioning;
 use annulus_cluster::membership::MemberView;
-use annulus_engine::model::{Instant, PartitionId, Pieces, Token};
+use annulus_engine::model::{Instant, PartitionId, Pieces, Token, Value};
 use annulus_net::wire::codec::Reader;
 use annulus_net::wire::frame::Opcode;
-use annulus_net::wire::operation::Operation;
+use annulus_net::wire::operation::{Operation, Put};
 use annulus_net::wire::request::{DecodeContext, Refusal, Request};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
-use crate::context::answer::Origin;
+use crate::context::answer::{Answer, Origin};
 use crate::context::forwarded::{Forwarded, ForwardedRequests};
+use crate::context::spare::SpareBuffers;
 
 /// The opcode of a forwarded Redis write, between shards and between nodes. Batches of clients are never forwarded as a
 /// whole.
@@ -117,11 +118,69 @@ impl ShardMap {
     }
 }
 
+/// The messages for other shards that leave at the end of the loop iteration.
+///
+/// A shard reuses the bodies that it receives for those that it sends. Each request gets one reply, so it receives as
+/// many as it sends, and a short message allocates nothing.
+#[derive(Debug, Default)]
+pub(crate) struct MeshOutbox {
+    /// Each with the shard that gets it.
+    pub(crate) messages: Vec<(u32, Message)>,
+    spare: SpareBuffers<Pieces, { 1 << 20 }>,
+}
+
+impl MeshOutbox {
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.messages.is_empty()
+    }
+
+    #[inline]
+    pub(crate) fn push(&mut self, addressed: (u32, Message)) {
+        self.messages.push(addressed);
+    }
+
+    /// Adds the answer to a request of another shard.
+    pub(crate) fn answer(&mut self, shard: u32, id: u64, answer: &Answer<'_>) {
+        let (status, body) = if answer.is_long() {
+            answer.to_pieces()
+        } else {
+            let mut status = Status::OK;
+            let body = self.body(|body| status = answer.encode(body));
+            (status, body)
+        };
+        self.push((shard, Message::Answer { id, status, body }));
+    }
+
+    /// A body with the bytes that `fill` appends.
+    #[inline]
+    pub(crate) fn body(&mut self, fill: impl FnOnce(&mut Vec<u8>)) -> Pieces {
+        self.spare.pop().unwrap_or_default().refill(fill)
+    }
+
+    /// The body of a request with this operation. The pieces of a long value are shared, not copied.
+    pub(crate) fn body_of(&mut self, operation: &Operation<'_>) -> Pieces {
+        match operation {
+            Operation::Put(Put { value: Value::Pieces(_), .. }) => operation.to_pieces(),
+            _ => self.body(|body| {
+                body.reserve(operation.size());
+                operation.encode(body);
+            }),
+        }
+    }
+
+    /// Takes the body of a message that this shard has handled.
+    #[inline]
+    pub(crate) fn recycle(&mut self, body: Pieces) {
+        let capacity = body.reusable_capacity();
+        self.spare.push(body, capacity);
+    }
+}
+
 /// Messages to and from the other shards of the node.
 #[derive(Debug, Default)]
 pub(crate) struct Mesh {
-    /// Messages to send at the end of the loop iteration.
-    pub(crate) outbox: Vec<(u32, Message)>,
+    pub(crate) outbox: MeshOutbox,
     /// Requests that other shards execute, each with its status if no reply arrives in time.
     forwarded: ForwardedRequests<Status>,
     next_id: u64,
@@ -261,6 +320,20 @@ pub trait Peers {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn received_body_is_reused_unless_it_is_shared() {
+        let mut outbox = MeshOutbox::default();
+        let address = |body: &Pieces| body.list()[0].bytes().as_ptr();
+        let first = outbox.body(|body| body.extend(b"request"));
+        let before = address(&first);
+        outbox.recycle(first);
+        let second = outbox.body(|body| body.extend(b"reply"));
+        assert_eq!((address(&second), second.len()), (before, 5));
+        outbox.recycle(second.clone());
+        let third = outbox.body(|body| body.extend(b"other"));
+        assert_eq!([second.value().to_vec(), third.value().to_vec()], [b"reply", b"other"]);
+    }
 
     #[test]
     fn partitions_map_to_one_shard_in_contiguous_runs() {

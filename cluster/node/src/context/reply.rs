@@ -17,7 +17,7 @@ use annulus_net::wire::response::{BatchResults, Failure, ReadInfo, ValueRef};
 use annulus_net::wire::status::Status;
 
 use crate::context::answer::{Answer, ConnectionKey, Origin, QueueNumber, RedisOperationId};
-use crate::context::mesh::Message;
+use crate::context::mesh::MeshOutbox;
 use crate::metadata::namespaces::Mode;
 
 /// The destination of an answer that may be given at once.
@@ -27,11 +27,11 @@ pub(crate) enum Target<'r, 's> {
     /// One operation of the batch that is being started.
     Batch(&'r mut BatchResults, usize, u32, Opcode, QueueNumber),
     /// Another shard, through the outbox.
-    Shard(&'r mut Vec<(u32, Message)>, u32, u64),
+    Shard(&'r mut MeshOutbox, u32, u64),
     /// An operation of a connection that speaks the Redis protocol, whose answer this takes.
     Redis(&'r mut dyn FnMut(&Answer<'_>), ConnectionKey, RedisOperationId),
-    /// Another node, which forwarded the request.
-    Forward(&'r mut Vec<(PeerShard, u64, Status, Vec<u8>)>, PeerShard, u64),
+    /// Another node, which forwarded the request. The caller provides an empty body, and sends it if there is a status.
+    Forward(&'r mut (Option<Status>, Vec<u8>), PeerShard, u64),
     /// A request that was held during a truncation; the caller delivers the answer.
     Held(&'r mut Option<(Origin, Status, Pieces)>, Origin),
 }
@@ -56,10 +56,7 @@ impl Target<'_, '_> {
     #[inline]
     pub(crate) fn answer(self, answer: &Answer<'_>) {
         match self {
-            Target::Forward(answers, from, id) => {
-                let (status, body) = answer.to_bytes();
-                answers.push((from, id, status, body));
-            }
+            Target::Forward((status, body), ..) => *status = Some(answer.encode(body)),
             Target::Connection(replies, _, ticket) => answer.to_connection(replies, ticket),
             Target::Redis(take, ..) => take(answer),
             Target::Held(slot, origin) => {
@@ -67,10 +64,7 @@ impl Target<'_, '_> {
                 *slot = Some((origin, status, body));
             }
             Target::Batch(results, _, index, verb, _) => answer.to_batch(results, index, verb),
-            Target::Shard(outbox, shard, id) => {
-                let (status, body) = answer.to_pieces();
-                outbox.push((shard, Message::Answer { id, status, body }));
-            }
+            Target::Shard(outbox, shard, id) => outbox.answer(shard, id, answer),
         }
     }
 

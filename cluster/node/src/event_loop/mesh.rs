@@ -21,7 +21,7 @@ pub(crate) fn send_messages<D: Disk, R: Runtime>(
         return false;
     }
     let mut refused = Vec::new();
-    for (shard, message) in std::mem::take(&mut cx.mesh.outbox) {
+    for (shard, message) in cx.mesh.outbox.messages.drain(..) {
         if let Err(message) = peers.send(shard, message) {
             refused.push((shard, message));
         }

@@ -7,14 +7,14 @@ use annulus_engine::model::{Instant, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Replies, Ticket};
 use annulus_net::wire::frame::Opcode;
+use annulus_net::wire::operation::Operation;
 use annulus_net::wire::response::{Failure, Page};
 use annulus_net::wire::status::Status;
 
 use crate::commands::error::AdminError;
 use crate::commands::redis::{ScriptRequest, SharedScript};
 use crate::context::Context;
-use crate::context::answer::{Answer, ConnectionKey, Origin, QueueNumber, Responder};
-use crate::context::mesh::Message;
+use crate::context::answer::{Answer, ConnectionKey, Origin, PeerRequest, QueueNumber, Responder};
 use crate::context::timing::TrackingId;
 use crate::frontend::Wires;
 use crate::frontend::handler::refusal_of_batch_read;
@@ -67,14 +67,13 @@ impl Responder for Clients<'_> {
             Origin::Batch { batch, index, verb, place } => {
                 self.answer_in_batch(cx, batch, (index, verb, place), answer);
             }
-            Origin::Shard { shard, id } => {
-                let (status, body) = answer.to_pieces();
-                cx.mesh.outbox.push((shard, Message::Answer { id, status, body }));
-            }
+            Origin::Shard { shard, id } => cx.mesh.outbox.answer(shard, id, answer),
             Origin::Replica { from, id } => cx.answer_replica(from, id, answer),
             Origin::Forward { from, id } => {
-                let (status, body) = answer.to_bytes();
+                let mut body = cx.network.buffers.take();
+                let status = answer.encode(&mut body);
                 cx.answer_forwarded(from, id, status, &body);
+                cx.network.buffers.recycle(body);
             }
             Origin::Redis(connection, place) => {
                 cx.admission.answered();
@@ -85,17 +84,21 @@ impl Responder for Clients<'_> {
         }
     }
 
-    fn queue_redis_change<D: Disk, R: Runtime>(
+    fn receive_redis_write<'a, D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        origin: Origin,
+        PeerRequest { from, id }: PeerRequest,
         deadline: Instant,
-        body: &[u8],
-    ) {
-        let redis = &mut self.connections.redis;
-        if let Err((origin, failure)) = receive_from_node(cx, redis, origin, deadline, body) {
-            self.answer(cx, origin, &Answer::Failure(failure));
-        }
+        body: &'a [u8],
+        has_proposals: impl FnOnce(Token) -> bool,
+    ) -> Option<Operation<'a>> {
+        let (redis, origin) = (&mut self.connections.redis, || Origin::Forward { from, id });
+        receive_from_node(cx, redis, origin(), deadline, body, has_proposals).unwrap_or_else(
+            |failure| {
+                self.answer(cx, origin(), &Answer::Failure(failure));
+                None
+            },
+        )
     }
 
     fn serve_script_request(&mut self, request: &ScriptRequest) -> Option<SharedScript> {

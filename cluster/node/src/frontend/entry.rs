@@ -144,7 +144,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             return self.execute(target, deadline, operation);
         };
         if self.cx.mesh.can_forward() {
-            let body = operation.with_namespace(namespace.id).to_pieces();
+            let body = self.cx.mesh.outbox.body_of(&operation.with_namespace(namespace.id));
             let origin = self.cx.timings.defer(target, Stage::Shard, Label::of(operation));
             let forwarded = self.cx.forward(shard, operation.opcode(), body, deadline, origin);
             assert!(forwarded.is_ok(), "the mesh had room for the request");

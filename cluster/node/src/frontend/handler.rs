@@ -224,7 +224,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 let mut outbox = std::mem::take(&mut self.cx.mesh.outbox);
                 let target = Target::Shard(&mut outbox, shard, id);
                 let taken = operation.map(|operation| self.execute(target, deadline, &operation));
-                outbox.append(&mut self.cx.mesh.outbox);
+                outbox.messages.append(&mut self.cx.mesh.outbox.messages);
                 self.cx.mesh.outbox = outbox;
                 taken
             }),

@@ -90,6 +90,7 @@ use crate::frontend::redis::operation::{condition_level, get};
 use crate::frontend::redis::permissions::authorize;
 use crate::frontend::redis::ports::ClusterPorts;
 use crate::frontend::redis::queue::{ChangeQueues, Finished, QUEUES};
+use crate::frontend::redis::route::BegunSets;
 use crate::frontend::redis::script::cache::ShardScripts;
 use crate::frontend::redis::session::{OPERATIONS_MAX, RedisSession};
 use crate::frontend::redis::step::Step;
@@ -123,6 +124,7 @@ pub(crate) struct RedisConnections {
     /// The arguments of the command that is being parsed.
     ranges: Vec<Range<u32>>,
     pub(crate) queues: ChangeQueues,
+    begun_sets: BegunSets,
     /// The namespace of each database, as far as this shard knows it.
     pub(crate) databases: [Option<NamespaceId>; DATABASES as usize],
     /// `None` if scripts are turned off.
@@ -150,6 +152,7 @@ impl RedisConnections {
             under_way: 0,
             ranges: Vec::new(),
             queues: ChangeQueues::default(),
+            begun_sets: BegunSets::default(),
             databases: [None; DATABASES as usize],
             statistics: Statistics::default(),
             next_id: 0,
@@ -527,7 +530,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     ) {
         let step = session.step(place).expect("an unanswered operation keeps its slot");
         let mut step = std::mem::replace(step, Step::Done);
-        let key = session.key_of_read(place);
+        let key = session.kept_bytes(place);
+        if let Step::ReplicatedSet(set) = step {
+            step = Step::Change(set.to_change(&key));
+        }
         session.under_way += 1;
         let (origin, deadline) = (Origin::Redis(connection, place), self.deadline());
         let user = session.client.user.as_ref();
@@ -641,7 +647,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                     "the database was dropped during the command",
                 )),
             },
-            Step::Done | Step::Set => unreachable!("it has no next step"),
+            Step::Done | Step::Set | Step::ReplicatedSet(_) => unreachable!("it has no next step"),
         };
         let has_read = match &step {
             Step::Walk(walk) => walk.due_confirmation().is_none(),

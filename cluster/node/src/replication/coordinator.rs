@@ -270,7 +270,8 @@ impl Replication {
         request: &Request<'_>,
     ) {
         debug_assert_ne!(to.node, cx.network.topology.own(), "a node does not forward to itself");
-        let mut body = Vec::with_capacity(request.size());
+        let mut body = cx.network.buffers.take();
+        body.reserve(request.size());
         request.for_any_receiver().encode(&mut body);
         let origin = cx.timings.defer(target, Stage::Replicas, Label::of(request));
         let request = ForwardRequest { opcode: request.opcode(), hops, body };
@@ -289,8 +290,8 @@ impl Replication {
         hops: u8,
         operation: &Request<'_>,
     ) {
-        let mut answers = Vec::new();
-        let target = Target::Forward(&mut answers, from, id);
+        let mut reply = (None, cx.network.buffers.take());
+        let target = Target::Forward(&mut reply, from, id);
         if deadline <= cx.now {
             let failure = Failure::new(Status::EXPIRED, "the deadline had passed");
             target.answer(&Answer::Failure(failure));
@@ -300,9 +301,11 @@ impl Replication {
         } else {
             self.coordinate(cx, target, deadline, hops, operation);
         }
-        for (from, id, status, body) in answers {
+        let (status, body) = reply;
+        if let Some(status) = status {
             cx.answer_forwarded(from, id, status, &body);
         }
+        cx.network.buffers.recycle(body);
     }
 
     /// Every write at or below this timestamp is visible to a read of the key.

@@ -477,7 +477,13 @@ impl Replication {
                 {
                     return Some(Early::of(message));
                 }
-                clients.queue_redis_change(cx, origin, deadline, body);
+                let (request, is_busy) =
+                    (PeerRequest { from, id }, |it| self.keys.has_proposals(it));
+                if let Some(put) = clients.receive_redis_write(cx, request, deadline, body, is_busy)
+                {
+                    // The sender has not counted it as load, and has not chosen among the replicas as a coordinator does.
+                    self.execute_forwarded(cx, request, deadline, 0, &put);
+                }
                 return None;
             }
             Some(Opcode::Admin) => {

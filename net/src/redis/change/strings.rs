@@ -45,11 +45,12 @@ impl SetOptions {
         while at < arguments.len() {
             let name = arguments.get(at);
             at += 1;
-            match name.to_ascii_uppercase().as_slice() {
-                b"NX" if !options.if_present => options.if_absent = true,
-                b"XX" if !options.if_absent => options.if_present = true,
-                b"GET" => options.gets = true,
-                b"KEEPTTL" if options.expiry_ms.is_none() => options.keeps_ttl = true,
+            let is = |word: &[u8]| name.eq_ignore_ascii_case(word);
+            match name {
+                _ if is(b"NX") && !options.if_present => options.if_absent = true,
+                _ if is(b"XX") && !options.if_absent => options.if_present = true,
+                _ if is(b"GET") => options.gets = true,
+                _ if is(b"KEEPTTL") && options.expiry_ms.is_none() => options.keeps_ttl = true,
                 _ => {
                     let is_free = options.expiry_ms.is_none() && !options.keeps_ttl;
                     let unit = Unit::of_option(name).filter(|_| is_free && at < arguments.len());

@@ -1,14 +1,14 @@
 //! A Redis write on its way to the shard or node that queues the changes of its key.
 //!
 //! It is the body of a forwarded request with the opcode [`REDIS_CHANGE`](crate::context::mesh::REDIS_CHANGE). The
-//! response is `OK` with the replies in the Redis protocol, or a failure. Nodes of earlier releases respond
-//! `UNSUPPORTED` and do nothing.
+//! response is `OK` with the replies in the Redis protocol, or a failure. The body of the `OK` for a single SET has no
+//! meaning. Nodes of earlier releases respond `UNSUPPORTED` and do nothing.
 //!
 //! | size | field | meaning |
 //! | --- | --- | --- |
 //! | 8 | token | of the key |
 //! | 4 | namespace | |
-//! | 1 | flags | 1 a single SET, 2 RESP3, 4 blind, 8 watched, 16 metered (from format version 4) |
+//! | 1 | flags | 1 a single SET (to another node from format version 4), 2 RESP3, 4 blind, 8 watched, 16 metered (from format version 4) |
 //! | 2 + n | key | size and bytes |
 //! | 8 + n | a single SET | expiry, 0 for the default; the rest is the value |
 //! | 1 | otherwise: framing | |
@@ -41,31 +41,36 @@ pub(super) enum RedisWrite<'a> {
     Change(Change),
 }
 
-fn begin(token: Token, namespace: NamespaceId, flags: u8, key: &[u8], size: usize) -> Vec<u8> {
-    let mut body = Vec::with_capacity(FIELDS_SIZE + key.len() + size);
+fn begin(
+    body: &mut Vec<u8>,
+    token: Token,
+    namespace: NamespaceId,
+    flags: u8,
+    key: &[u8],
+    size: usize,
+) {
+    body.reserve(FIELDS_SIZE + key.len() + size);
     body.put_u64(token.0);
     body.put_u32(namespace.0);
     body.put_u8(flags);
     body.put_short(key);
-    body
 }
 
-pub(super) fn encode_set(token: Token, set: BlindSet<'_>) -> Vec<u8> {
-    let mut body = begin(token, set.namespace, SET, set.key, set.value.len());
+pub(super) fn encode_set(body: &mut Vec<u8>, token: Token, set: BlindSet<'_>) {
+    begin(body, token, set.namespace, SET, set.key, set.value.len());
     body.put_u64(set.expiry_ms.unwrap_or(0));
     body.put(set.value);
-    body
 }
 
-pub(super) fn encode(token: Token, change: &Change) -> Vec<u8> {
+pub(super) fn encode(body: &mut Vec<u8>, token: Token, change: &Change) {
     let flags = (u8::from(change.is_resp3) * RESP3)
         | (u8::from(change.is_blind) * BLIND)
         | (u8::from(change.watched.is_some()) * WATCHED)
         | (u8::from(change.is_metered) * METERED);
-    let mut body = begin(token, change.namespace, flags, &change.key, change.size());
+    begin(body, token, change.namespace, flags, &change.key, change.size());
     body.put_u8(change.framing as u8);
     if let Some(version) = change.watched {
-        version.encode(&mut body);
+        version.encode(body);
     }
     for (_, arguments) in &change.commands {
         body.put_u32(size_u32(arguments.as_ref().len()));
@@ -74,7 +79,6 @@ pub(super) fn encode(token: Token, change: &Change) -> Vec<u8> {
             body.put(argument);
         }
     }
-    body
 }
 
 /// Decodes only the token and the namespace.
@@ -132,13 +136,15 @@ mod tests {
         let set =
             BlindSet { namespace: NamespaceId(8), key: b"k", value: b"v", expiry_ms: Some(7) };
         let token = Token::of(set.namespace, set.key, 3);
-        let body = encode_set(token, set);
+        let mut body = Vec::new();
+        encode_set(&mut body, token, set);
         assert!(matches!(decode(&body, 3), Ok((_, RedisWrite::Set(found))) if found == set));
         assert!(decode(&body, 4).is_err(), "the token is checked");
         let watched = Some(Version::default());
         let change =
             Change { framing: Framing::Sized, watched, is_metered: true, ..Change::set(set) };
-        let body = encode(token, &change);
+        body.clear();
+        encode(&mut body, token, &change);
         let Ok((_, RedisWrite::Change(found))) = decode(&body, 3) else { panic!("it is valid") };
         assert_eq!(format!("{found:?}"), format!("{change:?}"));
         for at in 0..body.len() {

@@ -7,7 +7,7 @@ use annulus_engine::model::{NamespaceId, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::{Condition, Level, OnceId, OperationFlags, Ttl};
 use annulus_net::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
-use annulus_net::wire::response::{self, Failure, ReadReply};
+use annulus_net::wire::response::{self, Failure};
 use annulus_net::wire::status::{Class, Status};
 
 use crate::context::Context;
@@ -16,7 +16,7 @@ use crate::metadata::namespaces::Mode;
 
 /// The message for a response that does not fit its request.
 pub(super) const UNEXPECTED: &str = "unexpected response from another shard or node";
-/// The format version from which on the writes of queues can have idempotency keys.
+/// The format version from which on writes can have idempotency keys.
 const WRITE_IDS_LEVEL: u16 = 4;
 
 /// A put or delete.
@@ -72,7 +72,7 @@ pub(super) fn condition_level<D: Disk, R: Runtime>(
     }
 }
 
-/// The idempotency key for the next write of a queue, if it needs one.
+/// The idempotency key for the next write, if it needs one.
 pub(super) fn idempotency_key<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     namespace: NamespaceId,
@@ -102,7 +102,7 @@ pub(super) enum Expected {
     Body,
 }
 
-/// Passes an answer to `take`, decoded if it comes from another shard or node.
+/// Passes an answer to `take`, decoded if it comes from another shard or node. A database has no siblings.
 #[inline]
 pub(super) fn with_decoded<T>(
     answer: &Answer<'_>,
@@ -119,10 +119,12 @@ pub(super) fn with_decoded<T>(
         return take(&Answer::Failure(failure));
     }
     match (expected, status) {
-        (Expected::Read, Status::OK | Status::NOT_FOUND) => match ReadReply::decode(&body) {
-            Ok(read) => take(&Answer::Read(read.facts, &read.values)),
-            Err(_) => take(&Answer::Failure(unexpected)),
-        },
+        (Expected::Read, Status::OK | Status::NOT_FOUND) => {
+            match response::decode_first_value(&body) {
+                Ok((info, value)) => take(&Answer::Read(info, value.as_slice())),
+                Err(_) => take(&Answer::Failure(unexpected)),
+            }
+        }
         (Expected::Write, Status::OK | Status::CONDITION_FALSE) => {
             match response::decode_write(&body) {
                 Ok(info) if status == Status::OK => take(&Answer::Written(info)),

@@ -11,6 +11,7 @@ use std::ops::Range;
 use annulus_engine::model::Instant;
 use annulus_net::server_connection::{MemoryBudget, ReadEstimate};
 
+use crate::context::spare::SpareBuffers;
 use crate::frontend::reply_memory::{ReplyMemory, Usage};
 
 /// The memory account of a connection's unsent replies, and the keys of its unfinished GETs.
@@ -24,9 +25,11 @@ pub(crate) struct Output {
     pub(super) partial: usize,
     /// Bytes of the names that a listing has gathered.
     pub(super) names: usize,
-    /// The keys of unfinished GETs, in the order of their commands, and how many bytes were removed before them.
+    /// The keys of unfinished GETs, and the keys and values of replicated SETs, in the order of their commands, and how many bytes were removed before them.
     keys: VecDeque<u8>,
     keys_start: usize,
+    /// For replies that wait for earlier ones.
+    pub(super) buffers: SpareBuffers<Vec<u8>, { MemoryBudget::ALLOWANCE }>,
     /// A read has found no room.
     pub(super) is_waiting: bool,
     /// Since when that read has waited for other connections, and whether that is longer than `request-timeout`.

@@ -1,13 +1,15 @@
 //! Sends each Redis write to the queue of its key: on the key's first healthy replica, and there on the key's shard.
 //!
-//! A plain SET bypasses the queue where it needs no consensus round, unless changes of its key are waiting or the shard
-//! is too busy to accept it. So it cannot make a queue's condition fail again and again, and it is slowed down instead of
-//! refused.
+//! A plain SET goes to the same shard, but bypasses the queue and becomes one put, unless other writes of its key are
+//! waiting. So it cannot make a queue's condition fail again and again, and the SETs of a busy key share their consensus
+//! rounds. Only speed depends on this choice: to a queue, such a put is a write of another client. A SET that the shard is
+//! too busy to accept is queued after all, so it is slowed down instead of refused.
 //!
 //! Invariant: a change is forwarded to another node at most once, and is queued on this node instead only if it was
 //! never sent, or the other node has refused it as unsupported. Only the key's shard forwards it, because a shard is
 //! connected only to those shards of other nodes that share partitions with it.
 
+use ahash::AHashSet;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId, Token, Value};
 use annulus_engine::runtime::Runtime;
@@ -24,8 +26,9 @@ use crate::context::timing::Label;
 use crate::frontend::entry::RequestHandler;
 use crate::frontend::redis::RedisConnections;
 use crate::frontend::redis::change::{BlindSet, Change, METERED_LEVEL, WHOLE_TRANSACTION_LEVEL};
+use crate::frontend::redis::input;
 use crate::frontend::redis::message::{self, RedisWrite};
-use crate::frontend::redis::operation::is_exact;
+use crate::frontend::redis::operation::{idempotency_key, is_exact};
 use crate::frontend::redis::step::ChangeStep;
 use crate::metrics::Stage;
 use crate::replication::Replication;
@@ -36,7 +39,37 @@ use crate::replication::coordinator::forward::Route;
 pub(super) const FORWARDED_BYTES_MAX: usize = 4 << 20;
 const FORWARDED_COMMANDS_MAX: usize = 512;
 
-/// Whether a plain SET should share its write with the other changes of its key in any case.
+/// The format version from which on every node accepts a single SET from another node.
+const SET_LEVEL: u16 = 4;
+/// Capacity of [`BegunSets`] that is kept after a burst. It is cleared in each loop iteration.
+const BEGUN_SETS_KEPT: usize = 3072;
+
+/// The keys whose SET has bypassed the queue in this loop iteration. Such a put may become a proposal only at its end.
+#[derive(Debug, Default)]
+pub(super) struct BegunSets {
+    at: Instant,
+    tokens: AHashSet<Token>,
+}
+
+impl BegunSets {
+    /// Returns whether the key is new.
+    #[inline]
+    fn insert(&mut self, now: Instant, token: Token) -> bool {
+        if std::mem::replace(&mut self.at, now) != now {
+            self.tokens.clear();
+            self.tokens.shrink_to(BEGUN_SETS_KEPT);
+        }
+        self.tokens.insert(token)
+    }
+}
+
+/// Whether [`replicated_set`] can begin this SET. Its connection keeps a copy meanwhile.
+#[inline]
+pub(super) fn may_replicate<D: Disk, R: Runtime>(cx: &Context<D, R>, set: &BlindSet<'_>) -> bool {
+    set.value.len() <= input::SHORT && cx.schema.level() >= SET_LEVEL
+}
+
+/// Whether a plain SET needs a consensus round, so that one node should begin all writes of its key.
 #[inline]
 pub(super) fn needs_consensus<D: Disk, R: Runtime>(cx: &Context<D, R>, set: &BlindSet<'_>) -> bool {
     !cx.network.topology.is_alone() && is_exact(cx, set.namespace)
@@ -65,11 +98,13 @@ pub(super) fn submit<D: Disk, R: Runtime>(
         && (cx.schema.level() >= WHOLE_TRANSACTION_LEVEL || !change.may_be_discarded())
         && (cx.schema.level() >= METERED_LEVEL || !change.is_metered)
     {
-        let body = message::encode(token, &change);
         let sent = if shard == cx.map.own() {
+            let mut body = cx.network.buffers.take();
+            message::encode(&mut body, token, &change);
             replication.forward_redis_change(cx, route, deadline, body, origin)
         } else {
-            cx.forward(shard, REDIS_RELAY, body.into(), deadline, origin)
+            let body = cx.mesh.outbox.body(|body| message::encode(body, token, &change));
+            cx.forward(shard, REDIS_RELAY, body, deadline, origin)
         };
         match sent {
             Ok(()) => {
@@ -82,7 +117,8 @@ pub(super) fn submit<D: Disk, R: Runtime>(
     let sent = if shard == cx.map.own() {
         connections.redis.queues.push(token, change, origin, deadline)
     } else {
-        cx.forward(shard, REDIS_CHANGE, message::encode(token, &change).into(), deadline, origin)
+        let body = cx.mesh.outbox.body(|body| message::encode(body, token, &change));
+        cx.forward(shard, REDIS_CHANGE, body, deadline, origin)
     };
     sent.map_err(|_| overloaded())
 }
@@ -122,14 +158,49 @@ pub(crate) fn relay_from_shard<D: Disk, R: Runtime>(
     let origin = Origin::Shard { shard, id };
     cx.timings.track(&origin, Stage::Queue, Label::without_key("change"));
     let is_sent = remote_queue(cx, replication, token, namespace).is_some_and(|route| {
-        replication.forward_redis_change(cx, route, deadline, body.to_vec(), origin).is_ok()
+        let mut copy = cx.network.buffers.take();
+        copy.extend_from_slice(body);
+        replication.forward_redis_change(cx, route, deadline, copy, origin).is_ok()
     });
     if !is_sent {
         receive_from_shard(requests, shard, id, deadline, body);
     }
 }
 
-/// Begins an admitted SET of a connection of this shard. `take` gets the answer if there is one at once.
+/// Like [`set`], for a SET that [`needs_consensus`]. If the answer is `BUSY` or `UNSUPPORTED`, the SET has had no
+/// effect, and its connection must [`submit`] it as a change.
+#[inline]
+pub(super) fn replicated_set<D: Disk, R: Runtime>(
+    requests: &mut RequestHandler<'_, D, R>,
+    (connection, place): (ConnectionKey, RedisOperationId),
+    deadline: Instant,
+    token: Token,
+    blind: BlindSet<'_>,
+    mut take: impl FnMut(&Answer<'_>),
+) {
+    let RequestHandler { cx, replication, .. } = requests;
+    let (origin, shard) = (Origin::Redis(connection, place), cx.map.shard_of(token));
+    let label = || Label::new("put", blind.namespace, blind.key);
+    if shard != cx.map.own() {
+        cx.timings.track(&origin, Stage::Shard, label());
+        let body = cx.mesh.outbox.body(|body| message::encode_set(body, token, blind));
+        if cx.forward(shard, REDIS_RELAY, body, deadline, origin).is_err() {
+            take(&Answer::Failure(overloaded()));
+        }
+        return;
+    }
+    let is_sent = remote_queue(cx, replication, token, blind.namespace).is_some_and(|route| {
+        cx.timings.track(&origin, Stage::Queue, label());
+        let mut body = cx.network.buffers.take();
+        message::encode_set(&mut body, token, blind);
+        replication.forward_redis_change(cx, route, deadline, body, origin).is_ok()
+    });
+    if !is_sent {
+        set(requests, (connection, place), deadline, token, blind, take);
+    }
+}
+
+/// Begins an admitted SET of a connection of this shard on this node. `take` gets the answer if there is one at once.
 #[inline]
 pub(super) fn set<D: Disk, R: Runtime>(
     requests: &mut RequestHandler<'_, D, R>,
@@ -141,14 +212,15 @@ pub(super) fn set<D: Disk, R: Runtime>(
 ) {
     let (origin, shard) = (Origin::Redis(connection, place), requests.cx.map.shard_of(token));
     let sent = if shard == requests.cx.map.own() {
-        let mut must_wait = has_earlier_writes(requests, token, &set);
-        if !must_wait {
+        let put = own_put(requests, token, set);
+        let mut must_wait = put.is_none();
+        if let Some(put) = &put {
             let mut take = |answer: &Answer<'_>| match answer {
                 Answer::Failure(failure) if failure.status == Status::BUSY => must_wait = true,
                 answer => take(answer),
             };
             let target = Target::Redis(&mut take, connection, place);
-            requests.execute(target, deadline, &put(token, set));
+            requests.execute(target, deadline, put);
         }
         if !must_wait {
             return;
@@ -158,7 +230,7 @@ pub(super) fn set<D: Disk, R: Runtime>(
         requests.connections.redis.queues.push(token, change, origin, deadline)
     } else {
         requests.cx.timings.track(&origin, Stage::Shard, Label::new("put", set.namespace, set.key));
-        let body = message::encode_set(token, set).into();
+        let body = requests.cx.mesh.outbox.body(|body| message::encode_set(body, token, set));
         requests.cx.forward(shard, REDIS_CHANGE, body, deadline, origin)
     };
     if sent.is_err() {
@@ -178,11 +250,10 @@ pub(crate) fn receive_from_shard<D: Disk, R: Runtime>(
     let (token, write) = decoded.expect("a shard of this node has encoded it");
     let change = match write {
         RedisWrite::Change(change) => change,
-        RedisWrite::Set(set) if has_earlier_writes(requests, token, &set) => Change::set(set),
-        RedisWrite::Set(set) => {
+        RedisWrite::Set(set) if let Some(put) = own_put(requests, token, set) => {
             let mut answer = None;
             let target = Target::Held(&mut answer, Origin::Shard { shard, id });
-            requests.execute(target, deadline, &put(token, set));
+            requests.execute(target, deadline, &put);
             match answer {
                 None => return,
                 Some((_, Status::BUSY, _)) => Change::set(set),
@@ -192,6 +263,7 @@ pub(crate) fn receive_from_shard<D: Disk, R: Runtime>(
                 }
             }
         }
+        RedisWrite::Set(set) => Change::set(set),
     };
     let origin = Origin::Shard { shard, id };
     track(requests.cx, &origin, &change);
@@ -201,47 +273,73 @@ pub(crate) fn receive_from_shard<D: Disk, R: Runtime>(
     }
 }
 
-/// Queues a change that another node has admitted.
+/// Queues a write that another node has admitted, or returns the put for a SET that bypasses the queue.
 ///
 /// # Errors
-/// The origin, and why the change has not started.
-pub(crate) fn receive_from_node<D: Disk, R: Runtime>(
-    cx: &Context<D, R>,
+/// Why the write has not started.
+#[inline]
+pub(crate) fn receive_from_node<'a, D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
     redis: &mut RedisConnections,
     origin: Origin,
     deadline: Instant,
-    body: &[u8],
-) -> Result<(), (Origin, Failure<'static>)> {
-    match message::decode(body, cx.server_info.welcome.hash_seed) {
-        Ok((token, RedisWrite::Change(change)))
-            if cx.map.shard_of(token) == cx.map.own()
-                && (redis.scripts.is_some() || !change.has_script()) =>
-        {
-            track(cx, &origin, &change);
-            redis
-                .queues
-                .push(token, change, origin, deadline)
-                .map_err(|origin| (origin, overloaded()))
+    body: &'a [u8],
+    has_proposals: impl FnOnce(Token) -> bool,
+) -> Result<Option<Operation<'a>>, Failure<'static>> {
+    // For example a command of a later release. The sender then executes the change itself.
+    let unsupported = Failure::new(Status::UNSUPPORTED, "cannot execute this Redis command");
+    let decoded = message::decode(body, cx.server_info.welcome.hash_seed).ok();
+    let (token, write) =
+        decoded.filter(|it| cx.map.shard_of(it.0) == cx.map.own()).ok_or(unsupported)?;
+    let change = match write {
+        RedisWrite::Change(change) if redis.scripts.is_none() && change.has_script() => {
+            return Err(unsupported);
         }
-        // For example a command of a later release. The sender then executes the change itself.
-        _ => Err((origin, Failure::new(Status::UNSUPPORTED, "cannot execute this Redis command"))),
-    }
+        RedisWrite::Change(change) => change,
+        RedisWrite::Set(set) => {
+            // The queue waits for a newer schema, and follows a truncation.
+            let is_current = cx.schema.get(set.namespace).is_some();
+            if is_current
+                && !has_proposals(token)
+                && let Some(put) = direct_put(cx, redis, token, set)
+            {
+                return Ok(Some(put));
+            }
+            Change::set(set)
+        }
+    };
+    track(cx, &origin, &change);
+    redis.queues.push(token, change, origin, deadline).map(|()| None).map_err(|_| overloaded())
 }
 
-/// Whether a SET on a key of this shard would overtake a queued change, or wait alone behind a proposal.
+/// The put for a SET on a key of this shard, unless the SET should be queued.
 #[inline]
-fn has_earlier_writes<D: Disk, R: Runtime>(
-    requests: &RequestHandler<'_, D, R>,
+fn own_put<'a, D: Disk, R: Runtime>(
+    requests: &mut RequestHandler<'_, D, R>,
     token: Token,
-    set: &BlindSet<'_>,
-) -> bool {
-    requests.connections.redis.queues.contains(token, set.namespace)
-        || requests.replication.keys.has_proposals(token)
+    set: BlindSet<'a>,
+) -> Option<Operation<'a>> {
+    if requests.replication.keys.has_proposals(token) {
+        return None;
+    }
+    direct_put(requests.cx, &mut requests.connections.redis, token, set)
 }
 
+/// The same for a key without proposals. `None` if the SET would overtake a queued change, or wait for another SET.
 #[inline]
-fn put(token: Token, set: BlindSet<'_>) -> Operation<'_> {
+fn direct_put<'a, D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    redis: &mut RedisConnections,
+    token: Token,
+    set: BlindSet<'a>,
+) -> Option<Operation<'a>> {
     let BlindSet { namespace, key, value, expiry_ms } = set;
+    if redis.queues.contains(token, namespace)
+        || (needs_consensus(cx, &set) && !redis.begun_sets.insert(cx.now, token))
+    {
+        return None;
+    }
     let (value, ttl) = (Value::Whole(value), expiry_ms.map_or(Ttl::Default, Ttl::At));
-    Operation::Put(Put { token, namespace, key, value, ttl, options: WriteOptions::default() })
+    let options = WriteOptions { once: idempotency_key(cx, namespace), ..WriteOptions::default() };
+    Some(Operation::Put(Put { token, namespace, key, value, ttl, options }))
 }

@@ -89,7 +89,7 @@ enum Reading {
 #[derive(Debug)]
 struct Part {
     reading: Reading,
-    /// Where the output keeps the key of a GET.
+    /// Where the output keeps the key of a GET, or the key and the value of a replicated SET.
     key: Range<usize>,
     step: Step,
     token: Token,
@@ -413,17 +413,21 @@ impl RedisSession {
         let index = place.slot.checked_sub(self.first).and_then(|it| usize::try_from(it).ok());
         let index = index.expect("a reply is not sent before all of its answers");
         let slot = &mut self.slots[index];
-        let is_next = index == 0 && slot.shape.is_none();
+        let slot_is_single = slot.shape.is_none();
+        let is_next = index == 0 && slot_is_single;
         // A value that the limit of a reply leaves out was read all the same.
         let answer_size = if slot.shape.is_some() { repeatable_size } else { 0 };
         let (is_list, earlier) = (slot.shape == Some(Shape::List), slot.bytes);
         let part = slot.part(place.part).expect("the place is one of this command");
         assert!(!matches!(part.step, Step::Done), "a complete operation gets no answer");
+        if !is_next && slot_is_single && part.reply.capacity() == 0 {
+            part.reply = self.output.buffers.take();
+        }
         let reply = &mut Reply { out: if is_next { out } else { &mut part.reply }, is_resp3 };
         let (begin, mut after) = (reply.out.len(), SessionEffects::default());
         let is_complete = part.step.take(answer, reply, moment, &mut after);
         if let Some(account) = &self.quota.account
-            && !matches!(part.step, Step::Set)
+            && !matches!(part.step, Step::Set | Step::ReplicatedSet(_))
         {
             account.charge_response(after.charged_bytes.unwrap_or_else(|| answer.read_size()));
         }
@@ -518,7 +522,13 @@ impl RedisSession {
             self.output.partial -= slot.bytes;
             self.output.pop_keys(slot.key_bytes);
             self.entered_bytes -= slot.cost;
-            gather(slot, out);
+            match slot.shape {
+                Some(shape) => gather(shape, slot, out),
+                None => {
+                    out.extend_from_slice(&slot.first.reply);
+                    self.output.buffers.recycle(slot.first.reply);
+                }
+            }
             self.first += 1;
         }
         if self.slots.is_empty() {
@@ -535,8 +545,7 @@ impl RedisSession {
 }
 
 /// Joins the replies of a command's operations.
-fn gather(slot: Slot, out: &mut Vec<u8>) {
-    let Some(shape) = slot.shape else { return out.extend_from_slice(&slot.first.reply) };
+fn gather(shape: Shape, slot: Slot, out: &mut Vec<u8>) {
     let reply = &mut Reply { out, is_resp3: false };
     if shape == Shape::List {
         reply.array(slot.others.len() + 1);
@@ -584,7 +593,7 @@ mod tests {
                 ..Part::new(Step::Done, Token::MIN, access)
             };
             let (first, others, mut out) = (part(DOWN), vec![part(other)], Vec::new());
-            gather(Slot { others, shape: Some(Shape::Sum), ..Slot::new(first, 0) }, &mut out);
+            gather(Shape::Sum, Slot { others, ..Slot::new(first, 0) }, &mut out);
             assert_eq!(String::from_utf8(out).unwrap(), expected, "{access:?} {other}");
         }
     }

@@ -84,13 +84,17 @@ pub(super) fn on_key<D: Disk, R: Runtime>(
         expiry_ms: options.expiry_ms,
     });
     if let Some(set) = set
-        && !route::needs_consensus(handler.cx, &set)
+        && let is_replicated = route::needs_consensus(handler.cx, &set)
+        && (!is_replicated || route::may_replicate(handler.cx, &set))
         && session.admits(token, Access::Write, is_alone)
     {
         if !session.try_write(&handler.connections.redis.memory, set.value.len()) {
             return Begun::Later;
         }
-        let place = session.enter(Step::Set, token, Access::Write);
+        let place = match is_replicated {
+            true => session.enter_set(token, &set),
+            false => session.enter(Step::Set, token, Access::Write),
+        };
         redis_set(handler, connection, session, place, token, set, out);
         return Begun::Yes;
     }
@@ -184,6 +188,7 @@ pub(super) fn redis_set<D: Disk, R: Runtime>(
     session.under_way += 1;
     handler.cx.admission.took();
     let is_late = session.lateness.is_late(place);
+    let is_replicated = matches!(session.step(place), Some(Step::ReplicatedSet(_)));
     let budget = handler.cx.memory().clone();
     let mut answer = |answer: &Answer<'_>| session.answered(place, answer, out, moment, &budget);
     if is_late {
@@ -193,6 +198,10 @@ pub(super) fn redis_set<D: Disk, R: Runtime>(
         let what = "string exceeds maximum allowed size (value-size-max)";
         return answer(&Answer::Failure(Failure::new(Status::TOO_BIG, what)));
     }
-    route::set(&mut handler.requests(), (connection, place), deadline, token, set, answer);
+    let (requests, id) = (&mut handler.requests(), (connection, place));
+    match is_replicated {
+        true => route::replicated_set(requests, id, deadline, token, set, answer),
+        false => route::set(requests, id, deadline, token, set, answer),
+    }
     session.track(place);
 }

@@ -15,7 +15,7 @@ use crate::commands::AdminRequest;
 use crate::commands::redis::ScriptRequest;
 use crate::context::answer::Answer;
 use crate::frontend::redis::change::{
-    Change, DISCARDED, Framing, ReplyContext, entry_of, returns_data, version_of,
+    BlindSet, Change, DISCARDED, Framing, ReplyContext, entry_of, returns_data, version_of,
 };
 use crate::frontend::redis::operation::{Expected, UNEXPECTED, error_of, with_decoded};
 use crate::frontend::redis::slowlog::Slowlog;
@@ -36,6 +36,8 @@ pub(crate) enum Step {
     },
     /// A write without a condition.
     Set,
+    /// The same in a consensus round. The connection keeps its key and value, for a second attempt as a change.
+    ReplicatedSet(KeptSet),
     Change(Box<ChangeStep>),
     /// Pages of keys.
     Walk(Box<Walk>),
@@ -62,6 +64,33 @@ pub(crate) enum Step {
     Scripts(Box<ScriptsStep>),
     /// Its answer is the encoded reply.
     Slowlog(Slowlog),
+}
+
+/// A SET without its key and value.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct KeptSet {
+    namespace: NamespaceId,
+    key_size: usize,
+    expiry_ms: Option<u64>,
+    /// Another node has refused it, or could not be reached.
+    has_returned: bool,
+}
+
+impl KeptSet {
+    #[inline]
+    pub(super) fn of(set: &BlindSet<'_>) -> KeptSet {
+        let BlindSet { namespace, key, expiry_ms, .. } = *set;
+        KeptSet { namespace, key_size: key.len(), expiry_ms, has_returned: false }
+    }
+
+    /// The change for the second attempt. `bytes` are the key and the value.
+    pub(super) fn to_change(self, bytes: &[u8]) -> Box<ChangeStep> {
+        let KeptSet { namespace, key_size, expiry_ms, has_returned } = self;
+        let (key, value) = bytes.split_at(key_size);
+        let mut step = ChangeStep::new(Change::set(BlindSet { namespace, key, value, expiry_ms }));
+        step.is_forwarded = has_returned;
+        step
+    }
 }
 
 /// A request to the script caches of the other nodes.
@@ -265,7 +294,15 @@ impl Step {
         after.has_answered_exec = matches!(self, Step::Verify { .. });
         match (self, answer) {
             (Step::Get { is_loose }, Answer::Read(_, values)) => get(values, *is_loose, reply),
-            (Step::Set, Answer::Written(_) | Answer::Raw(..)) => reply.simple("OK"),
+            (Step::Set | Step::ReplicatedSet(_), Answer::Written(_) | Answer::Raw(..)) => {
+                reply.simple("OK")
+            }
+            (Step::ReplicatedSet(set), Answer::Failure(failure))
+                if matches!(failure.status, Status::BUSY | Status::UNSUPPORTED) =>
+            {
+                set.has_returned = failure.status == Status::UNSUPPORTED;
+                return false;
+            }
             (Step::Ports, _) => {}
             (Step::Slowlog(_), Answer::Raw(_, body)) => body.copy_to(reply.out),
             (Step::Scripts(step), _) => reply.out.append(&mut step.reply),

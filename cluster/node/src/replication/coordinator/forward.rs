@@ -245,7 +245,10 @@ impl Forwards {
         let body = match &prefix {
             Some(prefix) if is_untimed => &prefix[..],
             Some(prefix) => {
-                request.body.splice(..0, *prefix);
+                let size = request.body.len();
+                request.body.extend_from_slice(prefix);
+                request.body.copy_within(..size, Timing::SIZE);
+                request.body[..Timing::SIZE].copy_from_slice(prefix);
                 &request.body
             }
             None => &request.body,
@@ -260,8 +263,14 @@ impl Forwards {
         };
         cx.network.post(target, Lane::Foreground, &message);
         let is_read = matches!(opcode, Opcode::Get | Opcode::Scan | Opcode::Changes);
-        let (read, untimed) =
-            if is_read { (Some(request), None) } else { (None, is_untimed.then_some(request)) };
+        let (read, untimed) = if is_read {
+            (Some(request), None)
+        } else if is_untimed {
+            (None, Some(request))
+        } else {
+            cx.network.buffers.recycle(request.body);
+            (None, None)
+        };
         cx.timings.enter(Some(&origin), route.node);
         let to = Destination { route, opcode, read, untimed, sent: now };
         self.requests.insert(id, Forwarded { origin, deadline, to });
@@ -325,6 +334,9 @@ impl Forwards {
             return self.clock_reported(cx, id, body, clients);
         }
         let Some(Forwarded { origin, to, .. }) = self.requests.remove(id) else { return };
+        if let Some(read) = to.read {
+            cx.network.buffers.recycle(read.body);
+        }
         if to.opcode == REDIS_CHANGE
             && Status(status) == Status::UNSUPPORTED
             && !decode_failure(Status(status), body).is_ok_and(|it| it.message == WAS_PAUSED)

@@ -155,6 +155,81 @@ fn redis_change_is_applied_if_its_sender_still_waits_after_a_pause() {
     }
 }
 
+/// Three finalized nodes with a linearizable database, and a key whose first replica is this node.
+fn linearizable_cluster_and_key(first: u32) -> (Cluster, String) {
+    let mut cluster = Cluster::new(3);
+    for node in &cluster.nodes {
+        let mut schema = node.services.schema();
+        schema.raise(ABSENCE_LEVEL);
+        node.services.set(schema);
+    }
+    let mode = Some(namespaces::Mode::Linearizable);
+    let (_, reply) = cluster.create(1, "redis-0", Settings { mode, ..Settings::default() });
+    cluster.run(3_000 * MS);
+    let namespace = NamespaceId(u32::try_from(reply["id"].as_u64().unwrap()).unwrap());
+    let server = &mut cluster.nodes[0].server;
+    server.accepted_redis(CONNECTION, None, false);
+    let is_there = |key: &String| {
+        let partition = Token::of(namespace, key.as_bytes(), 3).partition(BITS);
+        server.cx.network.topology.replicas(partition)[0] == NodeId(first)
+    };
+    let key = (0..).map(|number| format!("key{number}")).find(is_there).unwrap();
+    (cluster, key)
+}
+
+/// Sends each command on a new connection of the first node. Returns the nodes that queue a change meanwhile.
+fn queueing_nodes(cluster: &mut Cluster, commands: &[String]) -> BTreeSet<u32> {
+    for (connection, command) in (2..).map(ConnectionKey).zip(commands) {
+        let server = &mut cluster.nodes[0].server;
+        server.accepted_redis(connection, None, false);
+        server.received_redis(connection, format!("{command}\r\n").as_bytes(), &mut Vec::new(), 0);
+    }
+    let mut nodes = BTreeSet::new();
+    for _ in 0..400 {
+        cluster.turn();
+        cluster.broken = None;
+        let all = (1..).zip(&cluster.nodes);
+        nodes.extend(
+            all.filter(|it| !it.1.server.connections.redis.queues.is_empty()).map(|it| it.0),
+        );
+    }
+    assert!(cluster.nodes[0].server.connections.redis.sessions.values().all(|it| it.is_idle()));
+    nodes
+}
+
+/// The value of a key, and whether it expires.
+fn stored(cluster: &mut Cluster, key: &str) -> (String, bool) {
+    let namespace = cluster.nodes[0].server.cx.schema.by_name("redis-0").unwrap().id.0;
+    let (_, body) = cluster.get(1, namespace, key, OperationFlags::default());
+    let found = annulus_net::wire::response::decode_first_value(&body).unwrap().1.unwrap();
+    (String::from_utf8(found.value.to_vec()).unwrap(), found.expiry_ms != 0)
+}
+
+#[test]
+fn linearizable_set_is_queued_only_if_its_key_is_busy() {
+    for first in [1, 2] {
+        let (mut cluster, key) = linearizable_cluster_and_key(first);
+        let cluster = &mut cluster;
+        // The first forward to a node is repeated with that node's clock.
+        assert_eq!(queueing_nodes(cluster, &[format!("SET {key} a EX 100")]), [].into());
+        assert_eq!(stored(cluster, &key), ("a".to_owned(), true));
+        let sets = ["b", "c", "1"].map(|value| format!("SET {key} {value}"));
+        assert_eq!(queueing_nodes(cluster, &sets), [first].into());
+        assert_eq!(stored(cluster, &key), ("1".to_owned(), false));
+        queueing_nodes(cluster, &[format!("SET {key} 5\r\nSET {key} 7\r\nINCR {key}")]);
+        assert_eq!(stored(cluster, &key).0, "8");
+    }
+}
+
+#[test]
+fn unsent_linearizable_set_is_queued_by_its_own_node_before_later_commands() {
+    let (mut cluster, key) = linearizable_cluster_and_key(2);
+    cluster.broken = Some(NodeId(2));
+    let commands = [format!("SET {key} first px 100000\r\nAPPEND {key} +second")];
+    assert!(queueing_nodes(&mut cluster, &commands).contains(&1));
+    assert_eq!(stored(&mut cluster, &key), ("first+second".to_owned(), true));
+}
+
 const SCRIPT: &str = "return redis.call('incr', KEYS[1])";
 
 /// Three nodes that run scripts, each with one connection.

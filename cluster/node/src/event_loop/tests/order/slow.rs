@@ -109,7 +109,7 @@ fn wait_for_another_shard_is_named_or_explained_by_that_shard() {
     client.world.server.cx.map = ShardMap::new(own, 2, 6);
     client.put("k", b"v");
     client.deliver();
-    client.world.server.cx.mesh.outbox.clear();
+    client.world.server.cx.mesh.outbox.messages.clear();
     owner.disk.inject(Rule::nth(Op::Write, 1, Fault::Delay(50 * MS)).on("log/"));
     let id = owner.put("k", Condition::Always);
     assert_eq!(owner.answer(id), Status::OK);

@@ -8,10 +8,10 @@ use annulus_engine::model::{Instant, Token};
 use annulus_net::server_connection::{MemoryBudget, Purpose};
 
 use crate::context::answer::RedisOperationId;
-use crate::frontend::redis::change::REPLY_BYTES_MAX;
+use crate::frontend::redis::change::{BlindSet, REPLY_BYTES_MAX};
 use crate::frontend::redis::input::{self, InputMemory, Obstacle};
 use crate::frontend::redis::session::{Access, Reading, RedisSession, WRITTEN_BYTES_MAX};
-use crate::frontend::redis::step::{Step, StepMemory};
+use crate::frontend::redis::step::{KeptSet, Step, StepMemory};
 use crate::frontend::redis::transaction::Transaction;
 use crate::frontend::reply_memory::{Demand, ReplyKind, Turn};
 
@@ -209,8 +209,23 @@ impl RedisSession {
         self.ready.push(place);
     }
 
-    /// The key that [`Self::keep_read`] has kept; empty for other operations.
-    pub(in crate::frontend::redis) fn key_of_read(&mut self, place: RedisOperationId) -> Vec<u8> {
+    /// Begins a [`Step::ReplicatedSet`] like [`Self::enter`]. Its value has passed [`Self::try_write`].
+    #[inline]
+    pub(in crate::frontend::redis) fn enter_set(
+        &mut self,
+        token: Token,
+        set: &BlindSet<'_>,
+    ) -> RedisOperationId {
+        // It may begin again, so no other operation on the key may run beside it.
+        let place = self.enter(Step::ReplicatedSet(KeptSet::of(set)), token, Access::Change);
+        let kept = self.output.push_key(set.key).start..self.output.push_key(set.value).end;
+        let slot = self.slots.back_mut().expect("it was just entered");
+        (slot.key_bytes, slot.first.key) = (kept.len(), kept);
+        place
+    }
+
+    /// What [`Self::keep_read`] or [`Self::enter_set`] has kept; empty for other operations.
+    pub(in crate::frontend::redis) fn kept_bytes(&mut self, place: RedisOperationId) -> Vec<u8> {
         let at = self.part(place).map(|part| part.key.clone()).filter(|at| !at.is_empty());
         at.map_or_else(Vec::new, |at| self.output.key(&at))
     }

@@ -155,6 +155,12 @@ impl Pieces {
         Pieces::new(rest)
     }
 
+    /// Not inlined, so that [`Value::copy_to`] is small enough to be.
+    #[inline(never)]
+    fn copy_to(&self, out: &mut Vec<u8>) {
+        self.list.iter().for_each(|piece| out.extend_from_slice(piece.bytes()));
+    }
+
     /// The capacity of the buffer that [`Pieces::refill`] may reuse, in bytes; 0 if there is none.
     #[doc(hidden)]
     #[inline]
@@ -283,9 +289,7 @@ impl<'a> Value<'a> {
     pub fn copy_to(&self, out: &mut Vec<u8>) {
         match self {
             Value::Whole(bytes) => out.extend_from_slice(bytes),
-            Value::Pieces(pieces) => {
-                pieces.list.iter().for_each(|piece| out.extend_from_slice(piece.bytes()));
-            }
+            Value::Pieces(pieces) => pieces.copy_to(out),
         }
     }
 }

@@ -209,6 +209,21 @@ impl Replies<'_> {
     /// Answers a read: no value means absent.
     #[inline]
     pub fn read(&mut self, ticket: Ticket, info: &ReadInfo<'_>, values: &[ValueRef<'_>]) {
+        // One contiguous value that fits into a frame needs no loop and no memory check.
+        if let [value @ ValueRef { value: Value::Whole(_), .. }] = values
+            && let values = std::array::from_ref(value)
+            && let size = response::read_size(info, values)
+            && self.output_size() + size <= MemoryBudget::ALLOWANCE
+        {
+            self.note_read(size);
+            return self
+                .reply(&ticket, Status::OK, size, |out| response::encode_read(out, info, values));
+        }
+        self.read_any(ticket, info, values);
+    }
+
+    #[inline(never)]
+    fn read_any(&mut self, ticket: Ticket, info: &ReadInfo<'_>, values: &[ValueRef<'_>]) {
         let size = response::read_size(info, values);
         self.note_read(size);
         if !self.has_room(&ticket, size) {
@@ -475,7 +490,7 @@ impl Replies<'_> {
     }
 
     /// Admits, decodes and passes on a request that came in one frame.
-    #[inline]
+    #[inline(always)]
     pub(super) fn request<H>(
         &mut self,
         header: &FrameHeader,
@@ -496,33 +511,32 @@ impl Replies<'_> {
 
     /// The same for one that came in slices, which counts as in flight already. The value of a put
     /// stays in its pieces; any other body is joined. `cost`: bytes that were taken for it.
-    pub(super) fn admitted_long<H>(
+    #[inline(never)]
+    pub(super) fn admitted_long(
         &mut self,
         header: &FrameHeader,
         cost: usize,
         body: &Pieces,
         timing: &Timing<'_>,
         context: &DecodeContext,
-        handler: &mut H,
-    ) where
-        H: FnMut(&mut Replies<'_>, Arrival, Request<'_>),
-    {
-        match Request::value_of_put(header.opcode, body, context) {
+        mut handler: &mut dyn FnMut(&mut Replies<'_>, Arrival, Request<'_>),
+    ) {
+        let (value, joined);
+        let request = match Request::value_of_put(header.opcode, body, context) {
             Some(at) => {
-                let (head, value) = (&body.list()[0].bytes()[..at], body.skip(at));
-                let request = Request::decode_put(head, &value, context);
-                self.decoded(header, cost, request, timing, handler);
+                value = body.skip(at);
+                Request::decode_put(&body.list()[0].bytes()[..at], &value, context)
             }
             None => {
-                let body = body.value().side_by_side();
-                let request = Request::decode(header.opcode, &body, context);
-                self.decoded(header, cost, request, timing, handler);
+                joined = body.value().side_by_side();
+                Request::decode(header.opcode, &joined, context)
             }
-        }
+        };
+        self.decoded(header, cost, request, timing, &mut handler);
     }
 
     /// Passes on a request that counts as in flight.
-    #[inline]
+    #[inline(always)]
     fn decoded<H>(
         &mut self,
         header: &FrameHeader,

@@ -64,7 +64,7 @@ impl FrameDecoder {
     ///
     /// # Errors
     /// [`FrameError`]: the stream is corrupt; the decoder must not be used again.
-    #[inline]
+    #[inline(always)]
     pub fn next<'a, 'i: 'a>(
         &'a mut self,
         input: &mut &'i [u8],
@@ -117,7 +117,7 @@ impl FrameDecoder {
         self.position = position;
     }
 
-    #[inline]
+    #[inline(always)]
     fn header(&self, head: &[u8; HEADER_SIZE]) -> Result<FrameHeader, FrameError> {
         let header = FrameHeader::decode(head, self.position)?;
         if header.body_size as usize > self.body_size_max {
@@ -163,7 +163,7 @@ impl FrameDecoder {
 }
 
 /// The frame, if its body matches its checksum.
-#[inline]
+#[inline(always)]
 fn checked(header: FrameHeader, raw: &[u8]) -> Result<Frame<'_>, FrameError> {
     let body = &raw[HEADER_SIZE..];
     if crc::of(body) != header.body_checksum {

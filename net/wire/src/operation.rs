@@ -121,6 +121,18 @@ impl<'a> Operation<'a> {
         Raw::decode(reader, context)?.operation(context)
     }
 
+    /// Like [`Operation::decode`], and faster if `body` contains nothing else.
+    ///
+    /// # Errors
+    /// As [`Operation::decode`].
+    #[doc(hidden)]
+    pub fn decode_body(body: &'a [u8], context: &DecodeContext) -> Result<Operation<'a>, Refusal> {
+        match super::plain::decode(body, context) {
+            Some(operation) => Ok(operation),
+            None => Operation::decode(&mut Reader::new(body), context),
+        }
+    }
+
     /// Reads a put that was received in pieces: its `head`, up to the offset from
     /// `Request::value_of_put`, and its value. Hashes the key.
     ///
@@ -379,6 +391,17 @@ pub fn check_item_key(key: &[u8], flags: OperationFlags) -> Result<(), Refusal> 
     split_item_key(key).map(drop).ok_or(NO_ITEM_KEY)
 }
 
+#[inline(always)]
+pub(super) fn decode_ttl(field: u64) -> Result<Ttl, Refusal> {
+    match field {
+        u64::MAX => Ok(Ttl::Never),
+        0 | Ttl::MOMENT => Err(Refusal::bad("ttl of zero")),
+        moment if moment & Ttl::MOMENT != 0 => Ok(Ttl::At(moment & !Ttl::MOMENT)),
+        millis if millis > limits::TTL_MS_MAX => Err(Refusal::too_big("ttl", limits::TTL_MS_MAX)),
+        millis => Ok(Ttl::Millis(millis)),
+    }
+}
+
 /// The fields of the fixed part that have several bytes, not yet checked.
 pub(super) struct Head {
     pub(super) namespace: NamespaceId,
@@ -504,15 +527,7 @@ impl<'a> Raw<'a> {
             self.condition = Condition::IfVersion(Version::decode(reader)?);
         }
         if flags.has(OperationFlags::TTL) {
-            self.ttl = match reader.u64()? {
-                u64::MAX => Ttl::Never,
-                0 | Ttl::MOMENT => return Err(Refusal::bad("ttl of zero")),
-                moment if moment & Ttl::MOMENT != 0 => Ttl::At(moment & !Ttl::MOMENT),
-                millis if millis > limits::TTL_MS_MAX => {
-                    return Err(Refusal::too_big("ttl", limits::TTL_MS_MAX));
-                }
-                millis => Ttl::Millis(millis),
-            };
+            self.ttl = decode_ttl(reader.u64()?)?;
         }
         if flags.has(OperationFlags::CONTEXT) {
             let context = reader.short_bytes()?;

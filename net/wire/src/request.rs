@@ -129,15 +129,26 @@ impl<'a> Request<'a> {
     ///
     /// # Errors
     /// [`Refusal`] with the status of the reply.
-    #[inline]
+    #[inline(always)]
     pub fn decode(
         opcode: u8,
         body: &'a [u8],
         context: &DecodeContext,
     ) -> Result<Request<'a>, Refusal> {
-        if let Some(request) = super::plain::decode(opcode, body, context) {
-            return Ok(request);
+        if body.get(7) == Some(&opcode)
+            && let Some(operation) = super::plain::decode(body, context)
+        {
+            return Ok(operation.into());
         }
+        Request::decode_any(opcode, body, context)
+    }
+
+    #[inline(never)]
+    fn decode_any(
+        opcode: u8,
+        body: &'a [u8],
+        context: &DecodeContext,
+    ) -> Result<Request<'a>, Refusal> {
         match opcode {
             3..=5 => {
                 if body.get(7) != Some(&opcode) {

@@ -181,7 +181,7 @@ pub fn read_size(info: &ReadInfo<'_>, values: &[ValueRef<'_>]) -> usize {
 }
 
 /// Appends the body of an answer to a read.
-#[inline]
+#[inline(always)]
 pub fn encode_read(out: &mut Vec<u8>, info: &ReadInfo<'_>, values: &[ValueRef<'_>]) {
     put_read_head(out, info, values);
     for value in values {

@@ -158,7 +158,7 @@ impl FrameWriter {
     }
 
     /// Writes the header of the frame whose body is `out[start + HEADER_SIZE..]`.
-    #[inline]
+    #[inline(always)]
     fn seal(&mut self, out: &mut [u8], start: usize, head: Head) {
         let body = &out[start + HEADER_SIZE..];
         let header = FrameHeader {

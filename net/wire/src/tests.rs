@@ -156,16 +156,16 @@ proptest! {
         through(Operation::Get(Get { level, primary, max_staleness_ms, ..get })).unwrap();
     }
 
-    /// Changes each byte of the header of a valid request to every value, and also changes its length.
+    /// Changes each byte of the header and the TTL of a valid request to every value, and also changes its length.
     #[test]
-    fn plain_decoder_agrees_with_the_general_one(is_put: bool, level in levels(), key in prop::collection::vec(any::<u8>(), 1..12), value in bytes(12)) {
+    fn plain_decoder_agrees_with_the_general_one(is_put: bool, ttl in prop::sample::select(vec![Ttl::Default, Ttl::Never, Ttl::Millis(1), Ttl::At(1)]), level in levels(), key in prop::collection::vec(any::<u8>(), 1..12), value in bytes(12)) {
         let Operation::Get(get) = get_of(&key, OperationFlags::STRICT) else { unreachable!() };
         let operation = match is_put {
-            true => put_of(&key, &value, Ttl::Default, WriteOptions { level, ..WriteOptions::default() }),
+            true => put_of(&key, &value, ttl, WriteOptions { level, ..WriteOptions::default() }),
             false => Operation::Get(Get { level, ..get }),
         };
-        let (opcode, valid) = (operation.opcode().request(), encoded(&Outgoing::Operation(operation)));
-        prop_assert!(super::plain::decode(opcode, &valid, &CONTEXT).is_some());
+        let valid = encoded(&Outgoing::Operation(operation));
+        prop_assert!(super::plain::decode(&valid, &CONTEXT).is_some());
         let mut bodies: Vec<_> = (0..valid.len()).map(|cut| valid[..cut].to_vec()).collect();
         bodies.push([&valid[..], &[0]].concat());
         let value_sizes = [0, CONTEXT.value_size_max, CONTEXT.value_size_max + 1];
@@ -177,19 +177,15 @@ proptest! {
                 bodies.push(body);
             }
         }
-        for (at, byte) in (0..16).flat_map(|at| (0..=u8::MAX).map(move |byte| (at, byte))) {
+        for (at, byte) in (0..valid.len().min(24)).flat_map(|at| (0..=u8::MAX).map(move |byte| (at, byte))) {
             bodies.push([&valid[..at], &[byte], &valid[at + 1..]].concat());
         }
         for body in &bodies {
-            let plain = match super::plain::decode(opcode, body, &CONTEXT) {
-                Some(Request::Get(get)) => Operation::Get(get),
-                Some(Request::Put(put)) => Operation::Put(put),
-                Some(other) => panic!("{other:?}"),
-                None => continue,
-            };
+            let Some(plain) = super::plain::decode(body, &CONTEXT) else { continue };
             let mut reader = super::codec::Reader::new(body);
             prop_assert_eq!(Operation::decode(&mut reader, &CONTEXT).unwrap(), plain);
-            prop_assert!(reader.finish().is_ok() && plain.opcode().request() == opcode);
+            prop_assert!(reader.finish().is_ok() && plain.opcode().request() == body[7]);
+            prop_assert!(Request::decode(body[7] ^ 7, body, &CONTEXT).is_err(), "the verb is not the opcode");
         }
     }
 

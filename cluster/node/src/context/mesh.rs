@@ -9,7 +9,6 @@ use std::sync::Arc;
 use annulus_cluster::Partitioning;
 use annulus_cluster::membership::MemberView;
 use annulus_engine::model::{Instant, PartitionId, Pieces, Token, Value};
-use annulus_net::wire::codec::Reader;
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::operation::{Operation, Put};
 use annulus_net::wire::request::{DecodeContext, Refusal, Request};
@@ -289,7 +288,7 @@ pub(crate) fn with_operation<T>(
         }
         None => {
             let bytes = body.value().side_by_side();
-            run(Operation::decode(&mut Reader::new(&bytes), context))
+            run(Operation::decode_body(&bytes, context))
         }
     }
 }

@@ -21,6 +21,7 @@ use crate::frontend::handler::refusal_of_batch_read;
 use crate::frontend::native::connections::{BatchInProgress, Connections};
 use crate::frontend::native::in_order::OperationTiming;
 use crate::frontend::native::order::{Held, Kind};
+use crate::frontend::native::sessions::Session;
 use crate::frontend::redis::change::ReplyContext;
 use crate::frontend::redis::route::receive_from_node;
 use crate::frontend::redis::script_sharing;
@@ -62,7 +63,8 @@ impl Responder for Clients<'_> {
                 if session.work.order.finish(ticket.tag()) {
                     self.connections.unblocked.push(connection);
                 }
-                self.reply(connection, |replies| answer.to_connection(replies, ticket));
+                let write = |replies: &mut Replies<'_>| answer.to_connection(replies, ticket);
+                reply_in(session, connection, &mut self.connections.attention, self.wires, write);
             }
             Origin::Batch { batch, index, verb, place } => {
                 self.answer_in_batch(cx, batch, (index, verb, place), answer);
@@ -131,13 +133,7 @@ impl Clients<'_> {
     #[inline]
     fn reply(&mut self, connection: ConnectionKey, write: impl FnOnce(&mut Replies<'_>)) {
         let Some(session) = self.connections.sessions.get_mut(connection) else { return };
-        let unsent = session.attended.then(|| self.wires.unsent(connection));
-        let Some(out) = self.wires.out(connection) else { return };
-        session.work.socket_bytes = unsent.map_or(0, |unsent| unsent.saturating_sub(out.len()));
-        let replies = &mut session.wire.replies(out);
-        write(replies);
-        session.work.settle_replies(replies);
-        Connections::watch_output(&mut self.connections.attention, connection, session);
+        reply_in(session, connection, &mut self.connections.attention, self.wires, write);
     }
 
     /// A request for a page is about to be answered. `size` is 0 if it has failed.
@@ -148,6 +144,7 @@ impl Clients<'_> {
         }
     }
 
+    #[inline(never)]
     fn answer_in_batch<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
@@ -223,4 +220,22 @@ impl Clients<'_> {
             }
         }
     }
+}
+
+/// Writes a reply to an open native connection, and charges it.
+#[inline(always)]
+fn reply_in(
+    session: &mut Session,
+    connection: ConnectionKey,
+    attention: &mut Vec<ConnectionKey>,
+    wires: &mut dyn Wires,
+    write: impl FnOnce(&mut Replies<'_>),
+) {
+    let unsent = session.attended.then(|| wires.unsent(connection));
+    let Some(out) = wires.out(connection) else { return };
+    session.work.socket_bytes = unsent.map_or(0, |unsent| unsent.saturating_sub(out.len()));
+    let replies = &mut session.wire.replies(out);
+    write(replies);
+    session.work.settle_replies(replies);
+    Connections::watch_output(attention, connection, session);
 }

@@ -129,6 +129,7 @@ pub(crate) struct RequestHandler<'a, D: Disk, R: Runtime> {
 
 impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     /// Executes an admitted operation, or forwards it to the shard that owns its key.
+    #[inline]
     pub(super) fn route(
         &mut self,
         target: Target<'_, '_>,
@@ -136,9 +137,20 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         operation: &Operation<'_>,
     ) {
         let shard = self.cx.map.shard_of(operation.token());
-        if shard == self.cx.map.own() {
-            return self.execute(target, deadline, operation);
+        match shard == self.cx.map.own() {
+            true => self.execute(target, deadline, operation),
+            false => self.forward(shard, target, deadline, operation),
         }
+    }
+
+    #[inline(never)]
+    fn forward(
+        &mut self,
+        shard: u32,
+        target: Target<'_, '_>,
+        deadline: Instant,
+        operation: &Operation<'_>,
+    ) {
         // The other shard may not have the newest schema yet: the ID tells it to wait for that.
         let Some(namespace) = self.cx.schema.resolve(operation.namespace()) else {
             return self.execute(target, deadline, operation);
@@ -216,6 +228,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     }
 
     /// Executes an operation on a key of this shard.
+    #[inline]
     pub(super) fn execute(
         &mut self,
         target: Target<'_, '_>,
@@ -223,11 +236,14 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         operation: &Operation<'_>,
     ) {
         if deadline <= self.cx.now {
-            let failure = Failure::new(Status::EXPIRED, "the deadline had passed");
-            self.cx.watched.usage.get_mut().leave();
-            self.cx.count_failure(&Answer::Failure(failure));
-            return target.answer(&Answer::Failure(failure));
+            return self.refuse_expired(target);
         }
         self.replication.coordinate(self.cx, target, deadline, 0, operation);
+    }
+
+    #[cold]
+    fn refuse_expired(&mut self, target: Target<'_, '_>) {
+        self.cx.watched.usage.get_mut().leave();
+        self.cx.refuse(target, Failure::new(Status::EXPIRED, "the deadline had passed"));
     }
 }

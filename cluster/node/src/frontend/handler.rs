@@ -37,6 +37,7 @@ use crate::replication::coordinator::scan::start_scan;
 
 impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     /// Handles one request of a connection.
+    #[inline]
     pub(crate) fn handle(
         &mut self,
         connection: ConnectionKey,
@@ -45,59 +46,14 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         arrival: Arrival,
         request: Request<'_>,
     ) {
-        let Arrival { mut ticket, deadline, longs_before } = arrival;
-        let moment = OperationTiming { deadline, longs_before };
         let operation = match request {
             Request::Get(get) => Operation::Get(get),
             Request::Put(put) => Operation::Put(put),
             Request::Delete(delete) => Operation::Delete(delete),
-            Request::Batch(batch) => {
-                return match admit(self.cx, Port::Native, replies.user(), Action::Batch(&batch)) {
-                    Ok(()) if !work.admits_batch(batch.count()) => {
-                        let mut body = Vec::new();
-                        batch::encode(&batch.iter().collect::<Vec<_>>(), &mut body);
-                        let count = batch.count();
-                        work.waiting_batch =
-                            Some(Box::new(WaitingBatch { ticket, timing: moment, count, body }));
-                        replies.defer_input();
-                    }
-                    Ok(()) => self.begin_batch(connection, work, replies, ticket, moment, &batch),
-                    Err(denial) => replies.failure(ticket, &denial.failure()),
-                };
-            }
-            Request::Scan(scan) => {
-                return match admit(
-                    self.cx,
-                    Port::Native,
-                    replies.user(),
-                    Action::Scan(scan.namespace),
-                ) {
-                    Ok(()) => self.begin_scan(connection, work, replies, ticket, deadline, scan),
-                    Err(denial) => replies.failure(ticket, &denial.failure()),
-                };
-            }
-            Request::Changes(body) => {
-                return super::native::changes::begin(
-                    self, connection, work, replies, ticket, deadline, body,
-                );
-            }
-            Request::Stats => {
-                let command = Ok(AdminRequest::Stats);
-                return self.handle_command(connection, replies, ticket, deadline, command);
-            }
-            Request::Admin(Admin { command, json }) => {
-                let command = match command {
-                    REDIS_CREATE => commands::read(json).map(AdminRequest::RedisCreate),
-                    _ => AdminRequest::parse(command, json),
-                };
-                return self.handle_command(connection, replies, ticket, deadline, command);
-            }
-            // The connection answers these itself.
-            Request::Hello(_) | Request::Ping(_) => {
-                let failure = Failure::new(Status::UNSUPPORTED, "unexpected HELLO or PING");
-                return replies.failure(ticket, &failure);
-            }
+            other => return self.handle_other(connection, work, replies, arrival, other),
         };
+        let Arrival { mut ticket, deadline, longs_before } = arrival;
+        let moment = OperationTiming { deadline, longs_before };
         if let Err(denial) =
             admit(self.cx, Port::Native, replies.user(), Action::Operation(&operation))
         {
@@ -116,6 +72,65 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         }
         let parent = ParentRequest::Single(ticket);
         self.execute_in_order(connection, work, replies, parent, moment, &operation);
+    }
+
+    #[inline(never)]
+    fn handle_other(
+        &mut self,
+        connection: ConnectionKey,
+        work: &mut SessionWork,
+        replies: &mut Replies<'_>,
+        arrival: Arrival,
+        request: Request<'_>,
+    ) {
+        let Arrival { ticket, deadline, longs_before } = arrival;
+        let moment = OperationTiming { deadline, longs_before };
+        match request {
+            Request::Get(_) | Request::Put(_) | Request::Delete(_) => {
+                unreachable!("`handle` executes operations")
+            }
+            Request::Batch(batch) => {
+                match admit(self.cx, Port::Native, replies.user(), Action::Batch(&batch)) {
+                    Ok(()) if !work.admits_batch(batch.count()) => {
+                        let mut body = Vec::new();
+                        batch::encode(&batch.iter().collect::<Vec<_>>(), &mut body);
+                        let count = batch.count();
+                        work.waiting_batch =
+                            Some(Box::new(WaitingBatch { ticket, timing: moment, count, body }));
+                        replies.defer_input();
+                    }
+                    Ok(()) => self.begin_batch(connection, work, replies, ticket, moment, &batch),
+                    Err(denial) => replies.failure(ticket, &denial.failure()),
+                }
+            }
+            Request::Scan(scan) => {
+                match admit(self.cx, Port::Native, replies.user(), Action::Scan(scan.namespace)) {
+                    Ok(()) => self.begin_scan(connection, work, replies, ticket, deadline, scan),
+                    Err(denial) => replies.failure(ticket, &denial.failure()),
+                }
+            }
+            Request::Changes(body) => {
+                super::native::changes::begin(
+                    self, connection, work, replies, ticket, deadline, body,
+                );
+            }
+            Request::Stats => {
+                let command = Ok(AdminRequest::Stats);
+                self.handle_command(connection, replies, ticket, deadline, command);
+            }
+            Request::Admin(Admin { command, json }) => {
+                let command = match command {
+                    REDIS_CREATE => commands::read(json).map(AdminRequest::RedisCreate),
+                    _ => AdminRequest::parse(command, json),
+                };
+                self.handle_command(connection, replies, ticket, deadline, command);
+            }
+            // The connection answers these itself.
+            Request::Hello(_) | Request::Ping(_) => {
+                let failure = Failure::new(Status::UNSUPPORTED, "unexpected HELLO or PING");
+                replies.failure(ticket, &failure);
+            }
+        }
     }
 
     fn begin_scan(

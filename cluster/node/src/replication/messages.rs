@@ -431,7 +431,7 @@ impl Replication {
                 Err(refusal) => refusal.into(),
             },
             Some(Opcode::Get | Opcode::Put | Opcode::Delete) => {
-                match Operation::decode(&mut Reader::new(body), &context) {
+                match Operation::decode_body(body, &context) {
                     Ok(it)
                         if may_wait
                             && self.is_forward_early(

@@ -46,8 +46,19 @@ pub(crate) struct OperationTiming {
     pub(crate) longs_before: u64,
 }
 
+/// Why an operation is held.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Obstacle {
+    /// An earlier request is still arriving, and may be on the same key.
+    LongRequest,
+    /// There is no memory for the reply.
+    Memory,
+    EarlierOperation,
+}
+
 impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     /// Executes an operation, or holds it until earlier ones on its key are answered.
+    #[inline(always)]
     pub(crate) fn execute_in_order(
         &mut self,
         connection: ConnectionKey,
@@ -57,61 +68,78 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         moment: OperationTiming,
         operation: &Operation<'_>,
     ) {
-        if !self.connections.keeps_order {
-            self.begin((connection, work), replies, parent, 0, moment.deadline, operation);
-            return;
-        }
-        let token = operation.key_token();
-        let number = work.order.find(token);
-        let is_behind_long = replies.is_behind_long(moment.longs_before, token);
-        let is_crowded = operation.opcode() == Opcode::Get && !work.try_read(replies);
-        if is_behind_long
-            || is_crowded
-            || (!work.order.is_free(number, token)
-                && !work.order.admits(
-                    number,
-                    token,
-                    self.access_of(operation),
-                    moment.longs_before,
-                ))
-        {
-            let is_full = work.order.is_full() && (is_behind_long || work.order.waits_for_longs());
-            if is_full {
-                let what =
-                    "too many requests are queued behind a large request that is still arriving";
-                let failure = Failure::new(Status::BUSY, what).retry_after(5);
-                return answer_at_once(replies, parent, operation, &Answer::Failure(failure));
-            }
-            let verb = operation.opcode();
-            let origin = match parent {
-                ParentRequest::Single(ticket) => Origin::Connection(connection, ticket),
-                ParentRequest::Batch(_, batch, index) => {
-                    Origin::Batch { batch, index, verb, place: 0 }
-                }
-            };
-            self.cx.timings.track(&origin, Stage::Queue, Label::of(operation));
-            let held = Held {
-                origin,
-                deadline: moment.deadline,
-                kind: self.kind_of(operation),
-                longs_before: moment.longs_before,
-                opcode: verb,
-                body: operation.to_pieces(),
-            };
-            work.order.hold(number, token, held);
-            if is_behind_long {
-                work.order.note_behind_long(number);
+        let (token, mut number) = (operation.key_token(), 0);
+        if self.connections.keeps_order {
+            number = work.order.find(token);
+            let is_crowded = operation.opcode() == Opcode::Get && !work.try_read(replies);
+            let obstacle = if replies.is_behind_long(moment.longs_before, token) {
+                Some(Obstacle::LongRequest)
             } else if is_crowded {
-                work.order.note_crowded(number);
+                Some(Obstacle::Memory)
+            } else {
+                let is_next = work.order.is_free(number, token)
+                    || work.order.admits(
+                        number,
+                        token,
+                        self.access_of(operation),
+                        moment.longs_before,
+                    );
+                (!is_next).then_some(Obstacle::EarlierOperation)
+            };
+            if let Some(obstacle) = obstacle {
+                return self.hold((connection, work), replies, parent, moment, operation, obstacle);
             }
-            return work.settle_requests(replies);
         }
-        if self.begin((connection, work), replies, parent, number, moment.deadline, operation) {
-            work.order.enter(number, token, self.access_of(operation));
+        if self.begin((connection, work), replies, parent, number, moment.deadline, operation)
+            && number != 0
+        {
+            work.order.enter(number, token, self.presumed_access(operation));
         }
     }
 
+    #[inline(never)]
+    fn hold(
+        &mut self,
+        (connection, work): (ConnectionKey, &mut SessionWork),
+        replies: &mut Replies<'_>,
+        parent: ParentRequest<'_>,
+        moment: OperationTiming,
+        operation: &Operation<'_>,
+        obstacle: Obstacle,
+    ) {
+        let (token, is_behind_long) = (operation.key_token(), obstacle == Obstacle::LongRequest);
+        let number = work.order.find(token);
+        let is_full = work.order.is_full() && (is_behind_long || work.order.waits_for_longs());
+        if is_full {
+            let what = "too many requests are queued behind a large request that is still arriving";
+            let failure = Failure::new(Status::BUSY, what).retry_after(5);
+            return answer_at_once(replies, parent, operation, &Answer::Failure(failure));
+        }
+        let verb = operation.opcode();
+        let origin = match parent {
+            ParentRequest::Single(ticket) => Origin::Connection(connection, ticket),
+            ParentRequest::Batch(_, batch, index) => Origin::Batch { batch, index, verb, place: 0 },
+        };
+        self.cx.timings.track(&origin, Stage::Queue, Label::of(operation));
+        let held = Held {
+            origin,
+            deadline: moment.deadline,
+            kind: self.kind_of(operation),
+            longs_before: moment.longs_before,
+            opcode: verb,
+            body: operation.to_pieces(),
+        };
+        work.order.hold(number, token, held);
+        match obstacle {
+            Obstacle::LongRequest => work.order.note_behind_long(number),
+            Obstacle::Memory => work.order.note_crowded(number),
+            Obstacle::EarlierOperation => {}
+        }
+        work.settle_requests(replies);
+    }
+
     /// Begins an operation. Returns whether it is under way; if not, it was answered.
+    #[inline(always)]
     fn begin(
         &mut self,
         (connection, work): (ConnectionKey, &mut SessionWork),
@@ -180,11 +208,39 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 };
                 // Another replica has another clock, and another shard may have a different topology.
                 let is_here = self.cx.map.is_own(partition) && is_replica;
-                if is_here { Access::Append(topology.generation()) } else { Access::Exclusive }
+                if is_here { self.append_access() } else { Access::Exclusive }
             }
         }
     }
 
+    #[inline]
+    fn append_access(&self) -> Access {
+        Access::Append {
+            topology: self.cx.network.topology.generation(),
+            schema: self.cx.schema.generation(),
+        }
+    }
+
+    /// The access to record for an operation that has begun. It saves the look-ups of [`Self::access_of`], because only
+    /// a later operation on the key needs the truth. If that one may append under the same topology and schema, then so
+    /// may this one. If it may not, it waits for this one in any case.
+    #[inline]
+    fn presumed_access(&self, operation: &Operation<'_>) -> Access {
+        match operation {
+            Operation::Get(_) => Access::Read,
+            Operation::Put(Put { options, namespace, .. })
+            | Operation::Delete(Delete { options, namespace, .. }) => {
+                match options.condition == Condition::Always
+                    && !self.cx.schema.is_future(*namespace)
+                {
+                    true => self.append_access(),
+                    false => Access::Exclusive,
+                }
+            }
+        }
+    }
+
+    #[inline(never)]
     fn access_of(&self, operation: &Operation<'_>) -> Access {
         self.access(self.kind_of(operation), operation.token())
     }

@@ -34,8 +34,9 @@ const IDLE_QUEUES_MAX: usize = 64;
 pub(crate) enum Access {
     /// Other reads.
     Read,
-    /// Other appends under the same topology generation, which sends them all to the same log, in order.
-    Append(u32),
+    /// Other appends under the same generations of the topology and the schema, which send them all to the same log,
+    /// in order.
+    Append { topology: u32, schema: u64 },
     /// None.
     Exclusive,
 }
@@ -138,6 +139,7 @@ impl KeyOrder {
         self.used == 0 || self.queue(number, token).is_none()
     }
 
+    #[inline]
     fn queue(&self, number: QueueNumber, token: Token) -> Option<&KeyQueue> {
         let queue = self.queues.get(number as usize - 1)?;
         (queue.token == token && (queue.running > 0 || !queue.held.is_empty())).then_some(queue)
@@ -167,6 +169,7 @@ impl KeyOrder {
         self.reads += u32::from(access == Access::Read);
     }
 
+    #[inline]
     fn queue_or_new(&mut self, number: QueueNumber, token: Token) -> &mut KeyQueue {
         let at = number as usize - 1;
         if self.queue(number, token).is_some() {
@@ -235,6 +238,7 @@ impl KeyOrder {
     }
 
     /// Frees an empty queue for another key.
+    #[inline]
     fn release(&mut self, number: u32) {
         let (token, next) = {
             let queue = &self.queues[number as usize - 1];

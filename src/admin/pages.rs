@@ -84,8 +84,9 @@ async fn metrics(State(shared): State<Shared>) -> Result<impl IntoResponse, Stat
 
 async fn stats(State(shared): State<Shared>) -> Result<impl IntoResponse, StatusCode> {
     let collected = shared.collected().await?;
-    let mut text = collected.node.to_json_with(&shared.source.backup_metrics()).to_string();
-    text.push('\n');
+    let mut document = collected.node.to_json_with(&shared.source.backup_metrics());
+    shared.source.timing_metrics().add_to_stats(&mut document);
+    let text = format!("{document}\n");
     Ok(([(header::CONTENT_TYPE, "application/json")], text))
 }
 

@@ -186,6 +186,7 @@ pub(super) fn status(arguments: CheckedStatusArguments) -> Outcome {
         print_json(&reply)?;
         return health_check::outcome(&reply, check);
     }
+    let recent_p99_us = |id| reply.details.get(&id)?.recent_p99_us;
     let mut rows: Vec<Vec<String>> = reply
         .nodes
         .iter()
@@ -202,7 +203,7 @@ pub(super) fn status(arguments: CheckedStatusArguments) -> Outcome {
                 node.partitions.to_string(),
                 dash(node.bytes.map(|bytes| Size(bytes).rounded())),
                 dash(reply.disk_of(node)),
-                dash(node.p99_us.map(format_micros)),
+                dash(recent_p99_us(node.id).map(|us| format_micros(us as f64))),
                 dash(node.hints_owed),
                 dash(node.hint_bytes.zip(node.hint_bytes_max).map(kept_for_others)),
                 dash(node.as_of_lag_ms.map(|ms| format_micros(ms as f64 * 1e3))),
@@ -567,7 +568,15 @@ pub(super) fn stats(mut arguments: StatsArguments) -> Outcome {
             shown("/amplification/disk_reads_per_get"),
             shown("/amplification/disk_write_bytes_per_user_byte"),
             shown("/amplification/cache_hit_ratio"),
-        )
+        )?;
+        let below = |name: &str| figure(&format!("/response_us/{name}_below")).map(format_micros);
+        match (below("p50"), below("p99"), below("p999")) {
+            (Some(p50), Some(p99), Some(p999)) => writeln!(
+                output,
+                "including waits in sockets: p50 < {p50}, p99 < {p99}, p99.9 < {p999}"
+            ),
+            _ => Ok(()),
+        }
     })();
     finish(output, printed)?;
     Ok(Exit::Success)

@@ -5,8 +5,12 @@ use std::fmt::Write as _;
 
 use annulus_engine::timing::{Histogram, StallCause};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use crate::metrics::prometheus::{heading, write_histogram};
+
+/// The last bucket of a [`Histogram`] is reported as ending at `2^POWER_MAX` ns.
+const POWER_MAX: u32 = 36;
 
 /// A part of a request's time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -98,6 +102,24 @@ impl TimingMetrics {
         TimingMetrics { step_cpu, ..TimingMetrics::default() }
     }
 
+    /// Adds `response_us` to the document of `annulus stats`: the whole time of the clients' requests, including their
+    /// wait in the socket. Each percentile is an upper bound within a factor of two.
+    pub fn add_to_stats(&self, document: &mut Value) {
+        let count = self.responses.count();
+        let below_us = |per_mille: u64| {
+            let is_enough =
+                |power: &u32| self.responses.count_below_power(*power) * 1000 >= count * per_mille;
+            let power = (0..=POWER_MAX).find(is_enough).unwrap_or(POWER_MAX);
+            (count > 0).then(|| (1u64 << power) as f64 / 1000.0)
+        };
+        document["response_us"] = json!({
+            "count": count,
+            "p50_below": below_us(500),
+            "p99_below": below_us(990),
+            "p999_below": below_us(999),
+        });
+    }
+
     /// The lines of `/metrics`.
     #[must_use]
     pub fn to_prometheus(&self) -> String {
@@ -130,5 +152,22 @@ impl TimingMetrics {
         writeln!(text, "annulus_requests_untimed_total {}", self.untimed)
             .expect("a string takes all");
         text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stats_show_the_requests_that_waited_through_a_pause() {
+        let (mut metrics, mut document) = (TimingMetrics::default(), json!({}));
+        metrics.add_to_stats(&mut document);
+        assert_eq!(document["response_us"]["p99_below"], Value::Null);
+        metrics.responses.record(188_000, 980);
+        metrics.responses.record(1_900_000_000, 20);
+        metrics.add_to_stats(&mut document);
+        assert_eq!(document["response_us"]["p50_below"], 262.144);
+        assert_eq!(document["response_us"]["p99_below"], 2_147_483.648);
     }
 }

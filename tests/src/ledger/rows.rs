@@ -167,13 +167,11 @@ fn run_requests(nodes: u8, mode: Mode, meter: &Meter) {
     cluster.flush();
     write_all(cluster, &sets[FLUSHED_SETS..]);
     let has_redis = has_redis_rows(nodes, mode);
-    let t0 = std::time::Instant::now(); //TMP
     cluster.idle(match nodes {
         1 => SETTLE_NANOS,
         _ if has_redis => REDIS_START_NANOS,
         _ => START_NANOS,
     });
-    eprintln!("idle {:?}", t0.elapsed()); //TMP
     cluster.assume_request_rate(REQUEST_RATE);
     if has_redis {
         cluster.connect_redis();

@@ -630,8 +630,8 @@ impl<'a> ReadReply<'a> {
     /// [`Malformed`] when the body is malformed.
     pub fn decode(body: &'a [u8]) -> Result<ReadReply<'a>, Malformed> {
         let mut values = Vec::new();
-        let facts = decode_read(body, |value| values.push(value))?;
-        Ok(ReadReply { facts, values })
+        let info = decode_read(body, |value| values.push(value))?;
+        Ok(ReadReply { facts: info, values })
     }
 }
 

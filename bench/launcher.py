@@ -101,13 +101,16 @@ def cpu_seconds(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def metrics(admin_address: str) -> dict[str, float]:
-    """A node's metrics without the prefix `annulus_`, each summed over its labels."""
+def metrics_page(admin_address: str) -> str:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with opener.open(f"http://{admin_address}/metrics", timeout=120) as page:
-        lines = page.read().decode().splitlines()
+        return str(page.read().decode())
+
+
+def metrics(admin_address: str) -> dict[str, float]:
+    """A node's metrics without the prefix `annulus_`, each summed over its labels."""
     sums: dict[str, float] = defaultdict(float)
-    for line in lines:
+    for line in metrics_page(admin_address).splitlines():
         if line.startswith("annulus_"):
             sums[line.split()[0].partition("{")[0].removeprefix("annulus_")] += float(line.split()[-1])
     return dict(sums)

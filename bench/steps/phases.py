@@ -1,0 +1,44 @@
+"""The work during which steps are measured."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from cluster import LARGE_KEYS, Cluster
+from launcher import output_of, wait_until
+
+FULL_SPEED = ("--conns", 48, "--depth", 16)
+# Long enough for periodic work, and for a percentile of the reads.
+IDLE_SECONDS = 3
+
+
+def prepare(cluster: Cluster, seconds: int) -> list[tuple[str, Callable[[], object]]]:
+    """Loads the keys, and returns the phases with their names."""
+    cluster.run("ns", "create", "large")
+    output_of(*cluster.load("--preload", "--ops", 0, *FULL_SPEED))
+    overwrite = ("--workload", "put", "--duration", f"{seconds}s")
+    small = cluster.load(*overwrite, *FULL_SPEED)
+    large = cluster.load(*overwrite, "--ns", "large", "--value-size", 16 << 10, "--conns", 48, keys=LARGE_KEYS)
+    return [
+        ("reads only", lambda: time.sleep(IDLE_SECONDS)),
+        ("overwrites of 100 B", lambda: output_of(*small)),
+        ("overwrites of 16 KiB", lambda: output_of(*large)),
+        ("repair with scrub", lambda: repair(cluster)),
+        ("full backup", lambda: cluster.run("backup", cluster.directory / "backup", "--rate", "100MiB")),
+        ("join", lambda: join(cluster)),
+    ]
+
+
+def repair(cluster: Cluster) -> None:
+    def has_ended() -> bool:
+        metrics = cluster.nodes[0].metrics()
+        return metrics["scrub_demanded"] == 0 and metrics["repair_checked"] == metrics["repair_pairs"]
+
+    cluster.run("repair", "--scrub")
+    wait_until("the repair has ended", has_ended)
+
+
+def join(cluster: Cluster) -> None:
+    cluster.add_node()
+    cluster.wait_for_moves()

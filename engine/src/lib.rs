@@ -29,6 +29,7 @@ pub mod shard;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 pub mod sstable;
+mod steps;
 pub mod tables;
 #[doc(hidden)]
 pub mod timing;

@@ -13,6 +13,7 @@ mod last_dots;
 
 use std::cell::{Ref, RefCell};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::rc::Rc;
 
 use last_dots::{LastDots, LastDotsTable};
@@ -259,16 +260,27 @@ impl Replicas {
 
     /// Adds the differences between `layout`, the state in the manifest, and this state to an edit.
     pub(crate) fn note_in(&self, metadata: &mut EditMetadata, layout: &Layout) {
+        self.note_part_in(metadata, layout, 0..1 << self.bits);
+    }
+
+    /// The same for the partitions with these numbers.
+    pub(crate) fn note_part_in(
+        &self,
+        metadata: &mut EditMetadata,
+        layout: &Layout,
+        part: Range<u32>,
+    ) {
         metadata.splits = self.splits;
         // The first edit after a split contains all partitions, because the manifest discards the
         // old ones.
         let is_same_ring = layout.splits == self.splits;
-        metadata.replicas = self.changes(is_same_ring.then_some(&*layout.replicas));
+        metadata.replicas.extend(self.changes(is_same_ring.then_some(&*layout.replicas), part));
     }
 
     fn changes(
         &self,
         known: Option<&BTreeMap<PartitionId, Replica>>,
+        part: Range<u32>,
     ) -> Vec<(PartitionId, Replica)> {
         let nothing = Replica::default();
         let is_changed = |(partition, entry): &(PartitionId, Ref<'_, Replica>)| {
@@ -278,8 +290,7 @@ impl Replicas {
                 || entry.seen == before.seen;
             entry.incarnation != before.incarnation || !is_same
         };
-        let entries = self.partitions().map(|partition| (partition, self.of(partition)));
-        let changed = entries.filter(is_changed);
+        let changed = part.map(PartitionId).map(|it| (it, self.of(it))).filter(is_changed);
         changed.map(|(partition, entry)| (partition, Replica::clone(&entry))).collect()
     }
 }

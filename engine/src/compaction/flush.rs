@@ -17,8 +17,15 @@ use crate::model::RecordRef;
 use crate::replicas::Replicas;
 use crate::runtime::Runtime;
 use crate::sstable::{Table, TableOptions};
+use crate::steps::{POINTER_BYTES, Steps};
+use crate::tables::Layout;
 use crate::tables::edit::{Level, TableSetEdit};
 use crate::tables::store::Tables;
+
+/// Partitions that are compared with the manifest between two counts of the work.
+const PARTITIONS_AT_ONCE: u32 = 128;
+/// The work of finding that a partition has not changed, as [`Steps`] counts it.
+const UNCHANGED_BYTES: usize = 64;
 
 /// What to flush, and how.
 #[derive(Clone, Debug)]
@@ -56,13 +63,21 @@ impl<D: Disk> Flushed<D> {
     /// As [`Tables::commit`]: nothing is visible; flush again.
     pub async fn commit(self, tables: &Tables<D>, logged: Lsn) -> Result<()> {
         let Flushed { opened, mut edit, replicas, .. } = self;
-        tables
-            .commit(opened, |layout| {
-                replicas.note_in(&mut edit.facts, layout);
-                edit.facts.logged = logged;
-                edit
-            })
-            .await
+        let (count, mut steps) = (1 << replicas.bits(), Steps::default());
+        let complete = async |layout: &Layout| {
+            for first in (0..count).step_by(PARTITIONS_AT_ONCE as usize) {
+                let (part, before) =
+                    (first..count.min(first + PARTITIONS_AT_ONCE), edit.facts.replicas.len());
+                let compared = part.len() * UNCHANGED_BYTES;
+                replicas.note_part_in(&mut edit.facts, layout, part);
+                steps
+                    .advance(compared + (edit.facts.replicas.len() - before) * POINTER_BYTES)
+                    .await;
+            }
+            edit.facts.logged = logged;
+            edit
+        };
+        tables.commit_to(opened, complete).await.map(drop)
     }
 }
 

@@ -15,6 +15,7 @@ use super::replay::Extent;
 use crate::buffer::AlignedBuf;
 use crate::disk::{Disk, File, OpenMode, WriteMode};
 use crate::error::{Error, Result};
+use crate::steps::{STEP_BYTES, Steps};
 
 /// Number of bytes that one write zeroes.
 const ZERO_SIZE: usize = 1 << 20;
@@ -160,13 +161,19 @@ pub(super) async fn zero<F: File>(
     give_up: &dyn Fn() -> bool,
 ) -> Result<()> {
     let mut buf = AlignedBuf::with_capacity(ZERO_SIZE);
-    let mut offset = start;
+    let (mut offset, mut steps) = (start, Steps::default());
     while offset < end {
         if give_up() {
             return Err(Error::Busy { what: "the commit log is closing" });
         }
         let len = usize::try_from(end - offset).unwrap_or(ZERO_SIZE).min(ZERO_SIZE);
-        buf.resize(len);
+        buf.truncate(len);
+        // Only the first write needs this. Touching a megabyte of new pages takes milliseconds.
+        while buf.len() < len {
+            let added = (len - buf.len()).min(STEP_BYTES);
+            buf.resize(buf.len() + added);
+            steps.advance(added).await;
+        }
         let (given_back, result) = file.write_at(offset, buf, WriteMode::Cached).await;
         result?;
         buf = given_back;

@@ -194,6 +194,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         // Flushed data no longer counts as memory.
         self.refresh_free_space().await;
         self.update_pressure();
+        state.tables.free_superseded().await;
         // If a scan still holds the memtable, the scan drops it.
         if let Ok(mut sealed) = Rc::try_unwrap(sealed) {
             while sealed.memtable.dismantle() {

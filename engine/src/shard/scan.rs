@@ -34,6 +34,8 @@ use crate::sstable::SHORT_BLOCK_MAX;
 
 /// Number of steps between two yields to other tasks. A step handles one key or one block.
 const STEPS_PER_YIELD: usize = 256;
+/// A record counts as one more step for each so many bytes of its value, which the visitor may hash or copy.
+const VALUE_BYTES_PER_STEP: usize = 1 << 10;
 
 /// The records to scan.
 #[derive(Clone, Copy, Debug)]
@@ -126,6 +128,10 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                     // Restart after the last key, with the current tables.
                     break None;
                 }
+                let visit = &mut |record: &RecordRef<'_>| {
+                    steps += record.value.len() / VALUE_BYTES_PER_STEP;
+                    visit(record)
+                };
                 match self.step(&mut tables, &mut position, rest.last, request.namespace, visit) {
                     Step::Passed => {}
                     Step::NeedsBlock(cursor) => {
@@ -138,7 +144,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                     Step::Ended => break Some(lost.map_or(Ok(None), |(_, error)| Err(error))),
                 }
                 steps += 1;
-                if steps % STEPS_PER_YIELD == 0 {
+                if steps >= STEPS_PER_YIELD {
+                    steps = 0;
                     state.runtime.yield_now().await;
                 }
             };
@@ -157,7 +164,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         position: &mut Position,
         last: Token,
         namespace: Option<NamespaceId>,
-        visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
+        visit: &mut impl FnMut(&RecordRef<'_>) -> bool,
     ) -> Step<D::File> {
         let memory = self.state.memory.borrow();
         let in_memory = least_in_memory(&memory, position, last);

@@ -14,9 +14,10 @@ use std::mem::size_of;
 
 use bytemuck::{Pod, Zeroable};
 
-use super::format::{FilterHeader, Invalid, SECTOR, seal_section, verify_section};
+use super::format::{FilterHeader, Invalid, SECTOR, seal_in_steps, verify_in_steps};
 use crate::model::Token;
 use crate::prefetch;
+use crate::steps::{STEP_BYTES, Steps, at_once};
 
 const LANES: usize = 8;
 /// Bits of a block.
@@ -52,10 +53,23 @@ impl BlockedBloom {
     /// An empty filter for `key_count` keys with about `bits_per_key` bits for each, 4 to 32.
     #[must_use]
     pub fn with_capacity(key_count: usize, bits_per_key: u32) -> BlockedBloom {
+        at_once(BlockedBloom::with_capacity_in_steps(key_count, bits_per_key))
+    }
+
+    pub(crate) async fn with_capacity_in_steps(
+        key_count: usize,
+        bits_per_key: u32,
+    ) -> BlockedBloom {
         let bits = key_count.saturating_mul(bits_per_key.clamp(4, 32) as usize);
         let block_count = u32::try_from(bits.div_ceil(BLOCK_BITS).max(1)).unwrap_or(u32::MAX);
-        let blocks = vec![FilterBlock([0; LANES]); block_count as usize].into_boxed_slice();
-        BlockedBloom { blocks, block_count, key_count: 0 }
+        let (mut blocks, mut steps) = (Vec::with_capacity(block_count as usize), Steps::default());
+        while blocks.len() < block_count as usize {
+            let added =
+                (block_count as usize - blocks.len()).min(STEP_BYTES / size_of::<FilterBlock>());
+            blocks.resize(blocks.len() + added, FilterBlock([0; LANES]));
+            steps.advance(added * size_of::<FilterBlock>()).await;
+        }
+        BlockedBloom { blocks: blocks.into(), block_count, key_count: 0 }
     }
 
     /// A filter that matches every token: for a table whose own filter is lost.
@@ -121,6 +135,10 @@ impl BlockedBloom {
     /// Encodes the section for `offset`.
     #[must_use]
     pub fn encode(&self, salt: u64, offset: u64) -> Vec<u8> {
+        at_once(self.encode_in_steps(salt, offset))
+    }
+
+    pub(crate) async fn encode_in_steps(&self, salt: u64, offset: u64) -> Vec<u8> {
         let header = FilterHeader {
             checksum: 0,
             block_count: self.block_count,
@@ -130,8 +148,11 @@ impl BlockedBloom {
         let len = size_of::<FilterHeader>() + self.size();
         let mut section = Vec::with_capacity(len.next_multiple_of(SECTOR));
         section.extend_from_slice(bytemuck::bytes_of(&header));
-        section.extend_from_slice(bytemuck::cast_slice(&self.blocks));
-        seal_section(&mut section, salt, offset);
+        let mut steps = Steps::default();
+        steps
+            .each_part(&self.blocks, |part| section.extend_from_slice(bytemuck::cast_slice(part)))
+            .await;
+        seal_in_steps(&mut section, salt, offset, &mut steps).await;
         section
     }
 
@@ -140,7 +161,16 @@ impl BlockedBloom {
     /// # Errors
     /// The first violated rule.
     pub fn decode(section: &[u8], salt: u64, offset: u64) -> Result<BlockedBloom, Invalid> {
-        verify_section(section, salt, offset)?;
+        at_once(BlockedBloom::decode_in_steps(section, salt, offset))
+    }
+
+    pub(crate) async fn decode_in_steps(
+        section: &[u8],
+        salt: u64,
+        offset: u64,
+    ) -> Result<BlockedBloom, Invalid> {
+        let mut steps = Steps::default();
+        verify_in_steps(section, salt, offset, &mut steps).await?;
         let (head, tail) = section
             .split_at_checked(size_of::<FilterHeader>())
             .ok_or("the filter is shorter than its header")?;
@@ -150,11 +180,15 @@ impl BlockedBloom {
         }
         let len = (header.block_count as usize).saturating_mul(size_of::<FilterBlock>());
         let bytes = tail.get(..len).ok_or("the filter is shorter than declared")?;
-        let blocks = bytes
-            .chunks_exact(size_of::<FilterBlock>())
-            .map(bytemuck::pod_read_unaligned)
-            .collect::<Box<[FilterBlock]>>();
-        Ok(BlockedBloom { blocks, block_count: header.block_count, key_count: header.key_count })
+        let stored = bytes.as_chunks::<{ size_of::<FilterBlock>() }>().0;
+        let mut blocks: Vec<FilterBlock> = Vec::with_capacity(stored.len());
+        let read = |block: &[u8; 64]| bytemuck::pod_read_unaligned::<FilterBlock>(block);
+        steps.each_part(stored, |part| blocks.extend(part.iter().map(read))).await;
+        Ok(BlockedBloom {
+            blocks: blocks.into(),
+            block_count: header.block_count,
+            key_count: header.key_count,
+        })
     }
 }
 
@@ -176,6 +210,7 @@ pub fn expected_rate(load: f64) -> f64 {
 mod tests {
     use super::*;
     use crate::sim::Rng;
+    use crate::sstable::format::seal_section;
     use proptest::prelude::*;
 
     /// Keys and absent probes of the rate tests; a debug build is some 30 times slower.

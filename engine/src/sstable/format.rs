@@ -18,6 +18,7 @@ use crate::checksum;
 use crate::error::{Error, Result};
 use crate::model::limits::{DISK_ALIGNMENT, KEY_SIZE_MAX, VALUE_SIZE_CEILING};
 use crate::model::{PartitionId, Timestamp, Token, TokenRange};
+use crate::steps::{Steps, at_once};
 
 /// Unit of the sections after the blocks, and size of the footer, in bytes.
 pub const SECTOR: usize = DISK_ALIGNMENT;
@@ -681,10 +682,35 @@ pub fn decode_partitions(
 
 /// Pads a section to whole sectors and writes its checksum into its first four bytes.
 pub fn seal_section(section: &mut Vec<u8>, salt: u64, offset: u64) {
+    at_once(seal_in_steps(section, salt, offset, &mut Steps::default()));
+}
+
+/// As [`seal_section`], for a section that grows with its table.
+pub(super) async fn seal_in_steps(
+    section: &mut Vec<u8>,
+    salt: u64,
+    offset: u64,
+    steps: &mut Steps,
+) {
     section.resize(section.len().next_multiple_of(SECTOR), 0);
-    let sum = checksum::salted(salt, offset, &section[4..]);
+    let sum = steps.checksum(checksum::salted(salt, offset, &[]), &section[4..]).await;
     section[..4].copy_from_slice(&sum.to_le_bytes());
 }
+
+/// As [`verify_section`], for a section that grows with its table.
+pub(super) async fn verify_in_steps(
+    section: &[u8],
+    salt: u64,
+    offset: u64,
+    steps: &mut Steps,
+) -> std::result::Result<(), Invalid> {
+    let (sum, covered) = section.split_first_chunk::<4>().ok_or(NO_CHECKSUM)?;
+    let computed = steps.checksum(checksum::salted(salt, offset, &[]), covered).await;
+    if u32::from_le_bytes(*sum) == computed { Ok(()) } else { Err(WRONG_CHECKSUM) }
+}
+
+const NO_CHECKSUM: Invalid = "a section is shorter than its checksum";
+const WRONG_CHECKSUM: Invalid = "the checksum does not match";
 
 /// Verifies the checksum in a section's (or a block's) first four bytes.
 ///
@@ -693,10 +719,10 @@ pub fn seal_section(section: &mut Vec<u8>, salt: u64, offset: u64) {
 #[inline]
 pub fn verify_section(section: &[u8], salt: u64, offset: u64) -> std::result::Result<(), Invalid> {
     let Some((sum, covered)) = section.split_first_chunk::<4>() else {
-        return Err("a section is shorter than its checksum");
+        return Err(NO_CHECKSUM);
     };
     if u32::from_le_bytes(*sum) != checksum::salted(salt, offset, covered) {
-        return Err("the checksum does not match");
+        return Err(WRONG_CHECKSUM);
     }
     Ok(())
 }

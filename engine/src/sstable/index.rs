@@ -12,11 +12,12 @@ use std::ops::Range;
 
 use super::format::{
     BLOCK_UNIT, BLOCKS_MAX, BlockHandle, IndexHeader, Invalid, RAW_LEN_MAX, SECTOR, SeparatorEntry,
-    seal_section, verify_section,
+    seal_in_steps, verify_in_steps,
 };
 use super::separators::Separators;
 use crate::model::{NamespaceId, Token, TokenRange};
 use crate::prefetch;
+use crate::steps::{Steps, at_once};
 
 /// [`BLOCK_UNIT`] in the type of a block's length.
 const UNIT: u32 = 16;
@@ -62,7 +63,7 @@ struct Directory {
 
 impl Directory {
     /// About one slice per block.
-    fn new(first_tokens: &[u64]) -> Directory {
+    async fn new(first_tokens: &[u64], steps: &mut Steps) -> Directory {
         let base = first_tokens[0];
         let span = first_tokens[first_tokens.len() - 1] - base;
         let bits = first_tokens.len().next_power_of_two().ilog2();
@@ -70,14 +71,18 @@ impl Directory {
         let shift = (64 - span.leading_zeros()).saturating_sub(bits).min(63);
         let slices = usize::try_from(span >> shift).expect("below two per block") + 1;
         let mut starts = Vec::with_capacity(slices + 1);
-        for (position, &token) in first_tokens.iter().enumerate() {
-            let slice = usize::try_from((token - base) >> shift).expect("below the slices");
-            let position = u32::try_from(position).expect("at most 2^31 blocks");
-            while starts.len() <= slice {
-                starts.push(position);
+        let mut position = 0u32;
+        let place = |tokens: &[u64]| {
+            for token in tokens {
+                let slice = usize::try_from((token - base) >> shift).expect("below the slices");
+                while starts.len() <= slice {
+                    starts.push(position);
+                }
+                position += 1;
             }
-        }
-        starts.push(u32::try_from(first_tokens.len()).expect("at most 2^31 blocks"));
+        };
+        steps.each_part(first_tokens, place).await;
+        starts.push(position);
         Directory { base, shift, starts: starts.into_boxed_slice() }
     }
 
@@ -267,7 +272,17 @@ impl TokenIndex {
         offset: u64,
         data_len: u64,
     ) -> Result<TokenIndex, Invalid> {
-        verify_section(section, salt, offset)?;
+        at_once(TokenIndex::decode_in_steps(section, salt, offset, data_len))
+    }
+
+    pub(crate) async fn decode_in_steps(
+        section: &[u8],
+        salt: u64,
+        offset: u64,
+        data_len: u64,
+    ) -> Result<TokenIndex, Invalid> {
+        let mut steps = Steps::default();
+        verify_in_steps(section, salt, offset, &mut steps).await?;
         let mut rest = section;
         let header: IndexHeader =
             bytemuck::pod_read_unaligned(take(&mut rest, size_of::<IndexHeader>())?);
@@ -281,7 +296,7 @@ impl TokenIndex {
             take(&mut rest, header.separator_count as usize * size_of::<SeparatorEntry>())?;
         let keys = take(&mut rest, header.separator_bytes as usize)?;
         let columns = Columns { tokens, units, separators, keys, first_block: 0, first_key: 0 };
-        let index = TokenIndex::from_columns(&columns, Token(header.last_token))?;
+        let index = TokenIndex::build(&columns, Token(header.last_token), &mut steps).await?;
         let bytes = index.bytes(0..count);
         if bytes.start != 0 || bytes.end.next_multiple_of(SECTOR as u64) != data_len {
             return Err("the index does not cover the blocks");
@@ -289,27 +304,42 @@ impl TokenIndex {
         Ok(index)
     }
 
-    /// The index of the blocks in `columns`, which hold no token above `last_token`.
+    /// The index of the few blocks in `columns`, which hold no token above `last_token`.
     pub(super) fn from_columns(
         columns: &Columns<'_>,
         last_token: Token,
+    ) -> Result<TokenIndex, Invalid> {
+        at_once(TokenIndex::build(columns, last_token, &mut Steps::default()))
+    }
+
+    async fn build(
+        columns: &Columns<'_>,
+        last_token: Token,
+        steps: &mut Steps,
     ) -> Result<TokenIndex, Invalid> {
         let (tokens, units) = (columns.tokens.as_chunks::<8>().0, columns.units.as_chunks::<4>().0);
         assert!(!tokens.is_empty() && units.len() == tokens.len() + 1);
         let blocks = columns.first_block..columns.first_block + tokens.len();
         let separators =
             Separators::decode(columns.separators, columns.keys, blocks, columns.first_key)?;
-        let tokens: Box<[u64]> = tokens.iter().map(|token| u64::from_le_bytes(*token)).collect();
-        if !tokens.is_sorted() {
+        steps.advance(columns.separators.len() + columns.keys.len()).await;
+        let (mut sorted, mut is_sorted) = (Vec::with_capacity(tokens.len()), true);
+        let read = |part: &[[u8; 8]]| {
+            let last = sorted.len().saturating_sub(1);
+            sorted.extend(part.iter().map(|token| u64::from_le_bytes(*token)));
+            is_sorted &= sorted[last..].is_sorted();
+        };
+        steps.each_part(tokens, read).await;
+        if !is_sorted {
             return Err("the index's tokens are out of order");
         }
         let index = TokenIndex {
-            entries: entries(&tokens, units),
-            directory: Directory::new(&tokens),
+            entries: entries(&sorted, units, steps).await,
+            directory: Directory::new(&sorted, steps).await,
             separators,
             last_token,
         };
-        index.check()?;
+        index.check(steps).await?;
         Ok(index)
     }
 
@@ -322,7 +352,7 @@ impl TokenIndex {
             entries: firsts().chain(self.entries.last()).copied().collect(),
             separators: self.separators.sample(step),
             last_token: self.last_token,
-            directory: Directory::new(&tokens),
+            directory: at_once(Directory::new(&tokens, &mut Steps::default())),
         }
     }
 
@@ -339,13 +369,16 @@ impl TokenIndex {
         bytes
     }
 
-    fn check(&self) -> Result<(), Invalid> {
-        let units = |pair: &[Entry]| (u64::from(pair[0].unit), u64::from(pair[1].unit));
+    async fn check(&self, steps: &mut Steps) -> Result<(), Invalid> {
         let units_max = (RAW_LEN_MAX / BLOCK_UNIT) as u64 + 2;
-        let in_order = self.entries.windows(2).all(|pair| {
-            let (start, end) = units(pair);
-            start < end && end - start < units_max
-        });
+        let (mut start, mut in_order) = (u64::from(self.entries[0].unit), true);
+        let compare = |entries: &[Entry]| {
+            for end in entries.iter().map(|entry| u64::from(entry.unit)) {
+                in_order &= start < end && end - start < units_max;
+                start = end;
+            }
+        };
+        steps.each_part(&self.entries[1..], compare).await;
         if !in_order {
             return Err("the index's blocks are out of order or too long");
         }
@@ -372,16 +405,20 @@ pub(super) struct Columns<'a> {
 
 /// Builds the searchable columns. `units` has one more element.
 #[expect(clippy::cast_possible_truncation, reason = "a token is taken apart into its two halves")]
-fn entries(tokens: &[u64], units: &[[u8; 4]]) -> Box<[Entry]> {
-    let tokens = tokens.iter().copied().chain([u64::MAX]);
-    let pairs = tokens.zip(units);
-    pairs
-        .map(|(token, unit)| Entry {
-            token_low: token as u32,
-            token_high: (token >> 32) as u32,
-            unit: u32::from_le_bytes(*unit),
-        })
-        .collect()
+async fn entries(tokens: &[u64], units: &[[u8; 4]], steps: &mut Steps) -> Box<[Entry]> {
+    let entry = |token: u64, unit: [u8; 4]| Entry {
+        token_low: token as u32,
+        token_high: (token >> 32) as u32,
+        unit: u32::from_le_bytes(unit),
+    };
+    let mut entries = Vec::with_capacity(units.len());
+    let pair = |part: &[u64]| {
+        let pairs = part.iter().zip(&units[entries.len()..]);
+        entries.extend(pairs.map(|(token, unit)| entry(*token, *unit)));
+    };
+    steps.each_part(tokens, pair).await;
+    entries.push(entry(u64::MAX, units[tokens.len()]));
+    entries.into()
 }
 
 fn take<'a>(bytes: &mut &'a [u8], len: usize) -> Result<&'a [u8], Invalid> {
@@ -452,7 +489,7 @@ impl IndexBuilder {
     }
 
     /// Encodes the section for `offset`; the blocks end before `end_unit`.
-    pub(crate) fn encode(
+    pub(crate) async fn encode(
         &self,
         end_unit: u32,
         last_token: Token,
@@ -468,13 +505,21 @@ impl IndexBuilder {
             last_token: last_token.0,
             reserved: [0; 8],
         };
-        let mut section = bytemuck::bytes_of(&header).to_vec();
-        section.extend_from_slice(bytemuck::cast_slice(&self.first_tokens));
-        section.extend_from_slice(bytemuck::cast_slice(&self.units));
-        section.extend_from_slice(&end_unit.to_le_bytes());
-        section.extend_from_slice(bytemuck::cast_slice(&self.separators));
-        section.extend_from_slice(&self.separator_keys);
-        seal_section(&mut section, salt, offset);
+        let parts: [&[u8]; 6] = [
+            bytemuck::bytes_of(&header),
+            bytemuck::cast_slice(&self.first_tokens),
+            bytemuck::cast_slice(&self.units),
+            &end_unit.to_le_bytes(),
+            bytemuck::cast_slice(&self.separators),
+            &self.separator_keys,
+        ];
+        let len: usize = parts.iter().map(|part| part.len()).sum();
+        let (mut section, mut steps) =
+            (Vec::with_capacity(len.next_multiple_of(SECTOR)), Steps::default());
+        for part in parts {
+            steps.each_part(part, |bytes| section.extend_from_slice(bytes)).await;
+        }
+        seal_in_steps(&mut section, salt, offset, &mut steps).await;
         section
     }
 }
@@ -483,6 +528,7 @@ impl IndexBuilder {
 mod tests {
     use super::*;
     use crate::sim::Rng;
+    use crate::sstable::format::seal_section;
     use proptest::prelude::*;
 
     const DATA_LEN: u64 = 1 << 20;
@@ -495,7 +541,7 @@ mod tests {
         }
         let end = u32::try_from(first_tokens.len()).unwrap();
         let data_len = u64::from(end * UNIT).next_multiple_of(SECTOR as u64);
-        let section = builder.encode(end, Token(last), 1, DATA_LEN);
+        let section = at_once(builder.encode(end, Token(last), 1, DATA_LEN));
         TokenIndex::decode(&section, 1, DATA_LEN, data_len).unwrap()
     }
 

@@ -6,11 +6,8 @@
 //! `block.rs` only needs the position of the record; `table.rs` reads the parts and `writer.rs`
 //! writes them; the layout is in `format.rs`.
 
-use std::future::Future;
-use std::mem::{replace, size_of};
+use std::mem::size_of;
 use std::ops::Range;
-use std::pin::Pin;
-use std::task::{Context, Poll};
 
 use super::codec;
 use super::format::{BLOCK_UNIT, BlockHandle, BlockHeader, Codec, Invalid, LongHead, LongPart};
@@ -205,23 +202,5 @@ impl<'a> Parts<'a> {
             self.gathered.extend_from_slice(head);
         }
         &self.gathered
-    }
-}
-
-/// Yields to other tasks once.
-#[derive(Default)]
-pub(super) struct YieldOnce {
-    yielded: bool,
-}
-
-impl Future for YieldOnce {
-    type Output = ();
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        if replace(&mut self.yielded, true) {
-            return Poll::Ready(());
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
     }
 }

@@ -27,6 +27,7 @@ use super::table::read_span;
 use crate::checksum;
 use crate::disk::File;
 use crate::error::{Error, Result};
+use crate::steps::Steps;
 
 /// Bounds of the number of blocks in a page. The largest page has 2 KiB of tokens.
 const PAGE_BLOCKS_MIN: usize = 8;
@@ -67,7 +68,7 @@ struct PageSummary {
 
 impl Pages {
     /// Divides an index, which was decoded from `section` at `offset` of the file.
-    pub(super) fn new(index: &TokenIndex, section: &[u8], offset: u64) -> Pages {
+    pub(super) async fn new(index: &TokenIndex, section: &[u8], offset: u64) -> Pages {
         let block_count = index.block_count();
         let page_blocks =
             block_count.isqrt().next_power_of_two().clamp(PAGE_BLOCKS_MIN, PAGE_BLOCKS_MAX);
@@ -98,9 +99,11 @@ impl Pages {
             rebuilt: RefCell::default(),
             shared: RefCell::default(),
         };
+        let mut steps = Steps::default();
         for page in 0..pages.pages.len() {
             let columns = pages.spans(page).map(|span| &section[span]);
             pages.pages[page].checksum = page_checksum(columns);
+            steps.advance(columns.iter().map(|column| column.len()).sum()).await;
         }
         pages
     }

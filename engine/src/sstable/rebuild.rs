@@ -107,8 +107,9 @@ pub(super) async fn index<F: File>(
     let builder = collect(&mut walk).await?;
     let offset = footer.index_offset();
     let section =
-        builder.encode(unit(walk.offset), Token(footer.last_token), identity.salt, offset);
-    TokenIndex::decode(&section, identity.salt, offset, footer.data_len)
+        builder.encode(unit(walk.offset), Token(footer.last_token), identity.salt, offset).await;
+    TokenIndex::decode_in_steps(&section, identity.salt, offset, footer.data_len)
+        .await
         .map_err(|what| corrupt(&identity.path, offset, what))
 }
 
@@ -168,7 +169,7 @@ pub(super) async fn filter<F: File>(
     let key_count = usize::try_from(footer.record_count).expect("64-bit host");
     let bits = footer.filter_len.saturating_mul(8) / footer.record_count;
     let bits = u32::try_from(bits.clamp(4, 32)).expect("clamped");
-    let mut filter = BlockedBloom::with_capacity(key_count, bits);
+    let mut filter = BlockedBloom::with_capacity_in_steps(key_count, bits).await;
     let mut walk = Walk::new(file, identity, 0..footer.data_len, footer.block_count as usize);
     loop {
         match walk.next().await {

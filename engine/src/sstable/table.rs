@@ -23,7 +23,7 @@ use super::format::{
 };
 use super::groups;
 use super::index::TokenIndex;
-use super::long::{HEAD_SIZE_MAX, Head, PART_SIZE, SHORT_BLOCK_MAX, YieldOnce};
+use super::long::{HEAD_SIZE_MAX, Head, PART_SIZE, SHORT_BLOCK_MAX};
 use super::pages::Pages;
 use super::rebuild;
 use super::resident::{IndexResidency, MemoryAccount, PartSizes, Residency, Resident};
@@ -32,9 +32,10 @@ use crate::disk::File;
 use crate::error::Result;
 use crate::model::items::GroupSize;
 use crate::model::{NamespaceId, Piece, Record, Token, TokenRange};
+use crate::steps::{Steps, YieldOnce};
 
-/// Bytes per read of a section.
-const SECTION_READ: usize = 1 << 20;
+/// Bytes per read of a section. The kernel maps the pages of a new buffer when the read is submitted.
+const SECTION_READ: usize = 256 << 10;
 /// Bytes per read of parts.
 const PART_READ_SIZE: usize = 256 << 10;
 const _: () = assert!(HEAD_SIZE_MAX <= PART_READ_SIZE && HEAD_SIZE_MAX <= SHORT_BLOCK_MAX as usize);
@@ -93,10 +94,11 @@ impl<F: File> Table<F> {
         let partitions = decode_partitions(&bytes, identity.salt, footer.partitions_offset())
             .map_err(|what| corrupt(&identity.path, footer.partitions_offset(), what))?;
         let bytes = read(footer.index_offset(), footer.index_len).await?;
-        let (index, pages) = match decode_index(&bytes, &footer, identity.salt) {
+        let (index, pages) = match decode_index(&bytes, &footer, identity.salt).await {
+            Ok(index) if account.is_none() => (index, None),
             Ok(index) => {
-                let pages = account.map(|_| Pages::new(&index, &bytes, footer.index_offset()));
-                (index, pages)
+                let pages = Pages::new(&index, &bytes, footer.index_offset()).await;
+                (index, Some(pages))
             }
             Err(what) => {
                 warn(&identity, footer.index_offset(), what);
@@ -201,6 +203,7 @@ impl<F: File> Table<F> {
             let offset = footer.index_offset();
             let bytes = read_section(file, identity, offset, footer.index_len).await?;
             let index = decode_index(&bytes, &footer, identity.salt)
+                .await
                 .map_err(|what| corrupt(&identity.path, offset, what))?;
             self.resident.set_index(index);
             if wanted.index < IndexResidency::Whole {
@@ -483,7 +486,7 @@ async fn read_filter<F: File>(
     footer: &Footer,
 ) -> Result<BlockedBloom> {
     let bytes = read_section(file, identity, footer.filter_offset(), footer.filter_len).await?;
-    match decode_filter(&bytes, footer, identity.salt) {
+    match decode_filter(&bytes, footer, identity.salt).await {
         Ok(filter) => Ok(filter),
         Err(what) => {
             warn(identity, footer.filter_offset(), what);
@@ -499,12 +502,13 @@ fn warn(identity: &TableIdentity, offset: u64, what: Invalid) {
     );
 }
 
-fn decode_index(
+async fn decode_index(
     bytes: &[u8],
     footer: &Footer,
     salt: u64,
 ) -> std::result::Result<TokenIndex, Invalid> {
-    let index = TokenIndex::decode(bytes, salt, footer.index_offset(), footer.data_len)?;
+    let index =
+        TokenIndex::decode_in_steps(bytes, salt, footer.index_offset(), footer.data_len).await?;
     if index.block_count() != footer.block_count as usize
         || index.first_token(0).0 != footer.first_token
         || index.last_token().0 != footer.last_token
@@ -514,12 +518,12 @@ fn decode_index(
     Ok(index)
 }
 
-fn decode_filter(
+async fn decode_filter(
     bytes: &[u8],
     footer: &Footer,
     salt: u64,
 ) -> std::result::Result<BlockedBloom, Invalid> {
-    let filter = BlockedBloom::decode(bytes, salt, footer.filter_offset())?;
+    let filter = BlockedBloom::decode_in_steps(bytes, salt, footer.filter_offset()).await?;
     if filter.key_count() != footer.record_count {
         return Err("the filter and the footer contradict each other");
     }
@@ -580,7 +584,7 @@ async fn read_section<F: File>(
         let done = bytes.len() as u64;
         let part = usize::try_from(len - done).map_or(SECTION_READ, |left| left.min(SECTION_READ));
         let (buf, at) = read_span(file, identity, offset + done, part).await?;
-        bytes.extend_from_slice(&buf[at..at + part]);
+        Steps::default().each_part(&buf[at..at + part], |read| bytes.extend_from_slice(read)).await;
     }
     Ok(bytes)
 }

@@ -17,7 +17,7 @@ use super::format::{
     TableIdentity, TableMeta, encode_partitions,
 };
 use super::index::IndexBuilder;
-use super::long::{self, Parts, YieldOnce};
+use super::long::{self, Parts};
 use super::sectors::{RATIO_ONE, SectorFit};
 use crate::buffer::AlignedBuf;
 use crate::checksum;
@@ -25,9 +25,12 @@ use crate::disk::{File, WriteMode};
 use crate::error::{Error, Result};
 use crate::model::limits::{BLOCK_SIZE_DEFAULT, KEY_SIZE_MAX};
 use crate::model::{Kind, NamespaceId, RecordRef, Token, Value};
+use crate::steps::{Steps, YieldOnce};
 
 /// Bytes per write to the file.
 const CHUNK: usize = 1 << 20;
+/// Room in the buffer beyond a chunk, so that the block or the part that fills the chunk fits.
+const CHUNK_SLACK: usize = 64 << 10;
 /// Tokens inserted into the filter between two yields: below 200 us.
 const TOKEN_CHUNK: usize = 8 << 10;
 /// Greatest target size of a block, and most content of a compressed one: half of `SHARED_BLOCK_MAX`.
@@ -135,7 +138,7 @@ impl<F: File> TableWriter<F> {
             identity,
             options,
             written: 0,
-            out: AlignedBuf::with_capacity(CHUNK + (64 << 10)),
+            out: AlignedBuf::with_capacity(CHUNK + CHUNK_SLACK),
             block: BlockBuilder::default(),
             bytes_by_codec: [0; Codec::ALL.len()],
             packed_ratio: RATIO_ONE,
@@ -458,7 +461,7 @@ impl<F: File> TableWriter<F> {
         }
         self.written += whole as u64;
         if buf.capacity() > 4 * CHUNK {
-            buf = AlignedBuf::with_capacity(CHUNK + (64 << 10));
+            buf = AlignedBuf::with_capacity(CHUNK + CHUNK_SLACK);
         }
         buf.clear();
         buf.extend_from_slice(&rest);
@@ -468,8 +471,10 @@ impl<F: File> TableWriter<F> {
 
     /// Appends a section in chunks, and returns its length.
     async fn append_section(&mut self, section: &[u8]) -> Result<u64> {
-        for part in section.chunks(CHUNK) {
+        let mut steps = Steps::default();
+        for part in section.chunks(CHUNK_SLACK) {
             self.out.extend_from_slice(part);
+            steps.advance(part.len()).await;
             if self.should_flush() {
                 self.flush().await?;
             }
@@ -495,10 +500,10 @@ impl<F: File> TableWriter<F> {
         // agree up to whole sectors.
         self.out.pad_to(SECTOR);
         let data_len = self.written + self.out.len() as u64;
-        let filter_len = self.append_section(&filter.encode(salt, data_len)).await?;
+        let filter_len = self.append_section(&filter.encode_in_steps(salt, data_len).await).await?;
         drop(filter);
         let index_at = data_len + filter_len;
-        let index = self.index.encode(end_unit, self.last.token, salt, index_at);
+        let index = self.index.encode(end_unit, self.last.token, salt, index_at).await;
         let index_len = self.append_section(&index).await?;
         let partitions = encode_partitions(&self.partitions, salt, index_at + index_len);
         let partitions_len = self.append_section(&partitions).await?;
@@ -528,7 +533,9 @@ impl<F: File> TableWriter<F> {
     async fn build_filter(&mut self) -> BlockedBloom {
         let key_count = usize::try_from(self.footer.record_count).expect("64-bit host");
         let entry_count = key_count + self.group_tokens.len();
-        let mut filter = BlockedBloom::with_capacity(entry_count, self.options.filter_bits_per_key);
+        let mut filter =
+            BlockedBloom::with_capacity_in_steps(entry_count, self.options.filter_bits_per_key)
+                .await;
         for chunk in mem::take(&mut self.group_tokens).chunks(TOKEN_CHUNK) {
             chunk.iter().for_each(|token| filter.insert_group(*token));
             YieldOnce::default().await;

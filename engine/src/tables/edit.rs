@@ -22,10 +22,11 @@
 //! |        |      | shared       | table id, 8 bytes each                                   |
 //! |        |      | facts        | state besides the live tables, [`EditMetadata`]                 |
 
-use super::metadata::EditMetadata;
+use super::metadata::{EditMetadata, Partitions};
 use crate::log::Lsn;
 use crate::model::{Timestamp, Token, TokenRange, WallMicros};
 use crate::sstable::{TableId, TableMeta};
+use crate::steps::{Steps, at_once};
 
 /// Version of the encoding, and that of edits which include splits.
 const VERSION: u16 = 2;
@@ -142,6 +143,15 @@ impl TableSetEdit {
     /// Encodes the edit.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
+        at_once(self.encode_in_steps())
+    }
+
+    pub(super) async fn encode_in_steps(&self) -> Vec<u8> {
+        self.encode_with(self.facts.replicas.iter().map(|(id, replica)| (id, replica))).await
+    }
+
+    /// Encodes the edit with these partitions in place of its own.
+    pub(super) async fn encode_with<'a>(&self, replicas: impl Partitions<'a>) -> Vec<u8> {
         let mut out = vec![0; 4];
         let version = if self.facts.splits > 0 { VERSION_OF_SPLIT } else { VERSION };
         out.extend_from_slice(&version.to_le_bytes());
@@ -169,8 +179,9 @@ impl TableSetEdit {
             put(&mut out, part.bytes);
         }
         self.shared.iter().for_each(|id| put(&mut out, id.0));
-        self.facts.encode(&mut out);
-        let checksum = crc32c::crc32c(&out[4..]);
+        let mut steps = Steps::default();
+        self.facts.encode(replicas, &mut out, &mut steps).await;
+        let checksum = steps.checksum(0, &out[4..]).await;
         out[..4].copy_from_slice(&checksum.to_le_bytes());
         out
     }
@@ -455,7 +466,7 @@ pub(crate) mod tests {
             let edit = TableSetEdit { facts: EditMetadata::default(), ..edit };
             let mut bytes = edit.encode();
             let mut metadata = Vec::new();
-            edit.facts.encode(&mut metadata);
+            at_once(edit.facts.encode([].into_iter(), &mut metadata, &mut Steps::default()));
             bytes.truncate(bytes.len() - metadata.len());
             bytes[4..6].copy_from_slice(&1u16.to_le_bytes());
             let checksum = crc32c::crc32c(&bytes[4..]);

@@ -19,6 +19,7 @@ use crate::error::Error;
 use crate::log::Lsn;
 use crate::model::{PartitionId, Token, TokenRange};
 use crate::sstable::TableId;
+use crate::steps::{POINTER_BYTES, Steps};
 
 /// One live table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -287,6 +288,28 @@ impl Layout {
         copy.edited(edit).map_err(|error| error.to_string())
     }
 
+    /// As [`Layout::apply`], but the partitions are copied in steps. Leaves `edit` as it was.
+    pub(super) async fn apply_in_steps(&self, edit: &mut TableSetEdit) -> crate::Result<Layout> {
+        let changed = std::mem::take(&mut edit.facts.replicas);
+        let applied = self.apply(edit);
+        edit.facts.replicas = changed;
+        let mut next =
+            applied.map_err(|what| Error::Invalid { what: format!("table set edit: {what}") })?;
+        if !edit.facts.replicas.is_empty() {
+            let (mut replicas, mut steps) = (BTreeMap::new(), Steps::default());
+            for (partition, replica) in &edit.facts.replicas {
+                replicas.insert(*partition, replica.clone());
+                steps.advance(POINTER_BYTES).await;
+            }
+            for (partition, replica) in &*next.replicas {
+                replicas.entry(*partition).or_insert_with(|| replica.clone());
+                steps.advance(POINTER_BYTES).await;
+            }
+            next.replicas = Rc::new(replicas);
+        }
+        Ok(next)
+    }
+
     /// As [`Layout::apply`], without a copy of the tables and the partitions.
     pub(super) fn edited(self, edit: &TableSetEdit) -> Result<Layout, LayoutError> {
         let mut next = if edit.whole { Layout::default() } else { self };
@@ -335,6 +358,17 @@ impl Layout {
     /// An edit that contains this layout as full state.
     #[must_use]
     pub fn to_edit(&self) -> TableSetEdit {
+        let mut edit = self.to_edit_without_partitions();
+        edit.facts.replicas = self.replicas.iter().map(|(id, it)| (*id, it.clone())).collect();
+        edit
+    }
+
+    /// Encodes [`Layout::to_edit`], without a copy of the partitions.
+    pub(super) async fn encode_in_steps(&self) -> Vec<u8> {
+        self.to_edit_without_partitions().encode_with(self.replicas.iter()).await
+    }
+
+    fn to_edit_without_partitions(&self) -> TableSetEdit {
         let added = self
             .entries()
             .map(|entry| AddedTable { level: entry.level, summary: entry.summary })
@@ -353,7 +387,7 @@ impl Layout {
                 logged: self.logged,
                 lost: Some(self.lost.clone()),
                 voided: Some(self.voided.iter().copied().collect()),
-                replicas: self.replicas.iter().map(|(id, it)| (*id, it.clone())).collect(),
+                replicas: Vec::new(),
                 splits: self.splits,
             },
         }

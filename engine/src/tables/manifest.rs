@@ -46,6 +46,7 @@ use crate::checksum;
 use crate::disk::{Disk, File, OpenMode, WriteMode, remove_if_present};
 use crate::error::{Error, Result};
 use crate::identity::Identity;
+use crate::steps::Steps;
 
 const SECTOR: usize = 512;
 const SECTOR_HEADER: usize = 24;
@@ -212,7 +213,9 @@ impl<D: Disk> Manifest<D> {
         // The first edit has the full state, and was durable before the file was renamed.
         let [_, .., (_, last)] = edits else { return Ok(()) };
         let salt = file_salt(self.owner.cluster, self.owner.shard, self.id);
-        let buf = encode(last, salt, self.sequence - 1, span.start, self.file.alignment());
+        let buf =
+            to_sectors(&last.encode(), salt, self.sequence - 1, span.start, self.file.alignment())
+                .await;
         self.file.write_at(span.start, buf, WriteMode::Durable).await.1
     }
 
@@ -227,7 +230,8 @@ impl<D: Disk> Manifest<D> {
             return self.roll(after).await;
         }
         let id = file_salt(self.owner.cluster, self.owner.shard, self.id);
-        let buf = encode(edit, id, self.sequence, self.end, self.file.alignment());
+        let bytes = edit.encode_in_steps().await;
+        let buf = to_sectors(&bytes, id, self.sequence, self.end, self.file.alignment()).await;
         let size = buf.len() as u64;
         let (_, written) = self.file.write_at(self.end, buf, WriteMode::Durable).await;
         if written.is_err() {
@@ -325,9 +329,15 @@ pub(super) async fn supersede<D: Disk>(
     write_whole(disk, dir, owner, id + 1, 1, layout).await.map(drop)
 }
 
-/// An edit as stored in the file: both copies, padded.
-fn encode(edit: &TableSetEdit, salt: u64, sequence: u64, at: u64, alignment: usize) -> AlignedBuf {
-    let bytes = edit.encode();
+/// An encoded edit as stored in the file: both copies, padded.
+async fn to_sectors(
+    bytes: &[u8],
+    salt: u64,
+    sequence: u64,
+    at: u64,
+    alignment: usize,
+) -> AlignedBuf {
+    let mut steps = Steps::default();
     let size = u32::try_from(bytes.len()).expect("an edit is below 4 GiB");
     let mut buf = AlignedBuf::with_capacity(extent(bytes.len(), alignment));
     for _copy in 0..2 {
@@ -341,6 +351,7 @@ fn encode(edit: &TableSetEdit, salt: u64, sequence: u64, at: u64, alignment: usi
             let checksum = checksum::salted(salt, at + buf.len() as u64, &sector[4..]);
             sector[..4].copy_from_slice(&checksum.to_le_bytes());
             buf.extend_from_slice(&sector);
+            steps.advance(SECTOR).await;
         }
     }
     buf.pad_to(alignment);
@@ -366,7 +377,8 @@ async fn write_whole<D: Disk>(
     remove_if_present(disk, &temporary).await?;
     let file = disk.open(&temporary, OpenMode::Create).await?;
     let salt = file_salt(owner.cluster, owner.shard, id);
-    let buf = encode(&layout.to_edit(), salt, sequence, 0, file.alignment());
+    let bytes = layout.encode_in_steps().await;
+    let buf = to_sectors(&bytes, salt, sequence, 0, file.alignment()).await;
     let size = buf.len() as u64;
     let named = match file.write_at(0, buf, WriteMode::Durable).await.1 {
         Ok(()) => disk.rename(&temporary, &path).await,

@@ -23,6 +23,7 @@ use crate::model::token::PARTITION_BITS_MAX;
 use crate::model::varint::{self, Reader};
 use crate::model::{PartitionId, Timestamp, Token, TokenRange};
 use crate::sstable::TableId;
+use crate::steps::{POINTER_BYTES, Steps};
 
 /// State of a shard's replica of a partition, besides the records.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +40,14 @@ impl Default for Replica {
         Replica { incarnation: 1, seen: Rc::default() }
     }
 }
+
+/// The partitions of an edit or of a layout.
+pub(super) trait Partitions<'a>:
+    ExactSizeIterator<Item = (&'a PartitionId, &'a Replica)>
+{
+}
+
+impl<'a, I: ExactSizeIterator<Item = (&'a PartitionId, &'a Replica)>> Partitions<'a> for I {}
 
 /// In place of a table id: an abandoned part of the commit log. No table has this id.
 pub const LOG: TableId = TableId(0);
@@ -87,8 +96,13 @@ pub(super) enum EditMetadataError {
 }
 
 impl EditMetadata {
-    /// Appends the encoded facts.
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    /// Appends the encoded facts, with these partitions in place of [`EditMetadata::replicas`].
+    pub(super) async fn encode<'a>(
+        &self,
+        replicas: impl Partitions<'a>,
+        out: &mut Vec<u8>,
+        steps: &mut Steps,
+    ) {
         varint::put(out, self.logged.0);
         put_list(out, self.lost.as_deref(), |out, lost| {
             varint::put(out, lost.table.0);
@@ -100,15 +114,16 @@ impl EditMetadata {
             varint::put(out, table.0);
             varint::put(out, *offset);
         });
-        varint::put(out, self.replicas.len() as u64);
+        varint::put(out, replicas.len() as u64);
         let mut set = Vec::new();
-        for (partition, replica) in &self.replicas {
+        for (partition, replica) in replicas {
             varint::put(out, u64::from(partition.0));
             varint::put(out, u64::from(replica.incarnation));
             set.clear();
             replica.seen.encode(&mut set);
             varint::put(out, set.len() as u64);
             out.extend_from_slice(&set);
+            steps.advance(POINTER_BYTES + set.len()).await;
         }
         if self.splits > 0 {
             varint::put(out, u64::from(self.splits));

@@ -18,7 +18,7 @@ use super::buffer_limits::BufferLimits;
 use super::edit::{Consumed, TableSetEdit, TableSummary};
 use super::layout::Layout;
 use super::manifest::{Manifest, Owner};
-use super::metadata::{EditMetadata, Lost};
+use super::metadata::{EditMetadata, Lost, Replica};
 use super::pool::{Resources, TablePool};
 use super::ranges::Ranges;
 use super::residency::Arrival;
@@ -26,9 +26,10 @@ use super::set::{LiveTable, TableSet};
 use crate::disk::{Disk, File, OpenMode};
 use crate::error::{Error, Result};
 use crate::log::Lsn;
-use crate::model::{Token, TokenRange};
+use crate::model::{PartitionId, Token, TokenRange};
 use crate::sstable::format::SECTOR;
 use crate::sstable::{Table, TableFile, TableId, TableIdentity, file_salt};
+use crate::steps::Steps;
 
 /// Directory of the tables inside a shard's directory.
 pub const TABLE_DIR: &str = "table";
@@ -77,6 +78,8 @@ struct Inner<D: Disk> {
     next_table: Cell<u64>,
     next_order: Cell<u64>,
     garbage: RefCell<Vec<Garbage<D::File>>>,
+    /// The partitions of earlier layouts. They are freed in steps, not at once by their last reader.
+    superseded: RefCell<Vec<Rc<BTreeMap<PartitionId, Replica>>>>,
     /// Tables of failed edits: the manifest may name one of them until it rolls.
     doubtful: RefCell<Vec<TableId>>,
     on_removed: RefCell<Option<RemovalHook>>,
@@ -256,6 +259,7 @@ impl<D: Disk> Tables<D> {
                 current: RefCell::new(Rc::new(set)),
                 manifest: Mutex::new(manifest),
                 garbage: RefCell::new(Vec::new()),
+                superseded: RefCell::new(Vec::new()),
                 doubtful: RefCell::new(Vec::new()),
                 on_removed: RefCell::new(None),
                 held: RefCell::new(None),
@@ -413,40 +417,46 @@ impl<D: Disk> Tables<D> {
         opened: Vec<Rc<Table<D::File>>>,
         make: impl FnOnce(&Layout) -> TableSetEdit,
     ) -> Result<()> {
-        self.commit_to(opened, make).await.map(drop)
+        self.commit_to(opened, async |layout| make(layout)).await.map(drop)
     }
 
-    /// [`Tables::commit`], returning the resulting set.
-    async fn commit_to(
+    /// [`Tables::commit`], returning the resulting set. No other edit is committed while `make` runs.
+    pub(crate) async fn commit_to(
         &self,
         opened: Vec<Rc<Table<D::File>>>,
-        make: impl FnOnce(&Layout) -> TableSetEdit,
+        make: impl AsyncFnOnce(&Layout) -> TableSetEdit,
     ) -> Result<Rc<TableSet<D::File>>> {
         let inner = &self.inner;
+        // Not after the commit: the caller acts on the new set before any other task runs.
+        self.free_superseded().await;
         let mut manifest = inner.manifest.lock().await;
         if inner.retired.get() {
             inner.doubtful.borrow_mut().extend(opened.iter().map(|table| table.id()));
             return Err(Error::Busy { what: "the shard is being reopened" });
         }
         let before = self.current();
-        let mut edit = make(before.layout());
+        let mut edit = make(before.layout()).await;
         edit.next_table = edit.next_table.max(inner.next_table.get());
         edit.next_order = edit.next_order.max(inner.next_order.get());
         let opened: BTreeMap<_, _> = opened.into_iter().map(|table| (table.id(), table)).collect();
-        let layout = match before.layout().apply(&edit) {
+        let layout = match before.layout().apply_in_steps(&mut edit).await {
             Ok(layout) => layout,
-            Err(what) => {
+            Err(error) => {
                 inner.doubtful.borrow_mut().extend(opened.keys());
-                return Err(Error::Invalid { what: format!("table set edit: {what}") });
+                return Err(error);
             }
         };
         if let Err(error) = manifest.append(&edit, &layout).await {
             inner.doubtful.borrow_mut().extend(opened.keys());
             return Err(error);
         }
+        Steps::default().discard(std::mem::take(&mut edit.facts.replicas)).await;
         let after = Rc::new(before.with(layout, &opened));
         *inner.current.borrow_mut() = Rc::clone(&after);
         self.note_garbage(&before, &after, &edit);
+        if !Rc::ptr_eq(&before.layout().replicas, &after.layout().replicas) {
+            inner.superseded.borrow_mut().push(Rc::clone(&before.layout().replicas));
+        }
         drop(before);
         if let Some(resources) = &inner.resources {
             resources.memory.shed(&after);
@@ -456,6 +466,17 @@ impl<D: Disk> Tables<D> {
         drop(manifest);
         self.abandon(&doubtful).await;
         Ok(after)
+    }
+
+    /// Frees the partitions of earlier layouts that have no readers any more.
+    pub(crate) async fn free_superseded(&self) {
+        let mut steps = Steps::default();
+        for partitions in self.inner.superseded.take() {
+            match Rc::try_unwrap(partitions) {
+                Ok(unused) => steps.discard(unused).await,
+                Err(in_use) => self.inner.superseded.borrow_mut().push(in_use),
+            }
+        }
     }
 
     /// Records in the manifest that the log was durable up to `logged`.
@@ -563,7 +584,7 @@ impl<D: Disk> Tables<D> {
         released: Option<Lsn>,
     ) -> Result<Rc<TableSet<D::File>>> {
         let inner = &self.inner;
-        let shared = |layout: &Layout| TableSetEdit {
+        let shared = async |layout: &Layout| TableSetEdit {
             shared: layout.entries().filter(|e| !e.shared).map(|e| e.id()).collect(),
             ..TableSetEdit::default()
         };

@@ -7,7 +7,8 @@ use std::task::{Context, Poll, Waker};
 
 use super::*;
 use crate::disk::File;
-use crate::sstable::long::{PART_SIZE, YieldOnce};
+use crate::sstable::long::PART_SIZE;
+use crate::steps::YieldOnce;
 
 /// Half of each part compresses well, the other half does not.
 fn mixed(len: usize) -> Vec<u8> {

@@ -6,6 +6,7 @@ use super::*;
 use crate::log::Lsn;
 use crate::sim::{Fault, Op, Rule, SimDisk, SimDiskOptions, SimExecutor};
 use crate::sstable::TableId;
+use crate::steps::at_once;
 
 const OWNER: Owner = Owner { cluster: 7, shard: 3 };
 
@@ -138,7 +139,7 @@ pub(crate) fn overwrite_as_format_3(
     edits[padded.start - 1] = rolled.unwrap().to_edit();
     for (index, edit) in edits.iter().enumerate().skip(padded.start - 1) {
         let (at, alignment) = ends[usize::from(index >= padded.end)];
-        let buf = encode(edit, salt, index as u64 + 1, at as u64, alignment);
+        let buf = at_once(to_sectors(&edit.encode(), salt, index as u64 + 1, at as u64, alignment));
         bytes.resize(bytes.len().max(at + buf.len()), 0);
         bytes[at..at + buf.len()].copy_from_slice(&buf);
         ends.iter_mut().for_each(|(end, unit)| *end += extent(edit.encode().len(), *unit));

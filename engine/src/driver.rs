@@ -8,7 +8,7 @@
 //! - [`signal`]: wakes a sleeping shard, from any thread. [`refusal`]: why the kernel refused a ring.
 //! - [`files`]: [`crate::disk::Disk`]. [`executor`]: [`crate::runtime::Runtime`].
 //! - [`host`](mod@host): the loop that iterates, spins, and sleeps. `spin`: when to spin.
-//!   `slice`: sharing a core.
+//!   `slice`: sharing a core. `share`: the time of background tasks between two iterations.
 //! - Without io_uring (see [`crate::io_backend`]), `fallback` executes the ring's entries, `task_queue` runs the
 //!   background tasks, and `affinity` pins the thread.
 
@@ -23,6 +23,7 @@ pub mod host;
 mod ledger;
 pub mod refusal;
 pub mod ring;
+mod share;
 pub mod signal;
 mod slice;
 mod spin;

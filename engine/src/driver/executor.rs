@@ -30,6 +30,7 @@ use glommio::{Latency, LocalExecutor, LocalExecutorBuilder, Placement, Shares, T
 
 use super::affinity::Affinity;
 use super::ring::{Ring, RingConfig};
+use super::share::BackgroundShare;
 use super::signal::Signal;
 use super::task_queue::TaskQueue;
 use super::{files, refusal, slice};
@@ -75,6 +76,7 @@ struct Inner {
     timers: RefCell<Timers>,
     next_turn: Cell<Option<Instant>>,
     background: Background,
+    share: BackgroundShare,
     /// Number of runnable background tasks.
     runnable: Arc<AtomicUsize>,
     /// Wakes the shard's loop, while background tasks have its core.
@@ -193,6 +195,7 @@ impl ShardRuntime {
             timers: RefCell::default(),
             next_turn: Cell::new(None),
             background,
+            share: BackgroundShare::default(),
             runnable: Arc::default(),
             waiting: Cell::default(),
             ring: ring.clone(),
@@ -274,6 +277,7 @@ impl ShardRuntime {
     /// Yields the core to background tasks until there is work for the shard, or none of them is
     /// runnable. At least one must be runnable, because the last of them returns the core.
     pub(crate) async fn yield_to_background(&self) {
+        self.0.share.renew();
         let mut given = false;
         poll_fn(|context| {
             let waker = (!given).then(|| context.waker().clone());
@@ -301,6 +305,7 @@ impl ShardRuntime {
 
     /// Lets the other side run: the background tasks if the shard's loop calls it, and otherwise the loop.
     pub(crate) async fn yield_queue(&self) {
+        self.0.share.renew();
         match self.0.background {
             Background::Glommio(_) => glommio::executor().yield_task_queue_now().await,
             Background::Plain(_) => YieldOnce(false).await,
@@ -316,6 +321,7 @@ impl ShardRuntime {
         let is_due = || self.next_wake_up().is_some_and(|at| at <= now);
         if self.has_background_work() && !inner.ring.is_ready() && !is_due() {
             self.stalls().end_step(now);
+            inner.share.renew();
             return inner.waiting.set(Some(waker));
         }
         waker.wake();
@@ -392,8 +398,13 @@ impl Runtime for ShardRuntime {
                 let runtime = self.clone();
                 let stepped = poll_fn(move |context| {
                     waker.task.register(context.waker());
-                    waker.begin_step();
-                    let polled = task.as_mut().poll(&mut Context::from_waker(&task_waker));
+                    let step = || {
+                        waker.begin_step();
+                        task.as_mut().poll(&mut Context::from_waker(&task_waker))
+                    };
+                    let Some(polled) = runtime.0.share.run(context.waker(), step) else {
+                        return Poll::Pending;
+                    };
                     if polled.is_ready() {
                         waker.end();
                     }

@@ -15,6 +15,7 @@ use crate::runtime::{Class, Runtime};
 
 mod allocations;
 mod buffers;
+mod share;
 mod sleeping;
 
 const MS: u64 = 1_000_000;

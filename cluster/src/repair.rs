@@ -27,6 +27,8 @@ pub use merkle::{MerkleTree, Node, Unclear};
 pub use reading::{Detail, Finished, Reading};
 pub use reads::{Purpose, ReadId};
 pub use scrub::{ScrubOptions, ScrubPosition, Scrubber};
+#[doc(hidden)]
+pub use session::RepairCensus;
 pub use session::Repairer;
 pub use status::{LastRound, Outcome, RepairStatus};
 pub use sum::{HashSeed, Hour, Sum};

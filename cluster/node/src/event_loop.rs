@@ -720,7 +720,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
 
     /// Continues a census of the partitions for some 100 us; returns whether it is complete.
     pub fn count(&self, census: &mut Census) -> bool {
-        self.replication.replica.count(&self.cx, census)
+        self.replication.replica.count(&self.cx, census) && self.replication.repair.count(census)
     }
 
     /// Describes the state of partition moves on this shard, for people.

@@ -333,8 +333,14 @@ impl Tracking {
     /// were announced.
     #[must_use]
     pub fn fallbacks_done(&self, replica: &impl Replica) -> Vec<PartitionId> {
-        let fallbacks = self.fallbacks.iter().copied();
+        let fallbacks = self.fallbacks_from(PartitionId(0));
         fallbacks.filter(|partition| self.fallback_done(*partition, replica)).collect()
+    }
+
+    /// The partitions from `first` on of which this node has announced hints, in order.
+    #[doc(hidden)]
+    pub fn fallbacks_from(&self, first: PartitionId) -> impl Iterator<Item = PartitionId> {
+        self.fallbacks.range(first..).copied()
     }
 
     /// Gaps from a crash that are closed: every member knows this boot epoch, has announced since then which
@@ -342,9 +348,19 @@ impl Tracking {
     /// knows a boot epoch it must refuse messages of earlier ones: [`Tracking::knows_later_boot_epoch`].
     #[must_use]
     pub fn gaps_closed(&self, replica: &impl Replica) -> Vec<GapClosed> {
+        self.closed_among(replica.gaps().into_iter(), replica)
+    }
+
+    /// The same for these partitions, each of which has a gap.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn closed_among(
+        &self,
+        gaps: impl Iterator<Item = PartitionId>,
+        replica: &impl Replica,
+    ) -> Vec<GapClosed> {
         // Also where no namespace has records: a gap there limits the promise as well.
-        let gaps =
-            replica.gaps().into_iter().filter(|partition| self.index_of(*partition).is_some());
+        let gaps = gaps.filter(|partition| self.index_of(*partition).is_some());
         gaps.filter(|partition| self.is_closed(*partition, &replica.seen(*partition)))
             .map(|partition| GapClosed { partition, is_void: self.is_holder(partition) })
             .collect()
@@ -358,9 +374,19 @@ impl Tracking {
         replica: &impl Replica,
         has_gap: impl Fn(PartitionId) -> bool,
     ) -> Vec<GapClosed> {
-        self.partitions()
-            .filter(|partition| self.is_holder(*partition) && has_gap(*partition))
-            .filter(|partition| self.is_closed(*partition, &replica.seen(*partition)))
+        let gaps = self.partitions().filter(|it| self.is_holder(*it) && has_gap(*it));
+        self.held_closed_among(gaps, replica)
+    }
+
+    /// The same for these partitions, each of which this node holds.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn held_closed_among(
+        &self,
+        gaps: impl Iterator<Item = PartitionId>,
+        replica: &impl Replica,
+    ) -> Vec<GapClosed> {
+        gaps.filter(|partition| self.is_closed(*partition, &replica.seen(*partition)))
             .filter(|partition| self.has_all(*partition, replica))
             .map(|partition| GapClosed { partition, is_void: true })
             .collect()

@@ -2,11 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use annulus_engine::model::placement_group::bits_within;
 use annulus_engine::model::seen::SeenSet;
 use annulus_engine::model::{PartitionId, Timestamp};
 
 use super::{Replica, Tracking};
 use crate::member::NodeId;
+use crate::repair::RepairCensus;
+
+/// So many partitions that no namespace uses are as much work for a census as one that is used.
+const UNUSED_PER_USED: usize = 64;
 
 /// Figures of one shard's partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -57,22 +62,26 @@ pub struct Census {
     pub hints_owed: u64,
     /// The least [`Tracking::as_of`] of the partitions of which this node is a replica, if there are any.
     pub as_of: Option<Timestamp>,
+    /// The figures of the Merkle trees and their comparisons.
+    #[doc(hidden)]
+    pub repair: RepairCensus,
 }
 
 impl Tracking {
     /// Counts up to `at_once` more partitions, a microsecond or two each. Returns whether the census is
     /// complete.
     pub fn count(&self, census: &mut Census, at_once: usize, replica: &impl Replica) -> bool {
-        let mut left = at_once;
-        for (partition, local) in self.partitions().zip(&self.locals).skip(census.counted) {
-            if left == 0 {
-                break;
-            }
+        let mut left = at_once.saturating_mul(UNUSED_PER_USED);
+        while left > 0
+            && let Some(local) = self.locals.get(census.counted)
+        {
+            let partition = self.partition_at(census.counted);
             census.counted += 1;
             if local.holders.is_empty() {
+                left -= 1;
                 continue;
             }
-            left -= 1;
+            left = left.saturating_sub(UNUSED_PER_USED);
             let seen = replica.seen(partition);
             if self.is_holder(partition) {
                 self.count_held(census, partition, &seen);
@@ -89,6 +98,22 @@ impl Tracking {
         }
         census.convergence.syncs = u32::try_from(self.syncs()).unwrap_or(u32::MAX);
         census.counted >= self.locals.len()
+    }
+
+    /// The number of the shard's partitions, used or not.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn partition_count(&self) -> usize {
+        self.locals.len()
+    }
+
+    /// The shard's partition at this position, which must be below [`Tracking::partition_count`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn partition_at(&self, position: usize) -> PartitionId {
+        let position = u32::try_from(position).expect("at most 2^19 partitions");
+        let ((first, end), bits) = (self.shared.run, bits_within(self.shared.cut.bits));
+        PartitionId((position / (end - first)) << bits | (first + position % (end - first)))
     }
 
     /// A complete census in one call, for threads without requests.

@@ -30,7 +30,11 @@ use crate::member::NodeId;
 use crate::message::{PeerMessage, TreeResult};
 use crate::partition_map::PartitionMap;
 
+mod census;
 mod rounds;
+
+#[doc(hidden)]
+pub use census::RepairCensus;
 
 /// Most requests that wait for a scan, of all replicas together.
 const ANSWERS_WAITING_MAX: usize = 64;
@@ -66,8 +70,8 @@ pub struct Repairer {
     cursors: BTreeMap<PartitionId, u32>,
     pairs: BTreeMap<Pair, Option<LastRound>>,
     due: BTreeSet<(Instant, Pair)>,
-    /// Whether `due` has entries of pairs that are gone.
-    has_gone: bool,
+    /// Removed pairs that are still in `due`, which cannot be searched by pair.
+    gone: BTreeSet<Pair>,
     down: BTreeSet<NodeId>,
     walks: BTreeMap<Pair, Walk>,
     reads: Reads,
@@ -104,7 +108,7 @@ impl Repairer {
             cursors: BTreeMap::new(),
             pairs: BTreeMap::new(),
             due: BTreeSet::new(),
-            has_gone: false,
+            gone: BTreeSet::new(),
             down: BTreeSet::new(),
             walks: BTreeMap::new(),
             reads: Reads::new(options.read_bytes_per_second, scrubber),
@@ -150,6 +154,9 @@ impl Repairer {
             let pair = (partition, *peer);
             if let Entry::Vacant(place) = self.pairs.entry(pair) {
                 place.insert(None);
+                if self.gone.remove(&pair) {
+                    continue;
+                }
                 let wait = self.random_for(pair) % self.options.interval_nanos.max(1);
                 self.begin_at(now.after_nanos(wait), pair);
             }
@@ -181,8 +188,9 @@ impl Repairer {
 
     fn forget_pair(&mut self, pair: Pair) {
         self.pairs.remove(&pair);
-        self.walks.remove(&pair);
-        self.has_gone = true;
+        if self.walks.remove(&pair).is_none() {
+            self.gone.insert(pair);
+        }
     }
 
     /// Records a write that has become visible and is marked as seen; its previous version is not known.
@@ -245,14 +253,17 @@ impl Repairer {
 
     /// Starts to compare these partitions, and reads everything if `scrub`.
     pub fn start(&mut self, now: Instant, scrub: bool, is_wanted: impl Fn(PartitionId) -> bool) {
-        self.due.retain(|(_, pair)| !is_wanted(pair.0));
+        // Collecting a set is several times faster than changing it entry by entry.
+        let mut due: Vec<_> = self.due.iter().copied().filter(|it| !is_wanted(it.1.0)).collect();
+        self.gone.retain(|pair| !is_wanted(pair.0));
         self.demanded = 0;
         for pair in self.pairs.keys().filter(|pair| is_wanted(pair.0)) {
             self.demanded += 1;
             if !self.walks.contains_key(pair) {
-                self.due.insert((now, *pair));
+                due.push((now, *pair));
             }
         }
+        self.due = due.into_iter().collect();
         self.reads.bytes_per_second = self.options.demand_bytes_per_second;
         if scrub {
             let leaves = self.trees.sum(|tree| 1 << tree.leaf_bits());
@@ -264,15 +275,14 @@ impl Repairer {
     pub fn poll(&mut self, moment: Moment, local: &dyn Local) {
         self.note_hour(moment);
         self.expire_walks(moment, local);
-        if std::mem::take(&mut self.has_gone) {
-            // Once for all: a new topology removes thousands.
-            self.due.retain(|(_, pair)| self.pairs.contains_key(pair));
-        }
         while self.may_start()
             && let Some((due, pair)) = self.due.first().copied()
             && due <= moment.now
         {
             self.due.remove(&(due, pair));
+            if self.gone.remove(&pair) {
+                continue;
+            }
             if self.down.contains(&pair.1) {
                 self.end(Walk::new(pair, 0), Outcome::Unreachable, moment);
             } else {
@@ -548,25 +558,6 @@ impl Repairer {
     fn random_for(&self, (partition, peer): Pair) -> u64 {
         let pair = u64::from(partition.0) << 32 | u64::from(peer.0);
         mixed(self.jitter ^ mixed(pair ^ mixed(self.counters.rounds)))
-    }
-
-    /// Counters and gauges. Reads every pair and tree.
-    #[must_use]
-    pub fn status(&self) -> RepairStatus {
-        let last = || self.pairs.values().flatten();
-        let whole =
-            |round: &&LastRound| matches!(round.outcome, Outcome::Equal | Outcome::Repaired);
-        RepairStatus {
-            pairs: self.pairs.len() as u64,
-            checked: last().filter(whole).count() as u64,
-            differing: last().filter(|round| round.differing > 0).count() as u64,
-            open: self.walks.len() as u64,
-            dirty_leaves: self.trees.sum(|tree| u64::from(tree.dirty_count())),
-            leaves: self.trees.sum(|tree| 1 << tree.leaf_bits()),
-            tree_bytes: self.trees.sum(|tree| tree.bytes() as u64),
-            scrub: self.reads.scrubber.progress(),
-            ..self.counters
-        }
     }
 
     /// The last round of each partition with each other replica.

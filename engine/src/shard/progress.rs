@@ -94,6 +94,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         match found {
             // Called by each read: check this partition first next time.
             Some(found) => {
+                if found + 1 < gaps.len() && !self.is_dropping() {
+                    gaps.truncate(found + 1);
+                }
                 let last = gaps.len() - 1;
                 gaps.swap(found, last);
             }

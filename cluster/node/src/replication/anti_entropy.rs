@@ -4,20 +4,19 @@
 //! Invariant: it runs every [`EXCHANGE_NANOS`], or every [`REST_NANOS`] when idle, and costs nothing in
 //! between. Messages may be lost, duplicated or late, because each round repeats everything that matters.
 
-use std::cell::Cell;
-use std::rc::Rc;
+mod gaps;
 
-use annulus_cluster::Topology;
 use annulus_cluster::anti_entropy::Census;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, Timestamp};
+use annulus_engine::model::{Instant, PartitionId, Timestamp};
 use annulus_engine::runtime::Runtime;
 
 use crate::context::links::Lane;
 use crate::context::view::View;
 use crate::context::{Context, Network};
 use crate::metrics::ReplicationLag;
-use crate::replication::feed::{FeedRule, Feeds, has_passed_earlier_promises};
+use crate::replication::anti_entropy::gaps::GapSearch;
+use crate::replication::feed::Feeds;
 use crate::replication::rebalance::moves::Moves;
 use crate::replication::replica::Replica;
 use crate::replication::streaming::catch_up::CatchUp;
@@ -32,21 +31,30 @@ const ROUND_NANOS: u64 = 1_000_000;
 /// Interval when idle: as often as new writes are announced. Gaps and hints are checked as often.
 const REST_NANOS: u64 = 200_000_000;
 
+/// Most partitions whose hints one loop iteration checks, and perhaps drops.
+const FALLBACKS_AT_ONCE: usize = 64;
+
 /// Timers of anti-entropy.
 pub(super) struct AntiEntropy {
     pub(super) next_exchange: Instant,
     /// For gaps, hints and splits.
     next_check: Instant,
-    /// The topology in which no partition of this replica has a forgotten gap. Gaps are forgotten only in
-    /// partitions of other nodes, so that holds until the topology changes.
-    without_held_gaps: Option<Rc<Topology>>,
+    /// Where the search for hints to drop continues, while it is under way.
+    next_fallback: Option<PartitionId>,
+    gaps: GapSearch,
     /// The generation of the last topology in which this shard has reported that it can vote.
     can_vote: Option<u32>,
 }
 
 impl AntiEntropy {
     pub(super) fn new(now: Instant) -> AntiEntropy {
-        AntiEntropy { next_exchange: now, next_check: now, without_held_gaps: None, can_vote: None }
+        AntiEntropy {
+            next_exchange: now,
+            next_check: now,
+            next_fallback: None,
+            gaps: GapSearch::default(),
+            can_vote: None,
+        }
     }
 
     /// Runs what is due; messages leave with the other envelopes. Returns whether partitions are to be
@@ -65,7 +73,7 @@ impl AntiEntropy {
         }
         feeds.retain_deletes(cx, &replica.tracking);
         let mut view = View { shard: &cx.store, wall: cx.wall };
-        let AntiEntropy { next_exchange, next_check, without_held_gaps, can_vote } = self;
+        let AntiEntropy { next_exchange, next_check, next_fallback, gaps, can_vote } = self;
         let tracking = &mut replica.tracking;
         let Network { outbox, peers, .. } = &mut cx.network;
         tracking.poll(cx.now, &mut view, &mut |to, message| {
@@ -85,39 +93,25 @@ impl AntiEntropy {
         };
         *next_exchange = cx.now.after_nanos(pause);
         // These may scan every partition, and none is urgent.
-        let (mut closed, mut done) = (Vec::new(), Vec::new());
         let is_check_due = cx.now >= *next_check;
         if is_check_due {
             *next_check = cx.now.after_nanos(REST_NANOS);
-            done = tracking.fallbacks_done(&view);
-            if cx.store.lost_after().is_some() {
-                closed = tracking.gaps_closed(&view);
-                // A directory that replaces a lost one is complete when it has what the other replicas
-                // have, and votes on registers from then on.
-                closed.retain(|gap| {
-                    !gap.is_void
-                        || cx.store.is_founded(gap.partition)
-                        || tracking.has_all(gap.partition, &view)
-                });
-                if feeds.obeys(FeedRule::EarlierPromises) {
-                    closed
-                        .retain(|gap| has_passed_earlier_promises(&view, tracking, gap.partition));
-                }
-                super::completion::add_joined(cx, tracking, &mut closed);
-            }
-            super::completion::withhold(cx, tracking, &mut closed);
-            // A partition that has moved here must not look incomplete after the next start: it could
-            // then vote again only when every other node is up.
-            let topology = &cx.network.topology;
-            if without_held_gaps.as_ref().is_none_or(|known| !Rc::ptr_eq(known, topology)) {
-                let has_any = Cell::new(false);
-                closed.extend(tracking.held_gaps_closed(&view, |partition| {
-                    let has_gap = cx.store.has_forgotten_gap(partition);
-                    has_any.set(has_any.get() || has_gap);
-                    has_gap
-                }));
-                *without_held_gaps = (!has_any.get()).then(|| Rc::clone(topology));
-            }
+            next_fallback.get_or_insert(PartitionId(0));
+            gaps.begin(cx, tracking);
+        }
+        let mut done = Vec::new();
+        if let Some(first) = *next_fallback {
+            let mut fallbacks = tracking.fallbacks_from(first);
+            let checked = fallbacks.by_ref().take(FALLBACKS_AT_ONCE);
+            done.extend(checked.filter(|partition| tracking.fallback_done(*partition, &view)));
+            *next_fallback = fallbacks.next();
+        }
+        let closed = gaps.check_some(cx, tracking, feeds);
+        if replica.hints.count_moved(cx, &replica.tracking)
+            || next_fallback.is_some()
+            || gaps.is_under_way()
+        {
+            *next_exchange = cx.now.after_nanos(ROUND_NANOS);
         }
         for floor in floors {
             if let Some(floor) = rebuild.hold(floor) {
@@ -140,7 +134,7 @@ impl AntiEntropy {
             replica.hints.count_some(cx);
         }
         // Gaps of other nodes' partitions count too: one of those may move here while a member is down.
-        let generation = without_held_gaps.as_ref().map(|topology| topology.generation());
+        let generation = gaps.generation_without_held_gaps();
         if let Some(generation) = generation.filter(|it| Some(*it) != *can_vote)
             && replica.tracking.have_all_replied()
             && cx.store.lost_after().is_none()

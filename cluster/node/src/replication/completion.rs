@@ -26,23 +26,23 @@ use crate::context::view::View;
 /// the promise zero, until all nodes have replied to it.
 const FAULT_NANOS: u64 = 3_000_000_000;
 
-/// Removes from `closed` the partitions that must stay incomplete.
+/// Removes from `closed` the partitions that must stay incomplete. Returns whether any waits for an operator.
 pub(super) fn withhold<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     tracking: &Tracking,
     closed: &mut Vec<GapClosed>,
-) {
+) -> bool {
     let serving = &cx.watched.serving;
-    let since = serving.withheld_since.take();
     if closed.is_empty() || !cx.may_lack_data() {
-        return;
+        return false;
     }
     // The namespaces and the replicas of an established cluster are not known here yet.
     if cx.schema.is_initial() && serving.schema_epoch_reported > cx.schema.generation() {
-        return closed.clear();
+        closed.clear();
+        return false;
     }
     if cx.services.is_loss_accepted() {
-        return;
+        return false;
     }
     let (topology, groups) = (&cx.network.topology, linearizable_groups(&cx.schema));
     let may_revert = |partition: PartitionId| {
@@ -64,9 +64,13 @@ pub(super) fn withhold<D: Disk, R: Runtime>(
         }
         !is_withheld
     });
-    if closed.len() < before {
-        serving.withheld_since.set(since.or(Some(cx.now)));
-    }
+    closed.len() < before
+}
+
+/// Records whether a check of all partitions has withheld any.
+pub(super) fn note_withheld<D: Disk, R: Runtime>(cx: &Context<D, R>, is_any: bool) {
+    let since = &cx.watched.serving.withheld_since;
+    since.set(is_any.then(|| since.get().unwrap_or(cx.now)));
 }
 
 /// Completes the replicas of a node that has joined while force-removed members are still listed.
@@ -76,6 +80,7 @@ pub(super) fn withhold<D: Disk, R: Runtime>(
 pub(super) fn add_joined<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     tracking: &Tracking,
+    gaps: impl Iterator<Item = PartitionId>,
     closed: &mut Vec<GapClosed>,
 ) {
     let members = cx.schema.map().into_iter().flat_map(|map| &map.members);
@@ -88,7 +93,7 @@ pub(super) fn add_joined<D: Disk, R: Runtime>(
     let is_passed =
         |clock| store.clock_observe(clock, cx.wall).is_ok() && store.clock_now(cx.wall) >= clock;
     let known: BTreeSet<PartitionId> = closed.iter().map(|gap| gap.partition).collect();
-    for partition in store.gaps() {
+    for partition in gaps {
         if cx.network.topology.is_replica(partition)
             && !store.is_founded(partition)
             && !known.contains(&partition)

@@ -3,9 +3,10 @@
 //! On the write path of a sloppy quorum: before another coordinator's record is merged, and before this
 //! shard's own append when it coordinates for replicas that are all away. Invariant: hints stay within
 //! their [quota](annulus_cluster::hints), and a write beyond it is refused before anything is done. A hint
-//! is counted no later than it is stored. When the replicas have all hints of a partition, it is dropped
+//! is counted no later than it is stored; records that a move has turned into hints are counted soon after it. When the replicas have all hints of a partition, it is dropped
 //! here.
 
+use std::collections::VecDeque;
 use std::rc::Rc;
 
 use annulus_cluster::Topology;
@@ -26,6 +27,9 @@ const COUNTED_PARTITIONS_MAX: usize = 16;
 /// The call also ends after partitions of this size, because records in memory are visited one by one.
 const COUNTED_BYTES_MAX: u64 = 1 << 20;
 
+/// Most partitions of one call of [`Hints::count_moved`], which also ends at that size.
+const MOVED_PARTITIONS_MAX: usize = 256;
+
 /// The hints of one shard and their quota.
 pub(super) struct Hints {
     quota: HintQuota,
@@ -33,6 +37,8 @@ pub(super) struct Hints {
     previous: Option<Rc<Topology>>,
     /// Where [`Hints::count_some`] continues.
     next_counted: PartitionId,
+    /// Partitions whose replica sets have changed since they were counted.
+    moved: VecDeque<PartitionId>,
 }
 
 /// An admitted hint: its partition and size.
@@ -47,7 +53,12 @@ pub(super) struct QuotaFull;
 
 impl Hints {
     pub(super) fn new(bytes_max: u64) -> Hints {
-        Hints { quota: HintQuota::new(bytes_max), previous: None, next_counted: PartitionId(0) }
+        Hints {
+            quota: HintQuota::new(bytes_max),
+            previous: None,
+            next_counted: PartitionId(0),
+            moved: VecDeque::new(),
+        }
     }
 
     /// A new topology was applied. Until [`Hints::end_grace`], records of partitions that have just left this
@@ -119,22 +130,40 @@ impl Hints {
         let counted: Vec<(PartitionId, u64)> =
             hosted.map(|partition| (partition, cx.store.partition_bytes(partition))).collect();
         self.quota.count_anew(counted);
+        self.moved.clear();
     }
 
-    /// The same for these partitions, whose replica sets have changed.
+    /// Begins to recount these partitions, whose replica sets have changed.
     pub(super) fn count_of<D: Disk, R: Runtime>(
         &mut self,
         cx: &Context<D, R>,
         tracking: &Tracking,
         moved: &[PartitionId],
     ) {
-        let view = View { shard: &cx.store, wall: cx.wall };
-        for partition in moved.iter().copied() {
+        self.moved.extend(moved.iter().filter(|partition| cx.map.is_own(**partition)));
+        self.count_moved(cx, tracking);
+    }
+
+    /// Recounts the next few of those partitions. Returns whether more are left.
+    pub(super) fn count_moved<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        tracking: &Tracking,
+    ) -> bool {
+        let (view, mut counted_bytes) = (View { shard: &cx.store, wall: cx.wall }, 0);
+        for _ in 0..MOVED_PARTITIONS_MAX {
+            let Some(partition) = self.moved.pop_front() else { break };
             self.quota.forget(partition);
             if tracking.is_hosted(partition, &view) {
-                self.quota.keep(partition, cx.store.partition_bytes(partition));
+                let bytes = cx.store.partition_bytes(partition);
+                self.quota.keep(partition, bytes);
+                counted_bytes += bytes;
+            }
+            if counted_bytes >= COUNTED_BYTES_MAX {
+                break;
             }
         }
+        !self.moved.is_empty()
     }
 
     /// Recounts the next few partitions, so that overwritten hints stop counting.

@@ -13,15 +13,14 @@ pub(crate) mod merge;
 pub(crate) mod status;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::{PeerMessage, RecordPage, TreeResult};
 use annulus_cluster::repair::{
-    HashSeed, Local, Moment, Output, ReadId, RepairOptions, RepairStatus, Repairer, ScrubPosition,
-    TreeRequest,
+    HashSeed, Local, Moment, Output, ReadId, RepairOptions, Repairer, ScrubPosition, TreeRequest,
 };
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
@@ -45,6 +44,8 @@ use crate::replication::streaming::session::page_message;
 const CHECK_INTERVAL_NANOS: u64 = 1_000_000;
 /// How often the trees are resized to the number of keys, in nanoseconds.
 const SIZES_NANOS: u64 = 600_000_000_000;
+/// Most trees that one loop iteration updates, some 100 us.
+const TREES_AT_ONCE: usize = 128;
 /// Most bytes of records in one reply.
 const PAGE_BYTES_MAX: usize = 4 << 20;
 /// Most tokens accepted from one request.
@@ -68,6 +69,11 @@ pub(crate) struct Repair {
     next_request: u64,
     next_check: Instant,
     next_sizes: Instant,
+    /// Partitions whose trees do not reflect the topology or the number of keys yet. A partition without a tree is not
+    /// compared, and an outdated tree is compared with a former replica, which exchanges no records.
+    outdated: VecDeque<PartitionId>,
+    /// The number of partitions that share the shard's keys.
+    partition_count: u64,
 }
 
 impl Repair {
@@ -80,6 +86,8 @@ impl Repair {
             next_request: 0,
             next_check: now,
             next_sizes: now.after_nanos(SIZES_NANOS),
+            outdated: VecDeque::new(),
+            partition_count: 0,
         }
     }
 
@@ -165,13 +173,14 @@ impl Repair {
         cx.store.set_compared(!cx.network.topology.is_alone());
         if cx.network.topology.is_alone() {
             self.repairer = None;
-            return;
+            return self.outdated.clear();
         }
         let (bits, moment) = (cx.map.partition_bits(), Moment { now: cx.now, wall: cx.wall });
         let seed = HashSeed(cx.server_info.welcome.hash_seed);
         let (own, first) = (cx.map.own(), cx.map.first_partition());
         if self.repairer.is_none() {
             moved = None;
+            self.outdated.clear();
             self.begin_ids();
             let jitter = u64::from(cx.network.topology.own().0) << 32 | u64::from(own);
             // The position of an earlier scrub is not stored: each boot epoch begins elsewhere.
@@ -186,7 +195,7 @@ impl Repair {
             }
             self.repairer = Some(Rc::new(RefCell::new(repairer)));
         }
-        self.size_trees(cx, moved.unwrap_or_else(|| cx.own_partitions()));
+        self.outdate_trees(cx, moved);
     }
 
     /// Creates all trees again: the shard was reopened.
@@ -195,23 +204,33 @@ impl Repair {
         self.update_placement(cx, None);
     }
 
-    /// Updates replicas and sizes of the trees of these partitions.
-    fn size_trees<D: Disk, R: Runtime>(
+    /// Begins to update the trees of these partitions, or of all if `None`.
+    fn outdate_trees<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        mut partitions: Vec<PartitionId>,
+        partitions: Option<Vec<PartitionId>>,
     ) {
-        partitions.retain(|partition| cx.map.is_own(*partition));
+        let all = cx.own_partitions();
+        self.partition_count = all.len() as u64;
+        match partitions {
+            Some(some) => self.outdated.extend(some.into_iter().filter(|it| cx.map.is_own(*it))),
+            None if self.repairer.is_some() => self.outdated.extend(all),
+            None => {}
+        }
+        self.update_trees(cx, TREES_AT_ONCE);
+    }
+
+    /// Updates replicas and sizes of up to `count` outdated trees.
+    fn update_trees<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, count: usize) {
         let stats = cx.store.stats();
         let keys = stats.table_records + stats.memory_keys as u64;
-        let all = cx.own_partitions().len() as u64;
-        let each = (keys / all.max(1)).max(u64::from(keys > 0));
+        let each = (keys / self.partition_count.max(1)).max(u64::from(keys > 0));
         let now = cx.now;
         let topology = Rc::clone(&cx.network.topology);
         // A single node has no trees.
         let Some(repairer) = &self.repairer else { return };
         let mut repairer = repairer.borrow_mut();
-        for partition in partitions {
+        for partition in self.outdated.drain(..count.min(self.outdated.len())) {
             let holders = topology.replicas(partition);
             if holders.contains(&topology.own()) {
                 let others = holders.iter().copied().filter(|node| *node != topology.own());
@@ -222,11 +241,6 @@ impl Repair {
         }
         drop(repairer);
         self.next_check = now;
-    }
-
-    /// The results of comparisons so far.
-    pub(in crate::replication) fn status(&self) -> RepairStatus {
-        self.repairer.as_ref().map_or_else(RepairStatus::default, |it| it.borrow().status())
     }
 
     /// Passes every write that became visible to the trees.
@@ -269,7 +283,10 @@ impl Repair {
         let now = cx.now;
         if now >= self.next_sizes {
             self.next_sizes = now.after_nanos(SIZES_NANOS);
-            return self.size_trees(cx, cx.own_partitions());
+            return self.outdate_trees(cx, None);
+        }
+        if !self.outdated.is_empty() {
+            return self.update_trees(cx, TREES_AT_ONCE);
         }
         if now < self.next_check {
             return;
@@ -288,6 +305,9 @@ impl Repair {
     ) {
         if cx.network.topology.is_alone() && scrub {
             cx.store.scrub_all();
+        }
+        if !self.outdated.is_empty() {
+            self.update_trees(cx, usize::MAX);
         }
         let (only, bits) = (only.map(NamespaceId::placement_group), cx.map.partition_bits());
         let is_wanted = |it: PartitionId| {

@@ -10,6 +10,11 @@ use crate::metrics::ShardSnapshot;
 use crate::replication::streaming::repair::Repair;
 
 impl Repair {
+    /// Continues a census with the trees. Returns whether it is complete.
+    pub(crate) fn count(&self, census: &mut Census) -> bool {
+        self.repairer.as_ref().is_none_or(|it| it.borrow().count(&mut census.repair))
+    }
+
     /// Adds the repair metrics.
     pub(crate) fn note_in<D: Disk, R: Runtime>(
         &self,
@@ -20,7 +25,11 @@ impl Repair {
         if cx.network.topology.is_alone() {
             return note_scrub_in(cx, snapshot);
         }
-        let status = self.status();
+        let status = self
+            .repairer
+            .as_ref()
+            .map(|it| it.borrow().status_of(&census.repair))
+            .unwrap_or_default();
         let counters = &mut snapshot.metrics.counters;
         counters.repair_rounds = status.rounds;
         counters.repair_faults = status.faults;

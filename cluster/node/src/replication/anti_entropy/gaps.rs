@@ -1,0 +1,113 @@
+//! Searches the shard's partitions for gaps that have closed. A new node has a gap in every partition.
+//!
+//! Invariant: one call checks a bounded number of partitions. Each gap is judged by the state at the time of that call,
+//! and the caller closes it in the same loop iteration, so dividing the search changes no rule.
+
+use std::rc::Rc;
+
+use annulus_cluster::Topology;
+use annulus_cluster::anti_entropy::{GapClosed, Tracking};
+use annulus_engine::disk::Disk;
+use annulus_engine::runtime::Runtime;
+
+use crate::context::Context;
+use crate::context::view::View;
+use crate::replication::completion;
+use crate::replication::feed::{FeedRule, Feeds, has_passed_earlier_promises};
+
+/// Partitions of one call: some 300 us if all their gaps close.
+const PARTITIONS_AT_ONCE: usize = 512;
+
+/// The search of one shard.
+#[derive(Default)]
+pub(super) struct GapSearch {
+    pass: Option<Pass>,
+    /// The topology in which no partition of this replica has a forgotten gap. Gaps are forgotten only in
+    /// partitions of other nodes, so that holds until the topology changes.
+    without_held_gaps: Option<Rc<Topology>>,
+}
+
+/// One pass over all partitions. It runs backwards, because the engine discards closed gaps from the end of its list.
+struct Pass {
+    /// The number of partitions that are still to be checked.
+    left: usize,
+    /// The topology at its beginning.
+    topology: Rc<Topology>,
+    has_held_gap: bool,
+    has_withheld: bool,
+}
+
+impl GapSearch {
+    /// Begins a pass, unless one is under way or there can be no gap.
+    pub(super) fn begin<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, tracking: &Tracking) {
+        if self.pass.is_some() {
+            return;
+        }
+        if cx.store.lost_after().is_none() && self.has_no_held_gaps(&cx.network.topology) {
+            return completion::note_withheld(cx, false);
+        }
+        let (left, topology) = (tracking.partition_count(), Rc::clone(&cx.network.topology));
+        self.pass = Some(Pass { left, topology, has_held_gap: false, has_withheld: false });
+    }
+
+    pub(super) fn is_under_way(&self) -> bool {
+        self.pass.is_some()
+    }
+
+    /// The generation of the last topology in which no partition of this replica had a forgotten gap.
+    pub(super) fn generation_without_held_gaps(&self) -> Option<u32> {
+        self.without_held_gaps.as_ref().map(|topology| topology.generation())
+    }
+
+    fn has_no_held_gaps(&self, topology: &Rc<Topology>) -> bool {
+        self.without_held_gaps.as_ref().is_some_and(|known| Rc::ptr_eq(known, topology))
+    }
+
+    /// Continues the pass, if there is one. Returns the gaps to close.
+    pub(super) fn check_some<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        tracking: &Tracking,
+        feeds: &Feeds,
+    ) -> Vec<GapClosed> {
+        let mut closed = Vec::new();
+        let Some(mut pass) = self.pass.take() else { return closed };
+        let end = pass.left.min(tracking.partition_count());
+        pass.left = end.saturating_sub(PARTITIONS_AT_ONCE);
+        let partitions = (pass.left..end).map(|position| tracking.partition_at(position));
+        let (view, topology) = (View { shard: &cx.store, wall: cx.wall }, &cx.network.topology);
+        if cx.store.lost_after().is_some() {
+            let gaps = partitions.clone().filter(|partition| cx.store.has_gap(*partition));
+            closed = tracking.closed_among(gaps.clone(), &view);
+            // A directory that replaces a lost one is complete when it has what the other replicas
+            // have, and votes on registers from then on.
+            closed.retain(|gap| {
+                !gap.is_void
+                    || cx.store.is_founded(gap.partition)
+                    || tracking.has_all(gap.partition, &view)
+            });
+            if feeds.obeys(FeedRule::EarlierPromises) {
+                closed.retain(|gap| has_passed_earlier_promises(&view, tracking, gap.partition));
+            }
+            completion::add_joined(cx, tracking, gaps, &mut closed);
+        }
+        pass.has_withheld |= completion::withhold(cx, tracking, &mut closed);
+        // A partition that has moved here must not look incomplete after the next start: it could
+        // then vote again only when every other node is up.
+        if !self.has_no_held_gaps(topology) {
+            let held =
+                partitions.filter(|it| tracking.is_holder(*it) && cx.store.has_forgotten_gap(*it));
+            pass.has_held_gap |= held.clone().next().is_some();
+            closed.extend(tracking.held_closed_among(held, &view));
+        }
+        if pass.left > 0 {
+            self.pass = Some(pass);
+            return closed;
+        }
+        completion::note_withheld(cx, pass.has_withheld);
+        // A pass during which the topology has changed proves nothing about either topology.
+        let is_proof = !pass.has_held_gap && Rc::ptr_eq(&pass.topology, topology);
+        self.without_held_gaps = is_proof.then_some(pass.topology);
+        closed
+    }
+}

@@ -3,7 +3,7 @@
 use std::io::{self, Write as _};
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
-use annulus_node::commands::{AdminRequest, SlowQuery, SlowReply, SlowRequest, Stall};
+use annulus_node::commands::{AdminRequest, SlowQuery, SlowReply, SlowRequest, Stall, TailVerdict};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
@@ -33,14 +33,27 @@ fn print(output: &mut Output, reply: &SlowReply, arguments: &SlowArguments) -> i
     match &reply.verdict {
         _ if !arguments.why => print_tables(output, reply, arguments.wide)?,
         None => writeln!(output, "no recent requests")?,
-        Some(verdict) => {
-            let (requests, p99) = (verdict.requests, format_micros(verdict.p99_us as f64));
-            writeln!(output, "{}\n{}", verdict.summary, verdict.advice)?;
-            writeln!(output, "(recent requests: {requests}, p99: {p99})")?;
-        }
+        Some(verdict) => print_verdict(output, verdict, "requests")?,
+    }
+    if let Some(verdict) = reply.read_verdict.as_ref().filter(|_| arguments.why) {
+        writeln!(output)?;
+        print_verdict(output, verdict, "reads")?;
+    }
+    if let Some(limit) = reply.in_flight_limit {
+        writeln!(
+            output,
+            "\nOverload control has limited the requests in flight on a connection to as few as {limit}. Further \
+             requests have waited in their clients, so clients may have seen much higher latency."
+        )?;
     }
     let mut silent = reply.not_reporting.iter();
     silent.try_for_each(|it| writeln!(output, "node {} is not reporting: {}", it.node, it.reason))
+}
+
+fn print_verdict(output: &mut Output, verdict: &TailVerdict, counted: &str) -> io::Result<()> {
+    let (requests, p99) = (verdict.requests, format_micros(verdict.p99_us as f64));
+    writeln!(output, "{}\n{}", verdict.summary, verdict.advice)?;
+    writeln!(output, "(recent {counted}: {requests}, p99: {p99})")
 }
 
 fn print_tables(output: &mut Output, reply: &SlowReply, wide: bool) -> io::Result<()> {

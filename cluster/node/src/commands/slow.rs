@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::commands::slow::verdict::Tail;
 pub use crate::commands::slow::verdict::TailVerdict;
 use crate::metrics::Stage;
 
@@ -169,6 +170,12 @@ pub struct SlowLog {
     pub(crate) step_cpu_us_max: BTreeMap<String, u64>,
     /// All requests of its clients.
     pub(crate) clients: LatencyProfile,
+    /// The reads among them.
+    #[serde(default)]
+    pub(crate) reads: LatencyProfile,
+    /// The fewest requests in flight to which overload control has held a connection.
+    #[serde(default)]
+    pub(crate) in_flight_limit: Option<u32>,
     /// Its work for other shards and nodes.
     pub(crate) served: LatencyProfile,
 }
@@ -179,10 +186,15 @@ impl SlowLog {
         *longest = cpu_us.max(*longest);
     }
 
+    pub(crate) fn note_in_flight_limit(&mut self, limit: Option<u32>) {
+        self.in_flight_limit = self.in_flight_limit.into_iter().chain(limit).min();
+    }
+
     /// Adds the logs of shards of the node. A request that has passed through two shards gets one row.
     pub(crate) fn merge(mut self, others: Vec<SlowLog>, limit: usize) -> SlowLog {
         for other in others {
             add_profile(&mut self.clients, &other.clients);
+            add_profile(&mut self.reads, &other.reads);
             add_profile(&mut self.served, &other.served);
             self.add_rows(other);
         }
@@ -206,6 +218,7 @@ impl SlowLog {
     }
 
     fn add_rows(&mut self, other: SlowLog) {
+        self.note_in_flight_limit(other.in_flight_limit);
         self.requests.extend(other.requests);
         self.stalls.extend(other.stalls);
         other.step_cpu_us_max.into_iter().for_each(|(task, us)| self.note_step_cpu(task, us));
@@ -233,6 +246,13 @@ pub struct SilentNode {
 pub struct SlowReply {
     /// What dominates the tail; `None` if there were no requests.
     pub verdict: Option<TailVerdict>,
+    /// The same for reads alone, whose tail other requests can hide; `None` unless there were both.
+    #[serde(default)]
+    pub read_verdict: Option<TailVerdict>,
+    /// The fewest requests in flight to which overload control has held a connection. Further requests have waited in
+    /// their clients, where no node can measure them.
+    #[serde(default)]
+    pub in_flight_limit: Option<u32>,
     /// The slowest first.
     pub requests: Vec<SlowRequest>,
     /// The longest first.
@@ -246,22 +266,61 @@ pub struct SlowReply {
 impl SlowReply {
     /// Combines the logs of nodes.
     pub(crate) fn new(nodes: Vec<SlowLog>, query: &SlowQuery) -> SlowReply {
-        let (verdict, mut all) = (TailVerdict::of(&nodes), SlowLog::default());
+        let (verdict, mut all) = (TailVerdict::of(&nodes, Tail::All), SlowLog::default());
+        let read_verdict = TailVerdict::of(&nodes, Tail::Reads)
+            .filter(|reads| verdict.as_ref().is_some_and(|all| reads.requests < all.requests));
         nodes.into_iter().for_each(|node| all.add_rows(node));
         all.keep_longest(query.row_limit(), query.row_limit());
-        let SlowLog { mut requests, stalls, step_cpu_us_max, .. } = all;
+        let SlowLog { mut requests, stalls, step_cpu_us_max, in_flight_limit, .. } = all;
         for request in &mut requests {
             if !request.ns.as_ref().is_some_and(|ns| query.readable.contains(ns)) {
                 (request.key_base64, request.key_size) = (None, None);
             }
         }
-        SlowReply { verdict, requests, stalls, step_cpu_us_max, not_reporting: Vec::new() }
+        SlowReply {
+            verdict,
+            read_verdict,
+            in_flight_limit,
+            requests,
+            stalls,
+            step_cpu_us_max,
+            not_reporting: Vec::new(),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const MS: u64 = 1_000_000;
+
+    /// Requests that have each spent this long in one stage, and have waited for node 2 if that is for replicas.
+    fn profile(count: u64, stage: Stage, nanos: u64) -> LatencyProfile {
+        let replicas = (stage == Stage::Replicas).then_some((2, count * nanos));
+        let stages = [(stage, count * nanos)].into();
+        [(nanos, LatencyBucket { count, stages, replicas: replicas.into_iter().collect() })].into()
+    }
+
+    #[test]
+    fn slow_writes_neither_hide_nor_explain_the_tail_of_reads() {
+        let reads = profile(100, Stage::Replicas, 4 * MS);
+        let mut clients = profile(10_000, Stage::Throttle, 50 * MS);
+        add_profile(&mut clients, &reads);
+        let mut served = profile(10_000, Stage::LogSync, 20 * MS);
+        add_profile(&mut served, &profile(100, Stage::Disk, 4 * MS));
+        let coordinator =
+            SlowLog { node: 1, clients, reads, in_flight_limit: Some(3), ..SlowLog::default() };
+        let replica = SlowLog { node: 2, served, in_flight_limit: Some(1), ..SlowLog::default() };
+        let reply = SlowReply::new(vec![coordinator, replica], &SlowQuery::default());
+        let (all, reads) = (reply.verdict.unwrap(), reply.read_verdict.unwrap());
+        assert_eq!((&*all.cause, all.node, all.p99_us), ("throttle", 1, 50_000));
+        assert_eq!(
+            reads.summary,
+            "100% of the time above the p99 of reads is disk reads on node 2."
+        );
+        assert_eq!((reads.requests, reads.p99_us, reply.in_flight_limit), (100, 4_000, Some(1)));
+    }
 
     #[test]
     fn client_cannot_claim_readable_namespaces() {

@@ -253,6 +253,11 @@ impl Timings {
         self.state.borrow_mut().record(&self.thread, &sample, 0);
     }
 
+    /// Overload control allows a connection this many requests in flight, and the connection has reached that limit.
+    pub(crate) fn note_full_window(&self, requests: u32) {
+        self.state.borrow_mut().recent.note_full_window(requests);
+    }
+
     /// The histograms since the start.
     pub(crate) fn metrics(&self) -> TimingMetrics {
         TimingMetrics {

@@ -142,7 +142,11 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         };
         let now = self.cx.now;
         let info = Rc::clone(&self.cx.server_info);
-        session.wire.set_window(self.cx.admission.window(&mut session.interval));
+        let window = self.cx.admission.window(&mut session.interval);
+        session.wire.set_window(window);
+        if session.wire.in_flight() + 1 >= window {
+            self.cx.timings.note_full_window(window);
+        }
         session.wire.set_backlog_nanos(self.cx.pauses().backlog_nanos(now));
         let others_before = self.unlimited_requests();
         let Session { wire, work, .. } = &mut *session;

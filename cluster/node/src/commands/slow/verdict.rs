@@ -36,6 +36,29 @@ pub struct TailVerdict {
     pub advice: String,
 }
 
+/// The requests that a verdict is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Tail {
+    All,
+    Reads,
+}
+
+impl Tail {
+    fn profile(self, node: &SlowLog) -> &LatencyProfile {
+        match self {
+            Tail::All => &node.clients,
+            Tail::Reads => &node.reads,
+        }
+    }
+
+    fn percentile_name(self) -> &'static str {
+        match self {
+            Tail::All => "p99",
+            Tail::Reads => "the p99 of reads",
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Cause<'a> {
     Stage(Stage),
@@ -50,6 +73,7 @@ enum Cause<'a> {
 /// Sums the time of the tail by node and cause.
 struct Blame<'a> {
     nodes: &'a [SlowLog],
+    tail: Tail,
     /// Work and stalls below this are too short to explain the tail.
     relevant_nanos: u64,
     nanos: BTreeMap<(u32, Cause<'a>), f64>,
@@ -81,9 +105,9 @@ fn top_border(
 }
 
 impl TailVerdict {
-    pub(super) fn of(nodes: &[SlowLog]) -> Option<TailVerdict> {
+    pub(super) fn of(nodes: &[SlowLog], tail: Tail) -> Option<TailVerdict> {
         let mut all = LatencyProfile::new();
-        nodes.iter().for_each(|node| add_profile(&mut all, &node.clients));
+        nodes.iter().for_each(|node| add_profile(&mut all, tail.profile(node)));
         let p99_nanos = top_border(&all, 0, 0.01, |it| it.count as f64)?;
         // Only the slowest hundredth counts, so the bucket of the percentile counts in part.
         let (requests, above) = (sum_from(&all, 0).count, p99_nanos.saturating_add(1));
@@ -94,10 +118,11 @@ impl TailVerdict {
             true => top_border(&all, above, 0.5, nanos_of)?,
             false => p99_nanos,
         };
-        let mut blame = Blame { nodes, relevant_nanos: typical_nanos / 3, nanos: BTreeMap::new() };
+        let mut blame =
+            Blame { nodes, tail, relevant_nanos: typical_nanos / 3, nanos: BTreeMap::new() };
         for node in nodes {
-            blame.divide(node.node, &sum_from(&node.clients, above), 1.0, 0);
-            if let Some(bucket) = node.clients.get(&p99_nanos) {
+            blame.divide(node.node, &sum_from(tail.profile(node), above), 1.0, 0);
+            if let Some(bucket) = tail.profile(node).get(&p99_nanos) {
                 blame.divide(node.node, bucket, part, 0);
             }
         }
@@ -114,7 +139,11 @@ impl TailVerdict {
             cause: name.to_owned(),
             node,
             share,
-            summary: format!("{:.0}% of the time above p99 is {what}.", 100.0 * share),
+            summary: format!(
+                "{:.0}% of the time above {} is {what}.",
+                100.0 * share,
+                tail.percentile_name()
+            ),
             advice: advice.to_owned(),
         })
     }
@@ -147,6 +176,10 @@ impl<'a> Blame<'a> {
         if hops + 1 >= HOPS_MAX || hops > 0 && stage == Stage::Replicas {
             // A replica waits for no further node.
             work.stages.remove(&Stage::Replicas);
+        }
+        if self.tail == Tail::Reads {
+            // The node has spent this time on writes.
+            work.stages.retain(|stage, _| !matches!(stage, Stage::LogSync | Stage::Throttle));
         }
         let explained_nanos = nanos.min(nanos_of(&work));
         if explained_nanos > 0.0 {

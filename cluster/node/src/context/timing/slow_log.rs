@@ -42,7 +42,11 @@ struct Window {
     floor_nanos: u64,
     stalls: Vec<LongStep>,
     cpu_nanos_max: BTreeMap<&'static str, u64>,
+    /// The requests of clients other than reads.
     clients: Profile,
+    reads: Profile,
+    /// The narrowest window that a connection has filled.
+    in_flight_limit: Option<u32>,
     /// The work for other shards and nodes.
     served: Profile,
 }
@@ -137,6 +141,7 @@ impl RecentRequests {
     pub(super) fn add(&mut self, sample: &Sample, ended: Instant, thread: &StallDetector) {
         let window = &mut self.current;
         let profile = match sample.role {
+            Role::Client if sample.label.operation == "get" => &mut window.reads,
             Role::Client | Role::Send => &mut window.clients,
             Role::Forwarded | Role::Replica => &mut window.served,
         };
@@ -147,6 +152,11 @@ impl RecentRequests {
             window.floor_nanos =
                 keep_longest(&mut window.requests, REQUESTS_MAX, logged, |it| it.sample.nanos);
         }
+    }
+
+    pub(super) fn note_full_window(&mut self, requests: u32) {
+        let limit = self.current.in_flight_limit.get_or_insert(requests);
+        *limit = requests.min(*limit);
     }
 
     pub(super) fn add_step(&mut self, step: LongStep) {
@@ -215,6 +225,9 @@ impl RecentRequests {
         }));
         for window in windows {
             window.clients.add_to(&mut log.clients);
+            window.reads.add_to(&mut log.clients);
+            window.reads.add_to(&mut log.reads);
+            log.note_in_flight_limit(window.in_flight_limit);
             window.served.add_to(&mut log.served);
             for (task, nanos) in &window.cpu_nanos_max {
                 log.note_step_cpu((*task).to_owned(), nanos / 1000);

@@ -93,6 +93,8 @@ fn queueing_behind_a_write_of_the_same_key_is_named() {
     let get = reply.requests.iter().find(|it| it.operation == "get").unwrap();
     assert_eq!(get.stages()[0].0, "queue");
     assert_eq!(reply.verdict.unwrap().requests, 2);
+    let reads = reply.read_verdict.unwrap();
+    assert_eq!((reads.requests, &*reads.cause, reply.in_flight_limit), (1, "queue", None));
 }
 
 #[test]

@@ -9,13 +9,13 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-# The launcher is in the parent directory.
+# The launcher and this package are in the parent directory.
 sys.path.append(str(Path(__file__).resolve().parents[1]))
 
-import phases
-import report
-from cluster import Cluster
 from launcher import free_base_port, run_main
+
+from steps import phases, report
+from steps.cluster import Cluster
 
 
 def parse_arguments() -> argparse.Namespace:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from cluster import LARGE_KEYS, Cluster
 from launcher import output_of, wait_until
+
+from steps.cluster import LARGE_KEYS, Cluster
 
 FULL_SPEED = ("--conns", 48, "--depth", 16)
 # Long enough for periodic work, and for a percentile of the reads.

@@ -11,8 +11,9 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from cluster import Cluster
 from launcher import BenchmarkError, metrics_page, running
+
+from steps.cluster import Cluster
 
 READS_PER_SECOND = 2000
 # The buckets of `annulus_step_cpu_seconds` end at powers of two in nanoseconds: 1.05 ms and 2.1 ms.

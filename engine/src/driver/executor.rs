@@ -402,7 +402,7 @@ impl Runtime for ShardRuntime {
                         waker.begin_step();
                         task.as_mut().poll(&mut Context::from_waker(&task_waker))
                     };
-                    let Some(polled) = runtime.0.share.run(context.waker(), step) else {
+                    let Some(polled) = runtime.0.share.run(&runtime, context.waker(), step) else {
                         return Poll::Pending;
                     };
                     if polled.is_ready() {

@@ -10,7 +10,7 @@
 use std::cell::{Cell, RefCell};
 use std::task::{Poll, Waker};
 
-use super::executor::monotonic;
+use crate::runtime::Runtime;
 
 /// Time after which background tasks wait until the loop has checked for work, in nanoseconds.
 const SHARE_NANOS: u64 = 200_000;
@@ -25,16 +25,21 @@ pub(super) struct BackgroundShare {
 
 impl BackgroundShare {
     /// Runs one step of a task, unless the share is used up. Then `waker` is woken when the share is renewed.
-    pub(super) fn run(&self, waker: &Waker, step: impl FnOnce() -> Poll<()>) -> Option<Poll<()>> {
+    pub(super) fn run(
+        &self,
+        clock: &impl Runtime,
+        waker: &Waker,
+        step: impl FnOnce() -> Poll<()>,
+    ) -> Option<Poll<()>> {
         if self.used_nanos.get() >= SHARE_NANOS {
             self.held_back.borrow_mut().push(waker.clone());
             return None;
         }
-        let began = monotonic();
+        let began = clock.now();
         self.is_in_step.set(true);
         let polled = step();
         self.is_in_step.set(false);
-        self.used_nanos.set(self.used_nanos.get() + monotonic().nanos_since(began));
+        self.used_nanos.set(self.used_nanos.get() + clock.now().nanos_since(began));
         Some(polled)
     }
 

@@ -243,7 +243,7 @@ impl World {
             Some(Call::Read) | None => None,
         };
         let mut steps = Vec::new();
-        if goal == Goal::Read && seed % 2 == 0 {
+        if goal == Goal::Read && seed.is_multiple_of(2) {
             let mut others: Vec<NodeId> =
                 nodes.iter().copied().filter(|it| *it != id(at)).collect();
             let first = usize::try_from(seed / 2 % 64).unwrap() % others.len().max(1);

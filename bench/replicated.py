@@ -9,12 +9,13 @@ from __future__ import annotations
 import argparse
 import json
 import statistics
+import subprocess
 import tempfile
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from launcher import BenchmarkError, Node, free_base_port, output_of, run_main
+from launcher import ENVIRONMENT, BenchmarkError, Node, free_base_port, run_main
 
 KEYS = 100_000
 CONNECTIONS = 48
@@ -47,6 +48,7 @@ class Result:
     cpu_us: float
     rate: float
     median_us: float
+    errors: int
 
 
 class Cluster:
@@ -74,13 +76,14 @@ class Cluster:
     def measure(self, load: Load, seconds: float) -> Result:
         if load.target not in self._loaded:
             self._loaded.add(load.target)
-            self._run(load.target, "--preload", "--depth", 4, "--workload", "get", "--ops", 1000)
+            loaded = self._run(load.target, "--preload", "--depth", 4, "--workload", "get", "--ops", 1000)
+            if json.loads(loaded)["errors"]:
+                raise BenchmarkError(f"cannot load the keys for {load.name}: {loaded}")
         before = sum(node.cpu_seconds() for node in self.nodes)
         report = json.loads(self._run(load.target, *load.flags.split(), "--duration", f"{seconds}s"))
         cpu_seconds = sum(node.cpu_seconds() for node in self.nodes) - before
-        if report["errors"]:
-            raise BenchmarkError(f"{load.name} has failed requests: {report}")
-        return Result(cpu_seconds * 1e6 / report["ops"], report["throughput_ops"], report["latency_us"]["p50"])
+        cpu_us = cpu_seconds * 1e6 / report["ops"]
+        return Result(cpu_us, report["throughput_ops"], report["latency_us"]["p50"], report["errors"])
 
     def _run(self, target: str, *flags: object) -> str:
         where = ["--addr", ",".join(node.address for node in self.nodes), "--ns", target]
@@ -88,7 +91,12 @@ class Cluster:
             where = ["--target", f"redis://{self.nodes[0].addresses['redis']}"]
         elif len(self.nodes) > 1:
             where.append("--replica-aware")
-        return output_of(self._bench, "run", "--json", "--keys", KEYS, "--conns", CONNECTIONS, *where, *flags)
+        command = [self._bench, "run", "--json", "--keys", KEYS, "--conns", CONNECTIONS, *where, *flags]
+        done = subprocess.run([str(word) for word in command], env=ENVIRONMENT, capture_output=True, text=True)
+        # A run with failed requests also prints its report, and the table counts them.
+        if not done.stdout:
+            raise BenchmarkError(f"`{' '.join(done.args)}` exited with code {done.returncode}: {done.stderr}")
+        return done.stdout
 
 
 def row(name: str, rounds: list[list[Result]]) -> str:
@@ -96,6 +104,7 @@ def row(name: str, rounds: list[list[Result]]) -> str:
     cells = [f"{statistics.median(ratios):.2f}", f"{ratios[0]:.2f} to {ratios[-1]:.2f}"]
     for field, form in (("cpu_us", ".1f"), ("rate", ",.0f"), ("median_us", ",.0f")):
         cells += [format(statistics.median(getattr(it, field) for it in side), form) for side in zip(*rounds)]
+    cells += [str(sum(it.errors for it in side)) for side in zip(*rounds)]
     return "| " + " | ".join([name, *cells]) + " |"
 
 
@@ -113,8 +122,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory(dir=arguments.dir) as directory, ExitStack() as stack:
         builds = {"new": arguments.bin / "annulus", "old": arguments.baseline}
         clusters = [Cluster(stack, it.resolve(), Path(directory, name), arguments) for name, it in builds.items()]
-        print("| Load | CPU ratio | Rounds | CPU (µs) | Baseline | Requests/s | Baseline | Median (µs) | Baseline |")
-        print("| ---" + " | ---:" * 8 + " |")
+        pairs = "".join(f" {it} | Baseline |" for it in ("CPU (µs)", "Requests/s", "Median (µs)", "Errors"))
+        print(f"| Load | CPU ratio | Rounds |{pairs}\n| ---{' | ---:' * 10} |")
         for load in LOADS:
             if not arguments.only or load.name in arguments.only:
                 rounds = [[it.measure(load, arguments.seconds) for it in clusters] for _ in range(arguments.rounds)]

@@ -32,6 +32,8 @@
 //! disk wait for it one request after the other. The log therefore reports when it has no backlog. An interval with
 //! such a report has no standing queue in the log, and its minimum becomes the time without a queue.
 //!
+//! Reads do not wait for the log, so a queue there does not limit a connection that has only read recently.
+//!
 //! Other replicas have windows of their own (`annulus_cluster::coordinator::health`); while most requests
 //! need them, the clients' windows together equal the widest of those.
 //!
@@ -55,6 +57,8 @@ const LIMIT_MIN: u32 = 8;
 const LEAST_INTERVALS: u32 = 50;
 /// While there is a limit, one interval in this many runs at half of it.
 const PROBE_INTERVALS: u32 = 50;
+/// A connection counts as writing for this many intervals after its last write.
+const WRITER_INTERVALS: u32 = 10;
 /// A window above this has no effect: it is the maximum that a configuration may allow.
 const WINDOW_MAX: u32 = 65_536;
 
@@ -131,6 +135,36 @@ impl Stage {
     }
 }
 
+/// The intervals in which a connection has last sent a request, and a write. 0 is none.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Activity {
+    sent: u32,
+    wrote: u32,
+}
+
+/// A limit of the requests in flight.
+#[derive(Clone, Copy, Debug)]
+struct Limit {
+    /// Of the whole shard.
+    requests: Option<u32>,
+    /// Of each connection.
+    window: u32,
+}
+
+impl Limit {
+    const NONE: Limit = Limit { requests: None, window: u32::MAX };
+
+    /// The limit of the next interval, for `active` connections. `allowed` is set if a queue has persisted in this one.
+    fn next(self, allowed: Option<u32>, active: u32, is_probe: bool) -> Limit {
+        // A greater limit has no effect.
+        let grown = self.requests.filter(|it| it / active <= WINDOW_MAX);
+        let requests = allowed.or(grown.map(|it| it.saturating_add(it / 4)));
+        assert!(requests.is_none_or(|it| it >= LIMIT_MIN), "the limit has a minimum");
+        let share = |requests: u32| if is_probe { requests / 2 } else { requests } / active;
+        Limit { requests, window: requests.map_or(u32::MAX, |it| share(it).max(1)) }
+    }
+}
+
 /// Measures how long requests wait in each stage of a shard, and derives the limit of requests in flight.
 #[derive(Debug)]
 pub(crate) struct Admission {
@@ -146,9 +180,9 @@ pub(crate) struct Admission {
     interval_began: Instant,
     /// Connections that sent requests in this interval, and in the previous one.
     active: [u32; 2],
-    /// Most requests of clients that may be in flight.
-    limit: Option<u32>,
-    window: u32,
+    /// For connections that write, and for those that only read.
+    limit: Limit,
+    read_limit: Limit,
     /// The widest window of another replica, in requests.
     replicas: Option<u32>,
     /// Whether most client requests need other replicas.
@@ -167,8 +201,8 @@ impl Admission {
             interval: 1,
             interval_began: now,
             active: [0, 0],
-            limit: None,
-            window: u32::MAX,
+            limit: Limit::NONE,
+            read_limit: Limit::NONE,
             replicas: None,
             needs_replicas: true,
         }
@@ -209,20 +243,28 @@ impl Admission {
     }
 
     /// Returns the window of a connection that has sent bytes: how many of its requests may be unanswered.
-    /// `seen` is the interval in which it last sent some, and is updated.
     #[inline]
-    pub(crate) fn window(&mut self, seen: &mut u32) -> u32 {
-        if *seen != self.interval {
-            *seen = self.interval;
+    pub(crate) fn window(&mut self, activity: &mut Activity) -> u32 {
+        if activity.sent != self.interval {
+            activity.sent = self.interval;
             self.active[0] += 1;
         }
+        let writes =
+            activity.wrote != 0 && self.interval.wrapping_sub(activity.wrote) < WRITER_INTERVALS;
+        let window = if writes { self.limit.window } else { self.read_limit.window };
         match self.replicas {
             Some(requests) if self.needs_replicas => {
                 let active = self.active[0].max(self.active[1]).max(1);
-                self.window.min((requests / active).max(1))
+                window.min((requests / active).max(1))
             }
-            _ => self.window,
+            _ => window,
         }
+    }
+
+    /// A connection has sent a write.
+    #[inline]
+    pub(crate) fn note_write(&self, activity: &mut Activity) {
+        activity.wrote = self.interval;
     }
 
     /// Records that a request that waited in this place was answered, `nanos` after it was received.
@@ -263,47 +305,41 @@ impl Admission {
     /// Most requests of clients that may be in flight; `None` while there is no standing queue.
     #[inline]
     pub(crate) fn limit(&self) -> Option<u32> {
-        self.limit
+        self.limit.requests
     }
 
     fn close_interval(&mut self, nanos: u64) {
         let turns_long = self.least_turn != u64::MAX && self.least_turn > TARGET_NANOS;
-        let mut stands = turns_long;
+        let mut stands = [false; 3];
         let mut wait = 0;
         if self.answered > 0 {
             let through = self.stages[WaitStage::Replicas as usize].through;
             self.needs_replicas = through.saturating_mul(2) >= self.answered;
         }
-        for stage in &mut self.stages {
+        for (stage, stands) in self.stages.iter_mut().zip(&mut stands) {
             // Long loop iterations are part of every time, and are a queue themselves.
             if !turns_long {
                 stage.follow_device();
             }
-            stands |= stage.close(nanos);
+            *stands = stage.close(nanos);
             wait = wait.max(stage.quiet());
         }
         // Windows of one request cannot shorten a queue, so its delay would become the minimum in time.
-        if self.interval.is_multiple_of(LEAST_INTERVALS) && self.window > 1 {
+        if self.interval.is_multiple_of(LEAST_INTERVALS) && self.limit.window > 1 {
             self.stages.iter_mut().for_each(Stage::age);
         }
         let allowed =
             u64::from(self.answered).saturating_mul(wait.saturating_add(TARGET_NANOS)) / nanos;
         let active = self.active[0].max(self.active[1]).max(1);
-        self.limit = match self.limit {
-            _ if stands => Some(u32::try_from(allowed).unwrap_or(u32::MAX).max(LIMIT_MIN)),
-            None => None,
-            // It has no effect any more.
-            Some(limit) if limit / active > WINDOW_MAX => None,
-            Some(limit) => Some(limit.saturating_add(limit / 4)),
-        };
+        let allowed = u32::try_from(allowed).unwrap_or(u32::MAX).max(LIMIT_MIN);
+        let [is_read_queued, is_log_queued, are_replicas_queued] = stands;
+        let delays_reads = turns_long || is_read_queued || are_replicas_queued;
         self.interval = self.interval.wrapping_add(1).max(1);
         let is_probe = self.interval.is_multiple_of(PROBE_INTERVALS);
-        self.window = self.limit.map_or(u32::MAX, |limit| {
-            let limit = if is_probe { limit / 2 } else { limit };
-            (limit / active).max(1)
-        });
-        assert!(self.window >= 1, "windows never close");
-        assert!(self.limit.is_none_or(|limit| limit >= LIMIT_MIN), "the limit has a minimum");
+        let next =
+            |limit: Limit, stands: bool| limit.next(stands.then_some(allowed), active, is_probe);
+        self.limit = next(self.limit, delays_reads || is_log_queued);
+        self.read_limit = next(self.read_limit, delays_reads);
         (self.least_turn, self.answered) = (u64::MAX, 0);
         self.active = [0, self.active[0]];
     }
@@ -321,7 +357,7 @@ mod tests {
         now: u64,
         /// Arrival times of the requests in the stage, oldest first.
         stage: std::collections::VecDeque<u64>,
-        seen: Vec<u32>,
+        seen: Vec<Activity>,
         windows: Vec<u32>,
         waits: Vec<u64>,
     }
@@ -332,7 +368,7 @@ mod tests {
                 admission: Admission::new(Instant(0)),
                 now: 0,
                 stage: std::collections::VecDeque::new(),
-                seen: vec![0; connections],
+                seen: vec![Activity::default(); connections],
                 windows: vec![1024; connections],
                 waits: Vec::new(),
             }
@@ -454,9 +490,26 @@ mod tests {
     }
 
     #[test]
+    fn queue_in_the_log_limits_only_connections_that_write() {
+        for stage in [WaitStage::Log, WaitStage::Read] {
+            let mut admission = Admission::new(Instant(0));
+            let (mut writer, mut reader) = (Activity::default(), Activity::default());
+            let mut windows = [0; 2];
+            for interval in 1..20 {
+                admission.record_wait(stage, if interval == 1 { MS } else { 50 * MS });
+                admission.begin_turn(Instant(interval * INTERVAL_NANOS));
+                windows = [admission.window(&mut writer), admission.window(&mut reader)];
+                admission.note_write(&mut writer);
+            }
+            let share = LIMIT_MIN / 2;
+            assert_eq!(windows, [share, if stage == WaitStage::Log { u32::MAX } else { share }]);
+        }
+    }
+
+    #[test]
     fn client_windows_follow_the_capacity_of_other_replicas() {
         let mut admission = Admission::new(Instant(0));
-        let mut seen = [0; 4];
+        let mut seen = [Activity::default(); 4];
         admission.set_replicas(Some(128));
         assert_eq!(admission.window(&mut seen[0]), 128);
         seen.iter_mut().for_each(|seen| _ = admission.window(seen));
@@ -484,7 +537,7 @@ mod tests {
     #[test]
     fn long_loop_iterations_shrink_windows_but_not_to_zero() {
         let mut admission = Admission::new(Instant(0));
-        let mut seen = [0; 1000];
+        let mut seen = [Activity::default(); 1000];
         let mut now = 0;
         let mut window = u32::MAX;
         for _ in 0..100 {

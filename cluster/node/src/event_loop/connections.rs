@@ -6,6 +6,7 @@ use std::rc::Rc;
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Arrival, Received, Replies, ServerConnection};
+use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::request::Request;
 
 use crate::context::answer::ConnectionKey;
@@ -142,13 +143,14 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         };
         let now = self.cx.now;
         let info = Rc::clone(&self.cx.server_info);
-        let window = self.cx.admission.window(&mut session.interval);
+        let window = self.cx.admission.window(&mut session.activity);
         session.wire.set_window(window);
         if session.wire.in_flight() + 1 >= window {
             self.cx.timings.note_full_window(window);
         }
         session.wire.set_backlog_nanos(self.cx.pauses().backlog_nanos(now));
         let others_before = self.unlimited_requests();
+        let (is_limited, mut has_written) = (self.cx.admission.limit().is_some(), false);
         let Session { wire, work, .. } = &mut *session;
         work.socket_bytes = unsent.saturating_sub(out.len());
         let mut requests = self.requests();
@@ -160,6 +162,13 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             wire.replies(out).defer_input();
         }
         let mut handler = |replies: &mut Replies<'_>, arrival: Arrival, request: Request<'_>| {
+            has_written |= match &request {
+                Request::Put(_) | Request::Delete(_) => true,
+                Request::Batch(batch) if is_limited => {
+                    batch.iter().any(|it| it.opcode() != Opcode::Get)
+                }
+                _ => false,
+            };
             requests.handle(connection, work, replies, arrival, request);
         };
         let received = wire.receive(now, bytes, &info, out, &mut handler);
@@ -167,6 +176,10 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         work.order.recheck_longs();
         work.settle_requests(&mut wire.replies(out));
         work.settle_replies(&wire.replies(out));
+        if has_written {
+            self.cx.admission.note_write(&mut session.activity);
+            session.wire.set_window(self.cx.admission.window(&mut session.activity));
+        }
         if session.has_held() {
             if session.work.order.has_ready() {
                 self.connections.unblocked.push(connection);

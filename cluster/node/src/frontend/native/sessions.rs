@@ -5,6 +5,7 @@
 
 use annulus_net::server_connection::{MemoryBudget, ServerConnection, ServerInfo};
 
+use crate::context::admission::Activity;
 use crate::context::answer::ConnectionKey;
 use crate::frontend::native::work::SessionWork;
 use crate::frontend::throttle::Streak;
@@ -19,8 +20,7 @@ pub(crate) struct Session {
     pub(crate) attended: bool,
     /// Bytes that waited for the socket at the last check.
     pub(crate) unsent: usize,
-    /// The interval of admission control in which it last sent something.
-    pub(crate) interval: u32,
+    pub(crate) activity: Activity,
     /// Its unfinished requests.
     pub(crate) work: SessionWork,
     /// In the shard server's list of connections with held operations.
@@ -37,7 +37,7 @@ impl Session {
             paused: false,
             attended: false,
             unsent: 0,
-            interval: 0,
+            activity: Activity::default(),
             work: SessionWork::new(budget),
             is_holding: false,
             refusal_streak: Streak::default(),

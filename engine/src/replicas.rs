@@ -6,17 +6,17 @@
 //! a partition increments its generation and clears `seen`.
 //!
 //! On the write path, called by the log's sink: marking a dot in order changes one cache line
-//! (`last_dots.rs`) and allocates nothing. The copy in a sealed memtable shares every set until it
-//! is next modified.
+//! (`last_dots.rs`) and allocates nothing. The copy in a sealed memtable (`sealed.rs`) shares every
+//! set until it is next modified.
 
 mod last_dots;
+mod sealed;
 
 use std::cell::{Ref, RefCell};
-use std::collections::BTreeMap;
-use std::ops::Range;
 use std::rc::Rc;
 
 use last_dots::{LastDots, LastDotsTable};
+pub(crate) use sealed::SealedReplicas;
 
 use crate::log::{Control, ReplayItem};
 use crate::model::causality::KeyState;
@@ -24,14 +24,13 @@ use crate::model::seen::SeenSet;
 use crate::model::token::PARTITION_BITS_MAX;
 use crate::model::{Dot, Kind, OriginId, PartitionId, RecordRef, Timestamp, Token};
 use crate::prefetch;
-use crate::tables::metadata::EditMetadata;
 use crate::tables::{Layout, Replica};
 
 /// The generation of a partition that was never dropped.
 pub(crate) const FIRST_INCARNATION: u32 = 1;
 
-/// The state of all partitions. Clones are cheap: they share the sets.
-#[derive(Clone, Debug)]
+/// The state of all partitions.
+#[derive(Debug)]
 pub(crate) struct Replicas {
     /// Partition bits after `splits` splits.
     bits: u32,
@@ -41,7 +40,7 @@ pub(crate) struct Replicas {
     last_dots: LastDotsTable,
     /// Whether any partition has another generation than the first.
     has_dropped: bool,
-    /// Shared by all partitions without writes since [`Replicas::void`].
+    /// Shared by the partitions without writes.
     untouched: Rc<SeenSet>,
 }
 
@@ -49,8 +48,9 @@ impl Replicas {
     /// The state in the manifest, for a ring that was created with `2^founding_bits` partitions.
     /// Partitions that the ring does not have are skipped.
     pub(crate) fn new(founding_bits: u32, layout: &Layout) -> Replicas {
-        let bits = (founding_bits + layout.splits).min(PARTITION_BITS_MAX);
-        let mut entries = vec![Replica::default(); 1 << bits];
+        let (bits, blank) = (stored_bits(founding_bits, layout), Replica::default());
+        let untouched = Rc::clone(&blank.seen);
+        let mut entries = vec![blank; 1 << bits];
         for (partition, replica) in &*layout.replicas {
             if let Some(entry) = entries.get_mut(partition.0 as usize) {
                 *entry = replica.clone();
@@ -62,7 +62,7 @@ impl Replicas {
             has_dropped: entries.iter().any(|entry| entry.incarnation != FIRST_INCARNATION),
             entries: entries.into_iter().map(RefCell::new).collect(),
             last_dots: LastDotsTable::new(bits),
-            untouched: Rc::default(),
+            untouched,
         }
     }
 
@@ -116,10 +116,16 @@ impl Replicas {
     /// The generation of the token's partition.
     #[inline]
     pub(crate) fn incarnation(&self, token: Token) -> u32 {
+        self.incarnation_of(self.partition(token))
+    }
+
+    /// The generation of a partition of the ring. Unlike [`Replicas::of`], it does not update the partition's set.
+    #[inline]
+    pub(crate) fn incarnation_of(&self, partition: PartitionId) -> u32 {
         if !self.has_dropped {
             return FIRST_INCARNATION;
         }
-        self.entries[self.partition(token).0 as usize].borrow().incarnation
+        self.entries[partition.0 as usize].borrow().incarnation
     }
 
     /// Whether the record belongs to the current generation of its partition.
@@ -257,42 +263,11 @@ impl Replicas {
             }
         }
     }
+}
 
-    /// Adds the differences between `layout`, the state in the manifest, and this state to an edit.
-    pub(crate) fn note_in(&self, metadata: &mut EditMetadata, layout: &Layout) {
-        self.note_part_in(metadata, layout, 0..1 << self.bits);
-    }
-
-    /// The same for the partitions with these numbers.
-    pub(crate) fn note_part_in(
-        &self,
-        metadata: &mut EditMetadata,
-        layout: &Layout,
-        part: Range<u32>,
-    ) {
-        metadata.splits = self.splits;
-        // The first edit after a split contains all partitions, because the manifest discards the
-        // old ones.
-        let is_same_ring = layout.splits == self.splits;
-        metadata.replicas.extend(self.changes(is_same_ring.then_some(&*layout.replicas), part));
-    }
-
-    fn changes(
-        &self,
-        known: Option<&BTreeMap<PartitionId, Replica>>,
-        part: Range<u32>,
-    ) -> Vec<(PartitionId, Replica)> {
-        let nothing = Replica::default();
-        let is_changed = |(partition, entry): &(PartitionId, Ref<'_, Replica>)| {
-            let before = known.and_then(|known| known.get(partition)).unwrap_or(&nothing);
-            let is_same = Rc::ptr_eq(&entry.seen, &before.seen)
-                || (Rc::ptr_eq(&entry.seen, &self.untouched) && before.seen.is_empty())
-                || entry.seen == before.seen;
-            entry.incarnation != before.incarnation || !is_same
-        };
-        let changed = part.map(PartitionId).map(|it| (it, self.of(it))).filter(is_changed);
-        changed.map(|(partition, entry)| (partition, Replica::clone(&entry))).collect()
-    }
+/// The partition bits of the state in a manifest, for a ring that was created with `2^founding_bits` partitions.
+pub(crate) fn stored_bits(founding_bits: u32, layout: &Layout) -> u32 {
+    (founding_bits + layout.splits).min(PARTITION_BITS_MAX)
 }
 
 /// Whether an item changes the visible state of a shard; a ceiling or a close does not.

@@ -14,7 +14,7 @@ use crate::disk::Disk;
 use crate::error::Result;
 use crate::log::Lsn;
 use crate::model::RecordRef;
-use crate::replicas::Replicas;
+use crate::replicas::SealedReplicas;
 use crate::runtime::Runtime;
 use crate::sstable::{Table, TableOptions};
 use crate::steps::{POINTER_BYTES, Steps};
@@ -39,7 +39,7 @@ pub struct FlushOptions {
     /// All records up to this LSN are in this memtable or in tables.
     pub released: Lsn,
     /// State of the partitions when the memtable was sealed.
-    pub(crate) replicas: Replicas,
+    pub(crate) replicas: Rc<SealedReplicas>,
 }
 
 /// A flush that has not been committed.
@@ -49,7 +49,7 @@ pub struct Flushed<D: Disk> {
     /// Adds the tables, and records how far the log may be released.
     pub edit: TableSetEdit,
     /// State of the partitions when the memtable was sealed.
-    replicas: Replicas,
+    replicas: Rc<SealedReplicas>,
     /// Bytes written.
     pub bytes: u64,
     /// Duration in nanoseconds.
@@ -63,13 +63,13 @@ impl<D: Disk> Flushed<D> {
     /// As [`Tables::commit`]: nothing is visible; flush again.
     pub async fn commit(self, tables: &Tables<D>, logged: Lsn) -> Result<()> {
         let Flushed { opened, mut edit, replicas, .. } = self;
-        let (count, mut steps) = (1 << replicas.bits(), Steps::default());
+        let (count, mut steps) = (replicas.partition_count(), Steps::default());
         let complete = async |layout: &Layout| {
             for first in (0..count).step_by(PARTITIONS_AT_ONCE as usize) {
                 let (part, before) =
                     (first..count.min(first + PARTITIONS_AT_ONCE), edit.facts.replicas.len());
                 let compared = part.len() * UNCHANGED_BYTES;
-                replicas.note_part_in(&mut edit.facts, layout, part);
+                replicas.note_in(&mut edit.facts, layout, part);
                 steps
                     .advance(compared + (edit.facts.replicas.len() - before) * POINTER_BYTES)
                     .await;

@@ -57,11 +57,17 @@ impl LastDots {
 
     /// Adds the line's dots to the partition's set.
     pub(super) fn write_to(&self, set: &mut SeenSet) {
+        self.copy_to(set);
+        self.is_ahead.set(false);
+    }
+
+    /// Adds the line's dots to a copy of the partition's set.
+    #[inline]
+    pub(super) fn copy_to(&self, set: &mut SeenSet) {
         for slot in (0..ORIGINS).filter(|slot| self.sequences[*slot] != 0) {
             let last = Dot { origin: self.origins[slot], sequence: self.sequences[slot] };
             set.extend_last_run(last, self.stamps[slot]);
         }
-        self.is_ahead.set(false);
     }
 
     /// Loads an origin from the set, in place of the one that has not written for longest.

@@ -2,12 +2,22 @@
 
 use super::*;
 use crate::model::rng::Rng;
+use crate::tables::metadata::EditMetadata;
 
 const BITS: u32 = 1;
 
 fn assert_same(replicas: &Replicas, model: &[SeenSet], seed: u64) {
     for (partition, set) in replicas.partitions().zip(model) {
         assert_eq!(*replicas.of(partition).seen, *set, "seed {seed}");
+    }
+}
+
+fn assert_sealed(sealed: &SealedReplicas, model: &[SeenSet], seed: u64) {
+    // A flush that is retried reads the state again.
+    for first in [0, 1, 0] {
+        let states = sealed.states(first..sealed.partition_count());
+        let sets: Vec<SeenSet> = states.map(|(_, it)| SeenSet::clone(&it.seen)).collect();
+        assert_eq!(sets, model[first as usize..], "seed {seed}");
     }
 }
 
@@ -18,7 +28,7 @@ fn sets_contain_exactly_the_marked_dots_whenever_they_are_read() {
         let mut below = |end: u32| u32::try_from(rng.next_u64() % u64::from(end)).unwrap();
         let mut replicas = Replicas::new(BITS, &Layout::default());
         let mut model = vec![SeenSet::new(); 1 << BITS];
-        let mut sealed = (replicas.clone(), model.clone());
+        let mut sealed = (replicas.seal(), model.clone());
         // With more than three origins, they replace each other in a line.
         let origins = 1 + below(5);
         for step in 1..1000 {
@@ -54,8 +64,8 @@ fn sets_contain_exactly_the_marked_dots_whenever_they_are_read() {
                     model[partition.0 as usize].union(&adopted);
                 }
                 10..14 => {
-                    assert_same(&sealed.0, &sealed.1, seed);
-                    sealed = (replicas.clone(), model.clone());
+                    assert_sealed(&sealed.0, &sealed.1, seed);
+                    sealed = (replicas.seal(), model.clone());
                 }
                 14..18 => assert_same(&replicas, &model, seed),
                 _ => {
@@ -78,7 +88,23 @@ fn dots_in_order_do_not_copy_a_shared_set() {
         assert!(!replicas.has_seen(Token::MIN, dot(origin, 8)));
         replicas.see(PartitionId(0), dot(origin, 8), Timestamp(2));
     }
+    assert_eq!(replicas.incarnation_of(PartitionId(0)), FIRST_INCARNATION);
     assert!(Rc::ptr_eq(&announced, &replicas.entries[0].borrow().seen));
     assert_eq!(replicas.of(PartitionId(0)).seen.last(OriginId(3)), 8);
     assert_eq!(announced.last(OriginId(3)), 7);
+}
+
+#[test]
+fn seal_copies_only_partitions_that_were_written_or_dropped() {
+    let (layout, origin) = (Layout::default(), OriginId(1));
+    let mut replicas = Replicas::new(6, &layout);
+    replicas.void(origin, 5, Timestamp(1));
+    replicas.see(PartitionId(3), Dot { origin, sequence: 6 }, Timestamp(2));
+    replicas.control(&Control::DropPartition { partition: PartitionId(9), incarnation: 1 });
+    let owners = Rc::strong_count(&replicas.untouched);
+    let (sealed, mut metadata) = (replicas.seal(), EditMetadata::default());
+    assert_eq!(Rc::strong_count(&replicas.untouched), owners + 1);
+    sealed.note_in(&mut metadata, &layout, 0..sealed.partition_count());
+    let stored = [3, 9].map(PartitionId).map(|it| (it, replicas.of(it).clone()));
+    assert_eq!(metadata.replicas, stored);
 }

@@ -173,7 +173,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             table_size: state.options.compaction.table_size,
             order: state.tables.next_order(),
             released: sealed.last,
-            replicas: sealed.replicas.clone(),
+            replicas: Rc::clone(&sealed.replicas),
         };
         let retention = &*state.keep;
         let records = sealed.memtable.sorted();
@@ -199,6 +199,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         if let Ok(mut sealed) = Rc::try_unwrap(sealed) {
             while sealed.memtable.dismantle() {
                 state.runtime.yield_now().await;
+            }
+            if let Some(replicas) = Rc::into_inner(sealed.replicas) {
+                replicas.discard().await;
             }
         }
         Ok(())

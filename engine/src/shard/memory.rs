@@ -16,7 +16,7 @@ use super::touched::Touched;
 use crate::log::{Control, Lsn, ReplayItem};
 use crate::memtable::{Memtable, RecentSlots};
 use crate::model::{NamespaceId, RecordRef, Timestamp, Token};
-use crate::replicas::{Replicas, is_shown};
+use crate::replicas::{Replicas, SealedReplicas, is_shown};
 
 /// A full memtable that waits to be flushed.
 pub(crate) struct Sealed {
@@ -25,7 +25,7 @@ pub(crate) struct Sealed {
     /// All records up to here are in this memtable or in older ones.
     pub(crate) last: Lsn,
     /// The state of the partitions when it was sealed.
-    pub(crate) replicas: Replicas,
+    pub(crate) replicas: Rc<SealedReplicas>,
 }
 
 /// The active memtable and the sealed ones.
@@ -127,7 +127,7 @@ impl Memory {
     pub(crate) fn follow_incarnation(&mut self, record: &RecordRef<'_>) {
         let partition = self.replicas.partition(record.token);
         if let Some(incarnation) = record.incarnation.checked_sub(1)
-            && incarnation >= self.replicas.of(partition).incarnation
+            && incarnation >= self.replicas.incarnation_of(partition)
         {
             let bits = self.replicas.bits();
             self.replicas.control(&Control::DropPartition { partition, incarnation });
@@ -146,7 +146,7 @@ impl Memory {
         self.sealed_max = self.sealed_max.max(memtable.max_timestamp());
         self.sealed_last = self.last;
         self.sealed_bytes += memtable.bytes();
-        let (last, replicas) = (self.last, self.replicas.clone());
+        let (last, replicas) = (self.last, Rc::new(self.replicas.seal()));
         self.sealed.push_back(Rc::new(Sealed { memtable, last, replicas }));
         self.changed.notify();
     }

@@ -632,7 +632,7 @@ impl<D: Disk, R: Runtime> Spill<D, R> {
             table_size: self.options.compaction.table_size,
             order: self.tables.next_order(),
             released: sealed.last,
-            replicas: sealed.replicas.clone(),
+            replicas: Rc::clone(&sealed.replicas),
         };
         let (tables, runtime) = (self.tables.clone(), self.runtime.clone());
         let (memory, spilled) = (Rc::clone(&self.memory), Rc::clone(&self.spilled));
@@ -693,17 +693,18 @@ impl<D: Disk, R: Runtime> Spill<D, R> {
         let Control::Ceiling { timestamp: max_timestamp, .. } = ceiling else {
             unreachable!("nothing else is a ceiling")
         };
-        let replicas = self.memory.borrow().replicas().clone();
+        let replicas = self.memory.borrow().replicas().seal();
+        let written = written_ranges(self.memory.borrow().replicas());
         let edit = |layout: &Layout| {
             let has_others = self.options.replicated && !self.options.alone;
             let lost = has_others.then(|| {
                 let earlier = layout.lost.iter().filter(|lost| lost.table != LOG).copied();
                 let lose = |range| Lost { table: LOG, range, max_timestamp };
-                earlier.chain(written_ranges(&replicas).into_iter().map(lose)).collect()
+                earlier.chain(written.into_iter().map(lose)).collect()
             });
             let mut metadata =
                 EditMetadata { logged: log.durable(), lost, ..EditMetadata::default() };
-            replicas.note_in(&mut metadata, layout);
+            replicas.note_in(&mut metadata, layout, 0..replicas.partition_count());
             TableSetEdit { added, released: Some(last), facts: metadata, ..TableSetEdit::default() }
         };
         self.tables.commit(opened, edit).await?;

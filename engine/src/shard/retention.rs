@@ -201,7 +201,7 @@ impl Retention for RetentionRules {
         if run.partition >= 1 << partition_bits {
             return 0;
         }
-        let is_dropped = |part: &PartitionId| run.incarnation_max < replicas.of(*part).incarnation;
+        let is_dropped = |part: &PartitionId| run.incarnation_max < replicas.incarnation_of(*part);
         match run.partition().parts(splits).filter(is_dropped).count() as u64 {
             all if all == 1 << splits => run.raw_bytes,
             some => (run.raw_bytes >> splits) * some,

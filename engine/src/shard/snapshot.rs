@@ -6,11 +6,12 @@
 
 use std::path::Path;
 
-use super::{Replicas, Shard};
+use super::{FIRST_INCARNATION, Shard};
 use crate::disk::Disk;
 use crate::identity::Identity;
 use crate::log::{CommitLog, Control, Lsn, ReplayEnd, ReplayItem};
 use crate::options::{Durability, LogOptions};
+use crate::replicas::stored_bits;
 use crate::runtime::Runtime;
 use crate::tables::Layout;
 use crate::{Error, Result};
@@ -38,15 +39,18 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// Flushes and compactions discard the records of a dropped partition before the manifest
     /// records the drop. Without it, the snapshot would claim to have seen writes that it lacks.
     fn log_drops_since(&self, layout: &Layout, log: &CommitLog<D, R>) -> Result<()> {
-        let stored = Replicas::new(self.state.identity.partition_bits, layout);
+        let bits = stored_bits(self.state.identity.partition_bits, layout);
         let memory = self.state.memory.borrow();
         let current = memory.replicas();
-        for _ in stored.bits()..current.bits() {
+        for _ in bits..current.bits() {
             log.append_control(Control::Split)?;
         }
         for partition in current.partitions() {
-            let incarnation = current.of(partition).incarnation - 1;
-            if incarnation >= stored.of_part(partition, current.bits()).incarnation {
+            let incarnation = current.incarnation_of(partition) - 1;
+            let stored = || layout.replicas.get(&partition.whole(current.bits() - bits));
+            if incarnation >= FIRST_INCARNATION
+                && stored().is_none_or(|stored| incarnation >= stored.incarnation)
+            {
                 log.append_control(Control::DropPartition { partition, incarnation })?;
             }
         }

@@ -133,7 +133,9 @@ impl World {
             table_size: 24 << 10,
             order: tables.next_order(),
             released: Lsn(self.stamp),
-            replicas: crate::shard::Replicas::new(4, &crate::tables::Layout::default()),
+            replicas: crate::shard::Replicas::new(4, &crate::tables::Layout::default())
+                .seal()
+                .into(),
         };
         let iter = records.iter().map(Record::as_ref);
         let runtime = self.executor.runtime();

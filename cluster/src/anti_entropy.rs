@@ -314,6 +314,8 @@ pub struct Tracking {
     known: Vec<Cell<Known>>,
     /// For the same partitions, whether this node is among their `holders`: each write needs it.
     is_held: Vec<bool>,
+    /// No partition from this position on has `holders`. With one placement group in use, that is seven in eight.
+    used_end: usize,
     peers: BTreeMap<PeerShard, Peer>,
     /// The last version assigned.
     version: u128,
@@ -370,6 +372,7 @@ impl Tracking {
             locals: Vec::new(),
             known: Vec::new(),
             is_held: Vec::new(),
+            used_end: 0,
             peers: BTreeMap::new(),
             version: announce::first_version(boot_epoch),
             round_header: None,
@@ -441,8 +444,10 @@ impl Tracking {
         for peer in peers {
             self.peers.entry(peer).or_default();
         }
+        let last = holders.iter().rev().find_map(|(it, _)| self.index_of(*it));
+        let end = self.used_end.max(last.map_or(0, |at| at + 1));
         let mut holders = holders.into_iter().peekable();
-        for partition in self.partitions() {
+        for partition in self.partitions().take(end) {
             let them = holders.next_if(|(it, _)| *it == partition).map(|(_, them)| them);
             self.set_holders(partition, them.unwrap_or_default());
         }
@@ -475,6 +480,7 @@ impl Tracking {
         if local.holders.is_empty() && holders.is_empty() {
             return;
         }
+        self.used_end = self.used_end.max(at + 1);
         let is_holder = holders.contains(&own);
         let was_holder = std::mem::replace(&mut self.is_held[at], is_holder);
         if was_holder != is_holder {
@@ -575,7 +581,8 @@ impl Tracking {
     /// Partitions of which this node is a fallback replica: it has records of them, is no replica, and there
     /// are some.
     pub fn hosted(&self, replica: &impl Replica) -> impl Iterator<Item = PartitionId> {
-        self.partitions().filter(|partition| self.is_hosted(*partition, replica))
+        let used = self.partitions().take(self.used_end);
+        used.filter(|partition| self.is_hosted(*partition, replica))
     }
 
     /// Whether this node is a fallback replica of the partition and has records of it.

@@ -442,7 +442,7 @@ impl Topology {
     #[must_use]
     pub fn is_same_on(&self, partition: PartitionId, one: u8, other: u8) -> bool {
         let (one, other) = (self.replicas_on(partition, one), self.replicas_on(partition, other));
-        one == other || sorted(one) == sorted(other)
+        one.len() == other.len() && one.iter().all(|node| other.contains(node))
     }
 
     /// Every replica of the partition, by id: hints may be dropped only when all of them have the data. A new
@@ -457,12 +457,13 @@ impl Topology {
             // force-removed ones.
             return old;
         }
-        let mut holders = sorted(self.replicas_on(partition, placement.at));
-        if placement.stage != Stage::Settled {
-            holders.extend(self.replicas_on(partition, placement.to));
-            holders.sort_unstable();
-            holders.dedup();
+        let old = self.replicas_on(partition, placement.at);
+        if placement.stage == Stage::Settled {
+            return sorted(old);
         }
+        let mut holders = [old, self.replicas_on(partition, placement.to)].concat();
+        holders.sort_unstable();
+        holders.dedup();
         holders
     }
 
@@ -515,11 +516,14 @@ impl Topology {
         if placement.stage == Stage::Settled {
             return None;
         }
-        let mut old = sorted(self.replicas_on(partition, placement.at));
+        let old = self.replicas_on(partition, placement.at);
         let is_new = !old.contains(&self.own)
             && self.replicas_on(partition, placement.to).contains(&self.own);
-        old.retain(|node| !self.replaced.contains(node));
-        is_new.then_some(old)
+        is_new.then(|| {
+            let mut old = sorted(old);
+            old.retain(|node| !self.replaced.contains(node));
+            old
+        })
     }
 
     /// The replicas on both layouts of a move that reduces the number of replicas, in total or in a data centre.
@@ -536,8 +540,12 @@ impl Topology {
         let dc = |node: NodeId| self.node(node).map(|node| &node.dc);
         let reduces_its_dc = |released: &NodeId| {
             let its_dc = dc(*released);
-            let count = |nodes: &[NodeId]| nodes.iter().filter(|it| dc(**it) == its_dc).count();
-            count(new) < count(old)
+            // Replicas on both layouts would count on both sides, and comparing names is slow.
+            let count = |nodes: &[NodeId], others: &[NodeId]| {
+                let only_here = nodes.iter().filter(|it| !others.contains(it));
+                only_here.filter(|it| *it == released || dc(**it) == its_dc).count()
+            };
+            count(new, old) < count(old, new)
         };
         if !old.iter().filter(|node| !new.contains(node)).any(reduces_its_dc) {
             return Vec::new();

@@ -30,19 +30,26 @@ pub(super) struct PartitionMap {
     pub(super) is_whole: bool,
 }
 
-/// Builds the map from what this node knows.
+/// Builds the map from what this node knows. It reuses the memory of the `previous` runs, unless they are shared.
 pub(super) fn partition_map(
     topology: &Topology,
     own: NodeId,
     partitioning: Partitioning,
     clients: &BTreeMap<NodeId, ClientEndpoint>,
+    mut previous: Arc<[Run]>,
 ) -> PartitionMap {
-    let (mut runs, mut is_whole): (Vec<Run>, bool) = (Vec::new(), true);
+    let (mut runs, mut is_whole): (Vec<Run>, bool) = (Vec::with_capacity(previous.len()), true);
+    let spare = Arc::get_mut(&mut previous).unwrap_or_default().iter_mut();
+    let mut spare = spare.map(|run| std::mem::take(&mut run.replicas));
     let members = topology.nodes().iter().map(|node| node.id);
     let far: Vec<NodeId> = members.filter(|node| !topology.is_near(*node)).collect();
     let mut add = |length, replicas: &[Replica]| match runs.last_mut() {
         Some(run) if run.replicas == replicas => run.length += length,
-        _ => runs.push(Run { length, replicas: replicas.to_vec() }),
+        _ => {
+            let mut reused = spare.next().unwrap_or_default();
+            replicas.clone_into(&mut reused);
+            runs.push(Run { length, replicas: reused });
+        }
     };
     // All shards do this after each step of a move, while requests wait: nothing is allocated for each of the
     // partitions, as there are many, most of them in placement groups without a namespace.
@@ -123,7 +130,7 @@ mod tests {
         let partitioning = Partitioning { bits: 4, splits: 0 };
         let topology = Topology::new(NodeId(1), 4, vec![info(1)], [3]).unwrap();
         let PartitionMap { runs, nodes, is_whole } =
-            partition_map(&topology, NodeId(1), partitioning, &clients);
+            partition_map(&topology, NodeId(1), partitioning, &clients, Arc::default());
         assert!(is_whole);
         assert_eq!(
             runs.iter().map(|run| (run.length, run.replicas[0].shard)).collect::<Vec<_>>(),
@@ -133,13 +140,38 @@ mod tests {
     }
 
     #[test]
+    fn map_reuses_previous_runs_unless_they_are_shared() {
+        let identity =
+            |id| (NodeId(id), ClientEndpoint { address: format!("c:{id}"), shard_count: 2 });
+        let (clients, partitioning) =
+            ((1..=3).map(identity).collect(), Partitioning { bits: 7, splits: 0 });
+        let runs = |count, previous| {
+            let topology =
+                Topology::new(NodeId(1), 7, (1..=count).map(info).collect(), [2]).unwrap();
+            partition_map(&topology, NodeId(1), partitioning, &clients, previous).runs
+        };
+        let (expected, previous) = (runs(3, Arc::default()), runs(2, Arc::default()));
+        assert_eq!(runs(3, Arc::clone(&previous)), expected);
+        assert_eq!(previous, runs(2, Arc::default()));
+        let memory = previous[0].replicas.as_ptr();
+        let next = runs(3, previous);
+        assert_eq!((next[0].replicas.as_ptr(), &next), (memory, &expected));
+    }
+
+    #[test]
     fn map_is_complete_when_all_replicas_are_known_members() {
         let topology = Topology::new(NodeId(1), 4, vec![info(1), info(2)], [2]).unwrap();
         let identity =
             |id| (NodeId(id), ClientEndpoint { address: format!("c:{id}"), shard_count: 2 });
         let map = |known: &[u32]| {
             let clients = known.iter().map(|id| identity(*id)).collect();
-            partition_map(&topology, NodeId(1), Partitioning { bits: 4, splits: 0 }, &clients)
+            partition_map(
+                &topology,
+                NodeId(1),
+                Partitioning { bits: 4, splits: 0 },
+                &clients,
+                Arc::default(),
+            )
         };
         assert!(!map(&[1]).is_whole);
         let map = map(&[1, 2, 9]);

@@ -485,6 +485,12 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         welcome.partition_bits = u8::try_from(self.cx.map.partition_bits()).expect("at most 19");
     }
 
+    /// Removes the runs of that map, so that their memory can be reused. [`Self::set_map`] must follow at once.
+    #[doc(hidden)]
+    pub fn take_map_runs(&mut self) -> Arc<[Run]> {
+        std::mem::take(&mut Rc::make_mut(&mut self.cx.server_info).welcome.runs)
+    }
+
     /// Which shard serves which partition.
     #[must_use]
     pub fn map(&self) -> ShardMap {

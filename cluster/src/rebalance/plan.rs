@@ -203,11 +203,14 @@ impl Planner<'_> {
         for ((partition, place), next) in
             partitions.zip(self.map.places.iter().copied()).zip(&mut next.places)
         {
-            let catching_up = self.catching_up(partition, place);
+            let catching_up = match place.stage {
+                Stage::Settled if place.at == last => continue,
+                Stage::Settled | Stage::New => Vec::new(),
+                Stage::Prepared | Stage::Both => self.catching_up(partition, place),
+            };
             let (moving, candidates) =
                 &mut queues[usize::from(self.relieves_full_disk(partition, place))];
             match place.stage {
-                Stage::Settled if place.at == last => {}
                 Stage::Settled => {
                     let to = PartitionPlacement { to: last, ..place };
                     if self.topology.is_same_on(partition, place.at, last) {

@@ -383,8 +383,9 @@ impl Served {
     fn publish_map(&mut self) {
         let Some(identity) = self.node.identity() else { return };
         let (own, partitioning) = (NodeId(identity.node.0), self.server.map().partitioning());
-        let clients = self.node.clients();
-        let client_map = map::partition_map(self.server.topology(), own, partitioning, &clients);
+        let (clients, previous) = (self.node.clients(), self.server.take_map_runs());
+        let client_map =
+            map::partition_map(self.server.topology(), own, partitioning, &clients, previous);
         let version = if client_map.is_whole { self.schema.epoch() } else { 0 };
         self.server.set_map(version, client_map.runs, client_map.nodes);
     }

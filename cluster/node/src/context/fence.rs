@@ -65,15 +65,14 @@ impl Fence {
     pub(crate) fn follow(&mut self, topology: &Topology, before: u32) {
         debug_assert!(before <= topology.generation(), "topology generations never decrease");
         let is_next = before + 1 == topology.generation();
-        let known = std::mem::take(&mut self.coming);
-        for partition in topology.partitions() {
-            let is_written = matches!(topology.stage(partition), Stage::Both | Stage::New);
-            if is_written && topology.moves_here_from(partition).is_some() {
-                // If a generation was skipped, the partition may have been in another state meanwhile.
-                let since = known.get(&partition).copied().filter(|_| is_next);
-                self.coming.insert(partition, since.unwrap_or(topology.generation()));
-            }
-        }
+        let is_coming = |partition: &PartitionId| {
+            matches!(topology.stage(*partition), Stage::Both | Stage::New)
+                && topology.moves_here_from(*partition).is_some()
+        };
+        // If a generation was skipped, the partition may have been in another state meanwhile.
+        let since = |partition| self.written_since(partition).filter(|_| is_next);
+        let coming = topology.partitions().filter(is_coming);
+        self.coming = coming.map(|it| (it, since(it).unwrap_or(topology.generation()))).collect();
     }
 }
 

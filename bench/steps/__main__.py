@@ -25,7 +25,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--dir", type=Path, help="directory for the data, on a disk (default: TMPDIR)")
     parser.add_argument("--base-port", type=int, help="first of 12 consecutive ports (default: free ones)")
     parser.add_argument("--scale", type=int, default=1, help="multiplies keys, memtables and tables (default: 1)")
-    parser.add_argument("--seconds", type=int, default=10, help="length of each overwrite phase (default: 10)")
+    parser.add_argument("--seconds", type=int, default=10, help="length of the overwrites and repair (default: 10)")
     arguments = parser.parse_args()
     if arguments.scale < 1 or arguments.seconds < 1:
         parser.error("--scale and --seconds must be at least 1")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from launcher import output_of, wait_until
+from launcher import output_of
 
 from steps.cluster import LARGE_KEYS, Cluster
 
@@ -25,19 +25,17 @@ def prepare(cluster: Cluster, seconds: int) -> list[tuple[str, Callable[[], obje
         ("reads only", lambda: time.sleep(IDLE_SECONDS)),
         ("overwrites of 100 B", lambda: output_of(*small)),
         ("overwrites of 16 KiB", lambda: output_of(*large)),
-        ("repair with scrub", lambda: repair(cluster)),
         ("full backup", lambda: cluster.run("backup", cluster.directory / "backup", "--rate", "100MiB")),
         ("join", lambda: join(cluster)),
+        # This phase is the last, because the repair continues after it.
+        ("repair with scrub", lambda: repair(cluster, seconds)),
     ]
 
 
-def repair(cluster: Cluster) -> None:
-    def has_ended() -> bool:
-        metrics = cluster.nodes[0].metrics()
-        return metrics["scrub_demanded"] == 0 and metrics["repair_checked"] == metrics["repair_pairs"]
-
+def repair(cluster: Cluster, seconds: int) -> None:
+    """Observes the beginning of a repair. Polling for its end would add a census of all partitions to the steps."""
     cluster.run("repair", "--scrub")
-    wait_until("the repair has ended", has_ended)
+    time.sleep(seconds)
 
 
 def join(cluster: Cluster) -> None:

@@ -8,7 +8,9 @@ use std::rc::Rc;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::{BoundContext, Context as Causality, KeyState};
 use annulus_engine::model::context::BadContext;
-use annulus_engine::model::{Instant, NamespaceId, Pieces, Timestamp, Token, Value};
+use annulus_engine::model::{
+    Instant, Kind, NamespaceId, Pieces, RecordRef, Timestamp, Token, Value,
+};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Condition, Merge, Mutation, Outcome, Probe, Shard};
 use annulus_net::wire::fields::{self, OperationFlags, Ttl};
@@ -456,6 +458,22 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         let answer = Answer::Failure(failure);
         self.count_failure(&answer);
         target.answer(&answer);
+    }
+}
+
+/// The record of a write that needed no read.
+#[inline]
+pub(crate) fn record_of<'a>(mutation: &Mutation<'a>, applied: &Applied) -> RecordRef<'a> {
+    RecordRef {
+        token: mutation.token,
+        namespace: mutation.namespace,
+        incarnation: 0,
+        kind: if mutation.value.is_some() { Kind::Put } else { Kind::Delete },
+        dot: applied.dot,
+        timestamp: applied.timestamp,
+        expiry_ms: mutation.expiry_ms,
+        key: mutation.key,
+        value: mutation.value.unwrap_or_default(),
     }
 }
 

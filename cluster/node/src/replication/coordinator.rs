@@ -6,13 +6,12 @@
 //! ```
 //! This file has what both begin with; `write.rs` and `read.rs` the rest of each, `operations.rs` carries out
 //! the coordinator's decisions. A request that finds no room waits in `queue.rs`. Similar requests of one loop
-//! iteration share a plan and its messages (`batches.rs`).
+//! iteration share a plan and its messages (`operations/batches.rs`).
 //!
 //! Invariant: the coordinator's decisions are carried out at the end of the loop iteration, never in the
 //! middle of a request, so that replies find their connection. A write that was refused as not started was
 //! neither appended here nor sent to another node.
 
-mod batches;
 mod current;
 pub(crate) mod forward;
 mod lanes;

@@ -4,6 +4,8 @@
 //! Invariant: called at the end of a loop iteration. A replica that cannot be sent an envelope counts as
 //! failed at once.
 
+mod batches;
+
 use annulus_cluster::coordinator::{
     Acks, Action, Coordinator, Failure as Lack, Finished, Health, Moment, OpId, Outcome as Ended,
 };
@@ -19,6 +21,8 @@ use annulus_net::wire::response::{Failure, ReadInfo, WriteInfo};
 use annulus_net::wire::status::Status;
 use smallvec::SmallVec;
 
+pub(super) use self::batches::WriteFollowers;
+use self::batches::{Batches, ReadFollowers};
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::links::Lane;
@@ -26,7 +30,6 @@ use crate::context::reply::{ReadKey, with_read_answer};
 use crate::context::trace::{Subject, Trace};
 use crate::context::writes::WriteSample;
 use crate::context::{Context, Network};
-use crate::replication::coordinator::batches::{Batches, ReadFollowers, WriteFollowers};
 use crate::replication::coordinator::forward::{Forwards, micros_until};
 use crate::replication::coordinator::lanes::Lanes;
 use crate::replication::coordinator::relay::RelayedWrites;

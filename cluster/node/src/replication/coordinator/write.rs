@@ -19,16 +19,17 @@ use annulus_net::wire::status::Status;
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::{Done, OwnWrite};
-use crate::context::local::{Appended, OwnedMutation};
+use crate::context::local::{Appended, OwnedMutation, record_of};
 use crate::context::reply::{Target, WriteError, context_after_write, sign};
 use crate::context::timing::Label;
 use crate::context::trace::{Step, Subject, Trace};
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, TASKS_MAX};
 use crate::metrics::Stage;
-use crate::replication::coordinator::batches::WriteFollowers;
 use crate::replication::coordinator::forward::micros_until;
-use crate::replication::coordinator::operations::{Operation, OperationKind, Operations};
+use crate::replication::coordinator::operations::{
+    Operation, OperationKind, Operations, WriteFollowers,
+};
 use crate::replication::coordinator::{NoRoom, Quorums};
 use crate::replication::hints::QuotaFull;
 use crate::replication::ids::WriteId;
@@ -53,22 +54,6 @@ struct LoggedWrite {
     context: Vec<u8>,
     sample: WriteSample,
     trace: Option<Box<Trace>>,
-}
-
-/// The record of a write that needed no read.
-#[inline]
-pub(super) fn record_of<'a>(mutation: &Mutation<'a>, applied: &Applied) -> RecordRef<'a> {
-    RecordRef {
-        token: mutation.token,
-        namespace: mutation.namespace,
-        incarnation: 0,
-        kind: if mutation.value.is_some() { Kind::Put } else { Kind::Delete },
-        dot: applied.dot,
-        timestamp: applied.timestamp,
-        expiry_ms: mutation.expiry_ms,
-        key: mutation.key,
-        value: mutation.value.unwrap_or_default(),
-    }
 }
 
 impl Operations {

@@ -25,12 +25,12 @@ use annulus_net::wire::operation::{Delete, Operation as Request, Put};
 use smallvec::SmallVec;
 
 pub(super) use self::reads::ReadFollowers;
-pub(super) use self::writes::WriteFollowers;
-use super::{PlacedRequest, Quorums};
+pub(in crate::replication::coordinator) use self::writes::WriteFollowers;
 use crate::context::Context;
 use crate::context::reply::Target;
 use crate::metadata::namespaces::{Mode, Namespace};
 use crate::replication::Replication;
+use crate::replication::coordinator::{PlacedRequest, Quorums};
 
 /// The format version from which on batches are sent.
 const BATCH_LEVEL: u16 = 4;
@@ -118,7 +118,7 @@ impl<T: Default> Spares<T> {
 impl Batches {
     /// No further request joins the present batches.
     #[inline]
-    pub(super) fn close(&mut self) {
+    pub(in crate::replication::coordinator) fn close(&mut self) {
         self.open.clear();
     }
 
@@ -132,7 +132,7 @@ impl Batches {
 
     /// Lets later requests join the operation that this request has begun, if it is of a kind that allows that.
     #[inline]
-    pub(super) fn open<D: Disk, R: Runtime>(
+    pub(in crate::replication::coordinator) fn open<D: Disk, R: Runtime>(
         &mut self,
         cx: &Context<D, R>,
         op: OpId,
@@ -171,7 +171,7 @@ impl Replication {
     /// Adds a request to an open batch, or refuses it as it would be refused alone. Returns the target if the request
     /// needs an operation of its own.
     #[inline]
-    pub(super) fn join_batch<'r, 's, D: Disk, R: Runtime>(
+    pub(in crate::replication::coordinator) fn join_batch<'r, 's, D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         target: Target<'r, 's>,

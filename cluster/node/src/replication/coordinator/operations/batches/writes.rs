@@ -16,11 +16,10 @@ use super::BYTES_MAX;
 use crate::context::Context;
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Origin, Responder};
-use crate::context::local::{Appended, ResolvedOperation};
+use crate::context::local::{Appended, ResolvedOperation, record_of};
 use crate::context::reply::Target;
 use crate::context::timing::{Follower, Label};
 use crate::replication::coordinator::operations::{OperationKind, Operations};
-use crate::replication::coordinator::write::record_of;
 
 /// Largest key and value of a write in a batch together, in bytes. A larger write gains nothing from a batch.
 const WRITE_SIZE_MAX: usize = BYTES_MAX / 4;

@@ -76,11 +76,13 @@ impl Cluster {
     /// or container it may belong to another process.
     fn is_kept(&self) -> bool {
         let Ok(file) = File::open(self.file(0, "pid")) else { return false };
-        match file.try_lock_shared() {
-            Err(TryLockError::WouldBlock) => true,
-            // The keeper of an older release holds no lock.
-            _ => self.pid(0).is_some_and(|pid| keeper::works(pid, "dev", &self.dir)),
+        if matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) {
+            return true;
         }
+        // A child that is being started shares the file, so closing it may not release the lock.
+        let _ = file.unlock();
+        // The keeper of an older release holds no lock.
+        self.pid(0).is_some_and(|pid| keeper::works(pid, "dev", &self.dir))
     }
 
     /// Makes this process the keeper, while the returned file is open.
@@ -565,7 +567,7 @@ mod tests {
         assert!(!cluster.is_kept());
         let keeper = cluster.become_keeper().expect("nobody keeps it");
         assert!(cluster.is_kept() && cluster.become_keeper().is_err());
-        drop(keeper);
+        keeper.unlock().expect("the lock of this process");
         assert!(!cluster.is_kept());
     }
 

@@ -367,20 +367,29 @@ fn shard_that_has_got_other_replicas_closes_cleanly_and_keeps_its_void() {
 
 #[test]
 fn reopened_shard_that_has_got_other_replicas_does_not_void_a_lost_write() {
-    let mut world = replicated();
-    world.options.alone = true;
-    let shard = world.open();
-    let partition = shard.partition_of(Token::of_key(b"k", 3));
-    shard.note_shared(partition.placement_group(shard.partition_bits()));
-    let wall = world.executor.runtime().wall();
-    let first = shard.apply(&mutation("k", Some(b"1"), 0), wall).expect("taken");
-    world.run(shard.wait_durable(first.lsn)).expect("durable");
-    world.disk.inject(Rule::nth(Op::Write, 1, Fault::NoDescriptor).on(".log"));
-    let lost = shard.apply(&mutation("k", Some(b"2"), 0), wall).expect("taken");
-    assert!(world.run(shard.wait_durable(lost.lsn)).is_err());
-    world.disk.clear_faults();
-    let shard = world.run(shard.reopen()).expect("opens");
-    assert!(shard.has_gap(partition) && !shard.seen(partition).contains(lost.dot));
+    let mut losses = 0;
+    // The disk decides whether the bytes of a failed write survive.
+    for disk_seed in 0..8 {
+        let mut world = World::seeded(disk_seed);
+        world.options.replicated = true;
+        world.options.alone = true;
+        let shard = world.open();
+        let partition = shard.partition_of(Token::of_key(b"k", 3));
+        shard.note_shared(partition.placement_group(shard.partition_bits()));
+        let wall = world.executor.runtime().wall();
+        let first = shard.apply(&mutation("k", Some(b"1"), 0), wall).expect("taken");
+        world.run(shard.wait_durable(first.lsn)).expect("durable");
+        world.disk.inject(Rule::nth(Op::Write, 1, Fault::NoDescriptor).on(".log"));
+        let lost = shard.apply(&mutation("k", Some(b"2"), 0), wall).expect("taken");
+        assert!(world.run(shard.wait_durable(lost.lsn)).is_err());
+        world.disk.clear_faults();
+        let shard = world.run(shard.reopen()).expect("opens");
+        let survived = world.get(&shard, "k").as_deref() == Some(&b"2"[..]);
+        assert!(shard.has_gap(partition));
+        assert_eq!(shard.seen(partition).contains(lost.dot), survived, "seed {disk_seed}");
+        losses += usize::from(!survived);
+    }
+    assert!(losses > 0);
 }
 
 /// Found by seed 3693 of the cluster scenarios. After a crash everything up to the reserved ceiling

@@ -45,6 +45,9 @@ const TRACKED_MAX: usize = 3584;
 /// most [`SWEEP_NANOS`] later.
 const TRACKED_NANOS_MAX: u64 = 120_000_000_000;
 const SWEEP_NANOS: u64 = 10_000_000_000;
+/// These two bound the cost of finding the request that another one has waited for. Other waits count as queueing.
+const EXPLAINED_WAIT_NANOS_MIN: u64 = 5_000_000;
+const EARLIER_CANDIDATES_MAX: usize = 256;
 
 /// The measurements of one shard.
 pub(crate) struct Timings {
@@ -232,6 +235,21 @@ impl Timings {
             if let Some(client) = state.tracked.get_mut(&id) {
                 client.absorb(state.clock, &own);
             }
+        }
+    }
+
+    /// A tracked request no longer waits for an earlier one on its key. If that one has ended in this loop iteration,
+    /// its stages explain the wait.
+    pub(crate) fn release(&self, id: Option<TrackingId>) {
+        let state = &mut *self.state.borrow_mut();
+        let Some(held) = id.and_then(|id| state.tracked.get_mut(&id.0)) else { return };
+        if state.clock.now.nanos_since(held.began) < EXPLAINED_WAIT_NANOS_MIN {
+            return;
+        }
+        let mut candidates = state.finished.iter().rev().take(EARLIER_CANDIDATES_MAX);
+        let label = held.sample.label;
+        if let Some(earlier) = candidates.find(|it| it.nanos > 0 && it.label.has_same_key(&label)) {
+            held.inherit(state.clock, earlier);
         }
     }
 

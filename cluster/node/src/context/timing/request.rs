@@ -92,6 +92,11 @@ impl Label {
         Label::new(name, mutation.namespace, mutation.key)
     }
 
+    pub(super) fn has_same_key(&self, other: &Label) -> bool {
+        self.key_prefix == other.key_prefix
+            && (self.namespace, self.key_size) == (other.namespace, other.key_size)
+    }
+
     pub(super) fn key_prefix(&self) -> &[u8] {
         &self.key_prefix[..self.key_size.min(KEY_PREFIX_SIZE)]
     }
@@ -224,6 +229,21 @@ impl Tracked {
         self.last_event = clock;
     }
 
+    /// Charges the time since the last event to the stages of the request that this one has waited for, in proportion.
+    pub(super) fn inherit(&mut self, clock: Clock, earlier: &Sample) {
+        let waited = u128::from(clock.now.nanos_since(self.last_event.now));
+        let share = |nanos: u64| {
+            let share = waited * u128::from(nanos) / u128::from(earlier.nanos.max(1));
+            u64::try_from(share).expect("a stage is no longer than its request")
+        };
+        for stage in Stage::ALL {
+            let own = if stage == Stage::Socket { Stage::Queue } else { stage };
+            self.sample.add(own, share(earlier.stages[stage as usize]));
+        }
+        self.note_replica(earlier.replica, share(earlier.stages[Stage::Replicas as usize]));
+        self.last_event = clock;
+    }
+
     pub(super) fn end(mut self, clock: Clock) -> Sample {
         self.charge(clock, self.blocker);
         self.sample
@@ -282,6 +302,17 @@ mod tests {
         read.waited(at(2), NodeId(2).into());
         read.enter(at(50), NodeId(3).into());
         assert_eq!(read.end(at(52)).stages[Stage::Disk as usize], 48);
+    }
+
+    #[test]
+    fn request_behind_another_names_the_replica_that_delayed_it() {
+        let mut earlier = read();
+        earlier.enter(at(20), Stage::LogSync.into());
+        earlier.enter(at(40), NodeId(2).into());
+        let mut later = Tracked::new(read().sample, at(50), Stage::Queue);
+        later.inherit(at(100), &earlier.end(at(100)));
+        let Sample { replica, nanos, stages, .. } = later.end(at(100));
+        assert_eq!((replica, nanos, stages[Stage::Replicas as usize]), (Some(NodeId(2)), 50, 40));
     }
 
     #[test]

@@ -302,6 +302,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             let Some(held) = work.order.take(number, access) else { break };
             worked = true;
             let (timings, id) = (Rc::clone(&self.cx.timings), TrackingId::of(&held.origin));
+            timings.release(id);
             let is_under_way =
                 timings.within_tracked(|| self.begin_held(connection, work, replies, number, held));
             if !is_under_way {

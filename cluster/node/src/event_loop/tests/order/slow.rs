@@ -83,7 +83,7 @@ fn write_throttling_is_named() {
 }
 
 #[test]
-fn queueing_behind_a_write_of_the_same_key_is_named() {
+fn read_behind_a_write_of_the_same_key_names_what_delayed_the_write() {
     let mut client = Pipeliner::new(World::new());
     delay_log(&client);
     client.put("k", b"v");
@@ -91,10 +91,10 @@ fn queueing_behind_a_write_of_the_same_key_is_named() {
     client.finish();
     let reply = report(&mut client);
     let get = reply.requests.iter().find(|it| it.operation == "get").unwrap();
-    assert_eq!(get.stages()[0].0, "queue");
+    assert_eq!(get.stages()[0].0, "log_sync");
     assert_eq!(reply.verdict.unwrap().requests, 2);
     let reads = reply.read_verdict.unwrap();
-    assert_eq!((reads.requests, &*reads.cause, reply.in_flight_limit), (1, "queue", None));
+    assert_eq!((reads.requests, &*reads.cause, reply.in_flight_limit), (1, "log_sync", None));
 }
 
 #[test]

@@ -573,7 +573,7 @@ pub(super) fn stats(mut arguments: StatsArguments) -> Outcome {
         match (below("p50"), below("p99"), below("p999")) {
             (Some(p50), Some(p99), Some(p999)) => writeln!(
                 output,
-                "including waits in sockets: p50 < {p50}, p99 < {p99}, p99.9 < {p999}"
+                "including waits in sockets and for other nodes: p50 < {p50}, p99 < {p99}, p99.9 < {p999}"
             ),
             _ => Ok(()),
         }

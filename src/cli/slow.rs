@@ -53,7 +53,7 @@ fn print(output: &mut Output, reply: &SlowReply, arguments: &SlowArguments) -> i
 fn print_verdict(output: &mut Output, verdict: &TailVerdict, counted: &str) -> io::Result<()> {
     let (requests, p99) = (verdict.requests, format_micros(verdict.p99_us as f64));
     writeln!(output, "{}\n{}", verdict.summary, verdict.advice)?;
-    writeln!(output, "(recent {counted}: {requests}, p99: {p99})")
+    writeln!(output, "(recent {counted}: {requests}, p99 < {p99})")
 }
 
 fn print_tables(output: &mut Output, reply: &SlowReply, wide: bool) -> io::Result<()> {
@@ -119,7 +119,10 @@ fn key_text(prefix_base64: Option<&str>, size: Option<usize>) -> String {
         return "-".to_owned();
     };
     let more = if size > Some(key.len()) { ".." } else { "" };
-    format!("{}{more}", String::from_utf8_lossy(&key).escape_debug())
+    let escaped = key
+        .utf8_chunks()
+        .map(|it| format!("{}{}", it.valid().escape_debug(), it.invalid().escape_ascii()));
+    escaped.collect::<String>() + more
 }
 
 fn stall_row(stall: &Stall) -> Vec<String> {
@@ -142,6 +145,7 @@ mod tests {
         let key = STANDARD.encode("a\n\x1b[31mb");
         assert_eq!(key_text(Some(&key), Some(8)), "a\\n\\u{1b}[31mb");
         assert_eq!(key_text(Some(&key), Some(9)), "a\\n\\u{1b}[31mb..");
+        assert_eq!(key_text(Some(&STANDARD.encode(b"a\xff\xfe")), Some(3)), "a\\xff\\xfe");
         assert_eq!(key_text(None, None), "-");
     }
 }

@@ -185,8 +185,9 @@ impl Plan {
     /// The server has no such namespace.
     pub fn new(welcome: &Welcome, levels: &Levels, route: Route<'_>) -> Result<Plan, String> {
         let namespace = welcome.namespaces.iter().find(|entry| entry.name == levels.namespace);
-        let namespace =
-            namespace.ok_or_else(|| format!("namespace {} not found", levels.namespace))?;
+        let namespace = namespace.ok_or_else(|| {
+            format!("namespace {} not found, or the user has no permission on it", levels.namespace)
+        })?;
         let lane_of = |replicas: &[Replica]| match route {
             Route::Any => None,
             Route::Shards => {

@@ -338,7 +338,7 @@ fn connection_serves_keys_of_its_primary_replica() {
 fn missing_namespace_error_names_it() {
     let levels = Levels { namespace: "other".into(), ..levels() };
     let error = Plan::new(&server_info(8).welcome, &levels, Route::Shards).unwrap_err();
-    assert_eq!(error, "namespace other not found");
+    assert_eq!(error, "namespace other not found, or the user has no permission on it");
 }
 
 /// Defect of a server.

@@ -324,7 +324,8 @@ mod tests {
         #[test]
         fn damaged_batch_does_not_panic(kind in 40u8..43, edits in prop::collection::vec(any::<(u8, u8)>(), 0..8)) {
             let mut bytes = writes_of(&[b"a", b"bc", b"def", b"ghij"]);
-            edits.into_iter().for_each(|(at, byte)| bytes[usize::from(at)] = byte);
+            let size = bytes.len();
+            edits.into_iter().for_each(|(at, byte)| bytes[usize::from(at) % size] = byte);
             bytes[0] = kind;
             let count = match BatchMessage::decode(&bytes) {
                 Some(Ok(BatchMessage::Writes(it))) => it.records().flatten().count(),

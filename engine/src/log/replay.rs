@@ -187,6 +187,7 @@ pub async fn replay_with<D: Disk>(
         let path = dir.to_owned();
         end.losses.push(Loss { path, offset: 0, what, records: None, bytes: 0 });
     }
+    let mut abandoned = Vec::new();
     for id in ids {
         let found = match Found::open(disk, dir, identity, id).await {
             Ok(found) => found,
@@ -208,6 +209,11 @@ pub async fn replay_with<D: Disk>(
             end.damaged.push(path);
         }
         if let Some(before) = segments.last() {
+            if found.is_abandoned(before) {
+                let (path, boot_epoch) = (found.path, found.header.life);
+                abandoned.push(OldSegment { path, last: Lsn::ZERO, boot_epoch });
+                continue;
+            }
             found.follows(before)?;
         }
         segments.push(found);
@@ -223,6 +229,7 @@ pub async fn replay_with<D: Disk>(
         unproven: VecDeque::new(),
     };
     walk.run(&mut Visitor { visit, relief }).await?;
+    walk.end.segments.splice(..0, abandoned);
     let end = walk.finish(newest);
     if on_damage == OnDamage::Refuse && !end.losses.is_empty() {
         return Err(refusal(&end.losses, end.records));
@@ -305,6 +312,12 @@ impl<F: File> Found<F> {
             .and_then(|bytes| BatchHeader::decode(bytes, salt, offset as u64).ok())
             .map(|header| Lsn(header.first));
         Ok(Found { path, file, len, header, salt, first })
+    }
+
+    /// Whether an earlier boot epoch failed to prepare this segment, and removed it. If the directory could not be
+    /// synced, a crash can bring the file back, after a later epoch has used lower ids.
+    fn is_abandoned(&self, before: &Found<F>) -> bool {
+        self.first.is_none() && self.header.life < before.header.life
     }
 
     /// Checks that the boot epochs of two adjacent segments are consistent.

@@ -354,7 +354,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     /// The same for this many reads.
     pub(crate) fn count_reads(&self, nanos: u64, count: u32) {
         self.metrics.borrow_mut().read_latency.record_many(nanos, count.into());
-        (0..count).for_each(|_| self.watched.usage.borrow_mut().got(nanos));
+        self.watched.usage.borrow_mut().got(nanos, count.into());
     }
 
     /// Counts successful client writes.
@@ -363,7 +363,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         let metrics = &mut *self.metrics.borrow_mut();
         let nanos = self.now.nanos_since(began);
         metrics.write_latency.record_many(nanos, count.into());
-        (0..count).for_each(|_| self.watched.usage.borrow_mut().wrote(nanos));
+        self.watched.usage.borrow_mut().wrote(nanos, count.into());
         metrics.counters.user_write_bytes += bytes as u64;
         if is_put {
             metrics.counters.puts += u64::from(count);

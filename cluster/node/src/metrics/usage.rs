@@ -117,19 +117,19 @@ impl Usage {
     }
 
     #[inline]
-    pub(crate) fn got(&mut self, nanos: u64) {
+    pub(crate) fn got(&mut self, nanos: u64, count: u64) {
         // The request belongs to no namespace.
         let Some(space) = self.spaces.get_mut(self.current) else { return };
-        space.numbers.gets += 1;
-        space.latency.record_many(nanos, 1);
+        space.numbers.gets += count;
+        space.latency.record_many(nanos, count);
     }
 
     #[inline]
-    pub(crate) fn wrote(&mut self, nanos: u64) {
+    pub(crate) fn wrote(&mut self, nanos: u64, count: u64) {
         // The request belongs to no namespace.
         let Some(space) = self.spaces.get_mut(self.current) else { return };
-        space.numbers.writes += 1;
-        space.latency.record_many(nanos, 1);
+        space.numbers.writes += count;
+        space.latency.record_many(nanos, count);
     }
 
     #[inline]
@@ -314,7 +314,7 @@ mod tests {
                 usage.got_at_once();
             }
             usage.enter(NamespaceId(id));
-            usage.wrote(5_000);
+            usage.wrote(5_000, 1);
             usage.failed();
         }
         assert_eq!(usage.end_turn(2_000), 1275);

@@ -29,6 +29,7 @@ use directory::{Directory, SlotPosition};
 pub(crate) use items::Items;
 pub(crate) use recent::RecentSlots;
 use shared::SharedValues;
+use slots::SHORT_RUN_LEN;
 
 use crate::model::causality::supersedes;
 use crate::model::{NamespaceId, PartitionId, RecordRef, Timestamp, Token, TokenRange, Value};
@@ -196,11 +197,15 @@ impl Memtable {
         }
     }
 
-    /// The same, and remembers the slot in `recent`. Returns whether the token has an entry.
+    /// The same for the first few entries of the token, and remembers the first slot in `recent`. Returns whether the token has an entry.
     #[inline]
     pub(crate) fn prefetch_recent(&self, recent: &RecentSlots, token: Token) -> bool {
         let Ok((spot, address)) = self.directory.search_token(token) else { return false };
         prefetch::record(self.arena.tail(address));
+        let leaf = &self.directory.leaves()[spot.leaf];
+        for address in (1..SHORT_RUN_LEN).map_while(|next| leaf.at(spot.slot + next, token)) {
+            prefetch::record(self.arena.tail(address));
+        }
         recent.set(token, spot);
         true
     }

@@ -18,6 +18,9 @@ use crate::prefetch;
 /// Most used slots of a leaf. Larger leaves make the directory smaller and a split longer.
 pub(super) const LEAF_LEN_MAX: usize = 1024;
 
+/// A key has the same token in every namespace, so runs of up to this many equal tokens are common.
+pub(super) const SHORT_RUN_LEN: usize = 4;
+
 /// Twelve bytes, so that a cache line holds five.
 #[derive(Clone, Copy)]
 struct Slot {
@@ -167,11 +170,10 @@ impl Leaf {
     pub(super) fn run(&self, token: Token) -> Range<usize> {
         let start = self.seek(token);
         let is_other = |slot: &Slot| slot.is_free() || slot.token() != token;
-        if self.slots.get(start + 1).is_none_or(is_other) {
-            return start..start + usize::from(self.at(start, token).is_some());
-        }
-        let equal = self.slots[start..].partition_point(|slot| !is_other(slot));
-        start..start + equal
+        let rest = &self.slots[start..];
+        // Bisecting would touch cache lines all over the leaf.
+        let short = rest.iter().take(SHORT_RUN_LEN + 1).position(is_other);
+        start..start + short.unwrap_or_else(|| rest.partition_point(|slot| !is_other(slot)))
     }
 
     /// Inserts before slot `at`, which is in the run of the token or at its end. False, with

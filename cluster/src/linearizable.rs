@@ -16,7 +16,7 @@
 //!        a majority <- their heads; the greatest is the current state; the condition is evaluated
 //!        ACCEPT record(ballot) -> those that promised; they accept if the promise is still in memory
 //!        a majority <- it is on their disks: done
-//! next:  an ACCEPT also promises the ballots of a short time to come: ACCEPT alone
+//! next:  an ACCEPT may also promise the ballots of a short time to come: ACCEPT alone
 //! read:  ASK 0 -> a majority, then the others; a majority that holds the same record: it is chosen, done
 //!        otherwise like a write that puts the greatest record again, under its old version
 //! ```

@@ -48,6 +48,7 @@ pub(crate) mod hints;
 mod ids;
 pub(crate) mod linearizable;
 pub(crate) mod live_nodes;
+mod local_reads;
 pub(crate) mod membership;
 pub(crate) mod messages;
 mod missed_writes;
@@ -63,6 +64,7 @@ pub(crate) mod stored_bytes;
 pub(crate) mod streaming;
 pub(crate) mod tombstones;
 pub(crate) mod truncation;
+mod voting;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -331,6 +331,22 @@ impl KeyOp {
         self.kept.as_ref().map(|(until, _)| *until)
     }
 
+    /// The version that the client's write replaces, once it is proposed.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn base(&self) -> Option<Version> {
+        self.base
+    }
+
+    /// Whether the own replica has replied in the latest round.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn has_own_reply(&self) -> bool {
+        self.own_reply().is_some()
+    }
+
     /// The writes that the key remembers once the client's write is made as this version.
     #[must_use]
     pub fn memory(&self, version: Version) -> Memory {

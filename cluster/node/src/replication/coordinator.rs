@@ -498,7 +498,7 @@ impl Replication {
             }
             (Plan::Here, _)
                 if self.operations.would_miss_deadline(cx, deadline)
-                    || !self.keys.has_room(self.operations.health()) =>
+                    || !self.keys.has_room(self.operations.health(), request) =>
             {
                 return Err(NoRoom(target.defer()));
             }

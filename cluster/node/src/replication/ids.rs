@@ -8,7 +8,7 @@ const KIND_BIT: u64 = 1 << 63;
 const REQUEST_BITS: u32 = 48;
 const REQUEST_MASK: u64 = (1 << REQUEST_BITS) - 1;
 
-/// The operation that a `WriteDone` replies to.
+/// The operation that a `WriteDone` or `DigestsDone` replies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteId {
     Replicated(OpId),

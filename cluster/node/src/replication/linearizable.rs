@@ -8,6 +8,7 @@
 //! KeyAccept  -> the promise still holds -> the log     -> WriteDone, when it is durable
 //! begin.rs         starts an operation
 //! read_targets.rs  chooses the replicas of a read
+//! batches.rs       lets reads share a message
 //! operation.rs     holds the state of an operation
 //! table.rs         finds operations by ID, and by timeout (timers.rs)
 //! queues.rs        orders the operations of each key
@@ -26,6 +27,7 @@
 //! `annulus_cluster::linearizable` has the protocol and why it is correct.
 
 pub(crate) mod answer;
+mod batches;
 pub(crate) mod begin;
 pub(super) mod held;
 mod operation;
@@ -57,12 +59,14 @@ use crate::context::done::Done;
 use crate::context::late::{LateRecords, RepairQueue};
 use crate::context::trace;
 use crate::replication::ids::WriteId;
+use crate::replication::linearizable::batches::ReadBatches;
 use crate::replication::linearizable::held::HeldAccepts;
 use crate::replication::linearizable::operation::{RecordBuffer, Write};
 use crate::replication::linearizable::queues::KeyQueues;
 use crate::replication::linearizable::read_targets::ReadTargets;
 use crate::replication::linearizable::single::SingleNode;
 use crate::replication::linearizable::table::OperationTable;
+use crate::replication::voting;
 
 /// Pause before a proposal is sent again to a replica that was busy, in nanoseconds.
 const RESEND_NANOS: u64 = 25_000_000;
@@ -104,6 +108,8 @@ struct Begun<'a> {
     /// Empty unless the operation is a put.
     value: Value<'a>,
     needed: usize,
+    /// When a read arrived that has waited in a batch without a result. It contacts all replicas at once.
+    followed_since: Option<Instant>,
 }
 
 /// The proposer and acceptor state of a shard.
@@ -115,6 +121,9 @@ pub(crate) struct Keys {
     operations: OperationTable,
     queues: KeyQueues,
     read_targets: ReadTargets,
+    batches: ReadBatches,
+    /// The number of operations that are reads.
+    reads: usize,
     /// In the order in which they are due; at most one for each operation and replica.
     resends: VecDeque<Resend>,
     /// By the ID of the operation.
@@ -139,6 +148,8 @@ impl Keys {
             operations: OperationTable::new(WriteId::first_linearizable(first_id)),
             queues: KeyQueues::default(),
             read_targets: ReadTargets::default(),
+            batches: ReadBatches::default(),
+            reads: 0,
             resends: VecDeque::new(),
             repairing: BTreeMap::new(),
             bytes: 0,
@@ -150,12 +161,17 @@ impl Keys {
 
     pub(super) fn next_timeout(&self) -> Option<Instant> {
         let resend = self.resends.front().map(|it| it.due);
-        self.operations.next_timeout().into_iter().chain(resend).min()
+        self.operations
+            .next_timeout()
+            .into_iter()
+            .chain(resend)
+            .chain(self.batches.next_timeout())
+            .min()
     }
 
     /// Whether no client waits for an operation.
     pub(super) fn is_idle(&self) -> bool {
-        self.operations.len() == self.repairing.len()
+        self.operations.len() == self.repairing.len() && self.batches.followers() == 0
     }
 
     pub(super) fn late(&self) -> LateRecords {
@@ -265,6 +281,7 @@ impl Keys {
         }
         assert!(self.bytes >= operation.request.len(), "its bytes were counted when it began");
         self.bytes -= operation.request.len();
+        self.reads -= usize::from(matches!(operation.machine.goal(), Goal::Read));
         if operation.origin.is_none() {
             self.repairing.remove(&operation.id);
         }
@@ -363,7 +380,7 @@ impl Keys {
         is_visible: bool,
     ) {
         let Some((slot, ballot)) = self.find_proposal(id) else { return };
-        if !is_visible || !serve::must_sync(cx) {
+        if !is_visible || !voting::must_sync(cx) {
             return self.count_own_vote(cx.moment(), slot, ballot, is_visible);
         }
         let (shard, lsn) = (cx.store.clone(), cx.store.appended());
@@ -408,6 +425,7 @@ impl Keys {
     ) {
         let moment = cx.moment();
         self.recent.clear();
+        self.batches.hedge_all(moment.now);
         for slot in self.operations.occupied() {
             self.operations.drive(slot, |machine, out| machine.failed(moment, node, out));
         }

@@ -234,13 +234,18 @@ impl Replication {
                     replica.write_batch(cx, from, writes);
                 }
             }
-            // The followers continue by themselves when their leader ends.
+            // The followers continue by themselves without a reply.
             BatchMessage::Digests(_) | BatchMessage::DigestsDone(_) if is_splitting => {}
             BatchMessage::Digests(request) if request.epoch > cx.network.topology.generation() => {}
             BatchMessage::Digests(request) => self.replica.read_digests(cx, from, request),
-            BatchMessage::DigestsDone(reply) => {
-                self.operations.digests_done(cx, from.node, reply, clients);
-            }
+            BatchMessage::DigestsDone(reply) => match WriteId::decode(reply.id) {
+                WriteId::Replicated(_) => {
+                    self.operations.digests_done(cx, from.node, reply, clients)
+                }
+                WriteId::Linearizable(_) => {
+                    self.keys.digests_done(cx, &self.replica, from.node, reply, clients);
+                }
+            },
         }
         None
     }

@@ -8,6 +8,7 @@ mod gate;
 mod harness;
 mod hints;
 mod late;
+mod linearizable_batches;
 mod linearizable_reads;
 pub(crate) mod once;
 pub(crate) mod peer_input;

@@ -5,19 +5,56 @@
 
 use annulus_cluster::linearizable::{Ended, Head};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::Value;
+use annulus_engine::model::{NamespaceId, RecordRef, Timestamp, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::{self, OperationFlags};
 use annulus_net::wire::response::{Failure, ReadInfo, ValueRef, WriteInfo};
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::context::answer::{Answer, Responder};
+use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::reply::failure_of;
 use crate::context::reply::{ReadKey, with_client_record};
 use crate::context::writes::WriteSample;
 use crate::replication::linearizable::operation::Operation;
-use crate::replication::linearizable::serve;
+use crate::replication::voting;
+
+/// The result of a read.
+pub(super) struct ChosenRead<'a> {
+    pub(super) namespace: NamespaceId,
+    pub(super) token: Token,
+    pub(super) record: Option<RecordRef<'a>>,
+    pub(super) as_of: Timestamp,
+    /// How many replicas hold the record.
+    pub(super) answers: u8,
+    pub(super) version_only: bool,
+}
+
+/// Replies to a read with the record that a majority holds.
+#[inline]
+pub(super) fn answer_read<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    origin: Origin,
+    read: &ChosenRead<'_>,
+    trace: &[u8],
+    clients: &mut impl Responder,
+) {
+    let ChosenRead { namespace, token, as_of, answers, .. } = *read;
+    let head = read.record.as_ref().map(Head::of);
+    let key = ReadKey::new(cx, namespace, token, OperationFlags::default());
+    let context = &key.context_of(head.map_or(key.purged, |head| head.version.0));
+    let info = ReadInfo { as_of, answers, primaries: answers, context, trace };
+    let live = read.record.as_ref().filter(|_| head.is_some_and(|head| head.is_live(cx.wall)));
+    let Some(live) = live else { return clients.answer(cx, origin, &Answer::Read(info, &[])) };
+    cx.metrics.borrow_mut().counters.get_hits += 1;
+    with_client_record(live, |record| {
+        let mut value = ValueRef::from(record);
+        if read.version_only {
+            value.value = Value::EMPTY;
+        }
+        clients.answer(cx, origin, &Answer::Read(info, &[value]));
+    });
+}
 
 /// Replies to the client, if one waits.
 pub(super) fn answer<D: Disk, R: Runtime>(
@@ -33,35 +70,17 @@ pub(super) fn answer<D: Disk, R: Runtime>(
     cx.watched.usage.get_mut().enter(operation.namespace);
     match ended {
         Ended::Read { from, answers } => {
-            let nanos = cx.now.nanos_since(operation.began);
-            cx.count_read(nanos);
-            let found = operation.returned_by(from);
-            let head = found.as_ref().map(Head::of);
-            let Operation { namespace, token, .. } = *operation;
-            let flags = OperationFlags::default();
-            let key = ReadKey::new(cx, namespace, token, flags);
-            let version = head.map_or(key.purged, |head| head.version.0);
-            let context = &key.context_of(version);
-            let info =
-                ReadInfo { as_of: operation.as_of, answers, primaries: answers, context, trace };
-            let found = found.filter(|_| head.is_some_and(|head| head.is_live(cx.wall)));
-            let Some(found) = found else {
-                return clients.answer(cx, origin, &Answer::Read(info, &[]));
-            };
-            cx.metrics.borrow_mut().counters.get_hits += 1;
-            with_client_record(&found, |record| {
-                let mut value = ValueRef::from(record);
-                if operation.version_only {
-                    value.value = Value::EMPTY;
-                }
-                clients.answer(cx, origin, &Answer::Read(info, &[value]));
-            });
+            cx.count_read(cx.now.nanos_since(operation.began));
+            let Operation { namespace, token, as_of, version_only, .. } = *operation;
+            let record = operation.returned_by(from);
+            let read = ChosenRead { namespace, token, record, as_of, answers, version_only };
+            answer_read(cx, origin, &read, trace, clients);
         }
         Ended::Written((timestamp, dot), acks) => {
             let is_put = operation.write.is_some_and(|write| write.is_put);
             let bytes = operation.request.len();
             cx.count_write(WriteSample { began: operation.began, bytes, count: 1, is_put });
-            let window_ms = if serve::must_sync(cx) { 0 } else { cx.store.durability_window_ms() };
+            let window_ms = if voting::must_sync(cx) { 0 } else { cx.store.durability_window_ms() };
             let info = WriteInfo {
                 version: fields::Version { timestamp, dot },
                 acks,

@@ -26,6 +26,7 @@ use crate::metadata::namespaces::Namespace;
 use crate::metrics::Stage;
 use crate::replication::coordinator::defaults;
 use crate::replication::ids::WriteId;
+use crate::replication::linearizable::batches::Leader;
 use crate::replication::linearizable::operation::Write;
 use crate::replication::linearizable::table::INDEX_LEN;
 use crate::replication::linearizable::{Begun, Keys};
@@ -35,21 +36,25 @@ use crate::replication::replica::Replica;
 const OPERATIONS_MAX: usize = 8 << 10;
 const _: () = assert!(2 * OPERATIONS_MAX <= INDEX_LEN);
 const BYTES_MAX: usize = 64 << 20;
-/// Most operations that do not wait for an earlier one on their key. More would only queue at the replicas, where
+/// Most operations that do not wait for an earlier one on their key. Each may be a task on every replica.
+const RUNNING_MAX: usize = TASKS_MAX / 4;
+/// Most writes among them, unless replicas are in other data centres. More would only queue at the replicas, where
 /// catch-up takes a proposal that is late for a missed one, and overrules it.
-const RUNNING_MAX: usize = 256;
-/// The same with replicas in other data centres. Each operation may be a task on every replica.
-const RUNNING_FAR_MAX: usize = TASKS_MAX / 4;
+const WRITES_MAX: usize = 256;
 /// A value that is proposed again grows by at most this many bytes.
 const HEAD_SIZE_MAX: usize = 32;
 
 impl Keys {
     /// Whether a client's operation may begin.
     #[inline]
-    pub(in crate::replication) fn has_room(&self, health: &Health) -> bool {
+    pub(in crate::replication) fn has_room(&self, health: &Health, request: &Request<'_>) -> bool {
         let running = self.operations.len() - self.queues.waiting();
-        (running < RUNNING_MAX || (running < RUNNING_FAR_MAX && health.has_far()))
-            && self.operations.len() < OPERATIONS_MAX
+        let followers = self.batches.followers();
+        (matches!(request, Request::Get(_))
+            || running < WRITES_MAX + self.reads
+            || health.has_far())
+            && running + followers < RUNNING_MAX
+            && self.operations.len() + followers < OPERATIONS_MAX
             && self.bytes < BYTES_MAX
     }
 
@@ -101,10 +106,16 @@ impl Keys {
             Request::Delete(delete) => (delete.token, delete.namespace, delete.key),
         };
         debug_assert!(self.operations.len() < OPERATIONS_MAX, "the caller has checked for room");
-        if write.is_none() {
+        let mut target = Some(target);
+        if let Request::Get(get) = request {
             cx.metrics.borrow_mut().counters.gets += 1;
+            if !self.queues.contains(token) {
+                target = target.and_then(|it| self.batches.join(cx, replica, it, deadline, get));
+            }
         }
-        let begun = Begun { token, namespace, key, goal, write, value, needed };
+        let Some(target) = target else { return };
+        let begun =
+            Begun { token, namespace, key, goal, write, value, needed, followed_since: None };
         let origin = cx.timings.defer(target, Stage::Replicas, Label::of(request));
         self.begin(cx, replica, &begun, flags, deadline, Some(origin));
     }
@@ -133,13 +144,15 @@ impl Keys {
             "exactly the repairs have no client"
         );
         operation.origin = origin;
-        (operation.own, operation.epoch, operation.began) = (own, topology.generation(), now);
+        (operation.own, operation.epoch, operation.began) =
+            (own, topology.generation(), begun.followed_since.unwrap_or(now));
         (operation.token, operation.namespace) = (token, begun.namespace);
         (operation.key_size, operation.write) = (begun.key.len(), begun.write);
         operation.request.reserve(begun.key.len() + begun.value.len());
         operation.request.extend_from_slice(begun.key);
         begun.value.copy_to(&mut operation.request);
         self.bytes += operation.request.len();
+        self.reads += usize::from(is_read);
         operation.version_only = flags.has(OperationFlags::VERSION_ONLY);
         operation.trace = Trace::wanted(flags, now);
         operation.as_of = match is_read {
@@ -155,11 +168,18 @@ impl Keys {
             let replicas = topology.replicas(partition);
             operation.machine.reset(own, &[replicas], goal, needed, deadline, seed);
             // While the key is being written, its replicas are likely to differ.
-            if is_read && !self.queues.contains(token) {
+            if is_read && begun.followed_since.is_none() && !self.queues.contains(token) {
                 targets = self.read_targets.choose(topology, replicas, now, id);
             }
         }
         operation.has_spares = targets.is_some();
+        let leader = match targets {
+            Some((&[other], hedge_at)) => cx.network.peer_shard(other, partition).map(|to| {
+                let (namespace, epoch) = (begun.namespace, operation.epoch);
+                Leader { id, namespace, epoch, to, began: now, hedge_at }
+            }),
+            _ => None,
+        };
         operation.drive(|machine, out| match targets {
             Some((others, hedge_at)) => machine.begin_read(others, hedge_at, out),
             None => machine.begin(out),
@@ -174,6 +194,9 @@ impl Keys {
             self.operations[slot].pop_step_if(is_request)
         {
             self.send_to_replica(cx, slot, to, ballot, want);
+        }
+        if let Some(leader) = leader.filter(|_| self.operations[slot].machine.has_own_reply()) {
+            self.batches.open(cx, leader);
         }
         self.operations.schedule(slot);
         id

@@ -29,6 +29,12 @@ impl KeyQueues {
         self.last.contains_key(&token)
     }
 
+    /// Whether another operation waits behind this one.
+    #[inline]
+    pub(super) fn has_next(&self, slot: Slot) -> bool {
+        matches!(self.links.get(slot.index()), Some(Some(Link { after: Some(_), .. })))
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.last.is_empty()
     }

@@ -15,7 +15,7 @@ use annulus_engine::model::Instant;
 
 /// Bounds of the hedge delay, which is twice the average latency of reads, in nanoseconds.
 const HEDGE_NANOS_MIN: u64 = 2_000_000;
-const HEDGE_NANOS_MAX: u64 = 20_000_000;
+pub(super) const HEDGE_NANOS_MAX: u64 = 20_000_000;
 /// Least time between two probes of a replica, in nanoseconds. It exceeds the hedge delay.
 const PROBE_NANOS: u64 = 25_000_000;
 /// About this many reads make up the average latency.

@@ -33,6 +33,7 @@ use crate::context::{Context, Network, TASKS_MAX};
 use crate::metadata::namespaces::Mode;
 use crate::replication::linearizable::Keys;
 use crate::replication::linearizable::held::{Accept, HeldAccept};
+use crate::replication::voting::{is_synced, must_sync};
 
 /// An ASK without its key.
 #[derive(Clone, Copy)]
@@ -63,12 +64,6 @@ enum Refusal {
 
 /// The size of the value that the own proposer has kept from the reply; zero for other proposers.
 type Served = Result<usize, Refusal>;
-
-/// Whether this shard has to sync its log before it votes. A single node does not: it has no majority to keep, and
-/// a crash only takes its latest writes, as in its other namespaces.
-pub(super) fn must_sync<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
-    cx.store.durability_window_ms() != 0 && !cx.network.topology.is_alone()
-}
 
 /// Whether a promise up to `until` may be given with a record: a ceiling far ahead would set the clock as far
 /// ahead after a restart.
@@ -103,10 +98,8 @@ impl Keys {
     ) -> Served {
         let KeyRequest { ballot, token, namespace, key, .. } = *request;
         let is_settled = ballot == Timestamp::ZERO || !cx.store.is_settling(token);
-        let must_sync = must_sync(cx);
-        let is_synced = !must_sync || cx.store.durable() >= cx.store.appended();
         let mut pending = None;
-        if ceiling.is_none() && is_settled && is_synced {
+        if ceiling.is_none() && is_settled && is_synced(cx) {
             let moment = cx.moment();
             let probe = cx.store.probe(token, namespace, key, |record| {
                 self.show(&mut cx.network, moment, &query, record.as_ref())
@@ -131,7 +124,7 @@ impl Keys {
         if query.from.is_some() && ballot > Timestamp::ZERO {
             self.held.promise_waits(token, ballot);
         }
-        let key = key.to_vec();
+        let (key, must_sync) = (key.to_vec(), must_sync(cx));
         cx.spawn(async move {
             let found = async {
                 if let Some(ceiling) = ceiling {

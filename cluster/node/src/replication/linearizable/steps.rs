@@ -5,7 +5,7 @@
 
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::Moment;
-use annulus_cluster::linearizable::{Goal, Step, value};
+use annulus_cluster::linearizable::{Goal, Step, Version, value};
 use annulus_cluster::message::{KeyRequest, PeerMessage, Want};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Timestamp, Value, WallMicros};
@@ -27,7 +27,7 @@ const KEY_REPAIRS_MAX: usize = 64;
 const KEY_REPAIR_NANOS: u64 = 2_000_000_000;
 /// No further repair starts while the values under repair have this many bytes.
 const KEY_REPAIR_BYTES_MAX: usize = 1 << 20;
-/// How long replicas promise a key to its last writer, in microseconds: further writes within that time need
+/// How long replicas promise a hot key to its last writer, in microseconds: further writes within that time need
 /// one round. A proposer that overrules it uses timestamps that are this much further ahead.
 const PROMISED_US: u64 = 150_000;
 
@@ -56,6 +56,7 @@ impl Keys {
                 self.operations.schedule(slot);
             }
         }
+        self.turn_batches(cx, replica, clients);
         let mut worked = self.start_key_repairs(cx, replica);
         while let Some(slot) = self.operations.pop_ready() {
             worked = true;
@@ -63,7 +64,9 @@ impl Keys {
         }
         debug_assert!(
             self.operations.len() > 0
-                || (self.bytes == 0 && self.queues.is_empty() && self.repairing.is_empty()),
+                || (self.bytes + self.reads == 0
+                    && self.queues.is_empty()
+                    && self.repairing.is_empty()),
             "operations leave nothing behind"
         );
         worked
@@ -87,7 +90,16 @@ impl Keys {
             worked = true;
             cx.metrics.borrow_mut().counters.keys_mended += 1;
             let (goal, value) = (Goal::Mend(late.timestamp), Value::EMPTY);
-            let begun = Begun { token, namespace, key: &key, goal, write: None, value, needed: 0 };
+            let begun = Begun {
+                token,
+                namespace,
+                key: &key,
+                goal,
+                write: None,
+                value,
+                needed: 0,
+                followed_since: None,
+            };
             let id = self.begin(cx, replica, &begun, OperationFlags::default(), deadline, None);
             self.repairing.insert(id, Repair { namespace, key, value_size: late.value_size });
         }
@@ -228,8 +240,13 @@ impl Keys {
         operation.build_proposal(version, same, &mut self.contents.memory, &mut self.draft);
         let record = operation.record(&self.draft).expect("a proposal is a record");
         // Writes that use the promise do not extend it, so that other proposers get their turn.
-        let until = operation.machine.promised_until();
-        let until = until.unwrap_or(Timestamp::new(WallMicros(wall.0 + PROMISED_US), 0));
+        let until = operation.machine.promised_until().unwrap_or_else(|| {
+            // A promise for a cold key would only fill the tables of all replicas.
+            let is_recent = |(stamp, _): Version| stamp.wall().0 + PROMISED_US >= wall.0;
+            let is_hot =
+                self.queues.has_next(slot) || operation.machine.base().is_some_and(is_recent);
+            if is_hot { Timestamp::new(WallMicros(wall.0 + PROMISED_US), 0) } else { version.0 }
+        });
         let ceiling = cx.store.ceiling_before(until, wall);
         let append = |()| cx.store.apply_reserved_as(value::effect(&record, wall), &record, wall);
         let lsn = match ceiling.and_then(append) {

@@ -8,7 +8,7 @@ use annulus_cluster::coordinator::digest;
 use annulus_cluster::message::batch::{Digests, DigestsDone, KeyDigest, Writes};
 use annulus_cluster::message::{Reason, WriteResult};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Kind, RecordRef};
+use annulus_engine::model::{Kind, RecordRef, Timestamp};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, MergedIn, Probe};
 use annulus_net::wire::status::Status;
@@ -21,6 +21,7 @@ use crate::context::view::ReplicaStatus;
 use crate::context::writes::WriteSample;
 use crate::metadata::namespaces::Mode;
 use crate::replication::hints::QuotaFull;
+use crate::replication::voting;
 
 /// The batch was refused, and its coordinator has been sent the reason.
 struct Refused;
@@ -109,9 +110,11 @@ impl Replica {
         request: &Digests<'_>,
     ) {
         let Digests { id, epoch, namespace, .. } = *request;
-        if cx.served_namespace(from.node, namespace).is_none_or(|it| it.mode != Mode::Lww) {
-            return;
-        }
+        let is_linearizable = match cx.served_namespace(from.node, namespace).map(|it| it.mode) {
+            Some(Mode::Lww) => false,
+            Some(Mode::Linearizable) => true,
+            Some(Mode::Siblings) | None => return,
+        };
         let reply = &mut self.reply;
         reply.clear();
         DigestsDone::begin(reply, id);
@@ -119,11 +122,19 @@ impl Replica {
             let Ok((token, key)) = element else { return cx.count_peer_refusal(from) };
             let partition = token.partition(cx.map.partition_bits());
             let mut found = None;
-            if cx.map.is_own(partition)
+            let as_of = if is_linearizable {
+                voting::votes_at_once(cx, epoch, token).then_some(Timestamp::ZERO)
+            } else if cx.map.is_own(partition)
                 && !cx.is_fenced(epoch, token)
                 && !cx.lacks_data_of(partition, namespace)
-                && let ReplicaStatus { as_of, is_primary: true } =
-                    cx.replica_freshness(&self.tracking, partition)
+            {
+                let ReplicaStatus { as_of, is_primary } =
+                    cx.replica_freshness(&self.tracking, partition);
+                is_primary.then_some(as_of)
+            } else {
+                None
+            };
+            if let Some(as_of) = as_of
                 && let Probe::Done(Ok(digest)) =
                     cx.store.probe(token, namespace, key, |it| it.as_ref().map_or(Ok(0), digest))
             {

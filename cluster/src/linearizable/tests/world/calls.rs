@@ -116,7 +116,10 @@ impl World {
         };
         let mut steps = Vec::new();
         let promised = op_of.machine.promised_until();
-        let until = promised.unwrap_or(Timestamp(wall + PROMISED_US));
+        // A proposer may request a promise or not, for any reason.
+        let is_hot = !version.1.sequence.is_multiple_of(4);
+        let until =
+            promised.unwrap_or(if is_hot { Timestamp(wall + PROMISED_US) } else { version.0 });
         let is_taken = self.takes(at, at, rec, until);
         let replica = &mut self.replicas[at];
         let Some(op_of) = replica.ops.get_mut(&op) else { return };

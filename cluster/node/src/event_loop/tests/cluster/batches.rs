@@ -8,7 +8,7 @@ use crate::metadata::upgrade::LEVELS;
 
 const COUNT: usize = 20;
 
-fn finalized(count: u32) -> Cluster {
+pub(super) fn finalized(count: u32) -> Cluster {
     let mut cluster = Cluster::new(count);
     for node in &cluster.nodes {
         let mut schema = node.services.schema.borrow().clone();
@@ -19,12 +19,16 @@ fn finalized(count: u32) -> Cluster {
     cluster
 }
 
-fn keys(count: usize) -> Vec<String> {
+pub(super) fn keys(count: usize) -> Vec<String> {
     (0..count).map(|number| format!("key:{number}")).collect()
 }
 
 /// Sends operations to a node within one loop iteration.
-fn begin<'a>(cluster: &mut Cluster, at: u32, all: impl Iterator<Item = Operation<'a>>) -> Vec<u64> {
+pub(super) fn begin<'a>(
+    cluster: &mut Cluster,
+    at: u32,
+    all: impl Iterator<Item = Operation<'a>>,
+) -> Vec<u64> {
     all.map(|operation| {
         let mut body = Vec::new();
         operation.encode(&mut body);
@@ -53,7 +57,7 @@ fn put_all(cluster: &mut Cluster, at: u32, keys: &[String], value: &str) {
 }
 
 /// The values that these reads of the first node return, each with the number of replicas that it is from.
-fn values(cluster: &mut Cluster, ids: &[u64]) -> Vec<(String, u8)> {
+pub(super) fn values(cluster: &mut Cluster, ids: &[u64]) -> Vec<(String, u8)> {
     let value = |id: &u64| {
         let (status, body) = cluster.wait(1, *id);
         assert_eq!(status.class(), Class::Answered, "{status}");
@@ -82,7 +86,7 @@ fn stored_version(cluster: &Cluster, node: usize, key: &str) -> Option<(Timestam
     cluster.executor.run(found).unwrap().map(|record| record.as_ref().version())
 }
 
-fn assert_nothing_in_flight(cluster: &mut Cluster) {
+pub(super) fn assert_nothing_in_flight(cluster: &mut Cluster) {
     cluster.run(6_000 * MS);
     for node in &cluster.nodes {
         let health = node.server.replication.operations.health();

@@ -65,7 +65,7 @@ fn burst_waits_and_reaches_every_replica_in_each_mode() {
         cluster.run(10 * MS);
         assert_eq!([1, 2, 3].map(|node| stored(&cluster, node, 8, &keys)), [BURST; 3], "{mode:?}");
         let flags = OperationFlags::default();
-        let gets = begin(&mut cluster, keys.iter().map(|key| get_of(8, key, flags)));
+        let gets = begin(&mut cluster, keys.iter().chain(&keys).map(|key| get_of(8, key, flags)));
         assert!(waiting_bytes(&cluster) > 0, "{mode:?}");
         assert_all(&mut cluster, &gets, Status::OK);
         assert_eq!(waiting_bytes(&cluster), 0);

@@ -31,13 +31,10 @@ use crate::context::reply::Target;
 use crate::metadata::namespaces::{Mode, Namespace};
 use crate::replication::Replication;
 use crate::replication::coordinator::{PlacedRequest, Quorums};
+use crate::replication::local_reads::{BATCH_BYTES_MAX, BATCH_LEVEL};
 
-/// The format version from which on batches are sent.
-const BATCH_LEVEL: u16 = 4;
 /// Most batches that are open at once. Each request searches them.
 const OPEN_MAX: usize = 16;
-/// Most bytes of keys and values that the followers of one batch add, so that its message fits into one frame.
-const BYTES_MAX: usize = 16 << 10;
 /// A follower's deadline differs from its leader's by at most the time left divided by this.
 const DEADLINE_DIVISOR: u64 = 64;
 /// Most lists of followers that are kept for reuse, for reads and for writes.
@@ -235,7 +232,7 @@ impl Replication {
         })?;
         let batch = &open[at];
         let has_room = batch.requests < annulus_cluster::message::batch::REQUESTS_MAX
-            && batch.bytes < BYTES_MAX
+            && batch.bytes < BATCH_BYTES_MAX
             && operations.coordinator.has_room_in(cx.now, batch.op)
             && !operations.would_miss_deadline(cx, deadline);
         has_room.then_some(at)

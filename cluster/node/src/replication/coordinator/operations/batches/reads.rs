@@ -8,36 +8,30 @@
 //! Invariant: a follower that is still waiting has the digest of every replica in `replied`, and each of those was read
 //! after the follower arrived.
 
-use std::ops::Range;
-
 use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::{OpId, ReadRequest, digest};
-use annulus_cluster::message::batch::{Digests, DigestsDone, KeyDigest};
+use annulus_cluster::coordinator::{OpId, ReadRequest};
+use annulus_cluster::message::batch::{DigestsDone, KeyDigest};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
-use annulus_engine::model::{Dot, Instant, Kind, NamespaceId, RecordRef, Timestamp, Token, Value};
+use annulus_engine::model::{Instant, RecordRef, Timestamp, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Probe;
-use annulus_net::server_connection::{Charge, Purpose};
 use annulus_net::wire::operation::Get;
 use annulus_net::wire::response::ReadInfo;
 use smallvec::SmallVec;
 
-use super::{BYTES_MAX, OpenBatch};
+use super::OpenBatch;
 use crate::context::Context;
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Origin, Responder};
 use crate::context::done::Reader;
-use crate::context::memory::UNCHARGED_VALUE_SIZE;
 use crate::context::reply::{ReadKey, Target, with_read_answer};
 use crate::context::timing::{Follower, Label};
 use crate::context::view::ReplicaStatus;
 use crate::metrics::Stage;
 use crate::replication::coordinator::operations::{Operation, OperationKind, Operations};
+use crate::replication::local_reads::{LocalRead, LocalReads};
 use crate::replication::replica::Replica;
-
-/// Largest value that a follower keeps in its batch, in bytes.
-const VALUE_SIZE_MAX: usize = BYTES_MAX / 4;
 
 /// The reads that have joined an operation.
 #[derive(Debug, Default)]
@@ -45,11 +39,7 @@ pub(in crate::replication) struct ReadFollowers {
     /// The batch as it was when the first of them joined.
     batch: Option<(OpenBatch, Instant)>,
     reads: Vec<FollowingRead>,
-    /// The encoded request for their digests, which contains their keys.
-    message: Vec<u8>,
-    values: Vec<u8>,
-    /// The memory of `values`, if one of them is large.
-    memory: Charge,
+    local: LocalReads,
     replied: SmallVec<[NodeId; 4]>,
 }
 
@@ -58,51 +48,15 @@ struct FollowingRead {
     /// `None` once it is answered or continues by itself.
     follower: Option<Follower>,
     deadline: Instant,
-    token: Token,
-    /// In `message`.
-    key: Range<usize>,
-    /// Of the local record; `as_of` is the greatest of the replicas that have the same digest.
-    found: KeyDigest,
-    record: Option<LocalRecord>,
-}
-
-/// A put or a tombstone, without its key.
-#[derive(Debug)]
-struct LocalRecord {
-    kind: Kind,
-    dot: Dot,
-    timestamp: Timestamp,
-    expiry_ms: u64,
-    /// In `values`.
-    value: Range<usize>,
-}
-
-impl FollowingRead {
-    #[inline]
-    fn record<'a>(
-        &self,
-        namespace: NamespaceId,
-        message: &'a [u8],
-        values: &'a [u8],
-    ) -> Option<RecordRef<'a>> {
-        self.record.as_ref().map(|it| RecordRef {
-            token: self.token,
-            namespace,
-            incarnation: 0,
-            kind: it.kind,
-            dot: it.dot,
-            timestamp: it.timestamp,
-            expiry_ms: it.expiry_ms,
-            key: &message[self.key.clone()],
-            value: Value::Whole(&values[it.value.clone()]),
-        })
-    }
+    /// The greatest of the replicas that have the same digest.
+    as_of: Timestamp,
+    local: LocalRead,
 }
 
 impl ReadFollowers {
     /// The request for their digests.
     pub(in crate::replication::coordinator) fn message(&self) -> &[u8] {
-        &self.message
+        self.local.message()
     }
 }
 
@@ -143,8 +97,7 @@ impl Operations {
         let probe = cx.store.probe(token, namespace, key, |found| {
             let target = target.take().expect("a probe visits the key once");
             let record = found.as_ref();
-            if record.is_some_and(|it| it.kind == Kind::Siblings || it.value.len() > VALUE_SIZE_MAX)
-            {
+            if !LocalReads::admits(record) {
                 let op = continue_alone(self, target);
                 return self.take_local(cx, op, ReplicaStatus { as_of, is_primary: true }, record);
             }
@@ -178,30 +131,12 @@ impl Operations {
         let followers = &mut **followers.get_or_insert_with(|| {
             let mut followers = self.batches.spare_reads.take();
             followers.batch = Some((batch.clone(), cx.now));
-            Digests::begin(&mut followers.message, batch.op.0, batch.kind.epoch, get.namespace);
+            followers.local.begin(batch.op.0, batch.kind.epoch, get.namespace);
             followers
         });
-        let ReadFollowers { reads, message, values, memory, .. } = followers;
-        Digests::push(message, get.token, get.key);
-        let digest = record.map_or(0, |it| digest(it).expect("only siblings can be invalid"));
-        let record = record.map(|it| {
-            let start = values.len();
-            it.value.copy_to(values);
-            if it.value.len() > UNCHARGED_VALUE_SIZE {
-                memory.set(cx.memory(), Purpose::Values, values.len());
-            }
-            let RecordRef { kind, dot, timestamp, expiry_ms, .. } = *it;
-            LocalRecord { kind, dot, timestamp, expiry_ms, value: start..values.len() }
-        });
-        reads.push(FollowingRead {
-            follower: Some(follower),
-            deadline,
-            token: get.token,
-            key: message.len() - get.key.len()..message.len(),
-            found: KeyDigest { as_of, digest },
-            record,
-        });
-        (batch.requests, batch.bytes) = (batch.requests + 1, message.len() + values.len());
+        let local = followers.local.push(cx.memory(), get.token, get.key, record);
+        followers.reads.push(FollowingRead { follower: Some(follower), deadline, as_of, local });
+        (batch.requests, batch.bytes) = (batch.requests + 1, followers.local.bytes());
     }
 
     fn continue_read<D: Disk, R: Runtime>(
@@ -237,16 +172,16 @@ impl Operations {
         at: usize,
         known: Option<(NodeId, KeyDigest)>,
     ) {
-        let ReadFollowers { batch, reads, message, values, .. } = followers;
+        let ReadFollowers { batch, reads, local, .. } = followers;
         let (read, (batch, began)) = (&mut reads[at], batch.as_ref().expect("it has a follower"));
         let Some(Follower { origin, .. }) = read.follower.take() else { return };
-        let (key, namespace) = (&message[read.key.clone()], batch.kind.namespace);
+        let (key, namespace) = (local.key(&read.local), batch.kind.namespace);
         cx.timings.track_like(self.origin_of(batch.op), &origin, Label::new("get", namespace, key));
-        let FollowingRead { deadline, token, .. } = *read;
+        let (deadline, token) = (read.deadline, read.local.token);
         let continued = ContinuedRead { origin, began: *began, deadline, token, key, known };
         let op = self.continue_read(cx, batch, continued);
-        let status = ReplicaStatus { as_of: read.found.as_of, is_primary: true };
-        self.take_local(cx, op, status, read.record(namespace, message, values).as_ref());
+        let status = ReplicaStatus { as_of: read.as_of, is_primary: true };
+        self.take_local(cx, op, status, local.record(namespace, &read.local).as_ref());
     }
 
     /// The leader is about to be answered: its remaining followers continue by themselves.
@@ -272,10 +207,8 @@ impl Operations {
     fn recycle(&mut self, mut followers: Box<ReadFollowers>) {
         debug_assert!(followers.reads.iter().all(|it| it.follower.is_none()), "none is forgotten");
         followers.reads.clear();
-        followers.message.clear();
-        followers.values.clear();
+        followers.local.clear();
         followers.replied.clear();
-        followers.memory = Charge::default();
         self.batches.spare_reads.give_back(followers);
     }
 
@@ -299,9 +232,9 @@ impl Operations {
         cx.timings.waited(self.origin_of(op), from);
         let mut digests = reply.digests();
         for at in 0..followers.reads.len() {
-            let own = &mut followers.reads[at].found;
+            let own = &mut followers.reads[at];
             match digests.next().and_then(Result::ok).flatten() {
-                Some(theirs) if theirs.digest == own.digest => {
+                Some(theirs) if theirs.digest == own.local.digest => {
                     own.as_of = own.as_of.max(theirs.as_of)
                 }
                 theirs => {
@@ -324,7 +257,7 @@ impl Operations {
     fn answer_reads<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        ReadFollowers { batch, reads, message, values, .. }: &mut ReadFollowers,
+        ReadFollowers { batch, reads, local, .. }: &mut ReadFollowers,
         answers: u8,
         clients: &mut impl Responder,
     ) {
@@ -332,7 +265,7 @@ impl Operations {
         let (namespace, flags) = (batch.kind.namespace, batch.kind.flags);
         let Some(first) = reads.iter().find(|it| it.follower.is_some()) else { return };
         if let Some(leader) = self.origin_of(batch.op) {
-            let label = Label::new("get", namespace, &message[first.key.clone()]);
+            let label = Label::new("get", namespace, local.key(&first.local));
             let waiting = reads.iter().filter_map(|it| it.follower.as_ref());
             cx.timings.finish_followers(leader, label, waiting, None);
         }
@@ -340,8 +273,8 @@ impl Operations {
         let (mut count, mut hits) = (0, 0);
         for read in reads {
             let Some(Follower { origin, .. }) = read.follower.take() else { continue };
-            let (record, as_of) = (read.record(namespace, message, values), read.found.as_of);
-            let key = ReadKey::new(cx, namespace, read.token, flags);
+            let (record, as_of) = (local.record(namespace, &read.local), read.as_of);
+            let key = ReadKey::new(cx, namespace, read.local.token, flags);
             let info = ReadInfo { as_of, answers, primaries: answers, context: &[], trace: &[] };
             let context = |state: &KeyState<'_>| state.context();
             with_read_answer(key, record.as_ref(), cx.wall, info, context, |answer| {

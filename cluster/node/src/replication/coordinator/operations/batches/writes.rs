@@ -12,7 +12,7 @@ use annulus_net::wire::fields::Version;
 use annulus_net::wire::operation::Operation as Request;
 use annulus_net::wire::response::WriteInfo;
 
-use super::BYTES_MAX;
+use super::BATCH_BYTES_MAX;
 use crate::context::Context;
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Origin, Responder};
@@ -22,7 +22,7 @@ use crate::context::timing::{Follower, Label};
 use crate::replication::coordinator::operations::{OperationKind, Operations};
 
 /// Largest key and value of a write in a batch together, in bytes. A larger write gains nothing from a batch.
-const WRITE_SIZE_MAX: usize = BYTES_MAX / 4;
+const WRITE_SIZE_MAX: usize = BATCH_BYTES_MAX / 4;
 
 /// The writes that have joined an operation.
 #[derive(Debug, Default)]

@@ -1,0 +1,154 @@
+//! What linearizable requests cost in messages, and that a batch of reads returns only chosen records.
+
+use annulus_cluster::message::batch::BatchMessage;
+
+use super::batches::{assert_nothing_in_flight, begin, finalized, keys, values};
+use super::*;
+
+const REGISTERS: u32 = 8;
+const COUNT: usize = 20;
+
+fn with_namespace(mut cluster: Cluster) -> Cluster {
+    let settings = Settings { mode: Some(namespaces::Mode::Linearizable), ..Settings::default() };
+    assert_eq!(cluster.create(1, "registers", settings).0, Status::OK);
+    cluster.run(2_500 * MS);
+    cluster
+}
+
+fn put_all(cluster: &mut Cluster, at: u32, keys: &[String], value: &str) {
+    let put = |key| match put_of(REGISTERS, key, OperationFlags::default()) {
+        Operation::Put(put) => Operation::Put(Put { value: value.as_bytes().into(), ..put }),
+        _ => unreachable!("it is a put"),
+    };
+    for id in begin(cluster, at, keys.iter().map(|key| put(key.as_str()))) {
+        assert_eq!(cluster.wait(at, id).0, Status::OK);
+    }
+    cluster.run(10 * MS);
+}
+
+fn begin_gets(cluster: &mut Cluster, keys: &[String]) -> Vec<u64> {
+    begin(cluster, 1, keys.iter().map(|key| get_of(REGISTERS, key, OperationFlags::default())))
+}
+
+fn is_key_request(bytes: &[u8]) -> bool {
+    matches!(PeerMessage::decode(bytes), Ok(PeerMessage::KeyAsk { .. }))
+}
+
+fn is_batch(bytes: &[u8]) -> bool {
+    BatchMessage::decode(bytes).is_some()
+}
+
+fn count_in_flight(cluster: &Cluster, is_counted: fn(&[u8]) -> bool) -> usize {
+    cluster.nodes.iter().flat_map(|node| &node.inbox).filter(|(_, it)| is_counted(it)).count()
+}
+
+/// The first node misses these writes, and does not catch up.
+fn put_behind_first_node(cluster: &mut Cluster, keys: &[String], value: &str) {
+    cluster.lossy = Some(Lane::Background);
+    cluster.cut_off(1);
+    put_all(cluster, 2, keys, value);
+    cluster.isolated.clear();
+    cluster.meet();
+    cluster.run(10 * MS);
+}
+
+#[test]
+fn reads_share_one_message_only_after_finalization() {
+    for (cluster, messages) in [(Cluster::new(3), (COUNT, 0)), (finalized(3), (2, 1))] {
+        let (mut cluster, keys) = (with_namespace(cluster), keys(COUNT));
+        let large = "large".repeat(2_000);
+        put_all(&mut cluster, 1, &keys[..COUNT - 2], "v");
+        put_all(&mut cluster, 1, &keys[COUNT - 1..], &large);
+        let timed = |cluster: &mut Cluster| {
+            let server = &mut cluster.nodes[0].server;
+            server.end_turn();
+            server.slow_log(true).served.values().map(|row| row.count).sum::<u64>()
+        };
+        timed(&mut cluster);
+        let ids = begin_gets(&mut cluster, &keys);
+        cluster.turn();
+        // After finalization: the leader and the large value, and the followers.
+        assert_eq!(
+            [is_key_request, is_batch].map(|it| count_in_flight(&cluster, it)),
+            <[_; 2]>::from(messages)
+        );
+        let mut expected = vec![("v".to_owned(), 2); COUNT];
+        (expected[COUNT - 2].0, expected[COUNT - 1].0) = (String::new(), large);
+        assert_eq!(values(&mut cluster, &ids), expected);
+        assert_eq!(timed(&mut cluster), COUNT as u64);
+        assert_nothing_in_flight(&mut cluster);
+    }
+}
+
+#[test]
+fn follower_returns_a_write_that_its_replica_has_missed() {
+    for (missed, is_flushed) in [(0..7, false), (3..9, false), (3..9, true)] {
+        let (mut cluster, keys) = (with_namespace(finalized(3)), keys(COUNT));
+        put_all(&mut cluster, 1, &keys, "old");
+        put_behind_first_node(&mut cluster, &keys[missed.clone()], "new");
+        for node in cluster.nodes.iter().skip(1).filter(|_| is_flushed) {
+            cluster.executor.run(node.server.shard().flush()).unwrap();
+        }
+        let ids = begin_gets(&mut cluster, &keys);
+        cluster.turn();
+        assert_eq!(count_in_flight(&cluster, is_batch), 1);
+        for (at, (value, _)) in values(&mut cluster, &ids).into_iter().enumerate() {
+            assert_eq!(value, if missed.contains(&at) { "new" } else { "old" }, "key {at}");
+        }
+        assert_nothing_in_flight(&mut cluster);
+    }
+}
+
+#[test]
+fn replica_that_has_lost_its_disk_sends_no_digests() {
+    for lost in [2, 3] {
+        let (mut cluster, keys) = (with_namespace(finalized(3)), keys(COUNT));
+        put_behind_first_node(&mut cluster, &keys, "v");
+        cluster.replace_disk(lost);
+        cluster.meet();
+        cluster.run(10 * MS);
+        for id in begin_gets(&mut cluster, &keys) {
+            let (status, body) = cluster.wait(1, id);
+            assert_eq!(status, Status::OK, "node {lost} is lost");
+            assert_eq!(response::ReadReply::decode(&body).unwrap().values[0].value.to_vec(), b"v");
+        }
+    }
+}
+
+#[test]
+fn followers_continue_without_a_paused_or_unreachable_replica() {
+    for is_paused in [true, false] {
+        let (mut cluster, keys) = (with_namespace(finalized(3)), keys(COUNT));
+        put_all(&mut cluster, 1, &keys, "v");
+        let ids = begin_gets(&mut cluster, &keys);
+        cluster.turn();
+        let has_batch = |node: &Node| node.inbox.iter().any(|(_, it)| is_batch(it));
+        let (target, _) = (1..).zip(&cluster.nodes).find(|(_, it)| has_batch(it)).unwrap();
+        cluster.paused = Some(target);
+        if !is_paused {
+            cluster.cut_off(target);
+        }
+        cluster.run(if is_paused { 4 * MS } else { 3 * MS / 2 });
+        assert_eq!(cluster.nodes[0].answers.0.len(), COUNT);
+        assert_eq!(values(&mut cluster, &ids), vec![("v".to_owned(), 2); COUNT]);
+        assert!(cluster.nodes[0].server.is_idle());
+    }
+}
+
+#[test]
+fn only_a_key_that_is_written_often_is_reserved() {
+    let mut cluster = with_namespace(finalized(3));
+    let mut needs_promise = |pause_ms: u64| {
+        cluster.run(pause_ms * MS);
+        let id =
+            begin(&mut cluster, 1, [put_of(REGISTERS, "k", OperationFlags::default())].into_iter());
+        let mut requests = 0;
+        while !cluster.nodes[0].answers.0.contains_key(&id[0]) {
+            cluster.turn();
+            requests += count_in_flight(&cluster, is_key_request);
+        }
+        assert_eq!(cluster.wait(1, id[0]).0, Status::OK);
+        requests > 0
+    };
+    assert_eq!([0, 200, 10, 10, 10].map(&mut needs_promise), [true, true, true, false, false]);
+}

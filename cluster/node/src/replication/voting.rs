@@ -1,0 +1,37 @@
+//! When this shard may vote on a key of a linearizable namespace.
+//!
+//! Invariant: a vote comes from a complete replica of the current topology, and a crash cannot take it back.
+
+use annulus_engine::disk::Disk;
+use annulus_engine::model::Token;
+use annulus_engine::runtime::Runtime;
+
+use crate::context::Context;
+
+/// Whether this shard has to sync its log before it votes. A single node does not: it has no majority to keep, and
+/// a crash only takes its latest writes, as in its other namespaces.
+pub(super) fn must_sync<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
+    cx.store.durability_window_ms() != 0 && !cx.network.topology.is_alone()
+}
+
+/// Whether every record that is visible here is also durable.
+#[inline]
+pub(super) fn is_synced<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
+    !must_sync(cx) || cx.store.durable() >= cx.store.appended()
+}
+
+/// Whether this shard may reply to a read of this token without a sync. `linearizable/serve.rs` checks the same for a
+/// single read, and reports which rule has failed.
+#[inline]
+pub(super) fn votes_at_once<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    epoch: u32,
+    token: Token,
+) -> bool {
+    let (topology, partition) = (&cx.network.topology, token.partition(cx.map.partition_bits()));
+    cx.map.is_own(partition)
+        && topology.is_replica_of(partition, topology.own())
+        && !cx.is_fenced(epoch, token)
+        && cx.store.is_founded(partition)
+        && is_synced(cx)
+}

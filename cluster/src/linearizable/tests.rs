@@ -170,6 +170,15 @@ fn key_is_linearizable_under_crashes_disk_loss_and_purges() {
 }
 
 #[test]
+fn key_is_linearizable_if_only_some_writes_reserve_ballots() {
+    for seed in 0..SEEDS {
+        let mut world = World::new(seed, Broken::Nothing);
+        (world.has_cold_writes, world.repeats) = (true, seed.is_multiple_of(2));
+        assert!(run_to_end(world).0, "seed {seed}");
+    }
+}
+
+#[test]
 fn retried_write_is_applied_once() {
     let (mut recalled, mut made) = (0, 0);
     for seed in 0..SEEDS {
@@ -199,5 +208,6 @@ fn disabling_any_rule_causes_a_violation() {
     ] {
         let missed = (first..first + 20 * SEEDS).find(|seed| !run(*seed, broken).0);
         assert!(missed.is_some(), "{broken:?} is not missed");
+        println!("{broken:?} is missed at seed {missed:?}");
     }
 }

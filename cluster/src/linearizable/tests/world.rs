@@ -149,6 +149,8 @@ pub(super) struct World {
     pub(super) without_prepare: u64,
     /// Writes have ids and are retried on any replica at any time.
     pub(super) repeats: bool,
+    /// Every second write requests no promise with its ACCEPT.
+    pub(super) has_cold_writes: bool,
     /// Retries to come, with the index of their operation.
     copies: Vec<(usize, Goal, Call)>,
     /// Attempts that were started, by operation.
@@ -176,6 +178,7 @@ impl World {
             repaired: 0,
             without_prepare: 0,
             repeats: false,
+            has_cold_writes: false,
             copies: Vec::new(),
             begun: BTreeMap::new(),
             memories: BTreeMap::new(),

@@ -116,8 +116,7 @@ impl World {
         };
         let mut steps = Vec::new();
         let promised = op_of.machine.promised_until();
-        // A proposer may request a promise or not, for any reason.
-        let is_hot = !version.1.sequence.is_multiple_of(4);
+        let is_hot = !self.has_cold_writes || version.1.sequence.is_multiple_of(2);
         let until =
             promised.unwrap_or(if is_hot { Timestamp(wall + PROMISED_US) } else { version.0 });
         let is_taken = self.takes(at, at, rec, until);

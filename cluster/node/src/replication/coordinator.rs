@@ -86,6 +86,18 @@ struct Quorums<'a> {
     fallbacks: &'a [NodeId],
 }
 
+/// A get or a write that has passed the gate.
+#[derive(Clone, Copy)]
+struct AdmittedRequest<'a> {
+    request: &'a Request<'a>,
+    namespace: &'a Namespace,
+    deadline: Instant,
+    /// How often it was forwarded.
+    hops: u8,
+    /// If there is one, only another replica may run the request.
+    obstacle: Option<Obstacle>,
+}
+
 /// A get or a write, with the replicas of its key.
 #[derive(Clone, Copy)]
 struct PlacedRequest<'a> {
@@ -347,7 +359,8 @@ impl Replication {
             return self.coordinate_with_checks(cx, target, deadline, hops, request, namespace);
         }
         cx.watched.usage.get_mut().enter(namespace.id);
-        self.begin_or_wait(cx, target, deadline, hops, request, namespace, None);
+        let admitted = &AdmittedRequest { request, namespace, deadline, hops, obstacle: None };
+        self.begin_or_wait(cx, target, admitted);
     }
 
     /// The same, if a quota or the gate may stop the request.
@@ -372,28 +385,25 @@ impl Replication {
             false => self.pass_gate(cx, target, deadline, hops, request),
         };
         let Some((target, obstacle)) = passed else { return };
-        self.begin_or_wait(cx, target, deadline, hops, request, namespace, obstacle);
+        let admitted = &AdmittedRequest { request, namespace, deadline, hops, obstacle };
+        self.begin_or_wait(cx, target, admitted);
     }
 
     /// Continues with a request that has just passed the gate.
     #[inline(always)]
-    #[expect(clippy::too_many_arguments, reason = "all of it is one request's")]
     fn begin_or_wait<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         target: Target<'_, '_>,
-        deadline: Instant,
-        hops: u8,
-        request: &Request<'_>,
-        namespace: &Namespace,
-        obstacle: Option<Obstacle>,
+        admitted: &AdmittedRequest<'_>,
     ) {
+        let AdmittedRequest { request, deadline, hops, .. } = *admitted;
         if hops == 0 {
             cx.watched.hot.note(cx.now, cx.map.partition_bits(), request);
         }
         let outcome = match queue::is_behind_others(&self.operations.queue, cx, request) {
             true => Err(NoRoom(target.defer())),
-            false => self.try_begin(cx, target, deadline, hops, request, namespace, obstacle),
+            false => self.try_begin(cx, target, admitted),
         };
         if let Err(NoRoom(origin)) = outcome {
             queue::wait(self, cx, origin, deadline, hops, request);
@@ -402,57 +412,45 @@ impl Replication {
 
     /// Begins, forwards or refuses a request that has passed the gate.
     #[inline(always)]
-    #[expect(clippy::too_many_arguments, reason = "all of it is one request's")]
     fn try_begin<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         target: Target<'_, '_>,
-        deadline: Instant,
-        hops: u8,
-        request: &Request<'_>,
-        namespace: &Namespace,
-        obstacle: Option<Obstacle>,
+        admitted: &AdmittedRequest<'_>,
     ) -> Result<(), NoRoom> {
+        let AdmittedRequest { request, namespace, deadline, .. } = *admitted;
         // Fast path of a single node.
         if namespace.mode == Mode::Lww && is_single(cx, request) {
             cx.execute_single_replica(target, deadline, request);
             return Ok(());
         }
-        self.try_begin_replicated(cx, target, deadline, hops, request, namespace, obstacle)
+        self.try_begin_replicated(cx, target, admitted)
     }
 
     #[inline(never)]
-    #[expect(clippy::too_many_arguments, reason = "all of it is one request's")]
     fn try_begin_replicated<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         target: Target<'_, '_>,
-        deadline: Instant,
-        hops: u8,
-        request: &Request<'_>,
-        namespace: &Namespace,
-        obstacle: Option<Obstacle>,
+        admitted: &AdmittedRequest<'_>,
     ) -> Result<(), NoRoom> {
+        let AdmittedRequest { request, namespace, deadline, hops, obstacle } = *admitted;
         let target = match obstacle {
             None => self.join_batch(cx, target, deadline, hops, request, namespace),
             Some(_) => Some(target),
         };
         let Some(target) = target else { return Ok(()) };
-        self.try_begin_as_planned(cx, target, deadline, hops, request, namespace, obstacle)
+        self.try_begin_as_planned(cx, target, admitted)
     }
 
     #[inline(never)]
-    #[expect(clippy::too_many_arguments, reason = "all of it is one request's")]
     fn try_begin_as_planned<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         target: Target<'_, '_>,
-        deadline: Instant,
-        hops: u8,
-        request: &Request<'_>,
-        namespace: &Namespace,
-        obstacle: Option<Obstacle>,
+        admitted: &AdmittedRequest<'_>,
     ) -> Result<(), NoRoom> {
+        let AdmittedRequest { request, namespace, deadline, hops, obstacle } = *admitted;
         let target = match namespace.mode == Mode::Linearizable && is_single(cx, request) {
             true => single::execute(&mut self.keys, cx, target, deadline, request),
             false => Some(target),

@@ -29,7 +29,7 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use super::lanes::{LaneId, Lanes, QueuedRequest};
-use super::{NoRoom, check_obstacles};
+use super::{AdmittedRequest, NoRoom, check_obstacles};
 use crate::context::Context;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::mesh::with_operation;
@@ -157,7 +157,9 @@ fn try_begin<D: Disk, R: Runtime>(
         match checked {
             Ok((request, namespace, obstacle)) => {
                 cx.watched.usage.get_mut().enter(namespace.id);
-                replication.try_begin(cx, target, deadline, hops, &request, namespace, obstacle)
+                let request = &request;
+                let admitted = AdmittedRequest { request, namespace, deadline, hops, obstacle };
+                replication.try_begin(cx, target, &admitted)
             }
             Err(failure) => {
                 cx.watched.usage.get_mut().leave();

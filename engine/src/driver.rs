@@ -7,7 +7,7 @@
 //!   `ledger`: which of them the kernel still uses.
 //! - [`signal`]: wakes a sleeping shard, from any thread. [`refusal`]: why the kernel refused a ring.
 //! - [`files`]: [`crate::disk::Disk`]. [`executor`]: [`crate::runtime::Runtime`].
-//! - [`host`](mod@host): the loop that iterates, spins, and sleeps. `spin`: when to spin.
+//! - [`host`](mod@host): the loop that iterates, spins, and sleeps. `spin`: when to spin. `yielding`: when to yield.
 //!   `slice`: sharing a core. `share`: the time of background tasks between two iterations.
 //! - Without io_uring (see [`crate::io_backend`]), `fallback` executes the ring's entries, `task_queue` runs the
 //!   background tasks, and `affinity` pins the thread.
@@ -28,6 +28,7 @@ pub mod signal;
 mod slice;
 mod spin;
 mod task_queue;
+mod yielding;
 
 pub use buffers::BufferRing;
 pub use executor::{ShardRuntime, ThreadOptions, host_clocks, probe_backend, start_shard};

@@ -33,6 +33,7 @@ use super::ring::{Ring, RingConfig};
 use super::share::BackgroundShare;
 use super::signal::Signal;
 use super::task_queue::TaskQueue;
+use super::yielding::ThreadClocks;
 use super::{files, refusal, slice};
 use crate::error::{Error, Result};
 use crate::io_backend::{self, IoBackend};
@@ -439,6 +440,11 @@ pub(super) fn monotonic() -> Instant {
     Instant(clock(libc::CLOCK_MONOTONIC))
 }
 
+/// That clock and the CPU time of the calling thread. Costs a system call.
+pub(super) fn thread_clocks() -> ThreadClocks {
+    ThreadClocks { now: monotonic(), cpu_nanos: clock(libc::CLOCK_THREAD_CPUTIME_ID) }
+}
+
 fn host_wall() -> WallMicros {
     WallMicros((clock(libc::CLOCK_REALTIME) / 1000).saturating_sub(EPOCH_UNIX_MICROS))
 }
@@ -469,7 +475,7 @@ pub fn host_clocks() -> HostClocks {
 /// Nanoseconds on one of the system's clocks.
 fn clock(which: libc::clockid_t) -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `time` is a writable timespec that outlives the call. All three clocks always exist.
+    // SAFETY: `time` is a writable timespec that outlives the call. All clocks used here always exist.
     unsafe { libc::clock_gettime(which, &raw mut time) };
     let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
     seconds * 1_000_000_000 + u64::try_from(time.tv_nsec).unwrap_or(0)

@@ -15,15 +15,16 @@
 //! spin: a lone durable put then takes as long at half the CPU, and is disturbed less by other threads. Nor
 //! does it spin while many clients are active: with 50 connections a request then takes 7 to 9 % less CPU
 //! time, at the same rate and latency. A log write in flight needs the core for the kernel's worker, so a
-//! shard that stays busy yields it.
+//! shard that keeps the core yields it (`yielding.rs`).
 
 use std::future::Future;
 use std::hint;
 use std::task::{Context, Poll};
 
-use super::executor::ShardRuntime;
+use super::executor::{ShardRuntime, thread_clocks};
 use super::ring::{Completion, Ring};
 use super::spin::{SpinPolicy, Waited};
+use super::yielding::YieldPolicy;
 use crate::io_backend::IoBackend;
 use crate::model::Instant;
 use crate::runtime::Runtime;
@@ -61,9 +62,6 @@ impl Default for HostOptions {
 /// Network completions between two waits from which on the shard does not spin: many clients are connected, so
 /// that their requests wait for each other and not for the wake-up.
 const CROWD_MIN: usize = 16;
-/// How long a busy shard keeps its core while a log write is in flight, in nanoseconds. Most shards sleep sooner. With
-/// three nodes on two cores, a yield every 30 us raised the CPU time of a put by 13 to 27 %.
-const YIELD_NANOS: u64 = 250_000;
 /// File operations in flight from which on the shard does not spin: each sleep ends with several.
 const SLEEP_OPERATIONS_MIN: usize = 8;
 
@@ -85,15 +83,14 @@ pub async fn host(
     let mut slice_start = runtime.now();
     // Since the last wait.
     let mut received = 0;
-    // When the thread got the core after its last wait or yield.
-    let mut running_since = None;
+    let mut yields = YieldPolicy::default();
     loop {
         completions.clear();
         ring.turn(&mut completions);
         received += completions.len();
         let now = runtime.now();
         runtime.stalls().end_step(now);
-        let since = *running_since.get_or_insert(now);
+        let may_yield = yields.begin_iteration(now);
         runtime.fire(now);
         // This iteration serves the wake-ups so far, including those of the completions and timers above.
         ring.signal().clear();
@@ -107,11 +104,11 @@ pub async fn host(
         }
         busy |= runtime.poll_foreground();
         if busy || ring.is_ready() {
-            if ring.log_writes_in_flight() && now.nanos_since(since) >= YIELD_NANOS {
-                running_since = None;
+            if ring.log_writes_in_flight() && may_yield && yields.check(thread_clocks()) {
                 // The disk and the other nodes can work meanwhile.
                 ring.submit();
                 yield_core();
+                yields.note_yield(runtime.now());
             }
             if runtime.has_background_work() && now.nanos_since(slice_start) > slice {
                 ring.submit();
@@ -127,7 +124,8 @@ pub async fn host(
                 0 => _ = sleep(ring, runtime),
                 _ => idle(ring, runtime, &mut spin, received),
             }
-            (received, running_since) = (0, None);
+            received = 0;
+            yields.note_wait();
         }
     }
     runtime.set_next_turn(None);

@@ -276,6 +276,7 @@ impl LinkSet {
     }
 
     /// A foreground connection with the node broke. A node without links is reported as down instead.
+    #[cold]
     pub(crate) fn interrupted(&mut self, node: NodeId) {
         if self.is_up(node) {
             self.changes.push(LinkChange::Interrupted(node));
@@ -293,6 +294,7 @@ impl LinkSet {
     }
 
     /// Replaces what is known of the boots of other nodes.
+    #[cold]
     pub(crate) fn learn_boots(&mut self, known: &BootInfo) {
         self.peer_info.boots.clone_from(known);
     }
@@ -347,6 +349,7 @@ impl LinkSet {
     }
 
     /// A dialled connection was established.
+    #[cold]
     pub(crate) fn connected(&mut self, id: ConnId) {
         let Some(&mut index) = self.slots.get_mut(id) else { return };
         self.links[index].state = State::Greeting(id);
@@ -354,6 +357,7 @@ impl LinkSet {
     }
 
     /// Handles bytes that arrived on a link: the welcome, or a goodbye.
+    #[cold]
     pub(crate) fn received(&mut self, id: ConnId, bytes: &[u8], connections: &mut Connections) {
         let Some(&mut index) = self.slots.get_mut(id) else { return };
         let link = &mut self.links[index];
@@ -394,6 +398,7 @@ impl LinkSet {
     }
 
     /// Handles the end of a link's connection.
+    #[cold]
     pub(crate) fn closed(&mut self, id: ConnId, by: ClosedBy) {
         let Some(&mut index) = self.slots.get_mut(id) else { return };
         let ended = match by {
@@ -444,6 +449,7 @@ impl LinkSet {
     }
 
     /// Ends all connections, to be dialled again.
+    #[cold]
     pub(crate) fn end_all(&mut self, connections: &mut Connections) {
         for index in 0..self.links.len() {
             if let Some(id) = self.links[index].state.connection() {
@@ -495,6 +501,7 @@ impl LinkSet {
     }
 
     /// Checks all links: dials those that are due, and ends those that have timed out.
+    #[cold]
     fn sweep(&mut self, connections: &mut Connections) {
         self.due = None;
         for index in 0..self.links.len() {
@@ -529,6 +536,7 @@ impl LinkSet {
         self.set_dirty(index);
     }
 
+    #[cold]
     fn dial(&mut self, index: usize, connections: &mut Connections) {
         let peer = &self.peers[self.links[index].peer];
         let Some(address) = peer.source.target(peer.address) else {
@@ -550,6 +558,7 @@ impl LinkSet {
     }
 
     /// The link has broken, or could not be established.
+    #[cold]
     fn end(&mut self, index: usize, ended: Ended) {
         self.stats.broken += 1;
         self.has_failed = true;

@@ -288,6 +288,7 @@ impl Connections {
     ///
     /// # Errors
     /// The connection, when the limit is reached.
+    #[cold]
     pub fn adopt(&mut self, detached: Detached) -> Result<ConnId, Detached> {
         // With shared slots it had one, and released it when it was detached.
         let max = if self.shares_client_slots { usize::MAX } else { self.limits.connections };
@@ -424,6 +425,7 @@ impl Connections {
         self.id(index)
     }
 
+    #[inline]
     pub(super) fn set_now(&mut self, now: Instant) {
         if now != self.now {
             (self.previous_now, self.now) = (self.now, now);
@@ -439,11 +441,13 @@ impl Connections {
         }
     }
 
+    #[inline]
     pub(super) fn take_notices(&mut self) -> Vec<Notice> {
         mem::take(&mut self.notices)
     }
 
     /// Whether the tick has something to watch.
+    #[inline]
     pub(super) fn needs_tick(&self) -> bool {
         self.dialing + self.sending + self.leaving > 0
     }
@@ -462,7 +466,13 @@ impl Connections {
     }
 
     /// Connections whose held bytes may be delivered now.
+    #[inline]
     pub(super) fn take_ready(&mut self) -> Vec<(ConnId, Vec<u8>)> {
+        if self.ready.is_empty() { Vec::new() } else { self.take_held_bytes() }
+    }
+
+    #[inline(never)]
+    fn take_held_bytes(&mut self) -> Vec<(ConnId, Vec<u8>)> {
         let mut deliver = Vec::new();
         for index in mem::take(&mut self.ready) {
             let id = self.id(index);

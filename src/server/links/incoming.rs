@@ -108,6 +108,7 @@ impl IncomingSet {
     }
 
     /// What is known of the boots of other nodes, up to date.
+    #[cold]
     pub(crate) fn boots(&mut self) -> &BootInfo {
         let boots = &mut self.peer_info.boots;
         boots.connected.clear();
@@ -177,6 +178,7 @@ impl IncomingSet {
     }
 
     /// Adds a connection that was accepted, or moved here from another shard.
+    #[cold]
     pub(crate) fn opened(&mut self, now: Instant, id: ConnId, connections: &mut Connections) {
         self.now = now;
         if self.half_open >= HALF_OPEN_MAX {
@@ -241,6 +243,7 @@ impl IncomingSet {
     }
 
     /// Ends all connections; the other nodes dial again.
+    #[cold]
     pub(crate) fn end_all(&mut self, connections: &mut Connections) {
         let all: Vec<ConnId> = self.slots.iter_mut().map(|(id, _)| id).collect();
         for id in all {
@@ -250,6 +253,7 @@ impl IncomingSet {
     }
 
     /// Removes a closed connection.
+    #[cold]
     pub(crate) fn closed(&mut self, id: ConnId, by: ClosedBy, connections: &mut Connections) {
         if by == ClosedBy::Error(libc::EPROTO) {
             // Without TLS, or with a certificate of somebody else.
@@ -273,9 +277,15 @@ impl IncomingSet {
     /// iteration.
     pub(crate) fn turn(&mut self, now: Instant, connections: &mut Connections) -> bool {
         self.now = now;
-        if self.due.is_none_or(|due| due > now) {
-            return false;
+        let is_due = self.due.is_some_and(|due| due <= now);
+        if is_due {
+            self.sweep(now, connections);
         }
+        is_due
+    }
+
+    #[cold]
+    fn sweep(&mut self, now: Instant, connections: &mut Connections) {
         let (mut due, mut ending) = (None, Vec::new());
         for (id, listener) in self.slots.iter_mut() {
             let mut reply = Vec::new();
@@ -292,7 +302,6 @@ impl IncomingSet {
             self.drop_slot(id);
             connections.close(id);
         }
-        true
     }
 
     fn note_due(&mut self, when: Option<Instant>) {
@@ -310,6 +319,7 @@ impl IncomingSet {
 
     /// A new connection replaces the older one of the same shard and lane: that one is dead, or its node has
     /// restarted.
+    #[cold]
     fn replace_connection(&mut self, id: ConnId, peer: &PeerHello, connections: &mut Connections) {
         self.peer_info.note_boot_epoch(peer.node, peer.life);
         self.arrived.push((NodeId::from(peer.node), peer.life));
@@ -331,6 +341,7 @@ impl IncomingSet {
         }
     }
 
+    #[cold]
     fn drop_slot(&mut self, id: ConnId) {
         let Some(listener) = self.slots.take(id) else { return };
         listener.note_boots(self.now, &mut self.peer_info.boots);
@@ -353,6 +364,7 @@ impl IncomingSet {
     }
 
     /// Counts a refusal, and logs it unless it is expected or there are too many.
+    #[cold]
     fn note_refusal(
         &mut self,
         refusal: PeerRefusal,

@@ -58,6 +58,7 @@ impl LinkSet {
     /// A node has dialled: it is up, and waits for replies, which are sent over the links to it. So those
     /// that sleep are dialled at once. Early only once per boot epoch, until they have been up for a while:
     /// two nodes whose links always break would wake each other for ever.
+    #[cold]
     pub(crate) fn arrived(&mut self, node: NodeId, boot_epoch: u64) {
         let Some(peer) = self.peer(node) else { return };
         let is_new = boot_epoch > self.peers[peer].boot_epoch;
@@ -79,6 +80,7 @@ impl LinkSet {
     }
 
     /// A node has dialled from this address. If it has moved there, attempts to reach the old address end.
+    #[cold]
     pub(crate) fn note_source(
         &mut self,
         node: NodeId,

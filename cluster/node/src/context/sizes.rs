@@ -174,10 +174,15 @@ pub(crate) fn follow_quotas<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
 }
 
 /// Begins a count if one is due.
+#[inline]
 pub(crate) fn turn<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
-    if cx.watched.sizes.next_timeout().is_none_or(|due| cx.now < due) {
-        return;
+    if cx.watched.sizes.next_timeout().is_some_and(|due| due <= cx.now) {
+        begin_count(cx);
     }
+}
+
+#[cold]
+fn begin_count<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
     let stats = cx.store.stats();
     let seen = (
         stats.table_records + stats.memory_keys as u64,

@@ -11,15 +11,23 @@ use crate::replication::membership::Gossip;
 
 /// Sends the queued messages to other shards. If an inbox is full, requests fail, and replies stay for the
 /// next loop iteration; the mesh wakes this shard when that inbox has room.
+#[inline]
 pub(crate) fn send_messages<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     gossip: &mut Gossip,
     clients: &mut Clients<'_>,
     peers: &mut dyn Peers,
 ) -> bool {
-    if cx.mesh.outbox.is_empty() {
-        return false;
-    }
+    !cx.mesh.outbox.is_empty() && drain_outbox(cx, gossip, clients, peers)
+}
+
+#[inline(never)]
+fn drain_outbox<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    gossip: &mut Gossip,
+    clients: &mut Clients<'_>,
+    peers: &mut dyn Peers,
+) -> bool {
     let mut refused = Vec::new();
     for (shard, message) in cx.mesh.outbox.messages.drain(..) {
         if let Err(message) = peers.send(shard, message) {

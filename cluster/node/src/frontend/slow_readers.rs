@@ -11,6 +11,7 @@ use crate::frontend::Wires;
 use crate::frontend::native::connections::Connections;
 
 /// To be called every 500 ms. Returns whether a connection was closed.
+#[cold]
 pub(crate) fn disconnect_slow_readers<D: Disk, R: Runtime>(
     connections: &mut Connections,
     cx: &Context<D, R>,

@@ -65,6 +65,7 @@ impl Clock {
         }
     }
 
+    #[cold]
     fn check_host_clock<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
         // Only shard 0 of a node that has a node clock compares clocks.
         let (Some(monitor), Some(clock)) = (&mut self.monitor, cx.runtime.node_clock()) else {

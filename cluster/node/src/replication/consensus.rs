@@ -275,7 +275,15 @@ impl Registers {
     }
 
     /// Handles timeouts and carries out decisions: sends requests, ends changes.
+    #[inline]
     pub(crate) fn turn<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) -> bool {
+        let has_work =
+            self.recalling.is_some() || !self.actions.is_empty() || self.next_timeout().is_some();
+        has_work && self.step(cx)
+    }
+
+    #[cold]
+    fn step<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) -> bool {
         self.recall_turn(cx);
         let moment = cx.moment();
         let Registers { proposer, actions, .. } = self;

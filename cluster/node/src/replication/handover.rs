@@ -180,6 +180,7 @@ impl Replication {
     }
 
     /// Begins the handover of a shard that has finished its requests. Returns whether the handover has ended.
+    #[cold]
     pub(crate) fn hand_over<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>) -> bool {
         match self.handovers.phase {
             Phase::Running if may_hand_over(self, cx) => {}

@@ -133,6 +133,7 @@ pub(crate) struct StoredBytesPoll {
 
 impl StoredBytesPoll {
     /// Applies the replies that have arrived, and sends the next requests if they are due.
+    #[inline(never)]
     pub(crate) fn turn<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,

@@ -256,6 +256,7 @@ fn finish_switches<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
 }
 
 /// Begins or refuses the held requests that need not wait any longer, in their order, and forgets old switches.
+#[cold]
 pub(crate) fn review_truncations<D: Disk, R: Runtime>(
     replication: &mut Replication,
     cx: &mut Context<D, R>,

@@ -199,6 +199,13 @@ impl Connections {
     /// Gives back the memory that closed connections no longer need.
     #[inline]
     pub(crate) fn settle_closed(&mut self, wires: &dyn Wires) {
+        if !self.closed.is_empty() {
+            self.settle_each_closed(wires);
+        }
+    }
+
+    #[cold]
+    fn settle_each_closed(&mut self, wires: &dyn Wires) {
         self.closed.retain_mut(|ClosedConnection { connection, memory, reads, sweeps }| {
             let is_reading = *reads > 0 && *sweeps < CLOSED_SWEEPS_MAX;
             let expected = if is_reading { memory.expected_bytes() } else { 0 };
@@ -257,6 +264,7 @@ impl Connections {
 
     /// Serves connections whose output could not be sent at once: splits long answers into frames as the
     /// socket accepts them, and resumes paused connections.
+    #[inline(never)]
     pub(crate) fn serve_output<D: Disk, R: Runtime>(
         &mut self,
         cx: &Context<D, R>,
@@ -320,6 +328,7 @@ impl Connections {
     }
 
     /// Handles the connections' own timeouts.
+    #[cold]
     pub(crate) fn sweep<D: Disk, R: Runtime>(
         &mut self,
         cx: &Context<D, R>,

@@ -246,10 +246,13 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     }
 
     /// Begins the held operations that no earlier one blocks any more.
+    #[inline]
     pub(crate) fn resume(&mut self, wires: &mut dyn Wires) -> bool {
-        if self.connections.unblocked.is_empty() {
-            return false;
-        }
+        !self.connections.unblocked.is_empty() && self.resume_unblocked(wires)
+    }
+
+    #[inline(never)]
+    fn resume_unblocked(&mut self, wires: &mut dyn Wires) -> bool {
         let mut worked = false;
         for connection in std::mem::take(&mut self.connections.unblocked) {
             // The connection may have been closed since it was listed.

@@ -168,6 +168,7 @@ impl Forwards {
 
     /// Sends [`STOPPING`] to every shard that may forward requests to this one. Each reply arrives after the
     /// last request from its sender, and this shard is not idle before it has all replies.
+    #[cold]
     pub(crate) fn announce_stop<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
         let (partitioning, deadline) =
             (cx.map.partitioning(), cx.runtime.now().after_nanos(STOPPING_NANOS));
@@ -375,7 +376,18 @@ impl Forwards {
     }
 
     /// Ends the requests that were forwarded to lost nodes.
+    #[inline]
     pub(in crate::replication) fn end_forwards_to_lost<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        health: &Health,
+        clients: &mut impl Responder,
+    ) -> bool {
+        !self.lost.is_empty() && self.forget_lost_nodes(cx, health, clients)
+    }
+
+    #[cold]
+    fn forget_lost_nodes<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         health: &Health,
@@ -384,7 +396,7 @@ impl Forwards {
         let lost = std::mem::take(&mut self.lost);
         // A node that returns may have another clock.
         lost.iter().for_each(|node| _ = self.clocks.remove(node));
-        if lost.is_empty() || self.requests.is_empty() {
+        if self.requests.is_empty() {
             return false;
         }
         let ended = self.requests.remove_to(|to| lost.contains(&to.route.node));
@@ -415,6 +427,7 @@ impl Forwards {
     }
 
     /// An envelope was not sent. If it held a forwarded request, that has had no effect.
+    #[cold]
     pub(in crate::replication) fn not_sent<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
@@ -474,15 +487,22 @@ impl Forwards {
     }
 
     /// Ends forwarded requests whose deadline has passed.
+    #[inline]
     pub(in crate::replication) fn expire_forwards<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         clients: &mut impl Responder,
     ) -> bool {
+        cx.now >= self.next_sweep && self.sweep(cx, clients)
+    }
+
+    #[cold]
+    fn sweep<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        clients: &mut impl Responder,
+    ) -> bool {
         let now = cx.now;
-        if now < self.next_sweep {
-            return false;
-        }
         self.next_sweep = now.after_nanos(SWEEP_NANOS);
         let late = self.requests.remove_late(now);
         let any = !late.is_empty();

@@ -273,6 +273,7 @@ impl Operations {
         }
     }
 
+    #[inline(never)]
     fn send_repair<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,

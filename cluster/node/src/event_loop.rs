@@ -328,7 +328,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             worked |= disconnect_slow_readers(&mut self.connections, &self.cx, wires);
         }
         worked |= self.requests().resume(wires) | self.redis().resume(wires);
-        worked |= self.receive_deferred(wires);
+        worked |= !self.connections.undeferred.is_empty() && self.receive_deferred(wires);
         let ShardServer { cx, connections, replication, .. } = self;
         let clients = &mut Clients { connections, wires };
         worked |= replication.turn(cx, clients, links);
@@ -362,6 +362,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     }
 
     /// Answers the requests whose deadline has passed.
+    #[inline(never)]
     fn expire(&mut self, wires: &mut dyn Wires) -> bool {
         let ShardServer { cx, connections, replication, .. } = self;
         let mut late = cx.mesh.expire(cx.now);

@@ -493,7 +493,7 @@ impl Replication {
         }
         worked |=
             self.forwards.end_forwards_to_lost(cx, self.operations.coordinator.health(), clients);
-        worked |= self.retry_early(cx, clients);
+        worked |= !self.early.is_empty() && self.retry_early(cx, clients);
         worked |= coordinator::queue::turn(self, cx, clients);
         worked |= self.operations.act(cx, &mut self.replica, &mut self.forwards, clients);
         worked |= self.keys.turn(cx, &self.replica, clients);

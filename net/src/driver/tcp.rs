@@ -377,6 +377,7 @@ impl Parts {
         }
     }
 
+    #[cold]
     fn accepted(
         &mut self,
         ring: &Ring,

@@ -308,6 +308,7 @@ impl Served {
     }
 
     /// Checks whether the node's data directory is complete, or known to replace a lost one.
+    #[cold]
     fn check_replacement(&self) {
         let (replacement, server) = (&self.node.admission.replacement, &self.server);
         if !replacement.is_pending() {
@@ -324,6 +325,7 @@ impl Served {
     }
 
     /// Uses the shard's own schema, so that no request is served before the shard knows the cluster's users.
+    #[cold]
     fn follow_outage(&mut self) {
         self.server.set_outage(outage_faults(&self.node, &self.schema).outage());
         self.refuses_clients = self.node.monitor().is_outdated(&self.schema);
@@ -332,6 +334,7 @@ impl Served {
         }
     }
 
+    #[cold]
     fn note_health(&mut self, now: Instant) {
         self.health().note_turn(now);
         if self.index == 0 {
@@ -349,6 +352,7 @@ impl Served {
 
     /// Whether this shard is drained, no other shard may still need its replies, and its clients have disconnected or
     /// had time to. A client that has not read CLOSE yet may still send a write, which must be refused rather than lost.
+    #[cold]
     fn may_leave(&mut self, now: Instant) -> bool {
         if !self.server.is_idle() {
             return false;
@@ -418,6 +422,7 @@ impl Served {
     }
 
     /// Handles changes of the node: namespaces, state, addresses, and requests from other threads.
+    #[cold]
     fn handle_node_changes(&mut self, now: Instant) {
         self.changes = self.node.changes();
         let schema = self.node.schema();
@@ -520,6 +525,7 @@ impl Served {
     }
 
     /// The metrics of the shard server and of the connections with other nodes.
+    #[cold]
     fn snapshot(&self, census: &Census) -> ShardSnapshot {
         let mut snapshot = self.server.snapshot(census);
         self.health().row_cache.update(self.server.shard().row_cache_stats());
@@ -586,6 +592,7 @@ fn prefetch(
     count
 }
 
+#[cold]
 fn accept(
     server: &mut ShardServer<RingDisk, ShardRuntime>,
     connections: &mut Connections,

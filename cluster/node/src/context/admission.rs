@@ -308,6 +308,7 @@ impl Admission {
         self.limit.requests
     }
 
+    #[cold]
     fn close_interval(&mut self, nanos: u64) {
         let turns_long = self.least_turn != u64::MAX && self.least_turn > TARGET_NANOS;
         let mut stands = [false; 3];

@@ -112,7 +112,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     }
 
     /// Continues the connections whose input has waited for memory. Returns whether there were any.
-    #[inline]
+    #[inline(never)]
     pub(super) fn receive_deferred(&mut self, wires: &mut dyn Wires) -> bool {
         let undeferred = std::mem::take(&mut self.connections.undeferred);
         for &connection in &undeferred {

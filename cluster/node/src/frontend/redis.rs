@@ -676,7 +676,22 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     }
 
     /// Goes on with the connections that have something to do.
+    #[inline]
     pub(crate) fn resume(&mut self, wires: &mut dyn Wires) -> bool {
+        let redis = &self.connections.redis;
+        let has_waiters =
+            !(redis.reading.is_empty() && redis.waiting.is_empty() && redis.queues.is_empty());
+        if has_waiters || redis.has_work() {
+            return self.resume_waiters(wires);
+        }
+        self.note_scripts();
+        script::begin_iteration();
+        info::turn(self.cx, &mut self.connections.redis);
+        false
+    }
+
+    #[inline(never)]
+    fn resume_waiters(&mut self, wires: &mut dyn Wires) -> bool {
         memory::pass_on_reply_memory(self, wires);
         let mut worked = memory::check_inputs(self, wires);
         self.note_scripts();

@@ -58,6 +58,7 @@ impl Replication {
     }
 
     /// Tries the requests again that arrived early. Returns whether any was handled.
+    #[cold]
     pub(super) fn retry_early<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from launcher import output_of
 
@@ -14,14 +14,17 @@ FULL_SPEED = ("--conns", 48, "--depth", 16)
 IDLE_SECONDS = 3
 
 
-def prepare(cluster: Cluster, seconds: int) -> list[tuple[str, Callable[[], object]]]:
-    """Loads the keys, and returns the phases with their names."""
+def prepare(cluster: Cluster, seconds: int) -> Iterator[tuple[str, Callable[[], object]]]:
+    """Yields the phases with their names, and loads the keys after the first."""
     cluster.run("ns", "create", "large")
+    # The nodes finish their start meanwhile. Without data, they then read no disk and have no background work.
+    time.sleep(IDLE_SECONDS)
+    yield "control: reads of an empty cluster", lambda: time.sleep(seconds)
     output_of(*cluster.load("--preload", "--ops", 0, *FULL_SPEED))
     overwrite = ("--workload", "put", "--duration", f"{seconds}s")
     small = cluster.load(*overwrite, *FULL_SPEED)
     large = cluster.load(*overwrite, "--ns", "large", "--value-size", 16 << 10, "--conns", 48, keys=LARGE_KEYS)
-    return [
+    yield from [
         ("reads only", lambda: time.sleep(IDLE_SECONDS)),
         ("overwrites of 100 B", lambda: output_of(*small)),
         ("overwrites of 16 KiB", lambda: output_of(*large)),

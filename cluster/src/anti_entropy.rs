@@ -46,6 +46,7 @@ use annulus_engine::model::{Instant, OriginId, PartitionId, Timestamp};
 use crate::member::NodeId;
 pub use crate::member::PeerShard;
 use crate::partition_map::PartitionMap;
+use crate::partition_set::PartitionSet;
 use crate::partitioning::Partitioning;
 use crate::topology::Topology;
 
@@ -335,9 +336,9 @@ pub struct Tracking {
     /// Those among them of which this node is a fallback replica.
     fallbacks: BTreeSet<PartitionId>,
     /// Partitions to check for the next snapshot.
-    dirty: BTreeSet<PartitionId>,
+    dirty: PartitionSet,
     /// Those whose announced completeness has not passed their newest write.
-    unsettled: BTreeSet<PartitionId>,
+    unsettled: PartitionSet,
     snapshot: Option<announce::Snapshot>,
     snapshot_at: Option<Instant>,
     /// Delay before the next snapshot.
@@ -349,7 +350,7 @@ pub struct Tracking {
     /// That count at the last change of replicas or restart of a peer: what was known earlier is computed anew.
     known_since: u64,
     /// Partitions whose floor may have changed.
-    moved: BTreeSet<PartitionId>,
+    moved: PartitionSet,
     /// When all floors were last reported; `None` while they are being reported.
     floors_at: Option<Instant>,
     catch_up: catch_up::CatchUp,
@@ -382,15 +383,15 @@ impl Tracking {
             epoch: 0,
             changes: BTreeMap::new(),
             fallbacks: BTreeSet::new(),
-            dirty: BTreeSet::new(),
-            unsettled: BTreeSet::new(),
+            dirty: PartitionSet::default(),
+            unsettled: PartitionSet::default(),
             snapshot: None,
             snapshot_at: None,
             announce_pause: options.announce_every,
             first_reply_at: Timestamp::ZERO,
             received: 0,
             known_since: 0,
-            moved: BTreeSet::new(),
+            moved: PartitionSet::default(),
             floors_at: None,
             catch_up: catch_up::CatchUp::default(),
             handovers: handover::Handovers::default(),

@@ -30,6 +30,7 @@ pub mod member;
 pub mod membership;
 pub mod message;
 mod partition_map;
+mod partition_set;
 pub mod partitioning;
 pub mod rebalance;
 pub mod repair;

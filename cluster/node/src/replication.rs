@@ -269,6 +269,7 @@ impl Replication {
     #[inline]
     fn background_timeout(&self) -> Instant {
         let first = self.anti_entropy.next_exchange.min(self.repair.next_timeout());
+        let first = self.moves.next_timeout().map_or(first, |at| at.min(first));
         self.gossip.next_timeout().map_or(first, |at| at.min(first))
     }
 

@@ -22,6 +22,8 @@ const ENTRY_SIZE: usize = 16;
 /// Partitions that are checked between two polls, and lines of a message: some 100 us of work on
 /// either side, which a request may have to wait for. A round takes as many polls as it needs.
 const PARTITIONS_AT_ONCE: usize = 64;
+/// Changes that are checked for one message. A node that has just joined is the recipient of none of them.
+const CHECKED_AT_ONCE: usize = 512;
 /// Partitions whose state is copied into a snapshot between two polls, some 100 us as well.
 const TAKEN_AT_ONCE: usize = 512;
 /// Floors slow down with rounds once these are this many times less frequent than at light load.
@@ -155,10 +157,8 @@ impl Tracking {
     fn begin_snapshot(&mut self, replica: &mut impl Replica) {
         let promise = self.own_promise(replica);
         let mut untaken = replica.take_changed();
-        untaken.extend(std::mem::take(&mut self.dirty));
-        untaken.extend(&self.unsettled);
-        untaken.sort_unstable();
-        untaken.dedup();
+        self.dirty.extend(untaken.drain(..).chain(self.unsettled.iter()));
+        untaken.extend(std::iter::from_fn(|| self.dirty.pop_first()));
         let lines = u64::try_from(untaken.len()).expect("at most 2^19");
         let Options { announce_every, announce_line, announce_every_max, .. } = self.options;
         self.announce_pause = announce_every.max((announce_line * lines).min(announce_every_max));
@@ -209,8 +209,8 @@ impl Tracking {
         }
         match complete < seen.newest() {
             true => self.unsettled.insert(partition),
-            false => self.unsettled.remove(&partition),
-        };
+            false => self.unsettled.remove(partition),
+        }
         let version = self.next_version(partition);
         self.locals[at].announced = Announced { version, seen, complete };
         self.note_fallback(partition);
@@ -305,7 +305,11 @@ impl Tracking {
         let mut version = self.version;
         let mut is_last = true;
         let after = (Bound::Excluded(base_version), Bound::Unbounded);
-        for (number, partition) in self.changes.range(after) {
+        for (checked, (number, partition)) in self.changes.range(after).enumerate() {
+            if checked == CHECKED_AT_ONCE {
+                (version, is_last) = (number - 1, false);
+                break;
+            }
             if !self.is_recipient(to, *partition) {
                 continue;
             }
@@ -381,7 +385,7 @@ impl Tracking {
                     if *epoch > peer.epoch {
                         peer.epoch = *epoch;
                         // Completeness may depend on it.
-                        self.dirty.extend(self.unsettled.iter().copied());
+                        self.dirty.extend(self.unsettled.iter());
                     }
                 }
                 let round = (has == *version).then_some(Round { clock: *hlc, epoch: *epoch });

@@ -223,8 +223,7 @@ impl Tracking {
         if rested < self.floors_pause() {
             return Vec::new();
         }
-        let count = self.moved.len().min(FLOORS_AT_ONCE);
-        let moved: Vec<PartitionId> = (0..count).filter_map(|_| self.moved.pop_first()).collect();
+        let moved: Vec<_> = (0..FLOORS_AT_ONCE).map_while(|_| self.moved.pop_first()).collect();
         self.floors_at = self.moved.is_empty().then_some(now);
         let floor = |partition| Floor {
             partition,

@@ -710,6 +710,31 @@ fn large_state_is_sent_in_bounded_messages() {
 }
 
 #[test]
+fn changes_that_concern_other_nodes_are_skipped_in_parts() {
+    let start = |own| {
+        let holders = |it| (1..=if it == 2047 { 2 } else { 1 }).map(NodeId).collect();
+        let holders = (0..2048).map(|it| (PartitionId(it), holders(it))).collect();
+        let cut = Partitioning { bits: 14, splits: 0 };
+        let shared = Shared { cut, run: (0, 2048), holders, ..shared(2, 2) };
+        Tracking::new(NodeId(own), 1, Options::default(), shared)
+    };
+    let (mut sender, mut replica) = (start(1), ManyPartitions::new(Vec::new()));
+    let (mut receiver, empty) = (start(2), ManyPartitions::new(Vec::new()));
+    replica.node.see(1, 1);
+    let (from, mut is_last) = (PeerShard { node: NodeId(1), shard: 0 }, Vec::new());
+    for _ in 0..100 {
+        sender.poll(Instant(0), &mut replica, &mut |_, message| {
+            receiver.handle(Instant(0), from, message, &empty, &mut |_, _| true).unwrap();
+            is_last.push(receiver.promises().next().unwrap().1 > Timestamp::ZERO);
+            true
+        });
+    }
+    assert_eq!(is_last, [false, false, false, true]);
+    let announced = (0..2048).filter(|it| receiver.entry(NodeId(1), PartitionId(*it)).is_some());
+    assert_eq!(announced.collect::<Vec<_>>(), [2047]);
+}
+
+#[test]
 fn invalid_announcements_are_refused_entirely() {
     let mut net = Net::new(2, 2);
     let (tracking, replica) = net.tracking(1);

@@ -426,7 +426,8 @@ impl Served {
     fn handle_node_changes(&mut self, now: Instant) {
         self.changes = self.node.changes();
         let schema = self.node.schema();
-        if !Arc::ptr_eq(&schema, &self.schema) {
+        let is_schema_new = !Arc::ptr_eq(&schema, &self.schema);
+        if is_schema_new {
             self.recorder.note_schema(&schema);
             run_as(&self.runtime, "schema change", || {
                 self.server.set_schema(Rc::new((*schema).clone()));
@@ -436,8 +437,6 @@ impl Served {
             }
             self.schema = schema;
             self.follow_members();
-            // Replicas may have moved to other nodes.
-            self.publish_map();
         }
         self.follow_outage();
         if self.node.admission.is_admitted() {
@@ -449,7 +448,8 @@ impl Served {
             self.follow_members();
         }
         let clients_known = self.node.clients_known();
-        if self.clients_known != clients_known {
+        // With a new schema, replicas may have moved to other nodes.
+        if is_schema_new || self.clients_known != clients_known {
             self.clients_known = clients_known;
             self.publish_map();
         }

@@ -64,6 +64,8 @@ const FIRST_READ_NANOS: u64 = 2_000_000_000;
 const READ_NANOS: u64 = 20_000_000_000;
 /// The clock of a member with a full disk counts as stopped when its promise is this old, in microseconds.
 const STOPPED_CLOCK_US: u64 = 5_000_000;
+/// Partitions whose seen-sets one loop iteration compares with those of the old replicas: some 300 us.
+const COMPARED_AT_ONCE: usize = 256;
 /// The shard that plans, and that collects the reports of its node.
 pub(in crate::replication) const PLANNER_SHARD: u32 = 0;
 
@@ -89,6 +91,8 @@ pub(crate) struct Moves {
     older: Vec<Rc<()>>,
     /// Partitions that have caught up in the present topology, each with the log position that makes this durable.
     pub(in crate::replication) caught_up: BTreeMap<PartitionId, Lsn>,
+    /// Where the search for such partitions continues, while it is under way. The next report waits for its end.
+    next_compared: Option<PartitionId>,
     /// Empty except on shard 0.
     reports: Reports,
     /// On the planning shard: when the nodes are next asked for their location.
@@ -112,6 +116,7 @@ impl Moves {
             taken_over: None,
             older: Vec::new(),
             caught_up: BTreeMap::new(),
+            next_compared: None,
             reports: Reports::default(),
             next_places: None,
             next_report: now,
@@ -126,6 +131,12 @@ impl Moves {
     /// Whether all requests that were begun under an older topology have ended.
     pub(in crate::replication) fn is_confirmed(&self) -> bool {
         self.taken_over.is_none()
+    }
+
+    /// When the report that is being prepared was due, if there is one.
+    #[inline]
+    pub(in crate::replication) fn next_timeout(&self) -> Option<Instant> {
+        self.next_compared.map(|_| self.next_report)
     }
 }
 
@@ -146,6 +157,7 @@ impl Moves {
         });
         self.older.push(std::mem::take(&mut cx.merging));
         self.caught_up.clear();
+        self.next_compared = None;
         self.next_report = cx.now;
         cx.network.fence.follow(&cx.network.topology, before);
     }
@@ -159,7 +171,7 @@ impl Moves {
         registers: &mut Registers,
     ) {
         self.read_register(cx, gossip, registers);
-        let now = cx.now;
+        let (now, first_compared) = (cx.now, self.next_compared.take().unwrap_or(PartitionId(0)));
         // A single node of the first release has no topology.
         let Some(map) = cx.schema.map() else { return };
         if self.looked.0 != cx.schema.epoch() {
@@ -178,8 +190,11 @@ impl Moves {
         // Planners of earlier releases require a report from every shard.
         let is_combined = cx.schema.level() >= NODE_REPORTS_LEVEL || planner == Some(own);
         if now >= self.next_report {
+            self.next_compared = self.note_caught_up(cx, replica, first_compared);
+            if self.next_compared.is_some() {
+                return;
+            }
             self.next_report = now.after_nanos(REPORT_NANOS);
-            self.note_caught_up(cx, replica);
             let (shard, report) = (cx.map.own(), self.report(cx, gossip, replica, map));
             if !is_combined {
                 send_report(cx, planner, report, Scope::Shard(shard));
@@ -241,20 +256,31 @@ impl Moves {
         true
     }
 
-    /// Records the partitions in which this new or remaining replica has all writes of the old replicas.
-    fn note_caught_up<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, replica: &Replica) {
+    /// Records the partitions in which this new or remaining replica has all writes of the old replicas. Checks
+    /// some partitions from `first` on, and returns the next one if there are more.
+    fn note_caught_up<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        replica: &Replica,
+        first: PartitionId,
+    ) -> Option<PartitionId> {
         let (topology, view) = (&cx.network.topology, View { shard: &cx.store, wall: cx.wall });
-        for partition in cx.own_partitions() {
+        let mut compared = 0;
+        for partition in cx.own_partitions().into_iter().filter(|it| *it >= first) {
             if topology.stage(partition) != Stage::Both || self.caught_up.contains_key(&partition) {
                 continue;
             }
+            let Some(old) = sources(topology, partition) else { continue };
+            if compared == COMPARED_AT_ONCE {
+                return Some(partition);
+            }
+            compared += 1;
             let since = cx.network.fence.written_since(partition).unwrap_or(topology.generation());
-            if sources(topology, partition)
-                .is_some_and(|old| replica.tracking.has_all_of(partition, &old, since, &view))
-            {
+            if replica.tracking.has_all_of(partition, &old, since, &view) {
                 self.caught_up.insert(partition, cx.store.visible());
             }
         }
+        None
     }
 
     fn report<D: Disk, R: Runtime>(

@@ -84,8 +84,7 @@ async fn metrics(State(shared): State<Shared>) -> Result<impl IntoResponse, Stat
 
 async fn stats(State(shared): State<Shared>) -> Result<impl IntoResponse, StatusCode> {
     let collected = shared.collected().await?;
-    let mut document = collected.node.to_json_with(&shared.source.backup_metrics());
-    shared.source.timing_metrics().add_to_stats(&mut document);
+    let document = collected.node.to_json_with(&shared.source.backup_metrics());
     let text = format!("{document}\n");
     Ok(([(header::CONTENT_TYPE, "application/json")], text))
 }

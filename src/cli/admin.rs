@@ -568,15 +568,7 @@ pub(super) fn stats(mut arguments: StatsArguments) -> Outcome {
             shown("/amplification/disk_reads_per_get"),
             shown("/amplification/disk_write_bytes_per_user_byte"),
             shown("/amplification/cache_hit_ratio"),
-        )?;
-        let below = |name: &str| figure(&format!("/response_us/{name}_below")).map(format_micros);
-        match (below("p50"), below("p99"), below("p999")) {
-            (Some(p50), Some(p99), Some(p999)) => writeln!(
-                output,
-                "including waits in sockets and for other nodes: p50 < {p50}, p99 < {p99}, p99.9 < {p999}"
-            ),
-            _ => Ok(()),
-        }
+        )
     })();
     finish(output, printed)?;
     Ok(Exit::Success)

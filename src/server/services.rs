@@ -275,8 +275,7 @@ impl Services {
 
     async fn run_command(&self, command: AdminCommand) -> Reply {
         if command == AdminCommand::Stats {
-            let mut stats = self.numbers().await.to_json_with(&self.node.backup_metrics());
-            self.node.timing_metrics().add_to_stats(&mut stats);
+            let stats = self.numbers().await.to_json_with(&self.node.backup_metrics());
             return Ok(stats.to_string().into());
         }
         let identity = self.node.identity().ok_or(ServiceError::Starting)?;

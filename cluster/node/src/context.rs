@@ -353,7 +353,6 @@ impl<D: Disk, R: Runtime> Context<D, R> {
 
     /// The same for this many reads.
     pub(crate) fn count_reads(&self, nanos: u64, count: u32) {
-        self.metrics.borrow_mut().read_latency.record_many(nanos, count.into());
         self.watched.usage.borrow_mut().got(nanos, count.into());
     }
 
@@ -362,7 +361,6 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         let WriteSample { began, bytes, count, is_put } = sample;
         let metrics = &mut *self.metrics.borrow_mut();
         let nanos = self.now.nanos_since(began);
-        metrics.write_latency.record_many(nanos, count.into());
         self.watched.usage.borrow_mut().wrote(nanos, count.into());
         metrics.counters.user_write_bytes += bytes as u64;
         if is_put {

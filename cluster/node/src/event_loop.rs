@@ -390,7 +390,6 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         metrics.counters.turns += 1;
         metrics.turn_time.record(nanos);
         let answered_at_once = self.cx.watched.usage.get_mut().end_turn(nanos);
-        metrics.read_latency.record_many(nanos, answered_at_once);
         metrics.own_reads.record_many(nanos, answered_at_once);
         self.cx.timings.end_turn(nanos);
     }
@@ -558,6 +557,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             replication_lag(&self.cx, census),
         );
         snapshot.gauges.requests_allowed = self.cx.admission.limit().map_or(0, u64::from);
+        self.cx.timings.note_latencies(&mut snapshot.metrics);
         self.replication.note_hints(&mut snapshot);
         self.replication.repair.note_in(&self.cx, census, &mut snapshot);
         self.replication.gossip.note_numbers(&mut snapshot);

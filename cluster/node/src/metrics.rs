@@ -316,9 +316,9 @@ numbers! {
 pub struct ShardMetrics {
     /// Counters since the start.
     pub counters: Counters,
-    /// From the loop iteration that received a get to the end of the one that replied.
+    /// From the arrival of a get to its reply, on the shard of its client. It includes all waits, and failed requests.
     pub read_latency: Latency,
-    /// From the receipt of a write to its reply.
+    /// The same for writes.
     pub write_latency: Latency,
     /// Time of reads on this shard alone, without other replicas.
     pub own_reads: Latency,

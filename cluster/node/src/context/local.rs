@@ -25,7 +25,7 @@ use crate::context::reply::{
     ReadKey, Target, WriteError, client_message, context_after_write, context_of,
     deadline_overload, failure_of, sign, with_read_answer, with_record_of,
 };
-use crate::context::timing::Label;
+use crate::context::timing::{Immediate, Label};
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::{Mode, Namespace};
@@ -221,8 +221,8 @@ impl<D: Disk, R: Runtime> Context<D, R> {
                 counters.get_hits += u64::from(hit);
                 counters.get_memory_hits += u64::from(hit);
                 self.watched.usage.get_mut().got_at_once();
-                self.timings
-                    .count_immediate(is_forwarded, || Label::new("get", namespace, get.key));
+                let kind = if is_forwarded { Immediate::Forwarded } else { Immediate::Read };
+                self.timings.count_immediate(kind, || Label::new("get", namespace, get.key));
                 self.admission.answered();
             }
             (Probe::Pending(_), Some(target)) if self.tasks.len() >= TASKS_MAX => {
@@ -283,7 +283,8 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         let may_answer = not_before == self.now && !trace && self.writes.is_empty();
         if may_answer && self.store.visible() >= applied.lsn {
             self.count_write(sample);
-            self.timings.count_immediate(target.is_forwarded(), || Label::of_mutation(&mutation));
+            let kind = if target.is_forwarded() { Immediate::Forwarded } else { Immediate::Write };
+            self.timings.count_immediate(kind, || Label::of_mutation(&mutation));
             self.admission.answered();
             return target.answer(&Answer::Written(self.write_info(&applied, &[], &[])));
         }

@@ -35,7 +35,7 @@ pub(crate) use crate::context::timing::followers::Follower;
 pub(crate) use crate::context::timing::request::Label;
 use crate::context::timing::request::{Blocker, Clock, RequestId, Role, Sample, Tracked};
 use crate::context::timing::slow_log::RecentRequests;
-use crate::metrics::{Stage, TimingMetrics};
+use crate::metrics::{Latency, ShardMetrics, Stage, TimingMetrics};
 
 /// A stall of this length is logged, in nanoseconds. The log limits the rate of repeated warnings.
 const WARNING_NANOS: u64 = 250_000_000;
@@ -49,12 +49,21 @@ const SWEEP_NANOS: u64 = 10_000_000_000;
 const EXPLAINED_WAIT_NANOS_MIN: u64 = 5_000_000;
 const EARLIER_CANDIDATES_MAX: usize = 256;
 
+/// The kinds of requests that are answered at once. Each has one sample in a loop iteration.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Immediate {
+    Read,
+    Write,
+    /// Any request of another shard or node.
+    Forwarded,
+}
+
 /// The measurements of one shard.
 pub(crate) struct Timings {
     shard: u32,
     pub(crate) thread: Rc<ShardTiming>,
-    /// The requests that this loop iteration has answered at once: of clients, and forwarded ones.
-    immediate: [Cell<u64>; 2],
+    /// The requests that this loop iteration has answered at once, by [`Immediate`].
+    immediate: [Cell<u64>; 3],
     /// Whether [`Timings::within_tracked`] is running.
     is_within_tracked: Cell<bool>,
     state: RefCell<State>,
@@ -67,13 +76,16 @@ struct State {
     socket_nanos: u64,
     last_stall: Option<LongStep>,
     /// The first request of each count in `immediate`.
-    first_immediate: [Label; 2],
+    first_immediate: [Label; 3],
     tracked: AHashMap<RequestId, Tracked>,
     /// The latest tracked write of this loop iteration that waits only for the log.
     logged_write: Option<RequestId>,
     /// Their replies leave at the end of this loop iteration.
     finished: Vec<Sample>,
     next_sweep: Instant,
+    /// The whole time of the requests of this shard's clients, wherever they were executed.
+    read_latency: Latency,
+    write_latency: Latency,
     metrics: TimingMetrics,
     recent: RecentRequests,
 }
@@ -85,11 +97,13 @@ impl Timings {
             wall: WallMicros(0),
             socket_nanos: 0,
             last_stall: None,
-            first_immediate: [Label::without_key("get"); 2],
+            first_immediate: [Label::without_key("get"); 3],
             tracked: AHashMap::new(),
             logged_write: None,
             finished: Vec::new(),
             next_sweep: now,
+            read_latency: Latency::default(),
+            write_latency: Latency::default(),
             metrics: TimingMetrics::default(),
             recent: RecentRequests::new(now),
         };
@@ -118,7 +132,7 @@ impl Timings {
     #[inline]
     pub(crate) fn end_turn(&self, nanos: u64) {
         let state = &mut *self.state.borrow_mut();
-        for (at, role) in [Role::Client, Role::Forwarded].into_iter().enumerate() {
+        for (at, role) in [Role::Client, Role::Client, Role::Forwarded].into_iter().enumerate() {
             let count = self.immediate[at].take();
             if count > 0 {
                 let mut sample = Sample::new(state.first_immediate[at], role);
@@ -135,8 +149,8 @@ impl Timings {
 
     /// Counts a request that is answered at once. Only the first one of a loop iteration is labelled.
     #[inline]
-    pub(crate) fn count_immediate(&self, is_forwarded: bool, label: impl FnOnce() -> Label) {
-        let at = usize::from(is_forwarded);
+    pub(crate) fn count_immediate(&self, kind: Immediate, label: impl FnOnce() -> Label) {
+        let at = kind as usize;
         let count = self.immediate[at].get();
         self.immediate[at].set(count + 1);
         if count == 0 {
@@ -146,10 +160,13 @@ impl Timings {
 
     /// Runs a step of a tracked request of a client, so that an immediate answer is not counted as another request.
     pub(crate) fn within_tracked<T>(&self, step: impl FnOnce() -> T) -> T {
-        let (count, was_within) = (self.immediate[0].get(), self.is_within_tracked.replace(true));
+        let [reads, writes, _forwarded] = &self.immediate;
+        let counts = (reads.get(), writes.get());
+        let was_within = self.is_within_tracked.replace(true);
         let output = step();
         self.is_within_tracked.set(was_within);
-        self.immediate[0].set(count);
+        reads.set(counts.0);
+        writes.set(counts.1);
         output
     }
 
@@ -276,7 +293,14 @@ impl Timings {
         self.state.borrow_mut().recent.note_full_window(requests);
     }
 
-    /// The histograms since the start.
+    /// Sets the latencies of clients in a copy of the shard's metrics.
+    pub(crate) fn note_latencies(&self, metrics: &mut ShardMetrics) {
+        let state = self.state.borrow();
+        metrics.read_latency.merge(&state.read_latency);
+        metrics.write_latency.merge(&state.write_latency);
+    }
+
+    /// The other histograms since the start.
     pub(crate) fn metrics(&self) -> TimingMetrics {
         TimingMetrics {
             disk_reads: self.thread.disk_reads.borrow().clone(),
@@ -350,7 +374,10 @@ impl State {
             return self.recent.count_replica_work(sample.nanos, &sample.stages, 1);
         }
         if sample.role == Role::Client {
-            self.metrics.responses.record(sample.nanos, sample.count);
+            match sample.label.operation {
+                "get" => self.read_latency.record_many(sample.nanos, sample.count),
+                _ => self.write_latency.record_many(sample.nanos, sample.count),
+            }
         }
         for (histogram, nanos) in self.metrics.stages.iter_mut().zip(sample.stages) {
             if nanos > 0 {

@@ -5,12 +5,8 @@ use std::fmt::Write as _;
 
 use annulus_engine::timing::{Histogram, StallCause};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use crate::metrics::prometheus::{heading, write_histogram};
-
-/// The last bucket of a [`Histogram`] is reported as ending at `2^POWER_MAX` ns.
-const POWER_MAX: u32 = 36;
 
 /// A part of a request's time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -73,8 +69,6 @@ pub struct TimingMetrics {
     pub(crate) step_cpu: BTreeMap<&'static str, Histogram>,
     /// By [`Stage`].
     pub(crate) stages: [Histogram; Stage::ALL.len()],
-    /// The sum of the stages of each request of a client.
-    pub(crate) responses: Histogram,
     pub(crate) disk_reads: Histogram,
     pub(crate) log_syncs: Histogram,
     /// Requests that are in no histogram.
@@ -86,7 +80,6 @@ impl TimingMetrics {
     pub fn merge(&mut self, other: &TimingMetrics) {
         self.stalls.iter_mut().zip(&other.stalls).for_each(|(own, other)| own.merge(other));
         self.stages.iter_mut().zip(&other.stages).for_each(|(own, other)| own.merge(other));
-        self.responses.merge(&other.responses);
         self.disk_reads.merge(&other.disk_reads);
         self.log_syncs.merge(&other.log_syncs);
         self.untimed += other.untimed;
@@ -100,24 +93,6 @@ impl TimingMetrics {
     pub fn example() -> TimingMetrics {
         let step_cpu = BTreeMap::from([("flush", Histogram::default())]);
         TimingMetrics { step_cpu, ..TimingMetrics::default() }
-    }
-
-    /// Adds `response_us` to the document of `annulus stats`: the whole time of the clients' requests, including their
-    /// wait in the socket. Each percentile is an upper bound within a factor of two.
-    pub fn add_to_stats(&self, document: &mut Value) {
-        let count = self.responses.count();
-        let below_us = |per_mille: u64| {
-            let is_enough =
-                |power: &u32| self.responses.count_below_power(*power) * 1000 >= count * per_mille;
-            let power = (0..=POWER_MAX).find(is_enough).unwrap_or(POWER_MAX);
-            (count > 0).then(|| (1u64 << power) as f64 / 1000.0)
-        };
-        document["response_us"] = json!({
-            "count": count,
-            "p50_below": below_us(500),
-            "p99_below": below_us(990),
-            "p999_below": below_us(999),
-        });
     }
 
     /// The lines of `/metrics`.
@@ -139,9 +114,8 @@ impl TimingMetrics {
         let help = "CPU time of the loop iterations and background steps that used 0.5 ms or more, by their longest task.";
         let steps = self.step_cpu.iter().map(|(task, it)| (*task, it));
         write("step_cpu_seconds", help, "task", 20, steps.collect());
-        let help = "Time of requests in each stage that they have passed. The stage `total` is the sum, on the shard of the client.";
+        let help = "Time of requests in each stage that they have passed.";
         let stages = Stage::ALL.map(Stage::name).into_iter().zip(&self.stages);
-        let stages = stages.chain([("total", &self.responses)]);
         write("request_stage_seconds", help, "stage", 12, stages.collect());
         let help = "Duration of block reads for requests (`read`) and of syncs of the commit log (`sync`).";
         let operations = vec![("read", &self.disk_reads), ("sync", &self.log_syncs)];
@@ -152,22 +126,5 @@ impl TimingMetrics {
         writeln!(text, "annulus_requests_untimed_total {}", self.untimed)
             .expect("a string takes all");
         text
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn stats_show_the_requests_that_waited_through_a_pause() {
-        let (mut metrics, mut document) = (TimingMetrics::default(), json!({}));
-        metrics.add_to_stats(&mut document);
-        assert_eq!(document["response_us"]["p99_below"], Value::Null);
-        metrics.responses.record(188_000, 980);
-        metrics.responses.record(1_900_000_000, 20);
-        metrics.add_to_stats(&mut document);
-        assert_eq!(document["response_us"]["p50_below"], 262.144);
-        assert_eq!(document["response_us"]["p99_below"], 2_147_483.648);
     }
 }

@@ -305,7 +305,6 @@ fn client_requests_are_counted_once_in_a_cluster() {
         cluster.nodes.iter().map(|node| count(&node.server.cx.metrics.borrow())).sum()
     };
     assert_eq!((sum(|it| it.counters.puts), sum(|it| it.counters.gets)), (30, 30));
-    assert_eq!((sum(|it| it.write_latency.count()), sum(|it| it.read_latency.count())), (30, 30));
     assert_eq!(sum(|it| it.counters.user_write_bytes), 30 * 9);
 }
 

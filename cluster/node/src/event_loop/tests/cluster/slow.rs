@@ -3,6 +3,7 @@
 use super::*;
 use crate::commands::{SlowQuery, SlowReply};
 use crate::metadata::namespaces::Mode;
+use crate::metrics::ShardMetrics;
 
 const CONNECTION: ConnectionKey = ConnectionKey(1);
 
@@ -23,6 +24,26 @@ fn two_running(mode: Mode) -> (Cluster, String) {
     };
     let key = (0..).map(|number| format!("key{number}")).find(is_on_first).unwrap();
     (cluster, key)
+}
+
+/// Running nodes with an `lww` database, and a key whose first replica is node 2.
+fn with_remote_key(nodes: u32) -> (Cluster, String) {
+    let mut cluster = Cluster::new(nodes);
+    let (_, reply) = cluster.create(1, "redis-0", Settings::default());
+    cluster.run(100 * MS);
+    let namespace = NamespaceId(u32::try_from(reply["id"].as_u64().unwrap()).unwrap());
+    let server = &mut cluster.nodes[0].server;
+    server.accepted_redis(CONNECTION, None, false);
+    let is_on_second = |key: &String| {
+        let partition = Token::of(namespace, key.as_bytes(), 3).partition(BITS);
+        server.cx.network.topology.replicas(partition)[0] == NodeId(2)
+    };
+    let key = (0..).map(|number| format!("key{number}")).find(is_on_second).unwrap();
+    (cluster, key)
+}
+
+fn metrics(cluster: &Cluster, node: usize) -> ShardMetrics {
+    cluster.nodes[node - 1].server.snapshot(&Default::default()).metrics
 }
 
 fn send(cluster: &mut Cluster, command: &str) {
@@ -70,4 +91,31 @@ fn late_reply_of_a_replica_is_named() {
         assert_eq!((verdict.cause.as_str(), verdict.node), ("replicas", 2), "{reply:#?}");
         assert_eq!(reply.requests[0].replica, Some(2));
     }
+}
+
+#[test]
+fn write_latency_includes_the_wait_for_a_paused_node() {
+    let (mut cluster, key) = with_remote_key(3);
+    cluster.paused = Some(2);
+    send(&mut cluster, &format!("INCR {key}"));
+    cluster.run(200 * MS);
+    cluster.paused = None;
+    cluster.run(50 * MS);
+    let latency = metrics(&cluster, 1).write_latency;
+    assert!(latency.count() == 1 && latency.max_nanos() >= 200 * MS, "{latency:?}");
+}
+
+/// The first node is no replica of some of the keys.
+#[test]
+fn latency_of_each_request_is_counted_once_on_the_node_of_its_client() {
+    let (mut cluster, _) = with_remote_key(4);
+    for key in 0..10 {
+        send(&mut cluster, &format!("SET {key} 1\r\nINCR {key}\r\nGET {key}"));
+    }
+    cluster.run(200 * MS);
+    let counts = [1, 2, 3, 4].map(|node| {
+        let ShardMetrics { read_latency, write_latency, .. } = metrics(&cluster, node);
+        (read_latency.count(), write_latency.count())
+    });
+    assert_eq!(counts, [(10, 20), (0, 0), (0, 0), (0, 0)]);
 }

@@ -54,7 +54,10 @@ fn slow_disk_read_is_named() {
     assert_named(&report(&mut client), "disk", Stage::Disk, Some("aw=="));
     let metrics = client.world.server.timing_metrics();
     let disk = &metrics.stages[Stage::Disk as usize];
-    assert_eq!((disk.count(), disk.count_below_power(25), metrics.responses.count()), (1, 0, 2));
+    assert_eq!((disk.count(), disk.count_below_power(25)), (1, 0));
+    let metrics = client.world.server.snapshot(&Default::default()).metrics;
+    assert_eq!((metrics.read_latency.count(), metrics.write_latency.count()), (1, 1));
+    assert!(metrics.read_latency.max_nanos() >= 50 * MS);
 }
 
 #[test]

@@ -5,6 +5,10 @@
 //! rounds. Only speed depends on this choice: to a queue, such a put is a write of another client. A SET that the shard is
 //! too busy to accept is queued after all, so it is slowed down instead of refused.
 //!
+//! With last-write-wins, a change that begins with a plain SET needs no other node's queue, so it stays on this node and
+//! does not wait for a paused one. The exception is a SET that its connection has held behind a change for the first
+//! replica. It follows that change, because the clock of this node could give it an earlier timestamp.
+//!
 //! Invariant: a change is forwarded to another node at most once, and is queued on this node instead only if it was
 //! never sent, or the other node has refused it as unsupported. Only the key's shard forwards it, because a shard is
 //! connected only to those shards of other nodes that share partitions with it.
@@ -92,6 +96,7 @@ pub(super) fn submit<D: Disk, R: Runtime>(
     let shard = cx.map.shard_of(token);
     track(cx, &origin, &change);
     if !has_returned
+        && (step.needs_first_replica || is_exact(cx, change.namespace))
         && let Some(route) = remote_queue(cx, replication, token, change.namespace)
         && change.size() <= FORWARDED_BYTES_MAX
         && change.commands.len() <= FORWARDED_COMMANDS_MAX

@@ -148,6 +148,8 @@ struct Busy {
     all: u32,
     writes: u32,
     changes: u32,
+    /// Whether one of the ended operations has needed the key's first replica. Held writes follow it there.
+    needs_first_replica: bool,
     /// The slots of the commands that begin one after the other when `all` is zero.
     held: VecDeque<u64>,
 }
@@ -444,6 +446,7 @@ impl RedisSession {
         let bytes = earlier + reply.out.len() - begin;
         let is_read = part.access == Access::Read
             || matches!(&part.step, Step::Change(step) if step.returns_data);
+        let needs_first_replica = matches!(&part.step, Step::Change(it) if it.needs_first_replica);
         part.step = Step::Done;
         let (token, access, tracking) = (part.token, part.access, part.tracking);
         (slot.waiting, slot.bytes) = (slot.waiting - 1, bytes);
@@ -455,7 +458,7 @@ impl RedisSession {
             self.take_effects(after);
         }
         if tracking == Tracking::Counted {
-            self.release(token, access);
+            self.release(token, access, needs_first_replica);
         }
         if index == 0 {
             self.send(out);
@@ -494,11 +497,12 @@ impl RedisSession {
     }
 
     /// An operation has ended. If it was the last one on its key, the next held command is ready.
-    fn release(&mut self, token: Token, access: Access) {
+    fn release(&mut self, token: Token, access: Access, needs_first_replica: bool) {
         let Entry::Occupied(mut busy) = self.busy.entry(token) else {
             unreachable!("the operation was counted");
         };
         busy.get_mut().count(access, -1);
+        busy.get_mut().needs_first_replica |= needs_first_replica;
         if busy.get().all > 0 {
             return;
         }
@@ -506,10 +510,12 @@ impl RedisSession {
             busy.remove();
             return;
         };
-        let place = RedisOperationId { slot, part: 0 };
+        let (place, must_follow) =
+            (RedisOperationId { slot, part: 0 }, busy.get().needs_first_replica);
         let Some(Step::Change(step)) = self.step(place) else {
             unreachable!("only changes are held");
         };
+        step.needs_first_replica |= must_follow;
         let size = step.size();
         self.entered_bytes -= size;
         self.track(place);

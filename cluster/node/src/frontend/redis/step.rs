@@ -110,6 +110,8 @@ pub(crate) struct ChangeStep {
     pub(super) returns_data: bool,
     /// Number of replies that the client waits for.
     replies: usize,
+    /// It writes a value that depends on the old one, or it was held behind such a change. See `route.rs`.
+    pub(super) needs_first_replica: bool,
     /// It was sent to the queue of another node.
     pub(super) is_forwarded: bool,
     /// See [`Change::is_metered`].
@@ -151,12 +153,13 @@ impl ChangeStep {
             .commands
             .iter()
             .any(|(command, it)| command.verb().is_none_or(|verb| returns_data(verb, it.as_ref())));
-        let change = Some(change);
+        let (needs_first_replica, change) = (writes && !change.is_blind, Some(change));
         Box::new(ChangeStep {
             change,
             writes,
             returns_data,
             replies: 1,
+            needs_first_replica,
             is_forwarded: false,
             is_metered: false,
             transaction,

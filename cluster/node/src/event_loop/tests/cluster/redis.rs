@@ -155,6 +155,25 @@ fn redis_change_is_applied_if_its_sender_still_waits_after_a_pause() {
     }
 }
 
+#[test]
+fn pipelined_lww_sets_do_not_wait_for_a_paused_first_replica() {
+    let (mut cluster, key) = cluster_and_key();
+    cluster.paused = Some(2);
+    let commands = format!("SET {key} a\r\nSET {key} b\r\nGET {key}\r\nSET {key} c EX 100");
+    assert!(execute(&mut cluster, 1, &commands) < 100 * MS);
+    assert_eq!(stored(&mut cluster, &key), ("c".to_owned(), true));
+}
+
+/// One clock must order them.
+#[test]
+fn lww_set_that_is_held_behind_a_change_follows_it_to_the_first_replica() {
+    let (mut cluster, key) = cluster_and_key();
+    let commands = format!("INCR {key}\r\nGET {key}\r\nSET {key} last");
+    assert_eq!(receivers(&mut cluster, &commands), [2, 2]);
+    assert_eq!(stored(&mut cluster, &key).0, "last");
+    assert_eq!(receivers(&mut cluster, &format!("GET {key}\r\nSET {key} again")), [0; 0]);
+}
+
 /// Three finalized nodes with a linearizable database, and a key whose first replica is this node.
 fn linearizable_cluster_and_key(first: u32) -> (Cluster, String) {
     let mut cluster = Cluster::new(3);

@@ -64,7 +64,7 @@ pub struct SlowRequest {
     pub count: u64,
     /// Whether its client is connected to another shard or node.
     pub forwarded: bool,
-    /// The status with which it has failed.
+    /// The failure that its client has received. A forwarded request has none.
     pub error: Option<String>,
     /// Where its time went.
     pub stages_us: BTreeMap<Stage, u64>,
@@ -98,6 +98,13 @@ impl SlowRequest {
             && self.ended_unix_us.abs_diff(inner.ended_unix_us) < self.duration_us / 2
     }
 
+    /// Whether `inner` can be a further attempt, which explains the rest of this request's wait for another shard.
+    fn has_room_for(&self, inner: &SlowRequest) -> bool {
+        self.stages_us.get(&Stage::Shard).is_some_and(|us| *us >= inner.duration_us / 2)
+            && (&self.ns, &self.key_base64) == (&inner.ns, &inner.key_base64)
+            && self.ended_unix_us.abs_diff(inner.ended_unix_us) < self.duration_us
+    }
+
     /// Replaces the wait for the other shard by what that shard has waited for.
     fn absorb(&mut self, inner: SlowRequest) {
         let mut left_us = self.stages_us.remove(&Stage::Shard).unwrap_or(0);
@@ -108,7 +115,8 @@ impl SlowRequest {
         }
         *self.stages_us.entry(Stage::Shard).or_default() += left_us;
         self.stages_us.retain(|_, us| *us > 0);
-        (self.shard, self.replica, self.tasks) = (inner.shard, inner.replica, inner.tasks);
+        (self.shard, self.tasks) = (inner.shard, inner.tasks);
+        self.replica = self.replica.or(inner.replica);
         self.stall = inner.stall.or(self.stall.take());
     }
 }
@@ -204,7 +212,10 @@ impl SlowLog {
             std::mem::take(&mut self.requests).into_iter().partition(|it| it.forwarded);
         let mut is_joined = vec![false; rows.len()];
         for inner in inner {
-            match (0..is_joined.len()).find(|at| !is_joined[*at] && rows[*at].includes(&inner)) {
+            let first =
+                (0..is_joined.len()).find(|at| !is_joined[*at] && rows[*at].includes(&inner));
+            let further = |at: &usize| is_joined[*at] && rows[*at].has_room_for(&inner);
+            match first.or_else(|| (0..is_joined.len()).find(further)) {
                 Some(at) => {
                     is_joined[at] = true;
                     rows[at].absorb(inner);
@@ -320,6 +331,26 @@ mod tests {
             "100% of the time above the p99 of reads is disk reads on node 2."
         );
         assert_eq!((reads.requests, reads.p99_us, reply.in_flight_limit), (100, 4_000, Some(1)));
+    }
+
+    #[test]
+    fn both_attempts_on_another_shard_join_the_row_of_their_client() {
+        let row = |forwarded: bool, stage: Stage, duration_us: u64, ended_unix_us: u64| {
+            let row = serde_json::json!({
+                "id": 0, "node": 1, "shard": 0, "operation": "change", "ns": "redis-0", "key_base64": "aw==",
+                "count": 1, "tasks": [], "forwarded": forwarded, "duration_us": duration_us,
+                "ended_unix_us": ended_unix_us, "stages_us": { stage.name(): duration_us },
+            });
+            serde_json::from_value::<SlowRequest>(row).unwrap()
+        };
+        let requests = vec![
+            row(false, Stage::Shard, 9_000, 9_000),
+            SlowRequest { replica: Some(2), ..row(true, Stage::Replicas, 7_000, 7_000) },
+            row(true, Stage::LogSync, 2_000, 9_000),
+        ];
+        let rows = SlowLog { requests, ..SlowLog::default() }.merge(Vec::new(), 10).requests;
+        let stages = [("replica 2".to_owned(), 7_000), ("log_sync".to_owned(), 2_000)];
+        assert_eq!(rows.iter().map(SlowRequest::stages).collect::<Vec<_>>(), [stages]);
     }
 
     #[test]

@@ -322,7 +322,8 @@ impl TrackingId {
     }
 }
 
-fn error_of(answer: &Answer<'_>) -> Option<Status> {
+#[inline]
+pub(crate) fn error_of(answer: &Answer<'_>) -> Option<Status> {
     match answer {
         Answer::Failure(failure) => Some(failure.status),
         Answer::Raw(status, _) if status.class() != Class::Answered => Some(*status),

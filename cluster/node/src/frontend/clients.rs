@@ -15,7 +15,7 @@ use crate::commands::error::AdminError;
 use crate::commands::redis::{ScriptRequest, SharedScript};
 use crate::context::Context;
 use crate::context::answer::{Answer, ConnectionKey, Origin, PeerRequest, QueueNumber, Responder};
-use crate::context::timing::TrackingId;
+use crate::context::timing::{TrackingId, error_of};
 use crate::frontend::Wires;
 use crate::frontend::handler::refusal_of_batch_read;
 use crate::frontend::native::connections::{BatchInProgress, Connections};
@@ -25,11 +25,21 @@ use crate::frontend::native::sessions::Session;
 use crate::frontend::redis::change::ReplyContext;
 use crate::frontend::redis::route::receive_from_node;
 use crate::frontend::redis::script_sharing;
+use crate::metrics::Stage;
 
 /// The connections and their sockets, which are both needed to answer.
 pub(crate) struct Clients<'a> {
     pub(crate) connections: &'a mut Connections,
     pub(crate) wires: &'a mut dyn Wires,
+}
+
+impl Clients<'_> {
+    #[cold]
+    fn is_retried_after(&mut self, origin: &Origin, status: Status) -> bool {
+        let Origin::Redis(connection, place) = origin else { return false };
+        let session = self.connections.redis.sessions.get_mut(*connection);
+        session.is_some_and(|it| it.is_retried_after(*place, status))
+    }
 }
 
 impl Responder for Clients<'_> {
@@ -41,8 +51,11 @@ impl Responder for Clients<'_> {
     ) {
         if origin.is_client() {
             cx.count_failure(answer);
+            let is_retried = error_of(answer).is_some_and(|it| self.is_retried_after(&origin, it));
             match self.connections.redis.queues.clients_of(&origin) {
                 Some(clients) => cx.timings.finish_for(&origin, clients),
+                // The client sees one request, which lasts until the end of the second attempt.
+                None if is_retried => cx.timings.enter(Some(&origin), Stage::Queue),
                 None => cx.timings.finish(TrackingId::of(&origin), Some(answer)),
             }
         }

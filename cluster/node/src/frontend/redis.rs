@@ -74,6 +74,7 @@ use crate::context::Context;
 use crate::context::answer::{Answer, ConnectionKey, Origin, RedisOperationId, Responder};
 use crate::context::quotas::Demand;
 use crate::context::reply::Target;
+use crate::context::timing::TrackingId;
 use crate::frontend::Wires;
 use crate::frontend::access::{Action, Denial};
 use crate::frontend::audit::{AuditedClient, Port};
@@ -659,7 +660,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         *session.step(place).expect("an unanswered operation keeps its slot") = step;
         let (moment, budget) = (ReplyContext::of(self.cx), self.cx.memory());
         if let Err(failure) = begun {
-            session.answered(place, &Answer::Failure(failure), out, moment, budget);
+            let answer = Answer::Failure(failure);
+            let id = TrackingId::of(&Origin::Redis(connection, place));
+            self.cx.timings.finish(id, Some(&answer));
+            session.answered(place, &answer, out, moment, budget);
         } else if is_absent {
             session.answered(place, &Answer::Read(ReadInfo::default(), &[]), out, moment, budget);
         } else if let Some((status, body)) = answer {

@@ -206,7 +206,11 @@ impl RecentRequests {
                 ns,
                 count: sample.count,
                 forwarded: sample.role == Role::Forwarded,
-                error: sample.error.map(|status| status.to_string()),
+                // The sender of a forwarded request may try again, so only it knows what the client receives.
+                error: sample
+                    .error
+                    .filter(|_| sample.role == Role::Client)
+                    .map(|it| it.to_string()),
                 stages_us: stages.filter(|it| it.1 > 0).collect(),
                 replica: sample.replica.map(|it| it.0),
                 tasks: tasks.iter().flatten().map(|it| (*it).to_owned()).collect(),

@@ -23,6 +23,7 @@ use annulus_net::redis::request::OwnedArguments;
 use annulus_net::wire::codec::{Malformed, Reader, Write, size_u32};
 use annulus_net::wire::fields::Version;
 
+use crate::context::timing::Label;
 use crate::frontend::redis::change::{BlindSet, Change, Framing};
 use crate::frontend::redis::key_command::KeyCommand;
 
@@ -81,10 +82,12 @@ pub(super) fn encode(body: &mut Vec<u8>, token: Token, change: &Change) {
     }
 }
 
-/// Decodes only the token and the namespace.
-pub(super) fn decode_target(body: &[u8]) -> Result<(Token, NamespaceId), Malformed> {
+/// Decodes only the token, the namespace, and what the slow log shows.
+pub(super) fn decode_target(body: &[u8]) -> Result<(Token, NamespaceId, Label), Malformed> {
     let mut reader = Reader::new(body);
-    Ok((Token(reader.u64()?), NamespaceId(reader.u32()?)))
+    let (token, namespace) = (Token(reader.u64()?), NamespaceId(reader.u32()?));
+    let operation = if reader.u8()? == SET { "put" } else { "change" };
+    Ok((token, namespace, Label::new(operation, namespace, reader.short_bytes()?)))
 }
 
 pub(super) fn decode(body: &[u8], hash_seed: u64) -> Result<(Token, RedisWrite<'_>), Malformed> {

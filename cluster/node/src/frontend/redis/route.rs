@@ -158,11 +158,11 @@ pub(crate) fn relay_from_shard<D: Disk, R: Runtime>(
     body: &[u8],
 ) {
     let RequestHandler { cx, replication, .. } = requests;
-    let (token, namespace) =
+    let (token, namespace, label) =
         message::decode_target(body).expect("a shard of this node has encoded it");
     let origin = Origin::Shard { shard, id };
-    cx.timings.track(&origin, Stage::Queue, Label::without_key("change"));
     let is_sent = remote_queue(cx, replication, token, namespace).is_some_and(|route| {
+        cx.timings.track(&origin, Stage::Queue, label);
         let mut copy = cx.network.buffers.take();
         copy.extend_from_slice(body);
         replication.forward_redis_change(cx, route, deadline, copy, origin).is_ok()
@@ -347,4 +347,16 @@ fn direct_put<'a, D: Disk, R: Runtime>(
     let (value, ttl) = (Value::Whole(value), expiry_ms.map_or(Ttl::Default, Ttl::At));
     let options = WriteOptions { once: idempotency_key(cx, namespace), ..WriteOptions::default() };
     Some(Operation::Put(Put { token, namespace, key, value, ttl, options }))
+}
+
+/// The message with which another shard relays an INCR.
+#[cfg(test)]
+pub(crate) fn encoded_incr(token: Token, namespace: NamespaceId, key: &[u8]) -> Vec<u8> {
+    let (mut arguments, mut body) =
+        (annulus_net::redis::request::OwnedArguments::default(), Vec::new());
+    [&b"INCR"[..], key].iter().for_each(|argument| arguments.push(argument));
+    let change =
+        Change::new(namespace, key, false).with(annulus_net::redis::table::Verb::Incr, arguments);
+    message::encode(&mut body, token, &change);
+    body
 }

@@ -19,6 +19,7 @@ use ahash::AHashMap;
 use annulus_engine::model::{NamespaceId, Token};
 use annulus_net::redis::reply::Reply;
 use annulus_net::server_connection::{Caller, MemoryBudget, User};
+use annulus_net::wire::status::Status;
 
 use crate::context::answer::{Answer, RedisOperationId};
 use crate::frontend::redis::change::{Change, REPLY_BYTES_MAX, ReplyContext};
@@ -376,6 +377,11 @@ impl RedisSession {
     /// The step of an operation, to be taken out and put back.
     pub(super) fn step(&mut self, place: RedisOperationId) -> Option<&mut Step> {
         Some(&mut self.part(place)?.step)
+    }
+
+    /// Whether a failure of an operation leads to a second attempt, instead of a reply.
+    pub(crate) fn is_retried_after(&mut self, place: RedisOperationId, status: Status) -> bool {
+        self.step(place).is_some_and(|step| step.is_retried_after(status))
     }
 
     /// Whether the answer to an operation would run a script, although scripts have used up this loop iteration.

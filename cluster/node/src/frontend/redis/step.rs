@@ -77,6 +77,10 @@ pub(crate) struct KeptSet {
 }
 
 impl KeptSet {
+    fn is_retried_after(status: Status) -> bool {
+        matches!(status, Status::BUSY | Status::UNSUPPORTED)
+    }
+
     #[inline]
     pub(super) fn of(set: &BlindSet<'_>) -> KeptSet {
         let BlindSet { namespace, key, expiry_ms, .. } = *set;
@@ -183,6 +187,10 @@ impl ChangeStep {
         }
     }
 
+    fn is_retried_after(&self, status: Status) -> bool {
+        status == Status::UNSUPPORTED && self.is_forwarded
+    }
+
     pub(super) fn size(&self) -> usize {
         self.change.as_ref().map_or(0, Change::size)
     }
@@ -196,7 +204,7 @@ impl ChangeStep {
     ) -> bool {
         match (answer, &self.change) {
             (Answer::Failure(failure), _) => {
-                if failure.status == Status::UNSUPPORTED && self.is_forwarded {
+                if self.is_retried_after(failure.status) {
                     return false;
                 }
                 (0..self.replies).for_each(|_| reply.error(&error_of(failure)));
@@ -267,6 +275,15 @@ impl Step {
         StepMemory { read, reply_bytes, written_bytes }
     }
 
+    /// Whether a failure with this status leads to a second attempt, instead of a reply.
+    pub(super) fn is_retried_after(&self, status: Status) -> bool {
+        match self {
+            Step::ReplicatedSet(_) => KeptSet::is_retried_after(status),
+            Step::Change(step) => step.is_retried_after(status),
+            _ => false,
+        }
+    }
+
     /// Takes an answer. Returns whether the operation is complete, with its reply; else it has a next step.
     #[inline]
     pub(super) fn take(
@@ -301,7 +318,7 @@ impl Step {
                 reply.simple("OK")
             }
             (Step::ReplicatedSet(set), Answer::Failure(failure))
-                if matches!(failure.status, Status::BUSY | Status::UNSUPPORTED) =>
+                if KeptSet::is_retried_after(failure.status) =>
             {
                 set.has_returned = failure.status == Status::UNSUPPORTED;
                 return false;

@@ -2,6 +2,8 @@
 
 use super::*;
 use crate::commands::{SlowQuery, SlowReply};
+use crate::context::mesh::REDIS_RELAY;
+use crate::frontend::redis::route::encoded_incr;
 use crate::metadata::namespaces::Mode;
 use crate::metrics::ShardMetrics;
 
@@ -118,4 +120,50 @@ fn latency_of_each_request_is_counted_once_on_the_node_of_its_client() {
         (read_latency.count(), write_latency.count())
     });
     assert_eq!(counts, [(10, 20), (0, 0), (0, 0), (0, 0)]);
+}
+
+/// Node 2 runs no scripts, so it returns the change, which the first node then executes itself.
+#[test]
+fn returned_redis_change_is_one_request_without_an_error() {
+    let (mut cluster, key) = with_remote_key(3);
+    cluster.nodes[0].server.serve_redis_scripts(Arc::default());
+    cluster.paused = Some(2);
+    send(&mut cluster, &format!("EVAL \"return redis.call('incr', KEYS[1])\" 1 {key}"));
+    cluster.run(80 * MS);
+    cluster.paused = None;
+    cluster.run(50 * MS);
+    let rows = cluster.nodes[0].server.slow_log(false).requests;
+    assert!(
+        rows.len() == 1 && rows[0].error.is_none() && rows[0].duration_us > 80_000,
+        "{rows:#?}"
+    );
+    assert_eq!(metrics(&cluster, 1).write_latency.count(), 1);
+}
+
+/// Rows of two shards are joined by their key.
+#[test]
+fn relayed_redis_change_has_its_key() {
+    let (mut cluster, key) = with_remote_key(3);
+    let namespace = cluster.nodes[0].server.cx.schema.by_name("redis-0").unwrap().id;
+    let token = Token::of(namespace, key.as_bytes(), 3);
+    let body = encoded_incr(token, namespace, key.as_bytes());
+    assert_eq!(cluster.request(1, REDIS_RELAY, body).0, Status::OK);
+    cluster.turn();
+    let rows = cluster.nodes[0].server.slow_log(false).requests;
+    assert_eq!((rows.len(), rows[0].key_size, rows[0].replica), (1, Some(key.len()), Some(2)));
+}
+
+/// The admin port requests it in this way, and needs no login on loopback.
+#[test]
+fn slow_log_for_the_admin_port_has_no_keys() {
+    let (mut cluster, key) = with_remote_key(3);
+    send(&mut cluster, &format!("INCR {key}"));
+    cluster.run(50 * MS);
+    let (sender, mut receiver) = futures_channel::oneshot::channel();
+    cluster.nodes[0].server.command("slow", sender);
+    cluster.run(50 * MS);
+    let reply: SlowReply =
+        serde_json::from_slice(&receiver.try_recv().unwrap().unwrap().1).unwrap();
+    let keys: Vec<_> = reply.requests.iter().map(|it| (&it.key_base64, it.key_size)).collect();
+    assert_eq!(keys, [(&None, None); 2]);
 }

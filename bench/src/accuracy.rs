@@ -43,6 +43,8 @@ pub(crate) struct Delays {
     slot_wait: Histogram<u64>,
     send: Histogram<u64>,
     receive: Histogram<u64>,
+    /// The latencies themselves. Unlike the reported ones, they lack the requests that have expired.
+    completed: Histogram<u64>,
     /// Each request's latency minus its send and receive delay.
     remainder: Histogram<u64>,
     /// Fraction of the time that the busiest thread ran.
@@ -57,6 +59,7 @@ impl Default for Delays {
             slot_wait: histogram(),
             send: histogram(),
             receive: histogram(),
+            completed: histogram(),
             remainder: histogram(),
             busy: 0.0,
             core_wait: 0.0,
@@ -68,6 +71,7 @@ impl Delays {
     /// Records a completed request.
     pub(crate) fn record(&mut self, latency: Duration, delay: Delay) {
         let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+        self.completed.saturating_record(nanos(latency));
         self.slot_wait.saturating_record(nanos(delay.slot_wait));
         self.send.saturating_record(nanos(delay.send));
         let mut remainder = latency.saturating_sub(delay.send);
@@ -94,6 +98,7 @@ impl Delays {
             (&mut self.slot_wait, &other.slot_wait),
             (&mut self.send, &other.send),
             (&mut self.receive, &other.receive),
+            (&mut self.completed, &other.completed),
             (&mut self.remainder, &other.remainder),
         ];
         for (own, others) in pairs {
@@ -108,6 +113,7 @@ impl Delays {
             slot_wait_us: latency(&self.slot_wait),
             send_delay_us: latency(&self.send),
             receive_delay_us: latency(&self.receive),
+            completed_us: latency(&self.completed),
             latency_without_delays_us: latency(&self.remainder),
             busy: self.busy,
             core_wait: self.core_wait,
@@ -210,6 +216,9 @@ pub(crate) struct Accuracy {
     pub(crate) slot_wait_us: Latency,
     pub(crate) send_delay_us: Latency,
     pub(crate) receive_delay_us: Latency,
+    /// The latencies of the same requests as in the next field.
+    #[serde(skip)]
+    completed_us: Latency,
     pub(crate) latency_without_delays_us: Latency,
     pub(crate) busy: f64,
     pub(crate) core_wait: f64,
@@ -231,12 +240,14 @@ impl Accuracy {
     /// The reasons to distrust the `reported` latencies.
     pub(crate) fn warnings(&self, reported: &Latency, waiting: Waiting) -> Vec<Warning> {
         let mut warnings = Vec::new();
-        let remainder = &self.latency_without_delays_us;
-        let percentiles =
-            [("p50", reported.p50, remainder.p50), ("p99", reported.p99, remainder.p99)];
-        let distorted =
-            percentiles.into_iter().find(|(_, all, rest)| is_significant(all - rest, *all));
-        if let Some((name, all, rest)) = distorted {
+        let (completed, remainder) = (&self.completed_us, &self.latency_without_delays_us);
+        let percentiles = [
+            ("p50", reported.p50, completed.p50 - remainder.p50),
+            ("p99", reported.p99, completed.p99 - remainder.p99),
+        ];
+        let distorted = percentiles.into_iter().find(|(_, all, own)| is_significant(*own, *all));
+        if let Some((name, all, own)) = distorted {
+            let rest = (all - own).max(0.0);
             warnings.push(Warning {
                 code: "generator_delay",
                 message: format!(
@@ -344,6 +355,13 @@ mod tests {
         for (accuracy, reported) in [measured(5_000, 0, 100, 158), measured(12, 0, 2, 2)] {
             assert!(accuracy.warnings(&reported, Waiting::Sleep).is_empty());
         }
+    }
+
+    #[test]
+    fn requests_that_expire_in_an_outage_are_not_blamed_on_the_generator() {
+        let (accuracy, completed) = measured(500, 0, 2, 2);
+        let reported = Latency { p99: 1_000_000.0, ..completed };
+        assert!(accuracy.warnings(&reported, Waiting::Sleep).is_empty());
     }
 
     #[test]

@@ -62,6 +62,10 @@ impl Target for SortedSets {
         self.scan(id, key, self.layout.page.unwrap_or(1), out);
     }
 
+    fn ping(&mut self, id: u32, out: &mut Vec<u8>) {
+        self.send(id, &[b"PING"], out);
+    }
+
     fn put(&mut self, id: u32, write: &Write<'_>, out: &mut Vec<u8>) {
         let member = [write.key, b":", write.value].concat();
         self.send(id, &[b"ZADD", &self.layout.group_of(write.key), b"0", &member], out);

@@ -396,13 +396,10 @@ mod tests {
     use crate::resp::Resp;
     use crate::usage::thread_cpu_nanos;
 
-    /// Regression test: an overdue generator must not spin on a core that the server needs.
-    #[test]
-    #[expect(clippy::disallowed_methods, reason = "a slow server of threads, in real time")]
-    fn lagging_open_loop_sleeps_until_a_reply() {
-        let server = TcpListener::bind("127.0.0.1:0").unwrap();
-        let load = Load {
-            addresses: vec![server.local_addr().unwrap()],
+    /// Two writes, one at a time, at 1,000 requests/s.
+    pub(super) fn one_connection(address: SocketAddr) -> Load {
+        Load {
+            addresses: vec![address],
             tls: None,
             mix: Mix { reads: 0.0, scans: 0.0, inserts: 0.0, read_modify_writes: 0.0 },
             distribution: Distribution::Uniform,
@@ -419,7 +416,15 @@ mod tests {
             spin: false,
             seed: 1,
             progress: Arc::default(),
-        };
+        }
+    }
+
+    /// Regression test: an overdue generator must not spin on a core that the server needs.
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "a slow server of threads, in real time")]
+    fn lagging_open_loop_sleeps_until_a_reply() {
+        let server = TcpListener::bind("127.0.0.1:0").unwrap();
+        let load = one_connection(server.local_addr().unwrap());
         thread::scope(|scope| {
             scope.spawn(|| {
                 let mut client = server.accept().unwrap().0;

@@ -94,6 +94,11 @@ impl Target for Resp {
         true
     }
 
+    fn ping(&mut self, id: u32, out: &mut Vec<u8>) {
+        self.waiting.push(id);
+        out.extend_from_slice(b"*1\r\n$4\r\nPING\r\n");
+    }
+
     fn scan(&mut self, _id: u32, _key: &[u8], _count: u32, _out: &mut Vec<u8>) -> bool {
         false
     }

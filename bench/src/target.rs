@@ -77,6 +77,11 @@ pub trait Target {
     fn delete(&mut self, _id: u32, _key: &[u8], _out: &mut Vec<u8>) -> bool {
         false
     }
+    /// Sends a request that the server answers without other nodes. It is used only if there is no handshake.
+    #[doc(hidden)]
+    fn ping(&mut self, id: u32, out: &mut Vec<u8>) {
+        self.get(id, b"0000000000000000", out);
+    }
     /// Ends the read-modify-writes whose reads have completed: no later write depends on these reads.
     fn forget_reads(&mut self) {}
     /// Scans `count` records from the key's position; false if the protocol has no scans.

@@ -130,12 +130,29 @@ impl<T: Target> Connection<T> {
         Ok(connection)
     }
 
+    /// Like [`Connection::start`], but the handshake always needs a reply: the kernel accepts connections for a server
+    /// that is frozen.
+    pub(super) fn start_confirmed(
+        socket: Socket,
+        target: T,
+        depth: usize,
+    ) -> io::Result<Connection<T>> {
+        let mut connection = Connection::start(socket, target, depth)?;
+        if connection.target.ready() {
+            let id = connection.take(Outstanding::new(Kind::Read, 0, now()));
+            connection.unsent.clear();
+            connection.target.ping(id, &mut connection.out);
+            connection.flush()?;
+        }
+        Ok(connection)
+    }
+
     /// Continues the handshake, and returns whether it is complete.
     pub(super) fn shake_hands(&mut self, input: &mut [u8]) -> io::Result<bool> {
         self.blocked = false;
         self.receive(input, wall(), &mut |_, _| {})?;
         self.flush()?;
-        Ok(self.target.ready())
+        Ok(self.target.ready() && !self.has_outstanding())
     }
 
     pub(super) fn flush(&mut self) -> io::Result<()> {

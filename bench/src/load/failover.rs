@@ -4,6 +4,9 @@
 //! addresses in turn and keeps its keys, which the other node forwards. It also keeps trying its home, and returns
 //! there once the home has completed a handshake and its own requests have their replies.
 //!
+//! A connection is also silent while its node waits for another one. So after half of the timeout, a new connection
+//! *probes* the node. A node that completes this handshake is not reported as lost.
+//!
 //! Invariants: the number of connections stays the same. No request is sent twice. The load thread never blocks,
 //! because one thread for each address dials.
 
@@ -44,14 +47,34 @@ struct Link<T> {
     attempt: Attempt<T>,
 }
 
+/// Finds out whether the node at an address runs.
+enum Probe<T> {
+    /// The next one may begin at this time.
+    Idle(Instant),
+    Dialling,
+    /// With the time when its handshake fails.
+    Handshake(Box<Connection<T>>, Instant),
+}
+
+/// What a socket is dialled for.
+#[derive(Clone, Copy)]
+enum Purpose {
+    /// To replace the connection with this index.
+    Link(usize),
+    /// To probe the address with this index.
+    Probe(usize),
+}
+
 pub(super) struct Failover<'a, T> {
     load: &'a Load,
     timeout: Duration,
     connect: &'a mut dyn FnMut(usize) -> T,
     links: Vec<Link<T>>,
-    /// For each address, receives the indexes of the connections to dial.
-    dialers: Vec<Sender<usize>>,
-    dialled: Receiver<(usize, Option<Socket>)>,
+    /// For each address: its probe, when a probe last succeeded, and the thread that dials it.
+    probes: Vec<Probe<T>>,
+    alive_at: Vec<Option<Instant>>,
+    dialers: Vec<Sender<Purpose>>,
+    dialled: Receiver<(Purpose, Option<Socket>)>,
     next_tick: Instant,
     /// All replies that arrived before this time have been read.
     pub(super) polled_at: Instant,
@@ -83,6 +106,8 @@ impl<'a, T: Target> Failover<'a, T> {
             timeout,
             connect,
             links,
+            probes: load.addresses.iter().map(|_| Probe::Idle(now())).collect(),
+            alive_at: vec![None; load.addresses.len()],
             dialers,
             dialled,
             next_tick: now(),
@@ -92,7 +117,8 @@ impl<'a, T: Target> Failover<'a, T> {
 
     /// The longest time for which the load may sleep.
     pub(super) fn sleep_max(&self) -> Duration {
-        match self.links.iter().all(|link| matches!(link.attempt, Attempt::None)) {
+        let is_at_home = self.links.iter().all(|link| matches!(link.attempt, Attempt::None));
+        match is_at_home && self.probes.iter().all(|probe| matches!(probe, Probe::Idle(_))) {
             true => (self.timeout / 10).clamp(TICK, SLEEP_MAX),
             false => TICK,
         }
@@ -132,8 +158,12 @@ impl<'a, T: Target> Failover<'a, T> {
         // The peer may have closed it already.
         let _ = poll.registry().deregister(&mut connection.stream);
         let _ = connection.stream.shutdown(Shutdown::Both);
+        let is_alive = error.kind() == io::ErrorKind::TimedOut
+            && connection.silent_since.is_some_and(|since| self.is_alive_despite(index, since));
         let (link, time) = (&mut self.links[index], now());
-        report.node_lost(self.load.addresses[link.current], error, time);
+        if !is_alive {
+            report.node_lost(self.load.addresses[link.current], error, time);
+        }
         if matches!(link.attempt, Attempt::None | Attempt::Due(_)) {
             link.next = (link.current + 1) % self.dialers.len();
             link.attempt = Attempt::Due(
@@ -156,21 +186,35 @@ impl<'a, T: Target> Failover<'a, T> {
             return Ok(false);
         }
         self.next_tick = time + TICK;
-        while let Ok((index, socket)) = self.dialled.try_recv() {
-            let started = socket
-                .and_then(|it| Connection::start(it, (self.connect)(index), self.load.depth).ok());
-            self.links[index].attempt = match started {
-                Some(new) => Attempt::Handshake(Box::new(new), time + self.timeout),
-                None => self.retry(index, connections[index].state, time),
-            };
+        while let Ok((purpose, socket)) = self.dialled.try_recv() {
+            // The connection with the index of an address has its home there.
+            let (Purpose::Link(index) | Purpose::Probe(index)) = purpose;
+            let start =
+                |it| Connection::start_confirmed(it, (self.connect)(index), self.load.depth).ok();
+            let deadline = time + self.timeout;
+            match (purpose, socket.and_then(start).map(Box::new)) {
+                (Purpose::Link(_), Some(new)) => {
+                    self.links[index].attempt = Attempt::Handshake(new, deadline);
+                }
+                (Purpose::Link(_), None) => {
+                    self.links[index].attempt = self.retry(index, connections[index].state, time);
+                }
+                (Purpose::Probe(_), Some(new)) => {
+                    self.probes[index] = Probe::Handshake(new, deadline)
+                }
+                (Purpose::Probe(_), None) => {
+                    self.probes[index] = Probe::Idle(time + RETRY_INTERVAL)
+                }
+            }
         }
+        self.probe(connections, input, time)?;
         let mut has_replaced = false;
         for (index, connection) in connections.iter_mut().enumerate() {
             self.links[index].attempt =
                 match std::mem::replace(&mut self.links[index].attempt, Attempt::None) {
                     Attempt::Due(due) if due <= time => {
                         self.dialers[self.links[index].next]
-                            .send(index)
+                            .send(Purpose::Link(index))
                             .map_err(io::Error::other)?;
                         Attempt::Dialling
                     }
@@ -205,6 +249,40 @@ impl<'a, T: Target> Failover<'a, T> {
         Ok(has_replaced)
     }
 
+    /// Whether the node of a connection that is silent `since` then has answered a probe of that silence.
+    fn is_alive_despite(&self, index: usize, since: Instant) -> bool {
+        self.alive_at[self.links[index].current].is_some_and(|at| at >= since + self.timeout / 2)
+    }
+
+    /// Continues the probes, and begins those of the nodes whose connections have been silent for half of the timeout.
+    fn probe(
+        &mut self,
+        connections: &[Connection<T>],
+        input: &mut [u8],
+        time: Instant,
+    ) -> io::Result<()> {
+        for (probe, alive_at) in self.probes.iter_mut().zip(&mut self.alive_at) {
+            let Probe::Handshake(new, deadline) = probe else { continue };
+            match new.shake_hands(input) {
+                Ok(true) => (*probe, *alive_at) = (Probe::Idle(time), Some(self.polled_at)),
+                Ok(false) if time < *deadline => {}
+                _ => *probe = Probe::Idle(time + RETRY_INTERVAL),
+            }
+        }
+        for (index, connection) in connections.iter().enumerate() {
+            let address = self.links[index].current;
+            if let Some(since) = connection.silent_since
+                && self.polled_at >= since + self.timeout / 2
+                && !self.is_alive_despite(index, since)
+                && matches!(self.probes[address], Probe::Idle(due) if due <= time)
+            {
+                self.dialers[address].send(Purpose::Probe(address)).map_err(io::Error::other)?;
+                self.probes[address] = Probe::Dialling;
+            }
+        }
+        Ok(())
+    }
+
     /// The attempt after a failed one. A closed connection tries every address before it pauses.
     fn retry(&mut self, index: usize, state: State, time: Instant) -> Attempt<T> {
         let link = &mut self.links[index];
@@ -216,23 +294,75 @@ impl<'a, T: Target> Failover<'a, T> {
     }
 }
 
-/// Dials one address for each index that it receives, until the load ends.
+/// Dials one address for each purpose that it receives, until the load ends.
 fn dial_on_demand(
     load: &Load,
     server: usize,
     timeout: Duration,
-    wanted: &Receiver<usize>,
-    results: &Sender<(usize, Option<Socket>)>,
+    wanted: &Receiver<Purpose>,
+    results: &Sender<(Purpose, Option<Socket>)>,
 ) {
-    for index in wanted {
+    for purpose in wanted {
         let socket = Socket::dial(load, server, Some(timeout)).ok();
         // After a failure, the other connections need not wait for a timeout each.
-        let others: Vec<usize> =
+        let others: Vec<Purpose> =
             if socket.is_none() { wanted.try_iter().collect() } else { Vec::new() };
-        for result in [(index, socket)].into_iter().chain(others.into_iter().map(|it| (it, None))) {
+        for result in [(purpose, socket)].into_iter().chain(others.into_iter().map(|it| (it, None)))
+        {
             if results.send(result).is_err() {
                 return;
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read as _, Write as _};
+    use std::net::TcpListener;
+
+    use super::super::connection::Outstanding;
+    use super::super::tests::one_connection;
+    use super::*;
+    use crate::report::Kind;
+    use crate::resp::Resp;
+
+    /// The test sets the time of the polls, so the timeout does not depend on the speed of the host.
+    #[test]
+    fn silent_node_is_lost_only_if_it_does_not_answer_a_probe() {
+        const TIMEOUT: Duration = Duration::from_secs(3600);
+        for is_frozen in [false, true] {
+            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+            let (load, mut connect) =
+                (one_connection(listener.local_addr().unwrap()), |_| Resp::default());
+            let socket = Socket::dial(&load, 0, None).unwrap();
+            let mut connections = [Connection::start(socket, Resp::default(), 1).unwrap()];
+            let _silent = listener.accept().unwrap();
+            connections[0].take(Outstanding::new(Kind::Read, 0, now()));
+            let mut failover = Failover::new(&load, TIMEOUT, &mut connect);
+            let (poll, mut report, mut broken) =
+                (Poll::new().unwrap(), Report::default(), Vec::new());
+            failover.find_silent(&mut connections, &mut broken);
+            failover.polled_at = now() + TIMEOUT / 2;
+            let mut run_until = |is_done: fn(&Probe<Resp>) -> bool| {
+                while !is_done(&failover.probes[0]) {
+                    let (ready, input) = (&mut VecDeque::new(), &mut [0; 64]);
+                    failover.reconnect(&mut connections, ready, &poll, input, &mut report).unwrap();
+                }
+            };
+            run_until(|probe| !matches!(probe, Probe::Idle(_)));
+            run_until(|probe| !matches!(probe, Probe::Dialling));
+            let (mut probe, mut request) = (listener.accept().unwrap().0, [0; 14]);
+            probe.read_exact(&mut request).unwrap();
+            assert!(request.ends_with(b"PING\r\n"));
+            if !is_frozen {
+                probe.write_all(b"+PONG\r\n").unwrap();
+                run_until(|probe| matches!(probe, Probe::Idle(_)));
+            }
+            failover.polled_at += TIMEOUT / 2;
+            failover.find_silent(&mut connections, &mut broken);
+            failover.close(0, &mut connections[0], &broken[0].1, &poll, &mut report);
+            assert_eq!(report.outages.lines()[0].contains("was lost"), is_frozen);
         }
     }
 }

@@ -42,6 +42,10 @@ impl Target for Waiting {
         self.resp.get(id, key, out);
     }
 
+    fn ping(&mut self, id: u32, out: &mut Vec<u8>) {
+        self.resp.ping(id, out);
+    }
+
     fn put(&mut self, id: u32, write: &Write<'_>, out: &mut Vec<u8>) {
         self.has_written = true;
         self.resp.put(id, write, out);

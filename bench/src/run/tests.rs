@@ -433,9 +433,12 @@ fn hung_server_fails_every_kind_of_run() {
     }
 }
 
-/// Answers reads, one at a time, until the connection ends or `go_on` returns false for a request.
+/// Answers pings and reads, one at a time, until the connection ends or `go_on` returns false for a read.
 fn serve_reads(mut client: std::net::TcpStream, mut go_on: impl FnMut() -> bool) {
-    while client.read(&mut [0; 1024]).is_ok_and(|size| size > 0) && go_on() {
+    let mut input = [0; 1024];
+    while let Ok(size @ 1..) = client.read(&mut input)
+        && (input[..size].ends_with(b"PING\r\n") || go_on())
+    {
         let _ = client.write_all(b"$1\r\nx\r\n");
     }
 }
@@ -452,12 +455,18 @@ fn failover_moves_to_another_node_and_returns() {
         let mut session = Session::open(&command).unwrap();
         session.loads[0].addresses = addresses.into();
         let progress = Arc::clone(&session.loads[0].progress);
+        let has_moved = std::sync::Barrier::new(2);
         let measured = std::thread::scope(|scope| {
-            scope.spawn(|| serve_reads(other.accept().unwrap().0, || true));
+            scope.spawn(|| {
+                let client = other.accept().unwrap().0;
+                has_moved.wait();
+                serve_reads(client, || true);
+            });
             scope.spawn(|| {
                 let client = home.accept().unwrap().0;
                 let _open = is_frozen.then(|| client.try_clone().unwrap());
                 serve_reads(client, || false);
+                has_moved.wait();
                 // The first request that arrives at home again ends the run.
                 while !progress.is_stopped.load(Ordering::Relaxed) {
                     serve_reads(home.accept().unwrap().0, || {

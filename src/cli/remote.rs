@@ -116,12 +116,34 @@ pub(crate) fn connect_to_namespace(
     namespace(&connect(server, default)?, wanted)
 }
 
-/// Sends an admin command to the node and parses its reply.
+/// Sends an admin command to a node that knows it, and parses its reply.
 pub(crate) fn command<T: DeserializeOwned>(
     server: &Server,
     command: &AdminRequest,
 ) -> Result<T, Failure> {
-    command_by(&connect(server, TIMEOUT_LONG)?, command)
+    let (server, login) = logged_in(server)?;
+    on_upgraded_node(&addresses(&server.addr)?, |addresses| {
+        let server = Server { addr: addresses.to_vec(), ..server.clone() };
+        let client = connect_as(&server, TIMEOUT_LONG, login.clone())?;
+        Ok(command_by(&client, command))
+    })
+}
+
+/// Runs a command on the first address that replies. If that node is too old for the command, which therefore has had no
+/// effect, tries each address by itself. The outer error of `run` means that it could not connect.
+fn on_upgraded_node<T>(
+    addresses: &[String],
+    mut run: impl FnMut(&[String]) -> Result<Result<T, Failure>, Failure>,
+) -> Result<T, Failure> {
+    let is_too_old = |outcome: &Result<T, Failure>| {
+        outcome.as_ref().is_err_and(|it| it.cause == Cause::UnknownCommand)
+    };
+    let first = run(addresses)?;
+    if !is_too_old(&first) || addresses.len() == 1 {
+        return first;
+    }
+    let mut outcomes = addresses.chunks(1).filter_map(|address| run(address).ok());
+    outcomes.find(|outcome| !is_too_old(outcome)).unwrap_or(first)
 }
 
 /// The same by a client that is connected.
@@ -264,6 +286,35 @@ mod tests {
         for wrong in ["", " , ", "a:b", "http://a:1"] {
             let failure = list(wrong).unwrap_err();
             assert!(failure.exit == Exit::Usage && failure.message.contains("--addr"), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn unknown_command_is_sent_to_the_other_addresses_until_a_node_knows_it() {
+        let run = |list: &str| {
+            let (addresses, mut tried) =
+                (list.split(',').map(str::to_owned).collect::<Vec<_>>(), 0);
+            let outcome = on_upgraded_node(&addresses, |addresses| {
+                tried += 1;
+                match addresses[0].as_str() {
+                    "down" => Err(Failure::new(Exit::Unreachable, "down")),
+                    "old" => {
+                        Ok(Err(Failure { cause: Cause::UnknownCommand, ..Failure::usage("old") }))
+                    }
+                    "lost" => Ok(Err(Failure::new(Exit::MayBeApplied, "lost"))),
+                    _ => Ok(Ok("new".to_owned())),
+                }
+            });
+            (outcome.unwrap_or_else(|failure| failure.message), tried)
+        };
+        for (list, outcome, tried) in [
+            ("new,old", "new", 1),
+            ("old", "old", 1),
+            ("old,down", "old", 3),
+            ("old,down,new,new", "new", 4),
+            ("old,lost,new", "lost", 3),
+        ] {
+            assert_eq!(run(list), (outcome.to_owned(), tried), "{list}");
         }
     }
 

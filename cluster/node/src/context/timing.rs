@@ -377,6 +377,7 @@ impl State {
         if sample.role == Role::Client {
             match sample.label.operation {
                 "get" => self.read_latency.record_many(sample.nanos, sample.count),
+                "scan" | "range" | "feed" => {}
                 _ => self.write_latency.record_many(sample.nanos, sample.count),
             }
         }

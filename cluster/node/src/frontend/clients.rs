@@ -127,8 +127,10 @@ impl Responder for Clients<'_> {
         page: Page,
         next: Option<(Token, &[u8])>,
     ) {
+        let id = TrackingId::of(&origin);
         match origin {
             Origin::Connection(connection, ticket) if ticket.account() == 0 => {
+                cx.timings.finish(id, None);
                 cx.admission.answered();
                 self.end_page(connection, &ticket, page.size());
                 self.reply(connection, |replies| replies.page(ticket, page, next));

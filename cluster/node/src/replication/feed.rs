@@ -53,11 +53,13 @@ use crate::context::feed::{ChangesPage, Poll, PollStep};
 use crate::context::memory::reserve;
 use crate::context::reply::{client_message, failure_of};
 use crate::context::serving::RequestKind;
+use crate::context::timing::Label;
 use crate::context::truncation::HeldRequest;
 use crate::context::view::View;
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Mode;
 use crate::metrics::CursorLag;
+use crate::metrics::Stage;
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::{ForwardRequest, Route};
 use crate::replication::gate::{self, waiting};
@@ -278,6 +280,9 @@ pub(crate) fn begin<D: Disk, R: Runtime>(
     hops: u8,
     request: ChangesRequest,
 ) {
+    if request.flags & OWN_CLOCK == 0 && !may_idle(&request) {
+        cx.timings.track(&origin, Stage::Queue, Label::of_feed(request.namespace));
+    }
     let shard = cx.map.shard_of(request.first_token());
     if shard != cx.map.own() {
         let forwarded = match origin {
@@ -389,6 +394,7 @@ fn serve<D: Disk, R: Runtime>(
         known,
         disabled_rule: feeds.disabled_rule,
     };
+    cx.timings.enter(Some(&poll.origin), Stage::Disk);
     let memory = reserve(cx, Purpose::Pages, 2 * poll.request.bytes_max as usize, poll.deadline);
     cx.spawn(async move {
         let page = reader.read(&poll.request, head, exceptions, memory.await).await;
@@ -458,6 +464,11 @@ fn may_wait<D: Disk, R: Runtime>(
         && poll.present.is_none()
         && cx.now < poll.wait_until
         && !feeds.is_draining
+}
+
+/// Whether a request may wait seconds for a change. That time is no latency.
+pub(crate) fn may_idle(request: &ChangesRequest) -> bool {
+    request.wait_ms > 0 && !is_copy(request) && !request.continues_pass()
 }
 
 fn is_copy(request: &ChangesRequest) -> bool {

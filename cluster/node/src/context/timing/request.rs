@@ -10,6 +10,7 @@ use annulus_engine::model::items::split_item_key;
 use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::shard::Mutation;
 use annulus_net::wire::operation::Operation;
+use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
 
 use crate::context::answer::{Origin, PeerRequest};
@@ -67,7 +68,11 @@ impl Label {
     #[inline(never)]
     pub(crate) fn new(operation: &'static str, namespace: NamespaceId, key: &[u8]) -> Label {
         let group = namespace.has_items().then(|| split_item_key(key)).flatten();
-        let key = group.map_or(key, |(group, _)| group);
+        Label::with_whole_key(operation, namespace, group.map_or(key, |(group, _)| group))
+    }
+
+    #[inline]
+    fn with_whole_key(operation: &'static str, namespace: NamespaceId, key: &[u8]) -> Label {
         let (mut key_prefix, size) = ([0; KEY_PREFIX_SIZE], key.len().min(KEY_PREFIX_SIZE));
         key_prefix[..size].copy_from_slice(&key[..size]);
         Label { operation, namespace: Some(namespace), key_size: key.len(), key_prefix }
@@ -90,6 +95,17 @@ impl Label {
     pub(crate) fn of_mutation(mutation: &Mutation<'_>) -> Label {
         let name = if mutation.value.is_some() { "put" } else { "delete" };
         Label::new(name, mutation.namespace, mutation.key)
+    }
+
+    pub(crate) fn of_scan(scan: &Scan<'_>) -> Label {
+        match scan.selection() {
+            Some(selection) => Label::with_whole_key("range", scan.namespace, selection.group),
+            None => Label::with_whole_key("scan", scan.namespace, &[]),
+        }
+    }
+
+    pub(crate) fn of_feed(namespace: NamespaceId) -> Label {
+        Label::with_whole_key("feed", namespace, &[])
     }
 
     pub(super) fn has_same_key(&self, other: &Label) -> bool {

@@ -193,6 +193,7 @@ impl RecentRequests {
             };
             let stall = stalls.clone().filter(overlaps).max_by_key(|it| it.nanos);
             let ns = sample.label.namespace.and_then(&name_of);
+            let has_key = ns.is_some() && sample.label.key_size > 0;
             let stages = Stage::ALL.into_iter().zip(sample.stages.map(|nanos| nanos / 1000));
             log.requests.push(SlowRequest {
                 id: tick * u64::from(map.count()) + u64::from(shard),
@@ -201,8 +202,8 @@ impl RecentRequests {
                 ended_unix_us: unix_us(*ended),
                 duration_us: sample.nanos / 1000,
                 operation: sample.label.operation.to_owned(),
-                key_base64: ns.as_ref().map(|_| STANDARD.encode(sample.label.key_prefix())),
-                key_size: ns.as_ref().map(|_| sample.label.key_size),
+                key_base64: has_key.then(|| STANDARD.encode(sample.label.key_prefix())),
+                key_size: has_key.then_some(sample.label.key_size),
                 ns,
                 count: sample.count,
                 forwarded: sample.role == Role::Forwarded,

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, Timestamp};
+use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Charge, Purpose, Replies, Ticket};
 use annulus_net::wire::changes::ChangesRequest;
@@ -49,8 +49,7 @@ impl PageQuery {
 
     /// Whether it may wait seconds for a change. It must not keep memory from other requests meanwhile.
     fn may_idle(&self) -> bool {
-        matches!(self, PageQuery::Changes(it)
-            if it.wait_ms > 0 && it.since.timestamp > Timestamp::ZERO && !it.continues_pass())
+        matches!(self, PageQuery::Changes(it) if feed::may_idle(it))
     }
 }
 

@@ -29,9 +29,11 @@ use crate::context::done::Done;
 use crate::context::memory::{reserve, try_reserve};
 use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, Quorum};
 use crate::context::serving::RequestKind;
+use crate::context::timing::Label;
 use crate::context::truncation::HeldRequest;
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Mode;
+use crate::metrics::Stage;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::gate::{self, waiting};
 use crate::replication::truncation::hold;
@@ -44,6 +46,7 @@ pub(crate) fn route_scan<D: Disk, R: Runtime>(
     deadline: Instant,
     scan: &Scan<'_>,
 ) {
+    cx.timings.track(&origin, Stage::Queue, Label::of_scan(scan));
     let hash_seed = cx.server_info.welcome.hash_seed;
     let range = scan.selection().map_or(scan.range, |it| it.tokens(scan.namespace, hash_seed));
     let scan = &Scan { range, ..*scan };
@@ -81,6 +84,7 @@ pub(crate) fn start_scan<D: Disk, R: Runtime>(
     hops: u8,
     scan: &Scan<'_>,
 ) {
+    cx.timings.track(&origin, Stage::Queue, Label::of_scan(scan));
     let namespace = cx.schema.current_id(scan.namespace);
     let is_forwarded = matches!(origin, Origin::Shard { .. } | Origin::Forward { .. });
     if cx.holds_requests_for(namespace) || (is_forwarded && cx.schema.is_future(namespace)) {
@@ -178,6 +182,7 @@ fn read_local_page<D: Disk, R: Runtime>(
     }
     let format = PageFormat { flags: request.flags, is_register, secret: cx.secret, wall: cx.wall };
     let page = page_of(cx, &request.scan());
+    cx.timings.enter(Some(&request.origin), Stage::Disk);
     let (shard, began) = (cx.store.clone(), cx.now);
     cx.spawn_as("scan", async move {
         let (local, last) =

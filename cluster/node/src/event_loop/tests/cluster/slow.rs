@@ -167,3 +167,29 @@ fn slow_log_for_the_admin_port_has_no_keys() {
     let keys: Vec<_> = reply.requests.iter().map(|it| (&it.key_base64, it.key_size)).collect();
     assert_eq!(keys, [(&None, None); 2]);
 }
+
+#[test]
+fn slow_scan_names_the_replica_that_it_waited_for() {
+    let (mut cluster, _) = two_running(Mode::Lww);
+    let (namespace, after) = (NamespaceId(0), &[][..]);
+    let range = namespace.placement_group().range();
+    let scan = Scan { namespace, count_max: 20, bytes_max: 0, flags: 0, range, after };
+    cluster.paused = Some(2);
+    let id = cluster.begin(1, Opcode::Scan, scan.to_vec());
+    cluster.run(80 * MS);
+    cluster.paused = None;
+    assert_eq!(cluster.wait(1, id).0, Status::OK);
+    let row = &slow(&mut cluster, false).requests[0];
+    assert_eq!((&*row.operation, row.ns.as_deref()), ("scan", Some("default")));
+    assert_eq!(row.stages()[0].0, "replica 2");
+}
+
+#[test]
+fn pages_for_a_client_are_slow_requests_but_no_gets_or_writes() {
+    let (mut cluster, _) = two_running(Mode::Lww);
+    send(&mut cluster, "SCAN 0");
+    cluster.run(200 * MS);
+    assert_eq!(cluster.nodes[0].server.slow_log(false).requests[0].operation, "scan");
+    let ShardMetrics { read_latency, write_latency, .. } = metrics(&cluster, 1);
+    assert_eq!((read_latency.count(), write_latency.count()), (0, 0));
+}

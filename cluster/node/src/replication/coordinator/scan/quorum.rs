@@ -26,6 +26,7 @@ use crate::context::memory::NO_MEMORY;
 use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, Quorum, QuorumPage, RawReply};
 use crate::context::reply::{Target, client_message, failure_of};
 use crate::metadata::namespaces::Mode;
+use crate::metrics::Stage;
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::{ForwardRequest, Forwards, Route};
 use crate::replication::coordinator::scan::{page_of, range, retry_page};
@@ -174,6 +175,10 @@ fn request_versions<D: Disk, R: Runtime>(
     let wait_nanos =
         REPLICA_WAIT_NANOS.max(2 * local_nanos).min(request.deadline.nanos_since(cx.now) / 2);
     let deadline = if quorum.has_spare { cx.now.after_nanos(wait_nanos) } else { request.deadline };
+    match quorum.peers[..] {
+        [peer] => cx.timings.enter(Some(&request.origin), peer),
+        _ => cx.timings.enter(Some(&request.origin), Stage::Replicas),
+    }
     let mut receivers = Vec::new();
     for peer in &quorum.peers {
         // An earlier release refuses the flag, and always reads only its own replica.

@@ -268,6 +268,7 @@ impl Plan {
             reading: AHashMap::new(),
             conditions: VecDeque::new(),
             backlog: VecDeque::new(),
+            is_closing: false,
             now: BEGIN,
             deadline: DEADLINE,
         }
@@ -350,6 +351,7 @@ pub struct Annulus {
     /// What the completed reads found, oldest first, until a write of the key uses it.
     conditions: VecDeque<(Token, Condition)>,
     backlog: VecDeque<Held>,
+    is_closing: bool,
     now: Instant,
     /// Deadline of new requests.
     deadline: Instant,
@@ -585,6 +587,14 @@ impl Target for Annulus {
         true
     }
 
+    fn is_closing(&self) -> bool {
+        self.is_closing
+    }
+
+    fn take_unsent(&mut self) -> Vec<u32> {
+        self.backlog.drain(..).map(|held| held.id).collect()
+    }
+
     fn forget_reads(&mut self) {
         self.conditions.clear();
     }
@@ -613,7 +623,13 @@ impl Target for Annulus {
         done: &mut dyn FnMut(u32, Reply<'_>),
     ) -> Result<(), String> {
         let Annulus {
-            connection: Some(connection), welcome, requested, reading, conditions, ..
+            connection: Some(connection),
+            welcome,
+            requested,
+            reading,
+            conditions,
+            is_closing,
+            ..
         } = self
         else {
             return Err("received data before sending HELLO".to_owned());
@@ -636,9 +652,9 @@ impl Target for Annulus {
                 let Some((id, requested)) = requested.remove(&id) else { return };
                 done(id, unanswered(requested, "timed out"));
             }
-            // With an outdated topology requests cost a hop until the next run; after a goodbye the
-            // connection ends.
-            Event::OldMap { .. } | Event::Goodbye { .. } => {}
+            Event::Goodbye { .. } => *is_closing = true,
+            // With an outdated topology requests cost a hop until the next run.
+            Event::OldMap { .. } => {}
         };
         connection.receive(bytes, &mut visit).map_err(|lost| lost.to_string())?;
         if let Some(what) = malformed {

@@ -268,6 +268,7 @@ fn drive<T: Target>(
             ready.retain(|it| *it != index);
         }
         if let Some(failover) = failover {
+            failover.leave_closing(connections, &mut ready, report);
             let was_blocked = ready.is_empty() || source.is_stalled;
             if failover.reconnect(connections, &mut ready, poll, &mut input, report)?
                 && was_blocked
@@ -387,7 +388,7 @@ fn now() -> Instant {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::io::{Read as _, Write as _};
     use std::net::TcpListener;
     use std::thread;
@@ -397,7 +398,7 @@ mod tests {
     use crate::usage::thread_cpu_nanos;
 
     /// Two writes, one at a time, at 1,000 requests/s.
-    pub(super) fn one_connection(address: SocketAddr) -> Load {
+    pub(crate) fn one_connection(address: SocketAddr) -> Load {
         Load {
             addresses: vec![address],
             tls: None,

@@ -82,6 +82,16 @@ pub trait Target {
     fn ping(&mut self, id: u32, out: &mut Vec<u8>) {
         self.get(id, b"0000000000000000", out);
     }
+    /// Whether the server has announced that it accepts no further requests on this connection.
+    #[doc(hidden)]
+    fn is_closing(&self) -> bool {
+        false
+    }
+    /// Drops the requests that were never written to the socket, and returns their ids.
+    #[doc(hidden)]
+    fn take_unsent(&mut self) -> Vec<u32> {
+        Vec::new()
+    }
     /// Ends the read-modify-writes whose reads have completed: no later write depends on these reads.
     fn forget_reads(&mut self) {}
     /// Scans `count` records from the key's position; false if the protocol has no scans.

@@ -16,7 +16,7 @@ use annulus_net::wire::response::{Failure, Page, ReadInfo, ValueRef, WriteInfo};
 
 use super::*;
 use crate::keys::{Distribution, Stripe};
-use crate::load::{Load, Mix, Until};
+use crate::load::{Extras, Load, Mix, Until};
 use crate::report::Report;
 use crate::verify::VersionLog;
 
@@ -347,6 +347,8 @@ enum Defect {
     None,
     /// Every seventh request is refused.
     Busy,
+    /// It drains after the first request.
+    Stops,
     /// After 500 requests all values are wrong.
     Lies,
 }
@@ -397,6 +399,9 @@ fn serve_sockets(listener: &TcpListener, connections: usize, defect: Defect) {
             };
             server.receive(BEGIN, &input[..size], info, &mut out, &mut handler).unwrap();
             server.fill_output(&mut out, usize::MAX);
+            if defect == Defect::Stops && answered == 1 {
+                server.drain(&mut out);
+            }
             let mut rest = &out[..];
             while !rest.is_empty() {
                 match stream.write(rest) {
@@ -468,6 +473,38 @@ fn load_writes_each_key_once_despite_refusals() {
 fn corrupted_values_are_detected() {
     let (_, report, wrong) = verified(Route::Any, Defect::Lies);
     assert!(wrong > 0, "{:?}", report.summary("", ""));
+}
+
+#[test]
+fn failover_leaves_a_stopping_node_without_an_error() {
+    let addresses = [Defect::Stops, Defect::None].map(|defect| {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        // The second server gets its own connection at the start, and later that of the first.
+        let serve = move || {
+            let other = listener.try_clone().unwrap();
+            if defect == Defect::None {
+                std::thread::spawn(move || serve_sockets(&other, 1, defect));
+            }
+            serve_sockets(&listener, 1, defect);
+        };
+        std::thread::spawn(serve);
+        address
+    });
+    let plan = Plan::new(&server_info(8).welcome, &levels(), Route::Any).unwrap();
+    let load = Load {
+        addresses: addresses.to_vec(),
+        connections: 2,
+        rate: None,
+        until: Until::Sent(2_000),
+        ..crate::load::tests::one_connection(addresses[0])
+    };
+    let mut extras = Extras { failover: Some(Duration::from_secs(20)), ..Extras::default() };
+    let mut report = Report::default();
+    crate::load::measure(&load, &mut extras, |i| plan.connect(i), &mut report, None).unwrap();
+    let summary = report.summary("", "");
+    assert_eq!((summary.ops, summary.errors), (2_000, 0));
+    assert!(report.outages.lines()[0].contains("the node is stopping"));
 }
 
 #[test]

@@ -160,10 +160,33 @@ impl<'a, T: Target> Failover<'a, T> {
         let _ = connection.stream.shutdown(Shutdown::Both);
         let is_alive = error.kind() == io::ErrorKind::TimedOut
             && connection.silent_since.is_some_and(|since| self.is_alive_despite(index, since));
-        let (link, time) = (&mut self.links[index], now());
         if !is_alive {
-            report.node_lost(self.load.addresses[link.current], error, time);
+            report.node_lost(self.load.addresses[self.links[index].current], error, now());
         }
+        self.move_on(index);
+    }
+
+    /// Begins to replace the connections whose nodes are stopping. Their requests in flight still get replies.
+    pub(super) fn leave_closing(
+        &mut self,
+        connections: &mut [Connection<T>],
+        ready: &mut VecDeque<usize>,
+        report: &mut Report,
+    ) {
+        for (index, connection) in connections.iter_mut().enumerate() {
+            if connection.state == State::Open && connection.target.is_closing() {
+                connection.state = State::Draining;
+                ready.retain(|it| *it != index);
+                let address = self.load.addresses[self.links[index].current];
+                report.node_lost(address, &io::Error::other("the node is stopping"), now());
+                self.move_on(index);
+            }
+        }
+    }
+
+    /// Dials the next address, unless an attempt is under way.
+    fn move_on(&mut self, index: usize) {
+        let (link, time) = (&mut self.links[index], now());
         if matches!(link.attempt, Attempt::None | Attempt::Due(_)) {
             link.next = (link.current + 1) % self.dialers.len();
             link.attempt = Attempt::Due(

@@ -187,7 +187,7 @@ impl<'a> Source<'a> {
     }
 
     /// Counts the outstanding requests of a connection that ended with `error` as unsuccessful.
-    pub(super) fn abandon<T>(
+    pub(super) fn abandon<T: Target>(
         &mut self,
         connection: &mut Connection<T>,
         error: &io::Error,
@@ -196,14 +196,20 @@ impl<'a> Source<'a> {
     ) {
         let (time, is_silent) = (now(), error.kind() == io::ErrorKind::TimedOut);
         let why = || if is_silent { "no response" } else { "connection lost" }.to_owned();
-        for slot in connection.slots.iter_mut().filter_map(Option::take) {
-            if is_silent && !self.has_expired(slot.intended, time) {
+        let unsent = connection.target.take_unsent();
+        for (id, slot) in (0..).zip(&mut connection.slots) {
+            let Some(slot) = slot.take() else { continue };
+            let is_unsent = unsent.contains(&id);
+            if (is_silent || is_unsent) && !self.has_expired(slot.intended, time) {
                 report.expire(slot.kind, time.saturating_duration_since(slot.intended), time, 1);
             }
-            if let (Some(version_log), Kind::Write) = (version_log.as_mut(), slot.kind) {
+            if let (Some(version_log), Kind::Write, false) =
+                (version_log.as_mut(), slot.kind, is_unsent)
+            {
                 version_log.abandon(slot.id, slot.version);
             }
             let reply = match slot.kind {
+                _ if is_unsent => Reply::NotStarted(why()),
                 Kind::Write => Reply::MayBeApplied(why()),
                 Kind::Read | Kind::Scan => Reply::Refused(why()),
             };

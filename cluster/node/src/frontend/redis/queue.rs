@@ -31,6 +31,7 @@ use annulus_net::wire::status::Status;
 use crate::context::Context;
 use crate::context::absence::ABSENCE_LEVEL;
 use crate::context::answer::{Answer, ConnectionKey, Origin, RedisOperationId};
+use crate::context::pause::WAS_PAUSED;
 use crate::context::reply::Target;
 use crate::frontend::entry::RequestHandler;
 use crate::frontend::redis::change::{Change, ReplyContext, entry_of, version_of};
@@ -66,7 +67,10 @@ type QueueId = (Token, NamespaceId);
 struct Queued {
     change: Change,
     origin: Origin,
+    arrived: Instant,
     deadline: Instant,
+    /// A pause of the shard has ended it early.
+    is_paused: bool,
     /// The replies if the current batch takes effect.
     reply: Vec<u8>,
 }
@@ -201,6 +205,7 @@ impl ChangeQueues {
         token: Token,
         change: Change,
         origin: Origin,
+        arrived: Instant,
         deadline: Instant,
     ) -> Result<(), Origin> {
         if self.count >= CHANGES_MAX || self.bytes >= BYTES_MAX {
@@ -212,15 +217,28 @@ impl ChangeQueues {
             self.ready.push(id);
             Queue::new(id)
         });
-        queue.changes.push_back(Queued { change, origin, deadline, reply: Vec::new() });
+        queue.changes.push_back(Queued {
+            change,
+            origin,
+            arrived,
+            deadline,
+            is_paused: false,
+            reply: Vec::new(),
+        });
         Ok(())
     }
 
-    /// After a long pause, lets all changes expire. Their clients may have given up, and written through other nodes.
+    /// After a long pause, lets the changes expire whose clients may have given up, and written through other nodes. The
+    /// age of another node's change was checked when it arrived.
     pub(super) fn expire_after_pause<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>) {
         if cx.pauses().is_after_long_pause() {
             let waiting = self.queues.values_mut().flat_map(|queue| &mut queue.changes);
-            waiting.for_each(|it| it.deadline = it.deadline.min(cx.now));
+            for queued in waiting.filter(|it| {
+                !matches!(it.origin, Origin::Forward { .. })
+                    || cx.pauses().has_interrupted(it.arrived, cx.now)
+            }) {
+                (queued.deadline, queued.is_paused) = (queued.deadline.min(cx.now), true);
+            }
         }
     }
 
@@ -471,7 +489,10 @@ impl Queue {
             }
             let late = self.changes.iter().take_while(|it| it.deadline <= now).count();
             if late > 0 {
-                let what = "the deadline passed while the command waited for its key";
+                let what = match self.changes[0].is_paused {
+                    true => WAS_PAUSED,
+                    false => "the deadline passed while the command waited for its key",
+                };
                 self.finish(late, Some(Failure::new(Status::EXPIRED, what)), finished);
                 written = None;
             }

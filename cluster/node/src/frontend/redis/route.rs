@@ -120,7 +120,7 @@ pub(super) fn submit<D: Disk, R: Runtime>(
         }
     }
     let sent = if shard == cx.map.own() {
-        connections.redis.queues.push(token, change, origin, deadline)
+        connections.redis.queues.push(token, change, origin, cx.now, deadline)
     } else {
         let body = cx.mesh.outbox.body(|body| message::encode(body, token, &change));
         cx.forward(shard, REDIS_CHANGE, body, deadline, origin)
@@ -232,7 +232,7 @@ pub(super) fn set<D: Disk, R: Runtime>(
         }
         let change = Change::set(set);
         track(requests.cx, &origin, &change);
-        requests.connections.redis.queues.push(token, change, origin, deadline)
+        requests.connections.redis.queues.push(token, change, origin, requests.cx.now, deadline)
     } else {
         requests.cx.timings.track(&origin, Stage::Shard, Label::new("put", set.namespace, set.key));
         let body = requests.cx.mesh.outbox.body(|body| message::encode_set(body, token, set));
@@ -272,7 +272,13 @@ pub(crate) fn receive_from_shard<D: Disk, R: Runtime>(
     };
     let origin = Origin::Shard { shard, id };
     track(requests.cx, &origin, &change);
-    if requests.connections.redis.queues.push(token, change, origin, deadline).is_err() {
+    if requests
+        .connections
+        .redis
+        .queues
+        .push(token, change, origin, requests.cx.now, deadline)
+        .is_err()
+    {
         let target = Target::Shard(&mut requests.cx.mesh.outbox, shard, id);
         target.answer(&Answer::Failure(overloaded()));
     }
@@ -314,7 +320,11 @@ pub(crate) fn receive_from_node<'a, D: Disk, R: Runtime>(
         }
     };
     track(cx, &origin, &change);
-    redis.queues.push(token, change, origin, deadline).map(|()| None).map_err(|_| overloaded())
+    redis
+        .queues
+        .push(token, change, origin, cx.now, deadline)
+        .map(|()| None)
+        .map_err(|_| overloaded())
 }
 
 /// The put for a SET on a key of this shard, unless the SET should be queued.

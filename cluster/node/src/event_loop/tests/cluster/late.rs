@@ -190,6 +190,31 @@ fn redis_write_is_refused_after_a_long_pause_or_a_hangup_during_a_pause() {
 }
 
 #[test]
+fn redis_change_that_is_forwarded_just_after_a_long_pause_is_applied() {
+    let (mut cluster, namespace) = cluster_of(3, namespaces::Mode::Lww);
+    let topology = Rc::clone(&cluster.nodes[0].server.cx.network.topology);
+    let is_on_first = |key: &String| {
+        let partition = Token::of(NamespaceId(namespace), key.as_bytes(), 3).partition(BITS);
+        topology.replicas(partition)[0] == NodeId(1)
+    };
+    let key = (0..).map(|number| format!("key{number}")).find(is_on_first).unwrap();
+    cluster.nodes[1].server.accepted_redis(ConnectionKey(1), None, false);
+    pause_first(&mut cluster, 1_600);
+    // The second node learns that the first one runs again.
+    cluster.run(5 * MS);
+    let command = format!("INCR {key}\r\n");
+    cluster.nodes[1].server.received_redis(
+        ConnectionKey(1),
+        command.as_bytes(),
+        &mut Vec::new(),
+        0,
+    );
+    cluster.run(100 * MS);
+    assert_eq!(cluster.nodes[1].server.cx.metrics.borrow().counters.forwarded, 1);
+    assert!(is_stored(&mut cluster, namespace, &key));
+}
+
+#[test]
 fn redis_write_that_was_read_before_a_long_pause_does_not_replace_a_later_one() {
     for turns in 0..3 {
         let (mut cluster, id) = cluster_of(3, namespaces::Mode::Linearizable);

@@ -51,8 +51,9 @@ pub struct SlowRequest {
     pub ended_unix_us: u64,
     /// Its latency.
     pub duration_us: u64,
-    /// `get`, `put`, `delete`, `change` for a Redis command that writes, `scan`, `range` or `feed` for a page, or `send`
-    /// for replies that a client was slow to accept.
+    /// `get`, `put`, `delete`, `change` for a Redis command that writes, `scan`, `range` or `feed` for a page, the name of
+    /// a Redis command that lists keys, `script` for a script without a key, or `send` for replies
+    /// that a client was slow to accept.
     pub operation: String,
     /// Its namespace.
     pub ns: Option<String>,

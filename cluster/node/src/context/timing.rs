@@ -54,6 +54,8 @@ const EARLIER_CANDIDATES_MAX: usize = 256;
 pub(crate) enum Immediate {
     Read,
     Write,
+    /// A Lua script without a key.
+    Script,
     /// Any request of another shard or node.
     Forwarded,
 }
@@ -63,7 +65,7 @@ pub(crate) struct Timings {
     shard: u32,
     pub(crate) thread: Rc<ShardTiming>,
     /// The requests that this loop iteration has answered at once, by [`Immediate`].
-    immediate: [Cell<u64>; 3],
+    immediate: [Cell<u64>; 4],
     /// Whether [`Timings::within_tracked`] is running.
     is_within_tracked: Cell<bool>,
     state: RefCell<State>,
@@ -76,7 +78,7 @@ struct State {
     socket_nanos: u64,
     last_stall: Option<LongStep>,
     /// The first request of each count in `immediate`.
-    first_immediate: [Label; 3],
+    first_immediate: [Label; 4],
     tracked: AHashMap<RequestId, Tracked>,
     /// The latest tracked write of this loop iteration that waits only for the log.
     logged_write: Option<RequestId>,
@@ -97,7 +99,7 @@ impl Timings {
             wall: WallMicros(0),
             socket_nanos: 0,
             last_stall: None,
-            first_immediate: [Label::without_key("get"); 3],
+            first_immediate: [Label::without_key("get"); 4],
             tracked: AHashMap::new(),
             logged_write: None,
             finished: Vec::new(),
@@ -132,7 +134,8 @@ impl Timings {
     #[inline]
     pub(crate) fn end_turn(&self, nanos: u64) {
         let state = &mut *self.state.borrow_mut();
-        for (at, role) in [Role::Client, Role::Client, Role::Forwarded].into_iter().enumerate() {
+        let roles = [Role::Client, Role::Client, Role::Client, Role::Forwarded];
+        for (at, role) in roles.into_iter().enumerate() {
             let count = self.immediate[at].take();
             if count > 0 {
                 let mut sample = Sample::new(state.first_immediate[at], role);
@@ -160,7 +163,7 @@ impl Timings {
 
     /// Runs a step of a tracked request of a client, so that an immediate answer is not counted as another request.
     pub(crate) fn within_tracked<T>(&self, step: impl FnOnce() -> T) -> T {
-        let [reads, writes, _forwarded] = &self.immediate;
+        let [reads, writes, ..] = &self.immediate;
         let counts = (reads.get(), writes.get());
         let was_within = self.is_within_tracked.replace(true);
         let output = step();
@@ -377,8 +380,10 @@ impl State {
         if sample.role == Role::Client {
             match sample.label.operation {
                 "get" => self.read_latency.record_many(sample.nanos, sample.count),
-                "scan" | "range" | "feed" => {}
-                _ => self.write_latency.record_many(sample.nanos, sample.count),
+                "put" | "delete" | "change" => {
+                    self.write_latency.record_many(sample.nanos, sample.count);
+                }
+                _ => {}
             }
         }
         for (histogram, nanos) in self.metrics.stages.iter_mut().zip(sample.stages) {

@@ -40,6 +40,12 @@ impl Clients<'_> {
         let session = self.connections.redis.sessions.get_mut(*connection);
         session.is_some_and(|it| it.is_retried_after(*place, status))
     }
+
+    /// Whether the origin is a Redis command that reads pages, and has not ended.
+    fn reads_pages(&mut self, origin: &Origin) -> bool {
+        let Origin::Redis(connection, place) = origin else { return false };
+        self.connections.redis.sessions.get_mut(*connection).is_some_and(|it| it.is_walking(*place))
+    }
 }
 
 impl Responder for Clients<'_> {
@@ -49,13 +55,14 @@ impl Responder for Clients<'_> {
         origin: Origin,
         answer: &Answer<'_>,
     ) {
+        let is_page = matches!(answer, Answer::Raw(Status::OK, _)) && self.reads_pages(&origin);
         if origin.is_client() {
             cx.count_failure(answer);
             let is_retried = error_of(answer).is_some_and(|it| self.is_retried_after(&origin, it));
             match self.connections.redis.queues.clients_of(&origin) {
                 Some(clients) => cx.timings.finish_for(&origin, clients),
-                // The client sees one request, which lasts until the end of the second attempt.
-                None if is_retried => cx.timings.enter(Some(&origin), Stage::Queue),
+                // The client sees one request, which lasts until the end of the second attempt or the last page.
+                None if is_retried || is_page => cx.timings.enter(Some(&origin), Stage::Queue),
                 None => cx.timings.finish(TrackingId::of(&origin), Some(answer)),
             }
         }
@@ -93,6 +100,9 @@ impl Responder for Clients<'_> {
             Origin::Redis(connection, place) => {
                 cx.admission.answered();
                 self.answer_redis(ReplyContext::of(cx), connection, place, answer);
+                if is_page && !self.reads_pages(&origin) {
+                    cx.timings.finish(TrackingId::of(&origin), None);
+                }
             }
             // The task may have ended.
             Origin::Task(sender) => drop(sender.send(answer.to_bytes())),

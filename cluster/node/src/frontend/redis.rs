@@ -63,7 +63,7 @@ use annulus_engine::model::limits::KEY_SIZE_MAX;
 use annulus_engine::model::{Instant, NamespaceId, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::redis::request::{Arguments, OwnedArguments, Parsed, parse, protocol_error};
-use annulus_net::redis::table::{Class, Command, Verb, unknown};
+use annulus_net::redis::table::{COMMANDS, Class, Command, Verb, unknown};
 use annulus_net::server_connection::MemoryBudget;
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::operation::{Get, Operation};
@@ -74,7 +74,7 @@ use crate::context::Context;
 use crate::context::answer::{Answer, ConnectionKey, Origin, RedisOperationId, Responder};
 use crate::context::quotas::Demand;
 use crate::context::reply::Target;
-use crate::context::timing::TrackingId;
+use crate::context::timing::{Label, TrackingId};
 use crate::frontend::Wires;
 use crate::frontend::access::{Action, Denial};
 use crate::frontend::audit::{AuditedClient, Port};
@@ -100,6 +100,7 @@ use crate::frontend::redis::transaction::Replay;
 use crate::frontend::redis::turns::{ScriptClient, ScriptTurns, Waiter};
 use crate::frontend::reply_memory::ReplyKind;
 use crate::metadata::redis::DATABASES;
+use crate::metrics::Stage;
 use crate::replication::Replication;
 
 /// Operations of all connections of a shard above which each connection has only one in flight. That keeps long
@@ -559,6 +560,8 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             }
             Step::Walk(walk) => {
                 let scan = walk.scan();
+                let label = Label::of_namespace(COMMANDS[walk.verb as usize].name, scan.namespace);
+                self.cx.timings.track(&origin, Stage::Queue, label);
                 admit(self.cx, Port::Redis, user, Action::Scan(scan.namespace))
                     .map(|()| self.requests().route_scan(origin, deadline, &scan))
                     .map_err(Denial::failure)

@@ -281,7 +281,7 @@ pub(crate) fn begin<D: Disk, R: Runtime>(
     request: ChangesRequest,
 ) {
     if request.flags & OWN_CLOCK == 0 && !may_idle(&request) {
-        cx.timings.track(&origin, Stage::Queue, Label::of_feed(request.namespace));
+        cx.timings.track(&origin, Stage::Queue, Label::of_namespace("feed", request.namespace));
     }
     let shard = cx.map.shard_of(request.first_token());
     if shard != cx.map.own() {

@@ -100,12 +100,13 @@ impl Label {
     pub(crate) fn of_scan(scan: &Scan<'_>) -> Label {
         match scan.selection() {
             Some(selection) => Label::with_whole_key("range", scan.namespace, selection.group),
-            None => Label::with_whole_key("scan", scan.namespace, &[]),
+            None => Label::of_namespace("scan", scan.namespace),
         }
     }
 
-    pub(crate) fn of_feed(namespace: NamespaceId) -> Label {
-        Label::with_whole_key("feed", namespace, &[])
+    /// A request that reads a whole namespace, or a part of it.
+    pub(crate) fn of_namespace(operation: &'static str, namespace: NamespaceId) -> Label {
+        Label::with_whole_key(operation, namespace, &[])
     }
 
     pub(super) fn has_same_key(&self, other: &Label) -> bool {

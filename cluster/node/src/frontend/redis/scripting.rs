@@ -17,6 +17,7 @@ use annulus_net::redis::table::{COMMANDS, Verb};
 use crate::commands::redis::ScriptRequest;
 use crate::context::Context;
 use crate::context::answer::ConnectionKey;
+use crate::context::timing::{Immediate, Label};
 use crate::frontend::access::{self, Action};
 use crate::frontend::audit::{AuditedClient, Port, Subject};
 use crate::frontend::redis::change::{Change, ReplyContext};
@@ -275,6 +276,8 @@ fn execute<D: Disk, R: Runtime>(
     }
     let Some(key) = key else {
         session.quota.charge(|| quota::demand(1, arguments));
+        let label = || Label::of_namespace("script", namespace);
+        handler.cx.timings.count_immediate(Immediate::Script, label);
         let ReplyContext { now_ms, random, size_max } = ReplyContext::of(handler.cx);
         session.reply(out, |reply| {
             let call =

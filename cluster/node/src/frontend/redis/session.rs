@@ -379,6 +379,11 @@ impl RedisSession {
         Some(&mut self.part(place)?.step)
     }
 
+    /// Whether an operation lists the keys of a database.
+    pub(crate) fn is_walking(&mut self, place: RedisOperationId) -> bool {
+        matches!(self.step(place), Some(Step::Walk(_)))
+    }
+
     /// Whether a failure of an operation leads to a second attempt, instead of a reply.
     pub(crate) fn is_retried_after(&mut self, place: RedisOperationId, status: Status) -> bool {
         self.step(place).is_some_and(|step| step.is_retried_after(status))

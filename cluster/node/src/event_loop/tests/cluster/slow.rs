@@ -140,6 +140,31 @@ fn returned_redis_change_is_one_request_without_an_error() {
     assert_eq!(metrics(&cluster, 1).write_latency.count(), 1);
 }
 
+#[test]
+fn redis_command_that_reads_many_pages_is_one_request() {
+    let (mut cluster, _) = with_remote_key(5);
+    for (command, operation) in [("KEYS *", "keys"), ("DBSIZE", "dbsize")] {
+        cluster.nodes[0].server.slow_log(true);
+        send(&mut cluster, command);
+        cluster.run(2_000 * MS);
+        let log = cluster.nodes[0].server.slow_log(false);
+        assert_eq!(log.clients.values().map(|row| row.count).sum::<u64>(), 1, "{log:#?}");
+        assert!(log.requests[0].operation == operation && log.requests[0].duration_us > 10_000);
+    }
+    assert_eq!(metrics(&cluster, 1).write_latency.count(), 0);
+}
+
+#[test]
+fn script_without_a_key_gets_the_time_of_its_loop_iteration() {
+    let (mut cluster, _) = with_remote_key(3);
+    cluster.nodes[0].server.serve_redis_scripts(Arc::default());
+    send(&mut cluster, "EVAL \"return 1\" 0");
+    let server = &mut cluster.nodes[0].server;
+    server.cx.timings.end_turn(30 * MS);
+    let rows = server.slow_log(false).requests;
+    assert!(rows[0].operation == "script" && rows[0].duration_us >= 30_000, "{rows:#?}");
+}
+
 /// Rows of two shards are joined by their key.
 #[test]
 fn relayed_redis_change_has_its_key() {

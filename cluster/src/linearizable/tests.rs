@@ -196,15 +196,15 @@ fn retried_write_is_applied_once() {
 fn disabling_any_rule_causes_a_violation() {
     // Each search starts near the first seed that fails, because some are rare.
     for (broken, first) in [
-        (Broken::Promises, 1_600),
-        (Broken::Ceiling, 267_000),
-        (Broken::Late, 8_300),
-        (Broken::Founding, 800),
-        (Broken::Purged, 900),
+        (Broken::Promises, 2_700),
+        (Broken::Ceiling, 316_600),
+        (Broken::Late, 11_400),
+        (Broken::Founding, 1_000),
+        (Broken::Purged, 7_600),
         (Broken::Settling, 0),
         (Broken::Memory, 0),
-        (Broken::Ahead, 400),
-        (Broken::Doubt, 98_700),
+        (Broken::Ahead, 800),
+        (Broken::Doubt, 101_200),
     ] {
         let missed = (first..first + 20 * SEEDS).find(|seed| !run(*seed, broken).0);
         assert!(missed.is_some(), "{broken:?} is not missed");

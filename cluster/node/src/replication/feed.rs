@@ -466,7 +466,7 @@ fn may_wait<D: Disk, R: Runtime>(
         && !feeds.is_draining
 }
 
-/// Whether a request may wait seconds for a change. That time is no latency.
+/// Whether a request may wait seconds for a change. That time does not count as latency.
 pub(crate) fn may_idle(request: &ChangesRequest) -> bool {
     request.wait_ms > 0 && !is_copy(request) && !request.continues_pass()
 }

@@ -332,6 +332,15 @@ impl Cluster {
         self.nodes[id as usize - 1] = node;
     }
 
+    /// A key whose first replica is this node.
+    pub(super) fn key_with_first_replica(&self, namespace: NamespaceId, node: u32) -> String {
+        let is_there = |key: &String| {
+            let partition = Token::of(namespace, key.as_bytes(), 3).partition(BITS);
+            self.nodes[0].server.cx.network.topology.replicas(partition)[0] == NodeId(node)
+        };
+        (0..).map(|number| format!("key{number}")).find(is_there).unwrap()
+    }
+
     fn pairs(&self) -> Vec<(u32, u32)> {
         let count = u32::try_from(self.nodes.len()).unwrap();
         (1..=count)

@@ -192,12 +192,7 @@ fn redis_write_is_refused_after_a_long_pause_or_a_hangup_during_a_pause() {
 #[test]
 fn redis_change_that_is_forwarded_just_after_a_long_pause_is_applied() {
     let (mut cluster, namespace) = cluster_of(3, namespaces::Mode::Lww);
-    let topology = Rc::clone(&cluster.nodes[0].server.cx.network.topology);
-    let is_on_first = |key: &String| {
-        let partition = Token::of(NamespaceId(namespace), key.as_bytes(), 3).partition(BITS);
-        topology.replicas(partition)[0] == NodeId(1)
-    };
-    let key = (0..).map(|number| format!("key{number}")).find(is_on_first).unwrap();
+    let key = cluster.key_with_first_replica(NamespaceId(namespace), 1);
     cluster.nodes[1].server.accepted_redis(ConnectionKey(1), None, false);
     pause_first(&mut cluster, 1_600);
     // The second node learns that the first one runs again.

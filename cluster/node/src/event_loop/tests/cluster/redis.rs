@@ -20,11 +20,7 @@ fn cluster_and_key() -> (Cluster, String) {
     let server = &mut cluster.nodes[0].server;
     server.serve_redis_scripts(Arc::default());
     server.accepted_redis(CONNECTION, None, false);
-    let is_on_second = |key: &String| {
-        let partition = Token::of(namespace, key.as_bytes(), 3).partition(BITS);
-        server.cx.network.topology.replicas(partition)[0] == NodeId(2)
-    };
-    let key = (0..).map(|number| format!("key{number}")).find(is_on_second).unwrap();
+    let key = cluster.key_with_first_replica(namespace, 2);
     (cluster, key)
 }
 
@@ -188,11 +184,7 @@ fn linearizable_cluster_and_key(first: u32) -> (Cluster, String) {
     let namespace = NamespaceId(u32::try_from(reply["id"].as_u64().unwrap()).unwrap());
     let server = &mut cluster.nodes[0].server;
     server.accepted_redis(CONNECTION, None, false);
-    let is_there = |key: &String| {
-        let partition = Token::of(namespace, key.as_bytes(), 3).partition(BITS);
-        server.cx.network.topology.replicas(partition)[0] == NodeId(first)
-    };
-    let key = (0..).map(|number| format!("key{number}")).find(is_there).unwrap();
+    let key = cluster.key_with_first_replica(namespace, first);
     (cluster, key)
 }
 

@@ -20,11 +20,7 @@ fn two_running(mode: Mode) -> (Cluster, String) {
     let namespace = NamespaceId(u32::try_from(reply["id"].as_u64().unwrap()).unwrap());
     let server = &mut cluster.nodes[0].server;
     server.accepted_redis(CONNECTION, None, false);
-    let is_on_first = |key: &String| {
-        let partition = Token::of(namespace, key.as_bytes(), 3).partition(BITS);
-        server.cx.network.topology.replicas(partition)[0] == NodeId(1)
-    };
-    let key = (0..).map(|number| format!("key{number}")).find(is_on_first).unwrap();
+    let key = cluster.key_with_first_replica(namespace, 1);
     (cluster, key)
 }
 
@@ -36,11 +32,7 @@ fn with_remote_key(nodes: u32) -> (Cluster, String) {
     let namespace = NamespaceId(u32::try_from(reply["id"].as_u64().unwrap()).unwrap());
     let server = &mut cluster.nodes[0].server;
     server.accepted_redis(CONNECTION, None, false);
-    let is_on_second = |key: &String| {
-        let partition = Token::of(namespace, key.as_bytes(), 3).partition(BITS);
-        server.cx.network.topology.replicas(partition)[0] == NodeId(2)
-    };
-    let key = (0..).map(|number| format!("key{number}")).find(is_on_second).unwrap();
+    let key = cluster.key_with_first_replica(namespace, 2);
     (cluster, key)
 }
 
@@ -107,7 +99,7 @@ fn write_latency_includes_the_wait_for_a_paused_node() {
     assert!(latency.count() == 1 && latency.max_nanos() >= 200 * MS, "{latency:?}");
 }
 
-/// The first node is no replica of some of the keys.
+/// The first node is not a replica of some of the keys.
 #[test]
 fn latency_of_each_request_is_counted_once_on_the_node_of_its_client() {
     let (mut cluster, _) = with_remote_key(4);

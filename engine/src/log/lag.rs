@@ -43,6 +43,11 @@ impl Lag {
         }
     }
 
+    /// When the oldest pending record will have waited for a window; `None` if nothing is pending.
+    pub(super) fn sync_at(&self) -> Option<Instant> {
+        (!self.was_clean).then(|| self.clean_at.after_nanos(self.window))
+    }
+
     /// When to start refusing new records unless some become durable first; `None` if nothing is
     /// pending.
     pub(super) fn late_at(&self) -> Option<Instant> {

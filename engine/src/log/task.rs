@@ -95,7 +95,6 @@ struct Writer<D: Disk, R: Runtime, W: Future> {
     claimed: u64,
     /// Since when the open batch has been waiting, and its first record (periodic).
     open_since: Option<(u64, Instant)>,
-    sync_at: Option<Instant>,
     quiet_since: Option<Instant>,
     retry_at: Option<Instant>,
     /// A batch is due, but there is no segment for it.
@@ -125,7 +124,6 @@ pub(super) async fn write<D: Disk, R: Runtime>(shared: Rc<Shared<D, R>>) {
         written: begun_at,
         claimed: begun_at,
         open_since: None,
-        sync_at: None,
         quiet_since: None,
         retry_at: None,
         blocked: false,
@@ -395,21 +393,20 @@ impl<D: Disk, R: Runtime, W: Future<Output = Done<D::File>>> Writer<D, R, W> {
         self.shared.wake_waiters(batch.last());
     }
 
-    /// Periodic: starts a sync when the window has passed or a caller waits for one.
+    /// Periodic: starts a sync when a record has waited for a window, or a caller waits for one.
     fn start_sync(&mut self) {
-        let Some(window) = self.window_nanos else { return };
+        let Some(lag) = &self.lag else { return };
         let durable = self.shared.durable.get();
         if self.sync.is_some() || self.written == durable {
             return;
         }
         let now = self.shared.runtime.now();
         let wanted = self.shared.state.borrow().sync_until > durable;
-        if !wanted && self.sync_at.is_some_and(|at| now < at) {
+        if !wanted && lag.sync_at().is_some_and(|at| now < at) {
             return;
         }
         let files: Vec<D::File> = self.dirty.drain(..).map(|(_, file)| file).collect();
         self.sync_covers = self.written;
-        self.sync_at = (!self.flight.is_empty()).then(|| now.after_nanos(window));
         self.shared.state.borrow_mut().stats.syncs += files.len() as u64;
         let shared = Rc::clone(&self.shared);
         self.sync = Some(Box::pin(async move {
@@ -440,12 +437,8 @@ impl<D: Disk, R: Runtime, W: Future<Output = Done<D::File>>> Writer<D, R, W> {
         if count == 0 {
             // It may have been sealed by an append meanwhile.
             self.open_since = None;
-        } else if let Some(window) = self.window_nanos
-            && self.open_since.is_none()
-        {
-            let now = self.shared.runtime.now();
-            self.open_since = Some((open, now));
-            self.sync_at.get_or_insert(now.after_nanos(window));
+        } else if self.window_nanos.is_some() && self.open_since.is_none() {
+            self.open_since = Some((open, self.shared.runtime.now()));
         }
         if count == 0 && self.flight.is_empty() && self.claimed < self.shared.durable.get() {
             self.quiet_since.get_or_insert_with(|| self.shared.runtime.now());
@@ -477,9 +470,8 @@ impl<D: Disk, R: Runtime, W: Future<Output = Done<D::File>>> Writer<D, R, W> {
             let state = self.shared.state.borrow();
             state.sealed.is_empty() && state.open.count == 0
         };
-        let sync = self
-            .sync_at
-            .filter(|_| self.sync.is_none() && self.written > self.shared.durable.get());
+        let may_sync = self.sync.is_none() && self.written > self.shared.durable.get();
+        let sync = self.lag.as_ref().and_then(Lag::sync_at).filter(|_| may_sync);
         let idle = self.flight.is_empty();
         let quiet = self.quiet_deadline().filter(|_| may_write && idle && nothing_waits);
         // A segment is extended only when no write is in progress, regardless of the time.

@@ -560,6 +560,23 @@ fn steady_stream_is_synced_every_window() {
 }
 
 #[test]
+fn records_that_miss_a_sync_do_not_wait_another_window() {
+    let (executor, disk, runtime) = world(22);
+    executor.run(async {
+        let options = LogOptions { segment_size: 1 << 20, ..periodic() };
+        let (log, _) = open(&disk, &runtime, options).await.unwrap();
+        // This write is still in flight when the first window ends.
+        disk.inject(Rule::nth(Op::Write, 3, Fault::Delay(90_000_000)).on("001.log"));
+        for step in 0..400u64 {
+            log.append(&record(step, 100).as_ref()).unwrap();
+            runtime.sleep_until(runtime.now().after_nanos(1_000_000)).await;
+            assert!(log.durable().0 + 115 >= log.appended().0, "step {step}");
+        }
+        log.close().await.unwrap();
+    });
+}
+
+#[test]
 fn stalled_disk_risks_at_most_two_periodic_windows() {
     let (executor, disk, runtime) = world(23);
     executor.run(async {

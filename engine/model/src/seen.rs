@@ -142,14 +142,26 @@ impl SeenOrigin {
     }
 
     /// Whether every dot that the other has seen has been seen here.
+    #[inline]
     #[must_use]
     pub fn covers(&self, other: &SeenOrigin) -> bool {
-        self.lacked_runs(other).next().is_none()
+        self.base_covers(other) || self.lacked_runs(other).next().is_none()
     }
 
     /// `Some(t0)` if the other has seen dots that are not here: all of them have later timestamps.
+    #[inline]
     #[must_use]
     pub fn lacks(&self, other: &SeenOrigin) -> Option<Timestamp> {
+        if self.base_covers(other) { None } else { self.lacks_in_runs(other) }
+    }
+
+    /// The usual case between replicas, which needs no walk over runs.
+    #[inline]
+    fn base_covers(&self, other: &SeenOrigin) -> bool {
+        other.base <= self.base && other.above.is_empty()
+    }
+
+    fn lacks_in_runs(&self, other: &SeenOrigin) -> Option<Timestamp> {
         let stamps_before = self.lacked_runs(other).map(|(first, last)| {
             let (end, stamp) = self.end_before(first);
             if last - end < DIRECTORY_MIN { stamp } else { Timestamp::ZERO }

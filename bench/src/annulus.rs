@@ -60,8 +60,8 @@ pub struct Plan {
     lanes: Arc<[u32]>,
     /// Number of lanes; connections are assigned to them in turn.
     lane_count: u32,
-    /// Whether a lane is a shard, which HELLO requests; else it is a server.
-    by_shard: bool,
+    /// If a lane belongs to one shard, which HELLO requests: the number of servers. Its shard is the lane divided by this.
+    lanes_per_shard: Option<u32>,
     /// Set for a namespace of ordered items.
     items: Option<ItemLayout>,
     /// The credential in HELLO; empty without a login.
@@ -220,11 +220,31 @@ impl Plan {
             partition_bits: u32::from(welcome.partition_bits),
             lanes: lanes.into(),
             lane_count: lane_count.max(1),
-            by_shard: route == Route::Shards,
+            lanes_per_shard: (route == Route::Shards).then_some(1),
             items: None,
             credential: CREDENTIAL.as_slice().into(),
             node_count: welcome.nodes.len(),
         })
+    }
+
+    /// Divides the lanes of [`Route::Replicas`] among the shards of their servers. All servers must have as many shards as
+    /// the one that has sent `welcome`.
+    pub(crate) fn with_shards(self, welcome: &Welcome) -> Plan {
+        let server_count = self.lane_count;
+        let shards = welcome.runs.iter().flat_map(|run| {
+            let shard = run.replicas.first().map_or(0, |replica| replica.shard);
+            std::iter::repeat_n(shard, run.length as usize)
+        });
+        let lane_of = |(&server, shard): (&u32, u32)| {
+            let is_served = server != ANY_LANE && shard < welcome.shard_count;
+            if is_served { shard * server_count + server } else { ANY_LANE }
+        };
+        Plan {
+            lanes: self.lanes.iter().zip(shards).map(lane_of).collect(),
+            lane_count: server_count * welcome.shard_count,
+            lanes_per_shard: Some(server_count),
+            ..self
+        }
     }
 
     /// The same plan for ordered items. `None` if the layout does not fit the kind of namespace.
@@ -358,6 +378,12 @@ pub struct Annulus {
 }
 
 impl Annulus {
+    /// The shard that HELLO requests.
+    fn shard(&self) -> u32 {
+        let lanes_per_shard = self.plan.lanes_per_shard.filter(|_| !self.plan.lanes.is_empty());
+        lanes_per_shard.map_or(ANY_SHARD, |count| self.lane / count)
+    }
+
     /// Sends, unless the window is full or the server has announced that it closes the connection.
     fn try_send(&mut self, held: &Request<'_>, out: &mut Vec<u8>) -> bool {
         let plan = &self.plan;
@@ -504,9 +530,7 @@ struct Request<'a> {
 
 impl Target for Annulus {
     fn start(&mut self, out: &mut Vec<u8>) {
-        let is_for_shard = self.plan.by_shard && !self.plan.lanes.is_empty();
-        let shard = if is_for_shard { self.lane } else { ANY_SHARD };
-        let hello = hello(shard, &self.plan.credential);
+        let hello = hello(self.shard(), &self.plan.credential);
         self.connection = Some(ClientConnection::new(&hello, DEADLINE, out));
     }
 

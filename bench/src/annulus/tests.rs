@@ -309,6 +309,33 @@ fn connection_serves_only_keys_of_its_shard() {
 }
 
 #[test]
+fn connection_to_a_cluster_serves_one_shard_of_its_server() {
+    let mut welcome = server_info(8).welcome;
+    let run = |length, node, shard| Run {
+        length,
+        replicas: vec![Replica { node: OriginId(node), shard }],
+    };
+    welcome.runs =
+        vec![run(2, 1, 0), run(6, 2, 0), run(4, 1, 1), run(4, 2, 1), run(112, 1, 0)].into();
+    let plan =
+        Plan::new(&welcome, &levels(), Route::Replicas(&[OriginId(1), OriginId(2)])).unwrap();
+    let plan = plan.with_shards(&welcome);
+    let connections: Vec<_> = (0..4).map(|index| plan.connect(index)).collect();
+    assert_eq!(connections.iter().map(Annulus::shard).collect::<Vec<_>>(), [0, 0, 1, 1]);
+    for key in (0..1000).map(|i| format!("key{i}").into_bytes()) {
+        let token = Token::of(plan.namespace, &key, welcome.hash_seed);
+        let expected = match token.partition(plan.partition_bits).0 {
+            0..2 => 0,
+            2..8 => 1,
+            8..12 => 2,
+            _ => 3,
+        };
+        let serving: Vec<_> = (0..4).filter(|index| connections[*index].serves(&key)).collect();
+        assert_eq!(serving, [expected]);
+    }
+}
+
+#[test]
 fn connection_serves_keys_of_its_primary_replica() {
     let mut welcome = server_info(8).welcome;
     let replica = |node| Replica { node: OriginId(node), shard: 0 };

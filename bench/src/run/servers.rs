@@ -146,10 +146,12 @@ fn find_annulus(command: &RunCommand, login: Option<Login>) -> Result<Servers, F
     };
     let each = args.conns / threads(args);
     let by_shard = args.shard_aware && addresses.len() == 1 && each >= welcome.shard_count as usize;
-    let mut servers = Vec::new();
+    let (mut servers, mut have_equal_shards) = (Vec::new(), true);
     if args.replica_aware && each >= addresses.len() {
         for index in 0..addresses.len() {
-            servers.push(discover(index)?.node);
+            let server = discover(index)?;
+            servers.push(server.node);
+            have_equal_shards &= server.shard_count == welcome.shard_count;
         }
     }
     let route = match by_shard {
@@ -162,7 +164,15 @@ fn find_annulus(command: &RunCommand, login: Option<Login>) -> Result<Servers, F
     let plan = plan.with_items(items).ok_or_else(|| {
         usage_error("--group-items and a namespace from `annulus ns create NAME --items` require each other")
     })?;
-    let plan = if plan.fills_all_lanes(sample_keys(args)) {
+    let by_replica_shard = args.shard_aware
+        && servers.len() > 1
+        && have_equal_shards
+        && welcome.shard_count > 1
+        && each >= servers.len() * welcome.shard_count as usize;
+    let divided = by_replica_shard.then(|| plan.clone().with_shards(&welcome));
+    let plan = if let Some(divided) = divided.filter(|it| it.fills_all_lanes(sample_keys(args))) {
+        divided
+    } else if plan.fills_all_lanes(sample_keys(args)) {
         plan
     } else {
         // A connection without a key of its own would search for one before each request.

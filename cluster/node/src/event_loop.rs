@@ -394,6 +394,14 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.cx.timings.end_turn(nanos);
     }
 
+    /// Whether a request or a connection may continue once earlier replies have been sent.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn awaits_sends(&self) -> bool {
+        !self.connections.attention.is_empty() || self.connections.redis.awaits_sends()
+    }
+
     /// Records that a client's socket has taken this long to accept replies.
     #[doc(hidden)]
     pub fn note_delayed_send(&self, nanos: u64) {

@@ -215,11 +215,18 @@ impl ShardRuntime {
     }
 
     /// Polls the foreground tasks that were woken. Returns whether there were any.
+    #[inline]
     pub fn poll_foreground(&self) -> bool {
         let inner = &*self.0;
-        if !inner.woken.woken.load(Ordering::Relaxed) && inner.started.borrow().is_empty() {
-            return false;
+        let any = inner.woken.woken.load(Ordering::Relaxed) || !inner.started.borrow().is_empty();
+        if any {
+            self.poll_woken();
         }
+        any
+    }
+
+    fn poll_woken(&self) {
+        let inner = &*self.0;
         inner.woken.woken.swap(false, Ordering::Acquire);
         inner.polling_foreground.set(true);
         let mut tasks = inner.foreground.borrow_mut();
@@ -233,10 +240,10 @@ impl ShardRuntime {
         }
         inner.polling_foreground.set(false);
         inner.yielded.borrow_mut().drain(..).for_each(Waker::wake);
-        true
     }
 
     /// Wakes every timer that is due.
+    #[inline]
     pub(crate) fn fire(&self, now: Instant) {
         loop {
             let mut timers = self.0.timers.borrow_mut();
@@ -260,6 +267,7 @@ impl ShardRuntime {
     }
 
     /// Sets when the shard's own code needs its next loop iteration at the latest.
+    #[inline]
     pub(crate) fn set_next_turn(&self, at: Option<Instant>) {
         self.0.next_turn.set(at);
     }
@@ -271,6 +279,7 @@ impl ShardRuntime {
         &self.0.waker
     }
 
+    #[inline]
     pub(crate) fn has_background_work(&self) -> bool {
         self.0.runnable.load(Ordering::Acquire) > 0
     }
@@ -346,10 +355,12 @@ impl ShardRuntime {
 }
 
 impl Runtime for ShardRuntime {
+    #[inline]
     fn now(&self) -> Instant {
         monotonic()
     }
 
+    #[inline]
     fn wall(&self) -> WallMicros {
         match &self.0.clock {
             Some(node) => node.wall_at(clock(libc::CLOCK_BOOTTIME) / 1000),
@@ -473,6 +484,7 @@ pub fn host_clocks() -> HostClocks {
 }
 
 /// Nanoseconds on one of the system's clocks.
+#[inline]
 fn clock(which: libc::clockid_t) -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is a writable timespec that outlives the call. All clocks used here always exist.

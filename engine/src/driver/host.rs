@@ -5,6 +5,9 @@
 //! sleeps in its own ring until a completion, a message, or its first timer; the executor gets the
 //! thread while a background task is runnable, and never sleeps itself.
 //!
+//! At light load, a wake-up costs one system call: the iteration that does the work is followed by one that finds no
+//! more, and the call that sleeps submits what both have queued.
+//!
 //! Sleeping in the executor, which could wait for the ring's eventfd, would cost eight more system
 //! calls per sleep, and the signal may be late. Linux defers it where it would be one wake-up
 //! inside another (`io_uring/eventfd.c`); on 6.18 a lone message of another node was noticed 2 to
@@ -67,7 +70,7 @@ const SLEEP_OPERATIONS_MIN: usize = 8;
 
 /// Runs a shard until `turn` returns `Stop`. Each iteration reaps completions, fires timers, polls
 /// the foreground tasks, calls `turn` with the time and the network's completions, and polls the
-/// foreground tasks again for what `turn` woke; the next iteration submits what all of them queued.
+/// foreground tasks again for what `turn` woke; the next iteration or the sleep submits what all of them queued.
 /// Completions and timers cause no further iteration, because `turn` runs after them.
 pub async fn host(
     ring: &Ring,
@@ -84,9 +87,12 @@ pub async fn host(
     // Since the last wait.
     let mut received = 0;
     let mut yields = YieldPolicy::default();
+    let (mut has_waited, mut submits) = (false, true);
     loop {
         completions.clear();
-        ring.turn(&mut completions);
+        if submits {
+            ring.turn(&mut completions);
+        }
         received += completions.len();
         let now = runtime.now();
         runtime.stalls().end_step(now);
@@ -103,7 +109,13 @@ pub async fn host(
             Turn::Stop => break,
         }
         busy |= runtime.poll_foreground();
-        if busy || ring.is_ready() {
+        let sleep_submits = ring.may_submit_in_sleep()
+            && !runtime.has_background_work()
+            && !would_spin(ring, &spin, received);
+        // Only once after a wait, so that work which takes several iterations does not hold back its output.
+        submits = !(std::mem::take(&mut has_waited) && sleep_submits);
+        let is_ready = if sleep_submits { ring.signal().is_pending() } else { ring.is_ready() };
+        if busy || is_ready {
             if ring.log_writes_in_flight() && may_yield && yields.check(thread_clocks()) {
                 // The disk and the other nodes can work meanwhile.
                 ring.submit();
@@ -124,7 +136,7 @@ pub async fn host(
                 0 => _ = sleep(ring, runtime),
                 _ => idle(ring, runtime, &mut spin, received),
             }
-            received = 0;
+            (received, has_waited, submits) = (0, true, true);
             yields.note_wait();
         }
     }
@@ -132,18 +144,28 @@ pub async fn host(
     ring.submit();
 }
 
+/// Whether the disk is so busy that the shard never spins. Spinning would take the core from the kernel's own part of a
+/// durable write, and with many operations in flight the sleep is short.
+#[inline]
+fn is_disk_busy(ring: &Ring) -> bool {
+    ring.log_writes_in_flight() || ring.in_flight().0 >= SLEEP_OPERATIONS_MIN
+}
+
+/// Whether [`idle`] would spin.
+#[inline]
+fn would_spin(ring: &Ring, spin: &SpinPolicy, received: usize) -> bool {
+    !is_disk_busy(ring) && received < CROWD_MIN && spin.would_spin(ring.in_flight().0 > 0)
+}
+
 /// Waits for the next work: spins where that has paid off, then sleeps.
 ///
 /// `received`: network completions since the last wait.
 fn idle(ring: &Ring, runtime: &ShardRuntime, spin: &mut SpinPolicy, received: usize) {
-    // Spinning would take the core from the kernel's own part of a durable write, and with many
-    // operations in flight the sleep is short.
-    let (file_operations, _) = ring.in_flight();
-    if ring.log_writes_in_flight() || file_operations >= SLEEP_OPERATIONS_MIN {
+    if is_disk_busy(ring) {
         sleep(ring, runtime);
         return;
     }
-    let budget = spin.begin(file_operations > 0);
+    let budget = spin.begin(ring.in_flight().0 > 0);
     let waited = if budget == 0 || received >= CROWD_MIN {
         let before = sleep(ring, runtime);
         Waited::Slept(runtime.now().nanos_since(before))

@@ -43,6 +43,9 @@ const IGNORED_COMPLETION: u64 = NETWORK - 1;
 /// `user_data` of the poll that ends a sleep.
 const WAKE: u64 = NETWORK - 2;
 
+/// Longest sleep that begins with immediate entries, in nanoseconds. Their results are only seen afterwards.
+const IMMEDIATE_SLEEP_NANOS_MAX: u64 = 20_000_000;
+
 /// How long shutdown waits for file operations, and again for the rest, in nanoseconds.
 const DRAIN_NANOS: u64 = 10_000_000_000;
 
@@ -128,6 +131,10 @@ struct Inner {
     io: RefCell<Io>,
     /// Entries that did not fit into the submission queue, in order.
     backlog: RefCell<VecDeque<squeue::Entry>>,
+    /// Entries of [`Ring::push_immediate`] that are not submitted yet.
+    immediate: Cell<usize>,
+    /// Whether a queued entry must be submitted by the next loop iteration.
+    is_urgent: Cell<bool>,
     slots: RefCell<Slots>,
     /// Reused by each iteration: what its completions released.
     settled: Cell<Vec<Settled>>,
@@ -227,6 +234,8 @@ impl Ring {
         Ring(Rc::new(Inner {
             io: RefCell::new(io),
             backlog: RefCell::default(),
+            immediate: Cell::new(0),
+            is_urgent: Cell::new(false),
             slots: RefCell::new(Slots { slots: Vec::new(), free: NO_SLOT }),
             settled: Cell::default(),
             signal,
@@ -241,6 +250,7 @@ impl Ring {
     }
 
     /// How this ring performs I/O.
+    #[inline]
     #[must_use]
     pub fn backend(&self) -> IoBackend {
         match *self.0.io.borrow() {
@@ -256,16 +266,40 @@ impl Ring {
     /// What the entry points to stays valid until its last completion (one without `MORE`);
     /// [`Ring::retain`] helps an owner that is dropped earlier.
     pub unsafe fn push(&self, entry: squeue::Entry) {
+        let is_network = entry.get_user_data() & NETWORK != 0;
+        self.0.start(entry);
+        self.0.is_urgent.set(self.0.is_urgent.get() || is_network);
+    }
+
+    /// As [`Ring::push`], for an entry that completes while it is submitted, such as a send with `MSG_DONTWAIT`. The
+    /// shard may submit it with the system call in which it sleeps, and its completion does not end that sleep.
+    ///
+    /// # Safety
+    /// As [`Ring::push`].
+    #[doc(hidden)]
+    #[inline]
+    pub unsafe fn push_immediate(&self, entry: squeue::Entry) {
+        self.0.start(entry);
+        self.0.immediate.set(self.0.immediate.get() + 1);
+    }
+
+    /// Requests the completions of the queued immediate entries before the shard sleeps.
+    #[doc(hidden)]
+    #[inline]
+    pub fn await_immediate(&self) {
+        self.0.is_urgent.set(self.0.is_urgent.get() || self.0.immediate.get() > 0);
+    }
+
+    /// Whether the kernel has no completions, and [`Ring::sleep`] may submit all queued entries.
+    #[inline]
+    pub(super) fn may_submit_in_sleep(&self) -> bool {
         let inner = &*self.0;
-        let tag = entry.get_user_data();
-        let count = if tag & NETWORK == 0 {
-            &inner.files_in_flight
-        } else {
-            inner.ledger.borrow_mut().note_entry(tag, selected_group(&entry));
-            &inner.network_in_flight
-        };
-        count.set(count.get() + 1);
-        inner.enqueue(entry);
+        let Io::Uring(io) = &mut *inner.io.borrow_mut() else { return false };
+        let (_, submission, completion) = io.split();
+        !inner.is_urgent.get()
+            && !submission.taskrun()
+            && completion.is_empty()
+            && inner.backlog.borrow().is_empty()
     }
 
     /// Whether a network entry with this tag still awaits its last completion. Anyone can construct
@@ -309,6 +343,7 @@ impl Ring {
     /// One loop iteration: submits queued entries, runs the kernel's deferred work, wakes the
     /// futures of completed operations, and appends network completions. Never blocks; io_uring
     /// needs no system call when there is nothing to do. Returns the number of completions.
+    #[inline]
     pub fn turn(&self, network: &mut Vec<Completion>) -> usize {
         let inner = &*self.0;
         inner.enter();
@@ -317,6 +352,7 @@ impl Ring {
 
     /// Whether entries are queued, the kernel has completions, or an iteration was requested. With
     /// io_uring, it reads shared memory only.
+    #[inline]
     #[must_use]
     pub fn is_ready(&self) -> bool {
         let ready = match &mut *self.0.io.borrow_mut() {
@@ -348,15 +384,18 @@ impl Ring {
     }
 
     /// Requests another iteration before the shard sleeps.
+    #[inline]
     pub fn wake(&self) {
         self.0.signal.wake();
     }
 
+    #[inline]
     pub(crate) fn signal(&self) -> &Arc<Signal> {
         &self.0.signal
     }
 
     /// Whether durable writes are in flight, so that a busy shard yields its core.
+    #[inline]
     #[must_use]
     pub fn log_writes_in_flight(&self) -> bool {
         self.0.log_writes.get() > 0
@@ -368,6 +407,7 @@ impl Ring {
     }
 
     /// Operations in flight on files, and entries in flight on sockets.
+    #[inline]
     #[must_use]
     pub fn in_flight(&self) -> (usize, usize) {
         (self.0.files_in_flight.get(), self.0.network_in_flight.get())
@@ -379,8 +419,8 @@ impl Ring {
         self.0.retained.borrow_mut().push(memory);
     }
 
-    /// Sleeps until a completion, a wake-up from any thread, or for `nanos` if there are any, with
-    /// one system call and without the executor: no background task may be runnable.
+    /// Submits queued entries, and sleeps until a completion, a wake-up from any thread, or for `nanos` if there are
+    /// any, with one system call and without the executor: no background task may be runnable.
     pub(crate) fn sleep(&self, nanos: Option<u64>) {
         let inner = &*self.0;
         if !inner.wake_polled.get() && self.backend() == IoBackend::Uring {
@@ -437,6 +477,19 @@ impl Ring {
 }
 
 impl Inner {
+    /// Counts an entry as in flight, and queues it.
+    fn start(&self, entry: squeue::Entry) {
+        let tag = entry.get_user_data();
+        let count = if tag & NETWORK == 0 {
+            &self.files_in_flight
+        } else {
+            self.ledger.borrow_mut().note_entry(tag, selected_group(&entry));
+            &self.network_in_flight
+        };
+        count.set(count.get() + 1);
+        self.enqueue(entry);
+    }
+
     fn enqueue(&self, entry: squeue::Entry) {
         let mut io = self.io.borrow_mut();
         let io = match &mut *io {
@@ -459,6 +512,7 @@ impl Inner {
     }
 
     /// Submits, and continues the operations in flight.
+    #[inline]
     fn enter(&self) {
         match &mut *self.io.borrow_mut() {
             Io::Uring(io) => self.enter_uring(io),
@@ -474,6 +528,9 @@ impl Inner {
         if !self.signal.is_pending() {
             match &mut *self.io.borrow_mut() {
                 Io::Uring(io) => {
+                    let immediate = self.immediate.take();
+                    let limit = (immediate > 0).then_some(IMMEDIATE_SLEEP_NANOS_MAX);
+                    let nanos = nanos.into_iter().chain(limit).min();
                     let mut timeout = types::Timespec::new();
                     let mut arguments = types::SubmitArgs::new();
                     if let Some(nanos) = nanos {
@@ -482,9 +539,9 @@ impl Inner {
                         timeout = timeout.sec(nanos / 1_000_000_000).nsec(rest);
                         arguments = arguments.timespec(&timeout);
                     }
-                    // Wake on the first completion. Waiting 20 to 100 us for 16 or 32 completions gained
+                    // Wake on the first other completion. Waiting 20 to 100 us for 16 or 32 completions gained
                     // nothing beyond the 10% measurement noise.
-                    waited = io.submitter().submit_with_args(1, &arguments).map(drop);
+                    waited = io.submitter().submit_with_args(immediate + 1, &arguments).map(drop);
                 }
                 Io::Threads(fallback) => fallback.sleep(nanos),
             }
@@ -505,6 +562,8 @@ impl Inner {
             backlog.pop_front();
         }
         submission.sync();
+        self.immediate.set(0);
+        self.is_urgent.set(false);
         let queued = u32::try_from(submission.len()).expect("the queue has at most 2^15 entries");
         if queued == 0 && !submission.taskrun() && !submission.cq_overflow() {
             return;

@@ -69,11 +69,13 @@ impl Signal {
     }
 
     /// Whether a loop iteration was requested.
+    #[inline]
     pub(crate) fn is_pending(&self) -> bool {
         self.pending.load(Ordering::SeqCst)
     }
 
     /// Clears all requests so far. The work that they announced is checked after this call.
+    #[inline]
     pub(crate) fn clear(&self) {
         if self.pending.load(Ordering::Relaxed) {
             self.pending.swap(false, Ordering::SeqCst);

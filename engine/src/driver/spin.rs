@@ -52,13 +52,26 @@ impl SpinPolicy {
         }
     }
 
+    /// Whether a wait that began now would spin.
+    #[inline]
+    pub(super) fn would_spin(&self, has_file_operations: bool) -> bool {
+        self.limit_nanos > 0
+            && self.network[self.history].pays()
+            && (!self.begins_disk_wait(has_file_operations) || self.disk.pays())
+    }
+
+    /// While file operations overlap, requests end the waits as often as the disk does.
+    #[inline]
+    fn begins_disk_wait(&self, has_file_operations: bool) -> bool {
+        has_file_operations && !self.had_file_operations
+    }
+
     /// Begins a wait. Returns how long to spin, in nanoseconds.
     pub(super) fn begin(&mut self, has_file_operations: bool) -> u64 {
-        // While file operations overlap, requests end the waits as often as the disk does.
-        self.is_disk_wait = has_file_operations && !self.had_file_operations;
+        let spins = self.would_spin(has_file_operations);
+        self.is_disk_wait = self.begins_disk_wait(has_file_operations);
         self.had_file_operations = has_file_operations;
-        let pays = self.network[self.history].pays() && (!self.is_disk_wait || self.disk.pays());
-        if pays { self.limit_nanos } else { 0 }
+        if spins { self.limit_nanos } else { 0 }
     }
 
     /// Ends the wait.
@@ -83,6 +96,7 @@ impl SpinPolicy {
 struct ShortWaits(u32);
 
 impl ShortWaits {
+    #[inline]
     fn pays(self) -> bool {
         self.0 >= SHARE_FULL / 3
     }

@@ -255,6 +255,8 @@ pub(super) struct Connection {
     pub(super) is_multishot: bool,
     pub(super) cancelling: bool,
     pub(super) sending: bool,
+    /// Whether the last send was one that does not wait for room in the socket.
+    pub(super) is_immediate: bool,
     /// Paused by the owner.
     pub(super) paused: bool,
     /// Paused because too much is unsent.
@@ -301,6 +303,7 @@ impl Connection {
             is_multishot: false,
             cancelling: false,
             sending: false,
+            is_immediate: false,
             paused: false,
             choked: false,
             starved: false,

@@ -20,6 +20,7 @@ use std::os::fd::{FromRawFd, IntoRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 
 use annulus_engine::driver::Ring;
+use annulus_engine::io_backend::IoBackend;
 use annulus_engine::model::Instant;
 use io_uring::{opcode, types};
 
@@ -39,6 +40,8 @@ pub(super) use security::HANDSHAKE_BYTES_MAX;
 
 /// Longest piece of one send, so that a slow reader's progress is visible.
 const SEND_PIECE: usize = 256 << 10;
+/// Longest output that is first offered to the socket without waiting for room. A socket that is read has that room.
+const IMMEDIATE_SEND_MAX: usize = 8 << 10;
 /// Buffers above this capacity are freed after a burst.
 const BUFFER_KEPT: usize = 64 << 10;
 /// First capacity of a buffer.
@@ -53,6 +56,14 @@ const CLOSE_TIMEOUT_MS: u64 = 5_000;
 const REFUSALS_MAX: usize = 256;
 /// Most durations of delayed sends that are kept until the owner takes them.
 const DELAYED_SENDS_MAX: usize = 64;
+
+/// What a send does if the socket has no room.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WhenFull {
+    Wait,
+    /// It ends with what the socket has accepted, and a waiting send follows.
+    Return,
+}
 
 /// The connections of one shard. Calls with a stale id have no effect.
 pub struct Connections {
@@ -143,12 +154,14 @@ impl Connections {
         is_sending.then_some(connection.progress)
     }
 
+    #[inline]
     fn find(&mut self, id: ConnId) -> Option<&mut Connection> {
         self.table
             .get_mut(id.index as usize)
             .filter(|c| c.generation == id.generation && c.phase != Phase::Free)
     }
 
+    #[inline]
     fn find_open(&mut self, id: ConnId) -> Option<&mut Connection> {
         self.find(id).filter(|c| c.phase == Phase::Open)
     }
@@ -203,6 +216,23 @@ impl Connections {
     /// Queues a send for each connection that has something to send and none in flight. Called once
     /// at the end of each loop iteration.
     pub fn flush(&mut self) {
+        self.ring.await_immediate();
+        self.queue_sends(WhenFull::Wait);
+    }
+
+    /// As [`Connections::flush`], for an owner that does not wait for [`Connections::unsent`] to fall. The end of a short
+    /// send then causes no loop iteration of its own.
+    #[doc(hidden)]
+    #[inline]
+    pub fn flush_unawaited(&mut self) {
+        if self.leaving > 0 {
+            self.flush();
+        } else if !self.dirty.is_empty() {
+            self.queue_sends(WhenFull::Return);
+        }
+    }
+
+    fn queue_sends(&mut self, when_full: WhenFull) {
         let mut dirty = mem::take(&mut self.dirty);
         for index in dirty.drain(..) {
             let connection = &mut self.table[index as usize];
@@ -225,8 +255,10 @@ impl Connections {
                 connection.choked = true;
                 self.settle(index);
             }
-            if !self.table[index as usize].sending {
-                self.send_next(index);
+            match self.table[index as usize].sending {
+                // The new output follows the end of that send.
+                true => self.ring.await_immediate(),
+                false => self.send_next(index, when_full),
             }
         }
         self.dirty = dirty;
@@ -533,6 +565,7 @@ impl Connections {
     }
 
     /// Buffers are free again: starved connections receive again.
+    #[inline]
     pub(super) fn resume_starved(&mut self) {
         for index in mem::take(&mut self.starved) {
             self.table[index as usize].starved = false;
@@ -554,6 +587,7 @@ impl Connections {
                 connection.sent += sent;
                 self.stats.sent_bytes += sent as u64;
                 if connection.send_began < self.previous_now
+                    && !connection.is_immediate
                     && connection.sent == connection.in_flight.len()
                     && connection.listener_kind != ListenerKind::Peers
                     && self.delayed_sends.len() < DELAYED_SENDS_MAX
@@ -577,7 +611,7 @@ impl Connections {
             self.settle(index);
             return;
         }
-        self.send_next(index);
+        self.send_next(index, WhenFull::Wait);
         let connection = &mut self.table[index as usize];
         if connection.choked && connection.unsent() <= self.limits.out_pause_bytes / 2 {
             connection.choked = false;
@@ -590,7 +624,7 @@ impl Connections {
     }
 
     /// Queues the next piece to send, if there is one; releases the buffers if there is none.
-    fn send_next(&mut self, index: u32) {
+    fn send_next(&mut self, index: u32, when_full: WhenFull) {
         let id = self.id(index);
         let connection = &mut self.table[index as usize];
         debug_assert!(!connection.sending);
@@ -626,8 +660,13 @@ impl Connections {
         }
         let piece = &connection.in_flight[connection.sent..];
         let len = u32::try_from(piece.len().min(SEND_PIECE)).expect("SEND_PIECE fits in 32 bits");
+        connection.is_immediate = when_full == WhenFull::Return
+            && piece.len() <= IMMEDIATE_SEND_MAX
+            && connection.phase == Phase::Open
+            && self.ring.backend() == IoBackend::Uring;
+        let mode = if connection.is_immediate { libc::MSG_DONTWAIT } else { libc::MSG_WAITALL };
         let entry = opcode::Send::new(types::Fd(connection.fd), piece.as_ptr(), len)
-            .flags(libc::MSG_WAITALL | libc::MSG_NOSIGNAL)
+            .flags(mode | libc::MSG_NOSIGNAL)
             .build()
             .user_data(tag(Purpose::Send, id));
         connection.sending = true;
@@ -637,7 +676,12 @@ impl Connections {
         // set: this function and `drop_output` are the only ones that touch it, and both run
         // only after the completion. Growing `table` moves the vector's header, not its heap
         // memory; the table itself goes to `Ring::retain` when `Sockets` is dropped.
-        unsafe { self.ring.push(entry) };
+        unsafe {
+            match connection.is_immediate {
+                true => self.ring.push_immediate(entry),
+                false => self.ring.push(entry),
+            }
+        }
     }
 
     pub(super) fn give_back(&mut self, mut buffer: Vec<u8>) {

@@ -193,6 +193,7 @@ impl Sockets {
     }
 
     /// The connections, for the owner's calls between iterations.
+    #[inline]
     pub fn connections(&mut self) -> &mut Connections {
         &mut self.parts_mut().connections
     }
@@ -303,6 +304,7 @@ impl Sockets {
         }
     }
 
+    #[inline]
     fn parts_mut(&mut self) -> &mut Parts {
         self.parts.as_mut().expect("there until dropped")
     }
@@ -445,6 +447,7 @@ impl Parts {
         }
     }
 
+    #[inline]
     fn arm_tick(&mut self, ring: &Ring) {
         let accepts_later = self.listeners.iter().any(|listener| listener.accept_later);
         if !self.ticking && (accepts_later || self.connections.needs_tick()) {

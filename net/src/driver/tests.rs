@@ -8,6 +8,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use annulus_engine::driver::{HostOptions, RingWaker, Turn, host, start_shard};
+use annulus_engine::io_backend::IoBackend;
 use rustls::ServerConfig;
 
 use super::*;
@@ -50,7 +51,7 @@ impl Server {
             sender.send(ring.waker()).unwrap();
             host(&ring, &runtime, HostOptions::default(), |now, completions| {
                 let busy = sockets.turn(now, completions, &mut handler);
-                sockets.connections().flush();
+                sockets.connections().flush_unawaited();
                 match (stopped.load(Ordering::Relaxed), busy) {
                     (true, _) => Turn::Stop,
                     (false, true) => Turn::Busy,
@@ -116,6 +117,71 @@ fn many_connections_echo_their_own_bytes() {
     }
     drop(streams);
     assert_eq!(server.stop().opened, 200);
+}
+
+#[test]
+fn short_reply_causes_no_iteration_of_its_own() {
+    const ROUNDS: u8 = 100;
+    let listener = listen("127.0.0.1:0".parse().unwrap()).unwrap();
+    let mut stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    let shard = start_shard(Default::default(), move |ring, runtime| async move {
+        let mut sockets = Sockets::new(&ring, Some(listener), Limits::default()).unwrap();
+        let (mut is_closed, mut only_sends) = (false, 0);
+        let options = HostOptions { spin_us: 0, ..HostOptions::default() };
+        host(&ring, &runtime, options, |now, completions| {
+            only_sends +=
+                u8::from(!completions.is_empty() && completions.iter().all(Sockets::is_send));
+            let busy = sockets.turn(now, completions, |connections, event| {
+                is_closed |= matches!(event, Event::Closed(..));
+                echo(connections, event);
+            });
+            sockets.connections().flush_unawaited();
+            match (is_closed, busy) {
+                (true, _) => Turn::Stop,
+                (false, true) => Turn::Busy,
+                (false, false) => Turn::Idle,
+            }
+        })
+        .await;
+        (ring.backend(), only_sends)
+    })
+    .unwrap();
+    for round in 0..ROUNDS {
+        stream.write_all(&pattern(64, round)).unwrap();
+        expect_pattern(&mut stream, 64, round);
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the load must be light, so that the shard sleeps"
+        )]
+        std::thread::sleep(Duration::from_millis(2));
+    }
+    drop(stream);
+    let (backend, only_sends) = shard.join().unwrap().unwrap();
+    // On a busy host, the shard may not sleep between two requests, or this thread may be late.
+    assert!(backend != IoBackend::Uring || only_sends < ROUNDS / 2, "{only_sends}");
+}
+
+#[test]
+fn short_replies_that_fill_the_socket_arrive_intact() {
+    const SIZE: usize = 5000;
+    let (sender, was_full) = std::sync::mpsc::channel();
+    let server = Server::start(Limits::default(), move |connections, event| {
+        if let Event::Received(id, &[salt]) = event {
+            sender.send(connections.unsent(id) > 2 * SIZE).unwrap();
+            connections.out(id).unwrap().extend_from_slice(&pattern(SIZE, salt));
+        }
+    });
+    let mut stream = server.connect();
+    let mut salts = Vec::new();
+    for salt in (0..=u8::MAX).cycle().take(100_000) {
+        salts.push(salt);
+        stream.write_all(&[salt]).unwrap();
+        if was_full.recv().unwrap() {
+            break;
+        }
+    }
+    salts.into_iter().for_each(|salt| expect_pattern(&mut stream, SIZE, salt));
+    server.stop();
 }
 
 #[test]

@@ -256,7 +256,10 @@ impl Served {
                 self.node.want_names();
             }
         }
-        connections.flush();
+        match server.awaits_sends() || self.drain_until.is_some() {
+            true => connections.flush(),
+            false => connections.flush_unawaited(),
+        }
         connections.take_delayed_sends(|nanos| server.note_delayed_send(nanos));
         self.server.end_turn();
         worked |= self.count();

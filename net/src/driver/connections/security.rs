@@ -159,7 +159,12 @@ impl Connections {
     }
 
     /// Does the next step of one handshake. Returns whether there was one.
+    #[inline]
     pub(in crate::driver) fn continue_handshake(&mut self) -> bool {
+        !self.handshakes.is_empty() && self.continue_first_handshake()
+    }
+
+    fn continue_first_handshake(&mut self) -> bool {
         while let Some(index) = self.handshakes.pop_front() {
             let connection = &mut self.table[index as usize];
             connection.in_handshakes = false;

@@ -33,6 +33,12 @@ impl RedisConnections {
         must_pause
     }
 
+    /// Whether a connection waits for its client to read, or holds memory until its replies are sent.
+    #[inline]
+    pub(crate) fn awaits_sends(&self) -> bool {
+        !self.waiting.is_empty() || !self.reading.is_empty()
+    }
+
     /// Lists a connection for the checks that it needs.
     #[inline]
     pub(super) fn list(&mut self, connection: ConnectionKey, session: &mut RedisSession) {

@@ -33,6 +33,7 @@
 //! needs the links. Each service owns its state and gets what it needs of another as an argument.
 
 pub(crate) mod anti_entropy;
+mod batching;
 pub(crate) mod clock;
 pub(crate) mod commands;
 mod completion;

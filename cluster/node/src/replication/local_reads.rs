@@ -10,11 +10,7 @@ use annulus_engine::model::{Dot, Kind, NamespaceId, RecordRef, Timestamp, Token,
 use annulus_net::server_connection::{Charge, MemoryBudget, Purpose};
 
 use crate::context::memory::UNCHARGED_VALUE_SIZE;
-
-/// The format version from which on batches are sent.
-pub(super) const BATCH_LEVEL: u16 = 4;
-/// Most bytes of keys and values that the followers of one batch add, so that its message fits into one frame.
-pub(super) const BATCH_BYTES_MAX: usize = 16 << 10;
+use crate::replication::batching::FOLLOWER_BYTES_MAX;
 
 /// The keys and values of one batch. The buffers are reused.
 #[derive(Debug, Default)]
@@ -51,7 +47,7 @@ impl LocalReads {
     /// Whether a batch may keep this record.
     #[inline]
     pub(super) fn admits(record: Option<&RecordRef<'_>>) -> bool {
-        record.is_none_or(|it| it.kind != Kind::Siblings && it.value.len() <= BATCH_BYTES_MAX / 4)
+        record.is_none_or(|it| it.kind != Kind::Siblings && it.value.len() <= FOLLOWER_BYTES_MAX)
     }
 
     /// Begins the message of an empty batch.

@@ -31,19 +31,16 @@ use crate::context::links::Lane;
 use crate::context::reply::Target;
 use crate::context::timing::{Follower, Label};
 use crate::metrics::Stage;
+use crate::replication::batching::{BATCH_BYTES_MAX, BATCH_LEVEL, OPEN_MAX, Spares};
 use crate::replication::linearizable::answer::{ChosenRead, answer_read};
 use crate::replication::linearizable::read_targets::HEDGE_NANOS_MAX;
 use crate::replication::linearizable::{Begun, Keys};
-use crate::replication::local_reads::{BATCH_BYTES_MAX, BATCH_LEVEL, LocalRead, LocalReads};
+use crate::replication::local_reads::{LocalRead, LocalReads};
 use crate::replication::replica::Replica;
 use crate::replication::voting;
 
 /// Most replicas of which two are a majority.
 const REPLICAS_MAX: usize = 3;
-/// Most batches that are open at once. Each read searches them.
-const OPEN_MAX: usize = 16;
-/// Most lists of followers that are kept for reuse.
-const SPARE_MAX: usize = 32;
 
 /// What the followers of a batch have in common with its leader.
 #[derive(Clone, Copy, Debug)]
@@ -88,7 +85,7 @@ pub(super) struct ReadBatches {
     open: Vec<Batch>,
     /// In the order in which they were sent, which is also the order in which they are hedged.
     sent: VecDeque<Batch>,
-    spares: Vec<Followers>,
+    spares: Spares<Followers>,
     followers: usize,
 }
 
@@ -139,7 +136,7 @@ impl ReadBatches {
         let probe = cx.store.probe(token, namespace, key, |record| {
             LocalReads::admits(record.as_ref()).then(|| {
                 if followers.reads.is_empty() {
-                    *followers = self.spares.pop().unwrap_or_default();
+                    *followers = self.spares.take();
                     followers.local.begin(leader.id, leader.epoch, namespace);
                 }
                 followers.local.push(cx.memory(), token, key, record.as_ref())
@@ -302,8 +299,6 @@ impl Keys {
             cx.count_reads(nanos, answered);
         }
         local.clear();
-        if self.batches.spares.len() < SPARE_MAX {
-            self.batches.spares.push(followers);
-        }
+        self.batches.spares.give_back(followers);
     }
 }

@@ -33,7 +33,7 @@ use crate::context::{Context, Network, TASKS_MAX};
 use crate::metadata::namespaces::Mode;
 use crate::replication::linearizable::Keys;
 use crate::replication::linearizable::held::{Accept, HeldAccept};
-use crate::replication::voting::{is_synced, must_sync};
+use crate::replication::voting::{self, NoVote, is_synced, must_sync};
 
 /// An ASK without its key.
 #[derive(Clone, Copy)]
@@ -258,26 +258,29 @@ fn prepare<D: Disk, R: Runtime>(
     request: &KeyRequest<'_>,
 ) -> Result<Option<Lsn>, Refusal> {
     let KeyRequest { ballot, token, namespace, key, .. } = *request;
-    let (own, partition) = (cx.network.topology.own(), token.partition(cx.map.partition_bits()));
-    let proposer = query.from.map_or(own, |from| from.node);
-    let is_replica = cx.served_namespace(proposer, namespace).is_some_and(|namespace| {
-        namespace.mode == Mode::Linearizable && cx.network.topology.is_replica_of(partition, own)
-    });
+    let proposer = query.from.map_or(cx.network.topology.own(), |from| from.node);
+    let is_linearizable =
+        cx.served_namespace(proposer, namespace).is_some_and(|it| it.mode == Mode::Linearizable);
     // This node has checked the token of an own operation already.
     let is_token =
         query.from.is_none() || token.is_of(namespace, key, cx.server_info.welcome.hash_seed);
-    if !is_replica || !cx.map.is_own(partition) || !is_token {
-        cx.metrics.borrow_mut().counters.peer_refused += 1;
-        return Err(Refusal::Status(Status::BAD_REQUEST));
-    }
-    if cx.is_fenced(query.epoch, token) {
-        if let Some(from) = query.from {
-            cx.correct(from);
+    let checked = match is_linearizable && is_token {
+        true => voting::check(cx, query.epoch, token),
+        false => Err(NoVote::NotReplica),
+    };
+    match (checked, query.from) {
+        (Ok(()), _) => {}
+        (Err(NoVote::NotReplica), _) => {
+            cx.metrics.borrow_mut().counters.peer_refused += 1;
+            return Err(Refusal::Status(Status::BAD_REQUEST));
         }
-        return Err(Refusal::Status(Status::UNAVAILABLE));
-    }
-    if !cx.store.is_founded(partition) {
-        return Err(Refusal::Status(Status::UNAVAILABLE));
+        (Err(NoVote::Fenced), Some(from)) => {
+            cx.correct(from);
+            return Err(Refusal::Status(Status::UNAVAILABLE));
+        }
+        (Err(NoVote::Fenced | NoVote::Incomplete), _) => {
+            return Err(Refusal::Status(Status::UNAVAILABLE));
+        }
     }
     if ballot == Timestamp::ZERO {
         return Ok(None);

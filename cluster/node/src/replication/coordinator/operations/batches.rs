@@ -30,15 +30,11 @@ use crate::context::Context;
 use crate::context::reply::Target;
 use crate::metadata::namespaces::{Mode, Namespace};
 use crate::replication::Replication;
+use crate::replication::batching::{BATCH_BYTES_MAX, BATCH_LEVEL, OPEN_MAX, Spares};
 use crate::replication::coordinator::{PlacedRequest, Quorums};
-use crate::replication::local_reads::{BATCH_BYTES_MAX, BATCH_LEVEL};
 
-/// Most batches that are open at once. Each request searches them.
-const OPEN_MAX: usize = 16;
 /// A follower's deadline differs from its leader's by at most the time left divided by this.
 const DEADLINE_DIVISOR: u64 = 64;
-/// Most lists of followers that are kept for reuse, for reads and for writes.
-const SPARE_MAX: usize = 32;
 
 /// What the requests of a batch have in common, apart from their nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,24 +88,8 @@ pub(in crate::replication) struct Batches {
     open: Vec<OpenBatch>,
     /// The numbers of shards that other nodes have had, apart from this node's number.
     shard_counts: Vec<u32>,
-    spare_reads: Spares<ReadFollowers>,
-    spare_writes: Spares<WriteFollowers>,
-}
-
-/// Empty lists of followers, which keep their memory.
-#[derive(Debug, Default)]
-struct Spares<T>(Vec<Box<T>>);
-
-impl<T: Default> Spares<T> {
-    fn take(&mut self) -> Box<T> {
-        self.0.pop().unwrap_or_default()
-    }
-
-    fn give_back(&mut self, spare: Box<T>) {
-        if self.0.len() < SPARE_MAX {
-            self.0.push(spare);
-        }
-    }
+    spare_reads: Spares<Box<ReadFollowers>>,
+    spare_writes: Spares<Box<WriteFollowers>>,
 }
 
 impl Batches {

@@ -12,17 +12,14 @@ use annulus_net::wire::fields::Version;
 use annulus_net::wire::operation::Operation as Request;
 use annulus_net::wire::response::WriteInfo;
 
-use super::BATCH_BYTES_MAX;
 use crate::context::Context;
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::local::{Appended, ResolvedOperation, record_of};
 use crate::context::reply::Target;
 use crate::context::timing::{Follower, Label};
+use crate::replication::batching::FOLLOWER_BYTES_MAX;
 use crate::replication::coordinator::operations::{OperationKind, Operations};
-
-/// Largest key and value of a write in a batch together, in bytes. A larger write gains nothing from a batch.
-const WRITE_SIZE_MAX: usize = BATCH_BYTES_MAX / 4;
 
 /// The writes that have joined an operation.
 #[derive(Debug, Default)]
@@ -38,7 +35,7 @@ impl WriteFollowers {
     /// Whether a write is small enough for a batch.
     #[inline]
     pub(in crate::replication::coordinator) fn fits(mutation: &Mutation<'_>) -> bool {
-        size_of_write(mutation) <= WRITE_SIZE_MAX
+        size_of_write(mutation) <= FOLLOWER_BYTES_MAX
     }
 }
 

@@ -236,7 +236,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
             (Probe::Pending(_), Some(target))
                 if self.admission.would_miss_deadline(
                     WaitStage::Read,
-                    self.tasks.len(),
+                    self.tasks.read_waits(),
                     deadline.nanos_since(self.now),
                 ) =>
             {
@@ -428,7 +428,9 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         let sample = WriteSample::of_mutation(self.now, mutation);
         let Mutation { token, namespace, .. } = *mutation;
         let (mutation, is_late) = (OwnedMutation::of(mutation), self.lateness_check(deadline));
+        let wait = self.tasks.begin_read_wait();
         self.spawn(async move {
+            let _wait = wait;
             let outcome = mutation.apply(&shard, is_late, logged).await;
             let mut context = Vec::new();
             if let Ok(Outcome::Applied(applied)) = &outcome
@@ -445,7 +447,8 @@ impl<D: Disk, R: Runtime> Context<D, R> {
 
     /// Whether a request would only wait for this shard's disk until its deadline.
     pub(crate) fn would_miss_deadline(&self, place: WaitStage, deadline: Instant) -> bool {
-        let waiting = if place == WaitStage::Log { self.writes.len() } else { self.tasks.len() };
+        let waiting =
+            if place == WaitStage::Log { self.writes.len() } else { self.tasks.read_waits() };
         self.admission.would_miss_deadline(place, waiting, deadline.nanos_since(self.now))
     }
 

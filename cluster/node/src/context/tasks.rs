@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
@@ -33,6 +34,15 @@ pub(crate) struct Tasks<D: Disk, R: Runtime> {
     /// Slots to poll in this loop iteration.
     runnable: VecDeque<usize>,
     woken: Arc<WokenSlots>,
+    /// Each [`ReadWait`] has a clone.
+    read_waits: Rc<()>,
+}
+
+/// Counts a task as waiting in the read stage of admission control, until it is dropped. A task holds one if, and only
+/// if, its time is recorded for that stage. The stage's throughput does not predict when any other task ends.
+#[derive(Debug)]
+pub(crate) struct ReadWait {
+    _count: Rc<()>,
 }
 
 impl<D: Disk, R: Runtime> Tasks<D, R> {
@@ -44,6 +54,7 @@ impl<D: Disk, R: Runtime> Tasks<D, R> {
             free: Vec::new(),
             runnable: VecDeque::new(),
             woken: Arc::new(WokenSlots { bits, event_loop: AtomicWaker::new() }),
+            read_waits: Rc::default(),
         }
     }
 
@@ -56,6 +67,18 @@ impl<D: Disk, R: Runtime> Tasks<D, R> {
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
+    }
+
+    /// Number of tasks that wait in the read stage.
+    #[inline]
+    pub(crate) fn read_waits(&self) -> usize {
+        Rc::strong_count(&self.read_waits) - 1
+    }
+
+    /// For a task that begins to wait in the read stage.
+    #[inline]
+    pub(crate) fn begin_read_wait(&self) -> ReadWait {
+        ReadWait { _count: Rc::clone(&self.read_waits) }
     }
 
     /// Adds a task.
@@ -86,8 +109,9 @@ impl<D: Disk, R: Runtime> Tasks<D, R> {
             self.free.push(index);
         }
         let index = self.free.pop().expect("a slot is free or was added");
+        let wait = matches!(reader, Reader::Client { .. }).then(|| self.begin_read_wait());
         let slot = &mut self.slots[index];
-        assert!(slot.reader.replace(reader).is_none(), "a free slot has no read");
+        assert!(slot.reader.replace((reader, wait)).is_none(), "a free slot has no read");
         slot.future.start(shard, read);
         self.runnable.push_back(index);
     }
@@ -114,7 +138,7 @@ impl<D: Disk, R: Runtime> Tasks<D, R> {
             };
             if let Poll::Ready(found) = slot.future.poll(&mut Context::from_waker(&slot.waker)) {
                 self.free.push(index);
-                return slot.reader.take().map(|reader| Done::Read(reader, found));
+                return slot.reader.take().map(|(reader, _)| Done::Read(reader, found));
             }
         }
         if self.slots.len() > IDLE_SLOTS_MAX && self.free.len() == self.slots.len() {
@@ -139,7 +163,7 @@ struct Slot<D: Disk, R: Runtime> {
     future: Box<dyn ReadFuture<D, R>>,
     waker: Waker,
     /// `None` while the slot is free.
-    reader: Option<Reader>,
+    reader: Option<(Reader, Option<ReadWait>)>,
 }
 
 /// Hides the type of the future of [`finish`], which has no name.

@@ -184,7 +184,9 @@ fn read_local_page<D: Disk, R: Runtime>(
     let page = page_of(cx, &request.scan());
     cx.timings.enter(Some(&request.origin), Stage::Disk);
     let (shard, began) = (cx.store.clone(), cx.now);
+    let wait = cx.tasks.begin_read_wait();
     cx.spawn_as("scan", async move {
+        let _wait = wait;
         let (local, last) =
             match local::read(&shard, &request.scan(), &replicas, &format, page).await {
                 Ok((local, last)) => (Ok(local), last),

@@ -415,6 +415,9 @@ mod kind {
     pub(super) const WRITES: u8 = 40;
     pub(super) const DIGESTS: u8 = 41;
     pub(super) const DIGESTS_DONE: u8 = 42;
+    pub(super) const KEY_PREPARES: u8 = 43;
+    pub(super) const KEY_PROMISES: u8 = 44;
+    pub(super) const KEY_ACCEPTS: u8 = 45;
 }
 
 impl<'a> PeerMessage<'a> {

@@ -36,6 +36,13 @@ fn guarantees_hold_for_batches_under_node_faults() {
 }
 
 #[test]
+fn keys_stay_linearizable_in_batches_under_node_faults() {
+    let stats = run_seeds(0..3, ClusterScenario::draw_with_register_batches);
+    let batches: u64 = stats.iter().map(|it| it.batches).sum();
+    assert!(batches > 100, "{stats:?}");
+}
+
+#[test]
 fn same_seed_gives_the_same_scenario() {
     for seed in [3, 8] {
         let scenario = ClusterScenario::draw(seed);

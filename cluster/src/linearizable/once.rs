@@ -65,7 +65,8 @@ impl Memory {
     }
 
     /// Changes it to the memory [after](Memory::after) a write.
-    pub(super) fn add(&mut self, once: Option<OnceId>, version: Version) {
+    #[doc(hidden)]
+    pub fn add(&mut self, once: Option<OnceId>, version: Version) {
         let is_needed = |number: u64| number >= version.0.wall().0.saturating_sub(COPIES_US);
         let is_other = |id: &OnceId| once.is_none_or(|once| once.client != id.client);
         let Memory { made, forgotten } = self;

@@ -448,6 +448,24 @@ impl KeyOp {
         }
     }
 
+    /// Begins a write, the first in its queue, whose first round has failed in a batch. If that round has proposed the
+    /// write, `sent` is its version, and `base` is the version that it was to replace.
+    #[doc(hidden)]
+    pub fn continue_write(
+        &mut self,
+        moment: Moment,
+        sent: Option<Version>,
+        base: Option<Version>,
+        out: &mut Vec<Step>,
+    ) {
+        assert!(matches!((self.phase, self.goal), (Phase::Waiting, Goal::Write(..))), "it is new");
+        (self.sent, self.base, self.want_whole) = (sent, base, sent.is_some());
+        match self.deadline <= moment.now {
+            true => self.give_up(true, out),
+            false => self.draw_ballot(out),
+        }
+    }
+
     /// A version was drawn.
     pub fn balloted(&mut self, version: Version, out: &mut Vec<Step>) {
         if self.phase != Phase::Drawing {

@@ -112,6 +112,18 @@ impl Recent {
         is_same.then_some(&entry.kept)
     }
 
+    /// Removes the entry of the token, unless its promise extends to `now`. Returns whether an entry remains.
+    #[doc(hidden)]
+    #[inline]
+    pub fn remove_unless_reserved(&mut self, token: Token, now: Timestamp) -> bool {
+        let Some(entry) = self.entries.get(token) else { return false };
+        let is_reserved = entry.kept.until >= now;
+        if !is_reserved {
+            self.entries.take(token);
+        }
+        is_reserved
+    }
+
     /// Removes all entries: a replica was lost or has restarted.
     pub fn clear(&mut self) {
         *self = Recent::default();

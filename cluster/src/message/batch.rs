@@ -6,14 +6,18 @@
 //! | 41   | `Digests`     | id (8), epoch (4), namespace (4), then token (8) and key until the end    |
 //! | 42   | `DigestsDone` | id (8), then is-known flag (1), as_of (8) and digest (8) until the end    |
 //!
-//! `Writes` is a [`PeerMessage::Write`] with further records, and has the same reply.
+//! `Writes` is a [`PeerMessage::Write`] with further records, and has the same reply. `keys.rs` has the batches of
+//! linearizable writes.
 //!
 //! Invariant: an element is checked when it is read, so a list is read once. The elements before a malformed one are
 //! valid requests.
 
+mod keys;
+
 use annulus_engine::model::{NamespaceId, RecordRef, Timestamp, Token};
 use annulus_net::wire::codec::{Malformed, Reader, Write};
 
+pub use self::keys::{KeyAccepts, KeyPrepare, KeyPrepares, KeyPromises, KeyProposal};
 use super::codec::{flag, key};
 use super::{PeerMessage, RECORD_HEADER_SIZE, envelope, kind, record};
 
@@ -31,6 +35,12 @@ pub enum BatchMessage<'a> {
     Digests(Digests<'a>),
     /// Reply to `Digests`.
     DigestsDone(DigestsDone<'a>),
+    /// Request for promises on linearizable keys.
+    KeyPrepares(KeyPrepares<'a>),
+    /// Reply to `KeyPrepares`.
+    KeyPromises(KeyPromises),
+    /// Request to accept records of linearizable keys.
+    KeyAccepts(KeyAccepts<'a>),
 }
 
 /// Records that a replica acknowledges or refuses together.
@@ -83,7 +93,7 @@ impl<'a> BatchMessage<'a> {
     #[must_use]
     pub fn decode(bytes: &'a [u8]) -> Option<Result<BatchMessage<'a>, Malformed>> {
         let (kind, rest) = bytes.split_first()?;
-        matches!(*kind, kind::WRITES | kind::DIGESTS | kind::DIGESTS_DONE)
+        matches!(*kind, kind::WRITES..=kind::KEY_ACCEPTS)
             .then(|| BatchMessage::decode_fields(*kind, Reader::new(rest)))
     }
 
@@ -98,6 +108,17 @@ impl<'a> BatchMessage<'a> {
                 let (epoch, namespace) = (reader.u32()?, NamespaceId(reader.u32()?));
                 let keys = reader.rest();
                 (BatchMessage::Digests(Digests { id, epoch, namespace, keys }), keys)
+            }
+            kind::KEY_PREPARES => {
+                let prepares = KeyPrepares::decode(id, &mut reader)?;
+                (BatchMessage::KeyPrepares(prepares), prepares.list)
+            }
+            kind::KEY_PROMISES => {
+                return KeyPromises::decode(id, reader).map(BatchMessage::KeyPromises);
+            }
+            kind::KEY_ACCEPTS => {
+                let accepts = KeyAccepts::decode(id, &mut reader)?;
+                (BatchMessage::KeyAccepts(accepts), accepts.list)
             }
             _ => {
                 let digests = reader.rest();
@@ -115,7 +136,7 @@ impl<'a> BatchMessage<'a> {
 #[inline]
 fn elements<'a, T>(
     bytes: &'a [u8],
-    element: impl Fn(&mut Reader<'a>) -> Result<T, Malformed>,
+    mut element: impl FnMut(&mut Reader<'a>) -> Result<T, Malformed>,
 ) -> impl Iterator<Item = Result<T, Malformed>> {
     let (mut reader, mut count) = (Reader::new(bytes), 0);
     std::iter::from_fn(move || {
@@ -237,6 +258,10 @@ pub fn peek_tokens(envelope: &[u8], mut add: impl FnMut(Token, bool)) {
         Some(Ok(BatchMessage::Digests(digests))) => {
             digests.keys().flatten().for_each(|(token, _)| add(token, false));
         }
+        Some(Ok(BatchMessage::KeyPrepares(prepares))) => {
+            prepares.requests().flatten().for_each(|it| add(it.request.token, false));
+        }
+        Some(Ok(BatchMessage::KeyAccepts(accepts))) => accepts.peek_tokens(|it| add(it, true)),
         _ => {}
     }
 }
@@ -308,6 +333,47 @@ mod tests {
     }
 
     #[test]
+    fn requests_for_promises_have_fixed_bytes_and_consecutive_ids() {
+        let (mut bytes, stored) = (Vec::new(), record(b"").version());
+        KeyPrepares::begin(&mut bytes, 7, 5, NamespaceId(8));
+        KeyPrepares::push(&mut bytes, Token(9), b"k", Timestamp(6), stored);
+        let long = |number: u64| number.to_le_bytes();
+        let head = [&[43][..], &long(7), &[5, 0, 0, 0, 8, 0, 0, 0]].concat();
+        let version = [&long(3)[..], &[1, 0, 0, 0], &long(2)].concat();
+        assert_eq!(bytes, [&head[..], &long(9), &long(6), &version, &[1, 0, b'k']].concat());
+        KeyPrepares::push(&mut bytes, Token(10), b"l", Timestamp(11), stored);
+        KeyPrepares::push(&mut bytes, Token(12), b"m", Timestamp::ZERO, stored);
+        let Some(Ok(BatchMessage::KeyPrepares(it))) = BatchMessage::decode(&bytes) else {
+            panic!()
+        };
+        let found =
+            it.requests().map(|it| it.ok().map(|it| (it.id, it.request.ballot.0, it.stored)));
+        assert_eq!(found.collect::<Vec<_>>(), [Some((7, 6, stored)), Some((8, 11, stored)), None]);
+        assert_eq!(tokens_of(&bytes), [(9, false), (10, false)]);
+
+        let (mut bytes, reply) = (Vec::new(), KeyPromises { id: 7, promised: 2 });
+        reply.encode(&mut bytes);
+        assert_eq!(bytes, [&[44][..], &long(7), &long(2), &long(0)].concat());
+        assert_eq!(BatchMessage::decode(&bytes), Some(Ok(BatchMessage::KeyPromises(reply))));
+    }
+
+    #[test]
+    fn proposals_round_trip() {
+        let proposals = [(3, &b"a"[..]), (5, b"bc")].map(|(id, key)| KeyProposal {
+            id,
+            until: Timestamp(9),
+            record: record(key),
+        });
+        let mut bytes = Vec::new();
+        KeyAccepts::begin(&mut bytes, 7, 5);
+        proposals.iter().for_each(|it| KeyAccepts::push(&mut bytes, it));
+        let Some(Ok(BatchMessage::KeyAccepts(it))) = BatchMessage::decode(&bytes) else { panic!() };
+        assert_eq!((bytes[0], it.id, it.epoch), (45, 7, 5));
+        assert_eq!(it.proposals().collect::<Vec<_>>(), proposals.map(Ok));
+        assert_eq!(tokens_of(&bytes), [(1, true), (2, true)]);
+    }
+
+    #[test]
     fn batch_that_is_cut_or_too_long_ends_with_an_error() {
         let results = |bytes: &[u8]| -> Vec<bool> {
             let Some(Ok(BatchMessage::Writes(it))) = BatchMessage::decode(bytes) else { panic!() };
@@ -322,7 +388,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn damaged_batch_does_not_panic(kind in 40u8..43, edits in prop::collection::vec(any::<(u8, u8)>(), 0..8)) {
+        fn damaged_batch_does_not_panic(kind in 40u8..46, edits in prop::collection::vec(any::<(u8, u8)>(), 0..8)) {
             let mut bytes = writes_of(&[b"a", b"bc", b"def", b"ghij"]);
             let size = bytes.len();
             edits.into_iter().for_each(|(at, byte)| bytes[usize::from(at) % size] = byte);
@@ -330,6 +396,8 @@ mod tests {
             let count = match BatchMessage::decode(&bytes) {
                 Some(Ok(BatchMessage::Writes(it))) => it.records().flatten().count(),
                 Some(Ok(BatchMessage::Digests(it))) => it.keys().flatten().count(),
+                Some(Ok(BatchMessage::KeyPrepares(it))) => it.messages().count(),
+                Some(Ok(BatchMessage::KeyAccepts(it))) => it.messages().count(),
                 _ => 0,
             };
             prop_assert!(tokens_of(&bytes).len() >= count);

@@ -13,6 +13,9 @@ pub(crate) fn messages(data: &[u8]) {
             BatchMessage::Writes(it) => it.records().flatten().count(),
             BatchMessage::Digests(it) => it.keys().flatten().count(),
             BatchMessage::DigestsDone(it) => it.digests().flatten().count(),
+            BatchMessage::KeyPrepares(it) => it.messages().count(),
+            BatchMessage::KeyPromises(it) => it.promised.count_ones() as usize,
+            BatchMessage::KeyAccepts(it) => it.messages().count(),
         };
         assert!(count <= REQUESTS_MAX);
         peek_tokens(data, |_, _| {});

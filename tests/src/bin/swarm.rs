@@ -44,6 +44,7 @@ const KINDS: &[Kind] = &[
     ("periodic", |seed| run_cluster(&ClusterScenario::draw_periodic_registers(seed))),
     ("order", |seed| run_cluster(&ClusterScenario::draw_with_bursts(seed))),
     ("batches", |seed| run_cluster(&ClusterScenario::draw_with_batches(seed))),
+    ("register-batches", |seed| run_cluster(&ClusterScenario::draw_with_register_batches(seed))),
     ("members", |seed| run_cluster(&ClusterScenario::draw_with_members(seed))),
     ("joins", |seed| run_cluster(&ClusterScenario::draw_with_killed_joiner(seed))),
     ("losses", |seed| run_cluster(&ClusterScenario::draw_with_lost_machines(seed))),

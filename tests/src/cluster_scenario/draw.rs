@@ -286,6 +286,24 @@ impl ClusterScenario {
         scenario
     }
 
+    /// The same for linearizable keys: enough of them that most writes do not find their key reserved.
+    #[must_use]
+    pub fn draw_with_register_batches(seed: u64) -> ClusterScenario {
+        let mut scenario = ClusterScenario::draw_with_batches(seed);
+        let options = &mut scenario.options;
+        (options.durability, options.clients) = (Durability::Sync, 12 * options.nodes);
+        let mix = &mut options.mix;
+        mix.targets = vec![Target {
+            namespace: REGISTERS,
+            keys: 150,
+            weights: [5, 8, 2, 2, 4],
+            ttl_one_in: 0,
+        }];
+        (mix.levels, mix.flags) = (vec![Level::Default], vec![OperationFlags::default()]);
+        scenario.nanos = scenario.nanos.min(2_000 * MS);
+        scenario
+    }
+
     /// A scenario of nodes that join, leave and are replaced, with all other faults.
     #[must_use]
     pub fn draw_with_members(seed: u64) -> ClusterScenario {

@@ -9,6 +9,7 @@
 //! begin.rs         starts an operation
 //! read_targets.rs  chooses the replicas of a read
 //! batches.rs       lets reads share a message
+//! write_batches.rs lets writes share their messages
 //! operation.rs     holds the state of an operation
 //! table.rs         finds operations by ID, and by timeout (timers.rs)
 //! queues.rs        orders the operations of each key
@@ -38,6 +39,7 @@ pub(super) mod single;
 pub(crate) mod steps;
 mod table;
 mod timers;
+mod write_batches;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -45,7 +47,8 @@ use std::rc::Rc;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::Moment;
-use annulus_cluster::linearizable::{Contents, Ended, Goal, Promises, Recent, Version};
+use annulus_cluster::linearizable::{Contents, Ended, Goal, Promises, Recent, Step, Version};
+use annulus_cluster::message::batch::KeyPromises;
 use annulus_cluster::message::{KeyResult, Want, WriteResult};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId, Timestamp, Token, Value};
@@ -58,6 +61,7 @@ use crate::context::answer::{Origin, Responder};
 use crate::context::done::Done;
 use crate::context::late::{LateRecords, RepairQueue};
 use crate::context::trace;
+use crate::context::writes::Waiting;
 use crate::replication::ids::WriteId;
 use crate::replication::linearizable::batches::ReadBatches;
 use crate::replication::linearizable::held::HeldAccepts;
@@ -66,6 +70,7 @@ use crate::replication::linearizable::queues::KeyQueues;
 use crate::replication::linearizable::read_targets::ReadTargets;
 use crate::replication::linearizable::single::SingleNode;
 use crate::replication::linearizable::table::OperationTable;
+use crate::replication::linearizable::write_batches::WriteBatches;
 use crate::replication::voting;
 
 /// Pause before a proposal is sent again to a replica that was busy, in nanoseconds.
@@ -98,6 +103,12 @@ struct Resend {
     ballot: Timestamp,
 }
 
+impl Resend {
+    fn new(now: Instant, id: u64, to: NodeId, ballot: Timestamp) -> Resend {
+        Resend { due: now.after_nanos(RESEND_NANOS), id, to, ballot }
+    }
+}
+
 /// An operation that is about to begin.
 struct Begun<'a> {
     token: Token,
@@ -108,7 +119,7 @@ struct Begun<'a> {
     /// Empty unless the operation is a put.
     value: Value<'a>,
     needed: usize,
-    /// When a read arrived that has waited in a batch without a result. It contacts all replicas at once.
+    /// When a request arrived that has waited in a batch without a result. A read then contacts all replicas at once.
     followed_since: Option<Instant>,
 }
 
@@ -122,6 +133,7 @@ pub(crate) struct Keys {
     queues: KeyQueues,
     read_targets: ReadTargets,
     batches: ReadBatches,
+    write_batches: WriteBatches,
     /// The number of operations that are reads.
     reads: usize,
     /// In the order in which they are due; at most one for each operation and replica.
@@ -135,6 +147,9 @@ pub(crate) struct Keys {
     contents: Contents,
     /// Scratch space for a proposal, until the own log has accepted it.
     draft: RecordBuffer,
+    /// Scratch space for the proposals of another node's batch, or for the reply to its requests.
+    appended: Vec<Waiting>,
+    reply: Vec<u8>,
 }
 
 impl Keys {
@@ -149,6 +164,7 @@ impl Keys {
             queues: KeyQueues::default(),
             read_targets: ReadTargets::default(),
             batches: ReadBatches::default(),
+            write_batches: WriteBatches::default(),
             reads: 0,
             resends: VecDeque::new(),
             repairing: BTreeMap::new(),
@@ -156,6 +172,8 @@ impl Keys {
             single: SingleNode::new(floor),
             contents: Contents::default(),
             draft: RecordBuffer::default(),
+            appended: Vec::new(),
+            reply: Vec::new(),
         }
     }
 
@@ -166,12 +184,14 @@ impl Keys {
             .into_iter()
             .chain(resend)
             .chain(self.batches.next_timeout())
+            .chain(self.write_batches.next_timeout())
             .min()
     }
 
     /// Whether no client waits for an operation.
     pub(super) fn is_idle(&self) -> bool {
-        self.operations.len() == self.repairing.len() && self.batches.followers() == 0
+        self.operations.len() == self.repairing.len()
+            && self.batches.followers() + self.write_batches.followers() == 0
     }
 
     pub(super) fn late(&self) -> LateRecords {
@@ -197,7 +217,10 @@ impl Keys {
     /// Where the answer of an operation goes, while a client waits for it.
     #[inline]
     pub(crate) fn origin_of(&self, id: u64) -> Option<&Origin> {
-        self.operations[self.operations.find(id)?].origin.as_ref()
+        match self.operations.find(id) {
+            Some(slot) => self.operations[slot].origin.as_ref(),
+            None => self.write_batches.origin_of(id),
+        }
     }
 
     /// Whether operations are in the queue of this token.
@@ -210,6 +233,14 @@ impl Keys {
     fn join_queue(&mut self, moment: Moment, slot: Slot) {
         if self.queues.join(self.operations[slot].token, slot) {
             self.take_turn(moment, slot);
+        }
+    }
+
+    /// The same before the end of the loop iteration, if that is the operation's next step.
+    #[inline]
+    fn join_queue_at_once(&mut self, moment: Moment, slot: Slot) {
+        if self.operations[slot].pop_step_if(|it| matches!(it, Step::Line)).is_some() {
+            self.join_queue(moment, slot);
         }
     }
 
@@ -234,8 +265,9 @@ impl Keys {
         if matches!(result, KeyResult::Shown { .. }) {
             self.read_targets.replied(moment.now, from, id);
         }
-        // A late reply to an operation that has ended.
-        let Some(slot) = self.operations.find(id) else { return };
+        let Some(slot) = self.operations.find(id) else {
+            return self.write_batches.handle_reply(cx, from, id, ballot, result);
+        };
         let operation = &mut self.operations[slot];
         match result {
             KeyResult::Shown { purged, want, record } => {
@@ -264,6 +296,16 @@ impl Keys {
             }
         }
         self.operations.schedule(slot);
+    }
+
+    /// A replica has promised ballots of a batch.
+    pub(super) fn promised<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        from: NodeId,
+        reply: &KeyPromises,
+    ) {
+        self.write_batches.promised(cx, from, reply);
     }
 
     /// Carries out the last step of an operation: replies to its client, or resumes it.
@@ -335,8 +377,9 @@ impl Keys {
         id: u64,
         result: WriteResult,
     ) {
-        if let Some((slot, ballot)) = self.find_proposal(id) {
-            self.count_vote(cx.moment(), slot, from, ballot, result);
+        match self.find_proposal(id) {
+            Some((slot, ballot)) => self.count_vote(cx.moment(), slot, from, ballot, result),
+            None => self.resends.extend(self.write_batches.accepted(cx.now, from, id, result)),
         }
     }
 
@@ -358,8 +401,7 @@ impl Keys {
         if matches!(result, WriteResult::Refused(status, _) if status == Status::BUSY.0)
             && operation.machine.awaits_acceptance(from, ballot)
         {
-            let due = moment.now.after_nanos(RESEND_NANOS);
-            return self.resends.push_back(Resend { due, id: operation.id, to: from, ballot });
+            return self.resends.push_back(Resend::new(moment.now, operation.id, from, ballot));
         }
         self.operations.drive(slot, |machine, out| match result {
             WriteResult::Durable => machine.accepted(moment, from, ballot, out),
@@ -379,7 +421,9 @@ impl Keys {
         id: u64,
         is_visible: bool,
     ) {
-        let Some((slot, ballot)) = self.find_proposal(id) else { return };
+        let Some((slot, ballot)) = self.find_proposal(id) else {
+            return self.write_batches.logged(cx.now, id, is_visible && !voting::must_sync(cx));
+        };
         if !is_visible || !voting::must_sync(cx) {
             return self.count_own_vote(cx.moment(), slot, ballot, is_visible);
         }
@@ -426,6 +470,7 @@ impl Keys {
         let moment = cx.moment();
         self.recent.clear();
         self.batches.hedge_all(moment.now);
+        self.write_batches.replica_lost(moment.now, node);
         for slot in self.operations.occupied() {
             self.operations.drive(slot, |machine, out| machine.failed(moment, node, out));
         }

@@ -216,28 +216,51 @@ impl Replication {
     ) -> Option<Early> {
         let is_splitting =
             splits != cx.map.partitioning().splits || !cx.network.fence.behind.is_empty();
+        let generation = cx.network.topology.generation();
         match batch {
             BatchMessage::Writes(writes) => {
-                // Otherwise the rules have one result for all writes, which are of one namespace.
-                let is_each_checked =
-                    is_splitting || writes.epoch > cx.network.topology.generation();
-                let checked =
-                    || writes.messages().take(if is_each_checked { usize::MAX } else { 1 });
-                if may_wait
-                    && let Some(it) = checked().find(|it| early::is_replica_request_early(cx, it))
+                if may_wait && let early @ Some(_) = find_early(cx, writes.epoch, writes.messages())
                 {
-                    return Some(Early::of(&it));
+                    return early;
                 }
                 let Replication { operations, keys, replica, .. } = self;
                 if !is_splitting
-                    || checked().all(|it| split::is_fit(cx, operations, keys, from, splits, &it))
+                    || writes
+                        .messages()
+                        .all(|it| split::is_fit(cx, operations, keys, from, splits, &it))
                 {
                     replica.write_batch(cx, from, writes);
                 }
             }
+            BatchMessage::KeyPrepares(prepares) => {
+                if may_wait
+                    && let early @ Some(_) = find_early(cx, prepares.epoch, prepares.messages())
+                {
+                    return early;
+                }
+                self.keys.handle_prepares(cx, from, prepares);
+            }
+            // It contains no record, so it means the same before and after a split.
+            BatchMessage::KeyPromises(reply) => self.keys.promised(cx, from.node, reply),
+            BatchMessage::KeyAccepts(accepts) => {
+                if may_wait
+                    && let early @ Some(_) = find_early(cx, accepts.epoch, accepts.messages())
+                {
+                    return early;
+                }
+                let Replication { operations, keys, .. } = self;
+                let mut is_fit = true;
+                // Each proposal that is refused gets a reply of its own.
+                for proposal in accepts.messages().take_while(|_| is_splitting) {
+                    is_fit &= split::is_fit(cx, operations, keys, from, splits, &proposal);
+                }
+                if is_fit {
+                    keys.handle_accepts(cx, from, accepts);
+                }
+            }
             // The followers continue by themselves without a reply.
             BatchMessage::Digests(_) | BatchMessage::DigestsDone(_) if is_splitting => {}
-            BatchMessage::Digests(request) if request.epoch > cx.network.topology.generation() => {}
+            BatchMessage::Digests(request) if request.epoch > generation => {}
             BatchMessage::Digests(request) => self.replica.read_digests(cx, from, request),
             BatchMessage::DigestsDone(reply) => match WriteId::decode(reply.id) {
                 WriteId::Replicated(_) => {
@@ -503,6 +526,18 @@ impl Replication {
         clients.answer(cx, origin, &Answer::Failure(failure));
         None
     }
+}
+
+/// Whether one of the requests of a batch is early. They are of one namespace, so the first decides for all unless
+/// their topology generation `epoch` is newer.
+#[inline]
+fn find_early<'a, D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    epoch: u32,
+    requests: impl Iterator<Item = PeerMessage<'a>>,
+) -> Option<Early> {
+    let count = if epoch > cx.network.topology.generation() { usize::MAX } else { 1 };
+    requests.take(count).find(|it| early::is_replica_request_early(cx, it)).map(|it| Early::of(&it))
 }
 
 #[cold]

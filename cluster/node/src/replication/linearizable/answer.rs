@@ -3,7 +3,7 @@
 //! Invariant: clients see the value as they wrote it, under the version that they were given, however often
 //! it was proposed again.
 
-use annulus_cluster::linearizable::{Ended, Head};
+use annulus_cluster::linearizable::{Ended, Head, Version};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{NamespaceId, RecordRef, Timestamp, Token, Value};
 use annulus_engine::runtime::Runtime;
@@ -56,6 +56,26 @@ pub(super) fn answer_read<D: Disk, R: Runtime>(
     });
 }
 
+/// The reply to a write that `acks` replicas have accepted.
+#[inline]
+pub(super) fn write_info<'a, D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    (timestamp, dot): Version,
+    acks: u8,
+    trace: &'a [u8],
+) -> WriteInfo<'a> {
+    let window_ms = if voting::must_sync(cx) { 0 } else { cx.store.durability_window_ms() };
+    WriteInfo {
+        version: fields::Version { timestamp, dot },
+        acks,
+        primary: acks,
+        durable: if window_ms == 0 { acks } else { 0 },
+        window_ms,
+        trace,
+        ..WriteInfo::default()
+    }
+}
+
 /// Replies to the client, if one waits.
 pub(super) fn answer<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
@@ -76,20 +96,11 @@ pub(super) fn answer<D: Disk, R: Runtime>(
             let read = ChosenRead { namespace, token, record, as_of, answers, version_only };
             answer_read(cx, origin, &read, trace, clients);
         }
-        Ended::Written((timestamp, dot), acks) => {
+        Ended::Written(version, acks) => {
             let is_put = operation.write.is_some_and(|write| write.is_put);
             let bytes = operation.request.len();
             cx.count_write(WriteSample { began: operation.began, bytes, count: 1, is_put });
-            let window_ms = if voting::must_sync(cx) { 0 } else { cx.store.durability_window_ms() };
-            let info = WriteInfo {
-                version: fields::Version { timestamp, dot },
-                acks,
-                primary: acks,
-                durable: if window_ms == 0 { acks } else { 0 },
-                window_ms,
-                trace,
-                ..WriteInfo::default()
-            };
+            let info = write_info(cx, version, acks, trace);
             clients.answer(cx, origin, &Answer::Written(info));
         }
         Ended::ConditionFalse(found) => {

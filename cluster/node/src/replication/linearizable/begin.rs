@@ -39,7 +39,8 @@ const BYTES_MAX: usize = 64 << 20;
 /// Most operations that do not wait for an earlier one on their key. Each may be a task on every replica.
 const RUNNING_MAX: usize = TASKS_MAX / 4;
 /// Most writes among them, unless replicas are in other data centres. More would only queue at the replicas, where
-/// catch-up takes a proposal that is late for a missed one, and overrules it.
+/// catch-up takes a proposal that is late for a missed one, and overrules it. A write of a batch counts half, because it
+/// takes the replicas half as long.
 const WRITES_MAX: usize = 256;
 /// A value that is proposed again grows by at most this many bytes.
 const HEAD_SIZE_MAX: usize = 32;
@@ -49,9 +50,9 @@ impl Keys {
     #[inline]
     pub(in crate::replication) fn has_room(&self, health: &Health, request: &Request<'_>) -> bool {
         let running = self.operations.len() - self.queues.waiting();
-        let followers = self.batches.followers();
+        let followers = self.batches.followers() + self.write_batches.followers();
         (matches!(request, Request::Get(_))
-            || running < WRITES_MAX + self.reads
+            || running + self.write_batches.followers() / 2 < WRITES_MAX + self.reads
             || health.has_far())
             && running + followers < RUNNING_MAX
             && self.operations.len() + followers < OPERATIONS_MAX
@@ -106,18 +107,24 @@ impl Keys {
             Request::Delete(delete) => (delete.token, delete.namespace, delete.key),
         };
         debug_assert!(self.operations.len() < OPERATIONS_MAX, "the caller has checked for room");
-        let mut target = Some(target);
-        if let Request::Get(get) = request {
-            cx.metrics.borrow_mut().counters.gets += 1;
-            if !self.queues.contains(token) {
-                target = target.and_then(|it| self.batches.join(cx, replica, it, deadline, get));
-            }
-        }
-        let Some(target) = target else { return };
         let begun =
             Begun { token, namespace, key, goal, write, value, needed, followed_since: None };
+        let target = match request {
+            Request::Get(get) => {
+                cx.metrics.borrow_mut().counters.gets += 1;
+                match self.queues.contains(token) {
+                    true => Some(target),
+                    false => self.batches.join(cx, replica, target, deadline, get),
+                }
+            }
+            _ => self.follow_write(cx, target, deadline, &begun, flags),
+        };
+        let Some(target) = target else { return };
         let origin = cx.timings.defer(target, Stage::Replicas, Label::of(request));
-        self.begin(cx, replica, &begun, flags, deadline, Some(origin));
+        let id = self.begin(cx, replica, &begun, flags, deadline, Some(origin));
+        if write.is_some() {
+            self.write_batches.lead(cx, id);
+        }
     }
 
     /// Returns the ID of the operation.
@@ -185,8 +192,8 @@ impl Keys {
             None => machine.begin(out),
         });
         // A later write that bypasses the protocol must find this one in the queue.
-        if topology.is_alone() && operation.pop_step_if(|it| matches!(it, Step::Line)).is_some() {
-            self.join_queue(cx.moment(), slot);
+        if topology.is_alone() && begun.followed_since.is_none() {
+            self.join_queue_at_once(cx.moment(), slot);
         }
         // A read sends its requests at once, so that a large value is charged before the next read is admitted.
         let is_request = |step: &Step| is_read && matches!(step, Step::Ask { .. });

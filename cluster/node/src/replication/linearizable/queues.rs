@@ -1,11 +1,13 @@
 //! The queues in which the operations of a key wait for each other, as linked lists of slots.
 //!
-//! Invariant: a slot is in at most one queue, and no queue is empty. The hash table is never iterated.
+//! Invariant: a slot is in at most one queue, and no queue is empty. The hash table is never iterated. A write of a
+//! batch has no operation, so it *holds* the first place of its queue under a slot beyond those of the table.
 
 use ahash::AHashMap;
 use annulus_engine::model::Token;
 
 use crate::replication::linearizable::Slot;
+use crate::replication::linearizable::table::INDEX_LEN;
 
 /// The neighbours of an operation in its queue.
 #[derive(Clone, Copy, Debug)]
@@ -21,6 +23,9 @@ pub(super) struct KeyQueues {
     /// Indexed by slot.
     links: Vec<Option<Link>>,
     waiting: usize,
+    /// The number of slots that were made for holders, and those that are not in use.
+    places: usize,
+    free_places: Vec<Slot>,
 }
 
 impl KeyQueues {
@@ -79,6 +84,37 @@ impl KeyQueues {
         None
     }
 
+    /// Begins the queue of a token with a write of a batch.
+    #[inline]
+    pub(super) fn hold(&mut self, token: Token) -> Slot {
+        let place = self.free_places.pop().unwrap_or_else(|| {
+            self.places += 1;
+            Slot(u16::try_from(INDEX_LEN + self.places).expect("the number of writes is bounded"))
+        });
+        let is_first = self.join(token, place);
+        assert!(is_first, "only a key without a queue joins a batch");
+        place
+    }
+
+    /// Removes a holder. Returns the operation that becomes the first.
+    #[inline]
+    pub(super) fn release(&mut self, token: Token, place: Slot) -> Option<Slot> {
+        self.free_places.push(place);
+        self.leave(token, place)
+    }
+
+    /// Replaces a holder with an operation that is not queued.
+    pub(super) fn hand_over(&mut self, token: Token, place: Slot, slot: Slot) {
+        let link = self.links[place.index()].take().expect("a holder is queued");
+        let replaced = self.links[slot.index()].replace(link);
+        assert!(replaced.is_none(), "an operation joins its queue once");
+        match link.after {
+            Some(after) => self.link(after).before = Some(slot),
+            None => _ = self.last.insert(token, slot),
+        }
+        self.free_places.push(place);
+    }
+
     fn link(&mut self, slot: Slot) -> &mut Link {
         self.links[slot.index()].as_mut().expect("a neighbour is queued")
     }
@@ -107,5 +143,23 @@ mod tests {
         }
         assert_eq!(queues.leave(Token(8), Slot(5)), None);
         assert!(queues.is_empty() && queues.waiting() == 0);
+    }
+
+    #[test]
+    fn holder_passes_its_place_to_its_own_operation_or_to_the_next() {
+        let (mut queues, tokens) = (KeyQueues::default(), [1, 2, 3].map(Token));
+        let places = tokens.map(|token| queues.hold(token));
+        assert!(!queues.join(tokens[0], Slot(0)) && !queues.join(tokens[1], Slot(1)));
+        assert_eq!(queues.release(tokens[0], places[0]), Some(Slot(0)));
+        queues.hand_over(tokens[1], places[1], Slot(2));
+        queues.hand_over(tokens[2], places[2], Slot(3));
+        assert!(!queues.join(tokens[2], Slot(4)));
+        for (at, slot, next) in
+            [(1, 2, Some(1)), (2, 3, Some(4)), (0, 0, None), (1, 1, None), (2, 4, None)]
+        {
+            assert_eq!(queues.leave(tokens[at], Slot(slot)), next.map(Slot));
+        }
+        assert!(queues.is_empty() && queues.waiting() == 0);
+        assert!(places.contains(&queues.hold(tokens[0])));
     }
 }

@@ -13,7 +13,10 @@ use std::cell::RefCell;
 
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::coordinator::Moment;
-use annulus_cluster::linearizable::{Promises, value};
+use annulus_cluster::linearizable::{Promises, Version, value};
+use annulus_cluster::message::batch::{
+    KeyAccepts, KeyPrepare, KeyPrepares, KeyPromises, KeyProposal,
+};
 use annulus_cluster::message::{KeyRequest, KeyResult, PeerMessage, Reason, Want, WriteResult};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
@@ -45,11 +48,13 @@ struct Query {
     ballot: Timestamp,
     token: Token,
     want: Want,
+    /// In a batch, the proposer's own record. A promise with no newer record is left to the reply of the batch.
+    stored: Option<Version>,
 }
 
 impl Query {
     fn done(self, found: Result<Option<Record>, Error>) -> Done {
-        let Query { from, id, epoch, ballot, token, want } = self;
+        let Query { from, id, epoch, ballot, token, want, .. } = self;
         Done::KeyRead(KeyRead { from, id, epoch, ballot, token, want, found })
     }
 }
@@ -62,8 +67,18 @@ enum Refusal {
     Status(Status),
 }
 
-/// The size of the value that the own proposer has kept from the reply; zero for other proposers.
-type Served = Result<usize, Refusal>;
+/// What remains to be done for a request that is not refused.
+#[derive(Clone, Copy)]
+enum FollowUp {
+    /// The reply was sent, or a task sends it.
+    None,
+    /// The own proposer has kept a value of this size.
+    Charge(usize),
+    /// The reply of the batch must include the promise.
+    ReplyInBatch,
+}
+
+type Served = Result<FollowUp, Refusal>;
 
 /// Whether a promise up to `until` may be given with a record: a ceiling far ahead would set the clock as far
 /// ahead after a restart.
@@ -82,10 +97,48 @@ impl Keys {
         request: &KeyRequest<'_>,
     ) {
         let KeyRequest { ballot, token, want, .. } = *request;
-        let query = Query { from, id, epoch, ballot, token, want };
-        let ceiling = prepare(cx, &self.promises, &query, request);
-        let served = ceiling.and_then(|ceiling| self.read_key(cx, query, request, ceiling));
+        let query = Query { from, id, epoch, ballot, token, want, stored: None };
+        let served = self.serve(cx, query, request);
         self.finish_query(cx, &query, served);
+    }
+
+    /// The requests of another proposer's batch.
+    pub(in crate::replication) fn handle_prepares<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        from: PeerShard,
+        prepares: &KeyPrepares<'_>,
+    ) {
+        let mut reply = KeyPromises { id: prepares.id, promised: 0 };
+        for (at, element) in prepares.requests().enumerate() {
+            let Ok(KeyPrepare { id, request, stored }) = element else {
+                cx.count_peer_refusal(from);
+                break;
+            };
+            let KeyRequest { ballot, token, want, .. } = request;
+            let (from, epoch, stored) = (Some(from), prepares.epoch, Some(stored));
+            let query = Query { from, id, epoch, ballot, token, want, stored };
+            match self.serve(cx, query, &request) {
+                Ok(FollowUp::ReplyInBatch) => reply.promised |= 1 << at,
+                served => self.finish_query(cx, &query, served),
+            }
+        }
+        if reply.promised != 0 {
+            self.reply.clear();
+            reply.encode(&mut self.reply);
+            cx.network.outbox.post_bytes(from, Lane::Foreground, &self.reply);
+        }
+    }
+
+    #[inline]
+    fn serve<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        query: Query,
+        request: &KeyRequest<'_>,
+    ) -> Served {
+        let ceiling = prepare(cx, &self.promises, &query, request)?;
+        self.read_key(cx, query, request, ceiling)
     }
 
     /// Replies with the key's record: at once if it is in memory and nothing must be synced, or else after a task.
@@ -119,7 +172,7 @@ impl Keys {
                 let found = read.finish(&shard).await;
                 query.done(found.map(|found| found.record().map(|it| it.to_owned())))
             });
-            return Ok(0);
+            return Ok(FollowUp::None);
         }
         if query.from.is_some() && ballot > Timestamp::ZERO {
             self.held.promise_waits(token, ballot);
@@ -139,13 +192,14 @@ impl Keys {
             };
             query.done(found.await)
         });
-        Ok(0)
+        Ok(FollowUp::None)
     }
 
     /// A task has read a key for a proposer.
     pub(crate) fn read_done<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, read: KeyRead) {
         let KeyRead { from, id, epoch, ballot, token, want, found } = read;
-        let (query, moment) = (Query { from, id, epoch, ballot, token, want }, cx.moment());
+        let (query, moment) =
+            (Query { from, id, epoch, ballot, token, want, stored: None }, cx.moment());
         let served = match &found {
             _ if cx.is_fenced(epoch, token) => Err(Refusal::Status(Status::UNAVAILABLE)),
             Ok(found) => {
@@ -161,8 +215,8 @@ impl Keys {
         for HeldAccept { accept: held, record, is_void } in self.held.release(token, ballot) {
             if is_void {
                 refuse_ballot(cx, held.request);
-            } else {
-                accept(cx, &self.promises, held, &record.as_ref());
+            } else if let Some(waiting) = accept(cx, &self.promises, held, &record.as_ref()) {
+                cx.writes.push(waiting);
             }
         }
     }
@@ -182,6 +236,9 @@ impl Keys {
                 return Err(Refusal::Conflict(seen.max(ballot)));
             }
         }
+        if query.stored.is_some_and(|stored| record.is_none_or(|it| it.version() <= stored)) {
+            return Ok(FollowUp::ReplyInBatch);
+        }
         // A proposer uses the purge floor only to explain a missing record.
         let purged = match record {
             Some(_) => Timestamp::ZERO,
@@ -189,13 +246,13 @@ impl Keys {
         };
         let Some(from) = from else {
             // The operation has ended while a task read the key.
-            let Some(slot) = self.operations.find(id) else { return Ok(0) };
+            let Some(slot) = self.operations.find(id) else { return Ok(FollowUp::None) };
             self.contents.read(purged, record);
             let (operation, contents) = (&mut self.operations[slot], &self.contents);
             let size =
                 operation.take_contents(moment, operation.own, ballot, contents, Some(record));
             self.operations.schedule(slot);
-            return Ok(size);
+            return Ok(FollowUp::Charge(size));
         };
         let with_header = record.and_then(value::with_header);
         let record = with_header.as_ref().map(Record::as_ref).or(record.copied());
@@ -206,7 +263,7 @@ impl Keys {
         };
         let result = KeyResult::Shown { purged, want, record };
         network.post(from, Lane::Foreground, &PeerMessage::KeySaid { id, ballot, result });
-        Ok(0)
+        Ok(FollowUp::None)
     }
 
     /// Sends the refusal, or charges the value that the own proposer has kept.
@@ -219,8 +276,9 @@ impl Keys {
     ) {
         let Query { from, id, ballot, .. } = *query;
         let result = match served {
-            Ok(0) => return,
-            Ok(size) => {
+            Ok(FollowUp::None | FollowUp::Charge(0)) => return,
+            Ok(FollowUp::ReplyInBatch) => unreachable!("the batch replies for its requests"),
+            Ok(FollowUp::Charge(size)) => {
                 let slot = self.operations.find(id).expect("it has just kept a value");
                 return self.operations[slot].charge(cx, size);
             }
@@ -243,8 +301,53 @@ impl Keys {
         request: Accept,
         record: &RecordRef<'_>,
     ) {
-        if !self.held.hold(request, record) {
-            accept(cx, &self.promises, request, record);
+        if let Some(waiting) = self.hold_or_accept(cx, request, record) {
+            cx.writes.push(waiting);
+        }
+    }
+
+    /// The proposals of another proposer's batch. They share a reply if all of them wait only for the log.
+    pub(in crate::replication) fn handle_accepts<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        from: PeerShard,
+        accepts: &KeyAccepts<'_>,
+    ) {
+        let mut count = 0;
+        for element in accepts.proposals() {
+            count += 1;
+            let Ok(KeyProposal { id, until, record }) = element else {
+                cx.count_peer_refusal(from);
+                break;
+            };
+            let request = Accept { request: PeerRequest { from, id }, epoch: accepts.epoch, until };
+            let waiting = self.hold_or_accept(cx, request, &record);
+            self.appended.extend(waiting);
+        }
+        if self.appended.len() == count
+            && let Some(mut last) = self.appended.pop()
+        {
+            for Waiting { sample, not_before, .. } in self.appended.drain(..) {
+                last.sample.add(sample.bytes);
+                last.not_before = last.not_before.max(not_before);
+            }
+            last.origin = Some(WriteOrigin::Request(Origin::Replica { from, id: accepts.id }));
+            cx.writes.push(last);
+        }
+        self.appended.drain(..).for_each(|waiting| cx.writes.push(waiting));
+    }
+
+    #[inline]
+    fn hold_or_accept<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        request: Accept,
+        record: &RecordRef<'_>,
+    ) -> Option<Waiting> {
+        if self.held.hold(request, record) {
+            None
+        } else {
+            accept(cx, &self.promises, request, record)
         }
     }
 }
@@ -296,17 +399,20 @@ fn refuse_ballot<D: Disk, R: Runtime>(cx: &mut Context<D, R>, request: PeerReque
     cx.network.answer_write(request.from, request.id, result);
 }
 
-/// A proposer asks to accept a record, and to promise its ballots up to `until`.
+/// A proposer asks to accept a record, and to promise its ballots up to `until`. Returns the reply that the caller must
+/// queue behind the log; `None` if the record was refused, or a task replies.
+#[must_use]
 fn accept<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     promises: &RefCell<Promises>,
     Accept { request, epoch, until }: Accept,
     record: &RecordRef<'_>,
-) {
+) -> Option<Waiting> {
     let PeerRequest { from, id } = request;
     let refuse = |cx: &mut Context<D, R>, status: Status, reason| {
         let result = WriteResult::Refused(status.0, reason);
         cx.network.answer_write(from, id, result);
+        None
     };
     if cx.is_fenced(epoch, record.token) {
         cx.correct(from);
@@ -324,7 +430,8 @@ fn accept<D: Disk, R: Runtime>(
         }
     }
     if !promises.borrow().accepts(record.token, record.timestamp, from.node) {
-        return refuse_ballot(cx, request);
+        refuse_ballot(cx, request);
+        return None;
     }
     if must_sync(cx) && cx.tasks.len() >= TASKS_MAX {
         return refuse(cx, Status::BUSY, Reason::Status);
@@ -334,19 +441,23 @@ fn accept<D: Disk, R: Runtime>(
         .and_then(|()| cx.store.merge_as(value::effect(record, cx.wall), record, cx.wall))
     {
         Ok(lsn) => lsn,
-        Err(error) => return cx.refuse_write(from, id, &error),
+        Err(error) => {
+            cx.refuse_write(from, id, &error);
+            return None;
+        }
     };
     promises.borrow_mut().accepted(record.token, record.timestamp, from.node, until);
     if must_sync(cx) {
         let shard = cx.store.clone();
-        return cx.spawn(async move {
-            Done::AcceptSynced { from, id, synced: shard.wait_durable(lsn).await }
-        });
+        cx.spawn(
+            async move { Done::AcceptSynced { from, id, synced: shard.wait_durable(lsn).await } },
+        );
+        return None;
     }
     // Two other replicas are a majority, so delaying only the proposer's own vote would slow no client down.
     let sample = WriteSample::of_record(cx.now, record);
     let not_before = cx.throttle(sample.bytes);
-    cx.writes.push(Waiting {
+    Some(Waiting {
         applied: Applied { lsn, timestamp: record.timestamp, dot: record.dot },
         deadline: annulus_engine::model::Instant(u64::MAX),
         not_before,
@@ -354,5 +465,5 @@ fn accept<D: Disk, R: Runtime>(
         namespace: record.namespace,
         origin: Some(WriteOrigin::Request(Origin::Replica { from, id })),
         trace: false,
-    });
+    })
 }

@@ -3,12 +3,15 @@
 //! Invariant: a record is in this shard's log before another replica is asked to accept it, and only if the
 //! promise still holds here. The steps of one operation are carried out in order, and without interruption.
 
+use std::cell::RefCell;
+
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::Moment;
-use annulus_cluster::linearizable::{Goal, Step, Version, value};
+use annulus_cluster::linearizable::{Goal, Promises, Step, Version, value};
 use annulus_cluster::message::{KeyRequest, PeerMessage, Want};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Timestamp, Value, WallMicros};
+use annulus_engine::log::Lsn;
+use annulus_engine::model::{RecordRef, Timestamp, Value, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Applied;
 use annulus_net::wire::fields::OperationFlags;
@@ -31,6 +34,36 @@ const KEY_REPAIR_BYTES_MAX: usize = 1 << 20;
 /// one round. A proposer that overrules it uses timestamps that are this much further ahead.
 const PROMISED_US: u64 = 150_000;
 
+/// The timestamp up to which a proposal reserves the key's further ballots. `base` is the version that it replaces.
+#[inline]
+pub(super) fn reserved_until(
+    ballot: Timestamp,
+    base: Option<Version>,
+    has_next_write: bool,
+    wall: WallMicros,
+) -> Timestamp {
+    // A promise for a cold key would only fill the tables of all replicas.
+    let is_recent = |(stamp, _): Version| stamp.wall().0 + PROMISED_US >= wall.0;
+    let is_hot = has_next_write || base.is_some_and(is_recent);
+    if is_hot { Timestamp::new(WallMicros(wall.0 + PROMISED_US), 0) } else { ballot }
+}
+
+/// Accepts an own proposal, whose promise still holds here.
+#[inline]
+pub(super) fn append_proposal<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    promises: &RefCell<Promises>,
+    record: &RecordRef<'_>,
+    until: Timestamp,
+    wall: WallMicros,
+) -> annulus_engine::Result<Lsn> {
+    cx.store.ceiling_before(until, wall)?;
+    let lsn = cx.store.apply_reserved_as(value::effect(record, wall), record, wall)?;
+    let own = cx.network.topology.own();
+    promises.borrow_mut().accepted(record.token, record.timestamp, own, until);
+    Ok(lsn)
+}
+
 impl Keys {
     /// Handles timeouts and carries out pending steps.
     pub(in crate::replication) fn turn<D: Disk, R: Runtime>(
@@ -49,15 +82,18 @@ impl Keys {
         while let Some(Resend { id, to, ballot, .. }) =
             self.resends.pop_front_if(|it| it.due <= moment.now)
         {
-            if let Some(slot) = self.operations.find(id)
-                && self.operations[slot].machine.awaits_acceptance(to, ballot)
-            {
-                self.send_accept(cx, slot, to);
-                self.operations.schedule(slot);
+            match self.operations.find(id) {
+                Some(slot) if self.operations[slot].machine.awaits_acceptance(to, ballot) => {
+                    self.send_accept(cx, slot, to);
+                    self.operations.schedule(slot);
+                }
+                Some(_) => {}
+                None => self.write_batches.resend(cx, id, to),
             }
         }
         self.turn_batches(cx, replica, clients);
-        let mut worked = self.start_key_repairs(cx, replica);
+        let mut worked = self.turn_write_batches(cx, replica, clients);
+        worked |= self.start_key_repairs(cx, replica);
         while let Some(slot) = self.operations.pop_ready() {
             worked = true;
             self.run_steps(cx, slot, clients);
@@ -65,7 +101,7 @@ impl Keys {
         debug_assert!(
             self.operations.len() > 0
                 || (self.bytes + self.reads == 0
-                    && self.queues.is_empty()
+                    && self.queues.is_empty() == (self.write_batches.followers() == 0)
                     && self.repairing.is_empty()),
             "operations leave nothing behind"
         );
@@ -241,15 +277,9 @@ impl Keys {
         let record = operation.record(&self.draft).expect("a proposal is a record");
         // Writes that use the promise do not extend it, so that other proposers get their turn.
         let until = operation.machine.promised_until().unwrap_or_else(|| {
-            // A promise for a cold key would only fill the tables of all replicas.
-            let is_recent = |(stamp, _): Version| stamp.wall().0 + PROMISED_US >= wall.0;
-            let is_hot =
-                self.queues.has_next(slot) || operation.machine.base().is_some_and(is_recent);
-            if is_hot { Timestamp::new(WallMicros(wall.0 + PROMISED_US), 0) } else { version.0 }
+            reserved_until(version.0, operation.machine.base(), self.queues.has_next(slot), wall)
         });
-        let ceiling = cx.store.ceiling_before(until, wall);
-        let append = |()| cx.store.apply_reserved_as(value::effect(&record, wall), &record, wall);
-        let lsn = match ceiling.and_then(append) {
+        let lsn = match append_proposal(cx, &self.promises, &record, until, wall) {
             Ok(lsn) => lsn,
             Err(error) => {
                 tracing::debug!(%error, "cannot append a linearizable write to the log");
@@ -259,7 +289,6 @@ impl Keys {
             }
         };
         let sample = WriteSample::of_record(cx.now, &record);
-        self.promises.borrow_mut().accepted(token, version.0, own, until);
         (operation.version, operation.until) = (None, until);
         std::mem::swap(&mut operation.proposal, &mut self.draft);
         self.draft.clear();

@@ -100,6 +100,12 @@ impl OperationTable {
         self.slots[slot.index()].id = self.last_id;
     }
 
+    /// Returns the first of `count` consecutive IDs that no operation gets.
+    pub(super) fn skip_ids(&mut self, count: u64) -> u64 {
+        self.last_id += count;
+        self.last_id - count + 1
+    }
+
     /// Ends the operation whose steps are being carried out.
     pub(super) fn remove(&mut self, slot: Slot) {
         let operation = &mut self.slots[slot.index()];

@@ -10,6 +10,7 @@ mod hints;
 mod late;
 mod linearizable_batches;
 mod linearizable_reads;
+mod linearizable_writes;
 pub(crate) mod once;
 pub(crate) mod peer_input;
 mod redis;

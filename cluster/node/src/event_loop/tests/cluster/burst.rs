@@ -92,6 +92,29 @@ fn burst_is_not_refused_after_one_slow_interval() {
     assert_all(&mut cluster, &[puts, gets].concat(), Status::OK);
 }
 
+/// Found by the swarm (availability 3000150): the few scans were the only throughput of the read stage, but every task
+/// counted as its queue.
+#[test]
+fn scan_is_not_refused_because_of_tasks_that_wait_for_something_else() {
+    let mut cluster = Cluster::new(3);
+    cluster.nodes[0].server.cx.admission.record_wait(WaitStage::Read, MS);
+    cluster.run(2 * INTERVAL_NANOS);
+    let cx = &mut cluster.nodes[0].server.cx;
+    cx.admission.record_wait(WaitStage::Read, 90 * MS);
+    (0..100).for_each(|_| cx.spawn(std::future::pending()));
+    assert!((0..1_000).any(|_| {
+        cluster.turn();
+        let cx = &cluster.nodes[0].server.cx;
+        cx.admission.would_miss_deadline(WaitStage::Read, cx.tasks.len(), 5_000 * MS)
+    }));
+    let tasks = &cluster.nodes[0].server.cx.tasks;
+    let reads: Vec<_> = (0..100).map(|_| tasks.begin_read_wait()).collect();
+    assert_eq!(scans::scan(&mut cluster, 1, 0, 0), Err(Status::BUSY));
+    drop(reads);
+    assert_eq!(scans::scan(&mut cluster, 1, 0, 0), Ok(Vec::new()));
+    assert_eq!(cluster.nodes[0].server.cx.tasks.read_waits(), 0);
+}
+
 #[test]
 fn replica_that_stalls_briefly_neither_delays_writes_nor_misses_them() {
     let (mut cluster, keys) = (Cluster::new(3), keys(BURST));

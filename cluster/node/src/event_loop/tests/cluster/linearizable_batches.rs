@@ -8,7 +8,7 @@ use super::*;
 const REGISTERS: u32 = 8;
 const COUNT: usize = 20;
 
-fn with_namespace(mut cluster: Cluster) -> Cluster {
+pub(super) fn with_namespace(mut cluster: Cluster) -> Cluster {
     let settings = Settings { mode: Some(namespaces::Mode::Linearizable), ..Settings::default() };
     assert_eq!(cluster.create(1, "registers", settings).0, Status::OK);
     cluster.run(2_500 * MS);

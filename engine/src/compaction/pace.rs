@@ -28,6 +28,9 @@ const MEMORY_S: f64 = 20.0;
 const RATE_GUESS: f64 = 128.0 * 1024.0 * 1024.0;
 /// Burst allowed after a pause, in nanoseconds of the current rate.
 const BURST_NANOS: u64 = 20_000_000;
+/// Delayed writes are released at multiples of this many nanoseconds. One by one, each would cost a wake-up or a spin, a
+/// send, and then a write to the log of its own.
+const TICK_NANOS: u64 = 1_000_000;
 
 /// A rate measured from amounts and times, as a decaying average.
 #[derive(Clone, Copy, Debug)]
@@ -180,10 +183,11 @@ pub struct Unflushed {
 }
 
 /// How far the upper tables exceed the allowed size: 0 at the target and a flush or two above it, 1
-/// at a further fifth of the target (at least two memtables).
+/// at a further fifth of the target. That is at most a tenth of the last level, and at least two memtables.
 fn excess(pressure: &Pressure) -> f64 {
     let slack = pressure.memtable * 1.5;
-    let span = (0.2 * pressure.allowed).max(pressure.memtable * 2.0).max(1.0);
+    let span = (0.2 * pressure.allowed).min(0.1 * pressure.last);
+    let span = span.max(pressure.memtable * 2.0).max(1.0);
     ((pressure.upper - pressure.allowed - slack) / span).clamp(0.0, 10.0)
 }
 
@@ -225,7 +229,7 @@ pub fn delay_max(pressure: &Pressure) -> u64 {
 }
 
 /// Converts a delay per byte to a delay of each write, for any number of writers: they share one
-/// clock, which each write advances.
+/// clock, which each write advances. The writes of one tick of that clock proceed together, at its start.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WriteThrottle {
     free_at: Instant,
@@ -249,7 +253,7 @@ impl WriteThrottle {
         let delayed = self.free_at.max(now).after_nanos(nanos(to_f64(bytes) * nanos_per_byte));
         // Bounded: beyond this, the number of waiting writers limits the rate.
         self.free_at = delayed.min(now.after_nanos(nanos_max));
-        self.free_at
+        Instant(self.free_at.0 - self.free_at.0 % TICK_NANOS).max(now)
     }
 }
 
@@ -372,9 +376,18 @@ mod tests {
     fn concurrent_writers_share_one_delay() {
         let mut throttle = WriteThrottle::default();
         let now = Instant(500);
-        let last = (0..100).map(|_| throttle.admit(now, 1000, 10.0, DELAY_MAX_NANOS)).last();
-        assert_eq!(last, Some(now.after_nanos(100 * 1000 * 10)));
+        let mut times: Vec<_> =
+            (0..300).map(|_| throttle.admit(now, 1000, 10.0, DELAY_MAX_NANOS)).collect();
+        times.dedup();
+        assert_eq!(times, [500, 1_000_000, 2_000_000, 3_000_000].map(Instant), "in few batches");
         assert_eq!(throttle.admit(now, 1000, 0.0, DELAY_MAX_NANOS), now);
+    }
+
+    #[test]
+    fn lone_writer_is_held_to_the_rate_although_its_delays_are_below_a_tick() {
+        let mut throttle = WriteThrottle::default();
+        let write = |now, _| throttle.admit(now, 1000, 10.0, DELAY_MAX_NANOS);
+        assert_eq!((0..10_000).fold(Instant(0), write), Instant(10_000 * 1000 * 10));
     }
 
     #[test]

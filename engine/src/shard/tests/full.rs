@@ -74,7 +74,7 @@ fn space_levels_throttle_refuse_data_and_keep_the_reserve() {
         }
         if shard.space_level() == SpaceLevel::Pace {
             let now = world.executor.runtime().now();
-            assert!(shard.write_delay_nanos(1000, now) > 0, "slowed before it is refused");
+            assert!(shard.write_delay_nanos(1 << 20, now) > 0, "slowed before it is refused");
             paced += 1;
         }
         written += 1;

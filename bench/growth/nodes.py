@@ -21,9 +21,6 @@ from meter import Meter, counters
 T = TypeVar("T")
 
 QUIET_SECONDS = 1
-# An idle node compacts if its upper tables exceed this share of the last level
-# (`settle_start` in engine/src/compaction/plan.rs).
-IDLE_DEBT = 0.15
 # Only a node that hangs reaches these.
 WAIT_SECONDS_MAX = 3600
 REQUEST_TIMEOUT = "120s"
@@ -173,8 +170,7 @@ class Lab:
         for node in self.nodes:
             self.annulus(node, "snapshot", "create", "flush")
             self.annulus(node, "snapshot", "delete", "flush")
-        debt_max = IDLE_DEBT / (1 + IDLE_DEBT) * self.total("table_bytes")
-        wait_until("compaction has ended", lambda: self.total("compaction_debt_bytes") <= debt_max)
+        time.sleep(launcher.IDLE_SECONDS)
         self.wait_for_disks()
 
     @contextmanager

@@ -18,6 +18,7 @@ use annulus_engine::io_backend::IoBackend;
 use annulus_engine::model::rng::Rng;
 use annulus_engine::model::{Instant, NamespaceId, OriginId, Token};
 use annulus_engine::options::{Compression, Durability, Options};
+use annulus_engine::recover::OpenOptions;
 use annulus_engine::runtime::{Class, Runtime};
 use annulus_engine::shard::{Condition, Merge, Mutation, Probe, Shard};
 use annulus_engine::{Error, Result};
@@ -528,7 +529,10 @@ async fn measure(disk: RingDisk, runtime: ShardRuntime, args: EmbedArgs) -> Resu
     };
     let dir = args.dir.join("shard-000");
     let begin = runtime.now();
-    let shard = Shard::open(disk, runtime.clone(), &dir, &identity, options, None).await?;
+    let mut open = OpenOptions::default();
+    open.limits.uses_spare_space = true;
+    let shard =
+        Shard::open_with_options(disk, runtime.clone(), &dir, &identity, options, open).await?;
     let mut rng = Rng::new(mix(9));
     let filler = (0..(FILLER_SIZE + args.value_size).div_ceil(8))
         .flat_map(|_| rng.next_u64().to_le_bytes())

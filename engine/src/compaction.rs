@@ -13,8 +13,10 @@
 pub mod flush;
 pub mod merge;
 mod output;
+mod overlap;
 pub mod pace;
 pub mod plan;
+mod ratio;
 mod reclaim;
 pub mod run;
 mod shared_space;
@@ -24,5 +26,6 @@ pub use merge::{Merge, MergeStats, PurgeAll, Retention};
 pub(crate) use output::work_of;
 pub use pace::{Pace, Unflushed, WriteThrottle, write_delay};
 pub use plan::{Mode, PlanOptions, Pressure, Step, plan};
+pub(crate) use ratio::Means;
 pub use run::{Compactor, CompactorOptions, CompactorStats};
 pub use shared_space::SharedSpace;

@@ -68,6 +68,7 @@ pub fn tiny_options() -> Options {
 /// indexes are evicted. Those may take memory from the cache, so it shrinks too.
 fn with_limits(seed: u64, mut options: Options) -> (Options, TableLimits) {
     let mut limits = TableLimits::default();
+    limits.uses_spare_space = !seed.is_multiple_of(3);
     if seed % 2 == 1 {
         (limits.open_files_max, options.cache_size) =
             if seed % 4 == 1 { (1, 0) } else { (3, 12 << 10) };

@@ -8,7 +8,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use super::merge::Retention;
-use super::output::{Ended, Outcome, Output, Yielder, work_of};
+use super::output::{Ended, Outcome, Output, Written, Yielder, work_of};
+use super::overlap::Overlap;
 use super::plan::Cutter;
 use crate::disk::Disk;
 use crate::error::Result;
@@ -98,13 +99,9 @@ pub async fn flush<'a, D: Disk, R: Runtime>(
     // The remaining size is not known.
     let cutter = Cutter::new(options.table.partition_bits, options.table_size, u64::MAX);
     let level = Level::Upper { order: options.order };
-    let mut output =
-        Output::new(tables.clone(), options.table.clone(), level, runtime.wall(), cutter);
-    let written = match write(&mut output, &mut yielder, retention, records).await {
-        Ok(()) => output.finish().await.map_err(Ended::from),
-        Err(ended) => Err(ended),
-    };
-    match written {
+    let (table, overlap) = (options.table.clone(), Overlap::default());
+    let mut output = Output::new(tables.clone(), table, level, runtime.wall(), cutter, &overlap);
+    match overlap.run(write(&mut output, &mut yielder, retention, records)).await {
         Ok((added, opened)) => {
             let bytes = added.iter().map(|table| table.summary.size).sum();
             let next_order = options.order + 1;
@@ -128,7 +125,7 @@ async fn write<'a, D: Disk, R: Runtime>(
     yielder: &mut Yielder<R>,
     retention: &dyn Retention,
     records: impl Iterator<Item = RecordRef<'a>>,
-) -> Outcome<()> {
+) -> Outcome<Written<D>> {
     for record in records {
         if retention.is_dropped(&record) {
             continue;
@@ -143,5 +140,5 @@ async fn write<'a, D: Disk, R: Runtime>(
             yielder.take(None).await?;
         }
     }
-    Ok(())
+    Ok(output.finish().await?)
 }

@@ -6,6 +6,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
+use super::overlap::{Overlap, WriteBehind};
 use super::plan::Cutter;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
@@ -115,7 +116,7 @@ pub(crate) fn work_of(record: &RecordRef<'_>) -> usize {
 /// Tables that were written but not committed.
 pub(super) type Written<D> = (Vec<AddedTable>, Vec<Rc<Table<<D as Disk>::File>>>);
 
-/// A series of new tables, split by a [`Cutter`].
+/// A series of new tables, split by a [`Cutter`]. They are written within [`Overlap::run`].
 pub(super) struct Output<D: Disk> {
     tables: Tables<D>,
     options: TableOptions,
@@ -124,7 +125,9 @@ pub(super) struct Output<D: Disk> {
     cutter: Cutter,
     /// Limits the memory of the writer, which grows with the records of a table.
     records_max: u64,
-    current: Option<TableWriter<D::File>>,
+    /// Set if a table may have a second buffer.
+    overlap: Option<Overlap>,
+    current: Option<TableWriter<WriteBehind<D::File>>>,
     /// Every file that was created.
     begun: Vec<TableId>,
     added: Vec<AddedTable>,
@@ -139,9 +142,12 @@ impl<D: Disk> Output<D> {
         level: Level,
         written_at: WallMicros,
         cutter: Cutter,
+        overlap: &Overlap,
     ) -> Output<D> {
+        let limits = tables.buffer_limits();
         Output {
-            records_max: tables.buffer_limits().table_records_max,
+            records_max: limits.table_records_max,
+            overlap: limits.writes_behind.then(|| overlap.clone()),
             tables,
             options,
             level,
@@ -160,7 +166,7 @@ impl<D: Disk> Output<D> {
     pub(super) fn needs_table(&mut self, record: &RecordRef<'_>) -> bool {
         let size = u64::try_from(work_of(record)).expect("a record is small");
         let written = self.current.as_ref().map_or(0, TableWriter::data_bytes);
-        let is_full = |writer: &TableWriter<D::File>| {
+        let is_full = |writer: &TableWriter<_>| {
             writer.record_count() >= self.records_max && writer.last_token() != Some(record.token)
         };
         self.cutter.starts_table(record.token, size, written)
@@ -172,7 +178,7 @@ impl<D: Disk> Output<D> {
         self.finish_current().await?;
         let id = self.tables.next_table_id();
         self.begun.push(id);
-        let file = self.tables.create_file(id).await?;
+        let file = WriteBehind::new(self.tables.create_file(id).await?, self.overlap.clone());
         let identity = self.tables.identity(id);
         self.current = Some(TableWriter::new(file, identity, self.options.clone()));
         Ok(())
@@ -190,7 +196,7 @@ impl<D: Disk> Output<D> {
         Ok(writer.should_flush())
     }
 
-    /// Writes the buffered bytes and returns their number.
+    /// Starts to write the buffered bytes, and returns their number.
     pub(super) async fn flush(&mut self) -> Result<u64> {
         let Some(writer) = self.current.as_mut() else { return Ok(0) };
         let before = self.bytes;

@@ -30,7 +30,7 @@
 //! memtable`). Where more than `runs_max` overlap, the `tier_width` adjacent ones with the fewest
 //! bytes are merged into one, only in the token range that exceeds the limit.
 //!
-//! On a nearly full disk, `plan/room.rs` selects steps whose output fits.
+//! `ratio.rs` chooses `r` for a shard. On a nearly full disk, `plan/room.rs` selects steps whose output fits.
 //!
 //! Invariant: a step's inputs are all the live slices it names, in one token range; a step into the
 //! last level names every upper table with a live token in the range. Called by the compactor after
@@ -554,7 +554,7 @@ fn expiry_step(
 }
 
 /// The share of a table's records that has expired since it was written.
-fn expired_share(entry: &Entry, now: WallMicros) -> f64 {
+pub(super) fn expired_share(entry: &Entry, now: WallMicros) -> f64 {
     let summary = &entry.summary;
     // Records that had expired before it was written were kept because they may not be purged yet.
     let from = to_f64(summary.min_expiry_ms.max(summary.written_ms));

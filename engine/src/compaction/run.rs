@@ -6,6 +6,7 @@
 //! leaves files that `abandon`, or the next open, removes.
 
 mod chosen;
+mod input;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -14,21 +15,27 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 
-use super::merge::{Merge, MergeStats, Retention, Source, Step as Want};
+use self::input::Slice;
+use super::merge::{Merge, MergeStats, Retention, Step as Want};
 use super::output::{Ended, Outcome, Output, Written, Yielder, work_of};
+use super::overlap::Overlap;
 use super::pace::Pace;
 use super::plan::room::{is_worthwhile, output_of};
-use super::plan::{Avoid, Cutter, Mode, PlanOptions, Pressure, Step, UnreadableRange, plan_around};
+use super::plan::{
+    Avoid, Cutter, Mode, PlanOptions, Pressure, Step, UnreadableRange, plan_around, to_u64,
+};
+use super::ratio::{Means, RatioPolicy, Shape, Targets};
 use super::reclaim::{Reclaim, reclaim};
 use super::shared_space::SharedSpace;
-use crate::disk::{Disk, File};
+use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::limits::CLOCK_OFFSET_MAX_US;
-use crate::model::{Instant, RecordRef, Token, TokenRange, WallMicros};
+use crate::model::{Instant, TokenRange, WallMicros};
 use crate::options::Options;
 use crate::runtime::Runtime;
-use crate::sstable::{Block, Table, TableId, TableOptions, TableScan};
+use crate::sstable::{TableId, TableOptions};
 use crate::tables::edit::{Level, TableSetEdit};
+use crate::tables::layout::to_f64;
 use crate::tables::set::TableSet;
 use crate::tables::store::Tables;
 
@@ -95,6 +102,14 @@ pub struct Compactor<D: Disk, R: Runtime> {
     tables: Tables<D>,
     runtime: R,
     options: CompactorOptions,
+    ratio: RefCell<RatioPolicy>,
+    targets: Cell<Targets>,
+    /// Reads of the tables since the targets were chosen, in point reads.
+    reads: Cell<u64>,
+    /// The counter of written bytes at that time.
+    written_before: Cell<u64>,
+    /// Bytes of upper tables that the running step has merged into the last level so far.
+    merged_bytes: Cell<u64>,
     /// Partitioning by which new tables are split and counted.
     partition_bits: Cell<u32>,
     retention: Rc<dyn Retention>,
@@ -126,7 +141,14 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         pace: Rc<RefCell<Pace>>,
         stop: Rc<Cell<bool>>,
     ) -> Compactor<D, R> {
+        let (is_adaptive, filter_bits) =
+            (tables.limits().uses_spare_space, options.upper.filter_bits_per_key);
         Compactor {
+            ratio: RefCell::new(RatioPolicy::new(options.plan, is_adaptive, filter_bits)),
+            targets: Cell::new(Targets::of(options.plan)),
+            reads: Cell::new(0),
+            written_before: Cell::new(0),
+            merged_bytes: Cell::new(0),
             tables,
             runtime,
             partition_bits: Cell::new(options.plan.partition_bits),
@@ -172,6 +194,7 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
     /// Removes the files that are no longer needed, durably if `syncs`.
     async fn end_step(&self, syncs: bool) {
         self.running.set(false);
+        self.merged_bytes.set(0);
         // What is left when the shard closes is removed at the next open.
         if !self.stop.get() {
             self.tables.collect_garbage().await;
@@ -200,7 +223,7 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         self.forget_avoided(&set);
         let step = {
             let (avoid, now) = (self.avoid.borrow(), self.runtime.wall());
-            plan_around(set.layout(), &self.options.plan, now, mode, &avoid)
+            plan_around(set.layout(), &self.targets().plan, now, mode, &avoid)
         };
         if mode != Mode::Busy {
             self.settling.set(step.as_ref().is_some_and(|step| step.hand.is_some()));
@@ -257,6 +280,25 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         }
     }
 
+    /// Chooses the targets for the following steps.
+    pub(crate) fn choose_targets(&self, means: &Means) {
+        let shape = Shape::of(&self.tables.current(), &self.options.plan, self.runtime.wall());
+        let total = self.stats().bytes_written;
+        let (reads, written) = (self.reads.take(), total - self.written_before.replace(total));
+        self.targets.set(self.ratio.borrow_mut().choose(&shape, means, reads, written));
+    }
+
+    /// What compaction aims at.
+    pub(crate) fn targets(&self) -> Targets {
+        self.targets.get()
+    }
+
+    /// Counts work that grows with the number of upper tables, in point reads.
+    #[inline]
+    pub(crate) fn note_reads(&self, count: u64) {
+        self.reads.set(self.reads.get() + count);
+    }
+
     /// Sets how many bytes a step may write before it frees any.
     pub(crate) fn set_room(&self, bytes: u64) {
         let cap = self.no_room.get().filter(|(_, until)| *until > self.runtime.now());
@@ -294,11 +336,15 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         }
     }
 
-    /// How far the tables are from their targets.
+    /// How far the tables are from the size at which writes are delayed.
     #[must_use]
     pub fn pressure(&self) -> Pressure {
-        let avoid = self.avoid.borrow();
-        Pressure::around(self.tables.current().layout(), &self.options.plan, &avoid)
+        let (avoid, targets) = (self.avoid.borrow(), self.targets());
+        let options = PlanOptions { space_target: targets.delay_ratio, ..targets.plan };
+        let pressure = Pressure::around(self.tables.current().layout(), &options, &avoid);
+        // Otherwise writes would slow down throughout each step, however well it keeps up.
+        let merged = self.merged_bytes.get().min(targets.credit_bytes_max);
+        Pressure { upper: (pressure.upper - to_f64(merged)).max(0.0), ..pressure }
     }
 
     /// After a failed step: if an input could not be read, no step uses that table in that range
@@ -362,13 +408,11 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
 
     async fn run(&self, set: Rc<TableSet<D::File>>, step: &Step) -> Outcome<()> {
         let mut yielder = Yielder::new(self.runtime.clone(), Rc::clone(&self.stop));
-        let mut merge = self.open_inputs(&set, step);
-        let mut output = self.open_output(step);
-        let written = match self.write(&mut merge, &mut output, &mut yielder).await {
-            Ok(()) => output.finish().await.map_err(Ended::from),
-            Err(ended) => Err(ended),
-        };
-        let (added, opened): Written<D> = match written {
+        let overlap = Overlap::default();
+        let mut merge = self.open_inputs(&set, step, &overlap);
+        let mut output = self.open_output(step, &overlap);
+        let writing = self.write(step, &mut merge, &mut output, &mut yielder);
+        let (added, opened) = match overlap.run(writing).await {
             Ok(written) => written,
             Err(ended) => {
                 output.abandon().await;
@@ -398,7 +442,12 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         Ok(())
     }
 
-    fn open_inputs(&self, set: &Rc<TableSet<D::File>>, step: &Step) -> Merge<Slice<D::File>> {
+    fn open_inputs(
+        &self,
+        set: &Rc<TableSet<D::File>>,
+        step: &Step,
+        overlap: &Overlap,
+    ) -> Merge<Slice<D::File>> {
         let inputs: Vec<_> = set
             .overlapping(step.range)
             .filter(|live| {
@@ -407,15 +456,22 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
             })
             .flat_map(|live| {
                 let ranges: Vec<_> = live.entry().live.within(&step.range).collect();
-                ranges.into_iter().map(|range| (Rc::clone(live.table()), range))
+                ranges
+                    .into_iter()
+                    .map(move |range| (live, range, live.entry().bytes_within(&range)))
             })
             .collect();
-        // An input keeps its previous buffer until the next one has been read.
-        let memory = self.tables.buffer_limits().compaction_read_bytes;
-        let read_size = (memory / (inputs.len() + 1)).min(READ_MAX);
+        // An input keeps two reads. Half of the memory is divided equally, and half by size.
+        let half = to_f64(self.tables.buffer_limits().compaction_read_bytes as u64) / 2.0;
+        let count = to_f64(inputs.len() as u64);
+        let total = inputs.iter().map(|(_, _, bytes)| bytes).sum::<f64>().max(1.0);
         let slices = inputs
             .into_iter()
-            .map(|(table, range)| Slice::new(table, range, read_size, set))
+            .map(|(live, range, bytes)| {
+                let memory = to_u64(half / count + half * bytes / total);
+                let read_size = usize::try_from(memory / 2).map_or(READ_MAX, |it| it.min(READ_MAX));
+                Slice::new(Rc::clone(live.table()), range, read_size, set, overlap)
+            })
             .collect();
         let bottom = step.is_bottom().then_some(set.layout().released);
         Merge::new(slices, self.expiry_horizon(), bottom)
@@ -427,7 +483,7 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         WallMicros(self.runtime.wall().0.saturating_sub(CLOCK_OFFSET_MAX_US))
     }
 
-    fn open_output(&self, step: &Step) -> Output<D> {
+    fn open_output(&self, step: &Step, overlap: &Overlap) -> Output<D> {
         let options = match step.into {
             Level::Upper { .. } => &self.options.upper,
             Level::Last => &self.options.last,
@@ -436,16 +492,16 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         let options = TableOptions { partition_bits, ..options.clone() };
         let cutter = Cutter::new(partition_bits, self.options.plan.table_size, step.bytes);
         let now = self.runtime.wall();
-        Output::new(self.tables.clone(), options, step.into, now, cutter)
+        Output::new(self.tables.clone(), options, step.into, now, cutter, overlap)
     }
 
     async fn write(
         &self,
+        step: &Step,
         merge: &mut Merge<Slice<D::File>>,
         output: &mut Output<D>,
         yielder: &mut Yielder<R>,
-    ) -> Outcome<()> {
-        // The first reads of all inputs run concurrently; later ones follow as each input runs out.
+    ) -> Outcome<Written<D>> {
         try_join_all(merge.sources_mut().iter_mut().map(Slice::refill)).await?;
         loop {
             match merge.poll(&*self.retention) {
@@ -459,6 +515,7 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
                     merge.advance();
                     if is_full {
                         let bytes = output.flush().await?;
+                        self.note_progress(step, merge);
                         let not_before = self.pace.borrow_mut().take(self.runtime.now(), bytes);
                         yielder.take(Some(not_before)).await?;
                     } else if yielder.is_due(work) {
@@ -476,81 +533,16 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
                         return Err(Ended::Stopped);
                     }
                 }
-                Want::Finished => return Ok(()),
+                Want::Finished => return Ok(output.finish().await?),
             }
         }
     }
-}
 
-/// The live records of one table in one range.
-struct Slice<F> {
-    set: Rc<TableSet<F>>,
-    table: Rc<Table<F>>,
-    scan: TableScan<F>,
-    range: TokenRange,
-    block: Option<Block>,
-    /// Positions in the block that have not been returned.
-    next: usize,
-    end: usize,
-    finished: bool,
-    /// Bytes of the blocks read.
-    bytes: u64,
-}
-
-impl<F: File> Slice<F> {
-    fn new(
-        table: Rc<Table<F>>,
-        range: TokenRange,
-        read_size: usize,
-        set: &Rc<TableSet<F>>,
-    ) -> Slice<F> {
-        let set = Rc::clone(set);
-        let scan = TableScan::new(Rc::clone(&table), range, read_size);
-        Slice { set, table, scan, range, block: None, next: 0, end: 0, finished: false, bytes: 0 }
-    }
-
-    /// Reads until a record of the range is in memory, or to the end.
-    async fn refill(&mut self) -> Result<()> {
-        while self.next == self.end && !self.finished {
-            self.block = match self.scan.next_block().await {
-                // Its records were restored by other replicas: skip the block.
-                Err(error) if self.set.layout().is_voided(self.table.id(), &error) => continue,
-                block => block?,
-            };
-            match &self.block {
-                Some(block) => {
-                    let positions = block.positions(self.range);
-                    (self.next, self.end) = (positions.start, positions.end);
-                    self.bytes += u64::from(block.handle().len);
-                }
-                None => self.finished = true,
-            }
+    fn note_progress(&self, step: &Step, merge: &mut Merge<Slice<D::File>>) {
+        if step.is_bottom() {
+            let upper = merge.sources_mut().iter().filter(|it| !step.last.contains(&it.table.id()));
+            self.merged_bytes.set(upper.map(|input| input.bytes).sum());
         }
-        Ok(())
-    }
-}
-
-impl<F: File> Source for Slice<F> {
-    #[inline]
-    fn token(&self) -> Option<Token> {
-        if self.next == self.end {
-            return None;
-        }
-        self.block.as_ref().map(|block| block.token(self.next))
-    }
-
-    #[inline]
-    fn record(&self) -> RecordRef<'_> {
-        self.block.as_ref().expect("asked after `token` was some").record(self.next)
-    }
-
-    #[inline]
-    fn advance(&mut self) {
-        self.next += 1;
-    }
-
-    fn is_finished(&self) -> bool {
-        self.finished
     }
 }
 

@@ -16,7 +16,7 @@ use crate::cache::{decode_warm_list, encode_warm_list};
 use crate::compaction::Mode;
 use crate::compaction::flush::{FlushOptions, flush};
 use crate::compaction::pace::{DELAY_FULL_MAX_NANOS, delay_max};
-use crate::compaction::{SharedSpace, Unflushed, write_delay};
+use crate::compaction::{Means, SharedSpace, Unflushed, write_delay};
 use crate::disk::{Disk, File, OpenMode, WriteMode, remove_if_present};
 use crate::model::Instant;
 use crate::runtime::{Class, Runtime, named};
@@ -34,7 +34,7 @@ const WATCH_NANOS: u64 = 100 * NANOS_PER_MS;
 const RELIEF_NANOS: u64 = 1_000 * NANOS_PER_MS;
 /// Log size that a memtable may always retain, in bytes.
 const LOG_KEPT_BYTES: u64 = 256 << 20;
-/// Time without writes after which an idle shard works off its compaction debt.
+/// Time without writes after which a shard is idle.
 const SETTLE_NANOS: u64 = 2_000 * NANOS_PER_MS;
 /// Maximum number of blocks read when the cache is warmed.
 const WARM_BLOCKS_MAX: usize = 16_384;
@@ -215,6 +215,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let mut quiet_since = state.runtime.now();
         let mut failed: Option<Error> = None;
         let mut reclaimer = self.new_reclaimer();
+        let mut reads = self.table_reads();
         while !state.stop.get() {
             let ticket = state.work.ticket();
             let now = state.runtime.now();
@@ -226,10 +227,11 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             let is_requested = self.is_compaction_requested();
             self.observe_activity(&mut reclaimer);
             self.refresh_room().await;
+            self.choose_targets(&mut reads);
+            let tidies = idle && !is_requested && state.compactor.targets().tidies;
             // While new data is refused, only what deletes and overwrites left behind can free
             // space.
-            let mode = match (state.space.level() >= SpaceLevel::RefuseData, idle && !is_requested)
-            {
+            let mode = match (state.space.level() >= SpaceLevel::RefuseData, tidies) {
                 (true, _) => Mode::Relieve,
                 (false, true) => Mode::Idle,
                 (false, false) => Mode::Busy,
@@ -251,20 +253,20 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 Ok(false) if is_requested || state.compactor.awaits_space() => {
                     self.pause(CLAIM_NANOS).await
                 }
-                Ok(false) if idle => {
+                Ok(false) => {
                     // No compaction debt: the next flush creates new work.
                     let stopped = state.lifecycle.ticket();
                     if state.stop.get() {
                         break;
                     }
-                    // Drops, expiry and purge floors create work too.
-                    let later = reclaimer.due;
+                    // Drops, expiry, purge floors and the end of the writes create work too.
+                    let soon = state.runtime.now().after_nanos(SETTLE_NANOS / 4);
+                    let later = if idle { reclaimer.due } else { soon };
                     let work = std::pin::pin!(state.work.changed(ticket));
                     let stop = std::pin::pin!(state.lifecycle.changed(stopped));
                     let later = std::pin::pin!(state.runtime.sleep_until(later));
                     select(select(work, stop), later).await;
                 }
-                Ok(false) => self.pause(SETTLE_NANOS / 4).await,
                 Err(error) => {
                     if should_log_failure(failed.as_ref(), &error) {
                         tracing::error!(dir = %state.dir.display(), %error, "compaction failed");
@@ -285,6 +287,24 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         state.compactor.set_room(state.space.room(state.options.memtable_size as u64));
     }
 
+    /// Point reads so far that the memtables could not answer alone.
+    fn table_reads(&self) -> u64 {
+        self.lookups().saturating_sub(self.state.memory_hits.get())
+    }
+
+    /// Adapts the targets of compaction to the free space. `reads` is [`Self::table_reads`] at the last call.
+    fn choose_targets(&self, reads: &mut u64) {
+        let (state, now) = (&*self.state, self.table_reads());
+        state.compactor.note_reads(now.saturating_sub(std::mem::replace(reads, now)));
+        let sizes = state.options.compaction.table_size + state.options.memtable_size as u64;
+        state.compactor.choose_targets(&Means {
+            spare_bytes: state.space.spare(2 * sizes),
+            is_short: state.space.level() != SpaceLevel::Normal,
+            memory_bytes: state.tables.limits().memory_size as u64,
+        });
+        self.update_pressure();
+    }
+
     /// Records what a failed compaction step has revealed: damage, or a full disk.
     pub(super) async fn note_failed_step(&self, error: &Error) {
         self.note_damage(error);
@@ -293,7 +313,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         }
     }
 
-    /// Recomputes the write delay.
+    /// Recomputes the write delay, and the rate that compaction needs.
     pub(crate) fn update_pressure(&self) {
         let state = &*self.state;
         let options = &state.options;
@@ -307,6 +327,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         };
         let capacity = state.pace.borrow().capacity();
         let pressure = state.compactor.pressure();
+        state.pace.borrow_mut().set_pressure(&pressure);
         let mut delay = write_delay(&pressure, &unflushed, &capacity);
         let mut delay_most = delay_max(&pressure);
         if state.space.level() != super::SpaceLevel::Normal {

@@ -47,8 +47,8 @@ struct Sample {
     dead_from_ms: u64,
     /// For a key with siblings that is or will be dead: the writes that every replica must have seen.
     writes: Option<Box<VersionVector>>,
-    /// A newer table has a newer record of the key.
-    is_superseded: bool,
+    /// If a newer table has a newer record of the key: `dead_from_ms` of the newest one.
+    successor_dead_from_ms: Option<u64>,
     /// For a put: the share of its bytes that a tombstone in its place would free.
     value_share: f64,
 }
@@ -84,7 +84,7 @@ impl Sample {
             timestamp: record.timestamp,
             dead_from_ms,
             writes,
-            is_superseded: false,
+            successor_dead_from_ms: None,
             value_share,
         }
     }
@@ -117,7 +117,29 @@ impl Sample {
             Some(writes) => rules.is_stable(self.token, writes),
             None => rules.is_purgeable(&self.as_tombstone(), released),
         };
-        self.is_superseded || (self.dead_from_ms <= now.as_millis() && is_purgeable())
+        self.successor_dead_from_ms.is_some()
+            || (self.dead_from_ms <= now.as_millis() && is_purgeable())
+    }
+
+    /// Whether a newer table has a readable value of the key.
+    fn is_overwritten(&self, now: WallMicros) -> bool {
+        self.successor_dead_from_ms.is_some_and(|dead_from_ms| dead_from_ms > now.as_millis())
+    }
+
+    /// The record of the same key in another table. Adds the bytes read to `total`.
+    async fn find_in<F: File>(
+        &self,
+        table: &LiveTable<F>,
+        total: &mut u64,
+    ) -> Result<Option<Sample>> {
+        let (token, namespace, key) = (self.token, self.namespace, &*self.key);
+        if !table.may_contain_key(token, token.for_key(namespace, key)) {
+            return Ok(None);
+        }
+        let Some(handle) = table.block_of(token, namespace, key).await? else { return Ok(None) };
+        let (block, bytes) = table.read_heads(handle).await?;
+        *total += bytes;
+        Ok(block.get(token, namespace, key).as_ref().map(Sample::of))
     }
 }
 
@@ -170,13 +192,14 @@ impl TableSample {
     async fn compare<F: File>(&mut self, set: &TableSet<F>, total: &mut u64) -> Result<()> {
         let is_new = |table: &LiveTable<F>| order_of(table) >= Some(self.next_order);
         let Some(newest) = set.upper().first().filter(|table| is_new(table)) else { return Ok(()) };
-        for sample in self.samples.iter_mut().filter(|sample| !sample.is_superseded) {
+        for sample in &mut self.samples {
             for (table, _) in set.tables_at(sample.token).take_while(|(table, _)| is_new(table)) {
-                let found =
-                    table.timestamp_of(sample.token, sample.namespace, &sample.key, total).await;
-                if !matches!(found, Err(Error::Corrupt { .. })) && found? >= Some(sample.timestamp)
-                {
-                    sample.is_superseded = true;
+                let found = match sample.find_in(table, total).await {
+                    Err(Error::Corrupt { .. }) => None,
+                    found => found?,
+                };
+                if let Some(newer) = found.filter(|it| it.timestamp >= sample.timestamp) {
+                    sample.successor_dead_from_ms = Some(newer.dead_from_ms);
                     break;
                 }
             }
@@ -234,6 +257,8 @@ pub(crate) enum Counted {
 pub(crate) struct Estimate {
     /// Freed if it ran now.
     pub(crate) freed: u64,
+    /// The part of `freed` whose keys have a newer value.
+    pub(crate) overwritten: u64,
     /// Freed after a flush, which brings recent deletes into tables and purge floors into effect.
     pub(crate) freed_after_flush: u64,
     /// Written if it ran now, with a margin for the error of the sample.
@@ -266,7 +291,7 @@ impl Survey {
         counted: Counted,
     ) -> Estimate {
         debug_assert!(step.is_bottom());
-        let (mut freed, mut freed_after_flush, mut kept) = (0.0, 0.0, 0.0);
+        let (mut freed, mut overwritten, mut freed_after_flush, mut kept) = (0.0, 0.0, 0.0, 0.0);
         for table in set.overlapping(step.range) {
             let Ok(sampled) = self.samples_of(set, table, counted).await else {
                 kept += table.entry().bytes_within(&step.range);
@@ -276,8 +301,12 @@ impl Survey {
             for sample in sampled.within(step.range).filter(|it| live.contains(it.token)) {
                 let (record, counts_all) = (sample.as_tombstone(), counted == Counted::All);
                 let is_removed = |released| counts_all && sample.is_removed(rules, now, released);
-                if rules.is_dropped(&record) || is_removed(set.layout().released) {
+                let is_dropped = rules.is_dropped(&record);
+                if is_dropped || is_removed(set.layout().released) {
                     freed += sampled.weight;
+                    if !is_dropped && sample.is_overwritten(now) {
+                        overwritten += sampled.weight;
+                    }
                     continue;
                 }
                 let expired = if counts_all { sample.expired_share(rules, now) } else { 0.0 };
@@ -292,6 +321,7 @@ impl Survey {
         let margin = if kept > 0.0 { step.bytes / 16 } else { 0 };
         Estimate {
             freed: to_u64(freed),
+            overwritten: to_u64(overwritten),
             freed_after_flush: to_u64(freed + freed_after_flush),
             written: (to_u64(kept_share * to_f64(step.bytes)) + margin).min(step.bytes),
         }

@@ -123,6 +123,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             {
                 return Err(lost);
             }
+            state.compactor.note_reads(1);
             let tables = set.candidates(token).map(|candidate| candidate.table);
             let mut cursors: Vec<_> =
                 tables.filter(|table| table.may_contain(token)).map(Cursor::new).collect();

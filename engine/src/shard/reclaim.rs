@@ -36,6 +36,9 @@ const COLD_HITS_PER_SECOND: u64 = 1_000;
 const FLUSH_NANOS: u64 = 2 * NANOS_PER_SECOND;
 /// A step must free this many bytes, or a sixteenth of a table if that is less.
 const FREED_BYTES_MIN: u64 = 64 << 10;
+/// While the disk has space to spare, overwritten values justify only a step that frees this multiple of what it
+/// writes. The hand does the same at a ratio of 1.
+const FREED_PER_WRITTEN: u64 = 2;
 
 /// Which steps a pass runs.
 #[derive(Clone, Copy, Debug)]
@@ -131,9 +134,12 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             let (step, estimate) =
                 self.step_that_fits(&set, start, &mut reclaimer.survey, goal.counted).await;
             let least = FREED_BYTES_MIN.min(state.options.compaction.table_size / 16);
+            let tolerated =
+                if state.compactor.targets().is_roomy { estimate.overwritten } else { 0 };
             let is_worthwhile = |freed: u64| {
+                let is_cheap = freed / FREED_PER_WRITTEN >= step.bytes.saturating_sub(freed);
                 freed >= least.max(1)
-                    && freed.saturating_mul(goal.cost_max) >= step.bytes
+                    && (is_cheap || (freed - tolerated).saturating_mul(goal.cost_max) >= step.bytes)
                     && state.compactor.can_read(&step)
             };
             if estimate.freed_after_flush > estimate.freed

@@ -162,8 +162,11 @@ impl RetentionRules {
     /// Whether a memtable has a newer record of the same key.
     pub(crate) fn has_newer_in_memory(&self, record: &RecordRef<'_>) -> bool {
         let memory = self.memory.borrow();
-        let found = memory.get(record.token, record.namespace, record.key);
-        found.is_some_and(|found| found.timestamp >= record.timestamp)
+        // Not `Memory::get`, which would count as a read.
+        let mut found = memory
+            .newest_first()
+            .filter_map(|it| it.get(record.token, record.namespace, record.key));
+        found.any(|found| found.timestamp >= record.timestamp)
     }
 
     pub(crate) fn set_stable(&self, partition: PartitionId, stable: VersionVector) {

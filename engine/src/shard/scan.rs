@@ -36,6 +36,8 @@ use crate::sstable::SHORT_BLOCK_MAX;
 const STEPS_PER_YIELD: usize = 256;
 /// A record counts as one more step for each so many bytes of its value, which the visitor may hash or copy.
 const VALUE_BYTES_PER_STEP: usize = 1 << 10;
+/// A page costs about as much in each table as this many point reads spend on the table's filter.
+const READS_PER_PAGE: u64 = 32;
 
 /// The records to scan.
 #[derive(Clone, Copy, Debug)]
@@ -105,6 +107,10 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
     ) -> Result<Option<(Token, Vec<u8>)>> {
         let state = &*self.state;
+        // Scans of all namespaces are background work, which must not make an idle shard compact.
+        if request.namespace.is_some() {
+            state.compactor.note_reads(READS_PER_PAGE);
+        }
         let mut position = Position::new(request.range.first, request.after);
         let mut steps = 0;
         loop {

@@ -25,6 +25,9 @@ pub enum SpaceLevel {
     Reserve,
 }
 
+/// A higher ratio of upper tables never takes the last part in this many of a disk.
+const UNSPARED_DIVISOR: u64 = 5;
+
 /// Free-space thresholds, in bytes, each at most the one before.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Thresholds {
@@ -81,6 +84,8 @@ pub(crate) struct SpaceWatch {
     /// A write found no space, and the ballast is not restored.
     is_short: Cell<bool>,
     why: RefCell<String>,
+    /// A write has found no space although plenty was reported, as under a quota.
+    is_misreported: Cell<bool>,
 }
 
 impl SpaceWatch {
@@ -91,6 +96,7 @@ impl SpaceWatch {
             level: Cell::default(),
             is_short: Cell::new(false),
             why: RefCell::default(),
+            is_misreported: Cell::new(false),
         };
         watch.update(now, 0);
         watch
@@ -143,6 +149,7 @@ impl SpaceWatch {
     pub(crate) fn set_short(&self, why: &str) {
         if !self.is_short.replace(true) {
             why.clone_into(&mut self.why.borrow_mut());
+            self.is_misreported.update(|was| was || self.level.get() == SpaceLevel::Normal);
         }
     }
 
@@ -173,6 +180,19 @@ impl SpaceWatch {
         let kept =
             if self.is_short.get() { kept.max(self.thresholds.flush.min(free / 2)) } else { kept };
         free.saturating_sub(kept)
+    }
+
+    /// Bytes that this shard may spend on saving writes, if each shard needs `working_bytes` for a flush and a step.
+    ///
+    /// All shards together get half of what is still free above the limit. What they have taken is no longer free, so
+    /// they take at most a third of the space, and have returned it when the disk reaches the limit.
+    pub(crate) fn spare(&self, working_bytes: u64) -> u64 {
+        if self.level() != SpaceLevel::Normal || self.is_misreported.get() {
+            return 0;
+        }
+        let (Space { free, total }, shards) = (self.last.get(), self.thresholds.shards.max(1));
+        let limit = self.thresholds.pace.max(total / UNSPARED_DIVISOR);
+        free.saturating_sub(limit).saturating_sub(working_bytes.saturating_mul(shards)) / 2 / shards
     }
 
     /// The error for refused new data, with this many bytes in memory.
@@ -244,6 +264,16 @@ mod tests {
         assert!(watch.refusal(0).to_string().contains("over quota"));
         watch.end_short();
         assert_eq!(watch.level(), SpaceLevel::Normal);
+    }
+
+    #[test]
+    fn spare_space_is_divided_among_shards_and_ends_early() {
+        let spare = |free, total| SpaceWatch::new(thresholds(), Space { free, total }).spare(50);
+        assert_eq!([spare(800, 1000), spare(400, 1000), spare(2100, 10_000)], [100, 0, 0]);
+        let watch = SpaceWatch::new(thresholds(), Space { free: 900, total: 1000 });
+        watch.set_short("over quota");
+        watch.end_short();
+        assert_eq!(watch.spare(0), 0, "the reported space cannot be trusted");
     }
 
     fn thresholds() -> Thresholds {

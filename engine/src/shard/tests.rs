@@ -21,6 +21,7 @@ mod loss;
 mod poison;
 mod prefetch;
 mod range;
+mod ratio;
 mod reclaim;
 mod replicas;
 mod rows;

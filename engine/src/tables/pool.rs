@@ -24,11 +24,19 @@ pub struct TableLimits {
     /// Bytes for the read-ahead of scans and compaction, and for building the filters and indexes
     /// of new tables. Less memory gives smaller reads and smaller tables. Use at least 4 MiB.
     pub buffer_size: usize,
+    /// Whether upper tables may exceed [`space_target`](crate::options::CompactionOptions::space_target)
+    /// while the disk has space to spare, which saves writes. Default: no.
+    pub uses_spare_space: bool,
 }
 
 impl Default for TableLimits {
     fn default() -> TableLimits {
-        TableLimits { open_files_max: usize::MAX, memory_size: usize::MAX, buffer_size: usize::MAX }
+        TableLimits {
+            open_files_max: usize::MAX,
+            memory_size: usize::MAX,
+            buffer_size: usize::MAX,
+            uses_spare_space: false,
+        }
     }
 }
 
@@ -37,6 +45,7 @@ pub(super) struct Resources<F> {
     pub(super) files: Rc<FileCache<F>>,
     pub(super) memory: TableMemory,
     pub(super) buffers: BufferLimits,
+    pub(super) limits: TableLimits,
 }
 
 /// What a shard's tables are opened with.
@@ -57,7 +66,7 @@ impl<F: File> TablePool<F> {
         let memory = TableMemory::new(limits.memory_size, cache_size);
         let buffers = BufferLimits::new(limits.buffer_size, cache_size);
         TablePool {
-            resources: Rc::new(Resources { files, memory, buffers }),
+            resources: Rc::new(Resources { files, memory, buffers, limits }),
             inherited: BTreeMap::new(),
         }
     }

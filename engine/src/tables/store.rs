@@ -19,7 +19,7 @@ use super::edit::{Consumed, TableSetEdit, TableSummary};
 use super::layout::Layout;
 use super::manifest::{Manifest, Owner};
 use super::metadata::{EditMetadata, Lost, Replica};
-use super::pool::{Resources, TablePool};
+use super::pool::{Resources, TableLimits, TablePool};
 use super::ranges::Ranges;
 use super::residency::Arrival;
 use super::set::{LiveTable, TableSet};
@@ -326,6 +326,11 @@ impl<D: Disk> Tables<D> {
     pub(crate) fn buffer_limits(&self) -> BufferLimits {
         let resources = self.inner.resources.as_ref();
         resources.map_or_else(|| BufferLimits::new(usize::MAX, 0), |it| it.buffers)
+    }
+
+    /// The limits that the tables were opened with.
+    pub(crate) fn limits(&self) -> TableLimits {
+        self.inner.resources.as_ref().map_or_else(TableLimits::default, |it| it.limits)
     }
 
     /// The disk.

@@ -11,6 +11,7 @@ use futures_util::future::try_join_all;
 use super::{Compactor, Slice};
 use crate::compaction::merge::{Retention, Step as Want};
 use crate::compaction::output::{Ended, Outcome, Yielder, work_of};
+use crate::compaction::overlap::Overlap;
 use crate::compaction::plan::{PlanOptions, Step, step_from};
 use crate::disk::Disk;
 use crate::error::Result;
@@ -100,7 +101,8 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         step: &Step,
         only: Option<NamespaceId>,
     ) -> Result<Option<bool>> {
-        match self.search(set, step, only).await {
+        let overlap = Overlap::default();
+        match overlap.run(self.search(set, step, only, &overlap)).await {
             Ok(is_found) => Ok(Some(is_found)),
             Err(Ended::Stopped) => Ok(None),
             Err(Ended::Failed(error)) => {
@@ -115,9 +117,10 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         set: &Rc<TableSet<D::File>>,
         step: &Step,
         only: Option<NamespaceId>,
+        overlap: &Overlap,
     ) -> Outcome<bool> {
         let mut yielder = Yielder::new(self.runtime.clone(), Rc::clone(&self.stop));
-        let mut merge = self.open_inputs(set, step);
+        let mut merge = self.open_inputs(set, step, overlap);
         let counting = Counting { rules: &*self.retention, only, read: Cell::new(0) };
         let (mut kept, mut unpaced) = (0, 0);
         try_join_all(merge.sources_mut().iter_mut().map(Slice::refill)).await?;

@@ -6,7 +6,7 @@ use super::*;
 use crate::compaction::flush::{FlushOptions, flush};
 use crate::compaction::merge::PurgeAll;
 use crate::log::Lsn;
-use crate::model::{Dot, Kind, NamespaceId, OriginId, Record, Timestamp, WallMicros};
+use crate::model::{Dot, Kind, NamespaceId, OriginId, Record, RecordRef, Timestamp, Token};
 use crate::options::CompactionOptions;
 use crate::sim::{Fault, Op, Rng, Rule, SimDisk, SimDiskOptions, SimExecutor, SimFile, SimRuntime};
 use crate::tables::manifest::Owner;
@@ -29,6 +29,8 @@ struct World {
     stop: Rc<Cell<bool>>,
     rng: Rng,
     stamp: u64,
+    /// Size of the tables of a step. Those of a flush are twice as large.
+    table_size: u64,
     memtable: Model,
     /// Expected contents after each flush, starting from nothing.
     flushed: Vec<Model>,
@@ -68,6 +70,7 @@ impl World {
             stop: Rc::new(Cell::new(false)),
             rng: Rng::new(seed),
             stamp: 0,
+            table_size: self::options().plan.table_size,
             memtable: Model::new(),
             flushed: vec![Model::new()],
         };
@@ -79,10 +82,12 @@ impl World {
         self.compactor = None;
         self.tables = None;
         let tables = self.executor.run(Tables::open(self.disk.clone(), &self.dir, OWNER))?;
+        let mut options = options();
+        options.plan.table_size = self.table_size;
         self.compactor = Some(Compactor::new(
             tables.clone(),
             self.executor.runtime(),
-            options(),
+            options,
             Rc::new(PurgeAll),
             Rc::new(RefCell::new(Pace::new(&CompactionOptions::default()))),
             Rc::clone(&self.stop),
@@ -130,7 +135,7 @@ impl World {
         }
         let options = FlushOptions {
             table: options().upper,
-            table_size: 24 << 10,
+            table_size: 2 * self.table_size,
             order: tables.next_order(),
             released: Lsn(self.stamp),
             replicas: crate::shard::Replicas::new(4, &crate::tables::Layout::default())
@@ -245,7 +250,8 @@ fn compaction_preserves_reads_and_leaks_no_file() {
 fn many_runs_are_merged_in_tiers() {
     let mut world = World::new(9);
     // Too few bytes to move the hand, too many runs for a read.
-    world.compactor.as_mut().unwrap().options.plan.memtable_size = 64 << 10;
+    let plan = PlanOptions { memtable_size: 64 << 10, ..options().plan };
+    world.compactor().targets.set(Targets::of(plan));
     for _ in 0..30 {
         world.write_and_flush(4);
         world.settle(Mode::Busy);
@@ -419,7 +425,8 @@ fn damaged_input_fails_its_step_and_the_cursor_advances() {
 fn damaged_run_does_not_block_other_merges() {
     let mut world = World::new(32);
     // Too few bytes to move the hand, too many runs for a read.
-    world.compactor.as_mut().unwrap().options.plan.memtable_size = 64 << 10;
+    let plan = PlanOptions { memtable_size: 64 << 10, ..options().plan };
+    world.compactor().targets.set(Targets::of(plan));
     world.write_and_flush(40);
     world.write_and_flush(40);
     let victim = world.tables().current().upper()[0].id();
@@ -548,6 +555,65 @@ fn crash_at_any_operation_loses_no_committed_flush() {
             return;
         }
         cut += 1 + cut / 40;
+    }
+}
+
+/// A world whose memtable has about a hundred values of this size, and whose tables hold them all.
+fn world_of_large_tables(value_size: usize) -> World {
+    let mut world = World::new(1);
+    world.table_size = 64 << 20;
+    world.open().unwrap();
+    world.write(150);
+    let puts = world.memtable.values_mut().filter(|record| record.kind == Kind::Put);
+    puts.for_each(|record| record.value.resize(value_size, b'v'));
+    world
+}
+
+#[test]
+fn merge_continues_while_its_reads_and_writes_are_in_flight() {
+    const DELAY: u64 = 1_000_000_000;
+    let mut world = world_of_large_tables(60_000);
+    world.write_and_flush(0);
+    let (began, first) = (world.executor.runtime().now(), world.disk.op_count());
+    for op in [Op::Read, Op::Write] {
+        world.disk.inject(Rule::nth(op, 1, Fault::Delay(DELAY)).on(".sst").forever());
+    }
+    world.settle(Mode::Drain);
+    let log = world.disk.op_log();
+    let delayed = log.iter().filter(|it| it.number > first && it.fault.is_some()).count() as u64;
+    let waited = world.executor.runtime().now().nanos_since(began) / DELAY;
+    assert!(waited + 2 <= delayed, "waited for {waited} of {delayed} operations");
+    world.disk.clear_faults();
+    world.check_now();
+}
+
+#[test]
+fn failed_write_behind_fails_its_table() {
+    for nth in 1..=3 {
+        let mut world = world_of_large_tables(30_000);
+        world.disk.inject(Rule::nth(Op::Write, nth, Fault::Eio).on(".sst"));
+        let executor = Rc::clone(&world.executor);
+        executor.run(world.flush()).unwrap_err();
+        assert_eq!(world.table_files().len(), 0, "write {nth}");
+    }
+}
+
+#[test]
+fn crash_with_a_write_in_flight_leaves_a_whole_table_or_none() {
+    for cut in 1.. {
+        let mut world = world_of_large_tables(30_000);
+        let written = world.memtable.clone();
+        world.disk.cut_power_at(world.disk.op_count() + cut);
+        let executor = Rc::clone(&world.executor);
+        let is_committed = matches!(executor.try_run(world.flush()), Ok(Ok(())));
+        world.crash_and_open(cut).unwrap();
+        world.check_files();
+        if is_committed || !world.table_files().is_empty() {
+            world.check(&world.tables().current(), &written);
+        }
+        if is_committed {
+            break;
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use super::*;
+use crate::compaction::Mode;
 use crate::model::causality::KeyState;
 use crate::model::{Dot, VersionVector};
 use crate::options::{Compression, SpaceOptions};
@@ -45,11 +46,14 @@ fn write(
     }
 }
 
-/// Writes values, and waits until they are in the last level.
+/// Writes values, and merges them into the last level.
 fn fill(world: &World, shard: &TestShard, namespace: NamespaceId, keys: Range<usize>, size: usize) {
     write(world, shard, namespace, keys, (Some(size), 0));
     world.run(shard.flush()).expect("a flush");
-    idle(world, 5);
+    // The compaction task then sleeps until its next pass.
+    idle(world, 3);
+    while world.run(shard.state.compactor.step(Mode::Drain)).expect("a step") {}
+    idle(world, 2);
 }
 
 fn delete(world: &World, shard: &TestShard, keys: Range<usize>) {

@@ -20,7 +20,8 @@ use crate::config::Config;
 
 pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     if arguments.plan.plan {
-        return plan::run(&arguments.plan, arguments.json);
+        let ratio = arguments.flags.upper_ratio.unwrap_or_default();
+        return plan::run(&arguments.plan, ratio, arguments.json);
     }
     let flags = arguments.flags.over_file(arguments.config.as_deref()).map_err(Failure::usage)?;
     let host = Host::probe();

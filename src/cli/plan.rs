@@ -12,9 +12,9 @@ use serde_json::json;
 use crate::cli::arguments::PlanArguments;
 use crate::cli::output::{Output, finish, many, print_error};
 use crate::cli::{Exit, Failure, Outcome};
-use crate::config::SHARDS_MAX;
+use crate::config::{SHARDS_MAX, UpperRatio};
 
-pub(super) fn run(arguments: &PlanArguments, as_json: bool) -> Outcome {
+pub(super) fn run(arguments: &PlanArguments, ratio: UpperRatio, as_json: bool) -> Outcome {
     check_positive(arguments)?;
     let size = |size: Size| size.0 as f64;
     let demand = Demand {
@@ -33,7 +33,7 @@ pub(super) fn run(arguments: &PlanArguments, as_json: bool) -> Outcome {
         disk_writes: size(arguments.node_disk_writes),
         network: size(arguments.node_network),
     };
-    let needs = demand.needs(&machine);
+    let needs = demand.needs_at_ratio(&machine, ratio.fixed());
     let transfers = demand.transfers(&machine, needs[0].nodes);
     let warnings = warnings(arguments, &needs[0]);
     let mut output = Output::stdout();

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::InvalidAddress;
 use crate::logging::LogFormat;
+use crate::ratio::UpperRatio;
 
 /// Default address for clients.
 pub const LISTEN_DEFAULT: &str = "127.0.0.1:7301";
@@ -215,6 +216,7 @@ written! {
     Size: ToString::to_string;
     Span: |span| span.to_string().replace(' ', "");
     Part: ToString::to_string;
+    UpperRatio: ToString::to_string;
     AddressList: |list| match list.0.iter().any(|it| it.starts_with(LOGIN_SCHEME)) {
         true => "(an invitation)".to_owned(),
         false => list.0.join(","),
@@ -399,6 +401,10 @@ options! {
     /// Target size of a table file, 64KiB to 4GiB [default: 256MiB, less on a small disk]. Smaller
     /// tables are moved in smaller steps, but need more files
     table_size: Size, "ANNULUS_TABLE_SIZE", "SIZE";
+    /// Size of the tables that await compaction, as a multiple of the compacted ones, 0.05 to 2. A
+    /// higher ratio writes less and needs more disk space. `auto` chooses 0.3 to 2 by the free
+    /// space [default: auto]
+    upper_ratio: UpperRatio, "ANNULUS_UPPER_RATIO", "RATIO";
     /// Compression for namespaces that do not set their own [default: lz4]
     compression: Compression, "ANNULUS_COMPRESSION", "NAME", [value_enum];
     /// Bloom filter bits per key in the last LSM level, 0 to 24 [default: 10]. Each additional 1.44

@@ -20,6 +20,7 @@ pub mod init;
 pub mod logging;
 #[doc(hidden)]
 pub mod months;
+mod ratio;
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
@@ -52,6 +53,7 @@ pub use crate::flags::{
     PEER_LISTEN_DEFAULT, RedisMode,
 };
 use crate::logging::{LogFormat, check_levels};
+pub use crate::ratio::{InvalidRatio, UpperRatio};
 
 /// Default data directory.
 #[doc(hidden)]
@@ -138,6 +140,7 @@ pub struct Config {
     pub segment_size: Option<u64>,
     pub block_size: u32,
     pub table_size: Option<u64>,
+    pub upper_ratio: UpperRatio,
     pub compression: Compression,
     pub filter_bits: u32,
     pub value_size_max: u32,
@@ -337,6 +340,7 @@ impl Config {
                 .table_size
                 .map(|size| bytes("table-size", size, 64 << 10, 4 << 30))
                 .transpose()?,
+            upper_ratio: flags.upper_ratio.unwrap_or_default(),
             compression: flags.compression.unwrap_or_default(),
             filter_bits: range("filter-bits", flags.filter_bits.unwrap_or(10), 0, 24)?,
             value_size_max: narrow(sized(
@@ -621,6 +625,7 @@ impl Config {
             },
             ballast_size: if reserve == 0 { 0 } else { sizes.ballast },
             compaction: CompactionOptions {
+                space_target: self.upper_ratio.fixed().unwrap_or(defaults.compaction.space_target),
                 table_size: sizes.table,
                 rate_min: defaults
                     .compaction
@@ -652,6 +657,7 @@ impl Config {
         let (shards, memory) = (budget.shards, budget.pinned_per_shard());
         limits.memory_size = usize::try_from(memory).unwrap_or(usize::MAX);
         limits.buffer_size = usize::try_from(budget.buffers_per_shard()).unwrap_or(usize::MAX);
+        limits.uses_spare_space = self.upper_ratio.fixed().is_none();
         if let Some(count) = self.descriptors(shards).tables_per_shard(shards) {
             limits.open_files_max = usize::try_from(count).unwrap_or(usize::MAX);
         }

@@ -142,6 +142,26 @@ fn engine_accepts_every_validated_configuration() {
 }
 
 #[test]
+fn upper_ratio_is_automatic_unless_it_is_fixed() {
+    for (line, expected) in
+        [("", (0.3, true)), ("--upper-ratio auto", (0.3, true)), ("--upper-ratio 2", (2.0, false))]
+    {
+        let config = resolve(line).unwrap();
+        let ratio = config.engine_options(1, 1 << 40).unwrap().compaction.space_target;
+        let limits = config.table_limits(&config.budget(1).unwrap());
+        assert_eq!((ratio, limits.uses_spare_space), expected, "{line}");
+    }
+    let in_file = |value: &str| toml::from_str::<Flags>(&format!("upper-ratio = {value}"));
+    let fixed = ["0.05", "1", "'0.5'", "'auto'"]
+        .map(|it| in_file(it).unwrap().upper_ratio.unwrap().fixed());
+    assert_eq!(fixed, [Some(0.05), Some(1.0), Some(0.5), None]);
+    for value in ["0", "2.1", "nan", "'30%'"] {
+        let error = in_file(value).unwrap_err().to_string();
+        assert!(error.contains("expected `auto` or a number from 0.05 to 2"), "{error}");
+    }
+}
+
+#[test]
 fn out_of_range_values_are_refused_with_the_range() {
     for (line, expected) in [
         ("--shards 0", "1 to 256"),

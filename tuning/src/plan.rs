@@ -84,8 +84,19 @@ const BUSY: f64 = 0.7;
 const FULL: f64 = 0.8;
 /// Bytes of a table for each record, besides its key and value. Measured: 32 for records of 100 bytes.
 const RECORD_OVERHEAD: f64 = 32.0;
-/// Records in upper tables for each key. Measured: tables have 1.17 times the data after overwrites of 1 KiB values.
+/// The automatic ratio of upper tables to the last LSM level: without spare space, and at most for a large shard.
+const RATIO_BASE: f64 = 0.3;
+const RATIO_LARGE: f64 = 1.0;
+/// Records in upper tables for each key at the base ratio. Measured: tables have 1.17 times the data after overwrites
+/// of 1 KiB values.
 const UPPER_RECORDS: f64 = 0.14;
+/// The automatic ratio spends this part of the space below [`FULL`] that the base ratio leaves.
+const SPARE_SPACE: f64 = 1.0 / 3.0;
+/// It keeps filters and indexes within this part of the memory, and allows for this multiple of those of upper tables.
+const UNSHARED_PINNED: f64 = PINNED / 1.75;
+const UPPER_MEMORY_FACTOR: f64 = 2.5;
+/// Upper tables are merged among themselves once more each time that their number grows by this factor.
+const TIER_WIDTH: f64 = 12.0;
 /// Bytes of filter for each record of the last LSM level, and of an upper table.
 const FILTER_LAST: f64 = 1.25;
 const FILTER_UPPER: f64 = 2.25;
@@ -99,16 +110,29 @@ const CACHE: f64 = 0.5;
 /// Bytes of a request or reply besides the record, headers of the network included.
 const FRAME: f64 = 120.0;
 
-/// Bytes written to disks for each byte that clients write: 6 for records of 100 bytes, 4.3 for 1 KiB.
+/// Bytes written to disks for each byte that clients write. At the base ratio: 6 for records of 100 bytes, 4.3 for 1 KiB.
 /// Measured after overwrites: 5.1 to 5.7 with 100-byte values, and 4.3 with 1 KiB values.
-fn write_amplification(record: f64) -> f64 {
-    4.1 + 195.0 / record.max(50.0)
+fn write_amplification(record: f64, ratio: f64) -> f64 {
+    let last_level = 0.5 / ratio - 0.5 / RATIO_BASE;
+    let tiers = (ratio / RATIO_BASE).log(TIER_WIDTH);
+    4.1 + 195.0 / record.max(50.0) + last_level + tiers
+}
+
+/// Records in upper tables for each key.
+fn upper_records(ratio: f64) -> f64 {
+    UPPER_RECORDS * (ratio / RATIO_BASE).min(1.0) + (ratio - RATIO_BASE).max(0.0)
 }
 
 impl Demand {
     /// The nodes that each resource needs, most first.
     #[must_use]
     pub fn needs(&self, machine: &Machine) -> Vec<Need> {
+        self.needs_at_ratio(machine, None)
+    }
+
+    /// As [`Demand::needs`], with this value of the option `upper-ratio`. `None` is `auto`.
+    #[must_use]
+    pub fn needs_at_ratio(&self, machine: &Machine, fixed_ratio: Option<f64>) -> Vec<Need> {
         let stored = self.data * self.copies;
         let by_depth = |(one, many): (f64, f64)| if self.is_pipelined { many } else { one };
         // More nodes have more cache, and read less from disk.
@@ -130,12 +154,16 @@ impl Demand {
             let nodes = needed.ceil().max(self.copies) as u64;
             Need { resource, nodes, total }
         };
-        let (on_disk, pinned) = (self.table_bytes(), self.filter_and_index_bytes());
+        // The automatic ratio falls to the base before space or memory runs out.
+        let upper = upper_records(fixed_ratio.unwrap_or(RATIO_BASE));
+        let (on_disk, pinned) = (self.table_bytes(upper), self.filter_and_index_bytes(upper));
         let disk = on_disk / (machine.disk * FULL);
         let memory = pinned / (machine.memory * PINNED);
         let least = disk.max(memory).max(self.copies);
         let (cpu, from_disk) = nodes(least);
-        let written = self.writes * self.record * self.copies * write_amplification(self.record);
+        let ratio = fixed_ratio.unwrap_or_else(|| self.automatic_ratio(machine, least.ceil()));
+        let written =
+            self.writes * self.record * self.copies * write_amplification(self.record, ratio);
         // The client's side, and that between nodes: each write goes to the other replicas, each read asks one for a
         // digest.
         let sent = self.reads * (self.record + 3.0 * FRAME)
@@ -170,11 +198,11 @@ impl Demand {
         };
         let (nodes, stored) = (nodes.max(1) as f64, self.data * self.copies);
         let network = ("network", machine.network * BUSY);
-        let ingest = machine.disk_writes * BUSY / write_amplification(self.record);
+        let ingest = machine.disk_writes * BUSY / write_amplification(self.record, RATIO_BASE);
         let cores = ("cores", machine.cores * JOIN_BYTES_PER_CORE_SECOND);
         // A backup contains the tables of all replicas, and a restore reads them all.
-        let tables = self.table_bytes();
-        let expansion = self.table_bytes_per_key() / self.record.max(1.0);
+        let tables = self.table_bytes(UPPER_RECORDS);
+        let expansion = self.table_bytes_per_key(UPPER_RECORDS) / self.record.max(1.0);
         let process = |rate: f64| ("one process", rate * expansion);
         let writes = ("disk writes", nodes * ingest * expansion);
         vec![
@@ -184,25 +212,35 @@ impl Demand {
         ]
     }
 
+    /// The ratio that this many nodes choose.
+    fn automatic_ratio(&self, machine: &Machine, nodes: f64) -> f64 {
+        let spare = nodes * machine.disk * FULL - self.table_bytes(UPPER_RECORDS);
+        let by_space = RATIO_BASE + SPARE_SPACE * spare / self.table_bytes(0.0).max(1.0);
+        let last = self.filter_and_index_bytes(0.0);
+        let upper = UPPER_MEMORY_FACTOR * (self.filter_and_index_bytes(1.0) - last);
+        let by_memory = (nodes * machine.memory * UNSHARED_PINNED - last) / upper.max(1.0);
+        by_space.min(by_memory).clamp(RATIO_BASE, RATIO_LARGE)
+    }
+
     /// The number of keys, counted once for each replica.
     fn stored_keys(&self) -> f64 {
         self.data * self.copies / self.record.max(1.0)
     }
 
-    /// Bytes of the tables of all nodes.
-    fn table_bytes(&self) -> f64 {
-        self.stored_keys() * self.table_bytes_per_key()
+    /// Bytes of the tables of all nodes, with `upper` records in upper tables for each key.
+    fn table_bytes(&self, upper: f64) -> f64 {
+        self.stored_keys() * self.table_bytes_per_key(upper)
     }
 
-    fn table_bytes_per_key(&self) -> f64 {
-        (1.0 + UPPER_RECORDS) * (self.record + RECORD_OVERHEAD)
+    fn table_bytes_per_key(&self, upper: f64) -> f64 {
+        (1.0 + upper) * (self.record + RECORD_OVERHEAD)
     }
 
     /// Bytes of the filters and indexes of all nodes.
-    fn filter_and_index_bytes(&self) -> f64 {
+    fn filter_and_index_bytes(&self, upper: f64) -> f64 {
         let records_per_block = (BLOCK / (self.record + RECORD_OVERHEAD)).floor().max(1.0);
-        let index = (1.0 + UPPER_RECORDS) * INDEX / records_per_block;
-        self.stored_keys() * (FILTER_LAST + UPPER_RECORDS * FILTER_UPPER + index)
+        let index = (1.0 + upper) * INDEX / records_per_block;
+        self.stored_keys() * (FILTER_LAST + upper * FILTER_UPPER + index)
     }
 }
 
@@ -246,6 +284,20 @@ mod tests {
             let memory = needs.iter().find(|it| it.resource.starts_with("memory")).unwrap();
             assert_eq!(memory.total, total);
         }
+    }
+
+    #[test]
+    fn ratio_trades_disk_space_for_disk_writes() {
+        let totals = |data, ratio| {
+            let needs = Demand { data, ..demand() }.needs_at_ratio(&MACHINE, ratio);
+            let total =
+                |resource| needs.iter().find(|it| it.resource == resource).unwrap().total.clone();
+            [total("disk space"), total("disk writes")]
+        };
+        assert_eq!(totals(1e12, Some(0.3)), ["3.5 TB", "13.2 GB/s"]);
+        assert_eq!(totals(1e12, Some(1.0)), ["5.7 TB", "11.1 GB/s"]);
+        assert_eq!(totals(1e12, None), ["3.5 TB", "11.1 GB/s"], "spare space is not required");
+        assert_eq!(totals(100e12, None), totals(100e12, Some(0.3)), "no memory is spare");
     }
 
     #[test]

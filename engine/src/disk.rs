@@ -92,6 +92,20 @@ pub trait File: Clone + 'static {
         offset: u64,
         len: usize,
     ) -> impl Future<Output = Result<AlignedBuf>> + 'static;
+    /// As [`File::read_at`], into a buffer like that of [`File::bulk_buffer`].
+    #[doc(hidden)]
+    fn read_bulk(
+        &self,
+        offset: u64,
+        len: usize,
+    ) -> impl Future<Output = Result<AlignedBuf>> + 'static {
+        self.read_at(offset, len)
+    }
+    /// An empty buffer that is cheap to transfer. Such memory is scarce, so no cache may keep the buffer.
+    #[doc(hidden)]
+    fn bulk_buffer(&self, capacity: usize) -> AlignedBuf {
+        AlignedBuf::with_capacity(capacity)
+    }
     /// Writes the whole buffer at `offset`, growing the file if needed, and returns the buffer.
     fn write_at(
         &self,

@@ -7,6 +7,7 @@
 //!   `ledger`: which of them the kernel still uses.
 //! - [`signal`]: wakes a sleeping shard, from any thread. [`refusal`]: why the kernel refused a ring.
 //! - [`files`]: [`crate::disk::Disk`]. [`executor`]: [`crate::runtime::Runtime`].
+//! - `bulk`: limits large transfers while clients read. `region`: their buffers, in huge pages.
 //! - [`host`](mod@host): the loop that iterates, spins, and sleeps. `spin`: when to spin. `yielding`: when to yield.
 //!   `slice`: sharing a core. `share`: the time of background tasks between two iterations.
 //! - Without io_uring (see [`crate::io_backend`]), `fallback` executes the ring's entries, `task_queue` runs the
@@ -21,7 +22,9 @@ mod fallback;
 pub mod files;
 pub mod host;
 mod ledger;
+mod mapping;
 pub mod refusal;
+mod region;
 pub mod ring;
 mod share;
 pub mod signal;

@@ -17,7 +17,9 @@ use std::cell::RefCell;
 use std::fmt;
 use std::num::NonZero;
 use std::ops::{Deref, DerefMut};
+use std::panic::RefUnwindSafe;
 use std::ptr::NonNull;
+use std::sync::Arc;
 
 /// Alignment of every buffer's start, in bytes: a page, enough for any device.
 pub const BUFFER_ALIGNMENT: usize = 4096;
@@ -27,8 +29,27 @@ pub struct AlignedBuf {
     memory: NonNull<u8>,
     capacity: usize,
     len: usize,
-    /// Bytes from the start of the allocation to `memory`. Zero for a buffer of a pooled size.
-    padding: usize,
+    origin: Origin,
+}
+
+/// Where the memory of a buffer comes from.
+enum Origin {
+    /// The pool or the allocator. `padding` is the distance from the start of the allocation to the buffer's memory,
+    /// and zero for a pooled size.
+    Heap {
+        padding: usize,
+    },
+    Lent(Arc<dyn Lender>),
+}
+
+/// An owner of memory that lends it to buffers.
+#[doc(hidden)]
+pub trait Lender: Send + Sync + RefUnwindSafe {
+    /// Takes back the memory of a buffer that was dropped.
+    ///
+    /// # Safety
+    /// `memory` was lent by `self`, and is no longer used.
+    unsafe fn take_back(&self, memory: NonNull<u8>);
 }
 
 // SAFETY: the buffer owns its memory and has no interior mutability, like `Vec<u8>`.
@@ -46,12 +67,29 @@ impl AlignedBuf {
         let rounded = capacity.checked_next_multiple_of(BUFFER_ALIGNMENT);
         let capacity = rounded.expect("capacity fits the address space");
         if capacity <= POOLED_SIZE_MAX {
-            return AlignedBuf { memory: allocate_small(capacity), capacity, len: 0, padding: 0 };
+            let origin = Origin::Heap { padding: 0 };
+            return AlignedBuf { memory: allocate_small(capacity), capacity, len: 0, origin };
         }
         let start = allocate(large_layout(capacity));
         let padding = start.addr().get().wrapping_neg() % BUFFER_ALIGNMENT;
         // SAFETY: the padding is less than the extra page of the allocation.
-        AlignedBuf { memory: unsafe { start.add(padding) }, capacity, len: 0, padding }
+        let memory = unsafe { start.add(padding) };
+        AlignedBuf { memory, capacity, len: 0, origin: Origin::Heap { padding } }
+    }
+
+    /// An empty buffer in memory that returns to `lender`.
+    ///
+    /// # Safety
+    /// `memory` starts on a page. Its `capacity` bytes are writable, and nothing else uses them until they are taken
+    /// back.
+    #[doc(hidden)]
+    #[must_use]
+    pub unsafe fn lent(
+        memory: NonNull<u8>,
+        capacity: usize,
+        lender: Arc<dyn Lender>,
+    ) -> AlignedBuf {
+        AlignedBuf { memory, capacity, len: 0, origin: Origin::Lent(lender) }
     }
 
     /// A buffer of `len` zero bytes.
@@ -220,13 +258,18 @@ fn allocate_small(capacity: usize) -> NonNull<u8> {
 
 impl Drop for AlignedBuf {
     fn drop(&mut self) {
+        let padding = match &self.origin {
+            Origin::Heap { padding } => *padding,
+            // SAFETY: this lender has lent the memory, and the buffer ends here.
+            Origin::Lent(lender) => return unsafe { lender.take_back(self.memory) },
+        };
         if self.capacity == 0 {
             return;
         }
         if self.capacity > POOLED_SIZE_MAX {
             let layout = large_layout(self.capacity);
             // SAFETY: `with_capacity` allocated it `padding` bytes earlier with this layout; freed once.
-            return unsafe { alloc::dealloc(self.memory.as_ptr().sub(self.padding), layout) };
+            return unsafe { alloc::dealloc(self.memory.as_ptr().sub(padding), layout) };
         }
         let keep = |pool: &RefCell<Pool>| pool.borrow_mut().keep(self.memory, self.capacity);
         if !POOL.try_with(keep).unwrap_or(false) {

@@ -9,14 +9,20 @@
 //! Invariant: a read waits for at most one step of this shard. Without reads bulk work runs at the
 //! disk's full rate.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
+use std::sync::Arc;
 
 use futures_util::lock::{Mutex, MutexGuard};
+
+use super::region::Region;
+use crate::buffer::AlignedBuf;
 
 /// Bytes written between two cache flushes, and bytes freed at once.
 pub(super) const STEP: usize = 4 << 20;
 /// Transfers below this many bytes are not bulk work: reads of this size are client reads.
 const BULK_SIZE: usize = 64 << 10;
+/// Smaller buffers come from the thread's pool instead of the [`Region`].
+const REGION_BUFFER_MIN: usize = 32 << 10;
 /// Bytes written since the last client read after which no further one is expected.
 const READERS_GONE: usize = 256 << 20;
 
@@ -28,6 +34,8 @@ pub(super) struct BulkWork {
     /// Bytes written since the last client read.
     since_read: Cell<usize>,
     turn: Mutex<()>,
+    /// Mapped at its first use; `None` if that failed.
+    region: OnceCell<Option<Arc<Region>>>,
 }
 
 impl Default for BulkWork {
@@ -36,11 +44,21 @@ impl Default for BulkWork {
             unflushed: Cell::new(0),
             since_read: Cell::new(READERS_GONE),
             turn: Mutex::new(()),
+            region: OnceCell::new(),
         }
     }
 }
 
 impl BulkWork {
+    /// An empty buffer for a transfer of `size` bytes: in huge pages if it is large and they have room.
+    pub(super) fn buffer(&self, size: usize) -> AlignedBuf {
+        let lend = || self.region.get_or_init(|| Region::new().ok()).as_ref()?.lend(size);
+        (size >= REGION_BUFFER_MIN)
+            .then(lend)
+            .flatten()
+            .unwrap_or_else(|| AlignedBuf::with_capacity(size))
+    }
+
     /// Records the start of a read of `size` bytes.
     #[inline]
     pub(super) fn note_read(&self, size: usize) {

@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use io_uring::{opcode, types};
 
-use super::bulk;
+use super::bulk::{self, BulkWork};
 use super::descriptors::note_shortage;
 use super::ring::{KeepAlive, Ring, Weight};
 use crate::buffer::{AlignedBuf, BUFFER_ALIGNMENT};
@@ -457,7 +457,19 @@ impl File for RingFile {
         offset: u64,
         len: usize,
     ) -> impl Future<Output = Result<AlignedBuf>> + 'static {
-        read(Rc::clone(&self.0), offset, len)
+        read(Rc::clone(&self.0), offset, len, |_, len| AlignedBuf::with_capacity(len))
+    }
+
+    fn read_bulk(
+        &self,
+        offset: u64,
+        len: usize,
+    ) -> impl Future<Output = Result<AlignedBuf>> + 'static {
+        read(Rc::clone(&self.0), offset, len, BulkWork::buffer)
+    }
+
+    fn bulk_buffer(&self, capacity: usize) -> AlignedBuf {
+        self.0.ring.bulk().buffer(capacity)
     }
 
     fn write_at(
@@ -559,12 +571,17 @@ fn piece(left: usize) -> u32 {
     u32::try_from(left.min(TRANSFER_MAX)).expect("TRANSFER_MAX fits in 32 bits")
 }
 
-async fn read(file: Rc<OpenFile>, offset: u64, len: usize) -> Result<AlignedBuf> {
+async fn read(
+    file: Rc<OpenFile>,
+    offset: u64,
+    len: usize,
+    allocate: impl FnOnce(&BulkWork, usize) -> AlignedBuf,
+) -> Result<AlignedBuf> {
     file.check_aligned("read", offset, len)?;
     let ring = file.ring.clone();
     ring.bulk().note_read(len);
     let _turn = ring.bulk().turn(len).await;
-    let mut keep = (AlignedBuf::with_capacity(len), file);
+    let mut keep = (allocate(ring.bulk(), len), file);
     let mut done = 0;
     while done < len {
         let at = offset + done as u64;
@@ -671,6 +688,29 @@ mod tests {
         };
         let thread = start_shard(ThreadOptions::default(), test).unwrap();
         assert_eq!(thread.join().unwrap().unwrap(), (false, 8192));
+    }
+
+    #[test]
+    fn bulk_transfers_reuse_the_memory_of_the_region() {
+        let test = |ring: Ring, runtime| async move {
+            let folder = tempfile::tempdir().unwrap();
+            let (disk, path) = (RingDisk::new(&ring), folder.path().join("a"));
+            let moved = async {
+                let file = disk.open(&path, OpenMode::Create).await.unwrap();
+                let mut buf = file.bulk_buffer(1 << 20);
+                buf.extend_from_slice(&[7; 128 << 10]);
+                let start = buf.as_ptr();
+                assert!(start.addr().is_multiple_of(2 << 20), "the start of a huge page");
+                let (mut buf, written) = file.write_at(0, buf, WriteMode::Cached).await;
+                written.unwrap();
+                buf.fill(0);
+                drop(buf);
+                let read = file.read_bulk(0, 256 << 10).await.unwrap();
+                assert!(read.as_ptr() == start && read[..] == [7; 128 << 10]);
+            };
+            drive(&ring, &runtime, moved).await;
+        };
+        start_shard(ThreadOptions::default(), test).unwrap().join().unwrap().unwrap();
     }
 
     /// A file system that supports direct I/O refuses a misaligned length with the same error with

@@ -27,6 +27,27 @@ pub fn proceed(sum: u32, bytes: &[u8]) -> u32 {
     crc::append(sum, bytes)
 }
 
+/// Where bytes belong.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Location {
+    pub(crate) file_id: u64,
+    pub(crate) offset: u64,
+}
+
+impl Location {
+    /// The location `bytes` further into the file.
+    pub(crate) fn after(self, bytes: usize) -> Location {
+        Location { offset: self.offset + bytes as u64, ..self }
+    }
+}
+
+/// The checksum at `to` of the `len` bytes whose checksum at `from` is `sum`. The bytes are not read, so a checksum
+/// that was wrong for them stays wrong.
+pub(crate) fn moved(sum: u32, len: usize, from: Location, to: Location) -> u32 {
+    let len = u32::try_from(len).expect("a checksum covers less than 4 GiB");
+    crc::restart(sum, len, salt(from.file_id, from.offset), salt(to.file_id, to.offset))
+}
+
 /// The salt: a multiplication spreads id and offset over 32 bits, so that adjacent values differ in many.
 #[inline]
 fn salt(file_id: u64, offset: u64) -> u32 {

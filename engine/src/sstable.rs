@@ -19,7 +19,8 @@
 //! (`Table::may_contain`, `Table::locate`), so a hit costs exactly one device read; an evicted
 //! index adds the read of a page (`resident.rs`). The read path's pure parts (`filter`, `index`,
 //! `block`) never access a file; `table`, `pages`, `writer` and `scan` do.
-//! Flush and compaction write tables, both in the background class.
+//! Flush and compaction write tables, both in the background class. Compaction copies the blocks of large
+//! values as they are stored (`stored.rs`).
 
 pub mod block;
 mod codec;
@@ -29,6 +30,7 @@ pub mod format;
 mod groups;
 pub mod index;
 mod long;
+mod options;
 mod pages;
 mod rebuild;
 mod resident;
@@ -36,6 +38,7 @@ mod sample;
 pub mod scan;
 mod sectors;
 mod separators;
+mod stored;
 pub mod table;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -51,6 +54,7 @@ pub use index::TokenIndex;
 pub(crate) use long::SHORT_BLOCK_MAX;
 pub(crate) use resident::{IndexResidency, MemoryAccount, PartSizes, Residency};
 pub use scan::TableScan;
+pub(crate) use stored::{MergeBlock, StoredBlock};
 pub(crate) use table::Located;
 pub use table::Table;
 pub use writer::{TableOptions, TableWriter};

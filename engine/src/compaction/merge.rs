@@ -190,6 +190,11 @@ impl<S: Source> Merge<S> {
         }
     }
 
+    /// The source of [`Merge::record`], unless that is a tombstone in place of an expired value.
+    pub(crate) fn source(&self) -> Option<&S> {
+        self.winner.filter(|_| !self.drops_value).map(|winner| &self.sources[winner])
+    }
+
     /// Whether [`Merge::record`] is a tombstone in place of an expired value.
     pub(crate) fn drops_value(&self) -> bool {
         self.drops_value

@@ -12,7 +12,7 @@ use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::{Instant, RecordRef, WallMicros};
 use crate::runtime::Runtime;
-use crate::sstable::{Table, TableId, TableOptions, TableWriter};
+use crate::sstable::{StoredBlock, Table, TableId, TableOptions, TableWriter};
 use crate::tables::edit::{AddedTable, Level, TableSummary};
 use crate::tables::store::Tables;
 
@@ -193,6 +193,17 @@ impl<D: Disk> Output<D> {
     ) -> Result<bool> {
         let writer = self.current.as_mut().expect("needs_table was asked");
         writer.append(record, &async || yielder.runtime.yield_now().await).await?;
+        Ok(writer.should_flush())
+    }
+
+    /// As [`Output::add`], for the record of a stored block.
+    pub(super) async fn carry<R: Runtime>(
+        &mut self,
+        stored: &StoredBlock,
+        yielder: &Yielder<R>,
+    ) -> Result<bool> {
+        let writer = self.current.as_mut().expect("needs_table was asked");
+        writer.carry(stored, &async || yielder.runtime.yield_now().await).await?;
         Ok(writer.should_flush())
     }
 

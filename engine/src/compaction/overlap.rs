@@ -128,7 +128,7 @@ impl<F: File> WriteBehind<F> {
             return write.await;
         };
         self.in_flight.set(Some(overlap.start(write)));
-        (spare.unwrap_or_else(|| AlignedBuf::with_capacity(capacity)), Ok(()))
+        (spare.unwrap_or_else(|| self.file.bulk_buffer(capacity)), Ok(()))
     }
 
     async fn after_write<T>(self, operation: impl AsyncFnOnce(F) -> Result<T>) -> Result<T> {
@@ -148,6 +148,10 @@ impl<F: File> File for WriteBehind<F> {
         len: usize,
     ) -> impl Future<Output = Result<AlignedBuf>> + 'static {
         self.clone().after_write(async move |file| file.read_at(offset, len).await)
+    }
+
+    fn bulk_buffer(&self, capacity: usize) -> AlignedBuf {
+        self.file.bulk_buffer(capacity)
     }
 
     fn write_at(

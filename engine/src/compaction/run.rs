@@ -465,12 +465,13 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         let half = to_f64(self.tables.buffer_limits().compaction_read_bytes as u64) / 2.0;
         let count = to_f64(inputs.len() as u64);
         let total = inputs.iter().map(|(_, _, bytes)| bytes).sum::<f64>().max(1.0);
+        let output = Rc::new(self.table_options(step).clone());
         let slices = inputs
             .into_iter()
             .map(|(live, range, bytes)| {
                 let memory = to_u64(half / count + half * bytes / total);
                 let read_size = usize::try_from(memory / 2).map_or(READ_MAX, |it| it.min(READ_MAX));
-                Slice::new(Rc::clone(live.table()), range, read_size, set, overlap)
+                Slice::new(Rc::clone(live.table()), range, read_size, set, overlap, &output)
             })
             .collect();
         let bottom = step.is_bottom().then_some(set.layout().released);
@@ -483,13 +484,16 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         WallMicros(self.runtime.wall().0.saturating_sub(CLOCK_OFFSET_MAX_US))
     }
 
-    fn open_output(&self, step: &Step, overlap: &Overlap) -> Output<D> {
-        let options = match step.into {
+    fn table_options(&self, step: &Step) -> &TableOptions {
+        match step.into {
             Level::Upper { .. } => &self.options.upper,
             Level::Last => &self.options.last,
-        };
+        }
+    }
+
+    fn open_output(&self, step: &Step, overlap: &Overlap) -> Output<D> {
         let partition_bits = self.partition_bits.get();
-        let options = TableOptions { partition_bits, ..options.clone() };
+        let options = TableOptions { partition_bits, ..self.table_options(step).clone() };
         let cutter = Cutter::new(partition_bits, self.options.plan.table_size, step.bytes);
         let now = self.runtime.wall();
         Output::new(self.tables.clone(), options, step.into, now, cutter, overlap)
@@ -511,7 +515,10 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
                     if output.needs_table(&record) {
                         output.next_table().await?;
                     }
-                    let is_full = output.add(&record, yielder).await?;
+                    let is_full = match merge.source().and_then(Slice::stored) {
+                        Some(stored) => output.carry(stored, yielder).await?,
+                        None => output.add(&record, yielder).await?,
+                    };
                     merge.advance();
                     if is_full {
                         let bytes = output.flush().await?;

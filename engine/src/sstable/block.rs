@@ -10,10 +10,12 @@ use std::rc::Rc;
 
 use super::codec;
 use super::format::{
-    BlockHandle, BlockHeader, Codec, Invalid, RAW_LEN_MAX, SHARED_BLOCK_MAX, verify_section,
+    BLOCK_UNIT, BlockHandle, BlockHeader, Codec, Invalid, RAW_LEN_MAX, SHARED_BLOCK_MAX,
+    verify_section,
 };
 use super::long::Head;
 use crate::buffer::AlignedBuf;
+use crate::checksum::Location;
 use crate::model::{
     Dot, Kind, NamespaceId, OriginId, Piece, Pieces, RecordRef, Timestamp, Token, TokenRange, Value,
 };
@@ -22,7 +24,9 @@ use crate::{checksum, prefetch};
 
 pub(crate) const HEADER: usize = size_of::<BlockHeader>();
 /// Bytes of the two columns for each record: token and offset.
-const COLUMNS: usize = 8 + 2;
+pub(super) const COLUMNS: usize = 8 + 2;
+/// Length of the shortest encoded record.
+pub(super) const RECORD_LEN_MIN: usize = 15;
 /// Most bytes of the columns that are prefetched: a search touches few lines of longer ones.
 const PREFETCHED_COLUMNS_MAX: usize = 512;
 /// Most bytes of a block that are prefetched for its checksum.
@@ -72,7 +76,7 @@ impl Block {
         let bytes = bytes.get(..handle.len as usize).ok_or("the file ends inside a block")?;
         let piece = |index: usize| {
             let stored = Piece::new(bytes[head.span(index..index + 1)].to_vec());
-            head.piece(index, &stored, handle.offset, salt)
+            head.unpack(index, head.check(index, &stored, handle.offset, salt)?)
         };
         let value = (0..head.count()).map(piece).collect::<Result<Vec<_>, Invalid>>()?;
         Block::in_parts(&head.payload, value, handle).map(Some)
@@ -362,8 +366,13 @@ fn lower_bound(tokens: &[[u8; 8]], token: Token) -> usize {
 /// A block's header, and its payload if it had to be decompressed.
 type Checked = (BlockHeader, Option<PooledBytes>);
 
-/// Checks lengths, checksum and header, and decompresses the payload if necessary.
-fn check(buf: &[u8], at: usize, handle: BlockHandle, salt: u64) -> Result<Checked, Invalid> {
+/// Checks lengths, checksum and header of a block that is not in parts. Returns the header and the stored payload.
+pub(super) fn verify(
+    buf: &[u8],
+    at: usize,
+    handle: BlockHandle,
+    salt: u64,
+) -> Result<(BlockHeader, &[u8]), Invalid> {
     let bytes = buf
         .get(at..)
         .and_then(|rest| rest.get(..handle.len as usize))
@@ -373,7 +382,12 @@ fn check(buf: &[u8], at: usize, handle: BlockHandle, salt: u64) -> Result<Checke
     if header.block_len() != bytes.len() {
         return Err("a block's length differs from the index");
     }
-    let stored = &bytes[HEADER..HEADER + header.stored_len as usize];
+    Ok((header, &bytes[HEADER..HEADER + header.stored_len as usize]))
+}
+
+/// Verifies a block, and decompresses its payload if necessary.
+fn check(buf: &[u8], at: usize, handle: BlockHandle, salt: u64) -> Result<Checked, Invalid> {
+    let (header, stored) = verify(buf, at, handle, salt)?;
     let unpacked = match Codec::from_u8(header.codec) {
         Some(Codec::None) | None => None,
         Some(packed) => Some(codec::unpack(packed, stored, header.raw_len as usize)?),
@@ -387,9 +401,6 @@ pub(crate) struct BlockBuilder {
     tokens: Vec<u64>,
     offsets: Vec<u16>,
     records: Vec<u8>,
-    /// Payload and its compressed form, kept to reuse the memory.
-    payload: Vec<u8>,
-    packed: Vec<u8>,
 }
 
 impl BlockBuilder {
@@ -424,47 +435,57 @@ impl BlockBuilder {
         encode(record, &mut self.records);
     }
 
-    /// Appends the block to `out`, as stored at `offset`, and resets the builder. Compressed only
-    /// when that saves an eighth.
-    pub(crate) fn finish(
-        &mut self,
-        out: &mut AlignedBuf,
-        salt: u64,
-        offset: u64,
-        packer: &mut codec::Packer,
-        codec: Codec,
-    ) -> BlockHandle {
+    /// Appends the block to `out`, not yet [sealed](seal), and resets the builder. `tail` continues the last record.
+    pub(crate) fn finish(&mut self, tail: Value<'_>, out: &mut AlignedBuf) {
         assert!(!self.is_empty(), "a block has a record");
-        self.payload.clear();
-        self.payload.extend_from_slice(bytemuck::cast_slice(&self.tokens));
-        self.payload.extend_from_slice(bytemuck::cast_slice(&self.offsets));
-        self.payload.extend_from_slice(&self.records);
-        let raw_len = self.payload.len();
+        let raw_len = self.raw_len() + tail.len();
         assert!(raw_len <= RAW_LEN_MAX, "a record's length was checked when it was added");
-        let helps = codec != Codec::None
-            && packer.pack(codec, &self.payload, &mut self.packed)
-            && self.packed.len() <= raw_len - raw_len / 8;
-        let (codec, stored) =
-            if helps { (codec, &self.packed) } else { (Codec::None, &self.payload) };
         let header = BlockHeader {
             checksum: 0,
-            stored_len: len_u32(stored.len()),
+            stored_len: len_u32(raw_len),
             raw_len: len_u32(raw_len),
             record_count: u16::try_from(self.tokens.len()).expect("64 KiB hold fewer records"),
-            codec: codec as u8,
+            codec: Codec::None as u8,
             layout: 0,
         };
-        let start = out.len();
+        out.reserve(header.block_len());
         out.extend_from_slice(bytemuck::bytes_of(&header));
-        out.extend_from_slice(stored);
-        out.resize(start + header.block_len());
-        let sum = checksum::salted(salt, offset, &out[start + 4..]);
-        out[start..start + 4].copy_from_slice(&sum.to_le_bytes());
+        out.extend_from_slice(bytemuck::cast_slice(&self.tokens));
+        out.extend_from_slice(bytemuck::cast_slice(&self.offsets));
+        out.extend_from_slice(&self.records);
+        tail.parts().for_each(|part| out.extend_from_slice(part));
         self.tokens.clear();
         self.offsets.clear();
         self.records.clear();
-        BlockHandle { offset, len: len_u32(header.block_len()) }
     }
+}
+
+/// Replaces the payload of the uncompressed block from `start` to the end of `out` by its compressed form, if the
+/// packer provides one. Returns whether it did; then the block must be [sealed](seal).
+pub(crate) fn compress(
+    out: &mut AlignedBuf,
+    start: usize,
+    packer: &mut codec::Packer,
+    codec: Codec,
+) -> bool {
+    let header: BlockHeader = bytemuck::pod_read_unaligned(&out[start..][..HEADER]);
+    debug_assert_eq!(header.codec, Codec::None as u8);
+    let payload = &out[start + HEADER..][..header.raw_len as usize];
+    let Some(packed) = packer.pack(codec, payload) else { return false };
+    let header = BlockHeader { stored_len: len_u32(packed.len()), codec: codec as u8, ..header };
+    out.truncate(start);
+    out.extend_from_slice(bytemuck::bytes_of(&header));
+    out.extend_from_slice(packed);
+    true
+}
+
+/// Pads the block from `start` to the end of `out`, and sets its checksum. Returns its length.
+pub(crate) fn seal(out: &mut AlignedBuf, start: usize, location: Location) -> usize {
+    let len = (out.len() - start).next_multiple_of(BLOCK_UNIT);
+    out.resize(start + len);
+    let sum = checksum::salted(location.file_id, location.offset, &out[start + 4..]);
+    out[start..start + 4].copy_from_slice(&sum.to_le_bytes());
+    len
 }
 
 fn len_u32(len: usize) -> u32 {
@@ -678,9 +699,9 @@ mod tests {
             builder.push(&record.as_ref());
         }
         let mut out = AlignedBuf::with_capacity(0);
-        let mut packer = codec::Packer::new(1);
-        let handle = builder.finish(&mut out, 9, 1024, &mut packer, Codec::None);
-        Block::parse(out, 0, handle, 9).unwrap()
+        builder.finish(Value::EMPTY, &mut out);
+        let len = len_u32(seal(&mut out, 0, Location { file_id: 9, offset: 1024 }));
+        Block::parse(out, 0, BlockHandle { offset: 1024, len }, 9).unwrap()
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use super::codec;
 use super::format::{BLOCK_UNIT, BlockHandle, BlockHeader, Codec, Invalid, LongHead, LongPart};
-use crate::checksum;
+use crate::checksum::{self, Location};
 use crate::model::limits::{KEY_SIZE_MAX, VALUE_SIZE_CEILING};
 use crate::model::{Kind, Piece, RecordRef, Value};
 
@@ -19,15 +19,17 @@ use crate::model::{Kind, Piece, RecordRef, Value};
 /// large value in parts of this size compresses to within a few percent of the whole.
 pub(crate) const PART_SIZE: usize = 32 << 10;
 /// Longest value of a record that shares a block's layout with others, in bytes.
-const SHORT_VALUE_MAX: usize = 2 * PART_SIZE;
+pub(super) const SHORT_VALUE_MAX: usize = 2 * PART_SIZE;
 /// Larger blocks may be in parts: their head is read first.
 pub(crate) const SHORT_BLOCK_MAX: u32 = 80 << 10;
 /// Size that contains the head of any block.
 pub(crate) const HEAD_SIZE_MAX: usize = 16 << 10;
 /// Longest encoded record without key and value.
-const RECORD_FIELDS_MAX: usize = 64;
+pub(super) const RECORD_FIELDS_MAX: usize = 64;
 
 const HEADER: usize = size_of::<BlockHeader>();
+/// Position of the list of parts in a block.
+const PARTS_AT: usize = HEADER + size_of::<LongHead>();
 
 const _: () = assert!(
     HEADER
@@ -49,13 +51,15 @@ pub(crate) fn is_long(record: &RecordRef<'_>) -> bool {
 /// The checked head of a block in parts.
 #[derive(Debug)]
 pub(crate) struct Head {
-    codec: Codec,
+    pub(super) codec: Codec,
     pub(super) value_size: usize,
     parts: Vec<LongPart>,
     /// Start of each part in the block, and end of the last one, padding included.
     starts: Vec<usize>,
     /// The payload of a block with the record without its value.
     pub(crate) payload: Box<[u8]>,
+    /// The head as stored.
+    bytes: Box<[u8]>,
 }
 
 impl Head {
@@ -91,9 +95,8 @@ impl Head {
                 "checksum mismatch: the block is damaged, or belongs to another table or offset",
             );
         }
-        let table = HEADER + size_of::<LongHead>();
-        let record = table + count * size_of::<LongPart>();
-        let parts: Vec<LongPart> = whole[table..record]
+        let record = PARTS_AT + count * size_of::<LongPart>();
+        let parts: Vec<LongPart> = whole[PARTS_AT..record]
             .chunks_exact(size_of::<LongPart>())
             .map(bytemuck::pod_read_unaligned)
             .collect();
@@ -113,9 +116,19 @@ impl Head {
             return Err("a block's length differs from the index");
         }
         let codec = Codec::from_u8(header.codec).ok_or("a block has an unknown codec")?;
+        if codec == Codec::None && end - starts[0] != value_size {
+            return Err("an uncompressed block has compressed parts");
+        }
         let end = record + head.record_size as usize;
         let payload = [&head.token.to_le_bytes()[..], &[0; 2], &whole[record..end]].concat();
-        Ok(Some(Head { codec, value_size, parts, starts, payload: payload.into() }))
+        Ok(Some(Head {
+            codec,
+            value_size,
+            parts,
+            starts,
+            payload: payload.into(),
+            bytes: whole.into(),
+        }))
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -140,9 +153,8 @@ impl Head {
         first..more.last().unwrap_or(first) + 1
     }
 
-    /// Checks a part as stored, of the block at `block_offset`, and returns it as a piece of the
-    /// value. A part that is not compressed is not copied.
-    pub(crate) fn piece(
+    /// Checks a part as stored, of the block at `block_offset`, and returns it without padding.
+    pub(crate) fn check(
         &self,
         index: usize,
         stored: &Piece,
@@ -155,16 +167,31 @@ impl Head {
                 "checksum mismatch: the block is damaged, or belongs to another table or offset",
             );
         }
-        let (size, raw_size) =
-            (self.parts[index].stored_size as usize, part_size(self.value_size, index));
-        if size == raw_size {
-            return Ok(stored.part(0, size));
+        Ok(stored.part(0, self.parts[index].stored_size as usize))
+    }
+
+    /// Turns a checked part into a piece of the value. A part that is not compressed is not copied.
+    pub(crate) fn unpack(&self, index: usize, stored: Piece) -> Result<Piece, Invalid> {
+        let raw_size = part_size(self.value_size, index);
+        if stored.bytes().len() == raw_size {
+            return Ok(stored);
         }
-        if self.codec == Codec::None {
-            return Err("an uncompressed block has compressed parts");
+        Ok(Piece::new(codec::unpack(self.codec, stored.bytes(), raw_size)?.into_vec()))
+    }
+
+    /// The head of the same block at another location. The checksums of the parts are [derived](checksum::moved).
+    pub(super) fn moved(&self, from: Location, to: Location) -> Box<[u8]> {
+        let mut bytes = self.bytes.clone();
+        let entries = bytes[PARTS_AT..].chunks_exact_mut(size_of::<LongPart>());
+        for (index, (entry, part)) in entries.zip(&self.parts).enumerate() {
+            let span = self.span(index..index + 1);
+            let (from, to) = (from.after(span.start), to.after(span.start));
+            let checksum = checksum::moved(part.checksum, span.len(), from, to);
+            entry.copy_from_slice(bytemuck::bytes_of(&LongPart { checksum, ..*part }));
         }
-        let raw = codec::unpack(self.codec, &stored.bytes()[..size], raw_size)?;
-        Ok(Piece::new(raw.into_vec()))
+        let sum = checksum::salted(to.file_id, to.offset, &bytes[4..]);
+        bytes[..4].copy_from_slice(&sum.to_le_bytes());
+        bytes
     }
 }
 

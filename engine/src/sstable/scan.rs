@@ -11,6 +11,8 @@ use super::block::Block;
 use super::format::BlockHandle;
 use super::index::TokenIndex;
 use super::long::SHORT_BLOCK_MAX;
+use super::options::TableOptions;
+use super::stored::MergeBlock;
 use super::table::Table;
 use crate::buffer::AlignedBuf;
 use crate::disk::File;
@@ -123,21 +125,49 @@ impl<F: File> TableScan<F> {
     /// of an unreadable page of the index. The next call continues after them, so that a scrub can
     /// report all damage; a caller that needs every record must stop.
     pub async fn next_block(&mut self) -> Result<Option<Block>> {
-        self.load_part().await?;
-        let Some(block) = self.blocks.next() else { return Ok(None) };
-        let handle = self.part_of(block).expect("loaded just now").handle(block);
+        let Some((block, handle)) = self.advance().await? else { return Ok(None) };
         if handle.len > SHORT_BLOCK_MAX {
             return self.table.read_block(handle).await.map(Some);
         }
+        self.load_chunk(block, handle).await?;
+        let ((buf, at), salt) = (self.bytes_of(handle), self.table.identity().salt);
+        self.table.check(handle, Block::parse_shared(buf, at, handle, salt)).map(Some)
+    }
+
+    /// As [`TableScan::next_block`], for a merge into a table with these options.
+    pub(crate) async fn next_for_merge(
+        &mut self,
+        output: &TableOptions,
+    ) -> Result<Option<MergeBlock>> {
+        let Some((block, handle)) = self.advance().await? else { return Ok(None) };
+        if handle.len > SHORT_BLOCK_MAX {
+            return self.table.read_for_merge(handle, output).await.map(Some);
+        }
+        self.load_chunk(block, handle).await?;
+        let ((buf, at), salt) = (self.bytes_of(handle), self.table.identity().salt);
+        self.table.check(handle, MergeBlock::parse(buf, at, handle, salt, output)).map(Some)
+    }
+
+    /// Moves past the next block, and returns its position in the index and in the file.
+    async fn advance(&mut self) -> Result<Option<(usize, BlockHandle)>> {
+        self.load_part().await?;
+        let Some(block) = self.blocks.next() else { return Ok(None) };
+        Ok(Some((block, self.part_of(block).expect("loaded just now").handle(block))))
+    }
+
+    async fn load_chunk(&mut self, block: usize, handle: BlockHandle) -> Result<()> {
         if self.chunk_of(block).is_none() {
             self.chunk = None;
             self.chunk = Some(self.read(block, handle).await?);
         }
-        let chunk = self.chunk.as_ref().expect("read just now");
-        let at =
-            chunk.at + usize::try_from(handle.offset - chunk.offset).expect("inside the chunk");
-        let salt = self.table.identity().salt;
-        self.table.check(handle, Block::parse_shared(&chunk.buf, at, handle, salt)).map(Some)
+        Ok(())
+    }
+
+    /// The buffer of the loaded chunk, and the position of one of its blocks in it.
+    fn bytes_of(&self, handle: BlockHandle) -> (&Rc<AlignedBuf>, usize) {
+        let chunk = self.chunk.as_ref().expect("loaded just now");
+        let distance = usize::try_from(handle.offset - chunk.offset).expect("inside the chunk");
+        (&chunk.buf, chunk.at + distance)
     }
 
     /// Skips the blocks that the index shows to end before `token`, or before its key `after`.
@@ -266,7 +296,7 @@ impl<F: File> TableScan<F> {
             len += next;
             end += 1;
         }
-        let (buf, at) = self.table.read_span(handle.offset, len).await?;
+        let (buf, at) = self.table.read_bulk(handle.offset, len).await?;
         Ok(Chunk { buf: Rc::new(buf), at, offset: handle.offset, blocks: block..end })
     }
 }

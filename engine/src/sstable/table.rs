@@ -24,9 +24,11 @@ use super::format::{
 use super::groups;
 use super::index::TokenIndex;
 use super::long::{HEAD_SIZE_MAX, Head, PART_SIZE, SHORT_BLOCK_MAX};
+use super::options::TableOptions;
 use super::pages::Pages;
 use super::rebuild;
 use super::resident::{IndexResidency, MemoryAccount, PartSizes, Residency, Resident};
+use super::stored::{MergeBlock, StoredBlock};
 use crate::buffer::AlignedBuf;
 use crate::disk::File;
 use crate::error::Result;
@@ -65,6 +67,27 @@ pub(crate) enum Located {
     Block(Option<BlockHandle>),
     /// This page of the index has the answer.
     Page(usize),
+}
+
+/// The first read of a block that may be in parts.
+enum LongBlock {
+    Whole(Block),
+    InParts(Head, PartsRead),
+}
+
+/// A read that contains these parts. Position `at` of the buffer is position `start` of the block.
+struct PartsRead {
+    parts: Range<usize>,
+    buf: AlignedBuf,
+    at: usize,
+    start: usize,
+}
+
+/// Whether checked parts are decompressed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PartForm {
+    Stored,
+    Unpacked,
 }
 
 impl<F: File> Table<F> {
@@ -153,6 +176,15 @@ impl<F: File> Table<F> {
     /// As [`read_span`]; opens the file if necessary.
     pub(crate) async fn read_span(&self, offset: u64, len: usize) -> Result<(AlignedBuf, usize)> {
         read_span(&*self.file.open().await?, &self.identity, offset, len).await
+    }
+
+    /// As [`Table::read_span`] with [`File::read_bulk`].
+    pub(super) async fn read_bulk(&self, offset: u64, len: usize) -> Result<(AlignedBuf, usize)> {
+        let file = self.file.open().await?;
+        let (start, at, rounded) = round_out(file.alignment(), offset, len);
+        let buf = file.read_bulk(start, rounded).await?;
+        check_complete(&buf, at + len, &self.identity, offset)?;
+        Ok((buf, at))
     }
 
     /// The index, for planning by bytes and blocks.
@@ -364,33 +396,80 @@ impl<F: File> Table<F> {
     /// # Errors
     /// `Corrupt` when the block fails its check, else file errors. Nothing is changed.
     pub async fn read_block(&self, handle: BlockHandle) -> Result<Block> {
-        let len = handle.len as usize;
-        let first = if handle.len > SHORT_BLOCK_MAX { len.min(PART_READ_SIZE) } else { len };
-        let (mut buf, mut at) = self.read_span(handle.offset, first).await?;
-        if handle.len > SHORT_BLOCK_MAX {
-            let head = Head::parse(&buf[at..], handle, self.identity.salt);
-            if let Some(head) = self.valid(handle, head)? {
-                return self.read_parts(handle, head, (buf, at), first).await;
+        if handle.len <= SHORT_BLOCK_MAX {
+            return self.read_whole(handle).await;
+        }
+        // Boxed, so that it does not enlarge the future of every read.
+        Box::pin(async move {
+            match self.read_long(handle).await? {
+                LongBlock::Whole(block) => Ok(block),
+                LongBlock::InParts(head, first) => self.unpack_parts(handle, &head, first).await,
+            }
+        })
+        .await
+    }
+
+    /// As [`Table::read_block`] for a long block, which a merge into a table with these options needs.
+    pub(super) async fn read_for_merge(
+        &self,
+        handle: BlockHandle,
+        output: &TableOptions,
+    ) -> Result<MergeBlock> {
+        match self.read_long(handle).await? {
+            LongBlock::Whole(block) => Ok(MergeBlock::Decoded(block)),
+            LongBlock::InParts(head, first) if StoredBlock::accepts(&head, output) => {
+                let parts = self.read_parts(handle, &head, first, PartForm::Stored).await?;
+                let salt = self.identity.salt;
+                Ok(MergeBlock::Stored(StoredBlock::in_parts(head, parts, handle, salt)))
+            }
+            LongBlock::InParts(head, first) => {
+                self.unpack_parts(handle, &head, first).await.map(MergeBlock::Decoded)
             }
         }
-        if first < len {
-            (buf, at) = self.read_span(handle.offset, len).await?;
-        }
+    }
+
+    async fn read_whole(&self, handle: BlockHandle) -> Result<Block> {
+        let (buf, at) = self.read_span(handle.offset, handle.len as usize).await?;
         self.check(handle, Block::parse(buf, at, handle, self.identity.salt))
     }
 
-    /// Reads the rest of a block whose head and first `len` bytes are in the buffer, starting at `at`.
+    /// Reads the start of a long block, or all of it if it is not in parts.
+    async fn read_long(&self, handle: BlockHandle) -> Result<LongBlock> {
+        let len = (handle.len as usize).min(PART_READ_SIZE);
+        let (buf, at) = self.read_span(handle.offset, len).await?;
+        let salt = self.identity.salt;
+        let block = match self.check(handle, Head::parse(&buf[at..], handle, salt))? {
+            Some(head) => {
+                let parts = head.before(len);
+                return Ok(LongBlock::InParts(head, PartsRead { parts, buf, at, start: 0 }));
+            }
+            None if len < handle.len as usize => self.read_whole(handle).await?,
+            None => self.check(handle, Block::parse(buf, at, handle, salt))?,
+        };
+        Ok(LongBlock::Whole(block))
+    }
+
+    async fn unpack_parts(
+        &self,
+        handle: BlockHandle,
+        head: &Head,
+        first: PartsRead,
+    ) -> Result<Block> {
+        let value = self.read_parts(handle, head, first, PartForm::Unpacked).await?;
+        self.check(handle, Block::in_parts(&head.payload, value, handle))
+    }
+
+    /// Reads the rest of a block after its first read, and returns all parts.
     async fn read_parts(
         &self,
         handle: BlockHandle,
-        head: Head,
-        (buf, at): (AlignedBuf, usize),
-        len: usize,
-    ) -> Result<Block> {
+        head: &Head,
+        first: PartsRead,
+        form: PartForm,
+    ) -> Result<Vec<Piece>> {
         let mut value = Vec::with_capacity(head.count());
-        let known = head.before(len);
-        let mut requested = known.end;
-        self.take_parts(handle, &head, known, (buf, at), 0, &mut value).await?;
+        let mut requested = first.parts.end;
+        self.take_parts(handle, head, first, form, &mut value).await?;
         let mut reads = FuturesOrdered::new();
         loop {
             while requested < head.count() && reads.len() < PART_READS {
@@ -399,33 +478,34 @@ impl<F: File> Table<F> {
                 let span = head.span(parts.clone());
                 let offset = handle.offset + span.start as u64;
                 reads.push_back(async move {
-                    let read = self.read_span(offset, span.len()).await?;
-                    Result::Ok((parts, read, span.start))
+                    let (buf, at) = self.read_span(offset, span.len()).await?;
+                    Result::Ok(PartsRead { parts, buf, at, start: span.start })
                 });
             }
             let Some(read) = reads.next().await else { break };
-            let (parts, read, start) = read?;
-            self.take_parts(handle, &head, parts, read, start, &mut value).await?;
+            self.take_parts(handle, head, read?, form, &mut value).await?;
         }
-        self.valid(handle, Block::in_parts(&head.payload, value, handle))
+        Ok(value)
     }
 
-    /// Checks and decompresses parts; position `at` of the buffer is position `start` of the block.
+    /// Checks the parts of one read, and appends them to `value`.
     async fn take_parts(
         &self,
         handle: BlockHandle,
         head: &Head,
-        parts: Range<usize>,
-        (buf, at): (AlignedBuf, usize),
-        start: usize,
+        PartsRead { parts, buf, at, start }: PartsRead,
+        form: PartForm,
         value: &mut Vec<Piece>,
     ) -> Result<()> {
         let buf = Piece::read(buf);
         for index in parts {
             let span = head.span(index..index + 1);
             let stored = buf.part(at + span.start - start, span.len());
-            let piece = head.piece(index, &stored, handle.offset, self.identity.salt);
-            value.push(self.valid(handle, piece)?);
+            let mut piece = head.check(index, &stored, handle.offset, self.identity.salt);
+            if form == PartForm::Unpacked {
+                piece = piece.and_then(|stored| head.unpack(index, stored));
+            }
+            value.push(self.check(handle, piece)?);
             if ((index + 1) * PART_SIZE).is_multiple_of(PART_STEP) {
                 YieldOnce::default().await;
             }
@@ -442,15 +522,12 @@ impl<F: File> Table<F> {
         self.check(handle, Block::parse(bytes, at, handle, self.identity.salt))
     }
 
-    pub(crate) fn check(
+    /// Turns a violated rule of a block into an error.
+    pub(crate) fn check<T>(
         &self,
         handle: BlockHandle,
-        parsed: std::result::Result<Block, Invalid>,
-    ) -> Result<Block> {
-        self.valid(handle, parsed)
-    }
-
-    fn valid<T>(&self, handle: BlockHandle, parsed: std::result::Result<T, Invalid>) -> Result<T> {
+        parsed: std::result::Result<T, Invalid>,
+    ) -> Result<T> {
         parsed.map_err(|what| corrupt(&self.identity.path, handle.offset, what))
     }
 
@@ -562,14 +639,21 @@ pub(crate) async fn read_span<F: File>(
 ) -> Result<(AlignedBuf, usize)> {
     let (start, at, rounded) = round_out(file.alignment(), offset, len);
     let buf = file.read_at(start, rounded).await?;
-    if buf.len() < at + len {
+    check_complete(&buf, at + len, identity, offset)?;
+    Ok((buf, at))
+}
+
+/// Checks that the read of the span at `offset` has returned `len` bytes.
+#[inline]
+fn check_complete(buf: &[u8], len: usize, identity: &TableIdentity, offset: u64) -> Result<()> {
+    if buf.len() < len {
         return Err(corrupt(
             &identity.path,
             offset,
             "the file is shorter than its footer declares",
         ));
     }
-    Ok((buf, at))
+    Ok(())
 }
 
 /// Reads a section, whose length the footer's check has limited to that of the file.

@@ -4,6 +4,7 @@ mod long;
 mod pages;
 #[cfg(feature = "sim")]
 mod sectors;
+mod stored;
 
 use std::rc::Rc;
 

@@ -6,7 +6,6 @@
 //! pure, the caller awaits [`TableWriter::flush`] between records and limits its rate there.
 
 use std::mem;
-use std::rc::Rc;
 
 use super::block::{self, BlockBuilder};
 use super::codec::Packer;
@@ -18,68 +17,24 @@ use super::format::{
 };
 use super::index::IndexBuilder;
 use super::long::{self, Parts};
+use super::options::{BLOCK_SIZE_MAX, EXPANSION_MAX};
+pub use super::options::{CodecOf, TableOptions};
 use super::sectors::{RATIO_ONE, SectorFit};
+use super::stored::{StoredBlock, StoredBytes};
 use crate::buffer::AlignedBuf;
-use crate::checksum;
+use crate::checksum::{self, Location};
 use crate::disk::{File, WriteMode};
 use crate::error::{Error, Result};
-use crate::model::limits::{BLOCK_SIZE_DEFAULT, KEY_SIZE_MAX};
+use crate::model::limits::KEY_SIZE_MAX;
 use crate::model::{Kind, NamespaceId, RecordRef, Token, Value};
 use crate::steps::{Steps, YieldOnce};
 
 /// Bytes per write to the file.
 const CHUNK: usize = 1 << 20;
 /// Room in the buffer beyond a chunk, so that the block or the part that fills the chunk fits.
-const CHUNK_SLACK: usize = 64 << 10;
+const CHUNK_SLACK: usize = 72 << 10;
 /// Tokens inserted into the filter between two yields: below 200 us.
 const TOKEN_CHUNK: usize = 8 << 10;
-/// Greatest target size of a block, and most content of a compressed one: half of `SHARED_BLOCK_MAX`.
-const BLOCK_SIZE_MAX: usize = 32 << 10;
-/// Most content of a compressed block, in target sizes: a point read decompresses all of it.
-const EXPANSION_MAX: usize = 4;
-
-/// Chooses the codec of a namespace.
-pub type CodecOf = Rc<dyn Fn(NamespaceId) -> Codec>;
-
-/// How to write a table.
-#[derive(Clone)]
-pub struct TableOptions {
-    /// Target size of a stored block in bytes, 512 to 32 KiB. Default 4096. Larger blocks compress
-    /// better and cost more per point read.
-    pub block_size: usize,
-    /// Filter bits for each record, 4 to 32. Default 10: 1.05 % false positives; 12: 0.42 %.
-    pub filter_bits_per_key: u32,
-    /// Codec by namespace. A block holds neighbours on the ring, of any namespace, and uses the
-    /// codec requested for most of its bytes. Default: none.
-    pub codec_of: CodecOf,
-    /// Level of zstd, 1 to 19. Default 1: compaction shares its core with requests.
-    pub zstd_level: i32,
-    /// The ring has 2^this partitions.
-    pub partition_bits: u32,
-}
-
-impl Default for TableOptions {
-    fn default() -> TableOptions {
-        TableOptions {
-            block_size: BLOCK_SIZE_DEFAULT,
-            filter_bits_per_key: 10,
-            codec_of: Rc::new(|_| Codec::None),
-            zstd_level: 1,
-            partition_bits: 0,
-        }
-    }
-}
-
-impl std::fmt::Debug for TableOptions {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("TableOptions")
-            .field("block_size", &self.block_size)
-            .field("filter_bits_per_key", &self.filter_bits_per_key)
-            .field("zstd_level", &self.zstd_level)
-            .field("partition_bits", &self.partition_bits)
-            .finish_non_exhaustive()
-    }
-}
 
 /// The greatest key so far.
 #[derive(Debug, Default)]
@@ -133,12 +88,12 @@ impl<F: File> TableWriter<F> {
         footer.block_size = u32::try_from(options.block_size).expect("at most 32 KiB");
         TableWriter {
             sector_fit: SectorFit::new(file.alignment(), options.block_size),
+            out: file.bulk_buffer(CHUNK + CHUNK_SLACK),
             file,
             packer: Packer::new(options.zstd_level),
             identity,
             options,
             written: 0,
-            out: AlignedBuf::with_capacity(CHUNK + CHUNK_SLACK),
             block: BlockBuilder::default(),
             bytes_by_codec: [0; Codec::ALL.len()],
             packed_ratio: RATIO_ONE,
@@ -180,16 +135,92 @@ impl<F: File> TableWriter<F> {
         if long::is_long(record) { self.add_long(record, pause).await } else { self.add(record) }
     }
 
-    async fn add_long(&mut self, record: &RecordRef<'_>, pause: &impl AsyncFn()) -> Result<()> {
-        let len = block::encoded_len(record);
-        self.check(record, len + long::HEAD_SIZE_MAX)?;
-        self.close_block();
+    /// Adds the record of a block that a merge has read, as [`TableWriter::append`] would, by copying its stored bytes.
+    /// Uncompressed bytes are compressed if that helps now.
+    ///
+    /// # Errors
+    /// As [`TableWriter::append`].
+    pub(crate) async fn carry(
+        &mut self,
+        stored: &StoredBlock,
+        pause: &impl AsyncFn(),
+    ) -> Result<()> {
+        let record = &stored.record();
+        let codec = match stored.codec {
+            Codec::None => (self.options.codec_of)(record.namespace),
+            Codec::Lz4 | Codec::Zstd => Codec::None,
+        };
+        self.check(record, stored.record_len + long::HEAD_SIZE_MAX)?;
+        let location = match &stored.bytes {
+            StoredBytes::Whole(buf, range) => {
+                let (location, start) = (self.start_block(record), self.out.len());
+                self.out.extend_from_slice(&buf[range.clone()]);
+                if codec != Codec::None
+                    && block::compress(&mut self.out, start, &mut self.packer, codec)
+                {
+                    block::seal(&mut self.out, start, location);
+                } else {
+                    let sum = self.out[start..].first_chunk_mut().expect("a block has a checksum");
+                    let old = u32::from_le_bytes(*sum);
+                    *sum = checksum::moved(old, range.len() - 4, stored.location(), location)
+                        .to_le_bytes();
+                }
+                location
+            }
+            StoredBytes::InParts(head, parts) => {
+                for part in parts.list().iter().filter(|_| codec != Codec::None) {
+                    if self.packer.pack(codec, part.bytes()).is_some() {
+                        return self.add_long(record, pause).await;
+                    }
+                    pause().await;
+                }
+                let location = self.start_block(record);
+                self.out.extend_from_slice(&head.moved(stored.location(), location));
+                for part in parts.list() {
+                    self.append_part(part.bytes(), pause).await?;
+                }
+                self.end_parts();
+                location
+            }
+        };
+        self.index.push(record.token, unit(location.offset));
+        self.note(record, stored.record_len);
+        Ok(())
+    }
+
+    /// Closes the open block, so that the next one starts with this record. Returns the location of that block.
+    fn start_block(&mut self, record: &RecordRef<'_>) -> Location {
+        self.close_block(Value::EMPTY);
         if self.footer.record_count > 0 && self.last.token == record.token {
             self.index
                 .separate((self.last.namespace, &self.last.key), (record.namespace, record.key));
         }
+        self.next_location()
+    }
+
+    fn next_location(&self) -> Location {
+        Location { file_id: self.identity.salt, offset: self.written + self.out.len() as u64 }
+    }
+
+    async fn append_part(&mut self, stored: &[u8], pause: &impl AsyncFn()) -> Result<()> {
+        self.out.extend_from_slice(stored);
+        if self.should_flush() {
+            self.flush().await?;
+        }
+        pause().await;
+        Ok(())
+    }
+
+    fn end_parts(&mut self) {
+        self.out.pad_to(BLOCK_UNIT);
+        self.footer.version = self.footer.version.max(FORMAT_VERSION_PARTS);
+    }
+
+    async fn add_long(&mut self, record: &RecordRef<'_>, pause: &impl AsyncFn()) -> Result<()> {
+        let len = block::encoded_len(record);
+        self.check(record, len + long::HEAD_SIZE_MAX)?;
+        let offset = self.start_block(record).offset;
         let codec = (self.options.codec_of)(record.namespace);
-        let offset = self.written + self.out.len() as u64;
         let mut encoded = Vec::new();
         block::encode(&RecordRef { value: Value::EMPTY, ..*record }, &mut encoded);
         let count = record.value.len().div_ceil(long::PART_SIZE);
@@ -222,14 +253,9 @@ impl<F: File> TableWriter<F> {
         let mut raw = Parts::new(record.value);
         for packed in packed {
             let part = raw.next();
-            self.out.extend_from_slice(packed.as_deref().unwrap_or(part));
-            if self.should_flush() {
-                self.flush().await?;
-            }
-            pause().await;
+            self.append_part(packed.as_deref().unwrap_or(part), pause).await?;
         }
-        self.out.pad_to(BLOCK_UNIT);
-        self.footer.version = self.footer.version.max(FORMAT_VERSION_PARTS);
+        self.end_parts();
         self.index.push(record.token, unit(offset));
         self.note(record, len);
         Ok(())
@@ -251,12 +277,8 @@ impl<F: File> TableWriter<F> {
         let mut at = offset + u64::from(head.head_size);
         for index in 0..count {
             let part = raw.next();
-            let mut smaller = Vec::new();
-            let helps = codec != Codec::None
-                && self.packer.pack(codec, part, &mut smaller)
-                && smaller.len() <= part.len() - part.len() / 8;
-            smaller.shrink_to_fit();
-            let stored = if helps { &smaller[..] } else { part };
+            let smaller = self.packer.pack(codec, part);
+            let stored = smaller.unwrap_or(part);
             let mut sum = checksum::salted(self.identity.salt, at, stored);
             let end = at + stored.len() as u64;
             if index + 1 == count {
@@ -265,7 +287,7 @@ impl<F: File> TableWriter<F> {
                 sum = checksum::proceed(sum, &[0; BLOCK_UNIT][..padding]);
             }
             parts.push(LongPart { stored_size: len_u32(stored.len()), checksum: sum });
-            packed.push(helps.then_some(smaller));
+            packed.push(smaller.map(<[u8]>::to_vec));
             at = end;
             pause().await;
         }
@@ -281,20 +303,25 @@ impl<F: File> TableWriter<F> {
         let len = block::encoded_len(record);
         self.check(record, len)?;
         let codec = (self.options.codec_of)(record.namespace);
-        if !self.block.is_empty() && self.is_full_before(len, codec) {
-            self.close_block();
+        let is_first = self.block.is_empty()
+            || !self.block.has_room(len)
+            || self.is_full(self.block.raw_len(), self.block.raw_len_with(len), codec);
+        if is_first {
+            let offset = self.start_block(record).offset;
+            if let Some(fit) = &mut self.sector_fit {
+                let ratio = if codec == Codec::None { RATIO_ONE } else { self.packed_ratio };
+                fit.open(offset, self.block.raw_len_with(len), ratio);
+            }
         }
-        if self.block.is_empty() && self.footer.record_count > 0 && self.last.token == record.token
-        {
-            self.index
-                .separate((self.last.namespace, &self.last.key), (record.namespace, record.key));
-        }
-        if let Some(fit) = self.sector_fit.as_mut().filter(|_| self.block.is_empty()) {
-            let ratio = if codec == Codec::None { RATIO_ONE } else { self.packed_ratio };
-            fit.open(self.written + self.out.len() as u64, self.block.raw_len_with(len), ratio);
-        }
-        self.block.push(record);
         self.bytes_by_codec[codec as usize] += len;
+        let alone = block::COLUMNS + len;
+        if is_first && self.is_full(alone, alone + block::COLUMNS + block::RECORD_LEN_MIN, codec) {
+            // No record can follow, so the value need not wait in the builder.
+            self.block.push(&RecordRef { value: Value::EMPTY, ..*record });
+            self.close_block(record.value);
+        } else {
+            self.block.push(record);
+        }
         self.note(record, len);
         Ok(())
     }
@@ -382,17 +409,12 @@ impl<F: File> TableWriter<F> {
         }
     }
 
-    /// Whether the open block should close before a record of this length.
-    fn is_full_before(&self, len: usize, codec: Codec) -> bool {
-        let with = self.block.raw_len_with(len);
-        if !self.block.has_room(len) {
-            return true;
-        }
+    /// Whether the open block should close instead of growing from `raw_len` to `with` bytes.
+    fn is_full(&self, raw_len: usize, with: usize, codec: Codec) -> bool {
         let is_plain = codec == Codec::None || self.dominant_codec() == Codec::None;
         if let Some(fit) = &self.sector_fit {
             let ratio = if is_plain { RATIO_ONE } else { self.packed_ratio };
-            let content_max = (EXPANSION_MAX * self.options.block_size).min(BLOCK_SIZE_MAX);
-            return with > content_max || fit.is_full(self.block.raw_len(), with, ratio);
+            return with > self.options.content_max() || fit.is_full(raw_len, with, ratio);
         }
         if is_plain {
             return with + block::HEADER > self.options.block_size;
@@ -414,14 +436,16 @@ impl<F: File> TableWriter<F> {
         dominant
     }
 
-    fn close_block(&mut self) {
+    /// Writes the open block to the buffer, if there is one. `tail` continues its last record.
+    fn close_block(&mut self, tail: Value<'_>) {
         let Some(first_token) = self.block.first_token() else { return };
-        let offset = self.written + self.out.len() as u64;
-        let codec = self.dominant_codec();
-        let raw_len = self.block.raw_len();
-        let handle =
-            self.block.finish(&mut self.out, self.identity.salt, offset, &mut self.packer, codec);
-        let (stored_len, is_plain) = (handle.len as usize, codec == Codec::None);
+        let (location, start, codec) =
+            (self.next_location(), self.out.len(), self.dominant_codec());
+        let raw_len = self.block.raw_len() + tail.len();
+        self.block.finish(tail, &mut self.out);
+        block::compress(&mut self.out, start, &mut self.packer, codec);
+        let stored_len = block::seal(&mut self.out, start, location);
+        let is_plain = codec == Codec::None;
         let expected = if is_plain { RATIO_ONE } else { self.packed_ratio };
         let is_typical =
             self.sector_fit.as_mut().is_none_or(|fit| fit.close(raw_len, stored_len, expected));
@@ -430,7 +454,7 @@ impl<F: File> TableWriter<F> {
             self.packed_ratio = (self.packed_ratio * 3 + ratio) / 4;
         }
         self.bytes_by_codec = [0; Codec::ALL.len()];
-        self.index.push(first_token, unit(offset));
+        self.index.push(first_token, unit(location.offset));
     }
 
     /// Whether enough bytes for a write are buffered: call [`TableWriter::flush`] soon.
@@ -461,7 +485,7 @@ impl<F: File> TableWriter<F> {
         }
         self.written += whole as u64;
         if buf.capacity() > 4 * CHUNK {
-            buf = AlignedBuf::with_capacity(CHUNK + CHUNK_SLACK);
+            buf = self.file.bulk_buffer(CHUNK + CHUNK_SLACK);
         }
         buf.clear();
         buf.extend_from_slice(&rest);
@@ -492,7 +516,7 @@ impl<F: File> TableWriter<F> {
         if self.footer.record_count == 0 {
             return Err(Error::Invalid { what: "a table has at least one record".to_owned() });
         }
-        self.close_block();
+        self.close_block(Value::EMPTY);
         let salt = self.identity.salt;
         let filter = self.build_filter().await;
         let end_unit = unit(self.written + self.out.len() as u64);

@@ -14,14 +14,14 @@ use crate::compaction::overlap::{Overlap, Started};
 use crate::disk::File;
 use crate::error::Result;
 use crate::model::{RecordRef, Token, TokenRange};
-use crate::sstable::{Block, Table, TableScan};
+use crate::sstable::{MergeBlock, StoredBlock, Table, TableOptions, TableScan};
 use crate::tables::set::TableSet;
 
 /// Blocks that are decoded for each one that the merge uses, until the input is far enough ahead.
 const BLOCKS_PER_REFILL: usize = 2;
 
-/// What [`TableScan::next_block`] returns.
-type Next = Result<Option<Block>>;
+/// What [`TableScan::next_for_merge`] returns.
+type Next = Result<Option<MergeBlock>>;
 
 /// The live records of one table in one range.
 pub(super) struct Slice<F> {
@@ -29,14 +29,16 @@ pub(super) struct Slice<F> {
     pub(super) table: Rc<Table<F>>,
     range: TokenRange,
     overlap: Overlap,
+    /// The options of the tables that the merge writes.
+    output: Rc<TableOptions>,
     /// `None` while `reading` has it, and at the end.
     scan: Option<Box<TableScan<F>>>,
     reading: Option<Started<(Box<TableScan<F>>, Next)>>,
     /// What follows `block`, and the bytes of its blocks.
-    ahead: VecDeque<Result<Block>>,
+    ahead: VecDeque<Result<MergeBlock>>,
     ahead_bytes: usize,
     ahead_bytes_max: usize,
-    block: Option<Block>,
+    block: Option<MergeBlock>,
     /// Positions in the block that have not been returned.
     next: usize,
     end: usize,
@@ -52,6 +54,7 @@ impl<F: File> Slice<F> {
         read_size: usize,
         set: &Rc<TableSet<F>>,
         overlap: &Overlap,
+        output: &Rc<TableOptions>,
     ) -> Slice<F> {
         Slice {
             set: Rc::clone(set),
@@ -59,6 +62,7 @@ impl<F: File> Slice<F> {
             table,
             range,
             overlap: overlap.clone(),
+            output: Rc::clone(output),
             reading: None,
             ahead: VecDeque::new(),
             ahead_bytes: 0,
@@ -96,6 +100,12 @@ impl<F: File> Slice<F> {
         Ok(())
     }
 
+    /// The block of the next record, if that record must be carried as it is stored.
+    #[inline]
+    pub(super) fn stored(&self) -> Option<&StoredBlock> {
+        self.block.as_ref()?.stored()
+    }
+
     /// Decodes a few blocks, or starts the next read. Does not wait.
     async fn read_ahead(&mut self) {
         if let Some(read) = self.reading.as_ref().and_then(Started::take) {
@@ -106,11 +116,12 @@ impl<F: File> Slice<F> {
             let is_behind = self.ahead_bytes <= self.ahead_bytes_max;
             let Some(mut scan) = self.scan.take_if(|_| is_behind) else { return };
             if scan.is_ready() {
-                let next = scan.next_block().await;
+                let next = scan.next_for_merge(&self.output).await;
                 self.accept((scan, next));
             } else {
+                let output = Rc::clone(&self.output);
                 self.reading = Some(self.overlap.start(async move {
-                    let next = scan.next_block().await;
+                    let next = scan.next_for_merge(&output).await;
                     (scan, next)
                 }));
             }
@@ -119,7 +130,7 @@ impl<F: File> Slice<F> {
 
     fn accept(&mut self, (scan, next): (Box<TableScan<F>>, Next)) {
         if let Some(block) = next.transpose() {
-            self.ahead_bytes += block.as_ref().map_or(0, Block::size);
+            self.ahead_bytes += block.as_ref().map_or(0, MergeBlock::size);
             self.ahead.push_back(block);
             self.scan = Some(scan);
         }

@@ -1,4 +1,4 @@
-//! Reads and compaction over unreadable blocks: errors with file and offset, never "absent".
+//! Reads and compaction over unreadable blocks and crashes: errors with file and offset, never "absent".
 
 use super::*;
 use crate::sim::{Fault, Op, Rule};
@@ -81,5 +81,46 @@ fn damaged_block_fails_only_its_own_keys() {
             Ok(record) => assert_eq!(record.expect("never absent").value, value_of(i)),
             Err(error) => assert!(matches!(error, Error::Corrupt { .. }), "{error}"),
         }
+    }
+}
+
+#[test]
+fn crash_during_a_compaction_of_large_values_loses_nothing() {
+    // Alternately random and compressible, whole and in parts.
+    let value = |number: u64, round: u64| {
+        let mut value = vec![0; if number < 4 { 17_000 } else { 90_000 }];
+        let random_len = value.len() >> (number % 2);
+        crate::sim::Rng::new(number * 2 + round).fill(&mut value[..random_len]);
+        value
+    };
+    for cut in (1..).step_by(3) {
+        let mut world = World::seeded(cut);
+        world.options.memtable_size = 1 << 20;
+        let shard = world.open();
+        for (round, keys) in [(0, 0..6), (1, 3..5)] {
+            keys.for_each(|key| world.put(&shard, &format!("key{key}"), &value(key, round)));
+            world.run(shard.flush()).expect("a flush");
+        }
+        world.disk.cut_power_at(world.disk.op_count() + cut);
+        shard.request_compaction(None, world.executor.runtime().now());
+        let runtime = world.executor.runtime();
+        let _ =
+            world.executor.try_run(runtime.sleep_until(runtime.now().after_nanos(2_000_000_000)));
+        let has_ended =
+            shard.compaction_progress().is_some_and(|it| !it.is_running && it.error.is_none());
+        let compacted_bytes = shard.stats().compacted_bytes;
+        let shard = world.crash(cut);
+        for key in 0..6 {
+            let expected = value(key, u64::from((3..5).contains(&key)));
+            assert!(world.get(&shard, &format!("key{key}")) == Some(expected), "{key}, cut {cut}");
+        }
+        if has_ended {
+            assert!(
+                cut > 10 && compacted_bytes > 150_000,
+                "{compacted_bytes} B in {cut} operations"
+            );
+            break;
+        }
+        assert!(cut < 200, "the compaction never ends");
     }
 }

@@ -92,7 +92,7 @@ pub trait File: Clone + 'static {
         offset: u64,
         len: usize,
     ) -> impl Future<Output = Result<AlignedBuf>> + 'static;
-    /// As [`File::read_at`], into a buffer like that of [`File::bulk_buffer`].
+    /// As [`File::read_at`] for compaction, which no client waits for. Its buffer is like that of [`File::bulk_buffer`].
     #[doc(hidden)]
     fn read_bulk(
         &self,

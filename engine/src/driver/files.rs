@@ -457,6 +457,7 @@ impl File for RingFile {
         offset: u64,
         len: usize,
     ) -> impl Future<Output = Result<AlignedBuf>> + 'static {
+        self.0.ring.bulk().note_read(len);
         read(Rc::clone(&self.0), offset, len, |_, len| AlignedBuf::with_capacity(len))
     }
 
@@ -579,7 +580,6 @@ async fn read(
 ) -> Result<AlignedBuf> {
     file.check_aligned("read", offset, len)?;
     let ring = file.ring.clone();
-    ring.bulk().note_read(len);
     let _turn = ring.bulk().turn(len).await;
     let mut keep = (allocate(ring.bulk(), len), file);
     let mut done = 0;

@@ -88,6 +88,13 @@ pub struct TableScan<F> {
     chunk: Option<Chunk>,
 }
 
+/// Whether a chunk is read with [`File::read_at`] or with [`File::read_bulk`].
+#[derive(Clone, Copy)]
+enum ReadKind {
+    Ordinary,
+    Bulk,
+}
+
 impl<F: File> TableScan<F> {
     /// A scan of the blocks that may hold tokens of `range`, with reads of about `read_size`
     /// bytes (at least one block each).
@@ -129,7 +136,7 @@ impl<F: File> TableScan<F> {
         if handle.len > SHORT_BLOCK_MAX {
             return self.table.read_block(handle).await.map(Some);
         }
-        self.load_chunk(block, handle).await?;
+        self.load_chunk(block, handle, ReadKind::Ordinary).await?;
         let ((buf, at), salt) = (self.bytes_of(handle), self.table.identity().salt);
         self.table.check(handle, Block::parse_shared(buf, at, handle, salt)).map(Some)
     }
@@ -143,7 +150,7 @@ impl<F: File> TableScan<F> {
         if handle.len > SHORT_BLOCK_MAX {
             return self.table.read_for_merge(handle, output).await.map(Some);
         }
-        self.load_chunk(block, handle).await?;
+        self.load_chunk(block, handle, ReadKind::Bulk).await?;
         let ((buf, at), salt) = (self.bytes_of(handle), self.table.identity().salt);
         self.table.check(handle, MergeBlock::parse(buf, at, handle, salt, output)).map(Some)
     }
@@ -155,10 +162,15 @@ impl<F: File> TableScan<F> {
         Ok(Some((block, self.part_of(block).expect("loaded just now").handle(block))))
     }
 
-    async fn load_chunk(&mut self, block: usize, handle: BlockHandle) -> Result<()> {
+    async fn load_chunk(
+        &mut self,
+        block: usize,
+        handle: BlockHandle,
+        kind: ReadKind,
+    ) -> Result<()> {
         if self.chunk_of(block).is_none() {
             self.chunk = None;
-            self.chunk = Some(self.read(block, handle).await?);
+            self.chunk = Some(self.read(block, handle, kind).await?);
         }
         Ok(())
     }
@@ -284,7 +296,7 @@ impl<F: File> TableScan<F> {
     }
 
     /// Reads as many whole blocks as fit the read size, starting with this one.
-    async fn read(&self, block: usize, handle: BlockHandle) -> Result<Chunk> {
+    async fn read(&self, block: usize, handle: BlockHandle, kind: ReadKind) -> Result<Chunk> {
         let part = self.part_of(block).expect("its handle is known");
         let mut end = block + 1;
         let mut len = handle.len as usize;
@@ -296,7 +308,10 @@ impl<F: File> TableScan<F> {
             len += next;
             end += 1;
         }
-        let (buf, at) = self.table.read_bulk(handle.offset, len).await?;
+        let (buf, at) = match kind {
+            ReadKind::Ordinary => self.table.read_span(handle.offset, len).await?,
+            ReadKind::Bulk => self.table.read_bulk(handle.offset, len).await?,
+        };
         Ok(Chunk { buf: Rc::new(buf), at, offset: handle.offset, blocks: block..end })
     }
 }

@@ -225,6 +225,8 @@ fn rebuilt_manifest_keeps_splits_drops_and_sequences() {
         |key: &String| shard.partition_of(Token::of_key(key.as_bytes(), 3)) == partition;
     let dropped = (0..).map(|i| format!("dropped{i}")).find(in_partition).expect("some key");
     original.put(&shard, &dropped, b"v");
+    // Without keys of other partitions, the drop would remove this table, and a missing table makes the rebuild doubtful.
+    write_some(&original, &shard, &mut model, &mut rng, 5);
     original.run(shard.flush()).expect("flushed");
     original
         .run(shard.wait_visible(shard.drop_partition(partition).expect("taken")))

@@ -73,7 +73,8 @@ fn rows_take_the_cache_under_skewed_reads_and_return_it_under_uniform_reads() {
     // The 1,800 hottest rows would need 0.27 reads, and the 120 hottest blocks 0.50.
     assert!(reads < 0.34 && rows.bytes > CACHE_SIZE as u64 * 3 / 4, "{reads} {rows:?}");
 
-    reads_per_get(&world, &shard, 10_000, || rng.below(KEYS));
+    // The balance is a random walk with a weak drift, and its path depends on the table's ID.
+    reads_per_get(&world, &shard, 30_000, || rng.below(KEYS));
     let rows = shard.row_cache_stats();
     assert!(rows.bytes < CACHE_SIZE as u64 / 4, "{rows:?}");
 }

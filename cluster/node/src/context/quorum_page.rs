@@ -53,6 +53,8 @@ pub(crate) struct PageRequest {
     pub(crate) older: Vec<NodeId>,
     /// The memory of the page; none until its first attempt begins.
     pub(crate) memory: Charge,
+    /// When it began to wait for that memory, until its read begins.
+    pub(crate) waiting_since: Option<Instant>,
 }
 
 impl PageRequest {
@@ -71,6 +73,7 @@ impl PageRequest {
             retry_until: None,
             older: Vec::new(),
             memory: Charge::default(),
+            waiting_since: None,
         }
     }
 

@@ -154,7 +154,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             ticket.set_account(account.number);
             scan.bytes_max = account.limit_page_size(self.cx.now, scan.bytes_max);
         }
-        let page = WaitingPage::new(self.cx.now, ticket, deadline, PageQuery::of_scan(&scan));
+        let page = WaitingPage { ticket, deadline, query: PageQuery::of_scan(&scan) };
         request_page(self, connection, work, replies, page);
     }
 

@@ -42,7 +42,6 @@ pub(in crate::frontend) fn begin<D: Disk, R: Runtime>(
         ticket.set_account(account.number);
         request.bytes_max = account.limit_page_size(cx.now, request.bytes_max);
     }
-    let page =
-        WaitingPage::new(requests.cx.now, ticket, deadline, PageQuery::Changes(Box::new(request)));
+    let page = WaitingPage { ticket, deadline, query: PageQuery::Changes(Box::new(request)) };
     request_page(requests, connection, work, replies, page);
 }

@@ -3,9 +3,6 @@
 //! While memory is plentiful, a page may have the size that its client requests. Otherwise it is limited to twice the
 //! size of the connection's last page, so that many short reads do not each reserve a full page.
 //!
-//! A connection's pages begin in order, or the newest first once the oldest has waited for half of its time. Otherwise an
-//! overloaded shard would begin each page just before its deadline, and answer all of them too late.
-//!
 //! Invariant: a reservation lasts until the page is answered, even if its connection is closed before.
 
 use std::collections::BTreeMap;
@@ -62,24 +59,6 @@ pub(crate) struct WaitingPage {
     pub(crate) ticket: Ticket,
     pub(crate) deadline: Instant,
     pub(crate) query: PageQuery,
-    /// When half of its time has passed.
-    stale_at: Instant,
-}
-
-impl WaitingPage {
-    pub(crate) fn new(
-        now: Instant,
-        ticket: Ticket,
-        deadline: Instant,
-        query: PageQuery,
-    ) -> WaitingPage {
-        WaitingPage {
-            ticket,
-            deadline,
-            query,
-            stale_at: now.after_nanos(deadline.nanos_since(now) / 2),
-        }
-    }
 }
 
 /// The memory that is reserved for the replies of pages under way, by connection, request ID and sequence number.
@@ -98,7 +77,7 @@ impl Reservations {
     }
 }
 
-/// Begins a page, or keeps it with the connection's earlier ones until there is memory.
+/// Begins a page, or keeps it behind the connection's earlier ones until there is memory.
 pub(crate) fn request_page<D: Disk, R: Runtime>(
     requests: &mut RequestHandler<'_, D, R>,
     connection: ConnectionKey,
@@ -122,9 +101,7 @@ pub(super) fn begin_pages<D: Disk, R: Runtime>(
 ) -> bool {
     let count = work.pages.len();
     let usage = work.usage(replies);
-    while let Some(oldest) = work.pages.front() {
-        let at = if oldest.stale_at <= requests.cx.now { work.pages.len() - 1 } else { 0 };
-        let page = &mut work.pages[at];
+    while let Some(mut page) = work.pages.pop_front() {
         let budget = requests.cx.memory();
         let size_max = requests.cx.server_info.welcome.limits.message_size_max;
         let requested = Some(*page.query.bytes_max())
@@ -142,9 +119,9 @@ pub(super) fn begin_pages<D: Disk, R: Runtime>(
             usage,
             Demand { bytes, is_precaution, kind: ReplyKind::Final, turn: Turn::Page },
         ) {
+            work.pages.push_front(page);
             break;
         }
-        let mut page = work.pages.remove(at).expect("it was just examined");
         work.settle_replies(replies);
         if !page.query.may_idle() {
             let Reservations { charges, next } = &mut requests.connections.reservations;

@@ -148,10 +148,12 @@ fn read_local_page<D: Disk, R: Runtime>(
     forwards: &mut Forwards,
     mut request: PageRequest,
 ) {
-    let deadline = request.deadline;
+    let (deadline, waiting_since) = (request.deadline, request.waiting_since.take());
+    // A page that has waited for memory is at the front of the queue.
+    let is_too_late = waiting_since.is_none() && cx.would_miss_deadline(WaitStage::Read, deadline);
     let checked = match cx.namespace(request.namespace) {
         _ if deadline <= cx.now => Err((Status::EXPIRED, "the deadline had passed")),
-        _ if cx.tasks.len() >= TASKS_MAX || cx.would_miss_deadline(WaitStage::Read, deadline) => {
+        _ if cx.tasks.len() >= TASKS_MAX || is_too_late => {
             Err((Status::BUSY, "overloaded: the request would miss its deadline"))
         }
         Err(_) => Err((Status::NO_NAMESPACE, "no namespace has this ID")),
@@ -167,6 +169,8 @@ fn read_local_page<D: Disk, R: Runtime>(
     let Some(replicas) = PageReplicas::choose(cx, health, &request, settings, level) else {
         return quorum::pause_or_refuse(cx, health, forwards, request);
     };
+    // The wait for memory belongs to the read stage. Otherwise overload control would not see that queue.
+    let (wait, began) = (cx.tasks.begin_read_wait(), waiting_since.unwrap_or(cx.now));
     if request.memory.bytes() == 0 {
         let purpose =
             if request.is_part_of_quorum() { Purpose::ReplicaPages } else { Purpose::Pages };
@@ -174,7 +178,9 @@ fn read_local_page<D: Disk, R: Runtime>(
         let Some(memory) = try_reserve(cx.memory(), purpose, bytes) else {
             // The replicas are chosen again afterwards, because the topology may change meanwhile.
             let memory = reserve(cx, purpose, bytes, deadline);
+            request.waiting_since = Some(began);
             return cx.spawn_as("scan", async move {
+                let _wait = wait;
                 Done::Scan(Box::new((request, PageStep::Reserved(memory.await))))
             });
         };
@@ -183,8 +189,7 @@ fn read_local_page<D: Disk, R: Runtime>(
     let format = PageFormat { flags: request.flags, is_register, secret: cx.secret, wall: cx.wall };
     let page = page_of(cx, &request.scan());
     cx.timings.enter(Some(&request.origin), Stage::Disk);
-    let (shard, began) = (cx.store.clone(), cx.now);
-    let wait = cx.tasks.begin_read_wait();
+    let shard = cx.store.clone();
     cx.spawn_as("scan", async move {
         let _wait = wait;
         let (local, last) =

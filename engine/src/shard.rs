@@ -90,7 +90,7 @@ pub(crate) use unknown::Damaged;
 pub(crate) use versions::{Unsettled, Versions};
 
 use crate::cache::{BlockCache, RowCacheStats};
-use crate::compaction::pace::{DELAY_FULL_MAX_NANOS, log_delay};
+use crate::compaction::pace::{DELAY_FULL_MAX_NANOS, last_memtable_delay, log_delay};
 use crate::compaction::{Compactor, Pace, WriteThrottle};
 use crate::disk::Disk;
 use crate::identity::Identity;
@@ -480,17 +480,13 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// far.
     fn delay_bounds(&self) -> (u64, u64) {
         let options = &self.state.options;
-        let memory = self.state.memory.borrow();
-        if memory.sealed_count() < options.memtables_sealed_max {
+        if self.state.memory.borrow().sealed_count() < options.memtables_sealed_max {
             return (0, self.state.delay_max.get());
         }
         let size = options.memtable_size as u64;
-        let last = (memory.bytes() as u64)
-            .saturating_sub(size * options.memtables_sealed_max as u64)
-            .min(size);
-        // Zero in the first half, then quadratic.
-        let late = (2 * last).saturating_sub(size) * 1000 / size;
-        (late * late * (DELAY_FULL_MAX_NANOS / 1_000_000), DELAY_FULL_MAX_NANOS)
+        let sealed = size * options.memtables_sealed_max as u64;
+        let last = self.unflushed_bytes().saturating_sub(sealed);
+        (last_memtable_delay(last, size), DELAY_FULL_MAX_NANOS)
     }
 
     /// Sets the namespaces whose records the next flush or compaction removes.

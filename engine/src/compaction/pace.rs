@@ -7,8 +7,8 @@
 //! and there is no threshold at which writes stop. Where it equals the time that compaction needs
 //! for the bytes, the debt stops growing; that point is reached well before space is short.
 //!
-//! Invariant: both are continuous in the debt; no input gives a delay above
-//! [`DELAY_FULL_MAX_NANOS`] or a rate outside its bounds.
+//! Invariant: both are continuous in the debt; no input gives a rate outside its bounds, or a delay above
+//! [`DELAY_FULL_MAX_NANOS`] before the last memtable is in use.
 
 use super::plan::Pressure;
 use crate::model::Instant;
@@ -20,6 +20,8 @@ pub const DELAY_MAX_NANOS: u64 = 4_000_000;
 /// The same while every memtable is full: with many concurrent writes, short delays would not
 /// reduce their total rate to that of flushes, and memory would grow without bound.
 pub const DELAY_FULL_MAX_NANOS: u64 = 100_000_000;
+/// Delay of the write that fills the last memtable. The next write would be refused.
+const DELAY_LAST_NANOS: u64 = 1_000_000_000;
 /// Foreground read latency (99th percentile) that the controller aims at, in microseconds.
 const LATENCY_TARGET_US: f64 = 2_000.0;
 /// Averaging period of measured rates, in seconds.
@@ -218,6 +220,14 @@ pub fn log_delay(pending: u64, pending_max: u64) -> u64 {
     }
     let late = (to_f64(pending - free) / to_f64(pending_max - free)).min(1.0);
     nanos(late * late * to_f64(DELAY_FULL_MAX_NANOS))
+}
+
+/// Nanoseconds by which a write must be delayed while the last memtable that fits into memory holds `bytes` of
+/// `memtable_size`. The delay is cubic, so 1 ms at a tenth. Writers that keep a quarter of a memtable in flight thus
+/// outlast a flush that stalls for half a second, however fast flushes have been so far.
+pub(crate) fn last_memtable_delay(bytes: u64, memtable_size: u64) -> u64 {
+    let fill = (to_f64(bytes) / to_f64(memtable_size)).min(1.0);
+    nanos(fill * fill * fill * to_f64(DELAY_LAST_NANOS))
 }
 
 /// The longest delay of one write. Short while debts are near their targets; far above them there

@@ -516,6 +516,29 @@ fn memory_stays_bounded_while_flushes_are_slow_or_fail() {
 }
 
 #[test]
+fn writers_that_obey_their_delays_outlast_a_stalled_flush() {
+    const WRITERS: usize = 16;
+    let mut world = World::new();
+    // A smaller memtable grows in steps that are too coarse.
+    world.options.memtable_size = 1 << 20;
+    let (shard, runtime) = (world.open(), world.executor.runtime());
+    world.disk.inject(Rule::nth(Op::Write, 1, Fault::Delay(500_000_000)).on(".sst"));
+    // A quarter of a memtable is in flight.
+    let value = vec![7; world.options.memtable_size / 4 / WRITERS];
+    let mut replies = [(runtime.now(), Lsn::ZERO); WRITERS];
+    for i in 0..24 * WRITERS {
+        let reply = replies.iter_mut().min().expect("there are writers");
+        world.run(runtime.sleep_until(reply.0));
+        world.run(shard.wait_visible(reply.1)).expect("the log works");
+        let applied = shard.apply(&mutation(&format!("key{i}"), Some(&value), 0), runtime.wall());
+        let lsn = applied.unwrap_or_else(|error| panic!("write {i}: {error}")).lsn;
+        let delay = shard.write_delay_nanos(value.len(), runtime.now());
+        *reply = (runtime.now().after_nanos(delay), lsn);
+    }
+    assert!(shard.stats().counters.flushes >= 3, "{:?}", shard.stats());
+}
+
+#[test]
 fn compaction_runs_a_smaller_step_when_the_next_does_not_fit() {
     let mut world = World::new();
     world.options.compression = crate::options::Compression::None;

@@ -132,14 +132,7 @@ impl Sample {
         table: &LiveTable<F>,
         total: &mut u64,
     ) -> Result<Option<Sample>> {
-        let (token, namespace, key) = (self.token, self.namespace, &*self.key);
-        if !table.may_contain_key(token, token.for_key(namespace, key)) {
-            return Ok(None);
-        }
-        let Some(handle) = table.block_of(token, namespace, key).await? else { return Ok(None) };
-        let (block, bytes) = table.read_heads(handle).await?;
-        *total += bytes;
-        Ok(block.get(token, namespace, key).as_ref().map(Sample::of))
+        table.read_head_of(self.token, self.namespace, &self.key, total, Sample::of).await
     }
 }
 

@@ -174,7 +174,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let set = self.state.tables.current();
         for (other, _) in set.tables_at(token) {
             if other.meta().max_timestamp > timestamp
-                && other.timestamp_of(token, namespace, key, &mut 0).await? > Some(timestamp)
+                && other.read_head_of(token, namespace, key, &mut 0, |it| it.timestamp).await?
+                    > Some(timestamp)
             {
                 return Ok(());
             }

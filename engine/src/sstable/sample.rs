@@ -9,7 +9,7 @@ use super::long::{HEAD_SIZE_MAX, Head, SHORT_BLOCK_MAX};
 use super::table::{Located, Table};
 use crate::disk::File;
 use crate::error::Result;
-use crate::model::{NamespaceId, Timestamp, Token};
+use crate::model::{NamespaceId, RecordRef, Token};
 
 impl<F: File> Table<F> {
     /// The block that contains the byte at this offset, with its first token.
@@ -60,20 +60,22 @@ impl<F: File> Table<F> {
         })
     }
 
-    /// The timestamp of the key's record, if the table has one. Adds the bytes read to `bytes_read`.
-    pub(crate) async fn timestamp_of(
+    /// Calls `read` with the key's record, if the table has one. A large value is left out. Adds the bytes read to
+    /// `bytes_read`.
+    pub(crate) async fn read_head_of<T>(
         &self,
         token: Token,
         namespace: NamespaceId,
         key: &[u8],
         bytes_read: &mut u64,
-    ) -> Result<Option<Timestamp>> {
+        read: impl FnOnce(&RecordRef<'_>) -> T,
+    ) -> Result<Option<T>> {
         if !self.may_contain_key(token, token.for_key(namespace, key)) {
             return Ok(None);
         }
         let Some(handle) = self.block_of(token, namespace, key).await? else { return Ok(None) };
         let (block, bytes) = self.read_heads(handle).await?;
         *bytes_read += bytes;
-        Ok(block.get(token, namespace, key).map(|record| record.timestamp))
+        Ok(block.get(token, namespace, key).as_ref().map(read))
     }
 }

@@ -33,6 +33,8 @@ use crate::steps::{Steps, YieldOnce};
 const CHUNK: usize = 1 << 20;
 /// Room in the buffer beyond a chunk, so that the block or the part that fills the chunk fits.
 const CHUNK_SLACK: usize = 72 << 10;
+/// Size of each buffer of a writer.
+pub(crate) const BUFFER_BYTES: usize = CHUNK + CHUNK_SLACK;
 /// Tokens inserted into the filter between two yields: below 200 us.
 const TOKEN_CHUNK: usize = 8 << 10;
 
@@ -88,7 +90,7 @@ impl<F: File> TableWriter<F> {
         footer.block_size = u32::try_from(options.block_size).expect("at most 32 KiB");
         TableWriter {
             sector_fit: SectorFit::new(file.alignment(), options.block_size),
-            out: file.bulk_buffer(CHUNK + CHUNK_SLACK),
+            out: file.bulk_buffer(BUFFER_BYTES),
             file,
             packer: Packer::new(options.zstd_level),
             identity,
@@ -485,7 +487,7 @@ impl<F: File> TableWriter<F> {
         }
         self.written += whole as u64;
         if buf.capacity() > 4 * CHUNK {
-            buf = self.file.bulk_buffer(CHUNK + CHUNK_SLACK);
+            buf = self.file.bulk_buffer(BUFFER_BYTES);
         }
         buf.clear();
         buf.extend_from_slice(&rest);

@@ -19,7 +19,7 @@ const COMPACTION_READ_BYTES_MAX: usize = 16 << 20;
 /// Peak memory per record of a table being written: its token, and its share of filter and index.
 const WRITER_BYTES_PER_RECORD: usize = 16;
 /// The buffer that a table's writer fills while the previous one is written. It may take a third of the writer's share.
-const SECOND_BUFFER_BYTES: usize = 1096 << 10;
+const SECOND_BUFFER_BYTES: usize = crate::sstable::writer::BUFFER_BYTES;
 
 /// The shares of a shard's buffer memory.
 #[derive(Clone, Copy, Debug)]

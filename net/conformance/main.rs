@@ -1,5 +1,5 @@
 //! Tries a client driver against a server that misbehaves as the protocol allows.
-//! See "Test a driver" in `docs/reference/protocol.md`.
+//! See `docs/reference/conformance.md`.
 //!
 //! ```text
 //! cargo run -p annulus-net --example conformance -- PROGRAM [ARGUMENT...]

@@ -302,7 +302,7 @@ mod tests {
 
     #[test]
     fn client_commands_round_trip_and_are_documented() {
-        let page = include_str!("../../../../docs/reference/protocol.md");
+        let page = include_str!("../../../../docs/reference/admin-protocol.md");
         let change = PermissionChange {
             name: "shop".into(),
             cluster: vec!["observe".into()],

@@ -342,7 +342,7 @@ mod tests {
 
     #[test]
     fn every_command_is_known_and_documented() {
-        let page = include_str!("../../../../docs/reference/protocol.md");
+        let page = include_str!("../../../../docs/reference/admin-protocol.md");
         for name in COMMANDS {
             let refused = Command::parse(name, "{").err();
             assert!(!refused.is_some_and(|what| what.starts_with("unknown")), "{name}");

@@ -19,6 +19,7 @@ pub mod plan;
 mod ratio;
 mod reclaim;
 pub mod run;
+mod series;
 mod shared_space;
 
 pub use flush::{Flushed, flush};
@@ -28,4 +29,5 @@ pub use pace::{Pace, Unflushed, WriteThrottle, write_delay};
 pub use plan::{Mode, PlanOptions, Pressure, Step, plan};
 pub(crate) use ratio::Means;
 pub use run::{Compactor, CompactorOptions, CompactorStats};
+pub(crate) use series::{SERIES_MAX, TableSeries};
 pub use shared_space::SharedSpace;

@@ -5,6 +5,7 @@
 //! read:  probe -> memory -> filters -> cached row, or index -> cached block | finish: a single disk read
 //! in the background:
 //!        full memtable -> table -> manifest -> log segment released
+//!        sorted records of a partition -> tables -> manifest
 //!        compaction plan (pure) -> compaction run -> manifest
 //! ```
 //!
@@ -22,6 +23,7 @@ mod compact;
 mod garbage;
 mod groups;
 mod handover;
+mod ingest;
 mod journal;
 mod key_ring;
 mod log_space;
@@ -59,6 +61,7 @@ pub use ballast::FILE_NAME as BALLAST_NAME;
 pub use closing::{BackgroundTask, Closing, ClosingStage};
 pub use compact::CompactionProgress;
 pub use groups::SampledItem;
+pub use ingest::Ingest;
 pub use journal::{EndedJournal, Journal, JournalFile};
 pub use key_ring::{ChangedKeys, KeyRingPosition};
 pub use range::RangeRequest;
@@ -74,6 +77,7 @@ pub(crate) use ballast::Ballast;
 pub(crate) use ballast::give_up as give_up_ballast;
 pub(crate) use bounds::FoundBounds;
 pub(crate) use handover::HandoverFiles;
+pub(crate) use ingest::Ingests;
 pub(crate) use journal::Journals;
 pub(crate) use long_reads::LongReads;
 pub(crate) use memory::Memory;
@@ -138,6 +142,7 @@ pub(crate) struct ShardState<D: Disk, R: Runtime> {
     /// Snapshots to which new writes are added.
     pub(crate) tails: Rc<Tails<D, R>>,
     pub(crate) journals: Rc<Journals<D, R>>,
+    pub(crate) ingests: Ingests,
     /// Greatest timestamp in any table that was ever live: a newer record in memory needs no table
     /// lookup.
     pub(crate) tables_max: Cell<Timestamp>,
@@ -227,7 +232,7 @@ pub struct Counters {
     pub block_read_nanos: u64,
     /// Memtables flushed.
     pub flushes: u64,
-    /// Bytes of tables written by flushes.
+    /// Bytes of tables written by flushes and ingestions.
     pub flushed_bytes: u64,
     /// Reads that hit a block with a checksum error.
     pub corrupt_reads: u64,

@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use super::merge::Retention;
-use super::output::{Ended, Outcome, Output, Written, Yielder, work_of};
+use super::output::{Ended, Outcome, Output, Yielder};
 use super::overlap::Overlap;
 use super::plan::Cutter;
 use crate::disk::Disk;
@@ -101,7 +101,11 @@ pub async fn flush<'a, D: Disk, R: Runtime>(
     let level = Level::Upper { order: options.order };
     let (table, overlap) = (options.table.clone(), Overlap::default());
     let mut output = Output::new(tables.clone(), table, level, runtime.wall(), cutter, &overlap);
-    match overlap.run(write(&mut output, &mut yielder, retention, records)).await {
+    let write = async {
+        output.add_all(records, retention, &mut yielder).await?;
+        Outcome::Ok(output.finish().await?)
+    };
+    match overlap.run(write).await {
         Ok((added, opened)) => {
             let bytes = added.iter().map(|table| table.summary.size).sum();
             let next_order = options.order + 1;
@@ -118,27 +122,4 @@ pub async fn flush<'a, D: Disk, R: Runtime>(
             }
         }
     }
-}
-
-async fn write<'a, D: Disk, R: Runtime>(
-    output: &mut Output<D>,
-    yielder: &mut Yielder<R>,
-    retention: &dyn Retention,
-    records: impl Iterator<Item = RecordRef<'a>>,
-) -> Outcome<Written<D>> {
-    for record in records {
-        if retention.is_dropped(&record) {
-            continue;
-        }
-        if output.needs_table(&record) {
-            output.next_table().await?;
-        }
-        if output.add(&record, yielder).await? {
-            output.flush().await?;
-            yielder.take(None).await?;
-        } else if yielder.is_due(work_of(&record)) {
-            yielder.take(None).await?;
-        }
-    }
-    Ok(output.finish().await?)
 }

@@ -6,6 +6,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
+use super::merge::Retention;
 use super::overlap::{Overlap, WriteBehind};
 use super::plan::Cutter;
 use crate::disk::Disk;
@@ -29,7 +30,7 @@ const STOP_CHECK_NANOS: u64 = 100_000_000;
 /// Why background work ended early.
 #[derive(Debug)]
 pub(super) enum Ended {
-    /// The shard is closing.
+    /// The shard is closing, or a step must be planned again.
     Stopped,
     Failed(Error),
 }
@@ -114,7 +115,7 @@ pub(crate) fn work_of(record: &RecordRef<'_>) -> usize {
 }
 
 /// Tables that were written but not committed.
-pub(super) type Written<D> = (Vec<AddedTable>, Vec<Rc<Table<<D as Disk>::File>>>);
+pub(crate) type Written<D> = (Vec<AddedTable>, Vec<Rc<Table<<D as Disk>::File>>>);
 
 /// A series of new tables, split by a [`Cutter`]. They are written within [`Overlap::run`].
 pub(super) struct Output<D: Disk> {
@@ -159,6 +160,43 @@ impl<D: Disk> Output<D> {
             opened: Vec::new(),
             bytes: 0,
         }
+    }
+
+    /// An output into the last level that shares one writer's memory with `count - 1` others. It needs no [`Overlap`].
+    pub(super) fn one_of(
+        count: u64,
+        tables: Tables<D>,
+        options: TableOptions,
+        written_at: WallMicros,
+        cutter: Cutter,
+    ) -> Output<D> {
+        let whole =
+            Output::new(tables, options, Level::Last, written_at, cutter, &Overlap::default());
+        Output { records_max: whole.records_max.div_ceil(count), overlap: None, ..whole }
+    }
+
+    /// Adds sorted records, except dropped ones. Yields after each MiB and each 200 us.
+    pub(super) async fn add_all<'a, R: Runtime>(
+        &mut self,
+        records: impl Iterator<Item = RecordRef<'a>>,
+        retention: &dyn Retention,
+        yielder: &mut Yielder<R>,
+    ) -> Outcome<()> {
+        for record in records {
+            if retention.is_dropped(&record) {
+                continue;
+            }
+            if self.needs_table(&record) {
+                self.next_table().await?;
+            }
+            if self.add(&record, yielder).await? {
+                self.flush().await?;
+                yielder.take(None).await?;
+            } else if yielder.is_due(work_of(&record)) {
+                yielder.take(None).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Whether [`Output::next_table`] must be called before this record. Called once per record.

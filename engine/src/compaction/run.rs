@@ -34,8 +34,8 @@ use crate::model::{Instant, TokenRange, WallMicros};
 use crate::options::Options;
 use crate::runtime::Runtime;
 use crate::sstable::{TableId, TableOptions};
-use crate::tables::edit::{Level, TableSetEdit};
-use crate::tables::layout::to_f64;
+use crate::tables::edit::{AddedTable, TableSetEdit};
+use crate::tables::layout::{Layout, to_f64};
 use crate::tables::set::TableSet;
 use crate::tables::store::Tables;
 
@@ -116,6 +116,8 @@ pub struct Compactor<D: Disk, R: Runtime> {
     pace: Rc<RefCell<Pace>>,
     stop: Rc<Cell<bool>>,
     running: Cell<bool>,
+    /// The range of the last level that the running step will replace.
+    rewritten: Cell<Option<TokenRange>>,
     /// The hand has started in idle time and has not finished.
     settling: Cell<bool>,
     /// Ranges that could not be read recently.
@@ -157,6 +159,7 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
             pace,
             stop,
             running: Cell::new(false),
+            rewritten: Cell::new(None),
             settling: Cell::new(false),
             avoid: RefCell::default(),
             no_room: Cell::new(None),
@@ -194,6 +197,7 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
     /// Removes the files that are no longer needed, durably if `syncs`.
     async fn end_step(&self, syncs: bool) {
         self.running.set(false);
+        self.rewritten.set(None);
         self.merged_bytes.set(0);
         // What is left when the shard closes is removed at the next open.
         if !self.stop.get() {
@@ -259,6 +263,7 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
             self.awaits_space.set(true);
             return Ok(false);
         }
+        self.rewritten.set(step.is_bottom().then_some(step.range));
         match self.run(set, step).await {
             Ok(()) => Ok(true),
             Err(Ended::Stopped) => Ok(false),
@@ -278,6 +283,17 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
                 Err(error)
             }
         }
+    }
+
+    /// Whether the running step may write last-level tables within this range.
+    pub(crate) fn is_rewriting(&self, range: &TokenRange) -> bool {
+        self.rewritten.get().is_some_and(|rewritten| rewritten.overlaps(range))
+    }
+
+    /// How a new table of the last level, or else an upper one, is written.
+    pub(crate) fn table_options_of(&self, is_last: bool) -> TableOptions {
+        let options = if is_last { &self.options.last } else { &self.options.upper };
+        TableOptions { partition_bits: self.partition_bits.get(), ..options.clone() }
     }
 
     /// Chooses the targets for the following steps.
@@ -428,7 +444,17 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         // The inputs are released before the commit, so that their files can be removed after it.
         drop((merge, set));
         let of = |id| read.get(&id).copied().unwrap_or(0);
-        self.tables.commit(opened, |layout| step.edit(layout, added, &of)).await?;
+        let edit = |layout: &Layout| {
+            // An ingested table may have joined the last level between the plan and the start of the step.
+            let is_overlapped = |table: &AddedTable| {
+                layout.last_in(&table.summary.span).iter().any(|it| !step.last.contains(&it.id()))
+            };
+            let is_outdated = step.is_bottom() && added.iter().any(is_overlapped);
+            (!is_outdated).then(|| step.edit(layout, added, &of))
+        };
+        if !self.tables.commit_if(opened, edit).await? {
+            return Err(Ended::Stopped);
+        }
         self.count(|stats| {
             *(if step.is_bottom() { &mut stats.steps } else { &mut stats.tier_steps }) += 1;
             stats.bytes_read += read.values().sum::<u64>();
@@ -465,7 +491,7 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         let half = to_f64(self.tables.buffer_limits().compaction_read_bytes as u64) / 2.0;
         let count = to_f64(inputs.len() as u64);
         let total = inputs.iter().map(|(_, _, bytes)| bytes).sum::<f64>().max(1.0);
-        let output = Rc::new(self.table_options(step).clone());
+        let output = Rc::new(self.table_options_of(step.is_bottom()));
         let slices = inputs
             .into_iter()
             .map(|(live, range, bytes)| {
@@ -484,17 +510,9 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         WallMicros(self.runtime.wall().0.saturating_sub(CLOCK_OFFSET_MAX_US))
     }
 
-    fn table_options(&self, step: &Step) -> &TableOptions {
-        match step.into {
-            Level::Upper { .. } => &self.options.upper,
-            Level::Last => &self.options.last,
-        }
-    }
-
     fn open_output(&self, step: &Step, overlap: &Overlap) -> Output<D> {
-        let partition_bits = self.partition_bits.get();
-        let options = TableOptions { partition_bits, ..self.table_options(step).clone() };
-        let cutter = Cutter::new(partition_bits, self.options.plan.table_size, step.bytes);
+        let options = self.table_options_of(step.is_bottom());
+        let cutter = Cutter::new(options.partition_bits, self.options.plan.table_size, step.bytes);
         let now = self.runtime.wall();
         Output::new(self.tables.clone(), options, step.into, now, cutter, overlap)
     }

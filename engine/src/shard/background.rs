@@ -95,7 +95,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         self.state.lifecycle.notify();
         loop {
             let ticket = self.state.lifecycle.ticket();
-            if self.state.tasks_running.get() == 0 {
+            if self.state.tasks_running.get() == 0 && self.state.ingests.running.get() == 0 {
                 return;
             }
             self.state.lifecycle.changed(ticket).await;

@@ -2,7 +2,8 @@
 //!
 //! Invariant: a journal that closes without an error contains exactly the records that became
 //! visible between its opening and its end. Both happen without I/O, so one journal can end and the
-//! next one begin at the same point of the log. A journal without records creates no file.
+//! next one begin at the same point of the log. An ingested record counts from the time at which it
+//! is merged (`ingest.rs`). A journal without records creates no file.
 //!
 //! On the write path, called by the log's sink: without an open journal a write costs one
 //! comparison.

@@ -134,6 +134,13 @@ impl KeyRings {
         }
     }
 
+    /// Refuses all earlier positions, because records have become visible without [`KeyRings::note`].
+    pub(super) fn skip(&mut self) {
+        for ring in &mut self.rings {
+            (ring.start, ring.older, ring.newer) = (ring.end().offset + 1, Vec::new(), Vec::new());
+        }
+    }
+
     fn find(&self, namespace: NamespaceId) -> Result<usize, usize> {
         self.rings.binary_search_by_key(&namespace, |ring| ring.namespace)
     }

@@ -445,6 +445,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         tables,
         tails,
         journals,
+        ingests: crate::shard::Ingests::default(),
         tables_max: Cell::new(tables_max),
         compactor,
         cache: RefCell::new(BlockCache::new(options.cache_size)),

@@ -75,6 +75,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         new.pace.borrow_mut().limit_like(&old.pace.borrow());
         new.compactor.share_space_like(&old.compactor);
         new.watch_nanos.set(old.watch_nanos.get());
+        new.ingests.bytes_min.set(old.ingests.bytes_min.get());
         let elder = Rc::downgrade(&self.state);
         new.tables.hold_files(move || elder.strong_count() > 0);
         shard.reserve_at_start().await;

@@ -6,7 +6,8 @@
 //! about nodes: the cluster layer decides what is sent where.
 //!
 //! Plain records are appended blindly, like own writes: reads and compaction select the greatest
-//! version. Key states are read, filled, merged, stripped and appended.
+//! version. `ingest.rs` writes many of them at once. Key states are read, filled, merged, stripped
+//! and appended.
 
 use super::read::Damage;
 use super::{Merge, Shard};
@@ -349,7 +350,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     }
 
     /// Marks the sequences of own writes that other replicas return as used.
-    fn note_own(&self, token: Token, dots: impl IntoIterator<Item = Dot>) {
+    pub(super) fn note_own(&self, token: Token, dots: impl IntoIterator<Item = Dot>) {
         let own = self.state.identity.node;
         for dot in dots.into_iter().filter(|dot| dot.origin == own) {
             self.issue(token, dot);
@@ -375,7 +376,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
 
 /// Refuses a received record that is not a put or delete of a valid size.
 #[inline]
-fn check_single_write(record: &RecordRef<'_>) -> Result<()> {
+pub(super) fn check_single_write(record: &RecordRef<'_>) -> Result<()> {
     #[cold]
     fn too_large(size: usize) -> Error {
         Error::Invalid { what: format!("a value of {size} bytes exceeds the maximum size") }

@@ -26,6 +26,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// Flush and I/O errors. State: the shard is unchanged; `to` may be incomplete and must be
     /// removed.
     pub async fn snapshot(&self, to: &Path) -> Result<()> {
+        let _no_ingests = self.state.ingests.exclude_for_snapshot();
         self.flush().await?;
         Identity::create(&self.state.disk, to, &self.state.identity).await?;
         let set = self.state.tables.snapshot(to).await?;

@@ -138,6 +138,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
 
     async fn begin(&self, to: &Path, has_tables: bool) -> Result<()> {
         let state = &*self.state;
+        let _no_ingests = state.ingests.exclude_for_snapshot();
         Identity::create(&state.disk, to, &state.identity).await?;
         let (bits, first) = (self.partition_bits(), state.log.visible().next());
         let log = self.start_log_of_snapshot(to, first, SEGMENT_SIZE).await?;

@@ -15,6 +15,7 @@ mod closing;
 mod damage;
 mod full;
 mod hot;
+mod ingest;
 mod journal;
 mod limits;
 mod loss;

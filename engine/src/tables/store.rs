@@ -425,6 +425,22 @@ impl<D: Disk> Tables<D> {
         self.commit_to(opened, async |layout| make(layout)).await.map(drop)
     }
 
+    /// As [`Tables::commit`]. If `make` returns `None`, it removes the files of `opened` instead, and returns false.
+    pub(crate) async fn commit_if(
+        &self,
+        opened: Vec<Rc<Table<D::File>>>,
+        make: impl FnOnce(&Layout) -> Option<TableSetEdit>,
+    ) -> Result<bool> {
+        let ids: Vec<_> = opened.iter().map(|table| table.id()).collect();
+        let mut is_made = false;
+        self.commit(opened, |layout| make(layout).inspect(|_| is_made = true).unwrap_or_default())
+            .await?;
+        if !is_made {
+            self.abandon(&ids).await;
+        }
+        Ok(is_made)
+    }
+
     /// [`Tables::commit`], returning the resulting set. No other edit is committed while `make` runs.
     pub(crate) async fn commit_to(
         &self,

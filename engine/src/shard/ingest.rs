@@ -1,0 +1,343 @@
+//! Ingestion: writes the sorted records of one partition straight to tables, without the log and the memtable.
+//!
+//! ```text
+//! begin_ingest -> merge_into ... -> Ingest::write -> a background task writes tables
+//!                                -> Ingest::commit -> one manifest edit makes all of them visible
+//! ```
+//!
+//! A table joins the last level unless it overlaps a table there, so compaction need not rewrite it. Its level does not
+//! affect reads, which compare versions. The ingested dots do not enter the seen-set: the caller adopts a set that
+//! covers them after the commit. Until then a crash or an error loses the records, and the replica still lacks them.
+//!
+//! Invariants:
+//! - A partition with records has a seen-set that is not empty, because only such a partition is ever dropped. The
+//!   first record therefore goes through the log, which is durable before the commit.
+//! - No committed record is older than a tombstone that compaction has purged without it. A purge floor above a record
+//!   implies that its dot is seen, so the commit is refused if the oldest record has meanwhile arrived in another way.
+//! - A snapshot and the journals that overlap it contain every ingested record. Journals copy a record when it is
+//!   merged, and the commit is refused if a snapshot has begun since the ingestion did.
+
+use std::cell::{Cell, RefCell};
+use std::pin::pin;
+use std::rc::Rc;
+
+use futures_util::future::select;
+
+use super::replicate::check_single_write;
+use super::{MergedIn, Notify, Shard, SpaceLevel};
+use crate::compaction::{SERIES_MAX, TableSeries};
+use crate::disk::Disk;
+use crate::log::ReplayItem;
+use crate::model::{
+    Dot, Kind, PartitionId, Record, RecordRef, Timestamp, Token, TokenRange, WallMicros,
+};
+use crate::runtime::{Class, Runtime, named};
+use crate::sstable::Table;
+use crate::tables::edit::{AddedTable, Level};
+use crate::tables::{Layout, TableSetEdit};
+use crate::{Error, Result};
+
+/// Fewer bytes go through the log: a table costs some 20 KiB of padding and metadata, and three syncs.
+const INGESTED_BYTES_MIN: u64 = 64 << 10;
+/// An upper table must be this many times as large. It saves only the log's copy, and burdens reads and compaction.
+const UPPER_FACTOR: u64 = 64;
+
+/// The ingestions of one shard.
+#[derive(Debug)]
+pub(crate) struct Ingests {
+    /// Tasks that have not ended. Closing waits for them.
+    pub(super) running: Cell<u64>,
+    pub(super) bytes_min: Cell<u64>,
+    snapshots_begun: Cell<u64>,
+    /// Each snapshot that is being created holds a clone.
+    snapshots: Rc<()>,
+}
+
+impl Default for Ingests {
+    fn default() -> Ingests {
+        Ingests {
+            running: Cell::new(0),
+            bytes_min: Cell::new(INGESTED_BYTES_MIN),
+            snapshots_begun: Cell::new(0),
+            snapshots: Rc::default(),
+        }
+    }
+}
+
+impl Ingests {
+    /// Makes the running ingestions fail, and lets none begin until the result is dropped.
+    pub(super) fn exclude_for_snapshot(&self) -> Rc<()> {
+        self.snapshots_begun.update(|count| count + 1);
+        Rc::clone(&self.snapshots)
+    }
+}
+
+/// An ingestion in progress. Dropping it discards its records.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Ingest {
+    scope: Scope,
+    has_logged: bool,
+    /// Records that were not passed to the task yet.
+    records: Vec<Record>,
+    channel: Rc<Channel>,
+}
+
+/// What an ingestion covers, and the state of the shard when it began.
+#[derive(Clone, Copy, Debug)]
+struct Scope {
+    range: TokenRange,
+    partition_bits: u32,
+    incarnation: u32,
+    snapshots_begun: u64,
+}
+
+/// Connects an [`Ingest`] with its task. Only the task touches the disk, so that a caller which is no longer polled
+/// cannot hold the manifest's lock, or create a file after the directory was reopened.
+#[derive(Debug, Default)]
+struct Channel {
+    queued: RefCell<Option<Batch>>,
+    is_dropped: Cell<bool>,
+    /// Set when the task has ended.
+    outcome: RefCell<Option<Result<()>>>,
+    changed: Notify,
+}
+
+#[derive(Debug)]
+struct Batch {
+    records: Vec<Record>,
+    is_last: bool,
+}
+
+/// The write with the lowest timestamp among the ingested ones.
+type Oldest = Option<(Timestamp, Token, Dot)>;
+
+impl Ingest {
+    /// Starts to write the records that were merged since the last call. Waits while an earlier batch is queued.
+    ///
+    /// # Errors
+    /// The error that has ended the ingestion. State: none of its records will be visible, except the first.
+    pub async fn write(&mut self) -> Result<()> {
+        self.send(false).await
+    }
+
+    /// Makes all records durable and visible.
+    ///
+    /// # Errors
+    /// Disk errors; `Invalid` if the records were not sorted; `Busy` if the shard has changed in a way that the
+    /// ingestion cannot follow. State: the records must be merged again, although a crash may leave all of them.
+    pub async fn commit(mut self) -> Result<()> {
+        self.send(true).await?;
+        loop {
+            let ticket = self.channel.changed.ticket();
+            if let Some(outcome) = self.channel.outcome.take() {
+                return outcome;
+            }
+            self.channel.changed.changed(ticket).await;
+        }
+    }
+
+    async fn send(&mut self, is_last: bool) -> Result<()> {
+        let channel = &*self.channel;
+        loop {
+            let ticket = channel.changed.ticket();
+            if let Some(Err(error)) = &*channel.outcome.borrow() {
+                return Err(error.clone());
+            }
+            if channel.queued.borrow().is_none() {
+                let records = std::mem::take(&mut self.records);
+                channel.queued.replace(Some(Batch { records, is_last }));
+                channel.changed.notify();
+                return Ok(());
+            }
+            channel.changed.changed(ticket).await;
+        }
+    }
+}
+
+impl Drop for Ingest {
+    fn drop(&mut self) {
+        self.channel.is_dropped.set(true);
+        self.channel.changed.notify();
+    }
+}
+
+impl<D: Disk, R: Runtime> Shard<D, R> {
+    /// Begins to ingest about `expected_bytes` of records into a partition. `None` if they should go through the log:
+    /// because they are few, the disk is full, or too many ingestions are running.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn begin_ingest(&self, partition: PartitionId, expected_bytes: u64) -> Option<Ingest> {
+        let (state, partition_bits) = (&*self.state, self.partition_bits());
+        let (ingests, range) = (&state.ingests, partition.range(partition_bits));
+        let is_last = state.tables.current().layout().last_in(&range).is_empty();
+        let factor = if is_last { 1 } else { UPPER_FACTOR };
+        if expected_bytes < ingests.bytes_min.get().saturating_mul(factor)
+            || ingests.running.get() == SERIES_MAX
+            || Rc::strong_count(&ingests.snapshots) > 1
+            || state.space.refuses_data(expected_bytes.min(state.options.memtable_size as u64))
+            || state.stop.get()
+        {
+            return None;
+        }
+        let scope = Scope {
+            range,
+            partition_bits,
+            incarnation: state.incarnation_of(range.first),
+            snapshots_begun: ingests.snapshots_begun.get(),
+        };
+        let channel = Rc::new(Channel::default());
+        let (shard, shared) = (self.clone(), Rc::clone(&channel));
+        ingests.running.update(|count| count + 1);
+        let task = async move {
+            let outcome = shard.run_ingest(&shared, scope, is_last).await;
+            shard.state.ingests.running.update(|count| count - 1);
+            shared.outcome.replace(Some(outcome));
+            shared.changed.notify();
+            // Only a closing shard waits for this, and the notification would end the pauses of other tasks.
+            if shard.state.stop.get() {
+                shard.state.lifecycle.notify();
+            }
+        };
+        state.runtime.spawn(Class::Background, named(&state.runtime, "catch-up", task));
+        Some(Ingest { scope, has_logged: false, records: Vec::new(), channel })
+    }
+
+    /// As [`Shard::merge_in`], for records in `(token, namespace, key)` order. A record is visible when the log has
+    /// reached the returned LSN and `ingest` is committed.
+    ///
+    /// # Errors
+    /// As [`Shard::merge_in`].
+    #[doc(hidden)]
+    pub fn merge_into(
+        &self,
+        ingest: &mut Ingest,
+        record: &RecordRef<'_>,
+        wall: WallMicros,
+    ) -> Result<MergedIn> {
+        let (state, is_inside) = (&*self.state, ingest.scope.range.contains(record.token));
+        if !is_inside || !ingest.has_logged || self.has_seen(record.token, record.dot) {
+            let merged = self.merge_in(record, wall)?;
+            ingest.has_logged |= is_inside;
+            return Ok(merged);
+        }
+        check_single_write(record)?;
+        self.admit(record.key, record.value.len(), record.kind == Kind::Put)?;
+        self.clock_observe(record.timestamp, wall)?;
+        self.note_own(record.token, [record.dot]);
+        let record = RecordRef { incarnation: ingest.scope.incarnation, ..*record };
+        state.tails.note(&ReplayItem::Record(record));
+        state.journals.note(&ReplayItem::Record(record), &state.memory.borrow());
+        ingest.records.push(record.to_owned());
+        Ok(MergedIn::Applied(self.visible()))
+    }
+
+    /// Sets the fewest bytes that are ingested, for simulations with little data.
+    #[doc(hidden)]
+    pub fn set_ingested_bytes_min(&self, bytes: u64) {
+        self.state.ingests.bytes_min.set(bytes);
+    }
+
+    /// `is_last`: whether the tables are expected to join the last level.
+    async fn run_ingest(&self, channel: &Channel, scope: Scope, is_last: bool) -> Result<()> {
+        let state = &*self.state;
+        state.tables.settle().await?;
+        let mut series = TableSeries::new(
+            state.tables.clone(),
+            state.runtime.clone(),
+            state.compactor.table_options_of(is_last),
+            state.options.compaction.table_size,
+            Rc::clone(&state.stop),
+        );
+        let mut oldest = None;
+        let written = async {
+            loop {
+                let Batch { records, is_last } = self.next_batch(channel).await?;
+                let writes = records.iter().map(|it| (it.timestamp, it.token, it.dot));
+                oldest = writes.chain(oldest).min();
+                series.add(&records, &*state.keep).await?;
+                if is_last {
+                    break;
+                }
+                if state.space.level() != SpaceLevel::Normal {
+                    self.refresh_free_space().await;
+                }
+            }
+            let written = series.finish().await?;
+            // The log contains the first record, and the drop that began this partition generation.
+            state.log.wait_durable(state.log.appended()).await?;
+            Result::Ok(written)
+        };
+        match written.await {
+            Ok((added, _)) if added.is_empty() => Ok(()),
+            Ok((added, opened)) => self.commit_ingested(scope, oldest, added, opened).await,
+            Err(error) => {
+                series.abandon().await;
+                Err(error)
+            }
+        }
+    }
+
+    async fn next_batch(&self, channel: &Channel) -> Result<Batch> {
+        let lifecycle = &self.state.lifecycle;
+        loop {
+            let (changed, stopped) = (channel.changed.ticket(), lifecycle.ticket());
+            if self.state.stop.get() || channel.is_dropped.get() {
+                return Err(Error::Busy { what: "the shard is closing" });
+            }
+            if let Some(batch) = channel.queued.take() {
+                channel.changed.notify();
+                return Ok(batch);
+            }
+            select(pin!(channel.changed.changed(changed)), pin!(lifecycle.changed(stopped))).await;
+        }
+    }
+
+    async fn commit_ingested(
+        &self,
+        scope: Scope,
+        oldest: Oldest,
+        mut added: Vec<AddedTable>,
+        opened: Vec<Rc<Table<D::File>>>,
+    ) -> Result<()> {
+        let state = &*self.state;
+        let bytes: u64 = added.iter().map(|table| table.summary.size).sum();
+        let newest = added.iter().map(|table| table.summary.max_timestamp);
+        state.tables_max.set(newest.fold(state.tables_max.get(), Timestamp::max));
+        let mut has_upper = false;
+        // No flush can commit between this check and the edit, so no purge floor that passes `oldest` takes effect.
+        let edit = |layout: &Layout| {
+            let is_current = scope.partition_bits == self.partition_bits()
+                && scope.incarnation == state.incarnation_of(scope.range.first)
+                && scope.snapshots_begun == state.ingests.snapshots_begun.get()
+                && oldest.is_none_or(|(_, token, dot)| !self.has_seen(token, dot));
+            for table in &mut added {
+                let span = &table.summary.span;
+                if !layout.last_in(span).is_empty() || state.compactor.is_rewriting(span) {
+                    // As the oldest table. With a new order, a merge of upper tables could lift older sibling states
+                    // above those of a flush that is still running.
+                    table.level = Level::Upper { order: 0 };
+                    has_upper = true;
+                }
+            }
+            is_current.then(|| TableSetEdit { added, ..TableSetEdit::default() })
+        };
+        if !state.tables.commit_if(opened, edit).await? {
+            return Err(Error::Busy {
+                what: "a snapshot or another change has interrupted the transfer to tables",
+            });
+        }
+        {
+            let memory = &mut *state.memory.borrow_mut();
+            let [first, last] =
+                [scope.range.first, scope.range.last].map(|it| memory.replicas().partition(it));
+            (first.0..=last.0).for_each(|it| memory.touched().note_whole(PartitionId(it)));
+        }
+        state.tails.change_rings(|rings| rings.skip());
+        state.stats.borrow_mut().flushed_bytes += bytes;
+        if has_upper {
+            state.work.notify();
+        }
+        Ok(())
+    }
+}

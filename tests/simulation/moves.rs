@@ -4,6 +4,10 @@ use std::path::Path;
 
 use annulus_cluster::rebalance::Stage;
 use annulus_cluster::{NodeId, Topology};
+use annulus_engine::model::Token;
+use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::{Condition, Merge, Mutation};
+use annulus_engine::sim::Rng;
 use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_node::durable::allocate_spares;
 use annulus_node::metadata::{acceptor, namespaces};
@@ -101,6 +105,67 @@ fn partitions_move_off_a_disk_without_a_free_byte() {
     disk.set_capacity(1 << 40);
     wait_until_settled(&mut cluster, 4);
     check(&mut cluster, options);
+}
+
+/// Bytes that a joining node writes per 100 bytes of keys and values that it receives.
+fn written_percent_of_a_join(ingested_bytes_min: Option<u64>) -> u64 {
+    let options =
+        ClusterOptions { clients: 0, partition_bits: 3, ingested_bytes_min, ..options(1) };
+    let mut cluster = start(&options);
+    let (shard, runtime, mut rng) = (cluster.shard(0, 0), cluster.runtime(), Rng::new(1));
+    let keys: Vec<[u8; 8]> = (0..2_000u64).map(u64::to_le_bytes).collect();
+    let token = |key: &[u8]| Token::of(LWW, key, shard.identity().hash_seed);
+    for key in &keys {
+        let value: Vec<u8> = (0..249).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
+        let mutation = Mutation {
+            token: token(key),
+            namespace: LWW,
+            merge: Merge::LastWriteWins,
+            key,
+            value: Some(value.as_slice().into()),
+            expiry_ms: 0,
+            context: None,
+            condition: Condition::None,
+        };
+        while shard.apply(&mutation, runtime.wall()).is_err() {
+            cluster.drive(SECOND / 100);
+        }
+    }
+    cluster.drive(SECOND);
+    cluster.join_next();
+    wait_until_settled(&mut cluster, 2);
+    cluster.flush_all();
+    cluster.drive(5 * SECOND);
+    let (written, joined) = (cluster.disk(1, 0).written_bytes(), cluster.shard(1, 0));
+    let has = |key: &&[u8; 8]| cluster.run(joined.get(token(*key), LWW, *key)).unwrap().is_some();
+    let received = keys.iter().filter(has).count() as u64;
+    assert!(received > 700 && received == cluster.numbers(1, 0).metrics.counters.synced_records);
+    written * 100 / (received * 2_000)
+}
+
+#[test]
+fn join_writes_each_received_byte_about_once() {
+    let [ingested, logged] = [None, Some(u64::MAX)].map(written_percent_of_a_join);
+    println!("{ingested}% straight to tables, {logged}% through the log");
+    assert!(ingested <= 150 && logged > 200);
+}
+
+#[track_caller]
+fn run_ingesting(mut scenario: ClusterScenario) {
+    scenario.options.ingested_bytes_min = Some(0);
+    scenario.run().unwrap_or_else(|found| panic!("{found}"));
+}
+
+#[test]
+fn ingestion_keeps_the_guarantees_while_nodes_join_and_fail() {
+    run_ingesting(ClusterScenario::draw_with_members(2));
+    run_ingesting(ClusterScenario::draw_with_killed_joiner(2));
+}
+
+#[test]
+fn ingestion_keeps_the_guarantees_of_splits_and_the_archive() {
+    run_ingesting(ClusterScenario::draw_with_splits(1));
+    run_ingesting(ClusterScenario::draw_with_archive(8));
 }
 
 #[test]

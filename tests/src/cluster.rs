@@ -185,6 +185,7 @@ impl SimCluster {
             checks_clocks: options.checks_clocks,
             follows_stamps: options.follows_stamps,
             keeps_order: options.keeps_order,
+            ingested_bytes_min: options.ingested_bytes_min,
             knows_copies: options.knows_copies,
             knows_log_ends: options.knows_log_ends,
             redis: RedisOptions::default(),

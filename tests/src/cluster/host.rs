@@ -77,6 +77,7 @@ pub(super) struct Common {
     /// By node.
     pub(super) shard_counts: Vec<u32>,
     pub(super) options: Options,
+    pub(super) ingested_bytes_min: Option<u64>,
     /// The hint quota of a shard.
     pub(super) room_bytes_max: u64,
     /// Options for the moves of partitions.
@@ -297,9 +298,13 @@ impl Host {
         let first = common.schemas[self.address.node as usize].clone();
         let first = first.expect("only members are started");
         let (generations, recalls) = (Rc::clone(&common.generations), common.recalls);
+        let ingested_bytes_min = common.ingested_bytes_min;
         self.runtime.spawn(Class::Foreground, async move {
             let open = async {
                 let shard = open(disk, runtime, &identity, options).await?;
+                if let Some(bytes) = ingested_bytes_min {
+                    shard.set_ingested_bytes_min(bytes);
+                }
                 let services =
                     SimServices::open(&shared, owner, &first, generations, recalls).await?;
                 shard.split_to(services.shared_schema().map().map_or(0, |map| map.splits))?;

@@ -68,6 +68,8 @@ pub struct ClusterOptions {
     /// Whether operations of a connection on one key take effect in order. Disabled only in a test
     /// that shows why this is needed.
     pub keeps_order: bool,
+    /// Overrides the size from which a catch-up writes straight to tables, in bytes. Few scenarios reach the default.
+    pub ingested_bytes_min: Option<u64>,
     /// Namespaces in which clients occasionally pipeline operations on one key.
     pub bursts: Vec<NamespaceId>,
     /// Number of shards per node.
@@ -147,6 +149,7 @@ impl ClusterOptions {
             checks_clocks: true,
             follows_stamps: true,
             keeps_order: true,
+            ingested_bytes_min: None,
             bursts: Vec::new(),
             shards: 1,
             shards_by_node: Vec::new(),

@@ -72,6 +72,7 @@ impl ClusterScenario {
             checks_clocks: true,
             follows_stamps: true,
             keeps_order: true,
+            ingested_bytes_min: None,
             bursts: Vec::new(),
             shards,
             shards_by_node: Vec::new(),

@@ -12,7 +12,11 @@
 //! never used, and ranges that the receiver lost. Invariant: a seen set is adopted only after every record
 //! that it covers is durable here; a session that is interrupted has merged some records early and claimed
 //! nothing.
+//!
+//! If many last-write-wins records are to come, the engine ingests them: it writes them straight to tables, which
+//! become visible with the last page. Siblings and registers need the key's present state, so they go through the log.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
@@ -23,9 +27,9 @@ use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::seen::SeenSet;
-use annulus_engine::model::{Kind, NamespaceId, PartitionId, RecordRef, TokenRange};
+use annulus_engine::model::{Kind, NamespaceId, PartitionId, RecordRef, Token, TokenRange};
 use annulus_engine::runtime::Runtime;
-use annulus_engine::shard::{MergedIn, ScanRequest, Shard};
+use annulus_engine::shard::{Ingest, MergedIn, ScanRequest, Shard};
 
 use crate::context::done::{Done, MergedPage};
 use crate::context::late::LateRecords;
@@ -60,9 +64,21 @@ pub(in crate::replication) struct Fetch {
     is_spoiled: bool,
     /// The request for the next page waits for the throttle.
     is_held: bool,
+    /// The ingestion, while no page is being merged.
+    ingest: Option<Ingest>,
+    /// Whether an ingestion has begun.
+    has_ingested: bool,
 }
 
 impl Fetch {
+    /// Estimates the bytes from the expected page on, which contains `bytes` and ends at `next`. Tokens are hashes.
+    fn bytes_ahead(&self, bytes: usize, next: Option<Token>, partition_bits: u32) -> u64 {
+        let (first, end) =
+            (self.session.place.0, self.session.partition.range(partition_bits).last);
+        let width = |last: Token| u128::from(last.0.saturating_sub(first.0)) + 1;
+        u64::try_from(bytes as u128 * width(end) / width(next.unwrap_or(end))).unwrap_or(u64::MAX)
+    }
+
     /// Requests the next page, unless the partition moves here and the throttle delays it.
     fn request_or_hold<D: Disk, R: Runtime>(
         &mut self,
@@ -95,6 +111,9 @@ fn is_throttled<D: Disk, R: Runtime>(cx: &Context<D, R>, partition: PartitionId)
 pub(crate) struct CatchUp {
     pub(in crate::replication) sessions: Vec<Fetch>,
     throttle: Throttle,
+    /// Partitions whose last session has failed and lost its ingested records. The next sessions use the log, which
+    /// keeps their progress.
+    interrupted: BTreeSet<PartitionId>,
 }
 
 /// Whether the receiver has merged every write in this record.
@@ -116,8 +135,15 @@ impl CatchUp {
     ) {
         let first = partition.range(cx.map.partition_bits()).first;
         let session = Session::new(partition, first, helper, cx.now);
-        let mut fetch =
-            Fetch { session, adopted: None, last: Lsn(0), is_spoiled: false, is_held: false };
+        let mut fetch = Fetch {
+            session,
+            adopted: None,
+            last: Lsn(0),
+            is_spoiled: false,
+            is_held: false,
+            ingest: None,
+            has_ingested: false,
+        };
         fetch.request_or_hold(cx, &mut self.throttle);
         self.sessions.push(fetch);
     }
@@ -135,11 +161,15 @@ impl CatchUp {
             unreachable!("dispatched by its kind")
         };
         // Everything is validated before anything is merged.
-        let mut refused = None;
+        let (mut refused, mut lww_bytes) = (None, 0);
         for record in records.iter() {
-            if let Err((_, reason)) = cx.check_peer_record(&record) {
-                refused = Some(reason);
-                break;
+            match cx.check_peer_record(&record) {
+                Ok(Mode::Lww) => lww_bytes += record.key.len() + record.value.len(),
+                Ok(Mode::Siblings | Mode::Linearizable) => {}
+                Err((_, reason)) => {
+                    refused = Some(reason);
+                    break;
+                }
             }
         }
         // A late or duplicate page.
@@ -164,6 +194,12 @@ impl CatchUp {
         if is_throttled(cx, fetch.session.partition) {
             self.throttle.count(raw.len());
         }
+        let (partition, mut ingest) = (fetch.session.partition, fetch.ingest.take());
+        if !fetch.has_ingested && !fetch.is_spoiled && !self.interrupted.contains(&partition) {
+            let bytes = fetch.bytes_ahead(lww_bytes, next.map(|it| it.0), cx.map.partition_bits());
+            ingest = cx.store.begin_ingest(partition, bytes);
+            fetch.has_ingested = ingest.is_some();
+        }
         let token = cx.merge_token();
         let next = next.map(|(token, namespace, key)| (token, namespace, key.to_vec()));
         let modes: Vec<(NamespaceId, Mode)> =
@@ -171,7 +207,7 @@ impl CatchUp {
         let late = cx.late.clone();
         let (shard, runtime, raw) = (cx.store.clone(), cx.runtime.clone(), raw.to_vec());
         cx.spawn_as("catch-up", async move {
-            let mut page = MergedPage { last: Lsn(0), merged: 0, is_spoiled: false, next };
+            let mut page = MergedPage { last: Lsn(0), merged: 0, is_spoiled: false, ingest, next };
             let merged = merge_page(&shard, &runtime, &raw, &modes, &late, &mut page).await;
             drop(token);
             let merged = merged.map(|()| page);
@@ -200,6 +236,7 @@ impl CatchUp {
         };
         fetch.last = fetch.last.max(page.last);
         fetch.is_spoiled |= page.is_spoiled;
+        fetch.ingest = page.ingest;
         cx.metrics.borrow_mut().counters.synced_records += page.merged;
         let partition = fetch.session.partition;
         if fetch.session.merged(page.merged, page.next) {
@@ -268,9 +305,12 @@ impl CatchUp {
         let Some(at) = self.sessions.iter().position(|fetch| fetch.session.id == id) else {
             return;
         };
-        let Fetch { session, .. } = self.sessions.swap_remove(at);
+        let Fetch { session, has_ingested, .. } = self.sessions.swap_remove(at);
         if succeeded {
+            self.interrupted.remove(&session.partition);
             tracking.note_fetched(session.partition, session.records);
+        } else if has_ingested {
+            self.interrupted.insert(session.partition);
         }
         tracking.sync_ended(now, session.partition, succeeded);
     }
@@ -360,7 +400,7 @@ pub(crate) fn send_page<D: Disk, R: Runtime>(
     }
 }
 
-/// Merges the records of a page in order and waits until all of them are visible.
+/// Merges the records of a page in order and waits until all of them are visible, or left to the session's ingestion.
 async fn merge_page<D: Disk, R: Runtime>(
     shard: &Shard<D, R>,
     runtime: &R,
@@ -384,7 +424,10 @@ async fn merge_page<D: Disk, R: Runtime>(
                 Some(Mode::Linearizable) => {
                     merge_register(shard, runtime, late, &record, page).await
                 }
-                _ => shard.merge_in(&record, runtime.wall()),
+                _ => match &mut page.ingest {
+                    Some(ingest) => shard.merge_into(ingest, &record, runtime.wall()),
+                    None => shard.merge_in(&record, runtime.wall()),
+                },
             };
             match result {
                 Err(Error::Busy { .. }) => {
@@ -396,6 +439,15 @@ async fn merge_page<D: Disk, R: Runtime>(
         if let MergedIn::Applied(lsn) = result? {
             page.last = page.last.max(lsn);
             page.merged += 1;
+        }
+    }
+    // A spoiled session adopts nothing, so the next one fetches the ingested records again.
+    if let Some(mut ingest) = page.ingest.take().filter(|_| !page.is_spoiled) {
+        if page.next.is_some() {
+            ingest.write().await?;
+            page.ingest = Some(ingest);
+        } else {
+            ingest.commit().await?;
         }
     }
     shard.wait_visible(page.last).await

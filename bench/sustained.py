@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares sustained overwrites and reads from disk of two builds of Annulus, each as one shard on one core.
+"""Compares sustained overwrites, joins and reads from disk of two builds of Annulus, each as one shard on one core.
 
 The nodes of a load take turns. A node is frozen between its turns, so that it neither disturbs the others nor catches
 up on compaction. A figure covers all rounds, and the column `Rounds` is the range of their ratios.
@@ -81,6 +81,7 @@ class Contender:
         if arguments.data_mb < FULL_DATA_MB:
             for flag, kib in {**FULL_SIZES_KIB, "--cache-size": FULL_CACHE_KIB}.items():
                 options += (flag, f"{max(64, kib * arguments.data_mb // FULL_DATA_MB // 4 * 4)}KiB")
+        self._options = options
         self.node = stack.enter_context(Node(program.resolve(), directory, options))
         stack.callback(self.node.process.send_signal, signal.SIGCONT)
         if self.run("--preload", "--workload", "get", "--ops", 1).errors:
@@ -99,9 +100,9 @@ class Contender:
 
     def run(self, *flags: object) -> Turn:
         with self.turn():
-            cpu_seconds, written_bytes = self.node.cpu_seconds(), self._written_bytes()
+            cpu_seconds, written_bytes = self.node.cpu_seconds(), written_by(self.node)
             done = subprocess.run(self.command(*flags), env=ENVIRONMENT, capture_output=True, text=True)
-            cpu_seconds, written_bytes = self.node.cpu_seconds() - cpu_seconds, self._written_bytes() - written_bytes
+            cpu_seconds, written_bytes = self.node.cpu_seconds() - cpu_seconds, written_by(self.node) - written_bytes
         # A run with failed requests also prints its report, and the table counts them.
         report: Any = json.loads(done.stdout or "{}")
         if not report.get("ops"):
@@ -124,17 +125,32 @@ class Contender:
                     process.wait()
 
     def settle(self) -> None:
-        def is_idle() -> bool:
-            before = self.node.cpu_seconds()
-            time.sleep(IDLE_SECONDS)
-            return self.node.cpu_seconds() - before < 0.05 * IDLE_SECONDS
-
         with self.turn():
-            wait_until("the node is idle", is_idle)
+            wait_until_idle(self.node)
 
-    def _written_bytes(self) -> int:
-        counters = dict(line.split(": ") for line in Path(f"/proc/{self.node.pid}/io").read_text().splitlines())
-        return int(counters["write_bytes"])
+    def join(self) -> Turn:
+        """What a second node does from its start until it has received all keys and is idle. An operation is a key."""
+        directory, options = self.node.directory.with_name("joined"), (*self._options, "--join", self.node.address)
+        began = time.monotonic()
+        with self.turn(), Node(self.node.program, directory, options) as node:
+            self.node.run("status", "--wait")
+            seconds = time.monotonic() - began
+            wait_until_idle(node)
+            return Turn(self.keys, seconds, node.cpu_seconds(), written_by(node), 0, 0)
+
+
+def wait_until_idle(node: Node) -> None:
+    def is_idle() -> bool:
+        before = node.cpu_seconds()
+        time.sleep(IDLE_SECONDS)
+        return node.cpu_seconds() - before < 0.05 * IDLE_SECONDS
+
+    wait_until("the node is idle", is_idle)
+
+
+def written_by(node: Node) -> int:
+    counters = dict(line.split(": ") for line in Path(f"/proc/{node.pid}/io").read_text().splitlines())
+    return int(counters["write_bytes"])
 
 
 def per_op(field: str, factor: float) -> Figure:
@@ -189,6 +205,17 @@ def compare_overwrites(name: str, arguments: argparse.Namespace) -> None:
             print_row(f"Read p99 during {rate:,} overwrites/s (µs)", median_p99, new, old)
 
 
+def compare_joins(arguments: argparse.Namespace) -> None:
+    data = OVERWRITES["1k"]
+    size, turns = KEY_SIZE + data.value_size, []
+    for program in (arguments.bin / "annulus", arguments.baseline):
+        with ExitStack() as stack:
+            turns.append([Contender(stack, program, data, arguments).join()])
+    print_row("Join (s per GB)", per_op("seconds", 1e9 / size), *turns)
+    print_row("CPU time of the new node per GB (s)", per_op("cpu_seconds", 1e9 / size), *turns)
+    print_row("Bytes written per byte received", per_op("written_bytes", 1 / size), *turns)
+
+
 def compare_reads(arguments: argparse.Namespace) -> None:
     with ExitStack() as stack:
         nodes = [Contender(stack, it, READS, arguments) for it in (arguments.bin / "annulus", arguments.baseline)]
@@ -203,7 +230,7 @@ def compare_reads(arguments: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    loads = [*OVERWRITES, "reads"]
+    loads = [*OVERWRITES, "join", "reads"]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--baseline", type=Path, required=True, help="the other build of annulus")
     parser.add_argument("--bin", type=Path, default=Path("target/release"), help="directory of the programs")
@@ -218,6 +245,8 @@ def main() -> None:
     for name in arguments.only:
         if name in OVERWRITES:
             compare_overwrites(name, arguments)
+        elif name == "join":
+            compare_joins(arguments)
         else:
             compare_reads(arguments)
 

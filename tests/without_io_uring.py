@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
 """Runs a command as a default container would: a seccomp filter refuses io_uring, and 64 KiB may be locked.
 
-Usage: tests/without_io_uring.py COMMAND [ARGUMENT...]
+Usage: tests/without_io_uring.py [--only-enter] COMMAND [ARGUMENT...]
+
+With --only-enter, the only restriction is that io_uring_enter is refused.
 """
 
 import ctypes
@@ -12,7 +14,7 @@ import struct
 import sys
 
 # io_uring_setup, io_uring_enter and io_uring_register have these numbers on x86-64 and arm64.
-FIRST_CALL, LAST_CALL = 425, 427
+SETUP, ENTER, REGISTER = 425, 426, 427
 LOCKED_BYTES = 64 << 10
 
 # From linux/filter.h, linux/seccomp.h and linux/prctl.h.
@@ -21,13 +23,13 @@ ALLOW, FAIL_WITH = 0x7FFF_0000, 0x0005_0000
 SET_SECCOMP, SET_NO_NEW_PRIVILEGES, MODE_FILTER = 22, 38, 2
 
 
-def refuse_io_uring() -> None:
+def refuse_io_uring(first_call: int = SETUP, last_call: int = REGISTER) -> None:
     """Installs the filter for this process and its children."""
     # Each instruction: operation, instructions to skip if true and if false, operand.
     instructions = [
         (LOAD_WORD, 0, 0, 0),
-        (JUMP_IF_AT_LEAST, 0, 2, FIRST_CALL),
-        (JUMP_IF_ABOVE, 1, 0, LAST_CALL),
+        (JUMP_IF_AT_LEAST, 0, 2, first_call),
+        (JUMP_IF_ABOVE, 1, 0, last_call),
         (RETURN, 0, 0, FAIL_WITH | errno.EPERM),
         (RETURN, 0, 0, ALLOW),
     ]
@@ -42,6 +44,9 @@ def refuse_io_uring() -> None:
 def main() -> None:
     if len(sys.argv) < 2:
         sys.exit(__doc__)
+    if sys.argv[1] == "--only-enter":
+        refuse_io_uring(ENTER, ENTER)
+        os.execvp(sys.argv[2], sys.argv[2:])
     refuse_io_uring()
     resource.setrlimit(resource.RLIMIT_MEMLOCK, (LOCKED_BYTES, LOCKED_BYTES))
     os.execvp(sys.argv[1], sys.argv[1:])

@@ -222,6 +222,8 @@ impl Ring {
             .setup_defer_taskrun();
         let build = || io::Result::Ok((builder.build(config.submission_entries)?, Signal::new()?));
         let (io, signal) = build().map_err(|source| refusal::error(&source))?;
+        // A seccomp filter may refuse any one of the three system calls.
+        io.submit().map_err(|source| refusal::error(&source))?;
         let mut probe = io_uring::Probe::new();
         io.submitter().register_probe(&mut probe).map_err(|source| refusal::error(&source))?;
         if let Some(missing) = kernel::missing(|operation| probe.is_supported(operation)) {
@@ -541,13 +543,30 @@ impl Inner {
                     }
                     // Wake on the first other completion. Waiting 20 to 100 us for 16 or 32 completions gained
                     // nothing beyond the 10% measurement noise.
-                    waited = io.submitter().submit_with_args(immediate + 1, &arguments).map(drop);
+                    let wanted = u32::try_from(immediate + 1).expect("fewer entries than 2^32");
+                    let queued = u32::try_from(io.submission().len())
+                        .expect("the queue has at most 2^15 entries");
+                    let flags = self.sleep_flags(io.params()).bits();
+                    // SAFETY: `arguments` is the structure that `EXT_ARG` announces, and `timeout` outlives the call.
+                    let entered =
+                        unsafe { io.submitter().enter(queued, wanted, flags, Some(&arguments)) };
+                    waited = entered.map(drop);
                 }
                 Io::Threads(fallback) => fallback.sleep(nanos),
             }
         }
         self.signal.set_asleep(false);
         waited
+    }
+
+    /// The kernel counts a sleep as iowait if any entry is in flight, and an accept always is. Since Linux 6.15, a shard
+    /// can limit that to sleeps in which it waits for the disk.
+    #[inline]
+    fn sleep_flags(&self, kernel: &io_uring::Parameters) -> EnterFlags {
+        let mut flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
+        let is_disk_idle = self.files_in_flight.get() == 0;
+        flags.set(EnterFlags::NO_IOWAIT, is_disk_idle && kernel.is_feature_no_iowait());
+        flags
     }
 
     /// Submits and runs deferred work; a system call only when there is some.
@@ -800,6 +819,20 @@ mod tests {
             opcode::LinkAt::CODE,
         ];
         assert_eq!(kernel::OPERATIONS.map(|(number, _)| number), sent);
+    }
+
+    #[test]
+    fn sleep_counts_as_iowait_only_during_a_file_operation() {
+        let ring = Ring::new(RingConfig::default()).unwrap();
+        let kernel = match &*ring.0.io.borrow() {
+            Io::Uring(io) if io.params().is_feature_no_iowait() => io.params().clone(),
+            _ => return eprintln!("skipped: requires the io_uring of Linux 6.15"),
+        };
+        let is_iowait = || !ring.0.sleep_flags(&kernel).contains(EnterFlags::NO_IOWAIT);
+        assert!(!is_iowait());
+        ring.sleep(Some(1));
+        ring.close(std::os::fd::IntoRawFd::into_raw_fd(tempfile::tempfile().unwrap()));
+        assert!(is_iowait());
     }
 
     #[test]

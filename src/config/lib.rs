@@ -465,7 +465,8 @@ impl Config {
     }
 
     /// All addresses on which the node listens, with their options.
-    fn listeners(&self) -> impl Iterator<Item = (&'static str, SocketAddr)> + use<> {
+    #[doc(hidden)]
+    pub fn listeners(&self) -> impl Iterator<Item = (&'static str, SocketAddr)> + use<> {
         let all = [
             ("listen", Some(self.listen)),
             ("peer-listen", Some(self.peer_listen)),
@@ -708,7 +709,7 @@ const NODE_COMPACTION_RATE_MIN: u64 = 128 << 20;
 const FILE_SIZE_LIMIT_MIN: u64 = 8 << 20;
 
 /// Maximum number of shards of a node.
-pub const SHARDS_MAX: u32 = 256;
+pub const SHARDS_MAX: u32 = annulus_tuning::budget::SHARDS_MAX;
 
 fn address(option: &'static str, text: &str) -> Result<SocketAddr, ConfigError> {
     check_address(text).map_err(|source| ConfigError::Address { option, source })?;

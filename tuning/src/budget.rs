@@ -5,6 +5,9 @@
 
 use std::fmt;
 
+/// Maximum number of shards of a node.
+#[doc(hidden)]
+pub const SHARDS_MAX: u32 = 256;
 /// Fixed cost of the process: code, runtime, admin address, in bytes.
 pub const PROCESS_BYTES: u64 = 24 << 20;
 /// Fixed cost of a shard: rings, receive buffers, log batches, and the least buffers for scans,

@@ -12,7 +12,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use annulus_engine::buffer::AlignedBuf;
+use annulus_engine::buffer::{AlignedBuf, BUFFER_ALIGNMENT};
 
 use crate::sys;
 
@@ -115,11 +115,13 @@ fn measure(profile: &mut DiskProfile) -> io::Result<()> {
     // Created exclusively and with a unique name, so an existing file is never touched.
     drop(OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?);
     let held = ProbeFile(path);
-    let direct = options.clone().custom_flags(libc::O_DIRECT).open(&held.0);
-    profile.direct_io = Some(direct.is_ok());
+    // The server leaves a larger alignment, such as the record size of ZFS, to the page cache.
+    let fits = |file: &File| sys::direct_alignment(file).is_none_or(|it| it <= BUFFER_ALIGNMENT);
+    let direct = options.clone().custom_flags(libc::O_DIRECT).open(&held.0).ok().filter(fits);
+    profile.direct_io = Some(direct.is_some());
     let mut file = match direct {
-        Ok(file) => file,
-        Err(_) => options.open(&held.0)?,
+        Some(file) => file,
+        None => options.open(&held.0)?,
     };
     match fill(&file) {
         // Some file systems accept the flag and refuse the transfers, which the server detects too.

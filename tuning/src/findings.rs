@@ -5,7 +5,7 @@
 
 use annulus_engine::kernel::KERNEL_MIN;
 
-use crate::budget::{Budget, BudgetInput};
+use crate::budget::{Budget, BudgetInput, SHARDS_MAX};
 use crate::descriptors::Descriptors;
 use crate::disk_profile::DiskProfile;
 use crate::host::Host;
@@ -392,12 +392,12 @@ fn check_clock(kernel: &Kernel) -> Finding {
 /// worth showing.
 #[must_use]
 pub fn propose(system: &SystemInfo) -> Vec<Choice> {
-    let cores = system.host.cores_usable();
+    let cores = system.host.cores_usable().len();
     let mut choices = vec![
         Choice {
             option: "shards",
-            value: cores.len().to_string(),
-            reason: "one per usable core".to_owned(),
+            value: cores.min(SHARDS_MAX as usize).to_string(),
+            reason: format!("one per usable core, at most {SHARDS_MAX}"),
         },
         Choice {
             option: "memory",
@@ -438,9 +438,11 @@ pub fn propose(system: &SystemInfo) -> Vec<Choice> {
     if let Some(total) = system.disk.total_bytes
         && total > 1 << 40
     {
+        // Writes slow down at 16 times the reserve. That must not be later than the default of 2% of the disk.
+        let reserve_gib = (total / 50).div_ceil(16 << 30).max(4);
         add(
             "disk-reserve",
-            "\"4GiB\"",
+            &format!("\"{reserve_gib}GiB\""),
             "a large disk needs room to compact large tables".to_owned(),
         );
         add("table-size", "\"256MiB\"", "fewer files for a large disk".to_owned());
@@ -554,6 +556,19 @@ mod tests {
         system.kernel.release = "6.12.0".into();
         system.kernel.ring = IoUring::Plain;
         assert!(finding(&system, "kernel").remedy.contains("6.1 or later"));
+    }
+
+    #[test]
+    fn proposal_for_a_large_host_keeps_the_limits_of_a_node() {
+        let mut system = system();
+        system.host.cores_allowed = (0..384).collect();
+        for (disk_tib, reserve) in [(2, "\"4GiB\""), (60, "\"77GiB\"")] {
+            system.disk.total_bytes = Some(disk_tib << 40);
+            let choices = propose(&system);
+            let value = |option| &choices.iter().find(|it| it.option == option).unwrap().value;
+            assert_eq!(value("shards"), "256");
+            assert_eq!(value("disk-reserve"), reserve);
+        }
     }
 
     #[test]

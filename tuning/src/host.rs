@@ -6,10 +6,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use crate::sys;
+
 /// Resources of the machine that the process may use.
 #[derive(Clone, Debug, Default, PartialEq, serde::Serialize)]
 pub struct Host {
-    /// Ids of the cores in the affinity mask, ascending; empty when unknown.
+    /// Ids of the online cores in the affinity mask, ascending; empty when unknown.
     pub cores_allowed: Vec<usize>,
     /// CPU quota of the cgroup, in cores; none when unlimited or unknown.
     pub cpu_quota_cores: Option<f64>,
@@ -27,10 +29,15 @@ impl Host {
     /// Reads the facts of this process. Costs a few file reads.
     #[must_use]
     pub fn probe() -> Host {
-        Host::probe_at(Path::new("/proc"), Path::new("/sys/fs/cgroup"))
+        Host::probe_at(Path::new("/proc"), Path::new("/sys/fs/cgroup")).with_online_cores()
     }
 
-    /// [`Host::probe`] with other roots for `/proc` and the cgroup mount.
+    /// The mask in `/proc` includes CPUs that are offline or could be added later.
+    fn with_online_cores(self) -> Host {
+        Host { cores_allowed: sys::online_cores().unwrap_or(self.cores_allowed), ..self }
+    }
+
+    /// The facts in these copies of `/proc` and the cgroup mount. Every listed core counts as online.
     #[must_use]
     pub fn probe_at(proc_root: &Path, cgroup_root: &Path) -> Host {
         let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
@@ -289,6 +296,16 @@ mod tests {
         assert_eq!(host, Host::default());
         assert!(!host.cores_usable().is_empty());
         assert_eq!(host.memory_proposed(), 512 << 20);
+    }
+
+    #[test]
+    fn cores_that_are_not_online_are_not_used() {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), "self/status", "Cpus_allowed_list:\t0-8191\n");
+        let cores = Host::probe_at(dir.path(), dir.path()).with_online_cores().cores_usable();
+        let stat = fs::read_to_string("/proc/stat").unwrap();
+        assert!(!cores.is_empty());
+        assert!(cores.iter().all(|core| stat.contains(&format!("\ncpu{core} "))), "{cores:?}");
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! is documented to fill, and closes what it opened.
 
 use std::ffi::CString;
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -70,7 +71,7 @@ fn probe_operations(ring: &OwnedFd) -> io::Result<[bool; OPERATIONS_MAX]> {
     }
 }
 
-/// Sets up an io_uring with these flags, probes its operations, and closes it again.
+/// Sets up an io_uring with these flags, enters it, probes its operations, and closes it again.
 pub(crate) fn try_ring(entries: u32, flags: u32) -> io::Result<[bool; OPERATIONS_MAX]> {
     let mut params = RingParams { sizes: [0; 2], flags, rest: [0; 27] };
     // SAFETY: the kernel reads and fills the 120 bytes of `params`, which live until it returns.
@@ -80,7 +81,40 @@ pub(crate) fn try_ring(entries: u32, flags: u32) -> io::Result<[bool; OPERATIONS
         return Err(io::Error::last_os_error());
     }
     // SAFETY: the call returned a new descriptor that has no other owner.
-    probe_operations(&unsafe { OwnedFd::from_raw_fd(fd) })
+    let ring = unsafe { OwnedFd::from_raw_fd(fd) };
+    // SAFETY: nothing is submitted or awaited, and no memory is passed.
+    if unsafe { libc::syscall(libc::SYS_io_uring_enter, fd, 0, 0, 0, 0usize, 0usize) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    probe_operations(&ring)
+}
+
+/// The online cores in the affinity mask of the main thread, ascending.
+pub(crate) fn online_cores() -> io::Result<Vec<usize>> {
+    const BITS: usize = libc::c_ulong::BITS as usize;
+    let mut mask: Vec<libc::c_ulong> = vec![0; 65_536 / BITS];
+    // SAFETY: `mask` has the given number of writable bytes, and at least the size and alignment of a `cpu_set_t`.
+    let result = unsafe {
+        libc::sched_getaffinity(libc::getpid(), size_of_val(&*mask), mask.as_mut_ptr().cast())
+    };
+    if result != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok((0..mask.len() * BITS)
+        .filter(|core| mask[core / BITS] & (1 << (core % BITS)) != 0)
+        .collect())
+}
+
+/// The alignment that the file system reports for direct I/O on this file, in bytes.
+pub(crate) fn direct_alignment(file: &File) -> Option<usize> {
+    let mut filled = std::mem::MaybeUninit::<libc::statx>::zeroed();
+    let (fd, mask) = (file.as_raw_fd(), libc::STATX_DIOALIGN);
+    // SAFETY: an open descriptor and an empty path that ends with a zero byte; the kernel fills at most the one struct.
+    let result =
+        unsafe { libc::statx(fd, c"".as_ptr(), libc::AT_EMPTY_PATH, mask, filled.as_mut_ptr()) };
+    // SAFETY: zeroed before the call.
+    let filled = unsafe { filled.assume_init() };
+    (result == 0 && filled.stx_mask & mask != 0).then_some(filled.stx_dio_offset_align as usize)
 }
 
 /// Free (for an ordinary user) and total bytes of the file system that holds the path.

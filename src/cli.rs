@@ -49,6 +49,7 @@ mod scan;
 #[cfg(feature = "uring")]
 mod serve;
 mod shell;
+mod signals;
 mod slow;
 mod tips;
 mod top;
@@ -285,6 +286,12 @@ fn user_file(variable: &str, own: &str, name: &str) -> Option<PathBuf> {
 }
 
 fn dispatch(command: Command) -> Outcome {
+    match command {
+        // These stop their nodes first.
+        #[cfg(feature = "uring")]
+        Command::Serve(_) | Command::Dev(_) => {}
+        _ => signals::exit_on_signal()?,
+    }
     match command {
         #[cfg(feature = "uring")]
         Command::Serve(arguments) => serve::run(*arguments),

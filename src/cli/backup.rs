@@ -2,8 +2,6 @@
 
 use std::pin::pin;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use annulus_backup::archive::INTERVAL;
@@ -12,7 +10,7 @@ use annulus_backup::cluster::short_id;
 use annulus_backup::create::{self, BackupSummary, create};
 use annulus_backup::manifest::{self, Backup};
 use annulus_backup::schedule::{CHECK_INTERVAL, Event, Plan, pause_after, wait};
-use annulus_backup::session::{Leases, Session, keep_leases, release};
+use annulus_backup::session::{Leases, keep_leases, release};
 use annulus_backup::target::{Key, Target};
 use annulus_backup::verify::verify;
 use annulus_backup::{
@@ -22,13 +20,12 @@ use annulus_node::units::Size;
 use futures_util::future::{Either, join, select as race};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
-use signal_hook::consts::{SIGINT, SIGTERM};
-use signal_hook::flag;
 
 use crate::cli::arguments::{
     BackupArguments, BackupCommand, DeleteBackupArguments, StoredBackupArguments, TransferArguments,
 };
 use crate::cli::output::{Output, Table, confirm, finish, is_interactive, many, print_error};
+use crate::cli::signals::Signals;
 use crate::cli::{Exit, Failure, Outcome, remote};
 
 /// Time for an interrupted backup to release the target's lock.
@@ -55,40 +52,6 @@ pub(super) fn run<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::usage(format!("cannot start: {error}")))?;
     runtime.block_on(tokio::task::LocalSet::new().run_until(work))
-}
-
-/// Catches SIGINT and SIGTERM, so that a command can clean up. A second signal ends the process at once.
-pub(super) struct Signals {
-    is_stopped: Arc<AtomicBool>,
-    received: Arc<AtomicUsize>,
-}
-
-impl Signals {
-    pub(super) fn catch() -> Result<Signals, Failure> {
-        let (is_stopped, received) = (Arc::<AtomicBool>::default(), Arc::<AtomicUsize>::default());
-        for signal in [SIGINT, SIGTERM] {
-            let number = signal.unsigned_abs() as usize;
-            flag::register_conditional_default(signal, Arc::clone(&is_stopped))
-                .and_then(|_| flag::register_usize(signal, Arc::clone(&received), number))
-                .and_then(|_| flag::register(signal, Arc::clone(&is_stopped)))
-                .map_err(|error| Failure::usage(format!("cannot handle signals: {error}")))?;
-        }
-        Ok(Signals { is_stopped, received })
-    }
-
-    /// A session that the first signal stops.
-    pub(super) fn session(&self) -> Session {
-        let is_stopped = Arc::clone(&self.is_stopped);
-        Session::stopped_by(move || is_stopped.load(Ordering::SeqCst))
-    }
-
-    /// Ends the process by the signal that was received, if any.
-    pub(super) fn raise_again(&self) {
-        if let Ok(signal @ 1..) = i32::try_from(self.received.load(Ordering::SeqCst)) {
-            // It returns only if the signal is unknown.
-            let _ = signal_hook::low_level::emulate_default_handler(signal);
-        }
-    }
 }
 
 /// Runs `work`, and renews the leases that it takes on the nodes. After SIGINT or SIGTERM the leases are released, and

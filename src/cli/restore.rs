@@ -21,10 +21,11 @@ use futures_util::future::{Either, select};
 use serde_json::{Map, Value, json};
 
 use crate::cli::arguments::RestoreArguments;
-use crate::cli::backup::{Signals, bar, key, run};
+use crate::cli::backup::{bar, key, run};
 use crate::cli::output::{Output, finish, print_error};
 use crate::cli::restore_observer::RestoreObserver;
 use crate::cli::restore_users::{self, UserReport};
+use crate::cli::signals::Signals;
 use crate::cli::{Exit, Failure, Outcome, remote};
 
 pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {

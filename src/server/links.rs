@@ -12,6 +12,7 @@
 //! is always reported as a [`LinkChange`]. Without other nodes nothing here is called.
 //! On the write path: after the shard server, before the sockets.
 
+mod candidates;
 mod delay;
 mod incoming;
 mod link;
@@ -36,6 +37,7 @@ use annulus_net::peer_connection::{LocalPeerInfo, PeerTarget};
 use annulus_net::wire::boots::{BOOTS_MAX, Boot, BootInfo, BootList};
 use annulus_net::wire::peer::PeerRefusal;
 
+use crate::links::candidates::Candidates;
 use crate::links::delay::Delay;
 pub(crate) use crate::links::incoming::IncomingSet;
 #[cfg(test)]
@@ -57,12 +59,12 @@ const RECENT_LINKS: usize = 32;
 /// each direction. The rest is for nodes with more shards, and for connections that are being replaced.
 pub(crate) const CONNECTIONS_MAX: usize = 32 * MEMBERS_MAX;
 
-/// The address of another node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The addresses of another node.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PeerAddress {
     pub(crate) node: NodeId,
-    /// `None` while its name cannot be resolved.
-    pub(crate) address: Option<SocketAddr>,
+    /// In the order in which to try them; empty while its name cannot be resolved.
+    pub(crate) addresses: Vec<SocketAddr>,
 }
 
 /// Limits of a shard's links.
@@ -156,7 +158,7 @@ impl Remembered {
 #[derive(Debug)]
 struct Peer {
     node: NodeId,
-    address: Option<SocketAddr>,
+    addresses: Candidates,
     source: Source,
     /// Known from its first welcome.
     shard_count: Option<u32>,
@@ -168,8 +170,29 @@ struct Peer {
     is_removed: bool,
     /// Whether it is reached by TLS only.
     by_tls: bool,
-    /// The last reason that was logged, so that a node that stays away is logged once.
-    last_logged: Option<Ended>,
+    /// The last reason that was logged for each address, so that a node that stays away is logged once.
+    last_logged: BTreeMap<Option<SocketAddr>, Ended>,
+}
+
+impl Peer {
+    fn new(peer: &PeerAddress, options: &LinkOptions) -> Peer {
+        Peer {
+            node: peer.node,
+            addresses: Candidates::new(&peer.addresses),
+            source: Source::default(),
+            shard_count: None,
+            boot_epoch: 0,
+            up: 0,
+            is_removed: false,
+            by_tls: options.by_tls,
+            last_logged: BTreeMap::new(),
+        }
+    }
+
+    /// The address to dial.
+    fn target(&self) -> Option<SocketAddr> {
+        self.source.target(self.addresses.current())
+    }
 }
 
 /// The outgoing links of one shard.
@@ -189,8 +212,8 @@ pub(crate) struct LinkSet {
     /// When the links must be checked even if nothing happens.
     due: Option<Instant>,
     changes: Vec<LinkChange>,
-    /// Whether a link could not be established, or broke, since the last [`LinkSet::take_has_failed`].
-    has_failed: bool,
+    /// The nodes to which a link could not be established, or broke, since the last [`LinkSet::take_failed`].
+    failed: Vec<NodeId>,
     /// What nodes have remembered in the handshakes since the last [`LinkSet::take_remembered`].
     remembered: Vec<(NodeId, Remembered)>,
     /// Whether dialling waits until it is known that this node's directory is no copy.
@@ -215,18 +238,7 @@ impl LinkSet {
         options: LinkOptions,
         seed: u64,
     ) -> LinkSet {
-        let peer = |peer: &PeerAddress| Peer {
-            node: peer.node,
-            address: peer.address,
-            source: Source::default(),
-            shard_count: None,
-            boot_epoch: 0,
-            up: 0,
-            is_removed: false,
-            by_tls: options.by_tls,
-            last_logged: None,
-        };
-        let mut peers: Vec<Peer> = peers.iter().map(peer).collect();
+        let mut peers: Vec<Peer> = peers.iter().map(|peer| Peer::new(peer, &options)).collect();
         peers.sort_by_key(|peer| peer.node);
         let own = peer_info.shard;
         let mut set = LinkSet {
@@ -240,7 +252,7 @@ impl LinkSet {
             dirty: Vec::new(),
             due: None,
             changes: Vec::new(),
-            has_failed: false,
+            failed: Vec::new(),
             remembered: Vec::new(),
             is_held: false,
             log_end: 0,
@@ -330,9 +342,9 @@ impl LinkSet {
         std::mem::take(&mut self.changes)
     }
 
-    /// Whether a link could not be established, or broke, since the last call.
-    pub(crate) fn take_has_failed(&mut self) -> bool {
-        std::mem::take(&mut self.has_failed)
+    /// The nodes to which a link could not be established, or broke, since the last call.
+    pub(crate) fn take_failed(&mut self) -> Vec<NodeId> {
+        std::mem::take(&mut self.failed)
     }
 
     /// What other nodes have remembered of this one in the handshakes since the last call.
@@ -538,10 +550,10 @@ impl LinkSet {
 
     #[cold]
     fn dial(&mut self, index: usize, connections: &mut Connections) {
-        let peer = &self.peers[self.links[index].peer];
-        let Some(address) = peer.source.target(peer.address) else {
+        let Some(address) = self.peers[self.links[index].peer].target() else {
             return self.end(index, Ended::Nowhere);
         };
+        self.links[index].dialled = Some(address);
         let dialled = match self.peers[self.links[index].peer].by_tls {
             true => connections.dial_by_tls(address),
             false => connections.dial(address),
@@ -561,12 +573,11 @@ impl LinkSet {
     #[cold]
     fn end(&mut self, index: usize, ended: Ended) {
         self.stats.broken += 1;
-        self.has_failed = true;
         if let Ended::Refused(refusal) = ended {
             self.stats.refusals[usize::from(refusal.number())] += 1;
         }
         let link = &mut self.links[index];
-        let (was_up, target) = (link.state.is_up(), link.target);
+        let (was_up, target, dialled) = (link.state.is_up(), link.target, link.dialled.take());
         if let Some(id) = link.state.connection() {
             self.slots.take(id);
         }
@@ -584,14 +595,24 @@ impl LinkSet {
         link.failures += 1;
         let wait_ms = self.rng.up_to(most.min(self.options.back_off_ms_max) * 1000);
         let (peer, lane) = (link.peer, link.lane);
-        self.wait(index, self.now.after_nanos(wait_ms * (NANOS_PER_MS / 1000)));
+        let is_address_suspect = !matches!(
+            ended,
+            Ended::Outdated | Ended::Refused(PeerRefusal::NoTls | PeerRefusal::Shard)
+        );
+        if is_address_suspect && !self.failed.contains(&self.peers[peer].node) {
+            self.failed.push(self.peers[peer].node);
+        }
+        let has_next_address = is_address_suspect
+            && !was_up
+            && self.peers[peer].up == 0
+            && dialled.is_some_and(|it| self.peers[peer].addresses.note_failure(it));
+        let wait_nanos = if has_next_address { 0 } else { wait_ms * (NANOS_PER_MS / 1000) };
+        self.wait(index, self.now.after_nanos(wait_nanos));
         if was_up {
             self.lower(peer, lane);
         } else if ended != Ended::Refused(PeerRefusal::Shard) {
             self.peers[peer].source.prefer(false);
-            let is_dialled_again =
-                matches!(ended, Ended::Outdated | Ended::Refused(PeerRefusal::NoTls));
-            if self.peers[peer].shard_count.is_none() && !is_dialled_again {
+            if self.peers[peer].shard_count.is_none() && is_address_suspect && !has_next_address {
                 self.changes.push(LinkChange::Unreachable(self.peers[peer].node));
             }
         }
@@ -603,7 +624,7 @@ impl LinkSet {
             let node = self.peers[peer].node.0;
             tracing::debug!(node, wanted_shard = target.shard, "node has fewer shards");
         } else {
-            self.log_end(peer, ended);
+            self.log_end(peer, dialled, ended);
         }
         // One report is enough: after a recovery, a single survivor faces a majority of removed nodes. The reporter has
         // checked the cluster ID and its own node ID.
@@ -631,18 +652,21 @@ impl LinkSet {
     }
 
     fn raise(&mut self, index: usize, shard_count: u32) {
-        let (number, lane) = (self.links[index].peer, self.links[index].lane);
+        let Link { peer: number, lane, dialled, .. } = self.links[index];
         let peer = &mut self.peers[number];
+        if let Some(address) = dialled {
+            peer.addresses.note_success(address);
+        }
         peer.shard_count = Some(shard_count);
         if lane == Lane::Foreground {
             peer.up += 1;
             if peer.up == 1 {
                 tracing::info!(
                     node = peer.node.0,
-                    address = peer.address.map(display),
+                    address = dialled.map(display),
                     "connected to node"
                 );
-                peer.last_logged = None;
+                peer.last_logged.clear();
                 self.changes.push(LinkChange::Up(peer.node, shard_count));
                 // From now on all its shards are sent requests, which a sleeping link would drop.
                 self.wake(number);
@@ -661,11 +685,10 @@ impl LinkSet {
     }
 
     /// Logs each reason once, until the node is up again.
-    fn log_end(&mut self, peer: usize, ended: Ended) {
+    fn log_end(&mut self, peer: usize, dialled: Option<SocketAddr>, ended: Ended) {
         let peer = &mut self.peers[peer];
-        if peer.last_logged != Some(ended) {
-            peer.last_logged = Some(ended);
-            tracing::warn!(node = peer.node.0, address = peer.address.map(display), reason = %ended, "cannot \
+        if peer.last_logged.insert(dialled, ended) != Some(ended) {
+            tracing::warn!(node = peer.node.0, address = dialled.map(display), reason = %ended, "cannot \
                  connect to node");
         }
     }

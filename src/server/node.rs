@@ -50,6 +50,7 @@ pub(crate) mod downtime;
 pub(crate) mod exclusion;
 mod gauges;
 pub(crate) mod health;
+mod lookups;
 pub(crate) mod monitor;
 pub(crate) mod replacement;
 pub(crate) mod requests;
@@ -456,7 +457,7 @@ impl Node {
         *self.schema.write().expect("no holder of this lock panics") = Arc::new(schema);
         self.end_bootstrap();
         // There may be new members.
-        self.want_names();
+        self.note_names_changed();
         self.changed();
     }
 

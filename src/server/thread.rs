@@ -417,7 +417,7 @@ fn peers_of(node: &Node, identity: &NodeIdentity) -> Vec<PeerAddress> {
     let others = members.iter().map(|it| &it.info).filter(is_peer);
     node.read_addresses(|addresses| {
         let peer =
-            |it: &NodeInfo| PeerAddress { node: it.id, address: addresses.of(it.id, &it.peer) };
+            |it: &NodeInfo| PeerAddress { node: it.id, addresses: addresses.of(it.id, &it.peer) };
         others.map(peer).collect()
     })
 }

@@ -44,12 +44,13 @@ def check(host):
     run(*as_operator, "user", "list", *address)
     load = Load(host, pods[1].container)
 
-    # Each pod is deleted as soon as the previous one is ready, which is before its DNS record exists.
+    # Each pod is deleted as soon as the previous one is ready, as Kubernetes does before 1.34.
     host.step("rolling restart")
     for ordinal in [2, 1, 0]:
         delete(ordinal)
         create(ordinal)
         wait_for("the pod to be ready", pods[ordinal].is_ready)
+        assert pods[ordinal].container.address in pods[ordinal].endpoints, "the rollout has outrun DNS"
     assert members(3) == {1, 2, 3}
 
     host.step("a restarted pod reaches only one of the others")

@@ -1,6 +1,6 @@
 //! Finds the servers of a run from its flags, and decides how keys are routed to them.
 
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -35,8 +35,14 @@ pub(super) enum Driven {
     Etcd(&'static str),
 }
 
+/// The first address of the name at which a server listens, or else its first address.
 pub(super) fn resolve(text: &str) -> Result<SocketAddr, Failed> {
-    let found = text.to_socket_addrs().ok().and_then(|mut found| found.next());
+    let all: Vec<SocketAddr> = text.to_socket_addrs().into_iter().flatten().collect();
+    let listens = |address: &&SocketAddr| {
+        all.len() > 1
+            && TcpStream::connect_timeout(address, std::time::Duration::from_secs(1)).is_ok()
+    };
+    let found = all.iter().find(listens).or(all.first()).copied();
     found.ok_or_else(|| usage_error(format!("invalid address `{text}`: expected HOST:PORT")))
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Invariant: it has a `dialer` in every state in which it accepts messages, and none in the others.
 
+use std::net::SocketAddr;
 use std::{fmt, io, mem};
 
 use annulus_engine::model::Instant;
@@ -89,6 +90,8 @@ pub(super) struct Link {
     pub(super) lane: Lane,
     pub(super) target: PeerTarget,
     pub(super) state: State,
+    /// The address of its connection.
+    pub(super) dialled: Option<SocketAddr>,
     pub(super) dialer: Option<PeerDialer>,
     /// Frames that were not passed to the socket yet.
     pub(super) out: Vec<u8>,
@@ -110,6 +113,7 @@ impl Link {
             lane,
             target,
             state: State::Asleep(Instant(0)),
+            dialled: None,
             dialer: None,
             out: Vec::new(),
             has_messages: false,

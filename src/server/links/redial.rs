@@ -9,8 +9,8 @@ use annulus_net::driver::Connections;
 use annulus_net::peer_connection::PeerMember;
 use annulus_node::Lane;
 
+use crate::links::candidates::Candidates;
 use crate::links::link::{Ended, State};
-use crate::links::source::Source;
 use crate::links::{LinkSet, Peer, PeerAddress};
 
 impl LinkSet {
@@ -23,30 +23,20 @@ impl LinkSet {
         connections: &mut Connections,
     ) {
         self.peer_info.set_members(members);
-        for PeerAddress { node, address } in peers {
-            if let Some(known) = self.peer(*node) {
-                if address.is_some() && self.peers[known].address != *address {
-                    let peer = &self.peers[known];
-                    if peer.source.target(peer.address) != *address {
+        for wanted in peers {
+            if let Some(known) = self.peer(wanted.node) {
+                let (peer, addresses) = (&self.peers[known], &wanted.addresses);
+                if !addresses.is_empty() && !peer.addresses.is_same(addresses) {
+                    if !peer.target().is_some_and(|target| addresses.contains(&target)) {
                         self.abort_attempts(known, connections);
                     }
-                    self.peers[known].address = *address;
+                    self.peers[known].addresses = Candidates::new(addresses);
                     self.peers[known].source.prefer(false);
                     self.dial_soon(known);
                 }
                 continue;
             }
-            self.peers.push(Peer {
-                node: *node,
-                address: *address,
-                source: Source::default(),
-                shard_count: None,
-                boot_epoch: 0,
-                up: 0,
-                is_removed: false,
-                by_tls: self.options.by_tls,
-                last_logged: None,
-            });
+            self.peers.push(Peer::new(wanted, &self.options));
             let own = self.peer_info.shard;
             self.add(self.peers.len() - 1, own, Lane::Foreground);
         }
@@ -79,7 +69,8 @@ impl LinkSet {
         }
     }
 
-    /// A node has dialled from this address. If it has moved there, attempts to reach the old address end.
+    /// A node has dialled from this address. If it has moved there, attempts to reach the old address end. So do attempts
+    /// at the other addresses of its name, which may last until their timeout.
     #[cold]
     pub(crate) fn note_source(
         &mut self,
@@ -88,12 +79,14 @@ impl LinkSet {
         connections: &mut Connections,
     ) {
         let Some(peer) = self.peer(node) else { return };
-        let known = self.peers[peer].address;
-        if !self.peers[peer].source.note(from, known) {
+        let Peer { addresses, source, .. } = &mut self.peers[peer];
+        let has_returned = addresses.return_to_proven();
+        let has_moved = source.note(from, addresses.current());
+        if !has_moved && !has_returned {
             return;
         }
         self.abort_attempts(peer, connections);
-        self.peers[peer].source.prefer(true);
+        self.peers[peer].source.prefer(has_moved);
         self.dial_soon(peer);
     }
 

@@ -85,7 +85,7 @@ fn listener() -> (TcpListener, SocketAddr) {
 }
 
 fn address_of(node: u32, address: SocketAddr) -> PeerAddress {
-    PeerAddress { node: NodeId(node), address: Some(address) }
+    PeerAddress { node: NodeId(node), addresses: vec![address] }
 }
 
 impl Side {
@@ -441,6 +441,18 @@ fn attempt_at_an_old_address_ends_when_the_address_changes() {
     let two = Side::start(peer_info(2, 0, 1, 1), Some(two_listener), Vec::new());
     one.order(Order::Move(address_of(2, two_address)));
     one.expect_change(LinkChange::Up(NodeId(2), 1));
+    one.die();
+    two.die();
+}
+
+#[test]
+fn node_is_reached_at_the_last_of_its_addresses() {
+    let (two_listener, two_address) = listener();
+    let two = Side::start(peer_info(2, 0, 1, 1), Some(two_listener), Vec::new());
+    let at = |host| SocketAddr::from(([127, 0, 0, host], two_address.port()));
+    let name = PeerAddress { node: NodeId(2), addresses: vec![at(2), at(3), two_address] };
+    let one = Side::start(peer_info(1, 0, 1, 1), None, vec![name]);
+    assert_eq!(one.next(), SideReport::Change(LinkChange::Up(NodeId(2), 1)));
     one.die();
     two.die();
 }

@@ -1,24 +1,28 @@
 //! Peer addresses of the other members: from the topology, or as reported by a member itself while the
 //! topology cannot be changed.
 //!
-//! Names are resolved on a thread of their own, because a name server may take seconds: when they are new,
-//! and again whenever a link to another member has failed, since a host that comes back may have another
-//! address. Invariant: a shard never waits for a lookup; until one succeeds the last result is used.
+//! Names are resolved on a thread of their own, because a name server may take seconds. `lookups.rs` decides when.
+//! Invariant: a shard never waits for a lookup; until one succeeds the last result is used.
 
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs as _, UdpSocket};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use annulus_cluster::NodeId;
 use annulus_cluster::rebalance::ClusterMap;
 
+use crate::node::lookups::Lookups;
 use crate::node::{Node, State};
 use crate::pause::pause;
 
 /// Shortest time between two lookups of a name.
 const PAUSE: Duration = Duration::from_secs(1);
 const SAVES_PER_PAUSE: u32 = 20;
+/// How long a pod waits for its own name to lead to it. CoreDNS caches a record for up to 30 s. Behind NAT, the name
+/// never does.
+const OWN_RECORD_WAIT: Duration = Duration::from_secs(40);
 
 /// The reported addresses and the results of name lookups.
 #[derive(Debug, Default)]
@@ -26,7 +30,7 @@ pub(crate) struct Addresses {
     /// Reported by members that have moved since the topology was made.
     moved: BTreeMap<NodeId, String>,
     /// Results of the last lookup of each name.
-    found: BTreeMap<String, SocketAddr>,
+    found: BTreeMap<String, Vec<SocketAddr>>,
 }
 
 impl Addresses {
@@ -43,35 +47,73 @@ impl Addresses {
         }
     }
 
-    /// The address of a member, if it is known.
-    pub(crate) fn of(&self, node: NodeId, in_map: &str) -> Option<SocketAddr> {
+    /// The addresses of a member, as far as they are known.
+    pub(crate) fn of(&self, node: NodeId, in_map: &str) -> Vec<SocketAddr> {
         let address = self.moved.get(&node).map_or(in_map, String::as_str);
-        address.parse().ok().or_else(|| self.found.get(address).copied())
+        match address.parse() {
+            Ok(address) => vec![address],
+            Err(_) => self.found.get(address).cloned().unwrap_or_default(),
+        }
     }
 
-    /// The names among the addresses of all members.
-    fn names(&self, map: &ClusterMap) -> Vec<String> {
-        let members = map.members.iter().map(|member| &member.info);
-        let addresses = members.map(|info| self.moved.get(&info.id).unwrap_or(&info.peer));
-        addresses.filter(|it| it.parse::<SocketAddr>().is_err()).cloned().collect()
+    /// The names among the addresses of the other members.
+    fn names(&self, map: &ClusterMap, own: NodeId) -> Vec<(NodeId, String)> {
+        let others = map.members.iter().map(|member| &member.info).filter(|info| info.id != own);
+        let addresses =
+            others.map(|info| (info.id, self.moved.get(&info.id).unwrap_or(&info.peer)));
+        let names = addresses.filter(|(_, address)| address.parse::<SocketAddr>().is_err());
+        names.map(|(node, name)| (node, name.clone())).collect()
     }
 
-    /// Records the results of lookups. Returns whether an address has changed.
-    fn note_found(&mut self, found: Vec<(String, SocketAddr)>) -> bool {
-        let is_changed = |(name, address): (String, SocketAddr)| {
-            self.found.insert(name, address) != Some(address)
-        };
-        found.into_iter().map(is_changed).fold(false, |any, it| any | it)
+    /// Records the results of lookups. Returns whether an address has changed. A name server may rotate its records, so
+    /// another order is no change.
+    fn note_found(&mut self, found: Vec<(String, Vec<SocketAddr>)>) -> bool {
+        let mut is_changed = false;
+        for (name, addresses) in found {
+            let known = self.found.entry(name).or_default();
+            if known.len() != addresses.len() || !addresses.iter().all(|it| known.contains(it)) {
+                (*known, is_changed) = (addresses, true);
+            }
+        }
+        is_changed
     }
 }
 
+/// The addresses of another node, at least one, in the order in which a node that listens on `own` tries them. Nodes are
+/// usually configured alike, so a node that listens on IPv4 begins with IPv4.
+pub(crate) fn resolve(name: &str, own: SocketAddr) -> io::Result<Vec<SocketAddr>> {
+    let mut addresses: Vec<SocketAddr> = Vec::new();
+    for address in name.to_socket_addrs()? {
+        if !addresses.contains(&address) {
+            addresses.push(address);
+        }
+    }
+    addresses.sort_by_key(|address| own.is_ipv4() && address.is_ipv6());
+    if addresses.is_empty() { Err(io::ErrorKind::NotFound.into()) } else { Ok(addresses) }
+}
+
+/// Whether the name leads to this host. Only an address of this host can be bound; no packet is sent.
+pub(crate) fn leads_here(name: &str) -> io::Result<bool> {
+    Ok(name.to_socket_addrs()?.any(|it| UdpSocket::bind((it.ip(), 0)).is_ok()))
+}
+
 /// Starts the thread, which also saves the boots of other nodes that were seen; it ends when the node drains.
-pub(crate) fn start(node: &Arc<Node>) -> std::io::Result<()> {
-    let node = Arc::clone(node);
+#[expect(clippy::disallowed_methods, reason = "no shard's thread")]
+pub(crate) fn start(node: &Arc<Node>) -> io::Result<()> {
+    let (node, began, mut lookups) = (Arc::clone(node), Instant::now(), Lookups::default());
+    // Every restart gives a pod another address, and a rollout stops the next pod as soon as this one is ready. If it
+    // outran DNS, all names could lead nowhere at once.
+    let is_pod = std::env::var_os("KUBERNETES_SERVICE_HOST").is_some();
+    let has_name = node.peer_name().parse::<SocketAddr>().is_err();
+    node.monitor().set_awaits_dns(is_pod && has_name && node.has_other_members());
     let work = move || {
         while node.state() != State::Draining {
-            if node.take_names_wanted() {
-                look_up(&node);
+            look_up(&node, &mut lookups, began.elapsed());
+            if node.monitor().awaits_dns()
+                && (began.elapsed() >= OWN_RECORD_WAIT
+                    || leads_here(&node.peer_name()).unwrap_or(false))
+            {
+                node.monitor().set_awaits_dns(false);
             }
             node.admission.save_new_boots(&node.config().data_dir);
             pause_while_saving(&node);
@@ -92,21 +134,28 @@ fn pause_while_saving(node: &Node) {
     }
 }
 
-fn look_up(node: &Node) {
-    let schema = node.schema();
-    let Some(map) = schema.map() else { return };
-    let (mut found, names) = (Vec::new(), node.read_addresses(|it| it.names(map)));
-    for name in names {
-        match name.to_socket_addrs().map(|mut addresses| addresses.next()) {
-            Ok(Some(address)) => found.push((name, address)),
-            Ok(None) => node.want_names(),
+fn look_up(node: &Node, lookups: &mut Lookups, now: Duration) {
+    if node.take_names_changed()
+        && let (Some(map), Some(identity)) = (node.schema().map(), node.identity())
+    {
+        lookups.set_names(node.read_addresses(|it| it.names(map, identity.node.into())), now);
+    }
+    for member in node.take_failed_links() {
+        lookups.note_failure(member, now);
+    }
+    let mut found = Vec::new();
+    for (member, name) in lookups.take_due(now) {
+        match resolve(&name, node.peer_address()) {
+            Ok(addresses) => found.push((name, addresses)),
             Err(error) => {
                 tracing::warn!(name, %error, "cannot resolve the address of a node yet");
-                node.want_names();
+                lookups.note_failure(member, now);
             }
         }
     }
-    node.change_addresses(|it| it.note_found(found));
+    if !found.is_empty() {
+        node.change_addresses(|it| it.note_found(found));
+    }
 }
 
 #[cfg(test)]
@@ -126,24 +175,31 @@ mod tests {
             weight: Weight::ONE,
         };
         let map = ClusterMap::found(1, 1, 7, vec![info(1, "10.0.0.1:7302"), info(2, "two:7302")]);
-        let address = |text: &str| Some(text.parse::<SocketAddr>().unwrap());
+        let list = |text: &str| text.split(' ').map(|it| it.parse().unwrap()).collect::<Vec<_>>();
+        let name = |id, text: &str| (NodeId(id), text.to_owned());
         let mut addresses = Addresses::default();
-        assert_eq!(addresses.of(NodeId(1), "10.0.0.1:7302"), address("10.0.0.1:7302"));
-        assert_eq!(addresses.of(NodeId(2), "two:7302"), None);
+        assert_eq!(addresses.of(NodeId(1), "10.0.0.1:7302"), list("10.0.0.1:7302"));
+        assert_eq!(addresses.of(NodeId(2), "two:7302"), []);
 
-        assert_eq!(addresses.names(&map), ["two:7302"]);
-        for host in ["10.0.0.2:7302", "10.0.0.3:7302"] {
-            let found = || vec![("two:7302".to_owned(), address(host).unwrap())];
-            assert!(addresses.note_found(found()), "news");
-            assert!(!addresses.note_found(found()), "no news");
-            assert_eq!(addresses.of(NodeId(2), "two:7302"), address(host));
+        assert_eq!(addresses.names(&map, NodeId(1)), [name(2, "two:7302")]);
+        for (found, is_changed, known) in [
+            ("10.0.0.2:1", true, "10.0.0.2:1"),
+            ("10.0.0.2:1", false, "10.0.0.2:1"),
+            ("10.0.0.3:1 10.0.0.2:1", true, "10.0.0.3:1 10.0.0.2:1"),
+            ("10.0.0.2:1 10.0.0.3:1", false, "10.0.0.3:1 10.0.0.2:1"),
+        ] {
+            assert_eq!(
+                addresses.note_found(vec![("two:7302".to_owned(), list(found))]),
+                is_changed
+            );
+            assert_eq!(addresses.of(NodeId(2), "two:7302"), list(known));
         }
 
         assert!(addresses.note_moved(NodeId(1), "one:7302"));
         assert!(!addresses.note_moved(NodeId(1), "one:7302"));
-        assert_eq!(addresses.of(NodeId(1), "10.0.0.1:7302"), None);
-        assert_eq!(addresses.names(&map), ["one:7302", "two:7302"]);
+        assert_eq!(addresses.of(NodeId(1), "10.0.0.1:7302"), []);
+        assert_eq!(addresses.names(&map, NodeId(2)), [name(1, "one:7302")]);
         assert!(addresses.note_moved(NodeId(1), ""));
-        assert_eq!(addresses.of(NodeId(1), "10.0.0.1:7302"), address("10.0.0.1:7302"));
+        assert_eq!(addresses.of(NodeId(1), "10.0.0.1:7302"), list("10.0.0.1:7302"));
     }
 }

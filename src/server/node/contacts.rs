@@ -2,7 +2,7 @@
 //!
 //! Invariant: each change is counted, so that shards read the addresses again only after one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{OnceLock, RwLock};
@@ -26,8 +26,10 @@ pub(super) struct Contacts {
     /// The peer addresses of the other members.
     addresses: RwLock<Addresses>,
     addresses_known: AtomicU64,
-    /// Whether the names of members must be resolved.
-    names_wanted: AtomicBool,
+    /// Whether the members or their names may have changed.
+    names_changed: AtomicBool,
+    /// The members whose names may have new addresses.
+    failed_links: RwLock<BTreeSet<NodeId>>,
     /// See [`Node::exit_listener`].
     exit_listener: OnceLock<Option<TcpListener>>,
 }
@@ -42,7 +44,8 @@ impl Contacts {
             clients_known: AtomicU64::new(1),
             addresses: RwLock::default(),
             addresses_known: AtomicU64::new(1),
-            names_wanted: AtomicBool::new(true),
+            names_changed: AtomicBool::new(true),
+            failed_links: RwLock::default(),
             exit_listener: OnceLock::new(),
         }
     }
@@ -124,6 +127,7 @@ impl Node {
     pub(crate) fn change_addresses(&self, change: impl FnOnce(&mut Addresses) -> bool) {
         if change(&mut self.contacts.addresses.write().expect("no holder of this lock panics")) {
             self.contacts.addresses_known.fetch_add(1, Ordering::AcqRel);
+            self.note_names_changed();
             self.changed();
         }
     }
@@ -133,13 +137,25 @@ impl Node {
         self.contacts.addresses_known.load(Ordering::Acquire)
     }
 
-    /// Requests another lookup of the members' names, which may have new addresses.
-    pub(crate) fn want_names(&self) {
-        self.contacts.names_wanted.store(true, Ordering::Release);
+    /// Records that members may have new names, which must be resolved.
+    pub(crate) fn note_names_changed(&self) {
+        self.contacts.names_changed.store(true, Ordering::Release);
     }
 
-    pub(crate) fn take_names_wanted(&self) -> bool {
-        self.contacts.names_wanted.swap(false, Ordering::AcqRel)
+    pub(crate) fn take_names_changed(&self) -> bool {
+        self.contacts.names_changed.swap(false, Ordering::AcqRel)
+    }
+
+    /// Requests another lookup of the member's name, because a host that comes back may have another address.
+    #[cold]
+    pub(crate) fn note_failed_link(&self, node: NodeId) {
+        self.contacts.failed_links.write().expect("no holder of this lock panics").insert(node);
+    }
+
+    pub(crate) fn take_failed_links(&self) -> BTreeSet<NodeId> {
+        std::mem::take(
+            &mut *self.contacts.failed_links.write().expect("no holder of this lock panics"),
+        )
     }
 
     /// Records the node's peer address, which differs from the one in the topology.

@@ -45,6 +45,8 @@ pub(crate) struct Monitor {
     serving_since: OnceLock<Instant>,
     /// Whether all members were reachable at some time since the start.
     has_reached_all: AtomicBool,
+    /// Whether the node's own name does not lead to it yet.
+    awaits_dns: AtomicBool,
     /// Whether the wait of `votes.rs` is over.
     has_awaited_votes: AtomicBool,
     /// The epoch of the last schema that could not be stored, and when.
@@ -90,6 +92,7 @@ impl Monitor {
                 when(!can_serve, "no quorum: this node reaches too few working replicas")
             })
             .or_else(|| when(self.is_connecting(), "connecting to the other nodes"))
+            .or_else(|| when(self.awaits_dns(), "waiting for the DNS record of this node"))
             .or_else(|| self.vote_reason(node))
             .or_else(|| {
                 let serving = self.serving_since.get().map_or(Duration::ZERO, Instant::elapsed);
@@ -104,6 +107,14 @@ impl Monitor {
     #[expect(clippy::disallowed_methods, reason = "no shard's thread")]
     pub(crate) fn note_serving(&self) {
         self.serving_since.get_or_init(Instant::now);
+    }
+
+    pub(crate) fn awaits_dns(&self) -> bool {
+        self.awaits_dns.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_awaits_dns(&self, awaits_dns: bool) {
+        self.awaits_dns.store(awaits_dns, Ordering::Relaxed);
     }
 
     /// A quorum is not enough after a start: a rolling restart stops the next node when this one is ready, and that

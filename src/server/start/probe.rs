@@ -7,7 +7,6 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{ToSocketAddrs as _, UdpSocket};
 use std::time::Duration;
 
 use annulus_config::Setting;
@@ -19,6 +18,7 @@ use serde::Deserialize;
 
 use crate::compat::JoinFailure;
 use crate::node::Node;
+use crate::node::addresses::{leads_here, resolve};
 use crate::start::confirmation::{Confirmer, Contact};
 use crate::start::options;
 
@@ -64,24 +64,27 @@ pub(super) fn listed_count(node: &Node) -> usize {
 /// `waited`.
 pub(super) fn discovered_nodes(node: &Node, waited: Duration) -> Result<Vec<Contact>, DnsWait> {
     let (own, contacts) = (node.client_address(), options::contacts(node));
-    let resolve =
-        |name: &str| name.to_socket_addrs().map_err(|it| DnsWait::Missing(name.to_owned(), it));
+    let missing = |name: &str, error| DnsWait::Missing(name.to_owned(), error);
     if contacts.is_empty() {
         return Ok(Vec::new());
     }
     // Behind NAT, the name never leads to this host.
-    if !resolve(&own)?.any(|it| UdpSocket::bind((it.ip(), 0)).is_ok())
-        && waited < OUTDATED_RECORD_MAX
-    {
+    if !leads_here(&own).map_err(|it| missing(&own, it))? && waited < OUTDATED_RECORD_MAX {
         return Err(DnsWait::Outdated(own));
     }
     let (domain, mut others) = (domain_of(&contacts), Vec::new());
     for contact in listed_nodes(node) {
-        match Some(contact.address()) == domain {
-            true => others
-                .extend(resolve(contact.address())?.map(|it| Contact::Discovered(it.to_string()))),
-            false => others.push(contact),
+        if Some(contact.address()) != domain {
+            others.push(contact);
+            continue;
         }
+        let (name, listen) = (contact.address(), node.config().listen);
+        let mut found = resolve(name, listen).map_err(|it| missing(name, it))?;
+        // Nodes that listen on IPv4 would never confirm at the IPv6 addresses of their hosts.
+        if listen.is_ipv4() && found.iter().any(|it| it.is_ipv4()) {
+            found.retain(|it| it.is_ipv4());
+        }
+        others.extend(found.iter().map(|it| Contact::Discovered(it.to_string())));
     }
     Ok(others)
 }

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
+use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -23,6 +23,7 @@ use rustls::{ClientConnection, StreamOwned};
 use crate::error::NodeError;
 use crate::event::MainEvent;
 use crate::node::Node;
+use crate::node::addresses::resolve;
 use crate::node::admission::refusal;
 use crate::node::exclusion::Exclusion;
 use crate::tls::security::Security;
@@ -76,12 +77,12 @@ fn query_members(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(
         exclusion.record(&node.config().data_dir);
         Err(exclusion.error(&node.config().data_dir, own))
     };
-    let (security, mut roll_call, mut has_warned) = (node.security(), RollCall::default(), false);
+    let (mut roll_call, mut has_warned) = (RollCall::default(), false);
     loop {
         let answers: Vec<(NodeId, Answer)> = std::thread::scope(|scope| {
             let query = |(id, peer): &(NodeId, String)| {
                 let (id, peer) = (*id, peer.clone());
-                (id, scope.spawn(move || query_member(security, id, &peer, shards)))
+                (id, scope.spawn(move || query_member(node, id, &peer, shards)))
             };
             let queries: Vec<_> = queried.iter().map(query).collect();
             let answered = queries.into_iter();
@@ -109,15 +110,25 @@ fn query_members(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(
     }
 }
 
+/// The answer at the first of the member's addresses that gives one.
 fn query_member(
-    security: &Security,
+    node: &Node,
     id: NodeId,
     peer: &str,
     shards: &BTreeMap<u32, LocalPeerInfo>,
 ) -> Answer {
-    let Ok(Some(address)) = peer.to_socket_addrs().map(|mut found| found.next()) else {
-        return Answer::Silent;
-    };
+    let addresses = resolve(peer, node.peer_address()).unwrap_or_default();
+    let mut answers =
+        addresses.into_iter().map(|it| query_address(node.security(), id, it, shards));
+    answers.find(|answer| *answer != Answer::Silent).unwrap_or(Answer::Silent)
+}
+
+fn query_address(
+    security: &Security,
+    id: NodeId,
+    address: SocketAddr,
+    shards: &BTreeMap<u32, LocalPeerInfo>,
+) -> Answer {
     let (mut worst, mut by_tls) = (Answer::Silent, security.dials_by_tls());
     for (shard, identity) in shards {
         let target = PeerTarget { node: OriginId(id.0), shard: *shard, lane: 0 };

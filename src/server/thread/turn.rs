@@ -252,8 +252,8 @@ impl Served {
             let wires = &mut SocketWires(connections);
             worked |= server.turn(wires, &mut MeshPeers(port), &mut peers.links);
             worked |= peers.turn(now, connections);
-            if peers.links.take_has_failed() {
-                self.node.want_names();
+            for node in peers.links.take_failed() {
+                self.node.note_failed_link(node);
             }
         }
         match server.awaits_sends() || self.drain_until.is_some() {

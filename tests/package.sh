@@ -64,6 +64,7 @@ in_system annulus put greeting hello
 [ "$(stat -c %U "$system/var/lib/annulus")" = "$(stat -c %U "$system/var/lib/annulus/shard-000")" ]
 in_system test -f /usr/share/man/man1/annulus-put.1.gz
 in_system bash -n /usr/share/bash-completion/completions/annulus
+grep -qx StartLimitIntervalSec=0 "$system/usr/lib/systemd/system/annulus.service"
 # Options of the unit that systemd does not know. The small root lacks other units.
 if command -v systemd-analyze >/dev/null; then
     verified="$(systemd-analyze verify --man=no --root="$system" annulus.service 2>&1 || true)"

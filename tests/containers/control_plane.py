@@ -47,7 +47,7 @@ def project(host, name, files, mode):
 
 class ControlPlane:
     def __init__(self, host, secret):
-        self.host, self.replicas = host, SET["spec"]["replicas"]
+        self.host, self.replicas = host, 3
         [mounted] = [volume["secret"] for volume in POD["volumes"] if "secret" in volume]
         self.secret = project(host, "secret", {"cluster-secret": secret}, mounted["defaultMode"])
         certificate, key = host.work / "api.pem", host.work / "api.key"

@@ -74,6 +74,7 @@ def check_references():
     assert service["spec"]["selector"] == labels and service["metadata"]["name"] == stateful_set["serviceName"]
     assert service["spec"]["clusterIP"] == "None" and service["spec"]["publishNotReadyAddresses"]
     assert stateful_set["podManagementPolicy"] == "Parallel"
+    assert "replicas" not in stateful_set, "applying the manifest again would scale the cluster"
     binding, account = KUBERNETES["RoleBinding"], KUBERNETES["ServiceAccount"]["metadata"]["name"]
     assert binding["roleRef"]["name"] == KUBERNETES["Role"]["metadata"]["name"]
     assert binding["subjects"] == [{"kind": "ServiceAccount", "name": account}] and POD["serviceAccountName"] == account

@@ -2,8 +2,12 @@
 #
 #   openssl rand -hex 32 | kubectl create secret generic annulus --from-file=cluster-secret=/dev/stdin
 #   kubectl apply -f tuning/package/kubernetes.yaml
+#   kubectl scale statefulset annulus --replicas 3
 #   kubectl exec annulus-0 -- annulus init
 #   kubectl exec annulus-0 -- annulus status
+#
+# If you have applied a manifest that sets `replicas`, first run `kubectl apply set-last-applied -f` with this file.
+# Otherwise `kubectl apply` removes that field, which scales the cluster down to one pod.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -58,11 +62,10 @@ metadata:
   name: annulus
 spec:
   serviceName: annulus
-  # At least 3.
-  replicas: 3
+  # `replicas` is not set, so that applying this file again keeps the size of the cluster.
   # `annulus init` creates the cluster only after the next two have confirmed that they have no data.
   podManagementPolicy: Parallel
-  # Clients must see a pod's new address before the next pod stops. CoreDNS caches records for up to 30 s.
+  # A margin for the DNS caches of clients. A pod is ready only after its own name server returns its new address.
   minReadySeconds: 30
   selector:
     matchLabels: { app.kubernetes.io/name: annulus }

@@ -1,7 +1,7 @@
 //! `annulus doctor`: checks the host, reports problems and proposes a configuration.
 //!
-//! Invariant: changes nothing but a probe file that it removes. The checks are in `tuning`; this file prints
-//! them. Exits with 0 if a node can run with this configuration, else with 1.
+//! Invariant: creates nothing but a probe file that it removes. The checks are in `tuning`, and in the server's own start;
+//! this file prints them. Exits with 0 if a node can run with this configuration, else with 1.
 
 use std::io::{self, Write};
 
@@ -16,7 +16,7 @@ use serde_json::json;
 use crate::cli::arguments::DoctorArguments;
 use crate::cli::output::{Output, finish};
 use crate::cli::{Exit, Failure, Outcome, plan};
-use crate::config::Config;
+use crate::config::{Config, DATA_DIR_DEFAULT, Flags};
 
 pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     if arguments.plan.plan {
@@ -27,23 +27,27 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     let host = Host::probe();
     let kernel = Kernel::probe();
     let resolved = Config::resolve(flags.clone(), &host);
+    let io = flags.io.unwrap_or_default();
+    io.select();
+    let (existing, start_findings) =
+        resolved.as_ref().map(|config| check_start(config, &flags)).unwrap_or_default();
     let requested = resolved
         .as_ref()
         .ok()
-        .and_then(|config| Some(config.budget(config.shard_count(None)).ok()?.connections_max));
+        .and_then(|config| Some(config.budget(config.shard_count(existing)).ok()?.connections_max));
     // As `serve` does.
     let resolved = resolved.map(|config| Config { open_files: kernel.open_files_hard, ..config });
-    let io = flags.io.unwrap_or_default();
-    let data_dir = flags.data_dir.unwrap_or_else(|| "./annulus-data".into());
+    let data_dir = flags.data_dir.unwrap_or_else(|| DATA_DIR_DEFAULT.into());
     let system = SystemInfo { host, kernel, disk: disk_profile::probe(&data_dir) };
     let usable = u32::try_from(system.host.cores_usable().len()).unwrap_or(u32::MAX);
-    let shards = resolved.as_ref().map_or(usable, |config| config.shard_count(None));
+    let shards = resolved.as_ref().map_or(usable, |config| config.shard_count(existing));
     let budget = resolved.as_ref().ok().and_then(|config| config.budget(shards).ok());
     let reserve = resolved
         .as_ref()
         .map_or(0, |config| config.disk_reserve(system.disk.total_bytes.unwrap_or(0)));
     let mut findings = evaluate(&system, shards, requested.unwrap_or(0), reserve);
     apply_io(&mut findings, io);
+    findings.extend(start_findings);
     if let Err(refusal) = &resolved {
         findings.push(Finding {
             area: "configuration",
@@ -63,7 +67,7 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     });
     let can_serve = findings.iter().all(|f| f.grade != Grade::Fatal);
     let report = Report { can_serve, findings, budget, disk };
-    let choices = propose(&system);
+    let choices = accepted_proposal(&system, existing);
     let mut output = Output::stdout();
     let written = if arguments.json {
         output.json(&json!({
@@ -79,6 +83,66 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     };
     finish(output, written)?;
     Ok(if report.can_serve { Exit::Success } else { Exit::Negative })
+}
+
+/// Runs the checks of a start. Returns the number of shards if the data directory fixes it.
+#[cfg(feature = "uring")]
+fn check_start(config: &Config, flags: &Flags) -> (Option<u32>, Vec<Finding>) {
+    use crate::server::{Preflight, Source};
+
+    let found = Preflight::run(config, Source { given: flags.clone(), file: None });
+    let finding = |grade, fact: &str, remedy: &str| Finding {
+        area: "start",
+        grade,
+        fact: fact.to_owned(),
+        remedy: remedy.to_owned(),
+    };
+    let refusals = found.refusals.iter().map(ToString::to_string);
+    let mut findings: Vec<Finding> = refusals
+        .map(|text| {
+            let (fact, remedy) =
+                text.split_once("; ").unwrap_or((&text, "correct the option or the file"));
+            finding(Grade::Fatal, fact, remedy)
+        })
+        .collect();
+    if findings.is_empty() {
+        let fact = match found.is_running {
+            true => "a node is running in the data directory",
+            false => "the ports, files and data directory can be used",
+        };
+        findings.push(finding(Grade::Good, fact, ""));
+    }
+    (found.shard_count, findings)
+}
+
+/// This build has no `serve`.
+#[cfg(not(feature = "uring"))]
+fn check_start(_: &Config, _: &Flags) -> (Option<u32>, Vec<Finding>) {
+    (None, Vec::new())
+}
+
+/// The proposal, with the most shards that `serve` accepts; empty if there is no such number. `existing` is the number of
+/// shards of the data directory.
+fn accepted_proposal(system: &SystemInfo, existing: Option<u32>) -> Vec<Choice> {
+    let mut choices = propose(system);
+    let text: String = choices.iter().map(|it| format!("{} = {}\n", it.option, it.value)).collect();
+    let flags = Flags::from_toml(&text).expect("a proposal is a configuration file");
+    let space = system.disk.free_bytes.zip(system.disk.total_bytes).filter(|_| existing.is_none());
+    let is_accepted = |shards: &u32| {
+        Config::resolve(Flags { shards: Some(*shards), ..flags.clone() }, &system.host)
+            .is_ok_and(|it| space.is_none_or(|(free, total)| it.check_room(free, total).is_ok()))
+    };
+    let (counts, reason) = match existing {
+        Some(count) => (count..=count, "fixed when the data directory was created"),
+        None => (1..=flags.shards.unwrap_or(1), "as many as the memory and the disk allow"),
+    };
+    let Some(shards) = counts.rev().find(is_accepted) else { return Vec::new() };
+    if flags.shards != Some(shards)
+        && let Some(choice) = choices.iter_mut().find(|it| it.option == "shards")
+    {
+        (choice.value, choice.reason) = (shards.to_string(), reason.to_owned());
+    }
+    choices
 }
 
 /// Adds the back end that a node would use. Without io_uring a node is only slower, unless `io` requires it.
@@ -139,7 +203,9 @@ fn print(output: &mut Output, report: &Report, choices: &[Choice]) -> io::Result
             writeln!(output, "      {:<13} fix: {}", "", finding.remedy)?;
         }
     }
-    writeln!(output, "\nProposed configuration:")?;
+    if !choices.is_empty() {
+        writeln!(output, "\nProposed configuration:")?;
+    }
     for choice in choices {
         writeln!(
             output,
@@ -172,4 +238,30 @@ fn print(output: &mut Output, report: &Report, choices: &[Choice]) -> io::Result
     let verdict =
         if report.can_serve { "This host can run a node." } else { "This host cannot run a node." };
     writeln!(output, "\n{verdict}")
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_tuning::disk_profile::DiskProfile;
+
+    use super::*;
+
+    #[test]
+    fn proposal_has_only_shards_that_serve_accepts() {
+        let shards = |memory_gib: u64, free_mib: u64, existing| {
+            let (cores_allowed, memory_machine) = ((0..384).collect(), Some(memory_gib << 30));
+            let (free_bytes, total_bytes) = (Some(free_mib << 20), Some(500 << 30));
+            let system = SystemInfo {
+                host: Host { cores_allowed, memory_machine, ..Host::default() },
+                kernel: Kernel::probe(),
+                disk: DiskProfile { free_bytes, total_bytes, ..DiskProfile::default() },
+            };
+            accepted_proposal(&system, existing).first().map(|it| it.value.parse::<u32>().unwrap())
+        };
+        assert_eq!(shards(1024, 400_000, None), Some(256));
+        assert!(shards(2, 400_000, None).is_some_and(|count| count < 64));
+        assert!(shards(1024, 4_000, None).is_some_and(|count| count < 64));
+        assert_eq!(shards(1024, 100, None), None);
+        assert_eq!(shards(1024, 100, Some(8)), Some(8));
+    }
 }

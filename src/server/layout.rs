@@ -1,5 +1,7 @@
-//! The names of the subdirectories of a data directory.
+//! Names in a data directory.
 
+/// File of the boot epoch, as text.
+pub(crate) const BOOT_EPOCH_NAME: &str = "LIFE";
 /// Directory of the snapshots.
 pub(crate) const SNAPSHOT_DIR: &str = "snapshots";
 /// The snapshots of backups have names that begin with this.

@@ -26,6 +26,7 @@ mod map;
 mod node;
 mod pause;
 mod pinning;
+mod preflight;
 mod service_error;
 mod services;
 mod settings;
@@ -56,8 +57,10 @@ use crate::node::health::Phase;
 use crate::node::{Node, State};
 use crate::pause::pause;
 use crate::pinning::Pinning;
+#[doc(hidden)]
+pub use crate::preflight::Preflight;
 pub use crate::settings::Source;
-use crate::start::{bootstrap, recycle, retire, roll_call};
+use crate::start::{bootstrap, first_start, recycle, retire, roll_call};
 use crate::thread::ShardStart;
 use crate::watch::{StopWatch, Watch, describe};
 use crate::watch::{allocator, disk_probe, scale};
@@ -169,6 +172,10 @@ fn serve_until_stopped(
         redis.push((listener.local_addr().map_err(ServeError::new)?, listener_kind));
         redis_listeners.push((listener, listener_kind));
     }
+    // It opens last, but a mistake must not be found only after the node has created or joined a cluster.
+    if let Some(address) = config.admin_listen {
+        check_port(address, "admin-listen")?;
+    }
     watch_signals(sender.clone())?;
 
     let node = Node::new(Arc::clone(&config), source, client, peer).map_err(ServeError::new)?;
@@ -254,6 +261,9 @@ fn serve_until_stopped(
                 waiting -= 1;
                 opening -= 1;
                 replayed = (replayed.0 + records, replayed.1 + bytes);
+                if opening == 0 {
+                    first_start::complete(&node).map_err(ServeError::new)?;
+                }
                 if opening == 0 && has_peers {
                     roll_call::start(&node, sender.clone()).map_err(ServeError::new)?;
                 }
@@ -280,12 +290,8 @@ fn serve_until_stopped(
         Some(address) => {
             let names = config.admin_hosts.iter().chain(&config.advertise).cloned().collect();
             let source = Arc::clone(&node) as Arc<dyn annulus_admin::Source>;
-            let admin = Admin::start(address, names, source).map_err(|error| {
-                ServeError::new(match error.kind() {
-                    std::io::ErrorKind::AddrInUse => in_use(address, "admin-listen"),
-                    _ => format!("cannot listen on {address} (admin-listen): {error}"),
-                })
-            });
+            let admin = Admin::start(address, names, source)
+                .map_err(|error| listen_error(address, "admin-listen", &error));
             match admin {
                 Ok(admin) => Some(admin),
                 Err(error) => {
@@ -377,23 +383,23 @@ fn notify_systemd(state: &[NotifyState<'_>]) {
 fn check_port(address: SocketAddr, option: &str) -> Result<(), ServeError> {
     // The kernel releases a killed server's sockets shortly after the process is gone, because its rings end
     // first: an immediate restart must not fail for that.
-    for _ in 0..PORT_TRIES {
+    for _ in 1..PORT_TRIES {
         match TcpListener::bind(address) {
             Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => pause(PORT_PAUSE),
-            Err(error) => {
-                return Err(ServeError::new(format!("cannot listen on {address}: {error}")));
-            }
-            Ok(_) => return Ok(()),
+            _ => break,
         }
     }
-    Err(ServeError::new(in_use(address, option)))
+    TcpListener::bind(address).map(drop).map_err(|error| listen_error(address, option, &error))
 }
 
-fn in_use(address: SocketAddr, option: &str) -> String {
-    format!(
-        "{address} is in use, possibly by another node; stop that process, or choose another address with \
-         --{option}"
-    )
+fn listen_error(address: SocketAddr, option: &str, error: &std::io::Error) -> ServeError {
+    ServeError::new(match error.kind() {
+        std::io::ErrorKind::AddrInUse => format!(
+            "{address} is in use, possibly by another node; stop that process, or choose another address with \
+             --{option}"
+        ),
+        _ => format!("cannot listen on {address} ({option}): {error}"),
+    })
 }
 
 /// The error is that of the engine, if it could not create the ring.

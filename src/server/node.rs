@@ -176,6 +176,8 @@ struct BootstrapState {
     awaits_location: AtomicBool,
     /// Whether this process has created the data directory from a list of several members.
     is_list_member: AtomicBool,
+    /// Whether the next start could still discard the data directory.
+    is_provisional: AtomicBool,
 }
 
 pub(crate) struct Node {
@@ -301,6 +303,15 @@ impl Node {
             memory_bytes: self.config.memory,
             open_files: self.config.open_files.unwrap_or(0),
         }
+    }
+
+    /// Whether the next start could still discard the data directory, so that no shard may serve.
+    pub(super) fn is_provisional(&self) -> bool {
+        self.bootstrap.is_provisional.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_provisional(&self, is_provisional: bool) {
+        self.bootstrap.is_provisional.store(is_provisional, Ordering::Release);
     }
 
     /// Records that the node founds a cluster with others in this start.

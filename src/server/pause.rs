@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-#[expect(clippy::disallowed_methods, reason = "never called on a shard's thread")]
+#[expect(clippy::disallowed_methods, reason = "never called once a shard's loop runs")]
 pub(crate) fn pause(time: Duration) {
     std::thread::sleep(time);
 }

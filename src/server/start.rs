@@ -7,6 +7,7 @@
 //! survey      reads the directory
 //! formation   with an empty directory: creates a cluster, joins one, or waits
 //! probe       asks the nodes in `join`
+//! first_start discards the shards of a first start that has failed
 //! roll_call   after the shards have opened: asks the members whether the directory is a copy
 //! ```
 
@@ -14,6 +15,7 @@ pub(crate) mod bootstrap;
 pub(crate) mod claim;
 mod confirmation;
 mod directory;
+pub(crate) mod first_start;
 pub(crate) mod formation;
 mod former_peers;
 pub(crate) mod initial;

@@ -5,6 +5,7 @@ mod turn;
 
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 use annulus_backup::recorder::Recorder;
 use annulus_cluster::message::MESSAGE_SIZE_MAX;
@@ -37,7 +38,8 @@ use crate::layout::dir_name;
 use crate::links::{IncomingSet, LinkOptions, LinkSet, PeerAddress, PeerSockets};
 use crate::map::ClientEndpoint;
 use crate::node::health::{Phase, ShardHealth};
-use crate::node::{Inbox, Node, NodeIdentity, ShardMessage};
+use crate::node::{Inbox, Node, NodeIdentity, ShardMessage, State};
+use crate::pause::pause;
 use crate::services::Services;
 use crate::start::claim;
 use crate::start::formation::Listeners;
@@ -48,6 +50,9 @@ use crate::thread::turn::{Envelopes, Served, Waiting};
 /// Lower bound of the limit for a connection's long replies, in bytes; from a quarter of the limit on it is
 /// throttled.
 const LONG_BYTES_MIN: usize = 16 << 20;
+
+/// Interval at which a shard of a new directory checks whether the others have opened.
+const PROVISIONAL_PAUSE: Duration = Duration::from_millis(2);
 
 /// Arguments of a shard's thread.
 pub(crate) struct ShardStart {
@@ -245,6 +250,13 @@ pub(crate) async fn run(
         records: opened.log_replayed_records,
         bytes: opened.log_replayed_bytes,
     });
+    while node.is_provisional() {
+        if node.state() == State::Draining {
+            return Ok(());
+        }
+        health.note_turn(runtime.now());
+        pause(PROVISIONAL_PAUSE);
+    }
     let mut served = Served {
         server,
         sockets,
@@ -358,7 +370,7 @@ fn replication(
 fn server_info(node: &Node, identity: &NodeIdentity, index: u32) -> ServerInfo {
     let config = node.config();
     let defaults = Limits::default();
-    let millis = |time: std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let value_size_max = config.value_size_max as usize;
     let bytes_max = usize::try_from(config.connection_bytes_max).unwrap_or(usize::MAX);
     ServerInfo {

@@ -542,12 +542,14 @@ fn operator_json_documents_have_their_fields() {
 fn doctor_reports_the_host_as_one_json_document() {
     let dir = scratch();
     let data = dir.path().join("data");
-    let ran = annulus(["doctor", "--json", "--data-dir", data.to_str().unwrap()]);
+    let ports = ["--listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0", "--admin-listen=off"];
+    let doctor = [&["doctor", "--data-dir", data.to_str().unwrap()][..], &ports].concat();
+    let ran = annulus(doctor.iter().chain(&["--json"]));
     let report = ran.json();
     assert_eq!(ran.code == 0, report["can_serve"] == true, "{ran:?}");
     assert!(!report["findings"].as_array().unwrap().is_empty());
     assert!(!data.join("shard-000").exists(), "it changes nothing");
-    let ran = annulus(["doctor", "--data-dir", data.to_str().unwrap()]);
+    let ran = annulus(doctor);
     assert!(ran.text().contains("can run a node") || ran.text().contains("cannot run a node"));
 }
 

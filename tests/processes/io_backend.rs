@@ -1,6 +1,6 @@
 //! A node on a host that refuses io_uring. `.ci/run` also runs other tests of this program under the same filter.
 
-use crate::support::server::{Setup, binary, load, plain_command, scratch};
+use crate::support::server::{Setup, load, scratch};
 
 const WITHOUT_IO_URING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/without_io_uring.py");
 
@@ -18,17 +18,24 @@ fn fallback_is_reported_everywhere() {
     let report = load(&server, &["--keys", "200", "--ops", "500", "--verify"]);
     assert_eq!((&report["server_io"], &report["wrong"]), (&"threads".into(), &0.into()));
 
-    let doctor = |io| {
-        let mut command = plain_command(WITHOUT_IO_URING);
-        command.arg(binary()).args(["doctor", "--json", "--io", io, "--data-dir"]).arg(dir.path());
-        let output = command.output().unwrap();
-        let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-        let mut findings = report["findings"].as_array().unwrap().iter();
-        let finding = findings.find(|it| it["area"] == "io").unwrap();
-        (report["can_serve"].clone(), finding["grade"].clone())
-    };
-    assert_eq!(doctor("auto"), (true.into(), "costly".into()));
-    assert_eq!(doctor("uring"), (false.into(), "fatal".into()));
+    assert_doctor_reports_fallback(server.setup());
+}
+
+fn assert_doctor_reports_fallback(setup: &Setup) {
+    for (io, can_serve, grade) in [("auto", true, "costly"), ("uring", false, "fatal")] {
+        let report = setup.clone().with("io", io).doctor();
+        let mut findings = report["findings"].as_array().into_iter().flatten();
+        assert!(findings.any(|it| it["area"] == "io" && it["grade"] == grade), "{report}");
+        assert_eq!(report["can_serve"], can_serve, "{report}");
+    }
+}
+
+#[test]
+fn filter_that_refuses_only_io_uring_enter_causes_the_fallback() {
+    let dir = scratch();
+    let setup = Setup::new(dir.path().join("data")).under(&[WITHOUT_IO_URING, "--only-enter"]);
+    assert_doctor_reports_fallback(&setup);
+    assert_eq!(setup.start().stats()["io"], "threads");
 }
 
 #[test]

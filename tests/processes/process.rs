@@ -8,16 +8,19 @@
 use std::ffi::CString;
 use std::fs::{self, File};
 use std::io::Read;
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
+use std::process::Stdio;
 use std::thread;
 use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::support::server::{Server, Setup, eventually, load, scratch};
+use crate::support::server::{
+    Server, Setup, binary, eventually, load, plain_command, scratch, send_signal, skip,
+};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -214,4 +217,86 @@ fn data_directory_may_have_an_unreadable_parent() {
     let started = setup.try_start();
     set_mode(0o700);
     let _ = started.unwrap().cli(&["put", "key", "value"]).expect_code(0);
+}
+
+#[test]
+fn failed_first_start_does_not_fix_the_number_of_shards() {
+    let dir = scratch();
+    let setup = setup(&dir).with("io", "threads").with("partition-bits", "7");
+    let few_files = ["sh", "-c", "ulimit -n 48; exec \"$0\" \"$@\""];
+    let _ = setup.clone().with("shards", "8").under(&few_files).refusal();
+    assert!(setup.data_dir().join("NAMESPACES").exists(), "it has failed after creating a cluster");
+    assert_eq!(setup.doctor()["can_serve"], true);
+    let server = setup.start();
+    assert_eq!(server.shards, 1);
+    let _ = server.cli(&["put", "key", "value"]).expect_code(0);
+    let server = server.kill_nine().start();
+    assert_eq!(server.cli(&["get", "key"]).expect_code(0).text().trim(), "value");
+}
+
+#[test]
+fn doctor_fails_where_serve_fails() {
+    let dir = scratch();
+    let setup = setup(&dir).with("partition-bits", "7");
+    let server = setup.start();
+    let (address, peer) = (server.client.to_string(), server.peer.to_string());
+    assert_eq!(
+        setup.clone().with("listen", &address).with("peer-listen", &peer).doctor()["can_serve"],
+        true
+    );
+    let _ = server.terminate();
+
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (new, missing) = (setup.at(dir.path().join("new")), dir.path().join("no/file"));
+    let missing = missing.to_str().unwrap();
+    for (setup, reason) in [
+        (setup.clone().with("shards", "2"), "was created with 1 shards"),
+        (setup.at(dir.path().join("data/shard-000")), "is not a data directory"),
+        (setup.at(dir.path().join("data/LIFE")), "is not a directory"),
+        (new.clone().with("admin-listen", &taken.local_addr().unwrap().to_string()), "is in use"),
+        (new.clone().with("tls-cert", missing).with("tls-key", missing), missing),
+        (new.clone().with("audit-log", missing), missing),
+    ] {
+        let report = setup.doctor();
+        assert!(report["can_serve"] == false && report.to_string().contains(reason), "{report}");
+        let refusal = setup.refusal();
+        assert!(refusal.stderr.contains(reason), "{}", refusal.stderr);
+    }
+    assert!(!new.data_dir().exists());
+}
+
+#[test]
+fn sigterm_ends_a_command_that_is_process_one() {
+    let unshare = || {
+        let mut command = plain_command("unshare");
+        command.args(["--user", "--map-root-user", "--pid", "--fork", "--kill-child"]);
+        command
+    };
+    if !unshare().arg("true").output().is_ok_and(|it| it.status.success()) {
+        return skip("cannot create a process namespace");
+    }
+    let dir = scratch();
+    let server = setup(&dir).with("partition-bits", "7").start();
+    let backups = dir.path().join("backups");
+    // `import` waits for its input, and `backup` handles signals itself.
+    for arguments in [&["import", "-"][..], &["backup", "--every=1h", backups.to_str().unwrap()]] {
+        let mut command = unshare();
+        command.arg(binary()).args(arguments).arg(format!("--addr={}", server.client));
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        if arguments[0] == "backup" {
+            child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        }
+        let children = format!("/proc/{0}/task/{0}/children", child.id());
+        let pid = || fs::read_to_string(&children).ok()?.trim().parse::<libc::pid_t>().ok();
+        let caught = || {
+            let status = fs::read_to_string(format!("/proc/{}/status", pid()?)).ok()?;
+            u64::from_str_radix(status.split_once("SigCgt:\t")?.1.lines().next()?, 16).ok()
+        };
+        eventually("the command handles SIGTERM", SOON, || {
+            caught().is_some_and(|mask| mask & (1 << (libc::SIGTERM - 1)) != 0)
+        });
+        send_signal(pid().unwrap(), libc::SIGTERM);
+        let _open_input = child.stdin.take();
+        assert_eq!(child.wait().unwrap().code(), Some(143), "{arguments:?}");
+    }
 }

@@ -1,8 +1,9 @@
 //! Opening of the data directory: the identity of this node comes from its contents, or, if it is new, from
 //! the cluster that it creates or joins.
 //!
-//! Invariant: an interrupted first start is completed by the next.
+//! Invariant: an interrupted first start is completed or repeated by the next.
 
+use std::io::ErrorKind;
 use std::path::Path;
 
 use annulus_cluster::NodeId;
@@ -10,6 +11,7 @@ use annulus_cluster::map::Refused;
 use annulus_config::boots::Boots;
 use annulus_config::cluster_key::{ClusterKey, SECRET_NAME, read_secret};
 use annulus_config::durable;
+use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::driver::RingDisk;
 use annulus_engine::identity::Identity;
@@ -33,8 +35,8 @@ use crate::node::{Node, NodeIdentity};
 use crate::start::directory;
 use crate::start::formation::{self, Formed, Listeners, NewDirectory};
 use crate::start::initial::{Begun, random_numbers};
-use crate::start::survey::{self, BOOT_EPOCH_NAME, Survey};
-use crate::start::{options, recycle, single_node, standalone};
+use crate::start::survey::{self, Survey};
+use crate::start::{first_start, options, recycle, single_node, standalone};
 
 /// Locks the data directory and executes the decisions of the start, until the directory belongs to a node.
 pub(crate) async fn claim(
@@ -64,6 +66,10 @@ async fn claim_locked(
     let locked = DataDirectory::open(dir).map_err(NodeError::file(dir))?;
     let total = disk.space(dir).await?.total;
     recycle::complete(dir)?;
+    if first_start::has_failed(dir) && survey::read_files(node, disk).await?.should_start_over(node)
+    {
+        first_start::discard(dir)?;
+    }
     let mut survey = survey::read(node, disk, runtime, total).await?;
     let mut start = decide(survey.evidence, options, None);
     if let (Start::SetAside, Some((found, _)), Some(stored)) =
@@ -104,13 +110,7 @@ async fn claim_locked(
     };
     let begun = match stored {
         Some((found, mut schema)) => {
-            if let Some(wanted) = config.shards.filter(|wanted| *wanted != found.shard_count) {
-                return Err(NodeError::ShardCount {
-                    dir: dir.clone(),
-                    found: found.shard_count,
-                    wanted,
-                });
-            }
+            check_shard_count(node, &found)?;
             if start == Start::Probe && !matches!(form(disk.space(dir).await?.free)?, Formed::Kept)
             {
                 return Ok(None);
@@ -138,6 +138,67 @@ async fn claim_locked(
     let _ = node.directory.set(locked);
     let boot = BootState { boots, starts, now: runtime.wall(), disk_total: total };
     begin_boot(node, disk, existing, begun, boot).await.map(Some)
+}
+
+/// The checks of [`claim`] that need neither the lock nor other nodes. Sets `shard_count` if the directory fixes it.
+/// The options of a running node may differ from these, so only its number of shards is read.
+pub(crate) async fn rehearse(
+    node: &Node,
+    disk: &RingDisk,
+    state: DirectoryState,
+    shard_count: &mut Option<u32>,
+) -> Result<(), NodeError> {
+    let (config, dir) = (node.config(), &node.config().data_dir);
+    if dir.symlink_metadata().is_ok() && !dir.is_dir() {
+        let error = Error::io("create directory", dir, ErrorKind::AlreadyExists.into());
+        return Err(NodeError::Directory(directory::explain(dir, &error)));
+    }
+    let mut survey = survey::read_files(node, disk).await?;
+    let starts_over = first_start::has_failed(dir) && survey.should_start_over(node);
+    if starts_over {
+        (survey.stored, survey.evidence.stored) = (None, None);
+    }
+    *shard_count = survey.stored.as_ref().map(|(found, _)| found.shard_count);
+    if state == DirectoryState::InUse {
+        return Ok(());
+    }
+    let existing = dir.ancestors().find(|it| it.is_dir()).unwrap_or(Path::new("."));
+    let space = disk.space(existing).await?;
+    match (decide(survey.evidence, options::of(node), None), &survey.stored) {
+        (Start::Refuse(_), _) if survey.may_be_unused(node) => Ok(()),
+        (Start::Refuse(why), _) => Err(explain(node, &survey, why)),
+        (Start::SetAside, _) | (_, None) => {
+            *shard_count = None;
+            Ok(config.check_room(space.free, space.total)?)
+        }
+        (_, Some((found, schema))) => {
+            check_shard_count(node, found)?;
+            config.engine_options(found.shard_count, space.total)?;
+            // The start converts a schema of the first release before it checks the rest.
+            if schema.map().is_none() {
+                return Ok(());
+            }
+            let key = config.cluster_key(schema.origin(), schema.is_origin_drawn())?;
+            check_key(found, &key, schema, dir)?;
+            check_guard(node, schema)?;
+            check_peer_address(node, schema, NodeId::from(found.node)).map(drop)
+        }
+    }
+}
+
+/// Whether a node holds the lock of a data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DirectoryState {
+    Free,
+    InUse,
+}
+
+fn check_shard_count(node: &Node, identity: &Identity) -> Result<(), NodeError> {
+    let (config, found) = (node.config(), identity.shard_count);
+    match config.shards.filter(|wanted| *wanted != found) {
+        Some(wanted) => Err(NodeError::ShardCount { dir: config.data_dir.clone(), found, wanted }),
+        None => Ok(()),
+    }
 }
 
 /// The error for a refused directory.
@@ -233,7 +294,7 @@ async fn begin_boot(
     let secret = secret(dir, existing.is_some(), &key)?;
     let boot_epoch = boots.count_start(starts, existing.map_or(0, |found| found.shard_count));
     boots.save(dir)?;
-    write_boot_epoch(dir, boot_epoch)?;
+    node.set_provisional(first_start::write_boot_epoch(dir, boot_epoch)?);
     node.admission.begin(boots, Boot { epoch: boot_epoch, number: random_numbers()?[0] | 1 });
     let identity = existing.unwrap_or_else(|| Identity {
         cluster: key.cluster(),
@@ -354,12 +415,4 @@ fn check_key(
         return Err(NodeError::ClusterKey(dir.to_owned()));
     }
     Ok(())
-}
-
-/// Stores the boot epoch of this start. Durable when it returns, so that no two starts have the same one. The
-/// count of a new directory begins at the second in which it is created: a node that has lost its directory
-/// has a later boot epoch than any that its peers remember.
-fn write_boot_epoch(dir: &Path, boot_epoch: u64) -> Result<(), NodeError> {
-    durable::replace(dir, BOOT_EPOCH_NAME, format!("{boot_epoch}\n").as_bytes(), durable::READABLE)
-        .map_err(NodeError::file(&dir.join(BOOT_EPOCH_NAME)))
 }

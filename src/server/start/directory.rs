@@ -82,19 +82,20 @@ async fn make_room(disk: &RingDisk, dir: &Path) {
         if !is_full() {
             return;
         }
-        for shard in shards(dir) {
+        for shard in shards(dir).unwrap_or_default() {
             let _ = std::fs::remove_file(shard.join(name));
             let _ = disk.sync_dir(&shard).await;
         }
     }
 }
 
-fn shards(dir: &Path) -> Vec<PathBuf> {
-    let Ok(entries) = std::fs::read_dir(dir) else { return Vec::new() };
+/// The directories of the shards.
+pub(super) fn shards(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let is_shard = |path: &PathBuf| {
         path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("shard-"))
     };
-    entries.flatten().map(|entry| entry.path()).filter(is_shard).collect()
+    let paths = std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path()));
+    paths.filter(|path| path.as_ref().map_or(true, is_shard)).collect()
 }
 
 /// Explains why the directory cannot be used, where the system's error does not.
@@ -143,7 +144,7 @@ pub(crate) fn explain(dir: &Path, error: &Error) -> String {
 fn warn_of_owner(dir: &Path) {
     // SAFETY: no arguments, never fails.
     let own = unsafe { libc::geteuid() };
-    if let Some(shard) = shards(dir).first()
+    if let Some(shard) = shards(dir).unwrap_or_default().first()
         && let Ok(found) = shard.metadata()
         && found.uid() != own
     {

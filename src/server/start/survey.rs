@@ -20,13 +20,10 @@ use annulus_node::metadata::upgrade;
 use annulus_node::start::{Directory, Eligibility, History, Name, Stored, Volume};
 
 use crate::error::NodeError;
-use crate::layout::{SNAPSHOT_DIR, dir_name};
+use crate::layout::{BOOT_EPOCH_NAME, SNAPSHOT_DIR, dir_name};
 use crate::node::exclusion::Exclusion;
 use crate::node::{Node, replacement};
-use crate::start::{directory, options, recycle, single_node};
-
-/// File of the boot epoch, as text.
-pub(super) const BOOT_EPOCH_NAME: &str = "LIFE";
+use crate::start::{directory, first_start, options, recycle, single_node};
 
 /// The contents of a data directory.
 pub(super) struct Survey {
@@ -48,6 +45,19 @@ pub(super) async fn read(
     runtime: &impl Runtime,
     disk_total: u64,
 ) -> Result<Survey, NodeError> {
+    let mut survey = read_files(node, disk).await?;
+    if survey.may_be_unused(node)
+        && let (Some((identity, schema)), Some(stored)) =
+            (&survey.stored, &mut survey.evidence.stored)
+        && single_node::is_unused(node, disk, runtime, identity, schema, disk_total).await?
+    {
+        stored.history = History::Unused;
+    }
+    Ok(survey)
+}
+
+/// Like [`read`], but opens no shard, and so never finds a single node to be unused.
+pub(super) async fn read_files(node: &Node, disk: &RingDisk) -> Result<Survey, NodeError> {
     let (config, dir) = (node.config(), &node.config().data_dir);
     let identity = match Identity::open(disk, &dir.join(dir_name(0)), None).await {
         Ok(identity) => Some(identity),
@@ -87,22 +97,8 @@ pub(super) async fn read(
             name => name,
         };
         let eligibility = survey.eligibility(dir, NodeId(identity.node.0), schema)?;
-        let formation = options::of(node).formation;
         let history = match schema.map() {
             Some(map) if map.members.len() > 1 || map.next_id > 2 => History::Shared,
-            // Finding out opens every shard, so it is done only where it changes the decision.
-            Some(_)
-                if formation.is_named()
-                    && !(formation.may_init() && name == Name::Same)
-                    && name != Name::Other
-                    && eligibility == Eligibility::Member
-                    && single_node::is_unused(
-                        node, disk, runtime, identity, schema, disk_total,
-                    )
-                    .await? =>
-            {
-                History::Unused
-            }
             _ => History::Alone,
         };
         let has_secret = has_configured_secret(node, schema)?;
@@ -112,6 +108,34 @@ pub(super) async fn read(
 }
 
 impl Survey {
+    /// Whether the decision depends on whether the node was ever used. Finding that out opens every shard.
+    pub(super) fn may_be_unused(&self, node: &Node) -> bool {
+        let formation = options::of(node).formation;
+        let has_map = self.stored.as_ref().is_some_and(|(_, schema)| schema.map().is_some());
+        self.evidence.stored.is_some_and(|stored| {
+            has_map
+                && stored.history == History::Alone
+                && formation.is_named()
+                && !(formation.may_init() && stored.name == Name::Same)
+                && stored.name != Name::Other
+                && stored.eligibility == Eligibility::Member
+        })
+    }
+
+    /// Whether to create the directory again after a failed first start. That requires another join or `annulus init`,
+    /// so such a node keeps its directory unless the number of shards has changed.
+    pub(super) fn should_start_over(&self, node: &Node) -> bool {
+        let (Some((found, _)), Some(stored)) = (&self.stored, self.evidence.stored) else {
+            return true;
+        };
+        let config = node.config();
+        match node.settings.cluster_name() {
+            Some(_) => config.shard_count(None) != found.shard_count || stored.name != Name::Same,
+            None if stored.history == History::Alone => true,
+            None => config.shards.is_some_and(|wanted| wanted != found.shard_count),
+        }
+    }
+
     fn eligibility(
         &self,
         dir: &Path,
@@ -151,6 +175,7 @@ fn refuse_foreign(dir: &Path) -> Result<(), NodeError> {
             "LOCK",
             namespaces::FILE_NAME,
             BOOT_EPOCH_NAME,
+            first_start::FILE_NAME,
             acceptor::FILE_NAME,
             boots::FILE_NAME,
             replacement::FILE_NAME,
@@ -163,7 +188,10 @@ fn refuse_foreign(dir: &Path) -> Result<(), NodeError> {
             || recycle::is_set_aside(name)
             || name == SNAPSHOT_DIR
     };
-    let entries = std::fs::read_dir(dir).map_err(NodeError::file(dir))?;
+    let entries = match std::fs::read_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        entries => entries.map_err(NodeError::file(dir))?,
+    };
     for entry in entries {
         let entry = entry.map_err(NodeError::file(dir))?;
         let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());

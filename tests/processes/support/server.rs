@@ -265,7 +265,7 @@ impl Setup {
         &self.data_dir
     }
 
-    fn command(&self) -> Command {
+    fn command(&self, name: &str) -> Command {
         let program = match &self.program {
             Some(program) => program.as_path(),
             None => binary(),
@@ -278,9 +278,16 @@ impl Setup {
             }
             None => plain_command(program),
         };
-        command.arg("serve").arg("--data-dir").arg(&self.data_dir).args(&self.arguments);
+        command.arg(name).arg("--data-dir").arg(&self.data_dir).args(&self.arguments);
         command.stdin(Stdio::null());
         command
+    }
+
+    /// The report of `annulus doctor` for these options.
+    #[must_use]
+    pub(crate) fn doctor(&self) -> Value {
+        let output = self.command("doctor").arg("--json").output().expect("the program starts");
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("no report: {output:?}"))
     }
 
     /// Starts the server and waits until it is ready.
@@ -319,7 +326,7 @@ impl Setup {
         let log = self.data_dir.with_extension("stderr");
         let stderr = File::options().create(true).append(true).open(&log).expect("a log file");
         let log_start = stderr.metadata().expect("a log file").len();
-        let child = self.command().stdout(Stdio::piped()).stderr(stderr).spawn();
+        let child = self.command("serve").stdout(Stdio::piped()).stderr(stderr).spawn();
         Server {
             child: child.expect("the program starts"),
             setup: self.clone(),

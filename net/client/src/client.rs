@@ -9,6 +9,7 @@
 //! operation outlives its deadline; every error reports whether the request may have been applied
 //! ([`Error::class`]).
 
+mod addresses;
 mod at_exit;
 mod batch_once;
 mod blocking;
@@ -28,11 +29,14 @@ mod hedge;
 mod identity;
 mod items;
 mod link;
+mod login;
 mod map;
+mod metrics;
 mod namespace;
 mod nodes;
 mod once;
 mod order;
+mod page_stream;
 #[doc(hidden)]
 pub mod pem;
 mod poller;
@@ -71,7 +75,10 @@ pub use blocking::{BlockingClient, BlockingNamespace, Pipeline, Records};
 pub use changes::{ChangeBatch, ChangeBatches, ChangeFeed, ChangesOptions};
 pub use cursor::{Cursor, InvalidCursor};
 pub use items::{DeleteRangeError, Items, item_key, split_item_key};
+pub use login::parse_url;
+pub use metrics::ClientMetrics;
 pub use namespace::{Namespace, Resolver};
+pub use page_stream::PageStream;
 pub use range::{Item, RangeOptions, RangeReader};
 pub use scan::{ScanOptions, Scanner};
 pub use tls::Tls;
@@ -174,6 +181,10 @@ impl Client {
     ///
     /// A request for a shard without a connection is forwarded by another shard or node. To avoid
     /// that, allow one connection per shard of the cluster.
+    ///
+    /// At the limit, a new connection replaces one that has been idle for 10 s. A conditional write that needs its
+    /// replica replaces any. With more nodes than the limit, the client connects in advance to at most 16 local and
+    /// 16 remote nodes. It can briefly exceed the limit by about ten connections, to fetch metadata or change its login.
     pub fn set_connections_max(&self, count: usize) {
         // A client that is closed, or cannot be used after a fork, opens no connections.
         if let Ok(client) = self.local() {
@@ -228,7 +239,15 @@ impl Client {
         self.local().ok()?.pool.welcome()
     }
 
-    /// Sends a ping to a server and returns the round-trip time.
+    /// The counters of this client and its clones.
+    #[must_use]
+    pub fn metrics(&self) -> ClientMetrics {
+        let own = self.owner.pools().find(|pool| pool.process.is_current());
+        own.map(Pool::metrics).unwrap_or_default()
+    }
+
+    /// Sends a ping and returns the round-trip time. Requests without a key go to the node that has supplied the
+    /// cluster's metadata.
     ///
     /// # Errors
     /// [`Error`] if it is not answered.

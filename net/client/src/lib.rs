@@ -45,6 +45,8 @@
 //! }
 //! ```
 //!
+//! Scans, ranges and change feeds are also available as a [`PageStream`].
+//!
 //! The directory `examples` contains a complete program of each kind.
 //!
 //! # Errors and retries
@@ -53,12 +55,28 @@
 //! [timeout](ClientOptions::timeout). After [`Error::MayBeApplied`], the write is applied once or not at
 //! all. After any other [`Error`], it was not applied.
 //!
-//! With several nodes, the client tolerates nodes that fail or do not answer: new requests go to
-//! other nodes, requests that are safe to repeat are resent once, and late reads are hedged, all
-//! within a retry budget ([`ClientOptions::retry_percent`]). See `docs/using/rust.md`.
+//! Retries are limited by a budget ([`ClientOptions::retry_percent`]), except those after `RATE_LIMITED`.
+//! `docs/using/drivers.md` lists the requests that are safe to repeat. In a linearizable namespace, a node can refuse
+//! the idempotency key of a write, for example when more than 16 writes of one key are in flight. The client then sends
+//! the write without one, and does not repeat it after a lost reply.
 //!
 //! A client can be used after a fork: the child process opens its own connections. A [`Namespace`]
 //! follows its name when the namespace is dropped and created again.
+//!
+//! # Failover
+//!
+//! With several nodes, a node is *unresponsive* when a connection to it fails, or when a reply is overdue
+//! ([`ClientOptions::suspect_after_min`]). Scans, batches, commands and writes over 32 KiB can be slow on a healthy
+//! node, so they count only if a ping is overdue too. An overdue request that is safe to repeat goes to one more node,
+//! and new requests avoid the node.
+//!
+//! The client probes such a node with random pauses of up to 6.4 s, and closes its connections if a ping is unanswered
+//! for 10 s. A node that fails repeatedly is avoided for 100 ms after it has recovered, doubling up to 6.4 s. A node is
+//! also avoided for 1 s after `CLOCK_SKEW`, after an `UNAVAILABLE` whose retry has succeeded elsewhere, and after it
+//! has failed a condition because it lags.
+//!
+//! A late read is also sent to another node ([`ClientOptions::hedge_percent`]). Such *hedged reads* use only the upper
+//! half of the retry budget, and stop for 1 s after a `BUSY` reply.
 //!
 //! # Conditional writes
 //!
@@ -85,8 +103,8 @@
 //!
 //! # Authentication and TLS
 //!
-//! Parse the line that `annulus user add` prints into a [`Login`], and pass it in an [`Access`] to
-//! [`Client::connect_with`] or [`BlockingClient::connect_with`].
+//! Pass the line that `annulus user add` prints to [`Client::connect_url`], or to [`parse_url`] if you need other
+//! options or a [`Tls`] of your own. [`Client::set_login`] gives a running client a rotated secret.
 //!
 //! Items that this documentation does not show serve the other crates of Annulus, and are not offered to programs.
 
@@ -120,6 +138,7 @@ pub use client::{
     Sibling, Tls, WriteOptions, Written, block_on, item_key, split_item_key,
 };
 pub use client::{ChangeBatch, ChangeBatches, ChangeFeed, ChangesOptions, Cursor, InvalidCursor};
+pub use client::{ClientMetrics, PageStream, parse_url};
 #[doc(hidden)]
 pub use compat::UnreachableCause;
 

@@ -17,7 +17,7 @@ pub const SECRET_SIZE: usize = 20;
 pub const USER_NAME_SIZE_MAX: usize = 64;
 /// With this a login begins.
 pub const LOGIN_SCHEME: &str = "annulus://";
-const AUTHORITY: &str = "/?ca=";
+const AUTHORITY: &str = "?ca=";
 const BY_SECRET: u8 = 1;
 
 /// A user's name and secret, and where to use them.
@@ -54,7 +54,7 @@ impl Login {
     #[must_use]
     pub fn to_text(&self) -> String {
         let (secret, addresses) = (hex::encode(&self.secret), self.addresses.join(","));
-        let authority = self.authority.map(|it| format!("{AUTHORITY}{}", hex::encode(&it)));
+        let authority = self.authority.map(|it| format!("/{AUTHORITY}{}", hex::encode(&it)));
         format!("{LOGIN_SCHEME}{}:{secret}@{addresses}{}", self.name, authority.unwrap_or_default())
     }
 
@@ -125,6 +125,7 @@ mod tests {
         assert_eq!(text.parse(), Ok(login.clone()));
         let secured = Login { authority: Some([0x5a; 32]), ..login.clone() };
         assert_eq!(secured.to_text().parse(), Ok(secured.clone()));
+        assert_eq!(secured.to_text().replace("/?", "?").parse(), Ok(secured.clone()));
         assert!(secured.to_text()[..secured.to_text().len() - 2].parse::<Login>().is_err());
         assert_eq!(format!(" {text}/\n").parse(), Ok(login.clone()));
         assert_eq!(format!("\u{feff}{text}\r\n").parse(), Ok(login.clone()));

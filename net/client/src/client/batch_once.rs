@@ -1,8 +1,7 @@
 //! The idempotency key of a batch in a linearizable namespace: which writes carry it, and which of them are resent.
 //!
-//! Each key of a namespace has its own memory of idempotency keys, so writes of different keys can share one. A key that
-//! occurs twice in the batch gets none: its second write would count as a retry of the first, and a resent write could
-//! overtake a later operation.
+//! Each key of a namespace has its own memory of idempotency keys, so writes of different keys can share one. No key is written
+//! twice here: the second write would count as a retry of the first.
 //!
 //! Invariant: once an attempt of a write may have been applied, the write is resent only with the same idempotency key,
 //! and its result is never "refused" or "not started". Only such a write, or one that `OLD_ID` has refused, is resent
@@ -16,6 +15,7 @@ use annulus_wire::status::Status;
 
 use super::Client;
 use super::once::OnceGuard;
+use super::retry::{Cost, RetryWindow};
 use super::types::{BatchAnswer, BatchOperation, Error, Result};
 
 /// What is known about one operation.
@@ -36,6 +36,7 @@ pub(super) struct BatchOnce<'a> {
     /// One for each operation.
     states: Vec<State>,
     rounds: u32,
+    window: RetryWindow,
 }
 
 impl<'a> BatchOnce<'a> {
@@ -45,23 +46,11 @@ impl<'a> BatchOnce<'a> {
         operations: &'a [BatchOperation],
         results: &[Option<Result<BatchAnswer>>],
     ) -> BatchOnce<'a> {
-        let key_of = |index: &usize| match &operations[*index] {
-            BatchOperation::Get { key, .. }
-            | BatchOperation::Put { key, .. }
-            | BatchOperation::Delete { key, .. } => key,
+        let state_of = |(operation, result): (&BatchOperation, &Option<_>)| {
+            if result.is_some() || operation.is_read() { State::Plain } else { State::Known }
         };
-        let mut by_key: Vec<usize> = (0..operations.len()).collect();
-        by_key.sort_unstable_by_key(key_of);
-        let mut states = vec![State::Plain; operations.len()];
-        for indexes in by_key.chunk_by(|one, other| key_of(one) == key_of(other)) {
-            if let [index] = *indexes
-                && results[index].is_none()
-                && write_condition(&operations[index]).is_some()
-            {
-                states[index] = State::Known;
-            }
-        }
-        BatchOnce { guard, operations, states, rounds: 0 }
+        let states = operations.iter().zip(results).map(state_of).collect();
+        BatchOnce { guard, operations, states, rounds: 0, window: RetryWindow::default() }
     }
 
     /// The idempotency key of an operation.
@@ -87,6 +76,7 @@ impl<'a> BatchOnce<'a> {
         results: &mut [Option<Result<BatchAnswer>>],
     ) -> bool {
         let (mut unsettled, mut at_least, mut has_cleared) = (Vec::new(), Duration::ZERO, false);
+        let mut cost = Cost::Free;
         for (index, (state, result)) in self.states.iter_mut().zip(&mut *results).enumerate() {
             if *state == State::Unknown && result.is_none() {
                 *result = Some(Err(Error::may_be_applied("the write has no response")));
@@ -97,15 +87,18 @@ impl<'a> BatchOnce<'a> {
                     (*state, *result, has_cleared) = (State::Plain, None, true);
                 }
                 (State::Known | State::Unknown, Error::MayBeApplied { .. }) => {
-                    *state = State::Unknown;
+                    (*state, cost) = (State::Unknown, Cost::Budget);
                     unsettled.push(index);
                 }
                 (State::Plain | State::Known, _) => {}
                 // An overwritten version never returns, so the other attempt cannot succeed either.
                 (State::Unknown, Error::ConditionFailed { .. })
-                    if write_condition(&self.operations[index]) != Some(Condition::IfAbsent) => {}
+                    if !is_put_if_absent(&self.operations[index]) => {}
                 (State::Unknown, Error::NotStarted { retry_after, .. }) => {
                     at_least = at_least.max(*retry_after);
+                    if !error.is_rate_limited() {
+                        cost = Cost::Budget;
+                    }
                     *error = error.after_unknown_attempt();
                     unsettled.push(index);
                 }
@@ -120,9 +113,11 @@ impl<'a> BatchOnce<'a> {
             return has_cleared;
         }
         let pool = &client.pool;
-        let pause = pool.retry().next(self.rounds, at_least);
-        let until = pause.map(|pause| pool.timer.clock.after(pause));
-        let Some(until) = until.filter(|until| *until < deadline) else { return has_cleared };
+        let left = self.window.left(pool.timer.clock.now(), deadline);
+        let pause = pool.retry().next_within(left, self.rounds, at_least, cost);
+        let Some(until) = pause.map(|pause| pool.timer.clock.after(pause)) else {
+            return has_cleared;
+        };
         self.rounds += 1;
         // A dropped timer releases its waits: the client is being dropped.
         let _ = pool.timer.wait_until(until).await;
@@ -131,13 +126,6 @@ impl<'a> BatchOnce<'a> {
     }
 }
 
-/// The condition of an operation that is sent as a write.
-fn write_condition(operation: &BatchOperation) -> Option<Condition> {
-    match operation {
-        BatchOperation::Get { .. } => None,
-        BatchOperation::Put { options, .. } => Some(options.condition),
-        BatchOperation::Delete { options, .. } => {
-            Some(options.condition).filter(|condition| *condition != Condition::IfAbsent)
-        }
-    }
+fn is_put_if_absent(operation: &BatchOperation) -> bool {
+    matches!(operation, BatchOperation::Put { options, .. } if options.condition == Condition::IfAbsent)
 }

@@ -19,7 +19,7 @@ use super::types::{
     BatchAnswer, BatchOperation, ClientOptions, Error, Read, ReadOptions, Result, Sibling,
     WriteOptions, Written,
 };
-use super::{Access, Client, Namespace, ScanOptions, Scanner, block_on, warn};
+use super::{Access, Client, ClientMetrics, Namespace, ScanOptions, Scanner, block_on, warn};
 
 /// A blocking client of one cluster. Cheap to clone; may be used from many threads.
 #[derive(Clone)]
@@ -76,6 +76,12 @@ impl BlockingClient {
     #[must_use]
     pub fn welcome(&self) -> Option<Arc<Welcome>> {
         self.client.welcome()
+    }
+
+    /// As [`Client::metrics`].
+    #[must_use]
+    pub fn metrics(&self) -> ClientMetrics {
+        self.client.metrics()
     }
 
     /// As [`Client::ping`].

@@ -69,6 +69,13 @@ pub(super) enum Dialing {
     NoRoom,
 }
 
+impl Backoff {
+    /// Whether the last attempt has failed.
+    pub(super) fn has_failed(&self) -> bool {
+        self.failures > 0
+    }
+}
+
 impl Introduction {
     fn error(&self) -> Error {
         let listed = self.failures.len().min(FAILURES_LISTED_MAX);
@@ -100,7 +107,8 @@ impl Pool {
             return receiver;
         }
         let mut seen = BTreeSet::new();
-        let addresses = self.options.addresses.iter().chain(state.addresses.values());
+        let listed = state.welcome.iter().flat_map(|it| &it.nodes).map(|node| &node.address);
+        let addresses = self.options.addresses.iter().chain(listed.filter(|it| !it.is_empty()));
         let untried: Vec<String> = addresses.filter(|it| seen.insert(*it)).cloned().collect();
         state.discovery.generation += 1;
         state.discovery.introduction = Some(Introduction {
@@ -153,7 +161,10 @@ impl Pool {
         };
         match opened {
             Ok(opened) => {
-                state.reached.insert(opened.welcome.node, address.to_owned());
+                if self.options.addresses.iter().any(|given| given == address) {
+                    state.reached.insert(opened.welcome.node, address.to_owned());
+                }
+                state.addresses.insert(opened.welcome.node, address.to_owned());
                 state.slots.introducer = Some(opened.welcome.node);
                 state.introduced(&opened.welcome, &self.options);
                 self.note_many(&state);
@@ -297,6 +308,7 @@ impl Pool {
         let bound = PAUSE_NANOS << watched.backoff.failures.min(7);
         watched.backoff.not_before = now.after_nanos(random % bound);
         watched.backoff.failures += u32::from(is_last);
+        self.counters.connect_failures.add(1);
         if self.is_many() {
             match is_last {
                 true => watched.health.probe_failed(now, random),
@@ -304,11 +316,16 @@ impl Pool {
             }
             state.probed.insert(node);
             self.timer.wake();
+            self.check_addresses_soon(state, now, random);
+        }
+        if is_last {
+            state.alternate_address(node);
         }
     }
 
-    /// Puts a new connection in its slot. Returns the result of [`State::take_unused_links`].
-    fn install(&self, state: &mut State, opened: Opened) -> Vec<Arc<Link>> {
+    /// Puts a new connection in its slot. Returns the connections that are no longer needed, to be dropped
+    /// outside the lock.
+    pub(super) fn install(&self, state: &mut State, opened: Opened) -> Vec<Arc<Link>> {
         if self.check_open().is_err() {
             return Vec::new();
         }
@@ -324,16 +341,20 @@ impl Pool {
             }
         });
         let link = Link::new(opened, &self.workers.reactor, &self.timer, on_old_map);
+        let mut unused = state.slots.take_link_if(to, |old| old.login_number < link.login_number);
         state.slots.insert(to, Arc::new(link), now);
+        self.counters.connections_opened.add(1);
         let watched = state.watch(to.node, now, &self.options);
         watched.backoff = Backoff::default();
         watched.health.probe_answered(now);
-        state.take_unused_links()
+        unused.extend(state.take_unused_links());
+        self.renew_connection(state);
+        unused
     }
 
     /// Starts an attempt. `done` runs later on the dialer's thread, unless this fails or the pool is
     /// dropped.
-    fn dial(
+    pub(super) fn dial(
         &self,
         address: &str,
         shard: u32,
@@ -341,13 +362,13 @@ impl Pool {
         done: impl FnOnce(&Pool, io::Result<Opened>) + Send + 'static,
     ) -> io::Result<()> {
         self.check_open().map_err(io::Error::other)?;
-        let hello = Hello { shard, wants, cluster: self.cluster(), ..self.hello() };
+        let hello = Hello { shard, wants, ..self.hello() };
         let this = self.this.clone();
         let done = move |opened| {
             if let Some(pool) = this.upgrade() {
                 done(&pool, opened);
             }
         };
-        self.workers.dialer.dial(address, &self.settings, &hello, Box::new(done))
+        self.workers.dialer.dial(address, self.settings(), &hello, Box::new(done))
     }
 }

@@ -25,6 +25,8 @@ pub(super) struct Opened {
     pub(super) stream: Stream,
     pub(super) connection: ClientConnection,
     pub(super) welcome: Welcome,
+    /// How often the client had changed its login when the attempt began.
+    pub(super) login_number: u64,
 }
 
 /// A HELLO, and the connection that expects its reply.
@@ -147,8 +149,8 @@ impl Handshake {
     }
 
     /// The open connection, after [`Step::Done`].
-    pub(super) fn finish(self, welcome: Welcome) -> Opened {
-        Opened { stream: self.stream, connection: self.greeting.connection, welcome }
+    pub(super) fn finish(self, welcome: Welcome, login_number: u64) -> Opened {
+        Opened { stream: self.stream, connection: self.greeting.connection, welcome, login_number }
     }
 
     /// Why a server that accepted the connection has not answered within `timeout`.

@@ -86,6 +86,8 @@ pub(crate) struct Link {
     closed: Option<oneshot::Receiver<()>>,
     /// Features that both ends support.
     pub(crate) features: u64,
+    /// See [`Opened::login_number`].
+    pub(super) login_number: u64,
 }
 
 struct Shared {
@@ -355,7 +357,7 @@ impl Link {
         timer: &Timer,
         on_old_map: OnOldMap,
     ) -> Link {
-        let Opened { stream, mut connection, welcome } = opened;
+        let Opened { stream, mut connection, welcome, login_number } = opened;
         connection.note_arrival(|| timer.clock.now());
         let (open, closed) = oneshot::channel();
         let shared = Arc::new(Shared {
@@ -381,7 +383,7 @@ impl Link {
         });
         shared.registration.add(Arc::<Shared>::clone(&shared));
         let (process, features) = (Process::current(), welcome.features);
-        Link { shared, timer: timer.clone(), process, closed: Some(closed), features }
+        Link { shared, timer: timer.clone(), process, closed: Some(closed), features, login_number }
     }
 
     /// The node at the other end.

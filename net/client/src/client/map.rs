@@ -173,7 +173,8 @@ impl State {
             map.nodes.iter().map(|node| (node.id, node.address.clone())).collect();
         for (node, address) in &self.reached {
             // Until all members are known, one may be missing in the list.
-            if map.map_version == 0 || addresses.contains_key(node) {
+            let is_member = map.map_version == 0 || addresses.contains_key(node);
+            if is_member && self.addresses.get(node) == Some(address) {
                 addresses.insert(*node, address.clone());
             }
         }

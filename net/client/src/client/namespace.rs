@@ -17,7 +17,7 @@ use annulus_wire::hello::Mode;
 use annulus_wire::status::Status;
 
 use super::identity::{Follower, Identity, may_be_outdated};
-use super::order::{Intent, KeyUse, OrderGuard};
+use super::order::{Intent, KeyUse, OrderGuard, steps_of};
 use super::resend::Resender;
 use super::scan::{ScanOptions, Scanner};
 use super::target::{Target, check_absent};
@@ -52,6 +52,10 @@ impl Namespace {
     /// The same namespace with a resolver: when [`Namespace::get`] finds concurrent values, it
     /// merges them with this function and writes the result back, unless the key has changed or the write
     /// is refused. The result expires when the last of the values would have.
+    ///
+    /// The result is a new write, so a delete with the context of an earlier read does not remove it. If you delete
+    /// with contexts, use [`Namespace::read`] and merge the values yourself. Two clients can both write a result, so
+    /// the resolver must give the same result when it receives its own again, as a union does and a sum does not.
     #[must_use]
     pub fn with_resolver(
         mut self,
@@ -177,10 +181,11 @@ impl Namespace {
     }
 
     /// Executes several operations, each with its own result, in order. The batch is split by
-    /// shard; operations on one key take effect in their order, and there is no guarantee across
-    /// keys. Operations that were not started are sent again, within the timeout and the retry budget,
-    /// unless they would overtake a later one on their key. A write that may have been applied is resent
-    /// only in a linearizable namespace, and only if its key occurs once in the batch.
+    /// shard and by size, and there is no guarantee across keys. Each operation is retried as if it
+    /// were alone, and `timeout` limits all together.
+    ///
+    /// Operations on one key take effect in their order: each waits for the previous one, unless both are
+    /// reads. A key that is written several times therefore takes as many round trips.
     ///
     /// # Errors
     /// None as a whole: each operation has its own result.
@@ -198,11 +203,16 @@ impl Namespace {
             }
             Err(error) => Err(error),
         };
-        let missing = || match &outcome {
+        let missing = |operation: &BatchOperation| match &outcome {
+            Err(error) if operation.is_read() => Err(error.clone().for_read()),
             Err(error) => Err(error.clone()),
             Ok(()) => Err(Error::Protocol { what: "an operation has no result".to_owned() }),
         };
-        results.into_iter().map(|result| result.unwrap_or_else(missing)).collect()
+        results
+            .into_iter()
+            .zip(operations)
+            .map(|(result, it)| result.unwrap_or_else(|| missing(it)))
+            .collect()
     }
 
     /// The records of the namespace in `(token, key)` order, page by page.
@@ -312,24 +322,48 @@ impl Namespace {
         // A key that is both read and written counts as written: a write sorts first.
         keys.sort_unstable();
         keys.dedup_by_key(|key| key.token);
-        let repeats_a_key = keys.len() < operations.len();
+        let steps = if keys.len() < uses.len() { steps_of(&uses) } else { Vec::new() };
         let _turn = client.turn_of_all(keys, deadline).await?;
         self.connect_after_fork(client, deadline).await?;
+        if steps.len() <= 1 {
+            self.run_step(client, operations, deadline, results).await;
+            return Ok(());
+        }
+        for indexes in steps {
+            if client.pool.timer.clock.now() >= deadline {
+                let what = "earlier operations of the batch have used up its timeout";
+                return Err(Error::not_started(Status::BUSY, what));
+            }
+            let step: Vec<_> = indexes.iter().map(|index| operations[*index].clone()).collect();
+            let mut of_step = vec![None; step.len()];
+            self.run_step(client, &step, deadline, &mut of_step).await;
+            indexes.into_iter().zip(of_step).for_each(|(index, result)| results[index] = result);
+        }
+        Ok(())
+    }
+
+    /// Executes operations that may take effect in any order.
+    async fn run_step(
+        &self,
+        client: &Client,
+        operations: &[BatchOperation],
+        deadline: Instant,
+        results: &mut [Option<Result<BatchAnswer>>],
+    ) {
         let mut follower = Follower::new(&self.identity, client, deadline);
-        let mut resender = Resender::new(client, &uses, deadline);
+        let mut resender = Resender::new(client, deadline);
         loop {
             let target = self.target(client);
-            target.batch(operations, deadline, results).await;
-            if resender.clear_not_started(results).await {
+            target.batch(operations, resender.count_max, deadline, results).await;
+            if resender.clear_too_big(operations, results)
+                || resender.clear_not_started(results).await
+            {
                 continue;
             }
             let mut errors = results.iter().flatten().filter_map(|result| result.as_ref().err());
-            let Some(error) = errors.find(|error| may_be_outdated(error)) else { return Ok(()) };
-            // Within one namespace, a resent operation could overtake a later one on its key.
-            let resend = follower.should_resend(target.id, error).await
-                && (self.id() != target.id || !repeats_a_key);
-            if !resend {
-                return Ok(());
+            let Some(error) = errors.find(|error| may_be_outdated(error)) else { return };
+            if !follower.should_resend(target.id, error).await {
+                return;
             }
             for result in &mut *results {
                 result.take_if(|result| result.as_ref().is_err_and(may_be_outdated));

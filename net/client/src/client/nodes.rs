@@ -346,10 +346,10 @@ impl Pool {
 }
 
 impl Ticked for Pool {
-    /// Continues the introduction, updates the map, sends the probes that are due and checks those in flight.
+    /// Continues the introduction, updates the map and the addresses, sends the probes that are due and checks those in flight.
     fn tick(&self, now: Instant) -> bool {
         self.continue_introduction(now);
-        let mut waits = self.follow_map(now);
+        let mut waits = self.follow_map(now) | self.follow_addresses(now);
         if !self.is_many() {
             return waits;
         }

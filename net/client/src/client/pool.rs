@@ -13,9 +13,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
 
-use annulus_model::{NamespaceId, OriginId};
+use annulus_model::{Instant, NamespaceId, OriginId};
 use annulus_wire::hello::{
     FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_ITEMS, FEATURE_MAP, FEATURE_MOMENT,
     FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_READS, Hello, Mode, Welcome,
@@ -27,9 +27,11 @@ use super::Access;
 use super::connect::Discovery;
 use super::dialer::Settings;
 use super::fork::Process;
+use super::health::NodeState;
 use super::hedge::Hedge;
-use super::link::Link;
+use super::link::{Link, Outcome};
 use super::map::{MapRequest, Routes};
+use super::metrics::{ClientMetrics, Counters};
 use super::nodes::Watched;
 use super::once::OnceIds;
 use super::order::KeyOrder;
@@ -41,9 +43,9 @@ use super::workers::Workers;
 
 pub(crate) struct Pool {
     pub(crate) options: ClientOptions,
-    pub(super) settings: Arc<Settings>,
-    /// Of each HELLO; empty without a login.
-    credential: Vec<u8>,
+    /// Written only when the login changes. Outside `state`, because a forked process reads it.
+    settings: RwLock<Arc<Settings>>,
+    pub(super) counters: Counters,
     pub(crate) timer: Timer,
     pub(super) workers: Arc<Workers>,
     /// The process in which its threads run.
@@ -69,12 +71,20 @@ pub(super) struct State {
     pub(super) welcome: Option<Arc<Welcome>>,
     pub(super) routes: Arc<Routes>,
     pub(super) question: MapRequest,
+    /// The address of the next attempt to connect to each node.
     pub(super) addresses: BTreeMap<OriginId, String>,
+    /// When to request the nodes' addresses, and the request in flight.
+    pub(super) addresses_due: Option<Instant>,
+    pub(super) addresses_reply: Option<oneshot::Receiver<Outcome>>,
+    /// A connection with an earlier login is being replaced.
+    pub(super) is_renewing: bool,
+    /// The nodes for which that has failed.
+    pub(super) not_renewed: BTreeSet<OriginId>,
     /// Nodes in another data centre than the client.
     pub(super) far: BTreeSet<OriginId>,
     /// Data centre of the client; empty if not known.
     pub(super) data_centre: String,
-    /// Addresses from the caller that worked: preferred to those that nodes advertise.
+    /// Addresses from the caller at which a node has answered.
     pub(super) reached: BTreeMap<OriginId, String>,
     pub(super) slots: Slots<Arc<Link>>,
     /// Conditional writes that wait until an attempt to connect to the node has ended.
@@ -113,6 +123,10 @@ impl Pool {
                 routes: Arc::default(),
                 question: MapRequest::default(),
                 addresses: BTreeMap::new(),
+                addresses_due: None,
+                addresses_reply: None,
+                is_renewing: false,
+                not_renewed: BTreeSet::new(),
                 far: BTreeSet::new(),
                 data_centre: String::new(),
                 reached: BTreeMap::new(),
@@ -126,8 +140,13 @@ impl Pool {
                 discovery: Discovery::default(),
                 ids: OnceIds::new(first_once_id),
             }),
-            credential: access.login.as_ref().map(Login::credential).unwrap_or_default(),
-            settings: Arc::new(Settings { access, timeout: options.connect_timeout }),
+            settings: RwLock::new(Arc::new(Settings {
+                access,
+                login_number: 0,
+                name: options.name.clone(),
+                timeout: options.connect_timeout,
+            })),
+            counters: Counters::default(),
             options,
             timer: workers.timer.clone(),
             workers,
@@ -146,12 +165,42 @@ impl Pool {
         Ok(pool)
     }
 
-    /// A pool with the same options for the current process. Takes no lock of this one.
+    /// A pool with the same options for the current process. Waits for no lock of this one.
     ///
     /// It accepts only the same cluster: inherited handles keep that cluster's namespace IDs.
     pub(super) fn unconnected_copy(&self) -> Result<Arc<Pool>> {
         let options = ClientOptions { cluster: self.cluster(), ..self.options.clone() };
-        Pool::start(options, self.settings.access.clone(), self.connections_max())
+        let settings = self.settings.try_read().map_err(|_| Error::Unreachable {
+            what: "the process was forked while this client was changing its login; create a new client"
+                .to_owned(),
+        })?;
+        Pool::start(options, settings.access.clone(), self.connections_max())
+    }
+
+    pub(super) fn settings(&self) -> Arc<Settings> {
+        Arc::clone(&self.settings.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Makes later attempts to connect use this login.
+    pub(super) fn change_login(&self, login: Login) -> std::io::Result<()> {
+        let mut settings = self.settings.write().unwrap_or_else(PoisonError::into_inner);
+        if settings.access.login.as_ref() != Some(&login) {
+            let access = settings.access.clone().with_login(login)?;
+            let settings = Arc::make_mut(&mut settings);
+            (settings.access, settings.login_number) = (access, settings.login_number + 1);
+        }
+        Ok(())
+    }
+
+    pub(super) fn metrics(&self) -> ClientMetrics {
+        let (now, mut state) = (self.timer.clock.now(), self.lock());
+        let node_states = state.watched.values_mut().map(|it| it.health.node_state(now));
+        let nodes_down = node_states.filter(|it| *it == NodeState::Silent).count();
+        ClientMetrics {
+            connections: state.slots.links().count(),
+            nodes_down,
+            ..self.counters.read()
+        }
     }
 
     /// The cluster that every connection must belong to; 0 accepts any.
@@ -223,7 +272,8 @@ impl Pool {
         Some((entry.id, entry.mode))
     }
 
-    /// A HELLO that requests the full welcome.
+    /// A HELLO that requests the full welcome. It has no credential: only the first HELLO of a connection needs one,
+    /// and an open connection may lack the TLS that a later login requires.
     pub(super) fn hello(&self) -> Hello<'_> {
         let features = FEATURE_ONCE
             | FEATURE_ITEMS
@@ -234,8 +284,7 @@ impl Pool {
             | FEATURE_NO_CONTEXT
             | FEATURE_GROWTH
             | FEATURE_READS;
-        let (name, credential) = (self.options.name.as_str(), self.credential.as_slice());
-        Hello { features, name, credential, ..Hello::default() }
+        Hello { features, name: &self.options.name, cluster: self.cluster(), ..Hello::default() }
     }
 
     /// Records whether there is more than one node.

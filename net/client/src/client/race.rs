@@ -3,7 +3,7 @@
 //!
 //! Invariants: a request that may have been applied is resent only if that is harmless; all copies
 //! of a request share its deadline; each copy after the first is taken from a budget, unless it only
-//! corrects that deadline. The first answer wins; later ones are dropped on arrival, and their connections stay open.
+//! corrects that deadline or follows a rate limit. The first answer wins; later ones are dropped on arrival, and their connections stay open.
 
 use std::borrow::BorrowMut;
 use std::pin::Pin;
@@ -21,7 +21,9 @@ use futures_channel::oneshot;
 use super::choice::Need;
 use super::health::Kind;
 use super::link::{Answer, Ended, Link, Outcome};
+use super::metrics::request_span;
 use super::nodes::Chosen;
+use super::retry::{Cost, RetryWindow};
 use super::slots::Pooled as _;
 use super::types::{Error, Result};
 use super::{Client, Effect};
@@ -62,11 +64,17 @@ pub(super) struct Attempts {
     began: Instant,
     hedge_at: Option<Instant>,
     rounds: u32,
+    window: RetryWindow,
+    /// Copies that were sent.
+    count: u32,
+    span: Option<tracing::Span>,
     clock_resends: u32,
     /// A copy of a write ended without an answer: it may be applied.
     unsure: bool,
     /// The condition was false at a node with stale data: the answer if no other node has a better one.
     stale: Option<Answer>,
+    /// The node of the copy that has ended last.
+    last_node: Option<OriginId>,
     /// The last node that could not reach enough replicas.
     unavailable: Option<OriginId>,
 }
@@ -80,11 +88,17 @@ impl Attempts {
     /// Sends the first copy.
     pub(super) async fn begin(client: &Client, spec: &RequestSpec<'_>) -> Result<Attempts> {
         let mut tries = Attempts::default();
-        client.start(spec, &mut tries).await?;
-        Ok(tries)
+        match client.start(spec, &mut tries).await {
+            Ok(()) => Ok(tries),
+            Err(error) => {
+                client.pool.counters.ended(error.class(), tries.span);
+                Err(error)
+            }
+        }
     }
 
     fn add(&mut self, flight: InFlightAttempt) {
+        self.count += 1;
         if !self.tried.contains(&flight.node) {
             self.tried.push(flight.node);
         }
@@ -139,6 +153,21 @@ impl Client {
         mut tries: impl BorrowMut<Attempts>,
     ) -> Result<Answer> {
         let tries: &mut Attempts = tries.borrow_mut();
+        let result = self.repeat_rounds(spec, tries).await;
+        let counters = &self.pool.counters;
+        if tries.count > 1 {
+            counters.resends.add(u64::from(tries.count - 1));
+        }
+        if let Some(span) = &tries.span {
+            span.record("attempts", tries.count);
+            span.record("node", tries.last_node.map(|node| node.0));
+        }
+        let class = result.as_ref().map_or_else(Error::class, |_| Class::Answered);
+        counters.ended(class, tries.span.take());
+        result
+    }
+
+    async fn repeat_rounds(&self, spec: &RequestSpec<'_>, tries: &mut Attempts) -> Result<Answer> {
         loop {
             let error = match self.round(spec, tries).await {
                 Ok(answer) if tries.is_open(spec.effect, &answer) => {
@@ -167,7 +196,7 @@ impl Client {
     fn next_round(
         &self,
         spec: &RequestSpec<'_>,
-        tries: &Attempts,
+        tries: &mut Attempts,
         error: &Error,
     ) -> Option<Instant> {
         let at_least = match error {
@@ -180,9 +209,10 @@ impl Client {
         if tries.stale.is_some() && tries.rounds >= 2 {
             return None;
         }
-        let wait = self.pool.retry().next(tries.rounds, at_least)?;
-        let until = self.pool.timer.clock.after(wait);
-        (until < spec.deadline).then_some(until)
+        let cost = if error.is_rate_limited() { Cost::Free } else { Cost::Budget };
+        let left = tries.window.left(self.pool.timer.clock.now(), spec.deadline);
+        let wait = self.pool.retry().next_within(left, tries.rounds, at_least, cost)?;
+        Some(self.pool.timer.clock.after(wait))
     }
 
     /// Sends the request, unless it is in flight, and waits until a copy is answered or none is left.
@@ -253,10 +283,12 @@ impl Client {
             Effect::None => Error::not_started(Status::UNAVAILABLE, what),
             _ => Error::may_be_applied(what),
         };
+        tries.last_node = Some(flight.node);
         match outcome {
             Ok(Ok(answer)) if answer.status.class() == Class::Answered => {
                 let is_first_round = spec.kind == Kind::Read && tries.rounds == 0;
                 let took = self.pool.timer.clock.now().nanos_since(tries.began);
+                self.pool.counters.answered_us.add(took / 1000);
                 let took = is_first_round.then_some(took);
                 self.pool.answered(flight.node, spec.kind, flight.sent, took);
                 Ok(answer)
@@ -264,6 +296,11 @@ impl Client {
             Ok(Ok(answer)) => {
                 match answer.status {
                     Status::BUSY => self.pool.busy(),
+                    // The node works, and another one may not be a replica, so the retry stays here.
+                    Status::RATE_LIMITED => {
+                        self.pool.counters.rate_limited.add(1);
+                        tries.tried.retain(|node| *node != flight.node);
+                    }
                     // It accepts no writes until its clock is correct: other nodes are preferred.
                     Status::CLOCK_SKEW if self.pool.is_many() => self.pool.behind(flight.node),
                     _ => {}
@@ -393,6 +430,9 @@ impl Client {
 
     /// Sends a request, after waiting for a connection and for room. On errors nothing was sent.
     async fn start(&self, spec: &RequestSpec<'_>, tries: &mut Attempts) -> Result<()> {
+        if tries.span.is_none() {
+            tries.span = request_span(spec.request.opcode());
+        }
         loop {
             let choose = || self.pool.choose(spec.token, spec.kind, &tries.tried, Need::Best);
             let required = match spec.depends_on_replica() && self.pool.is_many() {
@@ -408,7 +448,7 @@ impl Client {
             };
             match self.send(spec, &chosen) {
                 Ok(flight) => {
-                    if tries.tried.is_empty() {
+                    if tries.count == 0 {
                         tries.began = flight.sent;
                         let is_read = spec.kind == Kind::Read && spec.token.is_some();
                         let after = chosen.hedge_after.filter(|_| is_read);

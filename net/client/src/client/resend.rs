@@ -1,33 +1,59 @@
-//! Decides which operations of a batch are sent again because the server has not started them.
+//! Decides which operations of a batch are sent again: those that the server has not started, and the reads that did
+//! not fit into its reply.
 //!
-//! Invariant: no operation is resent after a later one on its key that may have taken effect, unless both are reads.
-//! A round in which no operation was answered is paid from the retry budget.
+//! Invariant: a round in which no operation was answered is paid from the retry budget, unless a rate limit has refused it.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use annulus_model::Instant;
-use annulus_wire::status::Class;
+use annulus_wire::status::{Class, Status};
 
 use super::Client;
-use super::order::{Intent, KeyUse};
-use super::types::{BatchAnswer, Error, Result};
+use super::retry::{Cost, RetryWindow};
+use super::types::{BatchAnswer, BatchOperation, Error, Result};
 
-/// The retries of one batch.
+/// Each round of reads that did not fit uses requests that are this many times smaller.
+const SHRINK_FACTOR: usize = 8;
+
+/// The retries of operations that may take effect in any order.
 pub(super) struct Resender<'a> {
     client: &'a Client,
-    /// One for each operation.
-    uses: &'a [KeyUse],
     deadline: Instant,
+    window: RetryWindow,
     /// Operations that were answered before the last round.
     answered: usize,
     /// Rounds since the last one in which an operation was answered.
     failed_rounds: u32,
+    /// Most operations of a request in the next round. With 1, each is sent outside a batch.
+    pub(super) count_max: usize,
 }
 
 impl<'a> Resender<'a> {
-    pub(super) fn new(client: &'a Client, uses: &'a [KeyUse], deadline: Instant) -> Resender<'a> {
-        Resender { client, uses, deadline, answered: 0, failed_rounds: 0 }
+    pub(super) fn new(client: &'a Client, deadline: Instant) -> Resender<'a> {
+        let (window, count_max) = (RetryWindow::default(), usize::MAX);
+        Resender { client, deadline, window, answered: 0, failed_rounds: 0, count_max }
+    }
+
+    /// Removes the results of the reads that should be sent again in smaller requests. Returns whether there are any.
+    pub(super) fn clear_too_big(
+        &mut self,
+        operations: &[BatchOperation],
+        results: &mut [Option<Result<BatchAnswer>>],
+    ) -> bool {
+        let is_too_big = |&index: &usize| {
+            matches!(results[index], Some(Err(Error::Refused { status: Status::TOO_BIG, .. })))
+                && operations[index].is_read()
+                && operations[index].key().len() <= annulus_model::limits::KEY_SIZE_MAX
+        };
+        let indexes: Vec<usize> = (0..results.len()).filter(is_too_big).collect();
+        if self.count_max == 1 || indexes.is_empty() {
+            return false;
+        }
+        let welcome = self.client.pool.welcome();
+        let limit = welcome.map_or(usize::MAX, |it| it.limits.batch_count_max as usize);
+        self.count_max = (self.count_max.min(limit).min(indexes.len()) / SHRINK_FACTOR).max(1);
+        indexes.into_iter().for_each(|index| results[index] = None);
+        true
     }
 
     /// Pauses, and removes the results of the operations that should be sent again. Returns whether there are any.
@@ -35,24 +61,32 @@ impl<'a> Resender<'a> {
         &mut self,
         results: &mut [Option<Result<BatchAnswer>>],
     ) -> bool {
-        if !results.iter().any(|result| retry_after(result.as_ref()).is_some()) {
+        let is_not_started = |index: &usize| retry_after(results[*index].as_ref()).is_some();
+        let all: Vec<usize> = (0..results.len()).filter(is_not_started).collect();
+        if all.is_empty() {
             return false;
         }
-        let indexes = resendable(self.uses, results);
-        let pauses = indexes.iter().filter_map(|index| retry_after(results[*index].as_ref()));
-        let Some(at_least) = pauses.max() else { return false };
+        let is_limited =
+            |at: &usize| matches!(&results[*at], Some(Err(it)) if it.is_rate_limited());
+        let limited: Vec<usize> = all.iter().copied().filter(is_limited).collect();
         let answered = results.iter().flatten().filter(|it| class(it) == Class::Answered).count();
         let has_progressed = std::mem::replace(&mut self.answered, answered) < answered;
-        let pool = &self.client.pool;
         self.failed_rounds = if has_progressed { 0 } else { self.failed_rounds + 1 };
-        let pause = match self.failed_rounds {
-            0 => Some(pool.retry().pause(0) + at_least),
-            rounds => pool.retry().next(rounds - 1, at_least),
+        let is_free = has_progressed || limited.len() == all.len();
+        let pool = &self.client.pool;
+        let left = self.window.left(pool.timer.clock.now(), self.deadline);
+        let attempt = self.failed_rounds.saturating_sub(1);
+        let plan = |indexes: Vec<usize>, cost| {
+            let pauses = indexes.iter().filter_map(|index| retry_after(results[*index].as_ref()));
+            let pause = pool.retry().next_within(left, attempt, pauses.max()?, cost)?;
+            Some((indexes, pause))
         };
-        let until = pause.map(|pause| pool.timer.clock.after(pause));
-        let Some(until) = until.filter(|until| *until < self.deadline) else { return false };
+        let planned = plan(all, if is_free { Cost::Free } else { Cost::Budget });
+        let Some((indexes, pause)) = planned.or_else(|| plan(limited, Cost::Free)) else {
+            return false;
+        };
         // A dropped timer releases its waits: the client is being dropped.
-        let _ = pool.timer.wait_until(until).await;
+        let _ = pool.timer.wait_until(pool.timer.clock.after(pause)).await;
         indexes.into_iter().for_each(|index| results[index] = None);
         true
     }
@@ -68,24 +102,4 @@ fn retry_after(result: Option<&Result<BatchAnswer>>) -> Option<Duration> {
 
 fn class(result: &Result<BatchAnswer>) -> Class {
     result.as_ref().map_or_else(Error::class, |_| Class::Answered)
-}
-
-/// The indexes of the operations that were not started, and that no later one on their key has overtaken.
-fn resendable(uses: &[KeyUse], results: &[Option<Result<BatchAnswer>>]) -> Vec<usize> {
-    // For each key, whether one of the later operations that were executed is a write.
-    let mut executed = BTreeMap::new();
-    let mut indexes = Vec::new();
-    for (index, (key, result)) in uses.iter().zip(results).enumerate().rev() {
-        let is_write = key.intent == Intent::Write;
-        match result {
-            Some(Err(Error::NotStarted { .. })) => {
-                if executed.get(&key.token).is_none_or(|has_write| !is_write && !has_write) {
-                    indexes.push(index);
-                }
-            }
-            Some(Err(Error::Refused { .. } | Error::Unreachable { .. })) => {}
-            _ => *executed.entry(key.token).or_insert(false) |= is_write,
-        }
-    }
-    indexes
 }

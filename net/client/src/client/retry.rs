@@ -1,11 +1,13 @@
 //! When and how long to wait before a retry, and whether one may be made at all.
 //!
 //! Invariants: retries are at most a percentage of successes plus a small burst, so that they do
-//! not overload a struggling server (token bucket); a wait is uniformly random from zero to a bound
+//! not overload a struggling server (token bucket), unless a rate limit paces them; a wait is uniformly random from zero to a bound
 //! that doubles (full jitter), so that clients do not retry at the same moment. Seeded: the same
 //! seed gives the same waits. Pure; `client/pool.rs` holds it behind a lock.
 
 use std::time::Duration;
+
+use annulus_model::Instant;
 
 use super::budget::Budget;
 
@@ -19,6 +21,28 @@ pub(crate) struct Retry {
     base: Duration,
     max: Duration,
     random: u64,
+}
+
+/// Whether a retry is taken from the budget.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cost {
+    Budget,
+    Free,
+}
+
+/// The time for the retries of one call.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RetryWindow {
+    end: Option<Instant>,
+}
+
+impl RetryWindow {
+    /// The time from `now` in which a retry may begin. The last tenth of what the first failure has left is kept for
+    /// the reply, because a write that times out has an unknown outcome.
+    pub(crate) fn left(&mut self, now: Instant, deadline: Instant) -> Duration {
+        let end = self.end.get_or_insert(now.after_nanos(deadline.nanos_since(now) / 10 * 9));
+        Duration::from_nanos(end.nanos_since(now))
+    }
 }
 
 impl Retry {
@@ -44,8 +68,24 @@ impl Retry {
 
     /// Takes one retry from the budget, and returns how long to wait before it; `None` when the
     /// budget is used up. `attempt` counts from 0.
-    pub(crate) fn next(&mut self, attempt: u32, at_least: Duration) -> Option<Duration> {
+    fn next(&mut self, attempt: u32, at_least: Duration) -> Option<Duration> {
         self.take().then(|| self.pause(attempt) + at_least)
+    }
+
+    /// As [`Retry::next`], but `None` also if the wait is not shorter than `left`. A free retry shortens the random
+    /// part instead, so it fails only if `at_least` does not fit.
+    pub(crate) fn next_within(
+        &mut self,
+        left: Duration,
+        attempt: u32,
+        at_least: Duration,
+        cost: Cost,
+    ) -> Option<Duration> {
+        let slack = left.checked_sub(at_least).filter(|slack| !slack.is_zero())?;
+        match cost {
+            Cost::Budget => self.next(attempt, at_least).filter(|wait| *wait < left),
+            Cost::Free => Some(at_least + self.pause(attempt).min(slack / 2)),
+        }
     }
 
     /// A random wait before a retry, without taking from the budget. `attempt` counts from 0.
@@ -106,6 +146,19 @@ mod tests {
             assert!(waits.iter().any(|wait| *wait < bound / 4), "jitter is full");
             assert!(waits.iter().any(|wait| *wait > bound / 2));
         }
+    }
+
+    #[test]
+    fn free_retry_fails_only_if_its_least_wait_does_not_fit() {
+        let (mut window, ms) = (RetryWindow::default(), Duration::from_millis);
+        assert_eq!(window.left(Instant(0), Instant(100_000_000)), ms(90));
+        let left = window.left(Instant(80_000_000), Instant(100_000_000));
+        let mut retry = retry(1);
+        for attempt in 0..100 {
+            let wait = retry.next_within(left, attempt, ms(9), Cost::Free).unwrap();
+            assert!((ms(9)..ms(10)).contains(&wait), "{wait:?}");
+        }
+        assert_eq!(retry.next_within(left, 0, ms(10), Cost::Free), None);
     }
 
     #[test]

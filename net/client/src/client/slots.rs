@@ -141,6 +141,15 @@ impl<L: Pooled> Slots<L> {
         self.nodes.get(&node)?.iter().find(|slot| slot.is_usable())?.link.as_ref()
     }
 
+    /// The usable connections.
+    pub(super) fn links(&self) -> impl Iterator<Item = (Replica, &L)> {
+        self.nodes.iter().flat_map(|(&node, slots)| {
+            let usable = slots.iter().filter(|slot| slot.is_usable());
+            usable
+                .filter_map(move |it| Some((Replica { node, shard: it.shard }, it.link.as_ref()?)))
+        })
+    }
+
     pub(super) fn is_connecting(&self, node: OriginId) -> bool {
         self.of(node).iter().any(|slot| slot.link.is_none())
     }
@@ -200,6 +209,11 @@ impl<L: Pooled> Slots<L> {
             self.put(to, Some(link), now);
             self.trim();
         }
+    }
+
+    /// Removes the connection to a shard if `is_chosen` selects it.
+    pub(super) fn take_link_if(&mut self, to: Replica, is_chosen: impl Fn(&L) -> bool) -> Vec<L> {
+        self.extract(to.node, |it| it.shard == to.shard && it.link.as_ref().is_some_and(&is_chosen))
     }
 
     /// Removes the connections to a node. Its attempts continue.

@@ -34,6 +34,8 @@ struct Part<'a> {
     /// The index of each operation in the batch.
     indexes: Vec<usize>,
     operations: Vec<Operation<'a>>,
+    /// Its only operation is sent outside a batch.
+    is_single: bool,
 }
 
 /// A part whose response is outstanding.
@@ -51,6 +53,15 @@ pub(super) struct Target<'c> {
     pub(super) hash_seed: u64,
 }
 
+impl Part<'_> {
+    fn request(&self) -> Outgoing<'_> {
+        match self.operations[..] {
+            [only] if self.is_single => Outgoing::Operation(only),
+            _ => Outgoing::Batch(&self.operations),
+        }
+    }
+}
+
 impl Target<'_> {
     pub(super) async fn read(
         &self,
@@ -66,16 +77,17 @@ impl Target<'_> {
         read_of(&answer.body)
     }
 
-    /// Executes the operations that have no result yet.
+    /// Executes the operations that have no result yet, in any order and at most `count_max` in a request.
     pub(super) async fn batch(
         &self,
         operations: &[BatchOperation],
+        count_max: usize,
         deadline: Instant,
         results: &mut [Option<Result<BatchAnswer>>],
     ) {
         let mut once = self.once().map(|guard| BatchOnce::new(guard, operations, results));
         loop {
-            self.send_batch(operations, &mut once, deadline, results).await;
+            self.send_batch(operations, count_max, &mut once, deadline, results).await;
             let Some(once) = &mut once else { return };
             if !once.clear_unsettled(self.client, deadline, results).await {
                 return;
@@ -86,22 +98,16 @@ impl Target<'_> {
     async fn send_batch(
         &self,
         operations: &[BatchOperation],
+        count_max: usize,
         once: &mut Option<BatchOnce<'_>>,
         deadline: Instant,
         results: &mut [Option<Result<BatchAnswer>>],
     ) {
-        let parts = self.split(operations, once.as_ref(), results);
-        let requests: Vec<Outgoing<'_>> =
-            parts.iter().map(|part| Outgoing::Batch(&part.operations)).collect();
+        let parts = self.split(operations, count_max, once.as_ref(), results);
+        let requests: Vec<Outgoing<'_>> = parts.iter().map(Part::request).collect();
         let mut sent: Vec<SentPart<'_>> = Vec::new();
         for (part, request) in parts.iter().zip(&requests) {
             let wire = &part.operations;
-            // Only the parts of one shard can have a key in common, and they are adjacent.
-            let is_of_shard = |earlier: &&SentPart<'_>| earlier.part.replica == part.replica;
-            let mut of_shard = sent.iter().rev().take_while(is_of_shard);
-            if of_shard.any(|earlier| share_a_key(&earlier.part.operations, wire)) {
-                self.settle_parts(std::mem::take(&mut sent), once, results).await;
-            }
             let effect = effect_of(wire);
             let token = wire.first().map(Operation::token);
             let spec = RequestSpec { token, request, effect, kind: Kind::Long, deadline };
@@ -294,6 +300,7 @@ impl Target<'_> {
     fn split<'a>(
         &self,
         operations: &'a [BatchOperation],
+        count_max: usize,
         once: Option<&BatchOnce<'_>>,
         results: &mut [Option<Result<BatchAnswer>>],
     ) -> Vec<Part<'a>> {
@@ -334,22 +341,29 @@ impl Target<'_> {
         }
         keyed.sort_by_key(|&(replica, index, _)| (replica, index));
         let mut parts: Vec<Part<'a>> = Vec::new();
-        let mut bytes = 0;
+        let (mut bytes, bytes_max) = (0, welcome.limits.message_size_max as usize);
+        let count_max = count_max.min(welcome.limits.batch_count_max as usize);
         for (replica, index, operation) in keyed {
             let size = operation.size();
             match parts.last_mut() {
                 Some(part)
                     if part.replica == replica
-                        && part.operations.len() < welcome.limits.batch_count_max as usize
-                        && bytes + size <= welcome.limits.message_size_max as usize =>
+                        && part.operations.len() < count_max
+                        && bytes + size <= bytes_max =>
                 {
                     part.indexes.push(index);
                     part.operations.push(operation);
                     bytes += size;
                 }
                 _ => {
-                    parts.push(Part { replica, indexes: vec![index], operations: vec![operation] });
                     bytes = annulus_wire::batch::BATCH_HEADER_SIZE + size;
+                    let is_single = count_max == 1 || bytes > bytes_max;
+                    parts.push(Part {
+                        replica,
+                        indexes: vec![index],
+                        operations: vec![operation],
+                        is_single,
+                    });
                 }
             }
         }
@@ -374,44 +388,46 @@ fn effect_of(operations: &[Operation<'_>]) -> Effect {
     if writes.all(|once| once.is_some()) { Effect::Once } else { Effect::Again }
 }
 
-fn share_a_key(one: &[Operation<'_>], other: &[Operation<'_>]) -> bool {
-    let mut tokens: Vec<Token> = one.iter().map(Operation::key_token).collect();
-    tokens.sort_unstable();
-    other.iter().any(|operation| tokens.binary_search(&operation.key_token()).is_ok())
-}
-
-/// Distributes the answer to one part of a batch.
+/// Gives each operation of a part its result.
 fn fill_results(
-    Part { indexes, operations, .. }: &Part<'_>,
+    Part { indexes, operations, is_single, .. }: &Part<'_>,
     answer: Result<Answer>,
     results: &mut [Option<Result<BatchAnswer>>],
 ) {
-    let answer = match answer {
-        Ok(answer) => answer,
-        Err(error) => {
-            for &index in indexes {
-                results[index] = Some(Err(error.clone()));
-            }
-            return;
+    let mut fill = |at: usize, status: Status, body: &[u8]| {
+        if let (Some(&index), Some(operation)) = (indexes.get(at), operations.get(at)) {
+            results[index] = Some(match operation {
+                _ if status.class() != Class::Answered => Err(decode_failure(status, body)
+                    .map_or_else(
+                        |malformed| Error::may_be_applied(malformed.0),
+                        |failure| Error::of(&failure),
+                    )),
+                Operation::Get(_) => read_of(body).map(BatchAnswer::Read),
+                _ => written_of(status, body).map(BatchAnswer::Written),
+            });
         }
     };
-    // A malformed answer leaves operations without a result, which the caller reports.
-    let _ = decode_batch(&answer.body, &mut |result| {
-        let at = result.index as usize;
-        if let (Some(&index), Some(operation)) = (indexes.get(at), operations.get(at)) {
-            let answered = result.status.class() == Class::Answered;
-            let outcome = match operation {
-                _ if !answered => Err(decode_failure(result.status, result.body).map_or_else(
-                    |malformed| Error::may_be_applied(malformed.0),
-                    |failure| Error::of(&failure),
-                )),
-                Operation::Get(_) => read_of(result.body).map(BatchAnswer::Read),
-                _ => written_of(result.status, result.body).map(BatchAnswer::Written),
-            };
-            results[index] = Some(outcome);
+    match &answer {
+        Ok(answer) if *is_single => fill(0, answer.status, &answer.body),
+        // A malformed answer leaves operations without a result.
+        Ok(answer) => {
+            let _ = decode_batch(&answer.body, &mut |result| {
+                fill(result.index as usize, result.status, result.body);
+                Ok(())
+            });
         }
-        Ok(())
-    });
+        Err(_) => {}
+    }
+    let missing = || match &answer {
+        Ok(_) => Err(Error::may_be_applied("the response has no result for the operation")),
+        Err(error) => Err(error.clone()),
+    };
+    for (&index, operation) in indexes.iter().zip(operations) {
+        let result = results[index].get_or_insert_with(missing);
+        if let (Err(error), Operation::Get(_)) = (result, operation) {
+            *error = error.clone().for_read();
+        }
+    }
 }
 
 /// The result of a delete with [`Condition::IfAbsent`], given a read of its key.

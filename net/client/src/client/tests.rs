@@ -3,13 +3,17 @@
 
 #![expect(clippy::disallowed_types, reason = "threads of the test share the store")]
 
+mod addresses;
 mod causes;
 pub(super) mod failover;
 #[path = "../../../src/server_connection/tests/fixtures.rs"]
 mod fixtures;
+mod login;
 mod map;
+mod metrics;
 mod resend;
 mod scale;
+mod streams;
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -56,6 +60,12 @@ struct Store {
     busy: AtomicU64,
     /// Answer this many operations of batches with BUSY.
     busy_in_batches: AtomicU64,
+    /// Use `RATE_LIMITED` instead of BUSY.
+    is_rate_limited: AtomicBool,
+    /// Answer the gets of batches from this index on with `TOO_BIG`.
+    too_big_from: Mutex<Option<u32>>,
+    /// The secrets that are accepted; if there are none, no login is.
+    secrets: Arc<login::Secrets>,
     /// Answer this many puts of batches with `MAY_BE_APPLIED`.
     unknown_in_batches: AtomicU64,
     /// The idempotency keys of the puts in batches.
@@ -72,6 +82,7 @@ struct Store {
     forgets: AtomicBool,
     /// Evaluate conditions as if nothing had been written since the first version.
     is_behind: AtomicBool,
+    refuses_scans: AtomicBool,
     /// Close connections as they come.
     refuse: AtomicBool,
     /// Connections that were made.
@@ -115,7 +126,11 @@ impl FakeServer {
                 }
                 store.sockets.lock().unwrap().push(socket.try_clone().unwrap());
                 std::thread::spawn(move || {
-                    serve(&socket, ServerInfo { welcome, options, gate: None }, &store);
+                    serve(
+                        &socket,
+                        ServerInfo { welcome, options, gate: store.secrets.gate() },
+                        &store,
+                    );
                     // Also for the copy above.
                     let _ = socket.shutdown(std::net::Shutdown::Both);
                 });
@@ -212,6 +227,8 @@ fn handle(
     let note = |key: &[u8]| {
         store.served_by.lock().unwrap().insert(key.to_vec(), shard);
     };
+    let is_limited = store.is_rate_limited.load(Ordering::SeqCst);
+    let busy = if is_limited { Status::RATE_LIMITED } else { Status::BUSY };
     let keyed = matches!(request, Request::Get(_) | Request::Put(_) | Request::Delete(_));
     if (keyed || matches!(request, Request::Batch(_)))
         && store.hang_up.swap(false, Ordering::SeqCst)
@@ -225,8 +242,7 @@ fn handle(
     if keyed && store.busy.load(Ordering::SeqCst) > 0 {
         store.busy.fetch_sub(1, Ordering::SeqCst);
         let pause = store.busy_pause_ms.load(Ordering::SeqCst).max(1);
-        replies
-            .failure(ticket, &Failure::new(Status::BUSY, "refused by the test").retry_after(pause));
+        replies.failure(ticket, &Failure::new(busy, "refused by the test").retry_after(pause));
         return true;
     }
     if keyed {
@@ -319,8 +335,17 @@ fn handle(
                     }
                     _ if store.busy_in_batches.load(Ordering::SeqCst) > 0 => {
                         store.busy_in_batches.fetch_sub(1, Ordering::SeqCst);
-                        let failure = Failure::new(Status::BUSY, "refused by the test");
+                        let failure = Failure::new(busy, "refused by the test");
                         results.failure(index, operation.opcode(), &failure);
+                    }
+                    Operation::Get(_)
+                        if store.too_big_from.lock().unwrap().is_some_and(|from| index >= from) =>
+                    {
+                        results.failure(
+                            index,
+                            Opcode::Get,
+                            &Failure::new(Status::TOO_BIG, "reply"),
+                        );
                     }
                     Operation::Get(get) if get.key == b"busy" => {
                         let failure = Failure::new(Status::BUSY, "this one");
@@ -349,6 +374,9 @@ fn handle(
                 }
             }
             replies.batch(ticket, results);
+        }
+        Request::Scan(_) if store.refuses_scans.load(Ordering::SeqCst) => {
+            replies.failure(ticket, &Failure::new(Status::FAILED, "refused by the test"));
         }
         Request::Scan(scan) => {
             let mut page = Page::new(&scan, 7, 100_000);
@@ -519,6 +547,19 @@ fn busy_is_retried_within_the_budget() {
     assert!(matches!(error, Error::NotStarted { status: Status::BUSY, .. }), "{error}");
     let tried = server.store.requests.load(Ordering::SeqCst) - before;
     assert_eq!(tried, 1 + 7, "one attempt and what the budget had");
+}
+
+#[test]
+fn rate_limited_request_is_retried_without_the_budget_while_the_wait_fits() {
+    let server = FakeServer::start();
+    let options = ClientOptions { backoff_max: Duration::ZERO, ..server.options() };
+    let space = BlockingClient::connect(options).unwrap().namespace("default").unwrap();
+    server.store.is_rate_limited.store(true, Ordering::SeqCst);
+    server.store.busy.store(15, Ordering::SeqCst);
+    space.put(b"k", b"v").unwrap();
+    server.store.busy.store(1, Ordering::SeqCst);
+    server.store.busy_pause_ms.store(9_500, Ordering::SeqCst);
+    assert!(space.put(b"k", b"v").unwrap_err().is_rate_limited());
 }
 
 #[test]

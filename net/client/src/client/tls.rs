@@ -88,6 +88,17 @@ impl Tls {
         Ok(self)
     }
 
+    /// The same for another authority of the cluster, unless this trusts a file or a configuration.
+    pub(super) fn with_authority(self, authority: [u8; 32]) -> io::Result<Tls> {
+        if self.name.is_none() {
+            return Ok(self);
+        }
+        let mut tls = Tls::of_cluster(authority)?;
+        Arc::make_mut(&mut tls.config).client_auth_cert_resolver =
+            Arc::clone(&self.config.client_auth_cert_resolver);
+        Ok(tls)
+    }
+
     /// Draws from the generator that handshakes on the calling thread use.
     pub(super) fn draw_random(&self) -> io::Result<()> {
         let drawn = self.config.crypto_provider().secure_random.fill(&mut [0]);

@@ -352,6 +352,22 @@ pub enum BatchOperation {
     },
 }
 
+impl BatchOperation {
+    pub(super) fn key(&self) -> &[u8] {
+        let (Self::Get { key, .. } | Self::Put { key, .. } | Self::Delete { key, .. }) = self;
+        key
+    }
+
+    /// Whether it is sent as a read. A delete with [`Condition::IfAbsent`] is, because it has nothing to delete.
+    pub(super) fn is_read(&self) -> bool {
+        match self {
+            BatchOperation::Get { .. } => true,
+            BatchOperation::Put { .. } => false,
+            BatchOperation::Delete { options, .. } => options.condition == Condition::IfAbsent,
+        }
+    }
+}
+
 /// The result of one operation of a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BatchAnswer {
@@ -454,6 +470,18 @@ impl Error {
         Error::may_be_applied(format!(
             "an earlier attempt has an unknown outcome; the retry failed: {self}"
         ))
+    }
+
+    /// This error for a read, which is never "may be applied".
+    pub(super) fn for_read(self) -> Error {
+        match self {
+            Error::MayBeApplied { message, .. } => Error::not_started(Status::UNAVAILABLE, message),
+            error => error,
+        }
+    }
+
+    pub(super) fn is_rate_limited(&self) -> bool {
+        matches!(self, Error::NotStarted { status: Status::RATE_LIMITED, .. })
     }
 
     /// The error for the status and body of a reply.

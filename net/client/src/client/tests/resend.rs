@@ -34,16 +34,63 @@ fn batch_resends_operations_that_were_not_started() {
 #[test]
 fn resent_operation_does_not_overtake_a_later_one_on_its_key() {
     let (first, second) = (put(b"k", b"first"), put(b"k", b"second"));
-    let written = (vec![false, true], Some(b"second".to_vec()));
-    assert_eq!(run(1, &[first.clone(), second.clone()]), written);
-    assert_eq!(run(1, &[get(b"k"), second]), written);
-    assert_eq!(run(1, &[first, get(b"k")]), (vec![false, true], None));
-    assert_eq!(run(1, &[get(b"k"), get(b"k")]), (vec![true, true], None));
+    assert_eq!(run(1, &[first.clone(), second]), (vec![true, true], Some(b"second".to_vec())));
+    let server = FakeServer::start();
+    server.store.busy_in_batches.store(2, Ordering::SeqCst);
+    let results = server.namespace().batch(&[get(b"k"), get(b"k"), first, get(b"k")], None);
+    let found = results.into_iter().filter_map(|result| match result.unwrap() {
+        BatchAnswer::Read(read) => Some(read.values.len()),
+        BatchAnswer::Written(_) => None,
+    });
+    assert_eq!(found.collect::<Vec<_>>(), [0, 0, 1]);
 }
 
 #[test]
 fn batch_is_resent_only_within_the_retry_budget() {
     assert_eq!(run(20, &[put(b"k", b"v")]), (vec![false], None));
+}
+
+#[test]
+fn rate_limited_operations_are_resent_without_the_budget() {
+    let server = FakeServer::start();
+    let options = ClientOptions { backoff_max: Duration::ZERO, ..server.options() };
+    let space = BlockingClient::connect(options).unwrap().namespace("default").unwrap();
+    server.store.is_rate_limited.store(true, Ordering::SeqCst);
+    server.store.busy_in_batches.store(30, Ordering::SeqCst);
+    space.batch(&[put(b"k", b"v")], None).remove(0).unwrap();
+}
+
+#[test]
+fn read_in_a_lost_batch_is_resent_without_the_writes() {
+    let server = FakeServer::start();
+    let space = server.namespace();
+    let welcome = space.asynchronous().client().welcome().unwrap();
+    let shard = |key: &[u8]| welcome.replicas(Token::of(NamespaceId(1), key, 42))[0].shard;
+    let other = (0..100).map(|key| [key]).find(|key| shard(key) == shard(b"k")).unwrap();
+    hang_up(&server.store);
+    let results = space.batch(&[get(&other), put(b"k", b"v")], None);
+    assert!(matches!(results[..], [Ok(_), Err(Error::MayBeApplied { .. })]), "{results:?}");
+    assert!(server.store.batch_ids.lock().unwrap().is_empty());
+}
+
+#[test]
+fn reads_that_do_not_fit_into_the_reply_are_resent() {
+    let server = FakeServer::start();
+    let space = server.namespace();
+    let puts: Vec<_> = (0..100).map(|key| put(&[key], &[key])).collect();
+    assert!(space.batch(&puts, None).iter().all(Result::is_ok));
+    let gets: Vec<_> = (0..100).map(|key| get(&[key])).chain([get(&[0; 5000])]).collect();
+    for fitting in [20, 0] {
+        *server.store.too_big_from.lock().unwrap() = Some(fitting);
+        let mut results = space.batch(&gets, None);
+        assert!(matches!(results.pop(), Some(Err(Error::Refused { status: Status::TOO_BIG, .. }))));
+        for (key, result) in (0..).zip(results) {
+            assert!(
+                matches!(&result, Ok(BatchAnswer::Read(it)) if it.values[0].value == [key]),
+                "{result:?}"
+            );
+        }
+    }
 }
 
 /// Runs a batch in a linearizable namespace in which `taken` exists. Returns the class of each result, and the
@@ -80,11 +127,11 @@ fn batch_resends_uncertain_writes_with_their_idempotency_key() {
 }
 
 #[test]
-fn batch_does_not_resend_uncertain_writes_of_a_repeated_key() {
+fn writes_of_a_repeated_key_have_their_own_idempotency_keys() {
     let operations = [put(b"k", b"first"), put(b"k", b"second")];
-    let found = run_linearizable(answer_unknown, &operations);
-    assert_eq!(found, (vec![Class::MayBeApplied, Class::Answered], vec![None; 2]));
-    assert_eq!(run_linearizable(hang_up, &operations), (vec![Class::MayBeApplied; 2], vec![]));
+    let (classes, ids) = run_linearizable(answer_unknown, &operations);
+    assert_eq!(classes, [Class::Answered; 2]);
+    assert!(matches!(ids[..], [Some(a), Some(b), Some(c)] if a == b && b != c), "{ids:?}");
 }
 
 #[test]

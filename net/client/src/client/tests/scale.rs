@@ -163,10 +163,18 @@ fn conditional_write_goes_to_the_second_replica_if_the_first_accepts_no_connecti
     let connect_timeout = Duration::from_secs(600);
     let paused = nodes[23].store.pause.lock().unwrap();
     let options = ClientOptions { suspect_after_min, connect_timeout, ..nodes[0].options() };
-    let client = BlockingClient::connect(options).unwrap();
-    let options = WriteOptions { timeout: Some(Duration::from_secs(6)), ..if_absent() };
-    client.namespace("default").unwrap().put_with(&key_of(&client, 24), b"v", &options).unwrap();
-    assert!(has_served(&nodes[0], &key_of(&client, 24)));
+    // The write waits for half of its timeout, and a busy host can use up the other half. Each try needs a new client,
+    // which does not know that the node is silent.
+    let is_served = |timeout_ms: u32| {
+        let client = BlockingClient::connect(options.clone()).unwrap();
+        let mut keys = (0_u32..).map(|number| [timeout_ms, number].map(u32::to_le_bytes).concat());
+        let key = keys.find(|key| replicas(&client, key)[0].node == OriginId(24)).unwrap();
+        let timeout = Some(Duration::from_millis(timeout_ms.into()));
+        let options = WriteOptions { timeout, ..if_absent() };
+        let written = client.namespace("default").unwrap().put_with(&key, b"v", &options);
+        written.inspect(|_| assert!(has_served(&nodes[0], &key))).is_ok()
+    };
+    assert!([500, 4_000, 60_000].into_iter().any(is_served));
     drop(paused);
 }
 

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use annulus_client::{
     Access, Client, ClientOptions, Context, Error, Login, Namespace, RangeOptions, ReadOptions,
-    Tls, WriteOptions,
+    Tls, WriteOptions, parse_url,
 };
 use annulus_wire::fields::{Condition, Level, OperationFlags, Ttl};
-use annulus_wire::login::LOGIN_SCHEME;
 use pyo3::exceptions::{PyOSError, PyRuntimeWarning, PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes, PyDelta, PyDict, PyMapping, PyMemoryView, PyString};
@@ -69,6 +68,10 @@ pub(crate) fn to_json(py: Python<'_>, arguments: Option<&Bound<'_, PyAny>>) -> P
         None => Ok("{}".to_owned()),
         Some(arguments) => py.import("json")?.call_method1("dumps", (arguments,))?.extract(),
     }
+}
+
+pub(crate) fn login(text: &str) -> PyResult<Login> {
+    text.parse().map_err(PyValueError::new_err)
 }
 
 /// A number of seconds, or a `timedelta`. Infinity is the longest time.
@@ -301,10 +304,19 @@ impl Setup {
         address: Option<&Bound<'_, PyAny>>,
         options: Option<&Bound<'_, PyDict>>,
     ) -> PyResult<Setup> {
-        let mut setup = Setup {
-            options: ClientOptions::default(),
-            access: Access::default(),
-            connections_max: None,
+        let addresses: Vec<String> = match address {
+            Some(address) => match address.cast::<PyString>() {
+                Ok(text) => vec![text.to_cow()?.into_owned()],
+                Err(_) => address.try_iter()?.map(|it| it?.extract()).collect::<PyResult<_>>()?,
+            },
+            None => std::env::var(LOGIN).into_iter().collect(),
+        };
+        let given: Vec<&str> =
+            addresses.iter().map(|it| it.trim()).filter(|it| !it.is_empty()).collect();
+        let mut setup = match parse_url(&given.join(",")) {
+            Ok((options, access)) => Setup { options, access, connections_max: None },
+            Err(Error::Refused { message, .. }) => return Err(PyValueError::new_err(message)),
+            Err(error) => return Err(PyValueError::new_err(error.to_string())),
         };
         setup.options.name = "annulus-python".to_owned();
         let (mut tls_ca, mut tls_cert, mut tls_key) = (None, None, None);
@@ -327,29 +339,6 @@ impl Setup {
             }
             Ok(())
         })?;
-        let addresses = match address {
-            Some(address) => match address.cast::<PyString>() {
-                Ok(text) => vec![text.to_cow()?.into_owned()],
-                Err(_) => address.try_iter()?.map(|it| it?.extract()).collect::<PyResult<_>>()?,
-            },
-            None => std::env::var(LOGIN).into_iter().collect(),
-        };
-        let addresses: Vec<&str> =
-            addresses.iter().map(|it| it.trim()).filter(|it| !it.is_empty()).collect();
-        match &addresses[..] {
-            [] => {}
-            [login] if login.starts_with(LOGIN_SCHEME) => {
-                let login: Login = login.parse().map_err(PyValueError::new_err)?;
-                if !login.addresses.is_empty() {
-                    setup.options.addresses.clone_from(&login.addresses);
-                }
-                setup.access.login = Some(login);
-            }
-            plain => {
-                let plain = plain.iter().flat_map(|it| it.split(','));
-                setup.options.addresses = ClientOptions::new(plain).addresses;
-            }
-        }
         let failed =
             |file: &str, error: std::io::Error| PyOSError::new_err(format!("{file}: {error}"));
         if let Some(file) = &tls_ca {

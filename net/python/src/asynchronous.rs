@@ -13,6 +13,7 @@ use pyo3::types::PyDict;
 use crate::arguments::{self, Setup, bytes, to_json};
 use crate::batches::{Batch, Outcomes, all_written, deletes, gets, puts, values_of};
 use crate::changes::Changes;
+use crate::errors::raised;
 use crate::exit::detach;
 use crate::keys::stored;
 use crate::pages::{Pages, Step, Yield};
@@ -33,7 +34,7 @@ struct Open {
 /// client reconnects on the child's event loop.
 #[pyclass(frozen, module = "annulus")]
 pub(crate) struct AsyncClient {
-    setup: Setup,
+    setup: Mutex<Setup>,
     open: Mutex<Option<Open>>,
 }
 
@@ -54,7 +55,7 @@ impl AsyncClient {
         address: Option<&Bound<'_, PyAny>>,
         options: Option<&Bound<'_, PyDict>>,
     ) -> PyResult<AsyncClient> {
-        Ok(AsyncClient { setup: Setup::new(address, options)?, open: Mutex::default() })
+        Ok(AsyncClient { setup: Mutex::new(Setup::new(address, options)?), open: Mutex::default() })
     }
 
     /// Connects unless the client is connected, and returns the client. `async with` calls this.
@@ -63,11 +64,14 @@ impl AsyncClient {
         if let Ok(open) = this.get().open() {
             return open.runner.done(py, Ok(this.into_any().unbind()));
         }
-        let connecting = this.get().setup.clone().connect();
+        let connecting = lock(&this.get().setup).clone().connect();
         // Owned by the task, so that a failed attempt leaves nothing registered with the loop.
         let runner = Arc::new(Runner::default());
         let (kept, this) = (Arc::clone(&runner), this.unbind());
-        runner.start(py, connecting, move |_, client| {
+        runner.start(py, connecting, move |py, client| {
+            // It may have changed meanwhile.
+            let login = lock(&this.get().setup).access.login.clone();
+            login.map_or(Ok(()), |it| client.set_login(it)).map_err(|error| raised(py, &error))?;
             let open = Open { runner: kept, client };
             // Of concurrent attempts, the first one stays.
             lock(&this.get().open).get_or_insert_with(|| open.clone());
@@ -109,12 +113,30 @@ impl AsyncClient {
         runner.start_write(py, answer, |py, answer| from_json(py, &answer))
     }
 
-    /// Waits for unfinished writes, cancels unfinished reads, and closes the connections. It is not awaited.
-    fn close(&self, py: Python<'_>) -> PyResult<()> {
-        let Some(open) = lock(&self.open).take() else { return Ok(()) };
-        let cancelled = open.runner.close(py);
-        detach(py, || block_on(open.client.close()));
-        cancelled
+    /// As `Client.set_login`. The login also applies if the client connects later. Awaiting the result is
+    /// optional.
+    fn set_login<'py>(&self, py: Python<'py>, login: &str) -> PyResult<Bound<'py, PyAny>> {
+        let login = arguments::login(login)?;
+        let access = lock(&self.setup).access.clone().with_login(login.clone())?;
+        lock(&self.setup).access = access;
+        if let Ok(open) = self.open() {
+            open.client.set_login(login).map_err(|error| raised(py, &error))?;
+        }
+        done(py)
+    }
+
+    /// Waits for unfinished writes, cancels unfinished reads, and closes the connections. Awaiting the
+    /// result is optional.
+    ///
+    /// Unfinished writes block the event loop until they end. Leaving `async with` does not block it.
+    fn close<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+        let open = lock(&self.open).take();
+        if let Some(open) = open {
+            let cancelled = open.runner.close(py);
+            detach(py, || block_on(open.client.close()));
+            cancelled?;
+        }
+        done(py)
     }
 
     fn __aenter__<'py>(this: Bound<'py, Self>) -> PyResult<Bound<'py, PyAny>> {
@@ -135,6 +157,11 @@ impl AsyncClient {
         this.get().close(py)?;
         Runner::default().done(py, Ok(py.None()))
     }
+}
+
+/// The result of a method that has already done its work, and may be awaited.
+fn done(py: Python<'_>) -> PyResult<Bound<'_, PyAny>> {
+    py.import("annulus._call")?.call_method0("Done")
 }
 
 /// A namespace of a cluster for asyncio. Each call starts at once, before it is awaited. The namespace

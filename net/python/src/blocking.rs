@@ -9,6 +9,7 @@ use pyo3::types::{PyDict, PyList};
 use crate::arguments::{self, Setup, bytes, to_json};
 use crate::batches::{Batch, Outcomes, all_written, deletes, gets, puts, values_of};
 use crate::changes::Changes;
+use crate::errors::raised;
 use crate::exit::detach;
 use crate::keys::stored;
 use crate::pages::{Pages, Step, Yield};
@@ -66,6 +67,15 @@ impl Client {
     ) -> PyResult<Py<PyAny>> {
         let arguments = to_json(py, arguments)?;
         from_json(py, &wait(py, self.client.admin(command, &arguments, None))?)
+    }
+
+    /// Gives the running client another login, such as the one that `annulus user rotate` prints. The
+    /// addresses in the login are ignored.
+    ///
+    /// It returns at once, and the client replaces its connections in the background. If a node refuses
+    /// the login, the client prints a warning and keeps its connections to that node.
+    fn set_login(&self, py: Python<'_>, login: &str) -> PyResult<()> {
+        self.client.set_login(arguments::login(login)?).map_err(|error| raised(py, &error))
     }
 
     /// Closes the connections. Later calls raise `Unreachable`; calls in flight still finish.

@@ -31,6 +31,7 @@ from typing import Any, Awaitable, Callable, Iterator
 
 import annulus
 
+PROGRAM = ""
 ADDRESS = ""
 SERVER_PID = 0
 # A timeout that a busy machine does not reach, in seconds.
@@ -348,6 +349,11 @@ class Blocking(unittest.TestCase):
         keys.put_many({"k": "1"})
         create("lww", name)
         self.assertEqual(self.db.namespace(name).update("k", increment), b"1")
+
+    def test_get_many_reads_more_than_fits_into_one_reply(self) -> None:
+        keys = self.db.namespace(create("lww"))
+        keys.put("large", bytes(900_000))
+        self.assertEqual([len(it or b"") for it in keys.get_many(["large"] * 12)], [900_000] * 12)
 
     def test_close_releases_sockets_while_namespaces_and_iterators_remain(self) -> None:
         before = descriptors()
@@ -723,9 +729,60 @@ class Asynchronous(unittest.TestCase):
             db.admin("ns.create", {"name": "rooms", "items": True})
             self.run_on(work, "rooms")
 
+    def test_close_can_be_awaited_and_need_not_be(self) -> None:
+        async def run() -> None:
+            for wrap in (lambda it: it, asyncio.create_task, lambda it: asyncio.wait_for(it, PATIENCE)):
+                db = await async_client().connect()
+                write = (await db.namespace()).put("awaited", "1")
+                self.assertIsNone(await wrap(db.close()))
+                self.assertIsNone(write.exception())
+            db.close()
+
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            asyncio.run(run())
+            async_client().close()
+        self.assertEqual([it for it in caught if "awaited" in str(it.message)], [])
+
     def test_it_has_to_be_connected(self) -> None:
         with self.assertRaisesRegex(RuntimeError, "async with"):
             annulus.AsyncClient(ADDRESS).namespace()
+
+
+class Logins(unittest.TestCase):
+    def test_running_clients_take_a_rotated_secret(self) -> None:
+        def user(*arguments: str, login: str = "") -> str:
+            command = [PROGRAM, "user", *arguments, "--addr", address, "--timeout", f"{PATIENCE}s"]
+            variables = {**os.environ, "ANNULUS_LOGIN": login}
+            return subprocess.check_output(command, env=variables, stderr=subprocess.DEVNULL, text=True)
+
+        def is_refused(login: str) -> bool:
+            try:
+                annulus.Client(login, connect_timeout=PATIENCE).close()
+            except annulus.Unreachable:
+                return True
+            return False
+
+        async def run() -> None:
+            old = user("add", "ann", "--admin")
+            times: dict[str, Any] = {"timeout": PATIENCE, "connect_timeout": PATIENCE}
+            blocking, later = annulus.Client(old, **times), annulus.AsyncClient(old, **times)
+            async with annulus.AsyncClient(old, **times) as db:
+                keys, async_keys = blocking.namespace(), await db.namespace()
+                new = user("rotate", "ann", "--old-for", "1s", login=old)
+                with self.assertRaisesRegex(ValueError, "invalid login"):
+                    blocking.set_login(new[:20])
+                blocking.set_login(new)
+                later.set_login(new)
+                await db.set_login(new)
+                self.assertTrue(eventually(lambda: is_refused(old)))
+                keys.put("k", "v")
+                self.assertEqual(await async_keys.get("k"), b"v")
+            await (await later.connect()).close()
+            blocking.close()
+
+        with start_server() as (address, _):
+            asyncio.run(run())
 
 
 class Upgrades(unittest.TestCase):
@@ -761,23 +818,26 @@ class Upgrades(unittest.TestCase):
             self.assertTrue(eventually(warns))
 
 
-def main() -> None:
-    global ADDRESS, SERVER_PID
-    with tempfile.TemporaryDirectory() as home:
-        server = subprocess.Popen(
-            [sys.argv.pop(1), "serve", "--data-dir", f"{home}/data", "--shards", "2", "--memory", "512MiB",
-             "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--admin-listen", "off"],
-            stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
-        SERVER_PID = server.pid
+@contextlib.contextmanager
+def start_server() -> Iterator[tuple[str, int]]:
+    """Yields the address and the process ID of a new node."""
+    with tempfile.TemporaryDirectory() as home, subprocess.Popen(
+        [PROGRAM, "serve", "--data-dir", f"{home}/data", "--shards", "2", "--memory", "512MiB",
+         "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--admin-listen", "off"],
+        stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
+    ) as server:
         try:
-            for line in server.stdout:
-                if "client=" in line:
-                    ADDRESS = line.split("client=")[1].split()[0]
-                    break
-            unittest.main(verbosity=1, argv=sys.argv)
+            ready = next(line for line in server.stdout if "client=" in line)
+            yield ready.split("client=")[1].split()[0], server.pid
         finally:
             server.terminate()
-            server.wait()
+
+
+def main() -> None:
+    global PROGRAM, ADDRESS, SERVER_PID
+    PROGRAM = sys.argv.pop(1)
+    with start_server() as (ADDRESS, SERVER_PID):
+        unittest.main(verbosity=1, argv=sys.argv)
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ from os import PathLike
 from typing import (
     Any,
     AsyncIterator,
+    Awaitable,
     Callable,
     Iterable,
     Iterator,
@@ -400,6 +401,13 @@ class Client:
         """Returns the round-trip time to a server, in seconds."""
     def admin(self, command: str, arguments: Optional[Mapping[str, Any]] = None) -> Any:
         """Runs an administrative command, such as `ns.create`, and returns its result."""
+    def set_login(self, login: str) -> None:
+        """Gives the running client another login, such as the one that `annulus user rotate` prints. The
+        addresses in the login are ignored.
+
+        It returns at once, and the client replaces its connections in the background. If a node refuses
+        the login, the client prints a warning and keeps its connections to that node.
+        """
     def close(self) -> None:
         """Closes the connections. Later calls raise `Unreachable`; calls in flight still finish."""
     def __enter__(self) -> Client: ...
@@ -634,7 +642,15 @@ class AsyncClient:
         """Returns the round-trip time to a server, in seconds."""
     def admin(self, command: str, arguments: Optional[Mapping[str, Any]] = None) -> Call[Any]:
         """Runs an administrative command, such as `ns.create`, and returns its result."""
-    def close(self) -> None:
-        """Waits for unfinished writes, cancels unfinished reads, and closes the connections. It is not awaited."""
+    def set_login(self, login: str) -> Awaitable[None]:
+        """As `Client.set_login`. The login also applies if the client connects later. Awaiting the result is
+        optional.
+        """
+    def close(self) -> Awaitable[None]:
+        """Waits for unfinished writes, cancels unfinished reads, and closes the connections. Awaiting the
+        result is optional.
+
+        Unfinished writes block the event loop until they end. Leaving `async with` does not block it.
+        """
     def __aenter__(self) -> Call[AsyncClient]: ...
     def __aexit__(self, *_raised: object) -> Call[None]: ...

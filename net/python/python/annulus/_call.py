@@ -40,10 +40,7 @@ class Call(Coroutine[Any, Any, _T]):
     def throw(self, kind: Any, value: Any = None, trace: TracebackType | None = None, /) -> NoReturn:
         """Part of the coroutine protocol: cancels the call and raises the exception."""
         self._future.cancel()
-        error = kind if value is None else value
-        if not isinstance(error, BaseException):
-            error = kind() if value is None else kind(value)
-        raise error if trace is None else error.with_traceback(trace)
+        raise _exception(kind, value, trace)
 
     def close(self) -> None:
         """Part of the coroutine protocol: cancels the call."""
@@ -87,6 +84,32 @@ class Call(Coroutine[Any, Any, _T]):
 
     def __repr__(self) -> str:
         return f"<annulus.Call {self._future!r}>"
+
+
+class Done(Coroutine[Any, Any, None]):
+    """The result of a method that has already done its work. It needs no event loop, and need not be awaited."""
+
+    __slots__ = ()
+
+    def __await__(self) -> Generator[Any, None, None]:
+        yield from ()
+
+    def send(self, value: Any, /) -> NoReturn:
+        raise StopIteration
+
+    def throw(self, kind: Any, value: Any = None, trace: TracebackType | None = None, /) -> NoReturn:
+        raise _exception(kind, value, trace)
+
+    def close(self) -> None:
+        pass
+
+
+def _exception(kind: Any, value: Any, trace: TracebackType | None) -> BaseException:
+    """The exception for the arguments of a coroutine's `throw`."""
+    error = kind if value is None else value
+    if not isinstance(error, BaseException):
+        error = kind() if value is None else kind(value)
+    return error if trace is None else error.with_traceback(trace)
 
 
 class _Callback:

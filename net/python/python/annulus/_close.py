@@ -8,7 +8,7 @@ from typing import Any, Callable
 from ._call import Call
 
 
-def close_after(writes: list[asyncio.Future[Any]], close: Callable[[], None]) -> Call[None]:
+def close_after(writes: list[asyncio.Future[Any]], close: Callable[[], object]) -> Call[None]:
     """Waits for the writes without blocking the event loop, and then closes their client."""
 
     async def run() -> None:

@@ -148,18 +148,18 @@ pub(crate) enum Command {
         annulus get user:7 --json\n\n\
         On a terminal, control characters are escaped. A pipe or a file receives the exact bytes.")]
     Get(GetArguments),
-    /// Delete a key, or some of its ordered items.
+    /// Delete a key, or items of a group.
     #[command(after_help = "Examples:\n  \
         annulus del user:7\n  \
         annulus del room:7 --item 2026-12-26T10:00:00Z --ns chat\n  \
         annulus del room:7 --to 2026-01-01 --ns chat\n  \
         annulus del room:7 --ns chat\n\n\
-        In a namespace of ordered items, the command deletes all items of the key unless you \
+        In a namespace of ordered items, the command deletes all items of the group unless you \
         select some. It reads the items and deletes them page by page, so it is not atomic, and an \
         item that is added meanwhile may remain. After an error it reports how many items it has \
         deleted; run it again to delete the others.")]
     Del(DelArguments),
-    /// Print the ordered items of a key.
+    /// Print the items of a group in order.
     #[command(after_help = "Examples:\n  \
         annulus ns create chat --items\n  \
         annulus range room:7 --reverse --limit 50 --ns chat\n  \

@@ -1,4 +1,4 @@
-//! `annulus range`, and `annulus del` for several items: the ordered items of one key.
+//! `annulus range`, and `annulus del` for several items: the items of one group.
 //!
 //! Invariant: the exit code is 0 only if the whole range was printed or deleted. A failure ends the command with an
 //! error after the output so far.
@@ -20,7 +20,7 @@ use crate::cli::remote::{TIMEOUT_LONG, connect_to_namespace, failure, waits_for_
 use crate::cli::{Exit, Failure, Outcome};
 
 pub(super) fn run(arguments: RangeArguments) -> Outcome {
-    let group = check_group(key(&arguments.key)?)?;
+    let group = check_group(key(&arguments.group)?)?;
     let mut options = arguments.bounds.range_options().with_level(arguments.r.unwrap_or_default());
     if arguments.reverse {
         options = options.reverse();
@@ -134,11 +134,8 @@ pub(super) fn require_items(namespace: &BlockingNamespace) -> Result<(), Failure
 
 fn check_group(group: &[u8]) -> Result<&[u8], Failure> {
     let (size, size_max) = (group.len(), GROUP_AND_ITEM_SIZE_MAX - 1);
-    let invalid = || {
-        Failure::usage(format!(
-            "invalid key of {size} bytes: a key with items has 1 to {size_max} bytes"
-        ))
-    };
+    let invalid =
+        || Failure::usage(format!("invalid group of {size} bytes: expected 1 to {size_max} bytes"));
     is_valid_group(group).then_some(group).ok_or_else(invalid)
 }
 

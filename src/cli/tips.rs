@@ -37,7 +37,7 @@ fn for_command(typed: &str) -> Option<String> {
         }
         "keys" | "ls" | "list" | "dbsize" => "`annulus scan PREFIX` lists keys",
         "zrange" | "zrangebylex" | "zrevrange" | "lrange" | "query" => {
-            "`annulus range KEY` prints the items of a key in order (`ns create NAME --items`)"
+            "`annulus range GROUP` prints the items of a group in order (`ns create NAME --items`)"
         }
         "mget" | "read" | "fetch" | "exists" | "strlen" => "`annulus get KEY` prints a value",
         "unlink" | "rm" | "remove" | "delete" | "unset" => "`annulus del KEY` deletes a key",

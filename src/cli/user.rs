@@ -1,4 +1,4 @@
-//! `annulus user add|list|grant|revoke|rotate|drop` and `annulus invite`: who may use the cluster.
+//! `annulus user add|list|grant|revoke|rotate|secret|drop` and `annulus invite`: who may use the cluster.
 //!
 //! Invariant: a secret is generated here or read from a file, and is sent to no node; the cluster gets its hash.
 
@@ -43,6 +43,7 @@ pub(super) fn run(arguments: UserArguments) -> Outcome {
             AdminRequest::UserRevoke(PermissionChange { force: user.force, ..change })
         }),
         UserCommand::Rotate(user) => rotate(&user),
+        UserCommand::Secret(login) => print_secret(&login.file),
         UserCommand::Drop(user) => drop_user(&user),
     }
 }
@@ -74,6 +75,17 @@ fn rotate(user: &UserRotateArguments) -> Outcome {
         print_notice(&format!("the new login expires at {}", date(expiry)));
     }
     print(&login, &reply, user.server.json)
+}
+
+fn print_secret(file: &Path) -> Outcome {
+    let failed =
+        |what: &dyn std::fmt::Display| Failure::usage(format!("{}: {what}", file.display()));
+    let text = secret_file::text_of(file).map_err(|error| failed(&error))?;
+    let login: Login = text.parse().map_err(|what| failed(&what))?;
+    let mut output = Output::stdout();
+    let printed = writeln!(output, "{}", hex::encode(&login.secret));
+    finish(output, printed)?;
+    Ok(Exit::Success)
 }
 
 fn drop_user(arguments: &UserDropArguments) -> Outcome {

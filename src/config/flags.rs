@@ -344,6 +344,9 @@ options! {
     tls_cert: PathBuf, "ANNULUS_TLS_CERT", "FILE";
     /// PEM file with the private key of `tls-cert`: ECDSA, Ed25519 or 2,048-bit RSA [default: none]
     tls_key: PathBuf, "ANNULUS_TLS_KEY", "FILE";
+    /// Additional host names or IP addresses for this node's built-in certificate, such as the name
+    /// of a load balancer. The names in `admin-hosts` are included too [default: none]
+    tls_names: HostList, "ANNULUS_TLS_NAMES", "HOST,...";
     /// Host name or address that clients and other nodes use to reach this node. Set it if the node
     /// is behind NAT, or listens on a wildcard address and the default is the wrong network. In
     /// HOST:PORT, the port replaces the `listen` port for clients; other nodes always use the

@@ -107,6 +107,7 @@ pub struct Config {
     pub insecure_public: bool,
     /// Certificate chain and key for clients.
     pub tls: Option<(PathBuf, PathBuf)>,
+    pub tls_names: Vec<String>,
     /// Command line only, never a file or variable: it is meant for a single start.
     pub accept_loss: bool,
     /// Opens a copy of a node's directory as a separate single node. Command line only.
@@ -301,6 +302,7 @@ impl Config {
             cluster_key_file: flags.cluster_key_file,
             insecure_public: public,
             tls: tls_files(flags.tls_cert, flags.tls_key)?,
+            tls_names: flags.tls_names.map(|list| list.0).unwrap_or_default(),
             accept_loss: false,
             standalone: false,
             speak_next: false,

@@ -70,7 +70,7 @@ fn security_page_commands_run() {
     assert!(["ok\n", "failed\n"].contains(&probe("safe-to-stop").as_str()));
     let monitor = format!("{curl}/hot --user monitor:$(cat monitor.secret)");
     assert_eq!(site.run(3, &monitor).1, "403", "keys require the admin permission");
-    let as_shop = "--user shop:$(cut -d: -f3 shop.login | cut -d@ -f1)";
+    let as_shop = "--user shop:$(annulus user secret shop.login)";
     for login in [as_shop, "--user monitor:wrong"] {
         assert_eq!(site.run(3, &format!("{curl}/history {login}")).1, "401");
     }

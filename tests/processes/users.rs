@@ -312,6 +312,38 @@ fn secret_rotates_while_clients_use_the_old_one() {
 }
 
 #[test]
+fn secret_of_a_login_is_printed_without_a_node() {
+    let (dir, secret) = (scratch(), "5e".repeat(20));
+    let print = |text: String| {
+        let file = dir.path().join("web.login");
+        std::fs::write(&file, text).unwrap();
+        Command::new(binary()).args(["user", "secret"]).arg(file).output().unwrap()
+    };
+    let printed = print(format!("annulus://web:{secret}@[::1]:1/?ca={}\n", "00".repeat(32)));
+    assert_eq!(String::from_utf8(printed.stdout).unwrap(), format!("{secret}\n"));
+    let damaged = print(format!("annulus://web:{secret}"));
+    let error = String::from_utf8(damaged.stderr).unwrap();
+    assert!(
+        !damaged.status.success() && error.contains("invalid login") && !error.contains(&secret)
+    );
+}
+
+#[test]
+fn built_in_certificate_is_valid_for_tls_names() {
+    let dir = scratch();
+    let server = Setup::new(dir.path().join("data")).with("tls-names", "balancer.invalid").start();
+    let (home, ca) = (dir.path().join("home"), dir.path().join("ca.pem"));
+    let ann = with_first_user(&home, &server);
+    std::fs::write(&ca, run(&home, &ann, &server, &["cert", "ca"]).1).unwrap();
+    let tls = Tls::trusting(&ca).unwrap();
+    let is_valid_for = |name| {
+        let socket = TcpStream::connect(server.client).unwrap();
+        tls.handshake(&socket, name, &|| Duration::from_secs(20)).is_ok()
+    };
+    assert!(is_valid_for("balancer.invalid") && !is_valid_for("other.invalid"));
+}
+
+#[test]
 fn users_replicate_to_all_nodes_and_joining_needs_permission() {
     let dir = scratch();
     let nodes = start_cluster::<3>(dir.path(), |_, setup| setup);

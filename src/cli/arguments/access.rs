@@ -33,6 +33,11 @@ pub(crate) enum UserCommand {
     #[command(after_help = "Example:\n  \
         annulus user rotate shop > login.txt")]
     Rotate(UserRotateArguments),
+    /// Print the secret of a login, which Redis clients and Prometheus use as the password.
+    #[command(after_help = "Example:\n  \
+        annulus user secret web.login > web.secret\n\n\
+        The command contacts no node.")]
+    Secret(UserSecretArguments),
     /// Add permissions to a user. The login does not change.
     #[command(after_help = "Example:\n  \
         annulus user grant shop --read orders --write orders")]
@@ -83,6 +88,13 @@ pub(crate) struct UserAddArguments {
     pub(crate) valid_for: Option<Span>,
     #[command(flatten)]
     pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UserSecretArguments {
+    /// File with the login that `annulus user add` printed; `-` for standard input.
+    #[arg(default_value = "-")]
+    pub(crate) file: PathBuf,
 }
 
 #[derive(Debug, Args)]

@@ -29,12 +29,12 @@ pub(crate) struct WriteLevel {
 
 #[derive(Debug, Args)]
 pub(crate) struct PutArguments {
-    /// The key, 1 to 4096 bytes.
+    /// The key, 1 to 4096 bytes. In a namespace of ordered items, the group.
     pub(crate) key: OsString,
     /// The value, or `-` to read it from stdin.
     #[arg(required_unless_present = "file", conflicts_with = "file")]
     pub(crate) value: Option<OsString>,
-    /// The item of the key, in a namespace of ordered items.
+    /// The item within the group, in a namespace of ordered items.
     #[arg(long, allow_negative_numbers = true)]
     pub(crate) item: Option<OsString>,
     /// Read the value from a file.
@@ -64,9 +64,9 @@ pub(crate) struct PutArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct GetArguments {
-    /// The key, 1 to 4096 bytes.
+    /// The key, 1 to 4096 bytes. In a namespace of ordered items, the group.
     pub(crate) key: OsString,
-    /// The item of the key, in a namespace of ordered items.
+    /// The item within the group, in a namespace of ordered items.
     #[arg(long, allow_negative_numbers = true)]
     pub(crate) item: Option<OsString>,
     /// Read consistency level: a number of replicas, one, quorum, all, local (a quorum in the
@@ -89,9 +89,9 @@ pub(crate) struct GetArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct DelArguments {
-    /// The key, 1 to 4096 bytes.
+    /// The key, 1 to 4096 bytes. In a namespace of ordered items, the group.
     pub(crate) key: OsString,
-    /// Delete only this item of the key, in a namespace of ordered items.
+    /// Delete only this item of the group, in a namespace of ordered items.
     #[arg(long, allow_negative_numbers = true, conflicts_with_all = ["from", "to", "prefix"])]
     pub(crate) item: Option<OsString>,
     #[command(flatten)]
@@ -100,7 +100,7 @@ pub(crate) struct DelArguments {
     /// the namespace's setting].
     #[arg(long, env = "ANNULUS_R", value_name = "LEVEL")]
     pub(crate) r: Option<Level>,
-    /// Do not ask before deleting all items of a key. The command asks only when it runs on a
+    /// Do not ask before deleting all items of a group. The command asks only when it runs on a
     /// terminal.
     #[arg(long, short)]
     pub(crate) yes: bool,
@@ -116,7 +116,7 @@ pub(crate) struct DelArguments {
     pub(crate) server: Server,
 }
 
-/// Which items of a key a command selects.
+/// Which items of a group a command selects.
 #[derive(Debug, Args)]
 pub(crate) struct ItemBounds {
     /// Only this item and greater ones.
@@ -149,8 +149,8 @@ impl ItemBounds {
 
 #[derive(Debug, Args)]
 pub(crate) struct RangeArguments {
-    /// The key, which names a group of items.
-    pub(crate) key: OsString,
+    /// The group whose items are printed.
+    pub(crate) group: OsString,
     #[command(flatten)]
     pub(crate) bounds: ItemBounds,
     /// Print the greatest item first. --from is still the lower bound.

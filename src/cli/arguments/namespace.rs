@@ -95,7 +95,7 @@ pub(crate) struct NsChangeArguments {
     /// to a linearizable namespace are synced to disk even with `--durability periodic`.
     #[arg(long, value_enum)]
     pub(crate) mode: Option<Mode>,
-    /// Store ordered items under each key, for `annulus range`. This cannot be changed later, and
+    /// Store groups of ordered items, for `annulus range`. This cannot be changed later, and
     /// requires the mode lww or siblings.
     #[arg(long)]
     pub(crate) items: bool,

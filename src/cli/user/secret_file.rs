@@ -37,9 +37,14 @@ pub(crate) enum SecretFileError {
 
 /// Reads the secret in a file; `-` is standard input.
 pub(super) fn read(path: &Path) -> Result<[u8; SECRET_SIZE], SecretFileError> {
+    parse(&text_of(path)?)
+}
+
+/// Reads the text of a file; `-` is standard input.
+pub(super) fn text_of(path: &Path) -> Result<String, SecretFileError> {
     match path == Path::new("-") {
-        true => parse(&read_text(io::stdin().lock())?),
-        false => parse(&read_text(std::fs::File::open(path)?)?),
+        true => read_text(io::stdin().lock()),
+        false => read_text(std::fs::File::open(path)?),
     }
 }
 

@@ -60,6 +60,7 @@ impl Contacts {
         let mut names = vec!["localhost".to_owned(), "127.0.0.1".to_owned(), "::1".to_owned()];
         names.extend(own.map(|name| name.trim().to_owned()));
         names.extend(config.advertise.iter().chain(&config.admin_hosts).map(|name| host(name)));
+        names.extend(config.tls_names.iter().map(|name| host(name)));
         let bound = [Some(self.client), Some(self.peer), config.admin_listen];
         names.extend(bound.into_iter().flatten().map(|it| reachable(it).ip().to_string()));
         names

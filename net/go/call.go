@@ -1,0 +1,173 @@
+// A call: the loop of attempts, with its deadline, pauses, retry budget and idempotency key. The loop runs on the
+// caller's goroutine.
+
+package annulus
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/binary"
+	mathrand "math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"annulus.invalid/annulus/internal/cluster"
+	"annulus.invalid/annulus/internal/wire"
+)
+
+const (
+	backoffMin = 5 * time.Millisecond
+	backoffMax = 500 * time.Millisecond
+
+	// timeoutMax keeps deadlines from overflowing.
+	timeoutMax = 100 * 365 * 24 * time.Hour
+)
+
+type call struct {
+	client   *Client
+	ctx      context.Context
+	deadline time.Duration
+	lastTry  time.Duration // No pause ends later, because a write that times out has an unknown outcome.
+	backoff  time.Duration
+	once     wire.Once // Zero until a write needs it.
+	oldID    bool      // A node has refused that key.
+	lookedUp bool      // The namespaces have been fetched since the last attempt.
+
+	// attemptTimeout is set for a feed, which retries at a steady pace and without the budget.
+	attemptTimeout time.Duration
+}
+
+// newCall uses the client's timeout in place of zero.
+func (c *Client) newCall(ctx context.Context, timeout time.Duration) call {
+	now := cluster.Now()
+	timeout = min(cmp.Or(timeout, c.timeout), timeoutMax)
+	if deadline, ok := ctx.Deadline(); ok {
+		timeout = max(0, min(timeout, time.Until(deadline)))
+	}
+	return call{client: c, ctx: ctx, deadline: now + timeout, lastTry: now + timeout - timeout/10}
+}
+
+// run makes attempts until the request ends, and then ends the call.
+func (c *call) run(r *request) error {
+	defer c.releaseIdempotencyKey()
+	for !r.done {
+		conn := c.pick(r)
+		if r.done {
+			break
+		}
+		a := cluster.NewAttempt()
+		if a.Body = c.encode(a.Body, r, conn); r.done {
+			break
+		}
+		a.Opcode, a.Repeatable, a.Deadline = r.opcode, r.repeatable, c.deadline
+		if c.attemptTimeout != 0 {
+			a.Deadline = min(c.deadline, cluster.Now()+c.attemptTimeout)
+		}
+		conn.Send(a)
+		result := a.Wait(c.ctx)
+		if result.Err == nil && result.Status.Answered() && r.opcode != wire.OpHello {
+			c.client.budget.earn()
+		}
+		if next := c.settle(r, conn, result); !r.done && !c.pause(next) {
+			c.giveUp(r)
+		}
+	}
+	return r.err
+}
+
+// giveUp ends a request for which no further attempt is allowed.
+func (c *call) giveUp(r *request) {
+	if err := c.ctx.Err(); err != nil {
+		r.cause = err
+	}
+	r.fail()
+}
+
+// A retry states the conditions for another attempt. With the zero value, it starts at once.
+type retry struct {
+	paid  bool // It uses the retry budget.
+	wait  bool
+	after time.Duration // With wait: the shortest pause.
+}
+
+// hasTimeFor reports whether the retry's pause fits into the call.
+func (c *call) hasTimeFor(next retry) bool { return !next.wait || cluster.Now()+next.after < c.lastTry }
+
+// pause waits for the next attempt, or returns false if there must be none.
+func (c *call) pause(next retry) bool {
+	c.lookedUp = false
+	if c.attemptTimeout != 0 && next.paid {
+		next = retry{wait: true, after: max(next.after, feedRetryPause)}
+		c.backoff = 0
+	}
+	if !c.hasTimeFor(next) || (next.paid && !c.client.budget.spend()) {
+		return false
+	}
+	if !next.wait {
+		return true
+	}
+	c.backoff = min(max(2*c.backoff, backoffMin), backoffMax)
+	pause := max(next.after, min(next.after+mathrand.N(c.backoff), c.lastTry-cluster.Now()))
+	// After Close, the next attempt reports ErrClosed.
+	c.client.cluster.Sleep(c.ctx, pause)
+	return c.ctx.Err() == nil
+}
+
+// A budget keeps retries from overloading a struggling cluster. It counts the tenths of a retry that have been spent.
+type budget struct{ spent atomic.Int32 }
+
+func (b *budget) spend() bool {
+	for spent := b.spent.Load(); spent <= 90; spent = b.spent.Load() {
+		if b.spent.CompareAndSwap(spent, spent+10) {
+			return true
+		}
+	}
+	return false
+}
+
+func (b *budget) earn() {
+	for spent := b.spent.Load(); spent > 0 && !b.spent.CompareAndSwap(spent, spent-1); {
+		spent = b.spent.Load()
+	}
+}
+
+// A writerPool contains the last idempotency keys of ended calls. Calls reuse their client values, because the server
+// remembers only a few for each key.
+type writerPool struct {
+	mu   sync.Mutex
+	idle []wire.Once
+}
+
+// idempotencyKey returns the same key for all attempts of the call.
+func (c *call) idempotencyKey() wire.Once {
+	if c.once.Number != 0 {
+		return c.once
+	}
+	pool := &c.client.writers
+	pool.mu.Lock()
+	if last := len(pool.idle) - 1; last >= 0 {
+		c.once, pool.idle = pool.idle[last], pool.idle[:last]
+	}
+	pool.mu.Unlock()
+	if c.once.Number == 0 {
+		var random [8]byte
+		if _, err := rand.Read(random[:]); err != nil {
+			panic(err) // As rand.Read itself does from Go 1.24 on.
+		}
+		c.once.Client = binary.LittleEndian.Uint64(random[:])
+	}
+	c.once.Number = max(c.once.Number+1, c.client.cluster.WallUs())
+	return c.once
+}
+
+func (c *call) releaseIdempotencyKey() {
+	// After OLD_ID, the number may lie in the future, and would spoil the numbers that follow it.
+	if c.once.Number != 0 && !c.oldID {
+		pool := &c.client.writers
+		pool.mu.Lock()
+		pool.idle = append(pool.idle, c.once)
+		pool.mu.Unlock()
+	}
+}

@@ -1,0 +1,161 @@
+// Package annulus is the Go driver for the Annulus key-value store.
+//
+//	client, err := annulus.Connect(ctx, "db1,db2,db3", nil)
+//	...
+//	defer client.Close()
+//	users, err := client.Namespace(ctx, "users")
+//	...
+//	_, err = users.Put(ctx, "user:1", []byte("Ada"), annulus.TTL(time.Hour))
+//	name, err := users.Get(ctx, "user:1")
+//
+// Create one [Client] per process and share it. The client sends each request to a replica of its key, pipelines
+// concurrent calls, fails over, and retries whatever is safe to retry. An [Error] states whether a write may have been
+// applied.
+//
+// A call ends with its context or after its timeout, whichever comes first. Keys, groups and items are strings of
+// arbitrary bytes. The driver keeps no slice that it is given, and the caller owns every slice that it returns.
+package annulus
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"time"
+
+	"annulus.invalid/annulus/internal/cluster"
+	"annulus.invalid/annulus/internal/login"
+	"annulus.invalid/annulus/internal/wire"
+)
+
+// Config contains the settings of a [Client]. The zero value selects the defaults.
+type Config struct {
+	// Timeout limits each call, or each page of a scan or range, including all retries. The default is 1 s. The option
+	// [Timeout] overrides it for one call.
+	Timeout time.Duration
+
+	// ConnectTimeout limits each attempt to connect to a node. The default is 1 s.
+	ConnectTimeout time.Duration
+
+	// DataCentre is where requests go, unless all of its nodes are down. The default is the data centre of the first
+	// node that responds.
+	DataCentre string
+
+	// CAFile is the path of a PEM file. The client uses TLS, and trusts only the certificate authorities in that file.
+	CAFile string
+
+	// TLS turns on TLS with these settings, such as a client certificate. The client trusts the first of these that is
+	// set: CAFile, RootCAs, the login's fingerprint, the system's certificate authorities.
+	TLS *tls.Config
+
+	// DialContext opens the connections. The default is that of a [net.Dialer].
+	DialContext func(ctx context.Context, network, address string) (net.Conn, error)
+}
+
+// A Client is a pool of connections to one cluster. It is safe for concurrent use.
+type Client struct {
+	cluster *cluster.Cluster
+	timeout time.Duration
+	budget  budget
+	writers writerPool
+}
+
+// Connect returns once one node has responded. The address is a comma-separated list such as "db1,db2:7301", or a login
+// from `annulus user add`, which begins with "annulus://". The config may be nil. The context applies only to Connect.
+func Connect(ctx context.Context, address string, config *Config) (*Client, error) {
+	config = cmp.Or(config, &Config{})
+	parsed, err := login.Parse(address)
+	if err != nil {
+		return nil, newError(ErrRefused, nil, err)
+	}
+	settings, err := config.forCluster()
+	if err != nil {
+		return nil, newError(ErrRefused, nil, err)
+	}
+	client := &Client{timeout: cmp.Or(config.Timeout, time.Second)}
+	client.cluster, err = cluster.Connect(ctx, parsed, settings, client.timeout)
+	if cluster.IsRefusal(err) {
+		return nil, newError(ErrRefused, nil, err)
+	} else if err != nil {
+		return nil, newError(ErrNotStarted, nil, err)
+	}
+	return client, nil
+}
+
+func (c *Config) forCluster() (cluster.Config, error) {
+	settings := cluster.Config{
+		Dial:           c.DialContext,
+		TLS:            c.TLS.Clone(),
+		ConnectTimeout: cmp.Or(c.ConnectTimeout, time.Second),
+		DataCentre:     c.DataCentre,
+	}
+	if c.Timeout < 0 || c.ConnectTimeout < 0 {
+		return settings, errors.New("invalid configuration: a timeout is negative")
+	}
+	if settings.Dial == nil {
+		settings.Dial = new(net.Dialer).DialContext
+	}
+	if c.CAFile != "" {
+		pem, err := os.ReadFile(c.CAFile)
+		if err != nil {
+			return settings, fmt.Errorf("cannot read the CA file: %w", err)
+		}
+		settings.TLS = cmp.Or(settings.TLS, &tls.Config{})
+		if settings.TLS.RootCAs = x509.NewCertPool(); !settings.TLS.RootCAs.AppendCertsFromPEM(pem) {
+			return settings, fmt.Errorf("the CA file %s contains no certificate in PEM format", c.CAFile)
+		}
+	}
+	return settings, nil
+}
+
+// Close closes all connections, and returns when the client's goroutines have ended. Running and later calls fail with
+// [ErrClosed]. Close always returns nil, and may be called again.
+func (c *Client) Close() error {
+	c.cluster.Close()
+	return nil
+}
+
+// SetLogin replaces the client's login after a rotation of its secret. Running calls are not interrupted, and later
+// calls use new connections.
+func (c *Client) SetLogin(text string) error {
+	parsed, err := login.Parse(text)
+	if err != nil {
+		return newError(ErrRefused, nil, err)
+	}
+	if parsed.Credential == nil {
+		return refusal(wire.BadRequest, "invalid login: expected annulus://NAME:SECRET@ADDRESS")
+	}
+	c.cluster.SetLogin(parsed)
+	return nil
+}
+
+// Admin runs a command of the admin protocol, such as "ns.list". The arguments and the reply are JSON documents, and nil
+// stands for no arguments. Admin accepts the option [Timeout].
+func (c *Client) Admin(ctx context.Context, command string, arguments []byte, opts ...Option) ([]byte, error) {
+	o, err := applyOptions(forAdmin, opts)
+	if err != nil {
+		return nil, err
+	}
+	if len(arguments) == 0 {
+		arguments = []byte("{}")
+	}
+	var reply []byte
+	r := request{opcode: wire.OpAdmin, message: &message{
+		encode: func(b []byte, conn *cluster.Conn, _ uint32) ([]byte, error) {
+			return wire.AppendAdmin(b, command, arguments), cmp.Or(
+				checkLimit("name of the command", len(command), 64),
+				checkLimit("command", 2+len(command)+len(arguments), conn.Server.MessageSizeMax))
+		},
+		decode: func(body []byte, _ *cluster.Conn) error {
+			reply = body
+			return nil
+		},
+	}}
+	call := c.newCall(ctx, o.timeout)
+	err = call.run(&r)
+	return reply, err
+}

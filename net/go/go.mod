@@ -1,0 +1,3 @@
+module annulus.invalid/annulus
+
+go 1.23

@@ -1,0 +1,195 @@
+// Package cluster keeps the connections to a cluster's nodes, tracks their health, and chooses one for each attempt.
+// It never repeats a request: package annulus decides what is safe to retry.
+//
+// Choosing an open connection takes no lock. Cluster.mu and Conn.mu are never held together.
+package cluster
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"maps"
+	"math/rand/v2"
+	"net"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"annulus.invalid/annulus/internal/login"
+	"annulus.invalid/annulus/internal/wire"
+)
+
+// ErrClosed ends the calls of a closed client.
+var ErrClosed = errors.New("the client is closed")
+
+var start = time.Now()
+
+// Now reads the monotonic clock in which all deadlines are expressed.
+func Now() time.Duration { return time.Since(start) }
+
+// Config contains the settings of a client that concern connections.
+type Config struct {
+	Dial           func(ctx context.Context, network, address string) (net.Conn, error)
+	TLS            *tls.Config
+	ConnectTimeout time.Duration
+	DataCentre     string
+}
+
+// A Cluster is a client's view of the nodes.
+type Cluster struct {
+	config Config
+	ctx    context.Context // Ends with Close.
+	cancel context.CancelFunc
+	tasks  sync.WaitGroup
+
+	ring         atomic.Pointer[ring]
+	wallOffsetUs atomic.Int64 // The cluster's clock less Now.
+	waiting      atomic.Int32 // Calls that wait for a connection.
+	outdated     chan *Conn   // A connection whose node has another map.
+	unreachable  chan struct{}
+
+	mu         sync.Mutex
+	login      *login.Login
+	id         [16]byte
+	namespaces []wire.Namespace
+	conns      map[*Conn]struct{} // Including retired ones.
+	changed    chan struct{}      // Closed and replaced when waiting calls should choose again.
+	lastError  error              // Why a node last went down.
+}
+
+// Connect tries the login's addresses until one answers, repeatedly for as long as patience allows.
+func Connect(ctx context.Context, login *login.Login, config Config, patience time.Duration) (*Cluster, error) {
+	c := &Cluster{
+		config:      config,
+		login:       login,
+		outdated:    make(chan *Conn, 1),
+		unreachable: make(chan struct{}, 1),
+		conns:       map[*Conn]struct{}{},
+		changed:     make(chan struct{}),
+	}
+	c.ctx, c.cancel = context.WithCancel(context.Background())
+	deadline := Now() + patience
+	for bound := reconnectPauseMin; ; bound = min(2*bound, reconnectPauseMax) {
+		err := c.dialGiven(ctx, 0)
+		if err == nil {
+			break
+		}
+		pause := bound/2 + rand.N(bound/2)
+		if IsRefusal(err) || Now()+pause >= deadline || c.Sleep(ctx, pause) != nil {
+			c.Close()
+			if ctx.Err() != nil && !errors.Is(err, ctx.Err()) {
+				err = errors.Join(err, ctx.Err())
+			}
+			return nil, err
+		}
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.spawn(c.refreshMap)
+	c.spawn(c.discoverNodes)
+	return c, nil
+}
+
+// Close ends all attempts, closes all connections, and waits for the cluster's goroutines.
+func (c *Cluster) Close() {
+	c.mu.Lock()
+	c.cancel()
+	c.mu.Unlock()
+	for _, conn := range c.allConns() {
+		conn.Fail(ErrClosed)
+	}
+	c.tasks.Wait()
+}
+
+// SetLogin replaces the login, and retires the connections that used the old one. A login without a fingerprint keeps
+// the previous one, so that a rotation never turns TLS off.
+func (c *Cluster) SetLogin(login *login.Login) {
+	c.mu.Lock()
+	if login.Fingerprint == nil {
+		login.Fingerprint = c.login.Fingerprint
+	}
+	c.login = login
+	c.mu.Unlock()
+	for _, conn := range c.allConns() {
+		if conn.login != login {
+			conn.retire()
+		}
+	}
+}
+
+// Namespace looks up a name in the latest list of namespaces.
+func (c *Cluster) Namespace(name string) *wire.Namespace {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return FindNamespace(c.namespaces, name)
+}
+
+// FindNamespace returns nil if no namespace has the name.
+func FindNamespace(namespaces []wire.Namespace, name string) *wire.Namespace {
+	for _, namespace := range namespaces {
+		if namespace.Name == name {
+			return &namespace
+		}
+	}
+	return nil
+}
+
+// Token returns the token of a key, or of a group of items.
+func (c *Cluster) Token(namespace uint32, key string) uint64 {
+	return wire.Token(namespace, key, c.ring.Load().hashSeed)
+}
+
+// WallUs estimates the cluster's clock, in microseconds since 2024.
+func (c *Cluster) WallUs() uint64 { return uint64(c.wallOffsetUs.Load() + Now().Microseconds()) }
+
+// Sleep pauses, unless ctx ends or the cluster is closed.
+func (c *Cluster) Sleep(ctx context.Context, pause time.Duration) error {
+	return c.sleepOr(ctx, pause, nil)
+}
+
+func (c *Cluster) sleepOr(ctx context.Context, pause time.Duration, wake <-chan struct{}) error {
+	timer := time.NewTimer(pause)
+	defer timer.Stop()
+	select {
+	case <-c.ctx.Done():
+		return ErrClosed
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-timer.C:
+	case <-wake:
+	}
+	return nil
+}
+
+// spawn starts a goroutine for which Close waits, unless Close has begun. The caller holds mu.
+func (c *Cluster) spawn(task func()) {
+	if c.ctx.Err() != nil {
+		return
+	}
+	c.tasks.Add(1)
+	go func() {
+		defer c.tasks.Done()
+		task()
+	}()
+}
+
+// broadcast makes waiting calls choose again. The caller holds mu.
+func (c *Cluster) broadcast() {
+	close(c.changed)
+	c.changed = make(chan struct{})
+}
+
+func (c *Cluster) allConns() []*Conn {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return slices.Collect(maps.Keys(c.conns))
+}
+
+// signal sends a value unless one is waiting already.
+func signal[T any](channel chan T, value T) {
+	select {
+	case channel <- value:
+	default:
+	}
+}

@@ -1,0 +1,192 @@
+// Keeping the partition map, the nodes' addresses and the namespaces up to date.
+
+package cluster
+
+import (
+	"cmp"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"annulus.invalid/annulus/internal/wire"
+)
+
+const (
+	refreshDelayMax = time.Second
+	refreshPauseMin = time.Second
+	refreshPauseMax = 64 * time.Second
+	refreshTimeout  = 5 * time.Second
+	discoveryPause  = time.Second
+)
+
+// adopt takes from a HELLO reply whatever is newer than the client's metadata. The address is that of the answering node.
+func (c *Cluster) adopt(hello *wire.Hello, lists wire.Lists, address string) error {
+	c.mu.Lock()
+	old := c.ring.Load()
+	if old != nil && hello.Cluster != c.id {
+		c.mu.Unlock()
+		return &wire.Failure{Status: wire.WrongCluster, Message: "the node belongs to another cluster"}
+	}
+	c.wallOffsetUs.Store(int64(hello.WallUs) - Now().Microseconds())
+	var removed []*Node
+	switch {
+	case old == nil:
+		self := slices.IndexFunc(hello.Nodes, func(n wire.Node) bool { return n.ID == hello.Node })
+		if self < 0 {
+			self, hello.Nodes = len(hello.Nodes), append(hello.Nodes, wire.Node{ID: hello.Node, Address: address})
+		}
+		c.id, c.config.DataCentre = hello.Cluster, cmp.Or(c.config.DataCentre, hello.Nodes[self].DataCentre)
+		c.replaceRing(hello, nil)
+	case hello.MapVersion > old.version && lists == wire.AllLists && len(hello.Nodes) > 0:
+		removed = c.replaceRing(hello, old.nodes)
+	case hello.MapVersion >= old.version:
+		for _, listed := range hello.Nodes {
+			if node := old.node(listed.ID); node != nil {
+				node.setAddress(listed.Address)
+			}
+		}
+	}
+	if lists&wire.ListNamespaces != 0 && (old == nil || hello.MapVersion >= old.version) {
+		c.namespaces = hello.Namespaces
+	}
+	c.mu.Unlock()
+	if len(removed) > 0 {
+		for _, conn := range c.allConns() {
+			if slices.Contains(removed, conn.Node) {
+				conn.retire()
+			}
+		}
+	}
+	return nil
+}
+
+func (n *Node) setAddress(address string) {
+	if n.address != address {
+		n.address, n.useGiven = address, false
+	}
+}
+
+// replaceRing returns the nodes that have left. The caller holds mu.
+func (c *Cluster) replaceRing(hello *wire.Hello, previous []*Node) (removed []*Node) {
+	r := &ring{version: hello.MapVersion, hashSeed: hello.HashSeed, partitionBits: hello.PartitionBits}
+	byID := map[uint32]*Node{}
+	for _, node := range previous {
+		byID[node.id], node.removed = node, true
+	}
+	for _, listed := range hello.Nodes {
+		node := byID[listed.ID]
+		if node == nil {
+			node = newNode(listed.ID)
+		}
+		byID[listed.ID], node.removed = node, false
+		node.setAddress(listed.Address)
+		// A node without a location counts as local.
+		node.remote.Store(listed.DataCentre != "" && c.config.DataCentre != "" && listed.DataCentre != c.config.DataCentre)
+		r.nodes = append(r.nodes, node)
+	}
+	for _, run := range hello.Runs {
+		replicas := make([]replica, 0, len(run.Replicas))
+		for _, listed := range run.Replicas {
+			// An incomplete map can name nodes that it does not list.
+			if node := byID[listed.Node]; node != nil && !node.removed {
+				replicas = append(replicas, replica{node, listed.Shard})
+			}
+		}
+		r.ends, r.replicas = append(r.ends, run.End), append(r.replicas, replicas)
+	}
+	c.ring.Store(r)
+	c.broadcast()
+	return slices.DeleteFunc(slices.Clone(previous), func(n *Node) bool { return !n.removed })
+}
+
+// AppendHello encodes a later HELLO, which must repeat the features of the first.
+func (c *Conn) AppendHello(b []byte, lists wire.Lists) []byte {
+	request := c.hello
+	request.Lists = lists
+	return request.Append(b)
+}
+
+// AdoptHello decodes the reply to a later HELLO, and updates the client's metadata.
+func (c *Conn) AdoptHello(body []byte, lists wire.Lists) (*wire.Hello, error) {
+	hello, err := wire.DecodeHello(body, lists)
+	if err == nil {
+		err = c.cluster.adopt(hello, lists, "")
+	}
+	if err == nil {
+		c.noteVersion(hello.MapVersion)
+	}
+	return hello, err
+}
+
+func (c *Conn) noteVersion(mapVersion uint64) {
+	if mapVersion > c.cluster.ring.Load().version {
+		signal(c.cluster.outdated, c)
+	}
+}
+
+// fetch sends HELLO once. A failure needs no handling, because the reason for fetching will come up again.
+func (c *Conn) fetch(lists wire.Lists) {
+	a := NewAttempt()
+	a.Opcode, a.Body, a.Deadline, a.Repeatable = wire.OpHello, c.AppendHello(a.Body, lists), Now()+refreshTimeout, true
+	c.Send(a)
+	if result := a.Wait(c.cluster.ctx); result.Err == nil && result.Status == wire.OK {
+		if _, err := c.AdoptHello(result.Body, lists); err != nil {
+			c.Fail(err)
+		}
+	}
+}
+
+// refreshMap fetches the map from nodes that have reported another version, one at a time.
+func (c *Cluster) refreshMap() {
+	for pause := refreshPauseMin / 2; ; {
+		var conn *Conn
+		select {
+		case conn = <-c.outdated:
+		case <-c.ctx.Done():
+			return
+		}
+		// The random delay keeps all clients from fetching a new map at once.
+		if c.Sleep(c.ctx, rand.N(refreshDelayMax)) != nil {
+			return
+		}
+		if conn.retired.Load() {
+			continue
+		}
+		before := c.ring.Load()
+		conn.fetch(wire.AllLists)
+		if pause = min(2*pause, refreshPauseMax); c.ring.Load() != before {
+			pause = refreshPauseMin
+			select {
+			case <-c.outdated: // That report concerned the previous map.
+			default:
+			}
+		}
+		c.Sleep(c.ctx, pause)
+	}
+}
+
+// discoverNodes looks for the addresses of nodes while the map is incomplete or nodes cannot be reached.
+func (c *Cluster) discoverNodes() {
+	for round := 1; c.ctx.Err() == nil; round++ {
+		r := c.ring.Load()
+		c.mu.Lock()
+		hasUnreachable := slices.ContainsFunc(r.nodes, func(n *Node) bool { return n.unreachable })
+		c.mu.Unlock()
+		hasSuspect := hasUnreachable || slices.ContainsFunc(r.nodes, func(n *Node) bool { return n.silent.Load() > 0 })
+		switch {
+		case r.version == 0 || (hasSuspect && !r.hasWorkingNode()):
+			c.dialGiven(c.ctx, round)
+		case hasUnreachable:
+			if conn, err := c.Pick(c.ctx, &Route{}, Now()+2*c.config.ConnectTimeout); err == nil {
+				conn.fetch(wire.ListNodes)
+			}
+		default:
+			select {
+			case <-c.unreachable:
+			case <-c.ctx.Done():
+			}
+			continue
+		}
+		c.Sleep(c.ctx, discoveryPause)
+	}
+}

@@ -1,0 +1,186 @@
+// The choice of a node and a connection for an attempt.
+
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"annulus.invalid/annulus/internal/wire"
+)
+
+var errSlowConnect = errors.New("connecting to a node takes too long")
+
+// A Route states where the attempts of a request should go.
+type Route struct {
+	Token    uint64
+	HasToken bool
+	Prefer   *Node // Without a token: the first choice, or nil.
+	Tried    []*Node
+}
+
+// Leave makes later attempts prefer other nodes.
+func (r *Route) Leave(node *Node) {
+	if !slices.Contains(r.Tried, node) {
+		r.Tried = append(r.Tried, node)
+	}
+}
+
+// A ring is an immutable partition map.
+type ring struct {
+	version       uint64
+	hashSeed      uint64
+	partitionBits uint16
+	ends          []uint32 // By run: the partition after its last.
+	replicas      [][]replica
+	nodes         []*Node // Never empty.
+}
+
+type replica struct {
+	node  *Node
+	shard uint32
+}
+
+func (r *ring) hint() uint16 { return uint16(1 + r.version%65535) }
+
+func (r *ring) node(id uint32) *Node {
+	if i := slices.IndexFunc(r.nodes, func(n *Node) bool { return n.id == id }); i >= 0 {
+		return r.nodes[i]
+	}
+	return nil
+}
+
+// allowsRemote reports whether nodes of other data centres may be used.
+func (r *ring) allowsRemote() bool {
+	return !slices.ContainsFunc(r.nodes, func(n *Node) bool { return !n.remote.Load() && !n.isLost() })
+}
+
+// hasWorkingNode reports whether choose would find a node.
+func (r *ring) hasWorkingNode() bool {
+	remote := r.allowsRemote()
+	return slices.ContainsFunc(r.nodes, func(n *Node) bool { return !n.isDown() && (remote || !n.remote.Load()) })
+}
+
+// choose returns the best node that is not down, or none.
+func (r *ring) choose(route *Route, remote bool) (best replica) {
+	bestPenalty := 8
+	isPerfect := func(candidate replica, penalty int) bool {
+		if candidate.node.isDown() || (!remote && candidate.node.remote.Load()) {
+			return false
+		}
+		if candidate.node.isAvoided() {
+			penalty += 4
+		}
+		if slices.Contains(route.Tried, candidate.node) {
+			penalty += 2
+		}
+		if penalty < bestPenalty {
+			best, bestPenalty = candidate, penalty
+		}
+		return penalty == 0
+	}
+	if route.HasToken && len(r.ends) > 0 {
+		run, _ := slices.BinarySearch(r.ends, uint32(route.Token>>(64-r.partitionBits))+1)
+		for _, candidate := range r.replicas[run] {
+			if isPerfect(candidate, 0) {
+				return best
+			}
+		}
+	} else if slices.Contains(r.nodes, route.Prefer) && isPerfect(replica{route.Prefer, wire.AnyShard}, 0) {
+		return best
+	}
+	// Any node forwards the request. Those with an open connection are preferred, and share the load.
+	offset := rand.IntN(len(r.nodes))
+	for i := range r.nodes {
+		node, penalty := r.nodes[(offset+i)%len(r.nodes)], 0
+		if node.anyConn() == nil {
+			penalty = 1
+		}
+		if isPerfect(replica{node, wire.AnyShard}, penalty) {
+			break
+		}
+	}
+	return best
+}
+
+// HasUntried reports whether the next attempt would go to a node that the route has not tried.
+func (c *Cluster) HasUntried(route *Route) bool {
+	r := c.ring.Load()
+	node := r.choose(route, r.allowsRemote()).node
+	return node != nil && !slices.Contains(route.Tried, node)
+}
+
+// find returns a connection for the route, or else the node to which one is being opened, if any.
+func (c *Cluster) find(route *Route) (*Conn, *Node) {
+	r := c.ring.Load()
+	best, remote := r.choose(route, false), false
+	if best.node == nil && r.allowsRemote() {
+		best, remote = r.choose(route, true), true
+	}
+	if best.node == nil {
+		var found *Conn
+		for _, node := range r.nodes {
+			conn := node.anyConn()
+			if conn != nil && (remote || !node.remote.Load()) && (found == nil || found.silent.Load()) {
+				found = conn
+			}
+		}
+		return found, nil
+	}
+	if conn := best.node.conn(best.shard); conn != nil {
+		return conn, nil
+	}
+	// Only the chosen node may serve meanwhile, because two replicas could both find a condition true.
+	conn := best.node.anyConn()
+	if conn == nil || best.shard != wire.AnyShard {
+		c.startDial(best.node, best.shard)
+	}
+	return conn, best.node
+}
+
+// Pick returns the connection for the route's next attempt, and waits for one if necessary.
+func (c *Cluster) Pick(ctx context.Context, route *Route, deadline time.Duration) (*Conn, error) {
+	if conn, _ := c.find(route); conn != nil {
+		return conn, nil
+	}
+	c.waiting.Add(1)
+	defer c.waiting.Add(-1)
+	var awaited *Node
+	var giveUp time.Duration
+	for {
+		c.mu.Lock()
+		changed, lastError := c.changed, c.lastError
+		c.mu.Unlock()
+		conn, node := c.find(route)
+		if conn != nil {
+			return conn, nil
+		}
+		now := Now()
+		if node != awaited {
+			awaited, giveUp = node, now+(deadline-now)/2
+		}
+		// Silent nodes recover, and remote nodes become eligible, without a broadcast.
+		wake := min(deadline, now+tick)
+		var err error
+		switch {
+		case now >= deadline:
+			err = context.DeadlineExceeded
+		case node != nil && now >= giveUp:
+			c.markFailed(node, errSlowConnect)
+			awaited = nil
+		case node != nil:
+			err = c.sleepOr(ctx, min(wake, giveUp)-now, changed)
+		default:
+			err = c.sleepOr(ctx, wake-now, changed)
+		}
+		if err != nil && err != ErrClosed && lastError != nil {
+			return nil, fmt.Errorf("no node is reachable: %w: %w", lastError, err)
+		} else if err != nil {
+			return nil, err
+		}
+	}
+}

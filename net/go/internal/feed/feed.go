@@ -1,0 +1,141 @@
+// Package feed is the state of a change feed's reader: its lanes and their watermarks. It follows "Read a feed" on the
+// protocol page, and does no I/O.
+//
+// Every token of the namespace belongs to exactly one lane.
+package feed
+
+import (
+	"cmp"
+	"slices"
+
+	"annulus.invalid/annulus/internal/wire"
+)
+
+// lanesMax is the most partitions that a namespace can have.
+const lanesMax = 1 << 16
+
+// A Lane is a set of token ranges that are requested together.
+type Lane struct {
+	// Request is the lane's next request. Its Ranges are empty until the caller sets them for the first request.
+	Request wire.Changes
+
+	pass   wire.Watermark
+	inPass bool
+}
+
+// A Reader hands out lanes, and takes them back with their replies.
+type Reader struct {
+	lanes   []*Lane
+	idle    []*Lane // Without a request in flight, longest waiting first.
+	present uint64
+}
+
+// NewReader continues after since, or begins a full copy if since is zero. CaughtUp requires wantPresent.
+func NewReader(since wire.Watermark, prefix string, wantPresent bool) *Reader {
+	lane := &Lane{Request: wire.Changes{Since: since, Prefix: prefix, WantPresent: wantPresent}}
+	return &Reader{lanes: []*Lane{lane}, idle: []*Lane{lane}}
+}
+
+// LaneCount returns the number of lanes.
+func (r *Reader) LaneCount() int { return len(r.lanes) }
+
+// Take returns a lane that needs a request, or nil. The reader does not change the lane until Advance.
+func (r *Reader) Take() *Lane {
+	if len(r.idle) == 0 {
+		return nil
+	}
+	lane := r.idle[0]
+	r.idle = r.idle[1:]
+	return lane
+}
+
+// Advance takes back a lane, with the request as it was sent and its reply.
+func (r *Reader) Advance(lane *Lane, request wire.Changes, reply *wire.ChangesReply) error {
+	if len(subtract(reply.Unserved, request.Ranges)) > 0 || len(r.lanes) > lanesMax {
+		return wire.ErrMalformed
+	}
+	r.present = max(r.present, reply.Present)
+	if request.Since == (wire.Watermark{}) {
+		request.Since = reply.Watermark
+		request.Since.Timestamp = 0
+	}
+	r.lanes = slices.DeleteFunc(r.lanes, func(l *Lane) bool { return l == lane })
+	served, unserved := *lane, *lane
+	served.Request, unserved.Request = request, request
+	unserved.Request.Position = wire.Position{}
+	r.add(unserved, reply.Unserved)
+	served.advance(reply)
+	r.add(served, subtract(request.Ranges, reply.Unserved))
+	return nil
+}
+
+func (l *Lane) advance(reply *wire.ChangesReply) {
+	next := &l.Request
+	if !l.inPass {
+		l.pass, next.Position = reply.Watermark, reply.Position
+	} else if l.pass = l.pass.Min(reply.Watermark); !next.Position.SameList(reply.Position) {
+		next.Position = wire.Position{}
+	}
+	// The copy lets go of the page.
+	l.inPass, next.WantPresent, next.From, next.After = !reply.End, false, reply.Next, slices.Clone(reply.After)
+	if reply.End {
+		next.Since, next.From, next.After = l.pass, 0, nil
+	}
+}
+
+// add creates idle lanes for the ranges, with the other fields of template.
+func (r *Reader) add(template Lane, ranges []wire.TokenRange) {
+	for chunk := range slices.Chunk(ranges, wire.RangeCountMax) {
+		lane := template
+		lane.Request.Ranges = chunk
+		if !slices.ContainsFunc(r.idle, lane.mergeInto) {
+			r.lanes, r.idle = append(r.lanes, &lane), append(r.idle, &lane)
+		}
+	}
+}
+
+// mergeInto joins two lanes that read the same list of changed keys, because failovers divide lanes further and further.
+func (l *Lane) mergeInto(other *Lane) bool {
+	from, to := &l.Request, &other.Request
+	if l.inPass || other.inPass || from.Position.Ring == 0 || !from.Position.SameList(to.Position) ||
+		len(from.Ranges)+len(to.Ranges) > wire.RangeCountMax {
+		return false
+	}
+	to.Ranges = slices.Concat(to.Ranges, from.Ranges)
+	slices.SortFunc(to.Ranges, func(a, b wire.TokenRange) int { return cmp.Compare(a.First, b.First) })
+	to.Since, to.Position.Offset = to.Since.Min(from.Since), min(to.Position.Offset, from.Position.Offset)
+	return true
+}
+
+// Cursor covers the records of all replies so far. It is valid only if its timestamp is above zero.
+func (r *Reader) Cursor() wire.Watermark {
+	cursor := r.lanes[0].Request.Since
+	for _, lane := range r.lanes {
+		cursor = cursor.Min(lane.Request.Since)
+	}
+	return cursor
+}
+
+// CaughtUp reports whether the cursor covers every write that was acknowledged before the first request.
+func (r *Reader) CaughtUp() bool {
+	return !slices.ContainsFunc(r.lanes, func(l *Lane) bool { return l.Request.WantPresent }) &&
+		r.Cursor().Timestamp >= max(r.present, 1)
+}
+
+// subtract returns the tokens of from that are not in removed. All three lists are ascending and disjoint.
+func subtract(from, removed []wire.TokenRange) (rest []wire.TokenRange) {
+ranges:
+	for _, r := range from {
+		for ; len(removed) > 0 && removed[0].First <= r.Last; removed = removed[1:] {
+			if removed[0].First > r.First {
+				rest = append(rest, wire.TokenRange{First: r.First, Last: removed[0].First - 1})
+			}
+			if removed[0].Last >= r.Last {
+				continue ranges
+			}
+			r.First = max(r.First, removed[0].Last+1)
+		}
+		rest = append(rest, r)
+	}
+	return rest
+}

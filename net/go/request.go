@@ -1,0 +1,177 @@
+// A request: what is sent in each attempt, and what the attempts so far have shown.
+
+package annulus
+
+import (
+	"cmp"
+	"fmt"
+
+	"annulus.invalid/annulus/internal/cluster"
+	"annulus.invalid/annulus/internal/wire"
+)
+
+// A request is a GET, PUT or DELETE, alone or in a batch, or else a message.
+type request struct {
+	opcode  wire.Opcode
+	op      wire.Op
+	message *message
+
+	ns     *Namespace // Nil for ADMIN and HELLO.
+	info   *wire.Namespace
+	pinned bool // The request fails rather than follow a namespace that was created again.
+	route  cluster.Route
+
+	repeatable  bool // The last attempt is harmless to repeat.
+	unknown     bool // An attempt of this write may be applied.
+	withoutOnce bool
+	batched     bool
+	failedOver  bool  // The free retry after the loss of a node is used up.
+	expiries    uint8 // Counts of retries that have their own limits.
+	laggards    uint8
+	lookups     uint8
+	unavailable *cluster.Node // The node that last returned UNAVAILABLE.
+	failure     *wire.Failure // The last error reply.
+	cause       error         // Why the last attempt had no reply.
+
+	done    bool
+	err     error
+	read    wire.GetReply
+	written wire.WriteReply
+}
+
+// A message is a request that is not about one key. Its functions receive the namespace's current ID.
+type message struct {
+	token  func(namespace uint32) uint64 // Nil if any node will do.
+	encode func(b []byte, conn *cluster.Conn, namespace uint32) ([]byte, error)
+	decode func(body []byte, conn *cluster.Conn) error
+	failed func(status wire.Status) // Optional. The status is zero if there was no reply.
+}
+
+// bind completes a request whose op is set, and checks its key.
+func (r *request) bind(ns *Namespace) error {
+	r.opcode, r.ns, r.info = r.op.Verb, ns, ns.info.Load()
+	if r.info.HasItems() {
+		if _, _, ok := wire.SplitItemKey(r.op.Key); !ok {
+			return refusal(wire.ItemsMismatch, "the namespace has ordered items: use ItemKey with a non-empty group and item")
+		}
+	} else if r.op.Key == "" {
+		return refusal(wire.BadRequest, "the key is empty")
+	}
+	return nil
+}
+
+func (r *request) namespaceID() uint32 {
+	if r.info == nil {
+		return 0
+	}
+	return r.info.ID
+}
+
+// isLocalCondition reports whether only the replica that receives the write evaluates its condition.
+func (r *request) isLocalCondition() bool {
+	return r.op.Flags&(wire.IfAbsent|wire.IfVersion) != 0 && !r.info.Linearizable
+}
+
+// pick returns the connection for the next attempt, or ends the request.
+func (c *call) pick(r *request) *cluster.Conn {
+	if r.message == nil {
+		hashed := r.op.Key
+		if r.info.HasItems() {
+			hashed, _, _ = wire.SplitItemKey(hashed)
+		}
+		r.route.Token, r.route.HasToken = c.client.cluster.Token(r.info.ID, hashed), true
+	} else if r.message.token != nil {
+		r.route.Token, r.route.HasToken = r.message.token(r.info.ID), true
+	}
+	err := c.ctx.Err()
+	var conn *cluster.Conn
+	if err == nil {
+		conn, err = c.client.cluster.Pick(c.ctx, &r.route, c.deadline)
+	}
+	if err != nil {
+		r.cause = err
+		r.fail()
+	}
+	return conn
+}
+
+// encode appends the body of the next attempt, or ends the request.
+func (c *call) encode(b []byte, r *request, conn *cluster.Conn) []byte {
+	var err error
+	if r.repeatable = !r.opcode.Writes(); r.message != nil {
+		b, err = r.message.encode(b, conn, r.namespaceID())
+	} else {
+		b, err = c.encodeOp(b, r, &conn.Server)
+	}
+	if err != nil && r.unknown {
+		r.fail()
+	} else if err != nil {
+		r.done, r.err = true, err
+	}
+	return b
+}
+
+func (c *call) encodeOp(b []byte, r *request, server *wire.Server) ([]byte, error) {
+	op := r.op
+	if len(op.Context) > 0 {
+		op.Flags |= wire.WithContext
+	}
+	if !server.Has(wire.FeatureNoContext) {
+		op.Flags &^= wire.NoContext
+	}
+	if op.TTL >= wire.TTLAbsolute && op.TTL != wire.TTLNever && !server.Has(wire.FeatureMoment) {
+		op.TTL = uint64(max(1, int64(op.TTL-wire.TTLAbsolute)-int64(c.client.cluster.WallUs()/1000)))
+	}
+	if op.TTL < wire.TTLAbsolute && op.TTL > server.TTLMsMax {
+		return b, refusal(wire.TooBig, fmt.Sprintf("the TTL exceeds the limit of %d ms", server.TTLMsMax))
+	}
+	if err := cmp.Or(
+		checkLimit("key", len(op.Key), server.KeySizeMax),
+		checkLimit("value", len(op.Value), server.ValueSizeMax),
+		checkLimit("context", len(op.Context), server.ContextSizeMax),
+	); err != nil {
+		return b, err
+	}
+	if op.Verb != wire.OpGet && r.info.Linearizable {
+		if server.Has(wire.FeatureOnce) && !r.withoutOnce {
+			op.Flags, op.Once, r.repeatable = op.Flags|wire.WithOnce, c.idempotencyKey(), true
+		} else if r.unknown {
+			return b, ErrMayBeApplied // This node could not recognize the earlier attempt.
+		}
+	}
+	return op.Append(b, r.info.ID), nil
+}
+
+// decode reads a reply whose status states that the request was executed.
+func (r *request) decode(status wire.Status, body []byte, conn *cluster.Conn) (err error) {
+	switch {
+	case r.message != nil && status == wire.OK:
+		return r.message.decode(body, conn)
+	case r.message != nil:
+	case r.opcode == wire.OpGet && status != wire.ConditionFalse:
+		if r.read, err = wire.DecodeGet(body); err != nil || (r.read.Count > 0) == (status == wire.OK) {
+			return err
+		}
+	case r.opcode != wire.OpGet && status != wire.NotFound:
+		r.written, err = wire.DecodeWrite(body)
+		return err
+	}
+	return wire.ErrMalformed
+}
+
+// fail ends the request with the error that describes all its attempts.
+func (r *request) fail() {
+	e := newError(ErrNotStarted, r.failure, r.cause)
+	hasReply := r.cause == nil && r.failure != nil
+	isFalse := hasReply && r.failure.Status == wire.ConditionFalse
+	switch {
+	// A version never returns, so an earlier attempt would fail too. An absent key can.
+	case isFalse && (!r.unknown || r.op.Flags&wire.IfVersion != 0):
+		e.Class, e.Current = ErrConditionFalse, Version(r.written.Version)
+	case r.unknown:
+		e.Class = ErrMayBeApplied
+	case hasReply && (r.failure.Status.Refused() || r.failure.Status.Answered()):
+		e.Class = ErrRefused
+	}
+	r.done, r.err = true, e
+}

@@ -1,0 +1,48 @@
+#!/bin/bash
+# Checks the Go driver, and builds its test program as OUTPUT_DIRECTORY/driver-go. Requires go and a C compiler, which
+# only the race detector uses. Most of a first run compiles the standard library, so keep Go's build cache (GOCACHE).
+set -euo pipefail
+[ $# = 2 ] || { echo "usage: $0 ANNULUS_PROGRAM OUTPUT_DIRECTORY" >&2; exit 2; }
+mkdir -p "$2"
+ANNULUS_BIN=$(realpath "$1")
+output=$(realpath "$2")
+cd "$(dirname "$0")"
+ANNULUS_SOURCE=$(realpath ../..)
+page=$ANNULUS_SOURCE/docs/using/go.md
+unset ANNULUS_LOGIN ANNULUS_TLS_CA
+export ANNULUS_BIN ANNULUS_SOURCE GOFLAGS='-mod=mod -buildvcs=false' GOPROXY=off GOTOOLCHAIN=local CGO_ENABLED=0
+
+# The compiler saves a third of its time with fewer garbage collections, and without debug information.
+build=(-gcflags=all=-dwarf=false -ldflags=-w)
+race=(-race -gcflags=all=-dwarf=false '-gcflags=std=-dwarf=false -N -l' -ldflags=-w)
+export GOGC=800
+
+directory=$(mktemp -d)
+node=
+trap '[ -z "$node" ] || { kill "$node"; wait "$node" || true; }; rm -rf "$directory"' EXIT
+
+# Prints the page's code blocks in one language.
+blocks() { awk -v start='```'"$1" '/^```/ { inside = $0 == start; next } inside' "$page"; }
+blocks go > "$directory/main.go"
+
+unformatted=$(gofmt -l . "$directory")
+[ -z "$unformatted" ] || { echo "run gofmt on: $unformatted" >&2; exit 1; }
+go build "${build[@]}" -o "$output/driver-go" ./cmd/conformance
+CGO_ENABLED=1 CC=gcc go vet "${race[@]}" ./...
+CGO_ENABLED=1 CC=gcc GORACE=atexit_sleep_ms=0 go test "${race[@]}" -vet=off -count=1 -timeout=5m ./...
+
+# The page's commands and example, in a module outside the checkout.
+cd "$directory"
+mkfifo ready
+"$ANNULUS_BIN" serve --data-dir data --listen 127.0.0.1:0 --peer-listen 127.0.0.1:0 --admin-listen off \
+    --shards 1 --memory 256MiB --spin 0s --segment-size 4MiB --log-level error > ready &
+node=$!
+exec 3< ready
+read -r -t 60 -u 3 _ _ client _
+export ANNULUS_ADDR=${client#client=}
+annulus() { HOME=$directory XDG_CONFIG_HOME=$directory "$ANNULUS_BIN" "$@"; }
+go mod init example 2> /dev/null
+eval "$(blocks sh)" > /dev/null
+go build "${build[@]}" -o example .
+timeout 60 ./example | uniq | diff <(blocks text) -
+echo "the Go driver has passed its checks"

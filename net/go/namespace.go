@@ -134,7 +134,8 @@ func (ns *Namespace) Update(
 			return op.Value, nil
 		}
 		isConflict := errors.Is(err, ErrConditionFalse) || (errors.Is(err, ErrRefused) && errors.Is(err, StatusBadContext))
-		if !isConflict || !whole.pause(retry{wait: true}) {
+		// If the context ends during the pause, the next read reports that.
+		if !isConflict || (!whole.pause(retry{wait: true}) && ctx.Err() == nil) {
 			return nil, err
 		}
 	}

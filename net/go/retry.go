@@ -74,8 +74,8 @@ func (c *call) unanswered(r *request, conn *cluster.Conn, result cluster.Result)
 		r.route.Leave(conn.Node)
 		r.notifyFailed(0)
 	}
-	if (result.Sent && !r.repeatable) || result.Err == ErrClosed {
-		r.fail()
+	if (result.Sent && !r.repeatable) || result.Err == ErrClosed || c.ctx.Err() != nil {
+		c.giveUp(r)
 	} else if cluster.Now() >= c.deadline-time.Microsecond {
 		r.cause = context.DeadlineExceeded
 		r.fail()

@@ -1,0 +1,99 @@
+package annulus;
+
+import annulus.Lane.Position;
+import annulus.Lane.Span;
+import annulus.internal.Binding;
+import annulus.internal.Call;
+import annulus.internal.Hello;
+import annulus.internal.Loop;
+import annulus.internal.Reader;
+import annulus.internal.Wire;
+import java.nio.ByteBuffer;
+import java.util.ArrayList;
+import java.util.List;
+
+/** Requests one page of a lane. Nothing changes the lane until the call has ended. */
+final class ChangesCall extends Call<Lane.Reply> {
+    private static final int WAIT_MS = 1000;
+    /** Added to the timeout, because the server may wait for changes, and up to 3 s before a full copy. */
+    private static final long SERVER_WAIT = 4 * Loop.SECOND;
+
+    final Lane lane;
+    final long startedAt = Loop.time();
+
+    private final FeedOptions options;
+    private final int pageSize;
+    private Position position;
+
+    ChangesCall(Namespace namespace, FeedOptions options, Lane lane, int pageSize) {
+        super(Wire.CHANGES, namespace.entry, namespace.timeout + SERVER_WAIT,
+                Loop.time() + namespace.timeout + SERVER_WAIT);
+        this.options = options;
+        this.lane = lane;
+        this.pageSize = pageSize;
+        position = lane.position;
+    }
+
+    Binding binding() {
+        return binding;
+    }
+
+    static boolean keepsPosition(Status status) {
+        return status == Status.BUSY || status == Status.RATE_LIMITED;
+    }
+
+    private List<Span> spans() {
+        long first = Wire.firstToken(binding.id());
+        return lane.spans != null ? lane.spans : List.of(new Span(first, first + (1L << 61) - 1));
+    }
+
+    @Override
+    protected long token(long hashSeed) {
+        return spans().get(0).first();
+    }
+
+    @Override
+    protected byte[] encode(Hello server) {
+        Checks.feature(server, Hello.CHANGES, "change feeds");
+        Checks.items(binding, server);
+        Checks.limit("prefix size", options.prefix.length, server.keySizeMax);
+        Checks.require(lane.spans != null || options.since == null || options.since.covers(options.prefix),
+                "the cursor was issued for another prefix");
+        List<Span> spans = spans();
+        ByteBuffer body = Wire.buffer(104 + 16 * spans.size() + options.prefix.length + lane.after.length)
+                .putInt(binding.id()).putInt(WAIT_MS).putInt(pageSize).putShort((short) (lane.needsPresent ? 1 : 0))
+                .putShort((short) spans.size()).putShort((short) options.prefix.length)
+                .putShort((short) lane.after.length).putInt(0);
+        lane.since.encode(body);
+        body.putInt(position.node()).putInt(position.shard()).putLong(position.ring()).putLong(position.offset())
+                .putLong(lane.from);
+        spans.forEach(span -> body.putLong(span.first()).putLong(span.last()));
+        return body.put(options.prefix).put(lane.after).array();
+    }
+
+    @Override
+    protected Object decode(int status, Reader reply) {
+        Watermark watermark = Watermark.decode(reply);
+        Position next = new Position(reply.i32(), reply.i32(), reply.i64(), reply.i64());
+        long present = reply.i64();
+        reply.skip(4);
+        List<Span> unserved = new ArrayList<>();
+        for (int count = reply.u31(); count > 0; count--) {
+            unserved.add(new Span(reply.i64(), reply.i64()));
+        }
+        Replies.Page page = Replies.page(reply, binding.hasItems());
+        page.rows().forEach(row -> Reader.check(row.kind() == Replies.VALUE || row.kind() == Replies.TOMBSTONE,
+                "a page has a record of the wrong kind"));
+        return new Lane.Reply(watermark, next, present, Lane.subtract(spans(), unserved), unserved, page);
+    }
+
+    @Override
+    protected Lane.Reply toResult(Object answer) {
+        return (Lane.Reply) answer;
+    }
+
+    @Override
+    protected void beforeRetry(Status status) {
+        position = keepsPosition(status) ? position : Position.ZERO;
+    }
+}

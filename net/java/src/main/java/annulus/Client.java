@@ -1,0 +1,151 @@
+package annulus;
+
+import annulus.internal.Catalog;
+import annulus.internal.Engine;
+import annulus.internal.Login;
+import annulus.internal.Loop;
+import annulus.internal.Tls;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.Objects;
+import java.util.concurrent.CompletableFuture;
+import javax.net.ssl.SSLContext;
+
+/**
+ * The connections to one cluster. A client is thread-safe: create one per process, and share it.
+ *
+ * <pre>{@code
+ * try (Client client = Client.connect("db1,db2,db3")) {
+ *     Namespace users = client.namespace("users");
+ *     users.put(Key.of("user:1"), bytes);
+ * }
+ * }</pre>
+ */
+public final class Client implements AutoCloseable {
+    private final Engine engine;
+    private final long timeout;
+    private final long updateTimeout;
+
+    private Client(Builder builder) {
+        timeout = builder.timeout;
+        updateTimeout = builder.updateTimeout;
+        engine = new Engine(Login.parse(builder.target, builder.sslContext), builder.dataCentre);
+        engine.connect(builder.connectTimeout);
+    }
+
+    /** Connects with the default settings. {@link #builder} describes the argument. */
+    public static Client connect(String target) {
+        return builder(target).connect();
+    }
+
+    /**
+     * Begins to configure a client.
+     *
+     * @param target comma-separated addresses such as {@code db1,db2:7301}, or a login that begins with
+     *     {@code annulus://}
+     */
+    public static Builder builder(String target) {
+        return new Builder(Objects.requireNonNull(target));
+    }
+
+    /**
+     * Returns the handle of a namespace. This contacts a node only if the name is new to the client.
+     *
+     * @throws RefusedException if the namespace does not exist, or the user has no permission on it
+     */
+    public Namespace namespace(String name) {
+        return handle(name, engine.await(() -> engine.namespace(name, timeout), false));
+    }
+
+    /** Starts {@link #namespace}. */
+    public CompletableFuture<Namespace> namespaceAsync(String name) {
+        return engine.namespace(name, timeout).thenApply(entry -> handle(name, entry));
+    }
+
+    /**
+     * Uses a new login, such as one with a rotated secret, for all later calls. Running calls and handles continue.
+     *
+     * @throws IllegalArgumentException if the text is not a login
+     */
+    public void login(String login) {
+        engine.rotate(login);
+    }
+
+    /**
+     * Closes all connections and ends the client's threads. Running calls fail: a write that was sent with
+     * {@link MayBeAppliedException}, and every other call, also a later one, with {@link NotStartedException}. Unless
+     * it is called from a callback, this method waits up to 5 s for running callbacks to return.
+     */
+    @Override
+    public void close() {
+        engine.close();
+    }
+
+    private Namespace handle(String name, Catalog.Entry entry) {
+        return new Namespace(engine, name, entry, timeout, updateTimeout, Level.DEFAULT, Level.DEFAULT);
+    }
+
+    /** The settings of a client. */
+    public static final class Builder {
+        private final String target;
+        private long timeout = Loop.SECOND;
+        private long updateTimeout = 10 * Loop.SECOND;
+        private long connectTimeout = 5 * Loop.SECOND;
+        private String dataCentre;
+        private SSLContext sslContext;
+
+        private Builder(String target) {
+            this.target = target;
+        }
+
+        /** Sets the timeout of each call, including its retries. The default is 1 s. */
+        public Builder timeout(Duration time) {
+            timeout = Checks.timeout(time);
+            return this;
+        }
+
+        /** Sets how long {@link Namespace#update} retries conflicts. The default is 10 s. */
+        public Builder updateTimeout(Duration time) {
+            updateTimeout = Checks.timeout(time);
+            return this;
+        }
+
+        /** Sets how long {@link #connect} tries to reach a node. The default is 5 s. */
+        public Builder connectTimeout(Duration time) {
+            connectTimeout = Checks.timeout(time);
+            return this;
+        }
+
+        /** Sets the data centre in which requests stay. The default is that of the first node that responds. */
+        public Builder dataCentre(String name) {
+            dataCentre = Objects.requireNonNull(name);
+            return this;
+        }
+
+        /**
+         * Uses TLS, and trusts the certificate authorities in a PEM file instead of a login's fingerprint.
+         *
+         * @throws IllegalArgumentException if the file cannot be read or contains no certificate
+         */
+        public Builder tlsCa(Path file) {
+            return sslContext(Tls.trusting(file));
+        }
+
+        /** Uses TLS 1.3 with the trust and the client certificate of a context, and verifies host names. */
+        public Builder sslContext(SSLContext context) {
+            sslContext = Objects.requireNonNull(context);
+            return this;
+        }
+
+        /**
+         * Returns the client once a node has responded.
+         *
+         * @throws IllegalArgumentException if the addresses or the login are malformed
+         * @throws RefusedException if the nodes refuse the login, or cannot be verified
+         * @throws NotStartedException if no node responds in time
+         */
+        public Client connect() {
+            return new Client(this);
+        }
+    }
+}

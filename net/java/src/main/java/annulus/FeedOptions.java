@@ -1,0 +1,44 @@
+package annulus;
+
+import annulus.internal.Wire;
+import java.nio.charset.StandardCharsets;
+import java.util.Objects;
+
+/** Where a change feed begins and ends. Options are immutable: each method returns a changed copy. */
+public final class FeedOptions {
+    /** Null for a full copy. */
+    final Cursor since;
+    final byte[] prefix;
+    final boolean endsWhenCaughtUp;
+
+    /** Creates the options of a feed that begins with a full copy, and then follows all changes. */
+    public FeedOptions() {
+        this(null, Wire.EMPTY, false);
+    }
+
+    private FeedOptions(Cursor since, byte[] prefix, boolean endsWhenCaughtUp) {
+        this.since = since;
+        this.prefix = prefix;
+        this.endsWhenCaughtUp = endsWhenCaughtUp;
+    }
+
+    /** Continues from a cursor, which must have been issued for the same prefix or a shorter one. */
+    public FeedOptions since(Cursor cursor) {
+        return new FeedOptions(Objects.requireNonNull(cursor), prefix, endsWhenCaughtUp);
+    }
+
+    /** Keeps the keys, or the groups of ordered items, that begin with a prefix. */
+    public FeedOptions prefix(byte[] bytes) {
+        return new FeedOptions(since, bytes.clone(), endsWhenCaughtUp);
+    }
+
+    /** Keeps the keys, or the groups of ordered items, that begin with a prefix in UTF-8. */
+    public FeedOptions prefix(String text) {
+        return prefix(text.getBytes(StandardCharsets.UTF_8));
+    }
+
+    /** Ends after all writes that were acknowledged before the first page. This fails while a node has crashed. */
+    public FeedOptions untilCaughtUp() {
+        return new FeedOptions(since, prefix, true);
+    }
+}

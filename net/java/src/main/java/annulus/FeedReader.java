@@ -1,0 +1,165 @@
+package annulus;
+
+import annulus.internal.Binding;
+import annulus.internal.Loop;
+import java.util.ArrayDeque;
+import java.util.ArrayList;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+
+/**
+ * Reads all lanes of a feed concurrently (rule 43). A lane advances only when the application takes its page, so each
+ * lane buffers at most one page, and no cursor precedes its records. Futures complete outside the lock.
+ */
+final class FeedReader implements PageSource<FeedPage> {
+    private static final long PATIENCE = 30 * Loop.SECOND;
+    private static final int BUFFER_SIZE = 32 << 20;
+    /** Bounds the memory that replies with unserved ranges can claim. */
+    private static final int LANES_MAX = 1 << 16;
+
+    private final Namespace namespace;
+    private final FeedOptions options;
+    private final List<Lane> lanes = new ArrayList<>();
+    private final Set<ChangesCall> running = new HashSet<>();
+    private final ArrayDeque<Arrival> arrivals = new ArrayDeque<>();
+    private CompletableFuture<FeedPage> waiter;
+    private Binding binding;
+    private long present;
+    private boolean hasEnded;
+
+    private record Arrival(ChangesCall call, Lane.Reply reply, Throwable error) { }
+
+    FeedReader(Namespace namespace, FeedOptions options) {
+        this.namespace = namespace;
+        this.options = options;
+        lanes.add(new Lane(options.since == null ? Watermark.ZERO : options.since.watermark, options.endsWhenCaughtUp));
+    }
+
+    @Override
+    public synchronized boolean hasEnded() {
+        return hasEnded;
+    }
+
+    @Override
+    public CompletableFuture<FeedPage> fetch() {
+        CompletableFuture<FeedPage> page = new CompletableFuture<>();
+        synchronized (this) {
+            waiter = page;
+        }
+        proceed(true);
+        return page;
+    }
+
+    void close() {
+        synchronized (this) {
+            hasEnded = true;
+        }
+        proceed(false);
+    }
+
+    /** Requests pages for the idle lanes, and passes an arrival to the waiter. */
+    private void proceed(boolean mayRequest) {
+        List<ChangesCall> started = mayRequest ? newCalls() : List.of();
+        Runnable handover = takeArrival();
+        for (ChangesCall call : started) {
+            call.future.whenComplete((reply, error) -> onArrival(new Arrival(call, reply, error)));
+            namespace.engine.submit(call);
+        }
+        takeObsoleteCalls().forEach(call -> call.future.cancel(false));
+        handover.run();
+    }
+
+    private synchronized List<ChangesCall> newCalls() {
+        List<ChangesCall> calls = new ArrayList<>();
+        for (int i = 0; i < lanes.size() && !hasEnded; i++) {
+            Lane lane = lanes.get(i);
+            if (lane.isBusy) {
+                continue;
+            }
+            for (int j = lanes.size() - 1; j > i; j--) {
+                if (!lanes.get(j).isBusy && lane.canMerge(lanes.get(j))) {
+                    lane.merge(lanes.remove(j));
+                }
+            }
+            // A lane that can merge with a busy one waits for that lane's reply.
+            if (lanes.stream().noneMatch(other -> other.isBusy && lane.canMerge(other))) {
+                int pageSize = Math.max(16 << 10, Math.min(1 << 20, BUFFER_SIZE / lanes.size()));
+                ChangesCall call = new ChangesCall(namespace, options, lane, pageSize);
+                call.pin(binding);
+                call.delay(lane.failingSince < 0 ? 0 : 100 * Loop.MS);
+                lane.isBusy = true;
+                calls.add(call);
+            }
+        }
+        running.addAll(calls);
+        return calls;
+    }
+
+    private synchronized List<ChangesCall> takeObsoleteCalls() {
+        if (!hasEnded) {
+            return List.of();
+        }
+        List<ChangesCall> calls = List.copyOf(running);
+        running.clear();
+        arrivals.clear();
+        return calls;
+    }
+
+    private void onArrival(Arrival arrival) {
+        Lane lane = arrival.call.lane;
+        boolean repeats = false;
+        synchronized (this) {
+            running.remove(arrival.call);
+            if (arrival.error instanceof NotStartedException error) {
+                lane.position = ChangesCall.keepsPosition(error.status()) ? lane.position : Lane.Position.ZERO;
+                lane.failingSince = lane.failingSince < 0 ? arrival.call.startedAt : lane.failingSince;
+                repeats = Loop.time() - lane.failingSince < PATIENCE && !namespace.engine.isClosed();
+            }
+            if (repeats) {
+                lane.isBusy = false;
+            } else {
+                arrivals.add(arrival);
+            }
+        }
+        proceed(repeats);
+    }
+
+    /** Returns the action that completes the waiter, if there is a waiter and something has arrived. */
+    private synchronized Runnable takeArrival() {
+        CompletableFuture<FeedPage> page = waiter;
+        if (page == null || arrivals.isEmpty() && !hasEnded) {
+            return () -> { };
+        }
+        waiter = null;
+        if (hasEnded) {
+            return () -> page.completeExceptionally(new NotStartedException(Status.NONE, "the feed is closed"));
+        }
+        Arrival arrival = arrivals.remove();
+        Throwable error = lanes.size() <= LANES_MAX ? arrival.error
+                : new RefusedException(Status.NONE, "the servers have divided the feed into too many parts");
+        if (error != null) {
+            arrival.call.lane.isBusy = false;
+            arrival.call.lane.failingSince = -1;
+            return () -> page.completeExceptionally(error);
+        }
+        FeedPage result = advance(arrival.call, arrival.reply);
+        return () -> page.complete(result);
+    }
+
+    private FeedPage advance(ChangesCall call, Lane.Reply reply) {
+        binding = call.binding();
+        lanes.remove(call.lane);
+        lanes.addAll(call.lane.advance(reply));
+        present = Long.compareUnsigned(reply.present(), present) > 0 ? reply.present() : present;
+        Watermark lowest = lanes.stream().map(lane -> lane.since).reduce(Watermark::min).orElseThrow();
+        boolean isValid = lowest.timestamp() != 0;
+        hasEnded = options.endsWhenCaughtUp && isValid && Long.compareUnsigned(lowest.timestamp(), present) >= 0
+                && lanes.stream().noneMatch(lane -> lane.needsPresent);
+        List<Change> changes = reply.page().rows().stream().map(row -> new Change(row.key(), row.value().version(),
+                row.kind() == Replies.VALUE ? Optional.of(row.value()) : Optional.empty())).toList();
+        return new FeedPage(changes, isValid ? Optional.of(new Cursor(lowest, options.prefix)) : Optional.empty());
+    }
+}

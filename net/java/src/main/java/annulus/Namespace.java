@@ -1,0 +1,239 @@
+package annulus;
+
+import annulus.internal.Binding;
+import annulus.internal.Call.Order;
+import annulus.internal.Catalog;
+import annulus.internal.Engine;
+import annulus.internal.Loop;
+import annulus.internal.Wire;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Objects;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.function.Function;
+
+/**
+ * Reads and writes the keys of one namespace. A handle is immutable, thread-safe and cheap to derive.
+ *
+ * <p>One caller's calls on one key take effect in the order in which they started, even if they are asynchronous. Calls
+ * copy the arrays that they are given. The {@linkplain annulus package} describes errors, callbacks and cancellation.
+ */
+public final class Namespace {
+    final Engine engine;
+    final Catalog.Entry entry;
+    final long timeout;
+    final long updateTimeout;
+    final Level readLevel;
+    final Level writeLevel;
+
+    private final String name;
+
+    Namespace(Engine engine, String name, Catalog.Entry entry, long timeout, long updateTimeout, Level readLevel,
+            Level writeLevel) {
+        this.engine = engine;
+        this.name = name;
+        this.entry = entry;
+        this.timeout = timeout;
+        this.updateTimeout = updateTimeout;
+        this.readLevel = Objects.requireNonNull(readLevel);
+        this.writeLevel = Objects.requireNonNull(writeLevel);
+    }
+
+    /** Returns the namespace's name. */
+    public String name() {
+        return name;
+    }
+
+    /** Returns whether the keys consist of a group and an item. */
+    public boolean hasItems() {
+        return entry.hasItems();
+    }
+
+    /** Returns a handle with another timeout for each call, page and {@link #update}. */
+    public Namespace withTimeout(Duration time) {
+        return new Namespace(engine, name, entry, Checks.timeout(time), Checks.timeout(time), readLevel, writeLevel);
+    }
+
+    /** Returns a handle that reads keys and ranges at another consistency level. */
+    public Namespace withReadLevel(Level level) {
+        return new Namespace(engine, name, entry, timeout, updateTimeout, level, writeLevel);
+    }
+
+    /** Returns a handle that writes at another consistency level. */
+    public Namespace withWriteLevel(Level level) {
+        return new Namespace(engine, name, entry, timeout, updateTimeout, readLevel, level);
+    }
+
+    /**
+     * Returns a key's value, or nothing if the key is absent.
+     *
+     * @throws RefusedException if the key has several siblings; use {@link #read} in such a namespace
+     */
+    public Optional<byte[]> get(Key key) {
+        return call(Operation.read(key), KeyCall.TO_BYTES);
+    }
+
+    /** Starts {@link #get}. */
+    public CompletableFuture<Optional<byte[]>> getAsync(Key key) {
+        return start(Operation.read(key), KeyCall.TO_BYTES, Order.HOLD);
+    }
+
+    /** Returns all values of a key, with their versions, expiry times and context. */
+    public Entry read(Key key) {
+        return call(Operation.read(key), KeyCall.TO_ENTRY);
+    }
+
+    /** Starts {@link #read}. */
+    public CompletableFuture<Entry> readAsync(Key key) {
+        return start(Operation.read(key), KeyCall.TO_ENTRY, Order.HOLD);
+    }
+
+    /** Stores a value. */
+    public WriteResult put(Key key, byte[] value) {
+        return put(key, value, WriteOptions.NONE);
+    }
+
+    /**
+     * Stores a value with a condition, an expiry or a context.
+     *
+     * @throws ConditionFailedException if the condition is false
+     */
+    public WriteResult put(Key key, byte[] value, WriteOptions options) {
+        return call(Operation.put(key, value, options), KeyCall.TO_WRITTEN);
+    }
+
+    /** Starts {@link #put(Key, byte[])}. */
+    public CompletableFuture<WriteResult> putAsync(Key key, byte[] value) {
+        return putAsync(key, value, WriteOptions.NONE);
+    }
+
+    /** Starts {@link #put(Key, byte[], WriteOptions)}. */
+    public CompletableFuture<WriteResult> putAsync(Key key, byte[] value, WriteOptions options) {
+        return start(Operation.put(key, value, options), KeyCall.TO_WRITTEN, Order.HOLD);
+    }
+
+    /** Deletes a key. Deleting an absent key succeeds. */
+    public WriteResult delete(Key key) {
+        return delete(key, WriteOptions.NONE);
+    }
+
+    /**
+     * Deletes a key with a version condition or a context.
+     *
+     * @throws ConditionFailedException if the condition is false
+     */
+    public WriteResult delete(Key key, WriteOptions options) {
+        return call(Operation.delete(key, options), KeyCall.TO_WRITTEN);
+    }
+
+    /** Starts {@link #delete(Key)}. */
+    public CompletableFuture<WriteResult> deleteAsync(Key key) {
+        return deleteAsync(key, WriteOptions.NONE);
+    }
+
+    /** Starts {@link #delete(Key, WriteOptions)}. */
+    public CompletableFuture<WriteResult> deleteAsync(Key key, WriteOptions options) {
+        return start(Operation.delete(key, options), KeyCall.TO_WRITTEN, Order.HOLD);
+    }
+
+    /**
+     * Replaces a key's values with a function of them, keeps the expiry time, and returns the new value. After a
+     * conflict with another write, the update starts again. In a cluster, it is exact only in a linearizable namespace.
+     *
+     * @param function returns the new value, or null to delete the key; runs on the calling thread, possibly many times
+     * @throws ConditionFailedException if conflicts persist until the {@linkplain Client.Builder#updateTimeout timeout}
+     */
+    public Optional<byte[]> update(Key key, Function<Entry, byte[]> function) {
+        return new Update(this, Objects.requireNonNull(key), Objects.requireNonNull(function)).run();
+    }
+
+    /** Starts {@link #update}. The function runs as a callback, and must not wait for other calls on the same key. */
+    public CompletableFuture<Optional<byte[]>> updateAsync(Key key, Function<Entry, byte[]> function) {
+        return new Update(this, Objects.requireNonNull(key), Objects.requireNonNull(function)).start();
+    }
+
+    /** Executes a batch within one timeout, and returns the outcomes in the order of the operations. */
+    public List<Outcome> execute(Batch batch) {
+        return engine.await(() -> executeAsync(batch), batch.hasWrites());
+    }
+
+    /** Starts {@link #execute}. */
+    public CompletableFuture<List<Outcome>> executeAsync(Batch batch) {
+        return execute(batch, null);
+    }
+
+    /** Returns all entries of the namespace, in no useful order. A scan is not a snapshot. */
+    public Pages scan() {
+        return new Pages(engine, new Scanner(this, null, false));
+    }
+
+    /** Returns the items of a range in order. A range is not a snapshot. */
+    public Pages range(Range range) {
+        return new Pages(engine, new Scanner(this, Objects.requireNonNull(range), false));
+    }
+
+    /**
+     * Deletes the items of a range, and returns their number. This is not atomic: an error concerns only the last page,
+     * and {@link AnnulusException#deletedCount} reports the progress. Repeating the call is safe.
+     *
+     * @throws RefusedException if all bounds are missing or empty, without {@link Range#allowWholeGroup}
+     */
+    public long deleteRange(Range range) {
+        RangeDelete delete = new RangeDelete(this, range);
+        try {
+            return engine.await(delete::start, true);
+        } catch (AnnulusException error) {
+            throw error.afterDeleting(delete.deletedCount());
+        }
+    }
+
+    /** Starts {@link #deleteRange}. */
+    public CompletableFuture<Long> deleteRangeAsync(Range range) {
+        return new RangeDelete(this, range).start();
+    }
+
+    /** Returns a reader of the namespace's change feed. */
+    public Feed feed(FeedOptions options) {
+        return new Feed(this, options);
+    }
+
+    /** With a {@code binding}, the batch does not follow a namespace that is created again. */
+    CompletableFuture<List<Outcome>> execute(Batch batch, Binding binding) {
+        if (batch.size() == 0) {
+            return CompletableFuture.completedFuture(List.of());
+        }
+        CompletableFuture<List<Outcome>> result = new CompletableFuture<>();
+        Outcome[] outcomes = new Outcome[batch.size()];
+        AtomicInteger missing = new AtomicInteger(outcomes.length);
+        List<KeyCall<Object>> calls = new ArrayList<>(outcomes.length);
+        long now = Loop.time();
+        for (Operation operation : batch.operations) {
+            int index = calls.size();
+            KeyCall<Object> call = new KeyCall<>(this, operation, Function.identity(), timeout, now);
+            call.orderBy(operation.key(), Order.HOLD);
+            call.pin(binding);
+            Futures.partOf(result, call.future).whenComplete((value, error) -> {
+                outcomes[index] = new Outcome(error == null ? value : error);
+                if (missing.decrementAndGet() == 0) {
+                    result.complete(List.of(outcomes));
+                }
+            });
+            calls.add(call);
+        }
+        engine.submitBatch(calls);
+        return result;
+    }
+
+    private <T> T call(Operation operation, Function<Object, T> conversion) {
+        return engine.await(() -> start(operation, conversion, Order.WAIT), operation.verb() != Wire.GET);
+    }
+
+    private <T> CompletableFuture<T> start(Operation operation, Function<Object, T> conversion, Order order) {
+        KeyCall<T> call = new KeyCall<>(this, operation, conversion, timeout, Loop.time());
+        call.orderBy(operation.key(), order);
+        return engine.submit(call);
+    }
+}

@@ -1,0 +1,127 @@
+package annulus;
+
+import static annulus.internal.Loop.MS;
+
+import annulus.internal.Call.Order;
+import annulus.internal.Engine;
+import annulus.internal.Gate;
+import annulus.internal.Loop;
+import java.util.Comparator;
+import java.util.Optional;
+import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executor;
+import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.ThreadLocalRandom;
+import java.util.function.BiConsumer;
+import java.util.function.Function;
+
+/** Reads a key, and writes a function of it on the condition that the key is unchanged (rule 35). */
+final class Update {
+    private final CompletableFuture<Optional<byte[]>> result = new CompletableFuture<>();
+    private final Namespace namespace;
+    private final Key key;
+    private final Function<Entry, byte[]> function;
+    private final long deadline;
+    private Executor executor = Runnable::run;
+    private Order order = Order.NONE;
+    private int conflicts;
+
+    Update(Namespace namespace, Key key, Function<Entry, byte[]> function) {
+        this.namespace = namespace;
+        this.key = key;
+        this.function = function;
+        deadline = Loop.time() + namespace.updateTimeout;
+    }
+
+    /** Holds the key from the first read to the last write, so that the caller's later calls see the update. */
+    CompletableFuture<Optional<byte[]>> start() {
+        Gate gate = new Gate(namespace.entry, key, namespace.updateTimeout);
+        Futures.then(gate.future, result, (nothing, error) -> {
+            result.whenComplete((value, failure) -> gate.open());
+            if (error == null) {
+                read(0);
+            } else {
+                result.completeExceptionally(error);
+            }
+        });
+        namespace.engine.submit(gate);
+        return result;
+    }
+
+    /** Runs the function on the calling thread. */
+    Optional<byte[]> run() {
+        namespace.engine.beforeBlocking();
+        BlockingQueue<Runnable> steps = new LinkedBlockingQueue<>();
+        executor = steps::add;
+        order = Order.WAIT;
+        result.whenComplete((value, error) -> steps.add(() -> { }));
+        read(0);
+        try {
+            while (!result.isDone()) {
+                steps.take().run();
+            }
+        } catch (InterruptedException e) {
+            throw Engine.interrupted(result, true);
+        }
+        return Engine.resultOf(result, true);
+    }
+
+    private void read(long pause) {
+        submit(Operation.read(key), KeyCall.TO_ENTRY, pause, (entry, error) -> {
+            if (error == null) {
+                executor.execute(() -> Futures.run(result, () -> write(entry)));
+            } else {
+                result.completeExceptionally(error);
+            }
+        });
+    }
+
+    private void write(Entry entry) {
+        byte[] value = function.apply(entry);
+        Value latest = entry.values().stream().max(Comparator.comparing(Value::version)).orElse(null);
+        if (value == null && latest == null) {
+            result.complete(Optional.empty());
+            return;
+        }
+        WriteOptions options = WriteOptions.NONE.context(entry.context());
+        options = latest == null ? options.ifAbsent() : options.ifVersion(latest.version());
+        if (value != null && latest != null) {
+            options = latest.expiresAt().map(options::expiresAt).orElse(options.neverExpires());
+        }
+        Operation write = value == null ? Operation.delete(key, options) : Operation.put(key, value, options);
+        submit(write, KeyCall.TO_WRITTEN, 0, (written, error) -> {
+            if (error == null) {
+                result.complete(Optional.ofNullable(value));
+            } else if (!(isConflict(error) && readAgain())) {
+                result.completeExceptionally(error);
+            }
+        });
+    }
+
+    private static boolean isConflict(Throwable error) {
+        return error instanceof ConditionFailedException
+                || error instanceof RefusedException refusal && refusal.status() == Status.BAD_CONTEXT;
+    }
+
+    /** Gives up early enough for the last write not to time out with an unknown outcome. */
+    private boolean readAgain() {
+        long slack = deadline - Loop.time() - namespace.updateTimeout / 10;
+        if (slack > 0) {
+            read(ThreadLocalRandom.current().nextLong(Math.min(slack, 2 * MS << Math.min(conflicts++, 7))));
+        }
+        return slack > 0;
+    }
+
+    /** Registers the next step first, so that the step never runs on this thread. */
+    private <T> void submit(Operation operation, Function<Object, T> conversion, long pause,
+            BiConsumer<T, Throwable> next) {
+        long start = Loop.time() + pause;
+        long timeout = Math.max(0, Math.min(namespace.timeout, deadline - start));
+        KeyCall<T> call = new KeyCall<>(namespace, operation, conversion, timeout, start);
+        call.delay(pause);
+        call.orderBy(key, order);
+        Futures.then(Futures.partOf(result, call.future), result, next);
+        namespace.engine.submit(call);
+    }
+}

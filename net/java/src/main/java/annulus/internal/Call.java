@@ -1,0 +1,153 @@
+package annulus.internal;
+
+import annulus.AnnulusException;
+import annulus.NotStartedException;
+import annulus.Status;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+
+/** One operation of the application, across all its attempts. A subclass encodes the request and decodes the reply. */
+public abstract class Call<T> implements Loop.Task, Runnable {
+    public final CompletableFuture<T> future = new CompletableFuture<>();
+
+    /** The namespace ID of the next attempt. */
+    protected Binding binding;
+    /** The idempotency key of the next attempt, or null. */
+    protected IdempotencyKeys.Id idempotencyKey;
+
+    final int opcode;
+    final Catalog.Entry namespace;
+    final long timeout;
+    final long deadline;
+    Engine engine;
+    Object key;
+    Order order = Order.NONE;
+    KeyOrder.Line heldLine;
+    long delay;
+    boolean isPinned;
+
+    // The list of running calls.
+    Call<?> previous;
+    Call<?> next;
+    boolean hasEnded;
+    T result;
+    AnnulusException error;
+
+    // The current attempt.
+    boolean isBound;
+    long token;
+    Connection preferred;
+    Node awaitedNode;
+    long awaitedSince;
+    byte[] body;
+    Request request;
+    Retries.Batch batch;
+
+    // What earlier attempts have found.
+    Failure failure;
+    /** Whether an attempt of this write has an unknown outcome. */
+    boolean mayBeApplied;
+    boolean omitsIdempotencyKey;
+    boolean hasFailedOver;
+    List<Node> tried;
+    Node unavailableNode;
+    int retries;
+    int clockResends;
+    int laggingNodes;
+    int namespaceRetries;
+
+    /** How a call is ordered among the calls on its key. */
+    public enum Order {
+        /** Begins at once. */
+        NONE,
+        /** Waits for earlier calls. Later calls do not wait, because the caller is blocked and starts none. */
+        WAIT,
+        /** Waits for earlier calls, and holds later calls back. */
+        HOLD
+    }
+
+    /** The condition of a write. */
+    public enum Condition { NONE, IF_ABSENT, IF_VERSION }
+
+    /** The answer to a write whose condition was false. A lagging node has an older version than the expected one. */
+    public record Conflict(AnnulusException error, boolean isLagging) { }
+
+    protected Call(int opcode, Catalog.Entry namespace, long timeout, long deadline) {
+        this.opcode = opcode;
+        this.namespace = namespace;
+        this.timeout = timeout;
+        this.deadline = deadline;
+    }
+
+    public final void orderBy(Object orderedKey, Order how) {
+        key = orderedKey;
+        order = how;
+    }
+
+    /** Delays the first attempt. */
+    public final void delay(long nanoseconds) {
+        delay = nanoseconds;
+    }
+
+    /** Keeps the call from following a namespace that is created again (rule 41). Null has no effect. */
+    public final void pin(Binding pinned) {
+        binding = pinned;
+        isPinned = pinned != null;
+    }
+
+    /** Returns the token by which the call is routed, or throws the reason to refuse the call. */
+    protected abstract long token(long hashSeed);
+
+    /** Returns the request body for a server, or throws the reason to refuse the call. */
+    protected abstract byte[] encode(Hello server);
+
+    /** Decodes a reply with a status from 0 to 2. It must change nothing, because a batch may be discarded. */
+    protected abstract Object decode(int status, Reader reply);
+
+    /** Converts what {@link #decode} returned, or throws the error of the call. */
+    protected abstract T toResult(Object answer);
+
+    protected Condition condition() {
+        return Condition.NONE;
+    }
+
+    /** Called before each retry, with the status of the failed attempt. */
+    protected void beforeRetry(Status status) { }
+
+    final boolean isWrite() {
+        return opcode == Wire.PUT || opcode == Wire.DELETE;
+    }
+
+    final boolean isRepeatable() {
+        return !isWrite() || idempotencyKey != null;
+    }
+
+    /** Returns whether only the contacted node checks the write's condition (rule 18). */
+    final boolean hasLocalCondition() {
+        return condition() != Condition.NONE && !binding.isLinearizable();
+    }
+
+    final boolean hasTried(Node node) {
+        return tried != null && tried.contains(node);
+    }
+
+    @Override
+    public final void start() {
+        engine.dispatcher.start(this);
+    }
+
+    @Override
+    public final void abort() {
+        future.completeExceptionally(new NotStartedException(Status.NONE, "the client is closed"));
+    }
+
+    /** Completes the future. */
+    @Override
+    public final void run() {
+        if (error == null) {
+            future.complete(result);
+        } else {
+            future.completeExceptionally(error);
+        }
+    }
+}

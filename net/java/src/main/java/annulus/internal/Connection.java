@@ -1,0 +1,326 @@
+package annulus.internal;
+
+import static annulus.internal.Loop.MS;
+import static annulus.internal.Loop.SECOND;
+import static annulus.internal.Wire.HEADER_SIZE;
+
+import annulus.Status;
+import java.io.IOException;
+import java.nio.ByteBuffer;
+import java.nio.channels.SelectionKey;
+import java.util.ArrayDeque;
+import java.util.ArrayList;
+import java.util.List;
+
+/** Pipelines requests to one shard, and matches the replies (rules 7 to 14). */
+final class Connection {
+    static final Failure TIMED_OUT = Failure.local("timed out");
+
+    private static final long REMAINING_MAX = 71 * 60 * SECOND;
+    /** Further calls stay in the queue, where they can still move to another node or end as not started. */
+    private static final int UNSENT_BYTES_MAX = 64 << 10;
+    private static final int PARTIAL_BYTES_MAX = 256 << 20;
+
+    final Address address;
+    final Outstanding outstanding = new Outstanding();
+    /** Null until a given address has answered. */
+    Node node;
+    int shard;
+    State state = State.OPENING;
+    Hello hello;
+    boolean isDirty;
+
+    private final Engine engine;
+    private final Loop loop;
+    private final Dial dial = new Dial();
+    private final FrameReader in = new FrameReader(0);
+    private final FrameWriter out = new FrameWriter(0);
+    private final ServerClock clock = new ServerClock();
+    private final ArrayDeque<Call<?>> queue = new ArrayDeque<>();
+    private final long openDeadline;
+    private SelectionKey selectionKey;
+    private int window = 1;
+    private int partialBytes;
+    private boolean isSocketFull;
+    private long quietSince;
+    private long probedAt = -1;
+    private boolean isPingOutstanding;
+    private boolean isSilent;
+
+    /** A retired connection sends no further requests, and closes after its last reply. */
+    enum State { OPENING, READY, RETIRED, CLOSED }
+
+    Connection(Engine engine, Address address, Node node, int shard) {
+        this.engine = engine;
+        this.loop = engine.loop;
+        this.address = address;
+        this.node = node;
+        this.shard = shard;
+        // A JVM's first TLS handshake loads and interprets much code.
+        openDeadline = loop.now + (engine.login.tls == null ? SECOND : 10 * SECOND);
+    }
+
+    void open(int attempt) {
+        Login login = engine.login;
+        loop.threads.execute(() -> {
+            dial.run(address, login, attempt);
+            loop.submit(() -> onDialled(login));
+        });
+    }
+
+    private void onDialled(Login login) {
+        if (dial.failure != null) {
+            close(dial.failure);
+        } else if (state == State.OPENING) {
+            try {
+                selectionKey = dial.channel.register(loop.selector, SelectionKey.OP_READ, this);
+            } catch (IOException e) {
+                close(Failure.local(e.toString()));
+                return;
+            }
+            byte[] body = Hello.request(shard, engine.topology.cluster, node == null ? Hello.ALL_LISTS : 0,
+                    login.credential);
+            send(Wire.HELLO, List.of(), body, openDeadline);
+            engine.markDirty(this);
+        }
+    }
+
+    void enqueue(Call<?> call) {
+        call.body = null;
+        queue.add(call);
+        engine.markDirty(this);
+    }
+
+    /** Routes the calls again that were not sent yet. */
+    void rerouteQueue() {
+        for (int count = queue.size(); count > 0; count--) {
+            engine.dispatcher.route(queue.remove());
+        }
+    }
+
+    /** Sends the queue as far as the window and the socket allow. */
+    void flush() {
+        isDirty = false;
+        if (state == State.CLOSED || isSocketFull) {
+            return;
+        }
+        try {
+            boolean hasMore;
+            do {
+                hasMore = true;
+                while (hasMore && out.pending() < UNSENT_BYTES_MAX) {
+                    hasMore = state == State.READY && outstanding.count < window && sendNext();
+                }
+                isSocketFull = !out.writeTo(dial.transport);
+            } while (hasMore && !isSocketFull);
+            selectionKey.interestOps(SelectionKey.OP_READ | (isSocketFull ? SelectionKey.OP_WRITE : 0));
+        } catch (IOException e) {
+            // Replies and a CLOSE may have arrived before the server closed the socket.
+            receive();
+            close(Failure.local(e.toString()));
+        }
+    }
+
+    /** Sends the first call, together with the following entries of its batch. Returns false if none can be sent. */
+    private boolean sendNext() {
+        long room = outstanding.count == 0 ? Long.MAX_VALUE : hello.inFlightBytesMax - outstanding.bytes - HEADER_SIZE;
+        Call<?> first = peekEncoded();
+        if (first == null || first.body.length > room) {
+            return false;
+        }
+        queue.remove();
+        if (first.batch != null) {
+            List<Call<?>> entries = new ArrayList<>(List.of(first));
+            long size = 8L + first.body.length;
+            for (Call<?> call = peekEncoded(); call != null && call.batch == first.batch
+                    && entries.size() < hello.batchCountMax
+                    && size + call.body.length <= Math.min(room, hello.messageSizeMax); call = peekEncoded()) {
+                entries.add(queue.remove());
+                size += call.body.length;
+            }
+            if (entries.size() > 1) {
+                ByteBuffer body = Wire.buffer((int) size).putInt(entries.size()).putInt(0);
+                entries.forEach(entry -> body.put(entry.body));
+                send(Wire.BATCH, entries, body.array(), first.deadline);
+                return true;
+            }
+        }
+        send(first.opcode, List.of(first), first.body, first.deadline);
+        return true;
+    }
+
+    private Call<?> peekEncoded() {
+        while (!queue.isEmpty() && !engine.dispatcher.encode(queue.peek(), hello)) {
+            queue.remove();
+        }
+        return queue.peek();
+    }
+
+    private void send(int opcode, List<Call<?>> calls, byte[] body, long deadline) {
+        if (outstanding.count == 0) {
+            quietSince = loop.now;
+        }
+        Request request = new Request(opcode, calls, HEADER_SIZE + body.length, loop.now);
+        outstanding.add(request);
+        for (int i = 0; i < calls.size(); i++) {
+            calls.get(i).request = request;
+            calls.get(i).body = null;
+        }
+        long remaining = Math.max(1000, Math.min(deadline - loop.now, REMAINING_MAX));
+        int hint = hello != null && hello.has(Hello.MAP) ? engine.topology.hint : 0;
+        if (opcode >= Wire.PUT && opcode <= Wire.BATCH && hello.has(Hello.DEADLINE)) {
+            out.append(request.id, clock.encode(loop.now, remaining), hint, opcode, Wire.ABSOLUTE, body);
+        } else {
+            out.append(request.id, (int) (remaining / 1000), hint, opcode, 0, body);
+        }
+    }
+
+    void onReady(SelectionKey key) {
+        if (key.isValid() && key.isWritable()) {
+            // The server is taking a long upload, behind which a PING would wait.
+            isSocketFull = false;
+            onActivity();
+        }
+        if (key.isValid() && key.isReadable()) {
+            receive();
+        }
+        engine.markDirty(this);
+    }
+
+    private void receive() {
+        try {
+            boolean hasMore = true;
+            while (hasMore && state != State.CLOSED) {
+                hasMore = dial.transport.read(in.space());
+                onActivity();
+                for (Reader body = in.next(); body != null && state != State.CLOSED; body = in.next()) {
+                    onFrame(body);
+                }
+            }
+        } catch (IOException | MalformedException e) {
+            close(Failure.local(e.getMessage() == null ? e.toString() : e.getMessage()));
+        }
+        if (state == State.RETIRED && outstanding.count == 0) {
+            close(Failure.local("the connection was retired"));
+        }
+    }
+
+    private void onFrame(Reader frame) {
+        if (in.opcode == Wire.EVENT) {
+            if (frame.remaining() >= 16 && frame.i32() == 1) {
+                Request request = outstanding.find(frame.i32());
+                long now = Loop.time();
+                clock.report(frame.i64(), request == null ? 0 : now - request.sentAt, now);
+            }
+        } else if (in.opcode == Wire.CLOSE) {
+            Failure reason = Failure.decode(in.status, frame);
+            if (reason.status() == Status.SHUTTING_DOWN && state != State.OPENING) {
+                engine.cluster.onShuttingDown(this);
+            } else {
+                close(reason);
+            }
+        } else {
+            Request request = outstanding.find(in.id);
+            Reader.check(request != null && in.opcode == (request.opcode | Wire.REPLY), "a reply matches no request");
+            if (request.received == 0) {
+                request.status = in.status;
+                window = in.window < 0 ? Integer.MAX_VALUE : Math.max(1, in.window);
+                if ((in.flags & Wire.OLD_MAP) != 0 && state == State.READY) {
+                    engine.refresher.onOldMap(this);
+                }
+            }
+            Reader body = assemble(request, frame);
+            if (body != null) {
+                onReply(request, body);
+            }
+            if (hello != null) {
+                window = Math.min(window, Math.max(1, hello.inFlightMax));
+            }
+        }
+    }
+
+    private Reader assemble(Request request, Reader frame) {
+        if ((in.flags & Wire.SLICE) == 0) {
+            Reader.check(request.received == 0, "a sliced reply is incomplete");
+            return frame;
+        }
+        partialBytes -= request.received;
+        Reader body = request.addSlice(frame);
+        partialBytes += body == null ? request.received : 0;
+        Reader.check(partialBytes <= PARTIAL_BYTES_MAX, "the incomplete replies are too large");
+        return body;
+    }
+
+    private void onReply(Request request, Reader body) {
+        if (request.opcode == Wire.PING) {
+            outstanding.remove(request);
+            isPingOutstanding = false;
+        } else if (state != State.OPENING) {
+            // Decoding comes first: a request with a malformed reply is still outstanding when the connection closes.
+            Object[] outcomes = request.decode(body);
+            outstanding.remove(request);
+            if (request.status == Status.SHUTTING_DOWN.code()) {
+                engine.cluster.onShuttingDown(this);
+            }
+            engine.retries.onReply(this, request, outcomes);
+        } else if (request.status == Wire.OK) {
+            hello = new Hello(body);
+            outstanding.remove(request);
+            engine.cluster.onHello(this);
+        } else {
+            close(Failure.decode(request.status, body));
+        }
+    }
+
+    private void onActivity() {
+        quietSince = loop.now;
+        probedAt = -1;
+        if (isSilent) {
+            isSilent = false;
+            node.silentConnections--;
+            engine.cluster.onChange();
+        }
+    }
+
+    /** Ends a slow attempt to connect, and detects silence (rule 22). */
+    void checkHealth(long pingAfter) {
+        long now = loop.now;
+        if (state == State.OPENING) {
+            if (now >= openDeadline) {
+                close(TIMED_OUT);
+            }
+        } else if (outstanding.count == 0) {
+            if (state == State.RETIRED) {
+                close(Failure.local("the connection was retired"));
+            }
+        } else if (probedAt < 0) {
+            if (now - quietSince >= pingAfter) {
+                probedAt = now;
+                if (state == State.READY && !isPingOutstanding && outstanding.count < window) {
+                    isPingOutstanding = true;
+                    send(Wire.PING, List.of(), Wire.EMPTY, now + 10 * SECOND);
+                    engine.markDirty(this);
+                }
+            }
+        } else if (!isSilent) {
+            // Counting from the probe keeps a pause of this process from looking like a failure of the node.
+            if (now - probedAt >= 100 * MS) {
+                node.beforeDown(now);
+                node.silentConnections++;
+                isSilent = true;
+            }
+        } else if (now - quietSince >= 10 * SECOND) {
+            close(Failure.local("no reply for 10 s"));
+        }
+    }
+
+    void close(Failure reason) {
+        if (state != State.CLOSED) {
+            State previous = state;
+            state = State.CLOSED;
+            dial.close();
+            onActivity();
+            engine.cluster.onClosed(this, previous, reason);
+        }
+    }
+}

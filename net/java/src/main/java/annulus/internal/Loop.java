@@ -1,0 +1,214 @@
+package annulus.internal;
+
+import java.io.IOException;
+import java.io.UncheckedIOException;
+import java.nio.channels.SelectionKey;
+import java.nio.channels.Selector;
+import java.util.PriorityQueue;
+import java.util.Queue;
+import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicLong;
+import java.util.concurrent.locks.LockSupport;
+import java.util.function.Consumer;
+import java.util.function.LongSupplier;
+
+/**
+ * The event loop. One thread at a time runs it, and owns the client's state.
+ *
+ * <p>That thread also runs the callbacks, between iterations, so an asynchronous chain of calls never changes threads.
+ * If a callback blocks, the loop moves to another thread, and leaves callbacks to further threads until all have
+ * returned.
+ */
+public final class Loop {
+    public static final long MS = 1_000_000;
+    public static final long SECOND = 1000 * MS;
+
+    private static final long ORIGIN = System.nanoTime();
+    private static final long WATCH_INTERVAL = 10 * MS;
+    private static final int TASKS_PER_ITERATION_MAX = 4096;
+
+    final Threads threads = new Threads();
+    final Callbacks callbacks = new Callbacks(threads);
+    final Selector selector;
+    /** A recent value of {@link #time}. */
+    long now = time();
+
+    private final Queue<Task> tasks = new ConcurrentLinkedQueue<>();
+    private final PriorityQueue<Timer> timers = new PriorityQueue<>();
+    private final AtomicBoolean isSleeping = new AtomicBoolean();
+    /** Odd while the loop's thread runs callbacks. Whichever thread makes it even again owns the loop. */
+    private final AtomicLong phase = new AtomicLong();
+    private final Consumer<SelectionKey> onReady = key -> {
+        now = time();
+        ((Connection) key.attachment()).onReady(key);
+    };
+    private LongSupplier poll;
+    private Runnable onStop;
+    private volatile Thread owner;
+    private volatile Thread watchdog;
+    private volatile boolean isWatchdogIdle;
+    private volatile boolean isStopping;
+    private volatile boolean isStopped;
+
+    /** Work for the loop. Exactly one of the methods is called. */
+    interface Task {
+        void start();
+
+        /** Called, on any thread, if the loop has stopped. */
+        default void abort() { }
+    }
+
+    private record Timer(long at, Runnable action) implements Comparable<Timer> {
+        @Override
+        public int compareTo(Timer other) {
+            return Long.compare(at, other.at);
+        }
+    }
+
+    Loop() {
+        try {
+            selector = Selector.open();
+        } catch (IOException e) {
+            throw new UncheckedIOException(e);
+        }
+    }
+
+    /** Returns monotonic nanoseconds, which are never negative. All times in this package use this clock. */
+    public static long time() {
+        return System.nanoTime() - ORIGIN;
+    }
+
+    /** Starts the loop. {@code poll} runs before each wait, and returns the time at which it must run again. */
+    void start(LongSupplier poll, Runnable onStop) {
+        this.poll = poll;
+        this.onStop = onStop;
+        threads.execute(this::run);
+        threads.execute(this::watch);
+    }
+
+    /** Any thread may call this. */
+    void submit(Task task) {
+        tasks.add(task);
+        if (isStopped) {
+            abortTasks();
+        } else if (isSleeping.get() && isSleeping.compareAndSet(true, false)) {
+            selector.wakeup();
+        }
+    }
+
+    void schedule(long at, Runnable action) {
+        timers.add(new Timer(at, action));
+    }
+
+    /** Moves the loop to another thread if the calling thread, which is about to block, owns it. */
+    void beforeBlocking() {
+        if (owner == Thread.currentThread()) {
+            takeOver(phase.get());
+        }
+    }
+
+    void stop() {
+        submit(() -> isStopping = true);
+        beforeBlocking();
+        threads.join(time() + 5 * SECOND);
+    }
+
+    private void run() {
+        owner = Thread.currentThread();
+        boolean isOwner = true;
+        try {
+            while (isOwner && !isStopping) {
+                iterate();
+                isOwner = runCallbacks();
+            }
+        } catch (IOException e) {
+            throw new UncheckedIOException(e);
+        } finally {
+            if (isOwner) {
+                terminate();
+            }
+        }
+    }
+
+    private void iterate() throws IOException {
+        now = time();
+        for (int i = 0; i < TASKS_PER_ITERATION_MAX && !tasks.isEmpty(); i++) {
+            tasks.remove().start();
+        }
+        now = time();
+        while (!timers.isEmpty() && timers.peek().at <= now) {
+            timers.remove().action.run();
+        }
+        long wakeAt = Math.min(poll.getAsLong(), timers.isEmpty() ? Long.MAX_VALUE : timers.peek().at);
+        isSleeping.set(true);
+        if (wakeAt <= now || isStopping || !tasks.isEmpty() || !callbacks.isEmpty() && !callbacks.isBusy()) {
+            selector.selectNow(onReady);
+        } else {
+            callbacks.runElsewhere();
+            selector.select(onReady, (wakeAt - now) / MS + 1);
+        }
+        isSleeping.set(false);
+    }
+
+    /** Returns whether this thread still owns the loop. */
+    private boolean runCallbacks() {
+        if (callbacks.isEmpty() || callbacks.isBusy()) {
+            callbacks.runElsewhere();
+            return true;
+        }
+        long current = phase.incrementAndGet();
+        if (isWatchdogIdle) {
+            LockSupport.unpark(watchdog);
+        }
+        callbacks.runHere();
+        return phase.compareAndSet(current, current + 1);
+    }
+
+    private void takeOver(long seen) {
+        if (seen % 2 == 1 && phase.compareAndSet(seen, seen + 1)) {
+            owner = null;
+            threads.execute(this::run);
+        }
+    }
+
+    /** Takes the loop from a thread that stays in callbacks for a whole interval. Sleeps while the client is idle. */
+    private void watch() {
+        watchdog = Thread.currentThread();
+        int quietIntervals = 0;
+        while (!isStopped) {
+            long seen = phase.get();
+            isWatchdogIdle = quietIntervals > 100;
+            if (isWatchdogIdle && seen % 2 == 0 && phase.get() == seen) {
+                LockSupport.park(this);
+                quietIntervals = 0;
+            } else {
+                LockSupport.parkNanos(this, WATCH_INTERVAL);
+                quietIntervals = phase.get() == seen ? quietIntervals + 1 : 0;
+                takeOver(seen);
+            }
+            Thread.interrupted();
+        }
+    }
+
+    private void terminate() {
+        owner = null;
+        try (selector) {
+            onStop.run();
+        } catch (IOException e) {
+            throw new UncheckedIOException(e);
+        } finally {
+            isStopped = true;
+            LockSupport.unpark(watchdog);
+            callbacks.runElsewhere();
+            threads.shutDown();
+            abortTasks();
+        }
+    }
+
+    private void abortTasks() {
+        for (Task task = tasks.poll(); task != null; task = tasks.poll()) {
+            task.abort();
+        }
+    }
+}

@@ -1,0 +1,76 @@
+package annulus.internal;
+
+import java.util.Arrays;
+
+/** A node's connections and health. */
+final class Node {
+    static final int SHARDS_MAX = 4096;
+
+    final int id;
+    Address address;
+    /** A given address at which the node has answered, or null. */
+    Address givenAddress;
+    boolean prefersGivenAddress;
+    int shardCount = 1;
+    boolean isLocal = true;
+
+    /** At most one connection is being opened at a time. */
+    Connection opening;
+    /** Whether the node is down until it answers HELLO on a new connection. */
+    boolean hasFailed;
+    /** Whether the last attempt to connect failed before its timeout. */
+    boolean isRefusing;
+    int failedShard;
+    int failedAttempts;
+    int silentConnections;
+    long downSince;
+    long reconnectAt;
+    long avoidedUntil;
+
+    /** The ready connections, by shard. */
+    private Connection[] connections = {};
+
+    Node(int id, Address address) {
+        this.id = id;
+        this.address = address;
+    }
+
+    boolean isDown() {
+        return hasFailed || silentConnections > 0;
+    }
+
+    void beforeDown(long now) {
+        if (!isDown()) {
+            downSince = now;
+        }
+    }
+
+    Connection connection(int shard) {
+        return shard >= 0 && shard < connections.length ? connections[shard] : null;
+    }
+
+    Connection anyConnection() {
+        for (Connection connection : connections) {
+            if (connection != null) {
+                return connection;
+            }
+        }
+        return null;
+    }
+
+    void attach(Connection connection) {
+        if (connection.shard >= connections.length) {
+            connections = Arrays.copyOf(connections, connection.shard + 1);
+        }
+        connections[connection.shard] = connection;
+    }
+
+    void detach(Connection connection) {
+        if (opening == connection) {
+            opening = null;
+        }
+        if (connection(connection.shard) == connection) {
+            connections[connection.shard] = null;
+        }
+    }
+}

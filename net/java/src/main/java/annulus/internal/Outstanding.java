@@ -1,0 +1,45 @@
+package annulus.internal;
+
+import java.util.Arrays;
+import java.util.List;
+import java.util.Objects;
+
+/** The outstanding requests of a connection. The low bits of an ID are the request's index in the table. */
+final class Outstanding {
+    int count;
+    long bytes;
+
+    private Request[] table = new Request[16];
+    private int lastId;
+
+    /** Assigns the request's ID. */
+    void add(Request request) {
+        if (2 * count >= table.length) {
+            List<Request> requests = toList();
+            table = new Request[2 * table.length];
+            requests.forEach(other -> table[other.id & table.length - 1] = other);
+        }
+        do {
+            lastId++;
+        } while (lastId == 0 || table[lastId & table.length - 1] != null);
+        request.id = lastId;
+        table[lastId & table.length - 1] = request;
+        count++;
+        bytes += request.size;
+    }
+
+    Request find(int id) {
+        Request request = table[id & table.length - 1];
+        return request != null && request.id == id ? request : null;
+    }
+
+    void remove(Request request) {
+        table[request.id & table.length - 1] = null;
+        count--;
+        bytes -= request.size;
+    }
+
+    List<Request> toList() {
+        return Arrays.stream(table).filter(Objects::nonNull).toList();
+    }
+}

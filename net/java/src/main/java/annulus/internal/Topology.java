@@ -1,0 +1,94 @@
+package annulus.internal;
+
+import java.util.ArrayList;
+import java.util.HashMap;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+
+/** The nodes and the partition map, as learned from HELLO replies (rules 19 to 21). */
+final class Topology {
+    final List<Node> nodes = new ArrayList<>();
+    /** Zero until the first reply. */
+    byte[] cluster = new byte[16];
+    long hashSeed;
+    /** Null until the first reply. */
+    PartitionMap map;
+    long version;
+    int hint;
+
+    private final Map<Integer, Node> byId = new HashMap<>();
+    private String dataCentre;
+    private int firstNode;
+
+    Topology(String dataCentre) {
+        this.dataCentre = dataCentre;
+    }
+
+    Node find(int id) {
+        return byId.get(id);
+    }
+
+    Node findOrAdd(int id, Address address) {
+        Node node = byId.get(id);
+        if (node == null) {
+            node = new Node(id, address);
+            byId.put(id, node);
+            nodes.add(node);
+        }
+        return node;
+    }
+
+    /** Adopts the lists of a reply unless they are outdated. */
+    void adopt(Hello hello) {
+        int order = map == null ? 1 : Long.compareUnsigned(hello.mapVersion, version);
+        if (order < 0) {
+            return;
+        }
+        if (map == null) {
+            cluster = hello.cluster;
+            hashSeed = hello.hashSeed;
+            firstNode = hello.node;
+        }
+        if (order > 0) {
+            map = hello.map;
+            version = hello.mapVersion;
+            hint = 1 + (int) Long.remainderUnsigned(version, 65_535);
+        }
+        if (dataCentre == null) {
+            dataCentre = hello.dataCentres.get(firstNode);
+        }
+        Set<Integer> listed = new HashSet<>();
+        for (Hello.Member member : hello.members) {
+            listed.add(member.id());
+            Address address = Address.parse(member.address());
+            if (address != null && (order > 0 || version == 0 || byId.containsKey(member.id()))) {
+                Node node = findOrAdd(member.id(), address);
+                if (!address.equals(node.address)) {
+                    node.address = address;
+                    node.prefersGivenAddress = false;
+                    node.reconnectAt = 0;
+                }
+                node.shardCount = Math.max(1, Math.min(member.shardCount(), Node.SHARDS_MAX));
+                node.isLocal = dataCentre == null || dataCentre.equals(hello.dataCentres.get(member.id()));
+            }
+        }
+        if (order > 0 && !listed.isEmpty()) {
+            byId.keySet().retainAll(listed);
+            nodes.removeIf(node -> !listed.contains(node.id));
+        }
+    }
+
+    /** Returns whether calls may leave the client's data centre. */
+    boolean isLocalLost(long now) {
+        return nodes.stream().allMatch(node -> !node.isLocal
+                || node.isDown() && (node.isRefusing || now - node.downSince >= Loop.SECOND));
+    }
+
+    /** Returns whether calls may use a node that is not down. */
+    boolean hasUsableNode(long now) {
+        boolean mayLeave = isLocalLost(now);
+        return nodes.stream().anyMatch(node -> !node.isDown() && (node.isLocal || mayLeave));
+    }
+}

@@ -1,0 +1,201 @@
+package annulus;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import annulus.internal.MockServer;
+import java.io.IOException;
+import java.time.Duration;
+import java.util.List;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.Semaphore;
+import java.util.function.Supplier;
+import java.util.stream.Collectors;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+
+/** Callbacks, cancellation, interruption and closing, against a mock server. */
+@Timeout(value = 60, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
+class ThreadingTest {
+    private static final Key KEY = Key.of("key");
+    private static final Key HELD = Key.of("held");
+    private static final byte[] VALUE = {1};
+    private static final Duration LONG = Duration.ofMinutes(5);
+
+    private Set<Thread> earlierThreads;
+    private MockServer server;
+    private Client client;
+    private Namespace namespace;
+
+    @BeforeEach
+    void connect() throws IOException {
+        earlierThreads = clientThreads();
+        server = new MockServer();
+        client = Client.builder(server.address()).timeout(LONG).connectTimeout(LONG).connect();
+        namespace = client.namespace("default");
+    }
+
+    @AfterEach
+    void closeLeavesNoThread() throws IOException {
+        client.close();
+        server.close();
+        assertTrue(earlierThreads.containsAll(clientThreads()));
+    }
+
+    @Test
+    void blockedCallbacksDelayNoOtherCall() throws InterruptedException {
+        int count = 50;
+        CountDownLatch blocked = new CountDownLatch(count);
+        Semaphore release = new Semaphore(0);
+        for (int i = 0; i < count; i++) {
+            runOnClientThread(() -> {
+                blocked.countDown();
+                release.acquireUninterruptibly();
+            });
+        }
+        blocked.await();
+        assertTrue(namespace.get(KEY).isPresent());
+        assertThrows(NotStartedException.class, () -> namespace.withTimeout(Duration.ofMillis(20)).get(HELD));
+        release.release(count);
+    }
+
+    @Test
+    void callbackCanWaitForCalls() {
+        assertTrue(inCallback(() -> namespace.get(KEY)).isPresent());
+        assertTrue(inCallback(() -> namespace.getAsync(KEY).thenApply(value -> value).join()).isPresent());
+        assertTrue(inCallback(() -> namespace.update(KEY, entry -> namespace.get(KEY).orElseThrow())).isPresent());
+    }
+
+    @Test
+    void callbackCanInterruptItselfAndCloseTheClient() {
+        inCallback(() -> {
+            Thread.currentThread().interrupt();
+            return null;
+        });
+        CompletableFuture<?> held = namespace.getAsync(HELD);
+        assertInstanceOf(NotStartedException.class, inCallback(() -> {
+            client.close();
+            return errorOf(held);
+        }));
+    }
+
+    @Test
+    void closeCompletesEveryFuture() throws InterruptedException {
+        CompletableFuture<?> sent = namespace.putAsync(HELD, VALUE);
+        List<CompletableFuture<?>> unsent = List.of(namespace.putAsync(HELD, VALUE), namespace.getAsync(HELD),
+                namespace.updateAsync(HELD, entry -> VALUE));
+        CompletableFuture<List<Outcome>> batch = namespace.executeAsync(new Batch().put(HELD, VALUE));
+        assertEquals("held", server.received.take());
+        client.close();
+        assertTrue(sent.isDone() && batch.isDone() && unsent.stream().allMatch(CompletableFuture::isDone));
+        assertInstanceOf(MayBeAppliedException.class, errorOf(sent));
+        unsent.forEach(call -> assertInstanceOf(NotStartedException.class, errorOf(call)));
+        assertThrows(NotStartedException.class, batch.join().get(0)::written);
+        assertThrows(NotStartedException.class, () -> namespace.put(KEY, VALUE));
+        assertThrows(NotStartedException.class, namespace.scan()::nextPage);
+        assertThrows(NotStartedException.class, namespace.feed(new FeedOptions())::nextPage);
+    }
+
+    @Test
+    void interruptEndsABlockingCallAndStaysSet() {
+        Thread caller = Thread.currentThread();
+        CompletableFuture.runAsync(() -> {
+            try {
+                server.received.take();
+            } catch (InterruptedException e) {
+                throw new IllegalStateException(e);
+            }
+            caller.interrupt();
+        });
+        assertThrows(MayBeAppliedException.class, () -> namespace.put(HELD, VALUE));
+        assertThrows(NotStartedException.class, () -> namespace.put(KEY, VALUE));
+        assertTrue(Thread.interrupted());
+        namespace.get(Key.of("next"));
+        assertEquals(List.of("next"), List.copyOf(server.received));
+    }
+
+    @Test
+    void cancelledCallsAreNotSent() {
+        Semaphore release = new Semaphore(0);
+        CompletableFuture<?> first = namespace.updateAsync(KEY, entry -> {
+            release.acquireUninterruptibly();
+            return VALUE;
+        });
+        namespace.putAsync(KEY, VALUE).cancel(false);
+        namespace.executeAsync(new Batch().put(KEY, VALUE)).cancel(false);
+        namespace.updateAsync(KEY, entry -> VALUE).cancel(false);
+        release.release();
+        namespace.get(KEY);
+        assertFalse(first.isCompletedExceptionally());
+        assertEquals(3, server.received.size());
+    }
+
+    @Test
+    void updateReportsTheExceptionOfItsFunctionAndReleasesTheKey() {
+        RuntimeException thrown = new ArithmeticException();
+        assertEquals(thrown, errorOf(namespace.updateAsync(KEY, entry -> {
+            throw thrown;
+        })));
+        assertEquals(thrown, assertThrows(ArithmeticException.class, () -> namespace.update(KEY, entry -> {
+            throw thrown;
+        })));
+    }
+
+    @Test
+    void pageOfACancelledWaitIsNotLost() {
+        CompletableFuture<String> last = new CompletableFuture<>();
+        PageHandover<String> handover = new PageHandover<>(new PageSource<>() {
+            @Override
+            public CompletableFuture<String> fetch() {
+                assertFalse(last.isDone());
+                return last;
+            }
+
+            @Override
+            public boolean hasEnded() {
+                return last.isDone();
+            }
+        });
+        handover.next().cancel(false);
+        last.complete("page");
+        assertTrue(handover.hasMore());
+        assertEquals("page", handover.next().join());
+        assertFalse(handover.hasMore());
+    }
+
+    private <T> T inCallback(Supplier<T> action) {
+        CompletableFuture<T> result = new CompletableFuture<>();
+        runOnClientThread(() -> result.completeAsync(action, Runnable::run));
+        return result.join();
+    }
+
+    /** A callback runs on the registering thread if its future is already complete, so this tries until it is not. */
+    private void runOnClientThread(Runnable action) {
+        Thread caller = Thread.currentThread();
+        boolean[] isRegistered = {false};
+        namespace.getAsync(KEY).thenRun(() -> {
+            if (Thread.currentThread() == caller && !isRegistered[0]) {
+                runOnClientThread(action);
+            } else {
+                action.run();
+            }
+        });
+        isRegistered[0] = true;
+    }
+
+    private static Throwable errorOf(CompletableFuture<?> future) {
+        return future.handle((value, error) -> error).join();
+    }
+
+    private static Set<Thread> clientThreads() {
+        return Thread.getAllStackTraces().keySet().stream().filter(thread -> thread.getName().startsWith("annulus-"))
+                .collect(Collectors.toSet());
+    }
+}

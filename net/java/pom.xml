@@ -17,6 +17,7 @@
   <properties>
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
+    <surefire.version>2.22.2</surefire.version>
   </properties>
 
   <dependencies>
@@ -29,7 +30,7 @@
   </dependencies>
 
   <build>
-    <!-- Debian 12 has these versions, so the build also works offline. -->
+    <!-- Debian 12 packages these versions. To build offline with its packages, pass -Dsurefire.version=2.22.3. -->
     <plugins>
       <plugin>
         <artifactId>maven-resources-plugin</artifactId>
@@ -41,10 +42,10 @@
       </plugin>
       <plugin>
         <artifactId>maven-surefire-plugin</artifactId>
-        <version>2.22.3</version>
+        <version>${surefire.version}</version>
         <configuration>
-          <argLine>-Xmx256m</argLine>
-          <useModulePath>false</useModulePath>
+          <argLine>-Xmx256m --add-opens annulus/annulus=ALL-UNNAMED
+            --add-opens annulus/annulus.internal=ALL-UNNAMED</argLine>
         </configuration>
       </plugin>
       <plugin>

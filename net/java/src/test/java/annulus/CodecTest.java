@@ -134,6 +134,28 @@ class CodecTest {
     }
 
     @Test
+    void lanesDivideAndMergeWithoutSkippingChanges() {
+        Replies.Page last = new Replies.Page(List.of(), true, 0, Wire.EMPTY);
+        List<Span> low = List.of(new Span(0, 9));
+        List<Span> high = List.of(new Span(-10, -1));
+        List<Lane> lanes = new Lane(Watermark.ZERO, true)
+                .advance(new Lane.Reply(SINCE, new Lane.Position(1, 0, 7, 50), 0, high, low, last));
+        Lane unserved = lanes.get(0);
+        Lane served = lanes.get(1);
+        assertEquals(List.of(SINCE.withoutTimestamp(), SINCE), List.of(unserved.since, served.since));
+        assertTrue(unserved.needsPresent && !served.needsPresent && !served.canMerge(unserved));
+
+        Watermark earlier = new Watermark(SINCE.clusterLow(), SINCE.clusterHigh(), SINCE.feed(), 6, TIMESTAMP, 1);
+        Lane other = unserved.advance(new Lane.Reply(earlier, new Lane.Position(1, 0, 7, 20), 0, low, List.of(), last))
+                .get(0);
+        assertTrue(served.canMerge(other));
+        served.merge(other);
+        assertEquals(List.of(low.get(0), high.get(0)), served.spans);
+        assertEquals(List.of(5L, TIMESTAMP, 20L),
+                List.of(served.since.generation(), served.since.timestamp(), served.position.offset()));
+    }
+
+    @Test
     void cursorTextDetectsDamageAndOtherPrefixes() {
         Cursor cursor = new Cursor(SINCE, "us".getBytes(UTF_8));
         assertEquals(cursor, Cursor.parse(cursor + "-ignored-exceptions"));

@@ -302,7 +302,8 @@ final class Connection {
                     engine.markDirty(this);
                 }
             }
-        } else if (!isSilent) {
+        } else if (!isSilent && state == State.READY) {
+            // A retired connection sends no PING, so its silence may only mean that a feed's request is waiting.
             // Counting from the probe keeps a pause of this process from looking like a failure of the node.
             if (now - probedAt >= 100 * MS) {
                 node.beforeDown(now);

@@ -105,12 +105,8 @@ pub struct Call {
 
 impl Call {
     /// A call that has no reply yet.
-    pub(crate) fn new(
-        connection: ConnectionKey,
-        key: Key,
-        operation: Operation,
-        sent: Instant,
-    ) -> Call {
+    #[must_use]
+    pub fn new(connection: ConnectionKey, key: Key, operation: Operation, sent: Instant) -> Call {
         let (replied, outcome) = (Instant(u64::MAX), Outcome::Uncertain);
         Call { connection, key, operation, sent, replied, outcome }
     }

@@ -71,7 +71,8 @@ def running(
 ) -> Iterator[subprocess.Popen[bytes]]:
     """Starts a program, and stops it together with its children when the block ends."""
     words = [str(word) for word in command]
-    process = subprocess.Popen(words, env=environment, stdin=subprocess.DEVNULL, start_new_session=True, **options)
+    options.setdefault("stdin", subprocess.DEVNULL)
+    process = subprocess.Popen(words, env=environment, start_new_session=True, **options)
     try:
         yield process
     finally:
@@ -221,10 +222,13 @@ class DevCluster(Server):
             raise BenchmarkError(f"the cluster of {self._name} runs {len(pids)} nodes:\n{self.output()[-2000:]}")
         return sum(map(cpu_seconds, pids))
 
+    def metrics(self) -> list[dict[str, float]]:
+        """The metrics of each node."""
+        return [metrics(f"127.0.0.1:{port + 2}") for port in self._ports]
+
     def is_repaired(self) -> bool:
         """Whether every node has fetched the writes that it missed."""
-        nodes = (metrics(f"127.0.0.1:{port + 2}") for port in self._ports)
-        return not any(node.get("partitions_behind") or node.get("partitions_ahead") for node in nodes)
+        return not any(node.get("partitions_behind") or node.get("partitions_ahead") for node in self.metrics())
 
 
 class Redis(Server):

@@ -19,7 +19,9 @@ const LAYERS: &[(&str, &[&str])] = &[
     // Only its tests use `annulus-net`, for the server's side of a connection.
     ("annulus-client", &["annulus-model", "annulus-wire", "annulus-net"]),
     ("annulus-engine", &["annulus-model"]),
-    ("annulus-net", &["annulus-wire", "annulus-client", "annulus-engine"]),
+    ("annulus-conformance", &["annulus-model", "annulus-wire"]),
+    // Only its tests and examples use `annulus-conformance`.
+    ("annulus-net", &["annulus-wire", "annulus-client", "annulus-engine", "annulus-conformance"]),
     ("annulus-cluster", &["annulus-engine", "annulus-net"]),
     ("annulus-node", &["annulus-engine", "annulus-net", "annulus-cluster"]),
     ("annulus-backup", &["annulus-engine", "annulus-net", "annulus-cluster", "annulus-node"]),
@@ -53,6 +55,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "annulus-config",
             "annulus-server",
             "annulus-bench",
+            "annulus-conformance",
             // Only the tests with real processes use it.
             "annulus-client",
         ],

@@ -1,0 +1,179 @@
+//! The conformance kit: tests a client driver, wrapped in a test program, against mock servers on loopback.
+//! `docs/reference/conformance.md` specifies the test program.
+//!
+//! Invariant: a scenario fails only if the driver breaks a MUST of the rules for drivers. Checks follow from the order of
+//! messages or from lower bounds of time, so a slow host delays a scenario without failing it.
+
+#![forbid(unsafe_code)]
+#![expect(clippy::disallowed_methods, reason = "the kit is a tool with threads, not a shard")]
+
+mod check;
+mod mock;
+mod program;
+mod scenarios;
+mod session;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
+use std::{fmt, io, thread};
+
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+
+use crate::scenarios::{GROUPS, Scenario};
+use crate::session::{Session, Setup};
+
+/// The commands that a test program knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Commands {
+    /// All commands, tags and options.
+    All,
+    /// `get`, `put`, `delete` and `sleep`, with a fixed timeout. Most scenarios need more, and are left out.
+    Basic,
+}
+
+/// What the kit runs.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The test program and its arguments.
+    pub program: Vec<OsString>,
+    /// The name of the only scenario to run.
+    pub only: Option<String>,
+    /// The commands that the program knows.
+    pub commands: Commands,
+}
+
+/// The result of one scenario.
+#[derive(Clone, Debug)]
+pub struct Verdict {
+    /// The name of the scenario.
+    pub scenario: &'static str,
+    /// The broken rule and what the server saw, or `None` if the driver has passed.
+    pub failure: Option<String>,
+}
+
+impl fmt::Display for Verdict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.failure {
+            None => write!(f, "ok      {}", self.scenario),
+            Some(failure) => write!(f, "FAILED  {}: {failure}", self.scenario),
+        }
+    }
+}
+
+/// Why the kit has not run to its end.
+#[derive(Debug, thiserror::Error)]
+pub enum KitError {
+    /// [`Options::program`] is empty.
+    #[error("no program given: name the program that runs your driver")]
+    NoProgram,
+    /// [`Options::only`] names no scenario.
+    #[error("unknown scenario `{0}`: expected one of `{names}`", names = scenario_names().join("`, `"))]
+    UnknownScenario(String),
+    /// The signal handlers cannot be installed.
+    #[error("cannot handle signals: {0}")]
+    Signals(io::Error),
+    /// The stop flag was set.
+    #[error("interrupted before all scenarios had run")]
+    Interrupted,
+}
+
+/// The names of all scenarios, in the order of their verdicts.
+#[must_use]
+pub fn scenario_names() -> Vec<&'static str> {
+    GROUPS.iter().flat_map(|group| group.scenarios).map(|scenario| scenario.name).collect()
+}
+
+/// A flag for [`run`] that SIGINT, SIGTERM and SIGHUP set, instead of ending the process.
+///
+/// # Errors
+/// [`KitError::Signals`].
+pub fn stop_on_signals() -> Result<Arc<AtomicBool>, KitError> {
+    let stop = Arc::default();
+    for signal in [SIGINT, SIGTERM, SIGHUP] {
+        signal_hook::flag::register(signal, Arc::clone(&stop)).map_err(KitError::Signals)?;
+    }
+    Ok(stop)
+}
+
+/// Runs the scenarios, reports each verdict, and returns the number of failures. All programs have ended when it returns.
+///
+/// # Errors
+/// The options are invalid, or `stop` was set.
+pub fn run(
+    options: &Options,
+    stop: &AtomicBool,
+    report: &mut dyn FnMut(&Verdict),
+) -> Result<usize, KitError> {
+    if options.program.is_empty() {
+        return Err(KitError::NoProgram);
+    }
+    let is_selected = |scenario: &&Scenario| {
+        options.only.as_ref().is_none_or(|name| name == scenario.name)
+            && (options.commands == Commands::All || scenario.needs == Commands::Basic)
+    };
+    let (sender, verdicts) = mpsc::channel();
+    let (mut count, mut failures) = (0, 0);
+    thread::scope(|scope| {
+        for group in GROUPS {
+            let scenarios: Vec<&Scenario> = group.scenarios.iter().filter(is_selected).collect();
+            let (mut index, sender) = (count, sender.clone());
+            count += scenarios.len();
+            scope.spawn(move || {
+                run_group(options, stop, group.setup, &scenarios, &mut |verdict| {
+                    // The receiver is gone only after a panic.
+                    let _ = sender.send((index, verdict));
+                    index += 1;
+                });
+            });
+        }
+        drop(sender);
+        let (mut waiting, mut next) = (BTreeMap::new(), 0);
+        for (index, verdict) in verdicts {
+            waiting.insert(index, verdict);
+            while let Some(verdict) = waiting.remove(&next) {
+                failures += usize::from(verdict.failure.is_some());
+                report(&verdict);
+                next += 1;
+            }
+        }
+    });
+    match &options.only {
+        _ if stop.load(Ordering::Relaxed) => Err(KitError::Interrupted),
+        Some(name) if count == 0 => Err(KitError::UnknownScenario(name.clone())),
+        _ => Ok(failures),
+    }
+}
+
+/// Runs scenarios one after another. They share a program until one fails, because starting a program can be expensive.
+fn run_group(
+    options: &Options,
+    stop: &AtomicBool,
+    setup: Setup,
+    scenarios: &[&Scenario],
+    report: &mut dyn FnMut(Verdict),
+) {
+    let mut kept = None;
+    for scenario in scenarios {
+        let started = kept.take().unwrap_or_else(|| Session::start(options, setup, stop));
+        let failure = match started {
+            Ok(mut session) => {
+                let failure = session.play(scenario.script).err();
+                // Only `load` restores a client's retry budget quickly.
+                if failure.is_none() && options.commands == Commands::All {
+                    kept = Some(Ok(session));
+                }
+                failure
+            }
+            Err(failure) => {
+                kept = Some(Err(failure.clone()));
+                Some(failure)
+            }
+        };
+        if stop.load(Ordering::Relaxed) {
+            return;
+        }
+        report(Verdict { scenario: scenario.name, failure: failure.map(|it| it.to_string()) });
+    }
+}

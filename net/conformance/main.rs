@@ -7,7 +7,7 @@
 
 use std::process::ExitCode;
 
-use annulus_conformance::{Commands, Options, run, stop_on_signals};
+use annulus_conformance::{Commands, Options, Verdict, run, stop_on_signals};
 
 fn main() -> ExitCode {
     eprintln!(
@@ -16,7 +16,11 @@ fn main() -> ExitCode {
     );
     let program = std::env::args_os().skip(1).collect();
     let options = Options { program, only: None, commands: Commands::Basic };
-    match stop_on_signals().and_then(|stop| run(&options, &stop, &mut |it| println!("{it}"))) {
+    let mut report = |verdict: &Verdict| {
+        println!("{verdict}");
+        eprint!("{}", verdict.log);
+    };
+    match stop_on_signals().and_then(|stop| run(&options, &stop, &mut report)) {
         Ok(0) => return ExitCode::SUCCESS,
         Ok(_) => {}
         Err(error) => eprintln!("error: {error}"),

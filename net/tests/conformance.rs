@@ -1,4 +1,4 @@
-//! The Rust driver in the conformance kit, and one that does nothing.
+//! The Rust driver in the conformance kit, and the example that runs the kit for programs with four commands.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -23,9 +23,9 @@ fn lines(driver: &Path) -> (bool, Vec<String>) {
 }
 
 #[test]
-fn rust_driver_passes_the_conformance_kit() {
+fn example_runs_the_scenarios_with_four_commands() {
     let (is_good, lines) = lines(&example("driver"));
-    assert!(is_good && lines.len() >= 9, "{lines:#?}");
+    assert!(is_good && lines.len() == 11, "{lines:#?}");
 }
 
 #[test]

@@ -51,6 +51,8 @@ pub struct Verdict {
     pub scenario: &'static str,
     /// The broken rule and what the server saw, or `None` if the driver has passed.
     pub failure: Option<String>,
+    /// After a failure, the last lines that the program wrote to standard error.
+    pub log: String,
 }
 
 impl fmt::Display for Verdict {
@@ -154,26 +156,26 @@ fn run_group(
     scenarios: &[&Scenario],
     report: &mut dyn FnMut(Verdict),
 ) {
-    let mut kept = None;
-    for scenario in scenarios {
-        let started = kept.take().unwrap_or_else(|| Session::start(options, setup, stop));
-        let failure = match started {
-            Ok(mut session) => {
-                let failure = session.play(scenario.script).err();
-                // Only `load` restores a client's retry budget quickly.
-                if failure.is_none() && options.commands == Commands::All {
-                    kept = Some(Ok(session));
-                }
-                failure
+    // Only `load` restores a client's retry budget quickly.
+    let is_shared = options.commands == Commands::All;
+    let (mut kept, mut start_failure) = (None, None);
+    for (index, scenario) in scenarios.iter().enumerate() {
+        if kept.is_none() && start_failure.is_none() {
+            let started = Session::start(options, setup, stop);
+            start_failure = started.and_then(|session| kept.insert(session).connect()).err();
+        }
+        let mut failure = start_failure.clone();
+        if let (None, Some(session)) = (&failure, &mut kept) {
+            failure = session.play(scenario.script).err();
+            if failure.is_none() && is_shared && index + 1 == scenarios.len() {
+                failure = session.end().err();
             }
-            Err(failure) => {
-                kept = Some(Err(failure.clone()));
-                Some(failure)
-            }
-        };
+        }
         if stop.load(Ordering::Relaxed) {
             return;
         }
-        report(Verdict { scenario: scenario.name, failure: failure.map(|it| it.to_string()) });
+        let ended = kept.take_if(|_| failure.is_some() || !is_shared);
+        let log = ended.filter(|_| failure.is_some()).map(Session::into_log).unwrap_or_default();
+        report(Verdict { scenario: scenario.name, failure: failure.map(|it| it.to_string()), log });
     }
 }

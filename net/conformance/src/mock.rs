@@ -39,7 +39,7 @@ const RECEIVED_BYTES_MAX: usize = 16 << 20;
 /// The server's clock at the start. The low 32 bits of absolute deadlines wrap around 12 s later.
 const CLOCK_START_NS: u64 = (3 << 32) * 100_000 - 12_000_000_000;
 /// How many requests a failure shows.
-const TRAIL_SIZE: usize = 4;
+const TRAIL_SIZE: usize = 3;
 
 /// What the threads of the sockets deliver.
 pub(crate) enum SocketEvent {
@@ -81,8 +81,9 @@ pub(crate) struct Cluster {
     pub(crate) seen: Vec<Rc<Request>>,
     /// The requests that the scenario has not taken yet.
     pub(crate) inbox: VecDeque<Rc<Request>>,
+    /// The requests that a failure shows.
+    pub(crate) trail: VecDeque<Rc<Request>>,
     stalled: Vec<Rc<Request>>,
-    trail: VecDeque<Rc<Request>>,
     received_bytes: usize,
     started: Instant,
     deliver: Deliver,
@@ -105,8 +106,8 @@ impl Cluster {
             hellos: Vec::new(),
             seen: Vec::new(),
             inbox: VecDeque::new(),
-            stalled: Vec::new(),
             trail: VecDeque::new(),
+            stalled: Vec::new(),
             received_bytes: 0,
             started: Instant::now(),
             deliver,

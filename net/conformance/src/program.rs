@@ -5,13 +5,15 @@
 use std::ffi::OsString;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, ChildStderr, Command, ExitStatus, Stdio};
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
 /// No scenario has a longer result, in bytes.
 const LINE_SIZE_MAX: u64 = 1 << 20;
+/// How much of the end of standard error is kept, in bytes.
+const LOG_SIZE_MAX: usize = 4096;
 
 /// What arrives from the program's standard output.
 pub(crate) enum Output {
@@ -29,7 +31,10 @@ pub(crate) struct Environment<'a> {
 
 pub(crate) struct Program {
     child: Child,
-    input: mpsc::Sender<String>,
+    /// `None` once the input is closed.
+    input: Option<mpsc::Sender<String>>,
+    /// Receives the end of standard error when that is closed.
+    log: mpsc::Receiver<String>,
 }
 
 impl Program {
@@ -46,7 +51,11 @@ impl Program {
             .env("ANNULUS_TIMEOUT_MS", environment.timeout.as_millis().to_string())
             .env_remove("ANNULUS_TLS_CA")
             .envs(environment.ca_file.map(|path| ("ANNULUS_TLS_CA", path)));
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn()?;
+        let stderr = child.stderr.take().expect("stderr is piped");
+        let (log_sender, log) = mpsc::channel();
+        thread::spawn(move || log_sender.send(last_lines(stderr)));
         let mut stdin = child.stdin.take().expect("stdin is piped");
         let mut stdout = BufReader::new(child.stdout.take().expect("stdout is piped"));
         let (input, lines) = mpsc::channel::<String>();
@@ -67,20 +76,50 @@ impl Program {
                 }
             }
         });
-        Ok(Program { child, input })
+        Ok(Program { child, input: Some(input), log })
     }
 
     pub(crate) fn send(&self, line: &str) {
         // If the program has ended, its output reports that.
-        let _ = self.input.send(format!("{line}\n"));
+        let _ = self.input.as_ref().map(|input| input.send(format!("{line}\n")));
     }
-}
 
-impl Drop for Program {
-    /// The input closes too, which ends a program that the child has started as a wrapper.
-    fn drop(&mut self) {
+    pub(crate) fn close_input(&mut self) {
+        self.input = None;
+    }
+
+    /// `None` while the program is running.
+    pub(crate) fn exit_status(&mut self) -> Option<ExitStatus> {
+        self.child.try_wait().ok().flatten()
+    }
+
+    /// Kills the program, and returns the last lines of its standard error.
+    pub(crate) fn kill_for_log(&mut self) -> String {
+        self.kill();
+        self.log.recv_timeout(Duration::from_secs(1)).unwrap_or_default()
+    }
+
+    fn kill(&mut self) {
+        // If the child is a wrapper, this ends the program that it has started.
+        self.close_input();
         // The child may have ended already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+impl Drop for Program {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+/// Reads to the end, and returns the last lines, indented.
+fn last_lines(mut stderr: ChildStderr) -> String {
+    let (mut kept, mut buffer) = (Vec::new(), [0; LOG_SIZE_MAX]);
+    while let Ok(size @ 1..) = stderr.read(&mut buffer) {
+        kept.extend_from_slice(&buffer[..size]);
+        kept.drain(..kept.len().saturating_sub(LOG_SIZE_MAX));
+    }
+    String::from_utf8_lossy(&kept).lines().flat_map(|line| ["        | ", line, "\n"]).collect()
 }

@@ -112,6 +112,7 @@ pub(crate) struct Session<'a> {
     /// The last number that was used for a tag or a key.
     serial: u32,
     has_played: bool,
+    expects_end: bool,
 }
 
 pub(crate) fn kit_error(error: io::Error) -> Violation {
@@ -131,7 +132,7 @@ pub(crate) fn require_login(cluster: &mut Cluster, secret: u8, fingerprint: [u8;
 }
 
 impl<'a> Session<'a> {
-    /// Starts the cluster and the program, and waits until the program has answered a command.
+    /// Starts the cluster and the program.
     pub(crate) fn start(options: &Options, setup: Setup, stop: &'a AtomicBool) -> Checked<Self> {
         let (sender, events) = mpsc::sync_channel(16);
         let sockets = sender.clone();
@@ -174,7 +175,7 @@ impl<'a> Session<'a> {
         let program = Program::start(&options.program, &environment, deliver).map_err(|error| {
             Violation::new(format!("cannot start `{}`: {error}", options.program[0].display()))
         })?;
-        let mut session = Session {
+        Ok(Session {
             program,
             events,
             cluster,
@@ -191,11 +192,36 @@ impl<'a> Session<'a> {
             finished: BTreeMap::new(),
             serial: 0,
             has_played: false,
-        };
-        session.send(UNTAGGED, "get ready");
-        let outcome = session.finish_within(START_PATIENCE, UNTAGGED, healthy);
-        outcome.and_then(|it| it.is("absent")).map_err(|it| session.explain(it))?;
-        Ok(session)
+            expects_end: false,
+        })
+    }
+
+    /// Waits until the program has answered a command.
+    pub(crate) fn connect(&mut self) -> Checked {
+        self.send(UNTAGGED, "get ready");
+        let outcome = self.finish_within(START_PATIENCE, UNTAGGED, healthy);
+        outcome.and_then(|it| it.is("absent")).map_err(|it| self.explain(it))
+    }
+
+    /// Closes the program's input, and waits until it has exited with code 0.
+    pub(crate) fn end(&mut self) -> Checked {
+        let failed = |detail| Violation::of("the test program", detail);
+        let end = Instant::now() + PATIENCE;
+        self.program.close_input();
+        self.expects_end = true;
+        while Instant::now() < end {
+            match self.program.exit_status() {
+                Some(status) if status.success() => return Ok(()),
+                Some(status) => return Err(failed(format!("at the end of its input, {status}"))),
+                None => self.serve_for(Duration::from_millis(10), healthy)?,
+            }
+        }
+        Err(failed(format!("it still runs {PATIENCE:?} after the end of its input")))
+    }
+
+    /// Kills the program, and returns the last lines of its standard error.
+    pub(crate) fn into_log(mut self) -> String {
+        self.program.kill_for_log()
     }
 
     /// Runs a scenario with an empty store and a full retry budget.
@@ -208,7 +234,7 @@ impl<'a> Session<'a> {
             self.cluster.reset();
             self.cluster.store.clear();
             self.require("rule 10, run concurrent calls");
-            self.expect("load 4 104 8", "ok 0")?;
+            self.expect("load 26 104 104", "ok 0")?;
         }
         self.cluster.reset();
         self.require("the protocol");
@@ -389,6 +415,7 @@ impl<'a> Session<'a> {
                     "it wrote a line of more than 1 MiB",
                 ));
             }
+            Ok(Event::Program(Output::End)) if self.expects_end => {}
             Ok(Event::Program(Output::End)) => return Err(Violation::new("the program has ended")),
             Err(_) => {}
         }

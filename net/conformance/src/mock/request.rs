@@ -18,7 +18,7 @@ use annulus_wire::{
 };
 
 use crate::check::{Checked, Violation, encode, quoted};
-use crate::mock::topology::{DECODE_CONTEXT, LIMITS};
+use crate::mock::topology::{DECODE_CONTEXT, HASH_SEED, LIMITS};
 
 /// Where a request has arrived.
 #[derive(Clone, Copy)]
@@ -126,6 +126,13 @@ impl Request {
         self.entries.iter().any(|entry| entry.key == key.as_bytes())
     }
 
+    /// The token of its first key, or of the group of a range read.
+    pub(crate) fn token(&self) -> Option<Token> {
+        let of_range =
+            |scan: Scan<'_>| Some(scan.selection()?.tokens(scan.namespace, HASH_SEED).first);
+        self.entries.first().map(|entry| entry.token).or_else(|| of_range(self.scan()?))
+    }
+
     pub(crate) fn hello(&self) -> Option<Hello<'_>> {
         (self.opcode == Opcode::Hello).then(|| Hello::decode(&self.body).ok())?
     }
@@ -181,6 +188,7 @@ impl fmt::Display for Request {
             let keys: Vec<String> = self.entries.iter().map(|entry| encode(&entry.key)).collect();
             write!(f, " {}", quoted(&keys.join(",")))?;
         }
-        write!(f, " (ID {}, connection {}, node {})", self.header.request_id, self.link, self.node)
+        let (id, Request { link, node, shard, .. }) = (self.header.request_id, self);
+        write!(f, " (ID {id}, connection {link}, node {node}, shard {shard})")
     }
 }

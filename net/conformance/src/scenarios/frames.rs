@@ -167,8 +167,14 @@ pub(super) fn windows(s: &mut Session<'_>) -> Checked {
     let (_, late) = s.time_out("get", "")?;
     s.cluster.links[late.link].send(&[Cluster::event(b"its window does not count")]);
     let calls: Vec<_> = (0..8).map(|index| s.begin(&format!("get w{index}"))).collect();
-    let mut kept = vec![s.next_request()?];
-    s.run("sleep 150", |_, request| kept.push(request))?.is("ok")?;
+    let mut kept = Vec::new();
+    for _ in 0..3 {
+        if kept.is_empty() {
+            kept.push(s.next_request()?);
+        }
+        s.run("sleep 60", |_, request| kept.push(request))?.is("ok")?;
+        s.cluster.answer(&kept.remove(0));
+    }
     kept.iter().for_each(|request| s.cluster.answer(request));
     calls.into_iter().try_for_each(|call| s.finish(call, healthy)?.is("absent"))
 }

@@ -62,7 +62,7 @@ fn sent_once(s: &Session<'_>, key: &str) -> Checked {
 
 pub(super) fn busy(s: &mut Session<'_>) -> Checked {
     s.require("rule 26, retry an attempt that was not started");
-    let mut throttle = Throttle::new(failure(Status::BUSY).retry_after(50), 1);
+    let mut throttle = Throttle::new(failure(Status::BUSY).retry_after(150), 1);
     for (command, result) in [("put a 1", "ok"), ("get a", "value 1"), ("delete a", "ok")] {
         s.run(command, |cluster, request| throttle.handle(cluster, &request))?.is(result)?;
     }
@@ -107,7 +107,7 @@ pub(super) fn statuses(s: &mut Session<'_>) -> Checked {
         // A driver may count a HELLO or a PING as answered, and may round.
         ensure!((9..=12).contains(&retries), "two calls were retried {retries} times");
         s.require("rule 28, refill the budget with answered requests");
-        s.expect("load 1 20 1", "ok 0")?;
+        s.expect("load 10 20 10", "ok 0")?;
         let mut throttle = Throttle::new(failure(Status::BUSY), 1);
         s.run("put a 1", |cluster, request| throttle.handle(cluster, &request))?.is("ok")?;
     }

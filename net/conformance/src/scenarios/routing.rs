@@ -3,9 +3,10 @@
 //! A driver may use another node or shard while it connects, or while a slow host makes a node seem down. These scenarios
 //! therefore repeat their calls until one whole round is routed correctly.
 
+use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 
-use annulus_model::items::item_key;
 use annulus_model::{NamespaceId, Token};
 use annulus_wire::Status;
 use annulus_wire::hello::{FEATURE_MAP, Replica, map_hint};
@@ -50,25 +51,29 @@ impl Probe {
     }
 }
 
-/// Runs each probe once. The inner error is the first wrong route.
+/// Runs the probes concurrently. They must have different tokens. The inner error is the first wrong route.
 fn round(s: &mut Session<'_>, probes: &[Probe]) -> Checked<Checked> {
-    let mut routed = Ok(());
-    for probe in probes {
-        let mut first = None;
-        let outcome = s.run(&probe.command, |cluster, request| {
-            first = first.or(Some((request.node, request.shard)));
+    let calls: Vec<_> = probes.iter().map(|probe| s.begin(&probe.command)).collect();
+    let (mut first_attempts, mut routed) = (BTreeMap::new(), Ok(()));
+    for (call, probe) in calls.into_iter().zip(probes) {
+        let outcome = s.finish(call, |cluster, request| {
             cluster.answer(&request);
-        });
-        outcome?.is(probe.result)?;
-        let (node, shard) = first.ok_or_else(|| Violation::new("a read sent no request"))?;
-        if routed.is_ok() && (node, shard) != (probe.replica.node.0, probe.replica.shard) {
-            routed = Err(Violation::new(format!(
-                "{} with the token {:#018x} went to node {node}, shard {shard} instead of node {}, shard {}",
-                quoted(&probe.command),
-                probe.token.0,
-                probe.replica.node.0,
-                probe.replica.shard,
-            )));
+            first_attempts.entry(request.token()).or_insert(request);
+        })?;
+        outcome.is_one_of(&[probe.result, "not-started"])?;
+        routed = routed.and(outcome.is(probe.result));
+    }
+    for Probe { command, token, replica, .. } in probes {
+        let command = quoted(command);
+        let Some(request) = first_attempts.get(&Some(*token)) else {
+            return Ok(Err(Violation::new(format!("{command} sent no request for its key"))));
+        };
+        if (request.node, request.shard) != (replica.node.0, replica.shard) {
+            s.cluster.trail = [Rc::clone(request)].into();
+            let (token, node, shard) = (token.0, replica.node.0, replica.shard);
+            return Ok(Err(Violation::new(format!(
+                "{command} has the token {token:#018x}, which belongs to node {node}, shard {shard}"
+            ))));
         }
     }
     Ok(routed)
@@ -99,14 +104,15 @@ pub(super) fn key_hash(s: &mut Session<'_>) -> Checked {
 
 pub(super) fn item_groups(s: &mut Session<'_>) -> Checked {
     s.require("rule 16, hash only the group of an item");
-    let mut probes = Vec::new();
-    for index in 0..8 {
+    let probe = |index: u32| {
         let group = format!("room{index}");
-        let key = item_key(group.as_bytes(), b"item").expect("a short key");
-        let token = Token::of(CHAT, &key, HASH_SEED);
-        probes.push(Probe::new(s, format!("get {group}/item ns=chat"), "absent", token));
-        probes.push(Probe::new(s, format!("range {group} ns=chat"), "ok", token));
-    }
+        let token = Token::of_group(CHAT, group.as_bytes(), HASH_SEED);
+        match index % 2 {
+            0 => Probe::new(s, format!("get {group}/item ns=chat"), "absent", token),
+            _ => Probe::new(s, format!("range {group} ns=chat"), "ok", token),
+        }
+    };
+    let probes: Vec<Probe> = (0..16).map(probe).collect();
     s.eventually(SETTLING, |s| round(s, &probes))
 }
 
@@ -119,7 +125,7 @@ pub(super) fn choice(s: &mut Session<'_>) -> Checked {
     s.require("rule 16, retry on the next replica");
     s.eventually(SETTLING, |s| {
         // Each round earns the retry that it uses.
-        s.expect("load 1 10 10", "ok 0")?;
+        s.expect("load 10 10 10", "ok 0")?;
         let (key, mut nodes) = (key_on(s, DEFAULT, 1), Vec::new());
         let outcome = s.run(&format!("get {key}"), |cluster, request| {
             nodes.extend(request.has_key(&key).then_some(request.node));
@@ -189,7 +195,8 @@ pub(super) fn moved_partitions(s: &mut Session<'_>) -> Checked {
     let key = key_on(s, DEFAULT, 1);
     s.require("rule 20, fetch the map after OLD_MAP");
     let old = s.cluster.welcome.clone();
-    s.cluster.welcome.runs = all_partitions_on(2).into();
+    // Node 3 is the key's last replica, which failover alone hardly ever chooses.
+    s.cluster.welcome.runs = all_partitions_on(3).into();
     s.cluster.welcome.map_version += 1;
     s.expect("put moved 1", "ok")?;
     s.expect("get moved", "value 1")?;
@@ -204,10 +211,13 @@ pub(super) fn moved_partitions(s: &mut Session<'_>) -> Checked {
 
     s.require("rule 20, put the hint of the current map into each request");
     let hint = map_hint(s.cluster.welcome.map_version);
-    s.cluster.reset();
-    s.expect("put moved 2", "ok")?;
-    let hints: Vec<u16> = s.cluster.seen.iter().map(|it| it.header.code).collect();
-    ensure!(hints.contains(&hint), "requests had the hints {hints:?} instead of {hint}");
+    s.eventually(PATIENCE, |s| {
+        s.cluster.reset();
+        s.expect("put moved 2", "ok")?;
+        let hints: Vec<u16> = s.cluster.seen.iter().map(|it| it.header.code).collect();
+        let detail = format!("a write had the hints {hints:?} instead of {hint}");
+        Ok(if hints.contains(&hint) { Ok(()) } else { Err(Violation::new(detail)) })
+    })?;
 
     s.require("rule 20, do not adopt an older map");
     s.cluster.welcome = old;

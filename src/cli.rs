@@ -11,6 +11,7 @@ mod changes;
 mod compact;
 mod compat;
 mod config;
+mod conformance;
 mod data;
 #[cfg(feature = "uring")]
 mod dev;
@@ -336,6 +337,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Split(arguments) => admin::split(arguments),
         Command::Snapshot(arguments) => admin::snapshot(arguments),
         Command::Completions(arguments) => extras::completions(arguments.shell),
+        Command::Conformance(arguments) => conformance::run(arguments),
         Command::Extras(arguments) => extras::run(&arguments),
         Command::Backup(arguments) => backup::backup(arguments),
         Command::Restore(arguments) => restore::fill(&arguments),

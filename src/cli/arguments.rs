@@ -47,8 +47,8 @@ pub(crate) use crate::cli::arguments::node::{DevArguments, ServeArguments};
 pub(crate) use crate::cli::arguments::node::{DoctorArguments, InitArguments, InspectArguments};
 pub(crate) use crate::cli::arguments::operate::{
     CheckedStatusArguments, CompactArguments, CompletionsArguments, ConfigArguments, ConfigCommand,
-    ConfigSetArguments, ConfigShowArguments, ExtrasArguments, HotArguments, PlanArguments,
-    SlowArguments, TopArguments,
+    ConfigSetArguments, ConfigShowArguments, ConformanceArguments, ExtrasArguments, HotArguments,
+    PlanArguments, SlowArguments, TopArguments,
 };
 use crate::config::LISTEN_DEFAULT;
 
@@ -405,6 +405,13 @@ pub(crate) enum Command {
         and REGISTERS. The command only reads. If the node is running, it may see a file that is \
         partly written.")]
     Inspect(InspectArguments),
+    /// Test a client driver against mock servers.
+    #[command(after_help = "Examples:\n  \
+        annulus conformance -- python3 my_driver.py\n  \
+        annulus conformance --only 'key hash' -- java -cp classes MyDriver\n\n\
+        The program wraps the driver, and reads commands from its standard input. The exit code is \
+        0 if all scenarios pass, and 1 otherwise.")]
+    Conformance(ConformanceArguments),
     /// Print a shell completion script.
     #[command(after_help = "Examples:\n  \
         annulus completions bash > ~/.local/share/bash-completion/completions/annulus\n  \

@@ -40,7 +40,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Control access", &["user", "login", "cert"]),
     ("Back up and restore", &["backup", "restore", "snapshot"]),
     ("Run in a container", &["probe", "pre-stop"]),
-    ("Tools", &["inspect", "completions", "extras"]),
+    ("Tools", &["inspect", "conformance", "completions", "extras"]),
 ];
 
 /// The parser of the command line, with grouped commands in its help.

@@ -1,5 +1,6 @@
 //! Options of the commands that watch and configure nodes.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use annulus_node::units::{Size, Span};
@@ -34,6 +35,16 @@ pub(crate) struct ExtrasArguments {
     #[cfg(feature = "uring")]
     #[arg(long, hide = true)]
     pub(crate) reference: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ConformanceArguments {
+    /// Run only this scenario.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) only: Option<String>,
+    /// The test program and its arguments.
+    #[arg(last = true, required = true, value_name = "PROGRAM")]
+    pub(crate) program: Vec<OsString>,
 }
 
 #[derive(Debug, Args)]

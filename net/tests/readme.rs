@@ -3,6 +3,9 @@
 //! After an intended change of the format, `ANNULUS_BLESS=1 cargo test --workspace --test readme`
 //! rewrites the dumps.
 
+#[path = "readme/decoded.rs"]
+mod decoded;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -407,9 +410,13 @@ fn vectors(frames: &BTreeMap<String, (u64, Vec<u8>)>) -> String {
         let hex = annulus_net::hex::encode(bytes);
         let comma =
             if frames.last_key_value().is_some_and(|(last, _)| last == name) { "" } else { "," };
+        let fields = match name.starts_with("peer-") {
+            true => String::new(),
+            false => format!(",{}", decoded::members(bytes, name.ends_with("-reply"))),
+        };
         writeln!(
             text,
-            "  {{\"name\": \"{name}\", \"position\": {position}, \"hex\": \"{hex}\"}}{comma}"
+            "  {{\"name\": \"{name}\", \"position\": {position}, \"hex\": \"{hex}\"{fields}}}{comma}"
         )
         .expect("a string takes everything");
     }

@@ -19,12 +19,13 @@ use crate::mock::{Cluster, SocketEvent, topology};
 use crate::program::{Environment, Output, Program};
 use crate::{Commands, Options};
 
-/// The client's timeout. Scenarios that test timeouts pass a shorter one.
-const TIMEOUT: Duration = Duration::from_secs(15);
+/// The client's timeout, which must cover the first TLS handshake of a JVM on an overloaded host. Scenarios that test
+/// timeouts pass a shorter one.
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the kit waits for anything that must happen.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 /// How long it waits for the first result, which includes the start of the program.
-const START_PATIENCE: Duration = Duration::from_secs(60);
+const START_PATIENCE: Duration = Duration::from_secs(90);
 /// How long after its deadline a call may report its end.
 const LATENESS_MAX: Duration = Duration::from_secs(5);
 /// How often a waiting session looks at the stop flag.
@@ -325,7 +326,7 @@ impl<'a> Session<'a> {
             let (key, mut kept) = (self.new_key(), None);
             let (option, timeout) = match self.commands {
                 Commands::All => (format!(" timeout={millis}"), Duration::from_millis(millis)),
-                Commands::Basic => (String::new(), TIMEOUT),
+                Commands::Basic => (String::new(), PATIENCE),
             };
             self.send(UNTAGGED, &format!("{verb} {key}{arguments}{option}"));
             let limit = timeout + LATENESS_MAX;

@@ -15,7 +15,7 @@ pub(crate) const WALL_START_US: u64 = 60_000_000_000_000;
 
 pub(crate) const DEFAULT: NamespaceId = NamespaceId(0);
 /// Linearizable.
-pub(crate) const SEATS: NamespaceId = NamespaceId(2);
+pub(crate) const LOCKS: NamespaceId = NamespaceId(2);
 /// Keeps siblings.
 pub(crate) const CARTS: NamespaceId = NamespaceId(3);
 /// Has ordered items.
@@ -124,7 +124,7 @@ impl Store {
         let (records, applied) = (BTreeMap::new(), BTreeMap::new());
         let mut store = Store { namespaces: Vec::new(), records, applied, ticks: 0 };
         store.create("default", DEFAULT, Mode::Lww);
-        store.create("seats", SEATS, Mode::Linearizable);
+        store.create("locks", LOCKS, Mode::Linearizable);
         store.create("carts", CARTS, Mode::Siblings);
         store.create("chat", CHAT, Mode::Lww);
         store.create("users", USERS, Mode::Lww);

@@ -9,7 +9,7 @@ use annulus_wire::{OnceId, Status, Version};
 use crate::check::{Checked, Violation, ensure};
 use crate::mock::Cluster;
 use crate::mock::request::Request;
-use crate::mock::store::{Answer, SEATS, failure};
+use crate::mock::store::{Answer, LOCKS, failure};
 use crate::session::{Session, healthy};
 
 /// For clocks that count whole milliseconds.
@@ -134,7 +134,7 @@ fn once_ids(s: &Session<'_>, key: &str) -> Vec<Option<OnceId>> {
 
 pub(super) fn idempotency_keys(s: &mut Session<'_>) -> Checked {
     s.require("rules 26 and 31, resend a linearizable write with the same idempotency key");
-    for (command, key) in [("put a 1 ns=seats", "a"), ("delete b ns=seats", "b")] {
+    for (command, key) in [("put a 1 ns=locks", "a"), ("delete b ns=locks", "b")] {
         let outcome = s.run(command, |cluster, request| match cluster.attempts(key).len() {
             1 => cluster.fail(&request, Status::MAY_BE_APPLIED),
             2 => cluster.links[request.link].close(),
@@ -147,7 +147,7 @@ pub(super) fn idempotency_keys(s: &mut Session<'_>) -> Checked {
     s.require("rule 31, give concurrent writes different values of `client`");
     let mut calls = Vec::new();
     for index in 0..4 {
-        calls.push((s.begin(&format!("put c{index} 1 ns=seats")), s.next_request()?));
+        calls.push((s.begin(&format!("put c{index} 1 ns=locks")), s.next_request()?));
     }
     let ids = calls.iter().filter_map(|(_, request)| request.entries.first()?.once);
     let clients: BTreeSet<u64> = ids.map(|id| id.client).collect();
@@ -157,7 +157,7 @@ pub(super) fn idempotency_keys(s: &mut Session<'_>) -> Checked {
         s.finish(call, healthy)?.is("ok")?;
     }
     s.require("rules 31 and 38, give the writes of a batch idempotency keys");
-    s.expect("put-many d,e,e 1,2,3 ns=seats", "ok ok ok ok")?;
+    s.expect("put-many d,e,e 1,2,3 ns=locks", "ok ok ok ok")?;
     ensure!(once_ids(s, "d")[0].is_some(), "the entry for `d` had no idempotency key");
     let ids = once_ids(s, "e");
     ensure!(ids[0].is_none() || ids[0] != ids[1], "two writes of `e` shared {:?}", ids[0]);
@@ -172,14 +172,14 @@ pub(super) fn idempotency_keys(s: &mut Session<'_>) -> Checked {
     }
 
     s.require("rule 32, resend without the idempotency key after OLD_ID");
-    let outcome = s.run("put f 1 ns=seats", |cluster, request| {
+    let outcome = s.run("put f 1 ns=locks", |cluster, request| {
         cluster.answer_except(&request, |entry| entry.once.map(|_| failure(Status::OLD_ID)));
     });
     outcome?.is("ok")
 }
 
 pub(super) fn unknown_outcomes(s: &mut Session<'_>) -> Checked {
-    let version = s.cluster.store.set(SEATS, b"a", Some(b"1"));
+    let version = s.cluster.store.set(LOCKS, b"a", Some(b"1"));
     let other = Version { dot: Default::default(), ..s.cluster.store.tick() };
     let condition_false = Answer::written(Status::CONDITION_FALSE, other);
     let if_version = format!(" if={version}");
@@ -212,7 +212,7 @@ pub(super) fn unknown_outcomes(s: &mut Session<'_>) -> Checked {
     for (rule, option, answer, result) in cases {
         s.require(rule);
         let mut count = 0;
-        let outcome = s.run(&format!("write a 2 ns=seats{option}"), |cluster, request| {
+        let outcome = s.run(&format!("write a 2 ns=locks{option}"), |cluster, request| {
             count += 1;
             match count {
                 1 => cluster.fail(&request, Status::MAY_BE_APPLIED),

@@ -12,7 +12,7 @@ use annulus_wire::Status;
 use annulus_wire::hello::{FEATURE_MAP, Replica, map_hint};
 
 use crate::check::{Checked, Violation, encode, ensure, quoted};
-use crate::mock::store::{CHAT, DEFAULT, GLOBAL, SEATS, USERS};
+use crate::mock::store::{CHAT, DEFAULT, GLOBAL, LOCKS, USERS};
 use crate::mock::topology::{HASH_SEED, LOCAL_DC, all_partitions_on};
 use crate::session::{PATIENCE, Session, healthy, kit_error};
 
@@ -142,28 +142,28 @@ pub(super) fn choice(s: &mut Session<'_>) -> Checked {
 
 pub(super) fn silent_node(s: &mut Session<'_>) -> Checked {
     let [read, write] = [key_on(s, DEFAULT, 2), key_on(s, DEFAULT, 2)];
-    let seat = key_on(s, SEATS, 2);
+    let lock = key_on(s, LOCKS, 2);
     s.require("rule 16, send a request to its first replica");
     let probes = [
         Probe::get(s, DEFAULT, read.as_bytes(), ""),
         Probe::get(s, DEFAULT, write.as_bytes(), ""),
-        Probe::get(s, SEATS, seat.as_bytes(), " ns=seats"),
+        Probe::get(s, LOCKS, lock.as_bytes(), " ns=locks"),
     ];
     s.eventually(SETTLING, |s| round(s, &probes))?;
 
     s.require("rules 22 and 24, repeat the requests of a silent node on another node");
     s.cluster.reset();
     s.cluster.silent_node = Some(2);
-    let unrepeatable = s.begin(&format!("put {write} 1 timeout=60000"));
+    let unrepeatable = s.begin(&format!("put {write} 1"));
     let calls = [
         (s.begin(&format!("get {read}")), "absent"),
-        (s.begin(&format!("put {seat} 1 ns=seats")), "ok"),
+        (s.begin(&format!("put {lock} 1 ns=locks")), "ok"),
     ];
     for (call, result) in calls {
         s.finish(call, healthy)?.is(result)?;
     }
     s.require("rule 31, repeat a write with the same idempotency key");
-    let ids: Vec<_> = s.cluster.attempts(&seat).iter().map(|entry| entry.once).collect();
+    let ids: Vec<_> = s.cluster.attempts(&lock).iter().map(|entry| entry.once).collect();
     ensure!(ids.iter().all(|id| id.is_some() && *id == ids[0]), "the attempts had {ids:?}");
 
     s.require("rule 24, let other writes wait for their reply");

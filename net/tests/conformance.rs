@@ -2,6 +2,9 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::AtomicBool;
+
+use annulus_conformance::{Commands, Options, Verdict, run};
 
 /// Built with the tests, in the directory beside theirs.
 fn example(name: &str) -> PathBuf {
@@ -20,6 +23,14 @@ fn lines(driver: &Path) -> (bool, Vec<String>) {
     let output = Command::new(example("conformance")).arg(driver).output().expect("it starts");
     let text = String::from_utf8(output.stdout).expect("text");
     (output.status.success(), text.lines().map(str::to_owned).collect())
+}
+
+#[test]
+fn rust_driver_passes_the_conformance_kit() {
+    let program = vec![example("driver").into()];
+    let options = Options { program, only: None, commands: Commands::All };
+    let mut report = |verdict: &Verdict| print!("{verdict}\n{}", verdict.log);
+    assert_eq!(run(&options, &AtomicBool::new(false), &mut report).unwrap(), 0);
 }
 
 #[test]

@@ -30,7 +30,7 @@ timeout 120 python "$root/net/python/tests/test_annulus.py" "$annulus"
 (cd "$work" && python -m mypy.stubtest annulus)
 timeout 120 python "$here/items_sqlite.py" "$annulus"
 
-"$(dirname "$annulus")/examples/conformance" python "$root/net/python/tests/driver.py"
+"$annulus" conformance -- python "$root/net/python/tests/driver.py"
 
 cp "$here/redis_clients.mjs" "$work"
 (cd "$work" && npm install --silent --no-audit --no-fund ioredis redis connect-redis express-session \

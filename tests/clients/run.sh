@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Runs the tests of the Python package, and small programs with the usual clients of Redis, against a node.
+# Runs the tests of the Python, Go and Java drivers, and small programs with the usual clients of Redis, against a node.
 # tests/clients/run.sh PROGRAM        installs the clients from their registries into a directory that is removed
 # PROGRAM is one of `cargo build --workspace --bins --examples`. `redis-server` and `prometheus-redis-exporter`
-# must be installed.
+# must be installed, and the programs that drivers.sh requires.
 set -euo pipefail
 annulus="$(realpath "$1")"
 here="$(cd "$(dirname "$0")" && pwd)"
@@ -31,6 +31,10 @@ timeout 120 python "$root/net/python/tests/test_annulus.py" "$annulus"
 timeout 120 python "$here/items_sqlite.py" "$annulus"
 
 "$annulus" conformance -- python "$root/net/python/tests/driver.py"
+
+"$here/drivers.sh" "$annulus" "$work/drivers"
+"$(dirname "$annulus")/driver_faults" --seed 1 "$annulus" "$(dirname "$annulus")/examples/driver" \
+    "python $root/net/python/tests/driver.py" "$work/drivers/driver-go" "$work/drivers/driver-java"
 
 cp "$here/redis_clients.mjs" "$work"
 (cd "$work" && npm install --silent --no-audit --no-fund ioredis redis connect-redis express-session \

@@ -1,7 +1,8 @@
 //! The idempotency key of a batch in a linearizable namespace: which writes carry it, and which of them are resent.
 //!
-//! Each key of a namespace has its own memory of idempotency keys, so writes of different keys can share one. No key is written
-//! twice here: the second write would count as a retry of the first.
+//! Each key of a namespace has its own memory of idempotency keys, so writes of different keys can share one. A key that
+//! occurs twice in the batch gets none: its second write would count as a retry of the first, and a resent write could
+//! overtake a later operation.
 //!
 //! Invariant: once an attempt of a write may have been applied, the write is resent only with the same idempotency key,
 //! and its result is never "refused" or "not started". Only such a write, or one that `OLD_ID` has refused, is resent
@@ -46,10 +47,18 @@ impl<'a> BatchOnce<'a> {
         operations: &'a [BatchOperation],
         results: &[Option<Result<BatchAnswer>>],
     ) -> BatchOnce<'a> {
-        let state_of = |(operation, result): (&BatchOperation, &Option<_>)| {
-            if result.is_some() || operation.is_read() { State::Plain } else { State::Known }
-        };
-        let states = operations.iter().zip(results).map(state_of).collect();
+        let key_of = |index: &usize| operations[*index].key();
+        let mut by_key: Vec<usize> = (0..operations.len()).collect();
+        by_key.sort_unstable_by_key(key_of);
+        let mut states = vec![State::Plain; operations.len()];
+        for indexes in by_key.chunk_by(|one, other| key_of(one) == key_of(other)) {
+            if let [index] = *indexes
+                && results[index].is_none()
+                && !operations[index].is_read()
+            {
+                states[index] = State::Known;
+            }
+        }
         BatchOnce { guard, operations, states, rounds: 0, window: RetryWindow::default() }
     }
 

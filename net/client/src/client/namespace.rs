@@ -17,7 +17,7 @@ use annulus_wire::hello::Mode;
 use annulus_wire::status::Status;
 
 use super::identity::{Follower, Identity, may_be_outdated};
-use super::order::{Intent, KeyUse, OrderGuard, steps_of};
+use super::order::{Intent, KeyUse, OrderGuard};
 use super::resend::Resender;
 use super::scan::{ScanOptions, Scanner};
 use super::target::{Target, check_absent};
@@ -181,11 +181,10 @@ impl Namespace {
     }
 
     /// Executes several operations, each with its own result, in order. The batch is split by
-    /// shard and by size, and there is no guarantee across keys. Each operation is retried as if it
-    /// were alone, and `timeout` limits all together.
-    ///
-    /// Operations on one key take effect in their order: each waits for the previous one, unless both are
-    /// reads. A key that is written several times therefore takes as many round trips.
+    /// shard and by size; operations on one key take effect in their order, and there is no guarantee across
+    /// keys. Operations that were not started are sent again, within the timeout and the retry budget,
+    /// unless they would overtake a later one on their key. A write that may have been applied is resent
+    /// only in a linearizable namespace, and only if its key occurs once in the batch.
     ///
     /// # Errors
     /// None as a whole: each operation has its own result.
@@ -322,36 +321,11 @@ impl Namespace {
         // A key that is both read and written counts as written: a write sorts first.
         keys.sort_unstable();
         keys.dedup_by_key(|key| key.token);
-        let steps = if keys.len() < uses.len() { steps_of(&uses) } else { Vec::new() };
+        let repeats_a_key = keys.len() < operations.len();
         let _turn = client.turn_of_all(keys, deadline).await?;
         self.connect_after_fork(client, deadline).await?;
-        if steps.len() <= 1 {
-            self.run_step(client, operations, deadline, results).await;
-            return Ok(());
-        }
-        for indexes in steps {
-            if client.pool.timer.clock.now() >= deadline {
-                let what = "earlier operations of the batch have used up its timeout";
-                return Err(Error::not_started(Status::BUSY, what));
-            }
-            let step: Vec<_> = indexes.iter().map(|index| operations[*index].clone()).collect();
-            let mut of_step = vec![None; step.len()];
-            self.run_step(client, &step, deadline, &mut of_step).await;
-            indexes.into_iter().zip(of_step).for_each(|(index, result)| results[index] = result);
-        }
-        Ok(())
-    }
-
-    /// Executes operations that may take effect in any order.
-    async fn run_step(
-        &self,
-        client: &Client,
-        operations: &[BatchOperation],
-        deadline: Instant,
-        results: &mut [Option<Result<BatchAnswer>>],
-    ) {
         let mut follower = Follower::new(&self.identity, client, deadline);
-        let mut resender = Resender::new(client, deadline);
+        let mut resender = Resender::new(client, &uses, deadline);
         loop {
             let target = self.target(client);
             target.batch(operations, resender.count_max, deadline, results).await;
@@ -361,9 +335,12 @@ impl Namespace {
                 continue;
             }
             let mut errors = results.iter().flatten().filter_map(|result| result.as_ref().err());
-            let Some(error) = errors.find(|error| may_be_outdated(error)) else { return };
-            if !follower.should_resend(target.id, error).await {
-                return;
+            let Some(error) = errors.find(|error| may_be_outdated(error)) else { return Ok(()) };
+            // Within one namespace, a resent operation could overtake a later one on its key.
+            let resend = follower.should_resend(target.id, error).await
+                && (self.id() != target.id || !repeats_a_key);
+            if !resend {
+                return Ok(());
             }
             for result in &mut *results {
                 result.take_if(|result| result.as_ref().is_err_and(may_be_outdated));

@@ -38,22 +38,6 @@ pub(super) struct KeyUse {
     pub(super) intent: Intent,
 }
 
-/// Divides the indexes of a batch into steps that run one after another. Within a step, only reads share a key.
-pub(super) fn steps_of(uses: &[KeyUse]) -> Vec<Vec<usize>> {
-    let (mut steps, mut latest) = (Vec::<Vec<usize>>::new(), AHashMap::new());
-    for (index, &KeyUse { token, intent }) in uses.iter().enumerate() {
-        let step = match (latest.get(&token), intent) {
-            (None, _) => 0,
-            (Some(&(step, Intent::Read)), Intent::Read) => step,
-            (Some(&(step, _)), _) => step + 1,
-        };
-        latest.insert(token, (step, intent));
-        steps.resize_with(steps.len().max(step + 1), Vec::new);
-        steps[step].push(index);
-    }
-    steps
-}
-
 /// An operation in flight, or one that waits.
 struct Entry {
     id: u64,

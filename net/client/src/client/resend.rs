@@ -1,23 +1,28 @@
 //! Decides which operations of a batch are sent again: those that the server has not started, and the reads that did
 //! not fit into its reply.
 //!
-//! Invariant: a round in which no operation was answered is paid from the retry budget, unless a rate limit has refused it.
+//! Invariant: no operation is resent after a later one on its key that may have taken effect, unless both are reads.
+//! A round in which no operation was answered is paid from the retry budget, unless a rate limit has refused it.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use annulus_model::Instant;
 use annulus_wire::status::{Class, Status};
 
 use super::Client;
+use super::order::{Intent, KeyUse};
 use super::retry::{Cost, RetryWindow};
 use super::types::{BatchAnswer, BatchOperation, Error, Result};
 
 /// Each round of reads that did not fit uses requests that are this many times smaller.
 const SHRINK_FACTOR: usize = 8;
 
-/// The retries of operations that may take effect in any order.
+/// The retries of one batch.
 pub(super) struct Resender<'a> {
     client: &'a Client,
+    /// One for each operation.
+    uses: &'a [KeyUse],
     deadline: Instant,
     window: RetryWindow,
     /// Operations that were answered before the last round.
@@ -29,9 +34,9 @@ pub(super) struct Resender<'a> {
 }
 
 impl<'a> Resender<'a> {
-    pub(super) fn new(client: &'a Client, deadline: Instant) -> Resender<'a> {
+    pub(super) fn new(client: &'a Client, uses: &'a [KeyUse], deadline: Instant) -> Resender<'a> {
         let (window, count_max) = (RetryWindow::default(), usize::MAX);
-        Resender { client, deadline, window, answered: 0, failed_rounds: 0, count_max }
+        Resender { client, uses, deadline, window, answered: 0, failed_rounds: 0, count_max }
     }
 
     /// Removes the results of the reads that should be sent again in smaller requests. Returns whether there are any.
@@ -40,12 +45,12 @@ impl<'a> Resender<'a> {
         operations: &[BatchOperation],
         results: &mut [Option<Result<BatchAnswer>>],
     ) -> bool {
-        let is_too_big = |&index: &usize| {
+        let is_too_big = |index: usize| {
             matches!(results[index], Some(Err(Error::Refused { status: Status::TOO_BIG, .. })))
                 && operations[index].is_read()
                 && operations[index].key().len() <= annulus_model::limits::KEY_SIZE_MAX
         };
-        let indexes: Vec<usize> = (0..results.len()).filter(is_too_big).collect();
+        let indexes = resendable(self.uses, results, is_too_big);
         if self.count_max == 1 || indexes.is_empty() {
             return false;
         }
@@ -61,8 +66,8 @@ impl<'a> Resender<'a> {
         &mut self,
         results: &mut [Option<Result<BatchAnswer>>],
     ) -> bool {
-        let is_not_started = |index: &usize| retry_after(results[*index].as_ref()).is_some();
-        let all: Vec<usize> = (0..results.len()).filter(is_not_started).collect();
+        let all =
+            resendable(self.uses, results, |index| retry_after(results[index].as_ref()).is_some());
         if all.is_empty() {
             return false;
         }
@@ -102,4 +107,33 @@ fn retry_after(result: Option<&Result<BatchAnswer>>) -> Option<Duration> {
 
 fn class(result: &Result<BatchAnswer>) -> Class {
     result.as_ref().map_or_else(Error::class, |_| Class::Answered)
+}
+
+/// The indexes that `is_wanted` selects, except those of operations that a later one on their key has overtaken.
+fn resendable(
+    uses: &[KeyUse],
+    results: &[Option<Result<BatchAnswer>>],
+    is_wanted: impl Fn(usize) -> bool,
+) -> Vec<usize> {
+    let mut indexes = Vec::new();
+    if !(0..results.len()).any(&is_wanted) {
+        return indexes;
+    }
+    // For each key, whether one of the later operations that were executed is a write.
+    let mut executed = BTreeMap::new();
+    for (index, (key, result)) in uses.iter().zip(results).enumerate().rev() {
+        let is_write = key.intent == Intent::Write;
+        match result {
+            _ if is_wanted(index) => {
+                if executed.get(&key.token).is_none_or(|has_write| !is_write && !has_write) {
+                    indexes.push(index);
+                }
+            }
+            Some(Err(
+                Error::NotStarted { .. } | Error::Refused { .. } | Error::Unreachable { .. },
+            )) => {}
+            _ => *executed.entry(key.token).or_insert(false) |= is_write,
+        }
+    }
+    indexes
 }

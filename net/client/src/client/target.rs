@@ -77,7 +77,7 @@ impl Target<'_> {
         read_of(&answer.body)
     }
 
-    /// Executes the operations that have no result yet, in any order and at most `count_max` in a request.
+    /// Executes the operations that have no result yet, at most `count_max` in a request.
     pub(super) async fn batch(
         &self,
         operations: &[BatchOperation],
@@ -108,6 +108,12 @@ impl Target<'_> {
         let mut sent: Vec<SentPart<'_>> = Vec::new();
         for (part, request) in parts.iter().zip(&requests) {
             let wire = &part.operations;
+            // Only the parts of one shard can have a key in common, and they are adjacent.
+            let is_of_shard = |earlier: &&SentPart<'_>| earlier.part.replica == part.replica;
+            let mut of_shard = sent.iter().rev().take_while(is_of_shard);
+            if of_shard.any(|earlier| share_a_key(&earlier.part.operations, wire)) {
+                self.settle_parts(std::mem::take(&mut sent), once, results).await;
+            }
             let effect = effect_of(wire);
             let token = wire.first().map(Operation::token);
             let spec = RequestSpec { token, request, effect, kind: Kind::Long, deadline };
@@ -386,6 +392,12 @@ fn effect_of(operations: &[Operation<'_>]) -> Effect {
         return Effect::None;
     }
     if writes.all(|once| once.is_some()) { Effect::Once } else { Effect::Again }
+}
+
+fn share_a_key(one: &[Operation<'_>], other: &[Operation<'_>]) -> bool {
+    let mut tokens: Vec<Token> = one.iter().map(Operation::key_token).collect();
+    tokens.sort_unstable();
+    other.iter().any(|operation| tokens.binary_search(&operation.key_token()).is_ok())
 }
 
 /// Gives each operation of a part its result.

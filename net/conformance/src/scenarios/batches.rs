@@ -73,7 +73,11 @@ pub(super) fn entries(s: &mut Session<'_>) -> Checked {
             is_refused.then_some(failure(Status::BUSY))
         });
     });
-    outcome?.is("ok ok ok ok")?;
+    outcome?.is_one_of(&[
+        "ok ok ok ok",
+        "ok not-started ok ok",
+        "ok not-started ok not-started",
+    ])?;
     s.expect("get twice", "value 3")?;
 
     s.require("rule 39, repeat a read alone after TOO_BIG in a batch");

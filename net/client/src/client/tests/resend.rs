@@ -34,15 +34,11 @@ fn batch_resends_operations_that_were_not_started() {
 #[test]
 fn resent_operation_does_not_overtake_a_later_one_on_its_key() {
     let (first, second) = (put(b"k", b"first"), put(b"k", b"second"));
-    assert_eq!(run(1, &[first.clone(), second]), (vec![true, true], Some(b"second".to_vec())));
-    let server = FakeServer::start();
-    server.store.busy_in_batches.store(2, Ordering::SeqCst);
-    let results = server.namespace().batch(&[get(b"k"), get(b"k"), first, get(b"k")], None);
-    let found = results.into_iter().filter_map(|result| match result.unwrap() {
-        BatchAnswer::Read(read) => Some(read.values.len()),
-        BatchAnswer::Written(_) => None,
-    });
-    assert_eq!(found.collect::<Vec<_>>(), [0, 0, 1]);
+    let written = (vec![false, true], Some(b"second".to_vec()));
+    assert_eq!(run(1, &[first.clone(), second.clone()]), written);
+    assert_eq!(run(1, &[get(b"k"), second]), written);
+    assert_eq!(run(1, &[first, get(b"k")]), (vec![false, true], None));
+    assert_eq!(run(1, &[get(b"k"), get(b"k")]), (vec![true, true], None));
 }
 
 #[test]
@@ -127,11 +123,11 @@ fn batch_resends_uncertain_writes_with_their_idempotency_key() {
 }
 
 #[test]
-fn writes_of_a_repeated_key_have_their_own_idempotency_keys() {
+fn batch_does_not_resend_uncertain_writes_of_a_repeated_key() {
     let operations = [put(b"k", b"first"), put(b"k", b"second")];
-    let (classes, ids) = run_linearizable(answer_unknown, &operations);
-    assert_eq!(classes, [Class::Answered; 2]);
-    assert!(matches!(ids[..], [Some(a), Some(b), Some(c)] if a == b && b != c), "{ids:?}");
+    let found = run_linearizable(answer_unknown, &operations);
+    assert_eq!(found, (vec![Class::MayBeApplied, Class::Answered], vec![None; 2]));
+    assert_eq!(run_linearizable(hang_up, &operations), (vec![Class::MayBeApplied; 2], vec![]));
 }
 
 #[test]

@@ -137,7 +137,9 @@ fn written_percent_of_a_join(ingested_bytes_min: Option<u64>) -> u64 {
     cluster.flush_all();
     cluster.drive(5 * SECOND);
     let (written, joined) = (cluster.disk(1, 0).written_bytes(), cluster.shard(1, 0));
-    let has = |key: &&[u8; 8]| cluster.run(joined.get(token(*key), LWW, *key)).unwrap().is_some();
+    let has = |key: &&[u8; 8]| {
+        cluster.run(joined.get(token(*key), LWW, *key)).expect("readable").is_some()
+    };
     let received = keys.iter().filter(has).count() as u64;
     assert!(received > 700 && received == cluster.numbers(1, 0).metrics.counters.synced_records);
     written * 100 / (received * 2_000)

@@ -106,8 +106,11 @@ class Done(Coroutine[Any, Any, None]):
 
 def _exception(kind: Any, value: Any, trace: TracebackType | None) -> BaseException:
     """The exception for the arguments of a coroutine's `throw`."""
-    error = kind if value is None else value
-    if not isinstance(error, BaseException):
+    error: BaseException
+    given = kind if value is None else value
+    if isinstance(given, BaseException):
+        error = given
+    else:
         error = kind() if value is None else kind(value)
     return error if trace is None else error.with_traceback(trace)
 

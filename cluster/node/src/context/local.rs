@@ -176,7 +176,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         };
         let longest = annulus_engine::model::limits::TTL_MS_MAX;
         if millis > longest {
-            let what = "the TTL exceeds the maximum of about 1,100 years; to keep a value for ever, use a TTL of 0";
+            let what = "the TTL exceeds the maximum of about 1,100 years; write a value that never expires instead";
             return Err(Failure::new(Status::BAD_REQUEST, what).detail(longest));
         }
         Ok(if millis == 0 { 0 } else { now + millis })

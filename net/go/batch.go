@@ -112,6 +112,9 @@ func (ns *Namespace) runBatch(ctx context.Context, entries []batchEntry, timeout
 			return e.done
 		})
 	}
+	for i := range entries {
+		c.awaitContext(entries[i].err)
+	}
 }
 
 // orderByKey assigns stages to the entries that have not ended, and returns those entries.

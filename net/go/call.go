@@ -8,6 +8,7 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/binary"
+	"errors"
 	mathrand "math/rand/v2"
 	"sync"
 	"sync/atomic"
@@ -35,18 +36,37 @@ type call struct {
 	oldID    bool      // A node has refused that key.
 	lookedUp bool      // The namespaces have been fetched since the last attempt.
 
+	endsWithContext bool // The deadline is that of ctx.
+
 	// attemptTimeout is set for a feed, which retries at a steady pace and without the budget.
 	attemptTimeout time.Duration
 }
 
 // newCall uses the client's timeout in place of zero.
 func (c *Client) newCall(ctx context.Context, timeout time.Duration) call {
-	now := cluster.Now()
 	timeout = min(cmp.Or(timeout, c.timeout), timeoutMax)
+	endsWithContext := false
 	if deadline, ok := ctx.Deadline(); ok {
-		timeout = max(0, min(timeout, time.Until(deadline)))
+		remaining := max(0, time.Until(deadline))
+		timeout, endsWithContext = min(timeout, remaining), remaining <= timeout
 	}
-	return call{client: c, ctx: ctx, deadline: now + timeout, lastTry: now + timeout - timeout/10}
+	deadline := cluster.Now() + timeout
+	return call{client: c, ctx: ctx, deadline: deadline, lastTry: deadline - timeout/10, endsWithContext: endsWithContext}
+}
+
+// awaitContext waits for the context's timer if err is due to the context's deadline. The driver's own timer, or the
+// server's, can fire first, and the caller would then find ctx.Err() nil.
+func (c *call) awaitContext(err error) {
+	e, ok := err.(*Error)
+	if !ok || !c.endsWithContext {
+		return
+	}
+	isLateReply := (e.Status == StatusExpired || wire.Status(e.Status).Unknown()) && cluster.Now() >= c.lastTry
+	isFeedOutOfTime := c.attemptTimeout != 0 && e.Class == ErrNotStarted // Nothing else ends a feed's retries.
+	if isLateReply || isFeedOutOfTime || errors.Is(e.Err, context.DeadlineExceeded) {
+		c.client.cluster.AwaitDeadline(c.ctx)
+		e.Err = cmp.Or(e.Err, c.ctx.Err())
+	}
 }
 
 // run makes attempts until the request ends, and then ends the call.
@@ -74,6 +94,7 @@ func (c *call) run(r *request) error {
 			c.giveUp(r)
 		}
 	}
+	c.awaitContext(r.err)
 	return r.err
 }
 

@@ -42,7 +42,7 @@ type Config struct {
 	ConnectTimeout time.Duration
 
 	// DataCentre is where requests go, unless all of its nodes are down. The default is the data centre of the first
-	// node that responds.
+	// node that responds. [Connect] refuses a name that no node has.
 	DataCentre string
 
 	// CAFile is the path of a PEM file. The client uses TLS, and trusts only the certificate authorities in that file.
@@ -120,7 +120,7 @@ func (c *Client) Close() error {
 }
 
 // SetLogin replaces the client's login after a rotation of its secret. Running calls are not interrupted, and later
-// calls use new connections.
+// calls use new connections. While the nodes reject the login, calls fail with [ErrRefused] and [StatusDenied].
 func (c *Client) SetLogin(text string) error {
 	parsed, err := login.Parse(text)
 	if err != nil {

@@ -57,6 +57,13 @@ func succeed(t *testing.T, results []annulus.Result) []annulus.Result {
 	return results
 }
 
+func refused(t *testing.T, err error, status annulus.Status, text string) {
+	t.Helper()
+	if is(t, err, annulus.ErrRefused, status); !strings.Contains(fmt.Sprint(err), text) {
+		t.Errorf("%v must contain %q", err, text)
+	}
+}
+
 func collect(entries iter.Seq2[annulus.Entry, error], name func(annulus.Entry) string) (names []string) {
 	for entry, err := range entries {
 		names = append(names, name(must(entry, err)))
@@ -89,6 +96,8 @@ func testKeys(t *testing.T, n *nodes) {
 		equal(t, string(must(ns.Update(ctx, "k", appendDot))), "b.")
 		equal(t, expiry(), want)
 	}
+	must(ns.Put(ctx, "past", nil, annulus.ExpiresAt(time.Unix(1, 0))))
+	is(t, errorOf(ns.Get(ctx, "past")), annulus.ErrNotFound)
 	is(t, errorOf(ns.Delete(ctx, "k", annulus.IfVersion(first.Version))), annulus.ErrConditionFalse)
 	is(t, errorOf(ns.Put(ctx, "k", nil, annulus.Consistency(9))), annulus.ErrRefused, annulus.StatusBadRequest)
 	must(ns.Delete(ctx, "k", annulus.Consistency(annulus.All)))
@@ -202,6 +211,8 @@ func testItems(t *testing.T, n *nodes) {
 	equal(t, must(ns.DeleteGroup(ctx, "room")), 10)
 	equal(t, read("other", annulus.Bounds{Prefix: "\xff"}), []string{"\xff\xff"})
 	is(t, errorOf(ns.Get(ctx, "room")), annulus.ErrRefused, annulus.StatusItemsMismatch)
+	must(ns.Put(ctx, annulus.ItemKey("g", strings.Repeat("i", 4093)), nil))
+	refused(t, errorOf(ns.Get(ctx, annulus.ItemKey("g", strings.Repeat("i", 4094)))), annulus.StatusTooBig, "limit is 4094")
 }
 
 type mirror map[string]annulus.Change
@@ -254,6 +265,14 @@ func testFeed(t *testing.T, n *nodes) {
 			break
 		}
 	}
+	late, cancel := context.WithTimeout(ctx, 200*time.Millisecond)
+	defer cancel()
+	for _, err := range ns.Changes(lateContext{late, time.Now().Add(50 * time.Millisecond)}, cursor, annulus.KeyPrefix("o"), annulus.Follow()) {
+		if err != nil {
+			is(t, err, annulus.ErrNotStarted, context.DeadlineExceeded)
+		}
+	}
+	equal(t, late.Err(), context.DeadlineExceeded)
 	n.run(t, "ns", "truncate", "orders")
 	is(t, errorOf(catchUp(cursor)), annulus.ErrRefused, annulus.ErrCursorInvalid, annulus.StatusCursorOtherNamespace)
 }
@@ -265,6 +284,18 @@ func testNamespaceCreatedAgain(t *testing.T, n *nodes) {
 	must(n.client.Admin(ctx, "ns.create", []byte(`{"name":"again","settings":{"mode":"linearizable"}}`)))
 	eventually(t, "the handle has switched", func() bool { return errorOf(ns.Get(ctx, "k")) == annulus.ErrNotFound })
 	must(ns.Put(ctx, "k", nil, annulus.IfAbsent()))
+
+	n.run(t, "ns", "drop", "again", "--yes")
+	items := n.create(t, "again", "--items")
+	equal(t, items.HasItems(), true)
+	refused(t, errorOf(ns.Get(ctx, "k")), annulus.StatusNoNamespace, "again with ordered items; open it again")
+	refused(t, errorOf(ns.DeleteGroup(ctx, "g")), annulus.StatusNoNamespace, "open it again")
+
+	// No reply has shown this change to the client when it refuses the key.
+	n.run(t, "ns", "drop", "again", "--yes")
+	n.run(t, "ns", "create", "again")
+	refused(t, errorOf(items.Get(ctx, "k")), annulus.StatusNoNamespace, "again without ordered items; open it again")
+	is(t, errorOf(ns.Get(ctx, "k")), annulus.ErrNotFound)
 }
 
 func testTLSAndUsers(t *testing.T, n *nodes) {
@@ -278,7 +309,9 @@ func testTLSAndUsers(t *testing.T, n *nodes) {
 	must(n.connect(t, login+wrongPin, annulus.Config{CAFile: caFile}).Namespace(ctx, "default"))
 	slow := &annulus.Config{ConnectTimeout: patience}
 	is(t, errorOf(annulus.Connect(ctx, login+wrongPin, slow)), annulus.ErrRefused)
-	is(t, errorOf(annulus.Connect(ctx, n.addresses[0], slow)), annulus.ErrRefused, annulus.StatusDenied)
+	refused(t, errorOf(annulus.Connect(ctx, n.addresses[0], slow)), annulus.StatusDenied, "as the address")
+	elsewhere := &annulus.Config{ConnectTimeout: patience, DataCentre: "moon"}
+	refused(t, errorOf(annulus.Connect(ctx, n.login, elsewhere)), annulus.StatusBadRequest, `"moon"; the cluster has ["d`)
 	slow.TLS = &tls.Config{RootCAs: x509.NewCertPool()}
 	is(t, errorOf(annulus.Connect(ctx, login, slow)), annulus.ErrRefused)
 
@@ -292,6 +325,19 @@ func testTLSAndUsers(t *testing.T, n *nodes) {
 	for i := range 20 {
 		is(t, errorOf(ns.Get(ctx, fmt.Sprint("absent", i))), annulus.ErrNotFound)
 	}
+
+	must(0, client.SetLogin("annulus://reader:"+strings.Repeat("0", 40)+"@"+n.addresses[0]))
+	refused(t, errorOf(ns.Put(ctx, "absent", nil)), annulus.StatusDenied, "reject the login")
+	must(0, client.SetLogin(n.run(t, "user", "rotate", "reader")))
+	is(t, errorOf(ns.Get(ctx, "absent")), annulus.ErrNotFound)
+	n.run(t, "user", "drop", "reader")
+	eventually(t, "the login is revoked", func() bool {
+		if _, err := ns.Get(ctx, "absent"); err != annulus.ErrNotFound {
+			is(t, err, annulus.ErrRefused, annulus.StatusDenied)
+			return true
+		}
+		return false
+	})
 }
 
 // Every append that succeeds must be applied exactly once, although the driver resends writes.

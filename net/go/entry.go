@@ -111,6 +111,9 @@ type Written struct {
 func newWritten(reply wire.WriteReply) Written { return Written{Version(reply.Version), reply.Context} }
 
 // ItemKey returns the key of one item in a namespace of ordered items. Every method that takes a key accepts it.
+//
+// Any string is a valid key in other namespaces, so they do not refuse the result: they treat it as a binary key. Use
+// [Namespace.HasItems] to check the kind of a namespace.
 func ItemKey(group, item string) string { return wire.ItemKey(group, item) }
 
 // SplitItemKey reverses [ItemKey]. It returns false for a key of another form.

@@ -76,7 +76,7 @@ func checkLimit(what string, size int, limit uint32) error {
 	if uint64(size) <= uint64(limit) {
 		return nil
 	}
-	message := fmt.Sprintf("the %s has %d bytes, and the limit is %d", what, size, limit)
+	message := fmt.Sprintf("the size of the %s is %d bytes, and the limit is %d", what, size, limit)
 	return &Error{Class: ErrRefused, Status: StatusTooBig, Message: message, Detail: uint64(limit)}
 }
 

@@ -121,7 +121,7 @@ func (m *mock) serve(node int, conn net.Conn) {
 	}
 }
 
-// hello returns all lists or none.
+// hello returns all lists, the namespaces, or none.
 func (m *mock) hello(node int, lists wire.Lists) []byte {
 	b := []byte("ANNULUS\x00")
 	add := func(fields ...any) {
@@ -139,6 +139,10 @@ func (m *mock) hello(node int, lists wire.Lists) []byte {
 		return b
 	}
 	count := uint32(len(m.dataCentres))
+	if lists == wire.ListNamespaces {
+		add(uint32(0), uint16(0), uint16(1), uint32(0), uint16(0), "default")
+		return b
+	}
 	add(uint32(1), uint16(count), uint16(1), uint32(8), count)
 	for i := range count {
 		add(i+1, uint32(0))
@@ -229,6 +233,28 @@ func TestCancellationReportsWhetherTheWriteWasSent(t *testing.T) {
 	is(t, errorOf(ns.Put(short, "k", nil)), annulus.ErrNotStarted, context.DeadlineExceeded)
 	is(t, errorOf(ns.Put(ctx, "k", nil, annulus.Timeout(10*time.Millisecond))), annulus.ErrNotStarted, context.DeadlineExceeded)
 	equal(t, m.requests(), []int{1})
+}
+
+// A lateContext ends some time after its deadline, as any context does on a busy host.
+type lateContext struct {
+	context.Context
+	deadline time.Time
+}
+
+func (c lateContext) Deadline() (time.Time, bool) { return c.deadline, true }
+
+func TestContextHasEndedWhenItsDeadlineEndsACall(t *testing.T) {
+	_, ns := newMock(func(int) *mockReply { return nil }, "a").connect(t)
+	for _, call := range []func(context.Context) error{
+		func(ctx context.Context) error { return errorOf(ns.Get(ctx, "k")) },
+		func(ctx context.Context) error { return errorOf(ns.Update(ctx, "k", nil)) },
+		func(ctx context.Context) error { return ns.Batch(ctx, []annulus.Op{annulus.ReadOp("k")})[0].Err },
+	} {
+		late, cancel := context.WithTimeout(ctx, 50*time.Millisecond)
+		is(t, call(lateContext{late, time.Now().Add(5 * time.Millisecond)}), annulus.ErrNotStarted, context.DeadlineExceeded)
+		equal(t, late.Err(), context.DeadlineExceeded)
+		cancel()
+	}
 }
 
 func TestCloseEndsCallsAndGoroutines(t *testing.T) {

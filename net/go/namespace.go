@@ -17,15 +17,16 @@ import (
 const updateTimeout = 10 * time.Second
 
 // A Namespace is a handle for one set of keys. It is safe for concurrent use, and needs no closing. If the namespace is
-// dropped and created again, the handle switches to the new one.
+// dropped and created again, the handle switches to the new one. If only one of the two has ordered items, the handle's
+// calls fail with [StatusNoNamespace] instead, and you must open the namespace again.
 type Namespace struct {
 	client *Client
 	info   atomic.Pointer[wire.Namespace]
 }
 
-// Namespace returns the handle for an existing namespace, such as "default".
+// Namespace returns the handle for an existing namespace, such as "default". It asks a node, so keep the handle.
 func (c *Client) Namespace(ctx context.Context, name string) (*Namespace, error) {
-	info := c.cluster.Namespace(name)
+	var info *wire.Namespace
 	call := c.newCall(ctx, 0)
 	// Nodes learn of a new namespace at different times.
 	for lookups := 0; info == nil; lookups++ {
@@ -36,6 +37,9 @@ func (c *Client) Namespace(ctx context.Context, name string) (*Namespace, error)
 		if info, err = call.lookUp(name, nil); err != nil {
 			return nil, err
 		}
+	}
+	if known := c.cluster.Namespace(name); known != nil && known.IsNewerThan(info) {
+		info = known // The node that answered lags behind.
 	}
 	ns := &Namespace{client: c}
 	ns.info.Store(info)
@@ -96,7 +100,7 @@ func (ns *Namespace) Delete(ctx context.Context, key string, opts ...Option) (Wr
 
 // Update reads a key, writes the value that change returns on the condition that the key is unchanged, and returns that
 // value. The key keeps its expiry time, unless an option sets one. In a cluster, Update is atomic only in a linearizable
-// namespace.
+// namespace. A nil value is written as an empty value, and does not delete the key.
 //
 // After a conflict, Update starts again, so change must be safe to call several times. If conflicts last until the
 // timeout, which is 10 s by default, the error matches [ErrConditionFalse]. An error from change is returned as it is.

@@ -127,8 +127,8 @@ func TTL(d time.Duration) Option {
 	}}
 }
 
-// ExpiresAt makes the value of a put or an update expire at t. With the zero time, the value never expires, even if the
-// namespace has a default TTL.
+// ExpiresAt makes the value of a put or an update expire at t, or at once if t has passed. With the zero time, the value
+// never expires, even if the namespace has a default TTL.
 func ExpiresAt(t time.Time) Option {
 	return Option{"ExpiresAt", forPut | forUpdate | forOperation, func(o *options) { setExpiry(&o.op, t) }}
 }
@@ -136,7 +136,7 @@ func ExpiresAt(t time.Time) Option {
 func setExpiry(op *wire.Op, t time.Time) {
 	op.Flags, op.TTL = op.Flags|wire.WithTTL, wire.TTLNever
 	if !t.IsZero() {
-		op.TTL = wire.TTLAbsolute + uint64(max(t.UnixMilli()-wire.EpochUnixMs, 0))
+		op.TTL = wire.TTLAbsolute + uint64(max(t.UnixMilli()-wire.EpochUnixMs, 1)) // The server refuses zero.
 	}
 }
 

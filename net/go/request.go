@@ -41,6 +41,8 @@ type request struct {
 
 // A message is a request that is not about one key. Its functions receive the namespace's current ID.
 type message struct {
+	isRange bool // It requires ordered items.
+
 	token  func(namespace uint32) uint64 // Nil if any node will do.
 	encode func(b []byte, conn *cluster.Conn, namespace uint32) ([]byte, error)
 	decode func(body []byte, conn *cluster.Conn) error
@@ -50,11 +52,7 @@ type message struct {
 // bind completes a request whose op is set, and checks its key.
 func (r *request) bind(ns *Namespace) error {
 	r.opcode, r.ns, r.info = r.op.Verb, ns, ns.info.Load()
-	if r.info.HasItems() {
-		if _, _, ok := wire.SplitItemKey(r.op.Key); !ok {
-			return refusal(wire.ItemsMismatch, "the namespace has ordered items: use ItemKey with a non-empty group and item")
-		}
-	} else if r.op.Key == "" {
+	if r.op.Key == "" && !r.info.HasItems() {
 		return refusal(wire.BadRequest, "the key is empty")
 	}
 	return nil
@@ -77,9 +75,16 @@ func (c *call) pick(r *request) *cluster.Conn {
 	if r.message == nil {
 		hashed := r.op.Key
 		if r.info.HasItems() {
-			hashed, _, _ = wire.SplitItemKey(hashed)
+			var ok bool
+			if hashed, _, ok = wire.SplitItemKey(hashed); !ok {
+				c.refuseKind(r, "has ordered items: use ItemKey with a non-empty group and item")
+				return nil
+			}
 		}
 		r.route.Token, r.route.HasToken = c.client.cluster.Token(r.info.ID, hashed), true
+	} else if r.message.isRange && !r.info.HasItems() {
+		c.refuseKind(r, "has no ordered items")
+		return nil
 	} else if r.message.token != nil {
 		r.route.Token, r.route.HasToken = r.message.token(r.info.ID), true
 	}
@@ -88,7 +93,10 @@ func (c *call) pick(r *request) *cluster.Conn {
 	if err == nil {
 		conn, err = c.client.cluster.Pick(c.ctx, &r.route, c.deadline)
 	}
-	if err != nil {
+	if denial, ok := err.(*wire.Failure); ok {
+		r.failure, r.cause = denial, nil
+		r.fail()
+	} else if err != nil {
 		r.cause = err
 		r.fail()
 	}
@@ -125,8 +133,12 @@ func (c *call) encodeOp(b []byte, r *request, server *wire.Server) ([]byte, erro
 	if op.TTL < wire.TTLAbsolute && op.TTL > server.TTLMsMax {
 		return b, refusal(wire.TooBig, fmt.Sprintf("the TTL exceeds the limit of %d ms", server.TTLMsMax))
 	}
+	keyName, keySize, keySizeMax := "key", len(op.Key), server.KeySizeMax
+	if r.info.HasItems() {
+		keyName, keySize, keySizeMax = "group and item together", keySize-2, max(keySizeMax, 2)-2
+	}
 	if err := cmp.Or(
-		checkLimit("key", len(op.Key), server.KeySizeMax),
+		checkLimit(keyName, keySize, keySizeMax),
 		checkLimit("value", len(op.Value), server.ValueSizeMax),
 		checkLimit("context", len(op.Context), server.ContextSizeMax),
 	); err != nil {

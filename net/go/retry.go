@@ -150,13 +150,40 @@ func (c *call) refused(r *request, conn *cluster.Conn) retry {
 			r.info = r.ns.info.Load()
 			return retry{}
 		}
-		if r.lookups++; !isNew && status == wire.NoNamespace && r.lookups < lookupsMax {
+		if failure := r.ns.changeOfKind(); failure != nil {
+			r.failure = failure
+		} else if r.lookups++; !isNew && status == wire.NoNamespace && r.lookups < lookupsMax {
 			r.route.Leave(conn.Node)
 			return retry{paid: true, wait: true, after: lookupPause}
 		}
 	}
 	r.fail()
 	return retry{}
+}
+
+// refuseKind ends a request that does not fit the kind of its namespace. It fetches the namespaces first, because the
+// handle may be what is wrong.
+func (c *call) refuseKind(r *request, reason string) {
+	c.findSuccessor(r, nil)
+	if r.failure = r.ns.changeOfKind(); r.failure == nil {
+		r.failure = &wire.Failure{Status: wire.ItemsMismatch, Message: "namespace " + r.info.Name + " " + reason}
+	}
+	r.fail()
+}
+
+// changeOfKind returns nil unless the namespace is known to have been created again as the other kind.
+func (ns *Namespace) changeOfKind() *wire.Failure {
+	own := ns.info.Load()
+	current := ns.client.cluster.Namespace(own.Name)
+	if current == nil || !current.IsNewerThan(own) || current.HasItems() == own.HasItems() {
+		return nil
+	}
+	kind := "without"
+	if current.HasItems() {
+		kind = "with"
+	}
+	return &wire.Failure{Status: wire.NoNamespace, Message: "namespace " + own.Name + " was dropped and created again " +
+		kind + " ordered items; open it again with Client.Namespace"}
 }
 
 // findSuccessor reports whether the request's namespace was created again, and updates the handle if so.
@@ -188,7 +215,7 @@ func (c *call) lookUp(name string, node *cluster.Node) (*wire.Namespace, error) 
 			return err
 		},
 	}}
-	inner := call{client: c.client, ctx: c.ctx, deadline: c.deadline, lastTry: c.lastTry}
+	inner := call{client: c.client, ctx: c.ctx, deadline: c.deadline, lastTry: c.lastTry, endsWithContext: c.endsWithContext}
 	err := inner.run(&r)
 	return found, err
 }

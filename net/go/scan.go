@@ -104,12 +104,11 @@ func (ns *Namespace) rangePager(group string, bounds Bounds, o options, err erro
 	if end := prefixEnd(bounds.Prefix); end != "" && (p.to == "" || end < p.to) {
 		p.to = end
 	}
-	if !ns.HasItems() {
-		p.err = refusal(wire.ItemsMismatch, "namespace "+ns.Name()+" has no ordered items")
-	} else if group == "" {
+	if group == "" {
 		p.err = refusal(wire.BadRequest, "the group is empty")
 	}
-	p.ended = p.to != "" && p.from >= p.to
+	// Without ordered items, the first page reports the error.
+	p.ended = ns.HasItems() && p.to != "" && p.from >= p.to
 	return p
 }
 
@@ -144,7 +143,8 @@ func (p *pager) each(ctx context.Context, yield func(Entry, error) bool) {
 func (p *pager) next(ctx context.Context, countMax uint32) (entries []Entry) {
 	r := request{opcode: wire.OpScan, ns: p.ns, info: cmp.Or(p.pinned, p.ns.info.Load()), pinned: p.pinned != nil}
 	r.message = &message{
-		token: p.firstToken,
+		isRange: p.isRange(),
+		token:   p.firstToken,
 		encode: func(b []byte, conn *cluster.Conn, namespace uint32) ([]byte, error) {
 			return p.encode(b, &conn.Server, namespace, countMax)
 		},

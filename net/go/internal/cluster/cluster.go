@@ -53,6 +53,7 @@ type Cluster struct {
 	login      *login.Login
 	id         [16]byte
 	namespaces []wire.Namespace
+	listedAt   uint64             // The map version of namespaces.
 	conns      map[*Conn]struct{} // Including retired ones.
 	changed    chan struct{}      // Closed and replaced when waiting calls should choose again.
 	lastError  error              // Why a node last went down.
@@ -77,6 +78,9 @@ func Connect(ctx context.Context, login *login.Login, config Config, patience ti
 		}
 		pause := bound/2 + rand.N(bound/2)
 		if IsRefusal(err) || Now()+pause >= deadline || c.Sleep(ctx, pause) != nil {
+			if end, ok := ctx.Deadline(); ok && time.Until(end) <= 0 {
+				c.AwaitDeadline(ctx)
+			}
 			c.Close()
 			if ctx.Err() != nil && !errors.Is(err, ctx.Err()) {
 				err = errors.Join(err, ctx.Err())
@@ -109,7 +113,10 @@ func (c *Cluster) SetLogin(login *login.Login) {
 	if login.Fingerprint == nil {
 		login.Fingerprint = c.login.Fingerprint
 	}
-	c.login = login
+	c.login, c.lastError = login, nil
+	for _, node := range c.ring.Load().nodes {
+		node.dialError = nil
+	}
 	c.mu.Unlock()
 	for _, conn := range c.allConns() {
 		if conn.login != login {
@@ -146,6 +153,12 @@ func (c *Cluster) WallUs() uint64 { return uint64(c.wallOffsetUs.Load() + Now().
 // Sleep pauses, unless ctx ends or the cluster is closed.
 func (c *Cluster) Sleep(ctx context.Context, pause time.Duration) error {
 	return c.sleepOr(ctx, pause, nil)
+}
+
+// AwaitDeadline returns when ctx, which has a deadline, has ended. It gives up on a context that misses its deadline.
+func (c *Cluster) AwaitDeadline(ctx context.Context) {
+	deadline, _ := ctx.Deadline()
+	c.Sleep(ctx, max(0, time.Until(deadline))+time.Second)
 }
 
 func (c *Cluster) sleepOr(ctx context.Context, pause time.Duration, wake <-chan struct{}) error {

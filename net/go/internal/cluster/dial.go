@@ -36,6 +36,32 @@ func IsRefusal(err error) bool {
 		errors.As(err, &certificate) || errors.Is(err, login.ErrInsecure)
 }
 
+// asDenial returns nil unless an attempt to connect has failed because of the login's credential or fingerprint.
+func asDenial(err error) *wire.Failure {
+	var failure *wire.Failure
+	switch isReply := errors.As(err, &failure); {
+	case isReply && failure.Status == wire.Denied:
+		return &wire.Failure{Status: wire.Denied, Message: "the nodes reject the login: " + failure.Message}
+	case !isReply && IsRefusal(err):
+		return &wire.Failure{Status: wire.Denied, Message: err.Error()}
+	}
+	return nil
+}
+
+// denial returns nil unless a node rejects the login, and every other node does too or cannot be reached. Nodes learn
+// of a new secret at different times, so one rejection is not enough. The caller holds mu.
+func (c *Cluster) denial() (denial *wire.Failure) {
+	for _, node := range c.ring.Load().nodes {
+		if node.dialError == nil {
+			return nil
+		}
+		if denial == nil {
+			denial = asDenial(node.dialError)
+		}
+	}
+	return denial
+}
+
 // open connects to an address and exchanges HELLO.
 func (c *Cluster) open(ctx context.Context, address string, shard uint32, lists wire.Lists) (*Conn, *wire.Hello, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.config.ConnectTimeout)
@@ -63,6 +89,9 @@ func (c *Cluster) open(ctx context.Context, address string, shard uint32, lists 
 	if err == nil {
 		err = c.adopt(hello, lists, address)
 	}
+	if failure, ok := err.(*wire.Failure); ok && failure.Status == wire.Denied && request.Credential == nil {
+		failure.Message += "; in a Go program, pass the login to Connect as the address"
+	}
 	if err != nil {
 		socket.Close()
 		return nil, nil, fmt.Errorf("cannot connect to %s: %w", address, err)
@@ -89,7 +118,7 @@ func (c *Cluster) install(conn *Conn, hello *wire.Hello) {
 	c.spawn(conn.readLoop)
 	c.spawn(conn.writeLoop)
 	node.setConn(hello.Shard, conn)
-	node.unreachable, c.lastError = false, nil
+	node.unreachable, node.dialError, c.lastError = false, nil, nil
 	node.refusing.Store(false)
 	node.failed.Store(false)
 	c.broadcast()
@@ -170,7 +199,7 @@ func (c *Cluster) startDial(node *Node, shard uint32) {
 // dialNode makes one attempt to connect. Failures alternate between the advertised and the given address.
 func (c *Cluster) dialNode(node *Node, shard uint32) {
 	c.mu.Lock()
-	address, useGiven := node.address, node.useGiven
+	address, useGiven, usedLogin := node.address, node.useGiven, c.login
 	if useGiven {
 		address = node.givenAddress
 	}
@@ -186,8 +215,11 @@ func (c *Cluster) dialNode(node *Node, shard uint32) {
 	}
 	c.mu.Lock()
 	node.unreachable, node.useGiven = true, !useGiven && node.givenAddress != ""
+	if c.login == usedLogin {
+		node.dialError = err
+	}
 	c.mu.Unlock()
-	node.refusing.Store(errors.Is(err, syscall.ECONNREFUSED))
+	node.refusing.Store(errors.Is(err, syscall.ECONNREFUSED) || asDenial(err) != nil)
 	c.markFailed(node, err)
 }
 

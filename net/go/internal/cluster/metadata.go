@@ -4,6 +4,7 @@ package cluster
 
 import (
 	"cmp"
+	"fmt"
 	"math/rand/v2"
 	"slices"
 	"time"
@@ -27,6 +28,12 @@ func (c *Cluster) adopt(hello *wire.Hello, lists wire.Lists, address string) err
 		c.mu.Unlock()
 		return &wire.Failure{Status: wire.WrongCluster, Message: "the node belongs to another cluster"}
 	}
+	if old == nil {
+		if err := checkDataCentre(c.config.DataCentre, hello); err != nil {
+			c.mu.Unlock()
+			return err
+		}
+	}
 	c.wallOffsetUs.Store(int64(hello.WallUs) - Now().Microseconds())
 	var removed []*Node
 	switch {
@@ -46,8 +53,8 @@ func (c *Cluster) adopt(hello *wire.Hello, lists wire.Lists, address string) err
 			}
 		}
 	}
-	if lists&wire.ListNamespaces != 0 && (old == nil || hello.MapVersion >= old.version) {
-		c.namespaces = hello.Namespaces
+	if lists&wire.ListNamespaces != 0 && hello.MapVersion >= c.listedAt {
+		c.namespaces, c.listedAt = hello.Namespaces, hello.MapVersion
 	}
 	c.mu.Unlock()
 	if len(removed) > 0 {
@@ -58,6 +65,20 @@ func (c *Cluster) adopt(hello *wire.Hello, lists wire.Lists, address string) err
 		}
 	}
 	return nil
+}
+
+// checkDataCentre refuses a configured name that no node has. An incomplete map may omit the nodes that have it.
+func checkDataCentre(name string, hello *wire.Hello) error {
+	var names []string
+	for _, node := range hello.Nodes {
+		names = append(names, node.DataCentre)
+	}
+	if name == "" || hello.MapVersion == 0 || len(names) == 0 || slices.Contains(names, name) {
+		return nil
+	}
+	slices.Sort(names)
+	message := fmt.Sprintf("no node is in the data centre %q; the cluster has %q", name, slices.Compact(names))
+	return &wire.Failure{Status: wire.BadRequest, Message: message}
 }
 
 func (n *Node) setAddress(address string) {

@@ -22,7 +22,7 @@ type Node struct {
 	remote     atomic.Bool             // The node is in another data centre.
 	failed     atomic.Bool             // Down until it answers HELLO on a new connection.
 	silent     atomic.Int32            // Down while any of its connections is silent.
-	refusing   atomic.Bool             // The last attempt to connect was refused by its host.
+	refusing   atomic.Bool             // The last attempt to connect was refused by its host, or denied.
 	downSince  atomic.Int64
 	avoidUntil atomic.Int64
 
@@ -32,7 +32,8 @@ type Node struct {
 	useGiven     bool
 	dialing      map[uint32]bool // By shard.
 	reconnecting bool
-	unreachable  bool // The last attempt to connect has failed.
+	unreachable  bool  // The last attempt to connect has failed.
+	dialError    error // Why it has failed, unless the login has changed since.
 	removed      bool
 }
 

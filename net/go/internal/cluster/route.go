@@ -142,7 +142,8 @@ func (c *Cluster) find(route *Route) (*Conn, *Node) {
 	return conn, best.node
 }
 
-// Pick returns the connection for the route's next attempt, and waits for one if necessary.
+// Pick returns the connection for the route's next attempt, and waits for one if necessary. If the nodes reject the
+// login, the error is a *wire.Failure.
 func (c *Cluster) Pick(ctx context.Context, route *Route, deadline time.Duration) (*Conn, error) {
 	if conn, _ := c.find(route); conn != nil {
 		return conn, nil
@@ -153,7 +154,7 @@ func (c *Cluster) Pick(ctx context.Context, route *Route, deadline time.Duration
 	var giveUp time.Duration
 	for {
 		c.mu.Lock()
-		changed, lastError := c.changed, c.lastError
+		changed, lastError, denial := c.changed, c.lastError, c.denial()
 		c.mu.Unlock()
 		conn, node := c.find(route)
 		if conn != nil {
@@ -167,6 +168,8 @@ func (c *Cluster) Pick(ctx context.Context, route *Route, deadline time.Duration
 		wake := min(deadline, now+tick)
 		var err error
 		switch {
+		case denial != nil && c.ctx.Err() == nil:
+			return nil, denial
 		case now >= deadline:
 			err = context.DeadlineExceeded
 		case node != nil && now >= giveUp:

@@ -122,6 +122,9 @@ type Namespace struct {
 // HasItems reports whether the namespace contains ordered items.
 func (n *Namespace) HasItems() bool { return n.ID>>31 != 0 }
 
+// IsNewerThan reports whether the namespace was created after another one, of either kind.
+func (n *Namespace) IsNewerThan(other *Namespace) bool { return n.ID<<1 > other.ID<<1 }
+
 // DecodeHello decodes the reply to a HELLO that requested the given lists.
 func DecodeHello(body []byte, lists Lists) (*Hello, error) {
 	d := &decoder{rest: body}

@@ -45,29 +45,33 @@ public final class Client implements AutoCloseable {
      *     {@code annulus://}
      */
     public static Builder builder(String target) {
-        return new Builder(Objects.requireNonNull(target));
+        return new Builder(Objects.requireNonNull(target, "target"));
     }
 
     /**
-     * Returns the handle of a namespace. This contacts a node only if the name is new to the client.
+     * Returns the handle of a namespace. This asks a node, so keep the handle.
      *
      * @throws RefusedException if the namespace does not exist, or the user has no permission on it
      */
     public Namespace namespace(String name) {
+        Objects.requireNonNull(name, "name");
         return handle(name, engine.await(() -> engine.namespace(name, timeout), false));
     }
 
     /** Starts {@link #namespace}. */
     public CompletableFuture<Namespace> namespaceAsync(String name) {
+        Objects.requireNonNull(name, "name");
         return engine.namespace(name, timeout).thenApply(entry -> handle(name, entry));
     }
 
     /**
      * Uses a new login, such as one with a rotated secret, for all later calls. Running calls and handles continue.
+     * While the nodes reject the login, calls fail with a {@link RefusedException} and {@link Status#DENIED}.
      *
      * @throws IllegalArgumentException if the text is not a login
      */
     public void login(String login) {
+        Objects.requireNonNull(login, "login");
         engine.rotate(login);
     }
 
@@ -118,7 +122,7 @@ public final class Client implements AutoCloseable {
 
         /** Sets the data centre in which requests stay. The default is that of the first node that responds. */
         public Builder dataCentre(String name) {
-            dataCentre = Objects.requireNonNull(name);
+            dataCentre = Objects.requireNonNull(name, "name");
             return this;
         }
 
@@ -128,12 +132,13 @@ public final class Client implements AutoCloseable {
          * @throws IllegalArgumentException if the file cannot be read or contains no certificate
          */
         public Builder tlsCa(Path file) {
+        Objects.requireNonNull(file, "file");
             return sslContext(Tls.trusting(file));
         }
 
         /** Uses TLS 1.3 with the trust and the client certificate of a context, and verifies host names. */
         public Builder sslContext(SSLContext context) {
-            sslContext = Objects.requireNonNull(context);
+            sslContext = Objects.requireNonNull(context, "context");
             return this;
         }
 
@@ -141,7 +146,7 @@ public final class Client implements AutoCloseable {
          * Returns the client once a node has responded.
          *
          * @throws IllegalArgumentException if the addresses or the login are malformed
-         * @throws RefusedException if the nodes refuse the login, or cannot be verified
+         * @throws RefusedException if the nodes refuse the login or cannot be verified, or none is in the data centre
          * @throws NotStartedException if no node responds in time
          */
         public Client connect() {

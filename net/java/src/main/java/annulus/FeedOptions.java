@@ -1,7 +1,6 @@
 package annulus;
 
 import annulus.internal.Wire;
-import java.nio.charset.StandardCharsets;
 import java.util.Objects;
 
 /** Where a change feed begins and ends. Options are immutable: each method returns a changed copy. */
@@ -24,17 +23,17 @@ public final class FeedOptions {
 
     /** Continues from a cursor, which must have been issued for the same prefix or a shorter one. */
     public FeedOptions since(Cursor cursor) {
-        return new FeedOptions(Objects.requireNonNull(cursor), prefix, endsWhenCaughtUp);
+        return new FeedOptions(Objects.requireNonNull(cursor, "cursor"), prefix, endsWhenCaughtUp);
     }
 
     /** Keeps the keys, or the groups of ordered items, that begin with a prefix. */
     public FeedOptions prefix(byte[] bytes) {
-        return new FeedOptions(since, bytes.clone(), endsWhenCaughtUp);
+        return new FeedOptions(since, Objects.requireNonNull(bytes, "prefix").clone(), endsWhenCaughtUp);
     }
 
     /** Keeps the keys, or the groups of ordered items, that begin with a prefix in UTF-8. */
     public FeedOptions prefix(String text) {
-        return prefix(text.getBytes(StandardCharsets.UTF_8));
+        return prefix(Checks.utf8(text, "prefix"));
     }
 
     /** Ends after all writes that were acknowledged before the first page. This fails while a node has crashed. */

@@ -5,6 +5,7 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import annulus.internal.Reader;
 import annulus.internal.Wire;
 import java.util.Arrays;
+import java.util.Objects;
 
 /** Identifies one value: plain bytes, or a group and an item in a namespace of ordered items. Keys are immutable. */
 public final class Key implements Comparable<Key> {
@@ -23,23 +24,25 @@ public final class Key implements Comparable<Key> {
 
     /** Returns a plain key. */
     public static Key of(byte[] key) {
-        return new Key(key.clone(), -1);
+        return new Key(Objects.requireNonNull(key, "key").clone(), -1);
     }
 
-    /** Returns the plain key with the UTF-8 bytes of a text. */
+    /** Returns the plain key with the UTF-8 bytes of a text. A lone surrogate is an illegal argument. */
     public static Key of(String key) {
-        return new Key(key.getBytes(UTF_8), -1);
+        return new Key(Checks.utf8(key, "key"), -1);
     }
 
     /** Returns the key of an item. */
     public static Key of(byte[] group, byte[] item) {
+        Objects.requireNonNull(group, "group");
+        Objects.requireNonNull(item, "item");
         return new Key(Wire.buffer(2 + group.length + item.length).putShort((short) group.length).put(group).put(item)
                 .array(), group.length);
     }
 
     /** Returns the key of an item, with both parts in UTF-8. */
     public static Key of(String group, String item) {
-        return of(group.getBytes(UTF_8), item.getBytes(UTF_8));
+        return of(Checks.utf8(group, "group"), Checks.utf8(item, "item"));
     }
 
     static Key decode(byte[] encoded, boolean isItem) {

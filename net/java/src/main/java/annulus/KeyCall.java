@@ -56,7 +56,11 @@ final class KeyCall<T> extends Call<T> {
         byte[] key = operation.key().encoded;
         byte[] value = operation.value();
         WriteOptions options = operation.options();
-        Checks.limit("key size", key.length, server.keySizeMax);
+        if (binding.hasItems()) {
+            Checks.limit("combined size of group and item", key.length - 2, server.keySizeMax - 2);
+        } else {
+            Checks.limit("key size", key.length, server.keySizeMax);
+        }
         Checks.limit("value size", value.length, server.valueSizeMax);
         Checks.limit("context size", options.context.length, server.contextSizeMax);
         Checks.items(binding, server);

@@ -18,6 +18,9 @@ import java.util.function.Function;
 /**
  * Reads and writes the keys of one namespace. A handle is immutable, thread-safe and cheap to derive.
  *
+ * <p>If the namespace is dropped and created again, the handle switches to the new one. If only one of the two has
+ * ordered items, the handle's calls fail with {@link Status#NO_NAMESPACE} instead, and you must open it again.
+ *
  * <p>One caller's calls on one key take effect in the order in which they started, even if they are asynchronous. Calls
  * copy the arrays that they are given. The {@linkplain annulus package} describes errors, callbacks and cancellation.
  */
@@ -38,8 +41,8 @@ public final class Namespace {
         this.entry = entry;
         this.timeout = timeout;
         this.updateTimeout = updateTimeout;
-        this.readLevel = Objects.requireNonNull(readLevel);
-        this.writeLevel = Objects.requireNonNull(writeLevel);
+        this.readLevel = Objects.requireNonNull(readLevel, "readLevel");
+        this.writeLevel = Objects.requireNonNull(writeLevel, "writeLevel");
     }
 
     /** Returns the namespace's name. */
@@ -147,21 +150,27 @@ public final class Namespace {
      * @throws ConditionFailedException if conflicts persist until the {@linkplain Client.Builder#updateTimeout timeout}
      */
     public Optional<byte[]> update(Key key, Function<Entry, byte[]> function) {
-        return new Update(this, Objects.requireNonNull(key), Objects.requireNonNull(function)).run();
+        Objects.requireNonNull(key, "key");
+        Objects.requireNonNull(function, "function");
+        return new Update(this, key, function).run();
     }
 
     /** Starts {@link #update}. The function runs as a callback, and must not wait for other calls on the same key. */
     public CompletableFuture<Optional<byte[]>> updateAsync(Key key, Function<Entry, byte[]> function) {
-        return new Update(this, Objects.requireNonNull(key), Objects.requireNonNull(function)).start();
+        Objects.requireNonNull(key, "key");
+        Objects.requireNonNull(function, "function");
+        return new Update(this, key, function).start();
     }
 
     /** Executes a batch within one timeout, and returns the outcomes in the order of the operations. */
     public List<Outcome> execute(Batch batch) {
+        Objects.requireNonNull(batch, "batch");
         return engine.await(() -> executeAsync(batch), batch.hasWrites());
     }
 
     /** Starts {@link #execute}. */
     public CompletableFuture<List<Outcome>> executeAsync(Batch batch) {
+        Objects.requireNonNull(batch, "batch");
         return execute(batch, null);
     }
 
@@ -172,7 +181,7 @@ public final class Namespace {
 
     /** Returns the items of a range in order. A range is not a snapshot. */
     public Pages range(Range range) {
-        return new Pages(engine, new Scanner(this, Objects.requireNonNull(range), false));
+        return new Pages(engine, new Scanner(this, Objects.requireNonNull(range, "range"), false));
     }
 
     /**
@@ -197,6 +206,7 @@ public final class Namespace {
 
     /** Returns a reader of the namespace's change feed. */
     public Feed feed(FeedOptions options) {
+        Objects.requireNonNull(options, "options");
         return new Feed(this, options);
     }
 

@@ -15,7 +15,7 @@ record Operation(int verb, Key key, byte[] value, WriteOptions options) {
     }
 
     static Operation put(Key key, byte[] value, WriteOptions options) {
-        return new Operation(Wire.PUT, key, value.clone(), options);
+        return new Operation(Wire.PUT, key, Objects.requireNonNull(value, "value").clone(), options);
     }
 
     static Operation delete(Key key, WriteOptions options) {

@@ -1,9 +1,8 @@
 package annulus;
 
-import static java.nio.charset.StandardCharsets.UTF_8;
-
 import annulus.internal.Wire;
 import java.util.Arrays;
+import java.util.Objects;
 
 /**
  * Selects items of one group, as in {@code Range.of("room:7").from("10:00").reverse().limit(50)}. Items are compared
@@ -29,48 +28,53 @@ public final class Range {
 
     /** Returns the range of all items of a group. */
     public static Range of(byte[] group) {
+        Objects.requireNonNull(group, "group");
         return new Range(group.clone(), Wire.EMPTY, null, false, Long.MAX_VALUE, false);
     }
 
     /** Returns the range of all items of a group. */
     public static Range of(String group) {
-        return of(group.getBytes(UTF_8));
+        return of(Checks.utf8(group, "group"));
     }
 
     /** Keeps this item and greater ones. */
     public Range from(byte[] item) {
+        Objects.requireNonNull(item, "item");
         return Arrays.compareUnsigned(item, from) <= 0 ? this
                 : new Range(group, item.clone(), to, isReverse, limit, allowsWholeGroup);
     }
 
     /** Keeps this item and greater ones. */
     public Range from(String item) {
-        return from(item.getBytes(UTF_8));
+        return from(Checks.utf8(item, "item"));
     }
 
     /** Keeps the items that are greater than this one. */
     public Range after(byte[] item) {
+        Objects.requireNonNull(item, "item");
         return item.length == 0 ? this : from(Arrays.copyOf(item, item.length + 1));
     }
 
     /** Keeps the items that are greater than this one. */
     public Range after(String item) {
-        return after(item.getBytes(UTF_8));
+        return after(Checks.utf8(item, "item"));
     }
 
     /** Keeps the items that are less than this one. An empty bound keeps none. */
     public Range to(byte[] item) {
+        Objects.requireNonNull(item, "item");
         return to != null && Arrays.compareUnsigned(item, to) >= 0 ? this
                 : new Range(group, from, item.clone(), isReverse, limit, allowsWholeGroup);
     }
 
     /** Keeps the items that are less than this one. An empty bound keeps none. */
     public Range to(String item) {
-        return to(item.getBytes(UTF_8));
+        return to(Checks.utf8(item, "item"));
     }
 
     /** Keeps the items that begin with a prefix. */
     public Range prefix(byte[] prefix) {
+        Objects.requireNonNull(prefix, "prefix");
         for (int size = prefix.length; size > 0; size--) {
             if (prefix[size - 1] != (byte) 0xff) {
                 byte[] end = Arrays.copyOf(prefix, size);
@@ -83,7 +87,7 @@ public final class Range {
 
     /** Keeps the items that begin with a prefix. */
     public Range prefix(String prefix) {
-        return prefix(prefix.getBytes(UTF_8));
+        return prefix(Checks.utf8(prefix, "prefix"));
     }
 
     /** Begins with the greatest item. The bounds keep their meanings. */

@@ -1,6 +1,7 @@
 package annulus;
 
 import java.util.List;
+import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
 
 /** Deletes a range page by page (rule 42). */
@@ -13,10 +14,12 @@ final class RangeDelete {
 
     RangeDelete(Namespace namespace, Range range) {
         this.namespace = namespace;
-        scanner = new Scanner(namespace, range, true);
+        scanner = new Scanner(namespace, Objects.requireNonNull(range, "range"), true);
         if (!range.hasBounds() && !range.allowsWholeGroup) {
-            result.completeExceptionally(new RefusedException(Status.BAD_REQUEST,
-                    "the range has no bounds; to delete the whole group, use Range.allowWholeGroup()"));
+            result.completeExceptionally(new RefusedException(Status.BAD_REQUEST, range.to == null
+                    ? "the range has no bounds; to delete the whole group, use Range.allowWholeGroup()"
+                    : "an empty upper bound selects no item; to delete the whole group, omit to() and use "
+                            + "Range.allowWholeGroup()"));
         }
     }
 

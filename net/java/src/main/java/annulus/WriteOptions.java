@@ -43,16 +43,19 @@ public final class WriteOptions {
 
     /** Writes only if the key's value has this version. Replaces an earlier condition. */
     public WriteOptions ifVersion(Version expected) {
-        return new WriteOptions(Condition.IF_VERSION, Objects.requireNonNull(expected), expiry, expiryMs, context);
+        Objects.requireNonNull(expected, "expected");
+        return new WriteOptions(Condition.IF_VERSION, expected, expiry, expiryMs, context);
     }
 
     /** Lets the value expire after a time. The call is refused if that time is below 1 ms. */
     public WriteOptions ttl(Duration ttl) {
+        Objects.requireNonNull(ttl, "ttl");
         return new WriteOptions(condition, version, Expiry.AFTER, toMillis(ttl), context);
     }
 
     /** Lets the value expire at a time, or at once if that time has passed. */
     public WriteOptions expiresAt(Instant time) {
+        Objects.requireNonNull(time, "time");
         long sinceEpochMs = toMillis(Duration.between(Instant.ofEpochMilli(Wire.EPOCH_MS), time));
         return new WriteOptions(condition, version, Expiry.AT, Math.max(1, sinceEpochMs), context);
     }
@@ -64,6 +67,7 @@ public final class WriteOptions {
 
     /** Replaces the values that a read of the same key has returned. An empty context has no effect. */
     public WriteOptions context(byte[] readContext) {
+        Objects.requireNonNull(readContext, "readContext");
         return new WriteOptions(condition, version, expiry, expiryMs, readContext.clone());
     }
 

@@ -101,6 +101,11 @@ class ClusterTest {
         assertRefused(Status.TOO_BIG, () -> plain.put(key, new byte[(4 << 20) + 1]));
         assertRefused(Status.ITEMS_MISMATCH, () -> plain.get(Key.of("group", "item")));
         assertRefused(Status.ITEMS_MISMATCH, () -> client.namespace("chat").get(key));
+        assertRefused(Status.TOO_BIG, "of 4094", () -> client.namespace("chat").get(Key.of("g", "i".repeat(4094))));
+        assertRefused(Status.BAD_REQUEST, "omit to()",
+                () -> client.namespace("chat").deleteRange(Range.of("g").to("")));
+        assertRefused(Status.BAD_REQUEST, "the cluster has [d",
+                () -> builder(nodes.login).dataCentre("moon").connect());
         assertRefused(Status.NO_FEED, () -> plain.feed(new FeedOptions()).nextPage());
     }
 
@@ -218,7 +223,7 @@ class ClusterTest {
 
     @Test
     void restrictedUserIsDeniedAndRotatesItsSecret() throws Exception {
-        assertRefused(Status.DENIED, () -> builder(nodes.addresses()).connect());
+        assertRefused(Status.DENIED, "as the address", () -> builder(nodes.addresses()).connect());
         try (Client reader = builder(nodes.run("user add reader --read default")).connect()) {
             Namespace plain = reader.namespace("default");
             Key key = Key.of("restricted");
@@ -226,6 +231,17 @@ class ClusterTest {
             assertRefused(Status.NO_NAMESPACE, () -> reader.namespace("carts"));
             reader.login(nodes.run("user rotate reader --old-for 0s"));
             assertEquals(Optional.empty(), plain.get(key));
+
+            reader.login("annulus://reader:" + "0".repeat(40) + "@" + nodes.addresses());
+            assertRefused(Status.DENIED, () -> plain.get(key));
+            reader.login(nodes.run("user rotate reader"));
+            assertEquals(Optional.empty(), plain.get(key));
+            nodes.run("user drop reader");
+            assertRefused(Status.DENIED, () -> {
+                while (plain.get(key).isEmpty()) {
+                    Thread.yield();
+                }
+            });
         }
     }
 
@@ -240,6 +256,18 @@ class ClusterTest {
         nodes.run("ns create again --mode linearizable");
         again.put(key, bytes("new"), new WriteOptions().ifAbsent());
         assertRefused(Status.NO_NAMESPACE, scan::nextPage);
+
+        nodes.run("ns drop again --yes");
+        nodes.run("ns create again --items");
+        Namespace items = client.namespace("again");
+        assertTrue(items.hasItems());
+        assertRefused(Status.NO_NAMESPACE, "again with ordered items; open it again", () -> again.get(key));
+
+        // No reply has shown this change to the client when it refuses the key.
+        nodes.run("ns drop again --yes");
+        nodes.run("ns create again");
+        assertRefused(Status.NO_NAMESPACE, "again without ordered items; open it again", () -> items.get(key));
+        assertEquals(Optional.empty(), again.get(key));
     }
 
     @Test
@@ -286,7 +314,13 @@ class ClusterTest {
     }
 
     private static void assertRefused(Status status, Executable call) {
-        assertEquals(status, assertThrows(RefusedException.class, call).status());
+        assertRefused(status, "", call);
+    }
+
+    private static void assertRefused(Status status, String text, Executable call) {
+        RefusedException error = assertThrows(RefusedException.class, call);
+        assertEquals(status, error.status(), error.getMessage());
+        assertTrue(error.getMessage().contains(text), error.getMessage());
     }
 
     private static List<Key> keysOf(Pages pages) {

@@ -134,6 +134,20 @@ class CodecTest {
     }
 
     @Test
+    void loneSurrogatesAndNullsAreRefusedByName() {
+        Range range = Range.of("group");
+        List<Consumer<String>> uses = List.of(Key::of, text -> Key.of(text, "item"), text -> Key.of("group", text),
+                Range::of, range::from, range::after, range::to, range::prefix, new FeedOptions()::prefix);
+        for (Consumer<String> use : uses) {
+            use.accept("\ud83d\ude00");
+            assertThrows(IllegalArgumentException.class, () -> use.accept("a\ud83d"));
+            assertThrows(IllegalArgumentException.class, () -> use.accept("\ude00a"));
+            String name = assertThrows(NullPointerException.class, () -> use.accept(null)).getMessage();
+            assertTrue(List.of("key", "group", "item", "prefix").contains(name), name);
+        }
+    }
+
+    @Test
     void lanesDivideAndMergeWithoutSkippingChanges() {
         Replies.Page last = new Replies.Page(List.of(), true, 0, Wire.EMPTY);
         List<Span> low = List.of(new Span(0, 9));

@@ -3,6 +3,7 @@ package annulus.internal;
 import static annulus.internal.Loop.MS;
 import static annulus.internal.Loop.SECOND;
 
+import annulus.Status;
 import annulus.internal.Connection.State;
 import java.util.ArrayList;
 import java.util.Arrays;
@@ -98,6 +99,11 @@ final class Cluster {
             connection.close(Failure.local("the address belongs to another node or cluster"));
             return;
         }
+        Failure misconfiguration = topology.map == null ? topology.checkDataCentre(hello) : null;
+        if (misconfiguration != null) {
+            connection.close(misconfiguration);
+            return;
+        }
         if (node == null) {
             adopt(hello);
             node = topology.findOrAdd(hello.node, connection.address);
@@ -109,6 +115,7 @@ final class Cluster {
         node.shardCount = hello.shardCount;
         node.hasFailed = false;
         node.isRefusing = false;
+        node.connectFailure = null;
         node.failedAttempts = 0;
         node.detach(connection);
         connection.state = State.READY;
@@ -143,7 +150,11 @@ final class Cluster {
 
     /** Stops using all connections, because the login has changed. */
     void retireAll() {
-        topology.nodes.forEach(node -> node.reconnectAt = 0);
+        connectFailure = null;
+        for (Node node : topology.nodes) {
+            node.reconnectAt = 0;
+            node.connectFailure = null;
+        }
         List.copyOf(connections).forEach(this::retire);
     }
 
@@ -165,6 +176,12 @@ final class Cluster {
         Node node = connection.node;
         if (previous == State.OPENING) {
             Failure failure = reason.prefixed("cannot connect to " + connection.address);
+            // A failure of TLS has the same status, but precedes the request.
+            if (reason.status() == Status.DENIED && engine.login.credential.length == 0
+                    && connection.outstanding.count > 0) {
+                failure = new Failure(failure.code(), 0, 0,
+                        failure.message() + "; in a Java program, pass the login to Client.connect as the address");
+            }
             if (connectFailure == null || failure.isRefusal() || !connectFailure.isRefusal()) {
                 connectFailure = failure;
             }
@@ -174,6 +191,7 @@ final class Cluster {
                 node.isRefusing = !reason.equals(Connection.TIMED_OUT);
                 node.prefersGivenAddress = node.givenAddress != null && !node.prefersGivenAddress;
                 node.failedAttempts++;
+                node.connectFailure = failure;
             }
         }
         if (node != null) {

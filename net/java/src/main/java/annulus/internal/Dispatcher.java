@@ -2,6 +2,7 @@ package annulus.internal;
 
 import annulus.AnnulusException;
 import annulus.MayBeAppliedException;
+import annulus.Status;
 import java.util.function.Consumer;
 
 /** Starts calls, and ends each exactly once, by its deadline. One sweep serves all deadlines. */
@@ -61,11 +62,26 @@ final class Dispatcher {
                 call.token = call.token(engine.topology.hashSeed);
                 call.isBound = true;
             } catch (AnnulusException refusal) {
-                fail(call, refusal);
+                if (refusal.status() == Status.ITEMS_MISMATCH) {
+                    refuseKind(call, refusal);
+                } else {
+                    fail(call, refusal);
+                }
                 return;
             }
         }
         engine.router.route(call);
+    }
+
+    /** Ends a call that does not fit its namespace, after a lookup has shown whether the handle is outdated. */
+    private void refuseKind(Call<?> call, AnnulusException refusal) {
+        call.failure = new Failure(refusal.status().code(), 0, 0, refusal.getMessage());
+        engine.refresher.afterLookup(null, () -> {
+            if (call.namespace.changeOfKind != null) {
+                call.failure = call.namespace.changeOfKind;
+            }
+            fail(call);
+        });
     }
 
     /** Sets the call's body for a server. Returns false if the call has ended instead. */

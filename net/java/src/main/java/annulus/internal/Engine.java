@@ -83,8 +83,7 @@ public final class Engine {
     }
 
     public CompletableFuture<Catalog.Entry> namespace(String name, long timeout) {
-        Catalog.Entry entry = catalog.find(name);
-        return entry != null ? CompletableFuture.completedFuture(entry) : submit(new Lookup(this, name, timeout));
+        return submit(new Lookup(this, name, timeout));
     }
 
     public synchronized void rotate(String text) {

@@ -20,6 +20,8 @@ final class Node {
     boolean hasFailed;
     /** Whether the last attempt to connect failed before its timeout. */
     boolean isRefusing;
+    /** Why the last attempt to connect with the current login failed, or null. */
+    Failure connectFailure;
     int failedShard;
     int failedAttempts;
     int silentConnections;

@@ -164,7 +164,10 @@ final class Retries {
 
     private void afterLookup(Call<?> call, Status status) {
         boolean isCreatedAgain = call.namespace.binding.id() != call.binding.id();
-        if (isCreatedAgain && !call.isPinned) {
+        if (call.namespace.changeOfKind != null) {
+            call.failure = call.namespace.changeOfKind;
+            dispatcher.fail(call);
+        } else if (isCreatedAgain && !call.isPinned) {
             call.isBound = false;
             call.tried = null;
             resend(call);

@@ -28,7 +28,11 @@ final class Router {
         if (connection == null || connection.state != Connection.State.READY) {
             connection = select(call);
         }
-        if (connection == null) {
+        Failure denial = connection == null ? topology.denial() : null;
+        if (denial != null) {
+            call.failure = denial;
+            engine.dispatcher.fail(call);
+        } else if (connection == null) {
             waiting.add(call);
         } else {
             call.awaitedNode = null;

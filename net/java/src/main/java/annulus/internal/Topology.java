@@ -1,11 +1,13 @@
 package annulus.internal;
 
+import annulus.Status;
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
+import java.util.TreeSet;
 
 /** The nodes and the partition map, as learned from HELLO replies (rules 19 to 21). */
 final class Topology {
@@ -78,6 +80,33 @@ final class Topology {
             byId.keySet().retainAll(listed);
             nodes.removeIf(node -> !listed.contains(node.id));
         }
+    }
+
+    /** Returns null unless no node is in the configured data centre. An incomplete map may omit those that are. */
+    Failure checkDataCentre(Hello first) {
+        Set<String> names = new TreeSet<>(first.dataCentres.values());
+        if (dataCentre == null || first.mapVersion == 0 || names.isEmpty() || names.contains(dataCentre)) {
+            return null;
+        }
+        return new Failure(Status.BAD_REQUEST.code(), 0, 0,
+                "no node is in the data centre `" + dataCentre + "`; the cluster has " + names);
+    }
+
+    /**
+     * Returns null unless a node rejects the login, and every other node does too or cannot be reached. Nodes learn of
+     * a new secret at different times, so one rejection is not enough.
+     */
+    Failure denial() {
+        Failure denial = null;
+        for (Node node : nodes) {
+            if (node.connectFailure == null) {
+                return null;
+            }
+            if (node.connectFailure.status() == Status.DENIED) {
+                denial = node.connectFailure;
+            }
+        }
+        return denial;
     }
 
     /** Returns whether calls may leave the client's data centre. */

@@ -132,7 +132,7 @@ public final class Client implements AutoCloseable {
          * @throws IllegalArgumentException if the file cannot be read or contains no certificate
          */
         public Builder tlsCa(Path file) {
-        Objects.requireNonNull(file, "file");
+            Objects.requireNonNull(file, "file");
             return sslContext(Tls.trusting(file));
         }
 

@@ -78,12 +78,17 @@ func Connect(ctx context.Context, address string, config *Config) (*Client, erro
 	}
 	client := &Client{timeout: cmp.Or(config.Timeout, time.Second)}
 	client.cluster, err = cluster.Connect(ctx, parsed, settings, client.timeout)
-	if cluster.IsRefusal(err) {
-		return nil, newError(ErrRefused, nil, err)
-	} else if err != nil {
-		return nil, newError(ErrNotStarted, nil, err)
+	if err != nil {
+		return nil, connectError(err)
 	}
 	return client, nil
+}
+
+func connectError(err error) error {
+	if cluster.IsRefusal(err) {
+		return newError(ErrRefused, nil, err)
+	}
+	return newError(ErrNotStarted, nil, err)
 }
 
 func (c *Config) forCluster() (cluster.Config, error) {
@@ -119,9 +124,12 @@ func (c *Client) Close() error {
 	return nil
 }
 
-// SetLogin replaces the client's login after a rotation of its secret. Running calls are not interrupted, and later
-// calls use new connections. While the nodes reject the login, calls fail with [ErrRefused] and [StatusDenied].
-func (c *Client) SetLogin(text string) error {
+// SetLogin replaces the client's login after a rotation of its secret, once a node has accepted the new login.
+// Running calls are not interrupted, and later calls use new connections.
+//
+// After an error, the old login stays in use. The error is [ErrRefused] if the nodes still reject the new login after
+// 1 s, and [ErrNotStarted] if no node responds: then call SetLogin again later.
+func (c *Client) SetLogin(ctx context.Context, text string) error {
 	parsed, err := login.Parse(text)
 	if err != nil {
 		return newError(ErrRefused, nil, err)
@@ -129,7 +137,9 @@ func (c *Client) SetLogin(text string) error {
 	if parsed.Credential == nil {
 		return refusal(wire.BadRequest, "invalid login: expected annulus://NAME:SECRET@ADDRESS")
 	}
-	c.cluster.SetLogin(parsed)
+	if err := c.cluster.SetLogin(ctx, parsed, c.timeout); err != nil {
+		return connectError(fmt.Errorf("the old login stays in use: %w", err))
+	}
 	return nil
 }
 

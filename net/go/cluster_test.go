@@ -321,14 +321,15 @@ func testTLSAndUsers(t *testing.T, n *nodes) {
 	is(t, errorOf(ns.Put(ctx, "absent", nil)), annulus.ErrRefused, annulus.StatusDenied)
 	is(t, errorOf(client.Admin(ctx, "ns.list", nil)), annulus.ErrRefused, annulus.StatusDenied)
 
-	must(0, client.SetLogin(n.run(t, "user", "rotate", "reader", "--old-for", "0s")+pinned))
+	must(0, client.SetLogin(ctx, n.run(t, "user", "rotate", "reader", "--old-for", "0s")+pinned))
 	for i := range 20 {
 		is(t, errorOf(ns.Get(ctx, fmt.Sprint("absent", i))), annulus.ErrNotFound)
 	}
 
-	must(0, client.SetLogin("annulus://reader:"+strings.Repeat("0", 40)+"@"+n.addresses[0]))
-	refused(t, errorOf(ns.Put(ctx, "absent", nil)), annulus.StatusDenied, "reject the login")
-	must(0, client.SetLogin(n.run(t, "user", "rotate", "reader")))
+	mistyped := "annulus://reader:" + strings.Repeat("0", 40) + "@" + n.addresses[0]
+	refused(t, client.SetLogin(ctx, mistyped), annulus.StatusDenied, "wrong secret")
+	is(t, errorOf(ns.Get(ctx, "absent")), annulus.ErrNotFound)
+	must(0, client.SetLogin(ctx, n.run(t, "user", "rotate", "reader")))
 	is(t, errorOf(ns.Get(ctx, "absent")), annulus.ErrNotFound)
 	n.run(t, "user", "drop", "reader")
 	eventually(t, "the login is revoked", func() bool {

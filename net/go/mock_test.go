@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -49,6 +50,8 @@ type mock struct {
 	mu       sync.Mutex
 	received []int // The node of each handled request.
 	stopped  map[int]bool
+	paused   atomic.Int32 // The node that sends nothing.
+	denying  atomic.Int32 // The node that rejects HELLO.
 	conns    map[int][]net.Conn
 }
 
@@ -68,7 +71,7 @@ func (m *mock) dial(_ context.Context, _, address string) (net.Conn, error) {
 	defer m.mu.Unlock()
 	node := int(address[len("node")] - '0')
 	if m.stopped[node] {
-		return nil, syscall.ECONNREFUSED
+		return nil, fmt.Errorf("dial %s: %w", address, syscall.ECONNREFUSED)
 	}
 	client, server := net.Pipe()
 	m.conns[node] = append(m.conns[node], server)
@@ -104,6 +107,9 @@ func (m *mock) serve(node int, conn net.Conn) {
 		switch opcode {
 		case wire.OpHello:
 			reply = &mockReply{body: m.hello(node, wire.Lists(le.Uint32(body[40:])))}
+			if int(m.denying.Load()) == node {
+				reply = failure(wire.Denied)
+			}
 		case wire.OpPing:
 			reply = &mockReply{}
 		default:
@@ -112,7 +118,7 @@ func (m *mock) serve(node int, conn net.Conn) {
 			m.mu.Unlock()
 			reply = m.handle(node)
 		}
-		if reply != nil {
+		if reply != nil && int(m.paused.Load()) != node {
 			out.Buffer = out.Buffer[:0]
 			id := le.Uint32(header[4:])
 			out.Append(wire.Header{ID: id, Time: m.window, Code: uint16(reply.status), Opcode: opcode | wire.ReplyBit}, reply.body)
@@ -314,6 +320,40 @@ func TestRemoteDataCentreIsTheLastResort(t *testing.T) {
 		m.stop(node)
 	}
 	equal(t, m.requests(), []int{1, 3, 2})
+}
+
+func TestRejectedLoginSendsNothingToASilentNode(t *testing.T) {
+	m := newMock(func(int) *mockReply { return absent }, "a", "a")
+	_, ns := m.connect(t)
+	m.paused.Store(1)
+	is(t, errorOf(ns.Get(ctx, "k")), annulus.ErrNotFound)
+	m.denying.Store(2)
+	m.mu.Lock()
+	for _, conn := range m.conns[2] {
+		conn.Close()
+	}
+	m.mu.Unlock()
+	eventually(t, "the login is rejected", func() bool {
+		return errors.Is(errorOf(ns.Get(ctx, "k", annulus.Timeout(50*time.Millisecond))), annulus.StatusDenied)
+	})
+	is(t, errorOf(ns.Put(ctx, "k", nil, annulus.Timeout(time.Second))), annulus.ErrRefused, annulus.StatusDenied)
+}
+
+func TestUnreachableClusterIsReportedWithACurrentAddress(t *testing.T) {
+	m := newMock(func(int) *mockReply { return absent }, "a")
+	client, ns := m.connect(t)
+	m.stop(1)
+	var message string
+	eventually(t, "the given address has failed", func() bool {
+		message = errorOf(ns.Get(ctx, "k", annulus.Timeout(10*time.Millisecond))).Error()
+		return strings.Contains(message, "node1:7301")
+	})
+	if !strings.Contains(message, "node1:1") {
+		t.Error(message)
+	}
+	short, cancel := context.WithTimeout(ctx, 20*time.Millisecond)
+	defer cancel()
+	is(t, client.SetLogin(short, "annulus://ann:"+strings.Repeat("5a", 20)+"@node1"), annulus.ErrNotStarted)
 }
 
 func TestSecretNeedsTLSOrLoopback(t *testing.T) {

@@ -23,7 +23,7 @@ func (s *session) perform(c *command) ([]string, error) {
 		time.Sleep(pause)
 		return ok, err
 	case "login":
-		return ok, s.client.SetLogin(c.arguments[0])
+		return ok, s.client.SetLogin(ctx, c.arguments[0])
 	}
 	ns, err := s.namespace(c.namespace)
 	if err != nil {

@@ -61,7 +61,13 @@ type Cluster struct {
 
 // Connect tries the login's addresses until one answers, repeatedly for as long as patience allows.
 func Connect(ctx context.Context, login *login.Login, config Config, patience time.Duration) (*Cluster, error) {
+	return connect(ctx, login, config, [16]byte{}, patience)
+}
+
+// connect accepts only the cluster with the given ID, unless that is zero.
+func connect(ctx context.Context, login *login.Login, config Config, id [16]byte, patience time.Duration) (*Cluster, error) {
 	c := &Cluster{
+		id:          id,
 		config:      config,
 		login:       login,
 		outdated:    make(chan *Conn, 1),
@@ -104,25 +110,6 @@ func (c *Cluster) Close() {
 		conn.Fail(ErrClosed)
 	}
 	c.tasks.Wait()
-}
-
-// SetLogin replaces the login, and retires the connections that used the old one. A login without a fingerprint keeps
-// the previous one, so that a rotation never turns TLS off.
-func (c *Cluster) SetLogin(login *login.Login) {
-	c.mu.Lock()
-	if login.Fingerprint == nil {
-		login.Fingerprint = c.login.Fingerprint
-	}
-	c.login, c.lastError = login, nil
-	for _, node := range c.ring.Load().nodes {
-		node.dialError = nil
-	}
-	c.mu.Unlock()
-	for _, conn := range c.allConns() {
-		if conn.login != login {
-			conn.retire()
-		}
-	}
 }
 
 // Namespace looks up a name in the latest list of namespaces.

@@ -3,6 +3,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -48,16 +49,16 @@ func asDenial(err error) *wire.Failure {
 	return nil
 }
 
-// denial returns nil unless a node rejects the login, and every other node does too or cannot be reached. Nodes learn
-// of a new secret at different times, so one rejection is not enough. The caller holds mu.
+// denial returns nil unless a node rejects the login, and every other node does too or is down. Nodes learn of a new
+// secret at different times, so one rejection is not enough.
 func (c *Cluster) denial() (denial *wire.Failure) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	for _, node := range c.ring.Load().nodes {
-		if node.dialError == nil {
+		if !node.isDown() {
 			return nil
 		}
-		if denial == nil {
-			denial = asDenial(node.dialError)
-		}
+		denial = cmp.Or(denial, asDenial(node.dialError), asDenial(node.givenError))
 	}
 	return denial
 }
@@ -118,7 +119,7 @@ func (c *Cluster) install(conn *Conn, hello *wire.Hello) {
 	c.spawn(conn.readLoop)
 	c.spawn(conn.writeLoop)
 	node.setConn(hello.Shard, conn)
-	node.unreachable, node.dialError, c.lastError = false, nil, nil
+	node.unreachable, node.dialError, node.givenError, c.lastError = false, nil, nil, nil
 	node.refusing.Store(false)
 	node.failed.Store(false)
 	c.broadcast()
@@ -213,13 +214,22 @@ func (c *Cluster) dialNode(node *Node, shard uint32) {
 		c.install(conn, hello)
 		return
 	}
+	node.refusing.Store(errors.Is(err, syscall.ECONNREFUSED) || asDenial(err) != nil)
 	c.mu.Lock()
-	node.unreachable, node.useGiven = true, !useGiven && node.givenAddress != ""
-	if c.login == usedLogin {
-		node.dialError = err
+	node.unreachable, node.useGiven = true, !useGiven && node.givenAddress != "" && node.givenAddress != node.address
+	switch {
+	case c.login != usedLogin:
+	case !useGiven:
+		if node.dialError = err; !node.useGiven {
+			node.givenError = nil
+		}
+	default:
+		// The given address may be obsolete, so its error must not hide that of the advertised one.
+		if node.givenError = err; node.dialError != nil {
+			err = fmt.Errorf("%w; %w", node.dialError, err)
+		}
 	}
 	c.mu.Unlock()
-	node.refusing.Store(errors.Is(err, syscall.ECONNREFUSED) || asDenial(err) != nil)
 	c.markFailed(node, err)
 }
 

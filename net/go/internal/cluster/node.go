@@ -32,9 +32,11 @@ type Node struct {
 	useGiven     bool
 	dialing      map[uint32]bool // By shard.
 	reconnecting bool
-	unreachable  bool  // The last attempt to connect has failed.
-	dialError    error // Why it has failed, unless the login has changed since.
+	unreachable  bool // The last attempt to connect has failed.
 	removed      bool
+
+	// Why the last attempts at address and givenAddress have failed, unless the login has changed since.
+	dialError, givenError error
 }
 
 func newNode(id uint32) *Node {

@@ -122,6 +122,9 @@ func (c *Cluster) find(route *Route) (*Conn, *Node) {
 		best, remote = r.choose(route, true), true
 	}
 	if best.node == nil {
+		if c.denial() != nil {
+			return nil, nil // A write to a silent node would only end with an unknown outcome.
+		}
 		var found *Conn
 		for _, node := range r.nodes {
 			conn := node.anyConn()
@@ -154,8 +157,9 @@ func (c *Cluster) Pick(ctx context.Context, route *Route, deadline time.Duration
 	var giveUp time.Duration
 	for {
 		c.mu.Lock()
-		changed, lastError, denial := c.changed, c.lastError, c.denial()
+		changed, lastError := c.changed, c.lastError
 		c.mu.Unlock()
+		denial := c.denial()
 		conn, node := c.find(route)
 		if conn != nil {
 			return conn, nil

@@ -24,6 +24,9 @@ type Login struct {
 func Parse(text string) (*Login, error) {
 	login := &Login{}
 	addresses, isLogin := strings.CutPrefix(strings.TrimSpace(text), "annulus://")
+	if !isLogin && (strings.Contains(text, "@") || strings.Contains(text, "://")) {
+		return nil, errors.New("invalid login: expected annulus:// at the beginning")
+	}
 	if isLogin {
 		user, rest, _ := strings.Cut(addresses, "@")
 		name, digits, _ := strings.Cut(user, ":")

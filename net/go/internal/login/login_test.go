@@ -37,3 +37,11 @@ func TestParseRefusesInvalidTextWithoutShowingTheSecret(t *testing.T) {
 		}
 	}
 }
+
+func TestParseRecognizesAMistypedLogin(t *testing.T) {
+	for _, text := range []string{"nnulus://ann:" + secret + "@db1", "ann:" + secret + "@db1", "nnulus://db1"} {
+		if _, err := Parse(text); err == nil || !strings.HasPrefix(err.Error(), "invalid login") {
+			t.Errorf("%s: %v", text, err)
+		}
+	}
+}

@@ -25,12 +25,14 @@ public final class Client implements AutoCloseable {
     private final Engine engine;
     private final long timeout;
     private final long updateTimeout;
+    private final long connectTimeout;
 
     private Client(Builder builder) {
         timeout = builder.timeout;
         updateTimeout = builder.updateTimeout;
+        connectTimeout = builder.connectTimeout;
         engine = new Engine(Login.parse(builder.target, builder.sslContext), builder.dataCentre);
-        engine.connect(builder.connectTimeout);
+        engine.connect(connectTimeout);
     }
 
     /** Connects with the default settings. {@link #builder} describes the argument. */
@@ -66,13 +68,15 @@ public final class Client implements AutoCloseable {
 
     /**
      * Uses a new login, such as one with a rotated secret, for all later calls. Running calls and handles continue.
-     * While the nodes reject the login, calls fail with a {@link RefusedException} and {@link Status#DENIED}.
+     * This method blocks until a node has accepted the login. If it throws, the old login stays in use.
      *
      * @throws IllegalArgumentException if the text is not a login
+     * @throws RefusedException if the nodes still reject the login after 1 s
+     * @throws NotStartedException if no node responds within the connect timeout; call this method again later
      */
     public void login(String login) {
         Objects.requireNonNull(login, "login");
-        engine.rotate(login);
+        engine.rotate(login, connectTimeout);
     }
 
     /**
@@ -114,7 +118,7 @@ public final class Client implements AutoCloseable {
             return this;
         }
 
-        /** Sets how long {@link #connect} tries to reach a node. The default is 5 s. */
+        /** Sets how long {@link #connect} and {@link Client#login} try to reach a node. The default is 5 s. */
         public Builder connectTimeout(Duration time) {
             connectTimeout = Checks.timeout(time);
             return this;

@@ -232,8 +232,9 @@ class ClusterTest {
             reader.login(nodes.run("user rotate reader --old-for 0s"));
             assertEquals(Optional.empty(), plain.get(key));
 
-            reader.login("annulus://reader:" + "0".repeat(40) + "@" + nodes.addresses());
-            assertRefused(Status.DENIED, () -> plain.get(key));
+            String mistyped = "annulus://reader:" + "0".repeat(40) + "@" + nodes.addresses();
+            assertRefused(Status.DENIED, () -> reader.login(mistyped));
+            assertEquals(Optional.empty(), plain.get(key));
             reader.login(nodes.run("user rotate reader"));
             assertEquals(Optional.empty(), plain.get(key));
             nodes.run("user drop reader");

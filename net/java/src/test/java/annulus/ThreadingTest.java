@@ -8,6 +8,8 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import annulus.internal.MockServer;
 import java.io.IOException;
+import java.net.InetSocketAddress;
+import java.nio.channels.SocketChannel;
 import java.time.Duration;
 import java.util.List;
 import java.util.Set;
@@ -47,6 +49,16 @@ class ThreadingTest {
         client.close();
         server.close();
         assertTrue(earlierThreads.containsAll(clientThreads()));
+    }
+
+    @Test
+    void connectEndsAtItsTimeoutIfConnectionsAreRefused() throws IOException {
+        try (SocketChannel notListening = SocketChannel.open().bind(new InetSocketAddress("127.0.0.1", 0))) {
+            Client.Builder builder = Client.builder("127.0.0.1:" + notListening.socket().getLocalPort());
+            long start = System.nanoTime();
+            assertThrows(NotStartedException.class, builder.connectTimeout(Duration.ofMillis(50))::connect);
+            assertTrue(System.nanoTime() - start < Duration.ofSeconds(5).toNanos(), "the default timeout was used");
+        }
     }
 
     @Test

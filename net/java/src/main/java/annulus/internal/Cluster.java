@@ -8,6 +8,7 @@ import annulus.internal.Connection.State;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
+import java.util.Objects;
 import java.util.concurrent.ThreadLocalRandom;
 
 /** Opens and closes connections, and tracks which nodes are down (rules 21 to 24). */
@@ -115,7 +116,7 @@ final class Cluster {
         node.shardCount = hello.shardCount;
         node.hasFailed = false;
         node.isRefusing = false;
-        node.connectFailure = null;
+        node.forgetFailures();
         node.failedAttempts = 0;
         node.detach(connection);
         connection.state = State.READY;
@@ -153,7 +154,7 @@ final class Cluster {
         connectFailure = null;
         for (Node node : topology.nodes) {
             node.reconnectAt = 0;
-            node.connectFailure = null;
+            node.forgetFailures();
         }
         List.copyOf(connections).forEach(this::retire);
     }
@@ -191,7 +192,12 @@ final class Cluster {
                 node.isRefusing = !reason.equals(Connection.TIMED_OUT);
                 node.prefersGivenAddress = node.givenAddress != null && !node.prefersGivenAddress;
                 node.failedAttempts++;
-                node.connectFailure = failure;
+                if (connection.address.equals(node.address)) {
+                    node.connectFailure = failure;
+                }
+                if (connection.address.equals(node.givenAddress)) {
+                    node.givenFailure = failure;
+                }
             }
         }
         if (node != null) {
@@ -205,6 +211,16 @@ final class Cluster {
             loop.schedule(0, connection::rerouteQueue);
         }
         onChange();
+    }
+
+    /** Returns the end of an error message. It names a node's own address, because a given one may be obsolete. */
+    String describeConnectFailures() {
+        if (connectFailure == null) {
+            return "";
+        }
+        String last = "; " + connectFailure.describe();
+        List<Failure> own = topology.nodes.stream().map(node -> node.connectFailure).filter(Objects::nonNull).toList();
+        return own.isEmpty() || own.contains(connectFailure) ? last : "; " + own.get(0).describe() + last;
     }
 
     void markFailed(Node node, int shard) {

@@ -137,9 +137,8 @@ final class Dispatcher {
 
     private void expire(Call<?> call) {
         if (call.request != null || call.failure == null) {
-            Failure cause = engine.cluster.connectFailure;
             String detail = call.request != null ? " without a reply"
-                    : " before the request was sent" + (cause == null ? "" : "; " + cause.describe());
+                    : " before the request was sent" + engine.cluster.describeConnectFailures();
             call.failure = Failure.local("timed out after " + call.timeout / Loop.MS + " ms" + detail);
         }
         fail(call);

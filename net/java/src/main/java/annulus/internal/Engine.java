@@ -26,7 +26,7 @@ public final class Engine {
 
     /** The connections that may have something to send. */
     private final List<Connection> dirty = new ArrayList<>();
-    private Login latestLogin;
+    private volatile Login latestLogin;
     private volatile boolean isClosed;
 
     public Engine(Login login, String dataCentre) {
@@ -86,13 +86,17 @@ public final class Engine {
         return submit(new Lookup(this, name, timeout));
     }
 
-    public synchronized void rotate(String text) {
+    /** Replaces the login once a node has accepted it. */
+    public void rotate(String text, long timeout) {
         Login next = latestLogin.rotate(text);
-        latestLogin = next;
-        loop.submit(() -> {
-            login = next;
-            cluster.retireAll();
-        });
+        new LoginTrial(this, next).run(timeout);
+        synchronized (this) {
+            latestLogin = next;
+            loop.submit(() -> {
+                login = next;
+                cluster.retireAll();
+            });
+        }
     }
 
     /** Starts a call and waits for it. An interrupt cancels the call, and stays set. */

@@ -28,12 +28,17 @@ public final class Login {
     /** Parses addresses or a login. A {@code context} that is not null takes precedence over a fingerprint. */
     public static Login parse(String text, SSLContext context) {
         Tls tls = context == null ? null : new Tls(context, false);
-        return text.contains("://") ? parseLogin(text, tls) : new Login(Address.parseList(text), Wire.EMPTY, tls);
+        boolean isLogin = text.contains("://") || text.contains("@");
+        return isLogin ? parseLogin(text, tls) : new Login(Address.parseList(text), Wire.EMPTY, tls);
     }
 
     /** Returns the login that replaces this one. A client never stops using TLS. */
     Login rotate(String text) {
         return parseLogin(text, tls);
+    }
+
+    Login withAddresses(List<Address> others) {
+        return new Login(others, credential, tls);
     }
 
     boolean wouldExposeSecret(InetAddress peer) {

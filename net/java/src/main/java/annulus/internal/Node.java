@@ -20,8 +20,10 @@ final class Node {
     boolean hasFailed;
     /** Whether the last attempt to connect failed before its timeout. */
     boolean isRefusing;
-    /** Why the last attempt to connect with the current login failed, or null. */
+    /** Why the last attempt to connect to {@link #address} with the current login failed, or null. */
     Failure connectFailure;
+    /** The same for {@link #givenAddress}, which may be obsolete. */
+    Failure givenFailure;
     int failedShard;
     int failedAttempts;
     int silentConnections;
@@ -39,6 +41,11 @@ final class Node {
 
     boolean isDown() {
         return hasFailed || silentConnections > 0;
+    }
+
+    void forgetFailures() {
+        connectFailure = null;
+        givenFailure = null;
     }
 
     void beforeDown(long now) {

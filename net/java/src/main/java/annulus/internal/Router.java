@@ -28,7 +28,7 @@ final class Router {
         if (connection == null || connection.state != Connection.State.READY) {
             connection = select(call);
         }
-        Failure denial = connection == null ? topology.denial() : null;
+        Failure denial = connection == null || connection.node.isDown() ? topology.denial() : null;
         if (denial != null) {
             call.failure = denial;
             engine.dispatcher.fail(call);

@@ -93,20 +93,26 @@ final class Topology {
     }
 
     /**
-     * Returns null unless a node rejects the login, and every other node does too or cannot be reached. Nodes learn of
-     * a new secret at different times, so one rejection is not enough.
+     * Returns null unless a node rejects the login, and every other node does too or is down. Nodes learn of a new
+     * secret at different times, so one rejection is not enough.
      */
     Failure denial() {
         Failure denial = null;
         for (Node node : nodes) {
-            if (node.connectFailure == null) {
+            if (!node.isDown()) {
                 return null;
             }
-            if (node.connectFailure.status() == Status.DENIED) {
+            if (isDenial(node.connectFailure)) {
                 denial = node.connectFailure;
+            } else if (isDenial(node.givenFailure)) {
+                denial = node.givenFailure;
             }
         }
         return denial;
+    }
+
+    private static boolean isDenial(Failure failure) {
+        return failure != null && failure.status() == Status.DENIED;
     }
 
     /** Returns whether calls may leave the client's data centre. */

@@ -185,6 +185,9 @@ impl<'a> Session<'a> {
             commands: options.commands,
             stop,
             rule: match setup {
+                Setup::FourNodes if options.commands == Commands::All => {
+                    "rules 1 and 4, try the next given address (the first one is dead on purpose)"
+                }
                 Setup::SingleNode | Setup::FourNodes => "rules 1 and 4, connect to a given address",
                 Setup::Fingerprint => "rules 1 and 2, log in with a fingerprint",
                 Setup::CaFile => "rule 2, prefer a CA file to a fingerprint",

@@ -87,6 +87,22 @@ fn driver_without_a_defect_passes_those_scenarios() {
 }
 
 #[test]
+fn failures_name_their_cause() {
+    for (program, scenario, cause) in [
+        (&[FLAWED_DRIVER, "no-deadline"][..], "deadlines", "a request that had no deadline"),
+        (
+            &[FLAWED_DRIVER, "no-slices"],
+            "values",
+            "limit of 32 KiB; send a larger message in slices",
+        ),
+        (&["true"], "key hash", "the first one is dead on purpose"),
+    ] {
+        let failure = failure(program, scenario).unwrap();
+        assert!(failure.contains(cause), "{failure}");
+    }
+}
+
+#[test]
 fn unsupported_command_fails_its_scenario() {
     let failure = failure(&[FLAWED_DRIVER], "pipelined writes").unwrap();
     assert!(failure.contains("`pipeline a 1,2,3,4,5` is unsupported"), "{failure}");

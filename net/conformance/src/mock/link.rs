@@ -123,7 +123,13 @@ impl Link {
             return Err(Violation::of(rule, "a connection began without TLS"));
         }
         let plain = self.decrypt(bytes);
-        let invalid = |error: FrameError| Violation::of("the protocol", error.to_string());
+        let invalid = |error: FrameError| {
+            let advice = match error {
+                FrameError::BodyTooBig => " of 32 KiB; send a larger message in slices",
+                _ => "",
+            };
+            Violation::of("the protocol", format!("{error}{advice}"))
+        };
         let (mut input, mut messages) = (&plain[..], Vec::new());
         while let Some(frame) = self.decoder.next(&mut input).map_err(invalid)? {
             if !frame.header.is_slice() {

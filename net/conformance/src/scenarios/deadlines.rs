@@ -20,6 +20,10 @@ fn check_attempts(s: &mut Session<'_>, command: &str, result: &str) -> Checked<b
     let first = s.next_request()?;
     let time = first.remaining;
     ensure!(
+        first.is_absolute() || !time.is_zero(),
+        "a call with a timeout of {TIMEOUT:?} sent a request that had no deadline"
+    );
+    ensure!(
         (TIMEOUT / 2..=TIMEOUT + ROUNDING).contains(&time),
         "a call with a timeout of {TIMEOUT:?} sent a request with {time:?}"
     );

@@ -17,7 +17,7 @@ use std::{env, thread};
 use annulus_model::items::item_key;
 use annulus_model::{Instant as ServerTime, NamespaceId, Token, TokenRange, crc};
 use annulus_wire::deadline::{self, ClockReport};
-use annulus_wire::frame::{EVENT, HEADER_SIZE, REPLY, flag};
+use annulus_wire::frame::{EVENT, FRAME_BODY_MAX, HEADER_SIZE, REPLY, flag};
 use annulus_wire::hello::{FEATURE_DEADLINE, FEATURE_ITEMS, Hello, Replica, Welcome};
 use annulus_wire::range::Selection;
 use annulus_wire::request::Outgoing;
@@ -154,6 +154,13 @@ impl Connection {
         let mut bytes = Vec::new();
         state.writer.message(&mut bytes, head, request.size(), |out| request.encode(out));
         state.writer.flush_slices(&mut bytes, usize::MAX);
+        if has("no-slices") && request.size() > FRAME_BODY_MAX {
+            let first: &mut [u8; HEADER_SIZE] = bytes.first_chunk_mut()?;
+            let (position, header) =
+                (0..1 << 20).find_map(|at| Some((at, FrameHeader::decode(first, at).ok()?)))?;
+            let body_size = request.size().try_into().ok()?;
+            *first = FrameHeader { body_size, ..header }.encode(position);
+        }
         state.outstanding.insert(id, (opcode, Vec::new()));
         (&self.stream).write_all(&bytes).ok()?;
         drop(state);

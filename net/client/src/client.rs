@@ -44,6 +44,7 @@ mod pool;
 mod race;
 mod range;
 mod reactor;
+mod rejection;
 mod resend;
 mod retry;
 mod scan;
@@ -213,6 +214,11 @@ impl Client {
         if find().is_none() {
             client.refresh().await?;
         }
+        if client.pool.lock().mismatched.remove(name) {
+            // If this fails, the known namespace is used, and its next mismatch causes another attempt.
+            let listed = pin!(client.list_namespaces(client.deadline(None)));
+            let _ = client.in_this_process(Effect::None, listed).await;
+        }
         if find().is_none() {
             // The refresh may have joined one that began before the namespace was created.
             let listed = pin!(client.list_namespaces(client.connect_deadline()));
@@ -307,13 +313,12 @@ impl Client {
 
     async fn introduce(&self, deadline: Instant) -> Result<()> {
         let introduced = self.pool.introduce();
-        match self.within(deadline, introduced).await {
-            Some(outcome) => outcome,
-            None => {
-                let addresses = self.pool.options.addresses.join(", ");
-                Err(Error::Unreachable { what: format!("none of {addresses} responded in time") })
-            }
-        }
+        self.within(deadline, introduced).await.unwrap_or_else(|| Err(self.no_response()))
+    }
+
+    fn no_response(&self) -> Error {
+        let addresses = self.pool.options.addresses.join(", ");
+        Error::Unreachable { what: format!("none of {addresses} responded in time") }
     }
 
     /// Waits for the receiver or the deadline.

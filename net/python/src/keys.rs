@@ -21,9 +21,12 @@ pub(crate) fn stored<'a>(
             let joined = namespace.item_key(&bytes(&group)?, &bytes(&item)?);
             joined.map(Cow::Owned).map_err(|error| raised(key.py(), &error))
         }
-        _ if namespace.has_items() => Err(PyTypeError::new_err(
-            "a key in a namespace of ordered items must be a tuple (group, item)",
-        )),
+        _ if namespace.has_items() => Err(match namespace.note_mismatch() {
+            Some(outdated) => raised(key.py(), &outdated),
+            None => PyTypeError::new_err(
+                "a key in a namespace of ordered items must be a tuple (group, item)",
+            ),
+        }),
         _ => bytes(key),
     }
 }

@@ -263,7 +263,7 @@ impl ChangeFeed {
             return self.follow_name();
         }
         if !matches!(error, Error::NotStarted { .. } | Error::Unreachable { .. }) {
-            return Err(error);
+            return Err(self.namespace.explain(error));
         }
         match self.failing.iter_mut().find(|(failing, _)| *failing == lane) {
             None => self.failing.push((lane, waited)),
@@ -273,7 +273,9 @@ impl ChangeFeed {
             }
             Some(_) => {}
         }
-        Ok(())
+        let is_rejected = error.has_cause(UnreachableCause::LoginRefused)
+            && self.namespace.client.local().is_ok_and(|it| it.pool.is_login_rejected());
+        if is_rejected { Err(error) } else { Ok(()) }
     }
 
     /// The name now belongs to another namespace.

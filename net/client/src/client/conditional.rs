@@ -112,6 +112,9 @@ impl Pool {
         let mut guard = self.lock();
         let state = &mut *guard;
         self.connect_standby(state, now);
+        if self.rejection(state, now).is_some() {
+            return Route::Unavailable;
+        }
         let routes = Arc::clone(&state.routes);
         let mut untried = routes.replicas(token).iter().filter(|it| !tried.contains(&it.node));
         let Some(&replica) = untried.find(|it| self.is_near_and_healthy(state, it.node, now))

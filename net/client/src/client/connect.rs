@@ -106,21 +106,41 @@ impl Pool {
             introduction.waiting.push(sender);
             return receiver;
         }
+        self.begin_introduction(&mut state, vec![sender], now);
+        drop(state);
+        self.continue_introduction(now);
+        receiver
+    }
+
+    /// Abandons the attempts in progress, which have an earlier login, and starts them again. Call
+    /// [`Pool::continue_introduction`] afterwards.
+    pub(super) fn repeat_attempts(&self, state: &mut State, now: Instant) {
+        if let Some(abandoned) = state.discovery.introduction.take() {
+            self.begin_introduction(state, abandoned.waiting, now);
+        }
+        for wanted in state.slots.release_all() {
+            self.connect_shard(state, wanted, Detour::SameNode, now);
+        }
+    }
+
+    fn begin_introduction(
+        &self,
+        state: &mut State,
+        waiting: Vec<oneshot::Sender<Result<()>>>,
+        now: Instant,
+    ) {
         let mut seen = BTreeSet::new();
         let listed = state.welcome.iter().flat_map(|it| &it.nodes).map(|node| &node.address);
         let addresses = self.options.addresses.iter().chain(listed.filter(|it| !it.is_empty()));
         let untried: Vec<String> = addresses.filter(|it| seen.insert(*it)).cloned().collect();
         state.discovery.generation += 1;
         state.discovery.introduction = Some(Introduction {
-            waiting: vec![sender],
+            waiting,
             untried: untried.into_iter(),
             in_progress: 0,
             next_at: now,
             failures: Vec::new(),
         });
-        drop(state);
-        self.continue_introduction(now);
-        receiver
     }
 
     /// Tries the next address if that is due, and fails the introduction when all have failed.
@@ -272,7 +292,8 @@ impl Pool {
             Reservation::Redundant => return Dialing::InProgress,
             Reservation::NoRoom => return Dialing::NoRoom,
         }
-        let done = move |pool: &Pool, opened| pool.connected(wanted, opened);
+        let login_number = self.settings().login_number;
+        let done = move |pool: &Pool, opened| pool.connected(wanted, login_number, opened);
         if self.dial(address, wanted.shard, 0, done).is_ok() {
             return Dialing::InProgress;
         }
@@ -281,9 +302,13 @@ impl Pool {
         Dialing::Postponed
     }
 
-    fn connected(&self, wanted: Replica, opened: io::Result<Opened>) {
+    fn connected(&self, wanted: Replica, login_number: u64, opened: io::Result<Opened>) {
         let now = self.timer.clock.now();
         let mut state = self.lock();
+        if login_number != self.settings().login_number {
+            // An attempt with the new login has taken over the slot.
+            return;
+        }
         state.slots.release(wanted);
         // Another node may have taken over the address.
         if !opened.as_ref().is_ok_and(|opened| opened.welcome.node == wanted.node) {
@@ -340,7 +365,14 @@ impl Pool {
                 pool.map_is_old(node, known);
             }
         });
-        let link = Link::new(opened, &self.workers.reactor, &self.timer, on_old_map);
+        let this = self.this.clone();
+        let on_denied = Box::new(move || {
+            if let Some(pool) = this.upgrade() {
+                pool.doubt_login();
+            }
+        });
+        let link = Link::new(opened, &self.workers.reactor, &self.timer, on_old_map, on_denied);
+        state.rejections.is_in_doubt = false;
         let mut unused = state.slots.take_link_if(to, |old| old.login_number < link.login_number);
         state.slots.insert(to, Arc::new(link), now);
         self.counters.connections_opened.add(1);
@@ -364,11 +396,13 @@ impl Pool {
         self.check_open().map_err(io::Error::other)?;
         let hello = Hello { shard, wants, ..self.hello() };
         let this = self.this.clone();
+        let (settings, dialed) = (self.settings(), address.to_owned());
+        let login_number = settings.login_number;
         let done = move |opened| {
             if let Some(pool) = this.upgrade() {
-                done(&pool, opened);
+                pool.note_attempt(dialed, login_number, opened, |opened| done(&pool, opened));
             }
         };
-        self.workers.dialer.dial(address, self.settings(), &hello, Box::new(done))
+        self.workers.dialer.dial(address, settings, &hello, Box::new(done))
     }
 }

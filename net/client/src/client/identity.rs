@@ -13,13 +13,14 @@ use std::time::Duration;
 
 use annulus_model::{Instant, NamespaceId, Token};
 use annulus_wire::hello::{FEATURE_MAP, Hello, Mode, Welcome, want};
+use annulus_wire::range::NO_ITEMS;
 use annulus_wire::request::Outgoing;
 use annulus_wire::status::Status;
 
 use super::health::Kind;
 use super::race::{Attempts, RequestSpec};
 use super::types::{Error, Result};
-use super::{Client, Effect};
+use super::{Client, Effect, Namespace};
 
 /// Most pauses of one operation for a node that has not received the latest schema.
 const PAUSES_MAX: u32 = 5;
@@ -132,6 +133,49 @@ impl<'a> Follower<'a> {
         self.pauses += 1;
         let _ = timer.wait_until(timer.clock.after(pause)).await;
         true
+    }
+}
+
+impl Namespace {
+    /// Reports a key of the wrong kind for this handle, so that opening the namespace again requests the current one.
+    /// Returns the error for the call if the handle is known to be outdated.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn note_mismatch(&self) -> Option<Error> {
+        self.client.local().ok()?.pool.lock().mismatched.insert(self.name().to_owned());
+        self.replaced(Status::ITEMS_MISMATCH)
+    }
+
+    /// The error for an item in a handle without ordered items.
+    pub(super) fn no_items(&self) -> Error {
+        self.note_mismatch().unwrap_or_else(|| Error::Refused {
+            status: Status::ITEMS_MISMATCH,
+            detail: 0,
+            message: format!("{}, and open it again", NO_ITEMS.reason),
+        })
+    }
+
+    /// Replaces the message of a refusal if its cause is a new namespace of the other kind.
+    pub(super) fn explain(&self, error: Error) -> Error {
+        let explained = match &error {
+            Error::Refused { status: Status::ITEMS_MISMATCH, .. } => self.note_mismatch(),
+            Error::Refused { status, .. } if may_be_outdated(&error) => self.replaced(*status),
+            _ => None,
+        };
+        explained.unwrap_or(error)
+    }
+
+    fn replaced(&self, status: Status) -> Option<Error> {
+        let name = self.name();
+        let (id, _) = self.client.local().ok()?.pool.namespace(name)?;
+        let with = if id.has_items() { "with" } else { "without" };
+        (id.has_items() != self.has_items()).then(|| Error::Refused {
+            status,
+            detail: 0,
+            message: format!(
+                "namespace `{name}` was dropped and created again {with} ordered items; open it again"
+            ),
+        })
     }
 }
 

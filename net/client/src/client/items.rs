@@ -8,7 +8,6 @@
 pub use annulus_model::items::split_item_key;
 use annulus_model::items::{self, GROUP_AND_ITEM_SIZE_MAX};
 use annulus_wire::fields::Condition;
-use annulus_wire::range::NO_ITEMS;
 use annulus_wire::request::Refusal;
 
 use super::range::{Item, RangeOptions, RangeReader};
@@ -55,7 +54,7 @@ impl Namespace {
     /// # Errors
     /// [`Error::Refused`] for an ordinary namespace, and as [`item_key`].
     pub fn item_key(&self, group: &[u8], item: &[u8]) -> Result<Vec<u8>> {
-        if self.has_items() { item_key(group, item) } else { Err(refused(NO_ITEMS)) }
+        if self.has_items() { item_key(group, item) } else { Err(self.no_items()) }
     }
 
     /// The value of an item; `None` when absent.

@@ -78,6 +78,9 @@ pub(crate) enum Flush {
 /// Called when the node has a newer partition map than the one with this hint.
 pub(crate) type OnOldMap = Box<dyn Fn(OriginId, u16) + Send + Sync>;
 
+/// Called when the node closes the connection because its login is no longer valid.
+pub(crate) type OnDenied = Box<dyn Fn() + Send + Sync>;
+
 pub(crate) struct Link {
     shared: Arc<Shared>,
     timer: Timer,
@@ -104,6 +107,7 @@ struct Shared {
     /// The node at the other end.
     node: OriginId,
     on_old_map: OnOldMap,
+    on_denied: OnDenied,
     /// Dropped after `stream`, which completes [`Link::closed`].
     _open: oneshot::Sender<()>,
 }
@@ -187,7 +191,7 @@ impl Shared {
         let mut guard = self.lock();
         let mut arrived = std::mem::take(&mut guard.arrived);
         let State { connection, answers, .. } = &mut *guard;
-        let mut old_map = None;
+        let (mut old_map, mut is_denied) = (None, false);
         let outcome = connection.receive(bytes, &mut |event| match event {
             Event::Reply(reply) => {
                 if let Some(sender) = answers.remove(&reply.id) {
@@ -196,7 +200,10 @@ impl Shared {
                 }
             }
             Event::OldMap { known } => old_map = Some(known),
-            Event::Goodbye { .. } => self.is_usable.store(false, Ordering::Relaxed),
+            Event::Goodbye { status, .. } => {
+                is_denied = status == Status::DENIED;
+                self.is_usable.store(false, Ordering::Relaxed);
+            }
             Event::Welcome(_) | Event::TimedOut { .. } => {}
         });
         guard.connection.note_arrival(|| self.clock.now());
@@ -205,6 +212,9 @@ impl Shared {
         }
         let is_drained = guard.connection.is_closing() && guard.answers.is_empty();
         drop(guard);
+        if is_denied {
+            (self.on_denied)();
+        }
         // Outside the lock, because a woken task may send its next request at once.
         for (sender, answer) in arrived.drain(..) {
             let _ = sender.send(Ok(answer));
@@ -356,6 +366,7 @@ impl Link {
         reactor: &Reactor,
         timer: &Timer,
         on_old_map: OnOldMap,
+        on_denied: OnDenied,
     ) -> Link {
         let Opened { stream, mut connection, welcome, login_number } = opened;
         connection.note_arrival(|| timer.clock.now());
@@ -379,6 +390,7 @@ impl Link {
             clock: timer.clock,
             node: welcome.node,
             on_old_map,
+            on_denied,
             _open: open,
         });
         shared.registration.add(Arc::<Shared>::clone(&shared));

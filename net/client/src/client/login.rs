@@ -74,10 +74,17 @@ impl Client {
     /// [`Error::Unreachable`] if the client is closed, or TLS cannot be used here.
     pub fn set_login(&self, login: Login) -> Result<()> {
         let pool = &self.local()?.pool;
-        pool.change_login(login).map_err(|error| Error::Unreachable { what: error.to_string() })?;
+        let now = pool.timer.clock.now();
+        // Locked first, so that no attempt begins or ends between the change and its consequences.
         let mut state = pool.lock();
+        let is_new = pool.change_login(login);
+        if is_new.map_err(|error| Error::Unreachable { what: error.to_string() })? {
+            pool.forget_failures(&mut state, now);
+        }
         state.not_renewed.clear();
         pool.renew_connection(&mut state);
+        drop(state);
+        pool.continue_introduction(now);
         Ok(())
     }
 }

@@ -131,7 +131,7 @@ impl Namespace {
                 let target = self.target(&client);
                 match target.read(key, options, deadline).await {
                     Err(error) if follower.should_resend(target.id, &error).await => {}
-                    result => return result,
+                    result => return result.map_err(|error| self.explain(error)),
                 }
             }
         });
@@ -211,6 +211,7 @@ impl Namespace {
             .into_iter()
             .zip(operations)
             .map(|(result, it)| result.unwrap_or_else(|| missing(it)))
+            .map(|result| result.map_err(|error| self.explain(error)))
             .collect()
     }
 
@@ -293,7 +294,7 @@ impl Namespace {
                         options.to_mut().context = None;
                     }
                     _ if follower.should_resend(target.id, &error).await => {}
-                    _ => return Err(error),
+                    _ => return Err(self.explain(error)),
                 }
             }
         });

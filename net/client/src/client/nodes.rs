@@ -96,7 +96,8 @@ impl Pool {
         let state = &mut *guard;
         let Some(token) = token else {
             let introduced = state.welcome.as_ref().and_then(|it| state.slots.link_to(it.node));
-            let link = introduced.cloned().or_else(|| self.any(state, &[], tried, need, now))?;
+            let introduced = introduced.cloned().filter(|it| !state.is_withheld(it.node(), now));
+            let link = introduced.or_else(|| self.any(state, &[], tried, need, now))?;
             return Some(self.chosen(state, link, kind, now));
         };
         self.connect_standby(state, now);
@@ -184,7 +185,8 @@ impl Pool {
             candidates.push(Candidate { node, node_state, is_far, is_gone, replica, tried });
         }
         loop {
-            let node = best(&candidates, need, state.turn)?;
+            let node =
+                best(&candidates, need, state.turn).filter(|it| !state.is_withheld(*it, now))?;
             let replica = replicas.iter().find(|replica| replica.node == node).or(replicas.first());
             let shard = replica.map_or(0, |replica| replica.shard);
             if let Some(link) = state.slots.use_nearest(Replica { node, shard }, now) {

@@ -80,6 +80,9 @@ pub(super) struct State {
     pub(super) is_renewing: bool,
     /// The nodes for which that has failed.
     pub(super) not_renewed: BTreeSet<OriginId>,
+    pub(super) rejections: Rejections,
+    /// Namespaces whose handles were used with the wrong kind of key. They may have been created again.
+    pub(super) mismatched: BTreeSet<String>,
     /// Nodes in another data centre than the client.
     pub(super) far: BTreeSet<OriginId>,
     /// Data centre of the client; empty if not known.
@@ -99,6 +102,16 @@ pub(super) struct State {
     pub(super) is_spread: bool,
     pub(super) discovery: Discovery,
     pub(super) ids: OnceIds,
+}
+
+/// What the nodes have answered to the current login. See `rejection.rs`.
+#[derive(Default)]
+pub(super) struct Rejections {
+    pub(super) is_in_doubt: bool,
+    /// The addresses at which the last attempt was refused, with its time and error.
+    pub(super) by_address: BTreeMap<String, (Instant, String)>,
+    /// Calls without a connection. They are woken when the login is rejected, or no longer in doubt.
+    pub(super) waiting: Vec<oneshot::Sender<Result<()>>>,
 }
 
 impl Pool {
@@ -127,6 +140,8 @@ impl Pool {
                 addresses_reply: None,
                 is_renewing: false,
                 not_renewed: BTreeSet::new(),
+                rejections: Rejections::default(),
+                mismatched: BTreeSet::new(),
                 far: BTreeSet::new(),
                 data_centre: String::new(),
                 reached: BTreeMap::new(),
@@ -181,15 +196,16 @@ impl Pool {
         Arc::clone(&self.settings.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Makes later attempts to connect use this login.
-    pub(super) fn change_login(&self, login: Login) -> std::io::Result<()> {
+    /// Makes later attempts to connect use this login. Returns whether it differs from the previous one.
+    pub(super) fn change_login(&self, login: Login) -> std::io::Result<bool> {
         let mut settings = self.settings.write().unwrap_or_else(PoisonError::into_inner);
-        if settings.access.login.as_ref() != Some(&login) {
+        let is_new = settings.access.login.as_ref() != Some(&login);
+        if is_new {
             let access = settings.access.clone().with_login(login)?;
             let settings = Arc::make_mut(&mut settings);
             (settings.access, settings.login_number) = (access, settings.login_number + 1);
         }
-        Ok(())
+        Ok(is_new)
     }
 
     pub(super) fn metrics(&self) -> ClientMetrics {

@@ -202,6 +202,7 @@ impl Client {
         let at_least = match error {
             Error::NotStarted { retry_after, .. } => *retry_after,
             Error::MayBeApplied { .. } if !tries.may_repeat(spec.effect) => return None,
+            Error::Unreachable { .. } if self.pool.is_login_rejected() => return None,
             Error::Unreachable { .. } | Error::MayBeApplied { .. } => Duration::ZERO,
             _ => return None,
         };
@@ -440,7 +441,7 @@ impl Client {
                 false => None,
             };
             let Some(chosen) = required.or_else(choose) else {
-                self.introduce(spec.deadline).await?;
+                self.reconnect(spec.deadline).await?;
                 if choose().is_none() {
                     return Err(Error::Unreachable { what: "the connection was lost".to_owned() });
                 }

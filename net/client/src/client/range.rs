@@ -10,7 +10,7 @@ use annulus_model::{NamespaceId, Token, TokenRange};
 use annulus_wire::codec::Malformed;
 use annulus_wire::fields::{Level, Version};
 use annulus_wire::hello::Mode;
-use annulus_wire::range::{NO_ITEMS, Selection};
+use annulus_wire::range::Selection;
 use annulus_wire::response::{PageRef, ReadPageRef};
 use annulus_wire::scan::{self, Scan};
 
@@ -186,7 +186,7 @@ impl RangeReader {
     /// [`Error`]; call it again to retry the same page.
     pub async fn next_page(&mut self) -> Result<Option<Vec<Item>>> {
         if !self.namespace.has_items() {
-            return Err(refused(NO_ITEMS));
+            return Err(self.namespace.no_items());
         }
         while !self.options.is_empty() {
             let (mut items, last) = self.request_page().await?;

@@ -225,7 +225,7 @@ impl Namespace {
                 };
                 match client.settle(&spec, Attempts::default()).await {
                     Err(error) if follower.should_resend(scan.namespace, &error).await => {}
-                    answer => return Ok((scan.namespace, answer?)),
+                    answer => return Ok((scan.namespace, answer.map_err(|it| self.explain(it))?)),
                 }
                 scan.namespace = self.id();
                 if begun_in.is_some_and(|id| id != scan.namespace) {

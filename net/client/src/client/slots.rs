@@ -211,6 +211,19 @@ impl<L: Pooled> Slots<L> {
         }
     }
 
+    /// Removes all reservations, and returns their shards.
+    pub(super) fn release_all(&mut self) -> Vec<Replica> {
+        let reserved = self.nodes.iter().flat_map(|(&node, slots)| {
+            let attempts = slots.iter().filter(|slot| slot.link.is_none());
+            attempts.map(move |slot| Replica { node, shard: slot.shard })
+        });
+        let reserved: Vec<Replica> = reserved.collect();
+        for wanted in &reserved {
+            self.release(*wanted);
+        }
+        reserved
+    }
+
     /// Removes the connection to a shard if `is_chosen` selects it.
     pub(super) fn take_link_if(&mut self, to: Replica, is_chosen: impl Fn(&L) -> bool) -> Vec<L> {
         self.extract(to.node, |it| it.shard == to.shard && it.link.as_ref().is_some_and(&is_chosen))

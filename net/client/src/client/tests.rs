@@ -89,6 +89,8 @@ struct Store {
     sockets: Mutex<Vec<TcpStream>>,
     /// Partition map sent to clients from then on.
     map: Mutex<Option<PartitionMap>>,
+    /// The ID of the namespace from then on. Requests with keys are then denied.
+    namespace_id: Mutex<Option<NamespaceId>>,
     /// Number of HELLOs after the first of each connection.
     repeated_hellos: AtomicU64,
     /// Drain all connections at their next request.
@@ -174,6 +176,9 @@ fn serve(mut socket: &TcpStream, mut info: ServerInfo, store: &Store) {
             let welcome = &mut info.welcome;
             (welcome.map_version, welcome.runs, welcome.nodes) = (version, runs.into(), nodes);
         }
+        if let Some(id) = *store.namespace_id.lock().unwrap() {
+            info.welcome.namespaces[0].id = id;
+        }
         if connection.is_greeted() {
             let hellos = bytes.windows(MAGIC.len()).filter(|bytes| **bytes == MAGIC).count();
             store.repeated_hellos.fetch_add(hellos as u64, Ordering::SeqCst);
@@ -207,6 +212,14 @@ fn serve(mut socket: &TcpStream, mut info: ServerInfo, store: &Store) {
                 return;
             }
         }
+        if !connection.is_greeted() {
+            // Skips the delay before a wrong secret is refused.
+            let later = Instant(store.clock_nanos.load(Ordering::SeqCst) + 1_000_000_000);
+            if connection.handle_timeout(later, &info, &mut out).is_err() {
+                let _ = socket.write_all(&out);
+                return;
+            }
+        }
         connection.fill_output(&mut out, usize::MAX);
         if socket.write_all(&out).is_err() || connection.is_drained() {
             return;
@@ -230,6 +243,10 @@ fn handle(
     let is_limited = store.is_rate_limited.load(Ordering::SeqCst);
     let busy = if is_limited { Status::RATE_LIMITED } else { Status::BUSY };
     let keyed = matches!(request, Request::Get(_) | Request::Put(_) | Request::Delete(_));
+    if keyed && store.namespace_id.lock().unwrap().is_some() {
+        replies.failure(ticket, &Failure::new(Status::DENIED, "refused by the test"));
+        return true;
+    }
     if (keyed || matches!(request, Request::Batch(_)))
         && store.hang_up.swap(false, Ordering::SeqCst)
     {
@@ -793,4 +810,19 @@ fn unknown_namespace_error_names_it() {
     assert!(error.to_string().contains("no permission"), "{error}");
     let carts = client.namespace("carts").unwrap().asynchronous();
     assert_eq!((carts.id(), carts.mode(), carts.name()), (NamespaceId(2), Mode::Siblings, "carts"));
+}
+
+#[test]
+fn handle_of_a_namespace_that_has_changed_its_kind_says_to_open_it_again() {
+    let server = FakeServer::start();
+    let client = server.client().asynchronous();
+    let open = || block_on(client.namespace("default")).unwrap();
+    let old = open();
+    *server.store.namespace_id.lock().unwrap() = Some(NamespaceId(1 << 31 | 2));
+    assert!(old.item_key(b"g", b"i").unwrap_err().to_string().ends_with("open it again"));
+    assert!(open().has_items());
+    for error in [old.item_key(b"g", b"i").unwrap_err(), block_on(old.put(b"k", b"v")).unwrap_err()]
+    {
+        assert!(error.to_string().contains("created again with ordered items; open it"), "{error}");
+    }
 }

@@ -329,3 +329,63 @@ fn second_address_is_used_when_the_first_is_down() {
     let client = BlockingClient::connect(ClientOptions::new(addresses)).unwrap();
     client.ping().unwrap();
 }
+
+/// A client whose secret 1 has expired, while the third node is paused and keeps its connection.
+fn with_expired_secret(
+    cluster: &Cluster,
+) -> (BlockingClient, BlockingNamespace, MutexGuard<'_, ()>) {
+    let accept = |secret| {
+        for node in &cluster.nodes {
+            *node.store.secrets.valid.lock().unwrap() = vec![secret];
+        }
+    };
+    accept(1);
+    let (_, access) = parse_url(&login::url(&cluster.nodes[0], 1)).unwrap();
+    let options = ClientOptions { connect_timeout: Duration::from_secs(60), ..cluster.options() };
+    let client = BlockingClient::connect_with(options, access).unwrap();
+    let (space, pool) = (client.namespace("default").unwrap(), client.asynchronous().pool);
+    space.put(b"k", b"v").unwrap();
+    until("all are connected", || client.metrics().connections == 3);
+    let paused = cluster.pause(2);
+    pool.lost(OriginId(3));
+    accept(2);
+    for node in &cluster.nodes[..2] {
+        for socket in node.store.sockets.lock().unwrap().drain(..) {
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+    }
+    until("only the silent node is connected", || client.metrics().connections == 1);
+    pool.lost(OriginId(1));
+    pool.lost(OriginId(2));
+    until("both nodes have refused the login", || {
+        let (now, mut state) = (pool.timer.clock.now(), pool.lock());
+        (1..=2).all(|id| state.watch(OriginId(id), now, &pool.options).backoff.has_failed())
+    });
+    (client, space, paused)
+}
+
+#[test]
+fn rejected_login_fails_calls_unsent_until_it_is_valid_again() {
+    let cluster = Cluster::start();
+    let (client, space, _paused) = with_expired_secret(&cluster);
+    let mut feed = space.asynchronous().changes(ChangesOptions::default().follow());
+    for error in [
+        space.put(b"k", b"w").unwrap_err(),
+        space.put_with(b"k", b"w", &if_version(1)).unwrap_err(),
+        client.ping().unwrap_err(),
+        block_on(feed.next_batch()).unwrap_err(),
+    ] {
+        assert!(error.has_cause(crate::UnreachableCause::LoginRefused), "{error}");
+        assert!(error.to_string().contains("the nodes reject the login"), "{error}");
+    }
+    cluster.nodes[1].store.secrets.valid.lock().unwrap().push(1);
+    until("the client has recovered", || space.put(b"k", b"w").is_ok());
+}
+
+#[test]
+fn first_call_after_a_late_new_login_succeeds() {
+    let cluster = Cluster::start();
+    let (client, space, _paused) = with_expired_secret(&cluster);
+    client.set_login(login::url(&cluster.nodes[0], 2).parse().unwrap()).unwrap();
+    space.put(b"k", b"w").unwrap();
+}

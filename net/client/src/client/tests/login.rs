@@ -11,7 +11,7 @@ use super::*;
 /// The first bytes of the secrets that a server accepts, and of those that it has received.
 #[derive(Debug, Default)]
 pub(super) struct Secrets {
-    valid: Mutex<Vec<u8>>,
+    pub(super) valid: Mutex<Vec<u8>>,
     received: Mutex<Vec<u8>>,
 }
 
@@ -42,7 +42,7 @@ impl Gate for SecretGate {
     }
 }
 
-fn url(server: &FakeServer, secret: u8) -> String {
+pub(super) fn url(server: &FakeServer, secret: u8) -> String {
     format!("annulus://shop:{}@{}", format!("{secret:02x}").repeat(20), server.address)
 }
 

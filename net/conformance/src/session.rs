@@ -22,6 +22,8 @@ use crate::{Commands, Options};
 /// The client's timeout, which must cover the first TLS handshake of a JVM on an overloaded host. Scenarios that test
 /// timeouts pass a shorter one.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout of a program that accepts no other for a single call.
+const BASIC_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the kit waits for anything that must happen.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 /// How long it waits for the first result, which includes the start of the program.
@@ -169,7 +171,10 @@ impl<'a> Session<'a> {
         }
         let environment = Environment {
             address: &address,
-            timeout: TIMEOUT,
+            timeout: match options.commands {
+                Commands::All => TIMEOUT,
+                Commands::Basic => BASIC_TIMEOUT,
+            },
             ca_file: ca_file.as_ref().map(NamedTempFile::path),
         };
         let deliver = move |output| sender.send(Event::Program(output)).is_ok();

@@ -165,6 +165,8 @@ impl ChangeFeed {
     pub async fn next_batch(&mut self) -> Result<Option<ChangeBatch>> {
         self.check_options()?;
         while !self.reader.is_finished() {
+            // Otherwise the failures of a closed client would be retried.
+            self.namespace.client.pool.check_open()?;
             self.check_progress()?;
             let began = self.now();
             let (lane, reply) = self.next_reply().await;

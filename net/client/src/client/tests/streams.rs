@@ -34,3 +34,12 @@ fn range_and_feed_streams_end_after_a_refusal() {
     let feed: Vec<_> = block_on(space.changes(ChangesOptions::default()).into_stream().collect());
     assert!(matches!(feed[..], [Err(Error::Refused { .. })]), "{feed:?}");
 }
+
+#[test]
+fn following_feed_ends_when_its_client_is_closed() {
+    let space = FakeServer::start().namespace().asynchronous();
+    let mut feed = space.changes(ChangesOptions::default().follow());
+    block_on(space.client().close());
+    let error = feed.next_batch().now_or_never().expect("it does not wait").unwrap_err();
+    assert!(error.to_string().contains("closed"), "{error}");
+}

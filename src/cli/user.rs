@@ -78,6 +78,12 @@ fn rotate(user: &UserRotateArguments) -> Outcome {
 }
 
 fn print_secret(file: &Path) -> Outcome {
+    // Errors show the path, so it must not be a login.
+    if file.to_string_lossy().contains('@') && !file.exists() {
+        return Err(Failure::usage(
+            "the argument is not a file; pass a file that contains the login, or `-` for standard input",
+        ));
+    }
     let failed =
         |what: &dyn std::fmt::Display| Failure::usage(format!("{}: {what}", file.display()));
     let text = secret_file::text_of(file).map_err(|error| failed(&error))?;

@@ -27,6 +27,7 @@ type Lane struct {
 type Reader struct {
 	lanes   []*Lane
 	idle    []*Lane // Without a request in flight, longest waiting first.
+	busy    []*Lane // All others.
 	present uint64
 }
 
@@ -40,13 +41,16 @@ func NewReader(since wire.Watermark, prefix string, wantPresent bool) *Reader {
 func (r *Reader) LaneCount() int { return len(r.lanes) }
 
 // Take returns a lane that needs a request, or nil. The reader does not change the lane until Advance.
+//
+// A lane that can merge with a busy one waits for that lane's reply. Otherwise the two would never be idle together.
 func (r *Reader) Take() *Lane {
-	if len(r.idle) == 0 {
-		return nil
+	for i, lane := range r.idle {
+		if !slices.ContainsFunc(r.busy, lane.canMerge) {
+			r.idle, r.busy = slices.Delete(r.idle, i, i+1), append(r.busy, lane)
+			return lane
+		}
 	}
-	lane := r.idle[0]
-	r.idle = r.idle[1:]
-	return lane
+	return nil
 }
 
 // Advance takes back a lane, with the request as it was sent and its reply.
@@ -59,7 +63,8 @@ func (r *Reader) Advance(lane *Lane, request wire.Changes, reply *wire.ChangesRe
 		request.Since = reply.Watermark
 		request.Since.Timestamp = 0
 	}
-	r.lanes = slices.DeleteFunc(r.lanes, func(l *Lane) bool { return l == lane })
+	isLane := func(l *Lane) bool { return l == lane }
+	r.lanes, r.busy = slices.DeleteFunc(r.lanes, isLane), slices.DeleteFunc(r.busy, isLane)
 	served, unserved := *lane, *lane
 	served.Request, unserved.Request = request, request
 	unserved.Request.Position = wire.Position{}
@@ -88,23 +93,35 @@ func (r *Reader) add(template Lane, ranges []wire.TokenRange) {
 	for chunk := range slices.Chunk(ranges, wire.RangeCountMax) {
 		lane := template
 		lane.Request.Ranges = chunk
-		if !slices.ContainsFunc(r.idle, lane.mergeInto) {
+		if i := slices.IndexFunc(r.idle, lane.canMerge); i >= 0 {
+			r.idle[i].merge(&lane)
+		} else {
 			r.lanes, r.idle = append(r.lanes, &lane), append(r.idle, &lane)
 		}
 	}
 }
 
-// mergeInto joins two lanes that read the same list of changed keys, because failovers divide lanes further and further.
-func (l *Lane) mergeInto(other *Lane) bool {
-	from, to := &l.Request, &other.Request
-	if l.inPass || other.inPass || from.Position.Ring == 0 || !from.Position.SameList(to.Position) ||
-		len(from.Ranges)+len(to.Ranges) > wire.RangeCountMax {
-		return false
+// canMerge reports whether two lanes read the same list of changed keys, and can be requested together.
+func (l *Lane) canMerge(other *Lane) bool {
+	a, b := &l.Request, &other.Request
+	return !l.inPass && !other.inPass && a.Position.Ring != 0 && a.Position.SameList(b.Position) &&
+		len(a.Ranges)+len(b.Ranges) <= wire.RangeCountMax
+}
+
+// merge undoes the divisions that failovers and partition moves cause. It joins adjacent ranges to keep requests small.
+func (l *Lane) merge(other *Lane) {
+	to, from := &l.Request, &other.Request
+	all := slices.Concat(to.Ranges, from.Ranges)
+	slices.SortFunc(all, func(a, b wire.TokenRange) int { return cmp.Compare(a.First, b.First) })
+	to.Ranges = all[:1]
+	for _, next := range all[1:] {
+		if last := &to.Ranges[len(to.Ranges)-1]; last.Last+1 == next.First {
+			last.Last = next.Last
+		} else {
+			to.Ranges = append(to.Ranges, next)
+		}
 	}
-	to.Ranges = slices.Concat(to.Ranges, from.Ranges)
-	slices.SortFunc(to.Ranges, func(a, b wire.TokenRange) int { return cmp.Compare(a.First, b.First) })
 	to.Since, to.Position.Offset = to.Since.Min(from.Since), min(to.Position.Offset, from.Position.Offset)
-	return true
 }
 
 // Cursor covers the records of all replies so far. It is valid only if its timestamp is above zero.

@@ -67,11 +67,54 @@ func TestCursorWaitsForTheSlowestLaneAndPage(t *testing.T) {
 	step(high, reply(2, 30, true), 10, false, 2)
 	step(low, reply(2, 40, true), 30, true, 1)
 	merged := r.Take()
-	if !slices.Equal(merged.Request.Ranges, ranges(0, 49, 50, 99)) || merged.Request.Position.Offset != 30 {
+	if !slices.Equal(merged.Request.Ranges, ranges(0, 99)) || merged.Request.Position.Offset != 30 {
 		t.Fatal(merged)
 	}
 	if r.Advance(merged, merged.Request, reply(2, 50, true, 99, 100)) == nil {
 		t.Fatal("accepted unserved tokens that were not requested")
+	}
+}
+
+func TestLanesOfOneShardMergeAlthoughTheirRepliesAlternate(t *testing.T) {
+	r := NewReader(wire.Watermark{}, "", false)
+	running := []*Lane{r.Take()}
+	running[0].Request.Ranges = ranges(0, 19)
+	// As in the driver, all available lanes are requested after each reply.
+	step := func(reply *wire.ChangesReply) {
+		before := r.Cursor().Timestamp
+		if err := r.Advance(running[0], running[0].Request, reply); err != nil || r.Cursor().Timestamp < before {
+			t.Fatal(err, r.Cursor())
+		}
+		running = running[1:]
+		for lane := r.Take(); lane != nil; lane = r.Take() {
+			running = append(running, lane)
+		}
+	}
+	covered := map[uint64]uint64{} // By token: the watermark of its last reply.
+	for now := uint64(1); now <= 300; now++ {
+		// At first each token has its own node. Then two nodes serve ten tokens each.
+		requested := running[0].Request.Ranges
+		first, last := requested[0].First, requested[0].First
+		node := 10 + first
+		if now > 150 {
+			node, last = first/10, first/10*10+9
+		}
+		page := reply(uint32(node), now, true)
+		page.Unserved = subtract(requested, ranges(first, last))
+		for _, served := range subtract(requested, page.Unserved) {
+			for token := served.First; token <= served.Last; token++ {
+				covered[token] = now
+			}
+		}
+		step(page)
+		for token := range uint64(20) {
+			if r.Cursor().Timestamp > covered[token] {
+				t.Fatal("the cursor is ahead of token", token)
+			}
+		}
+	}
+	if r.LaneCount() != 2 || len(running) != 2 || len(running[0].Request.Ranges) != 1 || r.Cursor().Timestamp != 299 {
+		t.Fatal(r.LaneCount(), len(running), running[0].Request.Ranges, r.Cursor())
 	}
 }
 

@@ -101,7 +101,7 @@ func (c *call) run(r *request) error {
 // giveUp ends a request for which no further attempt is allowed.
 func (c *call) giveUp(r *request) {
 	if err := c.ctx.Err(); err != nil {
-		r.cause = err
+		r.interrupt(err)
 	}
 	r.fail()
 }

@@ -356,6 +356,31 @@ func TestUnreachableClusterIsReportedWithACurrentAddress(t *testing.T) {
 	is(t, client.SetLogin(short, "annulus://ann:"+strings.Repeat("5a", 20)+"@node1"), annulus.ErrNotStarted)
 }
 
+func TestErrorsStateWhatTheCallWaitedFor(t *testing.T) {
+	m := newMock(func(int) *mockReply { return nil }, "a")
+	m.window = 1
+	_, ns := m.connect(t)
+	cancelled, cancel := context.WithCancel(ctx)
+	sent := startPut(t, cancelled, m, ns)
+	cancel()
+	equal(t, <-sent, "annulus: the write may have been applied: no reply from node 1: context canceled")
+	equal(t, errorOf(ns.Get(cancelled, "k")), "annulus: not started: the context ended before the request was sent: context canceled")
+	equal(t, errorOf(ns.Get(ctx, "k", annulus.Timeout(10*time.Millisecond))),
+		"annulus: not started: the request waited for room on the connection to node 1: context deadline exceeded")
+}
+
+func TestConnectErrorIsOneLine(t *testing.T) {
+	m := newMock(nil, "a", "a")
+	m.stop(1)
+	m.paused.Store(2)
+	config := annulus.Config{DialContext: m.dial, Timeout: time.Millisecond, ConnectTimeout: 10 * time.Millisecond}
+	_, err := annulus.Connect(ctx, "node1,node2", &config)
+	is(t, err, annulus.ErrNotStarted, syscall.ECONNREFUSED, context.DeadlineExceeded)
+	if text := err.Error(); strings.Contains(text, "\n") || !strings.Contains(text, "node2:7301: no response in time") {
+		t.Error(text)
+	}
+}
+
 func TestSecretNeedsTLSOrLoopback(t *testing.T) {
 	m, secret := newMock(nil, "a"), strings.Repeat("5a", 20)
 	_, err := annulus.Connect(ctx, "annulus://ann:"+secret+"@node1", &annulus.Config{DialContext: m.dial})

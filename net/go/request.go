@@ -4,6 +4,7 @@ package annulus
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 
 	"annulus.invalid/annulus/internal/cluster"
@@ -88,11 +89,11 @@ func (c *call) pick(r *request) *cluster.Conn {
 	} else if r.message.token != nil {
 		r.route.Token, r.route.HasToken = r.message.token(r.info.ID), true
 	}
-	err := c.ctx.Err()
-	var conn *cluster.Conn
-	if err == nil {
-		conn, err = c.client.cluster.Pick(c.ctx, &r.route, c.deadline)
+	if c.ctx.Err() != nil {
+		c.giveUp(r)
+		return nil
 	}
+	conn, err := c.client.cluster.Pick(c.ctx, &r.route, c.deadline)
 	if denial, ok := err.(*wire.Failure); ok {
 		r.failure, r.cause = denial, nil
 		r.fail()
@@ -169,6 +170,19 @@ func (r *request) decode(status wire.Status, body []byte, conn *cluster.Conn) (e
 		return err
 	}
 	return wire.ErrMalformed
+}
+
+// interrupt makes the end of the call's time or context the cause, and keeps the text of what delayed the request.
+func (r *request) interrupt(err error) {
+	switch {
+	case errors.Is(r.cause, err):
+	case r.cause != nil:
+		r.cause = fmt.Errorf("%v: %w", r.cause, err)
+	case r.failure != nil:
+		r.cause = err
+	default:
+		r.cause = fmt.Errorf("the context ended before the request was sent: %w", err)
+	}
 }
 
 // fail ends the request with the error that describes all its attempts.

@@ -77,7 +77,7 @@ func (c *call) unanswered(r *request, conn *cluster.Conn, result cluster.Result)
 	if (result.Sent && !r.repeatable) || result.Err == ErrClosed || c.ctx.Err() != nil {
 		c.giveUp(r)
 	} else if cluster.Now() >= c.deadline-time.Microsecond {
-		r.cause = context.DeadlineExceeded
+		r.interrupt(context.DeadlineExceeded)
 		r.fail()
 	}
 	if !result.Sent {

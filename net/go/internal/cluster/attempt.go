@@ -4,6 +4,7 @@ package cluster
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"sync"
 	"time"
@@ -56,6 +57,13 @@ func (a *Attempt) Wait(ctx context.Context) Result {
 		}
 	}
 	result := a.result
+	if err := result.Err; err != nil && (err == context.DeadlineExceeded || err == ctx.Err()) {
+		if result.Sent {
+			result.Err = fmt.Errorf("no reply from node %d: %w", a.conn.Node.id, err)
+		} else {
+			result.Err = fmt.Errorf("the request waited for room on the connection to node %d: %w", a.conn.Node.id, err)
+		}
+	}
 	if cap(a.Body) > bufferSizeMax {
 		a.Body = nil
 	}

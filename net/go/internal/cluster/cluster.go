@@ -8,6 +8,7 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"fmt"
 	"maps"
 	"math/rand/v2"
 	"net"
@@ -89,7 +90,7 @@ func connect(ctx context.Context, login *login.Login, config Config, id [16]byte
 			}
 			c.Close()
 			if ctx.Err() != nil && !errors.Is(err, ctx.Err()) {
-				err = errors.Join(err, ctx.Err())
+				err = join(err, ctx.Err())
 			}
 			return nil, err
 		}
@@ -184,6 +185,14 @@ func (c *Cluster) allConns() []*Conn {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return slices.Collect(maps.Keys(c.conns))
+}
+
+// join is like errors.Join, but its text is one line. The first error may be nil.
+func join(first, second error) error {
+	if first == nil {
+		return second
+	}
+	return fmt.Errorf("%w; %w", first, second)
 }
 
 // signal sends a value unless one is waiting already.

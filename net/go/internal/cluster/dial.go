@@ -68,7 +68,9 @@ func (c *Cluster) open(ctx context.Context, address string, shard uint32, lists 
 	ctx, cancel := context.WithTimeout(ctx, c.config.ConnectTimeout)
 	defer cancel()
 	socket, err := c.config.Dial(ctx, "tcp", address)
-	if err != nil {
+	if err == context.DeadlineExceeded {
+		return nil, nil, cannotConnect(address, err)
+	} else if err != nil {
 		return nil, nil, err
 	}
 	c.mu.Lock()
@@ -95,10 +97,23 @@ func (c *Cluster) open(ctx context.Context, address string, shard uint32, lists 
 	}
 	if err != nil {
 		socket.Close()
-		return nil, nil, fmt.Errorf("cannot connect to %s: %w", address, err)
+		return nil, nil, cannotConnect(address, err)
 	}
 	return conn, hello, nil
 }
+
+func cannotConnect(address string, cause error) error {
+	if cause == context.DeadlineExceeded {
+		cause = connectTimeout{}
+	}
+	return fmt.Errorf("cannot connect to %s: %w", address, cause)
+}
+
+// A connectTimeout has its own text, because an error can also report the deadline of the call that waited for it.
+type connectTimeout struct{}
+
+func (connectTimeout) Error() string { return "no response in time" }
+func (connectTimeout) Unwrap() error { return context.DeadlineExceeded }
 
 // install puts an opened connection into service, and regards its node as up. It closes a connection that is not needed.
 func (c *Cluster) install(conn *Conn, hello *wire.Hello) {
@@ -144,7 +159,7 @@ func (c *Cluster) dialGiven(ctx context.Context, first int) error {
 			<-results
 		}
 	}()
-	var failures []error
+	var failures error
 	for started < len(addresses) || running > 0 {
 		var delay <-chan time.Time
 		if started < len(addresses) {
@@ -158,10 +173,10 @@ func (c *Cluster) dialGiven(ctx context.Context, first int) error {
 			if running--; err == nil {
 				return nil
 			}
-			failures = append(failures, err)
+			failures = join(failures, err)
 		}
 	}
-	return errors.Join(failures...)
+	return failures
 }
 
 func (c *Cluster) dialAddress(ctx context.Context, address string) error {
@@ -225,9 +240,7 @@ func (c *Cluster) dialNode(node *Node, shard uint32) {
 		}
 	default:
 		// The given address may be obsolete, so its error must not hide that of the advertised one.
-		if node.givenError = err; node.dialError != nil {
-			err = fmt.Errorf("%w; %w", node.dialError, err)
-		}
+		node.givenError, err = err, join(node.dialError, err)
 	}
 	c.mu.Unlock()
 	c.markFailed(node, err)

@@ -3,6 +3,7 @@
 package cluster
 
 import (
+	"fmt"
 	"sync/atomic"
 	"time"
 )
@@ -54,6 +55,8 @@ func (n *Node) isAvoided() bool {
 }
 
 func (n *Node) isDown() bool { return n.failed.Load() || n.silent.Load() > 0 }
+
+func (n *Node) downError() error { return fmt.Errorf("node %d is down", n.id) }
 
 // goingDown must precede every change that can make isDown true.
 func (n *Node) goingDown() {

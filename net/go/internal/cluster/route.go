@@ -4,7 +4,6 @@ package cluster
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -12,8 +11,6 @@ import (
 
 	"annulus.invalid/annulus/internal/wire"
 )
-
-var errSlowConnect = errors.New("connecting to a node takes too long")
 
 // A Route states where the attempts of a request should go.
 type Route struct {
@@ -177,17 +174,23 @@ func (c *Cluster) Pick(ctx context.Context, route *Route, deadline time.Duration
 		case now >= deadline:
 			err = context.DeadlineExceeded
 		case node != nil && now >= giveUp:
-			c.markFailed(node, errSlowConnect)
+			c.markFailed(node, fmt.Errorf("connecting to node %d takes too long", node.id))
 			awaited = nil
 		case node != nil:
 			err = c.sleepOr(ctx, min(wake, giveUp)-now, changed)
 		default:
 			err = c.sleepOr(ctx, wake-now, changed)
 		}
-		if err != nil && err != ErrClosed && lastError != nil {
-			return nil, fmt.Errorf("no node is reachable: %w: %w", lastError, err)
-		} else if err != nil {
+		switch {
+		case err == nil:
+		case err == ErrClosed:
 			return nil, err
+		case lastError != nil:
+			return nil, fmt.Errorf("no node is reachable: %w: %w", lastError, err)
+		case node != nil:
+			return nil, fmt.Errorf("the request waited for a connection to node %d: %w", node.id, err)
+		default:
+			return nil, fmt.Errorf("the request waited for a connection: %w", err)
 		}
 	}
 }

@@ -4,7 +4,6 @@ package cluster
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -22,8 +21,6 @@ const (
 
 	silenceMax = 10 * time.Second
 )
-
-var errNodeDown = errors.New("the node is down")
 
 type watchdog struct {
 	timer      *time.Timer
@@ -125,7 +122,7 @@ func (c *Conn) expire(now time.Duration, failOver bool) (next time.Duration, isA
 		case s.attempt.Deadline <= now:
 			s.abandon(context.DeadlineExceeded)
 		case failOver && s.attempt.Repeatable:
-			s.abandon(errNodeDown)
+			s.abandon(c.Node.downError())
 		default:
 			next, isAwaited = min(next, s.attempt.Deadline), true
 		}
@@ -135,7 +132,7 @@ func (c *Conn) expire(now time.Duration, failOver bool) (next time.Duration, isA
 		case a.Deadline <= now:
 			a.end(Result{Err: context.DeadlineExceeded})
 		case failOver:
-			a.end(Result{Err: errNodeDown})
+			a.end(Result{Err: c.Node.downError()})
 		default:
 			next = min(next, a.Deadline)
 			return false

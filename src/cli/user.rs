@@ -78,16 +78,9 @@ fn rotate(user: &UserRotateArguments) -> Outcome {
 }
 
 fn print_secret(file: &Path) -> Outcome {
-    // Errors show the path, so it must not be a login.
-    if file.to_string_lossy().contains('@') && !file.exists() {
-        return Err(Failure::usage(
-            "the argument is not a file; pass a file that contains the login, or `-` for standard input",
-        ));
-    }
-    let failed =
-        |what: &dyn std::fmt::Display| Failure::usage(format!("{}: {what}", file.display()));
-    let text = secret_file::text_of(file).map_err(|error| failed(&error))?;
-    let login: Login = text.parse().map_err(|what| failed(&what))?;
+    let text = secret_file::text_of(file).map_err(|error| Failure::usage(error.message(file)))?;
+    let login: Login =
+        text.parse().map_err(|what| Failure::usage(format!("{}: {what}", file.display())))?;
     let mut output = Output::stdout();
     let printed = writeln!(output, "{}", hex::encode(&login.secret));
     finish(output, printed)?;
@@ -270,9 +263,8 @@ fn make(
 ) -> Result<(Login, Value), Failure> {
     let secret = match secret_file {
         None => random_bytes().map_err(|error| Failure::usage(error.to_string()))?,
-        Some(file) => secret_file::read(file).map_err(|error| {
-            Failure::usage(format!("--secret-file: {}: {error}", file.display()))
-        })?,
+        Some(file) => secret_file::read(file)
+            .map_err(|error| Failure::usage(format!("--secret-file: {}", error.message(file))))?,
     };
     let command = command(hex::encode(&SecretHash::of(&secret).0));
     let client = remote::connect(server, remote::TIMEOUT_LONG)?;

@@ -322,9 +322,12 @@ fn secret_of_a_login_is_printed_without_a_node() {
     let printed = print(format!("annulus://web:{secret}@[::1]:1/?ca={}\n", "00".repeat(32)));
     assert_eq!(String::from_utf8(printed.stdout).unwrap(), format!("{secret}\n"));
     let login = format!("annulus://web:{secret}@[::1]:1");
-    let mistaken = Command::new(binary()).args(["user", "secret", &login]).output().unwrap();
-    let error = String::from_utf8(mistaken.stderr).unwrap();
-    assert!(error.contains("not a file") && !error.contains(&secret), "{error}");
+    let add = "user add web --admin --secret-file";
+    for (command, argument) in [("user secret", &login), (add, &login), (add, &secret)] {
+        let mistaken = Command::new(binary()).args(command.split(' ')).arg(argument).output();
+        let error = String::from_utf8(mistaken.unwrap().stderr).unwrap();
+        assert!(error.contains("not a file") && !error.contains(&secret), "{error}");
+    }
     let damaged = print(format!("annulus://web:{secret}"));
     let error = String::from_utf8(damaged.stderr).unwrap();
     assert!(

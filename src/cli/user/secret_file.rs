@@ -24,6 +24,9 @@ const STEP_KINDS_MIN: usize = 7;
 pub(crate) enum SecretFileError {
     #[error(transparent)]
     Io(#[from] io::Error),
+    /// A secret or a login was given in place of a path.
+    #[error("the argument is not a file; pass a file that contains it, or `-` for standard input")]
+    NotAFile,
     #[error("the input is larger than {} KiB, the limit for a secret or a login", SIZE_MAX >> 10)]
     TooLarge,
     #[error(
@@ -35,6 +38,16 @@ pub(crate) enum SecretFileError {
     Guessable,
 }
 
+impl SecretFileError {
+    /// The error's text, with the path unless that is itself a secret.
+    pub(super) fn message(&self, path: &Path) -> String {
+        match self {
+            Self::NotAFile => self.to_string(),
+            _ => format!("{}: {self}", path.display()),
+        }
+    }
+}
+
 /// Reads the secret in a file; `-` is standard input.
 pub(super) fn read(path: &Path) -> Result<[u8; SECRET_SIZE], SecretFileError> {
     parse(&text_of(path)?)
@@ -42,10 +55,15 @@ pub(super) fn read(path: &Path) -> Result<[u8; SECRET_SIZE], SecretFileError> {
 
 /// Reads the text of a file; `-` is standard input.
 pub(super) fn text_of(path: &Path) -> Result<String, SecretFileError> {
-    match path == Path::new("-") {
-        true => read_text(io::stdin().lock()),
-        false => read_text(std::fs::File::open(path)?),
+    let name = path.to_string_lossy();
+    if name == "-" {
+        return read_text(io::stdin().lock());
     }
+    let is_secret = name.contains('@') || hex::decode::<SECRET_SIZE>(&name).is_some();
+    if is_secret && !path.exists() {
+        return Err(SecretFileError::NotAFile);
+    }
+    read_text(std::fs::File::open(path)?)
 }
 
 /// Reads UTF-8 or UTF-16, without a byte-order mark and surrounding whitespace.

@@ -25,7 +25,6 @@ type Lane struct {
 
 // A Reader hands out lanes, and takes them back with their replies.
 type Reader struct {
-	lanes   []*Lane
 	idle    []*Lane // Without a request in flight, longest waiting first.
 	busy    []*Lane // All others.
 	present uint64
@@ -34,11 +33,13 @@ type Reader struct {
 // NewReader continues after since, or begins a full copy if since is zero. CaughtUp requires wantPresent.
 func NewReader(since wire.Watermark, prefix string, wantPresent bool) *Reader {
 	lane := &Lane{Request: wire.Changes{Since: since, Prefix: prefix, WantPresent: wantPresent}}
-	return &Reader{lanes: []*Lane{lane}, idle: []*Lane{lane}}
+	return &Reader{idle: []*Lane{lane}}
 }
 
 // LaneCount returns the number of lanes.
-func (r *Reader) LaneCount() int { return len(r.lanes) }
+func (r *Reader) LaneCount() int { return len(r.idle) + len(r.busy) }
+
+func (r *Reader) lanes() []*Lane { return slices.Concat(r.idle, r.busy) }
 
 // Take returns a lane that needs a request, or nil. The reader does not change the lane until Advance.
 //
@@ -55,7 +56,7 @@ func (r *Reader) Take() *Lane {
 
 // Advance takes back a lane, with the request as it was sent and its reply.
 func (r *Reader) Advance(lane *Lane, request wire.Changes, reply *wire.ChangesReply) error {
-	if len(subtract(reply.Unserved, request.Ranges)) > 0 || len(r.lanes) > lanesMax {
+	if len(subtract(reply.Unserved, request.Ranges)) > 0 || r.LaneCount() > lanesMax {
 		return wire.ErrMalformed
 	}
 	r.present = max(r.present, reply.Present)
@@ -63,8 +64,7 @@ func (r *Reader) Advance(lane *Lane, request wire.Changes, reply *wire.ChangesRe
 		request.Since = reply.Watermark
 		request.Since.Timestamp = 0
 	}
-	isLane := func(l *Lane) bool { return l == lane }
-	r.lanes, r.busy = slices.DeleteFunc(r.lanes, isLane), slices.DeleteFunc(r.busy, isLane)
+	r.busy = slices.DeleteFunc(r.busy, func(l *Lane) bool { return l == lane })
 	served, unserved := *lane, *lane
 	served.Request, unserved.Request = request, request
 	unserved.Request.Position = wire.Position{}
@@ -96,7 +96,7 @@ func (r *Reader) add(template Lane, ranges []wire.TokenRange) {
 		if i := slices.IndexFunc(r.idle, lane.canMerge); i >= 0 {
 			r.idle[i].merge(&lane)
 		} else {
-			r.lanes, r.idle = append(r.lanes, &lane), append(r.idle, &lane)
+			r.idle = append(r.idle, &lane)
 		}
 	}
 }
@@ -126,8 +126,9 @@ func (l *Lane) merge(other *Lane) {
 
 // Cursor covers the records of all replies so far. It is valid only if its timestamp is above zero.
 func (r *Reader) Cursor() wire.Watermark {
-	cursor := r.lanes[0].Request.Since
-	for _, lane := range r.lanes {
+	lanes := r.lanes()
+	cursor := lanes[0].Request.Since
+	for _, lane := range lanes {
 		cursor = cursor.Min(lane.Request.Since)
 	}
 	return cursor
@@ -135,7 +136,7 @@ func (r *Reader) Cursor() wire.Watermark {
 
 // CaughtUp reports whether the cursor covers every write that was acknowledged before the first request.
 func (r *Reader) CaughtUp() bool {
-	return !slices.ContainsFunc(r.lanes, func(l *Lane) bool { return l.Request.WantPresent }) &&
+	return !slices.ContainsFunc(r.lanes(), func(l *Lane) bool { return l.Request.WantPresent }) &&
 		r.Cursor().Timestamp >= max(r.present, 1)
 }
 

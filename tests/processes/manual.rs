@@ -1,4 +1,4 @@
-//! Runs the `sh` blocks of the README and the operating pages, each page on a host of its own.
+//! Runs the `sh` blocks of the README, the tutorial and the operating pages, each on its own host.
 //!
 //! Each test names all blocks of its page, so a new block fails the test until the test runs it. The
 //! `console` blocks need several hosts, and run in `secured`, `backup` and `troubleshooting`.
@@ -40,14 +40,29 @@ fn run(steps: &[&str]) {
 #[test]
 fn readme_quick_start_runs() {
     let [_build, _install, quick_start] = blocks("README.md");
+    run(&["start 1", "exec >printed", &quick_start, "grep -q hello printed"]);
+}
+
+/// `tests/clients/pages.py` runs the page's Python program.
+#[test]
+fn get_started_runs() {
+    let [_install, one_node, condition, three_nodes, kill, restart, add, stop] =
+        blocks("docs/get-started.md");
     run(&[
+        "export ANNULUS_PARTITION_BITS=7",
         "exec >printed",
-        &quick_start,
-        "grep -q hello printed",
-        "grep -q session:7 printed",
+        &one_node,
+        &condition,
+        &three_nodes,
+        &kill,
+        &restart,
+        &add,
+        "test $(annulus get oar --r all --addr 127.0.0.1:7431) = spare",
+        &stop,
+        "for text in hello session:7 'is taken' afloat spare; do grep -q \"$text\" printed; done",
         "annulus serve &",
         "wait_for_node 1",
-        "test $(annulus get 12A --ns seats) = taken",
+        "test $(annulus get 12A --ns seats) = Ada",
     ]);
 }
 

@@ -1,4 +1,4 @@
-"""Measures how the cost of each operation grows with the size of a cluster. See docs/benchmarking/growth.md."""
+"""Measures how the cost of each operation grows with the size of a cluster. See bench/growth/README.md."""
 
 from __future__ import annotations
 

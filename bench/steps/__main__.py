@@ -1,4 +1,4 @@
-"""Finds the longest steps of a shard during background work. See docs/benchmarking/steps.md."""
+"""Finds the longest steps of a shard during background work. See bench/steps/README.md."""
 
 from __future__ import annotations
 

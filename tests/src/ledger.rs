@@ -1,7 +1,7 @@
 //! The ledger of costs: fixed workloads whose instructions, allocations, messages and bytes are counted.
 //!
 //! `rows.rs` runs the workloads, `file.rs` stores their counts, and `check.rs` compares them. The program `ledger`
-//! supplies the meter. `docs/benchmarking/ledger.md` describes what is counted.
+//! supplies the meter. `bench/ledger.md` describes what is counted.
 //!
 //! Invariant: only the columns in [`BUILD_COLUMNS`] depend on the compiler and its options.
 

@@ -84,7 +84,7 @@ impl fmt::Display for Table {
 
 impl fmt::Display for LedgerFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "# Written by `ledger --record`. See docs/benchmarking/ledger.md.")?;
+        writeln!(f, "# Written by `ledger --record`. See bench/ledger.md.")?;
         for (name, Section { build, table }) in &self.0 {
             write!(f, "\n{}\n{table}", format!("[{name}] {build}").trim_end())?;
         }

@@ -1,4 +1,4 @@
-//! Prints, records or checks the ledger of costs. `docs/benchmarking/ledger.md` describes it.
+//! Prints, records or checks the ledger of costs. `bench/ledger.md` describes it.
 //!
 //! Invariant: the exit code is 1 if a count has risen, and 2 if the ledger could not run.
 

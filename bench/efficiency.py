@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures how far Annulus is from the limits of this host, alternately with an older build and with Kvrocks.
 
-Prints Markdown tables. See "Measure the distance from the limits" in docs/benchmarking/annulus-bench.md.
+Prints Markdown tables. See "Measure the distance from the limits" in bench/README.md.
 """
 
 from __future__ import annotations

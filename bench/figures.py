@@ -6,7 +6,7 @@
 Sections:
     get periodic sync rtt     one shard against a Redis server (Debian: redis-server)
     resp                      redis-benchmark against both (Debian: redis-server, redis-tools)
-    engine overwrite tcp      5 GiB against RocksDB (bench/rivals, see docs/benchmarking/annulus-bench.md)
+    engine overwrite tcp      5 GiB against RocksDB (bench/rivals, see bench/README.md)
     values                    small requests beside values of 1 MiB
     n1                        a namespace with one copy in a cluster, against a node of its own
     cluster                   three nodes against one

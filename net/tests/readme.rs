@@ -1,5 +1,6 @@
-//! Checks that the manual's two protocol pages match the code. Every hex dump in them is what the
-//! code produces, byte for byte, at its position in one conversation, and every status is listed.
+//! Checks that the manual's two protocol pages and `vectors.json` match the code. The file contains
+//! every frame of one conversation, and the pages show some of those frames as hex dumps. Each is
+//! what the code produces, byte for byte, at its position, and every status is listed.
 //! After an intended change of the format, `ANNULUS_BLESS=1 cargo test --workspace --test readme`
 //! rewrites the dumps.
 
@@ -40,6 +41,9 @@ use annulus_net::wire::{
 
 const CLIENT_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/protocol.md");
 const PEER_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/peer-protocol.md");
+/// The frames that each page shows.
+const CLIENT_DUMPS: &[&str] = &["hello-request", "get-request", "get-reply"];
+const PEER_DUMPS: &[&str] = &["peer-write"];
 
 const NAMESPACE: NamespaceId = NamespaceId(1);
 const ITEMS: NamespaceId = NamespaceId(NamespaceId::ITEMS_BIT | 9);
@@ -439,9 +443,12 @@ fn vectors_file_matches_the_code() {
 #[test]
 fn hex_dumps_match_the_code() {
     let bless = std::env::var_os("ANNULUS_BLESS").is_some();
-    for (path, frames) in [(CLIENT_PAGE, conversation()), (PEER_PAGE, peer_conversation())] {
+    for (path, names, frames) in
+        [(CLIENT_PAGE, CLIENT_DUMPS, conversation()), (PEER_PAGE, PEER_DUMPS, peer_conversation())]
+    {
         let mut page = std::fs::read_to_string(path).unwrap();
-        for (name, (position, bytes)) in &frames {
+        for &name in names {
+            let (position, bytes) = &frames[name];
             let fence = format!("```hex {name}\n");
             let start =
                 page.find(&fence).unwrap_or_else(|| panic!("no dump of {name}")) + fence.len();
@@ -453,7 +460,7 @@ fn hex_dumps_match_the_code() {
                 assert_eq!(&page[start..end], expected, "{name}");
             }
         }
-        assert_eq!(page.matches("```hex ").count(), frames.len(), "unknown dump in {path}");
+        assert_eq!(page.matches("```hex ").count(), names.len(), "unknown dump in {path}");
         if bless {
             std::fs::write(path, page).unwrap();
         }

@@ -3,7 +3,7 @@
 //! On x86-64, a short input is one stream of `crc32` instructions. A longer one is divided into four parts that are
 //! summed at the same time: three by `crc32`, whose latency is three cycles, and one by carry-less multiplication, which
 //! runs on another port. See Gopal et al., "Fast CRC Computation for Generic Polynomials Using PCLMULQDQ Instruction"
-//! (Intel, 2009).
+//! (Intel, 2009). On arm64, only short inputs have a path of their own.
 //!
 //! A `u32` is a polynomial over GF(2) with the coefficient of x^0 in its highest bit. Appending n zero bits to a message
 //! multiplies the state of its sum by x^n.
@@ -25,6 +25,11 @@ pub fn append(sum: u32, bytes: &[u8]) -> u32 {
     if bytes.len() < x86::LONG_SIZE_MIN && is_x86_feature_detected!("sse4.2") {
         // SAFETY: the processor has the instructions, which is all that the function needs.
         return unsafe { x86::append_short(sum, bytes) };
+    }
+    #[cfg(target_arch = "aarch64")]
+    if bytes.len() < arm::LONG_SIZE_MIN && std::arch::is_aarch64_feature_detected!("crc") {
+        // SAFETY: the processor has the instructions, which is all that the function needs.
+        return unsafe { arm::append_short(sum, bytes) };
     }
     append_long(sum, bytes)
 }
@@ -70,7 +75,7 @@ pub fn of_header(bytes: &[u8; 24]) -> u32 {
         // SAFETY: the processor has the instructions, which is all that the function needs.
         return unsafe { x86::of_three_words(bytes) };
     }
-    crc32c::crc32c(bytes)
+    if cfg!(target_arch = "aarch64") { of(bytes) } else { crc32c::crc32c(bytes) }
 }
 
 /// Castagnoli's polynomial without its term x^32.
@@ -250,6 +255,32 @@ mod x86 {
     #[expect(clippy::cast_possible_truncation, reason = "the instruction clears the upper half")]
     fn narrow(state: u64) -> u32 {
         state as u32
+    }
+}
+
+#[cfg(target_arch = "aarch64")]
+mod arm {
+    use std::arch::aarch64::{__crc32cb, __crc32cd, __crc32cw};
+
+    /// From this size on, the `crc32c` package sums three streams at once.
+    pub(super) const LONG_SIZE_MIN: usize = 768;
+
+    #[inline]
+    #[target_feature(enable = "crc")]
+    pub(super) fn append_short(sum: u32, bytes: &[u8]) -> u32 {
+        let (words, mut rest) = bytes.as_chunks();
+        let mut sum = !sum;
+        for word in words {
+            sum = __crc32cd(sum, u64::from_le_bytes(*word));
+        }
+        if let Some((half, after)) = rest.split_first_chunk() {
+            sum = __crc32cw(sum, u32::from_le_bytes(*half));
+            rest = after;
+        }
+        for byte in rest {
+            sum = __crc32cb(sum, *byte);
+        }
+        !sum
     }
 }
 

@@ -32,7 +32,16 @@ fn lines_at(first: *const i8, count: usize) {
             // address points.
             unsafe { _mm_prefetch::<_MM_HINT_T0>(address) };
         }
-        #[cfg(not(target_arch = "x86_64"))]
+        #[cfg(target_arch = "aarch64")]
+        // SAFETY: as above. The intrinsic for this instruction is not stable.
+        unsafe {
+            std::arch::asm!(
+                "prfm pldl1keep, [{}]",
+                in(reg) address,
+                options(nostack, readonly, preserves_flags)
+            );
+        }
+        #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
         let _ = address;
     }
 }

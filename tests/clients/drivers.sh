@@ -19,6 +19,7 @@ for language in go java; do
     timeout --kill-after=10 900 "net/$language/check.sh" "$annulus" "$output"
     "$annulus" conformance -- "$output/driver-$language"
 done
+tests/clients/broken_drivers.py "$annulus"
 
 # The doctests only compile this example.
 page=docs/using/rust.md

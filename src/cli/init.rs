@@ -19,6 +19,8 @@ use crate::cli::{Exit, Failure, Outcome};
 use crate::config::Flags;
 
 const PAUSE: Duration = Duration::from_millis(100);
+/// A node that was started just before this command usually waits by then.
+const QUIET_WAIT: Duration = Duration::from_secs(2);
 
 #[expect(clippy::disallowed_methods, reason = "a command, on no shard's thread")]
 pub(super) fn run(arguments: InitArguments) -> Outcome {
@@ -27,7 +29,7 @@ pub(super) fn run(arguments: InitArguments) -> Outcome {
     let dir = flags.data_dir.unwrap_or_else(|| DATA_DIR_DEFAULT.into());
     let request = if arguments.replace { Request::Replace } else { Request::Create };
     let (begin, place) = (Instant::now(), dir.display());
-    let (mut done, mut reason) = (None, None);
+    let (mut done, mut reason, mut is_quiet) = (None, None, true);
     loop {
         let is_formed = match done {
             Some(NodeOutcome::Created { nodes }) => has_settled_members(&dir, nodes),
@@ -57,6 +59,10 @@ pub(super) fn run(arguments: InitArguments) -> Outcome {
                     Exit::MayBeApplied,
                     "the node has not replied in time; check its log, and run the command again",
                 ));
+            }
+            Err(_) if is_quiet && done.is_none() && begin.elapsed() > QUIET_WAIT => {
+                print_to_stderr(&format!("waiting for a node to start in {place}\n"));
+                is_quiet = false;
             }
             // The node may be starting.
             Err(_) => {}

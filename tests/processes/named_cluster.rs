@@ -184,6 +184,14 @@ fn named_node_waits_for_its_volume_and_replaces_itself_on_request() {
 }
 
 #[test]
+fn init_names_the_directory_in_which_it_waits_for_a_node() {
+    let dir = scratch();
+    let init = Named::new(dir.path()).init(0, &["--wait", "4s"]);
+    assert_eq!(init.code, 3, "{init:?}");
+    assert_eq!(init.stderr.matches("waiting for a node to start in /").count(), 1, "{init:?}");
+}
+
+#[test]
 fn init_creates_nothing_while_another_cluster_may_need_the_node() {
     let dir = scratch();
     let named = Named::new(dir.path());

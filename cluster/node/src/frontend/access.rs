@@ -30,6 +30,7 @@ use crate::metadata::users::{self, OPERATOR, Rights, SecretHash, cluster_right, 
 
 const LOG_IN: &str = "this cluster requires a login: set ANNULUS_LOGIN to the login that `annulus user add` printed, or \
                       use `annulus login`";
+const REVOKED: &str = "this login has expired or was revoked";
 const REFUSED: &str = "unknown user, or wrong secret";
 /// The reason in the audit log for a client that has sent no login.
 pub(super) const NO_LOGIN: &str = "no login";
@@ -122,7 +123,7 @@ impl Authenticator {
                 let mut secrets = known.secrets.iter();
                 secrets.any(|it| it.hash.number() == user.secret && it.is_valid(now))
             });
-        (!is_valid).then_some("this login has expired or was revoked")
+        (!is_valid).then_some(REVOKED)
     }
 }
 
@@ -242,8 +243,8 @@ impl Action<'_> {
 /// Why an action is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Denial {
-    /// The client has no login, or its user was dropped.
     NoLogin,
+    UserDropped,
     NoPermission(Permission),
 }
 
@@ -294,7 +295,7 @@ impl Denial {
     /// The reason in the audit log.
     pub(super) fn reason(self) -> &'static str {
         match self {
-            Denial::NoLogin => NO_LOGIN,
+            Denial::NoLogin | Denial::UserDropped => NO_LOGIN,
             Denial::NoPermission(Permission::Read) => "requires read",
             Denial::NoPermission(Permission::Write) => "requires write",
             Denial::NoPermission(Permission::Govern) => "requires govern",
@@ -308,6 +309,7 @@ impl Denial {
     pub(super) fn failure(self) -> Failure<'static> {
         let what = match self {
             Denial::NoLogin => LOG_IN,
+            Denial::UserDropped => REVOKED,
             Denial::NoPermission(missing) => missing.message(),
         };
         Failure::new(Status::DENIED, what)
@@ -323,7 +325,7 @@ pub(super) fn check(
     let rights = match rights(schema, user) {
         Access::Everything => return Ok(()),
         Access::Some(rights) => rights,
-        Access::Nothing => return Err(Denial::NoLogin),
+        Access::Nothing => return Err(user.map_or(Denial::NoLogin, |_| Denial::UserDropped)),
     };
     let on_namespace = |id, wanted: u8| {
         // Permissions are stored under the current ID of a namespace.
@@ -642,6 +644,14 @@ mod tests {
             check(&schema, Some(&user), Action::Command(&command))
         };
         assert_eq!([false, true].map(slow), [Ok(()), Err(Denial::NoPermission(Permission::Admin))]);
+    }
+
+    #[test]
+    fn dropped_user_is_not_advised_to_log_in() {
+        let user = User { name: "shop".into(), secret: 1, from: None };
+        let checked =
+            check(&Schema::new(Compression::Lz4), Some(&user), Action::Scan(NamespaceId(0)));
+        assert_eq!(checked.map_err(Denial::failure), Err(Failure::new(Status::DENIED, REVOKED)));
     }
 
     /// The connection answers the commands of its class before any database is checked.

@@ -47,6 +47,8 @@ pub(super) struct CatchUp {
     last: PartitionId,
     /// The records that the last catch-up of unknown size has fetched: the estimate for the next one.
     last_fetched: Option<u64>,
+    /// Whether that catch-up was large enough to be written straight to tables.
+    was_last_bulk: bool,
     /// Whether the catch-ups of partitions that move here are slowed down.
     are_moves_throttled: bool,
     is_disk_full: bool,
@@ -183,8 +185,14 @@ impl Tracking {
                 let theirs = self.entry(helper.node, partition);
                 let is_size_unknown = lacked >= UNKNOWN_SYNC
                     || theirs.is_some_and(|entry| lacks_void(&seen, &entry.seen));
-                let estimate = self.catch_up.last_fetched.filter(|_| is_size_unknown);
-                let is_small = estimate.unwrap_or(lacked).min(lacked) <= SMALL_SYNC;
+                let is_small = match self.catch_up.last_fetched {
+                    _ if !is_size_unknown => lacked <= SMALL_SYNC,
+                    // A shard ingests only as many partitions at once as there is room for large catch-ups.
+                    Some(records) if !self.catch_up.was_last_bulk => {
+                        records.min(lacked) <= SMALL_SYNC
+                    }
+                    _ => false,
+                };
                 if !is_small
                     && self.shared.moves.here_from.contains_key(&partition)
                     && !self.catch_up.has_room_for_move(&self.shared, self.options.syncs_max)
@@ -273,6 +281,14 @@ impl Tracking {
             if records == 0 {
                 self.catch_up.searched_at = None;
             }
+        }
+    }
+
+    /// Records whether a catch-up has fetched enough to bypass the log; call it before [`Tracking::sync_ended`].
+    #[doc(hidden)]
+    pub fn note_bulk(&mut self, partition: PartitionId, is_bulk: bool) {
+        if self.catch_up.under_way.get(&partition).is_some_and(|it| it.is_size_unknown) {
+            self.catch_up.was_last_bulk = is_bulk;
         }
     }
 

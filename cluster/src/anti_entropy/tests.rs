@@ -516,7 +516,7 @@ fn empty_partitions_of_a_new_replica_are_fetched_without_a_pause() {
     for (records, at_once, after_pause) in [(0, 16, 0), (SMALL_SYNC + 1, 0, 16)] {
         let (mut tracking, replica) = lagging(&seen);
         let first = tracking.sync_wanted(Instant(400 * MS), &replica, &|_| true);
-        assert_eq!(first.len(), 16);
+        assert_eq!(first.len(), 4);
         for SyncWanted { partition, .. } in first {
             tracking.note_fetched(partition, records);
             tracking.sync_ended(Instant(401 * MS), partition, true);
@@ -524,6 +524,25 @@ fn empty_partitions_of_a_new_replica_are_fetched_without_a_pause() {
         let started =
             [401, 421].map(|ms| tracking.sync_wanted(Instant(ms * MS), &replica, &|_| true).len());
         assert_eq!(started, [at_once, after_pause], "{records} records");
+    }
+}
+
+/// A new replica fetched 16 large partitions at once, and wrote 12 of them through the log.
+#[test]
+fn bulk_catch_ups_are_large_however_few_writes_seem_to_be_missing() {
+    let mut seen = SeenSet::new();
+    seen.void_up_to(OriginId(2), 1 << 46, Timestamp(1));
+    let (mut tracking, replica) = lagging(&seen);
+    for (ms, is_bulk, expected) in
+        [(400, true, 4), (420, false, 4), (440, true, 16), (460, true, 4)]
+    {
+        let wanted = tracking.sync_wanted(Instant(ms * MS), &replica, &|_| true);
+        assert_eq!(wanted.len(), expected, "at {ms} ms");
+        for SyncWanted { partition, .. } in wanted {
+            tracking.note_fetched(partition, 10);
+            tracking.note_bulk(partition, is_bulk);
+            tracking.sync_ended(Instant(ms * MS), partition, true);
+        }
     }
 }
 

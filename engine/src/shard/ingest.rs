@@ -232,6 +232,13 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         Ok(MergedIn::Applied(self.visible()))
     }
 
+    /// The fewest bytes that are ingested.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ingested_bytes_min(&self) -> u64 {
+        self.state.ingests.bytes_min.get()
+    }
+
     /// Sets the fewest bytes that are ingested, for simulations with little data.
     #[doc(hidden)]
     pub fn set_ingested_bytes_min(&self, bytes: u64) {

@@ -68,6 +68,8 @@ pub(in crate::replication) struct Fetch {
     ingest: Option<Ingest>,
     /// Whether an ingestion has begun.
     has_ingested: bool,
+    /// The last-write-wins keys and values that have arrived, in bytes.
+    lww_bytes: u64,
 }
 
 impl Fetch {
@@ -143,6 +145,7 @@ impl CatchUp {
             is_held: false,
             ingest: None,
             has_ingested: false,
+            lww_bytes: 0,
         };
         fetch.request_or_hold(cx, &mut self.throttle);
         self.sessions.push(fetch);
@@ -191,6 +194,7 @@ impl CatchUp {
             return self.end(cx, tracking, id, false);
         }
         fetch.session.merging = true;
+        fetch.lww_bytes += lww_bytes as u64;
         if is_throttled(cx, fetch.session.partition) {
             self.throttle.count(raw.len());
         }
@@ -305,10 +309,11 @@ impl CatchUp {
         let Some(at) = self.sessions.iter().position(|fetch| fetch.session.id == id) else {
             return;
         };
-        let Fetch { session, has_ingested, .. } = self.sessions.swap_remove(at);
+        let Fetch { session, has_ingested, lww_bytes, .. } = self.sessions.swap_remove(at);
         if succeeded {
             self.interrupted.remove(&session.partition);
             tracking.note_fetched(session.partition, session.records);
+            tracking.note_bulk(session.partition, lww_bytes > cx.store.ingested_bytes_min());
         } else if has_ingested {
             self.interrupted.insert(session.partition);
         }

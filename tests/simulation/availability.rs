@@ -21,10 +21,8 @@ fn slow_disk_is_not_treated_as_overload() {
     AvailabilityScenario::draw(142).run().unwrap_or_else(|found| panic!("{found}"));
 }
 
-/// The links of one node lose its first notices of the schema, and recover before they count as down.
-#[test]
-fn new_cluster_issues_its_first_cursor_within_seconds() {
-    let mix = CallMix {
+fn puts() -> CallMix {
+    CallMix {
         targets: vec![Target { namespace: LWW, keys: 4, weights: [0, 1, 0, 0, 0], ttl_one_in: 0 }],
         levels: vec![Level::Default],
         primary: Level::Default,
@@ -32,8 +30,26 @@ fn new_cluster_issues_its_first_cursor_within_seconds() {
         context_one_in: 0,
         contexts_of_writes: false,
         deadline_ms: (500, 1_000),
-    };
-    let options = ClusterOptions { finalized: true, ..ClusterOptions::plain(1, 5, mix) };
+    }
+}
+
+/// Scaling advice asked for more nodes whenever a sync took longer than `scale-latency`.
+#[test]
+fn sync_time_is_not_counted_as_load() {
+    let options =
+        ClusterOptions { clients: 2, pause_max: 20 * MS, ..ClusterOptions::plain(1, 3, puts()) };
+    let mut cluster = SimCluster::new(&options);
+    cluster.start_in_turn();
+    cluster.drive(2_000 * MS);
+    let metrics = cluster.numbers(0, 0).metrics;
+    assert!(metrics.own_writes.count() > 10, "{} writes", metrics.own_writes.count());
+    assert_eq!(metrics.own_writes.sum_nanos(), 0);
+}
+
+/// The links of one node lose its first notices of the schema, and recover before they count as down.
+#[test]
+fn new_cluster_issues_its_first_cursor_within_seconds() {
+    let options = ClusterOptions { finalized: true, ..ClusterOptions::plain(1, 5, puts()) };
     let mut cluster = SimCluster::new(&options);
     cluster.add_feeds(FeedOptions::default());
     (1..5).for_each(|node| cluster.network().cut(0, node));

@@ -322,7 +322,8 @@ pub struct ShardMetrics {
     pub write_latency: Latency,
     /// Time of reads on this shard alone, without other replicas.
     pub own_reads: Latency,
-    /// Time of writes on this shard alone, for clients and for coordinators on other nodes.
+    /// Time of writes on this shard alone, for clients and for coordinators on other nodes. A write that waited only
+    /// for its sync counts as zero.
     pub own_writes: Latency,
     /// Duration of loop iterations: what arrives during one waits for its end.
     pub turn_time: Latency,

@@ -39,11 +39,14 @@ pub(crate) fn answer_visible<D: Disk, R: Runtime>(
         let (began, count) = (sample.began, sample.count);
         worked = true;
         let nanos = cx.now.nanos_since(began);
-        match has_backlog || not_before > began {
+        let has_queued = has_backlog || not_before > began;
+        match has_queued {
             true => cx.admission.record_waits(WaitStage::Log, nanos, count),
             false => cx.admission.record_disk_time(nanos, count),
         }
-        cx.metrics.borrow_mut().own_writes.record_many(nanos, count.into());
+        // The time of a sync is not load: more nodes would not shorten it.
+        let load_nanos = if has_queued { nanos } else { 0 };
+        cx.metrics.borrow_mut().own_writes.record_many(load_nanos, count.into());
         // It was answered at its deadline, or is a read repair.
         let Some(origin) = origin else { continue };
         let request = match &origin {

@@ -85,7 +85,7 @@ pub(super) fn delete(
     }
     let timeout = arguments.server.timeout.map_or(TIMEOUT_LONG, |span| span.0);
     let range = arguments.bounds.range_options().with_timeout(timeout);
-    let range = range.with_level(arguments.r.unwrap_or_default());
+    let range = range.with_level(arguments.r.unwrap_or_default()).allow_whole_group(true);
     let options = WriteOptions { timeout: Some(timeout), ..options.clone() };
     let mut deleted = 0;
     let error = loop {

@@ -271,6 +271,7 @@ fn quorum_range_returns_what_one_replica_has_missed() {
         nodes.cli(1, &["del", "other", "--w", "4", "--ns", "chat", "--json"]).expect_code(4);
     assert_eq!(failed.json(), json!({ "deleted": 0, "complete": false }));
     assert!(failed.stderr.contains("others may be left"), "{}", failed.stderr);
+    assert!(!failed.stderr.contains("an empty bound"), "{}", failed.stderr);
     assert!(!failed.stderr.contains("run the command again"), "{}", failed.stderr);
     let listed_at_all = ["del", "other", "--r", "all", "--ns", "chat"];
     let failed = nodes.cli(1, &listed_at_all).expect_code(4);

@@ -65,6 +65,7 @@ use std::process::ExitCode;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::map::MemberState;
+use annulus_tuning::terminal::redact_paths;
 use clap::FromArgMatches;
 use clap::error::{ContextKind, ContextValue};
 
@@ -248,16 +249,14 @@ fn tip_for(error: &clap::Error, line: &[OsString]) -> Option<String> {
 #[must_use]
 pub fn run(line: impl IntoIterator<Item = OsString>) -> ExitCode {
     let line: Vec<OsString> = line.into_iter().collect();
-    let parsed = help::parser()
-        .try_get_matches_from(&line)
-        .inspect(|matches| {
-            for warning in months::warnings(matches) {
-                output::print_error(&format!("warning: {warning}"));
-            }
-        })
-        .and_then(|matches| Arguments::from_arg_matches(&matches));
-    let arguments = match parsed {
-        Ok(arguments) => arguments,
+    let parsed = help::parser().try_get_matches_from(&line).and_then(|matches| {
+        for warning in months::warnings(&matches) {
+            output::print_error(&format!("warning: {warning}"));
+        }
+        Ok((Arguments::from_arg_matches(&matches)?, matches))
+    });
+    let (arguments, matches) = match parsed {
+        Ok(parsed) => parsed,
         Err(error) => {
             let Some(text) = error_of_variable(&error).or_else(|| tip_for(&error, &line)) else {
                 return help::print(&error).into();
@@ -269,7 +268,7 @@ pub fn run(line: impl IntoIterator<Item = OsString>) -> ExitCode {
     match dispatch(arguments.command) {
         Ok(exit) => exit.into(),
         Err(failure) => {
-            output::print_error(&failure.message);
+            output::print_error(&redact_paths(&failure.message, &matches));
             failure.code(arguments.retry_exit_code).into()
         }
     }

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use annulus_tuning::months;
-use annulus_tuning::terminal::{stderr_width, stdout_width, wrap};
+use annulus_tuning::terminal::{redact, stderr_width, stdout_width, wrap};
 use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
@@ -111,7 +111,7 @@ fn with_backend(command: impl FnOnce() -> ExitCode) -> ExitCode {
 /// Prints help to stdout or a usage error to stderr, and returns the exit code.
 fn print_usage(error: &clap::Error) -> ExitCode {
     // A usage error repeats the invalid argument.
-    let text = escape(&error.render().to_string());
+    let text = escape(&redact(&error.render().to_string()));
     if error.use_stderr() {
         let is_help = error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
         eprint!("{}", if is_help { wrap(&text, stderr_width()) } else { text });

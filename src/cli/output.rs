@@ -2,11 +2,12 @@
 //!
 //! Invariant: if the reader of stdout closes it (`annulus export | head`), the command ends quietly.
 //! All messages, and all results that go to a terminal, are escaped here, so stored data and input
-//! files cannot control the terminal. Results that go to a pipe or a file are unchanged.
+//! files cannot control the terminal. Results that go to a pipe or a file are unchanged. Messages
+//! show no login or private key.
 
 use std::io::{self, BufWriter, IsTerminal, Write};
 
-use annulus_tuning::terminal::{Escaper, escape};
+use annulus_tuning::terminal::{Escaper, escape, redact};
 use serde::Serialize;
 
 /// Prints a message to stderr.
@@ -17,7 +18,7 @@ pub(crate) fn print_error(message: &str) {
 /// Prints text to stderr without a prefix or a final newline.
 pub(crate) fn print_to_stderr(text: &str) {
     // Nothing can be done if stderr is closed.
-    let _ = io::stderr().write_all(escape(text).as_bytes());
+    let _ = io::stderr().write_all(escape(&redact(text)).as_bytes());
 }
 
 /// Whether stdin, stdout and stderr are all terminals, so that a person can answer a question.

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 
 use annulus_net::bounded;
 use annulus_tuning::months::has_month_letter;
+use annulus_tuning::terminal::redact_paths;
 use clap::builder::Resettable;
 use clap::{CommandFactory, FromArgMatches};
 use rustyline::completion::Completer;
@@ -332,9 +333,9 @@ impl Shell {
         let parsed = self
             .grammar()
             .try_get_matches_from(arguments)
-            .and_then(|matches| Arguments::from_arg_matches(&matches));
+            .and_then(|matches| Ok((Arguments::from_arg_matches(&matches)?, matches)));
         match parsed {
-            Ok(arguments) => {
+            Ok((arguments, matches)) => {
                 if let Some(advice) = alternative_to_stdin(&arguments.command) {
                     print_error(&format!("cannot read standard input in the shell; {advice}"));
                     return Exit::Usage;
@@ -343,7 +344,7 @@ impl Shell {
                 let is_value = matches!(&arguments.command, Command::Get(get) if !get.server.json)
                     && !io::stdout().is_terminal();
                 let exit = (self.execute)(arguments.command).unwrap_or_else(|failure| {
-                    print_error(&failure.message);
+                    print_error(&redact_paths(&failure.message, &matches));
                     failure.exit
                 });
                 if is_value && exit == Exit::Success {

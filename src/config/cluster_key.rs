@@ -8,6 +8,7 @@ use std::path::Path;
 
 use annulus_engine::model::causality::ContextSecret;
 use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
+use annulus_tuning::terminal::secret_file_name;
 use sha2::{Digest, Sha256};
 
 /// Shortest key, in bytes.
@@ -76,7 +77,7 @@ impl ClusterKey {
     /// The file cannot be read, or the key is too short.
     pub fn read(path: &Path) -> Result<ClusterKey, String> {
         let bytes = read_file(path)
-            .map_err(|error| format!("cluster-key-file: {}: {error}", path.display()))?;
+            .map_err(|error| format!("cluster-key-file: {}: {error}", secret_file_name(path)))?;
         let key = bytes.trim_ascii_end();
         if key.len() < KEY_SIZE_MIN {
             return Err(format!(

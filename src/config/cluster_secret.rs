@@ -12,6 +12,7 @@ use annulus_net::hex;
 use annulus_net::login::Login;
 use annulus_node::metadata::authority::{Authority, AuthorityError};
 use annulus_node::metadata::secret::ClusterSecret;
+use annulus_tuning::terminal::secret_file_name;
 
 /// The environment variable of the option.
 pub const VARIABLE: &str = "ANNULUS_CLUSTER_SECRET_FILE";
@@ -19,7 +20,7 @@ pub const VARIABLE: &str = "ANNULUS_CLUSTER_SECRET_FILE";
 /// Why the file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretFileError {
-    #[error("cluster-secret-file: cannot read {}: {source}", path.display())]
+    #[error("cluster-secret-file: cannot read {}: {source}", secret_file_name(path))]
     Read { path: PathBuf, source: io::Error },
     #[error(
         "cluster-secret-file: {} must contain 64 hexadecimal digits; create it with `openssl rand -hex 32`",

@@ -12,6 +12,7 @@ use annulus_node::metadata::compression::Compression;
 use annulus_node::metadata::namespaces::Mode;
 use annulus_node::units::{Part, Size, Span};
 use annulus_tuning::host::parse_core_list;
+use annulus_tuning::terminal::{path_option_text, redact};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use serde::{Deserialize, Serialize};
 
@@ -192,15 +193,21 @@ impl<'de> Deserialize<'de> for HostList {
     }
 }
 
-/// Formats an option's value as on the command line.
+/// Formats an option's value as on the command line, without secrets.
 trait Written {
-    fn written(&self) -> String;
+    fn written(&self, option: &str) -> String;
+}
+
+impl Written for PathBuf {
+    fn written(&self, option: &str) -> String {
+        path_option_text(option, self)
+    }
 }
 
 macro_rules! written {
     ($($type:ty: $write:expr;)+) => {
         $(impl Written for $type {
-            fn written(&self) -> String {
+            fn written(&self, _: &str) -> String {
                 let write: fn(&$type) -> String = $write;
                 write(self)
             }
@@ -210,7 +217,6 @@ macro_rules! written {
 
 written! {
     String: Clone::clone;
-    PathBuf: |path| path.display().to_string();
     bool: ToString::to_string;
     u32: ToString::to_string;
     Size: ToString::to_string;
@@ -266,7 +272,7 @@ macro_rules! options {
                 let mut each = Vec::new();
                 $(if let Some(value) = &self.$name {
                     let alone = Flags { $name: Some(value.clone()), ..Flags::default() };
-                    each.push((stringify!($name), value.written(), alone));
+                    each.push((stringify!($name), value.written(stringify!($name)), alone));
                 })+
                 each
             }
@@ -511,7 +517,8 @@ impl Flags {
     /// # Errors
     /// The first error, with line and column; unknown names are errors.
     pub fn from_toml(text: &str) -> Result<Flags, String> {
-        toml::from_str(text).map_err(|error| error.to_string())
+        // The error quotes a line, which may contain an invitation.
+        toml::from_str(text).map_err(|error| redact(&error.to_string()))
     }
 
     /// These options, completed by those of the file, if one is given.

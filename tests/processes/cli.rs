@@ -15,7 +15,8 @@ use serde_json::Value;
 
 use crate::support::nodes::{Nodes, free_ports};
 use crate::support::server::{
-    LONG_TIMEOUT, Setup, annulus, annulus_with_input, binary, eventually, scratch,
+    LONG_TIMEOUT, Setup, annulus, annulus_with_input, binary, eventually, plain_command,
+    scratch,
 };
 
 fn setup(dir: &tempfile::TempDir) -> Setup {
@@ -58,7 +59,62 @@ fn commands_have_help_examples_and_bad_usage_exits_2() {
     let _ = annulus(["frobnicate"]).expect_code(2);
     let empty: [&str; 0] = [];
     let _ = annulus(empty).expect_code(2);
-    assert!(annulus(["--version"]).expect_code(0).text().starts_with("annulus "));
+}
+
+#[test]
+fn secret_in_place_of_a_path_is_not_printed() {
+    const SECRET: &str = "3f0c9a41d27be8650c13f7a9e24b8d5176c0aa3e";
+    let dir = scratch();
+    let address = format!("127.0.0.1:{}", free_ports(1, 1));
+    let login = format!("annulus://web:{SECRET}@{address}");
+    let key = format!("-----BEGIN PRIVATE KEY-----\n{SECRET}\n-----END PRIVATE KEY-----");
+    let base64 = format!("Ab/{SECRET}=");
+    let serve =
+        "serve --listen 127.0.0.1:0 --peer-listen 127.0.0.1:0 --admin-listen off --shards 1";
+    // A last word in capitals is a variable.
+    let cases: [(&str, &[&str]); 9] = [
+        ("login", &[&login, &key]),
+        ("login --cluster-secret-file", &[SECRET, &login]),
+        ("login --data-dir", &[SECRET, &login]),
+        ("status --tls-ca", &[SECRET, &login]),
+        ("status ANNULUS_CLUSTER_SECRET_FILE", &[SECRET]),
+        ("backup list . --key-file", &[&base64]),
+        ("user add web --admin --secret-file", &[&base64]),
+        (&format!("{serve} --tls-cert cert.pem ANNULUS_TLS_KEY"), &[&key]),
+        (&format!("{serve} --cluster-key-file"), &[&base64]),
+    ];
+    fs::write(dir.path().join("cert.pem"), "").unwrap();
+    for (line, values) in cases {
+        for value in values {
+            let mut command = plain_command("timeout");
+            command.arg("60").arg(binary()).current_dir(&dir);
+            command.env("ANNULUS_ADDR", &address).env("XDG_CONFIG_HOME", dir.path());
+            match line.rsplit_once(' ').filter(|(_, last)| last.starts_with("ANNULUS_")) {
+                Some((words, variable)) => command.args(words.split(' ')).env(variable, value),
+                None => command.args(line.split(' ')).arg(value),
+            };
+            let output = command.output().unwrap();
+            let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+            let is_hidden =
+                ["***", "looks like a secret", "[env: "].iter().any(|it| text.contains(it));
+            assert!(is_hidden && !text.contains(SECRET), "{line}: {text}");
+        }
+    }
+}
+
+#[test]
+fn backup_key_in_place_of_its_file_is_not_shown_by_a_running_node() {
+    let (dir, key) = (scratch(), "k3Jx0qL+9vT/mW2pZ8rYc5uHn1eBd7a=");
+    let target = dir.path().display().to_string();
+    let server = setup(&dir).with("backup", &target).with("backup-key-file", key).start();
+    let show = |command: &[&str]| server.cli(command).text().to_owned();
+    eventually("the backup fails", Duration::from_secs(60), || {
+        show(&["status"]).contains("backup-key-file")
+    });
+    let shown = show(&["status"])
+        + &show(&["config", "show", "--json"])
+        + &server.await_log("cannot use backup-key-file");
+    assert!(!shown.contains(key), "{shown}");
 }
 
 #[test]

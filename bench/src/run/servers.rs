@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use annulus_net::address;
 use annulus_net::client::{Access, Login, Tls};
+use annulus_tuning::terminal::path_option_text;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -78,7 +79,7 @@ fn with_hosts(tls: Tls, addresses: &[impl AsRef<str>]) -> (Tls, Vec<String>) {
 }
 
 fn ca_error(file: &Path, error: &dyn std::fmt::Display) -> Failed {
-    usage_error(format!("--tls-ca: {}: {error}", file.display()))
+    usage_error(format!("--tls-ca: {}: {error}", path_option_text("tls_ca", file)))
 }
 
 /// TLS for another database, which may lack TLS 1.3. `protocols` are offered in the handshake (ALPN).

@@ -25,6 +25,7 @@ use annulus_net::client::{Access, ClientOptions};
 use annulus_node::metadata::authority::Authority;
 use annulus_node::metadata::users::operators;
 use annulus_node::units::Size;
+use annulus_tuning::terminal::secret_file_name;
 use futures_util::future::{join, select};
 
 use crate::error::NodeError;
@@ -234,8 +235,11 @@ impl<'a> Scheduler<'a> {
 }
 
 pub(crate) fn key(backups: &Backups) -> Result<Option<Key>, BackupError> {
-    let key = backups.key_file.as_deref().map(Key::read).transpose();
-    key.map_err(|why| BackupError::Usage(format!("cannot use backup-key-file: {why}")))
+    let Some(path) = &backups.key_file else { return Ok(None) };
+    Key::read(path).map(Some).map_err(|error| {
+        let why = error.to_string().replace(&*path.to_string_lossy(), &secret_file_name(path));
+        BackupError::Usage(format!("cannot use backup-key-file: {why}"))
+    })
 }
 
 /// Reaches the cluster as its operator.

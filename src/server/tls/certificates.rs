@@ -13,6 +13,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, SystemTime};
 
 use annulus_net::client::pem::{PemError, PemFile, certified_key};
+use annulus_tuning::terminal::{path_option_text, secret_file_name};
 use rustls::SignatureAlgorithm::RSA;
 use rustls::crypto::aws_lc_rs;
 use rustls::sign::CertifiedKey;
@@ -47,13 +48,13 @@ pub(crate) fn now() -> u64 {
 /// Why the files in `tls-cert` and `tls-key` cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CertificateError {
-    #[error("tls-cert: {path}: {1}", path = .0.display())]
+    #[error("tls-cert: {path}: {1}", path = path_option_text("tls_cert", .0))]
     Chain(PathBuf, PemError),
     #[error("tls-cert: {path}: the certificate {1}", path = .0.display())]
     Invalid(PathBuf, Invalidity),
     #[error("tls-cert: {path}: an intermediate certificate {1}", path = .0.display())]
     InvalidIssuer(PathBuf, Invalidity),
-    #[error("tls-key: {path}: {1}", path = .0.display())]
+    #[error("tls-key: {path}: {1}", path = secret_file_name(.0))]
     Key(PathBuf, PemError),
     #[error("tls-key: {}: does not match {}: {source}", key.display(), cert.display())]
     Mismatch { cert: PathBuf, key: PathBuf, source: rustls::Error },

@@ -259,7 +259,7 @@ pub fn run(line: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(parsed) => parsed,
         Err(error) => {
             let Some(text) = error_of_variable(&error).or_else(|| tip_for(&error, &line)) else {
-                return help::print(&error).into();
+                return help::print(error, help::parser(), &line).into();
             };
             output::print_to_stderr(&text);
             return Exit::Usage.into();

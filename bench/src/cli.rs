@@ -7,8 +7,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use annulus_tuning::months;
-use annulus_tuning::terminal::{redact, stderr_width, stdout_width, wrap};
-use clap::error::ErrorKind;
+use annulus_tuning::terminal::{
+    CommonOptions, is_help, redact, stderr_width, stdout_width, with_short_help, wrap,
+};
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::terminal::{escape, print_message};
@@ -44,6 +45,16 @@ enum Command {
     Turns(turns::TurnsArgs),
 }
 
+/// The options that `-h` shows, for the commands that have too many for one screen.
+#[doc(hidden)]
+pub const COMMON_OPTIONS: CommonOptions<'_> = &[
+    ("run", "addr workload keys conns depth duration preload json"),
+    ("sweep", "latency addr workload keys preload html"),
+    ("limits", "dir duration save json"),
+    ("compare", "with keys value-size duration dir html nodes"),
+    ("embed", "dir keys value-size inflight core"),
+];
+
 /// The definition of the command line, for the reference manual.
 #[must_use]
 pub fn definition() -> clap::Command {
@@ -56,7 +67,7 @@ pub fn main() -> ExitCode {
     let matches = Cli::command().try_get_matches().inspect(warn_of_months);
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
-        Err(error) => return print_usage(&error),
+        Err(error) => return print_usage(error),
     };
     match cli.command {
         Command::Run(args) => run::execute(&args),
@@ -109,12 +120,17 @@ fn with_backend(command: impl FnOnce() -> ExitCode) -> ExitCode {
 }
 
 /// Prints help to stdout or a usage error to stderr, and returns the exit code.
-fn print_usage(error: &clap::Error) -> ExitCode {
+fn print_usage(error: clap::Error) -> ExitCode {
+    let error = match is_help(&error) {
+        true => {
+            with_short_help(definition(), COMMON_OPTIONS).try_get_matches().err().unwrap_or(error)
+        }
+        false => error,
+    };
     // A usage error repeats the invalid argument.
     let text = escape(&redact(&error.render().to_string()));
     if error.use_stderr() {
-        let is_help = error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
-        eprint!("{}", if is_help { wrap(&text, stderr_width()) } else { text });
+        eprint!("{}", if is_help(&error) { wrap(&text, stderr_width()) } else { text });
         return ExitCode::from(2);
     }
     // A closed pipe does not change the exit code.

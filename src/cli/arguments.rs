@@ -66,12 +66,16 @@ pub(crate) struct Arguments {
     pub(crate) command: Command,
 }
 
+/// The example in the help of `annulus` itself.
+pub(crate) const FIRST_EXAMPLE: &str =
+    "Example:\n  annulus serve &\n  annulus put greeting hello\n  annulus get greeting";
+
 /// The end of `annulus --help`.
 fn overview() -> String {
     let exits = Exit::MEANINGS.map(|(exit, meaning)| format!("\n  {}  {meaning}", exit as u8));
     format!(
-        "Example:\n  annulus serve &\n  annulus put greeting hello\n  annulus get greeting\n\n\
-         Exit codes:{}\n\nRun `annulus COMMAND --help` for the options of a command.",
+        "{FIRST_EXAMPLE}\n\nExit codes:{}\n\n\
+         Run `annulus COMMAND -h` for the common options of a command, or --help for all.",
         exits.concat()
     )
 }
@@ -86,8 +90,7 @@ pub(crate) enum Command {
         annulus serve --data-dir /srv/annulus --memory 8GiB --cores 2-7\n  \
         annulus serve --config /etc/annulus.toml\n  \
         ANNULUS_SPIN=0s annulus serve\n\n\
-        Node options can also be set in the environment or in a configuration file. A flag \
-        overrides the environment, which overrides the file.\n\n\
+        A flag overrides the environment, which overrides the configuration file.\n\n\
         When the node is ready, it prints one line to stdout: `annulus ready client=... peer=... \
         admin=... shards=N data=...`")]
     Serve(Box<ServeArguments>),
@@ -109,8 +112,7 @@ pub(crate) enum Command {
         annulus dev --add\n  \
         annulus dev --remove\n\n\
         Node 1 uses port 7401 for clients, 7402 for peers and 7403 for HTTP. The ports of each \
-        further node are 10 higher. Options after `--` are passed to `annulus serve` on every \
-        node.")]
+        further node are 10 higher.")]
     Dev(DevArguments),
     /// Check this host and propose a configuration, or size a cluster.
     #[command(after_help = "Examples:\n  \
@@ -155,9 +157,8 @@ pub(crate) enum Command {
         annulus del room:7 --to 2026-01-01 --ns chat\n  \
         annulus del room:7 --ns chat\n\n\
         In a namespace of ordered items, the command deletes all items of the group unless you \
-        select some. It reads the items and deletes them page by page, so it is not atomic, and an \
-        item that is added meanwhile may remain. After an error it reports how many items it has \
-        deleted; run it again to delete the others.")]
+        select some. The command is not atomic, so an item that is added meanwhile may remain. \
+        After an error, run it again.")]
     Del(DelArguments),
     /// Print the items of a group in order.
     #[command(after_help = "Examples:\n  \
@@ -191,14 +192,11 @@ pub(crate) enum Command {
         annulus import redis://cache.example.com:6379\n  \
         zcat data.tsv.gz | annulus import - --format tsv\n\n\
         JSON: objects such as `{\"key\":\"k\",\"value\":\"v\",\"ttl\":\"12h\"}`, one per line or \
-        in an array. Use `key_base64` and `value_base64` for binary data, `expires_at` (such as \
-        2026-01-31T12:00:00Z) instead of `ttl` for a fixed expiry time, and `\"hashed\":true` for \
-        a key with the HASHED flag. In a namespace of ordered items, each object also needs `item` \
-        or `item_base64`.\n\n\
-        CSV: two columns, or a header row that names `key`, `value` and any of the other JSON \
-        fields. Without such a row, name the columns with --columns.\n\n\
+        in an array. Use `key_base64` and `value_base64` for binary data, and `item` for \
+        an ordered item.\n\n\
+        CSV: two columns, or a header row that names `key`, `value` and other JSON fields.\n\n\
         TSV: a key, a tab and a value on each line. Write tab, newline, carriage return and \
-        backslash as `\\t`, `\\n`, `\\r` and `\\\\`. Further columns need names, as in CSV.\n\n\
+        backslash as `\\t`, `\\n`, `\\r` and `\\\\`.\n\n\
         Redis or Valkey: a snapshot (RDB file), or the URL \
         `redis://[USER@]HOST[:PORT][/DATABASE]` of a running server (`rediss://` for TLS). Set the \
         password in `ANNULUS_SOURCE_PASSWORD`. Strings, hashes and TTLs of database N are stored \
@@ -209,9 +207,7 @@ pub(crate) enum Command {
     #[command(after_help = "Examples:\n  \
         annulus export --ns users > users.jsonl\n  \
         annulus export --ns redis-0 --format resp | redis-cli --pipe\n\n\
-        Keys are printed in token order. A key with concurrent values has one line per value. \
-        `annulus import` restores items, values, expiry times and the HASHED flag, and assigns \
-        new versions.")]
+        Keys are printed in token order. A key with concurrent values has one line per value.")]
     Export(ExportArguments),
     /// Print the changes of a namespace as JSON lines, with cursors to continue from.
     #[command(after_help = "Examples:\n  \
@@ -315,8 +311,7 @@ pub(crate) enum Command {
     /// Remove a running node from the cluster.
     #[command(after_help = "Example:\n  \
         annulus decommission 4 --wait\n\n\
-        The node moves its partitions to the other nodes, then exits with code 0. `annulus \
-        status` shows node IDs and the number of partitions left to move.")]
+        The node moves its partitions to the other nodes, then exits with code 0.")]
     Decommission(DecommissionArguments),
     /// Replace a lost node with a new node, or with the remaining ones.
     #[command(after_help = "Examples:\n  \
@@ -331,10 +326,8 @@ pub(crate) enum Command {
     #[command(after_help = "Examples:\n  \
         annulus recover\n  \
         annulus recover 2 3 --yes\n\n\
-        Shows what may be lost, asks for confirmation, removes the lost nodes, and waits until \
-        their partitions have moved. Acknowledged writes that only the lost nodes had are lost. The \
-        command is refused while one of them is connected. They can never rejoin with their old \
-        data directories.\n\n\
+        Removes the lost nodes, and waits until their partitions have moved. Acknowledged writes that \
+        only those nodes had are lost, and they can never rejoin with their old data directories.\n\n\
         --force is required if a surviving node has a new disk and has not caught up, if a node of a \
         bootstrap list never started, or if a linearizable namespace has lost a majority of its replicas \
         although a majority of the nodes is up.")]
@@ -346,17 +339,13 @@ pub(crate) enum Command {
     #[command(after_help = "Examples:\n  \
         annulus drain 2 --check\n  \
         annulus drain 2 --for 2h\n\n\
-        The command is refused if a namespace or the metadata would lose its quorum. It returns when \
-        the node has exited.\n\n\
-        The node sends native clients to other nodes, disconnects Redis clients, and stops. Start \
-        it again when you are done. A node that is down for 30 minutes (`replace-after`) is \
-        removed automatically, but the time given with --for does not count.")]
+        The node sends native clients to other nodes, disconnects Redis clients, and stops. The \
+        command returns when the node has exited.")]
     Drain(DrainArguments),
     /// Change a node's share of the data.
     #[command(after_help = "Example:\n  \
         annulus weight 4 200 --wait\n\n\
-        The default weight is 100. Partitions move in the background while the cluster serves \
-        requests.")]
+        The default weight is 100.")]
     Weight(WeightArguments),
     /// Pause, resume or throttle partition moves.
     #[command(after_help = "Examples:\n  \
@@ -376,7 +365,7 @@ pub(crate) enum Command {
     /// Finish an upgrade by enabling the new formats.
     #[command(after_help = "Example:\n  \
         annulus finalize\n\n\
-        The command is refused while a node runs an older version, and the error names that node. \
+        The command is refused while a node runs an older release. \
         If no node supports this program's newest format version, the command finalizes the \
         cluster at the nodes' newest format version and exits with code 1. After \
         finalizing, you cannot downgrade.")]
@@ -384,25 +373,21 @@ pub(crate) enum Command {
     /// Balance the data across shards and hosts.
     #[command(after_help = "Example:\n  \
         annulus rebalance --wait\n\n\
-        Changes the cluster to the newest placement version, which cannot be undone. Partitions \
-        move in the background while the cluster serves requests. Run `annulus finalize` first if \
-        the cluster is below format version 3. `annulus ring` shows the placement \
-        version and the imbalance.")]
+        Changes the cluster to the newest placement version, which cannot be undone. \
+        `annulus ring` shows the placement version and the imbalance.")]
     Rebalance(RebalanceArguments),
     /// Double the number of partitions.
     #[command(after_help = "Example:\n  \
         annulus split\n\n\
         More partitions let more nodes share the data evenly. A split cannot be undone. The \
-        cluster keeps serving, but briefly refuses some requests as not started. `annulus status \
-        --json` shows the number of partitions and how many are left to move.")]
+        cluster keeps serving, but briefly refuses some requests as not started.")]
     Split(StatusArguments),
     /// Print or verify the files of a data directory.
     #[command(after_help = "Examples:\n  \
         annulus inspect annulus-data/shard-000/IDENTITY\n  \
         annulus inspect annulus-data --verify\n  \
         annulus inspect annulus-data --records --json\n\n\
-        Supports log segments, tables, manifests, and the metadata files IDENTITY, NAMESPACES \
-        and REGISTERS. The command only reads. If the node is running, it may see a file that is \
+        The command only reads. If the node is running, it may see a file that is \
         partly written.")]
     Inspect(InspectArguments),
     /// Test a client driver against mock servers.
@@ -439,10 +424,8 @@ pub(crate) enum Command {
     #[command(after_help = "Examples:\n  \
         annulus restore /mnt/backups\n  \
         annulus restore s3://bucket/annulus --ns users=users-old\n\n\
-        A namespace that already exists keeps its settings, except `default` in a new cluster. If \
-        its quota, change feed, TTL or compression differs from the backup's, the command prints a \
-        warning with the `annulus ns set` command that applies them. To resume an interrupted \
-        restore, run the same command again.")]
+        A namespace that already exists keeps its settings, except `default` in a new cluster. \
+        To resume an interrupted restore, run the same command again.")]
     Restore(RestoreArguments),
 }
 

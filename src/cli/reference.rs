@@ -2,6 +2,8 @@
 //!
 //! Invariant: the pages do not depend on the host or the environment. A test fails when a page is stale.
 
+mod commands;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -14,11 +16,9 @@ use annulus_node::metrics::{
     BackupMetrics, HealthMetrics, NodeSnapshot, ReplicationLag, RowCacheMetrics, ShardSnapshot,
     TimingMetrics,
 };
-use clap::{Arg, Args as _, Command, CommandFactory as _};
+use clap::{Arg, Args as _, Command};
 
 use crate::cli::Exit;
-use crate::cli::arguments::Arguments;
-use crate::cli::help::GROUPS;
 use crate::config::Flags;
 
 /// The command that regenerates the pages.
@@ -34,7 +34,7 @@ pub(super) fn write(dir: &Path) -> std::io::Result<()> {
 fn pages() -> [(&'static str, String); 5] {
     [
         ("options.md", options()),
-        ("commands.md", commands()),
+        ("commands.md", commands::page()),
         ("metrics.md", metrics()),
         ("errors.md", errors()),
         ("redis-commands.md", redis_commands()),
@@ -64,6 +64,12 @@ fn sentence(text: &str) -> String {
     if text.is_empty() || text.ends_with('.') { text.to_owned() } else { format!("{text}.") }
 }
 
+/// Joins words as in "a, b and c".
+fn enumerate(mut words: Vec<String>) -> String {
+    let last = words.pop().unwrap_or_default();
+    if words.is_empty() { last } else { format!("{} and {last}", words.join(", ")) }
+}
+
 fn node_options() -> Command {
     Flags::augment_args(Command::new("annulus"))
 }
@@ -73,18 +79,17 @@ fn help_of(argument: &Arg) -> String {
     help.map(ToString::to_string).unwrap_or_default()
 }
 
-/// The values that an argument accepts, if it lists them.
+/// The values that an argument accepts, if it lists any other than `true` and `false`.
 fn values_of(argument: &Arg) -> String {
-    if !argument.get_action().takes_values() {
+    let values = argument.get_possible_values();
+    if values.is_empty() || values.iter().any(|value| value.get_name() == "true") {
         return String::new();
     }
-    let values = argument.get_possible_values();
     let values = values.iter().filter(|value| !value.is_hide_set()).map(|value| {
         let name = code(value.get_name());
         value.get_help().map_or_else(|| name.clone(), |help| format!("{name} ({help})"))
     });
-    let values = values.collect::<Vec<_>>().join(", ");
-    if values.is_empty() { values } else { format!(" Values: {values}.") }
+    format!(" Values: {}.", values.collect::<Vec<_>>().join(", "))
 }
 
 fn value_name(argument: &Arg) -> String {
@@ -94,11 +99,12 @@ fn value_name(argument: &Arg) -> String {
 
 fn options() -> String {
     let (options, settings) = (node_options(), Flags::default().settings());
+    let live = settings.iter().filter(|setting| setting.changeable).map(|it| code(&it.name));
+    let live = enumerate(live.collect());
     let rows = options.get_arguments().zip(settings).map(|(option, setting)| {
         let help = help_of(option).replace(&format!(" [default: {}]", setting.default), "");
-        let is_live = if setting.changeable { "yes" } else { "no" };
-        let description = sentence(&help) + &values_of(option);
-        [code(setting.name), code(value_name(option)), setting.default, is_live.into(), description]
+        let name = code(format!("{} {}", setting.name, value_name(option)));
+        [name, setting.default, sentence(&help) + &values_of(option)]
     });
     "# Node options\n\n\
      You can set each option of `annulus serve` in three ways. The first one that is set applies:\n\n\
@@ -106,91 +112,13 @@ fn options() -> String {
      2. An environment variable: `ANNULUS_DATA_DIR=/srv/annulus`.\n\
      3. A key in the TOML file that `--config` names: `data-dir = \"/srv/annulus\"`.\n\n\
      Sizes are written like `512MiB` or `4TB`, and durations like `200ms` or `12h`. `H:P` is a host \
-     and a port.\n\n\
-     To change a *live* option without a restart, run `annulus config set`, or edit the file and \
-     send the node SIGHUP.\n"
+     and a port. `BOOL` is `true` or `false`.\n\n\
+     To change one of these options without a restart, run `annulus config set`, or edit the file and \
+     send the node SIGHUP: "
         .to_owned()
-        + &table(["Option", "Value", "Default", "Live", "Description"], rows)
-}
-
-fn commands() -> String {
-    let (mut annulus, mut bench) = (Arguments::command(), annulus_bench::cli::definition());
-    annulus.build();
-    bench.build();
-    let mut text = String::from(
-        "# Commands\n\nThis page lists the commands of `annulus` and `annulus-bench`. \
-         `annulus COMMAND --help` prints the same information. For exit codes, see \
-         [Errors](errors.md).\n",
-    );
-    let links = |names: &[&str]| {
-        let links = names.iter().map(|name| format!("[`{name}`](#annulus-{name})"));
-        links.collect::<Vec<_>>().join(", ")
-    };
-    let groups = GROUPS.iter().map(|(heading, names)| [(*heading).to_owned(), links(names)]);
-    text.push_str(&table(["Task", "Commands"], groups));
-    for (heading, names) in GROUPS {
-        text.push_str(&format!("\n## {heading}\n"));
-        for command in names.iter().filter_map(|name| annulus.find_subcommand(name)) {
-            push_command(&mut text, "annulus", command);
-        }
-    }
-    text.push_str("\n## Benchmark\n");
-    bench.get_subcommands().for_each(|command| push_command(&mut text, "annulus-bench", command));
-    text
-}
-
-/// Appends the section of a command, and those of its subcommands.
-fn push_command(text: &mut String, parent: &str, command: &Command) {
-    if command.get_name() == "help" {
-        return;
-    }
-    let name = format!("{parent} {}", command.get_name());
-    let about = command.get_long_about().or_else(|| command.get_about());
-    let about = sentence(&about.map(ToString::to_string).unwrap_or_default());
-    let usage = command.clone().render_usage().to_string();
-    let usage: Vec<&str> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
-    text.push_str(&format!("\n### {name}\n\n{about}\n\n```text\n{}\n```\n", usage.join("\n")));
-    let takes_node_options = command.get_arguments().any(|it| it.get_id() == "peer_listen");
-    let is_listed = |argument: &&Arg| {
-        let id = argument.get_id().as_str();
-        let is_node_option = takes_node_options && Flags::NAMES.contains(&id);
-        !argument.is_hide_set() && id != "help" && !is_node_option
-    };
-    let rows: Vec<_> = command.get_arguments().filter(is_listed).map(argument_row).collect();
-    if !rows.is_empty() {
-        text.push_str(&table(["Argument", "Description"], rows));
-    }
-    if takes_node_options {
-        text.push_str("\nThis command also accepts all [node options](options.md).\n");
-    }
-    if let Some(notes) = command.get_after_long_help().or_else(|| command.get_after_help()) {
-        for paragraph in notes.to_string().split("\n\n") {
-            text.push_str(&match paragraph.trim_end().contains('\n') {
-                true => format!("\n```text\n{}\n```\n", paragraph.trim_end()),
-                false => format!("\n{}\n", paragraph.trim()),
-            });
-        }
-    }
-    command.get_subcommands().for_each(|command| push_command(text, &name, command));
-}
-
-fn argument_row(argument: &Arg) -> [String; 2] {
-    let takes_values = argument.get_action().takes_values();
-    let name = match argument.get_long() {
-        Some(long) if takes_values => format!("--{long} {}", value_name(argument)),
-        Some(long) => format!("--{long}"),
-        None => value_name(argument),
-    };
-    let mut description = sentence(&help_of(argument)) + &values_of(argument);
-    let defaults: Vec<_> =
-        argument.get_default_values().iter().map(|it| it.to_string_lossy()).collect();
-    if takes_values && !defaults.is_empty() && !argument.is_hide_default_value_set() {
-        description.push_str(&format!(" Default: `{}`.", defaults.join(",")));
-    }
-    if let Some(variable) = argument.get_env() {
-        description.push_str(&format!(" Environment: `{}`.", variable.display()));
-    }
-    [code(name), description]
+        + &live
+        + ".\n"
+        + &table(["Option", "Default", "Description"], rows)
 }
 
 /// A snapshot in which every optional metric is present.
@@ -250,18 +178,41 @@ fn metrics() -> String {
             metrics.entry(current).or_default().labels.extend(names.filter(|name| *name != "le"));
         }
     }
-    let rows = metrics.into_iter().map(|(name, metric)| {
-        let labels: Vec<String> = metric.labels.into_iter().map(code).collect();
-        [code(name), metric.kind.to_owned(), labels.join(", "), metric.help.to_owned()]
-    });
-    "# Metrics\n\n\
-     Each node serves these metrics in the Prometheus text format at `/metrics` on its \
-     `admin-listen` address:\n\n\
-     ```text\ncurl http://127.0.0.1:7303/metrics\n```\n\n\
-     A metric is absent while it does not apply. For example, `annulus_backup_age_seconds` \
-     requires the `backup` option.\n"
-        .to_owned()
-        + &table(["Metric", "Type", "Labels", "Description"], rows)
+    let mut text = String::from(
+        "# Metrics\n\n\
+         Each node serves these metrics in the Prometheus text format at `/metrics` on its \
+         `admin-listen` address:\n\n\
+         ```text\ncurl http://127.0.0.1:7303/metrics\n```\n\n\
+         A metric whose name ends in `_total` is a counter. The others are gauges, unless their \
+         description states another type. Additional labels follow the name in braces.\n\n\
+         A metric is absent while it does not apply. For example, `annulus_backup_age_seconds` \
+         requires the `backup` option.\n",
+    );
+    for (heading, scope) in
+        [("Node", None), ("Namespaces", Some("namespace")), ("Shards", Some("shard"))]
+    {
+        text.push_str(&format!("\n## {heading}\n"));
+        if let Some(label) = scope {
+            text.push_str(&format!("\nThese metrics have the label `{label}`.\n"));
+        }
+        let in_scope = metrics.iter().filter(|(_, metric)| {
+            scope == ["namespace", "shard"].into_iter().find(|it| metric.labels.contains(it))
+        });
+        let rows = in_scope.map(|(name, metric)| {
+            let labels = metric.labels.iter().copied().filter(|label| Some(*label) != scope);
+            let labels = labels.collect::<Vec<_>>().join(",");
+            let labels = if labels.is_empty() { labels } else { format!("{{{labels}}}") };
+            let implied = if name.ends_with("_total") { "counter" } else { "gauge" };
+            let kind = if metric.kind == implied {
+                String::new()
+            } else {
+                format!(" Type: {}.", metric.kind)
+            };
+            [code(format!("{name}{labels}")), format!("{}{kind}", metric.help)]
+        });
+        text.push_str(&table(["Metric", "Description"], rows));
+    }
+    text
 }
 
 fn errors() -> String {

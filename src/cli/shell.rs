@@ -357,14 +357,14 @@ impl Shell {
                     print_error(&tip);
                     Exit::Usage
                 }
-                None => help::print(&error),
+                None => help::print(error, self.grammar(), arguments),
             },
         }
     }
 
     /// The command line parser, with this shell's address, namespace and timeout as defaults.
     fn grammar(&self) -> clap::Command {
-        let mut grammar = Arguments::command().no_binary_name(true);
+        let mut grammar = help::parser().no_binary_name(true);
         let names: Vec<String> =
             grammar.get_subcommands().map(|it| it.get_name().to_owned()).collect();
         for name in names {
@@ -373,7 +373,7 @@ impl Shell {
         for name in NOT_HERE {
             grammar = grammar.mut_subcommand(name, |command| command.hide(true));
         }
-        help::with_groups(grammar)
+        grammar
     }
 
     fn with_defaults(&self, command: clap::Command) -> clap::Command {

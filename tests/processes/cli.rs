@@ -72,7 +72,7 @@ fn secret_in_place_of_a_path_is_not_printed() {
     let serve =
         "serve --listen 127.0.0.1:0 --peer-listen 127.0.0.1:0 --admin-listen off --shards 1";
     // A last word in capitals is a variable.
-    let cases: [(&str, &[&str]); 9] = [
+    let cases: [(&str, &[&str]); 10] = [
         ("login", &[&login, &key]),
         ("login --cluster-secret-file", &[SECRET, &login]),
         ("login --data-dir", &[SECRET, &login]),
@@ -80,6 +80,7 @@ fn secret_in_place_of_a_path_is_not_printed() {
         ("status ANNULUS_CLUSTER_SECRET_FILE", &[SECRET]),
         ("backup list . --key-file", &[&base64]),
         ("user add web --admin --secret-file", &[&base64]),
+        ("serve --help ANNULUS_JOIN", &[&login]),
         (&format!("{serve} --tls-cert cert.pem ANNULUS_TLS_KEY"), &[&key]),
         (&format!("{serve} --cluster-key-file"), &[&base64]),
     ];

@@ -22,8 +22,7 @@ pub(crate) enum UserCommand {
         annulus user add ann --admin\n  \
         annulus user add shop --read prices --secret-file shop.secret\n\n\
         Save the login: it cannot be shown again. With --secret-file or --certificate, repeating \
-        the command succeeds and changes nothing. Once the first user exists, every client needs \
-        a login.")]
+        the command succeeds and changes nothing.")]
     Add(UserAddArguments),
     /// List all users and their permissions.
     #[command(after_help = "Example:\n  \

@@ -12,8 +12,8 @@ use super::Server;
 pub(crate) struct BackupArguments {
     #[command(subcommand)]
     pub(crate) command: Option<BackupCommand>,
-    /// The backup target: a directory, or a bucket URL (s3://, gs:// or az://). Bucket credentials
-    /// are read from the environment.
+    /// A directory, or a bucket URL (s3://, gs:// or az://). Bucket credentials are read from the
+    /// environment.
     #[arg(required = true)]
     pub(crate) target: Option<String>,
     /// Encrypt the backup with the key in this file. All backups in a target must use the same key.
@@ -48,7 +48,7 @@ pub(crate) enum BackupCommand {
     /// Read a backup and verify all its checksums.
     #[command(after_help = "Example:\n  annulus backup verify /mnt/backups")]
     Verify(StoredBackupArguments),
-    /// Delete a backup, even a damaged one, and the files that no other backup needs.
+    /// Delete a backup, even a damaged one. Files that other backups need are kept.
     #[command(
         after_help = "Example:\n  annulus backup delete /mnt/backups --backup 2026-12-26T07-16-05Z"
     )]

@@ -47,8 +47,7 @@ pub(crate) struct PutArguments {
     /// namespace, such as `default`, a condition can lose updates when a node pauses.
     #[arg(long, value_name = "VERSION", conflicts_with = "if_absent")]
     pub(crate) if_version: Option<String>,
-    /// Store only if the key does not exist. Use a linearizable namespace: in a last-write-wins
-    /// namespace, such as `default`, a condition can lose updates when a node pauses.
+    /// Store only if the key does not exist. Use a linearizable namespace, as for --if-version.
     #[arg(long)]
     pub(crate) if_absent: bool,
     /// Print each step of the write to stderr.
@@ -69,13 +68,12 @@ pub(crate) struct GetArguments {
     /// The item within the group, in a namespace of ordered items.
     #[arg(long, allow_negative_numbers = true)]
     pub(crate) item: Option<OsString>,
-    /// Read consistency level: a number of replicas, one, quorum, all, local (a quorum in the
-    /// coordinator's data centre) or each (a quorum in every data centre) [default: the namespace's
-    /// setting].
+    /// Read consistency level: a number of replicas, one, quorum, all, local or each [default: the
+    /// namespace's setting].
     #[arg(long, env = "ANNULUS_R", value_name = "LEVEL")]
     pub(crate) r: Option<Level>,
-    /// Require a result that is at most this far out of date. This is an additional requirement: it
-    /// does not lower the consistency level, and the read fails if no replica is fresh enough.
+    /// Require a result that is at most this far out of date. The consistency level still applies,
+    /// and the read fails if no replica is fresh enough.
     #[arg(long, value_name = "TIME")]
     pub(crate) max_staleness: Option<Span>,
     /// Print each step of the read to stderr.
@@ -159,9 +157,8 @@ pub(crate) struct RangeArguments {
     /// Maximum number of items to print.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) limit: Option<u64>,
-    /// Read consistency level: a number of replicas, one, quorum, all, local (a quorum in the
-    /// coordinator's data centre) or each (a quorum in every data centre) [default: the namespace's
-    /// setting].
+    /// Read consistency level: a number of replicas, one, quorum, all, local or each [default: the
+    /// namespace's setting].
     #[arg(long, env = "ANNULUS_R", value_name = "LEVEL")]
     pub(crate) r: Option<Level>,
     #[command(flatten)]

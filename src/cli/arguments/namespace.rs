@@ -35,11 +35,9 @@ pub(crate) enum NsCommand {
         annulus ns set carts --max-requests-per-second 5000\n  \
         annulus ns set default,carts --dc dc1=3,dc2=3\n\n\
         Separate several names with commas. Settings that you omit keep their current values. \
-        The mode of a namespace cannot be changed. Changing a quota requires the `admin` \
-        permission.\n\n\
+        Changing a quota requires the `admin` permission.\n\n\
         After a change of --n or --dc, data moves in the background, and `annulus status` shows \
-        the progress. Namespaces that share their partitions must change together; the error \
-        lists them. A namespace that was created with --separate always changes alone.")]
+        the progress. Namespaces that share their partitions must change together.")]
     #[command(mut_arg("mode", |mode| {
         mode.help("Accepted only if it is the current mode, which cannot be changed").long_help(None)
     }))]

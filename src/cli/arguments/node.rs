@@ -61,7 +61,7 @@ pub(crate) struct DevArguments {
     /// Remove the node that was added last from the running cluster.
     #[arg(long, conflicts_with_all = ["start", "stop"])]
     pub(crate) remove: bool,
-    /// Additional `serve` options for every node.
+    /// Additional `serve` options for every node, after `--`.
     #[arg(last = true, value_name = "SERVE OPTIONS")]
     pub(crate) serve: Vec<OsString>,
 }
@@ -75,8 +75,7 @@ pub(crate) struct ServeArguments {
     /// Start even if acknowledged records in the commit log are unreadable. Applies to this start
     /// only.
     ///
-    /// Without this option, the node refuses to start and lists the records. With it, the node
-    /// keeps the readable records, logs and counts the others, and saves the damaged files as
+    /// The node keeps the readable records, logs and counts the others, and saves the damaged files as
     /// `log/*.log.damaged`. A single node may then return an older value of a key. A node in a
     /// cluster does not serve the affected data until the other nodes have rebuilt it.
     /// The option also accepts an inexact repair of a manifest that an earlier release has damaged.

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Installs the Debian package into a fresh Debian root, and runs a node there as its user.
+# Installs the Debian package and then the tar file into a fresh Debian root, and runs a node from each as its user.
+# tests/clients/run.sh tests the wheel.
 # tests/package.sh DIRECTORY      with the programs in it; needs root, for debootstrap
 set -euo pipefail
 root="$(cd "$(dirname "$0")/.." && pwd)"
@@ -9,7 +10,7 @@ work="$(mktemp -d)"
 if [ "$1" != --install ]; then
     trap 'rm -rf "$work"' EXIT
     # The default compression would take a minute for programs of a debug build.
-    DPKG_DEB_COMPRESSOR_LEVEL=0 CARGO_TARGET_DIR="$work" "$root/tuning/package/build.sh" "$1"
+    DPKG_DEB_COMPRESSOR_LEVEL=0 "$root/tuning/package/build.sh" --only programs --out "$work/package" "$1"
     as=()
     [ "$(id -u)" = 0 ] || as=(sudo -n)
     "${as[@]}" "$0" --install "$work/package"
@@ -53,11 +54,19 @@ printf 'listen = "127.0.0.1:%d"\npeer-listen = "127.0.0.1:%d"\nadmin-listen = "o
 # Unpacked into /, the tar file must replace neither the link /lib nor the configuration.
 if tar -tf "$package"/annulus-*.tar.gz | grep -E '^\./(lib|etc)'; then exit 1; fi
 mkfifo "$work/ready"
-chroot "$system" setpriv --reuid annulus --regid annulus --clear-groups \
-    annulus serve --config /etc/annulus.toml >"$work/ready" 2>"$work/log" &
-node=$!
-read -r line <"$work/ready"
-echo "$line"
+start_node() {
+    chroot "$system" setpriv --reuid annulus --regid annulus --clear-groups \
+        annulus serve --config /etc/annulus.toml >"$work/ready" 2>"$work/log" &
+    node=$!
+    read -r line <"$work/ready"
+    echo "$line"
+}
+stop_node() {
+    kill "$node"
+    wait "$node"
+    node=""
+}
+start_node
 export ANNULUS_ADDR="127.0.0.1:$port" ANNULUS_TIMEOUT=30s
 in_system annulus put greeting hello
 [ "$(in_system annulus get greeting)" = hello ]
@@ -70,9 +79,7 @@ if command -v systemd-analyze >/dev/null; then
     verified="$(systemd-analyze verify --man=no --root="$system" annulus.service 2>&1 || true)"
     [[ ! "$verified" =~ Unknown|Invalid|"Failed to parse" ]] || { echo "$verified"; exit 1; }
 fi
-kill "$node"
-wait "$node"
-node=""
+stop_node
 
 # An upgrade to a package with other defaults, on a host whose systemctl records its calls.
 dpkg-deb --raw-extract "$system/annulus.deb" "$work/next"
@@ -102,3 +109,18 @@ cp "$work/edited.toml" "$system/etc/annulus.toml"
 in_system dpkg --force-confnew --install /next.deb
 cmp "$system/etc/annulus.toml" "$work/edited.toml"
 echo "ok the package"
+
+# The tar file, with the user and the data that the package has left.
+version="$(dpkg-deb --field "$system/annulus.deb" Version)"
+in_system dpkg --purge annulus
+[ ! -e "$system/usr/bin/annulus" ]
+tar -C "$system" -xf "$package/annulus-$version-$(uname -m).tar.gz"
+cp "$work/edited.toml" "$system/etc/annulus.toml"
+in_system chown root:annulus /etc/annulus.toml
+for program in annulus annulus-bench; do
+    in_system "$program" --version | grep -F "$program $version "
+done
+start_node
+[ "$(in_system annulus get greeting)" = hello ]
+stop_node
+echo "ok the tar file"

@@ -23,9 +23,13 @@ python3 -m venv "$work/python"
     django-redis django-ratelimit flask-limiter
 PATH="$work/python/bin:$PATH"
 
-# As a user installs it, but compiled in half of the time.
+# The wheel of a release, but compiled for this host and in half of the time.
 CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_CODEGEN_UNITS=16 \
-    "$work/python/bin/pip" install --quiet --disable-pip-version-check "$root/net/python" mypy
+    "$root/tuning/package/build.sh" --only wheel --out "$work/package" "$(dirname "$annulus")"
+"$work/python/bin/pip" install --quiet --disable-pip-version-check "$work"/package/annulus-*.whl mypy
+wheel_version="$(cd "$work" && python -c 'import annulus; print(annulus.__version__)')"
+"$annulus" --version | grep -F "annulus $wheel_version "
+grep -q '^pyo3 [0-9.]*: LICENSE-MIT' "$work"/python/lib/*/site-packages/annulus-*.dist-info/licenses/copyright
 timeout 120 python "$root/net/python/tests/test_annulus.py" "$annulus"
 (cd "$work" && python -m mypy.stubtest annulus)
 timeout 120 python "$here/items_sqlite.py" "$annulus"

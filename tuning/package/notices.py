@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
-"""Prints the licence notices of the code that is linked into the programs.
+"""Prints the licence notices of the code that is linked into the programs, or into the Python package.
 
-    tuning/package/notices.py x86_64-unknown-linux-gnu
+    tuning/package/notices.py x86_64-unknown-linux-gnu annulus
+    tuning/package/notices.py x86_64-unknown-linux-gnu annulus-python
 
 The texts come from the sources of the dependencies. The script fails if it finds no text for a dependency, or if a
 dependency compiles C code that C_LIBRARIES does not list.
@@ -18,13 +19,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+WORKSPACES = {"annulus": ROOT, "annulus-python": ROOT / "net/python"}
 NOTICE_NAME = re.compile(r"(UN)?LICEN[CS]E|COPYING|COPYRIGHT|NOTICE", re.IGNORECASE)
 RULE = "=" * 80
 INTRODUCTION = """\
 Annulus may be used under the Apache License 2.0 or the MIT licence, at your
 choice. See LICENSE-APACHE and LICENSE-MIT in this directory.
 
-The programs contain the Rust standard library, whose notices are in
+The binaries contain the Rust standard library, whose notices are in
 rust-library.html, and the unmodified components below. The address after each
 component leads to its source code. The licence texts follow the list."""
 
@@ -56,13 +58,13 @@ class Crate:
         return f"{self.name} {self.version}"
 
 
-def cargo(*arguments: str) -> str:
-    return subprocess.check_output(["cargo", *arguments, "--locked"], cwd=ROOT, encoding="utf-8")
+def cargo(product: str, *arguments: str) -> str:
+    return subprocess.check_output(["cargo", *arguments, "--locked"], cwd=WORKSPACES[product], encoding="utf-8")
 
 
-def third_party_crates(target: str) -> list[Crate]:
+def third_party_crates(target: str, product: str) -> list[Crate]:
     """Returns every dependency of the workspace, including those of build scripts and tests."""
-    metadata = json.loads(cargo("metadata", "--format-version=1", f"--filter-platform={target}"))
+    metadata = json.loads(cargo(product, "metadata", "--format-version=1", f"--filter-platform={target}"))
     compilers = {it["id"] for it in metadata["packages"] if it["name"] in ("cc", "cmake")}
     compiling = {it["id"] for it in metadata["resolve"]["nodes"] if compilers.intersection(it["dependencies"])}
     return [
@@ -76,13 +78,13 @@ def third_party_crates(target: str) -> list[Crate]:
             compiles_c=package["id"] in compiling,
         )
         for package in metadata["packages"]
-        if package["id"] not in metadata["workspace_members"]
+        if package["source"] is not None
     ]
 
 
-def linked_crates(target: str) -> set[tuple[str, str]]:
+def linked_crates(target: str, product: str) -> set[tuple[str, str]]:
     """Returns names and versions. Unlike `cargo metadata`, `cargo tree` omits optional crates that are not built."""
-    tree = cargo("tree", "--package=annulus", f"--target={target}", "--edges=normal,no-proc-macro", "--prefix=none")
+    tree = cargo(product, "tree", f"-p{product}", f"--target={target}", "--edges=normal,no-proc-macro", "--prefix=none")
     return set(re.findall(r"^(\S+) v(\S+)", tree, re.MULTILINE))
 
 
@@ -122,8 +124,8 @@ def notices(crate: Crate, crates: list[Crate]) -> Iterator[tuple[str, str]]:
             yield f"{crate}: {file}", read_notice(path)
 
 
-def main(target: str) -> None:
-    crates, names = third_party_crates(target), linked_crates(target)
+def main(target: str, product: str) -> None:
+    crates, names = third_party_crates(target, product), linked_crates(target, product)
     linked = sorted((it for it in crates if (it.name, it.version) in names), key=str)
     # Many crates have the same text, which is printed once.
     origins: dict[str, list[str]] = {}
@@ -136,6 +138,6 @@ def main(target: str) -> None:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 2:
+    if len(sys.argv) != 3 or sys.argv[2] not in WORKSPACES:
         sys.exit(__doc__)
-    main(sys.argv[1])
+    main(sys.argv[1], sys.argv[2])

@@ -5,5 +5,6 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
+    annulus::config::version::set_commit(annulus_commit::current!());
     annulus::cli::run(std::env::args_os())
 }

@@ -4,6 +4,9 @@
 
 use std::process::ExitCode;
 
+use annulus::config::version;
+
 fn main() -> ExitCode {
-    annulus_bench::cli::main()
+    version::set_commit(annulus_commit::current!());
+    annulus_bench::cli::main_with_version(version::text())
 }

@@ -209,6 +209,7 @@ pub(super) fn status(arguments: CheckedStatusArguments) -> Outcome {
                 dash(node.as_of_lag_ms.map(|ms| format_micros(ms as f64 * 1e3))),
                 dash(node.version.as_ref()),
                 dash(node.level),
+                dash(reply.details.get(&node.id).and_then(|it| it.commit.as_ref())),
             ]
         })
         .collect();
@@ -230,6 +231,7 @@ pub(super) fn status(arguments: CheckedStatusArguments) -> Outcome {
         "LAG",
         "VERSION",
         "LEVEL",
+        "COMMIT",
     ];
     let mut output = Output::stdout();
     // `GOSSIP` uses words of `STATE` with other meanings. Scripts may count on its place, so a pipe still gets it.
@@ -249,6 +251,7 @@ pub(super) fn status(arguments: CheckedStatusArguments) -> Outcome {
     let lines =
         lines.chain(io_fallback_text(&reply).map(|line| wrap(&line, width).trim_end().to_owned()));
     let least = &[
+        "COMMIT",
         "LEVEL",
         "VERSION",
         "HINT BYTES",

@@ -13,6 +13,7 @@ use clap::CommandFactory as _;
 use crate::cli::Exit;
 use crate::cli::arguments::{Arguments, FIRST_EXAMPLE};
 use crate::cli::output::{Output, finish, print_to_stderr};
+use crate::config::version;
 
 /// The headings of `annulus --help`, each with its commands.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
@@ -71,7 +72,7 @@ const COMMON_OPTIONS: CommonOptions<'_> = &[
 
 /// The parser of the command line.
 pub(super) fn parser() -> clap::Command {
-    Arguments::command()
+    Arguments::command().version(version::text())
 }
 
 /// Adds the short help, and lists the commands that are not hidden under the headings of [`GROUPS`].

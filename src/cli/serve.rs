@@ -53,6 +53,7 @@ pub(super) fn run(arguments: ServeArguments) -> Outcome {
         std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
+        commit = crate::config::version::commit(),
         io,
         data_dir = %data_dir.display(),
         options = Config::differences(&flags, &host),

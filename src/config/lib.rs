@@ -21,6 +21,8 @@ pub mod logging;
 #[doc(hidden)]
 pub mod months;
 mod ratio;
+#[doc(hidden)]
+pub mod version;
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;

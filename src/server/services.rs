@@ -308,6 +308,7 @@ impl Services {
                 let reply = StatusReply::of_one(&self.placement(identity), &numbers);
                 let mut details = NodeDetails::default();
                 details.changes = CursorLag::of(&numbers);
+                details.commit = annulus_config::version::commit().map(str::to_owned);
                 details.io = Some(IoBackend::current().name().to_owned());
                 details.io_fallback = fallback_reason().map(str::to_owned);
                 details.backup_error = self.node.backup_metrics().error;

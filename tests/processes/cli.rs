@@ -15,8 +15,8 @@ use serde_json::Value;
 
 use crate::support::nodes::{Nodes, free_ports};
 use crate::support::server::{
-    LONG_TIMEOUT, Setup, annulus, annulus_with_input, binary, eventually, plain_command,
-    scratch,
+    LONG_TIMEOUT, Setup, annulus, annulus_with_input, bench, binary, eventually, plain_command,
+    run_with_input, scratch,
 };
 
 fn setup(dir: &tempfile::TempDir) -> Setup {
@@ -59,6 +59,26 @@ fn commands_have_help_examples_and_bad_usage_exits_2() {
     let _ = annulus(["frobnicate"]).expect_code(2);
     let empty: [&str; 0] = [];
     let _ = annulus(empty).expect_code(2);
+}
+
+#[test]
+fn version_and_status_show_the_same_commit_and_format_version() {
+    let dir = scratch();
+    let server = setup(&dir).start();
+    let status = server.cli(&["status", "--json"]).expect_code(0).json();
+    let node = &status["nodes"][0];
+    let commit = node["commit"].as_str();
+    let version = format!(
+        "{} ({}format version {})\n",
+        env!("CARGO_PKG_VERSION"),
+        commit.map(|commit| format!("commit {commit}, ")).unwrap_or_default(),
+        node["level"]
+    );
+    assert_eq!(annulus(["--version"]).expect_code(0).text(), format!("annulus {version}"));
+    let of_bench = run_with_input(&bench(), ["--version"], b"").expect_code(0);
+    assert_eq!(of_bench.text(), format!("annulus-bench {version}"));
+    let table = server.cli(&["status"]).expect_code(0);
+    assert!(table.text().lines().nth(1).unwrap().ends_with(commit.unwrap_or("-")), "{table:?}");
 }
 
 #[test]

@@ -63,7 +63,7 @@ fn tables_fit_the_terminal_and_pipes_get_all_columns() {
         text.lines().next().unwrap_or("").split_whitespace().map(str::to_owned).collect()
     };
     assert_eq!(columns(&wide), columns(piped.text()));
-    assert!(piped.text().lines().next().is_some_and(|header| header.ends_with("LEVEL")));
+    assert!(piped.text().lines().next().is_some_and(|header| header.ends_with("LEVEL  COMMIT")));
 }
 
 #[test]

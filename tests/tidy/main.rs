@@ -26,6 +26,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("annulus-node", &["annulus-engine", "annulus-net", "annulus-cluster"]),
     ("annulus-backup", &["annulus-engine", "annulus-net", "annulus-cluster", "annulus-node"]),
     ("annulus-tuning", &["annulus-engine"]),
+    ("annulus-commit", &[]),
     ("annulus-admin", &["annulus-engine", "annulus-net", "annulus-node"]),
     ("annulus-config", &["annulus-engine", "annulus-net", "annulus-node", "annulus-tuning"]),
     (
@@ -55,6 +56,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "annulus-config",
             "annulus-server",
             "annulus-bench",
+            "annulus-commit",
             "annulus-conformance",
             // Only the tests with real processes use it.
             "annulus-client",
@@ -352,6 +354,21 @@ fn dependency_versions_and_reasons_are_in_the_workspace() {
         }
     }
     assert_none("one place for versions and reasons", &found);
+}
+
+#[test]
+fn drivers_and_packages_state_the_version_of_the_workspace() {
+    let workspace = manifest("Cargo.toml");
+    let version = workspace["workspace"]["package"]["version"].as_str().unwrap();
+    for (path, before, after) in [
+        ("net/python/Cargo.toml", "\nversion = \"", '"'),
+        ("net/java/pom.xml", "<version>", '<'),
+        ("tuning/package/kubernetes.yaml", "/annulus:", '\n'),
+    ] {
+        let text = fs::read_to_string(root().join(path)).unwrap();
+        let stated = text.split(before).nth(1).and_then(|rest| rest.split(after).next());
+        assert_eq!(stated, Some(version), "{path}");
+    }
 }
 
 #[test]

@@ -48,6 +48,9 @@ pub struct NodeDetails {
     /// When its data directory was created, in microseconds since 2024.
     #[serde(default)]
     pub created_us: Option<u64>,
+    /// The commit from which its program was built; absent if that is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub commit: Option<String>,
     /// Its I/O back end: `uring` or `threads`. Earlier releases do not report it, and use io_uring.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub io: Option<String>,

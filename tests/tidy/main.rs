@@ -7,6 +7,7 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot read the sources fails")]
 
 mod cycles;
+mod manual;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
+import footprint
 import operations
 from launcher import BenchmarkError
 from nodes import Lab
@@ -89,6 +90,11 @@ def check(lab: Lab) -> None:
         for measurement in operations.run(lab, size, idle_seconds=0):
             table.row([measurement.operation, name, measurement.unit, *figures(measurement)])
             found += [f"{violation} at {size}" for violation in violations(measurement)]
+    for what, count, limit in footprint.CHECKS:
+        value = count(lab)
+        print(f"{what}: {number(value)}", flush=True)
+        if value > limit:
+            found.append(f"{number(value)} {what}, and the limit is {number(limit)}")
     if found:
         raise BenchmarkError("\n".join(["limits were exceeded:", *found]))
     print("all counts are within their limits")

@@ -22,6 +22,23 @@ pub const COLLECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Collected {
     pub(super) node: NodeSnapshot,
     pub(super) missing: usize,
+    /// The last snapshot of each missing shard that has ever replied.
+    silent: Vec<ShardSnapshot>,
+}
+
+impl Collected {
+    /// The node, with the last known state of the shards that have not replied.
+    pub(super) fn with_silent_shards(&self) -> NodeSnapshot {
+        let mut node = self.node.clone();
+        node.shards.extend_from_slice(&self.silent);
+        node
+    }
+
+    fn keep_silent_shards(&mut self, before: &Collected) {
+        let has_replied = |shard| self.node.shards.iter().any(|it| it.shard == shard);
+        let known = before.node.shards.iter().chain(&before.silent);
+        self.silent = known.filter(|it| !has_replied(it.shard)).cloned().collect();
+    }
 }
 
 /// Collects snapshots for all waiting requests, at most once per interval.
@@ -39,7 +56,11 @@ pub(super) async fn collect(
         let collected = match fresh {
             Some(collected) => collected,
             None => {
-                let collected = Arc::new(collect_once(source.as_ref(), Detail::All).await);
+                let mut collected = collect_once(source.as_ref(), Detail::All).await;
+                if let Some((_, before)) = last.borrow().as_ref() {
+                    collected.keep_silent_shards(before);
+                }
+                let collected = Arc::new(collected);
                 *last.borrow_mut() = Some((Instant::now(), collected.clone()));
                 collected
             }
@@ -70,5 +91,5 @@ async fn collect_once(source: &dyn Source, detail: Detail) -> Collected {
     shards.sort_by_key(|snapshot: &ShardSnapshot| snapshot.shard);
     let missing = count - shards.len();
     let node = NodeSnapshot { shards, process: Process::probe(), ..source.describe() };
-    Collected { node, missing }
+    Collected { node, missing, silent: Vec::new() }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use annulus_net::login::Credential;
 use annulus_net::wire::status::Status;
 use annulus_node::commands::{Attention, ClusterStatus, HotReply, SlowReply};
-use annulus_node::metrics::RowCacheMetrics;
+use annulus_node::metrics::{RowCacheMetrics, SeriesScope};
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode, header};
@@ -73,8 +73,13 @@ async fn guard(State(shared): State<Shared>, request: Request, next: Next) -> Re
 async fn metrics(State(shared): State<Shared>) -> Result<impl IntoResponse, StatusCode> {
     let collected = shared.collected().await?;
     let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
-    let mut text = collected.node.to_prometheus_with(&shared.source.backup_metrics());
-    text += &RowCacheMetrics::to_prometheus(&shared.source.row_cache_metrics());
+    let (scope, backups) = (shared.source.series_scope(), shared.source.backup_metrics());
+    let mut text = match scope {
+        SeriesScope::Shard => collected.node.to_prometheus_by(scope, &backups),
+        // Prometheus would take a sum that lacks a shard for a reset of its counter.
+        SeriesScope::Node => collected.with_silent_shards().to_prometheus_by(scope, &backups),
+    };
+    text += &RowCacheMetrics::to_prometheus_by(scope, &shared.source.row_cache_metrics());
     text += &shared.source.timing_metrics().to_prometheus();
     if let Some(report) = shared.source.health_report() {
         text += &report.into_metrics(shared.source.ready().is_ok()).to_prometheus();

@@ -8,7 +8,8 @@ use annulus_net::login::Credential;
 use annulus_net::wire::status::Status;
 use annulus_node::health::{ClusterHealth, Fault, Faults, Traffic};
 use annulus_node::metrics::{
-    BackupMetrics, HealthMetrics, NodeSnapshot, RowCacheMetrics, ShardSnapshot, TimingMetrics,
+    BackupMetrics, HealthMetrics, NodeSnapshot, RowCacheMetrics, SeriesScope, ShardSnapshot,
+    TimingMetrics,
 };
 use futures_channel::{mpsc, oneshot};
 use rustls::ServerConfig;
@@ -116,6 +117,12 @@ pub trait Source: Send + Sync + 'static {
     #[doc(hidden)]
     fn timing_metrics(&self) -> TimingMetrics {
         TimingMetrics::default()
+    }
+
+    /// Whether `/metrics` has series for each shard, or for the node.
+    #[doc(hidden)]
+    fn series_scope(&self) -> SeriesScope {
+        SeriesScope::Shard
     }
 
     /// TLS for connections that begin with it.

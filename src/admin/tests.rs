@@ -2,18 +2,19 @@
 
 use super::*;
 use annulus_net::wire::status::Status;
-use annulus_node::metrics::{NodeSnapshot, ShardSnapshot};
+use annulus_node::metrics::{NodeSnapshot, SeriesScope, ShardSnapshot};
 use futures_channel::mpsc;
 use serde_json::json;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use tokio::time::Instant;
 
 #[derive(Default)]
 struct Fake {
     collections: AtomicU32,
-    silent: bool,
+    silent: AtomicBool,
+    scope: Option<SeriesScope>,
     poisoned: u64,
     draining: bool,
 }
@@ -25,7 +26,8 @@ impl Source for Fake {
 
     fn ask(&self, _: Detail, reply: mpsc::UnboundedSender<ShardSnapshot>) {
         self.collections.fetch_add(1, Ordering::Relaxed);
-        for shard in (0..2).rev().filter(|shard| !(self.silent && *shard == 1)) {
+        let silent = self.silent.load(Ordering::Relaxed);
+        for shard in (0..2).rev().filter(|shard| !(silent && *shard == 1)) {
             let mut snapshot = ShardSnapshot { shard, ..ShardSnapshot::default() };
             snapshot.metrics.counters.gets = 7;
             snapshot.gauges.log_poisoned = self.poisoned;
@@ -42,6 +44,10 @@ impl Source for Fake {
 
     fn describe(&self) -> NodeSnapshot {
         NodeSnapshot { version: "1.2.3".into(), ..NodeSnapshot::default() }
+    }
+
+    fn series_scope(&self) -> SeriesScope {
+        self.scope.unwrap_or(SeriesScope::Shard)
     }
 
     fn ready(&self) -> Result<(), String> {
@@ -99,7 +105,7 @@ fn admin_pages_all_respond() {
 
 #[test]
 fn unresponsive_or_poisoned_shard_makes_the_node_unhealthy() {
-    let (admin, _) = start(Fake { silent: true, ..Fake::default() });
+    let (admin, _) = start(Fake { silent: true.into(), ..Fake::default() });
     let answer = get(&admin, "/health");
     assert!(answer.contains("503") && answer.contains("\"shards_silent\":1"), "{answer}");
     let (admin, _) = start(Fake { poisoned: 1, draining: true, ..Fake::default() });
@@ -107,6 +113,20 @@ fn unresponsive_or_poisoned_shard_makes_the_node_unhealthy() {
     assert!(answer.contains("503") && answer.contains("\"shards_poisoned\":[0,1]"));
     let answer = get(&admin, "/ready");
     assert!(answer.contains("503") && answer.contains("draining"));
+}
+
+#[test]
+fn node_sums_do_not_decrease_while_a_shard_is_silent() {
+    let (admin, fake) = start(Fake { scope: Some(SeriesScope::Node), ..Fake::default() });
+    assert!(get(&admin, "/metrics").contains("\nannulus_gets_total 14\n"));
+    fake.silent.store(true, Ordering::Relaxed);
+    let collections = || fake.collections.load(Ordering::Relaxed);
+    let enough = collections() + 4;
+    while collections() < enough {
+        let metrics = get(&admin, "/metrics");
+        assert!(metrics.contains("\nannulus_gets_total 14\n"), "{metrics}");
+    }
+    assert!(get(&admin, "/health").contains("\"shards_silent\":1"));
 }
 
 #[test]

@@ -310,6 +310,10 @@ options! {
     /// `advertise` host and, from this machine, localhost are always accepted. Set this if a proxy
     /// or a monitoring system uses another name [default: none]
     admin_hosts: HostList, "ANNULUS_ADMIN_HOSTS", "HOST,...";
+    /// Report metrics for each shard, with the label `shard`. If false, `/metrics` reports one sum
+    /// for the node instead, or the greatest value for a lag or a state [default: true]
+    metrics_per_shard: bool, "ANNULUS_METRICS_PER_SHARD", "BOOL",
+        [num_args = 0..=1, default_missing_value = "true", require_equals = true];
     /// Do not require TLS on non-loopback addresses, and require a login only once the cluster has
     /// users. Anyone who can reach the peer port can then read and change all data. Without users,
     /// so can anyone who can reach the client port. Use this only on a private network

@@ -22,7 +22,8 @@ use annulus_node::metadata::member_commands::ConfiguredLocation;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metadata::users;
 use annulus_node::metrics::{
-    BackupMetrics, Limits, NodeSnapshot, Process, RowCacheMetrics, ShardSnapshot, TimingMetrics,
+    BackupMetrics, Limits, NodeSnapshot, Process, RowCacheMetrics, SeriesScope, ShardSnapshot,
+    TimingMetrics,
 };
 use annulus_node::{Load, Message};
 use futures_channel::{mpsc, oneshot};
@@ -583,6 +584,10 @@ impl Source for Node {
 
     fn row_cache_metrics(&self) -> Vec<&RowCacheMetrics> {
         self.health().iter().map(|shard| &shard.row_cache).collect()
+    }
+
+    fn series_scope(&self) -> SeriesScope {
+        if self.settings.metrics_per_shard() { SeriesScope::Shard } else { SeriesScope::Node }
     }
 
     fn timing_metrics(&self) -> TimingMetrics {

@@ -76,6 +76,11 @@ impl Settings {
         self.now.read().unwrap_or_else(PoisonError::into_inner).0.redis_strict_multi == Some(true)
     }
 
+    /// Whether `/metrics` has series for each shard. [`Config`] has no field for this option.
+    pub(super) fn metrics_per_shard(&self) -> bool {
+        self.now.read().unwrap_or_else(PoisonError::into_inner).0.metrics_per_shard != Some(false)
+    }
+
     /// Whether this node creates a cluster if it finds none to join. [`Config`] has no field for this option.
     pub(super) fn may_bootstrap(&self) -> bool {
         self.now.read().unwrap_or_else(PoisonError::into_inner).0.bootstrap == Some(true)

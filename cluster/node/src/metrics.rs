@@ -26,6 +26,8 @@ pub use crate::metrics::feed::CursorLag;
 pub use crate::metrics::health::HealthMetrics;
 pub use crate::metrics::latency::Latency;
 pub use crate::metrics::process::{LOG_LINES_LOST, Process};
+#[doc(hidden)]
+pub use crate::metrics::prometheus::SeriesScope;
 pub use crate::metrics::quota::QuotaLimit;
 pub(crate) use crate::metrics::quota::QuotaNumbers;
 pub use crate::metrics::row_cache::RowCacheMetrics;

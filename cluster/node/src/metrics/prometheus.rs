@@ -1,5 +1,6 @@
 //! The text of `/metrics`, in Prometheus' exposition format 0.0.4.
 
+use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
 
 use annulus_cluster::membership::Status;
@@ -11,6 +12,41 @@ use crate::metrics::{
     ShardMetrics, ShardSnapshot,
 };
 
+/// Gauges that would mean something else if the shards' values were added. A node reports the greatest.
+const GAUGES_NOT_SUMMED: [&str; 6] = [
+    "log_poisoned",
+    "gossip_local_health",
+    "members_alive",
+    "members_suspect",
+    "members_unreachable",
+    "members_down",
+];
+
+/// What one series of a shard's metric covers.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SeriesScope {
+    /// One shard, which the label `shard` names.
+    Shard,
+    /// All shards of the node.
+    Node,
+}
+
+impl SeriesScope {
+    /// Groups the states of numbered shards into series, each with its label `shard` or an empty one.
+    pub(super) fn series<T>(self, shards: impl Iterator<Item = (u32, T)>) -> Vec<(String, Vec<T>)> {
+        match self {
+            SeriesScope::Shard => {
+                shards.map(|(shard, it)| (format!("shard=\"{shard}\""), vec![it])).collect()
+            }
+            SeriesScope::Node => vec![(String::new(), shards.map(|(_, it)| it).collect())],
+        }
+    }
+}
+
+/// The label of a series, and the shards that it covers.
+type Series<'a> = (String, Vec<&'a ShardSnapshot>);
+
 impl NodeSnapshot {
     /// The text of `/metrics`.
     #[must_use]
@@ -21,19 +57,30 @@ impl NodeSnapshot {
     /// The same text with the state of the node's backups.
     #[must_use]
     pub fn to_prometheus_with(&self, backups: &BackupMetrics) -> String {
+        self.to_prometheus_by(SeriesScope::Shard, backups)
+    }
+
+    /// The same text with a series for each shard, or one for the node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_prometheus_by(&self, scope: SeriesScope, backups: &BackupMetrics) -> String {
         let mut text = String::with_capacity(16 << 10);
+        let series = scope.series(self.shards.iter().map(|it| (it.shard, it)));
         for (index, (name, help, _)) in Counters::default().each().enumerate() {
-            heading(&mut text, &format!("{name}_total"), help, "counter");
-            for shard in &self.shards {
-                let value = shard.metrics.counters.each().nth(index).map_or(0, |each| each.2);
-                line(&mut text, &format!("{name}_total"), shard.shard, value);
+            let name = format!("{name}_total");
+            heading(&mut text, &name, help, "counter");
+            for (label, shards) in &series {
+                let values = shards.iter().filter_map(|it| it.metrics.counters.each().nth(index));
+                line(&mut text, &name, label, values.map(|each| each.2).sum());
             }
         }
         for (index, (name, help, _)) in Gauges::default().each().enumerate() {
             heading(&mut text, name, help, "gauge");
-            for shard in &self.shards {
-                let value = shard.gauges.each().nth(index).map_or(0, |each| each.2);
-                line(&mut text, name, shard.shard, value);
+            let combine: fn(u64, u64) -> u64 =
+                if GAUGES_NOT_SUMMED.contains(&name) { u64::max } else { u64::saturating_add };
+            for (label, shards) in &series {
+                let values = shards.iter().filter_map(|it| it.gauges.each().nth(index));
+                line(&mut text, name, label, values.map(|each| each.2).fold(0, combine));
             }
         }
         let refusals = (
@@ -41,16 +88,18 @@ impl NodeSnapshot {
             "Connections between nodes that were refused or ended, by reason.",
             "counter",
         );
-        self.labelled_to_prometheus(&mut text, refusals, "reason", |it| &it.peer_refusals);
+        labelled_to_prometheus(&mut text, &series, refusals, "reason", |it| &it.peer_refusals);
         let waiting = (
             "tombstones_waiting_for",
             "Partitions whose tombstones cannot be purged until the labelled node reports its progress.",
             "gauge",
         );
-        self.labelled_to_prometheus(&mut text, waiting, "node", |it| &it.tombstones_waiting_for);
+        labelled_to_prometheus(&mut text, &series, waiting, "node", |it| {
+            &it.tombstones_waiting_for
+        });
         self.members_to_prometheus(&mut text);
-        self.replication_lag_to_prometheus(&mut text);
-        self.latencies_to_prometheus(&mut text);
+        replication_lag_to_prometheus(&mut text, &series);
+        latencies_to_prometheus(&mut text, &series);
         self.fine_latencies_to_prometheus(&mut text);
         self.namespaces_to_prometheus(&mut text);
         let node: [(&str, &str, &str, String); 15] = [
@@ -170,26 +219,6 @@ impl NodeSnapshot {
         text
     }
 
-    /// Writes a metric with a second label besides the shard, such as the reason of a refusal.
-    fn labelled_to_prometheus<L: Display, C: Display>(
-        &self,
-        text: &mut String,
-        (name, help, kind): (&str, &str, &str),
-        label: &str,
-        pick: impl Fn(&ShardSnapshot) -> &[(L, C)],
-    ) {
-        if self.shards.iter().any(|shard| !pick(shard).is_empty()) {
-            heading(text, name, help, kind);
-        }
-        for shard in &self.shards {
-            for (of, count) in pick(shard) {
-                let number = shard.shard;
-                writeln!(text, "annulus_{name}{{shard=\"{number}\",{label}=\"{of}\"}} {count}")
-                    .expect("a string takes all");
-            }
-        }
-    }
-
     /// Latencies of the whole node, with borders close enough for a tail within a tenth.
     fn fine_latencies_to_prometheus(&self, text: &mut String) {
         let name = "request_seconds";
@@ -294,55 +323,83 @@ impl NodeSnapshot {
                 .expect("a string takes all");
         }
     }
+}
 
-    fn replication_lag_to_prometheus(&self, text: &mut String) {
-        type Pick = fn(&ReplicationLag) -> Option<u64>;
-        let all: [(&str, &str, Pick); 2] = [
-            ("hints_owed", "Writes held as hints for other nodes and not yet delivered.", |it| {
-                it.hints_owed
-            }),
-            (
-                "as_of_lag_ms",
-                "Replication lag: age of the oldest `as_of`, the time up to which a partition has all writes.",
-                |it| it.as_of_lag_ms,
-            ),
-        ];
-        for (name, help, pick) in all {
-            let known: Vec<(u32, u64)> = self
-                .shards
-                .iter()
-                .filter_map(|shard| Some((shard.shard, pick(&shard.standing)?)))
-                .collect();
-            if !known.is_empty() {
-                heading(text, name, help, "gauge");
-            }
-            known.into_iter().for_each(|(shard, value)| line(text, name, shard, value));
+/// Writes a metric with another label besides the shard, such as the reason of a refusal.
+fn labelled_to_prometheus<L: Display + Ord>(
+    text: &mut String,
+    series: &[Series<'_>],
+    (name, help, kind): (&str, &str, &str),
+    key: &str,
+    pick: impl Fn(&ShardSnapshot) -> &[(L, u64)],
+) {
+    if series.iter().flat_map(|(_, shards)| shards).any(|shard| !pick(shard).is_empty()) {
+        heading(text, name, help, kind);
+    }
+    for (label, shards) in series {
+        let mut sums = BTreeMap::<&L, u64>::new();
+        for (of, count) in shards.iter().flat_map(|shard| pick(shard)) {
+            *sums.entry(of).or_default() += count;
+        }
+        for (of, sum) in sums {
+            line(text, name, &format!("{}{key}=\"{of}\"", with_comma(label)), sum);
         }
     }
+}
 
-    fn latencies_to_prometheus(&self, text: &mut String) {
-        type Pick = fn(&ShardMetrics) -> &Latency;
-        let all: [(&str, &str, Pick); 3] = [
-            ("read_latency_seconds", "Time from the arrival of a get to its reply.", |m| {
-                &m.read_latency
-            }),
-            ("write_latency_seconds", "Time from the arrival of a write to its reply.", |m| {
-                &m.write_latency
-            }),
-            (
-                "turn_seconds",
-                "Duration of the shard's loop iterations, which delay its requests.",
-                |m| &m.turn_time,
-            ),
-        ];
-        for (name, help, pick) in all {
-            heading(text, name, help, "histogram");
-            for shard in &self.shards {
-                let latency = pick(&shard.metrics);
-                // Powers of two in nanoseconds are bucket borders, so the counts are exact: 1 us to 8.6 s.
-                let borders = (10..=33).map(|power| (1 << power, latency.count_below_power(power)));
-                histogram(text, name, &format!("shard=\"{}\"", shard.shard), latency, borders);
-            }
+fn replication_lag_to_prometheus(text: &mut String, series: &[Series<'_>]) {
+    type Pick = fn(&ReplicationLag) -> Option<u64>;
+    type Combine = fn(u64, u64) -> u64;
+    let all: [(&str, &str, Pick, Combine); 2] = [
+        (
+            "hints_owed",
+            "Writes held as hints for other nodes and not yet delivered.",
+            |it| it.hints_owed,
+            u64::saturating_add,
+        ),
+        (
+            "as_of_lag_ms",
+            "Replication lag: age of the oldest `as_of`, the time up to which a partition has all writes.",
+            |it| it.as_of_lag_ms,
+            u64::max,
+        ),
+    ];
+    for (name, help, pick, combine) in all {
+        let mut known = Vec::new();
+        for (label, shards) in series {
+            let value = shards.iter().filter_map(|shard| pick(&shard.standing)).reduce(combine);
+            known.extend(value.map(|value| (label, value)));
+        }
+        if !known.is_empty() {
+            heading(text, name, help, "gauge");
+        }
+        known.into_iter().for_each(|(label, value)| line(text, name, label, value));
+    }
+}
+
+fn latencies_to_prometheus(text: &mut String, series: &[Series<'_>]) {
+    type Pick = fn(&ShardMetrics) -> &Latency;
+    let all: [(&str, &str, Pick); 3] = [
+        ("read_latency_seconds", "Time from the arrival of a get to its reply.", |m| {
+            &m.read_latency
+        }),
+        ("write_latency_seconds", "Time from the arrival of a write to its reply.", |m| {
+            &m.write_latency
+        }),
+        (
+            "turn_seconds",
+            "Duration of the shard's loop iterations, which delay its requests.",
+            |m| &m.turn_time,
+        ),
+    ];
+    for (name, help, pick) in all {
+        heading(text, name, help, "histogram");
+        for (label, shards) in series {
+            let mut latency = Latency::default();
+            shards.iter().for_each(|shard| latency.merge(pick(&shard.metrics)));
+            // Powers of two in nanoseconds are bucket borders, so the counts are exact: 1 us to 8.6 s.
+            let borders = (10..=33).map(|power| (1 << power, latency.count_below_power(power)));
+            histogram(text, name, label, &latency, borders);
         }
     }
 }
@@ -368,15 +425,14 @@ pub(super) fn write_histogram(
 ) {
     let mut emit =
         |line: std::fmt::Arguments<'_>| text.write_fmt(line).expect("a string takes all");
+    let (before, alone) = (with_comma(label), in_braces(label));
     for (border, below) in borders {
         let le = border as f64 / 1e9;
-        emit(format_args!("annulus_{name}_bucket{{{label},le=\"{le}\"}} {below}\n"));
+        emit(format_args!("annulus_{name}_bucket{{{before}le=\"{le}\"}} {below}\n"));
     }
     let sum = sum_nanos as f64 / 1e9;
-    emit(format_args!("annulus_{name}_bucket{{{label},le=\"+Inf\"}} {count}\n"));
-    emit(format_args!(
-        "annulus_{name}_sum{{{label}}} {sum}\nannulus_{name}_count{{{label}}} {count}\n"
-    ));
+    emit(format_args!("annulus_{name}_bucket{{{before}le=\"+Inf\"}} {count}\n"));
+    emit(format_args!("annulus_{name}_sum{alone} {sum}\nannulus_{name}_count{alone} {count}\n"));
 }
 
 pub(super) fn heading(text: &mut String, name: &str, help: &str, kind: &str) {
@@ -384,14 +440,22 @@ pub(super) fn heading(text: &mut String, name: &str, help: &str, kind: &str) {
         .expect("a string takes all");
 }
 
-pub(super) fn line(text: &mut String, name: &str, shard: u32, value: u64) {
-    writeln!(text, "annulus_{name}{{shard=\"{shard}\"}} {value}").expect("a string takes all");
+pub(super) fn line(text: &mut String, name: &str, labels: &str, value: u64) {
+    writeln!(text, "annulus_{name}{} {value}", in_braces(labels)).expect("a string takes all");
+}
+
+fn in_braces(labels: &str) -> String {
+    if labels.is_empty() { String::new() } else { format!("{{{labels}}}") }
+}
+
+fn with_comma(label: &str) -> String {
+    if label.is_empty() { String::new() } else { format!("{label},") }
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::tests::node;
-    use super::BackupMetrics;
+    use super::{BackupMetrics, GAUGES_NOT_SUMMED, Gauges, SeriesScope};
 
     fn text() -> String {
         node().to_prometheus_with(&BackupMetrics { error: None, archive_lag_seconds: Some(5) })
@@ -429,6 +493,40 @@ mod tests {
                 assert!(announced.contains(name) || base.is_some_and(|n| announced.contains(n)));
             }
         }
+    }
+
+    #[test]
+    fn node_series_combine_all_shards_under_the_same_names() {
+        let mut node = node();
+        for (shard, lag_ms) in node.shards.iter_mut().zip([70, 40]) {
+            (shard.gauges.log_poisoned, shard.gauges.members_alive) = (1, 3);
+            (shard.standing.hints_owed, shard.standing.as_of_lag_ms) = (Some(2), Some(lag_ms));
+            shard.peer_refusals = vec![("copy", 1)];
+            shard.tombstones_waiting_for = vec![(2, 4), (shard.shard + 3, 1)];
+        }
+        let text = node.to_prometheus_by(SeriesScope::Node, &BackupMetrics::default());
+        for expected in [
+            "gets_total 8",
+            "tables 4",
+            "log_poisoned 1",
+            "members_alive 3",
+            "hints_owed 4",
+            "as_of_lag_ms 70",
+            "peer_refusals_by_reason_total{reason=\"copy\"} 2",
+            "tombstones_waiting_for{node=\"2\"} 8",
+            "tombstones_waiting_for{node=\"4\"} 1",
+            "read_latency_seconds_bucket{le=\"0.000002048\"} 2",
+            "read_latency_seconds_count 2",
+        ] {
+            assert!(text.contains(&format!("\nannulus_{expected}\n")), "{expected}: {text}");
+        }
+        assert!(!text.contains("shard=\""), "{text}");
+        let is_heading = |line: &&str| line.starts_with('#');
+        assert!(
+            text.lines().filter(is_heading).eq(node.to_prometheus().lines().filter(is_heading))
+        );
+        let is_gauge = |name: &&str| Gauges::default().each().any(|each| each.0 == *name);
+        assert!(GAUGES_NOT_SUMMED.iter().all(is_gauge));
     }
 
     /// An alert on a metric that does not exist never fires.

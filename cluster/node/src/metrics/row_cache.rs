@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_engine::cache::RowCacheStats;
 
-use crate::metrics::prometheus::{heading, line};
+use crate::metrics::prometheus::{SeriesScope, heading, line};
 
 /// Name, type and help of each metric, in the order of [`RowCacheMetrics::update`].
 const METRICS: [(&str, &str, &str); 4] = [
@@ -32,11 +32,19 @@ impl RowCacheMetrics {
     /// The lines of `/metrics` for all shards of a node, given in their order.
     #[must_use]
     pub fn to_prometheus(shards: &[&RowCacheMetrics]) -> String {
-        let mut text = String::new();
+        RowCacheMetrics::to_prometheus_by(SeriesScope::Shard, shards)
+    }
+
+    /// The same lines with a series for each shard, or one for the node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_prometheus_by(scope: SeriesScope, shards: &[&RowCacheMetrics]) -> String {
+        let (mut text, series) = (String::new(), scope.series((0..).zip(shards)));
         for (index, (name, kind, help)) in METRICS.into_iter().enumerate() {
             heading(&mut text, name, help, kind);
-            for (shard, metrics) in (0..).zip(shards) {
-                line(&mut text, name, shard, metrics.0[index].load(Ordering::Relaxed));
+            for (label, shards) in &series {
+                let values = shards.iter().map(|metrics| metrics.0[index].load(Ordering::Relaxed));
+                line(&mut text, name, label, values.sum());
             }
         }
         text
@@ -57,5 +65,7 @@ mod tests {
         for (name, value) in [("hits_total", 1), ("inserts_total", 2), ("rows", 3), ("bytes", 4)] {
             assert!(text.contains(&format!("annulus_row_cache_{name}{{shard=\"1\"}} {value}\n")));
         }
+        let text = RowCacheMetrics::to_prometheus_by(SeriesScope::Node, &[&busy, &busy]);
+        assert!(text.contains("\nannulus_row_cache_rows 6\n"), "{text}");
     }
 }

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import launcher
+from meter import fields
 from nodes import Lab
 from operations import Size
 
@@ -25,8 +26,31 @@ def added_series(lab: Lab) -> float:
     return counts[1] - counts[0]
 
 
+def peak_bytes(lab: Lab, node: launcher.Node) -> int:
+    """The peak resident memory of a node until every shard has replied to a request."""
+    lab.annulus(node, "status", "--wait")
+    node.metrics()
+    return fields(node.pid, "status")["VmHWM"] << 10
+
+
+def bytes_per_remembered_shard(lab: Lab) -> float:
+    """The memory for each line of `BOOTS`, in a node that has seen 1,000 nodes of 64 shards."""
+    lines = [f"seen {node} {shard} 93000007 77aa01bc 880\n" for node in range(2, 1002) for shard in range(64)]
+    node, peaks = lab.start(MANY_SHARDS.options()), []
+    for count in (0, len(lines)):
+        lab.kill(node)
+        with (node.directory / "BOOTS").open("a") as file:
+            file.writelines(lines[:count])
+        node = lab.start(MANY_SHARDS.options(), node.directory)
+        peaks.append(peak_bytes(lab, node))
+    lab.remove_nodes()
+    return (peaks[1] - peaks[0]) / len(lines)
+
+
 # What is counted, how, and the limit.
 CHECKS: list[tuple[str, Callable[[Lab], float], float]] = [
     # A shard has about 200 series. Some series of the node appear only after its first second.
     ("series added by nine shards", added_series, 100),
+    # One copy of a line takes 65 bytes. Reading and saving the file need two more for a moment.
+    ("bytes of memory per line of BOOTS", bytes_per_remembered_shard, 500),
 ]

@@ -71,10 +71,25 @@ impl Boots {
     /// What a shard knows after it has opened its log, which ended with this record, in this boot.
     #[must_use]
     pub fn info(&self, shard: u32, log_end: u64, boot: Boot) -> BootInfo {
+        let own = self.own_list(shard, log_end, boot);
+        BootInfo { own, last_seen: self.seen.clone(), connected: BTreeMap::new() }
+    }
+
+    /// The part of [`Self::info`] that concerns this node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn own_list(&self, shard: u32, log_end: u64, boot: Boot) -> BootList {
         let mut own = self.own.get(&shard).cloned().unwrap_or_default();
         own.end_last(log_end);
         own.begin(boot);
-        BootInfo { own, last_seen: self.seen.clone(), connected: BTreeMap::new() }
+        own
+    }
+
+    /// The last state seen of a shard of another node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn last_seen(&self, node: OriginId, shard: u32) -> Option<LastSeen> {
+        self.seen.get(&(node, shard)).copied()
     }
 
     /// Former name of [`Self::info`].
@@ -88,12 +103,14 @@ impl Boots {
     pub fn note_seen(&mut self, seen: Vec<((OriginId, u32), LastSeen)>) -> bool {
         let mut known =
             BootInfo { last_seen: std::mem::take(&mut self.seen), ..Default::default() };
-        let before = known.last_seen.clone();
+        let mut has_changed = false;
         for ((node, shard), seen) in seen {
+            let before = known.last_seen.get(&(node, shard)).copied();
             known.note_seen(node, shard, seen);
+            has_changed |= known.last_seen.get(&(node, shard)).copied() != before;
         }
         self.seen = known.last_seen;
-        self.seen != before
+        has_changed
     }
 
     /// Encodes the file.

@@ -15,6 +15,7 @@
 #![cfg(feature = "uring")]
 
 mod backup;
+mod boots;
 mod compat;
 mod cpu_time;
 mod error;

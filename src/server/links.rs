@@ -305,16 +305,16 @@ impl LinkSet {
         self.may_pack = may_pack;
     }
 
-    /// Replaces what is known of the boots of other nodes.
+    /// Sets what is known of the boots of the shard whose welcome is about to be received.
     #[cold]
-    pub(crate) fn learn_boots(&mut self, known: &BootInfo) {
-        self.peer_info.boots.clone_from(known);
+    pub(crate) fn learn_boots(&mut self, known: BootInfo) {
+        self.peer_info.boots = known;
     }
 
-    /// Whether the connection is a link that waits for its welcome.
-    pub(crate) fn is_greeting(&self, id: ConnId) -> bool {
-        let state = self.slots.get(id).map(|index| self.links[*index].state);
-        matches!(state, Some(State::Greeting(_)))
+    /// The other end of the connection, if that is a link that waits for its welcome.
+    pub(crate) fn greeted(&self, id: ConnId) -> Option<PeerTarget> {
+        let link = &self.links[*self.slots.get(id)?];
+        matches!(link.state, State::Greeting(_)).then_some(link.target)
     }
 
     /// Delays messages to these nodes by this time, as if they were far away.

@@ -188,7 +188,7 @@ pub(crate) async fn run(
     let mut links = LinkSet::new(peer_info.clone(), &peers, link_options, seeds[0]);
     links.hold();
     hold_back(&mut links, &node, &node_identity);
-    let incoming = IncomingSet::new(peer_info, seeds[1]);
+    let incoming = IncomingSet::new(peer_info, Arc::clone(&node.admission.boots), seeds[1]);
     let (requests, inbox) = mpsc::channel();
     node.join(index, Inbox { requests, waker: ring.waker() });
     let map = ShardMap::new(index, node_identity.shard_count, node_identity.partition_bits);

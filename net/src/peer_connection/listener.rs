@@ -4,7 +4,7 @@
 //! a frame and one message of at most `message_size_max`, of which only bytes that have arrived;
 //! incomplete frames and messages time out.
 
-use annulus_engine::model::Instant;
+use annulus_engine::model::{Instant, OriginId};
 
 use super::pack::unpack;
 use super::{LocalPeerInfo, NANOS_PER_MS, is_plain, log_end_of, push_close, refusal_of};
@@ -17,6 +17,9 @@ use crate::wire::peer::{
     PEER_VERSION_BOOTS, PEER_WELCOME, PEER_WELCOME_SIZE, PeerHello, PeerRefusal, PeerWelcome,
 };
 use crate::wire::slices::{FrameWriter, Gathered, Head, Reassembly, ReassemblyLimits};
+
+/// Looks up the last state seen of a node's shard.
+type StoredBoots<'a> = &'a dyn Fn(OriginId, u32) -> Option<LastSeen>;
 
 /// Result of [`PeerListener::receive`].
 #[derive(Debug, PartialEq, Eq)]
@@ -120,6 +123,24 @@ impl PeerListener {
         out: &mut Vec<u8>,
         handler: &mut impl FnMut(&PeerHello, &[u8]),
     ) -> Result<PeerReceived, PeerRefusal> {
+        self.receive_with(now, bytes, info, &|_, _| None, out, handler)
+    }
+
+    /// As [`PeerListener::receive`], for an owner that keeps the boots of other nodes outside `info`.
+    /// `stored` is called only during the handshake.
+    ///
+    /// # Errors
+    /// As [`PeerListener::receive`].
+    #[doc(hidden)]
+    pub fn receive_with(
+        &mut self,
+        now: Instant,
+        bytes: &[u8],
+        info: &LocalPeerInfo,
+        stored: StoredBoots<'_>,
+        out: &mut Vec<u8>,
+        handler: &mut impl FnMut(&PeerHello, &[u8]),
+    ) -> Result<PeerReceived, PeerRefusal> {
         let (mut input, mut took_frame) = (bytes, false);
         self.last_received = now;
         while !self.closed {
@@ -130,7 +151,7 @@ impl PeerListener {
             };
             took_frame = true;
             if let (None, Some(hello)) = (&self.peer, self.greeted) {
-                match receive_boots(&frame, &hello, info) {
+                match receive_boots(&frame, &hello, info, stored) {
                     Ok(seen) => {
                         self.decoder.set_body_size_max(FRAME_BODY_MAX);
                         (self.peer, self.seen) = (Some(hello), seen);
@@ -142,7 +163,7 @@ impl PeerListener {
             let Some(peer) = &self.peer else {
                 match greet(&frame, info) {
                     Ok(hello) if hello.wanted_shard == info.shard => {
-                        self.welcome(hello, info, out);
+                        self.welcome(hello, info, stored, out);
                         continue;
                     }
                     Ok(hello) => {
@@ -246,7 +267,13 @@ impl PeerListener {
         ]
     }
 
-    fn welcome(&mut self, hello: PeerHello, info: &LocalPeerInfo, out: &mut Vec<u8>) {
+    fn welcome(
+        &mut self,
+        hello: PeerHello,
+        info: &LocalPeerInfo,
+        stored: StoredBoots<'_>,
+        out: &mut Vec<u8>,
+    ) {
         let version = info.options.versions.common(hello.versions);
         let welcome = PeerWelcome {
             version: version.expect("without a common version it is refused"),
@@ -261,7 +288,7 @@ impl PeerListener {
         let mut body = Vec::with_capacity(PEER_WELCOME_SIZE);
         welcome.encode(&mut body);
         if welcome.version >= PEER_VERSION_BOOTS {
-            info.boots.report(hello.node, hello.shard).encode(&mut body);
+            boots_about(&hello, info, stored).report(hello.node, hello.shard).encode(&mut body);
             self.greeted = Some(hello);
         } else {
             self.decoder.set_body_size_max(FRAME_BODY_MAX);
@@ -346,6 +373,7 @@ fn receive_boots(
     frame: &Frame<'_>,
     hello: &PeerHello,
     info: &LocalPeerInfo,
+    stored: StoredBoots<'_>,
 ) -> Result<Option<LastSeen>, PeerRefusal> {
     let header = &frame.header;
     if header.opcode == PEER_HELLO {
@@ -360,8 +388,14 @@ fn receive_boots(
     if hello.node == info.node {
         return Err(PeerRefusal::Node);
     }
-    info.boots.check(hello.node, hello.shard, &boots)?;
+    boots_about(hello, info, stored).check(hello.node, hello.shard, &boots)?;
     Ok(boots.present().map(|boot| LastSeen { boot, log_end: 0 }))
+}
+
+/// What is known of the boots of the dialling shard.
+#[cold]
+fn boots_about(hello: &PeerHello, info: &LocalPeerInfo, stored: StoredBoots<'_>) -> BootInfo {
+    info.boots.about(hello.node, hello.shard, stored(hello.node, hello.shard))
 }
 
 /// Adds a slice. Returns the message once it is complete.

@@ -165,6 +165,19 @@ impl BootInfo {
         }
     }
 
+    /// All that a handshake with one shard of another node needs. `stored` is the state of that
+    /// shard in a table that the owner keeps elsewhere.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn about(&self, node: OriginId, shard: u32, stored: Option<LastSeen>) -> BootInfo {
+        let mut info = BootInfo { own: self.own.clone(), ..BootInfo::default() };
+        info.connected.extend(self.connected.get_key_value(&node));
+        for seen in stored.iter().chain(self.last_seen.get(&(node, shard))) {
+            info.note_seen(node, shard, *seen);
+        }
+        info
+    }
+
     /// Checks the boots that a shard of another node has sent.
     ///
     /// # Errors
@@ -330,6 +343,19 @@ mod tests {
         info.connected.clear();
         assert_eq!(info.check(NODE, 0, &copy), Ok(()), "the directory was moved");
         assert_eq!(info.check(NODE, 0, &start(&list, 11, 777, 8)), Err(PeerRefusal::Copy));
+    }
+
+    #[test]
+    fn handshake_uses_the_later_of_the_stored_and_the_recent_state() {
+        let (mut info, recent) = (BootInfo::default(), seen(10, 501, 9));
+        info.note_seen(NODE, 0, recent);
+        let used = |shard, stored| info.about(NODE, shard, stored).report(NODE, shard).last_seen;
+        for earlier in [None, Some(seen(10, 501, 3)), Some(seen(9, 1, 99))] {
+            assert_eq!((used(0, earlier), used(1, earlier)), (Some(recent), earlier));
+        }
+        for later in [Some(seen(10, 501, 12)), Some(seen(11, 502, 0))] {
+            assert_eq!(used(0, later), later);
+        }
     }
 
     #[test]

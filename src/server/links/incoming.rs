@@ -7,16 +7,18 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use annulus_cluster::NodeId;
 use annulus_engine::model::rng::Rng;
 use annulus_engine::model::{Instant, OriginId};
 use annulus_net::driver::{ClosedBy, ConnId, Connections};
 use annulus_net::peer_connection::{LocalPeerInfo, PeerListener, PeerMember, PeerReceived};
-use annulus_net::wire::boots::{BootInfo, LastSeen};
+use annulus_net::wire::boots::BootInfo;
 use annulus_net::wire::peer::{PeerHello, PeerRefusal};
 use annulus_node::Lane;
 
+use crate::boots::SharedBoots;
 use crate::links::slots::Slots;
 
 /// Most connections with an unfinished handshake.
@@ -52,7 +54,9 @@ pub(crate) struct IncomingStats {
 /// The incoming connections of one shard.
 #[derive(Debug)]
 pub(crate) struct IncomingSet {
+    /// Of the boots of other nodes, it contains only what is not in `shared_boots` yet.
     peer_info: LocalPeerInfo,
+    shared_boots: Arc<SharedBoots>,
     slots: Slots<PeerListener>,
     /// Connections with a completed handshake, by node, shard and lane.
     senders: BTreeMap<(OriginId, u32, u8), ConnId>,
@@ -84,9 +88,14 @@ pub(crate) struct IncomingSet {
 
 impl IncomingSet {
     /// `seed` must be secret: the first numbers of sessions depend on it.
-    pub(crate) fn new(peer_info: LocalPeerInfo, seed: u64) -> IncomingSet {
+    pub(crate) fn new(
+        peer_info: LocalPeerInfo,
+        shared_boots: Arc<SharedBoots>,
+        seed: u64,
+    ) -> IncomingSet {
         IncomingSet {
             peer_info,
+            shared_boots,
             slots: Slots::default(),
             senders: BTreeMap::new(),
             moving: BTreeMap::new(),
@@ -107,27 +116,36 @@ impl IncomingSet {
         }
     }
 
-    /// What is known of the boots of other nodes, up to date.
+    /// What is known of the boots of one shard of another node, up to date.
     #[cold]
-    pub(crate) fn boots(&mut self) -> &BootInfo {
+    pub(crate) fn boots_about(&mut self, node: OriginId, shard: u32) -> BootInfo {
+        self.refresh_boots();
+        self.peer_info.boots.about(node, shard, self.shared_boots.last_seen(node, shard))
+    }
+
+    /// Calls [`IncomingSet::share_boots`] when a node has started, and at intervals: the log ends of other nodes are
+    /// what reveals a copy that was made within a boot.
+    pub(crate) fn share_boots_if_due(&mut self, now: Instant) {
+        if now >= self.next_boots {
+            // All shards choose the same moment, so that the file is written once for them.
+            self.next_boots = now.after_nanos(BOOTS_NANOS - now.0 % BOOTS_NANOS);
+            self.share_boots();
+        }
+    }
+
+    /// Moves what this shard's connections have shown of other nodes to the table of the node.
+    #[cold]
+    pub(crate) fn share_boots(&mut self) {
+        self.refresh_boots();
+        let seen = std::mem::take(&mut self.peer_info.boots.last_seen);
+        self.shared_boots.note_seen(seen.into_iter().collect());
+    }
+
+    #[cold]
+    fn refresh_boots(&mut self) {
         let boots = &mut self.peer_info.boots;
         boots.connected.clear();
         self.slots.iter_mut().for_each(|(_, listener)| listener.note_boots(self.now, boots));
-        boots
-    }
-
-    /// The boots of other nodes that were seen, if they should be saved: when a node has started, and
-    /// periodically; at once if this node stops.
-    pub(crate) fn take_boots(
-        &mut self,
-        now: Instant,
-        stops: bool,
-    ) -> Option<Vec<((OriginId, u32), LastSeen)>> {
-        if now < self.next_boots && !stops {
-            return None;
-        }
-        self.next_boots = now.after_nanos(BOOTS_NANOS);
-        Some(self.boots().last_seen.iter().map(|(shard, seen)| (*shard, *seen)).collect())
     }
 
     /// Applies a change of the members: unknown and removed nodes are refused from then on.
@@ -201,7 +219,7 @@ impl IncomingSet {
         receive: &mut impl FnMut(&PeerHello, &[u8]),
     ) {
         if self.slots.get(id).is_some_and(|listener| listener.peer().is_none()) {
-            self.boots();
+            self.refresh_boots();
         }
         let Some(listener) = self.slots.get_mut(id) else { return };
         self.stats.received_bytes += bytes.len() as u64;
@@ -211,8 +229,15 @@ impl IncomingSet {
             *count += 1;
             receive(peer, message);
         };
-        let received =
-            listener.receive(self.now, bytes, &self.peer_info, &mut self.reply, &mut handler);
+        let stored = |node, shard| self.shared_boots.last_seen(node, shard);
+        let received = listener.receive_with(
+            self.now,
+            bytes,
+            &self.peer_info,
+            &stored,
+            &mut self.reply,
+            &mut handler,
+        );
         let (peer, due) = (listener.peer().copied(), listener.next_timeout(&self.peer_info));
         let claimed = listener.claimed().copied();
         self.note_due(due);
@@ -324,7 +349,7 @@ impl IncomingSet {
         self.peer_info.note_boot_epoch(peer.node, peer.life);
         self.arrived.push((NodeId::from(peer.node), peer.life));
         self.sources.extend(connections.peer(id).map(|from| (NodeId::from(peer.node), from.ip())));
-        let known = self.peer_info.boots.last_seen.get(&(peer.node, peer.shard));
+        let known = self.shared_boots.last_seen(peer.node, peer.shard);
         if known.is_none_or(|seen| seen.boot.epoch != peer.life) {
             self.next_boots = self.now;
         }

@@ -46,8 +46,8 @@ impl PeerSockets {
             Event::Opened(id, ListenerKind::Peers) => incoming.opened(now, id, connections),
             Event::Connected(id) => links.connected(id),
             Event::Received(id, bytes) if links.owns(id) => {
-                if links.is_greeting(id) {
-                    links.learn_boots(incoming.boots());
+                if let Some(target) = links.greeted(id) {
+                    links.learn_boots(incoming.boots_about(target.node, target.shard));
                 }
                 links.received(id, bytes, connections);
             }

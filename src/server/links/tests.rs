@@ -10,7 +10,7 @@ use std::time::Duration;
 use annulus_engine::driver::{HostOptions, RingWaker, Turn, host, start_shard};
 use annulus_net::driver::{Detached, Limits, Mesh, MeshPort, Sockets, listen_for_peers};
 use annulus_net::peer_connection::{PeerMember, PeerOptions};
-use annulus_net::wire::boots::BootInfo;
+use annulus_net::wire::boots::{BootInfo, LastSeen};
 use annulus_net::wire::frame::{FrameHeader, HEADER_SIZE};
 use annulus_net::wire::peer::{PEER_CLOSE, PEER_HELLO, PEER_VERSIONS, PeerHello};
 use annulus_net::wire::slices::{FrameWriter, Head};
@@ -18,6 +18,7 @@ use annulus_net::wire::slices::{FrameWriter, Head};
 use annulus_cluster::message::PeerMessage;
 
 use super::*;
+use crate::boots::SharedBoots;
 
 const WAIT: Duration = Duration::from_secs(60);
 const DIGEST: u64 = 42;
@@ -127,7 +128,10 @@ impl Side {
             let mut links = LinkSet::new(peer_info.clone(), &peers, options, seed);
             // As during `finalize`, only one direction packs its messages.
             links.set_packing(peer_info.node == OriginId(1));
-            let incoming = IncomingSet::new(peer_info.clone(), !seed);
+            // As in a node, only the shared table contains what is remembered from before the start.
+            let (mut peer_info, boots) = (peer_info, Arc::<SharedBoots>::default());
+            boots.note_seen(std::mem::take(&mut peer_info.boots.last_seen).into_iter().collect());
+            let incoming = IncomingSet::new(peer_info.clone(), boots, !seed);
             let mut turning = SideLoop {
                 peers: PeerSockets::new(links, incoming),
                 port: mesh.join(peer_info.shard as usize, ring.waker()),
@@ -639,4 +643,23 @@ fn absent_node_costs_only_occasional_dials() {
     assert!(links.refused >= 100, "the unknown node's at least: {links:?}");
     assert_eq!((links.up, links.opened), (0, 0));
     one.die();
+}
+
+#[test]
+fn copy_is_refused_in_both_directions_by_the_shared_table_of_boots() {
+    let (mut witness, mut copy) = (peer_info(1, 0, 1, 1), peer_info(2, 0, 1, 7));
+    witness.boots.own.begin(Boot { epoch: 1, number: 1 });
+    copy.boots.own.begin(Boot { epoch: 7, number: 1 });
+    let original = LastSeen { boot: Boot { epoch: 7, number: 2 }, log_end: 0 };
+    witness.boots.note_seen(OriginId(2), 0, original);
+    let ((witness_listener, witness_address), (copy_listener, copy_address)) =
+        (listener(), listener());
+    let witness = Side::start(witness, Some(witness_listener), vec![address_of(2, copy_address)]);
+    let copy = Side::start(copy, Some(copy_listener), vec![address_of(1, witness_address)]);
+    copy.expect_change(LinkChange::Copy(NodeId(1)));
+    witness.wait_for(|links, _| links.refusals[usize::from(PeerRefusal::Life.number())] > 0);
+    let (links, incoming) = witness.stats();
+    assert_eq!((links.opened, incoming.welcomed), (0, 0));
+    witness.die();
+    copy.die();
 }

@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{OnceLock, RwLock};
+use std::sync::{Arc, OnceLock, RwLock};
 
 use annulus_cluster::NodeId;
-use annulus_engine::model::OriginId;
 use annulus_net::peer_connection::LocalPeerInfo;
-use annulus_net::wire::boots::{Boot, BootInfo, LastSeen};
+use annulus_net::wire::boots::{Boot, BootInfo};
 
+use crate::boots::SharedBoots;
 use crate::error::NodeError;
 use crate::node::Node;
 use crate::node::conflict::Conflict;
@@ -23,13 +23,11 @@ use annulus_config::boots::Boots;
 /// What a node knows of boots, and whether it may take part in its cluster.
 #[derive(Default)]
 pub(crate) struct Admission {
-    boots: RwLock<Boots>,
+    pub(crate) boots: Arc<SharedBoots>,
     boot: OnceLock<Boot>,
     /// The handshake data of each shard.
     shards: RwLock<BTreeMap<u32, LocalPeerInfo>>,
     is_admitted: AtomicBool,
-    /// Whether the file is out of date.
-    is_dirty: AtomicBool,
     pub(crate) replacement: Replacement,
     pub(crate) conflict: Conflict,
     pub(crate) downtime: crate::node::downtime::Downtime,
@@ -38,21 +36,21 @@ pub(crate) struct Admission {
 impl Admission {
     /// The data directory was opened, in this boot.
     pub(crate) fn begin(&self, boots: Boots, boot: Boot) {
-        *self.boots.write().expect("no holder of this lock panics") = boots;
+        *self.boots.write() = boots;
         // Once, at the start.
         let _ = self.boot.set(boot);
     }
 
-    /// What a shard knows of boots after it has opened its log, which ended with this record.
+    /// A shard's own boots after it has opened its log, which ended with this record.
     pub(crate) fn opened(&self, shard: u32, log_end: u64) -> BootInfo {
-        let boots = self.boots.read().expect("no holder of this lock panics");
-        self.boot.get().map_or_else(BootInfo::default, |boot| boots.info(shard, log_end, *boot))
+        let own = self.boot.get().map(|boot| self.boots.read().own_list(shard, log_end, *boot));
+        BootInfo { own: own.unwrap_or_default(), ..BootInfo::default() }
     }
 
     /// Records the handshake data of a shard, and where its log ended.
     pub(crate) fn introduce(&self, shard: u32, log_end: u64, identity: LocalPeerInfo) {
         self.shards.write().expect("no holder of this lock panics").insert(shard, identity);
-        self.boots.write().expect("no holder of this lock panics").end_last(shard, log_end);
+        self.boots.write().end_last(shard, log_end);
     }
 
     /// Lists this boot in the directory, unless `check` refuses the directory. From then on the shards dial.
@@ -62,17 +60,16 @@ impl Admission {
         check: impl FnOnce(&BTreeMap<u32, LocalPeerInfo>) -> Result<(), NodeError>,
     ) -> Result<(), NodeError> {
         let shards = self.shards.read().expect("no holder of this lock panics").clone();
-        let boots = || self.boots.read().expect("no holder of this lock panics").clone();
         // A new directory has no other boot, and is no copy.
         if shards.values().any(|identity| identity.boots.own.iter().count() > 1) {
             // The ends of the logs are saved before they grow further: see `Boots`.
-            boots().save(dir)?;
+            self.boots.copy().save(dir)?;
             check(&shards)?;
         }
         let boot = self.boot.get().copied().unwrap_or_default();
         let count = u32::try_from(shards.len()).unwrap_or(u32::MAX);
-        self.boots.write().expect("no holder of this lock panics").begin(boot, count);
-        boots().save(dir)?;
+        self.boots.write().begin(boot, count);
+        self.boots.copy().save(dir)?;
         self.is_admitted.store(true, Ordering::Release);
         Ok(())
     }
@@ -81,22 +78,11 @@ impl Admission {
         self.is_admitted.load(Ordering::Acquire)
     }
 
-    /// Records the boots of other nodes that a shard has seen.
-    pub(crate) fn note_seen(&self, seen: Vec<((OriginId, u32), LastSeen)>) {
-        if self.boots.write().expect("no holder of this lock panics").note_seen(seen) {
-            self.is_dirty.store(true, Ordering::Release);
-        }
-    }
-
     /// Saves the boots of other nodes in the data directory, if any are new.
     pub(crate) fn save_new_boots(&self, dir: &Path) {
         self.replacement.save(dir);
-        if self.is_admitted() && self.is_dirty.swap(false, Ordering::AcqRel) {
-            let boots = self.boots.read().expect("no holder of this lock panics").clone();
-            if let Err(what) = boots.save(dir) {
-                tracing::warn!(what, "cannot save the boot epochs of other nodes");
-                self.is_dirty.store(true, Ordering::Release);
-            }
+        if self.is_admitted() {
+            self.boots.save_if_dirty(dir);
         }
     }
 }

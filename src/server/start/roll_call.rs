@@ -118,22 +118,25 @@ fn query_member(
     shards: &BTreeMap<u32, LocalPeerInfo>,
 ) -> Answer {
     let addresses = resolve(peer, node.peer_address()).unwrap_or_default();
-    let mut answers =
-        addresses.into_iter().map(|it| query_address(node.security(), id, it, shards));
+    let mut answers = addresses.into_iter().map(|it| query_address(node, id, it, shards));
     answers.find(|answer| *answer != Answer::Silent).unwrap_or(Answer::Silent)
 }
 
 fn query_address(
-    security: &Security,
+    node: &Node,
     id: NodeId,
     address: SocketAddr,
     shards: &BTreeMap<u32, LocalPeerInfo>,
 ) -> Answer {
+    let security = node.security();
     let (mut worst, mut by_tls) = (Answer::Silent, security.dials_by_tls());
     for (shard, identity) in shards {
         let target = PeerTarget { node: OriginId(id.0), shard: *shard, lane: 0 };
+        let stored = node.admission.boots.last_seen(target.node, target.shard);
+        let boots = identity.boots.about(target.node, target.shard, stored);
+        let identity = LocalPeerInfo { boots, ..identity.clone() };
         let query =
-            |by_tls: bool| query_shard(by_tls.then_some(security), address, identity, target);
+            |by_tls: bool| query_shard(by_tls.then_some(security), address, &identity, target);
         let mut answer = query(by_tls);
         if answer.as_ref().is_err_and(|error| error.kind() == REQUIRES_TLS) {
             by_tls = true;

@@ -283,10 +283,8 @@ impl Served {
                     "the cluster now has nodes that this node does not know",
                 );
             }
-            if !self.peers.is_empty()
-                && let Some(seen) = self.peers.incoming.take_boots(now, false)
-            {
-                self.node.admission.note_seen(seen);
+            if !self.peers.is_empty() {
+                self.peers.incoming.share_boots_if_due(now);
             }
         }
         if now >= self.next_health {
@@ -496,9 +494,7 @@ impl Served {
             self.drain_until = Some(until);
             self.health().set_phase(Phase::Draining);
             self.next_health = now;
-            if let Some(seen) = self.peers.incoming.take_boots(now, true) {
-                self.node.admission.note_seen(seen);
-            }
+            self.peers.incoming.share_boots();
             self.sockets.stop_accepting_clients();
             self.server.drain(&mut SocketWires(self.sockets.connections()));
             self.wake_at(until);

@@ -47,10 +47,26 @@ def bytes_per_remembered_shard(lab: Lab) -> float:
     return (peaks[1] - peaks[0]) / len(lines)
 
 
+def bytes_per_foreign_partition(lab: Lab) -> float:
+    """The memory that a shard spends on a partition of another shard."""
+    bits, peaks = 18, []
+    for size in (ONE_SHARD, MANY_SHARDS):
+        few = size.options()
+        many = list(few)
+        many[many.index("--partition-bits") + 1] = str(bits)
+        for options in (few, many):
+            peaks.append(peak_bytes(lab, lab.start(options)))
+            lab.remove_nodes()
+    in_one_shard, in_many_shards = peaks[1] - peaks[0], peaks[3] - peaks[2]
+    return (in_many_shards - in_one_shard) / ((MANY_SHARDS.shards - 1) << bits)
+
+
 # What is counted, how, and the limit.
 CHECKS: list[tuple[str, Callable[[Lab], float], float]] = [
     # A shard has about 200 series. Some series of the node appear only after its first second.
     ("series added by nine shards", added_series, 100),
     # One copy of a line takes 65 bytes. Reading and saving the file need two more for a moment.
     ("bytes of memory per line of BOOTS", bytes_per_remembered_shard, 500),
+    # A few sets have a bit for every partition. The rest of the limit is for noise.
+    ("bytes of memory per partition of another shard", bytes_per_foreign_partition, 15),
 ]

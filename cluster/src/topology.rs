@@ -206,7 +206,12 @@ impl Topology {
         Topology::after(self.own, map, copies.into(), known)
     }
 
-    fn after(
+    /// As [`Topology::of_map`], with the rings of `known` where they fit.
+    ///
+    /// # Errors
+    /// [`RingError`] when a layout has no such ring.
+    #[doc(hidden)]
+    pub fn after(
         own: NodeId,
         map: &ClusterMap,
         placement_groups: PlacementGroups,

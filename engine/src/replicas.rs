@@ -15,11 +15,12 @@ mod sealed;
 use std::cell::{Ref, RefCell};
 use std::rc::Rc;
 
-use last_dots::{LastDots, LastDotsTable};
+use last_dots::LastDots;
 pub(crate) use sealed::SealedReplicas;
 
 use crate::log::{Control, ReplayItem};
 use crate::model::causality::KeyState;
+use crate::model::partition_table::PartitionTable;
 use crate::model::seen::SeenSet;
 use crate::model::token::PARTITION_BITS_MAX;
 use crate::model::{Dot, Kind, OriginId, PartitionId, RecordRef, Timestamp, Token};
@@ -35,35 +36,28 @@ pub(crate) struct Replicas {
     /// Partition bits after `splits` splits.
     bits: u32,
     splits: u32,
-    /// Indexed by partition. A set may lag behind `last_dots`: read it through [`Replicas::of`].
-    entries: Vec<RefCell<Replica>>,
-    last_dots: LastDotsTable,
+    /// A set may lag behind `last_dots`: read it through [`Replicas::of`]. Partitions without writes share the blank set.
+    entries: PartitionTable<RefCell<Replica>>,
+    /// A partition without a line has everything in its set.
+    last_dots: PartitionTable<LastDots>,
     /// Whether any partition has another generation than the first.
     has_dropped: bool,
-    /// Shared by the partitions without writes.
-    untouched: Rc<SeenSet>,
 }
 
 impl Replicas {
     /// The state in the manifest, for a ring that was created with `2^founding_bits` partitions.
     /// Partitions that the ring does not have are skipped.
     pub(crate) fn new(founding_bits: u32, layout: &Layout) -> Replicas {
-        let (bits, blank) = (stored_bits(founding_bits, layout), Replica::default());
-        let untouched = Rc::clone(&blank.seen);
-        let mut entries = vec![blank; 1 << bits];
+        let bits = stored_bits(founding_bits, layout);
+        let (mut entries, mut has_dropped) = (PartitionTable::default(), false);
         for (partition, replica) in &*layout.replicas {
-            if let Some(entry) = entries.get_mut(partition.0 as usize) {
-                *entry = replica.clone();
+            if partition.0 >> bits == 0 {
+                *entries.get_mut(*partition) = RefCell::new(replica.clone());
+                has_dropped |= replica.incarnation != FIRST_INCARNATION;
             }
         }
-        Replicas {
-            bits,
-            splits: layout.splits,
-            has_dropped: entries.iter().any(|entry| entry.incarnation != FIRST_INCARNATION),
-            entries: entries.into_iter().map(RefCell::new).collect(),
-            last_dots: LastDotsTable::new(bits),
-            untouched,
-        }
+        let last_dots = PartitionTable::default();
+        Replicas { bits, splits: layout.splits, entries, last_dots, has_dropped }
     }
 
     /// The partition of a token.
@@ -82,26 +76,32 @@ impl Replicas {
         (0..1 << self.bits).map(PartitionId)
     }
 
+    /// All partitions that were written or dropped, and some others.
+    pub(crate) fn touched(&self) -> impl Iterator<Item = PartitionId> {
+        self.entries.all_stored(self.bits).map(|(partition, _)| partition)
+    }
+
     /// The state of a partition of the ring.
     pub(crate) fn of(&self, partition: PartitionId) -> Ref<'_, Replica> {
         self.update_set(partition);
-        self.entries[partition.0 as usize].borrow()
+        self.entries.get(partition).borrow()
     }
 
     /// Writes the partition's last dots to its set. No reader can hold a set that lags: marking a dot requires
     /// `&mut self`, and the first reader after that updates the set.
     fn update_set(&self, partition: PartitionId) {
-        if let Some(line) = self.last_dots.get(partition).filter(|line| line.is_ahead()) {
-            line.write_to(Rc::make_mut(&mut self.entries[partition.0 as usize].borrow_mut().seen));
+        if let Some(line) = self.last_dots.stored(partition).filter(|line| line.is_ahead()) {
+            let entry = self.entries.stored(partition).expect("a line is loaded from its own set");
+            line.write_to(Rc::make_mut(&mut entry.borrow_mut().seen));
         }
     }
 
     /// Changes the partition's set in another way than by a dot in order.
     fn change_set(&mut self, partition: PartitionId, change: impl FnOnce(&mut SeenSet)) {
         self.update_set(partition);
-        let set = Rc::make_mut(&mut self.entries[partition.0 as usize].get_mut().seen);
+        let set = Rc::make_mut(&mut self.entries.get_mut(partition).get_mut().seen);
         change(set);
-        if let Some(line) = self.last_dots.get_mut(partition) {
+        if let Some(line) = self.last_dots.stored_mut(partition) {
             line.reload(set);
         }
     }
@@ -125,7 +125,12 @@ impl Replicas {
         if !self.has_dropped {
             return FIRST_INCARNATION;
         }
-        self.entries[partition.0 as usize].borrow().incarnation
+        self.entries.get(partition).borrow().incarnation
+    }
+
+    /// The same for a number from the log, which may be beyond the ring.
+    fn incarnation_in_ring(&self, partition: PartitionId) -> Option<u32> {
+        (partition.0 >> self.bits == 0).then(|| self.incarnation_of(partition))
     }
 
     /// Whether the record belongs to the current generation of its partition.
@@ -138,7 +143,7 @@ impl Replicas {
     #[inline]
     pub(crate) fn prefetch(&self, token: Token) {
         let partition = self.partition(token);
-        if let Some(line) = self.last_dots.get(partition) {
+        if let Some(line) = self.last_dots.stored(partition) {
             prefetch::value(line);
         }
         if self.has_dropped {
@@ -149,26 +154,26 @@ impl Replicas {
     /// Prefetches the partition's generation, and the address of its set.
     #[inline]
     pub(crate) fn prefetch_entry(&self, token: Token) {
-        prefetch::value(&self.entries[self.partition(token).0 as usize]);
+        prefetch::value(self.entries.get(self.partition(token)));
     }
 
     /// Prefetches the partition's set. Waits for its address unless that was prefetched.
     #[inline]
     pub(crate) fn prefetch_set(&self, token: Token) {
-        prefetch::shared(&self.entries[self.partition(token).0 as usize].borrow().seen);
+        prefetch::shared(&self.entries.get(self.partition(token)).borrow().seen);
     }
 
     /// Prefetches what the set has of each origin. Waits for the set unless it was prefetched.
     #[inline]
     pub(crate) fn prefetch_origins(&self, token: Token) {
-        self.entries[self.partition(token).0 as usize].borrow().seen.prefetch();
+        self.entries.get(self.partition(token)).borrow().seen.prefetch();
     }
 
     /// Whether the token's partition has seen this write.
     #[inline]
     pub(crate) fn has_seen(&self, token: Token, dot: Dot) -> bool {
         let partition = self.partition(token);
-        let known = self.last_dots.get(partition).and_then(|line| line.contains(dot));
+        let known = self.last_dots.stored(partition).and_then(|line| line.contains(dot));
         known.unwrap_or_else(|| self.of(partition).seen.contains(dot))
     }
 
@@ -192,7 +197,7 @@ impl Replicas {
 
     #[inline]
     fn see(&mut self, partition: PartitionId, dot: Dot, stamp: Timestamp) {
-        if !self.last_dots.get_mut(partition).is_some_and(|line| line.advance(dot, stamp)) {
+        if !self.last_dots.stored_mut(partition).is_some_and(|line| line.advance(dot, stamp)) {
             self.see_in_set(partition, dot, stamp);
         }
     }
@@ -200,9 +205,9 @@ impl Replicas {
     #[inline(never)]
     fn see_in_set(&mut self, partition: PartitionId, dot: Dot, stamp: Timestamp) {
         self.update_set(partition);
-        let set = Rc::make_mut(&mut self.entries[partition.0 as usize].get_mut().seen);
+        let set = Rc::make_mut(&mut self.entries.get_mut(partition).get_mut().seen);
         if set.see(dot, stamp) {
-            self.last_dots.get_or_insert(partition).load(dot.origin, set);
+            self.last_dots.get_mut(partition).load(dot.origin, set);
         }
     }
 
@@ -211,9 +216,9 @@ impl Replicas {
     pub(crate) fn control(&mut self, control: &Control<'_>) -> Option<(PartitionId, u32)> {
         match *control {
             Control::Seen { partition, incarnation, seen } => {
-                let entry = self.entries.get_mut(partition.0 as usize)?.get_mut();
+                let current = self.incarnation_in_ring(partition)?;
                 match SeenSet::decode(seen) {
-                    Ok(seen) if entry.incarnation == incarnation => {
+                    Ok(seen) if current == incarnation => {
                         self.change_set(partition, |set| set.union(&seen));
                     }
                     Ok(_) => {}
@@ -223,23 +228,24 @@ impl Replicas {
                 None
             }
             Control::DropPartition { partition, incarnation } => {
-                let entry = self.entries.get_mut(partition.0 as usize)?.get_mut();
-                if entry.incarnation > incarnation {
+                if self.incarnation_in_ring(partition)? > incarnation {
                     return None;
                 }
-                *entry = Replica { incarnation: incarnation.checked_add(1)?, ..Replica::default() };
+                let next =
+                    Replica { incarnation: incarnation.checked_add(1)?, ..Replica::default() };
+                *self.entries.get_mut(partition).get_mut() = next;
                 self.has_dropped = true;
-                if let Some(line) = self.last_dots.get_mut(partition) {
+                if let Some(line) = self.last_dots.stored_mut(partition) {
                     *line = LastDots::default();
                 }
                 Some((partition, incarnation))
             }
             Control::Split => {
                 if self.bits < PARTITION_BITS_MAX {
-                    self.partitions().for_each(|partition| self.update_set(partition));
-                    self.entries = twice(&self.entries);
+                    self.last_dots.all_stored(self.bits).for_each(|(it, _)| self.update_set(it));
+                    self.entries.split(self.bits);
                     (self.bits, self.splits) = (self.bits + 1, self.splits + 1);
-                    self.last_dots = LastDotsTable::new(self.bits);
+                    self.last_dots = PartitionTable::default();
                 }
                 None
             }
@@ -252,16 +258,18 @@ impl Replicas {
     pub(crate) fn void(&mut self, origin: OriginId, sequence: u64, stamp: Timestamp) {
         let mut untouched = SeenSet::new();
         untouched.void_up_to(origin, sequence, stamp);
-        self.untouched = Rc::new(untouched);
-        for partition in self.partitions() {
-            self.update_set(partition);
-            let entry = self.entries[partition.0 as usize].get_mut();
-            if entry.seen.is_empty() {
-                entry.seen = Rc::clone(&self.untouched);
-            } else if entry.seen.of(origin).base() < sequence {
-                self.change_set(partition, |set| set.void_up_to(origin, sequence, stamp));
+        let untouched = Rc::new(untouched);
+        // The lines are loaded again by the next writes.
+        self.last_dots.all_stored(self.bits).for_each(|(it, _)| self.update_set(it));
+        self.last_dots = PartitionTable::default();
+        self.entries.change_all(|entry| {
+            let seen = &mut entry.get_mut().seen;
+            if seen.is_empty() {
+                *seen = Rc::clone(&untouched);
+            } else if seen.of(origin).base() < sequence {
+                Rc::make_mut(seen).void_up_to(origin, sequence, stamp);
             }
-        }
+        });
     }
 }
 
@@ -282,11 +290,6 @@ pub(crate) fn set_of(dots: impl IntoIterator<Item = (Dot, Timestamp)>) -> SeenSe
         set.see(dot, stamp);
     }
     set
-}
-
-/// Duplicates each item, for the two halves.
-pub(crate) fn twice<T: Clone>(whole: &[T]) -> Vec<T> {
-    whole.iter().flat_map(|item| [item.clone(), item.clone()]).collect()
 }
 
 #[cfg(test)]

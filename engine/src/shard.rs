@@ -30,6 +30,7 @@ mod log_space;
 mod long_reads;
 mod memory;
 mod notify;
+mod partition_bits;
 mod prefetch;
 mod progress;
 mod range;
@@ -156,9 +157,10 @@ pub(crate) struct ShardState<D: Disk, R: Runtime> {
     pub(crate) ceiling_at: Cell<Lsn>,
     /// The last log record that changes a partition's `seen`.
     pub(crate) control_at: Cell<Lsn>,
-    /// Partitions in which own writes of an earlier boot epoch may be missing, possibly with
-    /// duplicates: see `progress.rs`.
-    pub(crate) gaps: RefCell<Vec<PartitionId>>,
+    /// Partitions in which own writes of an earlier boot epoch may be missing: see `progress.rs`.
+    pub(crate) gaps: RefCell<partition_bits::PartitionBits>,
+    /// The partition in which an open gap was found last.
+    pub(crate) open_gap: Cell<Option<PartitionId>>,
     /// Whether a gap may contain a write that a crash has lost: see `progress.rs`.
     pub(crate) has_crash_gaps: Cell<bool>,
     /// One bit for each placement group that other nodes have shared in this boot epoch: see `alone.rs`.

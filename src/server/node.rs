@@ -202,6 +202,8 @@ pub(crate) struct Node {
     schema: RwLock<Arc<Schema>>,
     /// Of the newest schema that was received from the cluster.
     known_rings: RwLock<KnownRings>,
+    /// Of the schema with which the shards start. The first shard computes them for all.
+    pub(super) first_rings: OnceLock<KnownRings>,
     /// Held while the namespaces are being changed.
     pub(crate) changing: futures_util::lock::Mutex<()>,
     /// The node's acceptor state for registers; `None` before it has its directory.
@@ -242,6 +244,7 @@ impl Node {
             changes: AtomicU64::new(1),
             schema: RwLock::new(Arc::new(schema)),
             known_rings: RwLock::default(),
+            first_rings: OnceLock::new(),
             changing: futures_util::lock::Mutex::new(()),
             registers: futures_util::lock::Mutex::new(None),
             snapshot_bytes_before_compaction: AtomicU64::new(0),

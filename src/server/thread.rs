@@ -10,7 +10,7 @@ use std::time::Duration;
 use annulus_backup::recorder::Recorder;
 use annulus_cluster::message::MESSAGE_SIZE_MAX;
 use annulus_cluster::rebalance::plan::Rules;
-use annulus_cluster::{NodeId, NodeInfo, Topology};
+use annulus_cluster::{KnownRings, NodeId, NodeInfo, Topology};
 use annulus_engine::compaction::SharedSpace;
 use annulus_engine::driver::{HostOptions, Ring, RingDisk, ShardRuntime, drive, host};
 use annulus_engine::identity::Identity;
@@ -350,8 +350,11 @@ fn replication(
     schema: &Schema,
 ) -> Result<ReplicationOptions, NodeError> {
     let map = schema.map().ok_or(NodeError::NoMembers)?;
-    let topology = Topology::of_map(NodeId::from(identity.node), map, schema.placement_groups())
-        .map_err(|error| NodeError::Placement(format!("{error:?}")))?;
+    let rings = || KnownRings::of_map(map, schema.placement_groups(), KnownRings::default());
+    let rings = node.first_rings.get_or_init(rings).clone();
+    let topology =
+        Topology::after(NodeId::from(identity.node), map, schema.placement_groups(), rings)
+            .map_err(|error| NodeError::Placement(format!("{error:?}")))?;
     let room = node.config().hint_size_max(identity.disk_total) / u64::from(identity.shard_count);
     Ok(ReplicationOptions {
         topology: Rc::new(topology),

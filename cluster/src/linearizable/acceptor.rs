@@ -11,6 +11,7 @@
 //! for its proposer, which needs no ASK for its next writes. Those writes do not extend that limit: a
 //! proposer that is refused because of it knows which ballot will succeed.
 
+use annulus_engine::model::partition_table::PartitionTable;
 use annulus_engine::model::{PartitionId, Timestamp, Token};
 
 use super::latest::Latest;
@@ -56,8 +57,7 @@ struct Floors {
 pub struct Promises {
     partition_bits: u32,
     floor: Timestamp,
-    /// Indexed by partition; those beyond the end have no floors.
-    floors: Vec<Floors>,
+    floors: PartitionTable<Floors>,
     /// The greatest promised floor of any partition. Most ballots are above it, and need no look at `floors`.
     floor_max: Timestamp,
     held: Latest<Promise>,
@@ -70,7 +70,7 @@ impl Promises {
         Promises {
             partition_bits,
             floor,
-            floors: Vec::new(),
+            floors: PartitionTable::default(),
             floor_max: floor,
             held: Latest::new(PROMISES_MAX),
         }
@@ -78,8 +78,8 @@ impl Promises {
 
     /// Splits each partition in two: both halves inherit its floors.
     pub fn split(&mut self) {
+        self.floors.split(self.partition_bits);
         self.partition_bits += 1;
-        self.floors = self.floors.iter().flat_map(|whole| [*whole; 2]).collect();
     }
 
     /// The same, empty, with another limit on the promises that are kept.
@@ -97,13 +97,13 @@ impl Promises {
     /// Refuses ballots of a partition up to `floor` from here on.
     pub fn raise(&mut self, partition: PartitionId, floor: Timestamp) {
         self.floor_max = self.floor_max.max(floor);
-        let floors = self.floors_mut(partition);
+        let floors = self.floors.get_mut(partition);
         floors.promised = floors.promised.max(floor);
     }
 
     /// Raises the purge floor of a partition: dead records at or below it may be removed.
     pub fn purge(&mut self, partition: PartitionId, floor: Timestamp) {
-        let floors = self.floors_mut(partition);
+        let floors = self.floors.get_mut(partition);
         floors.purged = floors.purged.max(floor);
     }
 
@@ -226,16 +226,7 @@ impl Promises {
     }
 
     fn floors_of(&self, token: Token) -> Floors {
-        let partition = token.partition(self.partition_bits);
-        self.floors.get(partition.0 as usize).copied().unwrap_or_default()
-    }
-
-    fn floors_mut(&mut self, partition: PartitionId) -> &mut Floors {
-        let at = partition.0 as usize;
-        if at >= self.floors.len() {
-            self.floors.resize(at + 1, Floors::default());
-        }
-        &mut self.floors[at]
+        *self.floors.get(token.partition(self.partition_bits))
     }
 }
 

@@ -11,6 +11,8 @@ pub mod crc;
 pub mod items;
 pub mod limits;
 pub mod merge;
+#[doc(hidden)]
+pub mod partition_table;
 pub mod placement_group;
 #[doc(hidden)]
 pub mod prefetch;

@@ -9,12 +9,10 @@
 use std::cell::Cell;
 
 use crate::model::seen::SeenSet;
-use crate::model::{Dot, OriginId, PartitionId, Timestamp};
+use crate::model::{Dot, OriginId, Timestamp};
 
 /// Origins in a line: the usual number of replicas.
 const ORIGINS: usize = 3;
-/// Lines that are allocated together. A shard writes to only a part of the ring.
-const PAGE_LEN: usize = 64;
 
 /// The line of one partition.
 #[derive(Clone, Debug, Default)]
@@ -92,40 +90,4 @@ impl LastDots {
     fn slot_of(&self, origin: OriginId) -> Option<usize> {
         (0..ORIGINS).find(|slot| self.origins[*slot] == origin && self.sequences[*slot] != 0)
     }
-}
-
-/// The lines of all partitions. A partition without a line has everything in its set.
-#[derive(Clone, Debug)]
-pub(super) struct LastDotsTable {
-    pages: Vec<Option<Box<[LastDots; PAGE_LEN]>>>,
-}
-
-impl LastDotsTable {
-    /// An empty table for a ring of `2^bits` partitions.
-    pub(super) fn new(bits: u32) -> LastDotsTable {
-        LastDotsTable { pages: vec![None; (1usize << bits).div_ceil(PAGE_LEN)] }
-    }
-
-    #[inline]
-    pub(super) fn get(&self, partition: PartitionId) -> Option<&LastDots> {
-        let index = partition.0 as usize;
-        Some(&self.pages[index / PAGE_LEN].as_ref()?[index % PAGE_LEN])
-    }
-
-    #[inline]
-    pub(super) fn get_mut(&mut self, partition: PartitionId) -> Option<&mut LastDots> {
-        let index = partition.0 as usize;
-        Some(&mut self.pages[index / PAGE_LEN].as_mut()?[index % PAGE_LEN])
-    }
-
-    pub(super) fn get_or_insert(&mut self, partition: PartitionId) -> &mut LastDots {
-        let index = partition.0 as usize;
-        &mut self.pages[index / PAGE_LEN].get_or_insert_with(empty_page)[index % PAGE_LEN]
-    }
-}
-
-#[cold]
-#[inline(never)]
-fn empty_page() -> Box<[LastDots; PAGE_LEN]> {
-    Box::new(std::array::from_fn(|_| LastDots::default()))
 }

@@ -6,9 +6,10 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use super::last_dots::LastDotsTable;
+use super::last_dots::LastDots;
 use super::{FIRST_INCARNATION, Replicas};
 use crate::model::PartitionId;
+use crate::model::partition_table::PartitionTable;
 use crate::model::seen::SeenSet;
 use crate::steps::Steps;
 use crate::tables::metadata::EditMetadata;
@@ -21,7 +22,7 @@ pub(crate) struct SealedReplicas {
     splits: u32,
     /// Ordered by partition. A set may lag behind `last_dots`.
     written: Vec<(PartitionId, Replica)>,
-    last_dots: LastDotsTable,
+    last_dots: PartitionTable<LastDots>,
     /// The state of all other partitions.
     untouched: Replica,
 }
@@ -30,9 +31,10 @@ impl Replicas {
     /// Copies the present state.
     pub(crate) fn seal(&self) -> SealedReplicas {
         let mut written = Vec::new();
-        for (partition, entry) in self.partitions().zip(&self.entries) {
+        let untouched = self.entries.blank().borrow().clone();
+        for (partition, entry) in self.entries.all_stored(self.bits) {
             let entry = entry.borrow();
-            if entry.incarnation != FIRST_INCARNATION || !Rc::ptr_eq(&entry.seen, &self.untouched) {
+            if entry.incarnation != FIRST_INCARNATION || !Rc::ptr_eq(&entry.seen, &untouched.seen) {
                 written.push((partition, entry.clone()));
             }
         }
@@ -41,7 +43,7 @@ impl Replicas {
             splits: self.splits,
             written,
             last_dots: self.last_dots.clone(),
-            untouched: Replica { incarnation: FIRST_INCARNATION, seen: Rc::clone(&self.untouched) },
+            untouched,
         }
     }
 }
@@ -80,7 +82,7 @@ impl SealedReplicas {
         part.map(PartitionId).map(move |partition| {
             let found = written.next_if(|(it, _)| *it == partition);
             let mut entry = found.map_or(&self.untouched, |(_, entry)| entry).clone();
-            if let Some(line) = self.last_dots.get(partition).filter(|line| line.is_ahead()) {
+            if let Some(line) = self.last_dots.stored(partition).filter(|line| line.is_ahead()) {
                 line.copy_to(Rc::make_mut(&mut entry.seen));
             }
             (partition, entry)

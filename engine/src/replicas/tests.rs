@@ -50,7 +50,7 @@ fn sets_contain_exactly_the_marked_dots_whenever_they_are_read() {
                 }
                 1 if model.len() < 8 => {
                     replicas.control(&Control::Split);
-                    model = twice(&model);
+                    model = model.iter().flat_map(|whole| [whole.clone(), whole.clone()]).collect();
                 }
                 2..4 => {
                     replicas.void(origin, sequence, stamp);
@@ -89,7 +89,7 @@ fn dots_in_order_do_not_copy_a_shared_set() {
         replicas.see(PartitionId(0), dot(origin, 8), Timestamp(2));
     }
     assert_eq!(replicas.incarnation_of(PartitionId(0)), FIRST_INCARNATION);
-    assert!(Rc::ptr_eq(&announced, &replicas.entries[0].borrow().seen));
+    assert!(Rc::ptr_eq(&announced, &replicas.entries.get(PartitionId(0)).borrow().seen));
     assert_eq!(replicas.of(PartitionId(0)).seen.last(OriginId(3)), 8);
     assert_eq!(announced.last(OriginId(3)), 7);
 }
@@ -101,9 +101,10 @@ fn seal_copies_only_partitions_that_were_written_or_dropped() {
     replicas.void(origin, 5, Timestamp(1));
     replicas.see(PartitionId(3), Dot { origin, sequence: 6 }, Timestamp(2));
     replicas.control(&Control::DropPartition { partition: PartitionId(9), incarnation: 1 });
-    let owners = Rc::strong_count(&replicas.untouched);
+    let untouched = Rc::clone(&replicas.entries.blank().borrow().seen);
+    let owners = Rc::strong_count(&untouched);
     let (sealed, mut metadata) = (replicas.seal(), EditMetadata::default());
-    assert_eq!(Rc::strong_count(&replicas.untouched), owners + 1);
+    assert_eq!(Rc::strong_count(&untouched), owners + 1);
     sealed.note_in(&mut metadata, &layout, 0..sealed.partition_count());
     let stored = [3, 9].map(PartitionId).map(|it| (it, replicas.of(it).clone()));
     assert_eq!(metadata.replicas, stored);

@@ -89,24 +89,29 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// them. It is zero, because a gap from an epoch before the last may be as old as the shard.
     #[must_use]
     pub fn lost_after(&self) -> Option<Timestamp> {
-        let mut gaps = self.state.gaps.borrow_mut();
-        let found = gaps.iter().rposition(|partition| self.is_gap_open(*partition));
-        match found {
-            // Called by each read: check this partition first next time.
-            Some(found) => {
-                if found + 1 < gaps.len() && !self.is_dropping() {
-                    gaps.truncate(found + 1);
-                }
-                let last = gaps.len() - 1;
-                gaps.swap(found, last);
-            }
-            None if self.is_dropping() => {}
-            None => gaps.clear(),
-        }
+        // Called by each read: check the last result first.
+        let known = self.state.open_gap.get().filter(|partition| self.is_gap_open(*partition));
+        let found = known.or_else(|| self.find_open_gap());
+        self.state.open_gap.set(found);
         if found.is_none() {
             self.state.has_crash_gaps.set(false);
         }
         found.map(|_| Timestamp::ZERO)
+    }
+
+    /// The last partition with an open gap. The closed gaps after it are discarded.
+    fn find_open_gap(&self) -> Option<PartitionId> {
+        let mut gaps = self.state.gaps.borrow_mut();
+        if gaps.is_empty() {
+            return None;
+        }
+        if self.is_dropping() {
+            return gaps.descending().find(|partition| self.is_gap_open(*partition));
+        }
+        while let Some(closed) = gaps.last().filter(|partition| !self.is_gap_open(*partition)) {
+            gaps.remove(closed);
+        }
+        gaps.last()
     }
 
     /// As [`Shard::lost_after`], but `None` if the gaps contain only writes that all replicas of
@@ -128,12 +133,11 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     #[must_use]
     pub fn gaps(&self) -> Vec<PartitionId> {
         let mut gaps = self.state.gaps.borrow_mut();
-        gaps.sort_unstable();
-        gaps.dedup();
-        let open: Vec<PartitionId> =
-            gaps.iter().copied().filter(|partition| self.is_gap_open(*partition)).collect();
+        let mut open: Vec<PartitionId> =
+            gaps.descending().filter(|partition| self.is_gap_open(*partition)).collect();
+        open.reverse();
         if !self.is_dropping() {
-            gaps.clone_from(&open);
+            *gaps = open.iter().copied().collect();
         }
         open
     }
@@ -142,6 +146,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// This is not logged, so the gap opens again at the next start.
     pub fn forget_gap(&self, partition: PartitionId) {
         self.state.versions.borrow_mut().forget_gap(partition);
+        self.state.gaps.borrow_mut().remove(partition);
     }
 
     /// Whether own writes of the partition may have been lost in a crash and have not been

@@ -454,6 +454,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         ceiling_at: Cell::new(ceiling_at),
         control_at: Cell::default(),
         gaps: RefCell::new((0..1 << partition_bits).map(PartitionId).collect()),
+        open_gap: Cell::new(None),
         has_crash_gaps: Cell::new(!is_clean || gave_up.is_some()),
         shared_groups: Cell::new(0),
         synced,
@@ -563,16 +564,21 @@ fn versions(
     let memory = &mut *memory.borrow_mut();
     let replicas = memory.replicas();
     let first = first_sequence(identity, options);
-    let seen = replicas.partitions().map(|id| replicas.of(id).seen.last(own));
+    let seen = replicas.touched().map(|id| replicas.of(id).seen.last(own));
     let sequence = seen.fold(found.sequence.max(first), u64::max) + found.sequences_lost;
     let mut versions = Versions::starting_above(floor, sequence, replicas.bits());
-    for partition in replicas.partitions() {
+    let continues = is_clean && options.replicated && !options.alone;
+    if continues {
+        versions.continue_all_from(first);
+    }
+    for partition in replicas.touched() {
         let replica = replicas.of(partition);
         if replica.incarnation > FIRST_INCARNATION {
             // It is unknown which sequences earlier generations had issued: continue above the
             // ceiling in any case.
+            versions.continue_from(partition, sequence);
             versions.begin(partition, replica.incarnation);
-        } else if is_clean && options.replicated && !options.alone {
+        } else if continues {
             versions.continue_from(partition, replica.seen.last(own).max(first));
         }
     }

@@ -279,7 +279,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         versions.begin(partition, next);
         drop(versions);
         self.state.dropped_at.set(lsn);
-        self.state.gaps.borrow_mut().push(partition);
+        self.state.gaps.borrow_mut().insert(partition);
         self.state.keep.forget(partition);
         Ok(lsn)
     }

@@ -16,15 +16,28 @@ use crate::compaction::Retention;
 use crate::disk::Disk;
 use crate::log::Lsn;
 use crate::model::causality::KeyState;
+use crate::model::partition_table::PartitionTable;
 use crate::model::{
     Kind, NamespaceId, PartitionId, RecordRef, Timestamp, Token, VersionVector, WallMicros,
 };
-use crate::replicas::twice;
 use crate::runtime::Runtime;
 use crate::sstable::PartitionRun;
 
 /// A floor: every write at or below the timestamp was visible as of the log record.
 type Bound = (Timestamp, Lsn);
+
+/// The purge floors of a ring of `2^bits` partitions.
+#[derive(Debug)]
+struct Floors {
+    bits: u32,
+    table: PartitionTable<Floor>,
+}
+
+impl Floors {
+    fn of(&self, token: Token) -> &Floor {
+        self.table.get(token.partition(self.bits))
+    }
+}
 
 /// The purge floor of one partition.
 #[derive(Clone, Debug, Default)]
@@ -65,9 +78,9 @@ pub(crate) struct RetentionRules {
     memory: Rc<RefCell<Memory>>,
     /// The dropped namespaces, as sorted and disjoint ranges.
     namespaces: RefCell<Vec<RangeInclusive<NamespaceId>>>,
-    /// Indexed by partition; empty without replicas: then no other node can return an older record,
+    /// `None` without replicas: then no other node can return an older record,
     /// and own timestamps only increase.
-    floors: RefCell<Vec<Floor>>,
+    floors: RefCell<Option<Floors>>,
     /// Sorted by namespace: its dead records above the timestamp are kept.
     horizons: RefCell<Vec<(NamespaceId, Timestamp)>>,
     /// Sorted: the namespaces whose values become tombstones if they have expired by `expired_by`.
@@ -95,8 +108,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
 
 impl RetentionRules {
     pub(crate) fn new(memory: Rc<RefCell<Memory>>, replicated: bool) -> RetentionRules {
-        let count = memory.borrow().replicas().partitions().count();
-        let floors = if replicated { vec![Floor::default(); count] } else { Vec::new() };
+        let bits = memory.borrow().replicas().bits();
+        let floors = replicated.then(|| Floors { bits, table: PartitionTable::default() });
         let (namespaces, horizons) = (RefCell::default(), RefCell::default());
         let (floors, dropping_values, expired_by) =
             (RefCell::new(floors), RefCell::default(), Cell::default());
@@ -135,8 +148,14 @@ impl RetentionRules {
         visible: Lsn,
         released: Lsn,
     ) {
-        if let Some(entry) = self.floors.borrow_mut().get_mut(partition.0 as usize) {
-            entry.set(floor, visible, released);
+        self.change_floor(partition, |entry| entry.set(floor, visible, released));
+    }
+
+    fn change_floor(&self, partition: PartitionId, change: impl FnOnce(&mut Floor)) {
+        if let Some(floors) = &mut *self.floors.borrow_mut()
+            && partition.0 >> floors.bits == 0
+        {
+            change(floors.table.get_mut(partition));
         }
     }
 
@@ -147,15 +166,14 @@ impl RetentionRules {
     /// Whether every replica has seen these writes of the token's partition.
     pub(crate) fn is_stable(&self, token: Token, writes: &VersionVector) -> bool {
         let floors = self.floors.borrow();
-        let Some(bits) = floors.len().checked_ilog2() else { return true };
-        floors[token.partition(bits).0 as usize].stable.descends(writes)
+        floors.as_ref().is_none_or(|floors| floors.of(token).stable.descends(writes))
     }
 
     /// See `Shard::purged_up_to`. The records from before the shard was opened are at or below `opened`.
     pub(crate) fn purged_up_to(&self, token: Token, opened: Timestamp) -> Timestamp {
         let floors = self.floors.borrow();
-        let Some(bits) = floors.len().checked_ilog2() else { return Timestamp::ZERO };
-        let floor = &floors[token.partition(bits).0 as usize];
+        let Some(floors) = &*floors else { return Timestamp::ZERO };
+        let floor = floors.of(token);
         floor.purged.get().max(opened.min(floor.bounds[3].0))
     }
 
@@ -170,22 +188,20 @@ impl RetentionRules {
     }
 
     pub(crate) fn set_stable(&self, partition: PartitionId, stable: VersionVector) {
-        if let Some(entry) = self.floors.borrow_mut().get_mut(partition.0 as usize) {
-            entry.stable = Rc::new(stable);
-        }
+        self.change_floor(partition, |entry| entry.stable = Rc::new(stable));
     }
 
     /// Splits each partition: both halves inherit the floors.
     pub(crate) fn split(&self) {
-        let floors = &mut *self.floors.borrow_mut();
-        *floors = twice(floors);
+        if let Some(floors) = &mut *self.floors.borrow_mut() {
+            floors.table.split(floors.bits);
+            floors.bits += 1;
+        }
     }
 
     /// Resets the floors of a dropped partition.
     pub(crate) fn forget(&self, partition: PartitionId) {
-        if let Some(entry) = self.floors.borrow_mut().get_mut(partition.0 as usize) {
-            *entry = Floor::default();
-        }
+        self.change_floor(partition, |entry| *entry = Floor::default());
     }
 }
 
@@ -221,10 +237,11 @@ impl Retention for RetentionRules {
             return false;
         }
         let floors = self.floors.borrow();
-        let Some(bits) = floors.len().checked_ilog2() else { return true };
-        let floor = &floors[record.token.partition(bits).0 as usize];
+        let Some(floors) = &*floors else { return true };
+        let floor = floors.of(record.token);
         if record.kind != Kind::Siblings {
             let is_purgeable = record.timestamp <= floor.of(released);
+            // The blank floor is zero, so this never changes it.
             if is_purgeable {
                 floor.purged.set(floor.purged.get().max(record.timestamp));
             }

@@ -69,8 +69,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         state.partition_bits.set(bits);
         state.versions.borrow_mut().split();
         state.keep.split();
-        let gaps = state.gaps.take();
-        state.gaps.replace(gaps.into_iter().flat_map(|whole| whole.parts(1)).collect());
+        state.gaps.borrow_mut().split();
         state.compactor.set_partition_bits(bits);
         state.control_at.set(lsn);
         state.reserved.borrow_mut().split(bits);

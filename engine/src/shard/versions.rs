@@ -11,11 +11,12 @@
 
 use std::collections::VecDeque;
 
+use super::partition_bits::PartitionBits;
 use crate::log::{Control, Lsn};
+use crate::model::partition_table::PartitionTable;
 use crate::model::timestamp::HybridClock;
 use crate::model::{PartitionId, RecordRef, Timestamp, Token, WallMicros};
 use crate::replicas::FIRST_INCARNATION;
-use crate::replicas::twice;
 
 /// How far timestamps are reserved in advance, in microseconds.
 const STAMP_RESERVE_US: u64 = 250_000;
@@ -30,21 +31,35 @@ const SEQUENCE_DOUBLINGS_MAX: usize = 4;
 /// data directory that replaces a lost one starts at the microsecond in which it was created.
 const SEQUENCE_RESERVE_MIN: u64 = 1 << 12;
 
+/// The sequences of one partition.
+#[derive(Clone, Copy, Debug)]
+struct Sequences {
+    /// The last sequence issued.
+    last: u64,
+    /// The last sequence when this boot epoch, or the partition generation, began: unseen sequences
+    /// up to there will never be written here.
+    start: u64,
+    /// The partition generation under which writes are logged.
+    incarnation: u32,
+    /// Whether none of the sequences up to `start` was ever used.
+    is_unused: bool,
+}
+
+impl Sequences {
+    fn after(sequence: u64, incarnation: u32) -> Sequences {
+        Sequences { last: sequence, start: sequence, incarnation, is_unused: false }
+    }
+}
+
 /// Clock and sequences of one shard.
 #[derive(Debug)]
 pub(crate) struct Versions {
     pub(crate) clock: HybridClock,
-    /// Last sequence issued, indexed by partition.
-    sequences: Vec<u64>,
-    /// The last sequence when this boot epoch, or the partition generation, began: unseen sequences
-    /// up to there will never be written here.
-    starts: Vec<u64>,
-    /// Whether none of the sequences up to there was ever used, indexed by partition.
-    unused: Vec<bool>,
-    /// Whether missing sequences up to there are ignored, indexed by partition.
-    forgotten: Vec<bool>,
-    /// The partition generation under which writes are logged, indexed by partition.
-    incarnations: Vec<u32>,
+    /// The ring has `2^partition_bits` partitions.
+    partition_bits: u32,
+    partitions: PartitionTable<Sequences>,
+    /// Partitions whose missing sequences up to `start` are ignored. They include all those of other shards.
+    forgotten: PartitionBits,
     /// This boot epoch uses timestamps above it.
     floor: Timestamp,
     ceiling_stamp: Timestamp,
@@ -62,11 +77,9 @@ impl Versions {
     pub(crate) fn starting_above(stamp: Timestamp, sequence: u64, partition_bits: u32) -> Versions {
         Versions {
             clock: HybridClock::starting_above(stamp),
-            sequences: vec![sequence; 1 << partition_bits],
-            starts: vec![sequence; 1 << partition_bits],
-            unused: vec![false; 1 << partition_bits],
-            forgotten: vec![false; 1 << partition_bits],
-            incarnations: vec![FIRST_INCARNATION; 1 << partition_bits],
+            partition_bits,
+            partitions: PartitionTable::new(Sequences::after(sequence, FIRST_INCARNATION)),
+            forgotten: PartitionBits::default(),
             floor: stamp,
             ceiling_stamp: stamp,
             ceiling_sequence: sequence,
@@ -78,82 +91,84 @@ impl Versions {
 
     /// The next sequence of a partition. Only [`Versions::issue`] uses it up, so a write that the
     /// log refused leaves no gap.
+    #[inline]
     pub(crate) fn next_sequence(&self, partition: PartitionId) -> u64 {
-        self.sequences[partition.0 as usize] + 1
+        self.partitions.get(partition).last + 1
     }
 
     /// Prefetches what a write of the partition needs.
     #[inline]
     pub(crate) fn prefetch(&self, partition: PartitionId) {
-        crate::prefetch::value(&self.sequences[partition.0 as usize]);
-        crate::prefetch::value(&self.incarnations[partition.0 as usize]);
+        crate::prefetch::value(self.partitions.get(partition));
     }
 
     /// Marks sequences up to this one as used.
     #[inline]
     pub(crate) fn issue(&mut self, partition: PartitionId, sequence: u64) {
-        let slot = &mut self.sequences[partition.0 as usize];
+        let slot = &mut self.partitions.get_mut(partition).last;
         *slot = (*slot).max(sequence);
     }
 
     /// Continues a partition after this sequence, although the ceiling is higher.
     pub(crate) fn continue_from(&mut self, partition: PartitionId, sequence: u64) {
-        self.sequences[partition.0 as usize] = sequence;
-        self.starts[partition.0 as usize] = sequence;
+        let entry = self.partitions.get_mut(partition);
+        (entry.last, entry.start) = (sequence, sequence);
+    }
+
+    /// The same for all partitions.
+    pub(crate) fn continue_all_from(&mut self, sequence: u64) {
+        self.partitions.change_all(|entry| (entry.last, entry.start) = (sequence, sequence));
     }
 
     /// The sequence up to which this origin will not write the unseen ones any more, and a
     /// timestamp below those of all later writes.
     pub(crate) fn void_end(&self, partition: PartitionId) -> (u64, Timestamp) {
-        (self.starts[partition.0 as usize], self.floor)
+        (self.partitions.get(partition).start, self.floor)
     }
 
     /// Records that nobody has any write of this origin up to [`Versions::void_end`].
     pub(crate) fn note_unused(&mut self, partition: PartitionId) {
-        self.unused[partition.0 as usize] = true;
+        self.partitions.get_mut(partition).is_unused = true;
     }
 
     /// Whether nobody has any write of this origin up to [`Versions::void_end`].
     pub(crate) fn is_unused(&self, partition: PartitionId) -> bool {
-        self.unused[partition.0 as usize]
+        self.partitions.get(partition).is_unused
     }
 
     /// Ignores what is missing in a partition.
     pub(crate) fn forget_gap(&mut self, partition: PartitionId) {
-        self.forgotten[partition.0 as usize] = true;
+        self.forgotten.insert(partition);
     }
 
     /// Whether what is missing in a partition is ignored.
     pub(crate) fn is_forgotten(&self, partition: PartitionId) -> bool {
-        self.forgotten[partition.0 as usize]
+        self.forgotten.contains(partition)
     }
 
     /// The partition generation under which the partition's writes are logged.
     #[inline]
     pub(crate) fn incarnation(&self, partition: PartitionId) -> u32 {
-        self.incarnations[partition.0 as usize]
+        self.partitions.get(partition).incarnation
     }
 
     /// Starts a new partition generation.
     pub(crate) fn begin(&mut self, partition: PartitionId, incarnation: u32) {
-        self.incarnations[partition.0 as usize] = incarnation;
-        self.starts[partition.0 as usize] = self.sequences[partition.0 as usize];
-        self.unused[partition.0 as usize] = false;
-        self.forgotten[partition.0 as usize] = false;
+        let entry = self.partitions.get_mut(partition);
+        *entry = Sequences::after(entry.last, incarnation);
+        self.forgotten.remove(partition);
     }
 
     /// Splits each partition; both halves continue from the same numbers.
     pub(crate) fn split(&mut self) {
-        self.sequences = twice(&self.sequences);
-        self.starts = twice(&self.starts);
-        self.unused = twice(&self.unused);
-        self.forgotten = twice(&self.forgotten);
-        self.incarnations = twice(&self.incarnations);
+        self.partitions.split(self.partition_bits);
+        self.forgotten.split();
+        self.partition_bits += 1;
     }
 
     /// The last sequence issued for a partition.
     pub(crate) fn last_sequence(&self, partition: PartitionId) -> u64 {
-        self.sequences[partition.0 as usize]
+        self.partitions.get(partition).last
     }
 
     /// The control record that must precede a write with this timestamp and sequence, if any; once
@@ -216,16 +231,17 @@ impl Versions {
 
     /// The greatest sequence used in any partition.
     pub(crate) fn greatest_sequence(&self) -> u64 {
-        self.sequences.iter().copied().max().unwrap_or(0)
+        let stored = self.partitions.all_stored(self.partition_bits).map(|(_, entry)| entry.last);
+        stored.fold(self.partitions.blank().last, u64::max)
     }
 
     /// Raises the ceilings above those of another instance of the shard.
     pub(crate) fn raise(&mut self, stamp: Timestamp, sequence: u64) {
         let stamp = stamp.max(self.ceiling_stamp);
         let sequence = sequence.max(self.ceiling_sequence);
-        let bits = self.sequences.len().ilog2();
-        let incarnations = std::mem::take(&mut self.incarnations);
-        *self = Versions { incarnations, ..Versions::starting_above(stamp, sequence, bits) };
+        let fresh = Versions::starting_above(stamp, sequence, self.partition_bits);
+        self.partitions = std::mem::replace(self, fresh).partitions;
+        self.partitions.change_all(|entry| *entry = Sequences::after(sequence, entry.incarnation));
     }
 
     /// The current ceiling, to be written again before the log drops the record that set it.

@@ -20,11 +20,9 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"net"
-	"os"
 	"time"
 
 	"annulus.invalid/annulus/internal/cluster"
@@ -46,6 +44,7 @@ type Config struct {
 	DataCentre string
 
 	// CAFile is the path of a PEM file. The client uses TLS, and trusts only the certificate authorities in that file.
+	// It reads the file again for each new connection, and keeps the last usable content.
 	CAFile string
 
 	// TLS turns on TLS with these settings, such as a client certificate. The client trusts the first of these that is
@@ -105,14 +104,11 @@ func (c *Config) forCluster() (cluster.Config, error) {
 		settings.Dial = new(net.Dialer).DialContext
 	}
 	if c.CAFile != "" {
-		pem, err := os.ReadFile(c.CAFile)
-		if err != nil {
-			return settings, fmt.Errorf("cannot read the CA file: %w", err)
+		var err error
+		if settings.CAFile, err = login.OpenCAFile(c.CAFile); err != nil {
+			return settings, err
 		}
 		settings.TLS = cmp.Or(settings.TLS, &tls.Config{})
-		if settings.TLS.RootCAs = x509.NewCertPool(); !settings.TLS.RootCAs.AppendCertsFromPEM(pem) {
-			return settings, fmt.Errorf("the CA file %s contains no certificate in PEM format", c.CAFile)
-		}
 	}
 	return settings, nil
 }

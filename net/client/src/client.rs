@@ -14,6 +14,7 @@ mod at_exit;
 mod batch_once;
 mod blocking;
 mod budget;
+mod ca_file;
 mod changes;
 mod choice;
 mod conditional;

@@ -21,6 +21,7 @@ use rustls::{
     SignatureScheme,
 };
 
+use crate::client::ca_file::CaFile;
 use crate::client::pem::{PemFile, certified_key};
 use crate::compat::is_ca_certificate;
 use crate::tls::{ALPN, NODE_NAME, TlsSession, any_time, fingerprint, provider, verify_signature};
@@ -31,28 +32,25 @@ pub struct Tls {
     config: Arc<ClientConfig>,
     /// The name that certificates must have; `None`: the host that the client connects to.
     name: Option<ServerName<'static>>,
+    /// Replaces the verifier of `config` for each connection.
+    file: Option<Arc<CaFile>>,
 }
 
 impl Tls {
     /// Accepts certificates that an authority in this PEM file has signed, if they have the host name or
-    /// address that the client connects to.
+    /// address that the client connects to. The file is read again for each new connection. If it is unusable
+    /// then, its last usable content applies.
     ///
     /// # Errors
     /// The file cannot be read, or has no certificate.
     pub fn trusting(file: &Path) -> io::Result<Tls> {
-        let invalid = |what: String| io::Error::new(ErrorKind::InvalidData, what);
-        let found = PemFile::read(file)?.certificates()?;
-        let mut authorities = RootCertStore::empty();
-        let (count, _) = authorities.add_parsable_certificates(found);
-        if count == 0 {
-            return Err(invalid("the file contains no valid certificate".to_owned()));
-        }
+        let (file, verifier) = CaFile::open(file)?;
         let config = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])
-            .map_err(|error| invalid(error.to_string()))?;
-        let mut config = config.with_root_certificates(authorities).with_no_client_auth();
+            .map_err(io::Error::other)?;
+        let mut config = config.with_webpki_verifier(verifier).with_no_client_auth();
         config.alpn_protocols = vec![ALPN.to_vec()];
-        Ok(Tls { config: Arc::new(config), name: None })
+        Ok(Tls { config: Arc::new(config), name: None, file: Some(Arc::new(file)) })
     }
 
     /// Accepts the nodes of the cluster whose authority has this fingerprint, whatever their addresses.
@@ -68,7 +66,7 @@ impl Tls {
         let mut config = config.with_no_client_auth();
         config.alpn_protocols = vec![ALPN.to_vec()];
         let name = ServerName::try_from(NODE_NAME).map_err(io::Error::other)?;
-        Ok(Tls { config: Arc::new(config), name: Some(name) })
+        Ok(Tls { config: Arc::new(config), name: Some(name), file: None })
     }
 
     /// The same, with a certificate by which the server knows the user. PEM files, the key unencrypted.
@@ -111,7 +109,11 @@ impl Tls {
             Some(name) => name.clone(),
             None => ServerName::try_from(host.to_owned()).map_err(io::Error::other)?,
         };
-        TlsSession::client(&self.config, name).map_err(io::Error::other)
+        let mut config = Arc::clone(&self.config);
+        if let Some(file) = &self.file {
+            Arc::make_mut(&mut config).dangerous().set_certificate_verifier(file.verifier());
+        }
+        TlsSession::client(&config, name).map_err(io::Error::other)
     }
 
     /// Completes the handshake with the server `host` on a new connection, within the time that `left` returns.
@@ -160,7 +162,7 @@ impl Tls {
 impl From<Arc<ClientConfig>> for Tls {
     /// For own rules on whom to trust, or a client certificate.
     fn from(config: Arc<ClientConfig>) -> Tls {
-        Tls { config, name: None }
+        Tls { config, name: None, file: None }
     }
 }
 

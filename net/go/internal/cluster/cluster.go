@@ -33,8 +33,19 @@ func Now() time.Duration { return time.Since(start) }
 type Config struct {
 	Dial           func(ctx context.Context, network, address string) (net.Conn, error)
 	TLS            *tls.Config
+	CAFile         *login.CAFile // If set, it provides the RootCAs of TLS.
 	ConnectTimeout time.Duration
 	DataCentre     string
+}
+
+// currentTLS returns the settings for a new connection, or nil.
+func (c *Config) currentTLS() *tls.Config {
+	if c.CAFile == nil {
+		return c.TLS
+	}
+	config := c.TLS.Clone()
+	config.RootCAs = c.CAFile.Roots()
+	return config
 }
 
 // A Cluster is a client's view of the nodes.

@@ -83,7 +83,7 @@ func (c *Cluster) open(ctx context.Context, address string, shard uint32, lists 
 
 	stop := context.AfterFunc(ctx, func() { socket.Close() })
 	var hello *wire.Hello
-	if conn.stream, err = conn.login.Secure(ctx, socket, address, c.config.TLS); err == nil {
+	if conn.stream, err = conn.login.Secure(ctx, socket, address, c.config.currentTLS()); err == nil {
 		hello, err = conn.handshake(request)
 	}
 	if !stop() {

@@ -1,14 +1,15 @@
 package annulus;
 
+import annulus.internal.CaFile;
 import annulus.internal.Catalog;
 import annulus.internal.Engine;
 import annulus.internal.Login;
 import annulus.internal.Loop;
-import annulus.internal.Tls;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.Supplier;
 import javax.net.ssl.SSLContext;
 
 /**
@@ -100,7 +101,7 @@ public final class Client implements AutoCloseable {
         private long updateTimeout = 10 * Loop.SECOND;
         private long connectTimeout = 5 * Loop.SECOND;
         private String dataCentre;
-        private SSLContext sslContext;
+        private Supplier<SSLContext> sslContext;
 
         private Builder(String target) {
             this.target = target;
@@ -131,18 +132,21 @@ public final class Client implements AutoCloseable {
         }
 
         /**
-         * Uses TLS, and trusts the certificate authorities in a PEM file instead of a login's fingerprint.
+         * Uses TLS, and trusts the certificate authorities in a PEM file instead of a login's fingerprint. The client
+         * reads the file again for each new connection, and keeps the last usable content.
          *
          * @throws IllegalArgumentException if the file cannot be read or contains no certificate
          */
         public Builder tlsCa(Path file) {
             Objects.requireNonNull(file, "file");
-            return sslContext(Tls.trusting(file));
+            sslContext = new CaFile(file);
+            return this;
         }
 
         /** Uses TLS 1.3 with the trust and the client certificate of a context, and verifies host names. */
         public Builder sslContext(SSLContext context) {
-            sslContext = Objects.requireNonNull(context, "context");
+            Objects.requireNonNull(context, "context");
+            sslContext = () -> context;
             return this;
         }
 

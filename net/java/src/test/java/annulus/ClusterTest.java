@@ -10,11 +10,14 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import java.io.ByteArrayInputStream;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.security.KeyPairGenerator;
 import java.security.MessageDigest;
 import java.security.cert.CertificateFactory;
+import java.security.interfaces.ECKey;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.ArrayList;
+import java.util.Base64;
 import java.util.HashMap;
 import java.util.HexFormat;
 import java.util.List;
@@ -222,6 +225,25 @@ class ClusterTest {
     }
 
     @Test
+    void newConnectionsUseTheLastUsableCaFile() throws Exception {
+        String pem = nodes.run("cert ca");
+        String unrelated = withAnotherKey(pem);
+        Path file = Files.writeString(directory.resolve("changing.pem"), unrelated);
+        Client.Builder builder = builder(nodes.login).tlsCa(file);
+        assertRefused(Status.DENIED, builder::connect);
+        Files.writeString(file, pem);
+        try (Client running = builder.connect()) {
+            // A login opens new connections.
+            Files.writeString(file, unrelated + "\n" + pem.substring(0, 100));
+            running.login(nodes.login);
+            Files.delete(file);
+            running.login(nodes.login);
+            Files.writeString(file, unrelated);
+            assertRefused(Status.DENIED, () -> running.login(nodes.login));
+        }
+    }
+
+    @Test
     void restrictedUserIsDeniedAndRotatesItsSecret() throws Exception {
         assertRefused(Status.DENIED, "as the address", () -> builder(nodes.addresses()).connect());
         try (Client reader = builder(nodes.run("user add reader --read default")).connect()) {
@@ -297,6 +319,20 @@ class ClusterTest {
             assertFalse(count < applied[i] || count > applied[i] + unknown[i], "counter " + i + " is " + count);
         }
         assertTrue(IntStream.of(applied).sum() > 10 * keyCount);
+    }
+
+    /** Returns the first certificate with a new public key. Nothing verifies the signature of a trust anchor. */
+    private static String withAnotherKey(String pem) throws Exception {
+        var certificate = CertificateFactory.getInstance("X.509")
+                .generateCertificate(new ByteArrayInputStream(bytes(pem)));
+        HexFormat hex = HexFormat.of();
+        String key = hex.formatHex(certificate.getPublicKey().getEncoded());
+        KeyPairGenerator generator = KeyPairGenerator.getInstance(certificate.getPublicKey().getAlgorithm());
+        generator.initialize(certificate.getPublicKey() instanceof ECKey ? 256 : 255);
+        String other = hex.formatHex(generator.generateKeyPair().getPublic().getEncoded());
+        byte[] changed = hex.parseHex(hex.formatHex(certificate.getEncoded()).replace(key, other));
+        return "-----BEGIN CERTIFICATE-----\n" + Base64.getMimeEncoder().encodeToString(changed)
+                + "\n-----END CERTIFICATE-----";
     }
 
     private static Cursor catchUp(Feed feed, Map<Key, Change> mirror) {

@@ -4,6 +4,7 @@ import java.net.InetAddress;
 import java.nio.charset.StandardCharsets;
 import java.util.HexFormat;
 import java.util.List;
+import java.util.function.Supplier;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import javax.net.ssl.SSLContext;
@@ -26,7 +27,7 @@ public final class Login {
     }
 
     /** Parses addresses or a login. A {@code context} that is not null takes precedence over a fingerprint. */
-    public static Login parse(String text, SSLContext context) {
+    public static Login parse(String text, Supplier<SSLContext> context) {
         Tls tls = context == null ? null : new Tls(context, false);
         boolean isLogin = text.contains("://") || text.contains("@");
         return isLogin ? parseLogin(text, tls) : new Login(Address.parseList(text), Wire.EMPTY, tls);

@@ -1,19 +1,16 @@
 package annulus.internal;
 
 import java.io.IOException;
-import java.io.InputStream;
 import java.net.Socket;
-import java.nio.file.Files;
-import java.nio.file.Path;
 import java.security.GeneralSecurityException;
 import java.security.KeyStore;
 import java.security.MessageDigest;
 import java.security.cert.Certificate;
 import java.security.cert.CertificateException;
-import java.security.cert.CertificateFactory;
 import java.security.cert.X509Certificate;
 import java.util.Collection;
 import java.util.List;
+import java.util.function.Supplier;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.SSLEngine;
 import javax.net.ssl.SSLParameters;
@@ -22,30 +19,23 @@ import javax.net.ssl.TrustManagerFactory;
 import javax.net.ssl.X509ExtendedTrustManager;
 
 /** Verifies servers, either by their host names or by the fingerprint of their certificate authority (rule 2). */
-public record Tls(SSLContext context, boolean isPinned) {
-    /** Returns a context that trusts only the certificate authorities in a PEM file. */
-    public static SSLContext trusting(Path file) {
-        try (InputStream in = Files.newInputStream(file)) {
-            var anchors = CertificateFactory.getInstance("X.509").generateCertificates(in);
-            if (anchors.isEmpty()) {
-                throw new CertificateException("the file contains no certificate");
-            }
-            return newContext(trustManager(anchors));
-        } catch (IOException | GeneralSecurityException e) {
-            throw new IllegalArgumentException("cannot read the CA file " + file + ": " + e, e);
-        }
+public record Tls(Supplier<SSLContext> context, boolean isPinned) {
+    static SSLContext trusting(Collection<? extends Certificate> anchors) throws GeneralSecurityException, IOException {
+        return newContext(trustManager(anchors));
     }
 
     static Tls pinned(byte[] fingerprint) {
         try {
-            return new Tls(newContext(new PinnedTrust(fingerprint)), true);
+            SSLContext context = newContext(new PinnedTrust(fingerprint));
+            return new Tls(() -> context, true);
         } catch (GeneralSecurityException e) {
             throw new IllegalStateException("this JVM does not support TLS 1.3", e);
         }
     }
 
     SSLEngine newEngine(Address address) {
-        SSLEngine engine = context.createSSLEngine(isPinned ? "node.annulus.internal" : address.host(), address.port());
+        String name = isPinned ? "node.annulus.internal" : address.host();
+        SSLEngine engine = context.get().createSSLEngine(name, address.port());
         engine.setUseClientMode(true);
         SSLParameters parameters = engine.getSSLParameters();
         parameters.setProtocols(new String[] {"TLSv1.3"});

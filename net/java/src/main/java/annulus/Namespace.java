@@ -21,8 +21,9 @@ import java.util.function.Function;
  * <p>If the namespace is dropped and created again, the handle switches to the new one. If only one of the two has
  * ordered items, the handle's calls fail with {@link Status#NO_NAMESPACE} instead, and you must open it again.
  *
- * <p>One caller's calls on one key take effect in the order in which they started, even if they are asynchronous. Calls
- * copy the arrays that they are given. The {@linkplain annulus package} describes errors, callbacks and cancellation.
+ * <p>One caller's calls on one key take effect in the order in which they started, even if they are asynchronous.
+ * Scans, ranges and {@linkplain #deleteRange range deletes} are not part of this order. Calls copy the arrays that
+ * they are given. The {@linkplain annulus package} describes errors, callbacks and cancellation.
  */
 public final class Namespace {
     final Engine engine;
@@ -188,6 +189,8 @@ public final class Namespace {
      * Deletes the items of a range, and returns their number. This is not atomic: an error concerns only the last page,
      * and {@link AnnulusException#deletedCount} reports the progress. Repeating the call is safe.
      *
+     * <p>A range delete is not ordered with other calls. Wait for earlier writes to the range, or it can miss them.
+     *
      * @throws RefusedException if all bounds are missing or empty, without {@link Range#allowWholeGroup}
      */
     public long deleteRange(Range range) {
@@ -199,7 +202,7 @@ public final class Namespace {
         }
     }
 
-    /** Starts {@link #deleteRange}. */
+    /** Starts {@link #deleteRange}. Wait for the result before you write to the range, or the write can be deleted. */
     public CompletableFuture<Long> deleteRangeAsync(Range range) {
         return new RangeDelete(this, range).start();
     }

@@ -22,7 +22,7 @@ use std::{fmt, io, thread};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use crate::scenarios::{GROUPS, Scenario};
-use crate::session::{Session, Setup};
+use crate::session::{START_PATIENCE, Session, Setup, StartError};
 
 /// The commands that a test program knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +73,14 @@ pub enum KitError {
     /// [`Options::only`] names no scenario.
     #[error("unknown scenario `{0}`: expected one of `{names}`", names = scenario_names().join("`, `"))]
     UnknownScenario(String),
+    /// The test program cannot be started.
+    #[error("cannot start `{}`: {error}", .program.display())]
+    Start {
+        /// The first word of [`Options::program`].
+        program: OsString,
+        /// The error of the system.
+        error: io::Error,
+    },
     /// The signal handlers cannot be installed.
     #[error("cannot handle signals: {0}")]
     Signals(io::Error),
@@ -102,7 +110,7 @@ pub fn stop_on_signals() -> Result<Arc<AtomicBool>, KitError> {
 /// Runs the scenarios, reports each verdict, and returns the number of failures. All programs have ended when it returns.
 ///
 /// # Errors
-/// The options are invalid, or `stop` was set.
+/// The options are invalid, the program cannot be started, or `stop` was set.
 pub fn run(
     options: &Options,
     stop: &AtomicBool,
@@ -117,18 +125,19 @@ pub fn run(
     };
     let (sender, verdicts) = mpsc::channel();
     let (mut count, mut failures) = (0, 0);
-    thread::scope(|scope| {
+    let started = thread::scope(|scope| {
+        let mut groups = Vec::new();
         for group in GROUPS {
             let scenarios: Vec<&Scenario> = group.scenarios.iter().filter(is_selected).collect();
             let (mut index, sender) = (count, sender.clone());
             count += scenarios.len();
-            scope.spawn(move || {
+            groups.push(scope.spawn(move || {
                 run_group(options, stop, group.setup, &scenarios, &mut |verdict| {
                     // The receiver is gone only after a panic.
                     let _ = sender.send((index, verdict));
                     index += 1;
-                });
-            });
+                })
+            }));
         }
         drop(sender);
         let (mut waiting, mut next) = (BTreeMap::new(), 0);
@@ -140,7 +149,9 @@ pub fn run(
                 next += 1;
             }
         }
+        groups.into_iter().try_for_each(|group| group.join().expect("a scenario has panicked"))
     });
+    started.map_err(|error| KitError::Start { program: options.program[0].clone(), error })?;
     match &options.only {
         _ if stop.load(Ordering::Relaxed) => Err(KitError::Interrupted),
         Some(name) if count == 0 => Err(KitError::UnknownScenario(name.clone())),
@@ -149,20 +160,24 @@ pub fn run(
 }
 
 /// Runs scenarios one after another. They share a program until one fails, because starting a program can be expensive.
+/// Returns an error only if the program cannot be started.
 fn run_group(
     options: &Options,
     stop: &AtomicBool,
     setup: Setup,
     scenarios: &[&Scenario],
     report: &mut dyn FnMut(Verdict),
-) {
+) -> io::Result<()> {
     // Only `load` restores a client's retry budget quickly.
     let is_shared = options.commands == Commands::All;
     let (mut kept, mut start_failure) = (None, None);
     for (index, scenario) in scenarios.iter().enumerate() {
         if kept.is_none() && start_failure.is_none() {
-            let started = Session::start(options, setup, stop);
-            start_failure = started.and_then(|session| kept.insert(session).connect()).err();
+            start_failure = match Session::start(options, setup, stop) {
+                Ok(session) => kept.insert(session).connect(START_PATIENCE).err(),
+                Err(StartError::Mock(violation)) => Some(violation),
+                Err(StartError::Program(error)) => return Err(error),
+            };
         }
         let mut failure = start_failure.clone();
         if let (None, Some(session)) = (&failure, &mut kept) {
@@ -172,10 +187,11 @@ fn run_group(
             }
         }
         if stop.load(Ordering::Relaxed) {
-            return;
+            return Ok(());
         }
         let ended = kept.take_if(|_| failure.is_some() || !is_shared);
         let log = ended.filter(|_| failure.is_some()).map(Session::into_log).unwrap_or_default();
         report(Verdict { scenario: scenario.name, failure: failure.map(|it| it.to_string()), log });
     }
+    Ok(())
 }

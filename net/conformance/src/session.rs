@@ -27,7 +27,7 @@ const BASIC_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the kit waits for anything that must happen.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 /// How long it waits for the first result, which includes the start of the program.
-const START_PATIENCE: Duration = Duration::from_secs(90);
+pub(crate) const START_PATIENCE: Duration = Duration::from_secs(90);
 /// How long after its deadline a call may report its end.
 const LATENESS_MAX: Duration = Duration::from_secs(5);
 /// How often a waiting session looks at the stop flag.
@@ -44,6 +44,19 @@ pub(crate) enum Setup {
     Fingerprint,
     /// A single node, with a CA file and a login whose fingerprint is wrong.
     CaFile,
+}
+
+/// Why a session has not started.
+#[derive(Debug)]
+pub(crate) enum StartError {
+    Mock(Violation),
+    Program(io::Error),
+}
+
+impl From<Violation> for StartError {
+    fn from(violation: Violation) -> StartError {
+        StartError::Mock(violation)
+    }
 }
 
 enum Event {
@@ -136,7 +149,11 @@ pub(crate) fn require_login(cluster: &mut Cluster, secret: u8, fingerprint: [u8;
 
 impl<'a> Session<'a> {
     /// Starts the cluster and the program.
-    pub(crate) fn start(options: &Options, setup: Setup, stop: &'a AtomicBool) -> Checked<Self> {
+    pub(crate) fn start(
+        options: &Options,
+        setup: Setup,
+        stop: &'a AtomicBool,
+    ) -> Result<Self, StartError> {
         let (sender, events) = mpsc::sync_channel(16);
         let sockets = sender.clone();
         let deliver = Arc::new(move |event| sockets.send(Event::Socket(event)).is_ok());
@@ -178,9 +195,8 @@ impl<'a> Session<'a> {
             ca_file: ca_file.as_ref().map(NamedTempFile::path),
         };
         let deliver = move |output| sender.send(Event::Program(output)).is_ok();
-        let program = Program::start(&options.program, &environment, deliver).map_err(|error| {
-            Violation::new(format!("cannot start `{}`: {error}", options.program[0].display()))
-        })?;
+        let program =
+            Program::start(&options.program, &environment, deliver).map_err(StartError::Program)?;
         Ok(Session {
             program,
             events,
@@ -206,9 +222,16 @@ impl<'a> Session<'a> {
     }
 
     /// Waits until the program has answered a command.
-    pub(crate) fn connect(&mut self) -> Checked {
+    pub(crate) fn connect(&mut self, limit: Duration) -> Checked {
+        let end = Instant::now() + limit;
         self.send(UNTAGGED, "get ready");
-        let outcome = self.finish_within(START_PATIENCE, UNTAGGED, healthy);
+        let mut outcome = self.finish_within(limit, UNTAGGED, healthy);
+        if let Err(violation) = &mut outcome
+            && Instant::now() >= end
+        {
+            violation.detail +=
+                "; check that the program flushes standard output after each result";
+        }
         outcome.and_then(|it| it.is("absent")).map_err(|it| self.explain(it))
     }
 
@@ -448,5 +471,20 @@ impl<'a> Session<'a> {
             }
         };
         Err(Violation::of("the test program", detail))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn silent_program_is_advised_to_flush() {
+        let program = vec!["sleep".into(), "100".into()];
+        let options = Options { program, only: None, commands: Commands::All };
+        let stop = AtomicBool::new(false);
+        let mut session = Session::start(&options, Setup::SingleNode, &stop).unwrap();
+        let failure = session.connect(Duration::from_millis(10)).unwrap_err().to_string();
+        assert!(failure.contains("flushes standard output"), "{failure}");
     }
 }

@@ -115,7 +115,6 @@ fn broken_program_fails_every_scenario() {
         (&["true"], "the program has ended"),
         (&["yes", "@1 ok"], "is not the result of a running command"),
         (&["cat", "/dev/zero"], "a line of more than 1 MiB"),
-        (&["/nonexistent"], "cannot start `/nonexistent`"),
     ] {
         let verdicts = verdicts(&options(program, None));
         assert_eq!(verdicts.len(), scenario_names().len());
@@ -131,6 +130,13 @@ fn exit_code_and_log_of_the_program_are_reported() {
     let Verdict { failure, log, .. } = &verdicts[0];
     assert!(failure.as_ref().unwrap().ends_with("exit status: 66"), "{failure:?}");
     assert!(log.ends_with("| 10000\n") && log.lines().count() < 1000, "{log}");
+}
+
+#[test]
+fn missing_program_is_one_error() {
+    let options = options(&["/nonexistent"], None);
+    let error = run(&options, &AtomicBool::new(false), &mut |it| panic!("{it}")).unwrap_err();
+    assert!(error.to_string().starts_with("cannot start `/nonexistent`: "), "{error}");
 }
 
 #[test]

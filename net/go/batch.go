@@ -98,12 +98,14 @@ func (ns *Namespace) runBatch(ctx context.Context, entries []batchEntry, timeout
 	defer c.releaseIdempotencyKey()
 	for open := orderByKey(entries); len(open) > 0; {
 		parts := c.sendRound(open)
+		sentAt := cluster.Now()
 		var resend []*batchEntry
 		answered := false
 		for _, p := range parts {
 			answered = c.receivePart(p) || answered
 			resend = append(resend, p.entries...)
 		}
+		c.noteAttempt(sentAt)
 		c.pauseRound(slices.DeleteFunc(resend, func(e *batchEntry) bool { return e.done }), answered)
 		open = slices.DeleteFunc(open, func(e *batchEntry) bool {
 			if e.done {
@@ -214,11 +216,11 @@ func (c *call) receivePart(p *part) (answered bool) {
 
 // pauseRound waits once for all entries that need another attempt, and ends those that are allowed none.
 func (c *call) pauseRound(resend []*batchEntry, answered bool) {
-	needsBudget := func(e *batchEntry) bool { return e.next.paid && c.hasTimeFor(e.next) }
-	isFunded := answered || !slices.ContainsFunc(resend, needsBudget) || c.client.budget.spend()
+	needsBudget := func(e *batchEntry) bool { return c.needsBudget(e.next) }
+	isFunded := answered || !slices.ContainsFunc(resend, needsBudget) || c.pay()
 	var next retry
 	for _, e := range resend {
-		if !c.hasTimeFor(e.next) || (e.next.paid && !isFunded) {
+		if e.lacksBudget = !isFunded && needsBudget(e); e.lacksBudget || !c.hasTimeFor(e.next) {
 			c.giveUp(&e.request)
 		} else {
 			next.wait, next.after = next.wait || e.next.wait, max(next.after, e.next.after)

@@ -22,6 +22,12 @@ const (
 	backoffMin = 5 * time.Millisecond
 	backoffMax = 500 * time.Millisecond
 
+	// A failover fails all writes that waited for it at once, and again on a node that learns of it later. The budget
+	// cannot pay for such a burst, so a call gets a few free retries after a slow attempt. Their number is limited,
+	// because an overloaded cluster also fails slowly.
+	slowAttemptMin = 100 * time.Millisecond
+	freeRetriesMax = 2
+
 	// timeoutMax keeps deadlines from overflowing.
 	timeoutMax = 100 * 365 * 24 * time.Hour
 )
@@ -35,6 +41,9 @@ type call struct {
 	once     wire.Once // Zero until a write needs it.
 	oldID    bool      // A node has refused that key.
 	lookedUp bool      // The namespaces have been fetched since the last attempt.
+
+	hasSlowAttempt bool
+	freeRetries    uint8
 
 	endsWithContext bool // The deadline is that of ctx.
 
@@ -85,12 +94,18 @@ func (c *call) run(r *request) error {
 		if c.attemptTimeout != 0 {
 			a.Deadline = min(c.deadline, cluster.Now()+c.attemptTimeout)
 		}
+		sentAt := cluster.Now()
 		conn.Send(a)
 		result := a.Wait(c.ctx)
 		if result.Err == nil && result.Status.Answered() && r.opcode != wire.OpHello {
 			c.client.budget.earn()
 		}
-		if next := c.settle(r, conn, result); !r.done && !c.pause(next) {
+		next := c.settle(r, conn, result)
+		if r.done {
+			break
+		}
+		c.noteAttempt(sentAt)
+		if r.lacksBudget = c.needsBudget(next) && !c.pay(); r.lacksBudget || !c.pause(next) {
 			c.giveUp(r)
 		}
 	}
@@ -116,6 +131,24 @@ type retry struct {
 // hasTimeFor reports whether the retry's pause fits into the call.
 func (c *call) hasTimeFor(next retry) bool { return !next.wait || cluster.Now()+next.after < c.lastTry }
 
+// noteAttempt records a failed attempt, or a round of a batch, that has just ended.
+func (c *call) noteAttempt(sentAt time.Duration) {
+	c.hasSlowAttempt = c.hasSlowAttempt || cluster.Now()-sentAt >= slowAttemptMin
+}
+
+func (c *call) needsBudget(next retry) bool {
+	return next.paid && c.attemptTimeout == 0 && c.hasTimeFor(next)
+}
+
+// pay takes one of the call's free retries, or else one from the budget.
+func (c *call) pay() bool {
+	if c.hasSlowAttempt && c.freeRetries < freeRetriesMax {
+		c.freeRetries++
+		return true
+	}
+	return c.client.budget.spend()
+}
+
 // pause waits for the next attempt, or returns false if there must be none.
 func (c *call) pause(next retry) bool {
 	c.lookedUp = false
@@ -123,7 +156,7 @@ func (c *call) pause(next retry) bool {
 		next = retry{wait: true, after: max(next.after, feedRetryPause)}
 		c.backoff = 0
 	}
-	if !c.hasTimeFor(next) || (next.paid && !c.client.budget.spend()) {
+	if !c.hasTimeFor(next) {
 		return false
 	}
 	if !next.wait {

@@ -56,6 +56,8 @@ type Error struct {
 
 	// Err is any other cause, such as [context.DeadlineExceeded] or a network error.
 	Err error
+
+	lacksBudget bool
 }
 
 func newError(class error, failure *wire.Failure, cause error) *Error {
@@ -90,6 +92,9 @@ func (e *Error) Error() string {
 	}
 	if e.Err != nil {
 		text += ": " + e.Err.Error()
+	}
+	if e.lacksBudget {
+		text += "; the client's retry budget is empty"
 	}
 	return text
 }

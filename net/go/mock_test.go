@@ -294,11 +294,34 @@ func TestBudgetEndsRetries(t *testing.T) {
 		calls.Add(1)
 		go func() {
 			defer calls.Done()
-			is(t, errorOf(ns.Get(ctx, "k")), annulus.ErrNotStarted, annulus.StatusBusy)
+			err := errorOf(ns.Get(ctx, "k"))
+			is(t, err, annulus.ErrNotStarted, annulus.StatusBusy)
+			equal(t, strings.HasSuffix(err.Error(), "retry budget is empty"), true)
 		}()
 	}
 	calls.Wait()
-	equal(t, len(m.requests()), 5+10)
+	// On a slow host, each call can have two free retries.
+	if retries := len(m.requests()) - 5; retries < 10 || retries > 10+5*2 {
+		t.Error(retries, "retries")
+	}
+}
+
+func TestSlowAttemptAllowsTwoRetriesWithoutTheBudget(t *testing.T) {
+	var delay atomic.Int64
+	m := newMock(func(int) *mockReply {
+		time.Sleep(time.Duration(delay.Swap(0)))
+		return failure(wire.Busy)
+	}, "a")
+	_, ns := m.connect(t)
+	get := func() error { return errorOf(ns.Get(ctx, "k")) }
+	batch := func() error { return ns.Batch(ctx, []annulus.Op{annulus.ReadOp("k")})[0].Err }
+	get() // This empties the budget.
+	for _, call := range []func() error{get, batch} {
+		before := len(m.requests())
+		delay.Store(int64(150 * time.Millisecond))
+		equal(t, strings.HasSuffix(call().Error(), "retry budget is empty"), true)
+		equal(t, len(m.requests())-before, 1+2)
+	}
 }
 
 func TestFalseConditionOfLaggingReplicasIsTriedElsewhere(t *testing.T) {

@@ -27,6 +27,7 @@ type request struct {
 	withoutOnce bool
 	batched     bool
 	failedOver  bool  // The free retry after the loss of a node is used up.
+	lacksBudget bool  // The retry budget has ended the request.
 	expiries    uint8 // Counts of retries that have their own limits.
 	laggards    uint8
 	lookups     uint8
@@ -188,6 +189,7 @@ func (r *request) interrupt(err error) {
 // fail ends the request with the error that describes all its attempts.
 func (r *request) fail() {
 	e := newError(ErrNotStarted, r.failure, r.cause)
+	e.lacksBudget = r.lacksBudget
 	hasReply := r.cause == nil && r.failure != nil
 	isFalse := hasReply && r.failure.Status == wire.ConditionFalse
 	switch {

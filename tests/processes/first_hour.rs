@@ -115,8 +115,10 @@ fn loss_of_one_of_two_nodes_is_reported_with_a_remedy() {
     let nodes = Nodes::start(&dir.path().join("dev"), 2);
     let _ = nodes.cli(1, &["put", "k", "1"]).expect_code(0);
     let _ = nodes.stop(2);
+    // Either the retry budget or the timeout ends the call.
+    let refused = nodes.cli(1, &["put", "k", "2"]).expect_code(4).stderr;
     assert_eq!(
-        nodes.cli(1, &["put", "k", "2"]).expect_code(4).stderr,
+        refused.replace("; the client's retry budget is empty", ""),
         "annulus: not started: UNAVAILABLE: too few replicas of the key can be reached: start the nodes that are \
          down (`annulus status` shows them), replace a lost one if a majority of the nodes is up \
          (`annulus replace`), or write to fewer replicas \

@@ -55,7 +55,8 @@
 //! [timeout](ClientOptions::timeout). After [`Error::MayBeApplied`], the write is applied once or not at
 //! all. After any other [`Error`], it was not applied.
 //!
-//! Retries are limited by a budget ([`ClientOptions::retry_percent`]), except those after `RATE_LIMITED`.
+//! Retries are limited by a budget ([`ClientOptions::retry_percent`]), except those after `RATE_LIMITED`, and two for
+//! each call that has waited 100 ms for an attempt.
 //! `docs/using/drivers.md` lists the requests that are safe to repeat. In a linearizable namespace, a node can refuse
 //! the idempotency key of a write, for example when more than 16 writes of one key are in flight. The client then sends
 //! the write without one, and does not repeat it after a lost reply.

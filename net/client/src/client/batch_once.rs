@@ -16,6 +16,7 @@ use annulus_wire::status::Status;
 
 use super::Client;
 use super::once::OnceGuard;
+use super::resend::note_empty_budget;
 use super::retry::{Cost, RetryWindow};
 use super::types::{BatchAnswer, BatchOperation, Error, Result};
 
@@ -38,6 +39,7 @@ pub(super) struct BatchOnce<'a> {
     states: Vec<State>,
     rounds: u32,
     window: RetryWindow,
+    round_began: Instant,
 }
 
 impl<'a> BatchOnce<'a> {
@@ -46,6 +48,7 @@ impl<'a> BatchOnce<'a> {
         guard: OnceGuard<'a>,
         operations: &'a [BatchOperation],
         results: &[Option<Result<BatchAnswer>>],
+        now: Instant,
     ) -> BatchOnce<'a> {
         let key_of = |index: &usize| operations[*index].key();
         let mut by_key: Vec<usize> = (0..operations.len()).collect();
@@ -59,7 +62,14 @@ impl<'a> BatchOnce<'a> {
                 states[index] = State::Known;
             }
         }
-        BatchOnce { guard, operations, states, rounds: 0, window: RetryWindow::default() }
+        BatchOnce {
+            guard,
+            operations,
+            states,
+            rounds: 0,
+            window: RetryWindow::default(),
+            round_began: now,
+        }
     }
 
     /// The idempotency key of an operation.
@@ -122,12 +132,20 @@ impl<'a> BatchOnce<'a> {
             return has_cleared;
         }
         let pool = &client.pool;
-        let left = self.window.left(pool.timer.clock.now(), deadline);
+        let now = pool.timer.clock.now();
+        self.window.note_attempt(self.round_began, now);
+        let cost = self.window.discount(cost);
+        if pool.retry().lacks(cost) {
+            note_empty_budget(results, &unsettled);
+            return has_cleared;
+        }
+        let left = self.window.left(now, deadline);
         let pause = pool.retry().next_within(left, self.rounds, at_least, cost);
         let Some(until) = pause.map(|pause| pool.timer.clock.after(pause)) else {
             return has_cleared;
         };
         self.rounds += 1;
+        self.round_began = until;
         // A dropped timer releases its waits: the client is being dropped.
         let _ = pool.timer.wait_until(until).await;
         unsettled.into_iter().for_each(|index| results[index] = None);

@@ -3,7 +3,8 @@
 //!
 //! Invariants: a request that may have been applied is resent only if that is harmless; all copies
 //! of a request share its deadline; each copy after the first is taken from a budget, unless it only
-//! corrects that deadline or follows a rate limit. The first answer wins; later ones are dropped on arrival, and their connections stay open.
+//! corrects that deadline or follows a rate limit or a slow attempt.
+//! The first answer wins; later ones are dropped on arrival, and their connections stay open.
 
 use std::borrow::BorrowMut;
 use std::pin::Pin;
@@ -169,7 +170,7 @@ impl Client {
 
     async fn repeat_rounds(&self, spec: &RequestSpec<'_>, tries: &mut Attempts) -> Result<Answer> {
         loop {
-            let error = match self.round(spec, tries).await {
+            let mut error = match self.round(spec, tries).await {
                 Ok(answer) if tries.is_open(spec.effect, &answer) => {
                     let what = "the key exists now, but an earlier attempt may still be applied";
                     return Err(Error::may_be_applied(what));
@@ -180,7 +181,7 @@ impl Client {
                 }
                 Err(error) => error,
             };
-            let Some(until) = self.next_round(spec, tries, &error) else {
+            let Some(until) = self.next_round(spec, tries, &mut error) else {
                 return match tries.stale.take() {
                     Some(answer) if !tries.unsure => Ok(answer),
                     _ => Err(tries.final_error(error)),
@@ -197,9 +198,9 @@ impl Client {
         &self,
         spec: &RequestSpec<'_>,
         tries: &mut Attempts,
-        error: &Error,
+        error: &mut Error,
     ) -> Option<Instant> {
-        let at_least = match error {
+        let at_least = match &*error {
             Error::NotStarted { retry_after, .. } => *retry_after,
             Error::MayBeApplied { .. } if !tries.may_repeat(spec.effect) => return None,
             Error::Unreachable { .. } if self.pool.is_login_rejected() => return None,
@@ -211,6 +212,11 @@ impl Client {
             return None;
         }
         let cost = if error.is_rate_limited() { Cost::Free } else { Cost::Budget };
+        let cost = tries.window.discount(cost);
+        if self.pool.retry().lacks(cost) {
+            error.note_empty_budget();
+            return None;
+        }
         let left = tries.window.left(self.pool.timer.clock.now(), spec.deadline);
         let wait = self.pool.retry().next_within(left, tries.rounds, at_least, cost)?;
         Some(self.pool.timer.clock.after(wait))
@@ -258,6 +264,7 @@ impl Client {
                     Error::not_started(Status::STALE_UNAVAILABLE, what)
                 }
                 Err(error) => {
+                    tries.window.note_attempt(flight.sent, self.pool.timer.clock.now());
                     let is_unsure = matches!(error, Error::MayBeApplied { .. });
                     tries.unsure |= is_unsure && spec.effect != Effect::None;
                     if matches!(error, Error::NotStarted { status: Status::UNAVAILABLE, .. }) {

@@ -2,7 +2,8 @@
 //! not fit into its reply.
 //!
 //! Invariant: no operation is resent after a later one on its key that may have taken effect, unless both are reads.
-//! A round in which no operation was answered is paid from the retry budget, unless a rate limit has refused it.
+//! A round in which no operation was answered is paid from the retry budget, unless a rate limit has refused it or
+//! it is one of the free retries after a slow round.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,6 +26,7 @@ pub(super) struct Resender<'a> {
     uses: &'a [KeyUse],
     deadline: Instant,
     window: RetryWindow,
+    round_began: Instant,
     /// Operations that were answered before the last round.
     answered: usize,
     /// Rounds since the last one in which an operation was answered.
@@ -36,7 +38,17 @@ pub(super) struct Resender<'a> {
 impl<'a> Resender<'a> {
     pub(super) fn new(client: &'a Client, uses: &'a [KeyUse], deadline: Instant) -> Resender<'a> {
         let (window, count_max) = (RetryWindow::default(), usize::MAX);
-        Resender { client, uses, deadline, window, answered: 0, failed_rounds: 0, count_max }
+        let round_began = client.pool.timer.clock.now();
+        Resender {
+            client,
+            uses,
+            deadline,
+            window,
+            round_began,
+            answered: 0,
+            failed_rounds: 0,
+            count_max,
+        }
     }
 
     /// Removes the results of the reads that should be sent again in smaller requests. Returns whether there are any.
@@ -79,21 +91,38 @@ impl<'a> Resender<'a> {
         self.failed_rounds = if has_progressed { 0 } else { self.failed_rounds + 1 };
         let is_free = has_progressed || limited.len() == all.len();
         let pool = &self.client.pool;
-        let left = self.window.left(pool.timer.clock.now(), self.deadline);
+        let now = pool.timer.clock.now();
+        self.window.note_attempt(self.round_began, now);
+        let cost = self.window.discount(if is_free { Cost::Free } else { Cost::Budget });
+        if pool.retry().lacks(cost) && limited.is_empty() {
+            note_empty_budget(results, &all);
+            return false;
+        }
+        let left = self.window.left(now, self.deadline);
         let attempt = self.failed_rounds.saturating_sub(1);
         let plan = |indexes: Vec<usize>, cost| {
             let pauses = indexes.iter().filter_map(|index| retry_after(results[*index].as_ref()));
             let pause = pool.retry().next_within(left, attempt, pauses.max()?, cost)?;
             Some((indexes, pause))
         };
-        let planned = plan(all, if is_free { Cost::Free } else { Cost::Budget });
+        let planned = plan(all, cost);
         let Some((indexes, pause)) = planned.or_else(|| plan(limited, Cost::Free)) else {
             return false;
         };
+        self.round_began = pool.timer.clock.after(pause);
         // A dropped timer releases its waits: the client is being dropped.
-        let _ = pool.timer.wait_until(pool.timer.clock.after(pause)).await;
+        let _ = pool.timer.wait_until(self.round_began).await;
         indexes.into_iter().for_each(|index| results[index] = None);
         true
+    }
+}
+
+/// Adds to the errors of these operations why they were not resent.
+pub(super) fn note_empty_budget(results: &mut [Option<Result<BatchAnswer>>], indexes: &[usize]) {
+    for &index in indexes {
+        if let Some(Err(error)) = &mut results[index] {
+            error.note_empty_budget();
+        }
     }
 }
 

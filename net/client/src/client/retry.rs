@@ -1,7 +1,8 @@
 //! When and how long to wait before a retry, and whether one may be made at all.
 //!
 //! Invariants: retries are at most a percentage of successes plus a small burst, so that they do
-//! not overload a struggling server (token bucket), unless a rate limit paces them; a wait is uniformly random from zero to a bound
+//! not overload a struggling server (token bucket), unless a rate limit paces them or they are among a call's few free
+//! ones after a slow attempt; a wait is uniformly random from zero to a bound
 //! that doubles (full jitter), so that clients do not retry at the same moment. Seeded: the same
 //! seed gives the same waits. Pure; `client/pool.rs` holds it behind a lock.
 
@@ -13,6 +14,11 @@ use super::budget::Budget;
 
 /// Retries that may be made before any success.
 const BURST: u64 = 10;
+/// A failover fails all writes that waited for it at once, and again on a node that learns of it later. The budget
+/// cannot pay for such a burst, so a call gets a few free retries after a slow attempt. Their number is limited,
+/// because an overloaded cluster also fails slowly.
+const FREE_RETRIES_MAX: u8 = 2;
+const SLOW_ATTEMPT_NANOS_MIN: u64 = 100_000_000;
 
 /// Budget and jitter of one client.
 #[derive(Debug)]
@@ -30,10 +36,12 @@ pub(crate) enum Cost {
     Free,
 }
 
-/// The time for the retries of one call.
+/// The time for the retries of one call, and its free retries.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RetryWindow {
     end: Option<Instant>,
+    has_slow_attempt: bool,
+    free_retries: u8,
 }
 
 impl RetryWindow {
@@ -42,6 +50,20 @@ impl RetryWindow {
     pub(crate) fn left(&mut self, now: Instant, deadline: Instant) -> Duration {
         let end = self.end.get_or_insert(now.after_nanos(deadline.nanos_since(now) / 10 * 9));
         Duration::from_nanos(end.nanos_since(now))
+    }
+
+    /// Records a failed attempt, or a round of a batch.
+    pub(crate) fn note_attempt(&mut self, sent: Instant, now: Instant) {
+        self.has_slow_attempt |= now.nanos_since(sent) >= SLOW_ATTEMPT_NANOS_MIN;
+    }
+
+    /// Takes one of the call's free retries in place of one from the budget, if it has any.
+    pub(crate) fn discount(&mut self, cost: Cost) -> Cost {
+        if cost == Cost::Budget && self.has_slow_attempt && self.free_retries < FREE_RETRIES_MAX {
+            self.free_retries += 1;
+            return Cost::Free;
+        }
+        cost
     }
 }
 
@@ -54,6 +76,11 @@ impl Retry {
     /// Records a success, which earns a part of a retry.
     pub(crate) fn succeeded(&mut self) {
         self.budget.record_success();
+    }
+
+    /// Whether the budget cannot pay for a retry with this cost.
+    pub(crate) fn lacks(&self, cost: Cost) -> bool {
+        cost == Cost::Budget && !self.budget.holds(1)
     }
 
     /// Takes a retry that is sent to another node at once; false when the budget is used up.

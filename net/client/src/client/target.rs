@@ -85,7 +85,9 @@ impl Target<'_> {
         deadline: Instant,
         results: &mut [Option<Result<BatchAnswer>>],
     ) {
-        let mut once = self.once().map(|guard| BatchOnce::new(guard, operations, results));
+        let mut once = self.once().map(|guard| {
+            BatchOnce::new(guard, operations, results, self.client.pool.timer.clock.now())
+        });
         loop {
             self.send_batch(operations, count_max, &mut once, deadline, results).await;
             let Some(once) = &mut once else { return };

@@ -563,7 +563,39 @@ fn busy_is_retried_within_the_budget() {
     let error = space.put(b"k", b"v").unwrap_err();
     assert!(matches!(error, Error::NotStarted { status: Status::BUSY, .. }), "{error}");
     let tried = server.store.requests.load(Ordering::SeqCst) - before;
-    assert_eq!(tried, 1 + 7, "one attempt and what the budget had");
+    // On a slow host, each of the two calls can have two free retries.
+    assert!((1 + 7..=1 + 7 + 4).contains(&tried), "one attempt and what the budget had: {tried}");
+}
+
+#[test]
+fn slow_attempt_allows_two_retries_without_the_budget() {
+    let server = FakeServer::start();
+    let options = ClientOptions { backoff_max: Duration::ZERO, ..server.options() };
+    let space = BlockingClient::connect(options).unwrap().namespace("default").unwrap();
+    let store = &server.store;
+    let put = || space.put(b"k", b"v").unwrap_err();
+    let get = [BatchOperation::Get { key: b"k".to_vec(), options: Default::default() }];
+    let batch = || space.batch(&get, None).remove(0).unwrap_err();
+    let calls: [(&dyn Fn() -> Error, _); 2] =
+        [(&put, &store.busy), (&batch, &store.busy_in_batches)];
+    store.busy.store(1_000, Ordering::SeqCst);
+    put();
+    for (call, busy) in calls {
+        busy.store(1_000, Ordering::SeqCst);
+        let (paused, is_paused) = std::sync::mpsc::channel();
+        let error = std::thread::scope(|scope| {
+            scope.spawn(move || {
+                let _pause = store.pause.lock().unwrap();
+                paused.send(()).unwrap();
+                #[expect(clippy::disallowed_methods, reason = "the attempt must be slow")]
+                std::thread::sleep(Duration::from_millis(500));
+            });
+            is_paused.recv().unwrap();
+            call()
+        });
+        assert!(error.to_string().ends_with("retry budget is empty"), "{error}");
+        assert_eq!(1_000 - busy.load(Ordering::SeqCst), 1 + 2);
+    }
 }
 
 #[test]

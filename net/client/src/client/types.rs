@@ -472,6 +472,13 @@ impl Error {
         ))
     }
 
+    /// Adds the reason why the request was not retried.
+    pub(super) fn note_empty_budget(&mut self) {
+        if let Error::NotStarted { message, .. } | Error::MayBeApplied { message, .. } = self {
+            message.push_str("; the client's retry budget is empty");
+        }
+    }
+
     /// This error for a read, which is never "may be applied".
     pub(super) fn for_read(self) -> Error {
         match self {

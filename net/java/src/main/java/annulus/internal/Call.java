@@ -49,9 +49,11 @@ public abstract class Call<T> implements Loop.Task, Runnable {
     boolean mayBeApplied;
     boolean omitsIdempotencyKey;
     boolean hasFailedOver;
+    boolean hasSlowAttempt;
     List<Node> tried;
     Node unavailableNode;
     int retries;
+    int freeRetries;
     int clockResends;
     int laggingNodes;
     int namespaceRetries;

@@ -34,6 +34,10 @@ record Failure(int code, int retryAfterMs, long detail, String message) {
         return new Failure(code, retryAfterMs, detail, prefix + ": " + message);
     }
 
+    Failure suffixed(String suffix) {
+        return new Failure(code, retryAfterMs, detail, message + "; " + suffix);
+    }
+
     String describe() {
         return code < 0 ? message : message + " (" + (status() == Status.OTHER ? "status " + code : status()) + ")";
     }

@@ -12,6 +12,13 @@ final class Retries {
     private static final int RETRY_COST = 10;
     private static final int BUDGET_MAX = 10 * RETRY_COST;
     private static final int NAMESPACE_RETRIES_MAX = 3;
+    /**
+     * A failover fails all writes that waited for it at once, and again on a node that learns of it later. The budget
+     * cannot pay for such a burst, so a call gets a few free retries after a slow attempt. Their number is limited,
+     * because an overloaded cluster also fails slowly.
+     */
+    private static final int FREE_RETRIES_MAX = 2;
+    private static final long SLOW_ATTEMPT_MIN = 100 * MS;
 
     private final Engine engine;
     private final Loop loop;
@@ -46,7 +53,7 @@ final class Retries {
         for (int i = 0; i < outcomes.length; i++) {
             Call<?> call = request.calls.get(i);
             if (call.request == request) {
-                call.request = null;
+                endAttempt(call);
                 if (outcomes[i] instanceof Failure failure) {
                     onFailure(call, connection, failure, request.opcode == Wire.BATCH);
                 } else {
@@ -59,7 +66,7 @@ final class Retries {
     void onLost(Connection connection, Request request, Failure failure) {
         for (Call<?> call : request.calls) {
             if (call.request == request) {
-                call.request = null;
+                endAttempt(call);
                 onFailure(call, connection, failure, false);
             }
         }
@@ -69,7 +76,7 @@ final class Retries {
     void onNodeDown(Connection connection, Request request) {
         for (Call<?> call : request.calls) {
             if (call.request == request && call.isRepeatable() && (isFirstFailover(call) || pay(call))) {
-                call.request = null;
+                endAttempt(call);
                 call.mayBeApplied = call.isWrite();
                 call.failure = Failure.local("no reply from " + connection.address);
                 call.retries++;
@@ -78,6 +85,11 @@ final class Retries {
                 dispatcher.route(call);
             }
         }
+    }
+
+    private void endAttempt(Call<?> call) {
+        call.hasSlowAttempt |= loop.now - call.request.sentAt >= SLOW_ATTEMPT_MIN;
+        call.request = null;
     }
 
     private void onAnswer(Call<?> call, Node node, Object answer) {
@@ -194,7 +206,12 @@ final class Retries {
 
     private void retry(Call<?> call, boolean isFree) {
         long required = call.failure.retryAfterMs() * MS;
-        if (required > slack(call) || !isFree && !pay(call)) {
+        if (required > slack(call)) {
+            dispatcher.fail(call);
+            return;
+        }
+        if (!isFree && !pay(call)) {
+            call.failure = call.failure.suffixed("the client's retry budget is empty");
             dispatcher.fail(call);
             return;
         }
@@ -217,6 +234,10 @@ final class Retries {
 
     /** Takes a retry from the budget if the call must pay for it. Returns false if the budget is empty. */
     private boolean pay(Call<?> call) {
+        if (call.hasSlowAttempt && call.freeRetries < FREE_RETRIES_MAX) {
+            call.freeRetries++;
+            return true;
+        }
         Batch batch = call.batch;
         if (call.opcode == Wire.CHANGES || call.opcode == Wire.HELLO
                 || batch != null && call.retries < batch.roundsPaid) {

@@ -1,5 +1,6 @@
 package annulus.internal;
 
+import annulus.Status;
 import java.io.IOException;
 import java.net.InetSocketAddress;
 import java.nio.ByteBuffer;
@@ -8,11 +9,17 @@ import java.nio.channels.SocketChannel;
 import java.nio.charset.StandardCharsets;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.atomic.AtomicInteger;
 
 /** A node with one shard that answers plain gets and puts from the vectors. The conformance kit tests the rules. */
 public final class MockServer implements AutoCloseable {
+    private static final byte[] BUSY = new byte[16];
+
     /** The keys of the received gets and puts. A key that begins with {@code held} is never answered. */
     public final BlockingQueue<String> received = new LinkedBlockingQueue<>();
+
+    /** How long the next reply to the key {@code busy} is delayed. That key always receives BUSY. */
+    public final AtomicInteger busyDelayMs = new AtomicInteger();
 
     private final ServerSocketChannel listener = ServerSocketChannel.open();
 
@@ -36,13 +43,13 @@ public final class MockServer implements AutoCloseable {
         while (listener.isOpen()) {
             try (SocketChannel channel = listener.accept()) {
                 serve(new Transport(channel));
-            } catch (IOException ignored) {
+            } catch (IOException | InterruptedException ignored) {
                 // The client has disconnected, or the test has ended.
             }
         }
     }
 
-    private void serve(Transport transport) throws IOException {
+    private void serve(Transport transport) throws IOException, InterruptedException {
         FrameReader in = new FrameReader(0);
         FrameWriter out = new FrameWriter(0);
         while (true) {
@@ -50,7 +57,10 @@ public final class MockServer implements AutoCloseable {
             for (Reader body = in.next(); body != null; body = in.next()) {
                 byte[] reply = in.opcode == Wire.HELLO ? hello()
                         : in.opcode == Wire.PING ? Wire.EMPTY : answer(in, body);
-                if (reply != null) {
+                if (reply == BUSY) {
+                    Thread.sleep(busyDelayMs.getAndSet(0));
+                    out.append(in.id, 1024, Status.BUSY.code(), in.opcode | Wire.REPLY, 0, reply);
+                } else if (reply != null) {
                     out.append(in.id, 1024, Wire.OK, in.opcode | Wire.REPLY, 0, reply);
                 }
             }
@@ -65,6 +75,9 @@ public final class MockServer implements AutoCloseable {
         body.skip(body.remaining() - keySize - valueSize);
         String key = body.text(keySize);
         received.add(key);
+        if (key.equals("busy")) {
+            return BUSY;
+        }
         return key.startsWith("held") ? null : Vectors.body(in.opcode == Wire.GET ? "get-reply" : "put-reply");
     }
 

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::support::nodes::free_ports;
 use crate::support::server::{Server, Setup, eventually, plain_command, scratch, skip};
-use crate::users::expect;
+use crate::users::{expect, start_cluster};
 
 const SECRET: &str = "3f0c9a41d27be8650c13f7a9e24b8d5176c0aa3e";
 
@@ -169,4 +169,31 @@ fn rotation_keeps_other_tls_libraries_working_and_announces_a_lockout() {
     let (_, warning) = run(0, "cert rotate --revoke");
     assert!(warning.contains("locks out") && warning.contains("ended the invitation"), "{warning}");
     assert!(!run(0, "user list").0.contains("invitation-"));
+}
+
+/// Connections end some seconds after a revocation. The second cluster shows when that time has passed for the first.
+#[test]
+fn peer_connections_outlast_rotations_and_end_after_a_revocation() {
+    let dirs = [scratch(), scratch()];
+    let [rotated, revoked]: [[Server; 2]; 2] = std::thread::scope(|scope| {
+        let starts =
+            dirs.each_ref().map(|dir| scope.spawn(|| start_cluster(dir.path(), |_, setup| setup)));
+        starts.map(|start| start.join().unwrap())
+    });
+    let renewals = |nodes: &[Server; 2]| -> usize {
+        nodes.iter().map(|node| node.stderr().matches("a certificate has changed").count()).sum()
+    };
+    eventually("the cluster is settled", Duration::from_secs(60), || rotated[0].is_settled(2));
+    let keys = rotated[0].namespace();
+    let before = [renewals(&rotated), renewals(&revoked)];
+    // The second rotation drops the secret from the time when the nodes connected.
+    for _ in 0..2 {
+        expect(0, "", &rotated[0], "cert rotate --yes");
+    }
+    expect(0, "", &revoked[0], "cert rotate --revoke");
+    eventually("the revocation ends the connections", Duration::from_secs(60), || {
+        keys.put(b"k", b"v").unwrap();
+        renewals(&revoked) > before[1]
+    });
+    assert_eq!(renewals(&rotated), before[0], "{}", rotated[0].stderr());
 }

@@ -46,7 +46,7 @@ fn start(dir: &Path) -> Server {
 }
 
 /// A finalized cluster from a list of `N` nodes. `configure` changes the options of the node with an index.
-fn start_cluster<const N: usize>(
+pub(super) fn start_cluster<const N: usize>(
     dir: &Path,
     configure: impl Fn(usize, Setup) -> Setup,
 ) -> [Server; N] {

@@ -32,6 +32,7 @@ use crate::node::{FilesStep, Node, ShardMessage, ShardRequest, State};
 use crate::service_error::ServiceError;
 use crate::settings;
 use crate::thread::{hold_back, peer_members, peers_of, use_tls};
+use crate::tls::security::may_be_revoked;
 use annulus_admin::Detail;
 use annulus_config::Config;
 
@@ -412,12 +413,11 @@ impl Served {
         hold_back(&mut self.peers.links, &self.node, identity);
     }
 
-    /// New connections use the new secret. Those with other nodes that rest on a revoked one end soon, when all
-    /// nodes have heard of it.
+    /// New connections use the new secret. After a revocation, those with other nodes end soon, when all nodes have
+    /// received it.
     fn follow_secrets(&mut self, now: Instant, schema: &Schema) {
         use_tls(&self.node, self.sockets.connections());
-        let is_revoked = |secret| !schema.secrets().contains(secret);
-        if self.schema.secrets().iter().any(is_revoked) {
+        if may_be_revoked(self.schema.secrets(), schema.secrets()) {
             self.peers.renew_at(now.after_nanos(RENEW_NANOS));
         }
     }

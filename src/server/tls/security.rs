@@ -8,7 +8,7 @@
 //! Clients that ask for `NODE_NAME` get the cluster's certificate in any case: a login has the authority's fingerprint.
 //!
 //! Invariant: all follow the secrets in the schema at once. Links between nodes are never resumed, so that a revoked
-//! secret ends with its connections.
+//! secret ends with its connections. They outlast ordinary rotations: see [`may_be_revoked`].
 
 mod tickets;
 
@@ -58,6 +58,16 @@ pub(crate) enum TlsError {
     Library(#[from] rustls::Error),
     #[error("tls: {0}")]
     Verifier(#[from] rustls::server::VerifierBuilderError),
+}
+
+/// Whether a revocation may lie between two states of the cluster's secrets, each with the newest first. Only then must
+/// the connections between nodes end.
+///
+/// An ordinary rotation keeps the secret that it replaces, and drops the one before. Connections that were authenticated
+/// by the dropped secret stay open: their other ends act as members, which can obtain every new secret, so ending them
+/// would fail requests and lock out no one. A node that has skipped a state cannot tell two rotations from a revocation.
+pub(crate) fn may_be_revoked(before: &[ClusterSecret], after: &[ClusterSecret]) -> bool {
+    before.first().is_some_and(|newest| !after.contains(newest))
 }
 
 /// The TLS settings of each port, which follow the cluster's secrets.
@@ -488,6 +498,17 @@ mod tests {
         other.follow(&[ClusterSecret([2; 32])]);
         assert_eq!(opened(&other), None);
         assert_eq!(of(&[]).clients.ticketer.encrypt(b"a session"), None);
+    }
+
+    #[test]
+    fn revocation_is_distinguished_from_rotation() {
+        let [first, second, third, fourth] = [1, 2, 3, 4].map(|it| ClusterSecret([it; 32]));
+        assert!(!may_be_revoked(&[], &[first]));
+        assert!(!may_be_revoked(&[first], &[second, first]));
+        assert!(!may_be_revoked(&[second, first], &[third, second]));
+        assert!(may_be_revoked(&[first], &[second]));
+        assert!(may_be_revoked(&[second, first], &[third]));
+        assert!(may_be_revoked(&[second, first], &[fourth, third]), "a state was skipped");
     }
 
     #[test]

@@ -80,7 +80,8 @@ kill "$spoiler" "$bucket"
 echo "ok backup in a bucket"
 
 # The examples of the manual. Node finds its packages in the current directory.
-(cd "$work" && timeout 300 python "$here/pages.py" "$annulus" "$root"/docs/using/{python,redis,redis-scripts,data-modelling}.md \
+(cd "$work" && timeout 300 python "$here/pages.py" "$annulus" \
+    "$root"/docs/using/{python,redis,redis-scripts,data-modelling,change-feed}.md "$root/docs/get-started.md" \
     "$root/net/python/README.md")
 
 if command -v redis-benchmark >/dev/null; then

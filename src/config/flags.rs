@@ -372,8 +372,9 @@ options! {
     weight: u32, "ANNULUS_WEIGHT", "W";
     /// Number of shards, each with its own thread, 1 to 256. Lower it to leave cores for other
     /// programs. The number is fixed when the data directory is created, and the node refuses to
-    /// start with a different one [default: that of an existing data directory; when joining, that
-    /// of the contacted node; otherwise one per core in `cores`, at most 256]
+    /// start with a different one [default: that of an existing data directory; when joining
+    /// without `cluster-name`, that of the contacted node; otherwise one per core in `cores`, at
+    /// most 256]
     shards: u32, "ANNULUS_SHARDS", "N";
     /// CPU cores to pin the shards to, such as 0,2-5 [default: all that the process may use; shards
     /// are pinned only if they occupy all of these]. Set it if other programs on the host are pinned

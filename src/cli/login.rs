@@ -7,7 +7,7 @@ use std::io::{IsTerminal as _, Write as _};
 use std::net::IpAddr;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Once, OnceLock};
 use std::time::Duration;
 
 use annulus_engine::identity::{self, Identity};
@@ -21,7 +21,7 @@ use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metadata::users::operators;
 
 use crate::cli::arguments::{LoginArguments, Server};
-use crate::cli::output::print_notice;
+use crate::cli::output::{print_error, print_notice};
 use crate::cli::user::secret_file::read_text;
 use crate::cli::{Exit, Failure, Outcome, remote, user_file};
 use crate::cluster_key::read_secret;
@@ -86,7 +86,10 @@ fn operator_of_file(file: &Path) -> Result<Login, Failure> {
 }
 
 fn no_data_directory(dir: &Path) -> Failure {
-    Failure::usage(format!("{} is not the data directory of a node", dir.display()))
+    Failure::usage(format!(
+        "{} is not the data directory of a node; if a new node is waiting there, run `annulus init` first",
+        dir.display()
+    ))
 }
 
 /// The schema in the data directory of a node that was not removed.
@@ -196,10 +199,17 @@ pub(crate) fn of(addresses: &[String]) -> Result<Option<Login>, Failure> {
         return login.map(Some);
     }
     let file = std::env::var_os(cluster_secret::VARIABLE).filter(|file| !file.is_empty());
-    match (saved_for(addresses)?, file) {
-        (None, Some(file)) => operator_of_file(Path::new(&file)).map(Some),
-        (saved, _) => Ok(saved),
+    let login = match (saved_for(addresses)?, file) {
+        (None, Some(file)) => Some(operator_of_file(Path::new(&file))?),
+        (saved, _) => saved,
+    };
+    // The variable is empty after a failed `$(cat FILE)`, and the other login may have more permissions.
+    if let Some(login) = login.as_ref().filter(|_| std::env::var_os(VARIABLE).is_some()) {
+        static WARNED: Once = Once::new();
+        let warning = format!("warning: {VARIABLE} is empty; logging in as `{}`", login.name);
+        WARNED.call_once(|| print_error(&warning));
     }
+    Ok(login)
 }
 
 fn saved_for(addresses: &[String]) -> Result<Option<Login>, Failure> {

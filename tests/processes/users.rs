@@ -127,6 +127,19 @@ fn address_on_a_shell_line_overrides_the_address_of_the_login() {
 }
 
 #[test]
+fn empty_login_variable_warns_that_the_saved_login_is_used() {
+    let dir = scratch();
+    let (home, server) = (dir.path().join("home"), start(dir.path()));
+    let ann = with_first_user(&home, &server);
+    std::fs::create_dir_all(home.join("annulus")).unwrap();
+    std::fs::write(home.join("annulus/login"), &ann).unwrap();
+    let (code, _, warning) = run(&home, "", &server, &["put", "k", "v"]);
+    assert_eq!(code, 0, "{warning}");
+    assert_eq!(warning, "annulus: warning: ANNULUS_LOGIN is empty; logging in as `ann`\n");
+    assert_eq!(run(&home, &ann, &server, &["put", "k", "v"]).2, "");
+}
+
+#[test]
 fn users_are_limited_to_their_permissions() {
     let dir = scratch();
     let (home, server) = (dir.path().join("home"), start(dir.path()));

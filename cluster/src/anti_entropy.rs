@@ -11,6 +11,7 @@
 //! | `floors.rs` | up to which timestamp a replica, and all replicas, are complete |
 //! | `exceptions.rs` | up to which timestamp a replica is complete apart from the writes of some nodes |
 //! | `catch_up.rs` | which partitions to catch up and from where; hints to drop; gaps that are void |
+//! | `targets.rs` | the announcements that an incomplete replica must catch up with |
 //! | `promises.rs` | the watermark of a change feed, and the first timestamp of a new data directory |
 //! | `handover.rs` | the promise of a node that has stopped cleanly |
 //! | `figures.rs` | how far replicas agree, and which nodes hold back the purge |
@@ -57,6 +58,7 @@ mod figures;
 mod floors;
 mod handover;
 mod promises;
+mod targets;
 
 pub use catch_up::{GapClosed, SyncWanted};
 pub use figures::{Census, Convergence};
@@ -287,6 +289,8 @@ struct Peer {
     /// The announcement contains all that it accepted before it confirmed this topology generation.
     epoch: u32,
     entries: PartitionMap<Entry>,
+    /// Earlier announcements of partitions that are incomplete here: see `targets.rs`.
+    targets: BTreeMap<PartitionId, Rc<SeenSet>>,
     /// It has acknowledged all up to this announcement.
     acked: u128,
     /// All up to this announcement was sent to it.
@@ -521,6 +525,7 @@ impl Tracking {
     fn restart_search(&mut self) {
         self.received += 1;
         self.known_since = self.received;
+        self.peers.values_mut().for_each(|peer| peer.targets.clear());
         self.catch_up.restart_search(&self.shared);
     }
 

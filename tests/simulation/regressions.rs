@@ -384,3 +384,60 @@ fn lost_majority_stops_only_linearizable_namespaces() {
     }
     assert!(cluster.violations().is_empty(), "{:?}", cluster.violations());
 }
+
+/// Clients that overwrite one linearizable key without pause, on disks that are slow enough for the other replicas to
+/// announce more writes during a catch-up.
+fn with_hot_key(seed: u64) -> (SimCluster, ClusterOptions) {
+    let mut options = ClusterOptions {
+        spares: 1,
+        clients: 2,
+        pause_max: 20 * MS,
+        disk_nanos_max: 30 * MS,
+        ..options(seed, 3, REGISTERS)
+    };
+    options.mix.targets[0] =
+        Target { namespace: REGISTERS, keys: 1, weights: [0, 1, 0, 0, 0], ttl_one_in: 0 };
+    let mut cluster = start(&options);
+    cluster.resume_clients();
+    cluster.drive(SECOND);
+    (cluster, options)
+}
+
+/// Waits until all members are complete, and asserts that this takes only seconds although the writes continue.
+#[track_caller]
+fn wait_for_completion(cluster: &mut SimCluster) {
+    let (since, before) = (cluster.now(), events(cluster, REGISTERS).len());
+    wait(cluster, "the node is complete", |it| it.incomplete_nodes().is_empty());
+    let elapsed_ms = cluster.now().nanos_since(since) / MS;
+    let writes = events(cluster, REGISTERS)[before..].iter().filter_map(Event::receipt).count();
+    println!("complete after {elapsed_ms} ms and {writes} writes");
+    assert!(elapsed_ms < 10_000 && writes > 10);
+}
+
+/// An incomplete replica accepts no linearizable write, so it lacked a part of the latest announcement at every check.
+#[test]
+fn new_disk_becomes_complete_while_a_linearizable_key_is_written() {
+    for seed in SEEDS {
+        let (mut cluster, options) = with_hot_key(seed);
+        cluster.lose_disks(2);
+        cluster.start(2);
+        wait(&mut cluster, "the node starts", |it| it.is_up(2) && it.incomplete_nodes() == [2]);
+        wait_for_completion(&mut cluster);
+        check(&mut cluster, options);
+    }
+}
+
+/// The same for a node that takes the place of a force-removed one.
+#[test]
+fn replacement_becomes_complete_while_a_linearizable_key_is_written() {
+    for seed in SEEDS {
+        let (mut cluster, options) = with_hot_key(seed);
+        cluster.crash(2);
+        cluster.join_next();
+        wait(&mut cluster, "the node joins", |it| it.is_up(3) && it.incomplete_nodes() == [3]);
+        cluster.replace(2);
+        wait_for_completion(&mut cluster);
+        wait_for_removal(&mut cluster, 2);
+        check(&mut cluster, options);
+    }
+}

@@ -379,6 +379,12 @@ impl Tracking {
                 };
                 let peer = self.peers.get_mut(&from).ok_or(BadTrack::Stranger(from))?;
                 if has == *version {
+                    // A first promise shows that the peer is complete, which it need not have been at its targets.
+                    let is_first_promise =
+                        peer.promise == Timestamp::ZERO && *hint_floor > Timestamp::ZERO;
+                    if is_first_promise || *epoch > peer.epoch {
+                        peer.targets.clear();
+                    }
                     // Zero in all but the last message of a round.
                     peer.clock = peer.clock.max(*hlc);
                     peer.promise = peer.promise.max(*hint_floor);

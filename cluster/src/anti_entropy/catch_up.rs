@@ -11,7 +11,7 @@ use std::ops::Bound;
 use annulus_engine::model::seen::SeenSet;
 use annulus_engine::model::{Instant, PartitionId, Timestamp};
 
-use super::{Peer, PeerShard, Replica, Shared, Tracking, origin_of};
+use super::{PeerShard, Replica, Shared, Tracking, origin_of};
 use crate::member::NodeId;
 
 /// Partitions that one search checks: some 50 us, which a request may have to wait for.
@@ -408,8 +408,8 @@ impl Tracking {
             .collect()
     }
 
-    /// For a new replica that need not wait for the `removed` members: if all others have replied and it has all that
-    /// they have announced, the greatest of their clocks at the time of the reply.
+    /// For a new replica that need not wait for the `removed` members: if all others have replied and it has reached
+    /// their targets, the greatest of their clocks at the time of the reply.
     #[must_use]
     pub fn caught_up_without(
         &self,
@@ -420,8 +420,8 @@ impl Tracking {
         let seen = self.is_holder(partition).then(|| replica.seen(partition))?;
         let mut others = self.others(partition).filter(|(node, _)| !removed.contains(node));
         others.try_fold(Timestamp::ZERO, |greatest, (_, peer)| {
-            let has_all = peer.entries.get(&partition).is_none_or(|entry| seen.covers(&entry.seen));
-            let replied = peer.knows_us_since.filter(|at| has_all && peer.clock > *at)?;
+            let is_reached = peer.has_answered() && peer.is_target_reached(partition, &seen);
+            let replied = peer.knows_us_since.filter(|_| is_reached)?;
             Some(greatest.max(replied))
         })
     }
@@ -435,8 +435,7 @@ impl Tracking {
     }
 
     fn is_closed(&self, partition: PartitionId, seen: &SeenSet) -> bool {
-        let has_answered = |peer: &Peer| peer.knows_us_since.is_some_and(|at| peer.clock > at);
-        if !self.others(partition).all(|(_, peer)| has_answered(peer)) {
+        if !self.others(partition).all(|(_, peer)| peer.has_answered()) {
             return false;
         }
         if self.is_holder(partition) {

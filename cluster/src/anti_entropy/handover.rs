@@ -248,7 +248,7 @@ impl Tracking {
     #[must_use]
     pub fn have_others_answered(&self, handover: Handover) -> bool {
         let mut others = self.peers.iter().filter(|(shard, _)| shard.node != handover.node);
-        others.all(|(_, peer)| peer.knows_us_since.is_some_and(|at| peer.clock > at))
+        others.all(|(_, peer)| peer.has_answered())
     }
 
     /// Continues to vouch for a handover that the previous boot epoch had [absorbed](Tracking::absorbed_handover), and was

@@ -67,24 +67,30 @@ impl GapSearch {
     pub(super) fn check_some<D: Disk, R: Runtime>(
         &mut self,
         cx: &Context<D, R>,
-        tracking: &Tracking,
+        tracking: &mut Tracking,
         feeds: &Feeds,
     ) -> Vec<GapClosed> {
         let mut closed = Vec::new();
         let Some(mut pass) = self.pass.take() else { return closed };
         let end = pass.left.min(tracking.partition_count());
         pass.left = end.saturating_sub(PARTITIONS_AT_ONCE);
-        let partitions = (pass.left..end).map(|position| tracking.partition_at(position));
         let (view, topology) = (View { shard: &cx.store, wall: cx.wall }, &cx.network.topology);
+        for position in pass.left..end {
+            let partition = tracking.partition_at(position);
+            if tracking.is_holder(partition) && !cx.store.is_founded(partition) {
+                tracking.set_targets(partition, &view);
+            }
+        }
+        let partitions = (pass.left..end).map(|position| tracking.partition_at(position));
         if cx.store.lost_after().is_some() {
             let gaps = partitions.clone().filter(|partition| cx.store.has_gap(*partition));
             closed = tracking.closed_among(gaps.clone(), &view);
             // A directory that replaces a lost one is complete when it has what the other replicas
-            // have, and votes on registers from then on.
+            // had, and votes on registers from then on.
             closed.retain(|gap| {
                 !gap.is_void
                     || cx.store.is_founded(gap.partition)
-                    || tracking.has_all(gap.partition, &view)
+                    || tracking.has_reached_targets(gap.partition, &view)
             });
             if feeds.obeys(FeedRule::EarlierPromises) {
                 closed.retain(|gap| has_passed_earlier_promises(&view, tracking, gap.partition));
@@ -100,6 +106,7 @@ impl GapSearch {
             pass.has_held_gap |= held.clone().next().is_some();
             closed.extend(tracking.held_closed_among(held, &view));
         }
+        closed.iter().for_each(|gap| tracking.forget_targets(gap.partition));
         if pass.left > 0 {
             self.pass = Some(pass);
             return closed;

@@ -48,15 +48,14 @@ pub(super) fn stalled_feeds(status: &ClusterStatus) -> Option<(String, String)> 
     let age = Span(std::time::Duration::from_secs(lag.age_ms / 1000));
     let what =
         format!("node {node} holds back the cursor of change feeds, which is {age} old{cause}");
-    let repair =
-        if status.is_down(node) { "" } else { ", or correct its fault so that it can catch up" };
-    Some((
-        what,
+    let remedy = if status.is_down(node) {
+        format!("start node {node}; if it is lost: annulus replace {node}")
+    } else {
         format!(
-            "start node {node}{repair}; if it is lost: annulus replace {node}. To read without it: annulus changes \
-             --allow-missing-nodes"
-        ),
-    ))
+            "after a restart of any node, wait a minute; otherwise check the log of node {node}"
+        )
+    };
+    Some((what, format!("{remedy}. To read without it: annulus changes --allow-missing-nodes")))
 }
 
 impl ClusterStatus {
@@ -99,6 +98,14 @@ mod tests {
         lag["unaware_node"] = json!(2);
         let (what, _) = stalled_feeds(&status(&lag)).unwrap();
         assert!(what.ends_with("node 2 has crashed or joined since"), "{what}");
+    }
+
+    #[test]
+    fn stall_does_not_advise_replacing_a_running_node() {
+        let mut status = status(&json!({ "age_ms": 13_000, "slowest_node": 2 }));
+        status.reply.nodes.pop();
+        let (what, remedy) = stalled_feeds(&status).unwrap();
+        assert!(what.starts_with("node 2 ") && !remedy.contains("replace"), "{what}: {remedy}");
     }
 
     #[test]

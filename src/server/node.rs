@@ -403,6 +403,13 @@ impl Node {
         self.schema().map().is_some_and(|map| map.members.len() > 1)
     }
 
+    /// Whether the node with this ID was force-removed or is no longer a member.
+    pub(crate) fn has_lost_member(&self, id: u32) -> bool {
+        let schema = self.schema();
+        let Some(map) = schema.map() else { return false };
+        map.member(NodeId(id)).is_none_or(|member| member.state == MemberState::Dead)
+    }
+
     /// Whether the cluster has never had another member.
     pub(super) fn was_always_alone(&self) -> bool {
         self.schema().map().is_some_and(|map| map.members.len() == 1 && map.next_id == 2)

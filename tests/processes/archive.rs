@@ -182,6 +182,39 @@ fn restart_and_stop_without_a_gap(released: Option<&Path>) {
 }
 
 #[test]
+fn crash_after_a_replaced_node_is_ready_leaves_no_gap() {
+    let dir = scratch();
+    let target = dir.path().join("target");
+    let mut nodes = three_nodes(dir.path(), &target, None);
+    let await_step = |node: &Server| {
+        let step = || node.status()["nodes"][0]["archived"].clone();
+        let last = step();
+        eventually("a step is stored", LONG, || step() != last);
+    };
+    let is_ready = |node: &Server| node.http("GET /ready HTTP/1.0\r\n\r\n").0 == 200;
+    eventually("the nodes are ready", LONG, || nodes.iter().all(is_ready));
+    await_step(&nodes[0]);
+    let lost = nodes.remove(2).kill_nine();
+    std::fs::remove_dir_all(lost.data_dir()).unwrap();
+    // The node joins just before a step, so its first journal begins while the lost node is still a holder.
+    std::thread::sleep(Duration::from_secs(6));
+    let new = lost.with("join", &nodes[0].client.to_string()).start();
+    eventually("the node is replaced", LONG, || nodes[0].is_settled(3) && is_ready(&new));
+    let backups = documents(&target, "backups");
+    let _ = nodes.remove(1).kill_nine();
+    put(&new, "after");
+    let time = SystemTime::now() + Duration::from_millis(600);
+    eventually("the archive continues the backup", LONG, || {
+        assert_eq!(documents(&target, "backups"), backups, "a gap causes another backup");
+        let list = annulus(["backup", "list", text(&target), "--json"]).expect_code(0).json();
+        let until = &list["backups"].as_array().unwrap().last().unwrap()["archive_until_unix_ms"];
+        until.as_u64().is_some_and(|it| UNIX_EPOCH + Duration::from_millis(it) > time)
+    });
+    let time = humantime::format_rfc3339_millis(time).to_string();
+    assert_eq!(restored(&setup(dir.path(), "other").start(), &target, &time, "all"), ["after"]);
+}
+
+#[test]
 fn joined_node_is_ready_once_archived_and_its_earlier_stop_is_not_silent() {
     let dir = scratch();
     let target = dir.path().join("target");

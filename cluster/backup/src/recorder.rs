@@ -74,6 +74,12 @@ pub struct ShardReport {
 }
 
 impl ShardReport {
+    /// The nodes that held data at any time during the journals. A node can occur more than once.
+    #[doc(hidden)]
+    pub fn holders(&self) -> impl Iterator<Item = u32> {
+        self.quorums.iter().flat_map(|quorum| &quorum.nodes).copied()
+    }
+
     /// Extends this report back over that of the preceding journals.
     pub(super) fn prepend(&mut self, earlier: ShardReport) {
         self.began_us = earlier.began_us;

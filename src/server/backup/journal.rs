@@ -78,7 +78,11 @@ pub(crate) async fn execute(node: &Node, disk: &RingDisk, request: &JournalReque
         }
         JournalStep::Collect { sequence } => {
             let collected = collect(node, name, sequence, sequence).await?;
-            node.update_backups(|health| health.progress.note_collected(name, sequence));
+            // While the journal counts a lost node as a holder, the loss of one more would leave a gap.
+            let mut holders = collected.shards.iter().flat_map(|shard| shard.report.holders());
+            if !holders.any(|holder| node.has_lost_member(holder)) {
+                node.update_backups(|health| health.progress.note_collected(name, sequence));
+            }
             json!(collected)
         }
         JournalStep::Finish { sequence } => {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use annulus_backup::recorder::ARCHIVE_PREFIX;
 
 /// How long a node that has started waits for the archive before it is ready anyway. After a crash or a join, that
-/// takes two steps.
+/// takes two steps, and after the replacement of a node usually three.
 const READY_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// How far the archive has come with this node since its start.
@@ -24,7 +24,7 @@ pub(crate) struct ArchiveProgress {
 }
 
 impl ArchiveProgress {
-    /// Records that all shards have offered this journal.
+    /// Records that all shards have offered this journal, and that no lost node held data during it.
     pub(crate) fn note_collected(&mut self, series: &str, sequence: u64) {
         if series.starts_with(ARCHIVE_PREFIX) {
             self.collected = Some((series.to_owned(), sequence));

@@ -185,14 +185,10 @@ impl Tracking {
                 let theirs = self.entry(helper.node, partition);
                 let is_size_unknown = lacked >= UNKNOWN_SYNC
                     || theirs.is_some_and(|entry| lacks_void(&seen, &entry.seen));
-                let is_small = match self.catch_up.last_fetched {
-                    _ if !is_size_unknown => lacked <= SMALL_SYNC,
-                    // A shard ingests only as many partitions at once as there is room for large catch-ups.
-                    Some(records) if !self.catch_up.was_last_bulk => {
-                        records.min(lacked) <= SMALL_SYNC
-                    }
-                    _ => false,
-                };
+                let estimate = self.catch_up.last_fetched.filter(|_| is_size_unknown);
+                // A shard ingests only as many partitions at once as there is room for large catch-ups.
+                let is_bulk = is_size_unknown && self.catch_up.was_last_bulk;
+                let is_small = !is_bulk && estimate.unwrap_or(lacked).min(lacked) <= SMALL_SYNC;
                 if !is_small
                     && self.shared.moves.here_from.contains_key(&partition)
                     && !self.catch_up.has_room_for_move(&self.shared, self.options.syncs_max)

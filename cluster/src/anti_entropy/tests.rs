@@ -516,7 +516,7 @@ fn empty_partitions_of_a_new_replica_are_fetched_without_a_pause() {
     for (records, at_once, after_pause) in [(0, 16, 0), (SMALL_SYNC + 1, 0, 16)] {
         let (mut tracking, replica) = lagging(&seen);
         let first = tracking.sync_wanted(Instant(400 * MS), &replica, &|_| true);
-        assert_eq!(first.len(), 4);
+        assert_eq!(first.len(), 16);
         for SyncWanted { partition, .. } in first {
             tracking.note_fetched(partition, records);
             tracking.sync_ended(Instant(401 * MS), partition, true);
@@ -534,7 +534,7 @@ fn bulk_catch_ups_are_large_however_few_writes_seem_to_be_missing() {
     seen.void_up_to(OriginId(2), 1 << 46, Timestamp(1));
     let (mut tracking, replica) = lagging(&seen);
     for (ms, is_bulk, expected) in
-        [(400, true, 4), (420, false, 4), (440, true, 16), (460, true, 4)]
+        [(400, true, 16), (420, false, 4), (440, true, 16), (460, true, 4)]
     {
         let wanted = tracking.sync_wanted(Instant(ms * MS), &replica, &|_| true);
         assert_eq!(wanted.len(), expected, "at {ms} ms");

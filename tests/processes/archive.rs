@@ -197,7 +197,7 @@ fn crash_after_a_replaced_node_is_ready_leaves_no_gap() {
     let lost = nodes.remove(2).kill_nine();
     std::fs::remove_dir_all(lost.data_dir()).unwrap();
     // The node joins just before a step, so its first journal begins while the lost node is still a holder.
-    std::thread::sleep(Duration::from_secs(6));
+    std::thread::sleep(Duration::from_millis(8_700));
     let new = lost.with("join", &nodes[0].client.to_string()).start();
     eventually("the node is replaced", LONG, || nodes[0].is_settled(3) && is_ready(&new));
     let backups = documents(&target, "backups");

@@ -194,11 +194,15 @@ fn crash_after_a_replaced_node_is_ready_leaves_no_gap() {
     let is_ready = |node: &Server| node.http("GET /ready HTTP/1.0\r\n\r\n").0 == 200;
     eventually("the nodes are ready", LONG, || nodes.iter().all(is_ready));
     await_step(&nodes[0]);
+    let before_next_step = SystemTime::now() + Duration::from_millis(9_500);
     let lost = nodes.remove(2).kill_nine();
     std::fs::remove_dir_all(lost.data_dir()).unwrap();
-    // The node joins just before a step, so its first journal begins while the lost node is still a holder.
-    std::thread::sleep(Duration::from_millis(8_700));
+    // The replacement takes about a second, and must span a step: the first journal then has the lost node as a holder.
+    std::thread::sleep(Duration::from_secs(6));
     let new = lost.with("join", &nodes[0].client.to_string()).start();
+    new.signal(libc::SIGSTOP);
+    std::thread::sleep(before_next_step.duration_since(SystemTime::now()).unwrap_or_default());
+    new.signal(libc::SIGCONT);
     eventually("the node is replaced", LONG, || nodes[0].is_settled(3) && is_ready(&new));
     let backups = documents(&target, "backups");
     let _ = nodes.remove(1).kill_nine();

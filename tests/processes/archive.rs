@@ -226,7 +226,8 @@ fn joined_node_is_ready_once_archived_and_its_earlier_stop_is_not_silent() {
     let first = archiving("1").start();
     wait_for_backup(&target);
     let join = |name| archiving(name).with("join", &first.client.to_string()).start();
-    let second = join("2");
+    // The restart comes before the node's first journal.
+    let second = join("2").kill_nine().start();
     schedule::release_slot();
     eventually("the node is ready", LONG, || second.http("GET /ready HTTP/1.0\r\n\r\n").0 == 200);
     let archived = &second.status()["nodes"][1]["archived"];

@@ -51,8 +51,8 @@ pub(crate) fn resume(
     shard: &Shard<RingDisk, ShardRuntime>,
 ) -> Recorder<RingDisk, ShardRuntime> {
     let (mut recorder, number) = (Recorder::new(runtime.clone()), shard.identity().shard);
-    let has_joined = shard.recovered().0 == 0 && node.has_other_members();
-    if has_joined && is_configured(node) {
+    // A node that has joined has no series yet, even if it has restarted since.
+    if is_configured(node) && node.has_other_members() {
         node.update_backups(|health| health.progress.is_awaited = true);
     }
     for (name, dir) in series_of(node) {

@@ -12,7 +12,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(40);
 /// How far the archive has come with this node since its start.
 #[derive(Clone, Default)]
 pub(crate) struct ArchiveProgress {
-    /// The node has joined or was recording before its start, and the archive has stored none of its journals since.
+    /// The node archives in a cluster or was recording before its start, and the archive has stored none of its journals since.
     pub(crate) is_awaited: bool,
     /// The target was found to belong to this cluster, and not to an earlier one with the same ID.
     pub(crate) owns_target: bool,

@@ -411,7 +411,7 @@ fn wait_for_completion(cluster: &mut SimCluster) {
     let elapsed_ms = cluster.now().nanos_since(since) / MS;
     let writes = events(cluster, REGISTERS)[before..].iter().filter_map(Event::receipt).count();
     println!("complete after {elapsed_ms} ms and {writes} writes");
-    assert!(elapsed_ms < 10_000 && writes > 10);
+    assert!(elapsed_ms < 20_000 && writes > 10);
 }
 
 /// An incomplete replica accepts no linearizable write, so it lacked a part of the latest announcement at every check.

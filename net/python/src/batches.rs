@@ -1,6 +1,9 @@
 //! Calls with several keys: builds their batches, and converts the results for Python.
 
+use std::collections::BTreeSet;
+
 use annulus_client::{BatchAnswer, BatchOperation, Error, Namespace, ReadOptions, WriteOptions};
+use annulus_wire::status::Class;
 use pyo3::prelude::*;
 use pyo3::types::PyList;
 
@@ -85,6 +88,37 @@ pub(crate) fn values_of<'py>(
     Ok(list)
 }
 
-pub(crate) fn all_written(py: Python<'_>, batch: &Batch, outcomes: Outcomes) -> PyResult<()> {
+/// Errors are reported by key, so the error of a key that occurs several times must hold for all of its writes.
+fn merge_repeated_keys(batch: &Batch, outcomes: &mut Outcomes) {
+    let class = |outcome: &Result<BatchAnswer, Error>| outcome.as_ref().err().map(Error::class);
+    let (mut written, mut unknown) = (BTreeSet::new(), BTreeSet::new());
+    for (operation, outcome) in batch.operations.iter().zip(&*outcomes) {
+        match class(outcome) {
+            None => _ = written.insert(key_of(operation)),
+            Some(Class::MayBeApplied) => _ = unknown.insert(key_of(operation)),
+            Some(_) => {}
+        }
+    }
+    for (operation, outcome) in batch.operations.iter().zip(outcomes) {
+        let (key, Err(error)) = (key_of(operation), outcome) else { continue };
+        let understates = match error.class() {
+            Class::MayBeApplied => false,
+            Class::NotStarted => written.contains(key) || unknown.contains(key),
+            // The caller must see that one of the writes can never succeed.
+            _ => unknown.contains(key),
+        };
+        if understates {
+            let message = format!(
+                "the call has several writes of this key, and one may have been applied; another failed: {error}"
+            );
+            *error = Error::MayBeApplied { acks: 0, primary: 0, durable: 0, message };
+        }
+    }
+}
+
+pub(crate) fn all_written(py: Python<'_>, batch: &Batch, mut outcomes: Outcomes) -> PyResult<()> {
+    if outcomes.iter().any(Result::is_err) {
+        merge_repeated_keys(batch, &mut outcomes);
+    }
     first_of(py, batch.has_items, failures(batch, outcomes)).map_or(Ok(()), Err)
 }

@@ -190,6 +190,15 @@ class Blocking(unittest.TestCase):
         with self.assertRaisesRegex(TypeError, "collection of keys"):
             self.keys.get_many("good")
 
+    def test_repeated_key_that_was_partly_written_is_not_reported_as_not_started(self) -> None:
+        name = create("lww")
+        self.db.admin("ns.set", {"name": name, "settings": {}, "quota": {"requests_per_second": 1}})
+        # The quota admits the first request of 1,024 writes, and then nothing before the deadline.
+        pairs = [("twice", "1")] * 1024 + [("twice", "2")]
+        with self.assertRaises(annulus.Error) as raised:
+            self.db.namespace(name).put_many(pairs, timeout=5)
+        self.assertIsInstance(raised.exception.failed[b"twice"], annulus.MayBeApplied)
+
     def test_errors_tell_what_to_do(self) -> None:
         with self.assertRaisesRegex(annulus.Refused, "value-size-max"):
             self.keys.put("big", bytes(3 << 20))

@@ -207,9 +207,8 @@ fn add(user: &UserAddArguments) -> Outcome {
         print_error(&format!("user {} already exists; nothing changed", user.name));
     } else if reply["users"] == 1 {
         print_error(
-            "this is the first user: from now on every client needs a login, and clients without \
-             one are disconnected. To log in with all permissions, run `annulus login --data-dir \
-             DIR` on a node",
+            "this is the first user. A cluster with users accepts no client without a login. To log \
+             in with all permissions, run `annulus login --data-dir DIR` on a node",
         );
     }
     match login {

@@ -7,6 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use annulus_backup::cluster::monotonic_now;
 use annulus_backup::recorder::{Recorder, Rotated, ShardReport, sequence_of_file};
 use annulus_backup::reply::{Collected, CollectedShard};
 use annulus_engine::driver::{RingDisk, ShardRuntime};
@@ -80,9 +81,11 @@ pub(crate) async fn execute(node: &Node, disk: &RingDisk, request: &JournalReque
             let collected = collect(node, name, sequence, sequence).await?;
             // While the journal counts a lost node as a holder, the loss of one more would leave a gap.
             let mut holders = collected.shards.iter().flat_map(|shard| shard.report.holders());
-            if !holders.any(|holder| node.has_lost_member(holder)) {
-                node.update_backups(|health| health.progress.note_collected(name, sequence));
-            }
+            let has_lost_holder = holders.any(|holder| node.has_lost_member(holder));
+            node.update_backups(|health| match has_lost_holder {
+                true => health.progress.lost_holder_seen = Some(monotonic_now()),
+                false => health.progress.note_collected(name, sequence),
+            });
             json!(collected)
         }
         JournalStep::Finish { sequence } => {

@@ -1,12 +1,12 @@
 //! What the archive has stored of this node since its start. Readiness depends on it.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use annulus_backup::recorder::ARCHIVE_PREFIX;
 
-/// How long a node that has started waits for the archive before it is ready anyway. After a crash or a join, that
-/// takes two steps, and after the replacement of a node usually three.
+/// How long a node waits for the archive before it is ready anyway, after its start and after the rebuild of a lost
+/// node's replicas. The archive requires two steps.
 const READY_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// How far the archive has come with this node since its start.
@@ -19,6 +19,8 @@ pub(crate) struct ArchiveProgress {
     /// The series that were resumed.
     pub(crate) resumed: BTreeSet<String>,
     collected: Option<(String, u64)>,
+    /// When a journal last counted a lost node as a holder.
+    pub(crate) lost_holder_seen: Option<Instant>,
     /// The series and the number of the last step that was stored, with or without this node.
     pub(crate) stored: Option<(String, u64)>,
 }
@@ -36,9 +38,15 @@ impl ArchiveProgress {
         self.is_awaited &= self.collected != self.stored;
     }
 
-    /// Whether stopping another node now could leave a gap. `serving` is the time since this node's start.
-    pub(super) fn delays_readiness(&self, serving: Duration) -> bool {
-        self.is_awaited && serving < READY_TIMEOUT
+    /// Whether stopping another node now could leave a gap. `serving` is the time since this node's start. A
+    /// rebuild can take hours, so the node is ready meanwhile, and waits again once the topology is settled.
+    pub(super) fn delays_readiness(
+        &self,
+        serving: Duration,
+        is_settled: impl Fn() -> bool,
+    ) -> bool {
+        let follows_rebuild = self.lost_holder_seen.is_some_and(|it| it.elapsed() < READY_TIMEOUT);
+        self.is_awaited && (serving < READY_TIMEOUT || (follows_rebuild && is_settled()))
     }
 }
 
@@ -55,5 +63,18 @@ mod tests {
         assert!(progress.is_awaited, "step 7 lacks the node, and step 8 may still fail");
         progress.note_stored("archive-1", 8);
         assert!(!progress.is_awaited);
+    }
+
+    #[test]
+    fn archive_is_awaited_again_after_a_long_rebuild() {
+        let mut progress = ArchiveProgress { is_awaited: true, ..ArchiveProgress::default() };
+        let serving = READY_TIMEOUT * 10;
+        assert!(!progress.delays_readiness(serving, || true));
+        progress.lost_holder_seen = Some(annulus_backup::cluster::monotonic_now());
+        assert!(!progress.delays_readiness(serving, || false), "the rebuild is still running");
+        assert!(progress.delays_readiness(serving, || true));
+        progress.note_collected("archive-1", 8);
+        progress.note_stored("archive-1", 8);
+        assert!(!progress.delays_readiness(serving, || true));
     }
 }

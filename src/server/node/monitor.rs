@@ -96,8 +96,10 @@ impl Monitor {
             .or_else(|| self.vote_reason(node))
             .or_else(|| {
                 let serving = self.serving_since.get().map_or(Duration::ZERO, Instant::elapsed);
+                let is_settled = || node.schema().map().is_none_or(|map| map.is_settled());
                 when(
-                    node.backups().progress.delays_readiness(serving) && node.has_other_members(),
+                    node.backups().progress.delays_readiness(serving, is_settled)
+                        && node.has_other_members(),
                     "waiting for the archive to include this node",
                 )
             })

@@ -312,6 +312,7 @@ impl Services {
                 details.io = Some(IoBackend::current().name().to_owned());
                 details.io_fallback = fallback_reason().map(str::to_owned);
                 details.backup_error = self.node.backup_metrics().error;
+                details.backup = Some(self.node.backup_details());
                 details.outdated_backup = outdated::warning(&self.node);
                 details.archived = self.node.backups().progress.stored;
                 details.quotas_reached = annulus_node::metrics::QuotaLimit::reached_on(&numbers);

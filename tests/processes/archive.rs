@@ -133,6 +133,51 @@ fn three_nodes(dir: &Path, target: &Path, program: Option<&Path>) -> Vec<Server>
 }
 
 #[test]
+fn node_without_a_target_is_skipped_and_a_different_target_is_reported() {
+    let dir = scratch();
+    let [target, typo, alias] = ["target", "typo", "alias"].map(|name| dir.path().join(name));
+    let setup = |name| setup(dir.path(), name).with("shards", "1");
+    let first = setup("1").start();
+    let join = |name, target: &Path| {
+        setup(name).with("join", &first.client.to_string()).with("backup", text(target)).start()
+    };
+    let _second = join("2", &target);
+    schedule::release_slot();
+    wait_for_backup(&target);
+    let third = join("3", &typo);
+    let row = |index: usize| first.status()["nodes"][index].clone();
+    eventually("the difference is reported", LONG, || {
+        row(2)["backup_error"].as_str().is_some_and(|it| it.contains(text(&target)))
+    });
+    assert!(first.cli(&["status"]).text().contains("different backup targets"));
+
+    // Another name of the same directory is no difference.
+    std::os::unix::fs::symlink(&target, &alias).unwrap();
+    let _third = third.terminate().0.with("backup", text(&alias)).start();
+    eventually("the node sees the backup", LONG, || {
+        row(2)["backup"]["newest_us"].is_u64() && row(2)["backup_error"].is_null()
+    });
+    assert!(!typo.exists());
+}
+
+#[test]
+fn restore_error_recommends_no_state_without_the_namespace() {
+    let dir = scratch();
+    let target = dir.path().join("target");
+    let node = setup(dir.path(), "a").start();
+    let _ = node.cli(&["backup", text(&target)]).expect_code(0);
+    let _ = node.cli(&["ns", "create", "late"]).expect_code(0);
+    let now = humantime::format_rfc3339_millis(SystemTime::now() + Duration::from_secs(5));
+    let refusal = |names| {
+        let line = ["restore", text(&target), "--at", &now.to_string(), "--ns", names];
+        node.cli(&line).expect_code(1).stderr
+    };
+    assert!(refusal("default=copy").contains("`--backup "));
+    let late = refusal("late=copy");
+    assert!(late.contains("no namespace `late`") && !late.contains("`--backup "), "{late}");
+}
+
+#[test]
 fn rolling_restart_and_full_stop_leave_no_gap() {
     restart_and_stop_without_a_gap(None);
 }

@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use annulus_net::client::{Client, Error};
 use annulus_net::wire::Status;
-use annulus_node::commands::{AdminCommand, ClusterStatus, Command, JournalRequest, JournalStep};
+use annulus_node::commands::{
+    AdminCommand, BackupDetails, ClusterStatus, Command, JournalRequest, JournalStep,
+};
 use annulus_node::health::Outage;
 use annulus_node::metadata::upgrade::LEVELS;
 use serde::{Deserialize, Serialize};
@@ -24,8 +26,10 @@ pub const OUTDATED_PREFIX: &str = "outdated-";
 pub(super) struct ClusterInfo {
     /// In hex.
     pub(super) id: String,
-    /// The lowest ID of the nodes that are up.
-    pub(super) first_up: Option<u32>,
+    /// The lowest ID of the nodes that are up, except those that are known to have no `backup` target.
+    pub(super) first_with_target: Option<u32>,
+    /// The targets of the nodes that report them, by ID.
+    pub(super) backups: BTreeMap<u32, BackupDetails>,
     /// Of the nodes that have replied.
     pub(super) directories: Directories,
     /// The nodes that have lost their disk and not caught up yet.
@@ -78,7 +82,11 @@ impl ClusterInfo {
         let command = AdminCommand::from(Command::Status);
         let reply = client.admin(command.name(), &command.arguments(), Some(STATUS_TIMEOUT)).await;
         let status: ClusterStatus = parse_reply(&reply.map_err(explain)?)?;
-        let first_up = status.nodes.iter().filter(|row| row.state == "up").map(|row| row.id).min();
+        let backups: BTreeMap<u32, BackupDetails> =
+            status.details.iter().filter_map(|(id, it)| Some((*id, it.backup.clone()?))).collect();
+        let up = status.nodes.iter().filter(|row| row.state == "up").map(|row| row.id);
+        let first_with_target =
+            up.filter(|id| backups.get(id).is_none_or(|it| it.target.is_some())).min();
         let created_us = status.details.iter().filter_map(|(id, it)| Some((*id, it.created_us?)));
         let is_standalone = status.details.values().any(|it| it.is_standalone);
         let directories = Directories { created_us: created_us.collect(), is_standalone };
@@ -96,7 +104,8 @@ impl ClusterInfo {
         Ok(ClusterInfo {
             id,
             level,
-            first_up,
+            first_with_target,
+            backups,
             directories,
             rebuilding,
             archived,

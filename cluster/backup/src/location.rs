@@ -68,7 +68,8 @@ impl Location {
 }
 
 /// The name without the user and password of a URL, for messages.
-pub(super) fn without_password(text: &str) -> String {
+#[must_use]
+pub fn without_password(text: &str) -> String {
     let login =
         text.split_once("://").and_then(|(scheme, rest)| Some((scheme, rest.rsplit_once('@')?)));
     match login {

@@ -295,11 +295,11 @@ async fn plan_from(
             || chain.has_lost_end
             || chain.is_followed(target, &backup.cluster, |_| true).await?
         {
-            return Err(explain(&refusal, &backup, &chain, point));
+            return Err(explain(&refusal, &backup, &chain, options));
         }
     }
     let (selection, namespaces) = select_complete(base, &chain.intervals[..count], options)?
-        .map_err(|refusal| explain(&refusal, &backup, &chain, point))?;
+        .map_err(|refusal| explain(&refusal, &backup, &chain, options))?;
     let reached_us = selection.later.iter().rev().find_map(Interval::complete_us);
     let time_us = match point {
         Point::Time(time_us) => time_us,
@@ -363,7 +363,26 @@ pub(super) fn choose(
     options.namespaces.iter().map(find).collect()
 }
 
-fn explain(refusal: &Refusal, backup: &Backup, chain: &Chain, point: Point) -> UnusableBackup {
+/// A wanted namespace that does not exist at a time, or without a time in the backup.
+fn absent_namespace<'a>(
+    backup: &Backup,
+    later: &[Interval],
+    time_us: Option<u64>,
+    options: &'a RestoreOptions,
+) -> Option<&'a str> {
+    let point = time_us.map_or(Point::Backup, Point::Time);
+    let existing = select(backup.interval.as_ref()?, later, point).ok()?.namespaces;
+    let mut wanted = options.namespaces.iter().map(|(name, _)| name.as_str());
+    wanted.find(|name| !existing.iter().any(|it| it.name == *name))
+}
+
+fn explain(
+    refusal: &Refusal,
+    backup: &Backup,
+    chain: &Chain,
+    options: &RestoreOptions,
+) -> UnusableBackup {
+    let point = options.point;
     let usable = match refusal {
         Refusal::BackupIsLater => return UnusableBackup::IsLater,
         Refusal::Gap(index, _) => &chain.intervals[..*index],
@@ -373,7 +392,11 @@ fn explain(refusal: &Refusal, backup: &Backup, chain: &Chain, point: Point) -> U
         |time_us: &u64| !matches!(point, Point::Time(wanted_us) if *time_us >= wanted_us);
     let until_us = usable.iter().rev().filter_map(Interval::complete_us).find(is_before);
     // The time is printed in milliseconds, and must still follow the backup.
-    let advice = restore_advice(backup, until_us.filter(|it| *it > backup.wall().0 + 1000));
+    let until_us = until_us.filter(|it| *it > backup.wall().0 + 1000);
+    let advice = match absent_namespace(backup, usable, until_us, options) {
+        None => format!("is restored with {}", restore_advice(backup, until_us)),
+        Some(name) => format!("has no namespace `{name}`, so choose a later time or backup"),
+    };
     let cause = match (refusal, &chain.damage) {
         (Refusal::Gap(_, gap), _) if gap.nodes.is_empty() => {
             "the archive has a gap, because the cluster restarted or the archiver was stopped"
@@ -401,8 +424,8 @@ fn explain(refusal: &Refusal, backup: &Backup, chain: &Chain, point: Point) -> U
         Point::Backup | Point::Latest => "the latest state".to_owned(),
     };
     let error = BackupError::Negative(format!(
-        "cannot restore {wanted}: {cause}. The last complete state before it is restored with {advice}; `annulus backup \
-         list` shows all backups"
+        "cannot restore {wanted}: {cause}. The last complete state before it {advice}; `annulus backup list` \
+         shows all backups"
     ));
     if usable.is_empty() { UnusableBackup::TryOlder(error) } else { UnusableBackup::Final(error) }
 }

@@ -1,7 +1,7 @@
 //! Creates backups at regular times, and continues the archive between them.
 //!
-//! Invariant: of the nodes that have the same plan, the one with the lowest ID that is up acts; when it fails, the next
-//! one does. All of them see the backups in the target, and its lock keeps two apart.
+//! Invariant: of the nodes that have a target, the one with the lowest ID that is up acts; when it fails, the next one
+//! does. The target's lock keeps two apart. A node reports an error if its target lacks a backup that another node sees.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -50,6 +50,8 @@ pub enum Event {
     /// When this cluster's newest complete backup was begun.
     Newest(Option<WallMicros>),
     Made(Box<BackupSummary>),
+    /// The target was compared with those of the other nodes; an error if it differs.
+    Compared(Option<BackupError>),
 }
 
 /// Who continues the archive.
@@ -74,7 +76,7 @@ impl Plan {
         Plan { connector, target, catalog, options, every, own: None, unbroken_from: None }
     }
 
-    /// Makes a backup if the newest one is older than the plan allows. Returns when the next one is due.
+    /// Makes a backup if the newest one is older than the plan allows. Returns when to call it again.
     ///
     /// # Errors
     /// Also while the newest backup is incomplete. Until the next one is due, only a complete one is attempted.
@@ -85,6 +87,10 @@ impl Plan {
         let newest = listing.of_cluster(&cluster.id).next_back();
         let complete = listing.of_cluster(&cluster.id).rfind(|it| it.is_complete());
         report(Event::Newest(complete.map(|backup| WallMicros(backup.begun_us))));
+        let difference = self.compare(&cluster, newest).err();
+        let is_in_doubt = newest.is_none() || difference.is_some();
+        let recheck = |due: Duration| if is_in_doubt { due.min(REFUSED_PAUSE) } else { due };
+        report(Event::Compared(difference));
         // After a gap in the archive, nothing later can be restored without a new backup.
         let unbroken_from = self.unbroken_from.as_ref().and_then(|it| it.borrow().clone());
         let is_continued =
@@ -93,12 +99,12 @@ impl Plan {
         let mut options = self.options.clone();
         let recent = newest.zip(age.filter(|age| *age < self.every));
         match recent {
-            Some((newest, age)) if newest.is_complete() => return Ok(self.every - age),
+            Some((newest, age)) if newest.is_complete() => return Ok(recheck(self.every - age)),
             Some(_) => options.required = Required::AllNamespaces,
             None => {}
         }
         if !self.is_responsible(&cluster)? {
-            return Ok(self.every);
+            return Ok(recheck(self.every));
         }
         let created = create(&self.connector, &self.target, &options, &ProgressBar::hidden()).await;
         let summary = created.map_err(|error| match recent {
@@ -117,7 +123,7 @@ impl Plan {
         report(Event::Made(Box::new(summary)));
         // The archive may not continue this backup if it has had a gap in the meantime.
         let had_gap = self.unbroken_from.as_ref().is_some_and(|it| *it.borrow() != unbroken_from);
-        Ok(if had_gap { Duration::ZERO } else { self.every })
+        Ok(if had_gap { Duration::ZERO } else { recheck(self.every) })
     }
 
     /// Adds the latest writes to the archive, if there shall be one and it is this process's turn.
@@ -142,10 +148,26 @@ impl Plan {
         stepped.and(users).map(|()| Archiver::ThisProcess)
     }
 
+    /// Fails if another node has seen a newer backup than `newest`. The target must have been listed after `cluster`
+    /// was fetched. Names are not compared: hosts can mount one volume at two paths, or two volumes at one path.
+    fn compare(&self, cluster: &ClusterInfo, newest: Option<&Summary>) -> Result<()> {
+        let Some(own) = self.own else { return Ok(()) };
+        let own_us = newest.map(|it| it.begun_us);
+        let mut others = cluster.backups.iter().filter(|(id, _)| **id != own);
+        let Some((id, other)) = others.find(|(_, it)| it.newest_us > own_us) else { return Ok(()) };
+        Err(BackupError::Usage(format!(
+            "the nodes use different backup targets: {} on node {own} lacks the newest backup, which is in {} on node \
+             {id}. Set `backup` on all nodes to the same bucket, or to a directory that all of them mount",
+            self.target,
+            other.target.as_deref().unwrap_or_default()
+        )))
+    }
+
     fn is_responsible(&self, cluster: &ClusterInfo) -> Result<bool> {
         let Some(own) = self.own else { return Ok(true) };
-        let first =
-            cluster.first_up.ok_or_else(|| BackupError::Failed("no node is up".to_owned()))?;
+        let first = cluster
+            .first_with_target
+            .ok_or_else(|| BackupError::Failed("no node with a backup target is up".to_owned()))?;
         Ok(first == own)
     }
 }

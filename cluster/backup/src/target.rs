@@ -19,7 +19,9 @@ use tokio::sync::watch;
 
 use super::bucket::{self, describe};
 use super::directory::{Deletion, Directory, READ_SIZE_CEILING};
-use super::location::{Location, without_password};
+use super::location::Location;
+#[doc(hidden)]
+pub use super::location::without_password;
 use super::mounts::{Mount, mount_of};
 pub use super::seal::Key;
 use super::seal::{CHUNK_SIZE, Encryptor, HEAD_SIZE, Seal, chunk_offset, is_sealed, sealed_size};

@@ -48,7 +48,7 @@ pub use crate::commands::backup::{
     BackupShard, READ_SIZE_MAX,
 };
 pub(crate) use crate::commands::cluster_status::MemberReport;
-pub use crate::commands::cluster_status::{ClusterStatus, NodeDetails};
+pub use crate::commands::cluster_status::{BackupDetails, ClusterStatus, NodeDetails};
 pub use crate::commands::compact::{CompactReply, CompactRequest};
 pub use crate::commands::hot::{GroupRow, HotKeyRow, HotPartitionRow, HotReply, HotReport};
 pub(crate) use crate::commands::items::list_for_older_client;

@@ -191,6 +191,13 @@ impl<'a> Scheduler<'a> {
                     (health.begun_unix_us, health.retention_error) = (begun_unix_us, None);
                 }
             }),
+            Event::Compared(error) => self.node.update_backups(|health| {
+                let error = error.map(|error| error.to_string());
+                if let (Some(error), None) = (&error, &health.target_error) {
+                    tracing::warn!("{error}");
+                }
+                health.target_error = error;
+            }),
             Event::Made(summary) => {
                 tracing::info!(
                     backup = summary.backup.name,

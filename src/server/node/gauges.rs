@@ -6,7 +6,10 @@ use std::sync::atomic::{AtomicI32, AtomicU8, AtomicU64, Ordering};
 use std::sync::{PoisonError, RwLock};
 use std::time::Instant;
 
+use annulus_backup::target::without_password;
+use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_engine::shard::ShardStats;
+use annulus_node::commands::BackupDetails;
 use annulus_node::disk_level;
 use annulus_node::metrics::DiskLevel;
 use annulus_node::units::Size;
@@ -39,6 +42,8 @@ pub(crate) struct BackupHealth {
     pub(crate) archived: Option<Instant>,
     pub(crate) backup_error: Option<String>,
     pub(crate) archive_error: Option<String>,
+    /// Why this node's target seems to differ from another node's.
+    pub(crate) target_error: Option<String>,
     pub(crate) retention_error: Option<String>,
     pub(crate) progress: ArchiveProgress,
     /// When a program that is too old last tried to make a backup, and what it cannot store.
@@ -78,7 +83,19 @@ impl Node {
     /// The most serious of the current errors of backups.
     pub(super) fn backup_error(&self) -> Option<String> {
         let health = self.backups();
-        health.backup_error.or(health.archive_error).or(health.retention_error)
+        health
+            .backup_error
+            .or(health.archive_error)
+            .or(health.target_error)
+            .or(health.retention_error)
+    }
+
+    /// What other nodes compare with their own target.
+    pub(crate) fn backup_details(&self) -> BackupDetails {
+        let mut details = BackupDetails::default();
+        details.target = self.config.backup.as_ref().map(|it| without_password(&it.target));
+        details.newest_us = self.backups().begun_unix_us.checked_sub(EPOCH_UNIX_MICROS);
+        details
     }
 
     /// Seconds of writes that the archive lacks, if this node is the archiver.

@@ -33,6 +33,9 @@ pub struct NodeDetails {
     /// Why its configured backups fail; absent if they do not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup_error: Option<String>,
+    /// Its `backup` target. Earlier releases do not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupDetails>,
     /// What a backup program that recently contacted it is too old to store; absent if there was none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outdated_backup: Option<String>,
@@ -84,6 +87,18 @@ pub struct NodeDetails {
     /// The p99 latency of its requests of the last seconds, in microseconds; absent if there were none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recent_p99_us: Option<u64>,
+}
+
+/// A node's `backup` target, and what the node found there at its last check.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct BackupDetails {
+    /// The target's name, without a password; absent if the option is not set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    /// When the cluster's newest complete backup was begun, in microseconds since 2024; absent if none was found.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub newest_us: Option<u64>,
 }
 
 /// A node's reply to another node that collects the status: [`MemberStatus`] with the details.

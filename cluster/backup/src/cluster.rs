@@ -26,7 +26,8 @@ pub const OUTDATED_PREFIX: &str = "outdated-";
 pub(super) struct ClusterInfo {
     /// In hex.
     pub(super) id: String,
-    /// The lowest ID of the nodes that are up, except those that are known to have no `backup` target.
+    /// The lowest ID of the running nodes, except those that are known to have no `backup` target. Nodes that join or
+    /// leave come last.
     pub(super) first_with_target: Option<u32>,
     /// The targets of the nodes that report them, by ID.
     pub(super) backups: BTreeMap<u32, BackupDetails>,
@@ -84,9 +85,11 @@ impl ClusterInfo {
         let status: ClusterStatus = parse_reply(&reply.map_err(explain)?)?;
         let backups: BTreeMap<u32, BackupDetails> =
             status.details.iter().filter_map(|(id, it)| Some((*id, it.backup.clone()?))).collect();
-        let up = status.nodes.iter().filter(|row| row.state == "up").map(|row| row.id);
-        let first_with_target =
-            up.filter(|id| backups.get(id).is_none_or(|it| it.target.is_some())).min();
+        let first_with_target = (status.nodes.iter())
+            .filter(|row| ["up", "joining", "leaving"].contains(&row.state.as_str()))
+            .filter(|row| backups.get(&row.id).is_none_or(|it| it.target.is_some()))
+            .min_by_key(|row| (row.state != "up", row.id))
+            .map(|row| row.id);
         let created_us = status.details.iter().filter_map(|(id, it)| Some((*id, it.created_us?)));
         let is_standalone = status.details.values().any(|it| it.is_standalone);
         let directories = Directories { created_us: created_us.collect(), is_standalone };

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
 import footprint
+import lookups
 import operations
 from launcher import BenchmarkError
 from nodes import Lab
@@ -90,8 +91,8 @@ def check(lab: Lab) -> None:
         for measurement in operations.run(lab, size, idle_seconds=0):
             table.row([measurement.operation, name, measurement.unit, *figures(measurement)])
             found += [f"{violation} at {size}" for violation in violations(measurement)]
-    for what, count, limit in footprint.CHECKS:
-        value = count(lab)
+    footprints = [(what, count(lab), limit) for what, count, limit in footprint.CHECKS]
+    for what, value, limit in [*footprints, *lookups.counts(lab)]:
         print(f"{what}: {number(value)}", flush=True)
         if value > limit:
             found.append(f"{number(value)} {what}, and the limit is {number(limit)}")

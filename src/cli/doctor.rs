@@ -8,8 +8,10 @@ use std::io::{self, Write};
 use annulus_engine::io_backend::IoMode;
 use annulus_node::units::Size;
 use annulus_tuning::findings::{Choice, Finding, Grade, SystemInfo, evaluate, propose};
-use annulus_tuning::host::Host;
+use annulus_tuning::host::{Host, format_core_list};
+use annulus_tuning::interrupts::{Interrupts, Reservation};
 use annulus_tuning::kernel::Kernel;
+use annulus_tuning::numa::Numa;
 use annulus_tuning::{Budget, disk_profile};
 use serde_json::json;
 
@@ -47,6 +49,24 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
         .map_or(0, |config| config.disk_reserve(system.disk.total_bytes.unwrap_or(0)));
     let mut findings = evaluate(&system, shards, requested.unwrap_or(0), reserve);
     apply_io(&mut findings, io);
+    let (numa, interrupts) = (Numa::probe(), Interrupts::probe());
+    let mut choices = accepted_proposal(&system, existing);
+    let mut placement = interrupts.findings();
+    if let Ok(config) = &resolved {
+        if let Some(finding) = findings.iter_mut().find(|it| it.area == "numa") {
+            // Under a CPU quota, the default `cores` are only a part of those on which shards run.
+            let cores = flags.cores.as_ref().map_or(&system.host.cores_allowed, |_| &config.cores);
+            *finding = numa.finding(cores, config.memory);
+        }
+        // Fewer shards leave cores free anyway.
+        if let Some(reservation) = interrupts.reservation(&numa, &system.host.cores_allowed)
+            && shards as usize >= reservation.shard_cores.len()
+            && propose_cores(&mut choices, &reservation, existing)
+        {
+            placement.push(reservation.finding(&config.cores));
+        }
+    }
+    findings.extend(placement);
     findings.extend(start_findings);
     if let Err(refusal) = &resolved {
         findings.push(Finding {
@@ -67,7 +87,6 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     });
     let can_serve = findings.iter().all(|f| f.grade != Grade::Fatal);
     let report = Report { can_serve, findings, budget, disk };
-    let choices = accepted_proposal(&system, existing);
     let mut output = Output::stdout();
     let written = if arguments.json {
         output.json(&json!({
@@ -77,6 +96,8 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
             "budget": report.budget,
             "disk": report.disk,
             "facts": system,
+            "numa": numa,
+            "interrupts": interrupts,
         }))
     } else {
         print(&mut output, &report, &choices)
@@ -125,8 +146,7 @@ fn check_start(_: &Config, _: &Flags) -> (Option<u32>, Vec<Finding>) {
 /// shards of the data directory.
 fn accepted_proposal(system: &SystemInfo, existing: Option<u32>) -> Vec<Choice> {
     let mut choices = propose(system);
-    let text: String = choices.iter().map(|it| format!("{} = {}\n", it.option, it.value)).collect();
-    let flags = Flags::from_toml(&text).expect("a proposal is a configuration file");
+    let flags = flags_of(&choices);
     let space = system.disk.free_bytes.zip(system.disk.total_bytes).filter(|_| existing.is_none());
     let is_accepted = |shards: &u32| {
         Config::resolve(Flags { shards: Some(*shards), ..flags.clone() }, &system.host)
@@ -143,6 +163,36 @@ fn accepted_proposal(system: &SystemInfo, existing: Option<u32>) -> Vec<Choice> 
         (choice.value, choice.reason) = (shards.to_string(), reason.to_owned());
     }
     choices
+}
+
+fn flags_of(choices: &[Choice]) -> Flags {
+    let text: String = choices.iter().map(|it| format!("{} = {}\n", it.option, it.value)).collect();
+    Flags::from_toml(&text).expect("a proposal is a configuration file")
+}
+
+/// Changes the proposal to one shard on each core that the reservation leaves. Returns false, and changes nothing, if the
+/// host allows fewer shards or the data directory has another number.
+fn propose_cores(
+    choices: &mut Vec<Choice>,
+    reservation: &Reservation,
+    existing: Option<u32>,
+) -> bool {
+    let count = reservation.shard_cores.len();
+    let Some(at) = choices.iter().position(|it| it.option == "shards") else { return false };
+    let is_possible = choices[at].value.parse().is_ok_and(|most: usize| count <= most)
+        && existing.is_none_or(|shards| shards as usize == count);
+    if is_possible {
+        choices[at].value = count.to_string();
+        choices[at].reason = "one per core in `cores`".to_owned();
+        let free = format_core_list(&reservation.free_cores);
+        let cores = Choice {
+            option: "cores",
+            value: format!("\"{}\"", format_core_list(&reservation.shard_cores)),
+            reason: format!("leaves cores {free} to the network's interrupts"),
+        };
+        choices.insert(at + 1, cores);
+    }
+    is_possible
 }
 
 /// Adds the back end that a node would use. Without io_uring a node is only slower, unless `io` requires it.
@@ -263,5 +313,29 @@ mod tests {
         assert!(shards(1024, 4_000, None).is_some_and(|count| count < 64));
         assert_eq!(shards(1024, 100, None), None);
         assert_eq!(shards(1024, 100, Some(8)), Some(8));
+    }
+
+    #[test]
+    fn proposal_leaves_cores_free_only_if_serve_accepts_one_shard_on_each_other_core() {
+        let proposal = |memory_gib: u64, cpu_quota_cores, existing| {
+            let (cores_allowed, memory_machine) = ((0..64).collect(), Some(memory_gib << 30));
+            let host = Host { cores_allowed, memory_machine, cpu_quota_cores, ..Host::default() };
+            let system = SystemInfo { host, kernel: Kernel::probe(), disk: DiskProfile::default() };
+            let reservation = Reservation {
+                shard_cores: (4..64).collect(),
+                free_cores: (0..4).collect(),
+                commands: Vec::new(),
+            };
+            let mut choices = accepted_proposal(&system, existing);
+            propose_cores(&mut choices, &reservation, existing).then(|| {
+                let config = Config::resolve(flags_of(&choices), &system.host).unwrap();
+                (config.shard_count(existing), config.cores)
+            })
+        };
+        assert_eq!(proposal(256, None, None), Some((60, (4..64).collect())));
+        assert_eq!(proposal(256, None, Some(60)), proposal(256, None, None));
+        assert_eq!(proposal(256, None, Some(64)), None);
+        assert_eq!(proposal(256, Some(8.0), None), None);
+        assert_eq!(proposal(1, None, None), None);
     }
 }

@@ -46,6 +46,7 @@ use annulus_engine::compaction::SharedSpace;
 use annulus_engine::driver::{ThreadOptions, start_shard};
 use annulus_net::driver::{ListenerKind, Mesh, listen, listen_for_peers};
 use annulus_tuning::host::Host;
+use annulus_tuning::numa::Numa;
 use sd_notify::NotifyState;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::Signals;
@@ -57,7 +58,7 @@ use crate::node::addresses;
 use crate::node::health::Phase;
 use crate::node::{Node, State};
 use crate::pause::pause;
-use crate::pinning::Pinning;
+use crate::pinning::{Pinning, ShardCores};
 #[doc(hidden)]
 pub use crate::preflight::Preflight;
 pub use crate::settings::Source;
@@ -197,9 +198,13 @@ fn serve_until_stopped(
         redis_scripts: Arc::clone(&redis_scripts),
         redis_map_readers: Arc::clone(&redis_map_readers),
     };
-    let pinning = Pinning::new(&config, node.settings.is_cores_set(), &Host::probe());
-    let first_core = pinning.core(0, config.shard_count(None));
-    let mut threads = vec![(0, start_thread(first, first_core, &sender)?)];
+    let host = Host::probe();
+    let pinning = Pinning::new(&config, node.settings.is_cores_set(), &host, &Numa::probe());
+    if pinning.confines_shards() {
+        allocator::keep_arenas_for(host.cores_allowed.len());
+    }
+    let first_cores = pinning.of(0, config.shard_count(None));
+    let mut threads = vec![(0, start_thread(first, first_cores, &sender)?)];
     let mut watch = Watch::new();
     let identity = loop {
         match next(&receiver, &mut threads, &node, &mut watch) {
@@ -215,9 +220,9 @@ fn serve_until_stopped(
     };
     let shards = identity.shard_count;
     // An existing directory, or the cluster, may have another number of shards than the configuration.
-    if pinning.core(0, shards) != first_core
+    if pinning.of(0, shards) != first_cores
         && let Some((_, thread)) = threads.first()
-        && let Err(error) = pinning.repin(thread, pinning.core(0, shards))
+        && let Err(error) = pinning.repin(thread, pinning.of(0, shards))
     {
         tracing::warn!(%error, "cannot change the CPU affinity of shard 0");
     }
@@ -247,7 +252,7 @@ fn serve_until_stopped(
                 .collect::<Result<_, annulus_engine::Error>>()
                 .map_err(ServeError::new)?,
         };
-        threads.push((index, start_thread(start, pinning.core(index, shards), &sender)?));
+        threads.push((index, start_thread(start, pinning.of(index, shards), &sender)?));
     }
     // Besides the shards: the admission to the cluster, and the end of its bootstrap.
     node.end_bootstrap();
@@ -448,12 +453,12 @@ fn joined(thread: Thread) -> Result<(), NodeError> {
 
 fn start_thread(
     start: ShardStart,
-    core: Option<usize>,
+    cores: ShardCores<'_>,
     sender: &mpsc::Sender<MainEvent>,
 ) -> Result<Thread, ServeError> {
     let index = start.index;
     let options = ThreadOptions {
-        core,
+        core: cores.pinned,
         name: format!("annulus-{index}"),
         seed: u64::from(index),
         clock: Some(Arc::clone(start.node.clock())),
@@ -461,12 +466,14 @@ fn start_thread(
     };
     let end_sender = sender.clone();
     let sender = sender.clone();
-    start_shard(options, move |ring, runtime| async move {
+    let main = move |ring, runtime| async move {
         let ended = thread::run(start, ring, runtime, &sender).await;
         // The main thread runs until every shard has ended.
         let _ = end_sender.send(MainEvent::Ended(index, ended));
-    })
-    .map_err(ServeError::new)
+    };
+    cores
+        .start_within(|| start_shard(options, main).map_err(ServeError::new))
+        .map_err(|error| ServeError::new(format!("cannot start a thread: {error}")))?
 }
 
 /// Drains all shards and waits for them. Not for one that is still opening: since this start it has

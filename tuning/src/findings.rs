@@ -10,6 +10,7 @@ use crate::descriptors::Descriptors;
 use crate::disk_profile::DiskProfile;
 use crate::host::Host;
 use crate::kernel::{IoUring, Kernel, MEMLOCK_PER_SHARD};
+use crate::numa::local_memory;
 
 /// All collected facts.
 #[derive(Clone, Debug, serde::Serialize)]
@@ -61,11 +62,15 @@ pub struct Choice {
     pub reason: String,
 }
 
-fn good(area: &'static str, fact: impl Into<String>) -> Finding {
+pub(crate) fn good(area: &'static str, fact: impl Into<String>) -> Finding {
     Finding { area, grade: Grade::Good, fact: fact.into(), remedy: String::new() }
 }
 
-fn costly(area: &'static str, fact: impl Into<String>, remedy: impl Into<String>) -> Finding {
+pub(crate) fn costly(
+    area: &'static str,
+    fact: impl Into<String>,
+    remedy: impl Into<String>,
+) -> Finding {
     Finding { area, grade: Grade::Costly, fact: fact.into(), remedy: remedy.into() }
 }
 
@@ -276,14 +281,7 @@ fn check_memory(host: &Host, shards: u32) -> Finding {
 fn check_numa(kernel: &Kernel, host: &Host) -> Finding {
     let usable = host.cores_usable();
     let used = kernel.numa.iter().filter(|node| node.iter().any(|core| usable.contains(core)));
-    match used.count() {
-        0 | 1 => good("numa", "one NUMA node"),
-        count => costly(
-            "numa",
-            format!("the cores span {count} NUMA nodes: remote memory access is about 50% slower"),
-            "run one server per NUMA node, with that node's --cores and under numactl -m",
-        ),
-    }
+    local_memory(used.count())
 }
 
 fn check_disk(disk: &DiskProfile, reserve: u64) -> Finding {
@@ -534,7 +532,7 @@ mod tests {
             ("descriptors", Grade::Fatal, |f| f.kernel.open_files_hard = Some(40)),
             ("cores", Grade::Costly, |f| f.host.cpu_quota_cores = Some(0.5)),
             ("memory", Grade::Fatal, |f| f.host.memory_cgroup = Some(32 << 20)),
-            ("numa", Grade::Costly, |f| f.kernel.numa = vec![vec![0], vec![1]]),
+            ("numa", Grade::Good, |f| f.kernel.numa = vec![vec![0], vec![1]]),
             ("disk", Grade::Fatal, |f| f.disk.free_bytes = Some(100 << 20)),
             ("disk", Grade::Costly, |f| f.disk.direct_io = Some(false)),
             ("disk", Grade::Costly, |f| f.disk.file_system = "tmpfs".into()),

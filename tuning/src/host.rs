@@ -117,12 +117,28 @@ pub fn parse_core_list(text: &str) -> Option<Vec<usize>> {
     Some(cores)
 }
 
+/// Formats ascending IDs as `0,2-5`.
+#[doc(hidden)]
+#[must_use]
+pub fn format_core_list(cores: &[usize]) -> String {
+    let part = |run: &[usize]| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => run[0].to_string(),
+    };
+    runs(cores).map(part).collect::<Vec<_>>().join(",")
+}
+
+/// The runs of consecutive numbers. None is empty.
+pub(crate) fn runs(numbers: &[usize]) -> impl Iterator<Item = &[usize]> {
+    numbers.chunk_by(|before, after| before + 1 == *after)
+}
+
 /// From the text of `/proc/self/limits`.
 fn file_size_max(limits: &str) -> Option<u64> {
     field(limits, "Max file size")?.split_whitespace().next()?.parse().ok()
 }
 
-fn parse_kib(text: &str) -> Option<u64> {
+pub(crate) fn parse_kib(text: &str) -> Option<u64> {
     text.strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 

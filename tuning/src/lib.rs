@@ -10,13 +10,19 @@ pub mod descriptors;
 pub mod disk_profile;
 pub mod findings;
 pub mod host;
+#[doc(hidden)]
+pub mod interrupts;
 pub mod kernel;
 #[doc(hidden)]
 pub mod months;
+#[doc(hidden)]
+pub mod numa;
 pub mod plan;
 mod sys;
 #[doc(hidden)]
 pub mod terminal;
+#[cfg(test)]
+mod test_tree;
 
 pub use budget::{Budget, BudgetError, BudgetInput};
 pub use descriptors::Descriptors;

@@ -40,6 +40,21 @@ pub(crate) fn configure() {
     }
 }
 
+/// Sets glibc's usual limit of eight arenas per core, unless the operator has set one. Some versions count only the cores of
+/// the thread that first needs the limit. Shards of different NUMA nodes would then share arenas, and so pages.
+pub(crate) fn keep_arenas_for(cores: usize) {
+    let is_set = std::env::var_os("MALLOC_ARENA_MAX").is_some()
+        || std::env::var("GLIBC_TUNABLES").is_ok_and(|tunables| tunables.contains("arena_max"));
+    if !is_set && let Ok(arenas) = i32::try_from(8 * cores) {
+        #[cfg(target_env = "gnu")]
+        // SAFETY: plain numbers; without effect where they are refused.
+        unsafe {
+            libc::mallopt(libc::M_ARENA_MAX, arenas);
+        }
+        tracing::debug!(arenas, "each shard stays on one NUMA node");
+    }
+}
+
 /// Returns free memory when the process has little to do, or uses more than it is configured for.
 pub(crate) fn watch(node: &Arc<Node>) -> std::io::Result<()> {
     let node = Arc::clone(node);

@@ -6,7 +6,7 @@ use annulus_cluster::map::MEMBERS_MAX;
 use annulus_engine::model::limits::{KEY_SIZE_MAX, VALUE_SIZE_CEILING, VALUE_SIZE_DEFAULT};
 use annulus_node::units::Size;
 use annulus_tuning::budget::{Budget, BudgetInput};
-use annulus_tuning::plan::{Demand, Machine, Need, Transfer};
+use annulus_tuning::plan::{Demand, Machine, Need, SectorSize, Transfer};
 use serde_json::json;
 
 use crate::cli::arguments::PlanArguments;
@@ -33,7 +33,12 @@ pub(super) fn run(arguments: &PlanArguments, ratio: UpperRatio, as_json: bool) -
         disk_writes: size(arguments.node_disk_writes),
         network: size(arguments.node_network),
     };
-    let needs = demand.needs_at_ratio(&machine, ratio.fixed());
+    let sectors = match arguments.node_sector_size.0 {
+        512 => SectorSize::Small,
+        4096 => SectorSize::Large,
+        _ => return Err(Failure::usage("--node-sector-size must be 512 or 4096")),
+    };
+    let needs = demand.needs_on_sectors(&machine, ratio.fixed(), sectors);
     let transfers = demand.transfers(&machine, needs[0].nodes);
     let warnings = warnings(arguments, &needs[0]);
     let mut output = Output::stdout();
@@ -41,6 +46,7 @@ pub(super) fn run(arguments: &PlanArguments, ratio: UpperRatio, as_json: bool) -
         true => output.json(&json!({
             "demand": demand,
             "machine": machine,
+            "sector_size": arguments.node_sector_size.0,
             "needs": needs,
             "transfers": transfers,
             "warnings": warnings,

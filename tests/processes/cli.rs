@@ -652,6 +652,9 @@ fn doctor_reports_plans_that_cannot_work() {
         assert!(ran.stderr.contains("must be greater than 0"), "{ran:?}");
     }
     assert_eq!(plan("--data 5TB").expect_code(0).stderr, "");
+    let nodes = |options| plan(options).expect_code(0).json()["needs"][0]["nodes"].as_u64();
+    assert!(nodes("--data 50TB --node-sector-size 4096") > nodes("--data 50TB"));
+    assert!(plan("--node-sector-size 1024").expect_code(2).stderr.contains("512 or 4096"));
 }
 
 #[test]

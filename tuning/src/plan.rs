@@ -5,6 +5,8 @@
 
 use serde::Serialize;
 
+use crate::budget::{Budget, BudgetInput, SHARDS_MAX};
+
 /// What clients want of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Demand {
@@ -39,6 +41,23 @@ pub struct Machine {
     pub network: f64,
 }
 
+/// The unit in which a node reads from its disks.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SectorSize {
+    /// 512 bytes.
+    Small,
+    /// 4,096 bytes. The records that cross a sector boundary get a block of their own.
+    Large,
+}
+
+/// The parts of a node's [`Budget`] that hold data of tables, in bytes.
+#[derive(Clone, Copy, Debug)]
+struct TableMemory {
+    pinned: f64,
+    cache: f64,
+}
+
 /// How many nodes one resource needs.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Need {
@@ -71,6 +90,9 @@ const JOIN_BYTES_PER_CORE_SECOND: f64 = 40e6;
 const BACKUP_BYTES_PER_SECOND: f64 = 150e6;
 /// One `annulus restore` process reads this much.
 const RESTORE_BYTES_PER_SECOND: f64 = 100e6;
+/// CPU seconds for each restored byte of a replica, besides [`WRITE_CPU`] for each record. The trial with 30 GB used
+/// 18.6 s/GB in total, including compaction.
+const RESTORE_CPU_PER_BYTE: f64 = 15.5e-9;
 
 /// CPU time of a read and of a write over all three replicas, in seconds, measured with three nodes on a
 /// two-core machine. A second machine measured 21.0 and 5.0 us per read, and 22.8 and 8.7 us per write.
@@ -92,8 +114,7 @@ const RATIO_LARGE: f64 = 1.0;
 const UPPER_RECORDS: f64 = 0.14;
 /// The automatic ratio spends this part of the space below [`FULL`] that the base ratio leaves.
 const SPARE_SPACE: f64 = 1.0 / 3.0;
-/// It keeps filters and indexes within this part of the memory, and allows for this multiple of those of upper tables.
-const UNSHARED_PINNED: f64 = PINNED / 1.75;
+/// It keeps filters and indexes within `pinned`, and allows for this multiple of those of upper tables.
 const UPPER_MEMORY_FACTOR: f64 = 2.5;
 /// Upper tables are merged among themselves once more each time that their number grows by this factor.
 const TIER_WIDTH: f64 = 12.0;
@@ -104,9 +125,11 @@ const FILTER_UPPER: f64 = 2.25;
 const INDEX: f64 = 18.0;
 /// Most bytes of a block, which contains only whole records. A longer record has a block of its own.
 const BLOCK: f64 = 4096.0;
-/// Parts of a node's memory that filters with indexes can take before any is evicted, and that the cache has then.
-const PINNED: f64 = 0.3;
-const CACHE: f64 = 0.5;
+/// Part of the cache that filters and indexes can take before any is evicted.
+const CACHE_SHARED: f64 = 0.25;
+/// The usual parts of `pinned` and of the cache, for a node with too little memory to have a budget.
+const PINNED_USUAL: f64 = 0.17;
+const CACHE_USUAL: f64 = 0.52;
 /// Bytes of a request or reply besides the record, headers of the network included.
 const FRAME: f64 = 120.0;
 
@@ -123,6 +146,36 @@ fn upper_records(ratio: f64) -> f64 {
     UPPER_RECORDS * (ratio / RATIO_BASE).min(1.0) + (ratio - RATIO_BASE).max(0.0)
 }
 
+impl TableMemory {
+    /// As a node with one shard for each core divides its memory.
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "positive counts")]
+    fn of(machine: &Machine) -> TableMemory {
+        let budget = Budget::divide(&BudgetInput {
+            memory: machine.memory as u64,
+            shards: (machine.cores as u32).clamp(1, SHARDS_MAX),
+            value_size_max: 1 << 20,
+            memtable_size: None,
+            cache_size: None,
+            connections_max: None,
+        });
+        let (pinned, cache) = match budget {
+            Ok(budget) if budget.pinned > 0 => (budget.pinned as f64, budget.cache as f64),
+            _ => (machine.memory * PINNED_USUAL, machine.memory * CACHE_USUAL),
+        };
+        TableMemory { pinned, cache }
+    }
+
+    /// Most bytes of filters and indexes that stay in memory.
+    fn resident_max(self) -> f64 {
+        self.pinned + self.cache * CACHE_SHARED
+    }
+
+    /// The cache that this many bytes of filters and indexes leave.
+    fn cache_beside(self, resident: f64) -> f64 {
+        self.cache - (resident - self.pinned).clamp(0.0, self.cache * CACHE_SHARED)
+    }
+}
+
 impl Demand {
     /// The nodes that each resource needs, most first.
     #[must_use]
@@ -133,11 +186,28 @@ impl Demand {
     /// As [`Demand::needs`], with this value of the option `upper-ratio`. `None` is `auto`.
     #[must_use]
     pub fn needs_at_ratio(&self, machine: &Machine, fixed_ratio: Option<f64>) -> Vec<Need> {
-        let stored = self.data * self.copies;
+        self.needs_on_sectors(machine, fixed_ratio, SectorSize::Small)
+    }
+
+    /// As [`Demand::needs_at_ratio`], on disks with these sectors.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn needs_on_sectors(
+        &self,
+        machine: &Machine,
+        fixed_ratio: Option<f64>,
+        sectors: SectorSize,
+    ) -> Vec<Need> {
+        let (stored, table_memory) = (self.data * self.copies, TableMemory::of(machine));
+        // The automatic ratio falls to the base before space or memory runs out.
+        let upper = upper_records(fixed_ratio.unwrap_or(RATIO_BASE));
+        let (on_disk, pinned) =
+            (self.table_bytes(upper), self.filter_and_index_bytes(upper, sectors));
         let by_depth = |(one, many): (f64, f64)| if self.is_pipelined { many } else { one };
         // More nodes have more cache, and read less from disk.
         let nodes = |nodes: f64| {
-            let misses = (1.0 - nodes * machine.memory * CACHE / stored.max(1.0)).clamp(0.0, 1.0);
+            let cache = nodes * table_memory.cache_beside(pinned / nodes);
+            let misses = (1.0 - cache / stored.max(1.0)).clamp(0.0, 1.0);
             // At `quorum`, the replicas that only return a digest read the record too.
             let from_disk = self.reads * misses * ((self.copies / 2.0).floor() + 1.0);
             let cpu = self.reads * by_depth(READ_CPU)
@@ -154,14 +224,12 @@ impl Demand {
             let nodes = needed.ceil().max(self.copies) as u64;
             Need { resource, nodes, total }
         };
-        // The automatic ratio falls to the base before space or memory runs out.
-        let upper = upper_records(fixed_ratio.unwrap_or(RATIO_BASE));
-        let (on_disk, pinned) = (self.table_bytes(upper), self.filter_and_index_bytes(upper));
         let disk = on_disk / (machine.disk * FULL);
-        let memory = pinned / (machine.memory * PINNED);
+        let memory = pinned / table_memory.resident_max();
         let least = disk.max(memory).max(self.copies);
         let (cpu, from_disk) = nodes(least);
-        let ratio = fixed_ratio.unwrap_or_else(|| self.automatic_ratio(machine, least.ceil()));
+        let ratio =
+            fixed_ratio.unwrap_or_else(|| self.automatic_ratio(machine, least.ceil(), sectors));
         let written =
             self.writes * self.record * self.copies * write_amplification(self.record, ratio);
         // The client's side, and that between nodes: each write goes to the other replicas, each read asks one for a
@@ -205,20 +273,28 @@ impl Demand {
         let expansion = self.table_bytes_per_key(UPPER_RECORDS) / self.record.max(1.0);
         let process = |rate: f64| ("one process", rate * expansion);
         let writes = ("disk writes", nodes * ingest * expansion);
+        // A restore writes each record as a pipelining client does.
+        let record_cpu = WRITE_CPU.1 / 3.0 + self.record * RESTORE_CPU_PER_BYTE;
+        let records = nodes * machine.cores * BUSY / record_cpu;
+        let loading = ("cores", records * self.table_bytes_per_key(UPPER_RECORDS));
         vec![
             transfer("replace a node", stored / nodes, &[cores, network, ("disk writes", ingest)]),
             transfer("first backup", tables, &[process(BACKUP_BYTES_PER_SECOND), network]),
-            transfer("restore", tables, &[process(RESTORE_BYTES_PER_SECOND), network, writes]),
+            transfer(
+                "restore",
+                tables,
+                &[process(RESTORE_BYTES_PER_SECOND), network, writes, loading],
+            ),
         ]
     }
 
     /// The ratio that this many nodes choose.
-    fn automatic_ratio(&self, machine: &Machine, nodes: f64) -> f64 {
+    fn automatic_ratio(&self, machine: &Machine, nodes: f64, sectors: SectorSize) -> f64 {
         let spare = nodes * machine.disk * FULL - self.table_bytes(UPPER_RECORDS);
         let by_space = RATIO_BASE + SPARE_SPACE * spare / self.table_bytes(0.0).max(1.0);
-        let last = self.filter_and_index_bytes(0.0);
-        let upper = UPPER_MEMORY_FACTOR * (self.filter_and_index_bytes(1.0) - last);
-        let by_memory = (nodes * machine.memory * UNSHARED_PINNED - last) / upper.max(1.0);
+        let last = self.filter_and_index_bytes(0.0, sectors);
+        let upper = UPPER_MEMORY_FACTOR * (self.filter_and_index_bytes(1.0, sectors) - last);
+        let by_memory = (nodes * TableMemory::of(machine).pinned - last) / upper.max(1.0);
         by_space.min(by_memory).clamp(RATIO_BASE, RATIO_LARGE)
     }
 
@@ -237,9 +313,14 @@ impl Demand {
     }
 
     /// Bytes of the filters and indexes of all nodes.
-    fn filter_and_index_bytes(&self, upper: f64) -> f64 {
-        let records_per_block = (BLOCK / (self.record + RECORD_OVERHEAD)).floor().max(1.0);
-        let index = (1.0 + upper) * INDEX / records_per_block;
+    fn filter_and_index_bytes(&self, upper: f64, sectors: SectorSize) -> f64 {
+        let stored_record = self.record + RECORD_OVERHEAD;
+        let records_per_block = match sectors {
+            SectorSize::Small => (BLOCK / stored_record).floor(),
+            // One block inside each sector, and one across its end.
+            SectorSize::Large => BLOCK / stored_record / 2.0,
+        };
+        let index = (1.0 + upper) * INDEX / records_per_block.max(1.0);
         self.stored_keys() * (FILTER_LAST + upper * FILTER_UPPER + index)
     }
 }
@@ -272,7 +353,7 @@ mod tests {
     fn plan_matches_the_manuals_worked_example() {
         let needs = demand().needs(&MACHINE);
         let nodes = |resource| needs.iter().find(|it| it.resource == resource).unwrap().nodes;
-        assert_eq!((needs[0].resource, needs[0].nodes), ("memory for filters and indexes", 33));
+        assert_eq!((needs[0].resource, needs[0].nodes), ("memory for filters and indexes", 29));
         let others = ["disk space", "cores", "disk reads", "disk writes", "network"].map(nodes);
         assert_eq!(others, [15, 17, 26, 10, 8]);
     }
@@ -283,6 +364,46 @@ mod tests {
             let needs = Demand { data: 1e12, copies: 1.0, record, ..demand() }.needs(&MACHINE);
             let memory = needs.iter().find(|it| it.resource.starts_with("memory")).unwrap();
             assert_eq!(memory.total, total);
+        }
+    }
+
+    #[test]
+    fn filters_and_indexes_match_the_measured_size_on_both_sector_sizes() {
+        // The metric `pinned_bytes` per key, after each key was written once with an incompressible value.
+        for (record, small, large) in [
+            (100.0, 2.72, 3.17),
+            (400.0, 4.56, 5.76),
+            (1024.0, 7.64, 9.94),
+            (1500.0, 10.48, 13.90),
+            (2100.0, 18.05, 18.05),
+            (16_384.0, 20.92, 20.93),
+        ] {
+            let one_key = Demand { data: record, record, copies: 1.0, ..demand() };
+            for (sectors, measured) in [(SectorSize::Small, small), (SectorSize::Large, large)] {
+                let ratio = one_key.filter_and_index_bytes(UPPER_RECORDS, sectors) / measured;
+                assert!((0.75..1.25).contains(&ratio), "{record} on {sectors:?}: {ratio}");
+            }
+        }
+    }
+
+    #[test]
+    fn share_of_filters_and_indexes_follows_the_budget_of_a_node() {
+        let percent = |cores, memory_gib: f64| {
+            let memory = memory_gib * f64::from(1 << 30);
+            let machine = Machine { cores, memory, ..MACHINE };
+            (100.0 * TableMemory::of(&machine).resident_max() / memory).round()
+        };
+        assert_eq!([percent(16.0, 64.0), percent(32.0, 64.0)], [30.0, 23.0]);
+        assert_eq!(percent(256.0, 1.0), 30.0, "such a node cannot start");
+    }
+
+    #[test]
+    fn restore_matches_the_trial_with_30_gb() {
+        let trial = Demand { data: 30e9, record: 1040.0, copies: 1.0, ..demand() };
+        for (disk_writes, limit) in [(330e6, "disk writes"), (2e9, "cores")] {
+            let restore = &trial.transfers(&Machine { cores: 2.0, disk_writes, ..MACHINE }, 1)[2];
+            let ratio = restore.seconds / (trial.data / 62e6);
+            assert!(restore.limit == limit && (0.75..1.25).contains(&ratio), "{restore:?}");
         }
     }
 

@@ -188,6 +188,9 @@ pub(crate) struct PlanArguments {
     /// Disk capacity per node.
     #[arg(long, value_name = "SIZE", requires = "plan", default_value = "4TB")]
     pub(crate) node_disk: Size,
+    /// Logical sector size of the disks, 512 or 4096.
+    #[arg(long, value_name = "SIZE", requires = "plan", default_value = "512")]
+    pub(crate) node_sector_size: Size,
     /// Random 4 KiB disk reads per second per node.
     #[arg(long, value_name = "N", requires = "plan", default_value = "500k")]
     pub(crate) node_disk_reads: Count,

@@ -60,7 +60,12 @@ pub(super) fn run(arguments: InitArguments) -> Outcome {
                     "the node has not replied in time; check its log, and run the command again",
                 ));
             }
-            Err(_) if is_quiet && done.is_none() && begin.elapsed() > QUIET_WAIT => {
+            Err(_)
+                if is_quiet
+                    && done.is_none()
+                    && reason.is_none()
+                    && begin.elapsed() > QUIET_WAIT =>
+            {
                 print_to_stderr(&format!("waiting for a node to start in {place}\n"));
                 is_quiet = false;
             }

@@ -317,6 +317,7 @@ impl Services {
                 details.archived = self.node.backups().progress.stored;
                 details.quotas_reached = annulus_node::metrics::QuotaLimit::reached_on(&numbers);
                 details.value_size_max = Some(self.node.config().value_size_max);
+                details.common_options = self.node.settings.common_options();
                 details.created_us = Some(identity.created.0);
                 details.is_standalone = identity.is_standalone;
                 details.faults = self.node.monitor().faults(&self.node);

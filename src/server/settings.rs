@@ -2,6 +2,7 @@
 //!
 //! Invariant: what is invalid changes nothing. A change holds until the file is read again, at a start or a reload.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -9,9 +10,10 @@ use std::sync::{Arc, PoisonError, RwLock};
 use annulus_engine::options::CompactionOptions;
 use annulus_node::Changes;
 use annulus_node::metadata::namespaces::Mode;
+use annulus_node::units::Span;
 
 use annulus_config::logging;
-use annulus_config::{Config, Flags, Setting, months};
+use annulus_config::{Config, Durability, Flags, Setting, months};
 
 /// Where the options of a node come from.
 #[derive(Clone, Debug, Default)]
@@ -59,6 +61,31 @@ impl Settings {
     /// Whether backups include users. The released [`Config`] has no field for this option.
     pub(super) fn backup_users(&self) -> bool {
         self.now.read().unwrap_or_else(PoisonError::into_inner).0.backup_users == Some(true)
+    }
+
+    /// The options whose difference between nodes would stay unnoticed until a node fails, with their values.
+    pub(super) fn common_options(&self) -> BTreeMap<String, String> {
+        let config = self.config();
+        let is_set = |is_set| if is_set { "set" } else { "not set" }.to_owned();
+        let span = |duration| Span(duration).to_string();
+        let durability = match config.durability {
+            Durability::Sync => "sync",
+            Durability::Periodic => "periodic",
+        };
+        let mut options = vec![
+            ("durability", durability.to_owned()),
+            ("backup", is_set(config.backup.is_some())),
+        ];
+        if let Some(backups) = &config.backup {
+            options.extend([
+                ("backup-archive", is_set(backups.archive)),
+                ("backup-every", span(backups.every)),
+                ("backup-keep", backups.keep.map_or_else(|| is_set(false), span)),
+                ("backup-key-file", is_set(backups.key_file.is_some())),
+                ("backup-users", is_set(self.backup_users())),
+            ]);
+        }
+        options.into_iter().map(|(option, value)| (option.to_owned(), value)).collect()
     }
 
     /// The mode of new Redis databases, unless it is chosen automatically. [`Config`] has no field for this option.

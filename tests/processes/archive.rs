@@ -161,6 +161,22 @@ fn node_without_a_target_is_skipped_and_a_different_target_is_reported() {
 }
 
 #[test]
+fn node_without_the_archive_leaves_the_backups_to_a_node_with_it() {
+    let dir = scratch();
+    let target = dir.path().join("target");
+    let setup = |name| setup(dir.path(), name).with("shards", "1");
+    let first = setup("1").with("backup", text(&target)).start();
+    let _second = archiving(setup("2"), &target).with("join", &first.client.to_string()).start();
+    schedule::release_slot();
+    eventually("a step is stored", LONG, || first.status()["nodes"][0]["archived"].is_array());
+    let status = first.cli(&["status"]).text().to_owned();
+    assert!(
+        status.contains("`backup-archive` is not set on node 1, but set on node 2"),
+        "{status}"
+    );
+}
+
+#[test]
 fn restore_error_recommends_no_state_without_the_namespace() {
     let dir = scratch();
     let target = dir.path().join("target");

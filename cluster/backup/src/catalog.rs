@@ -255,7 +255,7 @@ impl Listing {
             )
         });
         Err(BackupError::Usage(format!(
-            "cannot choose a backup: the target contains backups of {} clusters. Choose one with --backup NAME; the newest \
+            "cannot choose a backup: the target contains backups of {} clusters. Add --backup NAME; the newest \
              of each cluster are {}",
             by_cluster.len(),
             choices.collect::<Vec<_>>().join(" and ")

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use annulus_net::client::{Client, Error};
 use annulus_net::wire::Status;
 use annulus_node::commands::{
-    AdminCommand, BackupDetails, ClusterStatus, Command, JournalRequest, JournalStep,
+    AdminCommand, BackupDetails, ClusterStatus, Command, JournalRequest, JournalStep, NodeRow,
 };
 use annulus_node::health::Outage;
 use annulus_node::metadata::upgrade::LEVELS;
@@ -26,9 +26,8 @@ pub const OUTDATED_PREFIX: &str = "outdated-";
 pub(super) struct ClusterInfo {
     /// In hex.
     pub(super) id: String,
-    /// The lowest ID of the running nodes, except those that are known to have no `backup` target. Nodes that join or
-    /// leave come last.
-    pub(super) first_with_target: Option<u32>,
+    /// The node that makes the scheduled backups and writes the archive.
+    pub(super) scheduler: Option<u32>,
     /// The targets of the nodes that report them, by ID.
     pub(super) backups: BTreeMap<u32, BackupDetails>,
     /// Of the nodes that have replied.
@@ -85,11 +84,7 @@ impl ClusterInfo {
         let status: ClusterStatus = parse_reply(&reply.map_err(explain)?)?;
         let backups: BTreeMap<u32, BackupDetails> =
             status.details.iter().filter_map(|(id, it)| Some((*id, it.backup.clone()?))).collect();
-        let first_with_target = (status.nodes.iter())
-            .filter(|row| ["up", "joining", "leaving"].contains(&row.state.as_str()))
-            .filter(|row| backups.get(&row.id).is_none_or(|it| it.target.is_some()))
-            .min_by_key(|row| (row.state != "up", row.id))
-            .map(|row| row.id);
+        let scheduler = choose_scheduler(&status.nodes, &backups);
         let created_us = status.details.iter().filter_map(|(id, it)| Some((*id, it.created_us?)));
         let is_standalone = status.details.values().any(|it| it.is_standalone);
         let directories = Directories { created_us: created_us.collect(), is_standalone };
@@ -107,7 +102,7 @@ impl ClusterInfo {
         Ok(ClusterInfo {
             id,
             level,
-            first_with_target,
+            scheduler,
             backups,
             directories,
             rebuilding,
@@ -128,6 +123,19 @@ impl ClusterInfo {
     pub(super) fn now_us(&self) -> u64 {
         self.wall_us.saturating_add(micros(self.received.elapsed()))
     }
+}
+
+/// The running node with a target and the lowest ID. Nodes with `backup-archive` precede the others, and among either,
+/// nodes that are up precede those that join or leave.
+fn choose_scheduler(nodes: &[NodeRow], backups: &BTreeMap<u32, BackupDetails>) -> Option<u32> {
+    let running = || nodes.iter().filter(|row| ["up", "joining", "leaving"].contains(&&*row.state));
+    // A node of an earlier release reports no options, and considers only IDs.
+    let are_all_known = running().all(|row| backups.contains_key(&row.id));
+    let lacks_archive = |row: &NodeRow| are_all_known && !backups[&row.id].has_archive;
+    running()
+        .filter(|row| backups.get(&row.id).is_none_or(|it| it.target.is_some()))
+        .min_by_key(|row| (lacks_archive(row), row.state != "up", row.id))
+        .map(|row| row.id)
 }
 
 /// Reports to one node that this program is too old. The caller's error matters more than a failure here.

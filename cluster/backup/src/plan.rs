@@ -395,7 +395,9 @@ fn explain(
     let until_us = until_us.filter(|it| *it > backup.wall().0 + 1000);
     let advice = match absent_namespace(backup, usable, until_us, options) {
         None => format!("is restored with {}", restore_advice(backup, until_us)),
-        Some(name) => format!("has no namespace `{name}`, so choose a later time or backup"),
+        Some(name) => {
+            format!("has no namespace `{name}`. Check the name, or choose a later time or backup")
+        }
     };
     let cause = match (refusal, &chain.damage) {
         (Refusal::Gap(_, gap), _) if gap.nodes.is_empty() => {

@@ -1,17 +1,18 @@
 //! Creates backups at regular times, and continues the archive between them.
 //!
-//! Invariant: of the nodes that have a target, the one with the lowest ID that is up acts; when it fails, the next one
-//! does. The target's lock keeps two apart. A node reports an error if its target lacks a backup that another node sees.
+//! Invariant: all nodes choose the same one to act (`cluster.rs`); when it fails, the next one does. The target's lock
+//! keeps two apart. A node reports an error if its target lacks a backup that another node sees.
 
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use annulus_engine::model::WallMicros;
+use annulus_node::commands::BackupDetails;
 use indicatif::ProgressBar;
 
 use super::archive::GapEnd;
-use super::catalog::{Catalog, Summary};
+use super::catalog::{Catalog, Listing, Summary};
 use super::cluster::{ClusterInfo, micros};
 use super::completeness::Required;
 use super::create::{BackupOptions, BackupSummary, create};
@@ -87,7 +88,7 @@ impl Plan {
         let newest = listing.of_cluster(&cluster.id).next_back();
         let complete = listing.of_cluster(&cluster.id).rfind(|it| it.is_complete());
         report(Event::Newest(complete.map(|backup| WallMicros(backup.begun_us))));
-        let difference = self.compare(&cluster, newest).err();
+        let difference = self.compare(&cluster, &listing).err();
         let is_in_doubt = newest.is_none() || difference.is_some();
         let recheck = |due: Duration| if is_in_doubt { due.min(REFUSED_PAUSE) } else { due };
         report(Event::Compared(difference));
@@ -148,15 +149,22 @@ impl Plan {
         stepped.and(users).map(|()| Archiver::ThisProcess)
     }
 
-    /// Fails if another node has seen a newer backup than `newest`. The target must have been listed after `cluster`
-    /// was fetched. Names are not compared: hosts can mount one volume at two paths, or two volumes at one path.
-    fn compare(&self, cluster: &ClusterInfo, newest: Option<&Summary>) -> Result<()> {
+    /// Fails if the newest backup of another node is not in `listing`, which must be more recent than `cluster`. Names
+    /// prove nothing: hosts can mount one volume at two paths, or two volumes at one path.
+    fn compare(&self, cluster: &ClusterInfo, listing: &Listing) -> Result<()> {
         let Some(own) = self.own else { return Ok(()) };
-        let own_us = newest.map(|it| it.begun_us);
-        let mut others = cluster.backups.iter().filter(|(id, _)| **id != own);
-        let Some((id, other)) = others.find(|(_, it)| it.newest_us > own_us) else { return Ok(()) };
+        let times_us = || listing.of_cluster(&cluster.id).map(|it| it.begun_us);
+        let name = Some(self.target.to_string());
+        let is_missing = |other: &BackupDetails| match other.newest_us {
+            None => false,
+            // An older backup has probably expired since the other node's last check.
+            Some(newest_us) if other.target == name => times_us().all(|it| it < newest_us),
+            Some(newest_us) => times_us().all(|it| it != newest_us),
+        };
+        let found = cluster.backups.iter().find(|(id, other)| **id != own && is_missing(other));
+        let Some((id, other)) = found else { return Ok(()) };
         Err(BackupError::Usage(format!(
-            "the nodes use different backup targets: {} on node {own} lacks the newest backup, which is in {} on node \
+            "the nodes use different backup targets: {} on node {own} lacks the newest backup of {} on node \
              {id}. Set `backup` on all nodes to the same bucket, or to a directory that all of them mount",
             self.target,
             other.target.as_deref().unwrap_or_default()
@@ -166,7 +174,7 @@ impl Plan {
     fn is_responsible(&self, cluster: &ClusterInfo) -> Result<bool> {
         let Some(own) = self.own else { return Ok(true) };
         let first = cluster
-            .first_with_target
+            .scheduler
             .ok_or_else(|| BackupError::Failed("no node with a backup target is up".to_owned()))?;
         Ok(first == own)
     }

@@ -147,6 +147,28 @@ fn of_value_limits(details: &BTreeMap<u32, NodeDetails>) -> Option<Attention> {
     (low < high).then(|| Attention::new(what, "restart the nodes with the same value"))
 }
 
+/// One entry for each option whose value differs between the nodes that report it.
+fn of_common_options(details: &BTreeMap<u32, NodeDetails>) -> Vec<Attention> {
+    let mut first = BTreeMap::new();
+    let mut found = BTreeMap::new();
+    for (id, details) in details {
+        for (option, value) in &details.common_options {
+            let (first_id, first_value) = *first.entry(option).or_insert((id, value));
+            if value != first_value {
+                found.entry(option).or_insert_with(|| {
+                    format!(
+                        "`{option}` is {first_value} on node {first_id}, but {value} on node {id}"
+                    )
+                });
+            }
+        }
+    }
+    found
+        .into_values()
+        .map(|what| Attention::new(what, "set the same value on all nodes"))
+        .collect()
+}
+
 impl ClusterStatus {
     /// What needs an operator, the most urgent first.
     #[must_use]
@@ -162,6 +184,7 @@ impl ClusterStatus {
         let backups = backups.chain(outdated.map(|what| Attention::new(what, remedy)));
         let quotas = reached_quotas(self).map(|(what, remedy)| Attention::new(what, remedy));
         let others = backups.chain(quotas).chain(of_value_limits(&self.details));
+        let others = others.chain(of_common_options(&self.details));
         let conflicts = self.details.iter().filter_map(|(id, details)| {
             details.membership.as_ref().filter(|membership| membership.has_conflict)?;
             let what = format!("cluster conflict: node {id} {}", Membership::CONFLICT);
@@ -284,6 +307,26 @@ mod tests {
         assert_eq!(found([Some(1 << 20), None, Some(1 << 20)]), None);
         let what = found([Some(2 << 20), Some(1 << 20), None]).unwrap();
         assert!(what.starts_with("node 2 ") && what.ends_with("2MiB on node 1"), "{what}");
+    }
+
+    #[test]
+    fn common_options_need_attention_only_if_they_differ() {
+        let found = |values: [Option<&str>; 3]| -> Vec<String> {
+            let details = |value: Option<&str>| NodeDetails {
+                common_options: value
+                    .iter()
+                    .map(|it| ("backup-keep".into(), (*it).into()))
+                    .collect(),
+                ..NodeDetails::default()
+            };
+            let details = (1..).zip(values.map(details)).collect();
+            of_common_options(&details).into_iter().map(|it| it.what).collect()
+        };
+        assert!(found([Some("14d"), None, Some("14d")]).is_empty());
+        assert_eq!(
+            found([Some("14d"), Some("14m"), Some("14h")]),
+            ["`backup-keep` is 14d on node 1, but 14m on node 2"]
+        );
     }
 
     #[test]

@@ -48,6 +48,9 @@ pub struct NodeDetails {
     /// Its `value-size-max`, in bytes. Earlier releases do not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value_size_max: Option<u32>,
+    /// Its values of other options that should be the same on all nodes. Earlier releases do not report them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub common_options: BTreeMap<String, String>,
     /// When its data directory was created, in microseconds since 2024.
     #[serde(default)]
     pub created_us: Option<u64>,
@@ -96,6 +99,9 @@ pub struct BackupDetails {
     /// The target's name, without a password; absent if the option is not set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
+    /// Its `backup-archive`; absent if that is off.
+    #[serde(default, rename = "archive", skip_serializing_if = "std::ops::Not::not")]
+    pub has_archive: bool,
     /// When the cluster's newest complete backup was begun, in microseconds since 2024; absent if none was found.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newest_us: Option<u64>,

@@ -227,6 +227,7 @@ fn print_summary(summary: &BackupSummary, is_json: bool) -> Outcome {
     } else {
         let mut document = row(&summary.backup);
         document["copied"] = json!(summary.copied);
+        document["copied_by_nodes"] = json!(summary.copied_by_nodes);
         document["repaired"] = json!(summary.repaired.len());
         document["removed"] = json!(summary.removed);
         output.json(&document)

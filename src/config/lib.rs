@@ -677,7 +677,17 @@ impl Config {
         let mut budget = self.memory_budget(shards)?;
         let clients = u32::try_from(self.descriptors(shards).clients).unwrap_or(u32::MAX);
         budget.connections_max = budget.connections_max.min(clients.max(1));
+        // Backups never prevent a start, and never change a size that is set.
+        let part = if self.cache_size.is_some() { &mut budget.pinned } else { &mut budget.cache };
+        *part -= self.backup_memory().min(*part / 2);
         Ok(budget)
+    }
+
+    /// The part of `memory` for the buffers of backups and the archive, in bytes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn backup_memory(&self) -> u64 {
+        self.backup.as_ref().map_or(0, |_| (self.memory / 16).min(1 << 30))
     }
 
     fn memory_budget(&self, shards: u32) -> Result<Budget, ConfigError> {

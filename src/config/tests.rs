@@ -37,6 +37,16 @@ fn empty_configuration_gives_the_documented_defaults() {
 }
 
 #[test]
+fn backups_take_their_memory_from_the_budget() {
+    for more in ["", "--cache-size 1GiB"] {
+        let config = resolve(&format!("--backup /mnt/b {more}")).unwrap();
+        assert_eq!(config.backup_memory(), 256 << 20);
+        assert_eq!(config.budget(2).unwrap().sum() + config.backup_memory(), config.memory);
+    }
+    assert_eq!(resolve("").unwrap().backup_memory(), 0);
+}
+
+#[test]
 fn flags_override_the_file_and_the_file_overrides_defaults() {
     let file = Flags::from_toml(
         "shards = 3\nmemory = \"1GiB\"\njoin = [\"a:1\", \"b:2\"]\ncores = \"0-1\"\nspin = 0",

@@ -8,3 +8,4 @@ pub(crate) mod outdated;
 pub(crate) mod readers;
 pub(crate) mod schedule;
 mod snapshots;
+pub(crate) mod upload;

@@ -29,6 +29,8 @@ pub(crate) enum ServiceError {
     Authority(#[from] AuthorityError),
     #[error(transparent)]
     Settings(#[from] SettingsError),
+    #[error("{0}")]
+    Upload(annulus_backup::BackupError),
 
     // The state of the node.
     #[error("the node is starting")]
@@ -53,6 +55,8 @@ pub(crate) enum ServiceError {
     NoShards,
     #[error("no shards")]
     NoJournals,
+    #[error("this node has no `backup` option")]
+    NoBackupTarget,
     #[error("a shard is not serving")]
     ShardNotServing,
     #[error("a shard stopped")]

@@ -37,7 +37,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::{Either, select};
 use serde_json::json;
 
-use crate::backup::{files, journal, outdated};
+use crate::backup::{files, journal, outdated, upload};
 use crate::layout::SNAPSHOT_DIR;
 use crate::map::ClientEndpoint;
 use crate::node::conflict;
@@ -293,6 +293,9 @@ impl Services {
             }
             AdminCommand::BackupJournal(request) => {
                 journal::execute(&self.node, &self.disk, request).await
+            }
+            AdminCommand::BackupUpload(request) => {
+                upload::execute(&self.node, identity, request).await
             }
             AdminCommand::Compact(request) => compact::start(&self.node, identity, request).await,
             AdminCommand::CompactStatus => compact::status(&self.node, identity).await,

@@ -8,6 +8,7 @@ mod archive;
 mod availability;
 mod backup;
 mod backup_target;
+mod backup_uploads;
 mod bench;
 mod changes;
 mod cli;

@@ -16,6 +16,33 @@ use url::Url;
 
 use super::compat::{StoreFailure, store_failure};
 
+/// The library limits each whole request to 30 s. A body above this size may need longer on a slow link,
+const LARGE_BODY_SIZE: usize = 64 << 10;
+/// and gets this time instead.
+const UPLOAD_TIMEOUT: &str = "30m";
+
+/// The clients of a bucket. It dereferences to the one for reads and small requests.
+#[derive(Clone, Debug)]
+pub(super) struct Bucket {
+    requests: Arc<dyn ObjectStore>,
+    uploads: Arc<dyn ObjectStore>,
+}
+
+impl Bucket {
+    /// The client for a request whose body has this size.
+    pub(super) fn for_upload(&self, size: usize) -> &Arc<dyn ObjectStore> {
+        if size > LARGE_BODY_SIZE { &self.uploads } else { &self.requests }
+    }
+}
+
+impl std::ops::Deref for Bucket {
+    type Target = Arc<dyn ObjectStore>;
+
+    fn deref(&self) -> &Arc<dyn ObjectStore> {
+        &self.requests
+    }
+}
+
 /// Environment variables by name, in upper case.
 type Variables = BTreeMap<String, String>;
 
@@ -119,20 +146,31 @@ impl Provider {
 ///
 /// # Errors
 /// What is wrong with the URL or the environment.
-pub(super) fn open(url: &Url) -> Result<Arc<dyn ObjectStore>, BucketError> {
+pub(super) fn open(url: &Url) -> Result<Bucket, BucketError> {
     let environment = std::env::vars_os().filter_map(|(name, value)| {
         Some((name.into_string().ok()?.to_ascii_uppercase(), value.to_string_lossy().into_owned()))
     });
     let provider = Provider::of(url)?;
     let mut options = options(provider, url, &environment.collect())?;
+    let requests = client(provider, url, &mut options)?;
+    // A timeout that the user has set applies to all requests.
+    options.entry(format!("{}TIMEOUT", provider.prefix())).or_insert(UPLOAD_TIMEOUT.to_owned());
+    Ok(Bucket { requests, uploads: client(provider, url, &mut options)? })
+}
+
+fn client(
+    provider: Provider,
+    url: &Url,
+    options: &mut Variables,
+) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let lacks_certificates = |error: &object_store::Error| {
         store_failure(&describe(error)) == Some(StoreFailure::NoCertificates)
     };
-    let mut opened = parse_url_opts(url, &options);
-    if opened.as_ref().is_err_and(lacks_certificates) && plain_endpoint(&options).is_some() {
+    let mut opened = parse_url_opts(url, &*options);
+    if opened.as_ref().is_err_and(lacks_certificates) && plain_endpoint(options).is_some() {
         options
             .insert(format!("{}DISABLE_SYSTEM_CERTIFICATES", provider.prefix()), "true".to_owned());
-        opened = parse_url_opts(url, &options);
+        opened = parse_url_opts(url, &*options);
     }
     match opened {
         Ok((store, root)) => Ok(Arc::new(PrefixStore::new(store, root))),
@@ -303,6 +341,13 @@ mod tests {
         assert_eq!(used("s3://b/p"), [("AWS_ACCESS_KEY_ID".to_owned(), "key".to_owned())]);
         assert_eq!(used("gs://b/p"), [("GOOGLE_BEARER_TOKEN".to_owned(), "t".to_owned())]);
         assert_eq!(used("az://b/p"), [("AZURE_CLIENT_ID".to_owned(), "c".to_owned())]);
+    }
+
+    #[test]
+    fn every_provider_has_the_option_for_the_upload_timeout() {
+        for provider in [Provider::Amazon, Provider::Google, Provider::Azure] {
+            assert!(provider.has_option(&format!("{}TIMEOUT", provider.prefix())), "{provider:?}");
+        }
     }
 
     #[test]

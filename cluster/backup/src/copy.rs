@@ -1,4 +1,5 @@
-//! Copies files from nodes to the target.
+//! Copies files from nodes to the target. A node that has the same target uploads its own tables (`delegate.rs`), and
+//! all other files pass through this process.
 //!
 //! Invariant: a table that the target has is not copied again, unless it is damaged there. The copied tables are recorded
 //! now and then, for the next attempt if this one is interrupted. A node that fails does not stop the copying from the
@@ -6,23 +7,24 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use annulus_net::client::Error;
 use annulus_net::wire::Status;
-use annulus_node::commands::{BackupEnded, BackupFile, BackupRead, BackupShard, Command};
-use flate2::Compression;
-use flate2::write::GzEncoder;
+use annulus_node::commands::{
+    BackupEnded, BackupFile, BackupRead, BackupShard, Command, FileTransfer, TransferAction,
+};
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use indicatif::ProgressBar;
 use tokio::sync::Semaphore;
 
 use super::cluster::{monotonic_now, short_id};
+use super::delegate::{Delegate, delete_proofs};
 use super::manifest::{Backup, StoredFile, StoredShard};
 use super::nodes::{Node, REPLY_TIMEOUT};
 use super::pacing::{Limits, NodeLimits};
+use super::recorder::ARCHIVE_PREFIX;
 use super::reply::{Collected, CollectedShard};
 use super::reuse::Reuse;
 use super::session::Rate;
@@ -99,6 +101,7 @@ struct Job<'a> {
 struct Queue<'a> {
     node: &'a Node,
     limits: NodeLimits,
+    delegate: Option<Delegate<'a>>,
     jobs: Vec<Job<'a>>,
 }
 
@@ -113,10 +116,14 @@ pub(super) struct Copying<'a> {
     timeout: Duration,
     /// Checks the known tables. Without it, they are copied again.
     pub(super) reuse: Option<&'a Reuse<'a>>,
+    /// The number in the target's lock. Without it, no node uploads for itself.
+    pub(super) lock: Option<u64>,
     /// Why the tables that were copied again could not be reused.
     pub(super) repaired: RefCell<Vec<String>>,
     /// Bytes sent to the target.
     pub(super) sent: Cell<u64>,
+    /// The part that the nodes have sent themselves.
+    pub(super) sent_by_nodes: Cell<u64>,
     /// The tables that are copied, and that no document names yet.
     pub(super) tables: RefCell<Vec<StoredFile>>,
     noted: Cell<Instant>,
@@ -127,7 +134,7 @@ pub(super) struct Copying<'a> {
 /// Copies the files that the target lacks, and adds all to the document. Files other than tables go
 /// below `dir`. Returns the nodes whose files are incomplete, and why.
 pub(super) async fn copy<'a>(
-    copying: &Copying<'_>,
+    copying: &'a Copying<'_>,
     known: &BTreeMap<String, StoredFile>,
     (series, dir): (&'a str, &str),
     sources: Vec<(&'a Node, NodeFiles)>,
@@ -145,8 +152,8 @@ pub(super) async fn copy<'a>(
         }
         (backup.hash_seed, backup.partition_bits) = (offered.hash_seed, offered.partition_bits);
         backup.cluster = offered.cluster;
-        let limits = limits.of_node(node.id, offered.shards.len());
-        let (rate, mut jobs) = (limits.rate, Vec::new());
+        let node_limits = limits.of_node(node.id, offered.shards.len());
+        let (rate, mut jobs) = (node_limits.rate, Vec::new());
         for (mut stored, files) in offered.shards {
             let (place, id, shard) = (backup.shards.len(), node.id, stored.shard);
             for file in files {
@@ -171,7 +178,11 @@ pub(super) async fn copy<'a>(
             }
             backup.shards.push(StoredShard { node: id, ..stored });
         }
-        queues.push(Queue { node, limits, jobs });
+        let delegate = copying.lock.filter(|_| jobs.iter().any(Job::is_table)).map(|lock| {
+            let (connector, target) = (copying.connector, copying.target);
+            Delegate::new(connector, target, node, series, lock, limits.of_uploads(rate))
+        });
+        queues.push(Queue { node, limits: node_limits, delegate, jobs });
     }
     let jobs = || queues.iter().flat_map(|queue| &queue.jobs);
     if dir.starts_with("logs/") {
@@ -182,9 +193,19 @@ pub(super) async fn copy<'a>(
     copying.bar.set_length(jobs().map(|job| job.file.size).sum());
     // Permits are granted in the order of the requests, so all nodes make progress.
     let permits = Semaphore::new(limits.files_max);
-    let copies = queues.into_iter().map(|queue| copying.copy_all(queue, &permits));
+    let has_proofs = Cell::new(false);
+    let copies = queues.into_iter().map(async |Queue { node, limits, delegate, jobs }| {
+        let copied = copying.copy_all(node, limits, delegate.as_ref(), jobs, &permits).await;
+        has_proofs.set(has_proofs.get() || delegate.is_some_and(|it| it.has_proof()));
+        copied
+    });
     for (place, file) in try_join_all(copies).await?.into_iter().flatten() {
         backup.shards[place].files.push(file);
+    }
+    if has_proofs.get()
+        && let Err(error) = delete_proofs(copying.target).await
+    {
+        tracing::warn!(%error, "cannot delete the files with which the nodes proved their target");
     }
     Ok(copying.lost.take())
 }
@@ -192,6 +213,22 @@ pub(super) async fn copy<'a>(
 impl Job<'_> {
     fn is_table(&self) -> bool {
         !self.object.ends_with(".gz")
+    }
+
+    fn transfer(&self, action: TransferAction) -> FileTransfer {
+        FileTransfer {
+            action,
+            shard: self.shard,
+            file: self.file.name.clone(),
+            size: self.file.size,
+            object: self.object.clone(),
+            crc32c: self.earlier.as_ref().map(|earlier| earlier.crc32c),
+        }
+    }
+
+    fn stored(&self, crc32c: u32) -> StoredFile {
+        let (name, object) = (self.file.name.clone(), self.object.clone());
+        StoredFile { name, object, size: self.file.size, crc32c }
     }
 }
 
@@ -203,7 +240,7 @@ impl<'a> Copying<'a> {
         rate: Option<u64>,
         timeout: Duration,
     ) -> Copying<'a> {
-        let (reuse, repaired, sent, tables, lost) = Default::default();
+        let (reuse, lock, repaired, sent, sent_by_nodes, tables, lost) = Default::default();
         Copying {
             connector,
             target,
@@ -211,8 +248,10 @@ impl<'a> Copying<'a> {
             rate,
             timeout,
             reuse,
+            lock,
             repaired,
             sent,
+            sent_by_nodes,
             tables,
             noted: Cell::new(monotonic_now()),
             lost,
@@ -222,9 +261,18 @@ impl<'a> Copying<'a> {
     /// Copies the files of one node. Returns each with the index of its shard in the backup.
     async fn copy_all(
         &self,
-        Queue { node, limits, jobs }: Queue<'_>,
+        node: &Node,
+        limits: NodeLimits,
+        delegate: Option<&Delegate<'_>>,
+        jobs: Vec<Job<'_>>,
         permits: &Semaphore,
     ) -> Result<Vec<(usize, StoredFile)>> {
+        let mut files_max = limits.files_max;
+        if let Some(delegate) = delegate
+            && delegate.begin().await
+        {
+            files_max = delegate.limits.files_max;
+        }
         let has_tables = jobs.iter().any(Job::is_table);
         let further = (1..limits.connections).filter(|_| has_tables);
         // The first connection is enough if others cannot be opened.
@@ -232,17 +280,51 @@ impl<'a> Copying<'a> {
         let connections: Vec<&Node> = further.iter().flatten().chain([node]).collect();
         let copies = stream::iter(jobs.into_iter().zip(connections.iter().copied().cycle()));
         let copies = copies.map(|(job, node)| async move {
-            let _permit = permits.acquire().await.expect("the semaphore is never closed");
-            let (place, file) = (job.place, self.copy(Job { node, ..job }).await?);
+            let job = Job { node, ..job };
+            let (place, mut file) = (job.place, self.copy_on_node(&job, delegate).await);
+            if file.is_none() {
+                let _permit = permits.acquire().await.expect("the semaphore is never closed");
+                file = self.copy(job).await?;
+            }
             self.note().await?;
             Ok::<_, BackupError>(file.map(|file| (place, file)))
         });
-        let copied: Vec<_> = copies.buffer_unordered(limits.files_max).try_collect().await?;
+        let copied: Vec<_> = copies.buffer_unordered(files_max).try_collect().await?;
         Ok(copied.into_iter().flatten().collect())
     }
 
-    /// `None` if the node has failed.
+    /// Reuses a table, or lets its node store it. `None` if this process must handle the file.
+    async fn copy_on_node(
+        &self,
+        job: &Job<'_>,
+        delegate: Option<&Delegate<'_>>,
+    ) -> Option<StoredFile> {
+        let delegate = delegate.filter(|_| job.is_table() && !self.is_lost(job));
+        let Some((reuse, earlier)) = self.reuse.zip(job.earlier.as_ref()) else {
+            let crc32c = delegate?.transfer(job.transfer(TransferAction::Store), self.bar).await?;
+            self.sent.set(self.sent.get() + job.file.size);
+            self.sent_by_nodes.set(self.sent_by_nodes.get() + job.file.size);
+            self.tables.borrow_mut().push(job.stored(crc32c));
+            return Some(job.stored(crc32c));
+        };
+        if reuse.is_trusted(earlier) {
+            self.bar.inc(job.file.size);
+        } else {
+            let transfer =
+                FileTransfer { size: earlier.size, ..job.transfer(TransferAction::Check) };
+            delegate?.transfer(transfer, self.bar).await?;
+            reuse.trust(earlier);
+        }
+        Some(StoredFile { name: job.file.name.clone(), ..earlier.clone() })
+    }
+
+    /// Checks or copies a file in this process. `None` if the node has failed.
     async fn copy(&self, job: Job<'_>) -> Result<Option<StoredFile>> {
+        let memory = &self.connector.session.memory;
+        let _memory = match job.series.starts_with(ARCHIVE_PREFIX) {
+            true => memory.for_archive(self.target, job.file.size).await,
+            false => memory.for_backup(self.target, job.file.size).await,
+        };
         let mut damage = None;
         if let Some((reuse, earlier)) = self.reuse.zip(job.earlier.as_ref()) {
             match reuse.check(earlier).await {
@@ -253,48 +335,31 @@ impl<'a> Copying<'a> {
                 Err(error) => damage = Some(error.to_string()),
             }
         }
-        let is_table = job.is_table();
+        let upload = self.target.upload(&job.object)?;
+        let mut upload = if job.is_table() { upload } else { upload.compressed() };
         let mut parts = Box::pin(self.read_all(&job));
-        let crc32c = if is_table {
-            let mut upload = self.target.upload(&job.object)?;
-            while let Some(part) = parts.next().await {
-                let Some(part) = part else { return Ok(None) };
-                upload.write(part).await?;
-            }
-            let crc32c = upload.crc32c;
-            // Older backups share the object, so it is replaced only by the bytes that they expect.
-            if job.earlier.as_ref().is_some_and(|earlier| earlier.crc32c != crc32c) {
-                return Err(BackupError::Failed(format!(
-                    "cannot back up: {}/{} is damaged or unreadable, and the table on node {} has changed too. To back \
-                     up the node's table as it is, delete that file",
-                    self.target, job.object, job.node.id
-                )));
-            }
-            self.sent.set(self.sent.get() + upload.size);
-            upload.finish().await?;
-            crc32c
-        } else {
-            let mut bytes = Vec::new();
-            while let Some(part) = parts.next().await {
-                let Some(part) = part else { return Ok(None) };
-                bytes.extend_from_slice(&part);
-            }
-            let pack = move |_: &str| {
-                let mut packed = GzEncoder::new(Vec::new(), Compression::fast());
-                packed.write_all(&bytes)?;
-                Ok((packed.finish()?, crc32c::crc32c(&bytes)))
-            };
-            let (packed, crc32c) = self.target.blocking(&job.object, pack).await?;
-            self.sent.set(self.sent.get() + packed.len() as u64);
-            self.target.put(&job.object, packed).await?;
-            crc32c
-        };
-        drop(parts);
+        while let Some(part) = parts.next().await {
+            let Some(part) = part else { return Ok(None) };
+            upload.write(part).await?;
+        }
+        let stored = job.stored(upload.crc32c);
+        // Older backups share the object, so it is replaced only by the bytes that they expect.
+        if job.earlier.as_ref().is_some_and(|earlier| earlier.crc32c != stored.crc32c) {
+            return Err(BackupError::Failed(format!(
+                "cannot back up: {}/{} is damaged or unreadable, and the table on node {} has changed too. To back \
+                 up the node's table as it is, delete that file",
+                self.target, job.object, job.node.id
+            )));
+        }
+        let sent = upload.finish().await?;
+        self.sent.set(self.sent.get() + sent);
         self.repaired.borrow_mut().extend(damage);
-        let stored =
-            StoredFile { name: job.file.name, object: job.object, size: job.file.size, crc32c };
-        self.tables.borrow_mut().extend(is_table.then(|| stored.clone()));
+        self.tables.borrow_mut().extend(job.is_table().then(|| stored.clone()));
         Ok(Some(stored))
+    }
+
+    fn is_lost(&self, job: &Job<'_>) -> bool {
+        self.lost.borrow().contains_key(&job.node.id)
     }
 
     /// The parts of a file in order; `None` if its node has failed.
@@ -305,7 +370,7 @@ impl<'a> Copying<'a> {
 
     /// The next part of a file; `None` if its node has failed.
     async fn read(&self, job: &Job<'_>, offset: u64) -> Option<Vec<u8>> {
-        if self.lost.borrow().contains_key(&job.node.id) {
+        if self.is_lost(job) {
             return None;
         }
         let size =

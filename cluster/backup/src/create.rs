@@ -44,6 +44,8 @@ pub struct BackupSummary {
     pub backup: Backup,
     /// Bytes sent to the target, which did not have them.
     pub copied: u64,
+    /// The part of `copied` that the nodes have uploaded themselves.
+    pub copied_by_nodes: u64,
     /// What was wrong with each table that was damaged in the target, and was copied again.
     pub repaired: Vec<String>,
     /// Old backups that were removed.
@@ -85,7 +87,7 @@ async fn back_up(
         let users =
             if options.users { Some(super::users::export(connector, target).await?) } else { None };
         let mut copying = Copying::new(connector, target, bar, options.rate, RESTART_TIMEOUT);
-        copying.reuse = Some(&reuse);
+        (copying.reuse, copying.lock) = (Some(&reuse), Some(lock.number()));
         // Only those that still exist count as copied.
         copying
             .tables
@@ -139,7 +141,8 @@ async fn back_up(
         for damage in &repaired {
             tracing::warn!(damage, "copied a damaged table to the backup target again");
         }
-        Ok(BackupSummary { backup, copied, repaired, removed, retention_error })
+        let copied_by_nodes = copying.sent_by_nodes.get();
+        Ok(BackupSummary { backup, copied, copied_by_nodes, repaired, removed, retention_error })
     });
     let summary = summary.await;
     // The lock may have been lost in the middle of the work.

@@ -5,6 +5,7 @@
 //!   backups/2026-12-22T12-00-00Z.5f3a9c01.json   one backup; its checksum is in the name, and it is written last
 //!   tables/9c2f01ab/n1-s0-18f3a00c/0000000012.sst  sorted tables: they never change, and backups share them
 //!   logs/2026-12-22T12-00-00Z/n1-s0/...          what belongs to one backup only
+//!   logs/proofs/...                              written by the nodes during a backup, to prove their target
 //!   archive/..., tails/...                       the writes between backups, if they are wanted
 //!   users/9c2f01ab/...                           the changes of users between backups
 //!   stops/...                                    the last writes of nodes that were stopped
@@ -19,6 +20,7 @@
 //! ```
 //!
 //! `create` takes a snapshot and a journal of every shard (`snapshots`), and copies the files that the target lacks.
+//! Nodes that have the same target upload their own tables (`delegate`, `uploader`).
 //! `archive` copies the journals that follow. A restore chooses among them (`plan`, `selection`), divides the ring
 //! (`reader`), merges the records of each key on several threads (`walk`, `merger`), and writes the result like a client
 //! (`destination`). It sets quotas and change feeds last (`settings`).
@@ -45,6 +47,7 @@ mod copy;
 pub mod create;
 mod cursor;
 mod damage;
+mod delegate;
 #[doc(hidden)]
 pub mod delete;
 mod destination;
@@ -64,6 +67,7 @@ mod lock;
 pub mod manifest;
 #[doc(hidden)]
 pub mod marker;
+mod memory;
 pub mod merge;
 mod merger;
 #[doc(hidden)]
@@ -106,6 +110,8 @@ pub mod target;
 #[cfg(test)]
 mod testing;
 mod upload;
+#[doc(hidden)]
+pub mod uploader;
 mod user_history;
 #[doc(hidden)]
 pub mod users;

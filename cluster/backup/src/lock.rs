@@ -51,12 +51,15 @@ impl Lock<'_> {
         Ok(Lock { target, own })
     }
 
+    /// Distinguishes this lock from all others.
+    pub(super) fn number(&self) -> u64 {
+        self.own.number
+    }
+
     /// Fails if another process has taken the lock over while this one stood still, even if it has ended since: it may have
     /// removed what was copied here.
     pub(super) async fn check(&self) -> Result<()> {
-        let found = self.target.get(PATH).await?;
-        let found = found.and_then(|bytes| serde_json::from_slice::<Holder>(&bytes).ok());
-        match found.is_some_and(|found| found.number == self.own.number) {
+        match is_held_with(self.target, self.own.number).await? {
             true => Ok(()),
             false => Err(BackupError::Negative(
                 "another backup to this target started while this one was stalled".to_owned(),
@@ -89,6 +92,13 @@ impl Lock<'_> {
         }
         ended
     }
+}
+
+/// Whether the target has the lock with this number.
+pub(super) async fn is_held_with(target: &Target, number: u64) -> Result<bool> {
+    let found = target.get(PATH).await?;
+    let found = found.and_then(|bytes| serde_json::from_slice::<Holder>(&bytes).ok());
+    Ok(found.is_some_and(|found| found.number == number))
 }
 
 /// Whether the object with the lock's name is a lock of Annulus, or gone.

@@ -2,8 +2,10 @@
 //!
 //! Invariant: pure. Without an explicit rate, a node's limits depend on its own number of shards. The
 //! files of all nodes together are bounded by this host, because each takes memory for its upload.
+//! That bound does not apply to the tables that nodes upload themselves.
 
 use super::session::Rate;
+use super::uploader::STEP_SIZE_MAX;
 
 /// The default bytes per second from a node: for each of its shards, and the bounds of the total.
 const RATE_PER_SHARD: u64 = 16 << 20;
@@ -20,6 +22,18 @@ const FILES_MIN: usize = 8;
 const FILES_MAX: usize = 64;
 /// Files that share a connection, and thus one shard of the node.
 const FILES_PER_CONNECTION: usize = 8;
+/// A node's uploads each advance about this often in a second, so the archive's reads wait only briefly behind them.
+const STEPS_PER_SECOND: u64 = 8;
+const STEP_SIZE_MIN: u64 = 4 << 10;
+
+/// The limits for a node that uploads its own tables.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct UploadLimits {
+    pub(super) rate: Rate,
+    pub(super) files_max: usize,
+    /// Bytes of a table that one request allows.
+    pub(super) step_size: u64,
+}
 
 /// The limits for one node.
 #[derive(Debug, PartialEq, Eq)]
@@ -57,6 +71,16 @@ impl Limits {
         let connections = share.div_ceil(FILES_PER_CONNECTION).min(shard_count).max(1);
         NodeLimits { rate, files_max, connections }
     }
+
+    /// `rate` is the one that [`Limits::of_node`] has chosen.
+    pub(super) fn of_uploads(&self, rate: Rate) -> UploadLimits {
+        let sharers = if rate.node.is_some() { 1 } else { self.node_count as u64 };
+        let share = rate.bytes_per_second / sharers;
+        let files_max = files_at(share).min(NODE_FILES_MAX);
+        let step_size = share / files_max as u64 / STEPS_PER_SECOND;
+        let step_size = step_size.clamp(STEP_SIZE_MIN, STEP_SIZE_MAX.into());
+        UploadLimits { rate, files_max, step_size }
+    }
 }
 
 fn files_at(bytes_per_second: u64) -> usize {
@@ -83,6 +107,17 @@ mod tests {
         let limits = Limits::new(Some(1_000), 3, 192);
         assert_eq!(limits.of_node(7, 64).rate, Rate { node: None, bytes_per_second: 1_000 });
         assert_eq!(limits.files_max, NODE_FILES_MIN);
+    }
+
+    #[test]
+    fn uploads_depend_on_the_rate_and_not_on_the_coordinator() {
+        let of = |rate| {
+            let limits = Limits::new(rate, 100, 2);
+            let uploads = limits.of_uploads(limits.of_node(7, 16).rate);
+            (uploads.files_max, uploads.step_size)
+        };
+        assert_eq!(of(None), (NODE_FILES_MAX, 1 << 20));
+        assert_eq!(of(Some(240_000_000)), (NODE_FILES_MIN, 100_000));
     }
 
     #[test]

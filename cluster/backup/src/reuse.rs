@@ -67,9 +67,20 @@ impl<'a> Reuse<'a> {
         Ok(Reuse { target, stamps, trusted: RefCell::new(trusted), round })
     }
 
+    /// Whether a known table need not be read.
+    pub(super) fn is_trusted(&self, file: &StoredFile) -> bool {
+        self.trusted.borrow().contains_key(&file.object)
+    }
+
+    /// Records that a known table was read back, and matched its checksum.
+    pub(super) fn trust(&self, file: &StoredFile) {
+        let check = Check { stamp: self.stamps[&file.object].clone(), round: self.round };
+        self.trusted.borrow_mut().insert(file.object.clone(), check);
+    }
+
     /// Fails if a known table is damaged or cannot be read.
     pub(super) async fn check(&self, file: &StoredFile) -> Result<()> {
-        if self.trusted.borrow().contains_key(&file.object) {
+        if self.is_trusted(file) {
             return Ok(());
         }
         let (mut crc32c, part_size) = (0, self.target.read_size_max());
@@ -83,8 +94,7 @@ impl<'a> Reuse<'a> {
             let (target, object) = (self.target, &file.object);
             return Err(BackupError::Negative(format!("{target}/{object}: it is damaged")));
         }
-        let check = Check { stamp: self.stamps[&file.object].clone(), round: self.round };
-        self.trusted.borrow_mut().insert(file.object.clone(), check);
+        self.trust(file);
         Ok(())
     }
 

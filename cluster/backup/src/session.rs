@@ -1,5 +1,5 @@
 //! What the backups and the archive of one process share: the leases on the nodes' files, the rate
-//! limit, and the request to stop.
+//! limit, the memory, and the request to stop.
 //!
 //! Invariant: a lease is recorded here before any node creates files for it, and is renewed until
 //! it is released. If the process dies, the nodes release the files when the lease ends.
@@ -14,6 +14,7 @@ use futures_util::future::{Either, join_all, select};
 use serde_json::Value;
 
 use super::cluster::monotonic_now;
+use super::memory::Memory;
 use super::nodes::{REPLY_TIMEOUT, reach};
 use super::recorder::ARCHIVE_PREFIX;
 use super::{BackupError, Connector, Result};
@@ -34,6 +35,7 @@ pub struct Session {
     next_reads: RefCell<BTreeMap<Option<u32>, Instant>>,
     /// Since when the archive lacks a node that it needs and that may return.
     pub(super) incomplete_since: Cell<Option<Instant>>,
+    pub(super) memory: Memory,
     is_stopped: Option<Box<dyn Fn() -> bool>>,
 }
 
@@ -57,6 +59,12 @@ impl Session {
     /// A session whose work is interrupted once `is_stopped` returns true.
     pub fn stopped_by(is_stopped: impl Fn() -> bool + 'static) -> Session {
         Session { is_stopped: Some(Box::new(is_stopped)), ..Session::default() }
+    }
+
+    /// Limits the buffers of all files that are copied at once to this many bytes.
+    #[must_use]
+    pub fn with_memory(self, size: u64) -> Session {
+        Session { memory: Memory::new(size), ..self }
     }
 
     pub fn is_stopped(&self) -> bool {

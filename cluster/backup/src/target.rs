@@ -6,18 +6,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use futures_util::future::{join, ready};
 use object_store::client::{HttpError, HttpErrorKind};
 use object_store::path::Path;
-use object_store::{Error, GetOptions, ObjectStore, ObjectStoreExt as _, PutMode, PutOptions};
+use object_store::{Error, GetOptions, ObjectStoreExt as _, PutMode, PutOptions};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
-use super::bucket::{self, describe};
+use super::bucket::{self, Bucket, describe};
 use super::directory::{Deletion, Directory, READ_SIZE_CEILING};
 use super::location::Location;
 #[doc(hidden)]
@@ -51,7 +50,7 @@ pub struct Target {
 #[derive(Clone, Debug)]
 pub(super) enum Store {
     Directory(Directory),
-    Bucket(Arc<dyn ObjectStore>),
+    Bucket(Bucket),
 }
 
 /// An object in the list of a target.
@@ -270,7 +269,8 @@ impl Target {
             }
             Store::Bucket(bucket) => {
                 let options = PutOptions { mode, ..PutOptions::default() };
-                match bucket.put_opts(&Path::from(path), bytes.into(), options).await {
+                let store = bucket.for_upload(bytes.len());
+                match store.put_opts(&Path::from(path), bytes.into(), options).await {
                     Ok(_) => Ok(true),
                     Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) if is_new => {
                         Ok(false)

@@ -3,26 +3,32 @@
 //! Invariant: an upload that fails or is dropped leaves nothing behind. Its staged file is removed, or its multipart
 //! upload is aborted.
 
-use std::sync::Arc;
+use std::io::Write as _;
 
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use object_store::path::Path;
-use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt as _};
+use object_store::{MultipartUpload, ObjectStoreExt as _};
 use tokio::task::JoinSet;
 
+use super::bucket::Bucket;
 use super::directory::{Directory, StagedFile};
 use super::seal::Encryptor;
 use super::target::{Store, Target};
 use super::{BackupError, Result};
 
-/// Bytes that are sent at a time. Some servers require that all parts but the last have the same size.
+/// Bytes that are sent to a bucket at a time. Some servers require that all parts but the last have the same size.
 const PART_SIZE: usize = 8 << 20;
-/// Parts of an object that are sent concurrently.
+/// Bytes that are written to a directory at a time.
+const WRITE_SIZE: usize = 1 << 20;
+/// Parts of an object that are in memory at once, including the one that is being filled.
 const PARTS_MAX: usize = 2;
 
 /// A large object that is being written.
 pub(super) struct Upload<'a> {
     target: &'a Target,
     path: String,
+    compressor: Option<GzEncoder<Vec<u8>>>,
     encryptor: Option<Encryptor>,
     /// Bytes that have not been sent yet.
     buffer: Vec<u8>,
@@ -31,6 +37,8 @@ pub(super) struct Upload<'a> {
     /// Size and checksum of the plaintext so far.
     pub(super) size: u64,
     pub(super) crc32c: u32,
+    /// The size after compression.
+    packed_size: u64,
 }
 
 struct Multipart {
@@ -44,32 +52,46 @@ impl<'a> Upload<'a> {
         Upload {
             target,
             path,
+            compressor: None,
             encryptor,
             buffer,
             staged: None,
             multipart: None,
             size: 0,
             crc32c: 0,
+            packed_size: 0,
         }
     }
 
-    /// Appends bytes. They are checksummed and encrypted on another thread. After an error, the upload
+    /// Compresses the object with gzip. Call this before the first write.
+    pub(super) fn compressed(mut self) -> Upload<'a> {
+        self.compressor = Some(GzEncoder::new(Vec::new(), Compression::fast()));
+        self
+    }
+
+    /// Appends bytes. They are checksummed, compressed and encrypted on another thread. After an error, the upload
     /// must be dropped.
-    pub(super) async fn write(&mut self, bytes: Vec<u8>) -> Result<()> {
+    pub(super) async fn write(&mut self, mut bytes: Vec<u8>) -> Result<()> {
         self.size += bytes.len() as u64;
-        let (crc32c, mut encryptor) = (self.crc32c, self.encryptor.take());
-        let mut buffer = std::mem::take(&mut self.buffer);
+        let (crc32c, mut buffer) = (self.crc32c, std::mem::take(&mut self.buffer));
+        let (mut compressor, mut encryptor) = (self.compressor.take(), self.encryptor.take());
         let add = move |_: &str| {
-            match &mut encryptor {
-                None => buffer.extend_from_slice(&bytes),
-                Some(encryptor) => encryptor.update(&bytes, &mut buffer),
+            let crc32c = crc32c::crc32c_append(crc32c, &bytes);
+            if let Some(compressor) = &mut compressor {
+                compressor.write_all(&bytes)?;
+                bytes = std::mem::take(compressor.get_mut());
             }
-            Ok((crc32c::crc32c_append(crc32c, &bytes), encryptor, buffer))
+            seal(encryptor.as_mut(), &bytes, &mut buffer);
+            Ok((crc32c, compressor, encryptor, buffer, bytes.len()))
         };
-        (self.crc32c, self.encryptor, self.buffer) = self.target.blocking(&self.path, add).await?;
+        let packed_size;
+        (self.crc32c, self.compressor, self.encryptor, self.buffer, packed_size) =
+            self.target.blocking(&self.path, add).await?;
+        self.packed_size += packed_size as u64;
+        let part_size = if self.target.directory().is_some() { WRITE_SIZE } else { PART_SIZE };
         // The last part is never empty.
-        while self.buffer.len() > PART_SIZE {
-            let rest = self.buffer.split_off(PART_SIZE);
+        while self.buffer.len() > part_size {
+            let rest = self.buffer.split_off(part_size);
             let part = std::mem::replace(&mut self.buffer, rest);
             match self.target.store() {
                 Store::Directory(directory) => {
@@ -81,23 +103,29 @@ impl<'a> Upload<'a> {
         Ok(())
     }
 
-    /// Makes the object appear.
-    pub(super) async fn finish(mut self) -> Result<()> {
+    /// Makes the object appear. Returns its size before encryption.
+    pub(super) async fn finish(mut self) -> Result<u64> {
         let (target, mut last) = (self.target, std::mem::take(&mut self.buffer));
+        if let Some(compressor) = self.compressor.take() {
+            let rest = compressor.finish().expect("it writes to memory");
+            self.packed_size += rest.len() as u64;
+            seal(self.encryptor.as_mut(), &rest, &mut last);
+        }
         if let Some(encryptor) = self.encryptor.take() {
             encryptor.finish(&mut last);
         }
         match target.store() {
             Store::Directory(directory) => {
                 let staged = self.append(directory, last).await?;
-                target.blocking(&self.path, move |_| staged.publish()).await
+                target.blocking(&self.path, move |_| staged.publish()).await?;
             }
             Store::Bucket(bucket) if self.multipart.is_none() => {
-                let stored = bucket.put(&Path::from(&*self.path), last.into()).await;
-                stored.map(drop).map_err(|error| target.failed(&error))
+                let stored =
+                    bucket.for_upload(last.len()).put(&Path::from(&*self.path), last.into()).await;
+                stored.map_err(|error| target.failed(&error))?;
             }
             Store::Bucket(bucket) => {
-                // Encryption may have pushed the rest over the size of a part.
+                // Compression and encryption may have pushed the rest over the size of a part.
                 let rest = last.split_off(last.len().min(PART_SIZE));
                 for part in [last, rest].into_iter().filter(|part| !part.is_empty()) {
                     self.send(bucket, part).await?;
@@ -106,9 +134,9 @@ impl<'a> Upload<'a> {
                 multipart.wait(target, 0).await?;
                 multipart.upload.complete().await.map_err(|error| target.failed(&error))?;
                 self.multipart = None;
-                Ok(())
             }
         }
+        Ok(self.packed_size)
     }
 
     async fn append(&mut self, directory: &Directory, part: Vec<u8>) -> Result<StagedFile> {
@@ -120,18 +148,25 @@ impl<'a> Upload<'a> {
         self.target.blocking(&self.path, append).await
     }
 
-    async fn send(&mut self, bucket: &Arc<dyn ObjectStore>, part: Vec<u8>) -> Result<()> {
+    async fn send(&mut self, bucket: &Bucket, part: Vec<u8>) -> Result<()> {
         let multipart = match &mut self.multipart {
             Some(multipart) => multipart,
             none => {
-                let upload = bucket.put_multipart(&Path::from(&*self.path)).await;
+                let upload =
+                    bucket.for_upload(PART_SIZE).put_multipart(&Path::from(&*self.path)).await;
                 let upload = upload.map_err(|error| self.target.failed(&error))?;
                 none.insert(Multipart { upload, parts: JoinSet::new() })
             }
         };
-        multipart.wait(self.target, PARTS_MAX - 1).await?;
         multipart.parts.spawn(multipart.upload.put_part(part.into()));
-        Ok(())
+        multipart.wait(self.target, PARTS_MAX - 1).await
+    }
+}
+
+fn seal(encryptor: Option<&mut Encryptor>, bytes: &[u8], buffer: &mut Vec<u8>) {
+    match encryptor {
+        None => buffer.extend_from_slice(bytes),
+        Some(encryptor) => encryptor.update(bytes, buffer),
     }
 }
 

@@ -31,6 +31,7 @@ mod repair;
 mod ring;
 mod slow;
 mod status;
+mod upload;
 mod user_change;
 mod user_set;
 mod users;
@@ -66,6 +67,8 @@ pub use crate::commands::slow::{
 pub use crate::commands::status::{
     MemberInfo, MemberStatus, MovesRow, NodeRow, Placement, StatusReply,
 };
+#[doc(hidden)]
+pub use crate::commands::upload::{FileTransfer, TransferAction, UploadRequest, UploadStep};
 pub use crate::commands::user_change::{GuardedDrop, Renewal, UserChange};
 pub use crate::commands::user_set::{
     InvalidUserSet, UserSet, UsersImported, export as export_users,

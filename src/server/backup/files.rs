@@ -28,6 +28,9 @@ use annulus_admin::Source as _;
 
 /// Stops copying writes for a backup, and deletes its directory.
 pub(crate) async fn release(node: &Node, name: &str, dir: PathBuf) -> Result<(), ServiceError> {
+    if let Some(uploader) = node.uploader.get() {
+        uploader.end(name);
+    }
     journal::stop(node, name).await?;
     request_files(node, FilesStep::Abandon, &dir).await?;
     on_a_thread(move || match std::fs::remove_dir_all(&dir) {

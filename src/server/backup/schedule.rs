@@ -1,4 +1,4 @@
-//! Runs the configured backups and the archive on their own thread.
+//! Runs the configured backups, the archive and this node's uploads on their own thread.
 //!
 //! Invariant: the node keeps serving whatever is wrong with the target, the key file or the credentials. The error is
 //! logged, appears in `status` and the metrics until it is resolved, and the work is retried.
@@ -19,6 +19,7 @@ use annulus_backup::schedule::{
 };
 use annulus_backup::session::{Session, keep_leases};
 use annulus_backup::target::{Key, Target};
+use annulus_backup::uploader::{UploadWorker, Uploader};
 use annulus_backup::{BackupError, Connector, lower_thread_priority};
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_net::client::{Access, ClientOptions};
@@ -42,12 +43,14 @@ pub(crate) fn start(node: &Arc<Node>) -> Option<JoinHandle<()>> {
     let backups = node.config().backup.clone()?;
     node.update_backups(|health| health.archived = backups.archive.then(monotonic_now));
     contain_panics(node);
+    let (uploader, worker) = Uploader::with_worker();
+    node.uploader.get_or_init(|| uploader);
     let own = Arc::clone(node);
     let started =
         tokio::runtime::Builder::new_current_thread().enable_all().build().and_then(|runtime| {
             std::thread::Builder::new().name(THREAD_NAME.into()).spawn(move || {
                 lower_thread_priority();
-                runtime.block_on(Scheduler::new(&own, &backups).run());
+                runtime.block_on(Scheduler::new(&own, &backups).run(worker));
             })
         });
     started.inspect_err(|error| report_stop(node, &error.to_string())).ok()
@@ -102,17 +105,18 @@ struct Scheduler<'a> {
 impl<'a> Scheduler<'a> {
     fn new(node: &'a Arc<Node>, backups: &'a Backups) -> Scheduler<'a> {
         let own = Arc::clone(node);
+        let session = Session::stopped_by(move || own.state() == State::Draining);
         Scheduler {
             node,
             backups,
             target: RefCell::default(),
             catalog: Rc::default(),
-            session: Rc::new(Session::stopped_by(move || own.state() == State::Draining)),
+            session: Rc::new(session.with_memory(node.config().backup_memory())),
             unbroken_from: backups.archive.then(Rc::default),
         }
     }
 
-    async fn run(&self) {
+    async fn run(&self, worker: UploadWorker) {
         let session = &*self.session;
         if self.backups.archive {
             // The journals must outlast a target that is down when this node starts.
@@ -141,6 +145,8 @@ impl<'a> Scheduler<'a> {
             }
             join(backing_up, archiving).await;
         };
+        let open = || Target::open(&self.backups.target, key(self.backups)?, false);
+        let work = join(work, worker.run(&self.session, open));
         // The archive's journals stay open when this node stops: the next node continues them.
         select(pin!(work), pin!(keep_leases(|| connector(self.node, &self.session).ok()))).await;
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, RwLock, RwLockWriteGuard};
+use std::time::Duration;
 
 /// The contents of the bucket, and the faults that it injects.
 #[derive(Default)]
@@ -18,6 +19,10 @@ pub(crate) struct State {
     pub headers: BTreeSet<String>,
     /// The key and the size of the response of each request that has read an object.
     pub reads: Vec<(String, usize)>,
+    /// The bytes of the bodies of requests and responses, by access key.
+    pub moved: BTreeMap<String, usize>,
+    /// How long a request with more than 100 kB takes, as on a slow link.
+    pub large_body_delay: Duration,
     /// Whether parts of multipart uploads are refused.
     pub refuses_parts: bool,
     /// Whether uploads without a checksum are refused, as with Object Lock.
@@ -70,6 +75,16 @@ impl Bucket {
 /// Answers one request and closes the connection.
 fn serve(mut stream: &TcpStream, state: &RwLock<State>) -> io::Result<()> {
     let request = read_request(stream)?;
+    let (received, delay) =
+        (request.body.len(), state.read().expect("no request has panicked").large_body_delay);
+    if received > 100_000 {
+        #[expect(clippy::disallowed_methods, reason = "the link is slow in real time")]
+        std::thread::sleep(delay);
+    }
+    let access_key = request
+        .headers
+        .get("authorization")
+        .and_then(|header| Some(header.split_once("Credential=")?.1.split_once('/')?.0.to_owned()));
     let range = request.headers.get("range").and_then(|range| {
         let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;
         Some((first.parse::<usize>().ok()?, last.parse::<usize>().ok()?))
@@ -85,11 +100,10 @@ fn serve(mut stream: &TcpStream, state: &RwLock<State>) -> io::Result<()> {
         extra = format!("Content-Range: bytes {first}-{last}/{}\r\n", body.len());
         (status, body) = (206, body[first..=last].to_vec());
     }
-    state
-        .write()
-        .expect("no request has panicked")
-        .reads
-        .extend(read_key.map(|key| (key, body.len())));
+    let mut state = state.write().expect("no request has panicked");
+    state.reads.extend(read_key.map(|key| (key, body.len())));
+    *state.moved.entry(access_key.unwrap_or_default()).or_default() += received + body.len();
+    drop(state);
     write!(
         stream,
         "HTTP/1.1 {status} -\r\nConnection: close\r\nETag: \"1\"\r\nLast-Modified: Thu, 01 Jan 2026 00:00:00 GMT\r\n\

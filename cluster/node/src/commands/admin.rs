@@ -16,8 +16,8 @@ use crate::commands::redis::{REDIS_OPTIONS, REDIS_SCRIPTS, ScriptRequest};
 use crate::commands::{
     BackupBegin, BackupEnd, BackupOf, BackupRead, CertRotate, CompactRequest, ConfigSet,
     GuardedDrop, JournalRequest, JournalStep, NODE_SLOW_LOG, Named, NamespaceChange,
-    PermissionChange, Renewal, RepairQuery, RingQuery, SlowQuery, UserAdd, UserRotate, UserSet,
-    check_snapshot_name, read,
+    PermissionChange, Renewal, RepairQuery, RingQuery, SlowQuery, UploadRequest, UserAdd,
+    UserRotate, UserSet, check_snapshot_name, read,
 };
 use crate::metadata::member_commands::{
     ACCEPT_LOSS, ADOPT, DRAIN, Drain, GET_LOCATION, JOIN, Join, LEAVE, LIVE_NODES, MemberArgs,
@@ -182,6 +182,8 @@ admin_requests! {
         BackupDrop(it: BackupOf) = "backup.drop", changes: false;
         /// One step of recording this node's writes for a backup or the archive.
         BackupJournal(it: JournalRequest) = "backup.journal", changes: it.step == JournalStep::Snapshot;
+        /// One step of storing this node's files of a backup in its own target.
+        BackupUpload(it: UploadRequest) = "backup.upload", changes: false;
     }
     peers {
         /// The sender is about to stop.

@@ -109,6 +109,9 @@ pub enum AdminCommand {
     UserImport(UserSet),
     /// `backup.journal`: a step of recording this node's writes for a backup or the archive.
     BackupJournal(JournalRequest),
+    /// `backup.upload`: a step of storing this node's files of a backup in its own target.
+    #[doc(hidden)]
+    BackupUpload(crate::commands::UploadRequest),
     /// `slow`: the slowest recent requests and stalls of all nodes.
     #[doc(hidden)]
     Slow(crate::commands::SlowQuery),
@@ -196,7 +199,8 @@ conversions! {
         BackupEnd(it) BackupRead(it) BackupDrop(it) Hot ConfigShow ConfigSet(it);
     AdminCommand: Stats NsTruncate(it) RedisFlush(it) RedisCreate(it) Compact(it) CompactStatus MembersJoin(it)
         MembersAddress(it) MembersRejoin(it) MembersPeers MembersRecover(it) Rebalance UserGrant(it) UserRevoke(it)
-        UserExport UserImport(it) BackupJournal(it) MapSet(it) MembersStay(it) Slow(it);
+        UserExport UserImport(it) BackupJournal(it) BackupUpload(it) MapSet(it) MembersStay(it)
+        Slow(it);
     PeerCommand: AdoptSchema(it) Stopping PlannedStop(it) Location StoredBytes StopBefore(it) AcceptLoss LiveNodes
         RedisOptions RedisScripts(it) WithdrawnStop(it) NodeSlowLog(it);
 }

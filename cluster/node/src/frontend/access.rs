@@ -475,6 +475,7 @@ fn check_command(
         | AdminRequest::UserRenew(_)
         | AdminRequest::UserExport
         | AdminRequest::UserImport(_)
+        | AdminRequest::BackupUpload(_)
         | AdminRequest::BackupJournal(_) => require(on_cluster(cluster_right::ADMIN), Permission::Admin),
         AdminRequest::AdoptSchema(_)
         | AdminRequest::Stopping

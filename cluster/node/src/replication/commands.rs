@@ -126,7 +126,10 @@ impl Commands<'_> {
             AdminRequest::MembersReplace(which) => base(SchemaChange::Replace(which)),
             AdminRequest::MembersWeigh(weigh) => base(SchemaChange::Weigh(weigh)),
             AdminRequest::Split => base(SchemaChange::Split),
-            AdminRequest::Stats | AdminRequest::UserExport | AdminRequest::BackupJournal(_) => {
+            AdminRequest::Stats
+            | AdminRequest::UserExport
+            | AdminRequest::BackupJournal(_)
+            | AdminRequest::BackupUpload(_) => {
                 return execute_locally(cx, origin, command);
             }
             AdminRequest::Compact(_) | AdminRequest::CompactStatus => {

@@ -131,6 +131,7 @@ fn report(
             "unix_ms": unix_ms(plan.time_us),
             "namespaces": done.namespaces,
             "keys": done.keys,
+            "keys_loaded_by_nodes": done.keys_loaded_by_nodes,
             "bytes": done.bytes,
             "archive_has_newer_writes": has_newer,
             "missing_nodes": plan.missing_nodes,

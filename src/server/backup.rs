@@ -4,6 +4,7 @@ pub(crate) mod archive;
 pub(crate) mod files;
 pub(crate) mod journal;
 pub(crate) mod leases;
+pub(crate) mod load;
 pub(crate) mod outdated;
 pub(crate) mod readers;
 pub(crate) mod schedule;

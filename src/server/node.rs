@@ -210,8 +210,9 @@ pub(crate) struct Node {
     pub(crate) registers: futures_util::lock::Mutex<Option<Registers>>,
     /// Size of the tables that only snapshots kept when the latest `compact` began.
     pub(crate) snapshot_bytes_before_compaction: AtomicU64,
-    /// Set when the backup thread starts.
+    /// Both are set when the backup thread starts.
     pub(crate) uploader: OnceLock<annulus_backup::uploader::Uploader>,
+    pub(crate) loader: OnceLock<annulus_backup::loader::Loader>,
     inboxes: RwLock<Vec<Option<Inbox>>>,
     gauges: Gauges,
     monitor: Monitor,
@@ -251,6 +252,7 @@ impl Node {
             registers: futures_util::lock::Mutex::new(None),
             snapshot_bytes_before_compaction: AtomicU64::new(0),
             uploader: OnceLock::new(),
+            loader: OnceLock::new(),
             inboxes: RwLock::default(),
             gauges: Gauges::default(),
             monitor: Monitor::default(),

@@ -30,7 +30,7 @@ pub(crate) enum ServiceError {
     #[error(transparent)]
     Settings(#[from] SettingsError),
     #[error("{0}")]
-    Upload(annulus_backup::BackupError),
+    Backup(annulus_backup::BackupError),
 
     // The state of the node.
     #[error("the node is starting")]

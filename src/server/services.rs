@@ -37,7 +37,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::{Either, select};
 use serde_json::json;
 
-use crate::backup::{files, journal, outdated, upload};
+use crate::backup::{files, journal, load, outdated, upload};
 use crate::layout::SNAPSHOT_DIR;
 use crate::map::ClientEndpoint;
 use crate::node::conflict;
@@ -297,6 +297,7 @@ impl Services {
             AdminCommand::BackupUpload(request) => {
                 upload::execute(&self.node, identity, request).await
             }
+            AdminCommand::BackupLoad(request) => load::execute(&self.node, request),
             AdminCommand::Compact(request) => compact::start(&self.node, identity, request).await,
             AdminCommand::CompactStatus => compact::status(&self.node, identity).await,
             // The shard server executes all others.

@@ -1,5 +1,5 @@
-//! Backups in which the nodes upload their own tables: the shares of the processes, nodes that cannot upload, and
-//! processes that die.
+//! Backups and restores in which the nodes move their own data: the shares of the processes, nodes that cannot take
+//! part, and processes that die.
 
 #![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "processes take real time")]
@@ -18,12 +18,14 @@ use crate::support::bucket::Bucket;
 use crate::support::nodes::free_ports;
 use crate::support::schedule;
 use crate::support::server::{
-    CommandOutput, Server, Setup, annulus, binary, eventually, plain_command, run_with_input,
-    scratch,
+    CommandOutput, Server, Setup, annulus, binary, create_namespace, eventually, plain_command,
+    run_with_input, scratch,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const BUCKET: &str = "s3://bucket/b";
+/// Enough to take part in a restore. The tests use little of it.
+const LARGE_MEMORY: &str = "8GiB";
 
 fn text(path: &Path) -> &str {
     path.to_str().unwrap()
@@ -42,8 +44,13 @@ fn setup(dir: &Path, id: usize) -> Setup {
 
 /// Starts the nodes with the IDs from 1. The first one makes its scheduled backup before the others join.
 fn cluster(count: usize, setup: impl Fn(usize) -> Setup) -> Vec<Server> {
-    let mut nodes = vec![setup(1).start()];
-    nodes[0].await_log("a backup was made");
+    let first = setup(1).start();
+    first.await_log("a backup was made");
+    grow(first, count, setup)
+}
+
+fn grow(first: Server, count: usize, setup: impl Fn(usize) -> Setup) -> Vec<Server> {
+    let mut nodes = vec![first];
     for id in 2..=count {
         nodes.push(setup(id).with("join", &nodes[0].client.to_string()).start());
     }
@@ -75,7 +82,11 @@ fn fill(node: &Server, keys: Range<u64>) {
 fn assert_restores(dir: &Path, keys: Range<u64>, restore: impl FnOnce(&Server) -> CommandOutput) {
     let other = Setup::new(dir.join("restored")).with("shards", "1").start();
     assert_eq!(restore(&other).expect_code(0).json()["keys"], keys.end - keys.start);
-    let namespace = other.namespace();
+    assert_contains(&other, "default", keys);
+}
+
+fn assert_contains(node: &Server, name: &str, keys: Range<u64>) {
+    let namespace = node.client().namespace(name).unwrap();
     for key in keys {
         assert!(namespace.get(&key.to_le_bytes()).unwrap() == Some(value_of(key)), "key {key}");
     }
@@ -114,33 +125,40 @@ fn files_of(dir: &Path) -> BTreeSet<PathBuf> {
 }
 
 #[test]
-fn no_process_moves_more_than_its_share_of_a_backup() {
+fn no_process_moves_more_than_its_share_of_a_backup_or_restore() {
     let (dir, bucket) = (scratch(), Bucket::start());
     let key = key_file(dir.path(), "a");
     let nodes = cluster(5, |id| {
         with_bucket(setup(dir.path(), id), &bucket, &format!("node-{id}"))
             .with("backup-key-file", text(&key))
+            .with("memory", LARGE_MEMORY)
     });
     fill(&nodes[0], 0..400);
+    let assert_even = |summary: &Value| {
+        let moved = std::mem::take(&mut bucket.state().moved);
+        let total: usize = moved.values().sum();
+        println!("{moved:?}: {summary}");
+        assert!(total as u64 >= bytes(summary, "bytes") * 9 / 10);
+        assert!(moved.values().all(|bytes| *bytes <= total / nodes.len() * 3 / 2));
+        assert!(moved["operator"] < total / 20);
+    };
     let run = |node: &Server, line: &[&str]| {
         as_operator(&bucket, node, &[line, &[BUCKET, "--key-file", text(&key)]].concat())
     };
     // The first backup writes the tables. Once compaction has ended, a backup only reads them back.
     eventually("a backup reuses the tables", TIMEOUT, || {
-        bucket.state().moved.clear();
         let began = Instant::now();
         let made = run(&nodes[0], &["backup", "--rate", "16MB"]).expect_code(0).json();
         let rate = bytes(&made, "copied") as f64 / began.elapsed().as_secs_f64();
         assert!(rate < 17e6, "{rate} bytes/s");
-        let moved = bucket.state().moved.clone();
-        let total: usize = moved.values().sum();
-        println!("{moved:?} at {rate:.0} bytes/s: {made}");
-        assert!(total as u64 >= bytes(&made, "bytes") * 9 / 10);
-        assert!(moved.values().all(|bytes| *bytes <= total / nodes.len() * 3 / 2));
-        assert!(moved["operator"] < total / 20);
+        assert_even(&made);
         bytes(&made, "copied") < bytes(&made, "bytes") / 2
     });
     assert!(!bucket.state().objects.keys().any(|key| key.contains("proofs")));
+    let restored = run(&nodes[0], &["restore", "--ns", "default=again"]).expect_code(0).json();
+    assert_eq!((bytes(&restored, "keys"), bytes(&restored, "keys_loaded_by_nodes")), (400, 400));
+    assert_even(&restored);
+    assert_contains(&nodes[0], "again", 0..400);
     drop(nodes);
     assert_restores(dir.path(), 0..400, |other| run(other, &["restore"]));
 }
@@ -176,7 +194,7 @@ fn nodes_without_the_same_storage_or_key_are_copied_by_the_coordinator() {
     assert_restores(dir.path(), 0..100, |other| run(other, "restore", &shared.join("target")));
 }
 
-/// A running `annulus backup`, which is killed when the test fails.
+/// A running `annulus backup` or `annulus restore`, which is killed when the test fails.
 struct Coordinator(Child);
 
 impl Coordinator {
@@ -229,6 +247,59 @@ fn uploads_survive_the_death_of_a_node_and_of_the_coordinator() {
     drop(nodes);
     let _ = annulus(["backup", "verify", text(&target)]).expect_code(0);
     assert_restores(dir.path(), 0..300, |other| other.cli(&["restore", text(&target), "--json"]));
+}
+
+#[test]
+fn restore_by_the_nodes_survives_its_own_death_and_that_of_a_node() {
+    let dir = scratch();
+    let target = dir.path().join("target");
+    let with_target = |id| setup(dir.path(), id).with("backup", text(&target));
+    let lost = with_target(0).with("backup-archive", "true").start();
+    lost.await_log("a backup was made");
+    fill(&lost, 0..150);
+    let _ = lost.cli(&["backup", text(&target)]).expect_code(0);
+    fill(&lost, 150..300);
+    let _ = lost.terminate();
+    // Node 1 has too little memory to take part.
+    let large = |id| with_target(id).with("memory", LARGE_MEMORY);
+    let mut nodes = grow(with_target(1).start(), 3, large);
+    let restore = |names| ["restore", text(&target), "--at", "latest", "--json", "--ns", names];
+    let restored = nodes[0].cli(&restore("default=fast")).expect_code(0).json();
+    assert_eq!(bytes(&restored, "keys_loaded_by_nodes"), 300);
+    assert_contains(&nodes[0], "fast", 0..300);
+
+    let quota = ["ns", "create", "slow", "--max-bytes-per-second", "200kB"];
+    create_namespace(|| nodes[0].cli(&quota));
+    let (address, slow) =
+        (nodes[0].client.to_string(), nodes[0].client().namespace("slow").unwrap());
+    let start = || {
+        let mut command = plain_command(binary());
+        command.args(restore("default=slow")).args(["--addr", &address]);
+        Coordinator(command.stdout(Stdio::piped()).spawn().unwrap())
+    };
+    let marker = || slow.get(b"annulus:restore-in-progress").ok().flatten();
+    let (killed, mut first_marker) = (start(), None);
+    eventually("the nodes write", TIMEOUT, || {
+        first_marker = marker();
+        first_marker.is_some()
+            && (0..300u64).any(|key| matches!(slow.get(&key.to_le_bytes()), Ok(Some(_))))
+    });
+    drop(killed);
+    let mut resumed = start();
+    eventually("the restore resumes", TIMEOUT, || {
+        marker().is_some_and(|it| Some(it) != first_marker)
+    });
+    drop(nodes.pop().unwrap().kill_nine());
+    eventually("the quota is removed", TIMEOUT, || {
+        nodes[0].cli(&["ns", "set", "slow", "--max-bytes-per-second", "0"]).code == 0
+    });
+    schedule::release_slot();
+    let restored: Value = serde_json::from_reader(resumed.0.stdout.take().unwrap()).unwrap();
+    assert!(resumed.0.wait().unwrap().success());
+    assert_eq!(bytes(&restored, "keys"), 300);
+    assert!((1..300).contains(&bytes(&restored, "keys_loaded_by_nodes")), "{restored}");
+    assert_contains(&nodes[0], "slow", 0..300);
+    assert_eq!(marker(), None);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::{Source, assert_none, code_of, sources};
 const KNOWN_CYCLES: &[&str] = &[
     "cluster/backup/src/: archive catalog chain copy damage heads legacy manifest marker plan \
         retention reuse snapshots stops user_history users verify",
-    "cluster/backup/src/: destination patience restore settings walk",
+    "cluster/backup/src/: destination settings",
     "cluster/backup/src/: target upload",
     "cluster/node/src/commands/: change error recovery",
     "cluster/node/src/context/: done sizes",

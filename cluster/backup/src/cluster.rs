@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use annulus_engine::model::WallMicros;
 use annulus_net::client::{Client, Error};
 use annulus_net::wire::Status;
 use annulus_node::commands::{
@@ -111,6 +112,11 @@ impl ClusterInfo {
             wall_us,
             received,
         })
+    }
+
+    /// Values expire by the cluster's clock, not by that of this host.
+    pub(super) async fn time(connector: &Connector) -> Result<WallMicros> {
+        ClusterInfo::now_of(&connector.connect(None).await?).map(WallMicros)
     }
 
     /// The cluster's time when the client connected, in microseconds since 2024.

@@ -22,8 +22,8 @@ use annulus_node::metadata::namespaces::{Mode, QuotaSettings, Settings};
 use serde_json::Value;
 
 use super::history::StoredNamespace;
+use super::observer::SurplusValue;
 use super::patience::{Patience, is_transient};
-use super::restore::SurplusValue;
 use super::{BackupError, Result, backup_error, send_command, settings};
 
 /// This key exists in a namespace from the beginning of a restore until its end.
@@ -34,8 +34,8 @@ const _: () = assert!(MARKER_ITEM_KEY[0] as usize == MARKER_KEY.len());
 /// In the value of a marker, this precedes the names of [`Inspection::created`], which are separated by commas.
 const CREATED_PREFIX: &str = "; created: ";
 /// Most keys of a namespace that a report names.
-const NAMED_KEYS_MAX: usize = 100;
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const NAMED_KEYS_MAX: usize = 100;
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A key of the backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -241,7 +241,7 @@ async fn create(
             (false, true) => AdminCommand::NsQuota(extended),
             (false, false) => Command::NsCreate(change).into(),
         };
-        send_command::<Value>(client, &command, TIMEOUT).await.map(drop)
+        send_command::<Value>(client, &command, REQUEST_TIMEOUT).await.map(drop)
     };
     match send(stored.separate).await {
         // The cluster may have no free set of partitions, or an older format version. The data matters more.
@@ -299,6 +299,11 @@ impl Destination {
             })
             .await
             .map(drop)
+    }
+
+    /// Records that this restore has sent keys, here or from a node.
+    pub(super) fn note_written(&self) {
+        self.has_written.set(true);
     }
 
     /// Fails unless the marker is still that of this restore.
@@ -383,7 +388,7 @@ impl Destination {
     /// Writes the values that the namespace does not have.
     pub(super) async fn write(&self, run: &str, mut items: Vec<Item>) -> Result<()> {
         self.check_marker(run).await?;
-        self.has_written.set(true);
+        self.note_written();
         if self.mode == Mode::Lww {
             items.iter_mut().for_each(|it| drop(it.values.drain(..it.values.len() - 1)));
         }
@@ -412,7 +417,7 @@ impl Destination {
             let puts = missing.into_iter().zip(conditions);
             let operations: Vec<BatchOperation> =
                 puts.flat_map(|(item, condition)| item.into_puts(condition)).collect();
-            let results = self.namespace.batch(&operations, Some(TIMEOUT)).await;
+            let results = self.namespace.batch(&operations, Some(REQUEST_TIMEOUT)).await;
             let (mut failed, mut cause, mut surplus) = (vec![false; count], None, Vec::new());
             // Some of a key's siblings may have been written.
             let mut needs_read = self.mode == Mode::Siblings;
@@ -521,7 +526,7 @@ impl Destination {
         };
         self.patience
             .retry(self.namespace.name(), async || {
-                let results = self.namespace.batch(&operations, Some(TIMEOUT)).await;
+                let results = self.namespace.batch(&operations, Some(REQUEST_TIMEOUT)).await;
                 results.into_iter().map(|result| result.and_then(read)).collect()
             })
             .await

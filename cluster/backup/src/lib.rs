@@ -23,7 +23,8 @@
 //! Nodes that have the same target upload their own tables (`delegate`, `uploader`).
 //! `archive` copies the journals that follow. A restore chooses among them (`plan`, `selection`), divides the ring
 //! (`reader`), merges the records of each key on several threads (`walk`, `merger`), and writes the result like a client
-//! (`destination`). It sets quotas and change feeds last (`settings`).
+//! (`destination`). It sets quotas and change feeds last (`settings`). Nodes that can read the backup each load a
+//! share of it (`share`, `loaders`, `loader`).
 //!
 //! Invariant: a backup is in the list only when all its files are in the target. Neither secrets nor identities of nodes are
 //! stored, only what the files need to be read.
@@ -60,6 +61,10 @@ pub mod history;
 #[doc(hidden)]
 pub mod interval;
 mod legacy;
+#[doc(hidden)]
+pub mod loader;
+mod loaders;
+mod loading;
 mod local;
 mod location;
 mod lock;
@@ -67,13 +72,16 @@ mod lock;
 pub mod manifest;
 #[doc(hidden)]
 pub mod marker;
-mod memory;
+#[doc(hidden)]
+pub mod memory;
 pub mod merge;
 mod merger;
 #[doc(hidden)]
 pub mod mounts;
 #[doc(hidden)]
 pub mod nodes;
+#[doc(hidden)]
+mod observer;
 mod pacing;
 mod patience;
 #[doc(hidden)]
@@ -97,6 +105,7 @@ pub mod selection;
 pub mod session;
 #[doc(hidden)]
 pub mod settings;
+mod share;
 mod snapshots;
 #[doc(hidden)]
 pub mod sorter;

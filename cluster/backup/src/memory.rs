@@ -1,26 +1,28 @@
 //! Bounds the buffers of the files that a node copies at once: its own, those of other nodes, and the archive's.
 //!
-//! Invariant: a file reserves its buffers before its first byte is read. The archive has a share of its own, so it
-//! never waits for a table. A file that needs more than a whole share is copied alone.
+//! Invariant: a file reserves its buffers before its first byte is read. The archive has a pool of its own, so it
+//! never waits for a table. A file that needs more than a whole pool is copied alone.
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::target::Target;
 
-/// The archive's share is the memory divided by this.
+/// The archive's pool is the memory divided by this.
 const ARCHIVE_DIVISOR: u64 = 4;
 /// What every file needs, mostly for compression, in bytes.
 const FILE_SIZE_MIN: u64 = 512 << 10;
 /// The most that the reads of a file and their copies take, in bytes.
 const READS_SIZE_MAX: u64 = 2 << 20;
+/// What a node's share of a restore takes, in bytes.
+const RESTORE_SIZE: u64 = 352 << 20;
 
-/// The memory for backups and the archive. The default has no limit.
-pub(super) struct Memory {
-    backup: Share,
-    archive: Share,
+/// The memory for backups, restores and the archive. The default has no limit.
+pub struct Memory {
+    backup: Pool,
+    archive: Pool,
 }
 
-struct Share {
+struct Pool {
     free_kib: Semaphore,
     size_kib: u32,
 }
@@ -32,9 +34,11 @@ impl Default for Memory {
 }
 
 impl Memory {
-    pub(super) fn new(size: u64) -> Memory {
+    /// `size` is in bytes.
+    #[must_use]
+    pub fn new(size: u64) -> Memory {
         let archive = size / ARCHIVE_DIVISOR;
-        Memory { backup: Share::new(size - archive), archive: Share::new(archive) }
+        Memory { backup: Pool::new(size - archive), archive: Pool::new(archive) }
     }
 
     /// Waits until a file of this size can be written to the target, or read back.
@@ -42,15 +46,21 @@ impl Memory {
         self.backup.reserve(target, size).await
     }
 
+    /// `None` if there is too little memory.
+    pub(super) async fn for_restore(&self) -> Option<SemaphorePermit<'_>> {
+        let needed = Some(kib(RESTORE_SIZE)).filter(|it| *it <= self.backup.size_kib)?;
+        self.backup.free_kib.acquire_many(needed).await.ok()
+    }
+
     pub(super) async fn for_archive(&self, target: &Target, size: u64) -> SemaphorePermit<'_> {
         self.archive.reserve(target, size).await
     }
 }
 
-impl Share {
-    fn new(size: u64) -> Share {
+impl Pool {
+    fn new(size: u64) -> Pool {
         let size_kib = kib(size).max(1);
-        Share { free_kib: Semaphore::new(size_kib as usize), size_kib }
+        Pool { free_kib: Semaphore::new(size_kib as usize), size_kib }
     }
 
     async fn reserve(&self, target: &Target, size: u64) -> SemaphorePermit<'_> {

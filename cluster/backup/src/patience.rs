@@ -11,7 +11,7 @@ use annulus_net::client::Error;
 use annulus_net::wire::status::{Class, Status};
 
 use super::cluster::monotonic_now;
-use super::restore::Observer;
+use super::observer::Observer;
 use super::{BackupError, Result, backup_error};
 
 /// How long the cluster may refuse a request or not reply.

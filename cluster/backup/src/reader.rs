@@ -17,6 +17,7 @@ use super::manifest::{StoredFile, StoredShard, format_time};
 use super::plan::{Plan, Writes};
 use super::ranges::RangeReader;
 use super::selection::select;
+use super::share::Share;
 use super::sorter::{Run, Sorter};
 use super::source::{Preparation, SourceShard};
 use super::spool::{Spool, write_error};
@@ -38,6 +39,8 @@ const FETCHES_MAX: usize = 8;
 
 /// The prepared shards and sorted journals that a restore merges.
 pub(super) struct Sources {
+    /// The part of the ring for which they are complete.
+    pub(super) share: Share,
     pub(super) shards: Vec<SourceShard>,
     pub(super) runs: Vec<Run>,
     pub(super) reader: Arc<RangeReader>,
@@ -62,7 +65,12 @@ pub(super) fn groups_of(namespaces: impl Iterator<Item = NamespaceId>) -> Vec<To
 impl Sources {
     /// Prepares the shards and sorts the journals. `dir` is for temporary files, none of which has a name
     /// when this returns.
-    pub(super) async fn open(target: &Target, plan: &Plan, dir: &Path) -> Result<Sources> {
+    pub(super) async fn open(
+        target: &Target,
+        plan: &Plan,
+        share: Share,
+        dir: &Path,
+    ) -> Result<Sources> {
         let (tails, moment) = match &plan.writes {
             Writes::Tails(later, moment) => (later.as_slice(), *moment),
             Writes::Journals(..) => (&[][..], Timestamp::MAX),
@@ -77,11 +85,12 @@ impl Sources {
         })?;
         let reader = RangeReader::new(target.clone(), CACHE_SIZE);
         let spool = Arc::new(Spool::create(dir).map_err(write_error)?);
+        let groups = groups_of(plan.namespaces.iter().map(|(it, _)| NamespaceId(it.id)));
         let preparation = &Preparation {
             target,
             backup: &plan.backup,
             moment,
-            groups: &groups_of(plan.namespaces.iter().map(|(it, _)| NamespaceId(it.id))),
+            groups: &Vec::from_iter(groups.into_iter().map(|group| share.of(group))),
             dir: own_dir.path(),
             reader: &reader,
             spool: &spool,
@@ -106,12 +115,13 @@ impl Sources {
         if let Some(damage) = last_damage.filter(|_| shards.is_empty()) {
             return Err(damage);
         }
-        let runs = sort_journals(target, plan, dir, &mut skipped_nodes).await?;
-        Ok(Sources { shards, runs, reader, spool, skipped_nodes })
+        let runs = sort_journals(target, plan, share, dir, &mut skipped_nodes).await?;
+        Ok(Sources { share, shards, runs, reader, spool, skipped_nodes })
     }
 
-    /// The segments of one stripe of a placement group, in ascending order. They cover the stripe.
+    /// The segments of one stripe of the share's part of a placement group, in ascending order. They cover the stripe.
     pub(super) fn segments(&self, group: TokenRange, stripe: usize) -> Vec<Segment> {
+        let group = self.share.of(group);
         let width = (group.last.0 - group.first.0) / STRIPES as u64 + 1;
         let first = group.first.0 + stripe as u64 * width;
         let stripe = TokenRange { first: Token(first), last: Token(first + (width - 1)) };
@@ -166,6 +176,7 @@ fn divide(stripe: TokenRange, held: &[(TokenRange, usize)]) -> Vec<Segment> {
 async fn sort_journals(
     target: &Target,
     plan: &Plan,
+    share: Share,
     dir: &Path,
     damaged: &mut BTreeSet<u32>,
 ) -> Result<Vec<Run>> {
@@ -222,6 +233,10 @@ async fn sort_journals(
             entries => entries?,
         };
         for entry in entries.iter().filter(|entry| wanted.contains(&entry.record.namespace.0)) {
+            let range = share.of(entry.record.namespace.placement_group().range());
+            if !(range.first..=range.last).contains(&entry.record.token) {
+                continue;
+            }
             let time_us = shard.began_us.saturating_add(entry.elapsed_us);
             if index.is_none_or(|index| selection.includes(index, shard.node, time_us)) {
                 sorter.push(&entry.record).map_err(write_error)?;

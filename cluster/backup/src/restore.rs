@@ -4,29 +4,35 @@
 //! Invariant: every namespace is marked as incomplete before the first key is written, and until
 //! the last one is. Values keep their expiry; versions and contexts are those of the new cluster.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use annulus_engine::model::{NamespaceId, WallMicros};
+use annulus_engine::model::NamespaceId;
 use annulus_net::client::Client;
+use annulus_node::commands::LoadOrder;
 use futures_util::future::LocalBoxFuture;
 use futures_util::future::try_join_all;
 use indicatif::ProgressBar;
 
 use super::cluster::ClusterInfo;
 use super::destination::{
-    self, Destination, Destinations, Inspection, Item, KeyCounts, State, lacks_data_centre,
-    marker_value, occupied_error,
+    self, Destination, Destinations, Inspection, KeyCounts, State, lacks_data_centre, marker_value,
+    occupied_error,
 };
 use super::history::StoredNamespace;
 use super::interval::Interval;
+use super::loader::PAUSE_AFTER;
+use super::loaders::Loaders;
+use super::loading::{Loaded, Loading};
+pub use super::observer::{Observer, SurplusValue};
 use super::patience::Patience;
 use super::plan::Plan;
 use super::reader::Sources;
 use super::settings::{self, UnappliedSettings};
+use super::share::Share;
 use super::target::Target;
 use super::walk::Walk;
 use super::{BackupError, Connector, Result, random_number};
@@ -37,6 +43,8 @@ use super::{BackupError, Connector, Result, random_number};
 pub struct Restored {
     pub namespaces: Vec<String>,
     pub keys: u64,
+    /// The part of `keys` that the nodes have read and written themselves.
+    pub keys_loaded_by_nodes: u64,
     /// Size of their keys and values.
     pub bytes: u64,
     /// Nodes some of whose files are damaged: what only they had is missing.
@@ -57,29 +65,6 @@ pub struct Restored {
     pub without_data_centres: Vec<String>,
     /// Namespaces whose quota, change feed, TTL or compression differs from that of the backup.
     pub unapplied_settings: Vec<UnappliedSettings>,
-}
-
-/// Receives what cannot wait for the end of a restore.
-pub trait Observer {
-    /// A message for the operator.
-    fn notice(&self, message: &str);
-
-    /// Stores a sibling that the cluster has refused, because its key has as many as a client may write.
-    fn keep_surplus(&self, surplus: &SurplusValue<'_>) -> std::io::Result<()>;
-}
-
-/// See [`Observer::keep_surplus`].
-#[non_exhaustive]
-pub struct SurplusValue<'a> {
-    /// Its name in the cluster.
-    pub namespace: &'a str,
-    /// With an item, its group.
-    pub key: &'a [u8],
-    pub item: Option<&'a [u8]>,
-    pub is_hashed: bool,
-    pub value: &'a [u8],
-    /// In milliseconds since 2024; 0: never.
-    pub expiry_ms: u64,
 }
 
 /// Carries out a plan. `dir` is for temporary files.
@@ -106,43 +91,56 @@ async fn execute_plan(
     let client = connector.connect(None).await?;
     let Inspection { states, created } =
         destination::inspect(&client, patience, &plan.namespaces).await?;
-    let sources = Arc::new(Sources::open(target, plan, dir).await?);
-    let shard_count =
-        client.welcome().map_or(1, |it| it.nodes.iter().map(|it| it.shard_count).sum());
-    let walk = Walk::new(&sources, cluster_time(connector).await?, shard_count, bar);
+    let loading = &Loading { connector, client: &client, patience, plan, bar };
+    let open = async |share| Sources::open(target, plan, share, dir).await.map(Arc::new);
+    let (loaders, mut sources) = (Loaders::find(loading).await, None);
     let with_keys = (plan.namespaces.iter().zip(&states))
         .filter(|(_, state)| matches!(state, State::Marked | State::Occupied));
     let resumed = destination::open(&client, patience, with_keys).await?;
-    check_resumable(connector, &walk, plan, &resumed).await?;
+    if !resumed.is_empty() {
+        if loaders.is_some() {
+            // The nodes of the interrupted restore stop writing.
+            tokio::time::sleep(2 * PAUSE_AFTER).await;
+        }
+        let walk = loading.walk(sources.insert(open(Share::ALL).await?)).await?;
+        check_resumable(connector, &walk, plan, &resumed).await?;
+    }
+    // Damage that prevents the restore is found here, before anything is written.
+    let loaders = match loaders {
+        Some(loaders) => loaders.prepare().await,
+        None => None,
+    };
+    let mut workers = match (loaders, sources) {
+        (Some(loaders), _) => Workers::Nodes(loaders),
+        (None, Some(sources)) => Workers::ThisProcess(sources),
+        (None, None) => Workers::ThisProcess(open(Share::ALL).await?),
+    };
 
     let run = format!("restore {:016x} of the backup {}", random_number()?, plan.backup.name);
     let size_max = client.welcome().map_or(usize::MAX, |it| it.limits.value_size_max as usize);
     let run = marker_value(run, &created, size_max);
-    settings::configure_new_default(&client, &plan.namespaces, &*patience.observer).await?;
-    let marking = create_and_mark(&client, patience, plan, &states, &run);
-    let destinations = marking.await.map_err(with_resume_advice)?;
+    let marking = async {
+        settings::configure_new_default(&client, &plan.namespaces, &*patience.observer).await?;
+        create_and_mark(&client, patience, plan, &states, &run).await.map_err(with_resume_advice)
+    };
+    let destinations = match &mut workers {
+        Workers::Nodes(loaders) => loaders.during(marking).await?,
+        Workers::ThisProcess(_) => marking.await?,
+    };
     let to_fill = || destinations.values().filter(|it| it.state != State::Occupied);
-    let (keys, bytes) = (Cell::new(0), Cell::new(0));
-    let write = async |_, destination: &Destination, items: Vec<Item>| {
-        keys.set(keys.get() + items.len() as u64);
-        bytes.set(bytes.get() + items.iter().map(Item::size).sum::<usize>() as u64);
-        bar.set_message(format!("{} keys", keys.get()));
-        if destination.state == State::Occupied {
-            Ok(())
-        } else {
-            destination.write(&run, items).await
+    let loaded = match workers {
+        Workers::ThisProcess(sources) => {
+            loading.load(&sources, &destinations, &run).await.map(|loaded| (loaded, 0))
+        }
+        Workers::Nodes(loaders) => {
+            to_fill().for_each(Destination::note_written);
+            load_on_nodes(loading, loaders, &states, &run, open).await
         }
     };
-    let marked = walk.all(&destinations, write).await.map_err(with_resume_advice)?;
+    let (loaded, keys_loaded_by_nodes) = loaded.map_err(with_resume_advice)?;
+    let Loaded { keys, bytes, marked, damaged_nodes, overfull_keys, client_keys } = loaded;
     try_join_all(to_fill().map(|it| it.check_marker(&run))).await.map_err(with_resume_advice)?;
     let listed = settings::list(&client).await.map_err(with_resume_advice)?;
-    let damaged_nodes = sources.damaged_nodes();
-    let named = |keys: fn(&Destination) -> &RefCell<BTreeSet<String>>| {
-        let all = plan.namespaces.iter().map(|(stored, name)| {
-            (name.clone(), keys(&destinations[&NamespaceId(stored.id)]).take())
-        });
-        BTreeMap::from_iter(all.filter(|(_, keys)| !keys.is_empty()))
-    };
     let lacking = plan.backup.incomplete_namespaces();
     let (incomplete, others): (Vec<_>, Vec<_>) =
         plan.namespaces.iter().partition(|(it, _)| lacking.contains(&it.name));
@@ -167,17 +165,48 @@ async fn execute_plan(
     });
     Ok(Restored {
         namespaces,
-        keys: keys.get(),
-        bytes: bytes.get(),
+        keys,
+        keys_loaded_by_nodes,
+        bytes,
         half_restored: half_restored.map(|(_, name)| name.clone()).collect(),
-        overfull_keys: named(|it| &it.overfull_keys),
-        client_keys: named(|it| &it.client_keys),
+        overfull_keys,
+        client_keys,
         damaged_nodes,
         damaged_namespaces,
         incomplete_namespaces: incomplete.iter().map(|(_, name)| name.clone()).collect(),
         without_data_centres: without_data_centres.map(|(_, name)| name.clone()).collect(),
         unapplied_settings,
     })
+}
+
+/// Who reads and writes the keys.
+enum Workers<'a> {
+    ThisProcess(Arc<Sources>),
+    Nodes(Loaders<'a>),
+}
+
+/// Lets the nodes load their shares, and then loads those of the nodes that have failed. Also returns the number of keys
+/// that the nodes have loaded.
+async fn load_on_nodes(
+    loading: &Loading<'_>,
+    loaders: Loaders<'_>,
+    states: &[State],
+    run: &str,
+    open: impl AsyncFn(Share) -> Result<Arc<Sources>>,
+) -> Result<(Loaded, u64)> {
+    let named = |wanted: State| {
+        let all = loading.plan.namespaces.iter().zip(states);
+        all.filter(|(_, state)| **state == wanted).map(|((_, name), _)| name.clone()).collect()
+    };
+    let (resumed, complete) = (named(State::Marked), named(State::Occupied));
+    let mut order = LoadOrder { marker: run.to_owned(), resumed, complete };
+    let (mut loaded, left) = loaders.write(&order).await;
+    let by_nodes = loaded.keys;
+    order.resumed = loading.plan.namespace_names();
+    for share in left {
+        loaded.add(loading.load_ordered(&open(share).await?, &order).await?);
+    }
+    Ok((loaded, by_nodes))
 }
 
 /// Opens or creates all namespaces, and marks those that will be filled.
@@ -226,11 +255,6 @@ fn survives_damage(plan: &Plan, stored: &StoredNamespace, damaged: &BTreeSet<u32
     damaged.is_empty() || plan.backup.interval.as_ref().is_some_and(is_covered)
 }
 
-/// Values expire by the cluster's clock, not by that of this host.
-async fn cluster_time(connector: &Connector) -> Result<WallMicros> {
-    ClusterInfo::now_of(&connector.connect(None).await?).map(WallMicros)
-}
-
 /// Checks that the namespaces contain nothing but keys and values of the backup.
 async fn check_resumable(
     connector: &Connector,
@@ -251,7 +275,7 @@ async fn check_resumable(
     };
     walk.all(resumed, compare).await?;
     // Keys may have expired between the count and the comparison.
-    let alive = cluster_time(connector).await?.as_millis() / 1000 + 2..;
+    let alive = ClusterInfo::time(connector).await?.as_millis() / 1000 + 2..;
     let differs = |counts: &RefCell<KeyCounts>| {
         counts.borrow().range(alive.clone()).any(|(_, count)| *count > 0)
     };

@@ -7,6 +7,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use annulus_node::commands::{BackupOf, Command, JournalStep};
@@ -35,7 +36,7 @@ pub struct Session {
     next_reads: RefCell<BTreeMap<Option<u32>, Instant>>,
     /// Since when the archive lacks a node that it needs and that may return.
     pub(super) incomplete_since: Cell<Option<Instant>>,
-    pub(super) memory: Memory,
+    pub(super) memory: Arc<Memory>,
     is_stopped: Option<Box<dyn Fn() -> bool>>,
 }
 
@@ -61,10 +62,10 @@ impl Session {
         Session { is_stopped: Some(Box::new(is_stopped)), ..Session::default() }
     }
 
-    /// Limits the buffers of all files that are copied at once to this many bytes.
+    /// Limits the buffers of all files that are copied at once.
     #[must_use]
-    pub fn with_memory(self, size: u64) -> Session {
-        Session { memory: Memory::new(size), ..self }
+    pub fn with_memory(self, memory: Arc<Memory>) -> Session {
+        Session { memory, ..self }
     }
 
     pub fn is_stopped(&self) -> bool {

@@ -16,7 +16,7 @@ use serde_json::{Map, Value, json};
 
 use super::destination::lacks_data_centre;
 use super::history::StoredNamespace;
-use super::restore::Observer;
+use super::observer::Observer;
 use super::{Result, send_command};
 
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -74,7 +74,7 @@ pub(super) struct Preparation<'a> {
     pub(super) backup: &'a Backup,
     /// Records in logs with a greater timestamp are ignored.
     pub(super) moment: Timestamp,
-    /// The placement groups of the namespaces that are restored.
+    /// The parts of the placement groups that are restored.
     pub(super) groups: &'a [TokenRange],
     /// For temporary files.
     pub(super) dir: &'a Path,

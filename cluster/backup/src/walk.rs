@@ -48,7 +48,7 @@ struct Batch {
 }
 
 impl<'a> Walk<'a> {
-    /// Skips values that have expired at `now`. `shard_count` is that of the whole cluster that is filled.
+    /// Skips values that have expired at `now`. `shard_count` is this process's part of the cluster's shards.
     pub(super) fn new(
         sources: &'a Arc<Sources>,
         now: WallMicros,

@@ -20,6 +20,7 @@ pub mod finalize;
 mod hot;
 mod items;
 mod journal;
+mod load;
 pub(crate) mod loss;
 mod namespace_change;
 mod namespaces;
@@ -54,6 +55,8 @@ pub use crate::commands::compact::{CompactReply, CompactRequest};
 pub use crate::commands::hot::{GroupRow, HotKeyRow, HotPartitionRow, HotReply, HotReport};
 pub(crate) use crate::commands::items::list_for_older_client;
 pub use crate::commands::journal::{JOURNAL_DIR, JournalRequest, JournalStep, PAUSE_MS_MAX};
+#[doc(hidden)]
+pub use crate::commands::load::{LoadOrder, LoadPlan, LoadPoint, LoadRequest, LoadStep};
 pub use crate::commands::namespace_change::NamespaceChange;
 pub use crate::commands::namespaces::{NsOutcome, apply_to_namespaces};
 pub use crate::commands::permissions::{LAST_ADMINISTRATOR, PermissionChange};

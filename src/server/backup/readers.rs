@@ -35,7 +35,7 @@ pub(crate) async fn run<T: Send + 'static>(
 }
 
 /// Gives this thread the affinity of the main thread, in place of that of the shard that started it.
-fn unpin() {
+pub(crate) fn unpin() {
     let mut mask: [libc::c_ulong; MASK_WORDS] = [0; MASK_WORDS];
     let size = size_of_val(&mask);
     // SAFETY: `mask` has `size` writable bytes, and at least the size and alignment of a `cpu_set_t`.

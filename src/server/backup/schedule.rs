@@ -14,6 +14,8 @@ use annulus_backup::archive::INTERVAL;
 use annulus_backup::catalog::Catalog;
 use annulus_backup::cluster::monotonic_now;
 use annulus_backup::create::BackupOptions;
+use annulus_backup::loader::Loader;
+use annulus_backup::memory::Memory;
 use annulus_backup::schedule::{
     Archiver, CHECK_INTERVAL, Event, Plan, UnbrokenFrom, pause_after, wait,
 };
@@ -45,12 +47,14 @@ pub(crate) fn start(node: &Arc<Node>) -> Option<JoinHandle<()>> {
     contain_panics(node);
     let (uploader, worker) = Uploader::with_worker();
     node.uploader.get_or_init(|| uploader);
+    let memory = Arc::new(Memory::new(node.config().backup_memory()));
+    node.loader.get_or_init(|| Loader::new(Arc::clone(&memory)));
     let own = Arc::clone(node);
     let started =
         tokio::runtime::Builder::new_current_thread().enable_all().build().and_then(|runtime| {
             std::thread::Builder::new().name(THREAD_NAME.into()).spawn(move || {
                 lower_thread_priority();
-                runtime.block_on(Scheduler::new(&own, &backups).run(worker));
+                runtime.block_on(Scheduler::new(&own, &backups, memory).run(worker));
             })
         });
     started.inspect_err(|error| report_stop(node, &error.to_string())).ok()
@@ -75,6 +79,7 @@ fn contain_panics(node: &Arc<Node>) {
             return;
         }
         if let Some(node) = node.upgrade() {
+            node.loader.get().into_iter().for_each(Loader::abandon);
             report_stop(
                 &node,
                 "internal error; see the log, and check the bucket's credentials and endpoint",
@@ -103,7 +108,7 @@ struct Scheduler<'a> {
 }
 
 impl<'a> Scheduler<'a> {
-    fn new(node: &'a Arc<Node>, backups: &'a Backups) -> Scheduler<'a> {
+    fn new(node: &'a Arc<Node>, backups: &'a Backups, memory: Arc<Memory>) -> Scheduler<'a> {
         let own = Arc::clone(node);
         let session = Session::stopped_by(move || own.state() == State::Draining);
         Scheduler {
@@ -111,7 +116,7 @@ impl<'a> Scheduler<'a> {
             backups,
             target: RefCell::default(),
             catalog: Rc::default(),
-            session: Rc::new(session.with_memory(node.config().backup_memory())),
+            session: Rc::new(session.with_memory(memory)),
             unbroken_from: backups.archive.then(Rc::default),
         }
     }
@@ -256,7 +261,7 @@ pub(crate) fn key(backups: &Backups) -> Result<Option<Key>, BackupError> {
 }
 
 /// Reaches the cluster as its operator.
-fn connector(node: &Node, session: &Rc<Session>) -> Result<Connector, NodeError> {
+pub(crate) fn connector(node: &Node, session: &Rc<Session>) -> Result<Connector, NodeError> {
     let (schema, identity) = (node.schema(), node.identity().ok_or(NodeError::Starting)?);
     let mut login = operators(schema.secrets(), identity.secret).swap_remove(0);
     if let Some(secret) = schema.secrets().first() {

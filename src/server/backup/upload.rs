@@ -32,5 +32,5 @@ pub(crate) async fn execute(
             progress.map(|progress| json!(progress))
         }
     };
-    Ok(reply.map_err(ServiceError::Upload)?.to_string().into())
+    Ok(reply.map_err(ServiceError::Backup)?.to_string().into())
 }

@@ -121,7 +121,7 @@ impl Builder {
             ends_at_gap: false,
         };
         let scratch = tempfile::tempdir_in(self.dir.path()).unwrap();
-        let sources = Sources::open(&self.target, &plan, scratch.path()).await.unwrap();
+        let sources = Sources::open(&self.target, &plan, Share::ALL, scratch.path()).await.unwrap();
         assert_eq!(std::fs::read_dir(scratch.path()).unwrap().count(), 0);
         tokio::task::spawn_blocking(move || read_all(&sources)).await.unwrap()
     }

@@ -15,9 +15,9 @@ use crate::commands::recovery::Recover;
 use crate::commands::redis::{REDIS_OPTIONS, REDIS_SCRIPTS, ScriptRequest};
 use crate::commands::{
     BackupBegin, BackupEnd, BackupOf, BackupRead, CertRotate, CompactRequest, ConfigSet,
-    GuardedDrop, JournalRequest, JournalStep, NODE_SLOW_LOG, Named, NamespaceChange,
-    PermissionChange, Renewal, RepairQuery, RingQuery, SlowQuery, UploadRequest, UserAdd,
-    UserRotate, UserSet, check_snapshot_name, read,
+    GuardedDrop, JournalRequest, JournalStep, LoadRequest, LoadStep, NODE_SLOW_LOG, Named,
+    NamespaceChange, PermissionChange, Renewal, RepairQuery, RingQuery, SlowQuery, UploadRequest,
+    UserAdd, UserRotate, UserSet, check_snapshot_name, read,
 };
 use crate::metadata::member_commands::{
     ACCEPT_LOSS, ADOPT, DRAIN, Drain, GET_LOCATION, JOIN, Join, LEAVE, LIVE_NODES, MemberArgs,
@@ -184,6 +184,8 @@ admin_requests! {
         BackupJournal(it: JournalRequest) = "backup.journal", changes: it.step == JournalStep::Snapshot;
         /// One step of storing this node's files of a backup in its own target.
         BackupUpload(it: UploadRequest) = "backup.upload", changes: false;
+        /// One step of loading this node's share of a restore from its own target.
+        BackupLoad(it: LoadRequest) = "backup.load", changes: matches!(it.step, LoadStep::Write(_));
     }
     peers {
         /// The sender is about to stop.

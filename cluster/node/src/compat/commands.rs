@@ -112,6 +112,9 @@ pub enum AdminCommand {
     /// `backup.upload`: a step of storing this node's files of a backup in its own target.
     #[doc(hidden)]
     BackupUpload(crate::commands::UploadRequest),
+    /// `backup.load`: a step of loading this node's share of a restore from its own target.
+    #[doc(hidden)]
+    BackupLoad(crate::commands::LoadRequest),
     /// `slow`: the slowest recent requests and stalls of all nodes.
     #[doc(hidden)]
     Slow(crate::commands::SlowQuery),
@@ -200,7 +203,7 @@ conversions! {
     AdminCommand: Stats NsTruncate(it) RedisFlush(it) RedisCreate(it) Compact(it) CompactStatus MembersJoin(it)
         MembersAddress(it) MembersRejoin(it) MembersPeers MembersRecover(it) Rebalance UserGrant(it) UserRevoke(it)
         UserExport UserImport(it) BackupJournal(it) BackupUpload(it) MapSet(it) MembersStay(it)
-        Slow(it);
+        BackupLoad(it) Slow(it);
     PeerCommand: AdoptSchema(it) Stopping PlannedStop(it) Location StoredBytes StopBefore(it) AcceptLoss LiveNodes
         RedisOptions RedisScripts(it) WithdrawnStop(it) NodeSlowLog(it);
 }

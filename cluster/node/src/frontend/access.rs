@@ -476,6 +476,7 @@ fn check_command(
         | AdminRequest::UserExport
         | AdminRequest::UserImport(_)
         | AdminRequest::BackupUpload(_)
+        | AdminRequest::BackupLoad(_)
         | AdminRequest::BackupJournal(_) => require(on_cluster(cluster_right::ADMIN), Permission::Admin),
         AdminRequest::AdoptSchema(_)
         | AdminRequest::Stopping

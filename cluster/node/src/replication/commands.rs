@@ -129,7 +129,8 @@ impl Commands<'_> {
             AdminRequest::Stats
             | AdminRequest::UserExport
             | AdminRequest::BackupJournal(_)
-            | AdminRequest::BackupUpload(_) => {
+            | AdminRequest::BackupUpload(_)
+            | AdminRequest::BackupLoad(_) => {
                 return execute_locally(cx, origin, command);
             }
             AdminRequest::Compact(_) | AdminRequest::CompactStatus => {

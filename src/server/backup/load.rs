@@ -1,0 +1,47 @@
+//! Executes `backup.load` (`commands/load.rs`), and starts the thread on which this node loads its share of a restore.
+//!
+//! Invariant: the share is read from this node's configured target only. Its threads have a low priority, and a panic
+//! on them does not end the node (`schedule.rs`).
+
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use annulus_backup::loader::LoadJob;
+use annulus_backup::target::Target;
+use annulus_backup::{BackupError, lower_thread_priority};
+use annulus_config::Backups;
+use annulus_node::commands::LoadRequest;
+use serde_json::json;
+
+use crate::backup::readers::unpin;
+use crate::backup::schedule::{THREAD_NAME, connector, key};
+use crate::backup::snapshots::check_node;
+use crate::node::Node;
+use crate::node::requests::Reply;
+use crate::service_error::ServiceError;
+
+pub(crate) fn execute(node: &Arc<Node>, request: &LoadRequest) -> Reply {
+    check_node(node, request.node)?;
+    let configured = node.loader.get().zip(node.config().backup.as_ref());
+    let (loader, backups) = configured.ok_or(ServiceError::NoBackupTarget)?;
+    let start = |job| spawn(Arc::clone(node), backups.clone(), job);
+    let report = loader.execute(&request.name, &request.step, start);
+    Ok(json!(report.map_err(ServiceError::Backup)?).to_string().into())
+}
+
+fn spawn(node: Arc<Node>, backups: Backups, job: LoadJob) -> io::Result<()> {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_all().thread_name(THREAD_NAME).build()?;
+    let open = move || {
+        let connector = connector(&node, &Rc::default());
+        let connector = connector.map_err(|error| BackupError::Failed(error.to_string()))?;
+        Ok((Target::open(&backups.target, key(&backups)?, false)?, connector))
+    };
+    let work = move || {
+        unpin();
+        lower_thread_priority();
+        job.run(runtime, open);
+    };
+    std::thread::Builder::new().name(THREAD_NAME.into()).spawn(work).map(drop)
+}

@@ -39,7 +39,8 @@ pub(super) fn run(arguments: &PlanArguments, ratio: UpperRatio, as_json: bool) -
         _ => return Err(Failure::usage("--node-sector-size must be 512 or 4096")),
     };
     let needs = demand.needs_on_sectors(&machine, ratio.fixed(), sectors);
-    let transfers = demand.transfers(&machine, needs[0].nodes);
+    let mut transfers = demand.transfers(&machine, needs[0].nodes);
+    transfers.extend(demand.parallel_transfers(&machine, needs[0].nodes));
     let warnings = warnings(arguments, &needs[0]);
     let mut output = Output::stdout();
     let printed = match as_json {

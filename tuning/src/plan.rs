@@ -259,6 +259,29 @@ impl Demand {
     /// The times to replace one of `nodes` nodes, to back up the cluster and to restore it.
     #[must_use]
     pub fn transfers(&self, machine: &Machine, nodes: u64) -> Vec<Transfer> {
+        self.transfers_in(machine, nodes, ("one process", 1.0))
+    }
+
+    /// The times of a backup and a restore in which each node moves its own share.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn parallel_transfers(&self, machine: &Machine, nodes: u64) -> Vec<Transfer> {
+        let all = self.transfers_in(machine, nodes, ("one process per node", nodes.max(1) as f64));
+        let operations = ["parallel first backup", "parallel restore"];
+        all[1..]
+            .iter()
+            .zip(operations)
+            .map(|(it, operation)| Transfer { operation, ..*it })
+            .collect()
+    }
+
+    /// `processes` names and counts the processes that share a backup or a restore.
+    fn transfers_in(
+        &self,
+        machine: &Machine,
+        nodes: u64,
+        (limit, processes): (&'static str, f64),
+    ) -> Vec<Transfer> {
         let transfer = |operation, bytes: f64, rates: &[(&'static str, f64)]| {
             let slowest = rates.iter().min_by(|a, b| a.1.total_cmp(&b.1));
             let (limit, rate) = *slowest.expect("every operation has a limit");
@@ -271,7 +294,8 @@ impl Demand {
         // A backup contains the tables of all replicas, and a restore reads them all.
         let tables = self.table_bytes(UPPER_RECORDS);
         let expansion = self.table_bytes_per_key(UPPER_RECORDS) / self.record.max(1.0);
-        let process = |rate: f64| ("one process", rate * expansion);
+        let process = |rate: f64| (limit, processes * rate * expansion);
+        let networks = (network.0, processes * network.1);
         let writes = ("disk writes", nodes * ingest * expansion);
         // A restore writes each record as a pipelining client does.
         let record_cpu = WRITE_CPU.1 / 3.0 + self.record * RESTORE_CPU_PER_BYTE;
@@ -279,11 +303,11 @@ impl Demand {
         let loading = ("cores", records * self.table_bytes_per_key(UPPER_RECORDS));
         vec![
             transfer("replace a node", stored / nodes, &[cores, network, ("disk writes", ingest)]),
-            transfer("first backup", tables, &[process(BACKUP_BYTES_PER_SECOND), network]),
+            transfer("first backup", tables, &[process(BACKUP_BYTES_PER_SECOND), networks]),
             transfer(
                 "restore",
                 tables,
-                &[process(RESTORE_BYTES_PER_SECOND), network, writes, loading],
+                &[process(RESTORE_BYTES_PER_SECOND), networks, writes, loading],
             ),
         ]
     }
@@ -440,6 +464,14 @@ mod tests {
         let rates = [BACKUP_BYTES_PER_SECOND, RESTORE_BYTES_PER_SECOND];
         assert_eq!(seconds(demand()), rates.map(|rate| (300e12 / rate).round()));
         assert_eq!(seconds(Demand { data: 0.0, ..demand() }), [0.0, 0.0]);
+    }
+
+    #[test]
+    fn parallel_backup_and_restore_scale_with_the_nodes() {
+        let single = demand().transfers(&MACHINE, 30);
+        for (one, all) in single[1..].iter().zip(demand().parallel_transfers(&MACHINE, 30)) {
+            assert_eq!((one.seconds / all.seconds).round(), 30.0, "{all:?}");
+        }
     }
 
     #[test]

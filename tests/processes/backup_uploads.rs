@@ -267,6 +267,8 @@ fn restore_by_the_nodes_survives_its_own_death_and_that_of_a_node() {
     let restored = nodes[0].cli(&restore("default=fast")).expect_code(0).json();
     assert_eq!(bytes(&restored, "keys_loaded_by_nodes"), 300);
     assert_contains(&nodes[0], "fast", 0..300);
+    let temporary = fs::read_dir(dir.path().join("node-2/snapshots")).unwrap();
+    assert_eq!(temporary.count(), 0);
 
     let quota = ["ns", "create", "slow", "--max-bytes-per-second", "200kB"];
     create_namespace(|| nodes[0].cli(&quota));

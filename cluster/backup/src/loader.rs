@@ -6,6 +6,7 @@
 
 use std::future::poll_fn;
 use std::io;
+use std::path::Path;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -171,11 +172,17 @@ impl Handle {
 
 impl LoadJob {
     /// Blocks until the load has ended. `open` opens the node's configured target, and reaches its cluster.
-    pub fn run(self, runtime: Runtime, open: impl FnOnce() -> Result<(Target, Connector)>) {
+    /// `dir` is for temporary files, and exists only during the load.
+    pub fn run(
+        self,
+        runtime: Runtime,
+        dir: &Path,
+        open: impl FnOnce() -> Result<(Target, Connector)>,
+    ) {
         let mut memory = None;
         let outcome = runtime.block_on(LocalSet::new().run_until(async {
             let silence = || self.orders.borrow().received.elapsed();
-            let mut work = pin!(self.load(open, &mut memory));
+            let mut work = pin!(self.load(dir, open, &mut memory));
             let unless_paused = poll_fn(|context| match silence() < PAUSE_AFTER {
                 true => work.as_mut().poll(context),
                 false => Poll::Pending,
@@ -194,12 +201,15 @@ impl LoadJob {
         // This waits for the threads that merge, and thus for their buffers.
         drop(runtime);
         drop(memory);
+        // Otherwise it is deleted when its lease ends.
+        let _ = std::fs::remove_dir(dir);
         let stage = outcome.map_or_else(|error| Stage::Failed(error.to_string()), Stage::Loaded);
         self.stage.send_replace(stage);
     }
 
     async fn load<'a>(
         &'a self,
+        dir: &Path,
         open: impl FnOnce() -> Result<(Target, Connector)>,
         memory: &mut Option<SemaphorePermit<'a>>,
     ) -> Result<Loaded> {
@@ -217,7 +227,9 @@ impl LoadJob {
             return Err(failed(&format!("{target} contains another state")));
         }
         let share = self.await_order(Stage::Planned, |it| it.share).await?;
-        let sources = Arc::new(Sources::open(target, plan, share, &std::env::temp_dir()).await?);
+        std::fs::create_dir_all(dir)
+            .map_err(|error| failed(&format!("cannot create {}: {error}", dir.display())))?;
+        let sources = Arc::new(Sources::open(target, plan, share, dir).await?);
         // The node's target may be an incomplete copy of the one that the operator has named.
         if !sources.damaged_nodes().is_empty() {
             return Err(failed(&format!("files in {target} are damaged or missing")));

@@ -4,6 +4,7 @@
 //! on them does not end the node (`schedule.rs`).
 
 use std::io;
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -16,21 +17,22 @@ use serde_json::json;
 
 use crate::backup::readers::unpin;
 use crate::backup::schedule::{THREAD_NAME, connector, key};
-use crate::backup::snapshots::check_node;
+use crate::backup::snapshots::directory_of;
 use crate::node::Node;
 use crate::node::requests::Reply;
 use crate::service_error::ServiceError;
 
 pub(crate) fn execute(node: &Arc<Node>, request: &LoadRequest) -> Reply {
-    check_node(node, request.node)?;
+    // Not in `TMPDIR`, which is often in memory.
+    let dir = directory_of(node, request.node, &request.name)?;
     let configured = node.loader.get().zip(node.config().backup.as_ref());
     let (loader, backups) = configured.ok_or(ServiceError::NoBackupTarget)?;
-    let start = |job| spawn(Arc::clone(node), backups.clone(), job);
+    let start = |job| spawn(Arc::clone(node), backups.clone(), dir, job);
     let report = loader.execute(&request.name, &request.step, start);
     Ok(json!(report.map_err(ServiceError::Backup)?).to_string().into())
 }
 
-fn spawn(node: Arc<Node>, backups: Backups, job: LoadJob) -> io::Result<()> {
+fn spawn(node: Arc<Node>, backups: Backups, dir: PathBuf, job: LoadJob) -> io::Result<()> {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_all().thread_name(THREAD_NAME).build()?;
     let open = move || {
@@ -41,7 +43,7 @@ fn spawn(node: Arc<Node>, backups: Backups, job: LoadJob) -> io::Result<()> {
     let work = move || {
         unpin();
         lower_thread_priority();
-        job.run(runtime, open);
+        job.run(runtime, &dir, open);
     };
     std::thread::Builder::new().name(THREAD_NAME.into()).spawn(work).map(drop)
 }

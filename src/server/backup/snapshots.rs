@@ -19,18 +19,12 @@ const MARKED_SIZE: usize = 512;
 /// Directories of a shard whose files belong to a backup.
 const DIRS: [&str; 3] = ["", "log", "table"];
 
-/// Fails unless the request is meant for this node.
-pub(crate) fn check_node(node: &Node, id: u32) -> Result<(), ServiceError> {
+/// The directory of a backup, if the request is meant for this node.
+pub(crate) fn directory_of(node: &Node, id: u32, name: &str) -> Result<PathBuf, ServiceError> {
     let own = node.identity().map_or(0, |identity| identity.node.0);
     if own != id {
         return Err(ServiceError::WrongNode { own, wanted: id });
     }
-    Ok(())
-}
-
-/// The directory of a backup, if the request is meant for this node.
-pub(crate) fn directory_of(node: &Node, id: u32, name: &str) -> Result<PathBuf, ServiceError> {
-    check_node(node, id)?;
     check_snapshot_name(name).map_err(ServiceError::InvalidSnapshotName)?;
     Ok(node.config().data_dir.join(SNAPSHOT_DIR).join(format!("{BACKUP_PREFIX}{name}")))
 }

@@ -131,17 +131,19 @@ impl ClusterInfo {
     }
 }
 
-/// The running node with a target and the lowest ID. Nodes with `backup-archive` precede the others, and among either,
-/// nodes that are up precede those that join or leave.
+/// The node with a target and the lowest ID that is up. Nodes with `backup-archive` precede the others.
 fn choose_scheduler(nodes: &[NodeRow], backups: &BTreeMap<u32, BackupDetails>) -> Option<u32> {
-    let running = || nodes.iter().filter(|row| ["up", "joining", "leaving"].contains(&&*row.state));
     // A node of an earlier release reports no options, and considers only IDs.
-    let are_all_known = running().all(|row| backups.contains_key(&row.id));
-    let lacks_archive = |row: &NodeRow| are_all_known && !backups[&row.id].has_archive;
-    running()
-        .filter(|row| backups.get(&row.id).is_none_or(|it| it.target.is_some()))
-        .min_by_key(|row| (lacks_archive(row), row.state != "up", row.id))
-        .map(|row| row.id)
+    let are_all_known = nodes.iter().all(|row| row.state != "up" || backups.contains_key(&row.id));
+    let rank = |row: &NodeRow| match &*row.state {
+        "up" => u8::from(are_all_known && !backups[&row.id].has_archive),
+        // A new node has not reached all others yet, so it acts only if none of them can have a target.
+        "joining" | "leaving" => 3,
+        _ => 2,
+    };
+    let candidates =
+        nodes.iter().filter(|row| backups.get(&row.id).is_none_or(|it| it.target.is_some()));
+    candidates.min_by_key(|row| (rank(row), row.id)).map(|row| row.id)
 }
 
 /// Reports to one node that this program is too old. The caller's error matters more than a failure here.
@@ -202,6 +204,32 @@ mod tests {
 
     fn directories(created_us: &[(u32, u64)], is_standalone: bool) -> Directories {
         Directories { created_us: created_us.iter().copied().collect(), is_standalone }
+    }
+
+    #[test]
+    fn scheduler_is_the_best_equipped_node_and_rarely_a_new_one() {
+        // For each node from 1: its state, and whether it has a target and the archive, if that is known.
+        let choose = |nodes: &[(&str, Option<(bool, bool)>)]| {
+            let (mut rows, mut backups) = (Vec::new(), BTreeMap::new());
+            for (id, (state, options)) in (1..).zip(nodes) {
+                let row = serde_json::json!({ "id": id, "dc": "", "rack": "", "state": state,
+                    "weight": 100, "partitions": 8 });
+                rows.push(serde_json::from_value(row).unwrap());
+                if let Some((has_target, has_archive)) = *options {
+                    let mut details = BackupDetails::default();
+                    (details.target, details.has_archive) =
+                        (has_target.then(String::new), has_archive);
+                    backups.insert(id, details);
+                }
+            }
+            choose_scheduler(&rows, &backups)
+        };
+        let [none, plain, full] = [(false, false), (true, false), (true, true)].map(Some);
+        assert_eq!(choose(&[("down", None), ("up", none), ("up", plain)]), Some(3));
+        assert_eq!(choose(&[("up", plain), ("up", full), ("down", None)]), Some(2));
+        assert_eq!(choose(&[("up", plain), ("up", full), ("up", None)]), Some(1));
+        assert_eq!(choose(&[("up", none), ("joining", full)]), Some(2));
+        assert_eq!(choose(&[("down", None), ("joining", full)]), Some(1));
     }
 
     #[test]

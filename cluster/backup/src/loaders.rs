@@ -76,19 +76,38 @@ impl<'a> Loaders<'a> {
     /// Assigns the shares, and waits until they are prepared. `None` if this process must load all keys.
     pub(super) async fn prepare(mut self) -> Option<Loaders<'a>> {
         self.plan().await;
-        let count = u16::try_from(self.members.len()).ok()?;
-        if self.members.len() < NODES_MIN {
-            return None;
+        let is_planned = |member: &Member| matches!(member.stage, Stage::Planned);
+        if self.members.iter().filter(|it| is_planned(it)).count() < NODES_MIN {
+            return self.give_up();
         }
+        self.members.retain(is_planned);
+        let count = u16::try_from(self.members.len()).ok()?;
         for (index, member) in (0..count).zip(&mut self.members) {
             member.share = Share::new(index, count)?;
         }
         self.send(|index| LoadStep::Prepare { index, count }).await;
         self.poll_while(|stage| matches!(stage, Stage::Planned)).await;
-        self.members.iter().all(|it| matches!(it.stage, Stage::Prepared)).then_some(self)
+        match self.members.iter().all(|it| matches!(it.stage, Stage::Prepared)) {
+            true => Some(self),
+            false => self.give_up(),
+        }
     }
 
-    /// Keeps only the nodes that arrive at the same plan.
+    /// Reports why the restore will be slower than the operator may expect.
+    fn give_up(&self) -> Option<Loaders<'a>> {
+        let failure = self.members.iter().find_map(|member| match &member.stage {
+            Stage::Failed(reason) => Some(format!("node {} cannot: {reason}", member.node.id)),
+            _ => None,
+        });
+        let reason = failure.as_deref().unwrap_or("the nodes have not read the target in time");
+        self.loading
+            .patience
+            .observer
+            .notice(&format!("this process loads all keys, because {reason}"));
+        None
+    }
+
+    /// Lets the nodes plan the restore from their own targets.
     async fn plan(&mut self) {
         let (wanted, began, mut timeout) = (self.wanted.clone(), monotonic_now(), PLAN_TIMEOUT);
         let is_planned = |member: &Member| matches!(member.stage, Stage::Planned);
@@ -101,7 +120,6 @@ impl<'a> Loaders<'a> {
             }
             self.poll().await;
         }
-        self.members.retain(is_planned);
     }
 
     /// Does `work`, and keeps the nodes waiting meanwhile.

@@ -533,6 +533,24 @@ fn restore_keeps_user_secrets_and_existing_users() {
 }
 
 #[test]
+fn backup_without_users_does_not_hide_those_of_an_earlier_one() {
+    let dir = scratch();
+    let (old, ann, shop) = with_shop(&Setup::new(dir.path().join("old")));
+    let target = format!("{} --key-file {}", dir.path().join("b").display(), key_file(dir.path()));
+    let (first, _) = expect(0, &ann, &old, &format!("backup {target} --users --json"));
+    let first: serde_json::Value = serde_json::from_str(&first).unwrap();
+    let first = first["name"].as_str().unwrap();
+    expect(0, &ann, &old, &format!("backup {target}"));
+
+    let new = Setup::new(dir.path().join("new")).start();
+    let (_, refusal) = expect(1, "", &new, &format!("restore {target} --users"));
+    assert!(refusal.contains(&format!("`--users-only --backup {first}`")), "{refusal}");
+    let (_, notes) = expect(0, "", &new, &format!("restore {target} --users --at latest"));
+    assert!(notes.contains(first) && notes.contains("annulus user list"), "{notes}");
+    assert_eq!(expect(0, &shop, &new, "get 7 --ns carts").0, "apples");
+}
+
+#[test]
 fn separately_restored_users_follow_renamed_namespaces() {
     let dir = scratch();
     let (key, target) = (key_file(dir.path()), dir.path().join("target"));

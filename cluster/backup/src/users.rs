@@ -16,9 +16,10 @@ use annulus_node::commands::{AdminCommand, UserSet, UsersImported};
 use annulus_node::metadata::users::{Rights, User, cluster_right, right};
 use serde::de::DeserializeOwned;
 
-use super::manifest::Backup;
+use super::catalog::Catalog;
+use super::manifest::{self, Backup};
 use super::target::Target;
-use super::{BackupError, Connector, Result, backup_error, user_history};
+use super::{BackupError, Connector, Result, backup_error, marker, user_history};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -83,13 +84,13 @@ impl UserRestore {
         time_us: Option<u64>,
         renames: &[(String, String)],
     ) -> Result<UserRestore> {
+        let earlier = match backup.users {
+            Some(_) => None,
+            None => Some(earlier_with_users(target, backup, time_us).await?),
+        };
+        let backup = earlier.as_ref().unwrap_or(backup);
         let name = &backup.name;
-        let mut set = backup.users.clone().ok_or_else(|| {
-            BackupError::Negative(format!(
-                "cannot restore users: the backup {name} was made without `--users` or `backup-users`. Nothing was \
-                 restored; choose another backup, or restore only the data"
-            ))
-        })?;
+        let mut set = backup.users.clone().expect("it was chosen for its users");
         let damaged =
             |error| BackupError::Negative(format!("the backup {name} is damaged: {error}"));
         let mut warning = None;
@@ -113,6 +114,14 @@ impl UserRestore {
                     )
                 }));
             }
+        }
+        if earlier.is_some() {
+            warning.get_or_insert_with(|| {
+                format!(
+                    "the restored backup has no users, so they are those of the earlier backup {name}, with the \
+                     changes that the archive has recorded; check `annulus user list`"
+                )
+            });
         }
         let users = set.users().map_err(damaged)?;
         let client = connector.connect(None).await?;
@@ -163,6 +172,42 @@ impl UserRestore {
             addresses: nodes.into_iter().map(|node| node.address).collect(),
         })
     }
+}
+
+/// For a backup without users, such as a manual one between scheduled ones: the last one before it that has them.
+///
+/// # Errors
+/// There is none, or no `time_us` up to which the archive could bring its users.
+async fn earlier_with_users(
+    target: &Target,
+    backup: &Backup,
+    time_us: Option<u64>,
+) -> Result<Backup> {
+    let listing = Catalog::default().read(target).await?;
+    // Backups from before a transfer belong to another cluster with the same ID.
+    let since_us = marker::owned_since(target).await?;
+    let is_after_transfer = backup.begun_us.is_some_and(|it| it >= since_us);
+    let newest_first = listing.of_cluster(&backup.cluster).rev();
+    let earlier = newest_first.skip_while(|it| it.entry.name != backup.name).skip(1);
+    let mut advice = "choose another backup, or restore only the data".to_owned();
+    for summary in earlier.take_while(|it| (it.begun_us >= since_us) == is_after_transfer) {
+        let found = manifest::load(target, &summary.entry).await?;
+        if found.users.is_some() {
+            if time_us.is_some() {
+                return Ok(found);
+            }
+            advice = format!(
+                "restore the data without --users, and then the users of an earlier backup with \
+                 `--users-only --backup {}`",
+                found.name
+            );
+            break;
+        }
+    }
+    Err(BackupError::Negative(format!(
+        "cannot restore users: the backup {} was made without `--users` or `backup-users`. Nothing was restored; {advice}",
+        backup.name
+    )))
 }
 
 /// The names of the users who have a permanent secret `then` that is gone or expires `later`.

@@ -10,7 +10,6 @@ use crate::descriptors::Descriptors;
 use crate::disk_profile::DiskProfile;
 use crate::host::Host;
 use crate::kernel::{IoUring, Kernel, MEMLOCK_PER_SHARD};
-use crate::numa::local_memory;
 
 /// All collected facts.
 #[derive(Clone, Debug, serde::Serialize)]
@@ -282,6 +281,14 @@ fn check_numa(kernel: &Kernel, host: &Host) -> Finding {
     let usable = host.cores_usable();
     let used = kernel.numa.iter().filter(|node| node.iter().any(|core| usable.contains(core)));
     local_memory(used.count())
+}
+
+/// The finding for cores on this many NUMA nodes, without a memory policy.
+pub(crate) fn local_memory(node_count: usize) -> Finding {
+    match node_count {
+        0 | 1 => good("numa", "one NUMA node"),
+        count => good("numa", format!("{count} NUMA nodes; each shard uses the memory of its own")),
+    }
 }
 
 fn check_disk(disk: &DiskProfile, reserve: u64) -> Finding {

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use crate::findings::{Finding, costly, good};
+use crate::findings::{Finding, costly, good, local_memory};
 use crate::host::{field, format_core_list, parse_core_list, parse_kib};
 
 /// The NUMA layout as this process sees it.
@@ -117,14 +117,6 @@ impl Numa {
 
     fn nodes_of<'a>(&'a self, cores: &'a [usize]) -> impl Iterator<Item = &'a NumaNode> {
         self.nodes.iter().filter(|node| node.cores.iter().any(|core| cores.contains(core)))
-    }
-}
-
-/// The finding for cores on this many NUMA nodes, without a memory policy.
-pub(crate) fn local_memory(node_count: usize) -> Finding {
-    match node_count {
-        0 | 1 => good("numa", "one NUMA node"),
-        count => good("numa", format!("{count} NUMA nodes; each shard uses the memory of its own")),
     }
 }
 

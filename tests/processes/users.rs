@@ -37,7 +37,7 @@ fn run(home: &Path, login: &str, server: &Server, arguments: &[&str]) -> (i32, S
 /// A node with a first user, `ann`, who may do everything; and her login.
 fn with_first_user(home: &Path, server: &Server) -> String {
     let (code, login, note) = run(home, "", server, &["user", "add", "ann", "--admin"]);
-    assert!(code == 0 && note.contains("from now on every client needs a login"), "{note}");
+    assert!(code == 0 && note.contains("accepts no client without a login"), "{note}");
     login.trim_end().to_owned()
 }
 

@@ -272,8 +272,9 @@ fn restore_by_the_nodes_survives_its_own_death_and_that_of_a_node() {
 
     let quota = ["ns", "create", "slow", "--max-bytes-per-second", "200kB"];
     create_namespace(|| nodes[0].cli(&quota));
+    // The command names only the node that dies.
     let (address, slow) =
-        (nodes[0].client.to_string(), nodes[0].client().namespace("slow").unwrap());
+        (nodes[2].client.to_string(), nodes[0].client().namespace("slow").unwrap());
     let start = || {
         let mut command = plain_command(binary());
         command.args(restore("default=slow")).args(["--addr", &address]);

@@ -89,6 +89,13 @@ async fn execute_plan(
 ) -> Result<Restored> {
     let patience = &Rc::new(Patience::new(observer));
     let client = connector.connect(None).await?;
+    // Later connections must not depend on the nodes that the operator has named.
+    if let Some(welcome) = client.welcome() {
+        connector
+            .session
+            .addresses
+            .replace(welcome.nodes.iter().map(|it| it.address.clone()).collect());
+    }
     let Inspection { states, created } =
         destination::inspect(&client, patience, &plan.namespaces).await?;
     let loading = &Loading { connector, client: &client, patience, plan, bar };

@@ -131,15 +131,17 @@ impl ClusterInfo {
     }
 }
 
-/// The node with a target and the lowest ID that is up. Nodes with `backup-archive` precede the others.
+/// The node with a target and the lowest ID that is up. Nodes with `backup-archive` precede the others, and among either,
+/// those with `backup-users`.
 fn choose_scheduler(nodes: &[NodeRow], backups: &BTreeMap<u32, BackupDetails>) -> Option<u32> {
     // A node of an earlier release reports no options, and considers only IDs.
     let are_all_known = nodes.iter().all(|row| row.state != "up" || backups.contains_key(&row.id));
     let rank = |row: &NodeRow| match &*row.state {
-        "up" => u8::from(are_all_known && !backups[&row.id].has_archive),
+        "up" if are_all_known => (0, !backups[&row.id].has_archive, !backups[&row.id].has_users),
+        "up" => (0, false, false),
         // A new node has not reached all others yet, so it acts only if none of them can have a target.
-        "joining" | "leaving" => 3,
-        _ => 2,
+        "joining" | "leaving" => (2, false, false),
+        _ => (1, false, false),
     };
     let candidates =
         nodes.iter().filter(|row| backups.get(&row.id).is_none_or(|it| it.target.is_some()));
@@ -208,23 +210,26 @@ mod tests {
 
     #[test]
     fn scheduler_is_the_best_equipped_node_and_rarely_a_new_one() {
-        // For each node from 1: its state, and whether it has a target and the archive, if that is known.
-        let choose = |nodes: &[(&str, Option<(bool, bool)>)]| {
+        // For each node from 1: its state, and which options it has, if that is known.
+        let choose = |nodes: &[(&str, Option<&str>)]| {
             let (mut rows, mut backups) = (Vec::new(), BTreeMap::new());
             for (id, (state, options)) in (1..).zip(nodes) {
                 let row = serde_json::json!({ "id": id, "dc": "", "rack": "", "state": state,
                     "weight": 100, "partitions": 8 });
                 rows.push(serde_json::from_value(row).unwrap());
-                if let Some((has_target, has_archive)) = *options {
+                if let Some(options) = options {
                     let mut details = BackupDetails::default();
-                    (details.target, details.has_archive) =
-                        (has_target.then(String::new), has_archive);
+                    details.target = options.contains("target").then(String::new);
+                    details.has_archive = options.contains("archive");
+                    details.has_users = options.contains("users");
                     backups.insert(id, details);
                 }
             }
             choose_scheduler(&rows, &backups)
         };
-        let [none, plain, full] = [(false, false), (true, false), (true, true)].map(Some);
+        let [none, plain, full, users] =
+            ["", "target", "target archive", "target archive users"].map(Some);
+        assert_eq!(choose(&[("up", Some("target users")), ("up", full), ("up", users)]), Some(3));
         assert_eq!(choose(&[("down", None), ("up", none), ("up", plain)]), Some(3));
         assert_eq!(choose(&[("up", plain), ("up", full), ("down", None)]), Some(2));
         assert_eq!(choose(&[("up", plain), ("up", full), ("up", None)]), Some(1));

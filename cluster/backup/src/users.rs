@@ -118,8 +118,9 @@ impl UserRestore {
         if earlier.is_some() {
             warning.get_or_insert_with(|| {
                 format!(
-                    "the restored backup has no users, so they are those of the earlier backup {name}, with the \
-                     changes that the archive has recorded; check `annulus user list`"
+                    "the restored backup has no users, so they are those of the earlier backup {name}. Later \
+                     changes are missing unless they were archived with `backup-users`, so removed secrets and \
+                     permissions may be valid again; check `annulus user list`"
                 )
             });
         }

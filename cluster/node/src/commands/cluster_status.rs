@@ -102,6 +102,9 @@ pub struct BackupDetails {
     /// Its `backup-archive`; absent if that is off.
     #[serde(default, rename = "archive", skip_serializing_if = "std::ops::Not::not")]
     pub has_archive: bool,
+    /// Its `backup-users`; absent if that is off.
+    #[serde(default, rename = "users", skip_serializing_if = "std::ops::Not::not")]
+    pub has_users: bool,
     /// When the cluster's newest complete backup was begun, in microseconds since 2024; absent if none was found.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newest_us: Option<u64>,

@@ -73,11 +73,8 @@ pub(super) fn entries(s: &mut Session<'_>) -> Checked {
             is_refused.then_some(failure(Status::BUSY))
         });
     });
-    outcome?.is_one_of(&[
-        "ok ok ok ok",
-        "ok not-started ok ok",
-        "ok not-started ok not-started",
-    ])?;
+    // A driver that reports errors by key must not claim that nothing was written to this one.
+    outcome?.is_one_of(&["ok ok ok ok", "ok not-started ok ok", "ok perhaps ok perhaps"])?;
     s.expect("get twice", "value 3")?;
 
     s.require("rule 39, repeat a read alone after TOO_BIG in a batch");

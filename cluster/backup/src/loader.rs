@@ -2,7 +2,7 @@
 //! The restoring process assigns the shares (`loaders.rs`).
 //!
 //! Invariant: a node loads one share at a time, within the memory for backups. It sends no request while the restoring
-//! process is silent for [`PAUSE_AFTER`], and after [`LEASE`] it never continues.
+//! process is silent for `PAUSE_AFTER`, and after `LEASE` it never continues.
 
 use std::future::poll_fn;
 use std::io;

@@ -177,6 +177,25 @@ fn node_without_the_archive_leaves_the_backups_to_a_node_with_it() {
 }
 
 #[test]
+fn node_with_a_wrong_key_leaves_the_backups_to_another_node() {
+    let dir = scratch();
+    let target = dir.path().join("target");
+    let with_key = |setup: Setup, letter: &str| {
+        let path = dir.path().join(format!("key-{letter}"));
+        std::fs::write(&path, letter.repeat(32)).unwrap();
+        setup.with("backup-key-file", text(&path))
+    };
+    let setup = |name| archiving(setup(dir.path(), name).with("shards", "1"), &target);
+    let first = with_key(setup("1"), "a").start();
+    first.await_log("a backup was made");
+    let second = with_key(setup("2"), "a").with("join", &first.client.to_string()).start();
+    eventually("the node has its share", LONG, || first.is_settled(2));
+    let _first = with_key(first.terminate().0, "b").start();
+    schedule::release_slot();
+    eventually("a step is stored", LONG, || second.status()["nodes"][0]["archived"].is_array());
+}
+
+#[test]
 fn restore_error_recommends_no_state_without_the_namespace() {
     let dir = scratch();
     let target = dir.path().join("target");

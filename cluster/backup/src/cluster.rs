@@ -131,17 +131,19 @@ impl ClusterInfo {
     }
 }
 
-/// The node with a target and the lowest ID that is up. Nodes with `backup-archive` precede the others, and among either,
-/// those with `backup-users`.
+/// The node with a target and the lowest ID that is up. Nodes that have found a backup in their target come first, then
+/// those with `backup-archive`, and then those with `backup-users`. A node remembers what it has found, so an outage of
+/// the target does not move the archive and its leases.
 fn choose_scheduler(nodes: &[NodeRow], backups: &BTreeMap<u32, BackupDetails>) -> Option<u32> {
     // A node of an earlier release reports no options, and considers only IDs.
     let are_all_known = nodes.iter().all(|row| row.state != "up" || backups.contains_key(&row.id));
+    let lacks = |it: &BackupDetails| [it.newest_us.is_none(), !it.has_archive, !it.has_users];
     let rank = |row: &NodeRow| match &*row.state {
-        "up" if are_all_known => (0, !backups[&row.id].has_archive, !backups[&row.id].has_users),
-        "up" => (0, false, false),
+        "up" if are_all_known => (0, lacks(&backups[&row.id])),
+        "up" => (0, [false; 3]),
         // A new node has not reached all others yet, so it acts only if none of them can have a target.
-        "joining" | "leaving" => (2, false, false),
-        _ => (1, false, false),
+        "joining" | "leaving" => (2, [false; 3]),
+        _ => (1, [false; 3]),
     };
     let candidates =
         nodes.iter().filter(|row| backups.get(&row.id).is_none_or(|it| it.target.is_some()));
@@ -222,6 +224,7 @@ mod tests {
                     details.target = options.contains("target").then(String::new);
                     details.has_archive = options.contains("archive");
                     details.has_users = options.contains("users");
+                    details.newest_us = options.contains("found").then_some(1);
                     backups.insert(id, details);
                 }
             }
@@ -233,6 +236,7 @@ mod tests {
         assert_eq!(choose(&[("down", None), ("up", none), ("up", plain)]), Some(3));
         assert_eq!(choose(&[("up", plain), ("up", full), ("down", None)]), Some(2));
         assert_eq!(choose(&[("up", plain), ("up", full), ("up", None)]), Some(1));
+        assert_eq!(choose(&[("up", users), ("up", Some("target found"))]), Some(2));
         assert_eq!(choose(&[("up", none), ("joining", full)]), Some(2));
         assert_eq!(choose(&[("down", None), ("joining", full)]), Some(1));
     }

@@ -245,6 +245,10 @@ pub(crate) async fn run(
     let recorder = archive::resume(&node, &runtime, server.shard());
     let health = &node.health()[index as usize];
     health.set_phase(Phase::Serving);
+    if index == 0 {
+        // Without a view the node reports no health at all, and this shard may stall before its first iteration.
+        turn::publish_view(&node, &mut server, &known);
+    }
     // The main thread waits for it.
     let _ = sender.send(MainEvent::Ready {
         records: opened.log_replayed_records,

@@ -340,10 +340,7 @@ impl Served {
     fn note_health(&mut self, now: Instant) {
         self.health().note_turn(now);
         if self.index == 0 {
-            let (monitor, server) = (self.node.monitor(), &mut self.server);
-            server.note_condition(monitor.faults(&self.node), monitor.own_traffic());
-            let (nodes, traffic) = (server.conditions(), server.traffic_of_peers());
-            monitor.publish(server.topology(), &self.schema, nodes, traffic);
+            publish_view(&self.node, &mut self.server, &self.schema);
         }
         if self.drain_until.is_some() {
             let unsent_bytes = self.sockets.connections().unsent_bytes();
@@ -574,6 +571,17 @@ impl Served {
         };
         self.runtime.spawn(Class::Foreground, named(&self.runtime, "backup", task));
     }
+}
+
+/// Exchanges the node's condition and shard 0's view of the cluster with the monitor.
+pub(super) fn publish_view(
+    node: &Node,
+    server: &mut ShardServer<RingDisk, ShardRuntime>,
+    schema: &Arc<Schema>,
+) {
+    let monitor = node.monitor();
+    server.note_condition(monitor.faults(node), monitor.own_traffic());
+    monitor.publish(server.topology(), schema, server.conditions(), server.traffic_of_peers());
 }
 
 /// Prefetches the keys of the first completions; returns how many completions these are.

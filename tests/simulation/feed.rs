@@ -281,8 +281,11 @@ fn stop(cluster: &mut SimCluster, node: u32) -> u64 {
 /// Whether the reader's cursor and the `as_of` of the first node pass the present within a few seconds.
 fn passes_the_present(cluster: &mut SimCluster) -> bool {
     let (present, until) = (cluster.runtime().true_wall(), cluster.now().after_nanos(5_000 * MS));
-    let has_passed = cluster.drive_until(until, |it| it.feed_cursor().wall() > present);
-    has_passed && cluster.numbers(0, 0).standing.as_of_lag_ms.is_some_and(|lag| lag < 3_000)
+    // A cursor with exceptions passes before `as_of` can.
+    cluster.drive_until(until, |it| {
+        it.feed_cursor().wall() > present
+            && it.numbers(0, 0).standing.as_of_lag_ms.is_some_and(|lag| lag < 3_000)
+    })
 }
 
 #[test]

@@ -17,6 +17,7 @@ use std::rc::Rc;
 use super::{Memory, Shard, ShardState};
 use crate::cache::BlockCache;
 use crate::disk::Disk;
+use crate::identity::Identity;
 use crate::log::{Control, OnDamage};
 use crate::model::{PartitionId, Record, Token};
 use crate::options::{Durability, Options};
@@ -43,6 +44,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         // Returns an error, because the log is poisoned, once no operation of it is in progress.
         let _ = old.log.close().await;
         old.tables.retire().await;
+        // If the drive was unmounted, opening would create an empty shard in its place.
+        Identity::open(&old.disk, &old.dir, Some(&old.identity)).await?;
         let startup = recover::Startup {
             compression: old.compression.clone(),
             on_damage: OnDamage::Refuse,

@@ -45,6 +45,8 @@ pub(crate) struct PageRequest {
     pub(crate) flags: u16,
     pub(crate) range: TokenRange,
     pub(crate) after: Vec<u8>,
+    /// How often the request was forwarded.
+    pub(crate) hops: u8,
     /// Replicas that have failed to reply for this page.
     pub(crate) failed: Vec<NodeId>,
     /// Until when the page is tried again although it lacks a quorum. Set when it first lacks one.
@@ -69,6 +71,7 @@ impl PageRequest {
             flags,
             range,
             after: after.to_vec(),
+            hops: 0,
             failed: Vec::new(),
             retry_until: None,
             older: Vec::new(),

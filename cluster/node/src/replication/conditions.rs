@@ -115,6 +115,7 @@ pub(super) fn is_catching_up<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
 #[inline]
 fn faults_of_disk<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Faults {
     Faults::default()
+        .with(Fault::DiskFailed, cx.store.is_poisoned())
         .with(Fault::DiskFull, is_disk_full(cx))
         .with(Fault::Behind, is_catching_up(cx))
 }

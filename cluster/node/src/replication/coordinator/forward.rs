@@ -279,7 +279,7 @@ impl Forwards {
     }
 
     /// The fastest other replica of the partition to which a request can be forwarded after `hops` forwards.
-    fn fastest_replica<D: Disk, R: Runtime>(
+    pub(super) fn fastest_replica<D: Disk, R: Runtime>(
         &self,
         cx: &Context<D, R>,
         health: &Health,

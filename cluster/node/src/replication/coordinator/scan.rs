@@ -124,7 +124,8 @@ pub(in crate::replication) fn read_page<D: Disk, R: Runtime>(
         return forwards.scan_elsewhere(cx, health, origin, deadline, hops, scan);
     }
     cx.metrics.borrow_mut().counters.scans += 1;
-    read_local_page(cx, health, forwards, PageRequest::new(origin, deadline, scan));
+    let request = PageRequest { hops, ..PageRequest::new(origin, deadline, scan) };
+    read_local_page(cx, health, forwards, request);
 }
 
 /// Starts a page again after one of its replicas has failed, or after it has waited for memory or a quorum.

@@ -7,6 +7,7 @@
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::{Health, PeerStatus};
 use annulus_cluster::message::FORWARD_HOPS_MAX;
+use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Token, TokenRange, Value};
 use annulus_engine::runtime::Runtime;
@@ -114,11 +115,7 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
                     request.memory.adjust(local.memory());
                     request_versions(cx, &mut replication.forwards, request, local, &quorum, nanos);
                 }
-                Err(error) => {
-                    let message = client_message(&error);
-                    let answer = Answer::Failure(failure_of(&error, &message));
-                    clients.answer(cx, request.origin, &answer);
-                }
+                Err(error) => forward_or_fail(replication, cx, clients, request, &error),
             }
         }
         PageStep::PeersReplied { local, last, replies } => {
@@ -143,6 +140,32 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
                 false => reply(cx, clients, request, page),
             }
         }
+    }
+}
+
+/// Passes a page that this replica cannot read to another replica, unless only this replica was requested.
+fn forward_or_fail<D: Disk, R: Runtime>(
+    replication: &mut Replication,
+    cx: &mut Context<D, R>,
+    clients: &mut impl Responder,
+    request: PageRequest,
+    error: &Error,
+) {
+    let (health, forwards) = (replication.operations.health(), &mut replication.forwards);
+    let (partition, hops) = (request.range.first.partition(cx.map.partition_bits()), request.hops);
+    let may_forward = matches!(error, Error::Io { .. } | Error::Corrupt { .. })
+        && request.flags & SINGLE_REPLICA == 0;
+    let route = forwards.fastest_replica(cx, health, partition, hops, None).filter(|_| may_forward);
+    let forwarded = match route {
+        Some(route) => {
+            let scan = ForwardRequest { opcode: Opcode::Scan, hops, body: request.scan().to_vec() };
+            forwards.forward(cx, route, scan, request.deadline, request.origin)
+        }
+        None => Err(request.origin),
+    };
+    if let Err(origin) = forwarded {
+        let message = client_message(error);
+        clients.answer(cx, origin, &Answer::Failure(failure_of(error, &message)));
     }
 }
 

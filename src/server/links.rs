@@ -14,6 +14,7 @@
 
 mod candidates;
 mod delay;
+mod delta;
 mod incoming;
 mod link;
 mod redial;
@@ -35,10 +36,12 @@ use annulus_engine::model::{Instant, OriginId};
 use annulus_net::driver::{ClosedBy, ConnId, Connections};
 use annulus_net::peer_connection::{LocalPeerInfo, PeerTarget};
 use annulus_net::wire::boots::{BOOTS_MAX, Boot, BootInfo, BootList};
+use annulus_net::wire::frame::FRAME_BODY_MAX;
 use annulus_net::wire::peer::PeerRefusal;
 
 use crate::links::candidates::Candidates;
 use crate::links::delay::Delay;
+use crate::links::delta::Bases;
 pub(crate) use crate::links::incoming::IncomingSet;
 #[cfg(test)]
 use crate::links::incoming::IncomingStats;
@@ -224,6 +227,7 @@ pub(crate) struct LinkSet {
     rng: Rng,
     /// Whether all nodes support frames with several messages.
     may_pack: bool,
+    bases: Bases,
     /// Messages that are delayed, for tests.
     delay: Delay,
     stats: LinkStats,
@@ -259,6 +263,7 @@ impl LinkSet {
             now: Instant(0),
             rng: Rng::new(seed),
             may_pack: false,
+            bases: Bases::default(),
             delay: Delay::default(),
             stats: LinkStats::default(),
         };
@@ -739,8 +744,19 @@ impl LinkSet {
         }
         let dialer = link.dialer.as_mut()?;
         dialer.set_log_end(self.log_end);
-        dialer.set_packing(self.may_pack && up_nanos >= self.options.unpacked_ms * NANOS_PER_MS);
-        dialer.send(message, &mut link.out);
+        let may_pack = self.may_pack && up_nanos >= self.options.unpacked_ms * NANOS_PER_MS;
+        dialer.set_packing(may_pack);
+        // A short delta would overtake a long one that still waits.
+        link.has_long_delta &= waits > 0;
+        if may_pack
+            && !link.has_long_delta
+            && let Some(delta) = self.bases.encode(&mut link.base, message)
+        {
+            link.has_long_delta = delta.len() > FRAME_BODY_MAX;
+            dialer.send(&delta, &mut link.out);
+        } else {
+            dialer.send(message, &mut link.out);
+        }
         link.has_messages = true;
         self.set_dirty(index);
         Some(())

@@ -1,10 +1,12 @@
-//! The key of a request of another node, before its message is decoded: for prefetching.
+//! Parts of an encoded message: the key of a request for prefetching, and the schema for compression.
 //!
 //! Invariant: only a hint. Nothing is checked, and any bytes are accepted.
 
 use annulus_engine::model::Token;
+use annulus_net::wire::frame::Opcode;
 
-use super::{envelope, kind};
+use super::{PeerMessage, envelope, kind};
+use crate::consensus::PrepareResult;
 
 /// Bytes of a read or write before its token: kind, id, time left and epoch.
 const HEAD_SIZE: usize = 17;
@@ -26,6 +28,35 @@ pub fn token(envelope: &[u8]) -> Option<(Token, bool)> {
     };
     let token = message.get(head_size..)?.first_chunk()?;
     Some((Token(u64::from_le_bytes(*token)), is_write))
+}
+
+/// How a message ends, if it may end with a schema.
+#[doc(hidden)]
+#[derive(Debug)]
+pub enum Tail<'a> {
+    /// With an encoded schema of this size.
+    Schema(usize),
+    /// With this body of an admin request.
+    Admin(&'a [u8]),
+}
+
+/// `None` for a message that contains no schema.
+#[doc(hidden)]
+#[must_use]
+pub fn tail(envelope: &[u8]) -> Option<Tail<'_>> {
+    let (_, message) = envelope::open(envelope);
+    if !matches!(*message.first()?, kind::SETTINGS | kind::PROMISE | kind::ACCEPT | kind::FORWARD) {
+        return None;
+    }
+    match PeerMessage::decode(message).ok()? {
+        PeerMessage::Settings { schema, .. } => Some(Tail::Schema(schema.len())),
+        PeerMessage::Promise { result: PrepareResult::Promised(_, state), .. }
+        | PeerMessage::Accept { state, .. } => Some(Tail::Schema(state.value.len())),
+        PeerMessage::Forward { opcode, body, .. } if opcode == Opcode::Admin as u8 => {
+            Some(Tail::Admin(body))
+        }
+        _ => None,
+    }
 }
 
 #[cfg(test)]

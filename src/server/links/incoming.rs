@@ -19,6 +19,7 @@ use annulus_net::wire::peer::{PeerHello, PeerRefusal};
 use annulus_node::Lane;
 
 use crate::boots::SharedBoots;
+use crate::links::delta::{Base, Bases, is_delta};
 use crate::links::slots::Slots;
 
 /// Most connections with an unfinished handshake.
@@ -60,6 +61,9 @@ pub(crate) struct IncomingSet {
     slots: Slots<PeerListener>,
     /// Connections with a completed handshake, by node, shard and lane.
     senders: BTreeMap<(OriginId, u32, u8), ConnId>,
+    bases: Bases,
+    /// Of the connections that have sent a delta.
+    base_of: BTreeMap<ConnId, Base>,
     /// Connections that are moving to another shard.
     moving: BTreeMap<ConnId, u32>,
     half_open: usize,
@@ -98,6 +102,8 @@ impl IncomingSet {
             shared_boots,
             slots: Slots::default(),
             senders: BTreeMap::new(),
+            bases: Bases::default(),
+            base_of: BTreeMap::new(),
             moving: BTreeMap::new(),
             half_open: 0,
             now: Instant(0),
@@ -224,13 +230,22 @@ impl IncomingSet {
         let Some(listener) = self.slots.get_mut(id) else { return };
         self.stats.received_bytes += bytes.len() as u64;
         let was_known = listener.peer().is_some();
-        let count = &mut self.stats.received;
+        let (count, mut has_invalid_delta) = (&mut self.stats.received, false);
         let mut handler = |peer: &PeerHello, message: &[u8]| {
             *count += 1;
-            receive(peer, message);
+            if !is_delta(message) {
+                receive(peer, message);
+            } else if !has_invalid_delta
+                && let Some(message) =
+                    self.bases.decode(self.base_of.entry(id).or_default(), message)
+            {
+                receive(peer, &message);
+            } else {
+                has_invalid_delta = true;
+            }
         };
         let stored = |node, shard| self.shared_boots.last_seen(node, shard);
-        let received = listener.receive_with(
+        let mut received = listener.receive_with(
             self.now,
             bytes,
             &self.peer_info,
@@ -238,6 +253,10 @@ impl IncomingSet {
             &mut self.reply,
             &mut handler,
         );
+        if has_invalid_delta {
+            listener.refuse(PeerRefusal::Unexpected, &mut self.reply);
+            received = Err(PeerRefusal::Unexpected);
+        }
         let (peer, due) = (listener.peer().copied(), listener.next_timeout(&self.peer_info));
         let claimed = listener.claimed().copied();
         self.note_due(due);
@@ -369,6 +388,7 @@ impl IncomingSet {
     #[cold]
     fn drop_slot(&mut self, id: ConnId) {
         let Some(listener) = self.slots.take(id) else { return };
+        self.base_of.remove(&id);
         listener.note_boots(self.now, &mut self.peer_info.boots);
         match listener.peer() {
             None => self.half_open -= 1,

@@ -11,6 +11,8 @@ use annulus_net::peer_connection::{LocalPeerInfo, PeerDialer, PeerTarget};
 use annulus_net::wire::peer::PeerRefusal;
 use annulus_node::Lane;
 
+use crate::links::delta::Base;
+
 /// Most unsent bytes that a socket is given; the rest waits here, where a short message can still overtake a
 /// long one.
 const SOCKET_BYTES_MAX: usize = 512 << 10;
@@ -95,6 +97,9 @@ pub(super) struct Link {
     pub(super) dialer: Option<PeerDialer>,
     /// Frames that were not passed to the socket yet.
     pub(super) out: Vec<u8>,
+    pub(super) base: Base,
+    /// Whether a delta of several frames may still wait here.
+    pub(super) has_long_delta: bool,
     /// Whether it has accepted a message since it was last dialled.
     pub(super) has_messages: bool,
     /// Consecutive failures.
@@ -116,6 +121,8 @@ impl Link {
             dialled: None,
             dialer: None,
             out: Vec::new(),
+            base: Base::default(),
+            has_long_delta: false,
             has_messages: false,
             failures: 0,
             hastened: false,
@@ -127,6 +134,7 @@ impl Link {
     pub(super) fn begin(&mut self, now: Instant, peer_info: &LocalPeerInfo) {
         self.out.clear();
         self.dialer = Some(PeerDialer::new(now, peer_info, self.target, &mut self.out));
+        self.base = Base::default();
         self.state = State::Begun;
     }
 

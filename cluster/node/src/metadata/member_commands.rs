@@ -46,7 +46,8 @@ pub(crate) const LIVE_NODES: &str = "members.live";
 #[doc(hidden)]
 pub use self::GET_LOCATION as ASK_PLACE;
 /// Between nodes only: adopts the schema in the arguments, in base64.
-pub(crate) const ADOPT: &str = "ns.adopt";
+#[doc(hidden)]
+pub const ADOPT: &str = "ns.adopt";
 /// Between nodes only: the sender is about to stop, and must not be forwarded any more requests. No arguments.
 /// Earlier releases reply that they do not support it.
 pub(crate) const STOPPING: &str = "members.stopping";

@@ -8,8 +8,8 @@ use annulus_net::login::Credential;
 use annulus_net::wire::status::Status;
 use annulus_node::health::{ClusterHealth, Fault, Faults, Traffic};
 use annulus_node::metrics::{
-    BackupMetrics, HealthMetrics, NodeSnapshot, RowCacheMetrics, SeriesScope, ShardSnapshot,
-    TimingMetrics,
+    BackupMetrics, DriveStatus, HealthMetrics, NodeSnapshot, RowCacheMetrics, SeriesScope,
+    ShardSnapshot, TimingMetrics,
 };
 use futures_channel::{mpsc, oneshot};
 use rustls::ServerConfig;
@@ -37,6 +37,8 @@ pub struct HealthReport {
     pub drained: Vec<u32>,
     /// The recent traffic of all running nodes.
     pub traffic: Traffic,
+    /// The drives of this node, if it has several.
+    pub drives: Vec<DriveStatus>,
 }
 
 impl HealthReport {
@@ -49,7 +51,7 @@ impl HealthReport {
         drained: Vec<u32>,
         traffic: Traffic,
     ) -> HealthReport {
-        HealthReport { cluster, faults, stop_blocker, drained, traffic }
+        HealthReport { cluster, faults, stop_blocker, drained, traffic, drives: Vec::new() }
     }
 
     pub(super) fn into_metrics(self, is_ready: bool) -> HealthMetrics {
@@ -66,6 +68,7 @@ impl HealthReport {
         metrics.faults =
             Fault::ALL.iter().map(|it| (it.name(), self.faults.contains(*it))).collect();
         metrics.drained = self.drained;
+        metrics.drives = self.drives;
         metrics
     }
 }

@@ -477,6 +477,12 @@ pub(crate) struct NameArguments {
     pub(crate) server: Server,
 }
 
+/// Parses a node's `data-dir`, which may be a list, into the directory from which a tool reads the node's files.
+fn primary_dir() -> impl clap::builder::TypedValueParser<Value = std::path::PathBuf> {
+    use clap::builder::{PathBufValueParser, TypedValueParser as _};
+    PathBufValueParser::new().map(|value| annulus_config::data_dirs::primary(&value))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

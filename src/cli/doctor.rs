@@ -7,12 +7,15 @@ use std::io::{self, Write};
 
 use annulus_engine::io_backend::IoMode;
 use annulus_node::units::Size;
-use annulus_tuning::findings::{Choice, Finding, Grade, SystemInfo, evaluate, propose};
+use annulus_tuning::Budget;
+use annulus_tuning::disk_profile::{self, DiskProfile};
+use annulus_tuning::findings::{
+    Choice, Finding, Grade, SystemInfo, evaluate, evaluate_disk, propose,
+};
 use annulus_tuning::host::{Host, format_core_list};
 use annulus_tuning::interrupts::{Interrupts, Reservation};
 use annulus_tuning::kernel::Kernel;
 use annulus_tuning::numa::Numa;
-use annulus_tuning::{Budget, disk_profile};
 use serde_json::json;
 
 use crate::cli::arguments::DoctorArguments;
@@ -40,14 +43,19 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     // As `serve` does.
     let resolved = resolved.map(|config| Config { open_files: kernel.open_files_hard, ..config });
     let data_dir = flags.data_dir.unwrap_or_else(|| DATA_DIR_DEFAULT.into());
-    let system = SystemInfo { host, kernel, disk: disk_profile::probe(&data_dir) };
+    let dirs = annulus_config::data_dirs::split(&data_dir);
+    let system = SystemInfo { host, kernel, disk: disk_profile::probe(&dirs[0]) };
     let usable = u32::try_from(system.host.cores_usable().len()).unwrap_or(u32::MAX);
     let shards = resolved.as_ref().map_or(usable, |config| config.shard_count(existing));
     let budget = resolved.as_ref().ok().and_then(|config| config.budget(shards).ok());
-    let reserve = resolved
-        .as_ref()
-        .map_or(0, |config| config.disk_reserve(system.disk.total_bytes.unwrap_or(0)));
+    let reserve_of = |disk: &DiskProfile| {
+        resolved.as_ref().map_or(0, |config| config.disk_reserve(disk.total_bytes.unwrap_or(0)))
+    };
+    let reserve = reserve_of(&system.disk);
     let mut findings = evaluate(&system, shards, requested.unwrap_or(0), reserve);
+    for disk in dirs[1..].iter().map(|dir| disk_profile::probe(dir)) {
+        findings.extend(evaluate_disk(&disk, reserve_of(&disk)));
+    }
     apply_io(&mut findings, io);
     let (numa, interrupts) = (Numa::probe(), Interrupts::probe());
     let mut choices = accepted_proposal(&system, existing);

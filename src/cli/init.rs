@@ -26,7 +26,9 @@ const QUIET_WAIT: Duration = Duration::from_secs(2);
 pub(super) fn run(arguments: InitArguments) -> Outcome {
     let flags = Flags { data_dir: arguments.data_dir, ..Flags::default() };
     let flags = flags.over_file(arguments.config.as_deref()).map_err(Failure::usage)?;
-    let dir = flags.data_dir.unwrap_or_else(|| DATA_DIR_DEFAULT.into());
+    let dir = annulus_config::data_dirs::primary(
+        &flags.data_dir.unwrap_or_else(|| DATA_DIR_DEFAULT.into()),
+    );
     let request = if arguments.replace { Request::Replace } else { Request::Create };
     let (begin, place) = (Instant::now(), dir.display());
     let (mut done, mut reason, mut is_quiet) = (None, None, true);

@@ -14,7 +14,7 @@ use crate::cli::{Exit, Failure, Outcome};
 use crate::config::Config;
 use crate::logging;
 use crate::server::Source;
-use annulus_config::cluster_secret;
+use annulus_config::{cluster_secret, data_dirs};
 
 pub(super) fn run(arguments: ServeArguments) -> Outcome {
     if std::env::args().any(|argument| argument.contains(LOGIN_SCHEME)) {
@@ -49,8 +49,8 @@ pub(super) fn run(arguments: ServeArguments) -> Outcome {
     // The shards report a refusal.
     let io = probe_backend().map_or("uring", |backend| backend.name());
     // An absolute path, so that the log entry is useful from any directory.
-    let data_dir =
-        std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
+    let primary = data_dirs::primary(&config.data_dir);
+    let data_dir = std::path::absolute(&primary).unwrap_or(primary);
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         commit = crate::config::version::commit(),
@@ -61,7 +61,8 @@ pub(super) fn run(arguments: ServeArguments) -> Outcome {
     );
     // Started in another directory, a node would seem to have lost its data.
     let place = data_dir.display();
-    match data_dir.join("shard-000").exists() {
+    data_dirs::warning(&config.data_dir).iter().for_each(|warning| tracing::warn!("{warning}"));
+    match ["shard-000", "DRIVES"].iter().any(|name| data_dir.join(name).exists()) {
         true => tracing::info!("opening the store in {place}"),
         false => tracing::info!("creating a new, empty store in {place}"),
     }

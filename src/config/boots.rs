@@ -63,6 +63,20 @@ impl Boots {
         self.own.entry(shard).or_default().end_last(log_end);
     }
 
+    /// Whether the log of a shard has been opened in a listed boot.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_opened(&self, shard: u32) -> bool {
+        self.own.get(&shard).is_some_and(|list| list.iter().any(|it| it.boot.number != 0))
+    }
+
+    /// Forgets the boots of a shard whose directory is lost. Other nodes then take its successor for a replacement, and
+    /// not for an outdated copy.
+    #[doc(hidden)]
+    pub fn forget(&mut self, shard: u32) {
+        self.own.remove(&shard);
+    }
+
     /// Lists a boot in which the node is a member.
     pub fn begin(&mut self, boot: Boot, shards: u32) {
         (0..shards).for_each(|shard| self.own.entry(shard).or_default().begin(boot));

@@ -86,6 +86,19 @@ fn deserialize_io<'de, D: serde::Deserializer<'de>>(
     String::deserialize(deserializer)?.parse().map(Some).map_err(serde::de::Error::custom)
 }
 
+/// Parses `data-dir` in the configuration file, where it may be an array.
+fn deserialize_data_dir<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<PathBuf>, D::Error> {
+    let value = match ListOrText::<String>::deserialize(deserializer) {
+        Ok(ListOrText::Text(text)) => Some(text.into()),
+        Ok(ListOrText::List(dirs)) => crate::data_dirs::join(&dirs),
+        Err(_) => None,
+    };
+    let expected = "expected a directory, or an array of directories without commas in their names";
+    value.map(Some).ok_or_else(|| serde::de::Error::custom(expected))
+}
+
 /// A list of core ids: `0,2-5` in a flag; the same or an array in the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CoreList(pub Vec<usize>);
@@ -282,8 +295,9 @@ macro_rules! options {
 
 options! {
     /// Data directory of this node [default: ./annulus-data]. Put it on the fastest local disk, on
-    /// a file system that supports direct I/O (ext4, XFS)
-    data_dir: PathBuf, "ANNULUS_DATA_DIR", "DIR";
+    /// a file system that supports direct I/O (ext4, XFS). To use several drives, list a directory on
+    /// each, as in /mnt/a,/mnt/b
+    data_dir: PathBuf, "ANNULUS_DATA_DIR", "DIR", from_file = "deserialize_data_dir";
     /// Address for client connections. Port 0 selects a free port [default: 127.0.0.1:7301]
     listen: String, "ANNULUS_LISTEN", "H:P";
     /// Address for connections from other nodes [default: 127.0.0.1:7302]

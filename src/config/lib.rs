@@ -12,6 +12,8 @@ pub mod cluster_name;
 #[doc(hidden)]
 pub mod cluster_secret;
 #[doc(hidden)]
+pub mod data_dirs;
+#[doc(hidden)]
 pub mod durable;
 mod error;
 mod flags;
@@ -535,12 +537,7 @@ impl Config {
     /// The space that is needed, and what to change.
     pub fn check_room(&self, disk_free: u64, disk_total: u64) -> Result<(), String> {
         let shards = self.shard_count(None);
-        let options = self.engine_options(shards, disk_total)?;
-        let shard = 2 * options.log.segment_size
-            + 3 * options.memtable_size as u64
-            + options.ballast_size
-            + (1 << 20);
-        let needed = shard.saturating_mul(u64::from(shards)).saturating_add(options.space.reserve);
+        let needed = room_needed(&self.engine_options(shards, disk_total)?, shards);
         if needed <= disk_free {
             return Ok(());
         }
@@ -589,7 +586,18 @@ impl Config {
     /// # Errors
     /// The configured sizes do not fit into `memory`, or the engine refuses a value.
     pub fn engine_options(&self, shards: u32, disk_total: u64) -> Result<Options, String> {
-        let budget = self.budget(shards)?;
+        let options = self.engine_options_on_disk(&self.budget(shards)?, shards, disk_total);
+        options.map_err(|error| error.to_string())
+    }
+
+    /// The same for a shard of a node with this budget, on a disk that contains `shards` of its shards.
+    #[doc(hidden)]
+    pub fn engine_options_on_disk(
+        &self,
+        budget: &Budget,
+        shards: u32,
+        disk_total: u64,
+    ) -> annulus_engine::Result<Options> {
         let defaults = Options::default();
         let window_ms = Span(self.periodic_window).as_millis();
         let reserve = self.disk_reserve(disk_total);
@@ -635,7 +643,7 @@ impl Config {
                 rate_min: defaults
                     .compaction
                     .rate_min
-                    .min(NODE_COMPACTION_RATE_MIN / u64::from(shards.max(1)))
+                    .min(DISK_COMPACTION_RATE_MIN / u64::from(shards.max(1)))
                     .min(self.background_rate.unwrap_or(u64::MAX)),
                 rate_max: self.background_rate.unwrap_or(defaults.compaction.rate_max),
                 ..defaults.compaction
@@ -645,7 +653,7 @@ impl Config {
             replicated: defaults.replicated,
             alone: defaults.alone,
         };
-        options.validate().map_err(|error| error.to_string())?;
+        options.validate()?;
         Ok(options)
     }
 
@@ -703,6 +711,17 @@ impl Config {
     }
 }
 
+/// The bytes that this number of empty shards need on one disk.
+#[doc(hidden)]
+#[must_use]
+pub fn room_needed(options: &Options, shards: u32) -> u64 {
+    let shard = 2 * options.log.segment_size
+        + 3 * options.memtable_size as u64
+        + options.ballast_size
+        + (1 << 20);
+    shard.saturating_mul(u64::from(shards)).saturating_add(options.space.reserve)
+}
+
 /// Sizes of one shard that depend on the size of the disk, in bytes.
 struct Sizes {
     segment: u64,
@@ -717,8 +736,8 @@ struct Sizes {
 const SEGMENT_SIZE: u64 = 64 << 20;
 /// Default size of a table on a large disk.
 const TABLE_SIZE: u64 = 256 << 20;
-/// Compaction rate that all shards together may use however slow reads are, in bytes per second.
-const NODE_COMPACTION_RATE_MIN: u64 = 128 << 20;
+/// Compaction rate that the shards of a disk together may use however slow reads are, in bytes per second.
+const DISK_COMPACTION_RATE_MIN: u64 = 128 << 20;
 /// Minimum limit of file sizes with which a node starts, in bytes.
 const FILE_SIZE_LIMIT_MIN: u64 = 8 << 20;
 

@@ -12,6 +12,8 @@ use annulus_config::boots::Boots;
 use annulus_engine::model::OriginId;
 use annulus_net::wire::boots::LastSeen;
 
+use crate::error::NodeError;
+
 /// The boots of this node and of the others.
 #[derive(Debug, Default)]
 pub(crate) struct SharedBoots {
@@ -41,17 +43,18 @@ impl SharedBoots {
         }
     }
 
-    /// A copy that can be saved without the lock.
-    pub(crate) fn copy(&self) -> Boots {
-        self.read().clone()
+    /// Saves the file on each of these drives.
+    pub(crate) fn save(&self, dirs: &[&Path]) -> Result<(), NodeError> {
+        let copy = self.read().clone();
+        Ok(dirs.iter().try_for_each(|dir| copy.save(dir))?)
     }
 
     /// Saves the file if something new was seen of other nodes.
-    pub(crate) fn save_if_dirty(&self, dir: &Path) {
+    pub(crate) fn save_if_dirty(&self, dirs: &[&Path]) {
         if self.is_dirty.swap(false, Ordering::AcqRel)
-            && let Err(what) = self.copy().save(dir)
+            && let Err(what) = self.save(dirs)
         {
-            tracing::warn!(what, "cannot save the boot epochs of other nodes");
+            tracing::warn!(%what, "cannot save the boot epochs of other nodes");
             self.is_dirty.store(true, Ordering::Release);
         }
     }

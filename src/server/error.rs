@@ -34,6 +34,44 @@ pub(crate) enum NodeError {
         dir.display()
     )]
     ShardCount { dir: PathBuf, found: u32, wanted: u32 },
+    #[error("data-dir: {} and {} overlap; list one directory on each drive", .0.display(), .1.display())]
+    OverlappingDirs(PathBuf, PathBuf),
+    #[error(
+        "cannot use the drive {}: {source}; if it is broken, mount an empty drive in its place, or remove it from \
+         data-dir",
+        dir.display()
+    )]
+    Drive { dir: PathBuf, source: io::Error },
+    #[error("{} and {} belong to different nodes; correct data-dir or the mounts", .0.display(), .1.display())]
+    MixedDrives(PathBuf, PathBuf),
+    #[error(
+        "{} and {} are the same shard; if a move was interrupted, remove the incomplete directory",
+        .0.display(),
+        .1.display()
+    )]
+    DuplicateShard(PathBuf, PathBuf),
+    #[error(
+        "{} is outdated, because the shard was rebuilt elsewhere; mount the current drive, or empty this one",
+        .0.display()
+    )]
+    OutdatedShard(PathBuf),
+    #[error(
+        "cannot find {shards}; mount every drive, and list it in data-dir. If the data is lost, start once with \
+         --accept-loss: {consequence}"
+    )]
+    MissingShards { shards: String, consequence: String },
+    #[error(
+        "cannot rebuild lost shards: the clock is earlier than their creation; correct the clock"
+    )]
+    ClockBeforeShards,
+    #[error(
+        "data-dir: {} has {free} free, but its {shards} empty shards need {needed}; free some space, or lower \
+         shards, segment-size or memtable-size",
+        dir.display()
+    )]
+    SmallDrive { dir: PathBuf, free: String, shards: u32, needed: String },
+    #[error("the drives have changed during the start; start the node again")]
+    DrivesChanged,
     #[error("{} is missing, but the directory contains data; restore the file from a snapshot", .0.display())]
     MissingSchema(PathBuf),
     #[error("--standalone requires a copy of a node's data directory, but {} contains no data", .0.display())]

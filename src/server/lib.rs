@@ -5,7 +5,7 @@
 //!               the node; starts the others; prints `ready`; waits for a signal; drains; joins
 //! shard threads open their shard, then run the shard server until they are stopped (`thread.rs`)
 //! admin thread  answers HTTP from snapshots that it requests from the shards
-//! disk thread   writes a test block, so that a stalled disk is noticed while the node is idle
+//! disk threads  write a test block to each drive, so that a stalled disk is noticed while the node is idle
 //! scale thread  of a cluster's member: recommends more nodes or fewer
 //! ```
 //!
@@ -31,6 +31,7 @@ mod preflight;
 mod service_error;
 mod services;
 mod settings;
+mod snapshots;
 mod spares;
 mod start;
 mod thread;
@@ -42,7 +43,6 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use annulus_engine::compaction::SharedSpace;
 use annulus_engine::driver::{ThreadOptions, start_shard};
 use annulus_net::driver::{ListenerKind, Mesh, listen, listen_for_peers};
 use annulus_tuning::host::Host;
@@ -62,7 +62,7 @@ use crate::pinning::{Pinning, ShardCores};
 #[doc(hidden)]
 pub use crate::preflight::Preflight;
 pub use crate::settings::Source;
-use crate::start::{bootstrap, first_start, recycle, retire, roll_call};
+use crate::start::{bootstrap, drives, first_start, recycle, retire, roll_call};
 use crate::thread::ShardStart;
 use crate::watch::{StopWatch, Watch, describe};
 use crate::watch::{allocator, disk_probe, scale};
@@ -155,7 +155,8 @@ fn serve_until_stopped(
     if let Some(warning) = config.memory_warning() {
         tracing::warn!("{warning}");
     }
-    let config = Arc::new(config);
+    let given = config;
+    let (config, data_dirs) = drives::configure(&given).map_err(ServeError::new)?;
     let (sender, receiver) = mpsc::channel();
     check_port(config.listen, "listen")?;
     let first_listener = listen(config.listen).map_err(ServeError::new)?;
@@ -181,15 +182,17 @@ fn serve_until_stopped(
     watch_signals(sender.clone())?;
 
     let node = Node::new(Arc::clone(&config), source, client, peer).map_err(ServeError::new)?;
-    let node = Arc::new(node);
-    let space = Arc::new(SharedSpace::default());
+    let node = Arc::new(node.with_data_dirs(data_dirs));
+    let host = Host::probe();
+    let pinning =
+        Arc::new(Pinning::new(&given, node.settings.is_cores_set(), &host, &Numa::probe()));
     let (quotas, redis_totals, redis_map_readers) =
         (Arc::default(), Arc::default(), Arc::default());
     let redis_scripts = Arc::new(annulus_node::RedisScripts::with_clock(cpu_time::of_thread));
     let first = ShardStart {
         index: 0,
         node: Arc::clone(&node),
-        space: Arc::clone(&space),
+        pinning: Arc::clone(&pinning),
         listener: Some(first_listener),
         peer_listener: Some(first_peer_listener),
         redis_listeners,
@@ -198,8 +201,6 @@ fn serve_until_stopped(
         redis_scripts: Arc::clone(&redis_scripts),
         redis_map_readers: Arc::clone(&redis_map_readers),
     };
-    let host = Host::probe();
-    let pinning = Pinning::new(&config, node.settings.is_cores_set(), &host, &Numa::probe());
     if pinning.confines_shards() {
         allocator::keep_arenas_for(host.cores_allowed.len());
     }
@@ -236,7 +237,7 @@ fn serve_until_stopped(
         let start = ShardStart {
             index,
             node: Arc::clone(&node),
-            space: Arc::clone(&space),
+            pinning: Arc::clone(&pinning),
             listener: Some(listener),
             peer_listener: match has_peers {
                 true => Some(listen_for_peers(peer).map_err(ServeError::new)?),
@@ -326,7 +327,7 @@ fn serve_until_stopped(
     }
     let admin_address =
         admin.as_ref().map_or_else(|| "off".to_owned(), |admin| admin.address().to_string());
-    let data = config.data_dir.display();
+    let data = given.data_dir.display();
     let named = |(address, listener_kind): &(SocketAddr, ListenerKind)| match listener_kind {
         ListenerKind::RedisCluster => format!(" redis_cluster={address}"),
         _ => format!(" redis={address}"),
@@ -364,10 +365,10 @@ fn serve_until_stopped(
     let why = ended.as_ref().map_or_else(String::as_str, |why| *why);
     let finished = finish(&node, threads, &receiver, why);
     *exit_listener = node.exit_listener().and_then(|listener| listener.try_clone().ok());
-    node.admission.save_new_boots(&config.data_dir);
+    node.admission.save_new_boots(&node.writable_dirs());
     retire::erase_secret_if_removed(&node);
     if node.is_decommissioned() && node.settings.cluster_secret_file().is_some() {
-        recycle::mark_decommissioned(&config.data_dir);
+        node.writable_dirs().into_iter().for_each(recycle::mark_decommissioned);
     }
     drop(admin);
     backup_thread.iter().for_each(schedule::finish);
@@ -487,7 +488,7 @@ fn finish(
     why: &str,
 ) -> Result<(), ServeError> {
     let begun = Instant::now();
-    node.check_directory();
+    node.check_directories();
     tracing::info!(why, "stopping");
     notify_systemd(&[NotifyState::Stopping]);
     let ended = drain(node, threads, receiver);

@@ -31,7 +31,7 @@ use rustls::ServerConfig;
 
 use crate::error::NodeError;
 use crate::node::admission::Admission;
-use crate::node::data_directory::DataDirectory;
+use crate::node::drives::{Drive, FileSystem};
 use crate::node::health::ShardHealth;
 use crate::node::monitor::Monitor;
 use crate::service_error::ServiceError;
@@ -46,8 +46,10 @@ pub(crate) mod archive_progress;
 pub(crate) mod conflict;
 mod contacts;
 pub(crate) mod data_directory;
-
+pub(crate) mod disk_state;
 pub(crate) mod downtime;
+pub(crate) mod drive_table;
+pub(crate) mod drives;
 pub(crate) mod exclusion;
 mod gauges;
 pub(crate) mod health;
@@ -72,9 +74,9 @@ pub(crate) struct NodeIdentity {
     /// Initial partition bits of the ring.
     pub(crate) partition_bits: u32,
     pub(crate) shard_count: u32,
+    /// When its oldest shard was created.
     pub(crate) created: WallMicros,
     pub(crate) secret: ContextSecret,
-    pub(crate) disk_total: u64,
     /// The number with which its cluster was founded.
     pub(crate) founding: u64,
     /// Boot epoch: counts the starts of the node.
@@ -185,8 +187,10 @@ pub(crate) struct Node {
     config: Arc<Config>,
     pub(super) settings: Settings,
     contacts: Contacts,
-    /// Set when the start has decided on it.
-    pub(super) directory: OnceLock<DataDirectory>,
+    /// The directories in `data-dir`.
+    pub(super) data_dirs: Vec<std::path::PathBuf>,
+    /// Those with shards. Set when the start has decided on them.
+    pub(super) drives: OnceLock<Vec<Drive>>,
     /// Counts the client connections of all shards.
     client_slots: Arc<ClientSlots>,
     identity: OnceLock<(NodeIdentity, Arc<Mesh<ShardMessage>>)>,
@@ -234,9 +238,10 @@ impl Node {
         Ok(Node {
             security: Security::new(&settings, contacts.names(&config))?,
             settings,
+            data_dirs: vec![config.data_dir.clone()],
             config,
             contacts,
-            directory: OnceLock::new(),
+            drives: OnceLock::new(),
             client_slots: Arc::default(),
             identity: OnceLock::new(),
             admission: Admission::default(),
@@ -266,9 +271,9 @@ impl Node {
         &self.monitor
     }
 
-    /// Ends the process if the path of the data directory leads to another directory.
-    pub(crate) fn check_directory(&self) {
-        self.directory.get().into_iter().for_each(DataDirectory::exit_if_replaced);
+    /// Sets all directories in `data-dir`, of which the configuration names only the primary one.
+    pub(crate) fn with_data_dirs(self, data_dirs: Vec<std::path::PathBuf>) -> Node {
+        Node { data_dirs, ..self }
     }
 
     /// Its certificates, and whose it accepts.
@@ -576,8 +581,8 @@ impl Source for Node {
             cluster: identity
                 .map_or_else(String::new, |identity| format!("{:032x}", identity.cluster)),
             uptime_seconds: self.started.elapsed().as_secs(),
-            disk_free_bytes: self.gauges.disk_free.load(Ordering::Relaxed),
-            disk_total_bytes: identity.map_or(0, |identity| identity.disk_total),
+            disk_free_bytes: self.sum_over_drives(FileSystem::free),
+            disk_total_bytes: self.sum_over_drives(|it| it.total_bytes),
             disk_level: self.disk_level(),
             process: Process::probe(),
             load_milli: self.load_milli(),

@@ -13,7 +13,7 @@ use std::thread::JoinHandle;
 use annulus_tuning::host::Host;
 use annulus_tuning::numa::Numa;
 
-use annulus_config::Config;
+use annulus_config::{Config, data_dirs};
 
 /// The cores of a node's shards.
 pub(super) struct Pinning {
@@ -45,7 +45,9 @@ impl Pinning {
         // SAFETY: the call has no arguments.
         let current = usize::try_from(unsafe { libc::sched_getcpu() }).unwrap_or(0);
         let first = groups.iter().position(|group| group.contains(&current));
-        groups.rotate_left(first.unwrap_or(0));
+        // With several drives, a shard must return to the socket of its drive at each start.
+        let has_one_drive = data_dirs::split(&config.data_dir).len() == 1;
+        groups.rotate_left(first.filter(|_| has_one_drive).unwrap_or(0));
         Pinning { cores: config.cores.clone(), mask: host.cores_allowed.clone(), is_chosen, groups }
     }
 
@@ -96,6 +98,12 @@ impl Pinning {
 }
 
 impl ShardCores<'_> {
+    /// Whether the shard stays on the NUMA node that has these cores.
+    pub(super) fn is_within(self, cores: &[usize]) -> bool {
+        let core = self.pinned.or_else(|| self.group?.first().copied());
+        core.is_some_and(|core| cores.contains(&core))
+    }
+
     /// Calls `start` on the shard's NUMA node, so that the threads it starts inherit those cores. A shard creates its ring
     /// and its I/O threads before it pins itself, and the I/O threads are the first to touch the buffers of reads.
     ///

@@ -6,15 +6,15 @@ use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::net::TcpListener;
 use std::path::Path;
-use std::sync::Arc;
 
-use annulus_config::{Config, cluster_secret};
+use annulus_config::{Config, cluster_secret, data_dirs};
 use annulus_engine::driver::{RingDisk, ThreadOptions, drive, start_shard};
 
 use crate::error::NodeError;
 use crate::node::Node;
 use crate::settings::Source;
 use crate::start::claim::{self, DirectoryState};
+use crate::start::drives;
 use crate::{ServeError, listen_error};
 
 /// What a start would find.
@@ -32,9 +32,10 @@ impl Preflight {
     /// Checks the ports, the files that the options name, a shard's thread, and the data directory.
     #[must_use]
     pub fn run(config: &Config, source: Source) -> Preflight {
-        let lock = File::open(config.data_dir.join("LOCK"));
-        let is_running =
-            lock.is_ok_and(|it| matches!(it.try_lock_shared(), Err(TryLockError::WouldBlock)));
+        let is_running = data_dirs::split(&config.data_dir).iter().any(|dir| {
+            let lock = File::open(dir.join("LOCK"));
+            lock.is_ok_and(|it| matches!(it.try_lock_shared(), Err(TryLockError::WouldBlock)))
+        });
         let mut found = Preflight { is_running, ..Preflight::default() };
         if !is_running {
             found.check_ports(config);
@@ -58,7 +59,9 @@ impl Preflight {
     }
 
     fn check_node(&mut self, config: &Config, source: Source) -> Result<(), NodeError> {
-        let node = Node::new(Arc::new(config.clone()), source, config.listen, config.peer_listen)?;
+        let (primary, data_dirs) = drives::configure(config)?;
+        let node = Node::new(primary, source, config.listen, config.peer_listen)?
+            .with_data_dirs(data_dirs);
         if let Some(file) = node.settings.cluster_secret_file() {
             cluster_secret::read(&file)?;
         }

@@ -5,7 +5,7 @@
 pub(crate) mod compact;
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -20,8 +20,8 @@ use annulus_node::commands::change::SchemaChange;
 use annulus_node::commands::recovery::Membership;
 use annulus_node::commands::{
     AdminCommand, ClusterStatus, Command, ConfigSet, GroupRow, HotKeyRow, HotPartitionRow,
-    HotReply, HotReport, NodeDetails, NsOutcome, Placement, RepairReply, SnapshotReply,
-    SnapshotRow, StatusReply, apply_to_namespaces, export_users,
+    HotReply, HotReport, NodeDetails, NsOutcome, Placement, RepairReply, StatusReply,
+    apply_to_namespaces, export_users,
 };
 use annulus_node::metadata::authority::Authority;
 use annulus_node::metadata::member_commands::{ConfiguredLocation, Planned};
@@ -34,22 +34,24 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_channel::mpsc;
 use futures_util::StreamExt as _;
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, join_all, select};
 use serde_json::json;
 
 use crate::backup::{files, journal, load, outdated, upload};
-use crate::layout::SNAPSHOT_DIR;
 use crate::map::ClientEndpoint;
 use crate::node::conflict;
 use crate::node::monitor::outage_faults;
-use crate::node::requests::{Reply, on_a_thread, request_files};
-use crate::node::{FilesStep, Node, NodeIdentity, ShardRequest, State};
+use crate::node::requests::{Reply, on_a_thread};
+use crate::node::{Node, NodeIdentity, ShardRequest, State};
 use crate::service_error::ServiceError;
+use crate::snapshots;
 use annulus_admin::{Detail, Source as _};
-use annulus_config::cluster_key::{SECRET_NAME, random_bytes};
+use annulus_config::cluster_key::random_bytes;
 
 /// How often a command that waits for other shards checks whether they are stalled, in nanoseconds.
 const STALL_CHECK_NANOS: u64 = 250_000_000;
+
+const PRIMARY_FAILED: &str = "the drive with this node's votes has failed";
 
 /// The node's services, as one shard uses them.
 #[derive(Clone)]
@@ -137,8 +139,7 @@ impl NodeServices for Services {
         Box::pin(async move {
             let mut registers = services.node.registers.lock().await;
             let registers = registers.as_mut().ok_or_else(not_started)?;
-            let dir = &services.node.config().data_dir;
-            services.node.check_directory();
+            let dir = services.dir_of_votes().ok_or(PRIMARY_FAILED)?;
             let vote = registers.vote(&services.disk, dir, wall, &request).await;
             vote.map_err(|no_vote| no_vote.to_string())
         })
@@ -149,7 +150,8 @@ impl NodeServices for Services {
         Box::pin(async move {
             let mut registers = services.node.registers.lock().await;
             let registers = registers.as_mut().ok_or_else(not_started)?;
-            let (dir, register) = (&services.node.config().data_dir, RegisterId::NAMESPACES);
+            let (dir, register) =
+                (services.dir_of_votes().ok_or(PRIMARY_FAILED)?, RegisterId::NAMESPACES);
             let has_word = registers.recall(&services.disk, dir, register, word).await;
             has_word.map_err(|no_vote| no_vote.to_string())
         })
@@ -173,6 +175,10 @@ impl NodeServices for Services {
 
     fn may_lack_data(&self) -> bool {
         self.node.admission.replacement.may_lack_data()
+    }
+
+    fn usable_free_bytes(&self) -> Option<u64> {
+        self.node.usable_free_bytes()
     }
 
     fn note_can_vote(&self, shard: u32, generation: u32) {
@@ -206,6 +212,27 @@ fn not_started() -> String {
 }
 
 impl Services {
+    /// The primary drive, unless the node continues without it.
+    fn dir_of_votes(&self) -> Option<&Path> {
+        self.node.check_directories();
+        self.node.writable_dirs().into_iter().find(|dir| *dir == self.node.config().data_dir)
+    }
+
+    /// Stores the schema on each working drive. One is enough, because a start uses the newest copy.
+    async fn save_schema(&self, schema: &Schema) -> annulus_engine::Result<()> {
+        self.node.check_directories();
+        let dirs = self.node.writable_dirs();
+        let results = join_all(dirs.iter().map(|dir| schema.save(&self.disk, dir))).await;
+        let mut errors: Vec<_> = results.into_iter().filter_map(Result::err).collect();
+        if errors.len() == dirs.len() {
+            return Err(errors.swap_remove(0));
+        }
+        for error in errors {
+            tracing::warn!(%error, "cannot store the cluster's metadata on one drive");
+        }
+        Ok(())
+    }
+
     /// Stores another node's schema and switches to it, unless this node's is at least as new.
     async fn store_newer_schema(&self, bytes: &[u8]) -> Result<(), ServiceError> {
         let path = self.node.config().data_dir.join(annulus_node::metadata::namespaces::FILE_NAME);
@@ -216,8 +243,7 @@ impl Services {
         }
         let _one_change_at_a_time = self.node.changing.lock().await;
         if schema.epoch() > self.node.schema().epoch() {
-            self.node.check_directory();
-            let saved = schema.save(&self.disk, &self.node.config().data_dir).await;
+            let saved = self.save_schema(&schema).await;
             if saved.is_err() && self.node.has_other_members() {
                 self.node.monitor().note_unstored_schema(schema.epoch());
                 self.node.changed();
@@ -325,6 +351,7 @@ impl Services {
                 details.created_us = Some(identity.created.0);
                 details.is_standalone = identity.is_standalone;
                 details.faults = self.node.monitor().faults(&self.node);
+                details.drives = self.node.drive_statuses();
                 details.peer_address = Some(self.node.peer_name());
                 details.membership = Some(self.membership());
                 details.cpu_percent = Some(self.node.cpu_milli().div_ceil(10));
@@ -348,24 +375,11 @@ impl Services {
                 let reply = RepairReply::of_node(&self.numbers().await);
                 Ok(json!(reply).to_string().into())
             }
-            Command::SnapshotCreate(named) => self.create_snapshot(&named.name).await,
-            Command::SnapshotList => {
-                let dir = self.node.config().data_dir.join(SNAPSHOT_DIR);
-                let snapshots = on_a_thread(move || Ok(list_snapshots(&dir)?)).await?;
-                Ok(json!(SnapshotReply { snapshots }).to_string().into())
+            Command::SnapshotCreate(named) => {
+                snapshots::create(&self.node, &self.disk, &named.name).await
             }
-            Command::SnapshotDelete(named) => {
-                let dir = self.node.config().data_dir.join(SNAPSHOT_DIR).join(&named.name);
-                let name = named.name.clone();
-                on_a_thread(move || {
-                    if !dir.is_dir() {
-                        return Err(ServiceError::NoSnapshot(name));
-                    }
-                    Ok(std::fs::remove_dir_all(&dir)?)
-                })
-                .await?;
-                Ok(json!({ "deleted": named.name }).to_string().into())
-            }
+            Command::SnapshotList => snapshots::list(&self.node).await,
+            Command::SnapshotDelete(named) => snapshots::delete(&self.node, &named.name).await,
             Command::NsList | Command::UserList => {
                 let schema = self.node.schema();
                 let listed = apply_to_namespaces(command, &schema, self.node.config().compression);
@@ -451,35 +465,6 @@ impl Services {
             level: self.node.schema().level(),
         }
     }
-
-    async fn create_snapshot(&self, name: &str) -> Reply {
-        let data_dir = &self.node.config().data_dir;
-        let dir = data_dir.join(SNAPSHOT_DIR).join(name);
-        let created = dir.clone();
-        on_a_thread(move || {
-            if created.exists() {
-                return Err(ServiceError::SnapshotExists);
-            }
-            Ok(std::fs::create_dir_all(&created)?)
-        })
-        .await?;
-        let written = self.fill_snapshot(data_dir, &dir).await;
-        if written.is_err() {
-            let leftover = dir.clone();
-            let _ = on_a_thread(move || Ok(std::fs::remove_dir_all(&leftover)?)).await;
-        }
-        written?;
-        let row = on_a_thread(move || Ok(row_of(&dir)?)).await?;
-        Ok(json!(row).to_string().into())
-    }
-
-    async fn fill_snapshot(&self, data_dir: &Path, dir: &Path) -> Result<(), ServiceError> {
-        let _no_change_meanwhile = self.node.changing.lock().await;
-        request_files(&self.node, FilesStep::Make, dir).await?;
-        self.node.schema().save(&self.disk, dir).await?;
-        let (from, to) = (data_dir.to_owned(), dir.to_owned());
-        on_a_thread(move || copy_secret(&from, &to)).await
-    }
 }
 
 /// What was counted, a second.
@@ -502,58 +487,4 @@ fn rates_of(load: &Load, schema: &Schema) -> HotReply {
         partitions: load.partitions.iter().map(partition).collect(),
         requests: rate(load.partitions.values().sum()),
     }
-}
-
-fn list_snapshots(dir: &Path) -> io::Result<Vec<SnapshotRow>> {
-    let entries = match std::fs::read_dir(dir) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(error),
-    };
-    let mut rows = Vec::new();
-    for entry in entries {
-        let entry = entry?;
-        // The directories of running backups come and go, and operators cannot delete them.
-        if !entry.file_name().to_string_lossy().starts_with(crate::layout::BACKUP_PREFIX) {
-            rows.push(row_of(&entry.path())?);
-        }
-    }
-    rows.sort_by(|a: &SnapshotRow, b| a.name.cmp(&b.name));
-    Ok(rows)
-}
-
-/// Copies the secret into a snapshot.
-fn copy_secret(from: &Path, to: &Path) -> Result<(), ServiceError> {
-    std::fs::copy(from.join(SECRET_NAME), to.join(SECRET_NAME))
-        .map(drop)
-        .map_err(|source| ServiceError::File { path: SECRET_NAME.into(), source })
-}
-
-fn row_of(dir: &Path) -> io::Result<SnapshotRow> {
-    let metadata = std::fs::metadata(dir)?;
-    let created =
-        metadata.modified().ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
-    Ok(SnapshotRow {
-        name: dir.file_name().unwrap_or_default().to_string_lossy().into_owned(),
-        created_unix_ms: created
-            .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
-        bytes: size_of_tree(dir)?,
-        path: dir.display().to_string(),
-    })
-}
-
-fn size_of_tree(root: &Path) -> io::Result<u64> {
-    let (mut bytes, mut dirs): (u64, Vec<PathBuf>) = (0, vec![root.to_owned()]);
-    while let Some(dir) = dirs.pop() {
-        for entry in std::fs::read_dir(&dir)? {
-            let entry = entry?;
-            let metadata = entry.metadata()?;
-            if metadata.is_dir() {
-                dirs.push(entry.path());
-            } else {
-                bytes += metadata.len();
-            }
-        }
-    }
-    Ok(bytes)
 }

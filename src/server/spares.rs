@@ -13,8 +13,9 @@ use crate::node::Node;
 pub(crate) async fn allocate(node: &Node, disk: &RingDisk) {
     // Other shards may already be serving.
     let _no_writes = (node.changing.lock().await, node.registers.lock().await);
-    for name in [namespaces::FILE_NAME, acceptor::FILE_NAME] {
-        if let Err(error) = allocate_spares(disk, &node.config().data_dir, name).await {
+    let schemas = node.drives().iter().map(|drive| (drive.dir(), namespaces::FILE_NAME));
+    for (dir, name) in schemas.chain([(&*node.config().data_dir, acceptor::FILE_NAME)]) {
+        if let Err(error) = allocate_spares(disk, dir, name).await {
             return tracing::warn!(%error, "cannot reserve disk space for the cluster's metadata");
         }
     }

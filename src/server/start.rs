@@ -4,6 +4,7 @@
 //!
 //! ```text
 //! claim       locks the directory, and acts on each decision
+//! drives      finds the shards on several drives, and replaces lost ones
 //! survey      reads the directory
 //! formation   with an empty directory: creates a cluster, joins one, or waits
 //! probe       asks the nodes in `join`
@@ -15,6 +16,7 @@ pub(crate) mod bootstrap;
 pub(crate) mod claim;
 mod confirmation;
 mod directory;
+pub(crate) mod drives;
 pub(crate) mod first_start;
 pub(crate) mod formation;
 mod former_peers;

@@ -3,6 +3,7 @@
 mod probe;
 mod turn;
 
+use std::num::NonZeroU32;
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -11,7 +12,6 @@ use annulus_backup::recorder::Recorder;
 use annulus_cluster::message::MESSAGE_SIZE_MAX;
 use annulus_cluster::rebalance::plan::Rules;
 use annulus_cluster::{KnownRings, NodeId, NodeInfo, Topology};
-use annulus_engine::compaction::SharedSpace;
 use annulus_engine::driver::{HostOptions, Ring, RingDisk, ShardRuntime, drive, host};
 use annulus_engine::identity::Identity;
 use annulus_engine::log::OnDamage;
@@ -37,9 +37,11 @@ use crate::event::MainEvent;
 use crate::layout::dir_name;
 use crate::links::{IncomingSet, LinkOptions, LinkSet, PeerAddress, PeerSockets};
 use crate::map::ClientEndpoint;
+use crate::node::drives::FileSystem;
 use crate::node::health::{Phase, ShardHealth};
 use crate::node::{Inbox, Node, NodeIdentity, ShardMessage, State};
 use crate::pause::pause;
+use crate::pinning::Pinning;
 use crate::services::Services;
 use crate::start::claim;
 use crate::start::formation::Listeners;
@@ -58,8 +60,7 @@ const PROVISIONAL_PAUSE: Duration = Duration::from_millis(2);
 pub(crate) struct ShardStart {
     pub(crate) index: u32,
     pub(crate) node: Arc<Node>,
-    /// The disk space that the compactions of all shards have claimed.
-    pub(crate) space: Arc<SharedSpace>,
+    pub(crate) pinning: Arc<Pinning>,
     pub(crate) listener: Option<std::net::TcpListener>,
     /// For the peer address; only if there are peers.
     pub(crate) peer_listener: Option<std::net::TcpListener>,
@@ -96,7 +97,7 @@ pub(crate) async fn run(
     let ShardStart {
         index,
         node,
-        space,
+        pinning,
         listener,
         peer_listener,
         redis_listeners,
@@ -111,7 +112,8 @@ pub(crate) async fn run(
     let mut _lock = None;
     if index == 0 {
         let listeners = Listeners { client: listener.as_ref(), peer: peer_listener.as_ref() };
-        let claimed = drive(&ring, &runtime, claim::claim(&node, &disk, &runtime, listeners)).await;
+        let claimed =
+            drive(&ring, &runtime, claim::claim(&node, &disk, &runtime, listeners, &pinning)).await;
         let (lock, node_identity) = claimed?;
         _lock = Some(lock);
         // The main thread waits for it.
@@ -127,22 +129,24 @@ pub(crate) async fn run(
         partition_bits: node_identity.partition_bits,
         created: node_identity.created,
     };
-    let mut options =
-        node.config().engine_options(node_identity.shard_count, node_identity.disk_total)?;
+    let own_drive = node.drive_of(index as usize);
+    let FileSystem { shard_count: shards_on_disk, total_bytes, .. } = *own_drive.file_system;
+    let budget = node.config().budget(node_identity.shard_count)?;
+    let mut options = node.config().engine_options_on_disk(&budget, shards_on_disk, total_bytes)?;
     options.replicated = true;
     options.alone = node.schema().map().is_some_and(|map| map.members.len() == 1);
-    let dir = node.config().data_dir.join(dir_name(index as usize));
-    let budget = node.config().budget(node_identity.shard_count)?;
+    let dir = own_drive.dir().join(dir_name(index as usize));
     let mut open = OpenOptions::default();
     open.compression = Some(compression_of(&node));
     open.on_damage = if node.config().accept_loss { OnDamage::Accept } else { OnDamage::Refuse };
     open.limits = node.config().table_limits(&budget);
+    open.limits.shards_on_disk = NonZeroU32::new(shards_on_disk);
     let wall = runtime.wall();
     let opening =
         Shard::open_with_options(disk.clone(), runtime.clone(), &dir, &identity, options, open);
     let shard = drive(&ring, &runtime, opening).await?;
-    shard.share_space(space);
-    if index == 0 && node.config().disk_reserve(node_identity.disk_total) > 0 {
+    shard.share_space(Arc::clone(&own_drive.file_system.claims));
+    if index == 0 && node.config().disk_reserve(total_bytes) > 0 {
         drive(&ring, &runtime, crate::spares::allocate(&node, &disk)).await;
     }
     let opened = shard.stats().counters;
@@ -359,7 +363,8 @@ fn replication(
     let topology =
         Topology::after(NodeId::from(identity.node), map, schema.placement_groups(), rings)
             .map_err(|error| NodeError::Placement(format!("{error:?}")))?;
-    let room = node.config().hint_size_max(identity.disk_total) / u64::from(identity.shard_count);
+    let disk_total = node.sum_over_drives(|it| it.total_bytes);
+    let room = node.config().hint_size_max(disk_total) / u64::from(identity.shard_count);
     Ok(ReplicationOptions {
         topology: Rc::new(topology),
         life: identity.boot_epoch,

@@ -49,7 +49,8 @@ pub(super) struct Watch {
     loops: Vec<Stall>,
     /// The commit log of each shard.
     logs: Vec<Stall>,
-    probe: Stall,
+    /// The probe of each drive.
+    probes: Vec<Stall>,
     traffic: TrafficMeter,
 }
 
@@ -60,8 +61,8 @@ fn now() -> Instant {
 
 impl Watch {
     pub(super) fn new() -> Watch {
-        let (probe, traffic) = (Stall::default(), TrafficMeter::default());
-        Watch { next: now() + CHECK_INTERVAL, loops: Vec::new(), logs: Vec::new(), probe, traffic }
+        let (probes, traffic) = (Vec::new(), TrafficMeter::default());
+        Watch { next: now() + CHECK_INTERVAL, loops: Vec::new(), logs: Vec::new(), probes, traffic }
     }
 
     /// To be called often; acts once a second.
@@ -72,25 +73,30 @@ impl Watch {
         }
         self.next = now + CHECK_INTERVAL;
         self.check_loops(node);
-        self.check_disk(node);
+        self.check_drives(node);
         self.traffic.tick(now, node);
         node.monitor().log_change(node);
     }
 
-    fn check_disk(&mut self, node: &Node) {
+    fn check_drives(&mut self, node: &Node) {
         self.logs.resize(node.health().len(), Stall::default());
-        let logs = self.logs.iter_mut().zip(node.health()).map(|(log, health)| {
-            // A shard whose loop does not run cannot notice that its write has completed.
-            log.check(health.pending_log_write().filter(|_| !health.is_stalled()))
-        });
-        let probe = self.probe.check(node.monitor().disk.pending_probe());
-        let seconds = logs.fold(probe, u32::max);
-        let is_stalled = seconds >= FAULT_CHECKS;
-        let was_stalled = node.monitor().disk.set_stalled(is_stalled);
-        if is_stalled && (!was_stalled || seconds.is_multiple_of(STALLED_CHECKS_REPEAT)) {
-            tracing::error!(seconds, "the disk is stalled: a write or sync does not complete");
-        } else if was_stalled && !is_stalled {
-            tracing::info!("the disk completes writes again");
+        let drives = node.drives();
+        self.probes.resize(drives.len(), Stall::default());
+        for (drive, probe) in drives.iter().zip(&mut self.probes) {
+            let logs = drive.shards.iter().filter_map(|shard| {
+                let (log, health) =
+                    self.logs.get_mut(*shard as usize).zip(node.health().get(*shard as usize))?;
+                // A shard whose loop does not run cannot notice that its write has completed.
+                Some(log.check(health.pending_log_write().filter(|_| !health.is_stalled())))
+            });
+            let seconds = logs.fold(probe.check(drive.state.pending_probe()), u32::max);
+            let (is_stalled, dir) = (seconds >= FAULT_CHECKS, drive.dir().display());
+            let was_stalled = drive.state.set_stalled(is_stalled);
+            if is_stalled && (!was_stalled || seconds.is_multiple_of(STALLED_CHECKS_REPEAT)) {
+                tracing::error!(seconds, %dir, "the disk is stalled: a write or sync does not complete");
+            } else if was_stalled && !is_stalled {
+                tracing::info!(%dir, "the disk completes writes again");
+            }
         }
     }
 

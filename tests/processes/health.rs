@@ -3,10 +3,10 @@
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use crate::support::server::{Server, Setup, eventually, scratch, skip};
+use crate::support::volume::Volume;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -90,41 +90,22 @@ fn drains_keep_the_quorum_and_its_loss_shows_everywhere() {
     assert_eq!((get(&first, "/ready").0, get(&first, "/health").0), (503, 200));
 }
 
-/// A file system on a loop device, which can be frozen. Unmounted when dropped.
-struct Volume<'a>(&'a Path);
-
-impl Volume<'_> {
-    fn run(&self, script: &str) -> bool {
-        let ran = Command::new("sh").args(["-c", script]).current_dir(self.0).output();
-        ran.is_ok_and(|ran| ran.status.success())
-    }
-}
-
-impl Drop for Volume<'_> {
-    fn drop(&mut self) {
-        self.run("mountpoint -q disk && { fsfreeze -u disk; umount -l disk; }");
-    }
-}
-
 #[test]
 fn frozen_disk_of_an_idle_node_is_reported_until_it_thaws() {
     let dir = scratch();
     // Declared first, so that the disk thaws before the node is ended.
     let node;
-    let volume = Volume(dir.path());
-    if !volume.run(
-        "truncate -s 300M image && mkdir disk && mkfs.ext4 -q image && mount -o loop image disk",
-    ) {
+    let Some(volume) = Volume::mount(&dir.path().join("disk")) else {
         return skip("mounting a loop device requires root");
-    }
+    };
     node = small(&dir.path().join("disk/data")).start();
-    assert!(volume.run("fsfreeze -f disk"));
+    volume.freeze();
     eventually("/ready reports it", TIMEOUT, || get(&node, "/ready").1.contains("stalled disk"));
     let (status, health) = get(&node, "/health");
     assert!(status == 503 && health.contains("disk_stalled"), "{health}");
     await_state(&node, "unavailable");
     assert!(node.cli(&["status"]).text().contains("node 1 has a stalled disk"));
-    assert!(volume.run("fsfreeze -u disk"));
+    volume.thaw();
     // The log is on the same disk.
     eventually("it is logged", TIMEOUT, || node.stderr().contains("the disk is stalled"));
     await_state(&node, "healthy");

@@ -20,6 +20,7 @@ mod credentials;
 mod data_centres;
 mod disk_full;
 mod drivers;
+mod drives;
 mod failover;
 mod first_hour;
 mod health;

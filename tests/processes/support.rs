@@ -8,3 +8,4 @@ pub(crate) mod raw;
 pub(crate) mod schedule;
 pub(crate) mod server;
 pub(crate) mod site;
+pub(crate) mod volume;

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use annulus_engine::buffer::{AlignedBuf, BUFFER_ALIGNMENT};
+use annulus_engine::disk::Space;
 
 use crate::sys;
 
@@ -85,6 +86,14 @@ pub fn probe(data_dir: &Path) -> DiskProfile {
         profile.failure = Some(error.to_string());
     }
     profile
+}
+
+/// The device number, the free bytes and the size of the file system on which a directory is or would be created.
+#[doc(hidden)]
+pub fn file_system(dir: &Path) -> io::Result<(u64, Space)> {
+    let existing = nearest_existing(dir);
+    let (free, total) = sys::space(&existing)?;
+    Ok((existing.metadata()?.dev(), Space { free, total }))
 }
 
 fn nearest_existing(path: &Path) -> PathBuf {

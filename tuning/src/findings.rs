@@ -99,6 +99,13 @@ pub fn evaluate(
     ]
 }
 
+/// The findings of [`evaluate`] that concern a disk, for a further drive.
+#[doc(hidden)]
+#[must_use]
+pub fn evaluate_disk(disk: &DiskProfile, disk_reserve: u64) -> [Finding; 2] {
+    [check_disk(disk, disk_reserve), check_disk_speed(disk)]
+}
+
 /// Former name of [`evaluate`].
 #[deprecated(note = "renamed to `evaluate`")]
 #[must_use]

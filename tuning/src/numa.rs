@@ -80,6 +80,16 @@ impl Numa {
         if groups.len() > 1 && is_complete && self.policy.is_none() { groups } else { Vec::new() }
     }
 
+    /// The cores of the NUMA node to which the block device with this number is attached, according to `sys` in `root`.
+    /// Empty if that is unknown, or if the device spans NUMA nodes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cores_near_device(&self, root: &Path, device: u64) -> &[usize] {
+        let name = format!("sys/dev/block/{}:{}", libc::major(device), libc::minor(device));
+        let id = node_of_device(&root.join(name));
+        self.nodes.iter().find(|node| Some(node.id) == id).map_or(&[], |node| &node.cores)
+    }
+
     /// Evaluates the layout for shards on these cores, with a budget of `memory` bytes.
     #[must_use]
     pub fn finding(&self, cores: &[usize], memory: u64) -> Finding {
@@ -120,6 +130,26 @@ impl Numa {
     }
 }
 
+/// The NUMA node of a block device's directory in `/sys`. A partition is inside its disk, and a disk inside its
+/// controller. A device mapper or RAID lists its parts in `slaves`, and a multipath NVMe subsystem links its controllers.
+fn node_of_device(device: &Path) -> Option<usize> {
+    let read =
+        |dir: &Path| fs::read_to_string(dir.join("numa_node")).ok()?.trim().parse::<usize>().ok();
+    let children = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
+    for dir in device.canonicalize().ok()?.ancestors() {
+        let parts = children(&dir.join("slaves"));
+        let mut ids: Vec<usize> = parts.filter_map(|it| node_of_device(&it.path())).collect();
+        ids.extend(read(dir));
+        if dir.join("subsysnqn").exists() {
+            ids.extend(children(dir).filter_map(|it| read(&it.path())));
+        }
+        if let Some(first) = ids.first() {
+            return ids.iter().all(|id| id == first).then_some(*first);
+        }
+    }
+    None
+}
+
 /// The policy of the first mapping, which has none of its own and so shows that of the process (numa(7)). A seccomp filter
 /// may refuse `get_mempolicy`.
 fn read_policy(numa_maps: &Path) -> Option<String> {
@@ -148,6 +178,30 @@ mod tests {
 
     fn finding(tree: &Tree, mask: &str, memory: u64) -> Finding {
         Numa::probe_at(tree.root()).finding(&cores(mask), memory)
+    }
+
+    #[test]
+    fn drives_are_traced_to_their_socket() {
+        let tree = Tree::two_sockets();
+        let (near, far) = ("sys/devices/pci/a/nvme0", "sys/devices/pci/b/nvme1");
+        tree.write(&format!("{near}/numa_node"), "0\n");
+        tree.write(&format!("{far}/numa_node"), "1\n");
+        tree.link("sys/dev/block/259:0", &format!("{near}/nvme0n1/nvme0n1p1"));
+        let subsystem = "sys/devices/virtual/nvme-subsys1";
+        tree.write(&format!("{subsystem}/subsysnqn"), "nqn\n");
+        tree.link(&format!("{subsystem}/nvme1"), far);
+        tree.link("sys/dev/block/259:1", &format!("{subsystem}/nvme1n1"));
+        for (minor, parts) in [(2, &[1][..]), (3, &[0, 1]), (4, &[])] {
+            let dir = format!("sys/devices/virtual/dm-{minor}");
+            tree.link(&format!("sys/dev/block/259:{minor}"), &dir);
+            for part in parts {
+                tree.link(&format!("{dir}/slaves/{part}"), &format!("sys/dev/block/259:{part}"));
+            }
+        }
+        let numa = Numa::probe_at(tree.root());
+        let first_core =
+            |minor| numa.cores_near_device(tree.root(), libc::makedev(259, minor)).first().copied();
+        assert_eq!([0, 1, 2, 3, 4].map(first_core), [Some(0), Some(32), Some(32), None, None]);
     }
 
     #[test]

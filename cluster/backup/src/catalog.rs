@@ -64,7 +64,7 @@ impl Summary {
             begun_us,
             bytes: backup.bytes(),
             directories: Directories {
-                created_us: backup.shards.iter().map(|it| (it.node, it.created)).collect(),
+                created_us: backup.created_us(),
                 is_standalone: backup.is_standalone,
             },
             positions: backup

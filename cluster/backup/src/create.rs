@@ -162,10 +162,15 @@ fn check_lost_disks(
     else {
         return Ok(());
     };
-    let shards = backup.shards.iter();
-    let created_us =
-        |node| earlier.iter().filter_map(move |it| it.directories.created_us.get(&node));
-    let lost = shards.filter(|it| created_us(it.node).any(|us| *us != it.created));
+    let oldest = backup.created_us();
+    let lost = backup.shards.iter().filter(|shard| {
+        earlier.iter().any(|earlier| {
+            earlier.directories.created_us.get(&shard.node).is_some_and(|before| {
+                let has_new_drive = shard.created > earlier.begun_us.max(*before);
+                *before != oldest[&shard.node] || has_new_drive
+            })
+        })
+    });
     let lost: BTreeSet<u32> = lost.map(|it| it.node).chain(rebuilding.iter().copied()).collect();
     interval.check_with(&(&interval.nodes - &lost), &interval.complete_namespaces()).map_err(|gap| {
         BackupError::Failed(format!(

@@ -2,7 +2,7 @@
 //!
 //! Invariant: its name ends with its checksum, so a document that was cut off or altered is not read.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
@@ -107,6 +107,16 @@ pub(crate) struct StoredFile {
 }
 
 impl Backup {
+    /// When each node created its oldest shard. Shards that were rebuilt on a new drive are younger.
+    pub(super) fn created_us(&self) -> BTreeMap<u32, u64> {
+        let mut nodes = BTreeMap::new();
+        for shard in &self.shards {
+            let oldest = nodes.entry(shard.node).or_insert(shard.created);
+            *oldest = shard.created.min(*oldest);
+        }
+        nodes
+    }
+
     /// Of an empty list of files.
     pub(super) fn new(name: String) -> Backup {
         Backup {

@@ -25,7 +25,9 @@ pub fn mount_of(dir: &Path) -> Mount {
 }
 
 /// The absolute path, without links in the part that exists.
-fn resolved(path: &Path) -> PathBuf {
+#[doc(hidden)]
+#[must_use]
+pub fn resolved(path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let resolve = |part: &Path| Some(part.canonicalize().ok()?.join(path.strip_prefix(part).ok()?));
     path.ancestors().find_map(resolve).unwrap_or_else(|| path.clone())

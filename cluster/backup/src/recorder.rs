@@ -272,11 +272,11 @@ impl<D: Disk, R: Runtime> Recorder<D, R> {
         shard: &Shard<D, R>,
         schema: &Schema,
         (name, dir): (&str, &Path),
-        Suspended { log_end, ended, open: last, .. }: Suspended,
+        Suspended { log_end, created_us, ended, open: last, .. }: Suspended,
     ) -> Result<()> {
         let clocks = Clocks::read(&self.runtime);
         let refuse = |what: &str| Err(Error::Invalid { what: what.to_owned() });
-        if log_end != shard.recovered().0 {
+        if log_end != shard.recovered().0 || created_us != shard.identity().created.0 {
             return refuse("the commit log has changed since the journal was suspended");
         }
         if clocks.wall_us < last.report.ended_us {

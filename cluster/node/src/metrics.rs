@@ -5,6 +5,7 @@
 //! shard replies to a request with a [`ShardSnapshot`], a `Send` copy; the receiver computes the sums. Names
 //! of counters are stable: scripts and dashboards use them. Keys, values and seeds never appear here.
 
+mod drives;
 mod feed;
 mod health;
 mod latency;
@@ -22,6 +23,7 @@ use annulus_engine::io_backend::IoBackend;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
+pub use crate::metrics::drives::DriveStatus;
 pub use crate::metrics::feed::CursorLag;
 pub use crate::metrics::health::HealthMetrics;
 pub use crate::metrics::latency::Latency;

@@ -375,7 +375,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let segments = state.log.stats().segments_live;
         let kept = segments as u64 * options.log.segment_size;
         // Less on a small disk, but enough that not every segment causes a flush.
-        let part = state.space.last().total / 8 / u64::from(state.identity.shard_count);
+        let part = state.space.total_per_shard() / 8;
         let most = (2 * options.memtable_size as u64)
             .max(4 * options.log.segment_size)
             .max(LOG_KEPT_BYTES)

@@ -427,7 +427,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         refuse: options.space.refuse_below,
         reserve: options.space.reserve,
         flush: options.memtable_size as u64 / 4 * 5,
-        shards: u64::from(identity.shard_count),
+        shards: tables.limits().shards_on_disk.map_or(identity.shard_count, u32::from).into(),
     };
     let ballast = Ballast::find(&disk, dir, options.ballast_size).await;
     let scan_buffers = RefCell::new(ScanBuffers::new(tables.buffer_limits().scan_bytes));

@@ -195,6 +195,11 @@ impl SpaceWatch {
         free.saturating_sub(limit).saturating_sub(working_bytes.saturating_mul(shards)) / 2 / shards
     }
 
+    /// This shard's share of the disk, in bytes.
+    pub(crate) fn total_per_shard(&self) -> u64 {
+        self.last.get().total / self.thresholds.shards.max(1)
+    }
+
     /// The error for refused new data, with this many bytes in memory.
     #[cold]
     pub(crate) fn refusal(&self, unflushed: u64) -> Error {

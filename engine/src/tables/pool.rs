@@ -4,6 +4,7 @@
 //! apply to the old and the new instance together.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use std::rc::Rc;
 
 use super::buffer_limits::BufferLimits;
@@ -27,6 +28,8 @@ pub struct TableLimits {
     /// Whether upper tables may exceed [`space_target`](crate::options::CompactionOptions::space_target)
     /// while the disk has space to spare, which saves writes. Default: no.
     pub uses_spare_space: bool,
+    /// Number of shards that share the space of this shard's disk. Default: all shards of the node.
+    pub shards_on_disk: Option<NonZeroU32>,
 }
 
 impl Default for TableLimits {
@@ -36,6 +39,7 @@ impl Default for TableLimits {
             memory_size: usize::MAX,
             buffer_size: usize::MAX,
             uses_spare_space: false,
+            shards_on_disk: None,
         }
     }
 }

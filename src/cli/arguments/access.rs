@@ -202,7 +202,7 @@ pub(crate) enum CertCommand {
         The secret gives access to the whole cluster.")]
     Secret {
         /// Data directory of a local node.
-        #[arg(long, env = "ANNULUS_DATA_DIR", value_name = "DIR")]
+        #[arg(long, env = "ANNULUS_DATA_DIR", value_name = "DIR", value_parser = super::primary_dir())]
         data_dir: PathBuf,
     },
 }
@@ -224,7 +224,7 @@ pub(crate) struct CertRotateArguments {
 #[derive(Debug, Args)]
 pub(crate) struct LoginArguments {
     /// Log in as `operator`, who has all permissions, using the data directory of a local node.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = super::primary_dir())]
     pub(crate) data_dir: Option<PathBuf>,
     /// Log in as `operator`, using the file that the nodes have as `cluster-secret-file`.
     #[arg(long, value_name = "FILE", conflicts_with = "data_dir")]

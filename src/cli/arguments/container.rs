@@ -37,7 +37,7 @@ pub(crate) struct PreStopArguments {
     #[arg(long, env = "POD_NAME", value_name = "NAME")]
     pub(crate) pod: PodName,
     /// Data directory of the pod's node.
-    #[arg(long, env = "ANNULUS_DATA_DIR", value_name = "DIR")]
+    #[arg(long, env = "ANNULUS_DATA_DIR", value_name = "DIR", value_parser = super::primary_dir())]
     pub(crate) data_dir: PathBuf,
     /// Planned downtime of a restart, as for `annulus drain`.
     #[arg(long = "for", value_name = "TIME", default_value = "10m")]

@@ -78,7 +78,8 @@ pub(crate) struct ServeArguments {
     /// The node keeps the readable records, logs and counts the others, and saves the damaged files as
     /// `log/*.log.damaged`. A single node may then return an older value of a key. A node in a
     /// cluster does not serve the affected data until the other nodes have rebuilt it.
-    /// The option also accepts an inexact repair of a manifest that an earlier release has damaged.
+    /// The option also accepts an inexact repair of a manifest that an earlier release has damaged,
+    /// and replaces the shards of a missing drive with empty ones.
     #[arg(long)]
     pub(crate) accept_loss: bool,
     /// Open a copy of a data directory, such as a snapshot, as a standalone node.

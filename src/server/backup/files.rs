@@ -20,7 +20,6 @@ use crate::backup::journal;
 use crate::backup::outdated;
 use crate::backup::readers;
 use crate::backup::snapshots::{directory_of, list_snapshot, renew};
-use crate::layout::dir_name;
 use crate::node::requests::{Reply, on_a_thread, request_files};
 use crate::node::{FilesStep, Node};
 use crate::service_error::ServiceError;
@@ -33,11 +32,7 @@ pub(crate) async fn release(node: &Node, name: &str, dir: PathBuf) -> Result<(),
     }
     journal::stop(node, name).await?;
     request_files(node, FilesStep::Abandon, &dir).await?;
-    on_a_thread(move || match std::fs::remove_dir_all(&dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
-        _ => Ok(()),
-    })
-    .await
+    crate::snapshots::remove(node, &dir).await.map(drop)
 }
 
 pub(crate) async fn begin_backup(node: &Node, of: &BackupBegin) -> Reply {
@@ -71,9 +66,9 @@ pub(crate) async fn end_backup(node: &Node, disk: &RingDisk, end: &BackupEnd) ->
     let (mut shards, mut found) = (Vec::new(), None);
     for shard in 0..node.shard_count() {
         let number = u32::try_from(shard).expect("at most SHARDS_MAX");
-        let shard_dir = dir.join(dir_name(shard));
+        let shard_dir = node.shard_dir_in(&dir, shard);
         let identity = Identity::open(disk, &shard_dir, None).await?;
-        let files = list_snapshot(disk, &dir, shard).await?;
+        let files = list_snapshot(disk, shard_dir).await?;
         shards.push(BackupShard { shard: number, created: identity.created.0, files });
         found = Some(identity);
     }
@@ -95,7 +90,7 @@ pub(crate) async fn read_backup(node: &Node, read: &BackupRead) -> Reply {
     let dir = directory_of(node, read.node, &read.name)?;
     let path = match read.file.starts_with(JOURNAL_DIR) {
         true => dir.join(&read.file),
-        false => dir.join(dir_name(read.shard as usize)).join(&read.file),
+        false => node.shard_dir_in(&dir, read.shard as usize).join(&read.file),
     };
     let (offset, size) = (read.offset, read.size as usize);
     readers::run(move || {

@@ -92,7 +92,7 @@ pub(crate) async fn execute(node: &Node, disk: &RingDisk, request: &JournalReque
             let mut collected = collect(node, name, 1, sequence).await?;
             stop(node, name).await?;
             for (index, shard) in collected.shards.iter_mut().enumerate() {
-                shard.files.extend(list_snapshot(disk, &dir, index).await?);
+                shard.files.extend(list_snapshot(disk, node.shard_dir_in(&dir, index)).await?);
             }
             json!(collected)
         }

@@ -48,17 +48,25 @@ type Renewals = BTreeMap<String, (SystemTime, Instant)>;
 
 fn check(node: &Node, before: &Renewals, now: Instant) -> Renewals {
     let mut renewals = Renewals::new();
-    let entries = std::fs::read_dir(node.config().data_dir.join(SNAPSHOT_DIR));
-    for entry in entries.into_iter().flatten().flatten() {
-        let (dir, file_name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+    // The part on the primary drive has the lease. Other parts remain without it if that drive is lost.
+    let dirs = crate::snapshots::dirs_of(node).into_iter().rev();
+    let entries = dirs.filter_map(|dir| std::fs::read_dir(dir).ok()).flatten().flatten();
+    let entries: BTreeMap<_, _> = entries.map(|entry| (entry.file_name(), entry)).collect();
+    for (file_name, entry) in entries {
+        let dir = node.config().data_dir.join(SNAPSHOT_DIR).join(&file_name);
+        let (file_name, is_orphan) =
+            (file_name.to_string_lossy().into_owned(), entry.path() != dir);
         let name = file_name.strip_prefix(BACKUP_PREFIX);
         let modified = entry.metadata().and_then(|metadata| metadata.modified());
-        let (Ok(modified), true) = (modified, name.is_some() || is_of_earlier_release(&dir)) else {
+        let (Ok(modified), true) =
+            (modified, name.is_some() || is_of_earlier_release(&entry.path()))
+        else {
             continue;
         };
         let unchanged = before.get(&file_name).filter(|(known, _)| *known == modified);
         let since = unchanged.map_or(now, |(_, since)| *since);
-        let lease = if dir.join(JOURNAL_DIR).exists() { LEASE } else { OLD_SNAPSHOT_LEASE };
+        let lease =
+            if is_orphan || dir.join(JOURNAL_DIR).exists() { LEASE } else { OLD_SNAPSHOT_LEASE };
         if now - since > lease {
             let released = block_on(release(node, name.unwrap_or_default(), dir));
             let error = released.err().map(|error| error.to_string());

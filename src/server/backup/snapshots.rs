@@ -9,7 +9,7 @@ use annulus_engine::disk::Disk as _;
 use annulus_engine::driver::RingDisk;
 use annulus_node::commands::{BackupFile, check_snapshot_name, is_file_of_backup};
 
-use crate::layout::{BACKUP_PREFIX, SNAPSHOT_DIR, dir_name};
+use crate::layout::{BACKUP_PREFIX, SNAPSHOT_DIR};
 use crate::node::Node;
 use crate::node::requests::on_a_thread;
 use crate::service_error::ServiceError;
@@ -32,10 +32,9 @@ pub(crate) fn directory_of(node: &Node, id: u32, name: &str) -> Result<PathBuf, 
 /// The files of one shard's snapshot in a backup's directory.
 pub(crate) async fn list_snapshot(
     disk: &RingDisk,
-    dir: &Path,
-    shard: usize,
+    shard_dir: PathBuf,
 ) -> Result<Vec<BackupFile>, ServiceError> {
-    let (shard_dir, mut names) = (dir.join(dir_name(shard)), Vec::new());
+    let mut names = Vec::new();
     for part in DIRS {
         let found = match disk.list(&shard_dir.join(part)).await {
             Err(error) if error.is_not_found() && !part.is_empty() => Vec::new(),

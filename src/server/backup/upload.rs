@@ -7,7 +7,6 @@ use annulus_node::commands::{UploadRequest, UploadStep};
 use serde_json::json;
 
 use crate::backup::snapshots::directory_of;
-use crate::layout::dir_name;
 use crate::node::requests::Reply;
 use crate::node::{Node, NodeIdentity};
 use crate::service_error::ServiceError;
@@ -27,7 +26,7 @@ pub(crate) async fn execute(
             if !is_table_of(transfer, identity.cluster, identity.node.0) {
                 return Err(ServiceError::NotBackupFile(transfer.object.clone()));
             }
-            let path = dir.join(dir_name(transfer.shard as usize)).join(&transfer.file);
+            let path = node.shard_dir_in(&dir, transfer.shard as usize).join(&transfer.file);
             let progress = uploader.advance(&request.name, path, transfer, *offset, *size).await;
             progress.map(|progress| json!(progress))
         }

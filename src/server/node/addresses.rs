@@ -115,7 +115,7 @@ pub(crate) fn start(node: &Arc<Node>) -> io::Result<()> {
             {
                 node.monitor().set_awaits_dns(false);
             }
-            node.admission.save_new_boots(&node.config().data_dir);
+            node.admission.save_new_boots(&node.writable_dirs());
             pause_while_saving(&node);
         }
     };
@@ -129,7 +129,7 @@ fn pause_while_saving(node: &Node) {
     for _ in 0..steps {
         pause(PAUSE / steps);
         if !replacement.is_pending() {
-            replacement.save(&node.config().data_dir);
+            replacement.save(&node.writable_dirs());
         }
     }
 }

@@ -56,20 +56,20 @@ impl Admission {
     /// Lists this boot in the directory, unless `check` refuses the directory. From then on the shards dial.
     pub(crate) fn admit(
         &self,
-        dir: &Path,
+        dirs: &[&Path],
         check: impl FnOnce(&BTreeMap<u32, LocalPeerInfo>) -> Result<(), NodeError>,
     ) -> Result<(), NodeError> {
         let shards = self.shards.read().expect("no holder of this lock panics").clone();
         // A new directory has no other boot, and is no copy.
         if shards.values().any(|identity| identity.boots.own.iter().count() > 1) {
             // The ends of the logs are saved before they grow further: see `Boots`.
-            self.boots.copy().save(dir)?;
+            self.boots.save(dirs)?;
             check(&shards)?;
         }
         let boot = self.boot.get().copied().unwrap_or_default();
         let count = u32::try_from(shards.len()).unwrap_or(u32::MAX);
         self.boots.write().begin(boot, count);
-        self.boots.copy().save(dir)?;
+        self.boots.save(dirs)?;
         self.is_admitted.store(true, Ordering::Release);
         Ok(())
     }
@@ -79,10 +79,10 @@ impl Admission {
     }
 
     /// Saves the boots of other nodes in the data directory, if any are new.
-    pub(crate) fn save_new_boots(&self, dir: &Path) {
-        self.replacement.save(dir);
+    pub(crate) fn save_new_boots(&self, dirs: &[&Path]) {
+        self.replacement.save(dirs);
         if self.is_admitted() {
-            self.boots.save_if_dirty(dir);
+            self.boots.save_if_dirty(dirs);
         }
     }
 }
@@ -105,7 +105,7 @@ pub(crate) fn exclude(node: &Node, exclusion: Exclusion) {
     }
     let dir = &node.config().data_dir;
     let own = NodeId(node.identity().map_or(0, |identity| identity.node.0));
-    exclusion.record(dir);
+    exclusion.record(&node.writable_dirs());
     match exclusion {
         Exclusion::Removed => node.note_removed(),
         Exclusion::Copy(_) => node.note_outdated(&exclusion.error(dir, own).to_string()),

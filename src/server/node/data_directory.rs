@@ -26,6 +26,10 @@ impl DataDirectory {
         Ok(DataDirectory { path: path.to_owned(), file: File::open(path)? })
     }
 
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Whether the path still leads to this directory.
     pub(crate) fn is_in_place(&self) -> io::Result<bool> {
         let (own, found) = (self.file.metadata()?, self.path.metadata()?);

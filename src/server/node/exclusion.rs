@@ -11,7 +11,7 @@ use crate::error::NodeError;
 use annulus_config::durable;
 
 /// Name of the file in the data directory.
-const FILE_NAME: &str = "EXCLUDED";
+pub(crate) const FILE_NAME: &str = "EXCLUDED";
 
 /// Why a data directory may not take part in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,13 +34,16 @@ impl Exclusion {
     }
 
     /// Stores the exclusion. A failure is only logged, because the process ends either way.
-    pub(crate) fn record(self, dir: &Path) {
+    pub(crate) fn record(self, dirs: &[&Path]) {
         let text = match self {
             Exclusion::Removed => "removed\n".to_owned(),
             Exclusion::Copy(by) => format!("copy {by}\n"),
         };
-        if let Err(error) = durable::replace(dir, FILE_NAME, text.as_bytes(), durable::READABLE) {
-            tracing::warn!(%error, "cannot mark the data directory as excluded from its cluster");
+        for dir in dirs {
+            if let Err(error) = durable::replace(dir, FILE_NAME, text.as_bytes(), durable::READABLE)
+            {
+                tracing::warn!(%error, "cannot mark the data directory as excluded from its cluster");
+            }
         }
     }
 

@@ -25,7 +25,6 @@ const FULL: &str =
 
 #[derive(Default)]
 pub(super) struct Gauges {
-    pub(super) disk_free: AtomicU64,
     disk_level: AtomicU8,
     load_milli: AtomicU64,
     cpu_milli: AtomicU64,
@@ -113,7 +112,8 @@ impl Node {
     /// Records a shard's view of its disk. The node has the space level of its worst shard; each change of it
     /// is logged once.
     pub(crate) fn note_disk(&self, shard: usize, stats: &ShardStats) {
-        self.gauges.disk_free.store(stats.disk_free_bytes, Ordering::Relaxed);
+        let drive = self.drive_of(shard);
+        drive.file_system.free_bytes.store(stats.disk_free_bytes, Ordering::Relaxed);
         let health = self.health();
         health[shard].note_disk_level(disk_level(stats.space_level));
         let level = health.iter().map(ShardHealth::disk_level).max().unwrap_or(0);
@@ -123,20 +123,21 @@ impl Node {
         }
         let (free, total) = (stats.disk_free_bytes, stats.disk_total_bytes);
         let (free, total) = (Size(free).rounded(), Size(total).rounded());
+        let dir = drive.dir().display();
         let cause = stats.space_cause.as_deref().unwrap_or("disk space is low");
         match DiskLevel::of(level) {
-            DiskLevel::Ok => tracing::info!(%free, %total, "disk space is sufficient again"),
+            DiskLevel::Ok => tracing::info!(%free, %total, %dir, "disk space is sufficient again"),
             DiskLevel::Pace if before < level => {
-                tracing::warn!(%free, %total, "the disk is nearly full: writes are throttled");
+                tracing::warn!(%free, %total, %dir, "the disk is nearly full: writes are throttled");
             }
             DiskLevel::Pace => {
-                tracing::info!(%free, %total, "some disk space was freed: writes are accepted, but throttled");
+                tracing::info!(%free, %total, %dir, "some disk space was freed: writes are accepted, but throttled");
             }
             DiskLevel::Refuse => {
-                tracing::warn!(%free, %total, cause, "the disk is full: {FULL}");
+                tracing::warn!(%free, %total, %dir, cause, "the disk is full: {FULL}");
             }
             DiskLevel::Reserve => {
-                tracing::warn!(%free, %total, cause, "the disk is completely full: {FULL}");
+                tracing::warn!(%free, %total, %dir, cause, "the disk is completely full: {FULL}");
             }
         }
     }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use annulus_cluster::Topology;
 use annulus_node::health::{
-    Assessment, DiskSpeed, Fault, Faults, HealthState, NodeCondition, Reach, Traffic, assess,
+    Assessment, Fault, Faults, HealthState, NodeCondition, Reach, Traffic, assess,
 };
 use annulus_node::metadata::member_commands::Planned;
 use annulus_node::metadata::namespaces::Schema;
@@ -33,7 +33,6 @@ const UNSTORED_SCHEMA_MAX: Duration = Duration::from_secs(30);
 /// What the threads of a node have published about its health.
 #[derive(Default)]
 pub(crate) struct Monitor {
-    pub(crate) disk: DiskState,
     view: RwLock<Option<ClusterView>>,
     /// The last assessment, with the view that it is of.
     assessed: RwLock<Option<(ClusterView, Arc<Assessment>)>>,
@@ -53,16 +52,6 @@ pub(crate) struct Monitor {
     unstored_schema: RwLock<Option<(u64, Instant)>>,
 }
 
-/// What the disk probe and the main thread have found out about the disk.
-#[derive(Default)]
-pub(crate) struct DiskState {
-    /// Counts the beginnings and the ends of probes, so it is odd during one.
-    probe_steps: AtomicU64,
-    is_stalled: AtomicBool,
-    has_failed: AtomicBool,
-    speed: RwLock<DiskSpeed>,
-}
-
 /// The arguments of [`assess`].
 #[derive(Clone)]
 struct ClusterView {
@@ -80,7 +69,12 @@ impl Monitor {
         when(state == State::Starting, "starting")
             .or_else(|| when(state == State::Draining, "draining"))
             .or_else(|| conflict::exists(node).then(conflict_message))
-            .or_else(|| faults.breakdown().map(|it| format!("this node has {}", it.description())))
+            .or_else(|| {
+                let stops_node =
+                    |it: &Fault| *it == Fault::ShardStalled || !node.tolerates_failed_drives();
+                let breakdown = faults.breakdown().filter(stops_node)?;
+                Some(format!("this node has {}", breakdown.description()))
+            })
             .or_else(|| {
                 let reason =
                     "this node cannot store the cluster's metadata; free space on its disk";
@@ -131,8 +125,9 @@ impl Monitor {
     pub(crate) fn faults(&self, node: &Node) -> Faults {
         let shards = node.health().iter();
         let shards = shards.map(|it| it.faults().with(Fault::ShardStalled, it.is_stalled()));
-        let disk = self.disk.faults() | Faults::of_disk_level(node.disk_level());
+        let disk = Faults::of_disk_level(node.disk_level());
         shards
+            .chain(node.drives().iter().map(|drive| drive.state.faults()))
             .fold(disk | outage_faults(node, &node.schema()), |all, it| all | it)
             .with(Fault::ClockWrong, node.clock_off_us() != 0)
             .with(Fault::Stopping, node.state() == State::Draining)
@@ -166,13 +161,15 @@ impl Monitor {
         let peers = Traffic::decode(self.peer_traffic.load(Ordering::Relaxed)).unwrap_or_default();
         let stop_blocker = assessment.stop_blockers.get(&view.topology.own()).cloned();
         let traffic = peers.merge(self.own_traffic().unwrap_or_default());
-        Some(HealthReport::new(
+        let mut report = HealthReport::new(
             assessment.health.clone(),
             self.faults(node),
             stop_blocker,
             drained,
             traffic,
-        ))
+        );
+        report.drives = node.drive_statuses();
+        Some(report)
     }
 
     /// Logs the health of the cluster if it differs from the last one.
@@ -250,41 +247,6 @@ impl Monitor {
             (view, assessment)
         });
         Some(assessed.insert(current).clone())
-    }
-}
-
-impl DiskState {
-    /// Runs a probe, which is pending until it returns.
-    #[expect(clippy::disallowed_methods, reason = "the probe has its own thread")]
-    pub(crate) fn while_probing<T>(&self, probe: impl FnOnce() -> T) -> T {
-        self.probe_steps.fetch_add(1, Ordering::Relaxed);
-        let began = Instant::now();
-        let result = probe();
-        write(&self.speed).note_probe(began.elapsed());
-        self.probe_steps.fetch_add(1, Ordering::Relaxed);
-        result
-    }
-
-    /// A number that identifies the pending probe, if there is one.
-    pub(crate) fn pending_probe(&self) -> Option<u64> {
-        Some(self.probe_steps.load(Ordering::Relaxed)).filter(|steps| steps % 2 == 1)
-    }
-
-    /// Returns the previous value.
-    pub(crate) fn set_stalled(&self, is_stalled: bool) -> bool {
-        self.is_stalled.swap(is_stalled, Ordering::Relaxed)
-    }
-
-    /// Returns the previous value.
-    pub(crate) fn set_failed(&self, has_failed: bool) -> bool {
-        self.has_failed.swap(has_failed, Ordering::Relaxed)
-    }
-
-    pub(crate) fn faults(&self) -> Faults {
-        Faults::default()
-            .with(Fault::DiskStalled, self.is_stalled.load(Ordering::Relaxed))
-            .with(Fault::DiskFailed, self.has_failed.load(Ordering::Relaxed))
-            .with(Fault::DiskSlow, cloned(&self.speed).is_slow())
     }
 }
 

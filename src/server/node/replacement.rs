@@ -8,6 +8,8 @@
 //!    '--a node remembers a lost directory, and its schema is here--> Rebuilding --caught up--^
 //! ```
 //!
+//! A node that has lost one of several drives also keeps its ID, and begins in `Rebuilding`.
+//!
 //! One node that remembers nothing proves nothing: it may have lost its disk too. While the stage is `Unknown` and the
 //! schema is the initial one, the node refuses scans and backups. Programs written for earlier releases start only a part
 //! of the list, so the node counts for reads of single keys as long as the nodes that it has reached remember nothing.
@@ -86,6 +88,11 @@ impl Replacement {
     /// Marks a directory that is being created from a list.
     pub(crate) fn mark_new(dir: &Path) -> Result<(), NodeError> {
         write(dir, Stage::Unknown).map_err(NodeError::file(&dir.join(FILE_NAME)))
+    }
+
+    /// Marks the directory of a node that has lost a drive.
+    pub(crate) fn mark_rebuilding(dir: &Path) -> Result<(), NodeError> {
+        write(dir, Stage::Rebuilding).map_err(NodeError::file(&dir.join(FILE_NAME)))
     }
 
     /// Reads the file of the directory.
@@ -198,13 +205,13 @@ impl Replacement {
     }
 
     /// Updates the file if the stage has changed.
-    pub(crate) fn save(&self, dir: &Path) {
+    pub(crate) fn save(&self, dirs: &[&Path]) {
         let (stage, saved) = {
             let state = self.lock();
             (state.stage, state.saved)
         };
         if stage != saved {
-            match write(dir, stage) {
+            match dirs.iter().try_for_each(|dir| write(dir, stage)) {
                 Ok(()) => self.lock().saved = stage,
                 Err(error) => tracing::warn!(%error, file = FILE_NAME, "cannot update the file"),
             }
@@ -257,11 +264,11 @@ mod tests {
         assert!(start(Remembered::LostDirectory).may_lack_data());
         // That process has saved nothing, and the other node now remembers its boot.
         assert!(start(Remembered::ThisDirectory).may_lack_data());
-        start(Remembered::LostDirectory).save(dir.path());
+        start(Remembered::LostDirectory).save(&[dir.path()]);
         assert!(start(Remembered::Nothing).may_lack_data());
 
         Replacement::mark_new(dir.path()).unwrap();
-        start(Remembered::Nothing).save(dir.path());
+        start(Remembered::Nothing).save(&[dir.path()]);
         assert!(!start(Remembered::ThisDirectory).may_lack_data(), "it was a first start");
     }
 

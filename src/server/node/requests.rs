@@ -51,16 +51,14 @@ pub(crate) async fn request_files(
     let shard_count = node.send_to_all(|shard| {
         let (reply, replied) = oneshot::channel();
         replies.push(replied);
-        ShardRequest::Files(step, dir.join(crate::layout::dir_name(shard)), reply)
+        ShardRequest::Files(step, node.shard_dir_in(dir, shard), reply)
     });
     if shard_count < shards {
         return Err(ServiceError::ShardNotServing);
     }
-    let mut stamps = Vec::new();
-    for replied in replies {
-        stamps.push(replied.await.map_err(|_| ServiceError::ShardStopped)??);
-    }
-    Ok(stamps)
+    // After a failure the caller deletes the directory, so all shards must have stopped writing to it.
+    let replies = futures_util::future::join_all(replies).await;
+    replies.into_iter().map(|reply| reply.map_err(|_| ServiceError::ShardStopped)?).collect()
 }
 
 /// Runs blocking work on a thread of its own, so that the shard continues.

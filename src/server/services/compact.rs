@@ -13,7 +13,6 @@ use futures_channel::mpsc;
 use futures_util::StreamExt as _;
 use serde_json::json;
 
-use crate::layout::SNAPSHOT_DIR;
 use crate::node::requests::on_a_thread;
 use crate::node::{Node, NodeIdentity, ShardRequest};
 use crate::service_error::ServiceError;
@@ -61,8 +60,8 @@ async fn progress(node: &Node, identity: &NodeIdentity) -> Result<CompactReply, 
 }
 
 async fn snapshot_bytes(node: &Node) -> Result<u64, ServiceError> {
-    let dir = node.config().data_dir.join(SNAPSHOT_DIR);
-    on_a_thread(move || Ok(size_of_tables_only_in(&dir))).await
+    let dirs = crate::snapshots::dirs_of(node);
+    on_a_thread(move || Ok(dirs.iter().map(|dir| size_of_tables_only_in(dir)).sum())).await
 }
 
 /// The size of the tables that have all their hard links below a directory. Skips what is deleted meanwhile.

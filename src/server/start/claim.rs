@@ -32,11 +32,12 @@ use crate::node::data_directory::DataDirectory;
 use crate::node::exclusion::Exclusion;
 use crate::node::replacement::Replacement;
 use crate::node::{Node, NodeIdentity};
+use crate::pinning::Pinning;
 use crate::start::directory;
 use crate::start::formation::{self, Formed, Listeners, NewDirectory};
 use crate::start::initial::{Begun, random_numbers};
 use crate::start::survey::{self, Survey};
-use crate::start::{first_start, options, recycle, single_node, standalone};
+use crate::start::{drives, first_start, options, recycle, single_node, standalone};
 
 /// Locks the data directory and executes the decisions of the start, until the directory belongs to a node.
 pub(crate) async fn claim(
@@ -44,12 +45,14 @@ pub(crate) async fn claim(
     disk: &RingDisk,
     runtime: &impl Runtime,
     listeners: Listeners<'_>,
-) -> Result<(<RingDisk as Disk>::Lock, NodeIdentity), NodeError> {
+    pinning: &Pinning,
+) -> Result<(Vec<<RingDisk as Disk>::Lock>, NodeIdentity), NodeError> {
     let dir = &node.config().data_dir;
     loop {
-        let lock = directory::take(disk, dir).await?;
-        if let Some(identity) = claim_locked(node, disk, runtime, listeners).await? {
-            return Ok((lock, identity));
+        let (locks, locked) = drives::lock(node, disk).await?;
+        if let Some(mut identity) = claim_locked(node, disk, runtime, listeners, &locked).await? {
+            drives::place_shards(node, &mut identity, locked, pinning)?;
+            return Ok((locks, identity));
         }
         tracing::info!(dir = %dir.display(), "the data directory was replaced; opening the new one");
     }
@@ -61,21 +64,23 @@ async fn claim_locked(
     disk: &RingDisk,
     runtime: &impl Runtime,
     listeners: Listeners<'_>,
+    locked: &[DataDirectory],
 ) -> Result<Option<NodeIdentity>, NodeError> {
-    let (config, dir, options) = (node.config(), &node.config().data_dir, options::of(node));
-    let locked = DataDirectory::open(dir).map_err(NodeError::file(dir))?;
+    let (dir, options) = (&node.config().data_dir, options::of(node));
     let total = disk.space(dir).await?.total;
-    recycle::complete(dir)?;
+    recycle::complete(&node.data_dirs)?;
+    drives::recover(node, disk, runtime.wall()).await?;
     if first_start::has_failed(dir) && survey::read_files(node, disk).await?.should_start_over(node)
     {
         first_start::discard(dir)?;
     }
+    drives::discard_first_start(node)?;
     let mut survey = survey::read(node, disk, runtime, total).await?;
     let mut start = decide(survey.evidence, options, None);
     if let (Start::SetAside, Some((found, _)), Some(stored)) =
         (start, &survey.stored, survey.evidence.stored)
     {
-        recycle::run(dir, found, stored.eligibility)?;
+        recycle::run(dir, &node.data_dirs, found, stored.eligibility)?;
         survey = survey::read(node, disk, runtime, total).await?;
         start = decide(survey.evidence, options, None);
     }
@@ -105,7 +110,7 @@ async fn claim_locked(
     let mut boots =
         survey.boots.unwrap_or_else(|| starts.map_or_else(new_boots, |_| Boots::default()));
     let form = |free_bytes| {
-        let directory = NewDirectory { evidence: survey.evidence, locked: &locked, free_bytes };
+        let directory = NewDirectory { evidence: survey.evidence, locked, free_bytes };
         formation::run(node, directory, options, listeners)
     };
     let begun = match stored {
@@ -123,8 +128,7 @@ async fn claim_locked(
             Begun { schema, own: found.node, shard_count: None }
         }
         None => {
-            let free_bytes = disk.space(dir).await?.free;
-            config.check_room(free_bytes, total)?;
+            let free_bytes = drives::check_room(node)?;
             let Formed::New(begun) = form(free_bytes)? else { return Ok(None) };
             begun.schema.save(disk, dir).await?;
             if starts.is_none() {
@@ -134,9 +138,7 @@ async fn claim_locked(
             *begun
         }
     };
-    // Only this thread sets it.
-    let _ = node.directory.set(locked);
-    let boot = BootState { boots, starts, now: runtime.wall(), disk_total: total };
+    let boot = BootState { boots, starts, now: runtime.wall() };
     begin_boot(node, disk, existing, begun, boot).await.map(Some)
 }
 
@@ -152,6 +154,11 @@ pub(crate) async fn rehearse(
     if dir.symlink_metadata().is_ok() && !dir.is_dir() {
         let error = Error::io("create directory", dir, ErrorKind::AlreadyExists.into());
         return Err(NodeError::Directory(directory::explain(dir, &error)));
+    }
+    // The start fills a new primary drive from the others, so it cannot be read yet.
+    if let Some(found) = drives::identity_without_primary(node)? {
+        *shard_count = Some(found.shard_count);
+        return check_shard_count(node, &found);
     }
     let mut survey = survey::read_files(node, disk).await?;
     let starts_over = first_start::has_failed(dir) && survey.should_start_over(node);
@@ -169,7 +176,7 @@ pub(crate) async fn rehearse(
         (Start::Refuse(why), _) => Err(explain(node, &survey, why)),
         (Start::SetAside, _) | (_, None) => {
             *shard_count = None;
-            Ok(config.check_room(space.free, space.total)?)
+            drives::check_room(node).map(drop)
         }
         (_, Some((found, schema))) => {
             check_shard_count(node, found)?;
@@ -259,7 +266,6 @@ struct BootState {
     /// The last boot epoch.
     starts: Option<u64>,
     now: WallMicros,
-    disk_total: u64,
 }
 
 /// Checks the options against the cluster, counts the boot, and gives the node its schema and votes.
@@ -268,7 +274,7 @@ async fn begin_boot(
     disk: &RingDisk,
     existing: Option<Identity>,
     Begun { schema, own, shard_count }: Begun,
-    BootState { mut boots, starts, now, disk_total }: BootState,
+    BootState { mut boots, starts, now }: BootState,
 ) -> Result<NodeIdentity, NodeError> {
     let (config, dir, founding) = (node.config(), &node.config().data_dir, schema.origin());
     if schema.map().is_some_and(|map| map.members.len() > 1) {
@@ -322,7 +328,6 @@ async fn begin_boot(
         shard_count: identity.shard_count,
         created: identity.created,
         secret,
-        disk_total,
         founding,
         boot_epoch,
         is_standalone,

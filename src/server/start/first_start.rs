@@ -16,7 +16,8 @@ use annulus_engine::identity;
 
 use crate::error::NodeError;
 use crate::layout::{BOOT_EPOCH_NAME, dir_name};
-use crate::node::{Node, replacement};
+use crate::node::drives::Drive;
+use crate::node::{Node, drive_table, replacement};
 use crate::start::directory;
 
 pub(super) const FILE_NAME: &str = "STARTING";
@@ -47,8 +48,9 @@ pub(super) fn write_boot_epoch(dir: &Path, boot_epoch: u64) -> Result<bool, Node
 /// Lets the shards serve. To be called when all have opened.
 pub(crate) fn complete(node: &Node) -> Result<(), NodeError> {
     if node.is_provisional() {
-        let dir = &node.config().data_dir;
-        remove(dir, FILE_NAME).map_err(NodeError::file(&dir.join(FILE_NAME)))?;
+        for dir in node.drives().iter().map(Drive::dir) {
+            remove(dir, FILE_NAME).map_err(NodeError::file(&dir.join(FILE_NAME)))?;
+        }
         node.set_provisional(false);
     }
     Ok(())
@@ -62,6 +64,7 @@ pub(super) fn discard(dir: &Path) -> Result<(), NodeError> {
         remove(&dir.join(dir_name(0)), identity::FILE_NAME)?;
         directory::shards(dir)?.iter().try_for_each(fs::remove_dir_all)?;
         remove(dir, SECRET_NAME)?;
+        remove(dir, drive_table::FILE_NAME)?;
         remove(dir, replacement::FILE_NAME)?;
         File::open(dir)?.sync_all()
     };
@@ -71,7 +74,7 @@ pub(super) fn discard(dir: &Path) -> Result<(), NodeError> {
 }
 
 /// Removes a file durably, if it exists.
-fn remove(dir: &Path, name: &str) -> io::Result<()> {
+pub(super) fn remove(dir: &Path, name: &str) -> io::Result<()> {
     match fs::remove_file(dir.join(name)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed.and_then(|()| File::open(dir)?.sync_all()),

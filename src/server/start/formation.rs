@@ -40,7 +40,7 @@ const SEARCH_TRIES: u32 = 3;
 #[derive(Clone, Copy)]
 pub(super) struct NewDirectory<'a> {
     pub(super) evidence: Directory,
-    pub(super) locked: &'a DataDirectory,
+    pub(super) locked: &'a [DataDirectory],
     pub(super) free_bytes: u64,
 }
 
@@ -132,7 +132,7 @@ impl Newcomer<'_> {
         let socket = socket.transpose().map_err(NodeError::file(&dir.join(init::SOCKET_NAME)))?;
         let (begin, mut logged) = (Instant::now(), None);
         let locked = self.directory.locked;
-        let is_in_place = || locked.is_in_place().unwrap_or(false);
+        let is_in_place = || locked.iter().all(|it| it.is_in_place().unwrap_or(false));
         while self.node.state() != State::Draining {
             if !is_in_place() {
                 return Ok(Formed::Replaced);

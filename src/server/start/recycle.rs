@@ -34,11 +34,17 @@ pub(crate) fn mark_decommissioned(dir: &Path) {
     }
 }
 
-/// Empties the locked directory of the node `found`, which has this eligibility.
-pub(super) fn run(dir: &Path, found: &Identity, eligibility: Eligibility) -> Result<(), NodeError> {
+/// Empties the locked directories of the node `found`, which has this eligibility. `dir` is the primary one.
+pub(super) fn run(
+    dir: &Path,
+    dirs: &[PathBuf],
+    found: &Identity,
+    eligibility: Eligibility,
+) -> Result<(), NodeError> {
     let target = dir.join(format!("{PREFIX}{}-{}.new", found.node.0, found.created.0));
     let kept = target.with_extension("");
-    match (set_aside(dir, &target).map_err(NodeError::file(&target))?, eligibility) {
+    fs::create_dir_all(&target).map_err(NodeError::file(&target))?;
+    match (set_all_aside(dirs, &target).map_err(NodeError::file(&target))?, eligibility) {
         (true, _) => {
             tracing::info!("deleted the data of a decommissioned node; joining as a new node");
         }
@@ -56,9 +62,10 @@ pub(super) fn run(dir: &Path, found: &Identity, eligibility: Eligibility) -> Res
 }
 
 /// Completes a move that an earlier start has begun.
-pub(super) fn complete(dir: &Path) -> Result<(), NodeError> {
-    if let Some(target) = interrupted(dir).map_err(NodeError::file(dir))? {
-        set_aside(dir, &target).map_err(NodeError::file(&target))?;
+pub(super) fn complete(dirs: &[PathBuf]) -> Result<(), NodeError> {
+    for dir in dirs {
+        let Some(target) = interrupted(dir).map_err(NodeError::file(dir))? else { continue };
+        set_all_aside(dirs, &target).map_err(NodeError::file(&target))?;
         tracing::info!(kept = %target.with_extension("").display(), "set aside the files of a former node");
     }
     Ok(())
@@ -69,16 +76,29 @@ fn names(dir: &Path) -> io::Result<Vec<String>> {
     fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
-fn interrupted(dir: &Path) -> io::Result<Option<PathBuf>> {
+pub(super) fn interrupted(dir: &Path) -> io::Result<Option<PathBuf>> {
     let is_partial = |name: &String| durable::replaced_by(name).is_some_and(is_set_aside);
     Ok(names(dir)?.into_iter().find(is_partial).map(|name| dir.join(name)))
+}
+
+/// Moves the node's files on each drive to a directory with the name of `target`. Returns whether all data was deleted.
+fn set_all_aside(dirs: &[PathBuf], target: &Path) -> io::Result<bool> {
+    let name = target.file_name().unwrap_or_default();
+    let mut remaining = Vec::new();
+    for dir in dirs {
+        if dir.join(name).exists() || names(dir)?.iter().any(|it| it.starts_with("shard-")) {
+            // On all drives first, so that the move is completed even if it has ended on some.
+            fs::create_dir_all(dir.join(name))?;
+            File::open(dir)?.sync_all()?;
+            remaining.push(dir);
+        }
+    }
+    remaining.iter().try_fold(true, |all, dir| Ok(set_aside(dir, &dir.join(name))? && all))
 }
 
 /// Moves the node's files to `target`. Returns whether its data was deleted.
 fn set_aside(dir: &Path, target: &Path) -> io::Result<bool> {
     let sync = |dir: &Path| File::open(dir)?.sync_all();
-    fs::create_dir_all(target)?;
-    sync(dir)?;
     for name in names(dir)? {
         let path = dir.join(&name);
         if name != "LOCK" && !is_set_aside(&name) && !is_of_volume(&name, path.is_dir()) {
@@ -102,6 +122,20 @@ fn set_aside(dir: &Path, target: &Path) -> io::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn interrupted_move_is_completed_on_every_drive() {
+        let root = tempfile::tempdir().unwrap();
+        for name in ["a/removed-4-9/shard-000", "b/shard-001", "c/removed-4-9.new", "c/shard-002"] {
+            fs::create_dir_all(root.path().join(name)).unwrap();
+        }
+        let dirs = ["a", "b", "c"].map(|name| root.path().join(name));
+        complete(&dirs).unwrap();
+        for (shard, dir) in dirs.iter().enumerate() {
+            assert_eq!(names(dir).unwrap(), ["removed-4-9"]);
+            assert!(dir.join(format!("removed-4-9/shard-00{shard}")).exists());
+        }
+    }
 
     #[test]
     fn interrupted_move_is_completed_and_deletes_only_data_that_was_handed_over() {

@@ -24,7 +24,13 @@ pub(crate) fn erase_secret_if_removed(node: &Node) {
     if !is_removed || schema.secrets().is_empty() {
         return;
     }
-    match erase((*schema).clone(), &node.config().data_dir) {
+    // A directory whose shards were moved away still has its copy.
+    let dirs = node
+        .data_dirs
+        .iter()
+        .filter(|it| !matches!(it.join(namespaces::FILE_NAME).try_exists(), Ok(false)));
+    let results: Vec<_> = dirs.map(|dir| erase((*schema).clone(), dir)).collect();
+    match results.into_iter().collect::<io::Result<()>>() {
         Ok(()) => tracing::info!("erased the cluster secret from the data directory"),
         Err(error) => tracing::warn!(
             %error,

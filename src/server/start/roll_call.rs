@@ -41,7 +41,7 @@ pub(crate) fn start(node: &Arc<Node>, sender: mpsc::Sender<MainEvent>) -> std::i
     let node = Arc::clone(node);
     let work = move || match node
         .admission
-        .admit(&node.config().data_dir, |shards| query_members(&node, shards))
+        .admit(&node.writable_dirs(), |shards| query_members(&node, shards))
     {
         Ok(()) => {
             node.changed();
@@ -74,7 +74,7 @@ fn query_members(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(
     let queried: Vec<(NodeId, String)> = queried.map(|it| (it.id, it.peer.clone())).collect();
     let refuse = |what: &str| Err(refusal(&node.config().data_dir, own, what));
     let excluded = |exclusion: Exclusion| {
-        exclusion.record(&node.config().data_dir);
+        exclusion.record(&node.writable_dirs());
         Err(exclusion.error(&node.config().data_dir, own))
     };
     let (mut roll_call, mut has_warned) = (RollCall::default(), false);

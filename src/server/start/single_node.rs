@@ -86,7 +86,9 @@ async fn open<R: Runtime>(
     if is_replicated {
         (options.replicated, options.alone) = (true, true);
     }
-    let dir = config.data_dir.join(dir_name(identity.shard as usize));
+    let name = dir_name(identity.shard as usize);
+    let found = node.data_dirs.iter().find(|dir| dir.join(&name).exists());
+    let dir = found.unwrap_or(&config.data_dir).join(name);
     let mut open = OpenOptions::default();
     open.limits = config.table_limits(&config.budget(identity.shard_count)?);
     Ok(Shard::open_with_options(disk.clone(), runtime.clone(), &dir, identity, options, open)

@@ -22,7 +22,7 @@ use annulus_node::start::{Directory, Eligibility, History, Name, Stored, Volume}
 use crate::error::NodeError;
 use crate::layout::{BOOT_EPOCH_NAME, SNAPSHOT_DIR, dir_name};
 use crate::node::exclusion::Exclusion;
-use crate::node::{Node, replacement};
+use crate::node::{Node, drive_table, replacement};
 use crate::start::{directory, first_start, options, recycle, single_node};
 
 /// The contents of a data directory.
@@ -167,7 +167,7 @@ fn has_configured_secret(node: &Node, schema: &Schema) -> Result<bool, NodeError
 }
 
 /// A directory without identity may contain only the files of an interrupted first start.
-fn refuse_foreign(dir: &Path) -> Result<(), NodeError> {
+pub(super) fn refuse_foreign(dir: &Path) -> Result<(), NodeError> {
     let ours = |name: &str| {
         let name = durable::replaced_by(name).unwrap_or(name);
         [
@@ -178,6 +178,7 @@ fn refuse_foreign(dir: &Path) -> Result<(), NodeError> {
             first_start::FILE_NAME,
             acceptor::FILE_NAME,
             boots::FILE_NAME,
+            drive_table::FILE_NAME,
             replacement::FILE_NAME,
             cluster_name::FILE_NAME,
             init::SOCKET_NAME,
@@ -204,7 +205,7 @@ fn refuse_foreign(dir: &Path) -> Result<(), NodeError> {
     Ok(())
 }
 
-fn read_boot_epoch(dir: &Path) -> Result<Option<u64>, NodeError> {
+pub(super) fn read_boot_epoch(dir: &Path) -> Result<Option<u64>, NodeError> {
     let path = dir.join(BOOT_EPOCH_NAME);
     match std::fs::read_to_string(&path) {
         Ok(text) => text.trim().parse::<u64>().map(Some).map_err(|_| NodeError::BootEpoch(path)),

@@ -1,19 +1,20 @@
 //! Writes and syncs one block on each file system of the data directory at an interval, so that a stalled or failed
 //! disk is noticed on an idle node too. `watch.rs` decides when a probe has taken too long.
 //!
-//! Invariant: the probe has its own thread, for which nothing waits. Its file has no name, so it never appears in the
-//! data directory.
+//! Invariant: each drive's probe has its own thread, for which nothing waits. Its file has no name, so it never
+//! appears in the data directory.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::layout::dir_name;
-use crate::node::monitor::DiskState;
+use crate::node::disk_state::DiskState;
+use crate::node::drives::Drive;
 use crate::node::{Node, State};
 use crate::pause::pause;
 
@@ -31,30 +32,36 @@ const DISK_ERRORS: [i32; 8] = [
     libc::EUCLEAN,
 ];
 
-/// Starts the thread; it ends when the node drains.
+/// Starts a thread for each drive; they end when the node drains.
 pub(crate) fn start(node: &Arc<Node>) -> io::Result<()> {
-    let (node, mut probes) = (Arc::clone(node), probes_of(node));
-    let work = move || {
-        while node.state() != State::Draining {
-            node.check_directory();
-            probe_all(&mut probes, &node.monitor().disk);
-            pause(PROBE_INTERVAL);
-        }
-    };
-    std::thread::Builder::new().name("annulus-disk".into()).spawn(work).map(drop)
+    for index in 0..node.drives().len() {
+        let (node, mut probes) = (Arc::clone(node), probes_of(&node.drives()[index]));
+        let work = move || {
+            let drive = &node.drives()[index];
+            while node.state() != State::Draining {
+                probe_all(drive.dir(), &mut probes, &drive.state);
+                if node.writable_dirs().contains(&drive.dir()) {
+                    drive.directory.exit_if_replaced();
+                }
+                pause(PROBE_INTERVAL);
+            }
+        };
+        std::thread::Builder::new().name("annulus-disk".into()).spawn(work)?;
+    }
+    Ok(())
 }
 
 /// One probe for each file system, because a shard's directory may be a mount point.
-fn probes_of(node: &Node) -> Vec<Probe> {
-    let data_dir = &node.config().data_dir;
-    let shards = (0..node.health().len()).map(|shard| data_dir.join(dir_name(shard)));
+fn probes_of(drive: &Drive) -> Vec<Probe> {
+    let data_dir = drive.dir();
+    let shards = drive.shards.iter().map(|shard| data_dir.join(dir_name(*shard as usize)));
     let with_device = |dir: PathBuf| Some((dir.metadata().ok()?.dev(), dir));
     let dirs: BTreeMap<u64, PathBuf> =
-        shards.chain([data_dir.clone()]).filter_map(with_device).collect();
+        shards.chain([data_dir.to_owned()]).filter_map(with_device).collect();
     dirs.into_values().map(|dir| Probe { dir, file: None }).collect()
 }
 
-fn probe_all(probes: &mut [Probe], disk: &DiskState) {
+fn probe_all(dir: &Path, probes: &mut [Probe], disk: &DiskState) {
     let is_disk_error =
         |error: &io::Error| error.raw_os_error().is_some_and(|code| DISK_ERRORS.contains(&code));
     let error = disk.while_probing(|| {
@@ -62,9 +69,9 @@ fn probe_all(probes: &mut [Probe], disk: &DiskState) {
     });
     match (disk.set_failed(error.is_some()), error) {
         (false, Some(error)) => {
-            tracing::error!(%error, "the disk has failed: a test write was refused")
+            tracing::error!(%error, dir = %dir.display(), "the disk has failed: a test write was refused")
         }
-        (true, None) => tracing::info!("the disk accepts writes again"),
+        (true, None) => tracing::info!(dir = %dir.display(), "the disk accepts writes again"),
         _ => {}
     }
 }
@@ -100,14 +107,14 @@ mod tests {
         let dir = root.path().join("data");
         let mut probes = [Probe { dir: dir.clone(), file: None }];
         std::fs::create_dir(&dir).unwrap();
-        probe_all(&mut probes, &disk);
+        probe_all(&dir, &mut probes, &disk);
         assert!(disk.faults().is_empty() && disk.pending_probe().is_none());
         // This fails unless the directory is empty.
         std::fs::remove_dir(&dir).unwrap();
-        probe_all(&mut probes, &disk);
+        probe_all(&dir, &mut probes, &disk);
         assert!(disk.faults().contains(Fault::DiskFailed));
         std::fs::create_dir(&dir).unwrap();
-        probe_all(&mut probes, &disk);
+        probe_all(&dir, &mut probes, &disk);
         assert!(disk.faults().is_empty());
     }
 }

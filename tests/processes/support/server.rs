@@ -278,7 +278,11 @@ impl Setup {
             }
             None => plain_command(program),
         };
-        command.arg(name).arg("--data-dir").arg(&self.data_dir).args(&self.arguments);
+        command.arg(name).args(&self.arguments);
+        // With a list of drives as an option, `data_dir` only names the log.
+        if !self.arguments.iter().any(|it| it.starts_with("--data-dir=")) {
+            command.arg("--data-dir").arg(&self.data_dir);
+        }
         command.stdin(Stdio::null());
         command
     }

@@ -82,6 +82,12 @@ fn of_node(
     let is_stuck = faults.contains(Fault::MajorityLost) || faults.contains(Fault::AwaitingNodes);
     let shown = faults.iter().filter(|it| !is_stuck || *it != Fault::Incomplete);
     let mut found: Vec<Attention> = shown.filter_map(|it| of_fault(id, it)).collect();
+    for drive in details.iter().flat_map(|it| &it.drives).filter(|it| it.has_failed) {
+        found.push(Attention::new(
+            format!("node {id} cannot write to its drive {}", drive.dir.escape_debug()),
+            "if the drive is broken, stop the node, mount an empty drive in its place, and start the node",
+        ));
+    }
     match node.state.as_str() {
         "up" if is_drained => found.push(Attention::new(
             format!("node {id} is drained, but still running"),

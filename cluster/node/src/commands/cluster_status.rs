@@ -69,6 +69,9 @@ pub struct NodeDetails {
     /// The faults that it reports; absent if there are none.
     #[serde(default, skip_serializing_if = "Faults::is_empty")]
     pub faults: Faults,
+    /// Its drives; absent unless it has several.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub drives: Vec<crate::metrics::DriveStatus>,
     /// Its downtime was announced with `annulus drain`; absent otherwise.
     #[serde(default, rename = "drained", skip_serializing_if = "std::ops::Not::not")]
     pub is_drained: bool,

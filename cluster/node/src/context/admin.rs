@@ -119,6 +119,12 @@ pub trait NodeServices {
         false
     }
 
+    /// With several drives, the bytes that the node can store before the first of them is full.
+    #[doc(hidden)]
+    fn usable_free_bytes(&self) -> Option<u64> {
+        None
+    }
+
     /// Records that all members have replied to this shard since its start, and that it has caught up with them.
     /// It can then vote on its partitions in the topology of this generation, also after a restart.
     #[doc(hidden)]

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use crate::metrics::drives::{self, DriveStatus};
 use crate::metrics::prometheus::heading;
 
 /// The values of the health metrics. States are 0 for healthy, 1 for degraded and 2 for unavailable.
@@ -24,6 +25,8 @@ pub struct HealthMetrics {
     pub faults: Vec<(&'static str, bool)>,
     /// The IDs of the drained nodes.
     pub drained: Vec<u32>,
+    /// The drives of this node, if it has several.
+    pub drives: Vec<DriveStatus>,
 }
 
 impl HealthMetrics {
@@ -36,6 +39,7 @@ impl HealthMetrics {
             replicas_missing: vec![("default".to_owned(), 1)],
             faults: vec![("disk_stalled", false)],
             drained: vec![2],
+            drives: vec![DriveStatus::default()],
             ..HealthMetrics::default()
         }
     }
@@ -96,6 +100,7 @@ impl HealthMetrics {
             "1 for each node whose downtime was announced with `annulus drain`.",
             self.drained.iter().map(|node| (format!("{{member=\"{node}\"}}"), 1)).collect(),
         );
+        drives::to_prometheus(&mut text, &self.drives);
         text
     }
 }

@@ -235,7 +235,7 @@ impl Gossip {
                 disk_level: disk_level(stats.space_level) as u64,
                 // Each shard has as many partitions as this one.
                 data_bytes: data_bytes * u64::from(cx.map.count()),
-                free_bytes: stats.disk_free_bytes,
+                free_bytes: cx.services.usable_free_bytes().unwrap_or(stats.disk_free_bytes),
                 settings_epoch: cx.schema.generation(),
                 members_epoch,
             });

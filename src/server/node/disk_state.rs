@@ -1,0 +1,57 @@
+//! The health of one drive. Its probe and the main thread write it (`watch.rs`).
+//!
+//! Invariant: reading never waits for the drive.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{PoisonError, RwLock};
+use std::time::Instant;
+
+use annulus_node::health::{DiskSpeed, Fault, Faults};
+
+/// What the disk probe and the main thread have found out about the disk.
+#[derive(Default)]
+pub(crate) struct DiskState {
+    /// Counts the beginnings and the ends of probes, so it is odd during one.
+    probe_steps: AtomicU64,
+    is_stalled: AtomicBool,
+    has_failed: AtomicBool,
+    speed: RwLock<DiskSpeed>,
+}
+
+impl DiskState {
+    /// Runs a probe, which is pending until it returns.
+    #[expect(clippy::disallowed_methods, reason = "the probe has its own thread")]
+    pub(crate) fn while_probing<T>(&self, probe: impl FnOnce() -> T) -> T {
+        self.probe_steps.fetch_add(1, Ordering::Relaxed);
+        let began = Instant::now();
+        let result = probe();
+        self.speed.write().unwrap_or_else(PoisonError::into_inner).note_probe(began.elapsed());
+        self.probe_steps.fetch_add(1, Ordering::Relaxed);
+        result
+    }
+
+    /// A number that identifies the pending probe, if there is one.
+    pub(crate) fn pending_probe(&self) -> Option<u64> {
+        Some(self.probe_steps.load(Ordering::Relaxed)).filter(|steps| steps % 2 == 1)
+    }
+
+    /// Returns the previous value.
+    pub(crate) fn set_stalled(&self, is_stalled: bool) -> bool {
+        self.is_stalled.swap(is_stalled, Ordering::Relaxed)
+    }
+
+    /// Returns the previous value.
+    pub(crate) fn set_failed(&self, has_failed: bool) -> bool {
+        self.has_failed.swap(has_failed, Ordering::Relaxed)
+    }
+
+    pub(crate) fn faults(&self) -> Faults {
+        Faults::default()
+            .with(Fault::DiskStalled, self.is_stalled.load(Ordering::Relaxed))
+            .with(Fault::DiskFailed, self.has_failed.load(Ordering::Relaxed))
+            .with(
+                Fault::DiskSlow,
+                self.speed.read().unwrap_or_else(PoisonError::into_inner).is_slow(),
+            )
+    }
+}

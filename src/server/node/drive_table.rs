@@ -1,0 +1,69 @@
+//! The `DRIVES` file: which shard directories belong to a node with several drives, and where they were last seen.
+//!
+//! Invariant: every drive with a shard has the file before that shard is created. The copy with the highest generation
+//! is valid, so the remaining drives reveal a missing drive, and one that was replaced and has come back.
+
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use annulus_config::durable;
+use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
+use serde::{Deserialize, Serialize};
+
+pub(crate) const FILE_NAME: &str = "DRIVES";
+
+/// The content of the file, as JSON.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DriveTable {
+    pub(crate) generation: u64,
+    /// By shard number.
+    pub(crate) shards: Vec<ShardEntry>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ShardEntry {
+    /// As in the shard's identity. It distinguishes a rebuilt shard from the lost one.
+    pub(crate) created_us: u64,
+    /// The absolute path of its data directory.
+    pub(crate) dir: String,
+    /// Where the file system of that directory was mounted.
+    pub(crate) mount_point: String,
+    /// Whether a start has given up the shard's data, and may not have created its new directory yet.
+    pub(crate) is_pending: bool,
+}
+
+impl DriveTable {
+    pub(crate) fn load(dir: &Path) -> io::Result<Option<DriveTable>> {
+        let file = match std::fs::File::open(dir.join(FILE_NAME)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            opened => opened?,
+        };
+        Ok(Some(serde_json::from_slice(&bounded::read(file, SMALL_FILE_SIZE_MAX)?)?))
+    }
+
+    /// Needs no free space if nothing changes.
+    pub(crate) fn save(&self, dir: &Path) -> io::Result<()> {
+        if DriveTable::load(dir).is_ok_and(|found| found.as_ref() == Some(self)) {
+            return Ok(());
+        }
+        durable::replace(dir, FILE_NAME, &serde_json::to_vec_pretty(self)?, durable::READABLE)
+    }
+
+    /// The table that follows this one, or an equal one if the entries are the same.
+    pub(crate) fn with_shards(&self, shards: Vec<ShardEntry>) -> DriveTable {
+        DriveTable { generation: self.generation + u64::from(shards != self.shards), shards }
+    }
+}
+
+impl ShardEntry {
+    /// For a shard in this data directory, which need not exist yet.
+    pub(crate) fn new(dir: &Path, created_us: u64) -> ShardEntry {
+        let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
+        let existing = dir.ancestors().find_map(|it| it.canonicalize().ok()).unwrap_or_default();
+        let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
+        let top = existing.ancestors().take_while(|it| device(it) == device(&existing)).last();
+        let mount_point = top.unwrap_or(&existing).display().to_string();
+        ShardEntry { created_us, dir: dir.display().to_string(), mount_point, is_pending: false }
+    }
+}

@@ -1,0 +1,135 @@
+//! The drives of a running node: where each shard keeps its files, and the space and health of each drive.
+//!
+//! A *drive* is a directory in `data-dir` that contains shards. The *primary* drive contains shard 0, and is
+//! `Config::data_dir`. `start/drives.rs` finds them.
+//!
+//! Invariant: every working drive has a copy of the node's metadata, except its votes, so the node survives the loss of
+//! any drive. A shard's snapshots are on its own drive, because they consist of hard links.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use annulus_engine::compaction::SharedSpace;
+use annulus_node::health::Fault;
+use annulus_node::metrics::DriveStatus;
+
+use crate::layout::dir_name;
+use crate::node::Node;
+use crate::node::data_directory::DataDirectory;
+use crate::node::disk_state::DiskState;
+
+pub(crate) struct Drive {
+    pub(crate) directory: DataDirectory,
+    /// Ascending, and never empty.
+    pub(crate) shards: Vec<u32>,
+    pub(crate) file_system: Arc<FileSystem>,
+    pub(crate) state: DiskState,
+}
+
+/// The space of a drive. Directories on the same file system share it.
+pub(crate) struct FileSystem {
+    pub(crate) device: u64,
+    pub(crate) total_bytes: u64,
+    /// As a shard has last measured them.
+    pub(crate) free_bytes: AtomicU64,
+    pub(crate) shard_count: u32,
+    /// What the compactions of those shards have claimed.
+    pub(crate) claims: Arc<SharedSpace>,
+}
+
+impl Drive {
+    pub(crate) fn dir(&self) -> &Path {
+        self.directory.path()
+    }
+}
+
+impl FileSystem {
+    pub(crate) fn free(&self) -> u64 {
+        self.free_bytes.load(Ordering::Relaxed)
+    }
+}
+
+impl Node {
+    /// The primary drive comes first. Empty until the node has its identity.
+    pub(crate) fn drives(&self) -> &[Drive] {
+        self.drives.get().map_or(&[], Vec::as_slice)
+    }
+
+    /// The drive of a shard; the primary one if there is no such shard.
+    pub(crate) fn drive_of(&self, shard: usize) -> &Drive {
+        let has_shard = |drive: &&Drive| drive.shards.iter().any(|it| *it as usize == shard);
+        self.drives().iter().find(has_shard).unwrap_or(&self.drives()[0])
+    }
+
+    /// The directory of a shard in the snapshot that has the directory `dir` on the primary drive.
+    pub(crate) fn shard_dir_in(&self, dir: &Path, shard: usize) -> PathBuf {
+        self.drive_of(shard).dir().join(self.relative(dir)).join(dir_name(shard))
+    }
+
+    /// The same path as `dir`, which is on the primary drive, on each of [`Node::writable_dirs`].
+    pub(crate) fn on_each_drive(&self, dir: &Path) -> Vec<PathBuf> {
+        self.writable_dirs().iter().map(|drive| drive.join(self.relative(dir))).collect()
+    }
+
+    /// The drives whose probes succeed, or else the primary one.
+    pub(crate) fn writable_dirs(&self) -> Vec<&Path> {
+        let working = self.drives().iter().filter(|it| it.state.faults().breakdown().is_none());
+        let dirs: Vec<&Path> = working.map(Drive::dir).collect();
+        if dirs.is_empty() { vec![&self.config.data_dir] } else { dirs }
+    }
+
+    /// Whether a drive still works, and other nodes can serve the shards of the rest.
+    pub(crate) fn tolerates_failed_drives(&self) -> bool {
+        self.drives().iter().any(|drive| !self.has_failed(drive)) && self.has_other_members()
+    }
+
+    /// Ends the process if the path of a drive in use leads to another directory. A failed drive may be unmounted.
+    pub(crate) fn check_directories(&self) {
+        let in_use = self.writable_dirs();
+        let drives = self.drives().iter().filter(|drive| in_use.contains(&drive.dir()));
+        drives.for_each(|drive| drive.directory.exit_if_replaced());
+    }
+
+    /// The sum of a figure over the file systems of all drives.
+    pub(crate) fn sum_over_drives(&self, bytes: impl Fn(&FileSystem) -> u64) -> u64 {
+        let all = self.drives().iter().map(|it| (it.file_system.device, bytes(&it.file_system)));
+        all.collect::<BTreeMap<_, _>>().values().sum()
+    }
+
+    /// With several drives, the bytes that the node can store before the first is full. All shards grow equally.
+    pub(crate) fn usable_free_bytes(&self) -> Option<u64> {
+        let spaces = self.several_drives().iter().map(|drive| &drive.file_system);
+        let per_shard = spaces.map(|it| it.free() / u64::from(it.shard_count)).min()?;
+        Some(per_shard.saturating_mul(self.health().len() as u64))
+    }
+
+    /// Empty unless the node has several drives.
+    pub(crate) fn drive_statuses(&self) -> Vec<DriveStatus> {
+        let status_of = |drive: &Drive| {
+            let mut status = DriveStatus::default();
+            status.dir = drive.dir().display().to_string();
+            status.shards.clone_from(&drive.shards);
+            status.free_bytes = drive.file_system.free();
+            status.total_bytes = drive.file_system.total_bytes;
+            status.has_failed = self.has_failed(drive);
+            status
+        };
+        self.several_drives().iter().map(status_of).collect()
+    }
+
+    fn several_drives(&self) -> &[Drive] {
+        if self.drives().len() > 1 { self.drives() } else { &[] }
+    }
+
+    fn has_failed(&self, drive: &Drive) -> bool {
+        let mut shards = drive.shards.iter().filter_map(|it| self.health().get(*it as usize));
+        drive.state.faults().breakdown().is_some()
+            || shards.any(|it| it.faults().contains(Fault::DiskFailed))
+    }
+
+    fn relative<'a>(&self, dir: &'a Path) -> &'a Path {
+        dir.strip_prefix(&self.config.data_dir).expect("a path on the primary drive")
+    }
+}

@@ -1,0 +1,135 @@
+//! The commands for an operator's snapshots. A snapshot has one *part* on each drive, with the shards of that drive.
+//!
+//! Invariant: each part has the drive table, so a part alone never opens as if it were complete.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use annulus_config::cluster_key::SECRET_NAME;
+use annulus_engine::driver::RingDisk;
+use annulus_node::commands::{SnapshotReply, SnapshotRow};
+use serde_json::json;
+
+use crate::layout::{BACKUP_PREFIX, SNAPSHOT_DIR};
+use crate::node::drive_table::DriveTable;
+use crate::node::requests::{Reply, on_a_thread, request_files};
+use crate::node::{FilesStep, Node};
+use crate::service_error::ServiceError;
+
+pub(crate) async fn create(node: &Node, disk: &RingDisk, name: &str) -> Reply {
+    let parts = node.drives().iter().map(|drive| drive.dir().join(SNAPSHOT_DIR).join(name));
+    let parts: Vec<PathBuf> = parts.collect();
+    let created = parts.clone();
+    on_a_thread(move || {
+        if created.iter().any(|part| part.exists()) {
+            return Err(ServiceError::SnapshotExists);
+        }
+        Ok(std::fs::create_dir_all(&created[0])?)
+    })
+    .await?;
+    if let Err(error) = fill(node, disk, &parts).await {
+        let _ = remove(node, &parts[0]).await;
+        return Err(error);
+    }
+    let row = on_a_thread(move || Ok(row_of(&parts)?)).await?;
+    Ok(json!(row).to_string().into())
+}
+
+pub(crate) async fn list(node: &Node) -> Reply {
+    let dirs = dirs_of(node);
+    let snapshots = on_a_thread(move || Ok(rows_in(&dirs)?)).await?;
+    Ok(json!(SnapshotReply { snapshots }).to_string().into())
+}
+
+pub(crate) async fn delete(node: &Node, name: &str) -> Reply {
+    match remove(node, &node.config().data_dir.join(SNAPSHOT_DIR).join(name)).await? {
+        true => Ok(json!({ "deleted": name }).to_string().into()),
+        false => Err(ServiceError::NoSnapshot(name.to_owned())),
+    }
+}
+
+/// The directory of the snapshots on each working drive.
+pub(crate) fn dirs_of(node: &Node) -> Vec<PathBuf> {
+    node.on_each_drive(&node.config().data_dir.join(SNAPSHOT_DIR))
+}
+
+/// Deletes the parts of the snapshot that has the directory `dir` on the primary drive. Returns whether there were any.
+pub(crate) async fn remove(node: &Node, dir: &Path) -> Result<bool, ServiceError> {
+    let mut parts = node.on_each_drive(dir);
+    on_a_thread(move || {
+        parts.retain(|part| part.is_dir());
+        for part in parts.iter().rev() {
+            match std::fs::remove_dir_all(part) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
+                _ => {}
+            }
+        }
+        Ok(!parts.is_empty())
+    })
+    .await
+}
+
+async fn fill(node: &Node, disk: &RingDisk, parts: &[PathBuf]) -> Result<(), ServiceError> {
+    let _no_change_meanwhile = node.changing.lock().await;
+    request_files(node, FilesStep::Make, &parts[0]).await?;
+    for part in parts {
+        let (from, to) = (node.config().data_dir.clone(), part.clone());
+        on_a_thread(move || {
+            DriveTable::load(&from)?.map_or(Ok(()), |table| table.save(&to))?;
+            std::fs::copy(from.join(SECRET_NAME), to.join(SECRET_NAME))
+                .map_err(|source| ServiceError::File { path: SECRET_NAME.into(), source })
+        })
+        .await?;
+        node.schema().save(disk, part).await?;
+    }
+    Ok(())
+}
+
+fn rows_in(dirs: &[PathBuf]) -> io::Result<Vec<SnapshotRow>> {
+    let mut names = BTreeSet::new();
+    for dir in dirs {
+        let entries = match std::fs::read_dir(dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            entries => entries?,
+        };
+        for entry in entries {
+            names.insert(entry?.file_name());
+        }
+    }
+    // The directories of running backups come and go, and operators cannot delete them.
+    names.retain(|name| !name.to_string_lossy().starts_with(BACKUP_PREFIX));
+    let parts_of = |name| dirs.iter().map(|dir| dir.join(name)).filter(|it| it.exists()).collect();
+    let all = names.iter().map(parts_of).filter(|parts: &Vec<PathBuf>| !parts.is_empty());
+    all.map(|parts| row_of(&parts)).collect()
+}
+
+/// Its path is the value of `data-dir` that opens the snapshot.
+fn row_of(parts: &[PathBuf]) -> io::Result<SnapshotRow> {
+    let metadata = std::fs::metadata(&parts[0])?;
+    let created =
+        metadata.modified().ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
+    Ok(SnapshotRow {
+        name: parts[0].file_name().unwrap_or_default().to_string_lossy().into_owned(),
+        created_unix_ms: created
+            .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
+        bytes: parts.iter().map(|part| size_of_tree(part)).sum::<io::Result<u64>>()?,
+        path: parts.iter().map(|part| part.display().to_string()).collect::<Vec<_>>().join(","),
+    })
+}
+
+fn size_of_tree(root: &Path) -> io::Result<u64> {
+    let (mut bytes, mut dirs): (u64, Vec<PathBuf>) = (0, vec![root.to_owned()]);
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(&dir)? {
+            let entry = entry?;
+            let metadata = entry.metadata()?;
+            if metadata.is_dir() {
+                dirs.push(entry.path());
+            } else {
+                bytes += metadata.len();
+            }
+        }
+    }
+    Ok(bytes)
+}

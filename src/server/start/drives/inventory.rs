@@ -1,0 +1,156 @@
+//! Finds the shards in the directories of `data-dir`. Their order and their paths do not matter.
+//!
+//! Invariant: read-only. The shards that it returns belong to one node, and none has been replaced since.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use annulus_backup::mounts::{Mount, mount_of, resolved};
+use annulus_config::SHARDS_MAX;
+use annulus_config::boots::Boots;
+use annulus_engine::identity::{self, Identity};
+use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
+
+use crate::error::NodeError;
+use crate::layout::dir_name;
+use crate::node::drive_table::{self, DriveTable};
+use crate::start::{directory, first_start, recycle, survey};
+
+pub(super) struct Inventory<'a> {
+    pub(super) dirs: &'a [PathBuf],
+    /// By shard number. Empty for a new node, and for a single complete directory, which needs no inventory.
+    pub(super) shards: Vec<Option<FoundShard>>,
+    /// The newest table; empty if there is none.
+    pub(super) table: DriveTable,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct FoundShard {
+    /// The index of its directory.
+    pub(super) location: usize,
+    pub(super) identity: Identity,
+}
+
+impl<'a> Inventory<'a> {
+    pub(super) fn read(dirs: &'a [PathBuf]) -> Result<Inventory<'a>, NodeError> {
+        let mut inventory = Inventory { dirs, shards: Vec::new(), table: DriveTable::default() };
+        check_overlap(dirs)?;
+        let is_being_emptied = |dir: &PathBuf| matches!(recycle::interrupted(dir), Ok(Some(_)));
+        if matches!(dirs, [only] if is_whole_node(only)) || dirs.iter().any(is_being_emptied) {
+            return Ok(inventory);
+        }
+        let mut found = Vec::new();
+        for (location, dir) in dirs.iter().enumerate() {
+            let failed = |source| NodeError::Drive { dir: dir.clone(), source };
+            let identities = identities_in(dir).map_err(failed)?;
+            if identities.is_empty() {
+                if let Mount::Missing(point) = mount_of(dir) {
+                    return Err(NodeError::NotMounted { dir: dir.clone(), point });
+                }
+                survey::refuse_foreign(dir)?;
+                continue;
+            }
+            let table = DriveTable::load(dir)
+                .map_err(|error| failed(about(drive_table::FILE_NAME, &error)))?;
+            if let Some(newer) = table.filter(|it| it.generation > inventory.table.generation) {
+                inventory.table = newer;
+            }
+            found.extend(identities.into_iter().map(|identity| FoundShard { location, identity }));
+        }
+        inventory.add(&found)?;
+        Ok(inventory)
+    }
+
+    /// The identity of the first shard that was found.
+    pub(super) fn identity(&self) -> Option<Identity> {
+        self.shards.iter().flatten().next().map(|it| it.identity)
+    }
+
+    pub(super) fn locations(&self) -> Vec<Option<usize>> {
+        self.shards.iter().map(|shard| shard.map(|it| it.location)).collect()
+    }
+
+    /// The directories that contain a shard.
+    pub(super) fn used_dirs(&self) -> Vec<&'a Path> {
+        let (dirs, locations) = (self.dirs.iter().enumerate(), self.locations());
+        dirs.filter(|(index, _)| locations.contains(&Some(*index))).map(|it| &**it.1).collect()
+    }
+
+    /// Whether the shards may contain data, so that a missing one is a loss.
+    pub(super) fn has_served(&self) -> bool {
+        !self.used_dirs().into_iter().all(first_start::has_failed)
+    }
+
+    fn add(&mut self, found: &[FoundShard]) -> Result<(), NodeError> {
+        let (dirs, Some(first)) = (self.dirs, found.first()) else { return Ok(()) };
+        let path = |it: &FoundShard| dirs[it.location].join(dir_name(it.identity.shard as usize));
+        let node = |it: &Identity| (it.cluster, it.node, it.shard_count);
+        if let Some(other) = found.iter().find(|it| node(&it.identity) != node(&first.identity)) {
+            return Err(NodeError::MixedDrives(path(first), path(other)));
+        }
+        self.shards = vec![None; first.identity.shard_count as usize];
+        for shard in found {
+            let Identity { shard: number, created, .. } = shard.identity;
+            if self.table.shards.get(number as usize).is_some_and(|it| it.created_us != created.0) {
+                return Err(NodeError::OutdatedShard(path(shard)));
+            }
+            if let Some(twin) = self.shards[number as usize].replace(*shard) {
+                return Err(NodeError::DuplicateShard(path(&twin), path(shard)));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn check_overlap(dirs: &[PathBuf]) -> Result<(), NodeError> {
+    let real: Vec<PathBuf> = dirs.iter().map(|dir| resolved(dir)).collect();
+    for (index, dir) in real.iter().enumerate() {
+        let overlaps = |other: &PathBuf| dir.starts_with(other) || other.starts_with(dir);
+        if let Some(other) = real[..index].iter().position(overlaps) {
+            return Err(NodeError::OverlappingDirs(dirs[other].clone(), dirs[index].clone()));
+        }
+    }
+    Ok(())
+}
+
+/// Whether nothing suggests that the directory lacks some shards of its node. The survey reports all other faults.
+fn is_whole_node(dir: &Path) -> bool {
+    let boots = Boots::load(dir).ok().flatten().unwrap_or_default();
+    let is_missing =
+        |shard| boots.has_opened(shard) && !dir.join(dir_name(shard as usize)).exists();
+    !dir.join(drive_table::FILE_NAME).exists() && !(0..SHARDS_MAX).any(is_missing)
+}
+
+fn identities_in(dir: &Path) -> io::Result<Vec<Identity>> {
+    let paths = match directory::shards(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        paths => paths?,
+    };
+    let mut identities = Vec::new();
+    for path in paths {
+        let file = path.join(identity::FILE_NAME);
+        match read_identity(&file) {
+            Ok(found) if path.ends_with(dir_name(found.shard as usize)) => identities.push(found),
+            Ok(_) => {}
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+                ) => {}
+            Err(error) => return Err(about(file.display(), &error)),
+        }
+    }
+    Ok(identities)
+}
+
+fn read_identity(file: &Path) -> io::Result<Identity> {
+    let bytes = bounded::read(std::fs::File::open(file)?, SMALL_FILE_SIZE_MAX)?;
+    let mut copies = Identity::copies(&bytes).into_iter().flatten();
+    copies
+        .find(|it| it.shard_count <= SHARDS_MAX)
+        .ok_or_else(|| io::Error::other("the file is damaged"))
+}
+
+fn about(file: impl std::fmt::Display, error: &io::Error) -> io::Error {
+    io::Error::other(format!("{file}: {error}"))
+}

@@ -1,0 +1,152 @@
+//! Decides whether missing shards are lost, and creates their empty successors.
+//!
+//! The node keeps its ID, so a successor is a replica of data that it lacks. It recovers like a node of a bootstrap list
+//! on a new disk (`node/replacement.rs`), while the other shards keep their data.
+//!
+//! Invariant: a successor is created only after every drive marks the node as incomplete. It is younger than the lost
+//! shard, so it reuses none of that shard's sequence numbers. The next start completes an interrupted replacement.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use annulus_config::Config;
+use annulus_config::boots::Boots;
+use annulus_engine::driver::RingDisk;
+use annulus_engine::identity::Identity;
+use annulus_engine::model::WallMicros;
+use annulus_node::metadata::namespaces::Schema;
+
+use crate::error::NodeError;
+use crate::layout::dir_name;
+use crate::node::drive_table::{self, ShardEntry};
+use crate::node::replacement::Replacement;
+use crate::start::drives::assignment::Volumes;
+use crate::start::drives::copies;
+use crate::start::drives::inventory::Inventory;
+
+/// The location of each shard or its successor. `None` for a shard that a first start has not created yet.
+///
+/// Without `--accept-loss`, a shard counts as lost only if a new drive has taken the place of its own, and other nodes
+/// have all its keys. Any other absence may be a mistake in the mounts or in `data-dir`.
+pub(super) fn locations(
+    found: &Inventory<'_>,
+    config: &Config,
+) -> Result<Vec<Option<usize>>, NodeError> {
+    let (mut locations, missing) = (found.locations(), missing_shards(found));
+    if missing.is_empty() || !found.has_served() {
+        return Ok(locations);
+    }
+    let unreplicated = match cluster_schema(found, config) {
+        Some(schema) => schema.iter().find(|it| it.n == 1).map(|it| {
+            format!(
+                "namespaces with one replica, such as `{}`, then lose the keys of those shards",
+                it.name
+            )
+        }),
+        None => Some(
+            "the node then loses the keys of those shards, because it has no other replica".into(),
+        ),
+    };
+    let volumes = Volumes::read(found.dirs)?;
+    for shard in missing.iter().map(|it| *it as usize) {
+        let entry = found.table.shards.get(shard);
+        locations[shard] = entry.and_then(|entry| same_place(found, entry));
+        let is_replaced = entry.zip(locations[shard]).is_some_and(|(entry, location)| {
+            entry.is_pending
+                || (unreplicated.is_none() && is_new_drive(found, &volumes, entry, location))
+        });
+        if !is_replaced && !config.accept_loss {
+            let consequence = unreplicated
+                .unwrap_or_else(|| "the node then copies those shards from the other nodes".into());
+            return Err(NodeError::MissingShards {
+                shards: describe(found, &missing),
+                consequence,
+            });
+        }
+    }
+    Ok(volumes.assign(&locations, |_, _| false).into_iter().map(Some).collect())
+}
+
+/// Creates the successors of the missing shards at their [`locations`]. The primary drive must have the metadata.
+pub(super) async fn replace_shards(
+    found: &Inventory<'_>,
+    locations: &[Option<usize>],
+    config: &Config,
+    disk: &RingDisk,
+    now: WallMicros,
+) -> Result<(), NodeError> {
+    let (primary, missing) = (&config.data_dir, missing_shards(found));
+    let Some(survivor) = found.identity().filter(|_| !missing.is_empty()) else { return Ok(()) };
+    if now <= survivor.created || found.table.shards.iter().any(|it| now.0 <= it.created_us) {
+        return Err(NodeError::ClockBeforeShards);
+    }
+    let shards = describe(found, &missing);
+    if cluster_schema(found, config).is_some() {
+        tracing::warn!(shards, "rebuilding lost shards from the other nodes");
+        Replacement::mark_rebuilding(primary)?;
+    } else {
+        tracing::warn!(shards, "replacing lost shards with empty ones");
+    }
+    if let Some(mut boots) = Boots::load(primary)? {
+        missing.iter().for_each(|shard| boots.forget(*shard));
+        boots.save(primary)?;
+    }
+    let dirs: Vec<&Path> = locations.iter().flatten().map(|it| &*found.dirs[*it]).collect();
+    let entries = dirs.iter().zip(&found.shards).map(|(dir, shard)| match shard {
+        Some(shard) => ShardEntry::new(dir, shard.identity.created.0),
+        None => ShardEntry { is_pending: true, ..ShardEntry::new(dir, now.0) },
+    });
+    let table = found.table.with_shards(entries.collect());
+    // The remaining drives come first, because a drive with a table no longer counts as new.
+    for dir in found.used_dirs().into_iter().chain(missing.iter().map(|it| dirs[*it as usize])) {
+        copies::distribute(primary, [dir])?;
+        table.save(dir).map_err(NodeError::file(dir))?;
+    }
+    for shard in missing {
+        let dir = dirs[shard as usize].join(dir_name(shard as usize));
+        Identity::create(disk, &dir, &Identity { shard, created: now, ..survivor }).await?;
+    }
+    Ok(())
+}
+
+fn missing_shards(found: &Inventory<'_>) -> Vec<u32> {
+    (0..).zip(&found.shards).filter(|(_, it)| it.is_none()).map(|(shard, _)| shard).collect()
+}
+
+/// The schema, if the node has other nodes to copy from.
+fn cluster_schema(found: &Inventory<'_>, config: &Config) -> Option<Schema> {
+    let (_, schema) = copies::newest_schema(&found.used_dirs())?;
+    (schema.map()?.members.len() > 1 && !config.standalone).then_some(schema)
+}
+
+/// The listed directory that has the path and the mount point of this entry.
+fn same_place(found: &Inventory<'_>, entry: &ShardEntry) -> Option<usize> {
+    let mut listed = found.dirs.iter().map(|dir| ShardEntry::new(dir, entry.created_us));
+    listed.position(|it| {
+        Path::new(&it.dir) == Path::new(&entry.dir) && it.mount_point == entry.mount_point
+    })
+}
+
+/// Whether the directory is on a volume that the node has never used.
+fn is_new_drive(
+    found: &Inventory<'_>,
+    volumes: &Volumes,
+    entry: &ShardEntry,
+    location: usize,
+) -> bool {
+    let used: Vec<usize> = found.locations().into_iter().flatten().collect();
+    entry.mount_point != "/"
+        && volumes.shards_beside(location, &used) == 0
+        && !found.dirs[location].join(drive_table::FILE_NAME).exists()
+}
+
+/// Such as "shard-001, shard-004 of /mnt/b".
+fn describe(found: &Inventory<'_>, shards: &[u32]) -> String {
+    let mut by_dir: BTreeMap<_, Vec<String>> = BTreeMap::new();
+    for shard in shards.iter().map(|it| *it as usize) {
+        let dir = found.table.shards.get(shard).map(|it| format!(" of {}", it.dir));
+        by_dir.entry(dir.unwrap_or_default()).or_default().push(dir_name(shard));
+    }
+    let parts: Vec<String> = by_dir.iter().map(|(dir, names)| names.join(", ") + dir).collect();
+    parts.join(" and ")
+}

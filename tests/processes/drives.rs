@@ -1,0 +1,228 @@
+//! Nodes with several data directories: a drive that fails under load, mistakes in the list, snapshots and backups.
+
+#![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use annulus_engine::model::rng::Rng;
+use annulus_net::wire::Class;
+
+use crate::support::nodes::free_ports;
+use crate::support::server::{
+    Server, Setup, StopOnDrop, create_namespace, eventually, scratch, skip,
+};
+use crate::support::volume::Volume;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const KEYS: usize = 600;
+
+fn on_drives(root: &Path, names: &[&str]) -> Setup {
+    let dirs: Vec<String> = names.iter().map(|it| root.join(it).display().to_string()).collect();
+    let setup = Setup::new(root.join("node")).with("shards", "3").with("partition-bits", "9");
+    setup.with("data-dir", &dirs.join(","))
+}
+
+/// 16 KiB that do not compress.
+fn value(number: usize) -> Vec<u8> {
+    let mut rng = Rng::new(number as u64);
+    (0..2048).flat_map(|_| rng.next_u64().to_le_bytes()).collect()
+}
+
+fn fill(node: &Server, count: usize) {
+    let keys = node.namespace();
+    (0..count).for_each(|it| _ = keys.put(it.to_string().as_bytes(), &value(it)).unwrap());
+}
+
+fn export(node: &Server, options: &[&str]) -> Vec<String> {
+    let ran = node.cli(&[&["export"], options].concat()).expect_code(0);
+    let mut lines: Vec<String> = ran.text().lines().map(str::to_owned).collect();
+    lines.sort();
+    lines
+}
+
+fn metric(node: &Server, prefix: &str) -> usize {
+    let page = node.http("GET /metrics HTTP/1.0\r\n\r\n").1;
+    let samples = page.lines().filter(|line| line.starts_with(prefix));
+    samples.map(|line| line.rsplit(' ').next().unwrap().parse::<usize>().unwrap()).sum()
+}
+
+#[track_caller]
+fn assert_refused(setup: &Setup, text: &str) {
+    let stderr = setup.refusal().stderr;
+    assert!(stderr.contains(text), "{stderr}");
+}
+
+/// Runs `fault` while one client per namespace writes and reads. Only a write in flight may fail.
+fn under_load(node: &Server, fault: impl FnOnce()) {
+    let (stop, counts) = (&AtomicBool::new(false), [0, 0].map(AtomicUsize::new));
+    std::thread::scope(|scope| {
+        let _stop = StopOnDrop(stop);
+        for (name, count) in ["default", "exact"].into_iter().zip(&counts) {
+            let (keys, old) = (node.client().namespace(name).unwrap(), node.namespace());
+            scope.spawn(move || {
+                let (_stop, mut uncertain) = (StopOnDrop(stop), 0);
+                while !stop.load(Relaxed) {
+                    let number = count.fetch_add(1, Relaxed);
+                    let (key, new) =
+                        (format!("k{}", number % 200).into_bytes(), number.to_le_bytes());
+                    match keys.put(&key, &new) {
+                        Ok(_) => assert_eq!(keys.get(&key).unwrap().unwrap(), new),
+                        Err(error) if error.class() == Class::MayBeApplied => uncertain += 1,
+                        Err(error) => panic!("{name}: {error}"),
+                    }
+                    let found = old.get((number % KEYS).to_string().as_bytes()).unwrap();
+                    assert!(found == Some(value(number % KEYS)));
+                }
+                assert!(uncertain <= 1, "{name}: {uncertain} writes have failed");
+            });
+        }
+        let proceed = || {
+            let goals = counts.each_ref().map(|it| it.load(Relaxed) + 100);
+            eventually("the clients proceed", TIMEOUT, || {
+                stop.load(Relaxed)
+                    || counts.iter().zip(goals).all(|(it, goal)| it.load(Relaxed) >= goal)
+            });
+        };
+        proceed();
+        fault();
+        proceed();
+    });
+}
+
+#[test]
+fn failed_drive_fails_no_request_and_only_its_shards_are_rebuilt() {
+    let dir = scratch();
+    let (root, names) = (dir.path(), ["a", "b", "c"]);
+    let mut volumes = names.map(|name| Volume::mount(&root.join(name)));
+    if volumes.iter().any(Option::is_none) {
+        return skip("mounting a loop device requires root");
+    }
+    let port = free_ports(1, 2);
+    let setup = on_drives(root, &names)
+        .with("listen", &format!("127.0.0.1:{port}"))
+        .with("peer-listen", &format!("127.0.0.1:{}", port + 1));
+    let mut node = setup.start();
+    let join = |name| Setup::new(root.join(name)).with("join", &node.client.to_string()).start();
+    let others = ["2", "3"].map(join);
+    let await_health = |node: &Server| {
+        let _ = node.cli(&["status", "--wait"]).expect_code(0);
+        others.iter().chain([node]).for_each(Server::await_ready);
+        eventually("the cluster is healthy", TIMEOUT, || {
+            node.status()["health"]["state"] == "healthy"
+        });
+    };
+    await_health(&node);
+    create_namespace(|| node.cli(&["ns", "create", "exact", "--mode", "linearizable"]));
+    fill(&node, KEYS);
+
+    // The first drive also has the node's votes.
+    for lost in [1, 0] {
+        let point = root.join(names[lost]);
+        under_load(&node, || {
+            volumes[lost].as_ref().unwrap().fail();
+            eventually("the status names the drive", TIMEOUT, || {
+                others[0].cli(&["status"]).text().contains(&format!("drive {}", point.display()))
+            });
+        });
+        assert_eq!(metric(&node, "annulus_drive_failed{"), 1);
+        node.await_ready();
+        let namespace = format!("after-{lost}");
+        create_namespace(|| others[0].cli(&["ns", "create", &namespace]));
+        eventually("the node has the new schema", TIMEOUT, || {
+            node.cli(&["put", "k", "v", "--ns", &namespace]).code == 0
+        });
+        assert!(export(&node, &[]).len() > KEYS);
+
+        node.kill_nine();
+        assert_refused(&setup, "mount an empty drive in its place");
+        volumes[lost] = None;
+        assert_refused(&setup, "mount every drive");
+        volumes[lost] = Volume::mount(&point);
+        node = setup.start();
+        await_health(&node);
+        let received = metric(&node, "annulus_peer_received_bytes_total");
+        assert!((KEYS * 4096..KEYS * 12288).contains(&received), "{received} bytes");
+        for namespace in ["default", "exact"] {
+            eventually("the node has all keys", TIMEOUT, || {
+                export(&node, &["--single-replica", "--ns", namespace])
+                    == export(&others[0], &["--ns", namespace])
+            });
+        }
+    }
+}
+
+#[test]
+fn wrong_list_of_drives_is_refused_and_loses_nothing() {
+    let dir = scratch();
+    let (root, setup) = (dir.path(), |names: &[&str]| on_drives(dir.path(), names));
+    let rename = |from, to| fs::rename(root.join(from), root.join(to)).unwrap();
+    let node = setup(&["a"]).start();
+    fill(&node, 60);
+    let all = export(&node, &[]);
+    node.terminate();
+    assert!(!root.join("a/DRIVES").exists());
+
+    // A single directory is spread by moving its shards.
+    fs::create_dir(root.join("b")).unwrap();
+    rename("a/shard-000", "b/shard-000");
+    assert_refused(&setup(&["a"]), "cannot find shard-000");
+    assert!(export(&setup(&["a", "b"]).start(), &[]) == all);
+    assert_refused(&setup(&["b"]), "cannot find shard-001, shard-002 of");
+    assert_refused(&setup(&["a", "typo"]), "has no other replica");
+    assert_eq!(setup(&["a", "typo"]).doctor()["can_serve"], false);
+    assert_refused(&setup(&["a", "b", "a/."]), "overlap");
+    drop(setup(&["x", "y"]).start());
+    assert_refused(&setup(&["a", "x"]), "different nodes");
+    rename("a", "c");
+    assert!(export(&setup(&["b", "c"]).start(), &[]) == all);
+
+    let rest = export(&setup(&["d", "c"]).accepting_loss().start(), &[]);
+    assert!((1..all.len()).contains(&rest.len()) && rest.iter().all(|it| all.contains(it)));
+    assert_refused(&setup(&["b", "c"]), "b/shard-000 is outdated");
+}
+
+#[test]
+fn interrupted_first_start_and_replacement_are_completed() {
+    let dir = scratch();
+    let (root, setup) = (dir.path(), on_drives(dir.path(), &["a", "b"]));
+    // A file in the place of a shard's directory ends a start just before that shard is created.
+    let interrupt = |setup: Setup| {
+        fs::create_dir(root.join("b")).unwrap();
+        fs::write(root.join("b/shard-001"), "").unwrap();
+        assert_refused(&setup, "shard-001");
+        fs::remove_file(root.join("b/shard-001")).unwrap();
+    };
+    interrupt(setup.clone().with("shards", "4"));
+    fill(&setup.start(), 60);
+    fs::remove_dir_all(root.join("b")).unwrap();
+    interrupt(setup.clone().accepting_loss());
+    assert!((1..60).contains(&export(&setup.start(), &[]).len()));
+}
+
+#[test]
+fn snapshots_and_backups_cover_every_drive() {
+    let dir = scratch();
+    let (root, names) = (dir.path(), ["a", "b", "c"]);
+    // Without the privilege, the directories share a file system.
+    let _volumes = names.map(|name| Volume::mount(&root.join(name)));
+    let node = on_drives(root, &names).start();
+    fill(&node, 60);
+    let all = export(&node, &[]);
+    let _ = node.cli(&["snapshot", "create", "s"]).expect_code(0);
+    let parts = ["a/snapshots/s", "b/snapshots/s", "c/snapshots/s"];
+    assert_refused(&on_drives(root, &parts[..1]), "cannot find shard-001");
+    assert!(export(&on_drives(root, &parts).start(), &[]) == all);
+    let _ = node.cli(&["snapshot", "delete", "s"]).expect_code(0);
+
+    let target = root.join("backups").display().to_string();
+    let _ = node.cli(&["backup", &target]).expect_code(0);
+    let restored = Setup::new(root.join("restored")).start();
+    let _ = restored.cli(&["restore", &target]).expect_code(0);
+    assert!(export(&restored, &[]) == all);
+    let snapshots =
+        names.iter().flat_map(|it| fs::read_dir(root.join(it).join("snapshots")).unwrap());
+    assert_eq!(snapshots.map(|it| it.unwrap().path()).collect::<Vec<_>>(), [] as [PathBuf; 0]);
+}

@@ -8,6 +8,7 @@ from dataclasses import replace
 import footprint
 import lookups
 import operations
+import traffic
 from launcher import BenchmarkError
 from nodes import Lab
 from operations import KIB, MEMORY_BYTES, Measurement, Size
@@ -91,7 +92,7 @@ def check(lab: Lab) -> None:
         for measurement in operations.run(lab, size, idle_seconds=0):
             table.row([measurement.operation, name, measurement.unit, *figures(measurement)])
             found += [f"{violation} at {size}" for violation in violations(measurement)]
-    footprints = [(what, count(lab), limit) for what, count, limit in footprint.CHECKS]
+    footprints = [(what, count(lab), limit) for what, count, limit in [*footprint.CHECKS, *traffic.CHECKS]]
     for what, value, limit in [*footprints, *lookups.counts(lab)]:
         print(f"{what}: {number(value)}", flush=True)
         if value > limit:

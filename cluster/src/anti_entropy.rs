@@ -8,6 +8,7 @@
 //! | file | what |
 //! |---|---|
 //! | `announce.rs` | announcements: cumulative, acknowledged, sent in full after a restart of either side |
+//! | `heartbeats.rs` | the announcements of idle shards, bundled for the whole node |
 //! | `floors.rs` | up to which timestamp a replica, and all replicas, are complete |
 //! | `exceptions.rs` | up to which timestamp a replica is complete apart from the writes of some nodes |
 //! | `catch_up.rs` | which partitions to catch up and from where; hints to drop; gaps that are void |
@@ -57,6 +58,7 @@ mod exceptions;
 mod figures;
 mod floors;
 mod handover;
+mod heartbeats;
 mod promises;
 mod targets;
 
@@ -304,6 +306,10 @@ struct Peer {
     waiting_since: Instant,
     /// Its clock when it first replied to this boot epoch.
     knows_us_since: Option<Timestamp>,
+    /// When its last bundled heartbeat arrived.
+    bundled_at: Option<Instant>,
+    /// Whether it has replied since the link to its node came up.
+    has_replied_on_link: bool,
     signals: handover::PeerSignals,
 }
 

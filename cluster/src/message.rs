@@ -21,6 +21,8 @@ mod check;
 mod codec;
 pub mod envelope;
 mod gossip;
+#[doc(hidden)]
+pub mod heartbeats;
 mod keys;
 pub mod peek;
 mod record;
@@ -418,6 +420,8 @@ mod kind {
     pub(super) const KEY_PREPARES: u8 = 43;
     pub(super) const KEY_PROMISES: u8 = 44;
     pub(super) const KEY_ACCEPTS: u8 = 45;
+    pub(super) const HEARTBEATS: u8 = 46;
+    // The links of the server use 127 for schema deltas.
 }
 
 impl<'a> PeerMessage<'a> {

@@ -25,7 +25,7 @@ use annulus_node::metrics::{
     BackupMetrics, Limits, NodeSnapshot, Process, RowCacheMetrics, SeriesScope, ShardSnapshot,
     TimingMetrics,
 };
-use annulus_node::{Load, Message};
+use annulus_node::{HeartbeatBoard, Load, Message};
 use futures_channel::{mpsc, oneshot};
 use rustls::ServerConfig;
 
@@ -217,6 +217,7 @@ pub(crate) struct Node {
     /// Both are set when the backup thread starts.
     pub(crate) uploader: OnceLock<annulus_backup::uploader::Uploader>,
     pub(crate) loader: OnceLock<annulus_backup::loader::Loader>,
+    pub(super) heartbeats: Arc<HeartbeatBoard>,
     inboxes: RwLock<Vec<Option<Inbox>>>,
     gauges: Gauges,
     monitor: Monitor,
@@ -258,6 +259,7 @@ impl Node {
             snapshot_bytes_before_compaction: AtomicU64::new(0),
             uploader: OnceLock::new(),
             loader: OnceLock::new(),
+            heartbeats: Arc::default(),
             inboxes: RwLock::default(),
             gauges: Gauges::default(),
             monitor: Monitor::default(),

@@ -56,6 +56,9 @@ const LONG_BYTES_MIN: usize = 16 << 20;
 /// Interval at which a shard of a new directory checks whether the others have opened.
 const PROVISIONAL_PAUSE: Duration = Duration::from_millis(2);
 
+/// With fewer shards, bundling their heartbeats would save almost no messages.
+const BUNDLING_SHARDS_MIN: u32 = 3;
+
 /// Arguments of a shard's thread.
 pub(crate) struct ShardStart {
     pub(crate) index: u32,
@@ -216,6 +219,9 @@ pub(crate) async fn run(
         },
     );
     server.share_quotas(quotas);
+    if node_identity.shard_count >= BUNDLING_SHARDS_MIN {
+        server.share_heartbeats(Arc::clone(&node.heartbeats));
+    }
     server.set_schema(schema);
     server.count_namespaces();
     server.set_redis_mode(node.settings.redis_mode());

@@ -72,6 +72,7 @@ use crate::metadata::namespaces::Schema;
 use crate::metrics::{NamespaceNumbers, ShardSnapshot, TimingMetrics};
 use crate::replication::anti_entropy::replication_lag;
 use crate::replication::clock::Clock;
+use crate::replication::heartbeats::{HeartbeatBoard, HeartbeatExchange};
 use crate::replication::stored_bytes::StoredBytesPoll;
 use crate::replication::truncation::follow_truncations;
 use crate::replication::{Replication, ReplicationOptions, conditions};
@@ -228,6 +229,12 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     /// Makes the shard share the rates of quotas with the others. All shards of a node get the same `quotas`.
     pub fn share_quotas(&mut self, quotas: Arc<NodeQuotas>) {
         self.cx.watched.quotas = Quotas::new(quotas, &self.cx.schema);
+    }
+
+    /// Bundles the announcements of this shard with those of the others that have this board, while it is idle.
+    #[doc(hidden)]
+    pub fn share_heartbeats(&mut self, board: Arc<HeartbeatBoard>) {
+        self.replication.heartbeats = Some(HeartbeatExchange::new(board));
     }
 
     /// Asks each client for a login, also before there are users.

@@ -59,3 +59,5 @@ pub use crate::{
 // For the reference pages; not a stable interface.
 #[doc(hidden)]
 pub use crate::frontend::redis::extended::{EXTENDED_COMMANDS, ExtendedCommand};
+#[doc(hidden)]
+pub use crate::replication::heartbeats::HeartbeatBoard;

@@ -14,6 +14,7 @@
 //!                       fence.rs          refuses requests of an older topology
 //!                       early.rs          requests that wait for a newer schema, or for this node's start
 //! background         -> anti_entropy.rs   what each replica has seen, and what it lacks
+//!                       heartbeats.rs     one announcement for all idle shards of the node
 //!                       completion.rs     when a replica on a new disk may count again
 //!                       missed_writes.rs  when a replica whose disk was full has caught up
 //!                       settings.rs       exchange of schema and topology
@@ -45,6 +46,7 @@ pub(crate) mod feed;
 pub(crate) mod fence;
 pub(crate) mod gate;
 mod handover;
+pub(crate) mod heartbeats;
 pub(crate) mod hints;
 mod ids;
 pub(crate) mod linearizable;
@@ -100,6 +102,7 @@ use crate::replication::coordinator::operations::Operations;
 use crate::replication::early::EarlyRequests;
 use crate::replication::feed::Feeds;
 use crate::replication::handover::Handovers;
+use crate::replication::heartbeats::HeartbeatExchange;
 use crate::replication::hints::Hints;
 use crate::replication::linearizable::Keys;
 use crate::replication::membership::Gossip;
@@ -137,6 +140,8 @@ pub(crate) struct Replication {
     pub(crate) operations: Operations,
     pub(crate) forwards: Forwards,
     pub(crate) replica: Replica,
+    /// `None` if each shard announces its clock directly.
+    pub(crate) heartbeats: Option<HeartbeatExchange>,
     /// Boot epoch of the node, and how often this shard was reopened since.
     boot_epoch: (u64, u64),
     pub(crate) settings: Settings,
@@ -223,6 +228,7 @@ impl Replication {
         let mut replication = Replication {
             operations: Operations::new(coordinator),
             forwards: Forwards::new(&topology, now),
+            heartbeats: None,
             replica: Replica {
                 tracking,
                 hints: Hints::new(options.room_bytes_max),
@@ -536,6 +542,9 @@ impl Replication {
         if anti_entropy.turn(cx, replica, moves, catch_up, rebuild, feeds) {
             let schema = Rc::clone(&cx.schema);
             self.spread_settings(cx, &schema);
+        }
+        if let Some(heartbeats) = &mut self.heartbeats {
+            heartbeats.turn(cx, &mut self.replica.tracking, &mut self.gossip);
         }
         self.settings.turn(cx);
         let (health, settings) = (self.operations.health(), &self.settings);

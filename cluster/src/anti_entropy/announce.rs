@@ -52,7 +52,7 @@ pub(super) struct RoundHeader {
     /// The lines contain all own writes stamped at or below this.
     pub(super) promise: Timestamp,
     /// The lines contain all that was accepted before this topology generation was confirmed.
-    epoch: u32,
+    pub(super) epoch: u32,
     /// The handover that this shard makes with the round, or vouches for.
     pub(super) handover: Option<Handover>,
 }
@@ -277,6 +277,7 @@ impl Tracking {
         out: &mut impl FnMut(PeerShard, &PeerMessage<'_>) -> bool,
     ) {
         let (options, is_return_due) = (self.options, self.is_return_due(to, now));
+        let heartbeat_interval = self.heartbeat_interval(to, now);
         let Some(peer) = self.peers.get_mut(&to) else { return };
         let quiet = peer.sent_at.map_or(u64::MAX, |at| now.nanos_since(at));
         if peer.acked == peer.sent {
@@ -292,7 +293,7 @@ impl Tracking {
             || is_return_due
             || (handover.is_some() && handover != peer.signals.sent)
             || is_epoch_new
-            || quiet >= options.heartbeat_every
+            || quiet >= heartbeat_interval
             || (is_complete
                 && peer.sent != self.version
                 && quiet >= options.announce_every.min(options.repeat_after));
@@ -405,6 +406,7 @@ impl Tracking {
             PeerMessage::TrackDone { version, hlc } => {
                 let boot_epoch = boot_epoch_of(self.version);
                 let peer = self.peers.get_mut(&from).ok_or(BadTrack::Stranger(from))?;
+                peer.has_replied_on_link = true;
                 // Zero is a peer that has nothing of this boot epoch. A reply from before a later one only
                 // causes some of it to be sent again.
                 if *version == 0

@@ -263,6 +263,11 @@ impl Tracking {
 }
 
 impl Tracking {
+    /// Whether this shard neither stops nor returns.
+    pub(super) fn is_running(&self) -> bool {
+        self.handovers.presence == Presence::Running
+    }
+
     /// The handover for a round with this promise.
     pub(super) fn handover_to_announce(&self, promise: Timestamp) -> Option<Handover> {
         match self.handovers.presence {

@@ -9,6 +9,7 @@ use super::*;
 use crate::message::{PeerMessage, TrackEntry};
 
 mod back_off;
+mod heartbeats;
 mod model;
 
 const MS: u64 = 1_000_000;

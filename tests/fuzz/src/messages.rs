@@ -3,6 +3,7 @@
 //! `cluster/tests/corpus.rs`.
 
 use annulus_cluster::message::batch::{BatchMessage, REQUESTS_MAX, peek_tokens};
+use annulus_cluster::message::heartbeats::Heartbeats;
 use annulus_cluster::message::{PeerMessage, ReadResult, check_record};
 use annulus_engine::model::WallMicros;
 
@@ -19,6 +20,9 @@ pub(crate) fn messages(data: &[u8]) {
         };
         assert!(count <= REQUESTS_MAX);
         peek_tokens(data, |_, _| {});
+    }
+    if let Some(Ok(all)) = Heartbeats::decode(data) {
+        assert_eq!(all.encode(), data);
     }
     let Ok(message) = PeerMessage::decode(data) else { return };
     let mut bytes = Vec::new();

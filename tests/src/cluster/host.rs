@@ -356,6 +356,10 @@ impl Host {
                         server.disable_feed_rule(common.disabled_feed_rule);
                         server.set_redis_mode(common.redis.mode);
                         server.serve_redis_scripts(Arc::clone(&services.scripts));
+                        // Sooner than a real node, because most simulated nodes have one or two shards.
+                        if server.map().count() > 1 {
+                            server.share_heartbeats(Arc::clone(&services.heartbeats));
+                        }
                         self.services = Some((Rc::clone(&services), services.changes()));
                         self.stage = Stage::Up(Box::new(server));
                         self.dirty = true;

@@ -23,7 +23,7 @@ use annulus_node::metadata::acceptor::{Registers, state_of};
 use annulus_node::metadata::compression::Compression;
 use annulus_node::metadata::member_commands::Planned;
 use annulus_node::metadata::namespaces::{self, Schema};
-use annulus_node::{AdminJob, NodeServices, Recalled, RedisScripts, Vote};
+use annulus_node::{AdminJob, HeartbeatBoard, NodeServices, Recalled, RedisScripts, Vote};
 use futures_util::lock::Mutex;
 
 use super::monitor::Monitor;
@@ -106,6 +106,7 @@ pub(super) struct SimServices {
     generations: Rc<RefCell<Generations>>,
     pub(super) monitor: Rc<Monitor>,
     pub(super) scripts: Arc<RedisScripts>,
+    pub(super) heartbeats: Arc<HeartbeatBoard>,
 }
 
 /// Opened by the first shard of a node that starts, and shared with the others.
@@ -153,6 +154,7 @@ impl SimServices {
             generations,
             monitor: Rc::default(),
             scripts: Arc::default(),
+            heartbeats: Arc::default(),
         });
         *shared = Some(Rc::clone(&services));
         Ok(services)

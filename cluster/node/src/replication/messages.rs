@@ -6,6 +6,7 @@
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::batch::BatchMessage;
+use annulus_cluster::message::heartbeats::Heartbeats;
 use annulus_cluster::message::{PeerMessage, ReadResult, envelope};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::Token;
@@ -94,6 +95,11 @@ impl Replication {
             } else if self.is_of_current_boot(from, boot_epoch) {
                 return self.dispatch_batch(cx, from, splits, &batch, may_wait, clients);
             }
+            return None;
+        }
+        if let Some(all) = Heartbeats::decode(bytes) {
+            let all = all.map_err(|malformed| refuse_malformed(cx, from, malformed)).ok()?;
+            self.heartbeats.as_ref()?.receive(cx, from.node, all);
             return None;
         }
         let message =
@@ -333,6 +339,7 @@ impl Replication {
         cx.network.idempotency_keys.note_peer_change(cx.now);
         self.forwards.targets.link_up(cx.now, node);
         self.note_shard_count(cx, node, shard_count);
+        self.replica.tracking.await_replies(node);
         if shard_count != cx.map.count() {
             self.operations.batches.note_shard_count(shard_count);
         }

@@ -206,7 +206,7 @@ fn print_summary(summary: &BackupSummary, is_json: bool) -> Outcome {
     let is_complete = summary.backup.incomplete_namespaces().is_empty();
     for node in summary.backup.missing_nodes.iter().filter(|_| is_complete) {
         print_error(&format!(
-            "node {node} did not respond, or its disk is full; other nodes had every write that was \
+            "node {node} is down, or cannot write to a disk; other nodes had every write that was \
              acknowledged at its namespace's consistency level"
         ));
     }

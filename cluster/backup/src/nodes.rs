@@ -91,12 +91,15 @@ impl ReachableNodes {
     }
 }
 
-/// The nodes that report a full disk; none if the status is unavailable.
-pub(super) async fn full_nodes(connector: &Connector) -> Vec<u32> {
+/// The nodes that report one of these faults; none if the status is unavailable.
+pub(super) async fn nodes_with(connector: &Connector, faults: &[Fault]) -> Vec<u32> {
     let Ok(client) = connector.connect(None).await else { return Vec::new() };
     let status = send_command::<ClusterStatus>(&client, &Command::Status, REPLY_TIMEOUT).await;
     let details = status.into_iter().flat_map(|status| status.details);
-    details.filter(|(_, it)| it.faults.contains(Fault::DiskFull)).map(|(id, _)| id).collect()
+    details
+        .filter(|(_, it)| faults.iter().any(|fault| it.faults.contains(*fault)))
+        .map(|(id, _)| id)
+        .collect()
 }
 
 impl Node {

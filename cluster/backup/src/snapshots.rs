@@ -11,14 +11,15 @@
 //! no holes, whatever the clocks show: with a write it contains all that were acknowledged before
 //! that write began.
 //!
-//! A snapshot needs space for a flush. After a failed attempt, the next one therefore leaves out the
-//! nodes whose disks are full. They count as unreachable, so the same check decides whether the other
+//! A snapshot needs a flush. Nodes with a failed or stalled disk are therefore left out, and after a failed attempt
+//! also those with a full disk. They count as unreachable, so the same check decides whether the other
 //! nodes have every acknowledged write (`completeness.rs`).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use annulus_node::commands::{JournalStep, PAUSE_MS_MAX};
+use annulus_node::health::Fault::{DiskFailed, DiskFull, DiskStalled};
 use futures_util::future::try_join_all;
 use serde_json::Value;
 
@@ -28,7 +29,7 @@ use super::copy::{Copying, NodeFiles, copy};
 use super::interval::{Gap, Interval, NodeReport, Position};
 use super::manifest::{Backup, StoredFile};
 use super::nodes::{
-    FLUSH_TIMEOUT, Node, ReachableNodes, Rotation, full_nodes, name_nodes, reach, rotate,
+    FLUSH_TIMEOUT, Node, ReachableNodes, Rotation, name_nodes, nodes_with, reach, rotate,
 };
 use super::reply::Collected;
 use super::session::{Leases, release};
@@ -74,7 +75,8 @@ pub(super) async fn make(
     format: Format,
     required: Required,
 ) -> Result<Backup> {
-    let (mut attempts, mut interrupted, mut left_out) = (1, None::<Instant>, Vec::new());
+    let (mut attempts, mut interrupted) = (1, None::<Instant>);
+    let mut left_out = nodes_with(connector, &[DiskFailed, DiskStalled]).await;
     loop {
         // A node that has interrupted the backup may be restarting, and is worth the wait.
         let is_waiting =
@@ -85,9 +87,9 @@ pub(super) async fn make(
             Err(SnapshotError::Interrupted(error)) if attempts < ATTEMPTS_MAX => {
                 tracing::info!(%error, "retrying the snapshots of the backup");
                 (attempts, interrupted) = (attempts + 1, Some(monotonic_now()));
-                left_out = full_nodes(connector).await;
+                left_out = nodes_with(connector, &[DiskFailed, DiskStalled, DiskFull]).await;
             }
-            // The backup may need the full nodes, and then fails with their error.
+            // The backup may need those nodes, and then fails with their error.
             Err(SnapshotError::NotBegun(_)) if !left_out.is_empty() => left_out.clear(),
             Err(SnapshotError::NotBegun(_)) if is_waiting => {}
             Err(

@@ -96,7 +96,7 @@ fn describe(plan: &RecoveryPlan) -> String {
     let incomplete = match plan.incomplete.as_slice() {
         [] => String::new(),
         nodes => format!(
-            "WARNING: {} started with an empty data directory and did not receive the cluster's data. Keys \
+            "WARNING: {} started with an empty data directory or drive and did not receive the cluster's data. Keys \
              that no other survivor has are lost, also in namespaces that only the lost nodes know.\n",
             name_nodes(nodes)
         ),

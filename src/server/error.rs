@@ -51,15 +51,17 @@ pub(crate) enum NodeError {
     )]
     DuplicateShard(PathBuf, PathBuf),
     #[error(
-        "{} is outdated, because the shard was rebuilt elsewhere; mount the current drive, or empty this one",
+        "{} is outdated, because the node has since used another directory for this shard; mount the current \
+         drive, or an empty one. To export keys that only this drive has, start a copy of it alone with \
+         --standalone --accept-loss",
         .0.display()
     )]
     OutdatedShard(PathBuf),
     #[error(
-        "cannot find {shards}; mount every drive, and list it in data-dir. If the data is lost, start once with \
-         --accept-loss: {consequence}"
+        "cannot find {shards} in data-dir `{dirs}`; mount every drive, and check that list. If the data is lost, \
+         start once with --accept-loss: {consequence}"
     )]
-    MissingShards { shards: String, consequence: String },
+    MissingShards { shards: String, dirs: String, consequence: String },
     #[error(
         "cannot rebuild lost shards: the clock is earlier than their creation; correct the clock"
     )]

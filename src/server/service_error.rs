@@ -51,6 +51,8 @@ pub(crate) enum ServiceError {
         "this cluster has no certificates: run `annulus finalize` once every node has this version"
     )]
     NoCertificates,
+    #[error("cannot create a snapshot: the drive {} has failed or stalled", .0.display())]
+    FailedDrive(PathBuf),
     #[error("this node has no shards")]
     NoShards,
     #[error("no shards")]

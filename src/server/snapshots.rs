@@ -18,6 +18,7 @@ use crate::node::{FilesStep, Node};
 use crate::service_error::ServiceError;
 
 pub(crate) async fn create(node: &Node, disk: &RingDisk, name: &str) -> Reply {
+    node.require_all_drives()?;
     let parts = node.drives().iter().map(|drive| drive.dir().join(SNAPSHOT_DIR).join(name));
     let parts: Vec<PathBuf> = parts.collect();
     let created = parts.clone();
@@ -76,7 +77,7 @@ async fn fill(node: &Node, disk: &RingDisk, parts: &[PathBuf]) -> Result<(), Ser
     for part in parts {
         let (from, to) = (node.config().data_dir.clone(), part.clone());
         on_a_thread(move || {
-            DriveTable::load(&from)?.map_or(Ok(()), |table| table.save(&to))?;
+            DriveTable::load(&from)?.map_or(Ok(()), |table| table.of_snapshot().save(&to))?;
             std::fs::copy(from.join(SECRET_NAME), to.join(SECRET_NAME))
                 .map_err(|source| ServiceError::File { path: SECRET_NAME.into(), source })
         })

@@ -4,6 +4,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -135,6 +136,7 @@ fn failed_drive_fails_no_request_and_only_its_shards_are_rebuilt() {
             node.cli(&["put", "k", "v", "--ns", &namespace]).code == 0
         });
         assert!(export(&node, &[]).len() > KEYS);
+        let _ = node.cli(&["backup", root.join("backups").to_str().unwrap()]).expect_code(0);
 
         node.kill_nine();
         assert_refused(&setup, "mount an empty drive in its place");
@@ -179,9 +181,18 @@ fn wrong_list_of_drives_is_refused_and_loses_nothing() {
     rename("a", "c");
     assert!(export(&setup(&["b", "c"]).start(), &[]) == all);
 
+    // One drive is rolled back to a copy from before the last start.
+    assert!(
+        Command::new("cp").args(["-r", "b", "copy"]).current_dir(root).status().unwrap().success()
+    );
+    drop(setup(&["b", "c"]).start());
+    assert_refused(&setup(&["copy", "c"]), "copy/shard-000 is outdated");
+
     let rest = export(&setup(&["d", "c"]).accepting_loss().start(), &[]);
     assert!((1..all.len()).contains(&rest.len()) && rest.iter().all(|it| all.contains(it)));
     assert_refused(&setup(&["b", "c"]), "b/shard-000 is outdated");
+    let salvaged = export(&setup(&["b"]).standalone().accepting_loss().start(), &[]);
+    assert_eq!(salvaged.len() + rest.len(), all.len());
 }
 
 #[test]
@@ -191,9 +202,9 @@ fn interrupted_first_start_and_replacement_are_completed() {
     // A file in the place of a shard's directory ends a start just before that shard is created.
     let interrupt = |setup: Setup| {
         fs::create_dir(root.join("b")).unwrap();
-        fs::write(root.join("b/shard-001"), "").unwrap();
-        assert_refused(&setup, "shard-001");
-        fs::remove_file(root.join("b/shard-001")).unwrap();
+        fs::write(root.join("b/shard-002"), "").unwrap();
+        assert_refused(&setup, "shard-002");
+        fs::remove_file(root.join("b/shard-002")).unwrap();
     };
     interrupt(setup.clone().with("shards", "4"));
     fill(&setup.start(), 60);

@@ -74,6 +74,7 @@ pub(crate) async fn execute(node: &Node, disk: &RingDisk, request: &JournalReque
             json!(rotate(node, name, dir, sequence, pause_ms).await?)
         }
         JournalStep::Snapshot => {
+            node.require_all_drives()?;
             request_files(node, FilesStep::Make, &dir).await?;
             json!({})
         }

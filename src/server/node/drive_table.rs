@@ -1,7 +1,7 @@
 //! The `DRIVES` file: which shard directories belong to a node with several drives, and where they were last seen.
 //!
 //! Invariant: every drive with a shard has the file before that shard is created. The copy with the highest generation
-//! is valid, so the remaining drives reveal a missing drive, and one that was replaced and has come back.
+//! is valid, so the remaining drives reveal a missing drive, one that was rolled back, and one that was replaced.
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -25,6 +25,8 @@ pub(crate) struct DriveTable {
 pub(crate) struct ShardEntry {
     /// As in the shard's identity. It distinguishes a rebuilt shard from the lost one.
     pub(crate) created_us: u64,
+    /// Its directory has a `LIFE` file with at least this boot epoch, unless it is an outdated copy. 0 if unknown.
+    pub(crate) boot_epoch: u64,
     /// The absolute path of its data directory.
     pub(crate) dir: String,
     /// Where the file system of that directory was mounted.
@@ -42,17 +44,19 @@ impl DriveTable {
         Ok(Some(serde_json::from_slice(&bounded::read(file, SMALL_FILE_SIZE_MAX)?)?))
     }
 
-    /// Needs no free space if nothing changes.
     pub(crate) fn save(&self, dir: &Path) -> io::Result<()> {
-        if DriveTable::load(dir).is_ok_and(|found| found.as_ref() == Some(self)) {
-            return Ok(());
-        }
         durable::replace(dir, FILE_NAME, &serde_json::to_vec_pretty(self)?, durable::READABLE)
     }
 
-    /// The table that follows this one, or an equal one if the entries are the same.
+    /// The table for a snapshot, whose shards have no boot epoch.
+    pub(crate) fn of_snapshot(mut self) -> DriveTable {
+        self.shards.iter_mut().for_each(|shard| shard.boot_epoch = 0);
+        self
+    }
+
+    /// The table that follows this one.
     pub(crate) fn with_shards(&self, shards: Vec<ShardEntry>) -> DriveTable {
-        DriveTable { generation: self.generation + u64::from(shards != self.shards), shards }
+        DriveTable { generation: self.generation + 1, shards }
     }
 }
 
@@ -64,6 +68,12 @@ impl ShardEntry {
         let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
         let top = existing.ancestors().take_while(|it| device(it) == device(&existing)).last();
         let mount_point = top.unwrap_or(&existing).display().to_string();
-        ShardEntry { created_us, dir: dir.display().to_string(), mount_point, is_pending: false }
+        ShardEntry {
+            created_us,
+            boot_epoch: 0,
+            dir: dir.display().to_string(),
+            mount_point,
+            is_pending: false,
+        }
     }
 }

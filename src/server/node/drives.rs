@@ -12,13 +12,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_engine::compaction::SharedSpace;
-use annulus_node::health::Fault;
+use annulus_node::health::{Fault, Faults};
 use annulus_node::metrics::DriveStatus;
 
 use crate::layout::dir_name;
 use crate::node::Node;
 use crate::node::data_directory::DataDirectory;
 use crate::node::disk_state::DiskState;
+use crate::service_error::ServiceError;
 
 pub(crate) struct Drive {
     pub(crate) directory: DataDirectory,
@@ -117,6 +118,18 @@ impl Node {
             status
         };
         self.several_drives().iter().map(status_of).collect()
+    }
+
+    /// The faults of each shard and its drive. Empty unless the node has several drives.
+    pub(crate) fn faults_by_shard(&self) -> Vec<Faults> {
+        let shards = self.health().iter().enumerate().take_while(|_| self.drives().len() > 1);
+        shards.map(|(shard, it)| it.faults() | self.drive_of(shard).state.faults()).collect()
+    }
+
+    /// Refuses work that needs all of several drives, if one has failed.
+    pub(crate) fn require_all_drives(&self) -> Result<(), ServiceError> {
+        let failed = self.several_drives().iter().find(|drive| self.has_failed(drive));
+        failed.map_or(Ok(()), |drive| Err(ServiceError::FailedDrive(drive.dir().to_owned())))
     }
 
     fn several_drives(&self) -> &[Drive] {

@@ -132,6 +132,7 @@ impl Monitor {
             .with(Fault::ClockWrong, node.clock_off_us() != 0)
             .with(Fault::Stopping, node.state() == State::Draining)
             .with(Fault::MetadataOutdated, self.is_outdated(&node.schema()))
+            .confined_to(&node.faults_by_shard())
     }
 
     /// Records that the cluster has a schema of this epoch, which this node has failed to store.

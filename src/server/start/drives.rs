@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use annulus_config::{Config, data_dirs, room_needed};
+use annulus_config::{Config, data_dirs, durable, room_needed};
 use annulus_engine::disk::Disk;
 use annulus_engine::driver::RingDisk;
 use annulus_engine::identity::{self, Identity};
@@ -29,7 +29,7 @@ use annulus_node::units::Size;
 use annulus_tuning::numa::Numa;
 
 use crate::error::NodeError;
-use crate::layout::dir_name;
+use crate::layout::{BOOT_EPOCH_NAME, dir_name};
 use crate::node::data_directory::DataDirectory;
 use crate::node::disk_state::DiskState;
 use crate::node::drive_table::ShardEntry;
@@ -37,7 +37,7 @@ use crate::node::drives::{Drive, FileSystem};
 use crate::node::{Node, NodeIdentity};
 use crate::pinning::Pinning;
 use crate::start::drives::assignment::Volumes;
-use crate::start::drives::inventory::Inventory;
+use crate::start::drives::inventory::{FoundShard, Inventory};
 use crate::start::{directory, first_start};
 
 /// The configuration with the primary drive as its `data_dir`, and all directories of the given one.
@@ -143,13 +143,9 @@ pub(super) fn place_shards(
 
     copies::distribute(&node.config().data_dir, drives.iter().map(Drive::dir))?;
     if drives.len() > 1 || !found.table.shards.is_empty() {
-        let entries = locations.iter().zip(&found.shards).map(|(index, shard)| {
-            ShardEntry::new(
-                &dirs[*index],
-                shard.map_or(identity.created, |it| it.identity.created).0,
-            )
-        });
-        let table = found.table.with_shards(entries.collect());
+        let entries = locations.iter().zip(&found.shards);
+        let entries = entries.map(|(index, shard)| record_boot(&dirs[*index], *shard, identity));
+        let table = found.table.with_shards(entries.collect::<Result<_, _>>()?);
         for drive in &drives {
             table.save(drive.dir()).map_err(NodeError::file(drive.dir()))?;
             tracing::info!(dir = %drive.dir().display(), shards = ?drive.shards, "using a drive");
@@ -158,6 +154,26 @@ pub(super) fn place_shards(
     // Only this thread sets them.
     let _ = node.drives.set(drives);
     Ok(())
+}
+
+/// Stores the boot epoch in a shard's directory, if that exists, and returns the shard's entry for the table.
+fn record_boot(
+    dir: &Path,
+    found: Option<FoundShard>,
+    node: &NodeIdentity,
+) -> Result<ShardEntry, NodeError> {
+    let Some(FoundShard { identity, .. }) = found else {
+        return Ok(ShardEntry::new(dir, node.created.0));
+    };
+    let (shard_dir, boot_epoch) = (dir.join(dir_name(identity.shard as usize)), node.boot_epoch);
+    durable::replace(
+        &shard_dir,
+        BOOT_EPOCH_NAME,
+        format!("{boot_epoch}\n").as_bytes(),
+        durable::READABLE,
+    )
+    .map_err(NodeError::file(&shard_dir))?;
+    Ok(ShardEntry { boot_epoch, ..ShardEntry::new(dir, identity.created.0) })
 }
 
 /// The directories that have shards, in the order of their first shards.

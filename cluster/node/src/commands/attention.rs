@@ -117,7 +117,10 @@ fn of_node(
             _ => "is full, new data is refused",
         };
         let remedy = format!("delete data, free space, or add a node: {ADD_NODE}");
-        found.push(Attention::new(format!("the disk of node {id} {what}"), remedy));
+        let fullest = details.and_then(|it| it.drives.iter().min_by_key(|drive| drive.free_bytes));
+        let disk =
+            fullest.map_or("disk".to_owned(), |it| format!("drive {}", it.dir.escape_debug()));
+        found.push(Attention::new(format!("the {disk} of node {id} {what}"), remedy));
     }
     if let Some(off) = node.clock_off_us.filter(|off| *off != 0) {
         found.push(Attention::new(

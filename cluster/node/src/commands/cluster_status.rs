@@ -228,7 +228,7 @@ impl ClusterStatus {
                     .with(Fault::DiskLow, level == "pace")
                     .with(Fault::DiskFull, matches!(level, "refuse" | "reserve"))
                     .with(Fault::ClockWrong, row.clock_off_us.is_some_and(|off| off != 0));
-                condition.faults = details.faults;
+                condition.faults = details.faults.confined_like(condition.faults);
             } else if condition.reach == Reach::Slow && row.state != "starting" {
                 (row.state, details.faults) = ("slow".to_owned(), condition.faults);
             }

@@ -175,6 +175,11 @@ pub(crate) enum RecoveryError {
     #[error("there is nothing to recover from: no node is down")]
     NothingLost,
     #[error(
+        "there is nothing to recover from: no node is down, and node {0} is still catching up; repeat the command \
+         if `annulus status` then reports a lost majority"
+    )]
+    CatchingUp(u32),
+    #[error(
         "there is nothing to recover from: a majority of the nodes is up; `annulus status` shows how to replace \
          the others"
     )]
@@ -356,7 +361,8 @@ impl Recover {
         let is_applied =
             method == Method::Register && lost.is_empty() && !status.has_lost_majority();
         if is_applied && self.nodes.is_empty() && membership.replaced.is_empty() {
-            return Err(RecoveryError::NothingLost);
+            let incomplete = status.incomplete_nodes().first().copied();
+            return Err(incomplete.map_or(RecoveryError::NothingLost, RecoveryError::CatchingUp));
         }
         let has_majority = method == Method::Register && !status.is_half_lost(&membership);
         let incomplete = status.incomplete_nodes();

@@ -47,6 +47,12 @@ pub enum Fault {
     DiskSlow = 15,
 }
 
+/// The token space of a placement group is divided into this many *slices*. The shards of 2, 3, 4, 6, 8 or 12 equal
+/// drives then fill whole slices.
+pub(super) const SLICES: u32 = 24;
+/// The bits of [`Faults`] that mark intact slices. Without them, a fault counts for the whole node.
+const INTACT_SLICES: u64 = !(u64::MAX >> SLICES);
+
 /// A set of faults. In JSON it is a list of names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<String>", into = "Vec<String>")]
@@ -238,10 +244,42 @@ impl Faults {
         !self.stores_data() || self.contains(Fault::Behind)
     }
 
+    /// Confines the faults of drives to the shards that have one, given the faults of each shard and its drive.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn confined_to(self, shards: &[Faults]) -> Faults {
+        let (mut intact, count) = (INTACT_SLICES, shards.len() as u64);
+        for (shard, _) in (0..).zip(shards).filter(|(_, it)| it.without_drive_faults() != **it) {
+            let (first, end) = (shard * u64::from(SLICES), (shard + 1) * u64::from(SLICES));
+            (first / count..end.div_ceil(count)).for_each(|slice| intact &= !slice_bit(slice));
+        }
+        Faults(self.0 | if intact == INTACT_SLICES { 0 } else { intact })
+    }
+
+    /// The set, confined as another report of the same node is.
+    pub(crate) fn confined_like(self, other: Faults) -> Faults {
+        Faults(self.0 | other.0 & INTACT_SLICES)
+    }
+
+    /// The faults of a slice, if it is known to be intact. Slice 0 is on the drive with the node's votes.
+    pub(super) fn of_intact_slice(self, slice: u32) -> Option<Faults> {
+        (self.0 & slice_bit(slice.into()) != 0).then(|| self.without_drive_faults())
+    }
+
+    fn without_drive_faults(self) -> Faults {
+        let faults =
+            [Fault::DiskStalled, Fault::DiskFailed, Fault::Incomplete, Fault::MajorityLost];
+        faults.into_iter().fold(self, Faults::without)
+    }
+
     /// The set without this fault.
     pub(crate) fn without(self, fault: Fault) -> Faults {
         Faults(self.0 & !(1 << fault as u32))
     }
+}
+
+fn slice_bit(slice: u64) -> u64 {
+    1 << (u64::from(u64::BITS - SLICES) + slice)
 }
 
 impl BitOr for Faults {

@@ -1,8 +1,10 @@
 //! Counts the working replicas of each partition and of the metadata, and compares them with the consistency levels.
 //!
 //! It follows the coordinator's rules: `annulus_cluster::coordinator` for `lww` and `siblings` namespaces, and a
-//! majority of [`Topology::voters`] for linearizable ones. A fault counts for all partitions of its node. As in the
-//! coordinator, an incomplete replica accepts writes but counts for no read, and scans use no fallback replicas.
+//! majority of [`Topology::voters`] for linearizable ones. A fault counts for all partitions of its node, except for the
+//! slices on its other drives (`faults.rs`).
+//!
+//! As in the coordinator, an incomplete replica accepts writes but counts for no read, and scans use no fallback replicas.
 //!
 //! Invariant: fallback replicas never make a stop safe, because a read that uses them can miss an acknowledged write.
 
@@ -13,6 +15,7 @@ use annulus_cluster::rebalance::{ClusterMap, MemberState, Stage};
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::model::{PartitionId, PlacementGroup};
 
+use crate::health::faults::SLICES;
 use crate::health::{Fault, Impairment, Member, Outage, describe_all, list};
 use crate::metadata::namespaces::{Availability, Level, Mode, Namespace, Schema};
 
@@ -129,6 +132,7 @@ impl<'a> Quorums<'a> {
         let (mut set, mut shortage) = (Vec::new(), None);
         for nodes in schema.map().map(ClusterMap::voters).unwrap_or_default() {
             self.fill(&mut set, &nodes);
+            self.apply_slice(&mut set, 0);
             self.note_blockers(None, &set, Level::Quorum, RELIABLE | VOTES_ON_METADATA);
             let needed = Level::Quorum.of(count(&set, None, 0));
             let voting = count(&set, None, VOTES_ON_METADATA);
@@ -181,6 +185,8 @@ impl<'a> Quorums<'a> {
         for partition in self.topology.partitioning().partitions_of(rules.group) {
             self.fill(&mut barred, &self.nodes_without_hints(map, partition, &leaving));
             let written = self.fill_sets(&mut sets, partition, rules);
+            let slice = self.topology.partitioning().shard_of(partition, SLICES);
+            sets[..written].iter_mut().for_each(|set| self.apply_slice(set, slice));
             let written = &sets[..written];
             // While a partition moves, only linearizable reads involve both sets.
             let read_from = if rules.is_linearizable { written } else { &written[..1] };
@@ -257,6 +263,18 @@ impl<'a> Quorums<'a> {
         };
         set.clear();
         set.extend(nodes.iter().map(replica));
+    }
+
+    /// Restores the abilities of replicas whose faults are on other drives than this slice.
+    fn apply_slice(&self, set: &mut [Replica], slice: u32) {
+        for replica in set {
+            if let Some(mut member) = self.members.get(replica.at).copied()
+                && let Some(faults) = member.condition.faults.of_intact_slice(slice)
+            {
+                member.condition.faults = faults;
+                replica.abilities = abilities_of(&member);
+            }
+        }
     }
 
     /// Records the replicas without which too few of the set have these abilities.

@@ -275,3 +275,26 @@ fn reasons_stay_short_with_a_thousand_nodes_and_namespaces() {
     assert!(health.reasons[0].ends_with("9 and 991 more are down or unreachable"), "{health}");
     assert!(health.to_string().len() < 500, "{health}");
 }
+
+#[test]
+fn failed_drive_counts_only_for_the_partitions_of_its_shards() {
+    let with_failed_shards = |failed: &[usize]| {
+        let mut cluster = Cluster::new(3);
+        for (node, shard) in cluster.nodes.iter_mut().zip(failed) {
+            let mut shards = [Faults::default(); 4];
+            shards[*shard] = Faults::default().with(Fault::DiskFailed, true);
+            node.faults = shards[*shard].confined_to(&shards);
+        }
+        cluster
+    };
+    assert_eq!(with_failed_shards(&[1]).unstoppable(), [2, 3]);
+    let different = with_failed_shards(&[1, 2]);
+    assert_eq!(
+        (different.assess().health.state, different.unstoppable()),
+        (Degraded, vec![1, 2, 3])
+    );
+    let Assessment { health, can_serve, .. } = with_failed_shards(&[1]).down(&[3]).assess();
+    assert!(can_serve && health.metadata_quorum);
+    assert_eq!(health.namespaces[0].partitions_unwritable, 16);
+    assert!(!with_failed_shards(&[0, 0]).assess().health.metadata_quorum);
+}

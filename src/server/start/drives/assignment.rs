@@ -35,6 +35,8 @@ impl Volumes {
         is_near: impl Fn(u32, usize) -> bool,
     ) -> Vec<usize> {
         let (mut vacancies, mut locations) = (self.vacancies(known), known.to_vec());
+        // The shards of a drive are adjacent, so that its failure affects few slices (`annulus_node::health`).
+        vacancies.sort_by_key(|it| (Some(*it) != known[0], *it));
         for must_be_near in [true, false] {
             for (shard, location) in (0..).zip(&mut locations).filter(|(_, it)| it.is_none()) {
                 let vacancy = vacancies.iter().position(|it| !must_be_near || is_near(shard, *it));
@@ -73,9 +75,9 @@ mod tests {
     #[test]
     fn shards_follow_the_sizes_of_the_file_systems() {
         let assign = |volumes: Volumes, known: &[_]| volumes.assign(known, |_, _| false);
-        assert_eq!(assign(volumes(&[1, 2, 3], &[1; 3]), &[None; 5]), [0, 1, 2, 0, 1]);
-        assert_eq!(assign(volumes(&[1, 2], &[1, 3]), &[None; 4]), [1, 1, 0, 1]);
-        assert_eq!(assign(volumes(&[1, 1, 2], &[1; 3]), &[None; 4]), [2, 0, 1, 2]);
+        assert_eq!(assign(volumes(&[1, 2, 3], &[1; 3]), &[None; 5]), [0, 0, 1, 1, 2]);
+        assert_eq!(assign(volumes(&[1, 2], &[1, 3]), &[None; 4]), [0, 1, 1, 1]);
+        assert_eq!(assign(volumes(&[1, 1, 2], &[1; 3]), &[None; 4]), [0, 1, 2, 2]);
         assert_eq!(
             assign(volumes(&[1, 2], &[1; 2]), &[Some(1), None, Some(1), None]),
             [1, 0, 1, 0]
@@ -88,7 +90,7 @@ mod tests {
             let is_near = |shard, location: usize| shard / 4 == sockets[location];
             volumes(&[1, 2, 3, 4], &[1; 4]).assign(&[None; 8], is_near)
         };
-        assert_eq!(assign([1, 0, 1, 0]), [1, 3, 1, 3, 0, 2, 0, 2]);
-        assert_eq!(assign([1, 1, 1, 0]), [3, 3, 1, 2, 0, 1, 2, 0]);
+        assert_eq!(assign([1, 0, 1, 0]), [1, 1, 3, 3, 0, 0, 2, 2]);
+        assert_eq!(assign([1, 1, 1, 0]), [3, 3, 2, 2, 0, 0, 1, 1]);
     }
 }

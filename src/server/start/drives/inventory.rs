@@ -1,6 +1,6 @@
 //! Finds the shards in the directories of `data-dir`. Their order and their paths do not matter.
 //!
-//! Invariant: read-only. The shards that it returns belong to one node, and none has been replaced since.
+//! Invariant: read-only. The shards that it returns belong to one node, and none has been replaced or rolled back.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -47,7 +47,9 @@ impl<'a> Inventory<'a> {
                 if let Mount::Missing(point) = mount_of(dir) {
                     return Err(NodeError::NotMounted { dir: dir.clone(), point });
                 }
-                survey::refuse_foreign(dir)?;
+                if !dir.join(drive_table::FILE_NAME).exists() {
+                    survey::refuse_foreign(dir)?;
+                }
                 continue;
             }
             let table = DriveTable::load(dir)
@@ -91,7 +93,9 @@ impl<'a> Inventory<'a> {
         self.shards = vec![None; first.identity.shard_count as usize];
         for shard in found {
             let Identity { shard: number, created, .. } = shard.identity;
-            if self.table.shards.get(number as usize).is_some_and(|it| it.created_us != created.0) {
+            let boot_epoch = survey::read_boot_epoch(&path(shard))?.unwrap_or(0);
+            let entry = self.table.shards.get(number as usize);
+            if entry.is_some_and(|it| it.created_us != created.0 || it.boot_epoch > boot_epoch) {
                 return Err(NodeError::OutdatedShard(path(shard)));
             }
             if let Some(twin) = self.shards[number as usize].replace(*shard) {

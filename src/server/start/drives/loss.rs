@@ -58,10 +58,9 @@ pub(super) fn locations(
         if !is_replaced && !config.accept_loss {
             let consequence = unreplicated
                 .unwrap_or_else(|| "the node then copies those shards from the other nodes".into());
-            return Err(NodeError::MissingShards {
-                shards: describe(found, &missing),
-                consequence,
-            });
+            let dirs: Vec<String> = found.dirs.iter().map(|it| it.display().to_string()).collect();
+            let (shards, dirs) = (describe(found, &missing), dirs.join(","));
+            return Err(NodeError::MissingShards { shards, dirs, consequence });
         }
     }
     Ok(volumes.assign(&locations, |_, _| false).into_iter().map(Some).collect())

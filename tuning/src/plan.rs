@@ -87,7 +87,7 @@ pub struct Transfer {
 /// A joining node receives this much for each of its cores.
 const JOIN_BYTES_PER_CORE_SECOND: f64 = 40e6;
 /// One `annulus backup` process copies this much, without a rate limit.
-const BACKUP_BYTES_PER_SECOND: f64 = 150e6;
+const BACKUP_BYTES_PER_SECOND: f64 = 190e6;
 /// One `annulus restore` process reads this much.
 const RESTORE_BYTES_PER_SECOND: f64 = 100e6;
 /// CPU seconds for each restored byte of a replica, besides [`WRITE_CPU`] for each record. The trial with 30 GB used
@@ -428,6 +428,17 @@ mod tests {
             let restore = &trial.transfers(&Machine { cores: 2.0, disk_writes, ..MACHINE }, 1)[2];
             let ratio = restore.seconds / (trial.data / 62e6);
             assert!(restore.limit == limit && (0.75..1.25).contains(&ratio), "{restore:?}");
+        }
+    }
+
+    #[test]
+    fn join_and_backup_match_the_trial_with_30_gb() {
+        let trial = Demand { data: 30e9, record: 1040.0, copies: 1.0, ..demand() };
+        // The sending and the joining node shared two cores.
+        let planned = trial.transfers(&Machine { cores: 1.0, disk_writes: 330e6, ..MACHINE }, 1);
+        for (transfer, measured) in planned.iter().zip([48e6, 190e6]) {
+            let ratio = transfer.seconds / (trial.data / measured);
+            assert!((0.75..1.25).contains(&ratio), "{transfer:?}");
         }
     }
 

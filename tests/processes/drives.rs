@@ -154,6 +154,10 @@ fn failed_drive_fails_no_request_and_only_its_shards_are_rebuilt() {
             });
         }
     }
+    // The rebuilt node can stand in for a missing one.
+    let [_second, third] = others;
+    third.kill_nine();
+    let _ = node.cli(&["backup", root.join("backups").to_str().unwrap()]).expect_code(0);
 }
 
 #[test]
@@ -236,4 +240,33 @@ fn snapshots_and_backups_cover_every_drive() {
     let snapshots =
         names.iter().flat_map(|it| fs::read_dir(root.join(it).join("snapshots")).unwrap());
     assert_eq!(snapshots.map(|it| it.unwrap().path()).collect::<Vec<_>>(), [] as [PathBuf; 0]);
+}
+
+#[test]
+fn backup_and_restore_pass_over_a_node_with_a_frozen_drive() {
+    let dir = scratch();
+    let (root, target) = (dir.path(), dir.path().join("backups").display().to_string());
+    // Declared first, so that the drive thaws before the node is ended.
+    let frozen;
+    let Some(volume) = Volume::mount(&root.join("a")) else {
+        return skip("mounting a loop device requires root");
+    };
+    let first =
+        Setup::new(root.join("1")).with("partition-bits", "9").with("backup", &target).start();
+    let join = |setup: Setup| {
+        setup.with("join", &first.client.to_string()).with("backup", &target).start()
+    };
+    let second = join(Setup::new(root.join("2")));
+    frozen = join(on_drives(root, &["a", "b"]));
+    let _ = first.cli(&["status", "--wait"]).expect_code(0);
+    [&first, &second, &frozen].into_iter().for_each(Server::await_ready);
+    fill(&first, 60);
+    volume.freeze();
+    eventually("the stall is reported", TIMEOUT, || {
+        first.cli(&["status"]).text().contains("stalled disk")
+    });
+    let manual = root.join("manual").display().to_string();
+    let _ = first.cli(&["backup", &manual]).expect_code(0);
+    let _ = first.cli(&["restore", &manual, "--ns", "default=copy"]).expect_code(0);
+    assert!(export(&second, &["--ns", "copy"]) == export(&first, &[]));
 }

@@ -41,7 +41,8 @@ pub(super) struct ClusterInfo {
     pub(super) archived: Vec<Position>,
     /// Why the nodes that have replied refuse data requests, if all of them do.
     outage: Option<Outage>,
-    wall_us: u64,
+    /// The cluster's time just before the status was requested.
+    pub(super) wall_us: u64,
     received: Instant,
 }
 

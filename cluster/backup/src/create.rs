@@ -109,7 +109,7 @@ async fn back_up(
         let own =
             Vec::from_iter(listing.of_cluster(&cluster.id).filter(|it| it.begun_us >= since_us));
         let last_complete = own.iter().rposition(|it| it.is_complete()).unwrap_or(0);
-        check_lost_disks(&backup, &own[last_complete..], &cluster.rebuilding)?;
+        check_lost_disks(&backup, &own[last_complete..], &cluster)?;
         backup.sequence =
             Some(listing.backups.last().map_or(0, |last| last.sequence).saturating_add(1));
         backup.begun_us = Some(begun_us);
@@ -151,27 +151,24 @@ async fn back_up(
     summary
 }
 
-/// A node that has lost its disk since one of the `earlier` backups, or is still `rebuilding`, cannot stand in for a
+/// A node that has lost its disk since one of the `earlier` backups, or is still rebuilding, cannot stand in for a
 /// missing node: only that one may have the writes. The document does not record the loss, so the backup is refused.
-fn check_lost_disks(
-    backup: &Backup,
-    earlier: &[&Summary],
-    rebuilding: &BTreeSet<u32>,
-) -> Result<()> {
+fn check_lost_disks(backup: &Backup, earlier: &[&Summary], cluster: &ClusterInfo) -> Result<()> {
     let Some(interval) = backup.interval.as_ref().filter(|_| !backup.missing_nodes.is_empty())
     else {
         return Ok(());
     };
     let oldest = backup.created_us();
     let lost = backup.shards.iter().filter(|shard| {
-        earlier.iter().any(|earlier| {
-            earlier.directories.created_us.get(&shard.node).is_some_and(|before| {
-                let has_new_drive = shard.created > earlier.begun_us.max(*before);
-                *before != oldest[&shard.node] || has_new_drive
-            })
-        })
+        let oldest = oldest[&shard.node];
+        let mut before = earlier.iter().filter_map(|it| it.directories.created_us.get(&shard.node));
+        // Whether a new drive is still being rebuilt is known only from a status that is younger than the drive.
+        let is_reported = cluster.directories.created_us.contains_key(&shard.node)
+            && shard.created < cluster.wall_us;
+        before.any(|it| *it != oldest) || (shard.created > oldest && !is_reported)
     });
-    let lost: BTreeSet<u32> = lost.map(|it| it.node).chain(rebuilding.iter().copied()).collect();
+    let lost: BTreeSet<u32> =
+        lost.map(|it| it.node).chain(cluster.rebuilding.iter().copied()).collect();
     interval.check_with(&(&interval.nodes - &lost), &interval.complete_namespaces()).map_err(|gap| {
         BackupError::Failed(format!(
             "cannot back up: {} cannot be reached, and {} lost a disk, so writes to the \

@@ -49,7 +49,7 @@ struct Member {
 }
 
 impl<'a> Loaders<'a> {
-    /// Connects to the nodes that have a target; `None` if there are too few.
+    /// Connects to the nodes that have a target and a working disk; `None` if there are too few.
     pub(super) async fn find(loading: &'a Loading<'a>) -> Option<Loaders<'a>> {
         loading.client.welcome().filter(|it| it.nodes.len() >= NODES_MIN)?;
         let status = send_command(loading.client, &Command::Status, REPLY_TIMEOUT).await;
@@ -57,6 +57,8 @@ impl<'a> Loaders<'a> {
         let has_target = |id| Some(status.details.get(id)?.backup.as_ref()?.target.is_some());
         let rows = status.nodes.iter().filter(|it| it.state == "up");
         let rows = rows.filter(|it| has_target(&it.id) == Some(true));
+        // A load keeps temporary files in the data directory.
+        let rows = rows.filter(|it| status.details[&it.id].faults.breakdown().is_none());
         let nodes = join_all(rows.map(|row| Node::of_row(loading.connector, row.clone()))).await;
         let members = Vec::from_iter(nodes.into_iter().flatten().map(|node| Member {
             node,
@@ -114,6 +116,8 @@ impl<'a> Loaders<'a> {
         self.send(|_| LoadStep::Plan(wanted.clone())).await;
         while began.elapsed() < timeout
             && self.members.iter().any(|it| matches!(it.stage, Stage::Planning))
+            && self.members.iter().filter(|it| !matches!(it.stage, Stage::Failed(_))).count()
+                >= NODES_MIN
         {
             if self.members.iter().filter(|it| is_planned(it)).count() >= NODES_MIN {
                 timeout = timeout.min(2 * began.elapsed() + LATE_PLAN_TIMEOUT);

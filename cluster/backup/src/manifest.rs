@@ -178,7 +178,7 @@ impl Backup {
     /// The error of the command or the schedule that has made this backup; `None` if it is complete.
     #[must_use]
     pub fn incomplete_error(&self) -> Option<BackupError> {
-        let advice = "For a complete backup, start or replace the missing nodes, or free space on their disks";
+        let advice = "For a complete backup, start or replace the missing nodes, or repair their full or failed disks";
         self.incompleteness().map(|what| BackupError::Failed(format!("{what}. {advice}")))
     }
 

@@ -85,7 +85,7 @@ fn of_node(
     for drive in details.iter().flat_map(|it| &it.drives).filter(|it| it.has_failed) {
         found.push(Attention::new(
             format!("node {id} cannot write to its drive {}", drive.dir.escape_debug()),
-            "if the drive is broken, stop the node, mount an empty drive in its place, and start the node",
+            format!("if the drive is broken, run `annulus drain {id} --for 2h`, mount an empty drive in its place, and start the node"),
         ));
     }
     match node.state.as_str() {

@@ -50,8 +50,8 @@ pub(super) fn stalled_feeds(status: &ClusterStatus) -> Option<(String, String)> 
         format!("node {node} holds back the cursor of change feeds, which is {age} old{cause}");
     let remedy = if status.is_down(node) {
         format!("start node {node}; if it is lost: annulus replace {node}")
-    } else if status.details.get(&node).is_some_and(|it| it.faults.contains(Fault::DiskFailed)) {
-        format!("replace the failed disk of node {node}")
+    } else if status.details.get(&node).is_some_and(|it| it.faults.breakdown().is_some()) {
+        format!("correct the fault of node {node}")
     } else {
         format!(
             "after a restart of any node, wait a minute; otherwise check the log of node {node}"

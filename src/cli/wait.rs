@@ -6,7 +6,7 @@ use std::cell::Cell;
 use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
-use annulus_node::commands::{AdminRequest, ClusterStatus, MovesRow};
+use annulus_node::commands::{AdminRequest, ClusterStatus, MovesRow, NodeRow};
 use annulus_node::units::Size;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
@@ -20,6 +20,8 @@ const SHORT_INTERVAL: Duration = Duration::from_millis(100);
 const SHORT_CHECKS: u32 = 50;
 /// Maximum number of consecutive failed requests.
 const SILENCES_MAX: u32 = 20;
+/// Time that a node which has just started gets to connect to the other nodes.
+const CONNECT_TIME: Duration = Duration::from_secs(5);
 
 /// Progress of partition moves as text; none if none moves.
 pub(super) fn progress_text(status: &ClusterStatus) -> Option<String> {
@@ -51,6 +53,9 @@ pub(super) fn limit_text(status: &ClusterStatus) -> Option<String> {
 pub(super) fn wait_until_complete(server: &Server) -> Result<(), Failure> {
     let (began, is_stuck) = (Instant::now(), Cell::new(false));
     wait_until(server, |status| {
+        if status.nodes.iter().any(|row| may_be_connecting(row, began.elapsed())) {
+            return false;
+        }
         is_stuck.set(status.has_lost_majority());
         is_stuck.get()
             || (status.is_settled()
@@ -65,6 +70,13 @@ pub(super) fn wait_until_complete(server: &Server) -> Result<(), Failure> {
         )),
         false => Ok(()),
     }
+}
+
+/// Whether a node has not replied although gossip does not suspect it, so that its replicas cannot be judged yet.
+fn may_be_connecting(row: &NodeRow, waited: Duration) -> bool {
+    waited < CONNECT_TIME
+        && row.gossip.as_deref() == Some("alive")
+        && ["down", "starting", "unreachable"].contains(&row.state.as_str())
 }
 
 /// Whether all replicas have the writes that are older than `age`. That is unknown while a node is down or impaired.
@@ -142,6 +154,20 @@ pub(super) fn pause(time: Duration) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn silent_node_is_awaited_only_briefly_and_while_it_is_not_suspected() {
+        let row = |state, gossip| {
+            let row = serde_json::json!({
+                "id": 2, "dc": "", "rack": "", "weight": 1, "partitions": 1, "state": state, "gossip": gossip,
+            });
+            serde_json::from_value(row).unwrap()
+        };
+        assert!(may_be_connecting(&row("down", "alive"), Duration::ZERO));
+        assert!(!may_be_connecting(&row("down", "alive"), CONNECT_TIME));
+        assert!(!may_be_connecting(&row("down", "down"), Duration::ZERO));
+        assert!(!may_be_connecting(&row("up", "alive"), Duration::ZERO));
+    }
 
     #[test]
     fn progress_shows_only_known_values() {

@@ -175,6 +175,7 @@ fn wrong_list_of_drives_is_refused_and_loses_nothing() {
     fs::create_dir(root.join("b")).unwrap();
     rename("a/shard-000", "b/shard-000");
     assert_refused(&setup(&["a"]), "cannot find shard-000");
+    assert_eq!(setup(&["a", "b"]).doctor()["can_serve"], true);
     assert!(export(&setup(&["a", "b"]).start(), &[]) == all);
     assert_refused(&setup(&["b"]), "cannot find shard-001, shard-002 of");
     assert_refused(&setup(&["a", "typo"]), "has no other replica");

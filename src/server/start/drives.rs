@@ -89,10 +89,13 @@ pub(super) fn discard_first_start(node: &Node) -> Result<(), NodeError> {
     others.filter(|dir| first_start::has_failed(dir)).try_for_each(|dir| first_start::discard(dir))
 }
 
-/// The identity of another shard, if shard 0 is lost.
+/// The identity of the node, if shard 0 is lost or was moved to a new drive.
 pub(super) fn identity_without_primary(node: &Node) -> Result<Option<Identity>, NodeError> {
     let found = Inventory::read(&node.data_dirs)?;
-    Ok(found.identity().filter(|it| found.has_served() && it.shard != 0))
+    let has_metadata = |dir: &Path| dir.join(BOOT_EPOCH_NAME).exists();
+    let was_moved =
+        !has_metadata(&node.config().data_dir) && found.used_dirs().into_iter().any(has_metadata);
+    Ok(found.identity().filter(|it| found.has_served() && (it.shard != 0 || was_moved)))
 }
 
 /// Refuses a new node that does not fit on its drives. Returns their free bytes.

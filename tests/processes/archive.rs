@@ -299,6 +299,39 @@ fn crash_after_a_replaced_node_is_ready_leaves_no_gap() {
 }
 
 #[test]
+fn cluster_keeps_its_target_while_no_node_of_the_last_backup_runs() {
+    let dir = scratch();
+    let target = dir.path().join("target");
+    let setup = |name| setup(dir.path(), name).with("shards", "1");
+    let back_up = |node: &Server| {
+        eventually("a backup is made", LONG, || {
+            let backup = node.cli(&["backup", text(&target)]);
+            assert!(!backup.stderr.contains("another cluster"), "{backup:?}");
+            backup.code == 0
+        });
+    };
+    let join = |setup: Setup, first: &Server, members| {
+        let node = setup.with("join", &first.client.to_string()).start();
+        eventually("the node has its share", LONG, || first.is_settled(members));
+        node
+    };
+    let first = setup("1").start();
+    let (second, third) = (join(setup("2"), &first, 2), join(setup("3"), &first, 3));
+    let _ = first.cli(&["status", "--wait"]).expect_code(0);
+    let stopped = first.terminate().0;
+    back_up(&second);
+
+    let first = stopped.start();
+    eventually("the node is back", LONG, || first.is_settled(3));
+    let lost = third.kill_nine();
+    std::fs::remove_dir_all(lost.data_dir()).unwrap();
+    let _new = join(lost, &first, 3);
+    let _ = first.cli(&["status", "--wait"]).expect_code(0);
+    let _ = second.kill_nine();
+    back_up(&first);
+}
+
+#[test]
 fn joined_node_is_ready_once_archived_and_its_earlier_stop_is_not_silent() {
     let dir = scratch();
     let target = dir.path().join("target");

@@ -36,6 +36,9 @@ pub struct Summary {
     pub(super) begun_us: u64,
     bytes: u64,
     pub(super) directories: Directories,
+    /// The members that it lacks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) missing_nodes: Vec<u32>,
     /// Where the archives stood when it ended.
     pub(super) positions: Vec<Position>,
     /// Whether it has the format that earlier releases read.
@@ -67,6 +70,7 @@ impl Summary {
                 created_us: backup.created_us(),
                 is_standalone: backup.is_standalone,
             },
+            missing_nodes: backup.missing_nodes.clone(),
             positions: backup
                 .interval
                 .iter()

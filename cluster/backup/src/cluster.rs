@@ -33,6 +33,8 @@ pub(super) struct ClusterInfo {
     pub(super) backups: BTreeMap<u32, BackupDetails>,
     /// Of the nodes that have replied.
     pub(super) directories: Directories,
+    /// Whether most members have replied.
+    pub(super) has_majority: bool,
     /// The nodes that have lost their disk and not caught up yet.
     pub(super) rebuilding: BTreeSet<u32>,
     /// The format version that the cluster has finalized.
@@ -90,6 +92,7 @@ impl ClusterInfo {
         let created_us = status.details.iter().filter_map(|(id, it)| Some((*id, it.created_us?)));
         let is_standalone = status.details.values().any(|it| it.is_standalone);
         let directories = Directories { created_us: created_us.collect(), is_standalone };
+        let has_majority = 2 * directories.created_us.len() > status.nodes.len();
         let rebuilding = status
             .details
             .iter()
@@ -107,6 +110,7 @@ impl ClusterInfo {
             scheduler,
             backups,
             directories,
+            has_majority,
             rebuilding,
             archived,
             outage,
@@ -187,6 +191,20 @@ impl Directories {
         ids.is_some_and(|(lowest, earlier_highest)| lowest <= earlier_highest)
             && !now.iter().any(is_kept)
     }
+
+    /// Whether each node either was an `absent` member with its present directory when `earlier` was recorded at `at_us`,
+    /// or has joined since. The two then have no directory in common even if they belong to the same cluster.
+    pub(super) fn were_absent_from(
+        &self,
+        earlier: &Directories,
+        absent: &[u32],
+        at_us: u64,
+    ) -> bool {
+        let highest = earlier.created_us.keys().chain(absent).max();
+        let mut members = self.created_us.iter().filter(|(id, _)| Some(*id) <= highest);
+        !(self.is_standalone || earlier.is_standalone)
+            && members.all(|(id, created_us)| absent.contains(id) && *created_us < at_us)
+    }
 }
 
 /// The first digits of a cluster's ID, which name its directory of tables.
@@ -240,6 +258,19 @@ mod tests {
         assert_eq!(choose(&[("up", users), ("up", Some("target found"))]), Some(2));
         assert_eq!(choose(&[("up", none), ("joining", full)]), Some(2));
         assert_eq!(choose(&[("down", None), ("joining", full)]), Some(1));
+    }
+
+    #[test]
+    fn node_that_a_backup_lacks_is_recognized_only_with_an_older_directory() {
+        let earlier = directories(&[(3, 30), (4, 40)], false);
+        let were_absent = |now, is_standalone| {
+            directories(now, is_standalone).were_absent_from(&earlier, &[1], 100)
+        };
+        assert!(were_absent(&[(1, 10), (5, 150)], false));
+        assert!(!were_absent(&[(1, 110), (5, 150)], false), "recreated after the backup");
+        assert!(!were_absent(&[(1, 50), (2, 50)], false), "node 2 had left");
+        assert!(!were_absent(&[(1, 10), (3, 11)], false), "node 3 has another directory");
+        assert!(!were_absent(&[(1, 10)], true));
     }
 
     #[test]

@@ -68,12 +68,14 @@ pub(super) async fn check(
 
 /// Whether the newest backup with the cluster's ID is that of another cluster, and the target was not transferred since.
 async fn is_rebuilt(target: &Target, cluster: &ClusterInfo, listing: &Listing) -> Result<bool> {
-    match listing.of_cluster(&cluster.id).next_back() {
-        Some(newest) if cluster.directories.is_other_cluster(&newest.directories) => {
-            Ok(newest.begun_us >= owned_since(target).await?)
-        }
-        _ => Ok(false),
-    }
+    let Some(newest) = listing.of_cluster(&cluster.id).next_back() else { return Ok(false) };
+    let (now, earlier) = (&cluster.directories, &newest.directories);
+    // A minority may be the remainder of a lost cluster.
+    let was_absent = cluster.has_majority
+        && now.were_absent_from(earlier, &newest.missing_nodes, newest.begun_us);
+    Ok(now.is_other_cluster(earlier)
+        && !was_absent
+        && newest.begun_us >= owned_since(target).await?)
 }
 
 /// The time from which the backups with the owner's ID are the owner's, in microseconds since 2024.

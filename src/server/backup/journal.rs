@@ -82,7 +82,9 @@ pub(crate) async fn execute(node: &Node, disk: &RingDisk, request: &JournalReque
             let collected = collect(node, name, sequence, sequence).await?;
             // While the journal counts a lost node as a holder, the loss of one more would leave a gap.
             let mut holders = collected.shards.iter().flat_map(|shard| shard.report.holders());
-            let has_lost_holder = holders.any(|holder| node.has_lost_member(holder));
+            let progress = node.backups().progress;
+            let has_lost_holder = holders.any(|holder| node.has_lost_member(holder))
+                || collected.shards.iter().any(|it| progress.may_peers_lag(it.report.began_us));
             node.update_backups(|health| match has_lost_holder {
                 true => health.progress.lost_holder_seen = Some(monotonic_now()),
                 false => health.progress.note_collected(name, sequence),
@@ -110,6 +112,14 @@ pub(crate) async fn execute(node: &Node, disk: &RingDisk, request: &JournalReque
         }
     };
     Ok(reply.to_string().into())
+}
+
+/// Call when a shard replaces this schema.
+pub(crate) fn note_replaced_schema(node: &Node, runtime: &ShardRuntime, replaced: &Schema) {
+    let layouts = replaced.map().into_iter().flat_map(|map| &map.layouts);
+    if layouts.flat_map(|layout| &layout.carriers).any(|(id, _)| node.has_lost_member(id.0)) {
+        node.update_backups(|health| health.progress.lost_holder_until_us = Some(runtime.wall().0));
+    }
 }
 
 /// Stops a series on all shards.

@@ -8,6 +8,8 @@ use annulus_backup::recorder::ARCHIVE_PREFIX;
 /// How long a node waits for the archive before it is ready anyway, after its start and after the rebuild of a lost
 /// node's replicas. The archive requires two steps.
 const READY_TIMEOUT: Duration = Duration::from_secs(40);
+/// How much later than this node the others may apply a change of the topology, in microseconds.
+const TOPOLOGY_LAG_US: u64 = 3_000_000;
 
 /// How far the archive has come with this node since its start.
 #[derive(Clone, Default)]
@@ -21,6 +23,8 @@ pub(crate) struct ArchiveProgress {
     collected: Option<(String, u64)>,
     /// When a journal last counted a lost node as a holder.
     pub(crate) lost_holder_seen: Option<Instant>,
+    /// When this node last replaced a topology in which a lost node held data, in microseconds since 2024.
+    pub(crate) lost_holder_until_us: Option<u64>,
     /// The series and the number of the last step that was stored, with or without this node.
     pub(crate) stored: Option<(String, u64)>,
 }
@@ -31,6 +35,12 @@ impl ArchiveProgress {
         if series.starts_with(ARCHIVE_PREFIX) {
             self.collected = Some((series.to_owned(), sequence));
         }
+    }
+
+    /// Whether another node may count a lost node as a holder in a journal that began at this time, although this
+    /// node does not.
+    pub(crate) fn may_peers_lag(&self, began_us: u64) -> bool {
+        self.lost_holder_until_us.is_some_and(|it| it.abs_diff(began_us) < TOPOLOGY_LAG_US)
     }
 
     pub(crate) fn note_stored(&mut self, series: &str, sequence: u64) {
@@ -63,6 +73,16 @@ mod tests {
         assert!(progress.is_awaited, "step 7 lacks the node, and step 8 may still fail");
         progress.note_stored("archive-1", 8);
         assert!(!progress.is_awaited);
+    }
+
+    #[test]
+    fn journal_that_begins_just_after_a_replacement_is_in_doubt() {
+        let (mut progress, until_us) = (ArchiveProgress::default(), 10 * TOPOLOGY_LAG_US);
+        assert!(!progress.may_peers_lag(until_us));
+        progress.lost_holder_until_us = Some(until_us);
+        assert!(progress.may_peers_lag(until_us + 1));
+        assert!(!progress.may_peers_lag(until_us + TOPOLOGY_LAG_US));
+        assert!(!progress.may_peers_lag(0), "the clock was set back");
     }
 
     #[test]

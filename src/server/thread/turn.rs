@@ -21,6 +21,7 @@ use annulus_node::metadata::upgrade::PACK_LEVEL;
 use annulus_node::metrics::ShardSnapshot;
 use annulus_node::{ConnectionKey, Message, NoLinks, Peers, ShardServer, Verdict, Wires};
 
+use crate::backup::journal;
 use crate::links::{LinkChange, LinkSet, PeerSockets};
 use crate::map;
 use crate::node::admission;
@@ -427,6 +428,7 @@ impl Served {
         let is_schema_new = !Arc::ptr_eq(&schema, &self.schema);
         if is_schema_new {
             self.recorder.note_schema(&schema);
+            journal::note_replaced_schema(&self.node, &self.runtime, &self.schema);
             run_as(&self.runtime, "schema change", || {
                 self.server.set_schema(Rc::new((*schema).clone()));
             });

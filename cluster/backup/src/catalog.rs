@@ -39,7 +39,7 @@ pub struct Summary {
     /// The members that it lacks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) missing_nodes: Vec<u32>,
-    /// Where the archives stood when it ended.
+    /// Where the archives that can continue it stood when it ended.
     pub(super) positions: Vec<Position>,
     /// Whether it has the format that earlier releases read.
     pub(super) is_legacy: bool,
@@ -71,12 +71,7 @@ impl Summary {
                 is_standalone: backup.is_standalone,
             },
             missing_nodes: backup.missing_nodes.clone(),
-            positions: backup
-                .interval
-                .iter()
-                .flat_map(|it| &it.anchors)
-                .map(|it| it.position.clone())
-                .collect(),
+            positions: backup.interval.iter().flat_map(|it| it.continuable_positions()).collect(),
             is_legacy: backup.interval.is_none(),
             incomplete: backup.incomplete_namespaces(),
             seen: monotonic_now(),

@@ -13,7 +13,7 @@
 use std::collections::BTreeSet;
 
 use super::history::StoredNamespace;
-use super::interval::{Gap, Interval};
+use super::interval::{Gap, Interval, Position};
 
 /// The format version of the first release that reads incomplete backups.
 pub(super) const INCOMPLETE_LEVEL: u16 = 4;
@@ -41,6 +41,17 @@ impl Interval {
         let mut namespaces = self.namespaces();
         namespaces.retain(|it| self.is_complete_for(it));
         namespaces
+    }
+
+    /// Of a backup: the positions of the archives for which enough of its nodes were recording to continue a namespace.
+    pub(super) fn continuable_positions(&self) -> Vec<Position> {
+        let namespaces = self.namespaces();
+        let anchors = self.anchors.iter().filter(|anchor| {
+            let recording = anchor.instances.keys().copied().collect();
+            namespaces.is_empty()
+                || namespaces.chunks(1).any(|it| self.check_with(&recording, it).is_ok())
+        });
+        anchors.map(|anchor| anchor.position.clone()).collect()
     }
 
     pub(super) fn is_complete_for(&self, namespace: &StoredNamespace) -> bool {

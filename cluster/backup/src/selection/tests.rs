@@ -189,3 +189,16 @@ fn late_node_is_missing_for_namespaces_created_in_the_interval() {
     let checked = select(&base, &later, Point::Latest).unwrap().check(&namespaces());
     assert!(matches!(checked, Err(Refusal::Gap(2, _))), "{checked:?}");
 }
+
+#[test]
+fn schedule_and_restore_agree_on_whether_the_archive_continues_a_backup() {
+    let later = archive(2, |_, report| Some(report));
+    for (recording, is_continued) in [(&[2, 3][..], true), (&[3], false)] {
+        let mut base = backup_of(&[2, 3]);
+        base.anchors[0].instances.retain(|node, _| recording.contains(node));
+        let restore =
+            select(&base, &later, Point::Latest).and_then(|it| it.check(&namespaces()[..1]));
+        assert_eq!(restore.is_ok(), is_continued);
+        assert_eq!(base.continuable_positions().len(), usize::from(is_continued));
+    }
+}

@@ -604,6 +604,15 @@ impl KeyOp {
         }
     }
 
+    /// Ends it as not started, unless its write may be in a log.
+    #[doc(hidden)]
+    pub fn withdraw(&mut self, out: &mut Vec<Step>) {
+        let has_proposed = matches!(self.phase, Phase::Proposing(_) | Phase::Accepting(_));
+        if !self.is_over() && !has_proposed && self.sent.is_none() {
+            self.end(Ended::NotStarted { answered: self.answered, is_late: false }, out);
+        }
+    }
+
     /// Handles expired timers.
     pub fn handle_timeout(&mut self, moment: Moment, out: &mut Vec<Step>) {
         match self.phase {

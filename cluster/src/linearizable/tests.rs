@@ -145,6 +145,38 @@ fn write_that_a_repair_has_overruled_is_proposed_again() {
 }
 
 #[test]
+fn repair_proposes_an_absence_only_if_no_replica_can_return_the_late_record() {
+    use annulus_engine::model::Instant;
+
+    let moment = crate::clock::Moment { now: Instant(0), wall: WallMicros(0) };
+    let nodes @ [own, other, holder] = [1, 2, 3].map(crate::NodeId);
+    let (late, ballot) = ((Timestamp(2), Dot::default()), Timestamp(5));
+    let reply = |head| (AcceptedState { purged: Timestamp::ZERO, head }, Memory::default(), true);
+    let mut op = KeyOp::new(own, &[nodes], Goal::Mend(late.0), 0, Instant(u64::MAX), 1);
+    let out = &mut Vec::new();
+    op.begin_after_queue(moment, None, out);
+    for node in [own, other] {
+        op.handle_reply(moment, node, Timestamp::ZERO, reply(None), out);
+    }
+    op.handle_timeout(crate::clock::Moment { now: op.next_timeout(), ..moment }, out);
+    op.balloted((ballot, Dot::default()), out);
+    out.clear();
+    for node in [own, other] {
+        assert!(op.handle_reply(moment, node, ballot, reply(None), out));
+    }
+    assert_eq!(*out, []);
+
+    let head =
+        Head { stored: late, version: late, is_put: true, expiry_ms: 0, kept_until_ms: u64::MAX };
+    op.clone().handle_reply(moment, holder, ballot, reply(Some(head)), out);
+    assert_eq!(out.pop(), Some(Step::ProposeSame(holder)));
+    op.clone().refused(moment, holder, ballot, Timestamp(6), out);
+    assert_eq!(out.pop(), Some(Step::Void));
+    op.failed(moment, holder, out);
+    assert_eq!(out.pop(), Some(Step::ProposeSame(own)));
+}
+
+#[test]
 fn promise_from_a_lost_disk_is_not_trusted() {
     assert!(outlives_a_promise_of_a_lost_disk(Broken::Nothing));
     assert!(!outlives_a_promise_of_a_lost_disk(Broken::Bar));

@@ -290,6 +290,11 @@ impl Keys {
                 operation.note(|it| it.add(moment.now, trace::Step::Conflict { node: from.0 }));
                 operation.drive(|machine, out| machine.refused(moment, from, ballot, *seen, out));
             }
+            // A busy replica may have the late record of a repair, so it does not count as lost.
+            KeyResult::Refused(status)
+                if *status == Status::BUSY.0
+                    && operation.origin.is_none()
+                    && from != operation.own => {}
             KeyResult::Refused(status) => {
                 operation.has_met_busy |= *status == Status::BUSY.0;
                 operation.replica_failed(moment, from);

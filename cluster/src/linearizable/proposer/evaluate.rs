@@ -124,6 +124,14 @@ impl KeyOp {
         let again = |then| (Step::ProposeSame(from), Proposal { version, then, is_own: false });
         let (step, proposal) = match self.goal {
             Goal::Read | Goal::Mend(_) if is_chosen => return self.end_as(from, agreed, out),
+            // Another replica has the late record, whose client may still wait. Proposing the key's earlier absence
+            // would leave a tombstone, which the record's proposer cannot distinguish from a later delete.
+            Goal::Mend(_) if self.lacks_late_record(&accepted) => {
+                if self.count(|vote| *vote == Vote::Refused) > 0 {
+                    self.back_off(moment, out);
+                }
+                return;
+            }
             Goal::Mend(_) => again(Ended::Mended),
             Goal::Read => again(Ended::Read { from, answers }),
             Goal::Write(expect, once) => {

@@ -46,6 +46,14 @@ impl KeyOp {
         }
     }
 
+    /// Whether a repair has found no value to replace its late record with, and another replica may still return that
+    /// record.
+    pub(super) fn lacks_late_record(&self, greatest: &AcceptedState) -> bool {
+        !self.is_new_enough(greatest)
+            && greatest.head.is_none_or(|head| !head.is_put)
+            && self.count(|vote| matches!(vote, Vote::Silent | Vote::Refused)) > 0
+    }
+
     /// Whether a majority of each group returned this record.
     pub(super) fn is_chosen(&self, accepted: &AcceptedState, wall: WallMicros) -> bool {
         self.is_held(0, accepted, wall)

@@ -504,7 +504,7 @@ impl Replication {
         worked |= !self.early.is_empty() && self.retry_early(cx, clients);
         worked |= coordinator::queue::turn(self, cx, clients);
         worked |= self.operations.act(cx, &mut self.replica, &mut self.forwards, clients);
-        worked |= self.keys.turn(cx, &self.replica, clients);
+        worked |= self.keys.turn(cx, &self.replica, &mut self.forwards, clients);
         worked |= self.registers.turn(cx);
         worked |= feed::turn(self, cx);
         let handover_step = Handovers::turn(self, cx);

@@ -256,6 +256,13 @@ impl KeyOp {
         self.goal
     }
 
+    /// How many replicas must have a write; 0 for a majority.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn needed(&self) -> usize {
+        self.needed
+    }
+
     /// Makes it retry as if nothing had been sent.
     #[cfg(test)]
     pub(super) fn forgets_what_it_sent(&mut self) {

@@ -26,7 +26,7 @@ impl IdempotencyKeys {
         IdempotencyKeys { last, unsettled_until: Instant(0) }
     }
 
-    /// A node has become reachable or unreachable.
+    /// A node has become reachable or unreachable, or its disk has stopped or begun to work.
     pub(crate) fn note_peer_change(&mut self, now: Instant) {
         self.unsettled_until = now.after_nanos(UNSETTLED_NANOS);
     }

@@ -27,6 +27,11 @@ impl ReportedFaults {
         at.map(|at| self.members[at].1).unwrap_or_default()
     }
 
+    /// The members that leave their writes to other replicas.
+    pub(crate) fn slow_writers(&self) -> impl Iterator<Item = NodeId> {
+        self.members.iter().filter(|(_, faults)| !faults.stores_promptly()).map(|(node, _)| *node)
+    }
+
     /// The faults that any member has.
     #[inline]
     pub(crate) fn of_any(&self) -> Faults {

@@ -15,6 +15,7 @@
 //! queues.rs        orders the operations of each key
 //! steps.rs         carries out their steps
 //! answer.rs        replies to the client
+//! failover.rs      passes operations on if the own disk breaks
 //! serve.rs         replies to proposers
 //! held.rs          holds an ACCEPT until the ASK before it has finished
 //! single.rs        bypasses the protocol on a single node
@@ -30,6 +31,7 @@
 pub(crate) mod answer;
 mod batches;
 pub(crate) mod begin;
+mod failover;
 pub(super) mod held;
 mod operation;
 mod queues;
@@ -62,6 +64,7 @@ use crate::context::done::Done;
 use crate::context::late::{LateRecords, RepairQueue};
 use crate::context::trace;
 use crate::context::writes::Waiting;
+use crate::replication::coordinator::forward::Forwards;
 use crate::replication::ids::WriteId;
 use crate::replication::linearizable::batches::ReadBatches;
 use crate::replication::linearizable::held::HeldAccepts;
@@ -143,6 +146,7 @@ pub(crate) struct Keys {
     /// The size of all keys and values that clients have sent.
     bytes: usize,
     single: SingleNode,
+    stalls_searched_at: Instant,
     /// Scratch space for the reply that is being handled.
     contents: Contents,
     /// Scratch space for a proposal, until the own log has accepted it.
@@ -170,6 +174,7 @@ impl Keys {
             repairing: BTreeMap::new(),
             bytes: 0,
             single: SingleNode::new(floor),
+            stalls_searched_at: Instant(0),
             contents: Contents::default(),
             draft: RecordBuffer::default(),
             appended: Vec::new(),
@@ -317,6 +322,7 @@ impl Keys {
     fn end<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
+        forwards: &mut Forwards,
         slot: Slot,
         ended: Ended,
         clients: &mut impl Responder,
@@ -354,6 +360,9 @@ impl Keys {
         let conflicts = operation.machine.conflicts();
         cx.metrics.borrow_mut().counters.cas_conflicts += u64::from(conflicts);
         cx.admission.record_wait(WaitStage::Replicas, cx.now.nanos_since(operation.began));
+        if matches!(ended, Ended::NotStarted { is_late: false, .. }) {
+            failover::pass_on(cx, forwards, operation);
+        }
         answer::answer(cx, operation, ended, clients);
         let next = self.queues.leave(operation.token, slot);
         self.operations.remove(slot);

@@ -354,7 +354,11 @@ impl Gossip {
         }
         debug_assert!(views.is_sorted_by_key(|view| view.node), "members are ordered by ID");
         let reports = views.iter().map(|view| (view.node, faults_in(view)));
-        cx.watched.serving.reported = ReportedFaults::new(reports);
+        let reported = ReportedFaults::new(reports);
+        if !reported.slow_writers().eq(cx.watched.serving.reported.slow_writers()) {
+            cx.network.idempotency_keys.note_peer_change(cx.now);
+        }
+        cx.watched.serving.reported = reported;
         self.views = views;
     }
 }

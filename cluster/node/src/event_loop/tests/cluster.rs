@@ -9,6 +9,7 @@ mod harness;
 mod hints;
 mod late;
 mod linearizable_batches;
+mod linearizable_failover;
 mod linearizable_reads;
 mod linearizable_writes;
 pub(crate) mod once;

@@ -83,7 +83,7 @@ pub(super) fn answer<D: Disk, R: Runtime>(
     ended: Ended,
     clients: &mut impl Responder,
 ) {
-    // A repair has no client.
+    // It is a repair, or was passed to another replica.
     let Some(origin) = operation.origin.take() else { return };
     let trace = operation.trace.take().map_or_else(String::new, |trace| trace.end(cx.now));
     let trace = trace.as_bytes();

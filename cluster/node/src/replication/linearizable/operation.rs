@@ -117,6 +117,8 @@ pub(super) struct Operation {
     pub(super) has_met_busy: bool,
     /// A replica began a boot epoch in the current round, so its vote was discarded although it can vote again.
     pub(super) has_met_restart: bool,
+    /// The own replica could not read the key from its disk.
+    pub(super) has_read_failed: bool,
 }
 
 impl Operation {
@@ -152,6 +154,7 @@ impl Operation {
             log_refusal: None,
             has_met_busy: false,
             has_met_restart: false,
+            has_read_failed: false,
         }
     }
 
@@ -160,7 +163,7 @@ impl Operation {
         assert!(self.version.is_none(), "a drawn version ends as a record or as a void");
         debug_assert!(self.origin.is_none() && !self.has_steps(), "its end is its last step");
         (self.is_ready, self.due, self.trace, self.log_refusal) = (false, None, None, None);
-        (self.has_met_busy, self.has_met_restart) = (false, false);
+        (self.has_met_busy, self.has_met_restart, self.has_read_failed) = (false, false, false);
         recycle(&mut self.request);
         self.proposal.clear();
         self.own_record.clear();

@@ -208,6 +208,9 @@ impl Keys {
             }
             Err(error) => {
                 cx.damage_met |= matches!(error, Error::Corrupt { .. });
+                if let Some(slot) = self.operations.find(id).filter(|_| from.is_none()) {
+                    self.operations[slot].has_read_failed = true;
+                }
                 Err(Refusal::Status(failure_of(error, "").status))
             }
         };

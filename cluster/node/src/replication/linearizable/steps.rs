@@ -22,6 +22,7 @@ use crate::context::done::Done;
 use crate::context::links::Lane;
 use crate::context::trace::Subject;
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
+use crate::replication::coordinator::forward::Forwards;
 use crate::replication::linearizable::{Begun, Keys, Repair, Resend, Slot};
 use crate::replication::replica::Replica;
 
@@ -70,6 +71,7 @@ impl Keys {
         &mut self,
         cx: &mut Context<D, R>,
         replica: &Replica,
+        forwards: &mut Forwards,
         clients: &mut impl Responder,
     ) -> bool {
         let moment = cx.moment();
@@ -91,12 +93,13 @@ impl Keys {
                 None => self.write_batches.resend(cx, id, to),
             }
         }
+        self.withdraw_stalled(cx);
         self.turn_batches(cx, replica, clients);
         let mut worked = self.turn_write_batches(cx, replica, clients);
         worked |= self.start_key_repairs(cx, replica);
         while let Some(slot) = self.operations.pop_ready() {
             worked = true;
-            self.run_steps(cx, slot, clients);
+            self.run_steps(cx, forwards, slot, clients);
         }
         debug_assert!(
             self.operations.len() > 0
@@ -151,6 +154,7 @@ impl Keys {
     fn run_steps<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
+        forwards: &mut Forwards,
         slot: Slot,
         clients: &mut impl Responder,
     ) {
@@ -168,7 +172,7 @@ impl Keys {
                     let _ = cx.store.clock_observe(seen, cx.wall);
                 }
                 Step::Learn(from) => self.learn(cx, slot, from),
-                Step::End(ended) => return self.end(cx, slot, ended, clients),
+                Step::End(ended) => return self.end(cx, forwards, slot, ended, clients),
             }
         }
         self.operations.finish_steps(slot);

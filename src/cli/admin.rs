@@ -14,7 +14,7 @@ use annulus_cluster::map::{MemberState, PLACEMENT_VERSION, Refused};
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_node::commands::{
     AdminRequest, ClusterStatus, Named, NodeRow, RepairQuery, RepairReply, Replica, RingQuery,
-    RingReport, SnapshotReply, SnapshotRow, check_snapshot_name,
+    RingReport, SnapshotRow, check_snapshot_name,
 };
 use annulus_node::metadata::member_commands::{MemberArgs, Rebalanced, WeightArgs};
 use annulus_node::metadata::members::weight_of;
@@ -641,7 +641,14 @@ pub(super) fn snapshot(arguments: SnapshotArguments) -> Outcome {
             printed.map_err(Failure::after_change)
         }
         SnapshotCommand::List(only) => {
-            let reply: SnapshotReply = remote::command(&only.server, &AdminRequest::SnapshotList)?;
+            let reply: SnapshotList = remote::command(&only.server, &AdminRequest::SnapshotList)?;
+            for name in &reply.incomplete {
+                print_error(&format!(
+                    "warning: snapshot `{}` is incomplete, because a part of it was on a drive that has failed or \
+                     was removed",
+                    name.escape_debug()
+                ));
+            }
             if only.server.json {
                 return print_json(&reply);
             }
@@ -664,6 +671,14 @@ pub(super) fn snapshot(arguments: SnapshotArguments) -> Outcome {
 #[expect(clippy::disallowed_methods, reason = "a tool names a snapshot by the real clock")]
 fn name_of_now() -> String {
     humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace(':', "-")
+}
+
+/// The reply of `snapshot.list`.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct SnapshotList {
+    snapshots: Vec<SnapshotRow>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    incomplete: Vec<String>,
 }
 
 fn print_snapshots(snapshots: &[SnapshotRow], wide: bool) -> Outcome {

@@ -3,7 +3,10 @@
 //! Invariant: creates nothing but a probe file that it removes. The checks are in `tuning`, and in the server's own start;
 //! this file prints them. Exits with 0 if a node can run with this configuration, else with 1.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 
 use annulus_engine::io_backend::IoMode;
 use annulus_node::units::Size;
@@ -53,8 +56,11 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     };
     let reserve = reserve_of(&system.disk);
     let mut findings = evaluate(&system, shards, requested.unwrap_or(0), reserve);
-    for disk in dirs[1..].iter().map(|dir| disk_profile::probe(dir)) {
+    let mut sizes = BTreeMap::from([(device_of(&dirs[0]), system.disk.total_bytes)]);
+    for dir in &dirs[1..] {
+        let disk = disk_profile::probe(dir);
         findings.extend(evaluate_disk(&disk, reserve_of(&disk)));
+        sizes.insert(device_of(dir), disk.total_bytes);
     }
     apply_io(&mut findings, io);
     let (numa, interrupts) = (Numa::probe(), Interrupts::probe());
@@ -88,9 +94,10 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
         let remedy = "lower --memory".to_owned();
         findings.push(Finding { area: "memory", grade: Grade::Costly, fact, remedy });
     }
-    let disk = resolved.as_ref().ok().zip(system.disk.total_bytes).map(|(config, total)| Shares {
+    let total: Option<u64> = sizes.values().copied().sum();
+    let disk = resolved.as_ref().ok().zip(total).map(|(config, total)| Shares {
         disk: total,
-        reserve,
+        reserve: sizes.values().flatten().map(|size| config.disk_reserve(*size)).sum(),
         hint_size_max: config.hint_size_max(total),
     });
     let can_serve = findings.iter().all(|f| f.grade != Grade::Fatal);
@@ -112,6 +119,11 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     };
     finish(output, written)?;
     Ok(if report.can_serve { Exit::Success } else { Exit::Negative })
+}
+
+/// Identifies the file system of a directory, which need not exist yet.
+fn device_of(dir: &Path) -> Option<u64> {
+    std::path::absolute(dir).ok()?.ancestors().find_map(|it| Some(it.metadata().ok()?.dev()))
 }
 
 /// Runs the checks of a start. Returns the number of shards if the data directory fixes it.
@@ -236,7 +248,7 @@ struct Report {
     disk: Option<Shares>,
 }
 
-/// How the disk is divided, in bytes.
+/// How the space of all drives is divided, in bytes.
 #[derive(Clone, Copy, serde::Serialize)]
 struct Shares {
     disk: u64,

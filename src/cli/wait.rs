@@ -7,6 +7,7 @@ use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
 use annulus_node::commands::{AdminRequest, ClusterStatus, MovesRow, NodeRow};
+use annulus_node::health::{Fault, Faults};
 use annulus_node::units::Size;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
@@ -82,8 +83,18 @@ fn may_be_connecting(row: &NodeRow, waited: Duration) -> bool {
 /// Whether all replicas have the writes that are older than `age`. That is unknown while a node is down or impaired.
 fn has_caught_up(status: &ClusterStatus, age: Duration) -> bool {
     let is_recent = |lag_ms| Duration::from_millis(lag_ms) <= age;
-    status.health.as_ref().is_none_or(|health| !health.are_all_nodes_working())
-        || status.nodes.iter().all(|row| row.as_of_lag_ms.is_some_and(is_recent))
+    match &status.health {
+        Some(health) if health.are_all_nodes_working() => {
+            status.nodes.iter().all(|row| row.as_of_lag_ms.is_some_and(is_recent))
+        }
+        _ => !is_only_behind(status),
+    }
+}
+
+/// Whether nodes are fetching the writes that their disks had refused, and nothing else is wrong.
+fn is_only_behind(status: &ClusterStatus) -> bool {
+    let faults = status.details.values().fold(Faults::default(), |all, it| all | it.faults);
+    faults.iter().eq([Fault::Behind]) && status.nodes.iter().all(|row| row.state == "up")
 }
 
 /// Returns when `is_done` holds for the status of the cluster.
@@ -167,6 +178,20 @@ mod tests {
         assert!(!may_be_connecting(&row("down", "alive"), CONNECT_TIME));
         assert!(!may_be_connecting(&row("down", "down"), Duration::ZERO));
         assert!(!may_be_connecting(&row("up", "alive"), Duration::ZERO));
+    }
+
+    #[test]
+    fn node_that_is_behind_is_awaited_only_if_the_others_are_up() {
+        let is_awaited = |other| {
+            let nodes = [(1, "up", &["behind"][..]), (2, other, &[])].map(|(id, state, faults)| {
+                serde_json::json!({
+                    "id": id, "dc": "", "rack": "", "weight": 1, "partitions": 1, "state": state, "faults": faults,
+                })
+            });
+            let status = serde_json::json!({ "cluster": "c", "nodes": nodes });
+            !has_caught_up(&serde_json::from_value(status).unwrap(), Duration::MAX)
+        };
+        assert_eq!(["up", "down"].map(is_awaited), [true, false]);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use annulus_engine::driver::RingDisk;
 use annulus_node::commands::{SnapshotReply, SnapshotRow};
 use serde_json::json;
 
-use crate::layout::{BACKUP_PREFIX, SNAPSHOT_DIR};
+use crate::layout::{BACKUP_PREFIX, SNAPSHOT_DIR, dir_name};
 use crate::node::drive_table::DriveTable;
 use crate::node::requests::{Reply, on_a_thread, request_files};
 use crate::node::{FilesStep, Node};
@@ -39,8 +39,21 @@ pub(crate) async fn create(node: &Node, disk: &RingDisk, name: &str) -> Reply {
 
 pub(crate) async fn list(node: &Node) -> Reply {
     let dirs = dirs_of(node);
-    let snapshots = on_a_thread(move || Ok(rows_in(&dirs)?)).await?;
-    Ok(json!(SnapshotReply { snapshots }).to_string().into())
+    on_a_thread(move || {
+        let (mut snapshots, mut incomplete) = (Vec::new(), Vec::new());
+        for parts in parts_in(&dirs)? {
+            let row = row_of(&parts)?;
+            incomplete.extend(lacks_shards(&parts).then(|| row.name.clone()));
+            snapshots.push(row);
+        }
+        let mut reply = json!(SnapshotReply { snapshots });
+        if !incomplete.is_empty() {
+            reply["incomplete"] = json!(incomplete);
+        }
+        Ok(reply.to_string())
+    })
+    .await
+    .map(Into::into)
 }
 
 pub(crate) async fn delete(node: &Node, name: &str) -> Reply {
@@ -87,7 +100,8 @@ async fn fill(node: &Node, disk: &RingDisk, parts: &[PathBuf]) -> Result<(), Ser
     Ok(())
 }
 
-fn rows_in(dirs: &[PathBuf]) -> io::Result<Vec<SnapshotRow>> {
+/// The parts of each snapshot, ordered by its name.
+fn parts_in(dirs: &[PathBuf]) -> io::Result<Vec<Vec<PathBuf>>> {
     let mut names = BTreeSet::new();
     for dir in dirs {
         let entries = match std::fs::read_dir(dir) {
@@ -101,8 +115,13 @@ fn rows_in(dirs: &[PathBuf]) -> io::Result<Vec<SnapshotRow>> {
     // The directories of running backups come and go, and operators cannot delete them.
     names.retain(|name| !name.to_string_lossy().starts_with(BACKUP_PREFIX));
     let parts_of = |name| dirs.iter().map(|dir| dir.join(name)).filter(|it| it.exists()).collect();
-    let all = names.iter().map(parts_of).filter(|parts: &Vec<PathBuf>| !parts.is_empty());
-    all.map(|parts| row_of(&parts)).collect()
+    Ok(names.iter().map(parts_of).filter(|parts: &Vec<PathBuf>| !parts.is_empty()).collect())
+}
+
+/// Whether a part was on a drive that has failed or was replaced.
+fn lacks_shards(parts: &[PathBuf]) -> bool {
+    let table = parts.iter().find_map(|part| DriveTable::load(part).ok()?).unwrap_or_default();
+    (0..table.shards.len()).any(|shard| !parts.iter().any(|it| it.join(dir_name(shard)).is_dir()))
 }
 
 /// Its path is the value of `data-dir` that opens the snapshot.

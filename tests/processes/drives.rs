@@ -11,6 +11,7 @@ use std::time::Duration;
 use annulus_engine::model::rng::Rng;
 use annulus_net::wire::Class;
 
+use crate::redis::Client;
 use crate::support::nodes::free_ports;
 use crate::support::server::{
     Server, Setup, StopOnDrop, create_namespace, eventually, scratch, skip,
@@ -160,6 +161,66 @@ fn failed_drive_fails_no_request_and_only_its_shards_are_rebuilt() {
     let _ = node.cli(&["backup", root.join("backups").to_str().unwrap()]).expect_code(0);
 }
 
+/// Breaks a drive while a Redis client of each node increments and reads counters. Such clients do not retry.
+fn check_redis_clients(fault: fn(&Volume)) {
+    let dir = scratch();
+    // Declared first, so that the drive thaws before the nodes are ended.
+    let nodes;
+    let Some(volume) = Volume::mount(&dir.path().join("a")) else {
+        return skip("mounting a loop device requires root");
+    };
+    let port = free_ports(3, 1);
+    let addresses = [0, 1, 2].map(|node| format!("127.0.0.1:{}", port + node));
+    let start = |setup: Setup, node: usize| {
+        setup.with("redis-listen", &addresses[node]).with("request-timeout", "1m").start()
+    };
+    let first = start(on_drives(dir.path(), &["a", "b"]), 0);
+    let [second, third] = [1, 2].map(|node: usize| {
+        let setup = Setup::new(dir.path().join(node.to_string()));
+        start(setup.with("join", &first.client.to_string()), node)
+    });
+    nodes = [first, second, third];
+    let _ = nodes[0].cli(&["status", "--wait"]).expect_code(0);
+    create_namespace(|| nodes[0].cli(&["ns", "create", "redis-0", "--mode", "linearizable"]));
+    nodes.iter().for_each(Server::await_ready);
+    let mut clients = addresses.map(|address| Client::new(address.parse().unwrap()));
+    let mut count = 0u32;
+    let mut run_round = || {
+        count += 1;
+        let bulk = &format!("${}|{count}", count.ilog10() + 1);
+        std::thread::scope(|scope| {
+            for (node, client) in clients.iter_mut().enumerate() {
+                scope.spawn(move || {
+                    for key in (0..60).map(|key| format!("{node}-{key}")) {
+                        client.expect_replies(&format!("INCR {key}"), &format!(":{count}"));
+                        client.expect_replies(&format!("GET {key}"), bulk);
+                        client.expect_replies(&format!("SET other-{key} 1"), "+OK");
+                    }
+                });
+            }
+        });
+    };
+    run_round();
+    // Reading the counters now needs the drive.
+    let _ = nodes[0].cli(&["compact"]).expect_code(0);
+    fault(&volume);
+    eventually("the status names the drive", TIMEOUT, || {
+        run_round();
+        nodes[1].cli(&["status"]).text().contains("cannot write to its drive")
+    });
+    run_round();
+}
+
+#[test]
+fn frozen_drive_fails_no_redis_command() {
+    check_redis_clients(Volume::freeze);
+}
+
+#[test]
+fn failed_drive_fails_no_redis_command() {
+    check_redis_clients(Volume::fail);
+}
+
 #[test]
 fn wrong_list_of_drives_is_refused_and_loses_nothing() {
     let dir = scratch();
@@ -223,7 +284,9 @@ fn snapshots_and_backups_cover_every_drive() {
     let dir = scratch();
     let (root, names) = (dir.path(), ["a", "b", "c"]);
     // Without the privilege, the directories share a file system.
-    let _volumes = names.map(|name| Volume::mount(&root.join(name)));
+    let volumes = names.map(|name| Volume::mount(&root.join(name)));
+    let budget = |names| on_drives(root, names).doctor()["disk"]["disk"].as_u64().unwrap();
+    assert_eq!(budget(&names), budget(&names[..1]) * if volumes[0].is_some() { 3 } else { 1 });
     let node = on_drives(root, &names).start();
     fill(&node, 60);
     let all = export(&node, &[]);
@@ -231,6 +294,10 @@ fn snapshots_and_backups_cover_every_drive() {
     let parts = ["a/snapshots/s", "b/snapshots/s", "c/snapshots/s"];
     assert_refused(&on_drives(root, &parts[..1]), "cannot find shard-001");
     assert!(export(&on_drives(root, &parts).start(), &[]) == all);
+    let warnings = || node.cli(&["snapshot", "list"]).expect_code(0).stderr;
+    assert_eq!(warnings(), "");
+    fs::remove_dir_all(root.join(parts[1])).unwrap();
+    assert!(warnings().contains("snapshot `s` is incomplete"));
     let _ = node.cli(&["snapshot", "delete", "s"]).expect_code(0);
 
     let target = root.join("backups").display().to_string();

@@ -20,10 +20,10 @@ use crate::support::server::{Server, Setup};
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// A connection that compares bytes.
-struct Client(TcpStream);
+pub(crate) struct Client(TcpStream);
 
 impl Client {
-    fn new(address: SocketAddr) -> Client {
+    pub(crate) fn new(address: SocketAddr) -> Client {
         let stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         Client(stream)
@@ -38,7 +38,7 @@ impl Client {
 
     /// Sends lines, and expects these replies, all in one piece.
     #[track_caller]
-    fn expect_replies(&mut self, lines: &str, replies: &str) {
+    pub(crate) fn expect_replies(&mut self, lines: &str, replies: &str) {
         self.0.write_all(format!("{}\r\n", lines.replace('|', "\r\n")).as_bytes()).unwrap();
         let expected = format!("{}\r\n", replies.replace('|', "\r\n"));
         assert_eq!(self.read(expected.len()), expected, "{lines}");

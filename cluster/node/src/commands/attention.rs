@@ -80,7 +80,12 @@ fn of_node(
     let is_drained = details.is_some_and(|it| it.is_drained);
     // Such a node does not catch up by itself.
     let is_stuck = faults.contains(Fault::MajorityLost) || faults.contains(Fault::AwaitingNodes);
-    let shown = faults.iter().filter(|it| !is_stuck || *it != Fault::Incomplete);
+    let shown = faults.iter().filter(|fault| match fault {
+        Fault::Incomplete => !is_stuck,
+        // Nothing can be rebuilt on a failed disk.
+        Fault::Damaged => !faults.contains(Fault::DiskFailed),
+        _ => true,
+    });
     let mut found: Vec<Attention> = shown.filter_map(|it| of_fault(id, it)).collect();
     for drive in details.iter().flat_map(|it| &it.drives).filter(|it| it.has_failed) {
         found.push(Attention::new(
@@ -352,6 +357,7 @@ mod tests {
                 "ns set a --max-stored-bytes",
             ),
             (json!({ "faults": ["disk_stalled"] }), "node 2 has a stalled disk", "dmesg"),
+            (json!({ "faults": ["disk_failed", "damaged"] }), "a failed disk", "dmesg"),
             (json!({ "state": "down", "drained": true }), "node 2 is drained", "start it"),
             (json!({ "state": "down" }), "node 2 is down", "annulus replace 2"),
             (json!({ "membership": { "has_conflict": true } }), "cluster conflict", "`join`"),

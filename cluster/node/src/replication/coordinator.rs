@@ -198,8 +198,10 @@ fn check_obstacles<D: Disk, R: Runtime>(
     kind: RequestKind,
     hops: u8,
 ) -> Result<Option<Obstacle>, Failure<'static>> {
-    // A client that receives the refusal chooses another node. A node that has forwarded the request would not.
-    let may_forward = (1..FORWARD_HOPS_MAX).contains(&hops);
+    // A client that receives the refusal chooses another node. A node that has forwarded the request would not. A shard
+    // that cannot store data may be unable to complete its start, and forwards its writes in any case.
+    let may_forward = hops < FORWARD_HOPS_MAX
+        && (hops > 0 || !faults_of(cx, cx.network.topology.own()).stores_data());
     match gate::may_serve(cx, kind).err() {
         Some(obstacle) if !(may_forward && obstacle.allows_forwarding()) => Err(obstacle.failure()),
         obstacle => Ok(obstacle),

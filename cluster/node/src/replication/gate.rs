@@ -60,7 +60,7 @@ impl Obstacle {
         matches!(self, Obstacle::MayBeRemoved | Obstacle::ClockUnknown | Obstacle::HandedOver)
     }
 
-    /// Whether this node may still pass a request that another node has forwarded to it on to another replica.
+    /// Whether this node may still pass a request on to another replica.
     pub(crate) fn allows_forwarding(self) -> bool {
         matches!(self, Obstacle::ClockUnknown | Obstacle::ClockOff(_) | Obstacle::HandedOver)
     }

@@ -54,10 +54,14 @@ pub(in crate::replication) fn is_connecting<D: Disk, R: Runtime>(
     let may_run = |node: &&NodeId| **node == own || forwards.targets.may_be_running(**node);
     match may_serve(cx, kind) {
         Ok(()) => {
-            let replicas = topology.replicas(token.partition(topology.partition_bits()));
-            let needed = majority(replicas.len());
-            replicas.iter().filter(is_met).count() < needed
-                && replicas.iter().filter(may_run).count() >= needed
+            let partition = token.partition(topology.partition_bits());
+            let replicas = topology.replicas(partition);
+            let (needed, running) =
+                (majority(replicas.len()), replicas.iter().filter(may_run).count());
+            // An incomplete replica counts for no read.
+            let is_incomplete = replicas.contains(&own) && !cx.store.is_founded(partition);
+            let awaited = running.min(needed + usize::from(is_incomplete));
+            running >= needed && replicas.iter().filter(is_met).count() < awaited
         }
         Err(obstacle) => {
             obstacle.is_part_of_start()

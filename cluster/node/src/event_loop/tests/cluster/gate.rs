@@ -212,6 +212,33 @@ fn request_waits_for_a_silent_node_for_a_limited_time_and_not_for_one_that_is_do
 }
 
 #[test]
+fn node_with_an_empty_disk_waits_for_a_majority_of_other_replicas() {
+    let (mut cluster, _) = running(3);
+    assert_eq!(cluster.put(1, 0, "k", PLAIN).0, Status::OK);
+    restart_first_node(&mut cluster);
+    cluster.nodes[0].server.peer_up(NodeId(2), 1);
+    cluster.nodes[1].server.peer_up(NodeId(1), 1);
+    cluster.run(100 * MS);
+    let (opcode, body) = encode(&get_of(0, "k", PLAIN));
+    let request = cluster.begin(1, opcode, body);
+    cluster.run(200 * MS);
+    assert!(!cluster.nodes[0].answers.0.contains_key(&request));
+    cluster.meet();
+    assert_eq!(cluster.wait(1, request).0, Status::OK);
+}
+
+#[test]
+fn full_node_that_cannot_take_its_handover_back_forwards_writes() {
+    let (mut cluster, locks) = running(3);
+    cluster.nodes[0].disk.set_capacity(super::harness::FULL_DISK_BYTES);
+    cluster.run(2_500 * MS);
+    cause(&mut cluster, Obstacle::HandedOver);
+    for namespace in [0, locks.0] {
+        assert_eq!(message_of(&cluster.put(1, namespace, "k", PLAIN)), "");
+    }
+}
+
+#[test]
 fn write_does_not_overtake_one_that_waits() {
     let (mut cluster, _) = starting(3);
     let begin_put = |cluster: &mut Cluster, value: &[u8]| {

@@ -84,8 +84,12 @@ pub struct Transfer {
 }
 
 /// Rates of `bench/growth trial`, in bytes of keys and values per second, for one replica of 1 KiB records.
-/// A joining node receives this much for each of its cores.
-const JOIN_BYTES_PER_CORE_SECOND: f64 = 40e6;
+/// A joining node receives this much for each of its cores, in an `lww` namespace.
+const JOIN_BYTES_PER_CORE_SECOND: f64 = 150e6;
+/// It writes this many bytes per byte, because the records go straight to tables.
+const JOIN_WRITE_AMPLIFICATION: f64 = 1.3;
+/// A restore overwrites nothing, so it causes this share of the usual write amplification.
+const RESTORE_WRITE_SHARE: f64 = 0.75;
 /// One `annulus backup` process copies this much, without a rate limit.
 const BACKUP_BYTES_PER_SECOND: f64 = 190e6;
 /// One `annulus restore` process reads this much.
@@ -289,20 +293,22 @@ impl Demand {
         };
         let (nodes, stored) = (nodes.max(1) as f64, self.data * self.copies);
         let network = ("network", machine.network * BUSY);
-        let ingest = machine.disk_writes * BUSY / write_amplification(self.record, RATIO_BASE);
+        let disk = machine.disk_writes * BUSY;
+        let restored = disk / (RESTORE_WRITE_SHARE * write_amplification(self.record, RATIO_BASE));
+        let joined = ("disk writes", disk / JOIN_WRITE_AMPLIFICATION);
         let cores = ("cores", machine.cores * JOIN_BYTES_PER_CORE_SECOND);
         // A backup contains the tables of all replicas, and a restore reads them all.
         let tables = self.table_bytes(UPPER_RECORDS);
         let expansion = self.table_bytes_per_key(UPPER_RECORDS) / self.record.max(1.0);
         let process = |rate: f64| (limit, processes * rate * expansion);
         let networks = (network.0, processes * network.1);
-        let writes = ("disk writes", nodes * ingest * expansion);
+        let writes = ("disk writes", nodes * restored * expansion);
         // A restore writes each record as a pipelining client does.
         let record_cpu = WRITE_CPU.1 / 3.0 + self.record * RESTORE_CPU_PER_BYTE;
         let records = nodes * machine.cores * BUSY / record_cpu;
         let loading = ("cores", records * self.table_bytes_per_key(UPPER_RECORDS));
         vec![
-            transfer("replace a node", stored / nodes, &[cores, network, ("disk writes", ingest)]),
+            transfer("replace a node", stored / nodes, &[cores, network, joined]),
             transfer("first backup", tables, &[process(BACKUP_BYTES_PER_SECOND), networks]),
             transfer(
                 "restore",
@@ -432,11 +438,12 @@ mod tests {
     }
 
     #[test]
-    fn join_and_backup_match_the_trial_with_30_gb() {
-        let trial = Demand { data: 30e9, record: 1040.0, copies: 1.0, ..demand() };
+    fn transfers_match_the_trial_with_10_gb() {
+        let trial = Demand { data: 10e9, record: 1040.0, copies: 1.0, ..demand() };
         // The sending and the joining node shared two cores.
-        let planned = trial.transfers(&Machine { cores: 1.0, disk_writes: 330e6, ..MACHINE }, 1);
-        for (transfer, measured) in planned.iter().zip([48e6, 190e6]) {
+        for (row, cores, measured) in [(0, 1.0, 170e6), (1, 2.0, 164e6), (2, 2.0, 87e6)] {
+            let transfer =
+                &trial.transfers(&Machine { cores, disk_writes: 330e6, ..MACHINE }, 1)[row];
             let ratio = transfer.seconds / (trial.data / measured);
             assert!((0.75..1.25).contains(&ratio), "{transfer:?}");
         }

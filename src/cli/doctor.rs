@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::sync::mpsc;
+use std::time::Duration;
 
 use annulus_engine::io_backend::IoMode;
 use annulus_node::units::Size;
@@ -22,9 +24,12 @@ use annulus_tuning::numa::Numa;
 use serde_json::json;
 
 use crate::cli::arguments::DoctorArguments;
-use crate::cli::output::{Output, finish};
+use crate::cli::output::{Output, finish, print_error};
 use crate::cli::{Exit, Failure, Outcome, plan};
 use crate::config::{Config, DATA_DIR_DEFAULT, Flags};
+
+/// A probe that takes longer indicates a stalled drive.
+const PROBE_TIME_MAX: Duration = Duration::from_secs(10);
 
 pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     if arguments.plan.plan {
@@ -37,6 +42,9 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     let resolved = Config::resolve(flags.clone(), &host);
     let io = flags.io.unwrap_or_default();
     io.select();
+    let data_dir = flags.data_dir.clone().unwrap_or_else(|| DATA_DIR_DEFAULT.into());
+    let dirs = annulus_config::data_dirs::split(&data_dir);
+    let (disks, stalls): (Vec<_>, Vec<_>) = dirs.iter().map(|dir| probe_disk(dir)).unzip();
     let (existing, start_findings) =
         resolved.as_ref().map(|config| check_start(config, &flags)).unwrap_or_default();
     let requested = resolved
@@ -45,9 +53,7 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
         .and_then(|config| Some(config.budget(config.shard_count(existing)).ok()?.connections_max));
     // As `serve` does.
     let resolved = resolved.map(|config| Config { open_files: kernel.open_files_hard, ..config });
-    let data_dir = flags.data_dir.unwrap_or_else(|| DATA_DIR_DEFAULT.into());
-    let dirs = annulus_config::data_dirs::split(&data_dir);
-    let system = SystemInfo { host, kernel, disk: disk_profile::probe(&dirs[0]) };
+    let system = SystemInfo { host, kernel, disk: disks[0].clone() };
     let usable = u32::try_from(system.host.cores_usable().len()).unwrap_or(u32::MAX);
     let shards = resolved.as_ref().map_or(usable, |config| config.shard_count(existing));
     let budget = resolved.as_ref().ok().and_then(|config| config.budget(shards).ok());
@@ -56,12 +62,8 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     };
     let reserve = reserve_of(&system.disk);
     let mut findings = evaluate(&system, shards, requested.unwrap_or(0), reserve);
-    let mut sizes = BTreeMap::from([(device_of(&dirs[0]), system.disk.total_bytes)]);
-    for dir in &dirs[1..] {
-        let disk = disk_profile::probe(dir);
-        findings.extend(evaluate_disk(&disk, reserve_of(&disk)));
-        sizes.insert(device_of(dir), disk.total_bytes);
-    }
+    findings.extend(disks[1..].iter().flat_map(|disk| evaluate_disk(disk, reserve_of(disk))));
+    findings.extend(stalls.into_iter().flatten());
     apply_io(&mut findings, io);
     let (numa, interrupts) = (Numa::probe(), Interrupts::probe());
     let mut choices = accepted_proposal(&system, existing);
@@ -94,6 +96,8 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
         let remedy = "lower --memory".to_owned();
         findings.push(Finding { area: "memory", grade: Grade::Costly, fact, remedy });
     }
+    let sizes: BTreeMap<_, _> =
+        dirs.iter().zip(&disks).map(|(dir, disk)| (device_of(dir), disk.total_bytes)).collect();
     let total: Option<u64> = sizes.values().copied().sum();
     let disk = resolved.as_ref().ok().zip(total).map(|(config, total)| Shares {
         disk: total,
@@ -119,6 +123,26 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     };
     finish(output, written)?;
     Ok(if report.can_serve { Exit::Success } else { Exit::Negative })
+}
+
+/// Names the drive at once if its probe hangs. The process could not exit before the drive responds, so it waits.
+fn probe_disk(dir: &Path) -> (DiskProfile, Option<Finding>) {
+    let (running, ended) = mpsc::channel::<()>();
+    std::thread::scope(|scope| {
+        let probe = scope.spawn(move || {
+            let _running = running;
+            disk_profile::probe(dir)
+        });
+        let is_late = ended.recv_timeout(PROBE_TIME_MAX) == Err(mpsc::RecvTimeoutError::Timeout);
+        let stall = is_late.then(|| {
+            let (dir, seconds) = (dir.display(), PROBE_TIME_MAX.as_secs());
+            let fact = format!("the test of {dir} did not finish within {seconds} s");
+            print_error(&format!("warning: {fact}; waiting for its drive"));
+            let remedy = "check whether the drive stalls: dmesg, iostat -x 1".to_owned();
+            Finding { area: "disk speed", grade: Grade::Costly, fact, remedy }
+        });
+        (probe.join().expect("a probe reports its errors in the profile"), stall)
+    })
 }
 
 /// Identifies the file system of a directory, which need not exist yet.

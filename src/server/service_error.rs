@@ -53,6 +53,8 @@ pub(crate) enum ServiceError {
     NoCertificates,
     #[error("cannot create a snapshot: the drive {} has failed or stalled", .0.display())]
     FailedDrive(PathBuf),
+    #[error("the backup was cancelled while this node created its snapshot")]
+    BackupCancelled,
     #[error("this node has no shards")]
     NoShards,
     #[error("no shards")]

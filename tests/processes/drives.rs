@@ -338,3 +338,25 @@ fn backup_and_restore_pass_over_a_node_with_a_frozen_drive() {
     let _ = first.cli(&["restore", &manual, "--ns", "default=copy"]).expect_code(0);
     assert!(export(&second, &["--ns", "copy"]) == export(&first, &[]));
 }
+
+#[test]
+fn doctor_names_a_frozen_drive_while_it_waits() {
+    let dir = scratch();
+    let (point, log) = (dir.path().join("a"), dir.path().join("log"));
+    let Some(volume) = Volume::mount(&point) else {
+        return skip("mounting a loop device requires root");
+    };
+    volume.freeze();
+    crate::support::schedule::release_slot();
+    let file = fs::File::create(&log).unwrap();
+    let mut doctor = Command::new(env!("CARGO_BIN_EXE_annulus"));
+    doctor.args(["doctor", "--data-dir"]).arg(&point);
+    doctor.args(["listen", "peer-listen", "admin-listen"].map(|it| format!("--{it}=127.0.0.1:0")));
+    let mut doctor = doctor.stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap();
+    let fact = format!("the test of {} did not finish", point.display());
+    let mentions = || fs::read_to_string(&log).unwrap().matches(&fact).count();
+    eventually("the drive is named", TIMEOUT, || mentions() == 1);
+    volume.thaw();
+    doctor.wait().unwrap();
+    assert_eq!(mentions(), 2, "the report contains the stall too");
+}

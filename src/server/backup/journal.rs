@@ -74,8 +74,7 @@ pub(crate) async fn execute(node: &Node, disk: &RingDisk, request: &JournalReque
             json!(rotate(node, name, dir, sequence, pause_ms).await?)
         }
         JournalStep::Snapshot => {
-            node.require_all_drives()?;
-            request_files(node, FilesStep::Make, &dir).await?;
+            create_snapshot(node, &dir).await?;
             json!({})
         }
         JournalStep::Collect { sequence } => {
@@ -125,6 +124,22 @@ pub(crate) fn note_replaced_schema(node: &Node, runtime: &ShardRuntime, replaced
 /// Stops a series on all shards.
 pub(crate) async fn stop(node: &Node, name: &str) -> Result<(), ServiceError> {
     on_all_shards(node, name, |reply| RecorderRequest::Stop { reply }).await.map(drop)
+}
+
+/// A backup that fails on another node is released at once, while the shards of this one may still be adding files.
+async fn create_snapshot(node: &Node, dir: &Path) -> Result<(), ServiceError> {
+    node.require_all_drives()?;
+    let has_journals = || {
+        let journals = dir.join(JOURNAL_DIR);
+        on_a_thread(move || Ok(journals.exists()))
+    };
+    let had_journals = has_journals().await?;
+    let created = request_files(node, FilesStep::Make, dir).await;
+    if had_journals && !has_journals().await? {
+        crate::snapshots::remove(node, dir).await?;
+        return Err(ServiceError::BackupCancelled);
+    }
+    created.map(drop)
 }
 
 async fn rotate(

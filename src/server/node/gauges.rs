@@ -94,6 +94,7 @@ impl Node {
         let mut details = BackupDetails::default();
         details.target = self.config.backup.as_ref().map(|it| without_password(&it.target));
         details.has_archive = self.config.backup.as_ref().is_some_and(|it| it.archive);
+        details.awaits_archive = self.monitor().awaits_archive(self);
         details.has_users = self.settings.backup_users();
         details.newest_us = self.backups().begun_unix_us.checked_sub(EPOCH_UNIX_MICROS);
         details

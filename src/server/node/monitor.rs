@@ -89,14 +89,15 @@ impl Monitor {
             .or_else(|| when(self.awaits_dns(), "waiting for the DNS record of this node"))
             .or_else(|| self.vote_reason(node))
             .or_else(|| {
-                let serving = self.serving_since.get().map_or(Duration::ZERO, Instant::elapsed);
-                let is_settled = || node.schema().map().is_none_or(|map| map.is_settled());
-                when(
-                    node.backups().progress.delays_readiness(serving, is_settled)
-                        && node.has_other_members(),
-                    "waiting for the archive to include this node",
-                )
+                when(self.awaits_archive(node), "waiting for the archive to include this node")
             })
+    }
+
+    /// Whether the loss of another node could leave a gap in the archive, because it does not include this one yet.
+    pub(crate) fn awaits_archive(&self, node: &Node) -> bool {
+        let serving = self.serving_since.get().map_or(Duration::ZERO, Instant::elapsed);
+        let is_settled = || node.schema().map().is_none_or(|map| map.is_settled());
+        node.backups().progress.delays_readiness(serving, is_settled) && node.has_other_members()
     }
 
     /// Records that the node has begun to serve.

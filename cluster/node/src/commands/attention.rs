@@ -87,10 +87,20 @@ fn of_node(
         _ => true,
     });
     let mut found: Vec<Attention> = shown.filter_map(|it| of_fault(id, it)).collect();
+    let force = match details.is_some_and(|it| it.stop_blocker.is_some()) {
+        true => " once the other nodes work, or else with --force",
+        false => "",
+    };
     for drive in details.iter().flat_map(|it| &it.drives).filter(|it| it.has_failed) {
         found.push(Attention::new(
             format!("node {id} cannot write to its drive {}", drive.dir.escape_debug()),
-            format!("if the drive is broken, run `annulus drain {id} --for 2h`, mount an empty drive in its place, and start the node"),
+            format!("if the drive is broken, run `annulus drain {id} --for 2h`{force}, mount an empty drive in its place, and start the node"),
+        ));
+    }
+    if details.and_then(|it| it.backup.as_ref()).is_some_and(|it| it.awaits_archive) {
+        found.push(Attention::new(
+            format!("node {id} is not ready, because the archive does not include it yet"),
+            "keep the other nodes running meanwhile, or the archive may have a gap",
         ));
     }
     match node.state.as_str() {
@@ -350,6 +360,7 @@ mod tests {
             (json!({ "disk_level": "refuse" }), "disk of node 2 is full", "annulus invite"),
             (json!({ "clock_off_us": 5_000_000 }), "clock of node 2", "chronyc"),
             (json!({ "backup_error": "run transfer" }), "backups fail on node 2", "transfer"),
+            (json!({ "backup": { "awaits_archive": true } }), "node 2 is not ready", "gap"),
             (json!({ "outdated_backup": "too old" }), "too old", "upgrade `annulus`"),
             (
                 json!({ "quotas_reached": { "a": ["stored_bytes"] } }),

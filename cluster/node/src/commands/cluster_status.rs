@@ -105,6 +105,9 @@ pub struct BackupDetails {
     /// Its `backup-archive`; absent if that is off.
     #[serde(default, rename = "archive", skip_serializing_if = "std::ops::Not::not")]
     pub has_archive: bool,
+    /// The node has started, and the archive does not include it yet; absent otherwise.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_archive: bool,
     /// Its `backup-users`; absent if that is off.
     #[serde(default, rename = "users", skip_serializing_if = "std::ops::Not::not")]
     pub has_users: bool,

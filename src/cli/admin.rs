@@ -644,8 +644,7 @@ pub(super) fn snapshot(arguments: SnapshotArguments) -> Outcome {
             let reply: SnapshotList = remote::command(&only.server, &AdminRequest::SnapshotList)?;
             for name in &reply.incomplete {
                 print_error(&format!(
-                    "warning: snapshot `{}` is incomplete, because a part of it was on a drive that has failed or \
-                     was removed",
+                    "warning: snapshot `{}` is incomplete, because it was not finished or has lost a drive",
                     name.escape_debug()
                 ));
             }

@@ -19,6 +19,12 @@ pub fn replaced_by(name: &str) -> Option<&str> {
     name.strip_suffix(".new")
 }
 
+/// Whether a write has failed for lack of space.
+#[must_use]
+pub fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
 /// Replaces a file. On a full disk the old one is overwritten in place.
 pub fn replace(dir: &Path, name: &str, bytes: &[u8], mode: u32) -> io::Result<()> {
     let (path, new) = (dir.join(name), aside(dir, name));
@@ -36,9 +42,6 @@ pub fn replace(dir: &Path, name: &str, bytes: &[u8], mode: u32) -> io::Result<()
         file.write_all(bytes)?;
         file.set_len(bytes.len() as u64)?;
         file.sync_all()
-    };
-    let is_full = |error: &io::Error| {
-        matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
     };
     match write() {
         Err(error) if is_full(&error) => write_over().map_err(|_| error),

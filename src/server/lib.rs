@@ -33,6 +33,7 @@ mod services;
 mod settings;
 mod snapshots;
 mod spares;
+mod stalls;
 mod start;
 mod thread;
 mod tls;

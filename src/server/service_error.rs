@@ -51,7 +51,7 @@ pub(crate) enum ServiceError {
         "this cluster has no certificates: run `annulus finalize` once every node has this version"
     )]
     NoCertificates,
-    #[error("cannot create a snapshot: the drive {} has failed or stalled", .0.display())]
+    #[error("the drive {} has failed or stalled", .0.display())]
     FailedDrive(PathBuf),
     #[error("the backup was cancelled while this node created its snapshot")]
     BackupCancelled,

@@ -34,7 +34,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_channel::mpsc;
 use futures_util::StreamExt as _;
-use futures_util::future::{Either, join_all, select};
+use futures_util::future::{Either, select};
 use serde_json::json;
 
 use crate::backup::{files, journal, load, outdated, upload};
@@ -44,7 +44,7 @@ use crate::node::monitor::outage_faults;
 use crate::node::requests::{Reply, on_a_thread};
 use crate::node::{Node, NodeIdentity, ShardRequest, State};
 use crate::service_error::ServiceError;
-use crate::snapshots;
+use crate::{snapshots, stalls};
 use annulus_admin::{Detail, Source as _};
 use annulus_config::cluster_key::random_bytes;
 
@@ -137,9 +137,9 @@ impl NodeServices for Services {
     fn vote(&self, wall: WallMicros, request: &[u8]) -> Vote {
         let (services, request) = (self.clone(), request.to_vec());
         Box::pin(async move {
+            let dir = services.dir_of_votes().ok_or(PRIMARY_FAILED)?;
             let mut registers = services.node.registers.lock().await;
             let registers = registers.as_mut().ok_or_else(not_started)?;
-            let dir = services.dir_of_votes().ok_or(PRIMARY_FAILED)?;
             let vote = registers.vote(&services.disk, dir, wall, &request).await;
             vote.map_err(|no_vote| no_vote.to_string())
         })
@@ -148,10 +148,10 @@ impl NodeServices for Services {
     fn recall(&self, word: Option<Acceptor>) -> Recalled {
         let services = self.clone();
         Box::pin(async move {
-            let mut registers = services.node.registers.lock().await;
-            let registers = registers.as_mut().ok_or_else(not_started)?;
             let (dir, register) =
                 (services.dir_of_votes().ok_or(PRIMARY_FAILED)?, RegisterId::NAMESPACES);
+            let mut registers = services.node.registers.lock().await;
+            let registers = registers.as_mut().ok_or_else(not_started)?;
             let has_word = registers.recall(&services.disk, dir, register, word).await;
             has_word.map_err(|no_vote| no_vote.to_string())
         })
@@ -212,25 +212,11 @@ fn not_started() -> String {
 }
 
 impl Services {
-    /// The primary drive, unless the node continues without it.
+    /// The primary drive, unless the node continues without it. A vote that waits for that drive holds the lock of the
+    /// registers, so call this first.
     fn dir_of_votes(&self) -> Option<&Path> {
         self.node.check_directories();
         self.node.writable_dirs().into_iter().find(|dir| *dir == self.node.config().data_dir)
-    }
-
-    /// Stores the schema on each working drive. One is enough, because a start uses the newest copy.
-    async fn save_schema(&self, schema: &Schema) -> annulus_engine::Result<()> {
-        self.node.check_directories();
-        let dirs = self.node.writable_dirs();
-        let results = join_all(dirs.iter().map(|dir| schema.save(&self.disk, dir))).await;
-        let mut errors: Vec<_> = results.into_iter().filter_map(Result::err).collect();
-        if errors.len() == dirs.len() {
-            return Err(errors.swap_remove(0));
-        }
-        for error in errors {
-            tracing::warn!(%error, "cannot store the cluster's metadata on one drive");
-        }
-        Ok(())
     }
 
     /// Stores another node's schema and switches to it, unless this node's is at least as new.
@@ -243,7 +229,7 @@ impl Services {
         }
         let _one_change_at_a_time = self.node.changing.lock().await;
         if schema.epoch() > self.node.schema().epoch() {
-            let saved = self.save_schema(&schema).await;
+            let saved = stalls::save_schema(&self.node, &self.disk, &self.runtime, &schema).await;
             if saved.is_err() && self.node.has_other_members() {
                 self.node.monitor().note_unstored_schema(schema.epoch());
                 self.node.changed();
@@ -318,7 +304,7 @@ impl Services {
                 Ok(json!(export_users(&self.node.schema())).to_string().into())
             }
             AdminCommand::BackupJournal(request) => {
-                journal::execute(&self.node, &self.disk, request).await
+                journal::execute(&self.node, &self.disk, &self.runtime, request).await
             }
             AdminCommand::BackupUpload(request) => {
                 upload::execute(&self.node, identity, request).await
@@ -376,7 +362,7 @@ impl Services {
                 Ok(json!(reply).to_string().into())
             }
             Command::SnapshotCreate(named) => {
-                snapshots::create(&self.node, &self.disk, &named.name).await
+                snapshots::create(&self.node, &self.disk, &self.runtime, &named.name).await
             }
             Command::SnapshotList => snapshots::list(&self.node).await,
             Command::SnapshotDelete(named) => snapshots::delete(&self.node, &named.name).await,
@@ -403,7 +389,7 @@ impl Services {
             }
             Command::BackupBegin(of) => files::begin_backup(&self.node, of).await,
             Command::BackupEnd(end) => files::end_backup(&self.node, &self.disk, end).await,
-            Command::BackupRead(read) => files::read_backup(&self.node, read).await,
+            Command::BackupRead(read) => files::read_backup(&self.node, &self.runtime, read).await,
             Command::BackupDrop(of) => files::drop_backup(&self.node, of).await,
             Command::Hot => Ok(json!(self.load_by_key().await).to_string().into()),
             Command::ConfigShow => {

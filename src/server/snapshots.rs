@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use annulus_config::cluster_key::SECRET_NAME;
-use annulus_engine::driver::RingDisk;
+use annulus_engine::driver::{RingDisk, ShardRuntime};
 use annulus_node::commands::{SnapshotReply, SnapshotRow};
 use serde_json::json;
 
@@ -16,8 +16,14 @@ use crate::node::drive_table::DriveTable;
 use crate::node::requests::{Reply, on_a_thread, request_files};
 use crate::node::{FilesStep, Node};
 use crate::service_error::ServiceError;
+use crate::stalls::unless_stalled;
 
-pub(crate) async fn create(node: &Node, disk: &RingDisk, name: &str) -> Reply {
+pub(crate) async fn create(
+    node: &Node,
+    disk: &RingDisk,
+    runtime: &ShardRuntime,
+    name: &str,
+) -> Reply {
     node.require_all_drives()?;
     let parts = node.drives().iter().map(|drive| drive.dir().join(SNAPSHOT_DIR).join(name));
     let parts: Vec<PathBuf> = parts.collect();
@@ -29,7 +35,8 @@ pub(crate) async fn create(node: &Node, disk: &RingDisk, name: &str) -> Reply {
         Ok(std::fs::create_dir_all(&created[0])?)
     })
     .await?;
-    if let Err(error) = fill(node, disk, &parts).await {
+    if let Err(error) = unless_stalled(node, runtime, node.drives(), fill(node, disk, &parts)).await
+    {
         let _ = remove(node, &parts[0]).await;
         return Err(error);
     }
@@ -38,12 +45,12 @@ pub(crate) async fn create(node: &Node, disk: &RingDisk, name: &str) -> Reply {
 }
 
 pub(crate) async fn list(node: &Node) -> Reply {
-    let dirs = dirs_of(node);
+    let (dirs, shard_count) = (dirs_of(node), node.health().len());
     on_a_thread(move || {
         let (mut snapshots, mut incomplete) = (Vec::new(), Vec::new());
         for parts in parts_in(&dirs)? {
             let row = row_of(&parts)?;
-            incomplete.extend(lacks_shards(&parts).then(|| row.name.clone()));
+            incomplete.extend(lacks_shards(&parts, shard_count).then(|| row.name.clone()));
             snapshots.push(row);
         }
         let mut reply = json!(SnapshotReply { snapshots });
@@ -118,10 +125,8 @@ fn parts_in(dirs: &[PathBuf]) -> io::Result<Vec<Vec<PathBuf>>> {
     Ok(names.iter().map(parts_of).filter(|parts: &Vec<PathBuf>| !parts.is_empty()).collect())
 }
 
-/// Whether a part was on a drive that has failed or was replaced.
-fn lacks_shards(parts: &[PathBuf]) -> bool {
-    let table = parts.iter().find_map(|part| DriveTable::load(part).ok()?).unwrap_or_default();
-    (0..table.shards.len()).any(|shard| !parts.iter().any(|it| it.join(dir_name(shard)).is_dir()))
+fn lacks_shards(parts: &[PathBuf], shard_count: usize) -> bool {
+    (0..shard_count).any(|shard| !parts.iter().any(|it| it.join(dir_name(shard)).is_dir()))
 }
 
 /// Its path is the value of `data-dir` that opens the snapshot.

@@ -280,6 +280,24 @@ fn interrupted_first_start_and_replacement_are_completed() {
 }
 
 #[test]
+fn second_start_needs_no_free_space() {
+    let dir = scratch();
+    let (root, setup) = (dir.path(), on_drives(dir.path(), &["a", "b"]));
+    let Some(_volume) = Volume::mount(&root.join("a")) else {
+        return skip("mounting a loop device requires root");
+    };
+    let node = setup.start();
+    fill(&node, 60);
+    let all = export(&node, &[]);
+    node.kill_nine();
+    let script = "rm -f shard-000/BALLAST; sync -f .; for size in 16M 1M 16K 1K; do \
+        while fallocate -l $size $(mktemp -p lost+found); do :; done; done";
+    Command::new("sh").args(["-c", script]).current_dir(root.join("a")).output().unwrap();
+    assert!(fs::write(root.join("a/lost+found/more"), [1; 4096]).is_err());
+    assert!(export(&setup.start(), &[]) == all);
+}
+
+#[test]
 fn snapshots_and_backups_cover_every_drive() {
     let dir = scratch();
     let (root, names) = (dir.path(), ["a", "b", "c"]);
@@ -330,8 +348,13 @@ fn backup_and_restore_pass_over_a_node_with_a_frozen_drive() {
     [&first, &second, &frozen].into_iter().for_each(Server::await_ready);
     fill(&first, 60);
     volume.freeze();
+    // This change reaches the drive before its stall is detected.
+    create_namespace(|| first.cli(&["ns", "create", "early"]));
     eventually("the stall is reported", TIMEOUT, || {
         first.cli(&["status"]).text().contains("stalled disk")
+    });
+    eventually("the other drive has the change", TIMEOUT, || {
+        frozen.cli(&["put", "k", "v", "--ns", "early"]).code == 0
     });
     let manual = root.join("manual").display().to_string();
     let _ = first.cli(&["backup", &manual]).expect_code(0);

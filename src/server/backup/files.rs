@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use annulus_engine::driver::RingDisk;
+use annulus_engine::driver::{RingDisk, ShardRuntime};
 use annulus_engine::identity::Identity;
 use annulus_engine::model::Timestamp;
 use annulus_node::commands::{
@@ -23,6 +23,7 @@ use crate::backup::snapshots::{directory_of, list_snapshot, renew};
 use crate::node::requests::{Reply, on_a_thread, request_files};
 use crate::node::{FilesStep, Node};
 use crate::service_error::ServiceError;
+use crate::stalls::unless_stalled;
 use annulus_admin::Source as _;
 
 /// Stops copying writes for a backup, and deletes its directory.
@@ -83,17 +84,17 @@ pub(crate) async fn end_backup(node: &Node, disk: &RingDisk, end: &BackupEnd) ->
     Ok(json!(ended).to_string().into())
 }
 
-pub(crate) async fn read_backup(node: &Node, read: &BackupRead) -> Reply {
+pub(crate) async fn read_backup(node: &Node, runtime: &ShardRuntime, read: &BackupRead) -> Reply {
     if !is_file_of_backup(&read.file) || read.size > READ_SIZE_MAX {
         return Err(ServiceError::NotBackupFile(read.file.clone()));
     }
     let dir = directory_of(node, read.node, &read.name)?;
-    let path = match read.file.starts_with(JOURNAL_DIR) {
-        true => dir.join(&read.file),
-        false => node.shard_dir_in(&dir, read.shard as usize).join(&read.file),
+    let (path, shard) = match read.file.starts_with(JOURNAL_DIR) {
+        true => (dir.join(&read.file), 0),
+        false => (node.shard_dir_in(&dir, read.shard as usize).join(&read.file), read.shard),
     };
     let (offset, size) = (read.offset, read.size as usize);
-    readers::run(move || {
+    let read = readers::run(move || {
         renew(&dir)?;
         let mut bytes = vec![0; size];
         let read = std::fs::File::open(&path).and_then(|file| {
@@ -110,8 +111,9 @@ pub(crate) async fn read_backup(node: &Node, read: &BackupRead) -> Reply {
         });
         bytes.truncate(read?);
         Ok(bytes)
-    })
-    .await
+    });
+    // The lease is on the drive of shard 0.
+    unless_stalled(node, runtime, [0, shard as usize].map(|it| node.drive_of(it)), read).await
 }
 
 pub(crate) async fn drop_backup(node: &Node, of: &BackupOf) -> Reply {

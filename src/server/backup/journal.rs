@@ -24,6 +24,7 @@ use crate::backup::snapshots::{directory_of, list_snapshot, renew};
 use crate::node::requests::{RecorderRequest, Reply, Responder, on_a_thread, request_files};
 use crate::node::{FilesStep, Node, ShardRequest};
 use crate::service_error::ServiceError;
+use crate::stalls::unless_stalled;
 use annulus_admin::Source as _;
 
 impl RecorderRequest {
@@ -66,7 +67,12 @@ impl RecorderRequest {
 }
 
 /// Executes a step for the whole node.
-pub(crate) async fn execute(node: &Node, disk: &RingDisk, request: &JournalRequest) -> Reply {
+pub(crate) async fn execute(
+    node: &Node,
+    disk: &RingDisk,
+    runtime: &ShardRuntime,
+    request: &JournalRequest,
+) -> Reply {
     let name = request.name.as_str();
     let dir = directory_of(node, request.node, name)?;
     let reply = match request.step {
@@ -74,7 +80,7 @@ pub(crate) async fn execute(node: &Node, disk: &RingDisk, request: &JournalReque
             json!(rotate(node, name, dir, sequence, pause_ms).await?)
         }
         JournalStep::Snapshot => {
-            create_snapshot(node, &dir).await?;
+            unless_stalled(node, runtime, node.drives(), create_snapshot(node, &dir)).await?;
             json!({})
         }
         JournalStep::Collect { sequence } => {

@@ -27,6 +27,8 @@ pub(crate) struct Drive {
     pub(crate) shards: Vec<u32>,
     pub(crate) file_system: Arc<FileSystem>,
     pub(crate) state: DiskState,
+    /// The epoch of the last schema that this process has stored here. It is locked during the write.
+    pub(crate) saved_epoch: futures_util::lock::Mutex<u64>,
 }
 
 /// The space of a drive. Directories on the same file system share it.

@@ -169,13 +169,14 @@ fn record_boot(
         return Ok(ShardEntry::new(dir, node.created.0));
     };
     let (shard_dir, boot_epoch) = (dir.join(dir_name(identity.shard as usize)), node.boot_epoch);
-    durable::replace(
-        &shard_dir,
-        BOOT_EPOCH_NAME,
-        format!("{boot_epoch}\n").as_bytes(),
-        durable::READABLE,
-    )
-    .map_err(NodeError::file(&shard_dir))?;
+    let text = format!("{boot_epoch}\n");
+    let boot_epoch =
+        match durable::replace(&shard_dir, BOOT_EPOCH_NAME, text.as_bytes(), durable::READABLE) {
+            Ok(()) => boot_epoch,
+            // The file does not exist before the shard's second start.
+            Err(error) if durable::is_full(&error) => 0,
+            Err(source) => return Err(NodeError::File { path: shard_dir, source }),
+        };
     Ok(ShardEntry { boot_epoch, ..ShardEntry::new(dir, identity.created.0) })
 }
 
@@ -202,7 +203,8 @@ fn drives_of(locked: Vec<DataDirectory>, locations: &[usize], volumes: &Volumes)
                 claims: Arc::default(),
             })
         }));
-        drives.push(Drive { directory, shards, file_system, state: DiskState::default() });
+        let (state, saved_epoch) = (DiskState::default(), 0.into());
+        drives.push(Drive { directory, shards, file_system, state, saved_epoch });
     }
     drives.sort_by_key(|drive| drive.shards[0]);
     drives

@@ -39,13 +39,14 @@ impl Monitor {
         missing.map(|it| it.reason().to_owned())
     }
 
-    /// The votes require replies from all members, so waiting longer for one that is down would not help.
+    /// The votes require replies from all members, so waiting longer for one that is down or broken would not help.
     fn wait_max(&self, node: &Node) -> Duration {
         let Some((view, _)) = self.assess(node) else { return WAIT_MAX };
         let member = |id| view.schema.map().and_then(|map| map.member(id));
         // No reply is expected of a node that is being replaced.
         let is_replaced = |id| member(id).is_some_and(|it| it.state == MemberState::Dead);
-        match view.nodes.iter().any(|it| it.reach == Reach::Unreachable && !is_replaced(it.node)) {
+        let mut awaited = view.nodes.iter().filter(|it| !is_replaced(it.node));
+        match awaited.any(|it| it.reach == Reach::Unreachable || it.faults.breakdown().is_some()) {
             true => CONNECTING_MAX,
             false => WAIT_MAX,
         }

@@ -1,4 +1,4 @@
-//! Passes operations to another replica when this node's disk stalls or fails after they have begun.
+//! Passes operations to another replica when this node's disk stalls, fails or fills after they have begun.
 //!
 //! A proposer needs its own disk, so these operations would fail although the other replicas are a majority. They are
 //! forwarded. A write that has waited long returns to its sender as `BUSY` instead, because its client may have given up.
@@ -76,7 +76,7 @@ pub(super) fn pass_on<D: Disk, R: Runtime>(
 /// If this replica of the key is broken: the first one that is connected and reports no such fault.
 fn substitute<D: Disk, R: Runtime>(cx: &Context<D, R>, operation: &Operation) -> Option<Route> {
     let (topology, own) = (&cx.network.topology, operation.own);
-    let is_broken = |node| faults_of(cx, node).breakdown().is_some();
+    let is_broken = |node| !faults_of(cx, node).stores_data();
     let is_reported = is_broken(own);
     if !is_reported && !operation.has_read_failed {
         return None;

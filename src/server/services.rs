@@ -227,6 +227,11 @@ impl Services {
             self.node.note_outdated(&what);
             return Err(ServiceError::UnsupportedLevel(what));
         }
+        stalls::while_storing(&self.node, &self.runtime, schema.epoch(), self.switch_to(schema))
+            .await
+    }
+
+    async fn switch_to(&self, schema: Schema) -> Result<(), ServiceError> {
         let _one_change_at_a_time = self.node.changing.lock().await;
         if schema.epoch() > self.node.schema().epoch() {
             let saved = stalls::save_schema(&self.node, &self.disk, &self.runtime, &schema).await;

@@ -1,4 +1,5 @@
-//! Keeps work that began on a drive before it stalled from blocking a node whose other drives still work.
+//! Watches work that waits for a drive, so that a stall neither blocks the other drives nor leaves clients with an old
+//! schema.
 //!
 //! Invariant: a node with one drive always waits for it.
 
@@ -8,7 +9,6 @@ use std::sync::Arc;
 
 use annulus_engine::driver::{RingDisk, ShardRuntime};
 use annulus_engine::runtime::{Class, Runtime as _};
-use annulus_node::health::Fault;
 use annulus_node::metadata::namespaces::Schema;
 use futures_channel::oneshot;
 use futures_util::future::{Either, join_all, select};
@@ -27,17 +27,32 @@ pub(crate) async fn unless_stalled<'a, T>(
     drives: impl IntoIterator<Item = &'a Drive> + Copy,
     work: impl Future<Output = Result<T, ServiceError>>,
 ) -> Result<T, ServiceError> {
-    let mut work = pin!(work);
-    loop {
-        let stalled = drives.into_iter().find(|it| it.state.faults().contains(Fault::DiskStalled));
-        if let Some(drive) = stalled.filter(|_| node.tolerates_failed_drives()) {
-            return Err(ServiceError::FailedDrive(drive.dir().to_owned()));
+    let check = || {
+        let stalled = drives.into_iter().find(|it| it.state.stalled_seconds() > 0);
+        let stalled = stalled.filter(|_| node.tolerates_failed_drives());
+        stalled.map_or(Ok(()), |drive| Err(ServiceError::FailedDrive(drive.dir().to_owned())))
+    };
+    with_checks(runtime, check, work).await
+}
+
+/// Runs the work that stores a schema of this epoch. While stalled drives prevent that, the node refuses clients, because
+/// it would miss new namespaces and admit dropped users.
+pub(crate) async fn while_storing(
+    node: &Node,
+    runtime: &ShardRuntime,
+    epoch: u64,
+    work: impl Future<Output = Result<(), ServiceError>>,
+) -> Result<(), ServiceError> {
+    let check = || {
+        if node.drives().iter().all(|it| it.state.stalled_seconds() > 0)
+            && node.has_other_members()
+            && epoch > node.schema().epoch()
+        {
+            node.monitor().note_unstored_schema(epoch);
         }
-        let check = runtime.sleep_until(runtime.now().after_nanos(CHECK_NANOS));
-        if let Either::Left((result, _)) = select(work.as_mut(), pin!(check)).await {
-            return result;
-        }
-    }
+        Ok(())
+    };
+    with_checks(runtime, check, work).await
 }
 
 /// Stores the schema on each working drive. One is enough, because a start uses the newest copy.
@@ -77,4 +92,20 @@ async fn save_on(drive: &Drive, disk: &RingDisk, schema: &Schema) -> Result<(), 
         *saved_epoch = schema.epoch();
     }
     Ok(())
+}
+
+/// Runs `work` until it ends or a periodic check fails.
+async fn with_checks<T>(
+    runtime: &ShardRuntime,
+    check: impl Fn() -> Result<(), ServiceError>,
+    work: impl Future<Output = Result<T, ServiceError>>,
+) -> Result<T, ServiceError> {
+    let mut work = pin!(work);
+    loop {
+        check()?;
+        let pause = runtime.sleep_until(runtime.now().after_nanos(CHECK_NANOS));
+        if let Either::Left((result, _)) = select(work.as_mut(), pin!(pause)).await {
+            return result;
+        }
+    }
 }

@@ -91,7 +91,8 @@ impl Watch {
             });
             let seconds = logs.fold(probe.check(drive.state.pending_probe()), u32::max);
             let (is_stalled, dir) = (seconds >= FAULT_CHECKS, drive.dir().display());
-            let was_stalled = drive.state.set_stalled(is_stalled);
+            let was_stalled =
+                drive.state.set_stalled_seconds(if is_stalled { seconds } else { 0 }) > 0;
             if is_stalled && (!was_stalled || seconds.is_multiple_of(STALLED_CHECKS_REPEAT)) {
                 tracing::error!(seconds, %dir, "the disk is stalled: a write or sync does not complete");
             } else if was_stalled && !is_stalled {

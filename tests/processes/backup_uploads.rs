@@ -19,8 +19,9 @@ use crate::support::nodes::free_ports;
 use crate::support::schedule;
 use crate::support::server::{
     CommandOutput, Server, Setup, annulus, binary, create_namespace, eventually, plain_command,
-    run_with_input, scratch,
+    run_with_input, scratch, skip,
 };
+use crate::support::volume::Volume;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const BUCKET: &str = "s3://bucket/b";
@@ -303,6 +304,28 @@ fn restore_by_the_nodes_survives_its_own_death_and_that_of_a_node() {
     assert!((1..300).contains(&bytes(&restored, "keys_loaded_by_nodes")), "{restored}");
     assert_contains(&nodes[0], "slow", 0..300);
     assert_eq!(marker(), None);
+}
+
+#[test]
+fn restore_ends_although_a_loading_node_has_frozen() {
+    let dir = scratch();
+    let target = dir.path().join("target");
+    // Declared first, so that the drive thaws before the nodes are ended.
+    let nodes;
+    let Some(volume) = Volume::mount(&dir.path().join("node-3")) else {
+        return skip("mounting a loop device requires root");
+    };
+    nodes = cluster(3, |id| {
+        setup(dir.path(), id).with("backup", text(&target)).with("memory", LARGE_MEMORY)
+    });
+    nodes.iter().for_each(Server::await_ready);
+    fill(&nodes[0], 0..30);
+    let _ = nodes[0].cli(&["backup", text(&target)]).expect_code(0);
+    schedule::release_slot();
+    // The node is chosen before its stall is detected.
+    volume.freeze();
+    let _ = nodes[0].cli(&["restore", text(&target), "--ns", "default=copy"]).expect_code(0);
+    assert_contains(&nodes[0], "copy", 0..30);
 }
 
 #[test]

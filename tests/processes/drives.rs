@@ -280,21 +280,17 @@ fn interrupted_first_start_and_replacement_are_completed() {
 }
 
 #[test]
-fn second_start_needs_no_free_space() {
+fn second_start_needs_no_space_for_the_boot_epoch_of_a_shard() {
     let dir = scratch();
-    let (root, setup) = (dir.path(), on_drives(dir.path(), &["a", "b"]));
-    let Some(_volume) = Volume::mount(&root.join("a")) else {
-        return skip("mounting a loop device requires root");
-    };
+    let setup = on_drives(dir.path(), &["a", "b"]);
     let node = setup.start();
     fill(&node, 60);
     let all = export(&node, &[]);
     node.kill_nine();
-    let script = "rm -f shard-000/BALLAST; sync -f .; for size in 16M 1M 16K 1K; do \
-        while fallocate -l $size $(mktemp -p lost+found); do :; done; done";
-    Command::new("sh").args(["-c", script]).current_dir(root.join("a")).output().unwrap();
-    assert!(fs::write(root.join("a/lost+found/more"), [1; 4096]).is_err());
-    assert!(export(&setup.start(), &[]) == all);
+    std::os::unix::fs::symlink("/dev/full", dir.path().join("a/shard-000/LIFE.new")).unwrap();
+    for _ in ["full", "with space"] {
+        assert!(export(&setup.start(), &[]) == all);
+    }
 }
 
 #[test]

@@ -201,10 +201,10 @@ impl LoadJob {
         // This waits for the threads that merge, and thus for their buffers.
         drop(runtime);
         drop(memory);
-        // Otherwise it is deleted when its lease ends.
-        let _ = std::fs::remove_dir(dir);
         let stage = outcome.map_or_else(|error| Stage::Failed(error.to_string()), Stage::Loaded);
         self.stage.send_replace(stage);
+        // This comes last, because the drive may be stalled. If it fails, the end of the lease deletes the directory.
+        let _ = std::fs::remove_dir(dir);
     }
 
     async fn load<'a>(

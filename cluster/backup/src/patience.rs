@@ -18,6 +18,8 @@ use super::{BackupError, Result, backup_error};
 const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 /// The same for a lack of space. It allows for a new estimate of the stored bytes after a truncation.
 const FULL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for an unknown namespace. A node learns of a new one late if a drive stalls.
+const NAMESPACE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a request fails before that is reported.
 const NOTICE_DELAY: Duration = Duration::from_secs(2);
 /// Least time between two reports of the same status.
@@ -74,7 +76,9 @@ impl Backoff<'_> {
 
     fn check(&self, error: &Error, waited: Duration) -> Result<()> {
         let (name, status) = match error {
-            Error::NotStarted { status, .. } => (self.namespace, Some(*status)),
+            Error::NotStarted { status, .. } | Error::Refused { status, .. } => {
+                (self.namespace, Some(*status))
+            }
             _ => (self.namespace, None),
         };
         let (timeout, advice) = match status {
@@ -91,6 +95,10 @@ impl Backoff<'_> {
                     "If the namespace has reached its storage quota, remove the quota with `annulus ns set {name} \
                      --max-stored-bytes 0`. If `annulus status` shows a full disk, free space or add nodes"
                 ),
+            ),
+            Some(Status::NO_NAMESPACE) => (
+                NAMESPACE_TIMEOUT,
+                "Check with `annulus ns list` that it was not dropped".to_owned(),
             ),
             _ => (RETRY_TIMEOUT, "Check the cluster with `annulus status`".to_owned()),
         };
@@ -112,6 +120,7 @@ impl Backoff<'_> {
 
 pub(super) fn is_transient(error: &Error) -> bool {
     matches!(error.class(), Class::NotStarted | Class::MayBeApplied)
+        || matches!(error, Error::Refused { status: Status::NO_NAMESPACE, .. })
 }
 
 #[cfg(test)]
@@ -129,6 +138,16 @@ mod tests {
         fn keep_surplus(&self, _: &SurplusValue<'_>) -> std::io::Result<()> {
             unreachable!("nothing is written")
         }
+    }
+
+    #[test]
+    fn unknown_namespace_is_retried_until_a_stalled_drive_would_be_detected() {
+        let error =
+            Error::Refused { status: Status::NO_NAMESPACE, detail: 0, message: String::new() };
+        let patience = Patience::new(Rc::new(RefCell::new(Vec::new())));
+        let waits =
+            |seconds| patience.backoff("a").check(&error, Duration::from_secs(seconds)).is_ok();
+        assert!(is_transient(&error) && waits(8) && !waits(16));
     }
 
     #[test]

@@ -22,11 +22,19 @@ use crate::node::Node;
 use crate::node::requests::Reply;
 use crate::service_error::ServiceError;
 
+/// A load ends when the drive with its temporary files has stalled for this long. A brief stall must not end it, because
+/// one process then loads its whole share.
+const STALLED_SECONDS_MAX: u32 = 15;
+
 pub(crate) fn execute(node: &Arc<Node>, request: &LoadRequest) -> Reply {
     // Not in `TMPDIR`, which is often in memory.
     let dir = directory_of(node, request.node, &request.name)?;
     let configured = node.loader.get().zip(node.config().backup.as_ref());
     let (loader, backups) = configured.ok_or(ServiceError::NoBackupTarget)?;
+    if node.drive_of(0).state.stalled_seconds() > STALLED_SECONDS_MAX {
+        loader.abandon();
+        return Err(ServiceError::FailedDrive(node.config().data_dir.clone()));
+    }
     let start = |job| spawn(Arc::clone(node), backups.clone(), dir, job);
     let report = loader.execute(&request.name, &request.step, start);
     Ok(json!(report.map_err(ServiceError::Backup)?).to_string().into())

@@ -2,7 +2,7 @@
 //!
 //! Invariant: reading never waits for the drive.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{PoisonError, RwLock};
 use std::time::Instant;
 
@@ -13,7 +13,8 @@ use annulus_node::health::{DiskSpeed, Fault, Faults};
 pub(crate) struct DiskState {
     /// Counts the beginnings and the ends of probes, so it is odd during one.
     probe_steps: AtomicU64,
-    is_stalled: AtomicBool,
+    /// 0 unless the drive counts as stalled.
+    stalled_seconds: AtomicU32,
     has_failed: AtomicBool,
     speed: RwLock<DiskSpeed>,
 }
@@ -36,8 +37,12 @@ impl DiskState {
     }
 
     /// Returns the previous value.
-    pub(crate) fn set_stalled(&self, is_stalled: bool) -> bool {
-        self.is_stalled.swap(is_stalled, Ordering::Relaxed)
+    pub(crate) fn set_stalled_seconds(&self, seconds: u32) -> u32 {
+        self.stalled_seconds.swap(seconds, Ordering::Relaxed)
+    }
+
+    pub(crate) fn stalled_seconds(&self) -> u32 {
+        self.stalled_seconds.load(Ordering::Relaxed)
     }
 
     /// Returns the previous value.
@@ -47,7 +52,7 @@ impl DiskState {
 
     pub(crate) fn faults(&self) -> Faults {
         Faults::default()
-            .with(Fault::DiskStalled, self.is_stalled.load(Ordering::Relaxed))
+            .with(Fault::DiskStalled, self.stalled_seconds() > 0)
             .with(Fault::DiskFailed, self.has_failed.load(Ordering::Relaxed))
             .with(
                 Fault::DiskSlow,

@@ -84,6 +84,8 @@ fn of_node(
         Fault::Incomplete => !is_stuck,
         // Nothing can be rebuilt on a failed disk.
         Fault::Damaged => !faults.contains(Fault::DiskFailed),
+        // Its remedy is for a full disk.
+        Fault::MetadataOutdated => faults.breakdown().is_none(),
         _ => true,
     });
     let mut found: Vec<Attention> = shown.filter_map(|it| of_fault(id, it)).collect();

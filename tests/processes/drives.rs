@@ -130,6 +130,11 @@ fn failed_drive_fails_no_request_and_only_its_shards_are_rebuilt() {
             });
         });
         assert_eq!(metric(&node, "annulus_drive_failed{"), 1);
+        let blocker = |node: &Server| node.status()["nodes"][1]["stop_blocker"].clone();
+        eventually("every shard counts only the partitions of that drive", TIMEOUT, || {
+            let expected = blocker(&others[0]);
+            expected.is_string() && (0..12).all(|_| blocker(&node) == expected)
+        });
         node.await_ready();
         let namespace = format!("after-{lost}");
         create_namespace(|| others[0].cli(&["ns", "create", &namespace]));

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use annulus_node::commands::{
     AdminCommand, ClusterStatus, Command, LoadOrder, LoadPlan, LoadRequest, LoadStep,
 };
+use annulus_node::health::{Fault, Faults};
 use annulus_node::metadata::namespaces::Mode;
 use futures_util::future::{Either, join_all, select};
 
@@ -58,7 +59,8 @@ impl<'a> Loaders<'a> {
         let rows = status.nodes.iter().filter(|it| it.state == "up");
         let rows = rows.filter(|it| has_target(&it.id) == Some(true));
         // A load keeps temporary files in the data directory.
-        let rows = rows.filter(|it| status.details[&it.id].faults.breakdown().is_none());
+        let can_write = |it: Faults| it.breakdown().is_none() && !it.contains(Fault::DiskFull);
+        let rows = rows.filter(|it| can_write(status.details[&it.id].faults));
         let nodes = join_all(rows.map(|row| Node::of_row(loading.connector, row.clone()))).await;
         let members = Vec::from_iter(nodes.into_iter().flatten().map(|node| Member {
             node,

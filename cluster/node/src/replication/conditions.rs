@@ -39,7 +39,11 @@ pub(crate) fn of_members<D: Disk, R: Runtime>(
     let condition = |info: &NodeInfo| {
         let (node, view) = (info.id, gossip.view(info.id));
         let (is_reachable, faults) = match node == cx.network.topology.own() {
-            true => (true, gossip.own_faults()),
+            true if cx.map.own() == 0 => (true, gossip.own_faults()),
+            // Only shard 0 is given the node's faults. Its report shows which drives they concern.
+            true => {
+                (true, Faults::default().confined_like(view.map(faults_in).unwrap_or_default()))
+            }
             false => (
                 cx.network.peers.contains_key(&node) && view.is_none_or(answers_probes),
                 view.map(faults_in).unwrap_or_default(),

@@ -184,6 +184,7 @@ fn serve_until_stopped(
 
     let node = Node::new(Arc::clone(&config), source, client, peer).map_err(ServeError::new)?;
     let node = Arc::new(node.with_data_dirs(data_dirs));
+    let backup_memory = schedule::prepare(&node);
     let host = Host::probe();
     let pinning =
         Arc::new(Pinning::new(&given, node.settings.is_cores_set(), &host, &Numa::probe()));
@@ -319,7 +320,7 @@ fn serve_until_stopped(
     if let Err(error) = disk_probe::start(&node) {
         tracing::warn!(%error, "cannot start the thread that detects a stalled disk");
     }
-    let backup_thread = schedule::start(&node);
+    let backup_thread = backup_memory.and_then(|memory| schedule::start(&node, memory));
     if let Err(error) = leases::start(&node) {
         tracing::warn!(%error, "the files of abandoned backups will not be released");
     }

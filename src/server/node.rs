@@ -214,7 +214,7 @@ pub(crate) struct Node {
     pub(crate) registers: futures_util::lock::Mutex<Option<Registers>>,
     /// Size of the tables that only snapshots kept when the latest `compact` began.
     pub(crate) snapshot_bytes_before_compaction: AtomicU64,
-    /// Both are set when the backup thread starts.
+    /// Both are set during the start, if backups are configured.
     pub(crate) uploader: OnceLock<annulus_backup::uploader::Uploader>,
     pub(crate) loader: OnceLock<annulus_backup::loader::Loader>,
     pub(super) heartbeats: Arc<HeartbeatBoard>,

@@ -40,15 +40,22 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const THREAD_NAME: &str = "annulus-backup";
 
-/// Starts the thread, if backups are configured.
-pub(crate) fn start(node: &Arc<Node>) -> Option<JoinHandle<()>> {
-    let backups = node.config().backup.clone()?;
-    node.update_backups(|health| health.archived = backups.archive.then(monotonic_now));
+/// Lets the node take part in restores, and returns the memory that they share with backups. Call it before the shards
+/// serve, because a restore into a new cluster can begin at once.
+pub(crate) fn prepare(node: &Arc<Node>) -> Option<Arc<Memory>> {
+    node.config().backup.as_ref()?;
     contain_panics(node);
-    let (uploader, worker) = Uploader::with_worker();
-    node.uploader.get_or_init(|| uploader);
     let memory = Arc::new(Memory::new(node.config().backup_memory()));
     node.loader.get_or_init(|| Loader::new(Arc::clone(&memory)));
+    Some(memory)
+}
+
+/// Starts the thread, if backups are configured.
+pub(crate) fn start(node: &Arc<Node>, memory: Arc<Memory>) -> Option<JoinHandle<()>> {
+    let backups = node.config().backup.clone()?;
+    node.update_backups(|health| health.archived = backups.archive.then(monotonic_now));
+    let (uploader, worker) = Uploader::with_worker();
+    node.uploader.get_or_init(|| uploader);
     let own = Arc::clone(node);
     let started =
         tokio::runtime::Builder::new_current_thread().enable_all().build().and_then(|runtime| {

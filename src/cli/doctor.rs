@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -96,6 +95,7 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
         let remedy = "lower --memory".to_owned();
         findings.push(Finding { area: "memory", grade: Grade::Costly, fact, remedy });
     }
+    let device_of = |dir: &Path| disk_profile::file_system(dir).ok().map(|(device, _)| device);
     let sizes: BTreeMap<_, _> =
         dirs.iter().zip(&disks).map(|(dir, disk)| (device_of(dir), disk.total_bytes)).collect();
     let total: Option<u64> = sizes.values().copied().sum();
@@ -143,11 +143,6 @@ fn probe_disk(dir: &Path) -> (DiskProfile, Option<Finding>) {
         });
         (probe.join().expect("a probe reports its errors in the profile"), stall)
     })
-}
-
-/// Identifies the file system of a directory, which need not exist yet.
-fn device_of(dir: &Path) -> Option<u64> {
-    std::path::absolute(dir).ok()?.ancestors().find_map(|it| Some(it.metadata().ok()?.dev()))
 }
 
 /// Runs the checks of a start. Returns the number of shards if the data directory fixes it.

@@ -24,6 +24,7 @@ QUIET_SECONDS = 1
 # Only a node that hangs reaches these.
 WAIT_SECONDS_MAX = 3600
 REQUEST_TIMEOUT = "120s"
+BACKGROUND_READS = ("compaction_read_bytes_total", "repair_read_bytes_total", "size_estimate_read_bytes_total")
 # Lifts the default rate limit of backups.
 UNLIMITED_RATE = "1000GB"
 
@@ -35,7 +36,7 @@ class Result:
     meter: Meter
     # The increase of each metric, summed over the nodes.
     metrics: dict[str, float] = field(default_factory=lambda: defaultdict(float))
-    # Bytes that nodes have read for compaction and repair.
+    # Bytes that nodes have read for background work.
     background_read_bytes: float = 0.0
     # The node into which a restore or a join writes. All its reads count as background work.
     receiver: Node | None = None
@@ -174,8 +175,12 @@ class Lab:
         self.wait_for_disks()
 
     @contextmanager
-    def measure(self) -> Iterator[Result]:
-        """Measures all nodes, and the processes that start within the block. The result is complete after it."""
+    def measure(self, *, awaits_background: bool = False) -> Iterator[Result]:
+        """Measures all nodes, and the processes that start within the block. The result is complete after it.
+
+        A node counts the reads of a background step only at its end. Without `awaits_background`, the steps that are
+        under way therefore count as part of the operation.
+        """
         before = {node.pid: node.metrics() for node in self.nodes}
         result = Result(Meter())
         for node in self.nodes:
@@ -186,11 +191,15 @@ class Lab:
         finally:
             self._meter = None
             result.meter.stop()
+        ended = {node.pid: counters(node.pid, is_tool=False).read_bytes for node in self.nodes}
+        if awaits_background:
+            self.wait_for_disks()
         for node in self.nodes:
             pid = node.pid
+            later = counters(pid, is_tool=False).read_bytes - ended[pid]
             added = {name: value - before.get(pid, {}).get(name, 0.0) for name, value in node.metrics().items()}
             for name, value in added.items():
                 result.metrics[name] += value
             read_bytes = result.meter.read_bytes_by_pid[pid]
-            background = added["compaction_read_bytes_total"] + added["repair_read_bytes_total"]
+            background = max(0.0, sum(added.get(name, 0.0) for name in BACKGROUND_READS) - later)
             result.background_read_bytes += read_bytes if node is result.receiver else min(read_bytes, background)

@@ -72,7 +72,7 @@ def run(lab: Lab, size: Size, idle_seconds: float) -> Iterator[Measurement]:
     yield Measurement("restart", "KiB", stored_kib / size.nodes, result)
 
     # To estimate the sizes of namespaces, each shard reads up to 32 MiB at its start and some time after its data has
-    # changed. No metric counts these reads, so they must be over before the next measurement.
+    # changed. That work would add to the CPU time of the next measurements.
     for other in lab.nodes[:-1]:
         lab.kill(other)
         lab.start(options, other.directory)
@@ -89,14 +89,14 @@ def run(lab: Lab, size: Size, idle_seconds: float) -> Iterator[Measurement]:
         raise BenchmarkError(f"not every GET found its key: {summary.decode()}")
     yield Measurement("get", "key", GETS, result)
 
-    with lab.measure() as result:
+    with lab.measure(awaits_background=True) as result:
         for _ in range(REPEATS):
             page = lab.annulus(node, "scan", "--ns", NAMESPACE, "--limit", str(PAGE_KEYS))
             if len(page.splitlines()) != PAGE_KEYS:
                 raise BenchmarkError(f"a scan did not return {PAGE_KEYS} keys: {page.decode()}")
     yield Measurement("scan page", "page", REPEATS, result)
 
-    with lab.measure() as result:
+    with lab.measure(awaits_background=True) as result:
         digest = data.export(lab, node)
     yield Measurement("export", "KiB", stored_kib, result)
 
@@ -111,12 +111,12 @@ def run(lab: Lab, size: Size, idle_seconds: float) -> Iterator[Measurement]:
         yield Measurement("idle", "shard-s", result.meter.seconds * size.nodes * size.shards, result)
 
     backup = lab.directory / "backup"
-    with lab.measure() as result:
+    with lab.measure(awaits_background=True) as result:
         summary = lab.annulus(node, "backup", str(backup), "--rate", UNLIMITED_RATE, "--json")
     backup_kib = json.loads(summary)["bytes"] / KIB
     yield Measurement("backup", "KiB", backup_kib, result)
 
-    with lab.measure() as result:
+    with lab.measure(awaits_background=True) as result:
         result.receiver = lab.join(options)
     moved = result.metrics["synced_records_total"]
     if moved == 0:

@@ -583,7 +583,8 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     #[doc(hidden)]
     #[must_use]
     pub fn timing_metrics(&self) -> TimingMetrics {
-        self.cx.timings.metrics()
+        let size_estimate_read_bytes = self.cx.watched.sizes.read_bytes;
+        TimingMetrics { size_estimate_read_bytes, ..self.cx.timings.metrics() }
     }
 
     /// Starts a compaction that an operator has requested: see [`Shard::request_compaction`].

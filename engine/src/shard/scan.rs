@@ -77,7 +77,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         request: &ScanRequest<'_>,
         visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
     ) -> Result<Option<(Token, Vec<u8>)>> {
-        self.scan_by(Damage::Fail, request, visit).await
+        self.scan_by(Damage::Fail, request, &mut 0, visit).await
     }
 
     /// As [`Shard::scan`], but skips unreadable data: for callers that know from another source
@@ -90,7 +90,19 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         request: &ScanRequest<'_>,
         visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
     ) -> Result<Option<(Token, Vec<u8>)>> {
-        self.scan_by(Damage::Skip, request, visit).await
+        self.scan_by(Damage::Skip, request, &mut 0, visit).await
+    }
+
+    /// As [`Shard::scan_readable`], for statistics: an error only ends the scan. Returns the bytes of the blocks read.
+    #[doc(hidden)]
+    pub async fn scan_sample(
+        &self,
+        request: &ScanRequest<'_>,
+        visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
+    ) -> u64 {
+        let mut read_bytes = 0;
+        let _ = self.scan_by(Damage::Skip, request, &mut read_bytes, visit).await;
+        read_bytes
     }
 
     /// Raises the memory in which scans keep what they have read ahead, for callers that run many
@@ -104,6 +116,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         &self,
         damage: Damage,
         request: &ScanRequest<'_>,
+        read_bytes: &mut u64,
         visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
     ) -> Result<Option<(Token, Vec<u8>)>> {
         let state = &*self.state;
@@ -141,7 +154,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 match self.step(&mut tables, &mut position, rest.last, request.namespace, visit) {
                     Step::Passed => {}
                     Step::NeedsBlock(cursor) => {
-                        let loaded = tables.load(cursor, &state.scan_buffers, damage).await;
+                        let loaded =
+                            tables.load(cursor, &state.scan_buffers, damage, read_bytes).await;
                         loaded.inspect_err(|error| {
                             self.note_damage(error);
                         })?;

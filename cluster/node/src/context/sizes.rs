@@ -81,6 +81,7 @@ pub(crate) struct Counted {
     /// When the first of the counted records stops counting, in milliseconds.
     expires: Option<u64>,
     began: Instant,
+    read_bytes: u64,
 }
 
 /// The sizes of the namespaces, as last counted.
@@ -97,6 +98,8 @@ pub(crate) struct Sizes {
     pub(crate) groups: Vec<GroupSize>,
     /// This shard's part of the node's estimate for the whole cluster.
     cluster_bytes: BTreeMap<NamespaceId, StoredBytes>,
+    /// By all counts so far.
+    pub(crate) read_bytes: u64,
 }
 
 impl Sizes {
@@ -220,6 +223,7 @@ fn begin_count<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
             is_replica: topology.is_replica(token.partition(bits)),
         };
         let mut tallies: BTreeMap<TallyKey, Tally> = BTreeMap::new();
+        let mut read_bytes = 0;
         for range in census.sampled(sample_ranges(&runs, part)) {
             let request =
                 ScanRequest { range, after: None, namespace: None, newer_than: Timestamp::ZERO };
@@ -231,7 +235,7 @@ fn begin_count<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
                 true
             };
             // What cannot be read is reported elsewhere, and is not counted.
-            let _ = shard.scan_readable(&request, &mut count).await;
+            read_bytes += shard.scan_sample(&request, &mut count).await;
         }
         let mut unsampled: BTreeMap<TallyKey, Vec<&GroupSize>> = BTreeMap::new();
         for group in census.unsampled() {
@@ -267,14 +271,24 @@ fn begin_count<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
         }
         let expires = tallies.values().filter_map(|tally| tally.changes_at_ms).min();
         let groups = census.finish();
-        Done::Sized(Counted { stored, expiring, cluster_bytes, groups, seen, expires, began })
+        Done::Sized(Counted {
+            stored,
+            expiring,
+            cluster_bytes,
+            groups,
+            seen,
+            expires,
+            began,
+            read_bytes,
+        })
     });
 }
 
 /// A count has ended.
 pub(crate) fn counted<D: Disk, R: Runtime>(cx: &mut Context<D, R>, counted: Counted) {
     assert!(cx.watched.sizes.is_counting, "one count runs at a time");
-    let Counted { stored, expiring, cluster_bytes, groups, seen, expires, began } = counted;
+    let Counted { stored, expiring, cluster_bytes, groups, seen, expires, began, read_bytes } =
+        counted;
     warn_of_growth(&cx.schema, &cx.watched.sizes.groups, &groups);
     let pause = pause_nanos(cx, cx.now.nanos_since(began));
     let next = cx.watched.sizes.next.map(|_| cx.now.after_nanos(pause));
@@ -288,6 +302,7 @@ pub(crate) fn counted<D: Disk, R: Runtime>(cx: &mut Context<D, R>, counted: Coun
         expiring,
         groups,
         cluster_bytes,
+        read_bytes: cx.watched.sizes.read_bytes + read_bytes,
     };
 }
 

@@ -73,6 +73,8 @@ pub struct TimingMetrics {
     pub(crate) log_syncs: Histogram,
     /// Requests that are in no histogram.
     pub(crate) untimed: u64,
+    /// Background reads that compete with those of requests.
+    pub(crate) size_estimate_read_bytes: u64,
 }
 
 impl TimingMetrics {
@@ -83,6 +85,7 @@ impl TimingMetrics {
         self.disk_reads.merge(&other.disk_reads);
         self.log_syncs.merge(&other.log_syncs);
         self.untimed += other.untimed;
+        self.size_estimate_read_bytes += other.size_estimate_read_bytes;
         for (task, other) in &other.step_cpu {
             self.step_cpu.entry(*task).or_default().merge(other);
         }
@@ -120,11 +123,15 @@ impl TimingMetrics {
         let help = "Duration of block reads for requests (`read`) and of syncs of the commit log (`sync`).";
         let operations = vec![("read", &self.disk_reads), ("sync", &self.log_syncs)];
         write("disk_seconds", help, "operation", 14, operations);
+        let mut count = |name, help, value: u64| {
+            heading(&mut text, name, help, "counter");
+            writeln!(text, "annulus_{name} {value}").expect("a string takes all");
+        };
         let help =
             "Requests whose stages were not timed, because too many were waiting on their shard.";
-        heading(&mut text, "requests_untimed_total", help, "counter");
-        writeln!(text, "annulus_requests_untimed_total {}", self.untimed)
-            .expect("a string takes all");
+        count("requests_untimed_total", help, self.untimed);
+        let help = "Bytes scanned to estimate the sizes of namespaces.";
+        count("size_estimate_read_bytes_total", help, self.size_estimate_read_bytes);
         text
     }
 }

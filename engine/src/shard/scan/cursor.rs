@@ -75,7 +75,7 @@ impl<F: File> Cursor<F> {
     }
 
     /// Takes one step towards the next record of a page that begins at `start`: the first call
-    /// seeks, and each later call loads one block.
+    /// seeks, and each later call loads one block. Adds the size of that block to `read_bytes`.
     ///
     /// # Errors
     /// Read errors. State: the cursor is behind the unreadable block.
@@ -83,6 +83,7 @@ impl<F: File> Cursor<F> {
         &mut self,
         start: &Position,
         buffers: &RefCell<ScanBuffers>,
+        read_bytes: &mut u64,
     ) -> Result<()> {
         debug_assert!(self.block.is_none() && self.token.is_some());
         let loaded = match &mut self.scan {
@@ -93,6 +94,7 @@ impl<F: File> Cursor<F> {
                 let loaded = scan.next_block().await;
                 if let Ok(Some(block)) = &loaded {
                     self.read_ahead.used_bytes += block.handle().len as usize;
+                    *read_bytes += u64::from(block.handle().len);
                 }
                 loaded
             }

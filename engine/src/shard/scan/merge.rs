@@ -73,8 +73,9 @@ impl<F: File> TableMerge<F> {
         mut cursor: Box<Cursor<F>>,
         buffers: &RefCell<ScanBuffers>,
         damage: Damage,
+        read_bytes: &mut u64,
     ) -> Result<()> {
-        match cursor.load(&self.start, buffers).await {
+        match cursor.load(&self.start, buffers, read_bytes).await {
             Ok(()) => {}
             Err(error) if self.set.layout().is_voided(cursor.table_id(), &error) => {}
             Err(Error::Corrupt { .. }) if damage == Damage::Skip => {}

@@ -274,6 +274,15 @@ pub enum Mark {
         /// The time.
         at: u64,
     },
+    /// A node's disks were replaced by an earlier copy. A [`Mark::DiskLost`] has the same time.
+    RolledBack {
+        /// The node.
+        node: u32,
+        /// When the copy was made.
+        copied: u64,
+        /// The time.
+        at: u64,
+    },
     /// A node was force-removed while it may have been running. Until it learns of the removal it
     /// acknowledges writes, which are lost if it alone has them.
     GivenUp {
@@ -305,7 +314,10 @@ impl Mark {
             Mark::DiskLost { node, at } | Mark::GivenUp { node, at } | Mark::Left { node, at } => {
                 Some((node, at))
             }
-            Mark::Crashed { .. } | Mark::Stood { .. } | Mark::Converged { .. } => None,
+            Mark::Crashed { .. }
+            | Mark::Stood { .. }
+            | Mark::RolledBack { .. }
+            | Mark::Converged { .. } => None,
         }
     }
 }

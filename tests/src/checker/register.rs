@@ -144,7 +144,10 @@ fn losses(history: &History) -> Vec<u64> {
                     found.push(*at);
                 }
             }
-            Mark::Crashed { .. } | Mark::Stood { .. } | Mark::Left { .. } => {}
+            Mark::Crashed { .. }
+            | Mark::Stood { .. }
+            | Mark::RolledBack { .. }
+            | Mark::Left { .. } => {}
         }
     }
     found

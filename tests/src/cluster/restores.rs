@@ -15,7 +15,10 @@ use crate::history::{Mark, origin_of};
 use crate::network::{Packet, ShardAddress};
 
 /// An earlier copy of a node's disks, with the boots known there.
-pub(super) type DiskCopy = Vec<(SimDisk, BootInfo)>;
+pub(super) struct DiskCopy {
+    made_at: u64,
+    shards: Vec<(SimDisk, BootInfo)>,
+}
 
 impl Host {
     /// Starts a boot: the shard has opened its log, which ended with this record.
@@ -38,19 +41,23 @@ impl SimCluster {
     pub fn copy_disks(&mut self, node: u32) {
         let hosts = &self.nodes[node as usize].hosts;
         let copy = |host: &Host| (host.disk.fork_onto(&host.runtime), host.boots.clone());
-        self.disk_copies.insert(node, hosts.iter().map(copy).collect());
+        let copy = DiskCopy { made_at: self.now().0, shards: hosts.iter().map(copy).collect() };
+        self.disk_copies.insert(node, copy);
     }
 
     /// Stops a node and replaces its disks by the copies. Only stops it if there are none.
     pub fn restore_disks(&mut self, node: u32) {
         self.crash(node);
         let Some(copy) = self.disk_copies.remove(&node) else { return };
-        for (host, (disk, boots)) in self.nodes[node as usize].hosts.iter_mut().zip(copy) {
+        for (host, (disk, boots)) in self.nodes[node as usize].hosts.iter_mut().zip(copy.shards) {
             (host.disk, host.boots) = (disk, boots);
         }
         self.restored.insert(node);
         let at = self.now().0;
         self.history_log.mark(Mark::DiskLost { node, at });
+        if self.common.knows_copies && self.common.knows_log_ends {
+            self.history_log.mark(Mark::RolledBack { node, copied: copy.made_at, at });
+        }
     }
 
     /// The number of copies that were refused.

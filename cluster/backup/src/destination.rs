@@ -36,6 +36,9 @@ const CREATED_PREFIX: &str = "; created: ";
 /// Most keys of a namespace that a report names.
 pub(super) const NAMED_KEYS_MAX: usize = 100;
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout of the first attempt to write `lww` keys. A conditional write waits for the disk of its coordinator, and
+/// the cluster avoids a stalled disk after this time.
+const FIRST_WRITE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A key of the backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -417,7 +420,9 @@ impl Destination {
             let puts = missing.into_iter().zip(conditions);
             let operations: Vec<BatchOperation> =
                 puts.flat_map(|(item, condition)| item.into_puts(condition)).collect();
-            let results = self.namespace.batch(&operations, Some(REQUEST_TIMEOUT)).await;
+            let is_brief = self.mode == Mode::Lww && !is_retry;
+            let timeout = if is_brief { FIRST_WRITE_TIMEOUT } else { REQUEST_TIMEOUT };
+            let results = self.namespace.batch(&operations, Some(timeout)).await;
             let (mut failed, mut cause, mut surplus) = (vec![false; count], None, Vec::new());
             // Some of a key's siblings may have been written.
             let mut needs_read = self.mode == Mode::Siblings;

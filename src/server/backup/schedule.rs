@@ -3,7 +3,7 @@
 //! Invariant: the node keeps serving whatever is wrong with the target, the key file or the credentials. The error is
 //! logged, appears in `status` and the metrics until it is resolved, and the work is retried.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -38,6 +38,8 @@ use annulus_config::Backups;
 /// Timeout of a read of a file's part, which may wait for the disk.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause after the first failed backup, whose cause is often brief. It doubles with each further failure.
+const RETRY_PAUSE_MIN: Duration = Duration::from_secs(5);
 pub(crate) const THREAD_NAME: &str = "annulus-backup";
 
 /// Lets the node take part in restores, and returns the memory that they share with backups. Call it before the shards
@@ -112,6 +114,7 @@ struct Scheduler<'a> {
     catalog: Rc<Catalog>,
     session: Rc<Session>,
     unbroken_from: Option<UnbrokenFrom>,
+    retry_pause: Cell<Duration>,
 }
 
 impl<'a> Scheduler<'a> {
@@ -125,6 +128,7 @@ impl<'a> Scheduler<'a> {
             catalog: Rc::default(),
             session: Rc::new(session.with_memory(memory)),
             unbroken_from: backups.archive.then(Rc::default),
+            retry_pause: Cell::new(RETRY_PAUSE_MIN),
         }
     }
 
@@ -192,10 +196,12 @@ impl<'a> Scheduler<'a> {
         self.node.update_backups(|health| {
             health.backup_error = due.as_ref().err().map(BackupError::to_string)
         });
+        let pause = self.retry_pause.replace(RETRY_PAUSE_MIN);
         due.unwrap_or_else(|error| {
             tracing::warn!(trouble = %error, "backup failed; retrying");
             self.target.take();
-            pause_after(&error)
+            self.retry_pause.set((2 * pause).min(CHECK_INTERVAL));
+            pause_after(&error).min(pause)
         })
     }
 

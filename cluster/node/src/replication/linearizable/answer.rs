@@ -116,8 +116,8 @@ pub(super) fn answer<D: Disk, R: Runtime>(
             }
             let when = if is_late { " in time" } else { "" };
             let what = format!(
-                "too few replicas of the key could vote{when} ({answered} replied); a majority is required, \
-                 and nothing was changed"
+                "too few replicas of the key could vote{when} ({answered} replied); a majority must be complete \
+                 and have working disks, and nothing was changed"
             );
             let failure = Failure::new(Status::UNAVAILABLE, &what);
             clients.answer(cx, origin, &Answer::Failure(failure));

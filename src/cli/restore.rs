@@ -154,7 +154,7 @@ fn report(
         ));
     } else if !plan.missing_nodes.is_empty() {
         print_error(&format!(
-            "the backup has no data from {} for that time. The other nodes had every write to the restored \
+            "the backup lacks data from {} for that time. The other replicas had every write to the restored \
              namespaces that was acknowledged at its namespace's consistency level",
             name_nodes(&plan.missing_nodes)
         ));

@@ -1,6 +1,7 @@
 //! A node's part in backups: its files and journals, the schedule, and the archive.
 
 pub(crate) mod archive;
+mod collection;
 pub(crate) mod files;
 pub(crate) mod journal;
 pub(crate) mod leases;

@@ -537,7 +537,11 @@ impl Node {
     }
 
     /// Sends a request to a shard. Returns whether it received it.
-    fn send_to_shard(&self, shard: usize, request: impl FnOnce() -> ShardRequest) -> bool {
+    pub(crate) fn send_to_shard(
+        &self,
+        shard: usize,
+        request: impl FnOnce() -> ShardRequest,
+    ) -> bool {
         let inboxes = self.read_inboxes();
         let Some(Some(inbox)) = inboxes.get(shard) else { return false };
         let sent = inbox.requests.send(request()).is_ok();

@@ -35,8 +35,8 @@ pub(crate) async fn create(
         Ok(std::fs::create_dir_all(&created[0])?)
     })
     .await?;
-    if let Err(error) = unless_stalled(node, runtime, node.drives(), fill(node, disk, &parts)).await
-    {
+    let drives = Vec::from_iter(node.drives());
+    if let Err(error) = unless_stalled(node, runtime, &drives, fill(node, disk, &parts)).await {
         let _ = remove(node, &parts[0]).await;
         return Err(error);
     }

@@ -21,14 +21,14 @@ use crate::service_error::ServiceError;
 const CHECK_NANOS: u64 = 250_000_000;
 
 /// Runs work that needs these drives, and abandons it if the node continues without one of them.
-pub(crate) async fn unless_stalled<'a, T>(
+pub(crate) async fn unless_stalled<T>(
     node: &Node,
     runtime: &ShardRuntime,
-    drives: impl IntoIterator<Item = &'a Drive> + Copy,
+    drives: &[&Drive],
     work: impl Future<Output = Result<T, ServiceError>>,
 ) -> Result<T, ServiceError> {
     let check = || {
-        let stalled = drives.into_iter().find(|it| it.state.stalled_seconds() > 0);
+        let stalled = drives.iter().find(|it| it.state.stalled_seconds() > 0);
         let stalled = stalled.filter(|_| node.tolerates_failed_drives());
         stalled.map_or(Ok(()), |drive| Err(ServiceError::FailedDrive(drive.dir().to_owned())))
     };
@@ -73,7 +73,7 @@ pub(crate) async fn save_schema(
             let _ = reply.send(save_on(&shared.drives()[index], &disk, &schema).await);
         });
         let saved = async { replied.await.map_err(|_| ServiceError::ShardStopped)? };
-        unless_stalled(node, runtime, [drive], saved)
+        async move { unless_stalled(node, runtime, &[drive], saved).await }
     });
     let mut results = join_all(saves).await;
     if results.iter().all(Result::is_err) {

@@ -364,6 +364,61 @@ fn backup_and_restore_pass_over_a_node_with_a_frozen_drive() {
 }
 
 #[test]
+fn backups_and_the_archive_use_the_working_drives_of_every_node() {
+    let dir = scratch();
+    let (root, path) = (dir.path(), |name: &str| dir.path().join(name).display().to_string());
+    // Declared first, so that the drive thaws before the nodes are ended.
+    let mut nodes: Vec<Server> = Vec::new();
+    let volumes = ["1/a", "2/b", "3/b"].map(|name| Volume::mount(&root.join(name)));
+    let [Some(first), Some(second), Some(third)] = volumes else {
+        return skip("mounting a loop device requires root");
+    };
+    for name in ["1", "2", "3"] {
+        let setup = on_drives(&root.join(name), &["a", "b"]).with("shards", "2");
+        let setup = setup.with("backup", &path("archived")).with("backup-archive", "true");
+        nodes.push(match nodes.first() {
+            Some(first) => setup.with("join", &first.client.to_string()).start(),
+            None => setup.start(),
+        });
+    }
+    let (node, other) = (&nodes[2], Setup::new(root.join("other")).start());
+    let _ = node.cli(&["status", "--wait"]).expect_code(0);
+    nodes.iter().for_each(Server::await_ready);
+    let await_failures = |count| {
+        eventually("the status names the drives", TIMEOUT, || {
+            node.cli(&["status"]).text().matches("cannot write to its drive").count() == count
+        });
+    };
+    fill(node, 30);
+    first.fail();
+    second.freeze();
+    await_failures(2);
+    let put = |number: usize| node.cli(&["put", &number.to_string(), "new"]).code == 0;
+    (20..50).for_each(|it| eventually("the key is written", TIMEOUT, || put(it)));
+    let all = export(node, &[]);
+
+    let made = node.cli(&["backup", &path("manual"), "--json"]).expect_code(0);
+    assert!(made.text().contains(r#""missing_nodes":[1,2]"#), "{}", made.text());
+    let _ = other.cli(&["restore", &path("manual")]).expect_code(0);
+    assert!(export(&other, &[]) == all);
+    let mut attempt = 0;
+    eventually("the archive has the new writes", TIMEOUT, || {
+        attempt += 1;
+        let (name, rule) = (format!("at-{attempt}"), format!("default=at-{attempt}"));
+        let step = || nodes[2].status()["nodes"][2]["archived"].clone();
+        let before = step();
+        eventually("a step is stored", TIMEOUT, || step() != before);
+        other.cli(&["restore", &path("archived"), "--at", "latest", "--ns", &rule]).code == 0
+            && export(&other, &["--ns", &name]) == all
+    });
+
+    third.fail();
+    await_failures(3);
+    let refused = node.cli(&["backup", &path("manual")]).expect_code(4).stderr;
+    assert!(refused.contains("failed or unreachable drives of nodes 2, 3"), "{refused}");
+}
+
+#[test]
 fn doctor_names_a_frozen_drive_while_it_waits() {
     let dir = scratch();
     let (point, log) = (dir.path().join("a"), dir.path().join("log"));

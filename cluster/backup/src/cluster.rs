@@ -2,7 +2,7 @@
 //!
 //! Invariant: names, ages and the schedule of backups never depend on the wall clock of the host that runs the command.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use annulus_engine::model::WallMicros;
@@ -15,6 +15,7 @@ use annulus_node::health::Outage;
 use annulus_node::metadata::upgrade::LEVELS;
 use serde::{Deserialize, Serialize};
 
+use super::coverage::MissingShards;
 use super::interval::Position;
 use super::{BackupError, Connector, Result, backup_error, parse_reply};
 
@@ -35,8 +36,8 @@ pub(super) struct ClusterInfo {
     pub(super) directories: Directories,
     /// Whether most members have replied.
     pub(super) has_majority: bool,
-    /// The nodes that have lost their disk and not caught up yet.
-    pub(super) rebuilding: BTreeSet<u32>,
+    /// The shards that have lost their drive and not caught up yet.
+    pub(super) rebuilding: MissingShards,
     /// The format version that the cluster has finalized.
     pub(super) level: u16,
     /// The last journals that the archive has stored, according to the nodes.
@@ -93,11 +94,7 @@ impl ClusterInfo {
         let is_standalone = status.details.values().any(|it| it.is_standalone);
         let directories = Directories { created_us: created_us.collect(), is_standalone };
         let has_majority = 2 * directories.created_us.len() > status.nodes.len();
-        let rebuilding = status
-            .details
-            .iter()
-            .filter_map(|(id, details)| details.membership.as_ref()?.is_rebuilding.then_some(*id));
-        let rebuilding = rebuilding.collect();
+        let rebuilding = rebuilding_shards(&status);
         let replied = status.details.values().filter(|it| it.created_us.is_some());
         let outages: Option<Vec<Outage>> = replied.map(|it| it.faults.outage()).collect();
         let outage = outages.and_then(|all| all.first().copied());
@@ -153,6 +150,22 @@ fn choose_scheduler(nodes: &[NodeRow], backups: &BTreeMap<u32, BackupDetails>) -
     let candidates =
         nodes.iter().filter(|row| backups.get(&row.id).is_none_or(|it| it.target.is_some()));
     candidates.min_by_key(|row| (rank(row), row.id)).map(|row| row.id)
+}
+
+fn rebuilding_shards(status: &ClusterStatus) -> MissingShards {
+    let mut rebuilding = MissingShards::default();
+    for (id, node) in &status.details {
+        if !node.membership.as_ref().is_some_and(|it| it.is_rebuilding) {
+            continue;
+        }
+        let count = node.drives.iter().map(|it| it.shards.len()).sum();
+        let new_drives = node.drives.iter().filter(|it| it.is_incomplete);
+        match Vec::from_iter(new_drives.flat_map(|it| &it.shards)).as_slice() {
+            [] => rebuilding.insert_node(*id),
+            shards => shards.iter().for_each(|shard| rebuilding.insert(*id, **shard, count)),
+        }
+    }
+    rebuilding
 }
 
 /// Reports to one node that this program is too old. The caller's error matters more than a failure here.

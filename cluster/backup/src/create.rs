@@ -3,7 +3,7 @@
 //! Invariant: the snapshots are removed whatever happens, and a backup is stored in the list last. What an attempt has
 //! copied is not copied again by the next one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
@@ -14,6 +14,7 @@ use super::catalog::{Catalog, Listing, Summary};
 use super::cluster::{ClusterInfo, short_id};
 use super::completeness::{INCOMPLETE_LEVEL, Required};
 use super::copy::{Copying, PARTIAL};
+use super::coverage::MissingShards;
 use super::lock::Lock;
 use super::manifest::{self, BACKUPS, Backup, StoredFile};
 use super::nodes::name_nodes;
@@ -167,15 +168,16 @@ fn check_lost_disks(backup: &Backup, earlier: &[&Summary], cluster: &ClusterInfo
             && shard.created < cluster.wall_us;
         before.any(|it| *it != oldest) || (shard.created > oldest && !is_reported)
     });
-    let lost: BTreeSet<u32> =
-        lost.map(|it| it.node).chain(cluster.rebuilding.iter().copied()).collect();
-    interval.check_with(&(&interval.nodes - &lost), &interval.complete_namespaces()).map_err(|gap| {
+    let mut rebuilt = cluster.rebuilding.clone();
+    lost.for_each(|shard| rebuilt.insert_node(shard.node));
+    let missing = MissingShards::union([&rebuilt, &interval.missing_shards]);
+    interval.check_without(&interval.nodes, &missing, &interval.complete_namespaces()).map_err(|gap| {
         BackupError::Failed(format!(
-            "cannot back up: {} cannot be reached, and {} lost a disk, so writes to the \
-             namespace `{}` may be missing. Start the missing node, or remove it as `annulus status` \
+            "cannot back up: {} cannot be reached or has a failed drive, and {} lost a disk, so writes to the \
+             namespace `{}` may be missing. Start, repair or remove the missing node as `annulus status` \
              advises",
             name_nodes(&backup.missing_nodes),
-            name_nodes(&Vec::from_iter(lost)),
+            name_nodes(&Vec::from_iter(rebuilt.nodes())),
             gap.namespace
         ))
     })
@@ -227,7 +229,9 @@ async fn known_tables(
         let shards =
             shards.filter(|it| missing_nodes.as_ref().is_none_or(|nodes| nodes.contains(&it.node)));
         known.extend(shards.flat_map(|it| it.files).map(|file| (file.object.clone(), file)));
-        missing_nodes.get_or_insert(backup.missing_nodes).retain(|node| !has_node(node));
+        missing_nodes
+            .get_or_insert(backup.missing_nodes)
+            .retain(|node| !has_node(node) || summary.missing_nodes.contains(node));
     }
     known.extend(partial.iter().map(|file| (file.object.clone(), file.clone())));
     Ok(known)

@@ -9,13 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use serde::{Deserialize, Serialize};
 
+use super::coverage::MissingShards;
 use super::history::{Change, Quorum, StoredNamespace, add_quorum, combine, namespaces_at};
 use super::recorder::{Rotated, ShardReport};
 
 /// Most periods of continuous time that an archive remembers.
 const PERIODS_MAX: usize = 64;
 
-/// What one node has reported. All its shards have complete journals.
+/// What one node has reported.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct NodeReport {
@@ -25,6 +26,8 @@ pub struct NodeReport {
     pub rotated: Rotated,
     /// By shard.
     pub shards: Vec<ShardReport>,
+    /// The shards without complete files.
+    pub(super) missing_shards: Vec<u32>,
 }
 
 /// A place in an archive: journal `sequence` of a series.
@@ -73,9 +76,11 @@ pub struct Interval {
     pub position: Position,
     /// Number of its first journal. Consecutive intervals without writes are combined.
     pub(super) first: u64,
-    /// The nodes whose journals are complete.
+    /// The nodes whose journals are complete, except on `missing_shards`.
     pub(super) nodes: BTreeSet<u32>,
-    /// The instance of the series on each of them.
+    #[serde(default, skip_serializing_if = "MissingShards::is_empty")]
+    pub(super) missing_shards: MissingShards,
+    /// The instance of the series on each of the nodes.
     pub(super) instances: BTreeMap<u32, u64>,
     /// Those of them whose clocks are in doubt.
     pub(super) untimed: BTreeSet<u32>,
@@ -120,7 +125,11 @@ impl Interval {
         let (timed, untimed): (Vec<_>, Vec<_>) = reports.iter().partition(|it| agrees(it));
         let (mut began_us, mut complete_us, mut ended_us) = (0, u64::MAX, 0);
         let (mut histories, mut quorums) = (Vec::new(), Vec::new());
+        let mut missing_shards = MissingShards::default();
         for report in reports {
+            for shard in &report.missing_shards {
+                missing_shards.insert(report.node, *shard, report.shards.len());
+            }
             for shard in &report.shards {
                 // The latest time at which a node with a wrong clock can have rotated.
                 let latest_us = (now_us + round_us).saturating_sub(report.rotated.age_us);
@@ -141,6 +150,7 @@ impl Interval {
             first: position.sequence,
             position,
             nodes: reports.iter().map(|it| it.node).collect(),
+            missing_shards,
             instances: reports
                 .iter()
                 .filter_map(|it| Some((it.node, it.shards.first()?.instance)))
@@ -178,7 +188,8 @@ impl Interval {
         let (Some(times), Some(earlier)) = (self.times, previous.times) else { return false };
         let is_same = self.follows(previous)
             && (&self.instances, &self.untimed) == (&previous.instances, &previous.untimed)
-            && self.quorums == previous.quorums
+            && (&self.quorums, &self.missing_shards)
+                == (&previous.quorums, &previous.missing_shards)
             && (self.history.len(), previous.history.len()) == (1, 1)
             && self.namespaces() == previous.namespaces();
         if is_same {
@@ -226,15 +237,19 @@ impl Interval {
         namespaces_at(&self.history, u64::MAX).unwrap_or_default().1.into_values().collect()
     }
 
-    /// The nodes that held data during the interval and have no complete journal.
+    /// The nodes that held data during the interval and lack a complete journal on any shard.
     #[must_use]
     pub fn missing_nodes(&self) -> Vec<u32> {
         self.absent_from(&self.nodes)
     }
 
     pub(super) fn absent_from(&self, present: &BTreeSet<u32>) -> Vec<u32> {
-        let all: BTreeSet<u32> = self.quorums.iter().flat_map(|it| &it.nodes).copied().collect();
-        all.difference(present).copied().collect()
+        let whole = present - &self.missing_shards.nodes().collect();
+        self.holders().difference(&whole).copied().collect()
+    }
+
+    fn holders(&self) -> BTreeSet<u32> {
+        self.quorums.iter().flat_map(|it| &it.nodes).copied().collect()
     }
 
     /// Checks that the journals contain all acknowledged writes of these namespaces.
@@ -252,8 +267,18 @@ impl Interval {
     /// # Errors
     /// The first gap.
     pub fn check_until(&self, next: &Interval, namespaces: &[StoredNamespace]) -> Result<(), Gap> {
-        let present = &self.nodes & &next.nodes;
-        self.check_with(&present, namespaces).and(next.check_with(&present, namespaces))
+        self.check_both(next, &(&self.nodes & &next.nodes), namespaces)
+    }
+
+    /// Checks two consecutive intervals with the shards of the `present` nodes that both have.
+    pub(super) fn check_both(
+        &self,
+        other: &Interval,
+        present: &BTreeSet<u32>,
+        namespaces: &[StoredNamespace],
+    ) -> Result<(), Gap> {
+        let shards = MissingShards::union([&self.missing_shards, &other.missing_shards]);
+        [self, other].into_iter().try_for_each(|it| it.check_without(present, &shards, namespaces))
     }
 
     pub(super) fn check_with(
@@ -261,21 +286,29 @@ impl Interval {
         present: &BTreeSet<u32>,
         namespaces: &[StoredNamespace],
     ) -> Result<(), Gap> {
-        let absent = self.absent_from(present);
+        self.check_without(present, &self.missing_shards, namespaces)
+    }
+
+    pub(super) fn check_without(
+        &self,
+        present: &BTreeSet<u32>,
+        shards: &MissingShards,
+        namespaces: &[StoredNamespace],
+    ) -> Result<(), Gap> {
+        let absent = Vec::from_iter(&self.holders() - present);
+        let missing =
+            Vec::from_iter(self.quorums.iter().map(|it| shards.worst_case(&it.nodes, present)));
         for namespace in namespaces {
             let gap = |nodes| Err(Gap { namespace: namespace.name.clone(), nodes });
+            let quorums = self.quorums.iter().zip(&missing);
             let mut quorums =
-                self.quorums.iter().filter(|it| it.namespaces.contains(&namespace.id)).peekable();
+                quorums.filter(|(it, _)| it.namespaces.contains(&namespace.id)).peekable();
             // A majority can create a namespace without the knowledge of the others.
             if quorums.peek().is_none() && (present.is_empty() || absent.len() > present.len()) {
                 return gap(absent);
             }
-            for quorum in quorums {
-                let missing = quorum.nodes.iter().filter(|node| !present.contains(node));
-                let missing: Vec<u32> = missing.copied().collect();
-                if missing.len() >= quorum.acks {
-                    return gap(missing);
-                }
+            if let Some((_, missing)) = quorums.find(|(it, missing)| missing.len() >= it.acks) {
+                return gap(missing.clone());
             }
         }
         Ok(())
@@ -285,7 +318,7 @@ impl Interval {
 impl NodeReport {
     #[must_use]
     pub fn new(node: u32, rotated: Rotated, shards: Vec<ShardReport>) -> NodeReport {
-        NodeReport { node, rotated, shards }
+        NodeReport { node, rotated, shards, missing_shards: Vec::new() }
     }
 
     fn is_timed(&self) -> bool {

@@ -44,6 +44,7 @@ pub mod cluster;
 mod compat;
 mod completeness;
 mod copy;
+mod coverage;
 #[doc(hidden)]
 pub mod create;
 mod cursor;

@@ -17,7 +17,7 @@ use super::nodes::name_nodes;
 use super::target::Target;
 use super::{BackupError, Result};
 
-/// The newest version of the document, which only incomplete backups have. Older ones are read, newer ones refused.
+/// The newest version of the document, for incomplete backups and missing shards. Older ones are read, newer ones refused.
 const VERSION: u32 = 3;
 /// Version of all other documents with an interval.
 const VERSION_WITH_JOURNALS: u32 = 2;
@@ -51,7 +51,7 @@ pub struct Backup {
     pub hash_seed: u64,
     /// Partition bits of the ring when it was created.
     pub partition_bits: u32,
-    /// Nodes that could not be reached. See [`Backup::incomplete_namespaces`].
+    /// Nodes that could not be reached, or lack the shards of a drive. See [`Backup::incomplete_namespaces`].
     pub missing_nodes: Vec<u32>,
     pub namespaces: Vec<StoredNamespace>,
     pub shards: Vec<StoredShard>,
@@ -141,7 +141,10 @@ impl Backup {
 
     pub(super) fn set_interval(&mut self, interval: Interval) {
         (self.namespaces, self.missing_nodes) = (interval.namespaces(), interval.missing_nodes());
-        (self.version, self.interval) = (VERSION_WITH_JOURNALS, Some(interval));
+        // Earlier releases would take every node for whole.
+        self.version =
+            if interval.missing_shards.is_empty() { VERSION_WITH_JOURNALS } else { VERSION };
+        self.interval = Some(interval);
     }
 
     /// The same for a full backup. Earlier releases assume that it is complete, so they must refuse it otherwise.
@@ -166,7 +169,7 @@ impl Backup {
         let names = self.incomplete_namespaces();
         (!names.is_empty()).then(|| {
             format!(
-                "the backup {} is incomplete for `{}`: it has no data from {}, which may have had the only copy of \
+                "the backup {} is incomplete for `{}`: it lacks data from {}, which may have had the only copy of \
                  some writes. It is complete for all other namespaces",
                 self.name,
                 names.join("`, `"),

@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use super::cluster::{micros, monotonic_now};
 use super::interval::NodeReport;
 use super::recorder::Rotated;
-use super::reply::Collected;
+use super::reply::{Collected, Offer};
 use super::{BackupError, Connector, Result, backup_error, send_command};
 
 /// Time for a node to accept a connection, or to reply to a request that needs no disk.
@@ -91,15 +91,38 @@ impl ReachableNodes {
     }
 }
 
-/// The nodes that report one of these faults; none if the status is unavailable.
-pub(super) async fn nodes_with(connector: &Connector, faults: &[Fault]) -> Vec<u32> {
-    let Ok(client) = connector.connect(None).await else { return Vec::new() };
-    let status = send_command::<ClusterStatus>(&client, &Command::Status, REPLY_TIMEOUT).await;
-    let details = status.into_iter().flat_map(|status| status.details);
-    details
-        .filter(|(_, it)| faults.iter().any(|fault| it.faults.contains(*fault)))
-        .map(|(id, _)| id)
-        .collect()
+/// The nodes whose disks cannot take a snapshot.
+#[derive(Default)]
+pub(super) struct DiskFaults {
+    pub(super) left_out: Vec<u32>,
+    /// Whether another such node takes part with its working drives.
+    pub(super) has_partial_node: bool,
+}
+
+impl DiskFaults {
+    /// Considers the nodes that report one of these faults; none if the status is unavailable.
+    pub(super) async fn find(connector: &Connector, faults: &[Fault]) -> DiskFaults {
+        let mut found = DiskFaults::default();
+        let Ok(client) = connector.connect(None).await else { return found };
+        let status = send_command::<ClusterStatus>(&client, &Command::Status, REPLY_TIMEOUT).await;
+        let Ok(status) = status else { return found };
+        for (id, node) in &status.details {
+            let has = |fault: &Fault| faults.contains(fault) && node.faults.contains(*fault);
+            let is_partial = status.reply.level >= Offer::PARTIAL_LEVEL
+                && node.drives.iter().any(|it| !it.has_failed)
+                && !has(&Fault::DiskFull);
+            match faults.iter().any(has) {
+                true if is_partial => found.has_partial_node = true,
+                true => found.left_out.push(*id),
+                false => {}
+            }
+        }
+        found
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.left_out.is_empty() && !self.has_partial_node
+    }
 }
 
 impl Node {
@@ -194,9 +217,12 @@ impl Rotation {
     ) -> Vec<Result<(NodeReport, Collected)>> {
         join_all(nodes.iter().zip(&self.replies).map(async |(node, rotated)| {
             let rotated = rotated.clone()?;
-            let collected: Collected = node.step(series, step, FLUSH_TIMEOUT).await?;
+            let (collected, missing_shards) = match node.step(series, step, FLUSH_TIMEOUT).await? {
+                Offer::Whole(collected) => (collected, Vec::new()),
+                Offer::Partial { partial, missing_shards } => (partial, missing_shards),
+            };
             let shards = collected.shards.iter().map(|shard| shard.report.clone()).collect();
-            Ok((NodeReport { node: node.id, rotated, shards }, collected))
+            Ok((NodeReport { node: node.id, rotated, shards, missing_shards }, collected))
         }))
         .await
     }

@@ -115,7 +115,8 @@ impl SuspendedJournal {
         sequence: u64,
         (journal, report): (EndedJournal<D, R>, ShardReport),
     ) -> Result<SuspendedJournal> {
-        let files = files_of(&journal, &report).await?.into_iter().map(|it| (it.name, it.size));
+        check_history(&report)?;
+        let files = journal.files().await?.into_iter().map(|it| (it.name, it.size));
         Ok(SuspendedJournal { sequence, report, files: files.collect() })
     }
 
@@ -219,22 +220,39 @@ impl<D: Disk, R: Runtime> Recorder<D, R> {
         name: &str,
         sequences: std::ops::RangeInclusive<u64>,
     ) -> impl Future<Output = Result<(ShardReport, Vec<JournalFile>)>> + use<D, R> {
-        let ended = self.series.get(name).map(|series| &series.ended);
-        let parts: Option<Vec<_>> = sequences.map(|it| ended?.get(&it).cloned()).collect();
+        let (report, ended) = (self.report(name, sequences.clone()), self.series.get(name));
+        let parts = Vec::from_iter(sequences.map_while(|it| ended?.ended.get(&it).cloned()));
         async move {
-            let missing = || Error::Invalid {
-                what: format!("{NOT_RECORDED}: the node has crashed or joined"),
-            };
-            let (mut whole, mut files) = (None::<ShardReport>, Vec::new());
-            for (journal, mut report) in parts.ok_or_else(missing)? {
-                files.extend(files_of(&journal, &report).await?);
-                if let Some(earlier) = whole.take() {
-                    report.prepend(earlier);
-                }
-                whole = Some(report);
+            let (whole, mut files) = (report?, Vec::new());
+            for (journal, _) in parts {
+                files.extend(journal.files().await?);
             }
-            Ok((whole.ok_or_else(missing)?, files))
+            Ok((whole, files))
         }
+    }
+
+    /// The report about ended journals, even if their files are incomplete.
+    ///
+    /// # Errors
+    /// The shard does not have one of them, or its history is incomplete.
+    #[doc(hidden)]
+    pub fn report(
+        &self,
+        name: &str,
+        sequences: std::ops::RangeInclusive<u64>,
+    ) -> Result<ShardReport> {
+        let missing =
+            || Error::Invalid { what: format!("{NOT_RECORDED}: the node has crashed or joined") };
+        let (series, mut whole) = (self.series.get(name).ok_or_else(missing)?, None);
+        for sequence in sequences {
+            let mut report = series.ended.get(&sequence).ok_or_else(missing)?.1.clone();
+            check_history(&report)?;
+            if let Some(earlier) = whole {
+                report.prepend(earlier);
+            }
+            whole = Some(report);
+        }
+        whole.ok_or_else(missing)
     }
 
     /// Forgets the ended journals up to `sequence`. The caller deletes their files.
@@ -312,15 +330,11 @@ impl<D: Disk, R: Runtime> Recorder<D, R> {
     }
 }
 
-/// The files of an ended journal, if it is complete.
-async fn files_of<D: Disk, R: Runtime>(
-    journal: &EndedJournal<D, R>,
-    report: &ShardReport,
-) -> Result<Vec<JournalFile>> {
-    if report.histories.iter().any(|history| history.len() > CHANGES_MAX) {
-        return Err(Error::Busy { what: "too many changes of namespaces" });
+fn check_history(report: &ShardReport) -> Result<()> {
+    match report.histories.iter().any(|history| history.len() > CHANGES_MAX) {
+        true => Err(Error::Busy { what: "too many changes of namespaces" }),
+        false => Ok(()),
     }
-    journal.files().await
 }
 
 fn file_prefix<D: Disk, R: Runtime>(shard: &Shard<D, R>, sequence: u64) -> String {

@@ -5,6 +5,23 @@ use serde::{Deserialize, Serialize};
 
 use super::recorder::ShardReport;
 
+/// The whole reply. Earlier releases cannot parse `Partial`, and so treat the node as missing.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum Offer {
+    Whole(Collected),
+    /// The missing shards have reports, but no files.
+    Partial {
+        partial: Collected,
+        missing_shards: Vec<u32>,
+    },
+}
+
+impl Offer {
+    /// The format version from which a node may send `Partial`.
+    pub const PARTIAL_LEVEL: u16 = 4;
+}
+
 /// The files that a node has ready, and what is needed to read them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -166,9 +166,7 @@ impl Selection<'_> {
             // See `Interval::check_until`.
             let present = self.present(index);
             let in_both = &previous.1 & &present;
-            let checked = interval
-                .check_with(&in_both, namespaces)
-                .and(previous.0.check_with(&in_both, namespaces));
+            let checked = interval.check_both(previous.0, &in_both, namespaces);
             checked.map_err(|gap| Refusal::Gap(index, gap))?;
             previous = (interval, present);
         }

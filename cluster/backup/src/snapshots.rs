@@ -11,9 +11,8 @@
 //! no holes, whatever the clocks show: with a write it contains all that were acknowledged before
 //! that write began.
 //!
-//! A snapshot needs a flush. Nodes with a failed or stalled disk are therefore left out, and after a failed attempt
-//! also those with a full disk. They count as unreachable, so the same check decides whether the other
-//! nodes have every acknowledged write (`completeness.rs`).
+//! A snapshot needs a flush. Failed and stalled drives are therefore left out, and after a failed attempt also the nodes
+//! with a full disk. As for unreachable nodes, `completeness.rs` decides whether the rest has every acknowledged write.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -29,7 +28,7 @@ use super::copy::{Copying, NodeFiles, copy};
 use super::interval::{Gap, Interval, NodeReport, Position};
 use super::manifest::{Backup, StoredFile};
 use super::nodes::{
-    FLUSH_TIMEOUT, Node, ReachableNodes, Rotation, name_nodes, nodes_with, reach, rotate,
+    DiskFaults, FLUSH_TIMEOUT, Node, ReachableNodes, Rotation, name_nodes, reach, rotate,
 };
 use super::reply::Collected;
 use super::session::{Leases, release};
@@ -76,21 +75,23 @@ pub(super) async fn make(
     required: Required,
 ) -> Result<Backup> {
     let (mut attempts, mut interrupted) = (1, None::<Instant>);
-    let mut left_out = nodes_with(connector, &[DiskFailed, DiskStalled]).await;
+    let mut faults = DiskFaults::find(connector, &[DiskFailed, DiskStalled]).await;
     loop {
         // A node that has interrupted the backup may be restarting, and is worth the wait.
         let is_waiting =
-            left_out.is_empty() && interrupted.is_some_and(|at| at.elapsed() < RESTART_TIMEOUT);
+            faults.is_empty() && interrupted.is_some_and(|at| at.elapsed() < RESTART_TIMEOUT);
         let required = if is_waiting { Required::AllNamespaces } else { required };
-        match attempt(connector, copying, name, known, format, required, &left_out).await {
+        match attempt(connector, copying, name, known, format, required, &faults).await {
             Ok(backup) => return Ok(backup),
             Err(SnapshotError::Interrupted(error)) if attempts < ATTEMPTS_MAX => {
                 tracing::info!(%error, "retrying the snapshots of the backup");
                 (attempts, interrupted) = (attempts + 1, Some(monotonic_now()));
-                left_out = nodes_with(connector, &[DiskFailed, DiskStalled, DiskFull]).await;
+                faults = DiskFaults::find(connector, &[DiskFailed, DiskStalled, DiskFull]).await;
             }
             // The backup may need those nodes, and then fails with their error.
-            Err(SnapshotError::NotBegun(_)) if !left_out.is_empty() => left_out.clear(),
+            Err(SnapshotError::NotBegun(_)) if !faults.left_out.is_empty() => {
+                faults.left_out.clear()
+            }
             Err(SnapshotError::NotBegun(_)) if is_waiting => {}
             Err(
                 SnapshotError::NotBegun(error)
@@ -112,15 +113,15 @@ async fn attempt(
     known: &BTreeMap<String, StoredFile>,
     format: Format,
     required: Required,
-    left_out: &[u32],
+    faults: &DiskFaults,
 ) -> std::result::Result<Backup, SnapshotError> {
     let mut reached = reach(connector).await.map_err(SnapshotError::NotBegun)?;
-    reached.leave_out(left_out);
+    reached.leave_out(&faults.left_out);
     let series = format!("{name}-{:x}", random_number().map_err(SnapshotError::Target)?);
     connector.session.lease(&series);
     let mut backup = Backup::new(name.to_owned());
     let files = if format == Format::Current && reached.outdated.is_empty() {
-        let sequence = start(&reached, &series, required).await?;
+        let sequence = start(&reached, faults, &series, required).await?;
         let recorded = record(&reached.nodes, &series, sequence, required, &mut backup).await;
         recorded.map_err(SnapshotError::Interrupted)?
     } else {
@@ -136,7 +137,11 @@ async fn attempt(
     let lost = copy(copying, known, (&series, &dir), sources, &mut backup).await;
     match lost.map_err(SnapshotError::Target)?.pop_first() {
         Some((_, error)) => Err(SnapshotError::Interrupted(error)),
-        None => Ok(backup),
+        None => {
+            // Every snapshot has a manifest, so these are the missing shards.
+            backup.shards.retain(|shard| !shard.files.is_empty());
+            Ok(backup)
+        }
     }
 }
 
@@ -144,6 +149,7 @@ async fn attempt(
 /// of the open journal.
 async fn start(
     reached: &ReachableNodes,
+    faults: &DiskFaults,
     series: &str,
     required: Required,
 ) -> std::result::Result<u64, SnapshotError> {
@@ -157,13 +163,13 @@ async fn start(
     }
     let opened = rotate(nodes, series, 1, 0).await.replies.into_iter().collect::<Result<Vec<_>>>();
     opened.map_err(SnapshotError::Interrupted)?;
-    if reached.unreachable.is_empty() {
+    if reached.unreachable.is_empty() && faults.is_empty() {
         return Ok(1);
     }
     let rotation = rotate(nodes, series, 2, 0).await;
     let collected = collect(nodes, series, &rotation, JournalStep::Collect { sequence: 1 }).await;
     let (interval, _) = collected.map_err(SnapshotError::Interrupted)?;
-    required.check(&interval).map_err(|gap| SnapshotError::NotBegun(missing_error(&gap)))?;
+    check(required, &interval).map_err(SnapshotError::NotBegun)?;
     Ok(2)
 }
 
@@ -197,7 +203,7 @@ async fn record(
     };
     let (interval, collected) =
         collect(nodes, series, &rotation, JournalStep::Finish { sequence }).await?;
-    required.check(&interval).map_err(|gap| missing_error(&gap))?;
+    check(required, &interval)?;
     backup.moment = rotation.moment();
     backup.set_backup_interval(interval);
     Ok(collected.into_iter().map(NodeFiles::from).collect())
@@ -213,6 +219,19 @@ async fn collect(
     let (reports, collected): (Vec<NodeReport>, _) = replies.collect::<Result<_>>()?;
     let position = Position { series: series.to_owned(), sequence: 1 };
     Ok((Interval::new(position, &reports, rotation.round_us), collected))
+}
+
+fn check(required: Required, interval: &Interval) -> Result<()> {
+    let Err(gap) = required.check(interval) else { return Ok(()) };
+    if !gap.nodes.iter().any(|node| interval.nodes.contains(node)) {
+        return Err(missing_error(&gap));
+    }
+    Err(BackupError::Failed(format!(
+        "cannot back up: some writes to the namespace `{}` may exist only on failed or unreachable drives of {}. \
+         Start the nodes that are down, and replace the drives as `annulus status` advises",
+        gap.namespace,
+        name_nodes(&gap.nodes)
+    )))
 }
 
 /// The error of a backup that lacks too many nodes.

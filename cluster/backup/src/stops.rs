@@ -26,6 +26,7 @@ use flate2::write::GzEncoder;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::chain::Chain;
+use super::coverage::MissingShards;
 use super::heads::{self, Head};
 use super::history::{StoredNamespace, add_quorum, combine};
 use super::interval::{Interval, NodeReport, Position, Times};
@@ -44,23 +45,22 @@ pub struct StoppedNode {
     cluster: String,
     node: u32,
     series: String,
-    /// Contains the journal files.
-    dir: PathBuf,
+    /// The directory of the series, by shard.
+    dirs: Vec<PathBuf>,
     shards: Vec<Suspended>,
 }
 
 impl StoppedNode {
-    /// `dir` is the directory of the series, and `shards` are in the order of their numbers.
+    /// `shards` are in the order of their numbers, each with the directory of the series on its drive.
     #[must_use]
     pub fn new(
         cluster: u128,
         node: u32,
         series: String,
-        dir: &Path,
-        shards: Vec<Suspended>,
+        shards: Vec<(PathBuf, Suspended)>,
     ) -> Self {
-        let (cluster, dir) = (format!("{cluster:032x}"), dir.join(JOURNAL_DIR));
-        StoppedNode { cluster, node, series, dir, shards }
+        let (dirs, shards) = shards.into_iter().unzip();
+        StoppedNode { cluster: format!("{cluster:032x}"), node, series, dirs, shards }
     }
 
     /// Stores the journals that the archive lacks. Returns false if the target's archive is not this series, which
@@ -96,8 +96,11 @@ impl StoppedNode {
                 });
             }
         }
-        let files = document.shards.iter_mut().flat_map(|shard| &mut shard.files);
-        let uploads = stream::iter(files).map(|file| self.upload(target, file));
+        let files = document
+            .shards
+            .iter_mut()
+            .flat_map(|it| std::iter::repeat(it.shard).zip(&mut it.files));
+        let uploads = stream::iter(files).map(|(shard, file)| self.upload(target, shard, file));
         uploads.buffer_unordered(UPLOADS_MAX).try_collect::<()>().await?;
 
         let report = NodeReport::new(self.node, Rotated { moment, wall_us, age_us: 0 }, reports);
@@ -108,8 +111,9 @@ impl StoppedNode {
     }
 
     /// Copies a file, and fills in its checksum.
-    async fn upload(&self, target: &Target, file: &mut StoredFile) -> Result<()> {
-        let path = self.dir.join(Path::new(&file.name).file_name().unwrap_or_default());
+    async fn upload(&self, target: &Target, shard: u32, file: &mut StoredFile) -> Result<()> {
+        let name = Path::new(&file.name).file_name().unwrap_or_default();
+        let path = self.dirs[shard as usize].join(JOURNAL_DIR).join(name);
         let size = file.size;
         let pack = move |_: &str| {
             let bytes = std::fs::read(&path)?;
@@ -293,6 +297,7 @@ fn join<'a>(
         position: Position { sequence: parts.iter().map(|it| it.position.sequence).max()?, ..next },
         first: next.sequence,
         nodes: ends.keys().copied().collect(),
+        missing_shards: MissingShards::union(joined.iter().map(|it| &it.missing_shards)),
         instances: ends.keys().map(|node| (*node, instances[node])).collect(),
         untimed: parts.iter().flat_map(|it| &it.untimed).copied().collect(),
         times: None,
@@ -307,9 +312,7 @@ fn join<'a>(
 
     let mut wanted: Vec<StoredNamespace> = interval.namespaces();
     wanted.retain(|it| previous.check(std::slice::from_ref(it)).is_ok());
-    let are_enough = |nodes: &BTreeSet<u32>| {
-        interval.check_with(nodes, &wanted).and(previous.check_with(nodes, &wanted)).is_ok()
-    };
+    let are_enough = |nodes: &BTreeSet<u32>| interval.check_both(previous, nodes, &wanted).is_ok();
     if by_node.is_empty() || wanted.is_empty() || !are_enough(&interval.nodes) {
         return None;
     }

@@ -9,6 +9,7 @@
 //! Invariant: a suspended series is resumed at most once, before the shard accepts a write. Neither a stop nor
 //! readiness waits for the target without a limit.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
@@ -55,7 +56,8 @@ pub(crate) fn resume(
     if is_configured(node) && node.has_other_members() {
         node.update_backups(|health| health.progress.is_awaited = true);
     }
-    for (name, dir) in series_of(node) {
+    for name in series_of(node) {
+        let dir = directory(node, &name, number);
         node.update_backups(|health| health.progress.is_awaited = !is_standalone(node));
         let Some(suspended) = read(node, &dir, number) else { continue };
         let journals = dir.join(JOURNAL_DIR);
@@ -80,7 +82,7 @@ pub(crate) async fn suspend(
 ) {
     let number = shard.identity().shard;
     for (name, suspended) in recorder.suspend(shard).await {
-        let dir = node.config().data_dir.join(SNAPSHOT_DIR).join(format!("{BACKUP_PREFIX}{name}"));
+        let dir = directory(node, &name, number);
         let saved = suspended.map_err(|it| io::Error::other(it.to_string())).and_then(|series| {
             // The journal files are durable, but their names are not yet.
             std::fs::File::open(dir.join(JOURNAL_DIR))?.sync_all()?;
@@ -99,10 +101,13 @@ pub(crate) fn store_last_writes(node: &Node, timeout: Duration) {
     if all.is_empty() && !is_configured(node) {
         return;
     }
-    let stopped = all.into_iter().filter_map(|(name, dir)| {
-        let shards = (0..identity.shard_count).map(|shard| read(node, &dir, shard));
+    let stopped = all.into_iter().filter_map(|name| {
+        let shards = (0..identity.shard_count).map(|shard| {
+            let dir = directory(node, &name, shard);
+            read(node, &dir, shard).map(|suspended| (dir, suspended))
+        });
         let shards = shards.collect::<Option<_>>()?;
-        Some(StoppedNode::new(identity.cluster, identity.node.0, name, &dir, shards))
+        Some(StoppedNode::new(identity.cluster, identity.node.0, name, shards))
     });
     let stopped: Vec<StoppedNode> = stopped.collect();
     let timeout = timeout.max(STORE_TIMEOUT_MIN);
@@ -152,14 +157,19 @@ fn store_within(
     receiver.recv_timeout(timeout).unwrap_or(Err(BackupError::Failed(late)))
 }
 
-/// The names and directories of the archives' series on this node's disk.
-fn series_of(node: &Node) -> Vec<(String, PathBuf)> {
-    let entries = std::fs::read_dir(node.config().data_dir.join(SNAPSHOT_DIR));
-    let series = entries.into_iter().flatten().flatten().filter_map(|entry| {
+/// The names of the archives' series on this node's drives.
+fn series_of(node: &Node) -> BTreeSet<String> {
+    let entries = crate::snapshots::dirs_of(node).into_iter().flat_map(std::fs::read_dir).flatten();
+    let series = entries.flatten().filter_map(|entry| {
         let name = entry.file_name().to_str()?.strip_prefix(BACKUP_PREFIX)?.to_owned();
-        name.starts_with(ARCHIVE_PREFIX).then(|| (name, entry.path()))
+        name.starts_with(ARCHIVE_PREFIX).then_some(name)
     });
     series.collect()
+}
+
+/// The directory of a series on the drive of a shard.
+fn directory(node: &Node, name: &str, shard: u32) -> PathBuf {
+    node.drive_of(shard as usize).dir().join(SNAPSHOT_DIR).join(format!("{BACKUP_PREFIX}{name}"))
 }
 
 /// `None` after a crash, or if the file is damaged: the archive then counts the node as missing.

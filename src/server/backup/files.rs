@@ -89,13 +89,15 @@ pub(crate) async fn read_backup(node: &Node, runtime: &ShardRuntime, read: &Back
         return Err(ServiceError::NotBackupFile(read.file.clone()));
     }
     let dir = directory_of(node, read.node, &read.name)?;
-    let (path, shard) = match read.file.starts_with(JOURNAL_DIR) {
-        true => (dir.join(&read.file), 0),
-        false => (node.shard_dir_in(&dir, read.shard as usize).join(&read.file), read.shard),
+    let drive = node.drive_of(read.shard as usize);
+    let part = node.on_drive(drive, &dir);
+    let path = match read.file.starts_with(JOURNAL_DIR) {
+        true => part.join(&read.file),
+        false => node.shard_dir_in(&dir, read.shard as usize).join(&read.file),
     };
     let (offset, size) = (read.offset, read.size as usize);
     let read = readers::run(move || {
-        renew(&dir)?;
+        renew(&part)?;
         let mut bytes = vec![0; size];
         let read = std::fs::File::open(&path).and_then(|file| {
             let mut done = 0;
@@ -112,8 +114,7 @@ pub(crate) async fn read_backup(node: &Node, runtime: &ShardRuntime, read: &Back
         bytes.truncate(read?);
         Ok(bytes)
     });
-    // The lease is on the drive of shard 0.
-    unless_stalled(node, runtime, [0, shard as usize].map(|it| node.drive_of(it)), read).await
+    unless_stalled(node, runtime, &[drive], read).await
 }
 
 pub(crate) async fn drop_backup(node: &Node, of: &BackupOf) -> Reply {

@@ -1,31 +1,34 @@
 //! Executes `backup.journal` on all shards of this node (`commands/journal.rs`).
 //!
-//! Invariant: a step succeeds only if it succeeds on every shard. A shard that pauses sends nothing
-//! between its rotation and the end of the pause.
+//! Invariant: every shard rotates, whatever the state of its drive; `collection.rs` finds out which journals are
+//! complete. A shard that pauses sends nothing between its rotation and the end of the pause.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use annulus_backup::cluster::monotonic_now;
 use annulus_backup::recorder::{Recorder, Rotated, ShardReport, sequence_of_file};
-use annulus_backup::reply::{Collected, CollectedShard};
 use annulus_engine::driver::{RingDisk, ShardRuntime};
 use annulus_engine::runtime::{Class, Runtime as _};
-use annulus_engine::shard::{JournalFile, Shard};
-use annulus_node::commands::{BackupFile, JOURNAL_DIR, JournalRequest, JournalStep, PAUSE_MS_MAX};
+use annulus_engine::shard::Shard;
+use annulus_node::commands::{JOURNAL_DIR, JournalRequest, JournalStep, PAUSE_MS_MAX};
 use annulus_node::metadata::namespaces::Schema;
 use futures_channel::oneshot;
-use futures_util::future::join;
+use futures_util::FutureExt as _;
+use futures_util::future::{join, join_all};
 use serde_json::json;
 
+use crate::backup::collection::{Collection, may_be_partial};
 use crate::backup::outdated;
-use crate::backup::snapshots::{directory_of, list_snapshot, renew};
-use crate::node::requests::{RecorderRequest, Reply, Responder, on_a_thread, request_files};
+use crate::backup::snapshots::{directory_of, renew};
+use crate::node::drives::Drive;
+use crate::node::requests::{
+    EndedJournals, RecorderRequest, Reply, on_a_thread, on_all_recorders, on_shards,
+};
 use crate::node::{FilesStep, Node, ShardRequest};
 use crate::service_error::ServiceError;
 use crate::stalls::unless_stalled;
-use annulus_admin::Source as _;
 
 impl RecorderRequest {
     /// Runs on the shard's thread. The requester may have timed out, so replies can fail.
@@ -47,12 +50,21 @@ impl RecorderRequest {
                 let _ = reply.send(rotated.map_err(ServiceError::from));
             }
             RecorderRequest::Collect { first, last, reply } => {
-                let (collected, created) =
-                    (recorder.collect(name, first..=last), shard.identity().created.0);
-                runtime.spawn(Class::Foreground, async move {
-                    let collected = collected.await.map(|(report, files)| (created, report, files));
-                    let _ = reply.send(collected.map_err(ServiceError::from));
-                });
+                let (created_us, (sender, files)) =
+                    (shard.identity().created.0, oneshot::channel());
+                let collect = || {
+                    let collected = recorder.collect(name, first..=last);
+                    collected.map(|it| it.map(|(_, files)| files).map_err(ServiceError::from))
+                };
+                match collect().now_or_never() {
+                    Some(written) => _ = sender.send(written),
+                    None => {
+                        runtime.spawn(Class::Foreground, collect().map(|it| _ = sender.send(it)))
+                    }
+                }
+                let report = recorder.report(name, first..=last).map_err(ServiceError::from);
+                let _ =
+                    reply.send(report.map(|report| EndedJournals { created_us, report, files }));
             }
             RecorderRequest::Discard { sequence, reply } => {
                 recorder.discard(name, sequence);
@@ -77,42 +89,49 @@ pub(crate) async fn execute(
     let dir = directory_of(node, request.node, name)?;
     let reply = match request.step {
         JournalStep::Rotate { sequence, pause_ms } => {
-            json!(rotate(node, name, dir, sequence, pause_ms).await?)
+            json!(rotate(node, runtime, name, &dir, sequence, pause_ms).await?)
         }
         JournalStep::Snapshot => {
-            unless_stalled(node, runtime, node.drives(), create_snapshot(node, &dir)).await?;
+            if !may_be_partial(node) {
+                node.require_all_drives()?;
+            }
+            let drives = node.drives_in_use();
+            unless_stalled(node, runtime, &drives, create_snapshot(node, &drives, &dir)).await?;
             json!({})
         }
         JournalStep::Collect { sequence } => {
-            let collected = collect(node, name, sequence, sequence).await?;
+            let collected =
+                Collection::of_journals(node, runtime, name, sequence..=sequence).await?;
             // While the journal counts a lost node as a holder, the loss of one more would leave a gap.
-            let mut holders = collected.shards.iter().flat_map(|shard| shard.report.holders());
             let progress = node.backups().progress;
-            let has_lost_holder = holders.any(|holder| node.has_lost_member(holder))
-                || collected.shards.iter().any(|it| progress.may_peers_lag(it.report.began_us));
+            let has_lost_holder = collected
+                .reports()
+                .flat_map(ShardReport::holders)
+                .any(|holder| node.has_lost_member(holder))
+                || collected.reports().any(|it| progress.may_peers_lag(it.began_us));
+            let offer = collected.into_offer(node)?;
             node.update_backups(|health| match has_lost_holder {
                 true => health.progress.lost_holder_seen = Some(monotonic_now()),
                 false => health.progress.note_collected(name, sequence),
             });
-            json!(collected)
+            json!(offer)
         }
         JournalStep::Finish { sequence } => {
-            let mut collected = collect(node, name, 1, sequence).await?;
+            let mut collected = Collection::of_journals(node, runtime, name, 1..=sequence).await?;
             stop(node, name).await?;
-            for (index, shard) in collected.shards.iter_mut().enumerate() {
-                shard.files.extend(list_snapshot(disk, node.shard_dir_in(&dir, index)).await?);
-            }
-            json!(collected)
+            collected.add_snapshot(node, disk, &dir).await;
+            json!(collected.into_offer(node)?)
         }
         JournalStep::Discard { sequence } => {
             node.update_backups(|health| health.progress.note_stored(name, sequence));
-            on_all_shards(node, name, |reply| RecorderRequest::Discard { sequence, reply }).await?;
-            on_a_thread(move || delete_files(&dir, sequence).map_err(ServiceError::Io)).await?;
+            on_all_recorders(node, name, |_, reply| RecorderRequest::Discard { sequence, reply })
+                .await?;
+            on_drives(node, runtime, &dir, move |part| delete_files(part, sequence)).await?;
             json!({})
         }
         JournalStep::Renew => {
             outdated::note_report(node, name);
-            let exists = on_a_thread(move || Ok(renew(&dir).is_ok())).await?;
+            let exists = on_drives(node, runtime, &dir, renew).await.is_ok();
             json!({ "exists": exists })
         }
     };
@@ -129,18 +148,20 @@ pub(crate) fn note_replaced_schema(node: &Node, runtime: &ShardRuntime, replaced
 
 /// Stops a series on all shards.
 pub(crate) async fn stop(node: &Node, name: &str) -> Result<(), ServiceError> {
-    on_all_shards(node, name, |reply| RecorderRequest::Stop { reply }).await.map(drop)
+    on_all_recorders(node, name, |_, reply| RecorderRequest::Stop { reply }).await.map(drop)
 }
 
 /// A backup that fails on another node is released at once, while the shards of this one may still be adding files.
-async fn create_snapshot(node: &Node, dir: &Path) -> Result<(), ServiceError> {
-    node.require_all_drives()?;
+async fn create_snapshot(node: &Node, drives: &[&Drive], dir: &Path) -> Result<(), ServiceError> {
     let has_journals = || {
-        let journals = dir.join(JOURNAL_DIR);
-        on_a_thread(move || Ok(journals.exists()))
+        let parts = node.on_each_drive(&dir.join(JOURNAL_DIR));
+        on_a_thread(move || Ok(parts.iter().any(|part| part.exists())))
     };
     let had_journals = has_journals().await?;
-    let created = request_files(node, FilesStep::Make, dir).await;
+    let shards = drives.iter().flat_map(|drive| &drive.shards).map(|it| *it as usize);
+    let request =
+        |shard, reply| ShardRequest::Files(FilesStep::Make, node.shard_dir_in(dir, shard), reply);
+    let created = on_shards(node, shards, request).await;
     if had_journals && !has_journals().await? {
         crate::snapshots::remove(node, dir).await?;
         return Err(ServiceError::BackupCancelled);
@@ -150,8 +171,9 @@ async fn create_snapshot(node: &Node, dir: &Path) -> Result<(), ServiceError> {
 
 async fn rotate(
     node: &Node,
+    runtime: &ShardRuntime,
     name: &str,
-    dir: PathBuf,
+    dir: &Path,
     sequence: u64,
     pause_ms: u32,
 ) -> Result<Rotated, ServiceError> {
@@ -159,12 +181,13 @@ async fn rotate(
         return Err(ServiceError::InvalidPause { pause_ms });
     }
     let (journals, pause) = (dir.join(JOURNAL_DIR), Duration::from_millis(pause_ms.into()));
-    let created = on_a_thread(move || {
-        let created = std::fs::create_dir_all(dir.join(JOURNAL_DIR)).and_then(|()| renew(&dir));
-        created.map_err(|source| ServiceError::File { path: dir, source })
+    let create =
+        |part: &Path| std::fs::create_dir_all(part.join(JOURNAL_DIR)).and_then(|()| renew(part));
+    let created = on_drives(node, runtime, dir, create);
+    let rotated = on_all_recorders(node, name, |shard, reply| {
+        let dir = node.on_drive(node.drive_of(shard), &journals);
+        RecorderRequest::Rotate { dir, sequence, pause, reply }
     });
-    let request = |reply| RecorderRequest::Rotate { dir: journals.clone(), sequence, pause, reply };
-    let rotated = on_all_shards(node, name, request);
     // A series that pauses has its directory already, and the shards must start without delay.
     let (rotated, created) = match pause.is_zero() {
         true => {
@@ -181,45 +204,20 @@ async fn rotate(
     Ok(rotated)
 }
 
-async fn collect(
+/// Runs blocking work on the part of `dir` on each drive in use. It fails only if it fails on all of them.
+async fn on_drives(
     node: &Node,
-    name: &str,
-    first: u64,
-    last: u64,
-) -> Result<Collected, ServiceError> {
-    let identity = node.identity().ok_or(ServiceError::Starting)?;
-    let request = |reply| RecorderRequest::Collect { first, last, reply };
-    let file = |file: JournalFile| BackupFile {
-        name: format!("{JOURNAL_DIR}/{}", file.name),
-        size: file.size,
-        mark: None,
-    };
-    let shard = |(created, report, files): (u64, ShardReport, Vec<JournalFile>)| {
-        CollectedShard::new(created, report, files.into_iter().map(file).collect())
-    };
-    let shards = on_all_shards(node, name, request).await?.into_iter().map(shard).collect();
-    Ok(Collected::new(identity.cluster, identity.hash_seed, identity.partition_bits, shards))
-}
-
-async fn on_all_shards<T>(
-    node: &Node,
-    name: &str,
-    request: impl Fn(Responder<T>) -> RecorderRequest,
-) -> Result<Vec<T>, ServiceError> {
-    let mut receivers = Vec::new();
-    let reached = node.send_to_all(|_| {
-        let (reply, receiver) = oneshot::channel();
-        receivers.push(receiver);
-        ShardRequest::Recorder(name.to_owned(), request(reply))
-    });
-    if reached < node.shard_count() {
-        return Err(ServiceError::ShardNotServing);
-    }
-    let mut replies = Vec::new();
-    for receiver in receivers {
-        replies.push(receiver.await.map_err(|_| ServiceError::ShardStopped)??);
-    }
-    Ok(replies)
+    runtime: &ShardRuntime,
+    dir: &Path,
+    work: impl Fn(&Path) -> io::Result<()> + Copy + Send + 'static,
+) -> Result<(), ServiceError> {
+    let results = join_all(node.drives_in_use().into_iter().map(async |drive| {
+        let path = node.on_drive(drive, dir);
+        let work =
+            on_a_thread(move || work(&path).map_err(|source| ServiceError::File { path, source }));
+        unless_stalled(node, runtime, &[drive], work).await
+    }));
+    results.await.into_iter().reduce(Result::or).unwrap_or(Err(ServiceError::Starting))
 }
 
 /// Deletes the files of the journals up to `sequence`.

@@ -43,26 +43,28 @@ pub(crate) fn start(node: &Arc<Node>) -> io::Result<()> {
     std::thread::Builder::new().name("annulus-leases".into()).spawn(work).map(drop)
 }
 
-/// By directory: its modification time, and since when it has had that time.
-type Renewals = BTreeMap<String, (SystemTime, Instant)>;
+/// By directory: the modification times of its parts, and since when they have been unchanged.
+type Renewals = BTreeMap<String, (Vec<SystemTime>, Instant)>;
 
 fn check(node: &Node, before: &Renewals, now: Instant) -> Renewals {
     let mut renewals = Renewals::new();
-    // The part on the primary drive has the lease. Other parts remain without it if that drive is lost.
     let dirs = crate::snapshots::dirs_of(node).into_iter().rev();
     let entries = dirs.filter_map(|dir| std::fs::read_dir(dir).ok()).flatten().flatten();
-    let entries: BTreeMap<_, _> = entries.map(|entry| (entry.file_name(), entry)).collect();
-    for (file_name, entry) in entries {
+    // A request renews the part on any drive. The first part identifies the directory.
+    let mut found = BTreeMap::new();
+    for entry in entries {
+        let Ok(modified) = entry.metadata().and_then(|it| it.modified()) else { continue };
+        let (first, times) = found.entry(entry.file_name()).or_insert((entry.path(), Vec::new()));
+        *first = entry.path();
+        times.push(modified);
+    }
+    for (file_name, (first, modified)) in found {
         let dir = node.config().data_dir.join(SNAPSHOT_DIR).join(&file_name);
-        let (file_name, is_orphan) =
-            (file_name.to_string_lossy().into_owned(), entry.path() != dir);
+        let (file_name, is_orphan) = (file_name.to_string_lossy().into_owned(), first != dir);
         let name = file_name.strip_prefix(BACKUP_PREFIX);
-        let modified = entry.metadata().and_then(|metadata| metadata.modified());
-        let (Ok(modified), true) =
-            (modified, name.is_some() || is_of_earlier_release(&entry.path()))
-        else {
+        if name.is_none() && !is_of_earlier_release(&first) {
             continue;
-        };
+        }
         let unchanged = before.get(&file_name).filter(|(known, _)| *known == modified);
         let since = unchanged.map_or(now, |(_, since)| *since);
         let lease =

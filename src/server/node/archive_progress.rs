@@ -30,7 +30,7 @@ pub(crate) struct ArchiveProgress {
 }
 
 impl ArchiveProgress {
-    /// Records that all shards have offered this journal, and that no lost node held data during it.
+    /// Records that the node has offered this journal, and that no lost node held data during it.
     pub(crate) fn note_collected(&mut self, series: &str, sequence: u64) {
         if series.starts_with(ARCHIVE_PREFIX) {
             self.collected = Some((series.to_owned(), sequence));

@@ -4,7 +4,7 @@
 //! `Config::data_dir`. `start/drives.rs` finds them.
 //!
 //! Invariant: every working drive has a copy of the node's metadata, except its votes, so the node survives the loss of
-//! any drive. A shard's snapshots are on its own drive, because they consist of hard links.
+//! any drive. A shard's snapshots and journals are on its own drive.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -68,7 +68,18 @@ impl Node {
 
     /// The directory of a shard in the snapshot that has the directory `dir` on the primary drive.
     pub(crate) fn shard_dir_in(&self, dir: &Path, shard: usize) -> PathBuf {
-        self.drive_of(shard).dir().join(self.relative(dir)).join(dir_name(shard))
+        self.on_drive(self.drive_of(shard), dir).join(dir_name(shard))
+    }
+
+    /// The same path as `dir`, which is on the primary drive, on another one.
+    pub(crate) fn on_drive(&self, drive: &Drive, dir: &Path) -> PathBuf {
+        drive.dir().join(self.relative(dir))
+    }
+
+    /// The drives that have not failed, or all if the node cannot continue without the others.
+    pub(crate) fn drives_in_use(&self) -> Vec<&Drive> {
+        let needs_all = !self.tolerates_failed_drives();
+        self.drives().iter().filter(|drive| needs_all || !self.has_failed(drive)).collect()
     }
 
     /// The same path as `dir`, which is on the primary drive, on each of [`Node::writable_dirs`].
@@ -117,6 +128,7 @@ impl Node {
             status.free_bytes = drive.file_system.free();
             status.total_bytes = drive.file_system.total_bytes;
             status.has_failed = self.has_failed(drive);
+            status.is_incomplete = self.has_shard_with(drive, Fault::Incomplete);
             status
         };
         self.several_drives().iter().map(status_of).collect()
@@ -139,9 +151,12 @@ impl Node {
     }
 
     fn has_failed(&self, drive: &Drive) -> bool {
+        drive.state.faults().breakdown().is_some() || self.has_shard_with(drive, Fault::DiskFailed)
+    }
+
+    fn has_shard_with(&self, drive: &Drive, fault: Fault) -> bool {
         let mut shards = drive.shards.iter().filter_map(|it| self.health().get(*it as usize));
-        drive.state.faults().breakdown().is_some()
-            || shards.any(|it| it.faults().contains(Fault::DiskFailed))
+        shards.any(|it| it.faults().contains(fault))
     }
 
     fn relative<'a>(&self, dir: &'a Path) -> &'a Path {

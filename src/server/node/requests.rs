@@ -25,11 +25,11 @@ pub(crate) enum RecorderRequest {
         pause: Duration,
         reply: Responder<Rotated>,
     },
-    /// The journals from `first` to `last`. The reply also has the creation time of the shard.
+    /// The journals from `first` to `last`.
     Collect {
         first: u64,
         last: u64,
-        reply: Responder<(u64, ShardReport, Vec<JournalFile>)>,
+        reply: Responder<EndedJournals>,
     },
     Discard {
         sequence: u64,
@@ -40,6 +40,15 @@ pub(crate) enum RecorderRequest {
     },
 }
 
+/// What a shard knows about ended journals without waiting for its drive.
+pub(crate) struct EndedJournals {
+    /// When the shard was created, in microseconds since 2024.
+    pub(crate) created_us: u64,
+    pub(crate) report: ShardReport,
+    /// Already filled unless files are still being written.
+    pub(crate) files: oneshot::Receiver<Result<Vec<JournalFile>, ServiceError>>,
+}
+
 /// Takes a step of a snapshot in every shard, whose directory is inside this one. Returns the greatest timestamp that
 /// each has used.
 pub(crate) async fn request_files(
@@ -47,13 +56,33 @@ pub(crate) async fn request_files(
     step: FilesStep,
     dir: &Path,
 ) -> Result<Vec<Timestamp>, ServiceError> {
-    let (mut replies, shards) = (Vec::new(), node.shard_count());
-    let shard_count = node.send_to_all(|shard| {
+    let request = |shard, reply| ShardRequest::Files(step, node.shard_dir_in(dir, shard), reply);
+    on_shards(node, 0..node.shard_count(), request).await
+}
+
+/// Sends a request to the recorder of every shard, for the series of this name.
+pub(crate) async fn on_all_recorders<T>(
+    node: &Node,
+    name: &str,
+    request: impl Fn(usize, Responder<T>) -> RecorderRequest,
+) -> Result<Vec<T>, ServiceError> {
+    let request = |shard, reply| ShardRequest::Recorder(name.to_owned(), request(shard, reply));
+    on_shards(node, 0..node.shard_count(), request).await
+}
+
+/// Sends a request to each of these shards, and returns their replies in the same order.
+pub(crate) async fn on_shards<T>(
+    node: &Node,
+    shards: impl Iterator<Item = usize>,
+    request: impl Fn(usize, Responder<T>) -> ShardRequest,
+) -> Result<Vec<T>, ServiceError> {
+    let (mut replies, mut are_serving) = (Vec::new(), true);
+    for shard in shards {
         let (reply, replied) = oneshot::channel();
+        are_serving &= node.send_to_shard(shard, || request(shard, reply));
         replies.push(replied);
-        ShardRequest::Files(step, node.shard_dir_in(dir, shard), reply)
-    });
-    if shard_count < shards {
+    }
+    if !are_serving {
         return Err(ServiceError::ShardNotServing);
     }
     // After a failure the caller deletes the directory, so all shards must have stopped writing to it.

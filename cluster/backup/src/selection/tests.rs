@@ -52,6 +52,7 @@ fn report(node: u32, began_us: u64, ended_us: u64) -> NodeReport {
         node,
         rotated: Rotated { moment: 0, wall_us: ended_us, age_us: 0 },
         shards: vec![shard],
+        missing_shards: Vec::new(),
     }
 }
 
@@ -116,6 +117,23 @@ fn missing_node_is_a_gap_only_where_it_could_ack_alone() {
     assert_eq!((restore(&later, 9, 2), restore(&later, 35, 1)), (Ok(1), Ok(4)));
     let gap = Gap { namespace: "cache".to_owned(), nodes: vec![3] };
     assert_eq!(restore(&later, 35, 2), Err(Refusal::Gap(1, gap)));
+}
+
+#[test]
+fn missing_shards_are_a_gap_only_where_they_overlap_in_keys_and_time() {
+    // Each is a journal, a node, and one of its three shards.
+    let is_complete = |missing: [(u64, u32, u32); 2]| {
+        let later = archive(4, move |sequence, mut it| {
+            it.shards = vec![it.shards[0].clone(); 3];
+            it.missing_shards
+                .extend((0..3).filter(|shard| missing.contains(&(sequence, it.node, *shard))));
+            Some(it)
+        });
+        assert!(restore(&later, 35, 2).is_err(), "one replica acknowledges a write to `cache`");
+        restore(&later, 35, 1).is_ok()
+    };
+    assert!(is_complete([(2, 1, 0), (2, 2, 1)]) && is_complete([(2, 1, 1), (4, 2, 1)]));
+    assert!(!is_complete([(2, 1, 1), (2, 2, 1)]) && !is_complete([(2, 1, 1), (3, 2, 1)]));
 }
 
 #[test]

@@ -87,7 +87,8 @@ impl Fixture {
         let open = SuspendedJournal { sequence, report, files: vec![(name, 6)] };
         let moment = moment(ended);
         let shard = Suspended { log_end: 0, created_us: 0, moment, ended: Vec::new(), open };
-        let stopped = StoppedNode::new(1, node, SERIES.to_owned(), self.dir.path(), vec![shard]);
+        let stopped =
+            StoppedNode::new(1, node, SERIES.to_owned(), vec![(self.dir.path().to_owned(), shard)]);
         assert!(stopped.store(&self.target).await.unwrap());
     }
 

@@ -19,6 +19,9 @@ pub struct DriveStatus {
     /// Whether writes fail or do not complete.
     #[serde(rename = "failed")]
     pub has_failed: bool,
+    /// Whether one of its shards has not received all its data yet; absent otherwise.
+    #[serde(default, rename = "incomplete", skip_serializing_if = "std::ops::Not::not")]
+    pub is_incomplete: bool,
 }
 
 pub(super) fn to_prometheus(text: &mut String, drives: &[DriveStatus]) {

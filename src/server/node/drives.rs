@@ -13,12 +13,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_engine::compaction::SharedSpace;
 use annulus_node::health::{Fault, Faults};
-use annulus_node::metrics::DriveStatus;
+use annulus_node::metrics::{DiskLevel, DriveStatus};
 
 use crate::layout::dir_name;
 use crate::node::Node;
 use crate::node::data_directory::DataDirectory;
 use crate::node::disk_state::DiskState;
+use crate::node::health::ShardHealth;
 use crate::service_error::ServiceError;
 
 pub(crate) struct Drive {
@@ -137,7 +138,11 @@ impl Node {
     /// The faults of each shard and its drive. Empty unless the node has several drives.
     pub(crate) fn faults_by_shard(&self) -> Vec<Faults> {
         let shards = self.health().iter().enumerate().take_while(|_| self.drives().len() > 1);
-        shards.map(|(shard, it)| it.faults() | self.drive_of(shard).state.faults()).collect()
+        let of_shard = |(shard, health): (usize, &ShardHealth)| {
+            let space = Faults::of_disk_level(DiskLevel::of(health.disk_level()));
+            health.faults() | space | self.drive_of(shard).state.faults()
+        };
+        shards.map(of_shard).collect()
     }
 
     /// Refuses work that needs all of several drives, if one has failed.

@@ -5,6 +5,8 @@
 
 use std::ops::BitOr;
 
+use annulus_cluster::Partitioning;
+use annulus_engine::model::Token;
 use serde::{Deserialize, Serialize};
 
 use crate::metrics::DiskLevel;
@@ -228,7 +230,9 @@ impl Faults {
 
     /// Whether the node can append new data to its log.
     #[inline]
-    pub(crate) fn stores_data(self) -> bool {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stores_data(self) -> bool {
         !self.contains(Fault::DiskFull) && self.breakdown().is_none()
     }
 
@@ -266,9 +270,20 @@ impl Faults {
         (self.0 & slice_bit(slice.into()) != 0).then(|| self.without_drive_faults())
     }
 
+    /// The faults that may concern this key.
+    pub(crate) fn of_token(self, partitioning: Partitioning, token: Token) -> Faults {
+        let slice = partitioning.shard_of(token.partition(partitioning.bits), SLICES);
+        self.of_intact_slice(slice).unwrap_or(self)
+    }
+
     fn without_drive_faults(self) -> Faults {
-        let faults =
-            [Fault::DiskStalled, Fault::DiskFailed, Fault::Incomplete, Fault::MajorityLost];
+        let faults = [
+            Fault::DiskStalled,
+            Fault::DiskFailed,
+            Fault::DiskFull,
+            Fault::Incomplete,
+            Fault::MajorityLost,
+        ];
         faults.into_iter().fold(self, Faults::without)
     }
 

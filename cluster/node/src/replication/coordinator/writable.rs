@@ -21,7 +21,7 @@ use annulus_net::wire::status::Status;
 use crate::context::Context;
 use crate::health::{Fault, Faults};
 use crate::metadata::namespaces::{Mode, Namespace};
-use crate::replication::conditions::{faults_of, faults_of_any};
+use crate::replication::conditions::{faults_of, faults_of_any, is_disk_full};
 use crate::replication::coordinator::{defaults, requirement_of};
 
 /// Retry delay for clients while a replica is full and another is down, in milliseconds.
@@ -102,7 +102,12 @@ fn check_space<D: Disk, R: Runtime>(
         Routing::Quorum { scope, entry } => (scope, entry),
         _ => (Scope::All, topology.own()),
     };
-    let has_space = |node| !faults_of(cx, node).contains(Fault::DiskFull);
+    let has_space = |node| match node == topology.own() {
+        true => !is_disk_full(cx),
+        false => !faults_of(cx, node)
+            .of_token(topology.partitioning(), request.token())
+            .contains(Fault::DiskFull),
+    };
     let is_up = |node| health.peer_status(node) != PeerStatus::Down;
     for set in ReplicaSets::new(topology, replicas, scope, entry).iter() {
         let copies = u8::try_from(set.len()).unwrap_or(u8::MAX);

@@ -38,7 +38,7 @@ pub(crate) enum NodeError {
     OverlappingDirs(PathBuf, PathBuf),
     #[error(
         "cannot use the drive {}: {source}; if it is broken, mount an empty drive in its place, or remove it from \
-         data-dir",
+         data-dir and start once with --accept-loss",
         dir.display()
     )]
     Drive { dir: PathBuf, source: io::Error },

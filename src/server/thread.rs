@@ -308,9 +308,7 @@ pub(crate) async fn run(
     node.exit_listener();
     drop(served);
     let closed = drive(&ring, &runtime, close(&shard, health, &runtime)).await;
-    if closed.is_ok() {
-        drive(&ring, &runtime, archive::suspend(&node, recorder, &shard)).await;
-    }
+    drive(&ring, &runtime, archive::suspend(&node, recorder, &shard, &closed)).await;
     runtime.shut_down();
     health.note_ring(ring.in_flight());
     Ok(closed?)

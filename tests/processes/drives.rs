@@ -21,7 +21,7 @@ use crate::support::volume::Volume;
 const TIMEOUT: Duration = Duration::from_secs(120);
 const KEYS: usize = 600;
 
-fn on_drives(root: &Path, names: &[&str]) -> Setup {
+pub(crate) fn on_drives(root: &Path, names: &[&str]) -> Setup {
     let dirs: Vec<String> = names.iter().map(|it| root.join(it).display().to_string()).collect();
     let setup = Setup::new(root.join("node")).with("shards", "3").with("partition-bits", "9");
     setup.with("data-dir", &dirs.join(","))
@@ -33,12 +33,12 @@ fn value(number: usize) -> Vec<u8> {
     (0..2048).flat_map(|_| rng.next_u64().to_le_bytes()).collect()
 }
 
-fn fill(node: &Server, count: usize) {
+pub(crate) fn fill(node: &Server, count: usize) {
     let keys = node.namespace();
     (0..count).for_each(|it| _ = keys.put(it.to_string().as_bytes(), &value(it)).unwrap());
 }
 
-fn export(node: &Server, options: &[&str]) -> Vec<String> {
+pub(crate) fn export(node: &Server, options: &[&str]) -> Vec<String> {
     let ran = node.cli(&[&["export"], options].concat()).expect_code(0);
     let mut lines: Vec<String> = ran.text().lines().map(str::to_owned).collect();
     lines.sort();
@@ -361,61 +361,6 @@ fn backup_and_restore_pass_over_a_node_with_a_frozen_drive() {
     let _ = first.cli(&["backup", &manual]).expect_code(0);
     let _ = first.cli(&["restore", &manual, "--ns", "default=copy"]).expect_code(0);
     assert!(export(&second, &["--ns", "copy"]) == export(&first, &[]));
-}
-
-#[test]
-fn backups_and_the_archive_use_the_working_drives_of_every_node() {
-    let dir = scratch();
-    let (root, path) = (dir.path(), |name: &str| dir.path().join(name).display().to_string());
-    // Declared first, so that the drive thaws before the nodes are ended.
-    let mut nodes: Vec<Server> = Vec::new();
-    let volumes = ["1/a", "2/b", "3/b"].map(|name| Volume::mount(&root.join(name)));
-    let [Some(first), Some(second), Some(third)] = volumes else {
-        return skip("mounting a loop device requires root");
-    };
-    for name in ["1", "2", "3"] {
-        let setup = on_drives(&root.join(name), &["a", "b"]).with("shards", "2");
-        let setup = setup.with("backup", &path("archived")).with("backup-archive", "true");
-        nodes.push(match nodes.first() {
-            Some(first) => setup.with("join", &first.client.to_string()).start(),
-            None => setup.start(),
-        });
-    }
-    let (node, other) = (&nodes[2], Setup::new(root.join("other")).start());
-    let _ = node.cli(&["status", "--wait"]).expect_code(0);
-    nodes.iter().for_each(Server::await_ready);
-    let await_failures = |count| {
-        eventually("the status names the drives", TIMEOUT, || {
-            node.cli(&["status"]).text().matches("cannot write to its drive").count() == count
-        });
-    };
-    fill(node, 30);
-    first.fail();
-    second.freeze();
-    await_failures(2);
-    let put = |number: usize| node.cli(&["put", &number.to_string(), "new"]).code == 0;
-    (20..50).for_each(|it| eventually("the key is written", TIMEOUT, || put(it)));
-    let all = export(node, &[]);
-
-    let made = node.cli(&["backup", &path("manual"), "--json"]).expect_code(0);
-    assert!(made.text().contains(r#""missing_nodes":[1,2]"#), "{}", made.text());
-    let _ = other.cli(&["restore", &path("manual")]).expect_code(0);
-    assert!(export(&other, &[]) == all);
-    let mut attempt = 0;
-    eventually("the archive has the new writes", TIMEOUT, || {
-        attempt += 1;
-        let (name, rule) = (format!("at-{attempt}"), format!("default=at-{attempt}"));
-        let step = || nodes[2].status()["nodes"][2]["archived"].clone();
-        let before = step();
-        eventually("a step is stored", TIMEOUT, || step() != before);
-        other.cli(&["restore", &path("archived"), "--at", "latest", "--ns", &rule]).code == 0
-            && export(&other, &["--ns", &name]) == all
-    });
-
-    third.fail();
-    await_failures(3);
-    let refused = node.cli(&["backup", &path("manual")]).expect_code(4).stderr;
-    assert!(refused.contains("failed or unreachable drives of nodes 2, 3"), "{refused}");
 }
 
 #[test]

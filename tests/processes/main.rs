@@ -19,6 +19,7 @@ mod copies;
 mod credentials;
 mod data_centres;
 mod disk_full;
+mod drive_pairs;
 mod drivers;
 mod drives;
 mod failover;

@@ -9,7 +9,7 @@
 //! Invariant: the last document names the open journal, so any process can continue the archive. A
 //! node deletes a journal only after its document is stored. Consecutive documents without writes
 //! are replaced by one. A step that would leave a gap is repeated for a while, because a node that
-//! restarts cleanly returns with its journals.
+//! restarts cleanly returns with its journals, and so does a stalled drive.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -255,7 +255,9 @@ async fn store_journals(
     reports.retain(|report| !lost.contains_key(&report.node));
     document.shards.retain(|shard| !shard.files.is_empty() && !lost.contains_key(&shard.node));
     lost.retain(|node, _| !lacking.contains(node));
-    Ok((Interval::new(position.clone(), &reports, rotation.round_us), lost.into_keys().collect()))
+    let partial = reports.iter().filter(|it| it.may_become_whole()).map(|it| it.node);
+    let failed = lost.into_keys().chain(partial).collect();
+    Ok((Interval::new(position.clone(), &reports, rotation.round_us), failed))
 }
 
 /// Whether a node has resumed a journal that `previous` already contains. Its data directory was then

@@ -160,9 +160,11 @@ fn rebuilding_shards(status: &ClusterStatus) -> MissingShards {
         }
         let count = node.drives.iter().map(|it| it.shards.len()).sum();
         let new_drives = node.drives.iter().filter(|it| it.is_incomplete);
-        match Vec::from_iter(new_drives.flat_map(|it| &it.shards)).as_slice() {
-            [] => rebuilding.insert_node(*id),
-            shards => shards.iter().for_each(|shard| rebuilding.insert(*id, **shard, count)),
+        new_drives
+            .flat_map(|it| &it.shards)
+            .for_each(|shard| rebuilding.insert(*id, *shard, count));
+        if node.drives.is_empty() {
+            rebuilding.insert_node(*id);
         }
     }
     rebuilding

@@ -33,6 +33,10 @@ impl MissingShards {
         self.0.keys().copied()
     }
 
+    pub(super) fn contains(&self, node: u32, shard: u32) -> bool {
+        self.0.get(&node).is_some_and(|slices| slices.iter().any(|it| it.shard == shard))
+    }
+
     pub(super) fn insert(&mut self, node: u32, shard: u32, shard_count: usize) {
         let of = u32::try_from(shard_count).unwrap_or(u32::MAX);
         self.0.entry(node).or_default().insert(Slice { shard, of });

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
+use annulus_node::metadata::namespaces::Mode;
 use futures_util::future::LocalBoxFuture;
 use indicatif::ProgressBar;
 
@@ -111,6 +112,7 @@ async fn back_up(
             Vec::from_iter(listing.of_cluster(&cluster.id).filter(|it| it.begun_us >= since_us));
         let last_complete = own.iter().rposition(|it| it.is_complete()).unwrap_or(0);
         check_lost_disks(&backup, &own[last_complete..], &cluster)?;
+        check_majorities(&backup, &cluster)?;
         backup.sequence =
             Some(listing.backups.last().map_or(0, |last| last.sequence).saturating_add(1));
         backup.begun_us = Some(begun_us);
@@ -173,11 +175,25 @@ fn check_lost_disks(backup: &Backup, earlier: &[&Summary], cluster: &ClusterInfo
     let missing = MissingShards::union([&rebuilt, &interval.missing_shards]);
     interval.check_without(&interval.nodes, &missing, &interval.complete_namespaces()).map_err(|gap| {
         BackupError::Failed(format!(
-            "cannot back up: {} cannot be reached or has a failed drive, and {} lost a disk, so writes to the \
-             namespace `{}` may be missing. Start, repair or remove the missing node as `annulus status` \
-             advises",
+            "cannot back up: some data of {} is unavailable, and {} lost a disk, so writes to the \
+             namespace `{}` may be missing. Follow the advice of `annulus status`",
             name_nodes(&backup.missing_nodes),
             name_nodes(&Vec::from_iter(rebuilt.nodes())),
+            gap.namespace
+        ))
+    })
+}
+
+/// A backup of linearizable keys that may have reverted would displace the backups from which they can be restored.
+fn check_majorities(backup: &Backup, cluster: &ClusterInfo) -> Result<()> {
+    let Some(interval) = &backup.interval else { return Ok(()) };
+    let mut namespaces = interval.complete_namespaces();
+    namespaces.retain(|it| it.settings.mode == Some(Mode::Linearizable));
+    interval.check_without(&interval.nodes, &cluster.rebuilding, &namespaces).map_err(|gap| {
+        BackupError::Failed(format!(
+            "cannot back up: {} lost a disk, so writes to the linearizable namespace `{}` may be missing. An \
+             earlier backup or the archive may contain them. Follow the advice of `annulus status`",
+            name_nodes(&gap.nodes),
             gap.namespace
         ))
     })

@@ -321,6 +321,12 @@ impl NodeReport {
         NodeReport { node, rotated, shards, missing_shards: Vec::new() }
     }
 
+    /// Whether a missing shard has recorded the journal, and may offer it once its drive works again.
+    pub(super) fn may_become_whole(&self) -> bool {
+        let mut missing = self.missing_shards.iter().filter_map(|it| self.shards.get(*it as usize));
+        missing.any(|shard| shard.opened_as.is_some())
+    }
+
     fn is_timed(&self) -> bool {
         self.shards.iter().all(|shard| shard.is_timed)
     }

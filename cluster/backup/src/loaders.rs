@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use annulus_node::commands::{
     AdminCommand, ClusterStatus, Command, LoadOrder, LoadPlan, LoadRequest, LoadStep,
 };
-use annulus_node::health::{Fault, Faults};
 use annulus_node::metadata::namespaces::Mode;
 use futures_util::future::{Either, join_all, select};
 
@@ -58,9 +57,9 @@ impl<'a> Loaders<'a> {
         let has_target = |id| Some(status.details.get(id)?.backup.as_ref()?.target.is_some());
         let rows = status.nodes.iter().filter(|it| it.state == "up");
         let rows = rows.filter(|it| has_target(&it.id) == Some(true));
+        rows.clone().nth(NODES_MIN - 1)?;
         // A load keeps temporary files in the data directory.
-        let can_write = |it: Faults| it.breakdown().is_none() && !it.contains(Fault::DiskFull);
-        let rows = rows.filter(|it| can_write(status.details[&it.id].faults));
+        let rows = rows.filter(|it| status.details[&it.id].faults.stores_data());
         let nodes = join_all(rows.map(|row| Node::of_row(loading.connector, row.clone()))).await;
         let members = Vec::from_iter(nodes.into_iter().flatten().map(|node| Member {
             node,
@@ -71,6 +70,8 @@ impl<'a> Loaders<'a> {
             silent_from: None,
         }));
         if members.len() < NODES_MIN {
+            let what = "too few nodes are reachable and can write to all their drives, so this process loads all keys";
+            loading.patience.observer.notice(what);
             return None;
         }
         let name = format!("restore-{:016x}", random_number().ok()?);

@@ -54,6 +54,7 @@ pub struct Backup {
     /// Nodes that could not be reached, or lack the shards of a drive. See [`Backup::incomplete_namespaces`].
     pub missing_nodes: Vec<u32>,
     pub namespaces: Vec<StoredNamespace>,
+    /// A backup lists its missing shards too, without files, because their creation times identify their node.
     pub shards: Vec<StoredShard>,
     /// Only if they were requested, which requires encryption: see [`super::users`].
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -79,6 +79,9 @@ impl Sources {
         for part in [&plan.backup].into_iter().chain(tails).flat_map(|it| &it.shards) {
             parts.entry((part.node, part.shard, part.created)).or_default().push(part);
         }
+        if let Some(interval) = &plan.backup.interval {
+            parts.retain(|(node, shard, _), _| !interval.missing_shards.contains(*node, *shard));
+        }
         let own_dir = tempfile::Builder::new().prefix("annulus-restore-").tempdir_in(dir);
         let own_dir = own_dir.map_err(|error| {
             BackupError::Usage(format!("cannot create a temporary directory: {error}"))

@@ -80,6 +80,14 @@ impl ShardReport {
         self.quorums.iter().flat_map(|quorum| &quorum.nodes).copied()
     }
 
+    /// A report with the same times, for another shard of the node that has recorded nothing.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_missing_shard(&self) -> ShardReport {
+        let (archives, histories, quorums) = Default::default();
+        ShardReport { instance: 0, opened_as: None, archives, histories, quorums, ..*self }
+    }
+
     /// Extends this report back over that of the preceding journals.
     pub(super) fn prepend(&mut self, earlier: ShardReport) {
         self.began_us = earlier.began_us;
@@ -108,6 +116,14 @@ pub(super) struct SuspendedJournal {
     pub(super) report: ShardReport,
     /// Names, and sizes in bytes.
     pub(super) files: Vec<(String, u64)>,
+}
+
+impl Suspended {
+    /// Whether any of the journals contains a write.
+    #[must_use]
+    pub fn has_files(&self) -> bool {
+        self.ended.iter().chain([&self.open]).any(|journal| !journal.files.is_empty())
+    }
 }
 
 impl SuspendedJournal {

@@ -137,11 +137,7 @@ async fn attempt(
     let lost = copy(copying, known, (&series, &dir), sources, &mut backup).await;
     match lost.map_err(SnapshotError::Target)?.pop_first() {
         Some((_, error)) => Err(SnapshotError::Interrupted(error)),
-        None => {
-            // Every snapshot has a manifest, so these are the missing shards.
-            backup.shards.retain(|shard| !shard.files.is_empty());
-            Ok(backup)
-        }
+        None => Ok(backup),
     }
 }
 

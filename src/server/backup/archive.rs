@@ -79,16 +79,29 @@ pub(crate) async fn suspend(
     node: &Node,
     recorder: Recorder<RingDisk, ShardRuntime>,
     shard: &Shard<RingDisk, ShardRuntime>,
+    closed: &annulus_engine::Result<()>,
 ) {
     let number = shard.identity().shard;
     for (name, suspended) in recorder.suspend(shard).await {
         let dir = directory(node, &name, number);
-        let saved = suspended.map_err(|it| io::Error::other(it.to_string())).and_then(|series| {
-            // The journal files are durable, but their names are not yet.
-            std::fs::File::open(dir.join(JOURNAL_DIR))?.sync_all()?;
-            let file = SuspendedFile { is_standalone: is_standalone(node), series };
-            durable::replace(&dir, &file_name(number), &serde_json::to_vec(&file)?, durable::SECRET)
-        });
+        if let Some(empty) = suspended.as_ref().ok().filter(|it| !it.has_files()) {
+            let key = (name, number);
+            node.update_backups(|it| _ = it.progress.empty_journals.insert(key, empty.clone()));
+        }
+        let saved =
+            closed.clone().and(suspended).map_err(|it| io::Error::other(it.to_string())).and_then(
+                |series| {
+                    // The journal files are durable, but their names are not yet.
+                    std::fs::File::open(dir.join(JOURNAL_DIR))?.sync_all()?;
+                    let file = SuspendedFile { is_standalone: is_standalone(node), series };
+                    durable::replace(
+                        &dir,
+                        &file_name(number),
+                        &serde_json::to_vec(&file)?,
+                        durable::SECRET,
+                    )
+                },
+            );
         if let Err(error) = saved {
             tracing::warn!(shard = number, %error, "cannot keep this shard's last writes for the archive");
         }
@@ -101,10 +114,12 @@ pub(crate) fn store_last_writes(node: &Node, timeout: Duration) {
     if all.is_empty() && !is_configured(node) {
         return;
     }
+    let empty_journals = node.backups().progress.empty_journals;
     let stopped = all.into_iter().filter_map(|name| {
         let shards = (0..identity.shard_count).map(|shard| {
             let dir = directory(node, &name, shard);
-            read(node, &dir, shard).map(|suspended| (dir, suspended))
+            let empty = empty_journals.get(&(name.clone(), shard)).cloned();
+            empty.or_else(|| read(node, &dir, shard)).map(|suspended| (dir, suspended))
         });
         let shards = shards.collect::<Option<_>>()?;
         Some(StoppedNode::new(identity.cluster, identity.node.0, name, shards))

@@ -23,7 +23,8 @@ pub(super) struct Collection(Vec<ShardFiles>);
 
 struct ShardFiles {
     created_us: u64,
-    report: ShardReport,
+    /// `None` if the shard was not recording yet, as on a new drive.
+    report: Option<ShardReport>,
     files: Result<Vec<BackupFile>, ServiceError>,
 }
 
@@ -65,7 +66,11 @@ impl Collection {
     }
 
     pub(super) fn reports(&self) -> impl Iterator<Item = &ShardReport> {
-        self.0.iter().map(|shard| &shard.report)
+        self.0.iter().filter_map(|shard| shard.report.as_ref())
+    }
+
+    pub(super) fn is_recorded_by_all(&self) -> bool {
+        self.0.iter().all(|shard| shard.report.is_some())
     }
 
     /// Adds the snapshot in `dir`. A drive that has recovered since it was left out has none.
@@ -82,6 +87,7 @@ impl Collection {
     pub(super) fn into_offer(self, node: &Node) -> Result<Offer, ServiceError> {
         let identity = node.identity().ok_or(ServiceError::Starting)?;
         let may_omit = may_be_partial(node) && self.0.iter().any(|it| it.files.is_ok());
+        let substitute = self.reports().next().map(ShardReport::for_missing_shard);
         let (mut shards, mut missing_shards) = (Vec::new(), Vec::new());
         for (shard, ShardFiles { created_us, report, files }) in (0..).zip(self.0) {
             let files = match files {
@@ -92,6 +98,7 @@ impl Collection {
                 }
                 files => files?,
             };
+            let report = report.or_else(|| substitute.clone()).ok_or(ServiceError::NoJournals)?;
             shards.push(CollectedShard::new(created_us, report, files));
         }
         let collected =

@@ -62,9 +62,8 @@ impl RecorderRequest {
                         runtime.spawn(Class::Foreground, collect().map(|it| _ = sender.send(it)))
                     }
                 }
-                let report = recorder.report(name, first..=last).map_err(ServiceError::from);
-                let _ =
-                    reply.send(report.map(|report| EndedJournals { created_us, report, files }));
+                let report = recorder.report(name, first..=last).ok();
+                let _ = reply.send(Ok(EndedJournals { created_us, report, files }));
             }
             RecorderRequest::Discard { sequence, reply } => {
                 recorder.discard(name, sequence);
@@ -109,10 +108,12 @@ pub(crate) async fn execute(
                 .flat_map(ShardReport::holders)
                 .any(|holder| node.has_lost_member(holder))
                 || collected.reports().any(|it| progress.may_peers_lag(it.began_us));
+            let is_recording = collected.is_recorded_by_all();
             let offer = collected.into_offer(node)?;
             node.update_backups(|health| match has_lost_holder {
                 true => health.progress.lost_holder_seen = Some(monotonic_now()),
-                false => health.progress.note_collected(name, sequence),
+                false if is_recording => health.progress.note_collected(name, sequence),
+                false => {}
             });
             json!(offer)
         }

@@ -1,9 +1,9 @@
 //! What the archive has stored of this node since its start. Readiness depends on it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use annulus_backup::recorder::ARCHIVE_PREFIX;
+use annulus_backup::recorder::{ARCHIVE_PREFIX, Suspended};
 
 /// How long a node waits for the archive before it is ready anyway, after its start and after the rebuild of a lost
 /// node's replicas. The archive requires two steps.
@@ -20,6 +20,8 @@ pub(crate) struct ArchiveProgress {
     pub(crate) owns_target: bool,
     /// The series that were resumed.
     pub(crate) resumed: BTreeSet<String>,
+    /// By series and shard: the suspended journals without writes. They can be stored even if their drive has failed.
+    pub(crate) empty_journals: BTreeMap<(String, u32), Suspended>,
     collected: Option<(String, u64)>,
     /// When a journal last counted a lost node as a holder.
     pub(crate) lost_holder_seen: Option<Instant>,
@@ -30,7 +32,7 @@ pub(crate) struct ArchiveProgress {
 }
 
 impl ArchiveProgress {
-    /// Records that the node has offered this journal, and that no lost node held data during it.
+    /// Records that all shards have recorded this journal, and that no lost node held data during it.
     pub(crate) fn note_collected(&mut self, series: &str, sequence: u64) {
         if series.starts_with(ARCHIVE_PREFIX) {
             self.collected = Some((series.to_owned(), sequence));

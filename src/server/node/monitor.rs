@@ -97,7 +97,7 @@ impl Monitor {
     pub(crate) fn awaits_archive(&self, node: &Node) -> bool {
         let serving = self.serving_since.get().map_or(Duration::ZERO, Instant::elapsed);
         let is_settled = || node.schema().map().is_none_or(|map| map.is_settled());
-        // The archive cannot include a node with a failed drive.
+        // The archive may never include a node with a failed drive.
         node.backups().progress.delays_readiness(serving, is_settled)
             && node.has_other_members()
             && self.faults(node).breakdown().is_none()

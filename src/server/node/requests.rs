@@ -44,7 +44,8 @@ pub(crate) enum RecorderRequest {
 pub(crate) struct EndedJournals {
     /// When the shard was created, in microseconds since 2024.
     pub(crate) created_us: u64,
-    pub(crate) report: ShardReport,
+    /// `None` if the shard has not recorded them. `files` then has the error.
+    pub(crate) report: Option<ShardReport>,
     /// Already filled unless files are still being written.
     pub(crate) files: oneshot::Receiver<Result<Vec<JournalFile>, ServiceError>>,
 }

@@ -12,8 +12,8 @@ impl Volume {
     /// Mounts a new, empty volume at this path; `None` without the privilege.
     pub(crate) fn mount(point: &Path) -> Option<Volume> {
         let volume = Volume(point.to_owned());
-        let script = r#"truncate -s 400M "$0.image" && mkdir -p "$0" && mkfs.ext4 -q "$0.image" &&
-            mount -o loop "$0.image" "$0" && rm "$0.image""#;
+        assert!(volume.run(r#"mkdir -p "$0" && truncate -s 400M "$0.image""#));
+        let script = r#"mkfs.ext4 -q "$0.image" && mount -o loop "$0.image" "$0" && rm "$0.image""#;
         volume.run(script).then_some(volume)
     }
 

@@ -69,6 +69,13 @@ impl Plan {
         restore_advice(&self.backup, (!is_backup).then_some(self.time_us))
     }
 
+    /// Whether the archive continues its backup beyond this time, to its very end.
+    fn is_past(&self, time_us: u64) -> bool {
+        let Writes::Journals(chain, _) = &self.writes else { return false };
+        let mut times = chain.intervals.iter().filter_map(|it| it.times);
+        times.any(|it| it.ended_us >= time_us) && !self.has_unused_stops()
+    }
+
     fn has_unused_stops(&self) -> bool {
         matches!(&self.writes, Writes::Journals(chain, Point::Latest) if chain.has_unused_stops)
     }
@@ -93,6 +100,12 @@ pub(super) enum Writes {
 pub(super) enum UnusableBackup {
     /// An older backup may.
     TryOlder(BackupError),
+    /// It leads only up to `reached_us`, which the error names. Unless `is_final`, an older backup may lead further.
+    EndsEarly {
+        error: BackupError,
+        reached_us: u64,
+        is_final: bool,
+    },
     /// It was made after that time.
     IsLater,
     Final(BackupError),
@@ -145,14 +158,9 @@ async fn plan_past(
 ) -> Result<Option<Plan>> {
     let listing = Catalog::default().read(target).await?;
     let older = listing.of_cluster(&newest.cluster).rev().filter(|it| it.entry.name != newest.name);
-    let is_past = |plan: &Plan| {
-        let Writes::Journals(chain, _) = &plan.writes else { return false };
-        let mut times = chain.intervals.iter().filter_map(|it| it.times);
-        times.any(|it| it.ended_us >= newest.wall().0) && !plan.has_unused_stops()
-    };
     match plan_newest(target, older, options).await {
         Err(BackupError::Negative(_)) => Ok(None),
-        planned => Ok(planned?.filter(is_past)),
+        planned => Ok(planned?.filter(|plan| plan.is_past(newest.wall().0))),
     }
 }
 
@@ -166,16 +174,28 @@ pub(super) async fn plan_found(
     if let (Err(refusal), None) = (check_complete(&backup, options), &options.backup) {
         return plan_past(target, &backup, options).await?.ok_or(refusal);
     }
-    let name = backup.name.clone();
-    let plan =
-        plan_from(target, backup, whole_chain, options).await.map_err(
-            |unusable| match unusable {
-                UnusableBackup::TryOlder(error) | UnusableBackup::Final(error) => error,
-                UnusableBackup::IsLater => BackupError::Negative(format!(
-                    "cannot restore that time from the backup {name}: it was made later"
-                )),
-            },
-        )?;
+    let (name, cluster) = (backup.name.clone(), backup.cluster.clone());
+    let plan = match plan_from(target, backup, whole_chain, options).await {
+        Ok(plan) => plan,
+        // This backup may lack other replicas than the next step of the archive does.
+        Err(UnusableBackup::EndsEarly { error, reached_us, is_final: false })
+            if options.backup.is_none() =>
+        {
+            let listing = Catalog::default().read(target).await?;
+            let planned = plan_newest(target, listing.of_cluster(&cluster).rev(), options).await?;
+            planned.filter(|plan| plan.is_past(reached_us)).ok_or(error)?
+        }
+        Err(
+            UnusableBackup::TryOlder(error)
+            | UnusableBackup::EndsEarly { error, .. }
+            | UnusableBackup::Final(error),
+        ) => return Err(error),
+        Err(UnusableBackup::IsLater) => {
+            return Err(BackupError::Negative(format!(
+                "cannot restore that time from the backup {name}: it was made later"
+            )));
+        }
+    };
     if !plan.has_unused_stops() {
         return Ok(plan);
     }
@@ -233,7 +253,8 @@ async fn plan_newest(
     backups: impl Iterator<Item = &Summary>,
     options: &RestoreOptions,
 ) -> Result<Option<Plan>> {
-    let mut refusal = None;
+    // The first error, unless a later one names a newer state than it does.
+    let (mut refusal, mut named_us) = (None, u64::MAX);
     for summary in backups {
         let planned = match manifest::load(target, &summary.entry).await {
             Err(damage @ BackupError::Negative(_)) => Err(UnusableBackup::TryOlder(damage)),
@@ -243,6 +264,14 @@ async fn plan_newest(
             Ok(plan) => return Ok(Some(plan)),
             Err(UnusableBackup::IsLater) => {}
             Err(UnusableBackup::TryOlder(error)) => refusal = refusal.or(Some(error)),
+            Err(UnusableBackup::EndsEarly { error, reached_us, is_final }) => {
+                if refusal.is_none() || reached_us > named_us {
+                    (refusal, named_us) = (Some(error), reached_us);
+                }
+                if is_final {
+                    break;
+                }
+            }
             Err(UnusableBackup::Final(error)) => return Err(refusal.unwrap_or(error)),
         }
     }
@@ -405,8 +434,8 @@ fn explain(
                 .to_owned()
         }
         (Refusal::Gap(_, gap), _) => format!(
-            "the archive has a gap in the namespace `{}`: it lacks the writes of {}, which restarted, joined, left or could \
-             not be reached. Other namespaces may be complete; select them with --ns",
+            "the archive has a gap in the namespace `{}`: it lacks the writes of {}, which restarted, joined, left, lost a \
+             drive or could not be reached. Other namespaces may be complete; select them with --ns",
             gap.namespace,
             name_nodes(&gap.nodes)
         ),
@@ -429,5 +458,6 @@ fn explain(
         "cannot restore {wanted}: {cause}. The last complete state before it {advice}; `annulus backup list` \
          shows all backups"
     ));
-    if usable.is_empty() { UnusableBackup::TryOlder(error) } else { UnusableBackup::Final(error) }
+    let reached_us = until_us.unwrap_or(backup.wall().0);
+    UnusableBackup::EndsEarly { error, reached_us, is_final: !usable.is_empty() }
 }

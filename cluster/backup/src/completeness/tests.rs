@@ -97,6 +97,35 @@ fn restore_to_a_time_never_starts_from_a_backup_that_lacks_a_wanted_namespace() 
 }
 
 #[test]
+fn older_backup_leads_past_a_newer_one_that_the_archive_cannot_continue() {
+    let dir = tempfile::tempdir().unwrap();
+    let target = open_target(dir.path(), false);
+    let names = vec![("orders".to_owned(), "orders".to_owned())];
+    let options = |point| RestoreOptions::new(None, point, names.clone());
+    let is_missing = |step, node| matches!((step, node), (1, 2) | (3, 1 | 2));
+    let intervals = archive(4, |step, it| Some(it).filter(|it| !is_missing(step, it.node)));
+    let store = async |moment: u8| {
+        let mut step = Backup::new(format!("{moment:016x}"));
+        (step.cluster, step.moment) = (CLUSTER.to_owned(), moment.into());
+        step.set_interval(intervals[usize::from(moment) - 1].clone());
+        step.store(&target, ARCHIVE).await.unwrap();
+    };
+    run(async {
+        document(1, backup_of(&[1, 2, 3])).store(&target, BACKUPS).await.unwrap();
+        document(2, backup_of(&[1, 2])).store(&target, BACKUPS).await.unwrap();
+        store(1).await;
+        store(2).await;
+        assert_eq!(plan(&target, &options(Point::Latest)).await.unwrap().time_us, time(20));
+        store(3).await;
+        store(4).await;
+        for point in [Point::Latest, Point::Time(time(35))] {
+            let error = plan(&target, &options(point)).await.err().unwrap().to_string();
+            assert!(error.contains(&manifest::format_time(time(20))), "{error}");
+        }
+    });
+}
+
+#[test]
 fn lasting_gap_in_one_namespace_causes_backups_only_at_its_start_and_end() {
     let is_down = |sequence, node| node == 3 && (3..=6).contains(&sequence);
     let intervals = archive(8, |sequence, it| Some(it).filter(|it| !is_down(sequence, it.node)));

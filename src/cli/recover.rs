@@ -116,7 +116,7 @@ fn describe_loss(loss: &NamespaceLoss) -> String {
     let NamespaceLoss { name, partitions, partitions_lost, partitions_at_risk, .. } = loss;
     let all_keys = format!("ALL KEYS in {partitions_lost} of {partitions} partitions");
     let writes = format!(
-        "acknowledged writes that only the lost nodes had received, in {partitions_at_risk} of {partitions} \
+        "acknowledged writes that only the lost nodes had received, in up to {partitions_at_risk} of {partitions} \
          partitions"
     );
     let what = match (partitions_lost, partitions_at_risk) {

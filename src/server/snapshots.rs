@@ -80,15 +80,18 @@ pub(crate) async fn remove(node: &Node, dir: &Path) -> Result<bool, ServiceError
     let mut parts = node.on_each_drive(dir);
     on_a_thread(move || {
         parts.retain(|part| part.is_dir());
-        for part in parts.iter().rev() {
-            match std::fs::remove_dir_all(part) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
-                _ => {}
-            }
-        }
+        parts.iter().rev().try_for_each(|part| remove_tree(part))?;
         Ok(!parts.is_empty())
     })
     .await
+}
+
+/// Deletes a directory with its content, if it exists.
+pub(crate) fn remove_tree(dir: &Path) -> io::Result<()> {
+    match std::fs::remove_dir_all(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
 }
 
 async fn fill(node: &Node, disk: &RingDisk, parts: &[PathBuf]) -> Result<(), ServiceError> {

@@ -109,7 +109,7 @@ fn backup_uses_the_working_drives_unless_a_key_has_lost_two_replicas() {
     third.fail();
     await_status(node, "cannot write to its drive", 3);
     let refused = node.cli(&["backup", &target]).expect_code(4).stderr;
-    assert!(refused.contains("failed or unreachable drives of nodes 2, 3"), "{refused}");
+    assert!(refused.contains("failed, full or unreachable drives of nodes 2, 3"), "{refused}");
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn backup_is_refused_until_the_loss_of_a_majority_is_accepted() {
 }
 
 #[test]
-fn full_drives_with_different_partitions_refuse_no_write() {
+fn full_drives_with_different_partitions_refuse_no_write_and_no_backup() {
     let dir = scratch();
     let points = ["1/a", "2/b"].map(|name| dir.path().join(name));
     let Some(_volumes) = mount(dir.path()) else { return skip(NO_ROOT) };
@@ -205,4 +205,14 @@ fn full_drives_with_different_partitions_refuse_no_write() {
         });
     }
     nodes.iter().for_each(|node| overwrite(node, "new"));
+
+    for point in &points {
+        let filled =
+            Command::new("sh").args(["-c", "cat /dev/zero >rest"]).current_dir(point).output();
+        assert!(!filled.unwrap().status.success(), "no space is left");
+    }
+    let target = path(dir.path(), "backups");
+    let _ = nodes[2].cli(&["backup", &target]).expect_code(0);
+    let other = Setup::new(dir.path().join("other")).start();
+    assert!(restored(&other, &[&target]) == Some(export(&nodes[2], &[])));
 }

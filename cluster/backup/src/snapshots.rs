@@ -11,7 +11,7 @@
 //! no holes, whatever the clocks show: with a write it contains all that were acknowledged before
 //! that write began.
 //!
-//! A snapshot needs a flush. Failed and stalled drives are therefore left out, and after a failed attempt also the nodes
+//! A snapshot needs a flush. Drives that cannot take one are therefore left out, and after a failed attempt all nodes
 //! with a full disk. As for unreachable nodes, `completeness.rs` decides whether the rest has every acknowledged write.
 
 use std::collections::BTreeMap;
@@ -223,8 +223,8 @@ fn check(required: Required, interval: &Interval) -> Result<()> {
         return Err(missing_error(&gap));
     }
     Err(BackupError::Failed(format!(
-        "cannot back up: some writes to the namespace `{}` may exist only on failed or unreachable drives of {}. \
-         Start the nodes that are down, and replace the drives as `annulus status` advises",
+        "cannot back up: some writes to the namespace `{}` may exist only on failed, full or unreachable drives of {}. \
+         Follow the advice of `annulus status`",
         gap.namespace,
         name_nodes(&gap.nodes)
     )))

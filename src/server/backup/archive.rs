@@ -103,7 +103,7 @@ pub(crate) async fn suspend(
                 },
             );
         if let Err(error) = saved {
-            tracing::warn!(shard = number, %error, "cannot keep this shard's last writes for the archive");
+            tracing::warn!(shard = number, %error, "cannot keep this shard's journal for its next start");
         }
     }
 }

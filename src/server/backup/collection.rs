@@ -73,7 +73,7 @@ impl Collection {
         self.0.iter().all(|shard| shard.report.is_some())
     }
 
-    /// Adds the snapshot in `dir`. A drive that has recovered since it was left out has none.
+    /// Adds the snapshot in `dir`. A drive that was left out of it has no such directory.
     pub(super) async fn add_snapshot(&mut self, node: &Node, disk: &RingDisk, dir: &Path) {
         for (index, shard) in self.0.iter_mut().enumerate() {
             let Ok(files) = &mut shard.files else { continue };

@@ -28,6 +28,7 @@ use crate::node::requests::{
 };
 use crate::node::{FilesStep, Node, ShardRequest};
 use crate::service_error::ServiceError;
+use crate::snapshots::remove_tree;
 use crate::stalls::unless_stalled;
 
 impl RecorderRequest {
@@ -159,15 +160,25 @@ async fn create_snapshot(node: &Node, drives: &[&Drive], dir: &Path) -> Result<(
         on_a_thread(move || Ok(parts.iter().any(|part| part.exists())))
     };
     let had_journals = has_journals().await?;
-    let shards = drives.iter().flat_map(|drive| &drive.shards).map(|it| *it as usize);
-    let request =
-        |shard, reply| ShardRequest::Files(FilesStep::Make, node.shard_dir_in(dir, shard), reply);
-    let created = on_shards(node, shards, request).await;
+    let created = join_all(drives.iter().map(|drive| snapshot_drive(node, drive, dir))).await;
     if had_journals && !has_journals().await? {
         crate::snapshots::remove(node, dir).await?;
         return Err(ServiceError::BackupCancelled);
     }
-    created.map(drop)
+    created.into_iter().collect()
+}
+
+/// A drive that is too full keeps no snapshot, so that its shards count as missing.
+async fn snapshot_drive(node: &Node, drive: &Drive, dir: &Path) -> Result<(), ServiceError> {
+    let shards = || drive.shards.iter().map(|it| *it as usize);
+    let request =
+        |shard, reply| ShardRequest::Files(FilesStep::Make, node.shard_dir_in(dir, shard), reply);
+    let Err(error) = on_shards(node, shards(), request).await else { return Ok(()) };
+    if !may_be_partial(node) || !node.is_full(drive) {
+        return Err(error);
+    }
+    let parts = Vec::from_iter(shards().map(|shard| node.shard_dir_in(dir, shard)));
+    on_a_thread(move || Ok(parts.iter().try_for_each(|part| remove_tree(part))?)).await
 }
 
 async fn rotate(

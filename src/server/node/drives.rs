@@ -145,6 +145,11 @@ impl Node {
         shards.map(of_shard).collect()
     }
 
+    pub(crate) fn is_full(&self, drive: &Drive) -> bool {
+        let mut shards = drive.shards.iter().filter_map(|it| self.health().get(*it as usize));
+        shards.any(|it| DiskLevel::of(it.disk_level()) >= DiskLevel::Refuse)
+    }
+
     /// Refuses work that needs all of several drives, if one has failed.
     pub(crate) fn require_all_drives(&self) -> Result<(), ServiceError> {
         let failed = self.several_drives().iter().find(|drive| self.has_failed(drive));

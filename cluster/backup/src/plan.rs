@@ -412,11 +412,18 @@ fn explain(
     options: &RestoreOptions,
 ) -> UnusableBackup {
     let point = options.point;
-    let usable = match refusal {
+    let mut usable = match refusal {
         Refusal::BackupIsLater => return UnusableBackup::IsLater,
         Refusal::Gap(index, _) => &chain.intervals[..*index],
         Refusal::ArchiveEnds | Refusal::ClockInDoubt => &chain.intervals[..],
     };
+    // The refusal may hide an earlier gap.
+    let latest = RestoreOptions { point: Point::Latest, ..options.clone() };
+    while let Some(base) = &backup.interval
+        && let Ok(Err(Refusal::Gap(index, _))) = select_complete(base, usable, &latest)
+    {
+        usable = &usable[..index];
+    }
     let is_before =
         |time_us: &u64| !matches!(point, Point::Time(wanted_us) if *time_us >= wanted_us);
     let until_us = usable.iter().rev().filter_map(Interval::complete_us).find(is_before);

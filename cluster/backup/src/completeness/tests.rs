@@ -118,7 +118,7 @@ fn older_backup_leads_past_a_newer_one_that_the_archive_cannot_continue() {
         assert_eq!(plan(&target, &options(Point::Latest)).await.unwrap().time_us, time(20));
         store(3).await;
         store(4).await;
-        for point in [Point::Latest, Point::Time(time(35))] {
+        for point in [Point::Latest, Point::Time(time(35)), Point::Time(time(45))] {
             let error = plan(&target, &options(point)).await.err().unwrap().to_string();
             assert!(error.contains(&manifest::format_time(time(20))), "{error}");
         }

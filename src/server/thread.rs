@@ -304,6 +304,10 @@ pub(crate) async fn run(
     let shard = served.server.shard().clone();
     tracing::debug!(shard = index, idle = served.server.is_idle(), "drained");
     let recorder = std::mem::replace(&mut served.recorder, Recorder::new(runtime.clone()));
+    if index == 0 {
+        // On a stalled drive, the shard never closes.
+        node.update_backups(|health| health.progress.instances = recorder.instances());
+    }
     // Opened before this shard's listener closes, so that the port stays open.
     node.exit_listener();
     drop(served);

@@ -116,13 +116,15 @@ fn backup_uses_the_working_drives_unless_a_key_has_lost_two_replicas() {
 fn archive_and_stops_use_the_working_drives() {
     let dir = scratch();
     let (root, target) = (dir.path(), path(dir.path(), "backups"));
+    // Declared first, so that the drive thaws before the nodes are ended.
+    let nodes;
     let volumes = mount(root);
     let Some([[first, _], [_, second], _]) = &volumes else { return skip(NO_ROOT) };
     let other = Setup::new(root.join("other")).start();
-    let mut nodes = start(root, |it| it.with("backup", &target).with("backup-archive", "true"));
+    nodes = start(root, |it| it.with("backup", &target).with("backup-archive", "true"));
     let (node, latest) = (&nodes[2], || restored(&other, &[&target, "--at", "latest"]));
     fill(node, 30);
-    first.fail();
+    first.freeze();
     second.fail();
     await_status(node, "cannot write to its drive", 2);
     overwrite(node, "archived");
@@ -133,10 +135,11 @@ fn archive_and_stops_use_the_working_drives() {
 
     overwrite(node, "last");
     let all = export(node, &[]);
-    for node in &mut nodes {
-        node.signal(libc::SIGTERM);
-        node.wait(TIMEOUT).unwrap();
-    }
+    nodes.iter().for_each(|node| node.signal(libc::SIGTERM));
+    // A process with a frozen drive cannot exit.
+    eventually("the nodes have stopped", TIMEOUT, || {
+        nodes.iter().all(|node| node.stderr().contains("the last writes of this node"))
+    });
     assert!(latest() == Some(all));
 }
 

@@ -255,8 +255,8 @@ async fn store_journals(
     reports.retain(|report| !lost.contains_key(&report.node));
     document.shards.retain(|shard| !shard.files.is_empty() && !lost.contains_key(&shard.node));
     lost.retain(|node, _| !lacking.contains(node));
-    let partial = reports.iter().filter(|it| it.may_become_whole()).map(|it| it.node);
-    let failed = lost.into_keys().chain(partial).collect();
+    let stalled = reports.iter().filter(|it| it.is_stalled).map(|it| it.node);
+    let failed = lost.into_keys().chain(stalled).collect();
     Ok((Interval::new(position.clone(), &reports, rotation.round_us), failed))
 }
 

@@ -28,6 +28,8 @@ pub struct NodeReport {
     pub shards: Vec<ShardReport>,
     /// The shards without complete files.
     pub(super) missing_shards: Vec<u32>,
+    /// Whether one of them may offer its files later.
+    pub(super) is_stalled: bool,
 }
 
 /// A place in an archive: journal `sequence` of a series.
@@ -318,13 +320,7 @@ impl Interval {
 impl NodeReport {
     #[must_use]
     pub fn new(node: u32, rotated: Rotated, shards: Vec<ShardReport>) -> NodeReport {
-        NodeReport { node, rotated, shards, missing_shards: Vec::new() }
-    }
-
-    /// Whether a missing shard has recorded the journal, and may offer it once its drive works again.
-    pub(super) fn may_become_whole(&self) -> bool {
-        let mut missing = self.missing_shards.iter().filter_map(|it| self.shards.get(*it as usize));
-        missing.any(|shard| shard.opened_as.is_some())
+        NodeReport { node, rotated, shards, missing_shards: Vec::new(), is_stalled: false }
     }
 
     fn is_timed(&self) -> bool {

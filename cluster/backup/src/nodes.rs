@@ -217,12 +217,18 @@ impl Rotation {
     ) -> Vec<Result<(NodeReport, Collected)>> {
         join_all(nodes.iter().zip(&self.replies).map(async |(node, rotated)| {
             let rotated = rotated.clone()?;
-            let (collected, missing_shards) = match node.step(series, step, FLUSH_TIMEOUT).await? {
-                Offer::Whole(collected) => (collected, Vec::new()),
-                Offer::Partial { partial, missing_shards } => (partial, missing_shards),
-            };
+            let (collected, missing_shards, is_stalled) =
+                match node.step(series, step, FLUSH_TIMEOUT).await? {
+                    Offer::Whole(collected) => (collected, Vec::new(), false),
+                    Offer::Partial { partial, missing_shards, is_stalled } => {
+                        (partial, missing_shards, is_stalled)
+                    }
+                };
             let shards = collected.shards.iter().map(|shard| shard.report.clone()).collect();
-            Ok((NodeReport { node: node.id, rotated, shards, missing_shards }, collected))
+            Ok((
+                NodeReport { node: node.id, rotated, shards, missing_shards, is_stalled },
+                collected,
+            ))
         }))
         .await
     }

@@ -271,6 +271,13 @@ impl<D: Disk, R: Runtime> Recorder<D, R> {
         whole.ok_or_else(missing)
     }
 
+    /// The instance of each series.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn instances(&self) -> BTreeMap<String, u64> {
+        self.series.iter().map(|(name, series)| (name.clone(), series.instance)).collect()
+    }
+
     /// Forgets the ended journals up to `sequence`. The caller deletes their files.
     pub fn discard(&mut self, name: &str, sequence: u64) {
         if let Some(series) = self.series.get_mut(name) {

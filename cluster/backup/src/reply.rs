@@ -14,6 +14,8 @@ pub enum Offer {
     Partial {
         partial: Collected,
         missing_shards: Vec<u32>,
+        /// Whether one of them is only waiting for its drive.
+        is_stalled: bool,
     },
 }
 

@@ -39,40 +39,46 @@ const STOPS: &str = "stops";
 /// Journal files that are stored at once. Each has about 4 MiB.
 const UPLOADS_MAX: usize = 8;
 
-/// One series of a node whose shards have all been closed.
+/// One series of a node that has stopped.
 #[non_exhaustive]
 pub struct StoppedNode {
     cluster: String,
     node: u32,
     series: String,
-    /// The directory of the series, by shard.
-    dirs: Vec<PathBuf>,
-    shards: Vec<Suspended>,
+    /// The instance of the series on shard 0, which stands for the node even if that shard is missing.
+    instance: u64,
+    /// By shard: the directory of the series on its drive, and its journals. `None` if the drive has failed.
+    shards: Vec<Option<(PathBuf, Suspended)>>,
 }
 
 impl StoppedNode {
-    /// `shards` are in the order of their numbers, each with the directory of the series on its drive.
     #[must_use]
     pub fn new(
         cluster: u128,
         node: u32,
         series: String,
-        shards: Vec<(PathBuf, Suspended)>,
+        instance: u64,
+        shards: Vec<Option<(PathBuf, Suspended)>>,
     ) -> Self {
-        let (dirs, shards) = shards.into_iter().unzip();
-        StoppedNode { cluster: format!("{cluster:032x}"), node, series, dirs, shards }
+        StoppedNode { cluster: format!("{cluster:032x}"), node, series, instance, shards }
     }
 
     /// Stores the journals that the archive lacks. Returns false if the target's archive is not this series, which
     /// also keeps a node from writing to the target of another cluster.
     pub async fn store(&self, target: &Target) -> Result<bool> {
-        let latest = |of: fn(&Suspended) -> u64| self.shards.iter().map(of).max().unwrap_or(0);
+        let present = || self.shards.iter().flatten().map(|(_, suspended)| suspended);
+        let latest = |of: fn(&Suspended) -> u64| present().map(of).max().unwrap_or(0);
         let (moment, wall_us) = (latest(|it| it.moment), latest(|it| it.open.report.ended_us));
         let next = archive::next_position(target, &self.cluster, wall_us).await?;
         let Some(next) = next.filter(|next| next.series == self.series) else { return Ok(false) };
         let mut document = new_stop(&self.cluster, self.node, moment);
         let (mut reports, mut first) = (Vec::new(), 0);
+        let mut missing_shards = MissingShards::default();
         for (shard, suspended) in (0..).zip(&self.shards) {
+            let Some((_, suspended)) = suspended else {
+                missing_shards.insert(self.node, shard, self.shards.len());
+                continue;
+            };
             let ended = suspended.ended.iter().filter(|it| it.sequence >= next.sequence);
             let mut report = suspended.open.report.clone();
             ended.clone().rev().for_each(|it| report.prepend(it.report.clone()));
@@ -105,7 +111,9 @@ impl StoppedNode {
 
         let report = NodeReport::new(self.node, Rotated { moment, wall_us, age_us: 0 }, reports);
         let position = Position::new(next.series, latest(|it| it.open.sequence));
-        document.set_interval(Interval { first, ..Interval::new(position, &[report], 0) });
+        let (instances, own) =
+            ([(self.node, self.instance)].into(), Interval::new(position, &[report], 0));
+        document.set_interval(Interval { first, missing_shards, instances, ..own });
         heads::store(target, STOPS, &format!("stop-n{}", self.node), &document).await?;
         Ok(true)
     }
@@ -113,7 +121,8 @@ impl StoppedNode {
     /// Copies a file, and fills in its checksum.
     async fn upload(&self, target: &Target, shard: u32, file: &mut StoredFile) -> Result<()> {
         let name = Path::new(&file.name).file_name().unwrap_or_default();
-        let path = self.dirs[shard as usize].join(JOURNAL_DIR).join(name);
+        let (dir, _) = self.shards[shard as usize].as_ref().expect("a missing shard has no files");
+        let path = dir.join(JOURNAL_DIR).join(name);
         let size = file.size;
         let pack = move |_: &str| {
             let bytes = std::fs::read(&path)?;
@@ -297,7 +306,7 @@ fn join<'a>(
         position: Position { sequence: parts.iter().map(|it| it.position.sequence).max()?, ..next },
         first: next.sequence,
         nodes: ends.keys().copied().collect(),
-        missing_shards: MissingShards::union(joined.iter().map(|it| &it.missing_shards)),
+        missing_shards: MissingShards::union(parts.iter().map(|it| &it.missing_shards)),
         instances: ends.keys().map(|node| (*node, instances[node])).collect(),
         untimed: parts.iter().flat_map(|it| &it.untimed).copied().collect(),
         times: None,

@@ -24,6 +24,7 @@ use annulus_engine::shard::Shard;
 use annulus_node::commands::JOURNAL_DIR;
 use serde::{Deserialize, Serialize};
 
+use crate::backup::collection::may_be_partial;
 use crate::backup::schedule::{THREAD_NAME, key};
 use crate::layout::BACKUP_PREFIX;
 use crate::layout::SNAPSHOT_DIR;
@@ -32,6 +33,8 @@ use annulus_config::durable;
 
 /// The least time for storing the last writes, even after a slow drain.
 const STORE_TIMEOUT_MIN: Duration = Duration::from_millis(300);
+/// The same if a stalled drive has used up the time of the stop. The process cannot exit before that drive replies.
+const STALLED_STORE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The content of a shard's file in the directory of a series.
 #[derive(Serialize, Deserialize)]
@@ -114,18 +117,25 @@ pub(crate) fn store_last_writes(node: &Node, timeout: Duration) {
     if all.is_empty() && !is_configured(node) {
         return;
     }
-    let empty_journals = node.backups().progress.empty_journals;
+    let progress = node.backups().progress;
     let stopped = all.into_iter().filter_map(|name| {
         let shards = (0..identity.shard_count).map(|shard| {
             let dir = directory(node, &name, shard);
-            let empty = empty_journals.get(&(name.clone(), shard)).cloned();
+            let empty = progress.empty_journals.get(&(name.clone(), shard)).cloned();
             empty.or_else(|| read(node, &dir, shard)).map(|suspended| (dir, suspended))
         });
-        let shards = shards.collect::<Option<_>>()?;
-        Some(StoppedNode::new(identity.cluster, identity.node.0, name, shards))
+        let (shards, instance) = (Vec::from_iter(shards), *progress.instances.get(&name)?);
+        let needed = if may_be_partial(node) { 1 } else { shards.len() };
+        (shards.iter().flatten().count() >= needed)
+            .then(|| StoppedNode::new(identity.cluster, identity.node.0, name, instance, shards))
     });
     let stopped: Vec<StoppedNode> = stopped.collect();
-    let timeout = timeout.max(STORE_TIMEOUT_MIN);
+    let is_stalled = node.drives().iter().any(|it| it.state.stalled_seconds() > 0);
+    let timeout = timeout.max(if is_stalled && may_be_partial(node) {
+        STALLED_STORE_TIMEOUT
+    } else {
+        STORE_TIMEOUT_MIN
+    });
     if stopped.is_empty() {
         tracing::warn!("the last writes of this node are not archived: it has no complete journal");
         if is_configured(node) && node.backups().progress.owns_target {

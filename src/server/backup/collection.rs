@@ -26,6 +26,8 @@ struct ShardFiles {
     /// `None` if the shard was not recording yet, as on a new drive.
     report: Option<ShardReport>,
     files: Result<Vec<BackupFile>, ServiceError>,
+    /// Whether `files` has failed only because the drive is stalled.
+    is_stalled: bool,
 }
 
 /// Whether this node can take part with only some of its shards.
@@ -60,7 +62,8 @@ impl Collection {
                 files.ok_or_else(|| ServiceError::FailedDrive(drive.dir().to_owned()))
             };
             let files = files.map(|files| files.iter().map(describe).collect());
-            shards.push(ShardFiles { created_us, report, files });
+            let is_stalled = files.is_err() && drive.state.stalled_seconds() > 0;
+            shards.push(ShardFiles { created_us, report, files, is_stalled });
         }
         Ok(Collection(shards))
     }
@@ -87,9 +90,10 @@ impl Collection {
     pub(super) fn into_offer(self, node: &Node) -> Result<Offer, ServiceError> {
         let identity = node.identity().ok_or(ServiceError::Starting)?;
         let may_omit = may_be_partial(node) && self.0.iter().any(|it| it.files.is_ok());
+        let is_stalled = self.0.iter().any(|it| it.is_stalled);
         let substitute = self.reports().next().map(ShardReport::for_missing_shard);
         let (mut shards, mut missing_shards) = (Vec::new(), Vec::new());
-        for (shard, ShardFiles { created_us, report, files }) in (0..).zip(self.0) {
+        for (shard, ShardFiles { created_us, report, files, .. }) in (0..).zip(self.0) {
             let files = match files {
                 Err(error) if may_omit => {
                     tracing::info!(shard, %error, "a backup or the archive continues without this shard");
@@ -105,7 +109,7 @@ impl Collection {
             Collected::new(identity.cluster, identity.hash_seed, identity.partition_bits, shards);
         Ok(match missing_shards.is_empty() {
             true => Offer::Whole(collected),
-            false => Offer::Partial { partial: collected, missing_shards },
+            false => Offer::Partial { partial: collected, missing_shards, is_stalled },
         })
     }
 }

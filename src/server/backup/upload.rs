@@ -17,7 +17,8 @@ pub(crate) async fn execute(
     request: &UploadRequest,
 ) -> Reply {
     let dir = directory_of(node, request.node, &request.name)?;
-    let uploader = node.uploader.get().ok_or(ServiceError::NoBackupTarget)?;
+    node.config().backup.as_ref().ok_or(ServiceError::NoBackupTarget)?;
+    let uploader = node.uploader.get().ok_or(ServiceError::Starting)?;
     let reply = match &request.step {
         UploadStep::Prove { lock, token } => {
             uploader.prove(&request.name, *lock, *token).await.map(|()| json!({}))

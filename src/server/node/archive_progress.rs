@@ -22,6 +22,8 @@ pub(crate) struct ArchiveProgress {
     pub(crate) resumed: BTreeSet<String>,
     /// By series and shard: the suspended journals without writes. They can be stored even if their drive has failed.
     pub(crate) empty_journals: BTreeMap<(String, u32), Suspended>,
+    /// The instance of each series on shard 0, once that shard has stopped serving.
+    pub(crate) instances: BTreeMap<String, u64>,
     collected: Option<(String, u64)>,
     /// When a journal last counted a lost node as a holder.
     pub(crate) lost_holder_seen: Option<Instant>,

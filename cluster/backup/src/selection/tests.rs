@@ -53,6 +53,7 @@ fn report(node: u32, began_us: u64, ended_us: u64) -> NodeReport {
         rotated: Rotated { moment: 0, wall_us: ended_us, age_us: 0 },
         shards: vec![shard],
         missing_shards: Vec::new(),
+        is_stalled: false,
     }
 }
 

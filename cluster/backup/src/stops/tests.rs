@@ -84,11 +84,17 @@ impl Fixture {
         let name = format!("{sequence}-{node}.jnl");
         std::fs::write(self.dir.path().join(JOURNAL_DIR).join(&name), b"writes").unwrap();
         let report = report(10 * sequence - 10, ended);
+        let instance = report.instance;
         let open = SuspendedJournal { sequence, report, files: vec![(name, 6)] };
         let moment = moment(ended);
         let shard = Suspended { log_end: 0, created_us: 0, moment, ended: Vec::new(), open };
-        let stopped =
-            StoppedNode::new(1, node, SERIES.to_owned(), vec![(self.dir.path().to_owned(), shard)]);
+        let stopped = StoppedNode::new(
+            1,
+            node,
+            SERIES.to_owned(),
+            instance,
+            vec![Some((self.dir.path().to_owned(), shard))],
+        );
         assert!(stopped.store(&self.target).await.unwrap());
     }
 

@@ -49,6 +49,10 @@ const IMMEDIATE_SLEEP_NANOS_MAX: u64 = 20_000_000;
 /// How long shutdown waits for file operations, and again for the rest, in nanoseconds.
 const DRAIN_NANOS: u64 = 10_000_000_000;
 
+/// The least limit on the kernel's workers for file operations. The default is four for each CPU. A stalled drive blocks
+/// about ten, and the shard must still write the node's metadata to other drives.
+const FILE_WORKERS_MIN: u32 = 64;
+
 /// Sizes of the ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RingConfig {
@@ -228,6 +232,13 @@ impl Ring {
         io.submitter().register_probe(&mut probe).map_err(|source| refusal::error(&source))?;
         if let Some(missing) = kernel::missing(|operation| probe.is_supported(operation)) {
             return Err(refusal::lacking(&missing));
+        }
+        // Zeros only read the limits. The ring also works with the defaults.
+        let mut limits = [0, 0];
+        if io.submitter().register_iowq_max_workers(&mut limits).is_ok()
+            && limits[0] < FILE_WORKERS_MIN
+        {
+            let _ = io.submitter().register_iowq_max_workers(&mut [FILE_WORKERS_MIN, 0]);
         }
         Ok(Ring::with_io(Io::Uring(io), signal))
     }
@@ -833,6 +844,28 @@ mod tests {
         ring.sleep(Some(1));
         ring.close(std::os::fd::IntoRawFd::into_raw_fd(tempfile::tempfile().unwrap()));
         assert!(is_iowait());
+    }
+
+    #[test]
+    fn blocked_file_operations_leave_a_worker_for_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let pipe = std::ffi::CString::new(dir.path().join("pipe").to_str().unwrap()).unwrap();
+        // SAFETY: a terminated path.
+        assert_eq!(unsafe { libc::mkfifo(pipe.as_ptr(), 0o600) }, 0);
+        let Ok(ring) = Ring::with_uring(RingConfig::default()) else {
+            return eprintln!("skipped: requires io_uring");
+        };
+        // Opening a pipe blocks until it has a writer. The last operation fails as soon as it runs.
+        for (tag, path) in (1..).zip([&*pipe; 16].into_iter().chain([c"/dev/null/x"])) {
+            let entry = opcode::OpenAt::new(types::Fd(libc::AT_FDCWD), path.as_ptr()).build();
+            // SAFETY: the paths outlive the ring.
+            unsafe { ring.push(entry.flags(squeue::Flags::ASYNC).user_data(NETWORK | tag)) };
+        }
+        let (began, mut done) = (monotonic(), Vec::new());
+        while ring.turn(&mut done) == 0 && monotonic().nanos_since(began) < DRAIN_NANOS {
+            ring.sleep(Some(10_000_000));
+        }
+        assert_eq!(Vec::from_iter(done.iter().map(|it| it.result)), [-libc::ENOTDIR]);
     }
 
     #[test]

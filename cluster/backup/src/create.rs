@@ -37,6 +37,8 @@ pub struct BackupOptions {
     /// Whether users and their permissions are included.
     pub users: bool,
     pub(super) required: Required,
+    /// Whether this process has found its marker in the target before, so that an empty target has disappeared.
+    pub(super) was_owned: bool,
 }
 
 /// What was done.
@@ -74,6 +76,7 @@ async fn back_up(
     bar: &ProgressBar,
 ) -> Result<BackupSummary> {
     let (cluster, catalog) = (ClusterInfo::fetch_for_backup(connector).await?, Catalog::default());
+    catalog.was_owned.set(options.was_owned);
     marker::claim(target, &cluster, &catalog).await?;
     let lock = connector.session.unless_stopped(Lock::take(target)).await?;
     let summary = lock.hold(async {

@@ -98,6 +98,7 @@ impl Plan {
             |backup: &&Summary| unbroken_from.as_ref().is_none_or(|it| it.precedes(backup));
         let age = newest.filter(is_continued).and_then(|it| age(it, &cluster));
         let mut options = self.options.clone();
+        options.was_owned = self.catalog.was_owned.get();
         let recent = newest.zip(age.filter(|age| *age < self.every));
         match recent {
             Some((newest, age)) if newest.is_complete() => return Ok(recheck(self.every - age)),

@@ -40,6 +40,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after the first failed backup, whose cause is often brief. It doubles with each further failure.
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(5);
+const RECOVERY_POLL: Duration = Duration::from_secs(1);
 pub(crate) const THREAD_NAME: &str = "annulus-backup";
 
 /// Lets the node take part in restores, and returns the memory that they share with backups. Call it before the shards
@@ -140,12 +141,13 @@ impl<'a> Scheduler<'a> {
         }
         let backing_up = async {
             while !session.is_stopped() {
-                wait(
-                    session,
-                    self.unbroken_from.as_ref(),
-                    self.back_up().await.min(CHECK_INTERVAL),
-                )
-                .await;
+                let was_complete = self.is_cluster_complete();
+                let pause = self.back_up().await.min(CHECK_INTERVAL);
+                let waiting = wait(session, self.unbroken_from.as_ref(), pause);
+                match !was_complete && self.node.backups().backup_error.is_some() {
+                    true => _ = select(pin!(waiting), pin!(self.await_recovery())).await,
+                    false => waiting.await,
+                }
             }
         };
         let archiving = async {
@@ -165,6 +167,18 @@ impl<'a> Scheduler<'a> {
         let work = join(work, worker.run(&self.session, open));
         // The archive's journals stay open when this node stops: the next node continues them.
         select(pin!(work), pin!(keep_leases(|| connector(self.node, &self.session).ok()))).await;
+    }
+
+    fn is_cluster_complete(&self) -> bool {
+        self.node.monitor().are_all_complete(self.node)
+    }
+
+    /// Waits until every node is back and has its data. A backup that has failed is then worth repeating at once.
+    async fn await_recovery(&self) {
+        while !self.is_cluster_complete() {
+            tokio::time::sleep(RECOVERY_POLL).await;
+        }
+        self.retry_pause.set(RETRY_PAUSE_MIN);
     }
 
     /// Built for each use: options and the cluster's secret may have changed.

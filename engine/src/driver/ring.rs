@@ -49,8 +49,8 @@ const IMMEDIATE_SLEEP_NANOS_MAX: u64 = 20_000_000;
 /// How long shutdown waits for file operations, and again for the rest, in nanoseconds.
 const DRAIN_NANOS: u64 = 10_000_000_000;
 
-/// The least limit on the kernel's workers for file operations. The default is four for each CPU. A stalled drive blocks
-/// about ten, and the shard must still write the node's metadata to other drives.
+/// The least limit on the kernel's workers for file operations. The default is four for each CPU. A stalled drive can
+/// block them all, and the shard must still write the node's metadata to other drives.
 const FILE_WORKERS_MIN: u32 = 64;
 
 /// Sizes of the ring.

@@ -313,11 +313,11 @@ options! {
     /// Run the Lua scripts of Redis clients. With `false`, this node refuses EVAL, its variants and
     /// SCRIPT [default: true]
     redis_scripts: bool, "ANNULUS_REDIS_SCRIPTS", "BOOL",
-        [num_args = 0..=1, default_missing_value = "true", require_equals = true];
+        [num_args = 0..=1, default_missing_value = "true"];
     /// Refuse a Redis transaction that accesses or watches several keys, because it would not be
     /// atomic. EXEC then returns EXECABORT and applies nothing [default: false]
     redis_strict_multi: bool, "ANNULUS_REDIS_STRICT_MULTI", "BOOL",
-        [num_args = 0..=1, default_missing_value = "true", require_equals = true];
+        [num_args = 0..=1, default_missing_value = "true"];
     /// HTTP address for the console, metrics and health checks, or `off` [default: 127.0.0.1:7303]
     admin_listen: String, "ANNULUS_ADMIN_LISTEN", "H:P";
     /// Additional host names that HTTP requests to `admin-listen` may use. The listen address, the
@@ -327,13 +327,13 @@ options! {
     /// Report metrics for each shard, with the label `shard`. If false, `/metrics` reports one sum
     /// for the node instead, or the greatest value for a lag or a state [default: true]
     metrics_per_shard: bool, "ANNULUS_METRICS_PER_SHARD", "BOOL",
-        [num_args = 0..=1, default_missing_value = "true", require_equals = true];
+        [num_args = 0..=1, default_missing_value = "true"];
     /// Do not require TLS on non-loopback addresses, and require a login only once the cluster has
     /// users. Anyone who can reach the peer port can then read and change all data. Without users,
     /// so can anyone who can reach the client port. Use this only on a private network
     /// [default: false]
     insecure_public: bool, "ANNULUS_INSECURE_PUBLIC", "BOOL",
-        [num_args = 0..=1, default_missing_value = "true", require_equals = true];
+        [num_args = 0..=1, default_missing_value = "true"];
     /// The cluster to join or create. It is used when the data directory is empty or, with
     /// `cluster-secret-file`, belongs to a removed node. To join a cluster, use the
     /// output of `annulus invite`. It is a secret, so set it in the environment or the
@@ -346,7 +346,7 @@ options! {
     /// the first node only, so that the same options create the cluster and rejoin it after the
     /// loss of the disk [default: false]
     bootstrap: bool, "ANNULUS_BOOTSTRAP", "BOOL",
-        [num_args = 0..=1, default_missing_value = "true", require_equals = true];
+        [num_args = 0..=1, default_missing_value = "true"];
     /// File with the cluster secret, from `openssl rand -hex 32`, for a cluster that starts
     /// unattended. Give all nodes the same file, and the same client addresses in `join`. A node
     /// with an empty data directory, or with that of a removed node, waits until it can join. Without
@@ -462,12 +462,12 @@ options! {
     /// Archive all writes between backups, so that `annulus restore --at` can restore to a point in
     /// time [default: false]
     backup_archive: bool, "ANNULUS_BACKUP_ARCHIVE", "BOOL",
-        [num_args = 0..=1, default_missing_value = "true", require_equals = true];
+        [num_args = 0..=1, default_missing_value = "true"];
     /// Encrypt backups with the key in this file [default: no encryption]
     backup_key_file: PathBuf, "ANNULUS_BACKUP_KEY_FILE", "FILE";
     /// Include users and their permissions in backups; requires backup-key-file [default: false]
     backup_users: bool, "ANNULUS_BACKUP_USERS", "BOOL",
-        [num_args = 0..=1, default_missing_value = "true", require_equals = true];
+        [num_args = 0..=1, default_missing_value = "true"];
     /// Maximum bytes per second that a backup reads from all nodes together [default: a separate
     /// limit for each node: 16MiB per shard, at least 32MiB and at most 1GiB]. Lower it if backups
     /// slow down requests

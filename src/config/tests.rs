@@ -37,6 +37,14 @@ fn empty_configuration_gives_the_documented_defaults() {
 }
 
 #[test]
+fn boolean_flag_accepts_its_value_in_each_form() {
+    for (value, is_on) in [("", true), ("=true", true), (" true", true), (" false", false)] {
+        let config = resolve(&format!("--backup-archive{value} --backup /b")).unwrap();
+        assert_eq!(config.backup.unwrap().archive, is_on, "{value}");
+    }
+}
+
+#[test]
 fn backups_take_their_memory_from_the_budget() {
     for more in ["", "--cache-size 1GiB"] {
         let config = resolve(&format!("--backup /mnt/b {more}")).unwrap();

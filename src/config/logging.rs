@@ -220,8 +220,9 @@ fn log_suppressed() {
     let mut repeats = log.repeats.lock().unwrap_or_else(PoisonError::into_inner);
     let due = repeats.take_due(log.began.elapsed());
     drop(repeats);
-    for (mut line, left_out) in due {
+    for (mut line, left_out, age) in due {
         line.count("left_out", left_out);
+        line.count("seconds_ago", age.as_secs());
         log.enqueue(&line);
     }
 }

@@ -23,6 +23,8 @@ pub(super) struct Key {
 #[derive(Debug)]
 struct Seen<T> {
     shown: Duration,
+    /// When it last occurred.
+    last: Duration,
     left_out: u64,
     /// What is shown if it does not come again.
     sample: T,
@@ -46,20 +48,21 @@ impl<T: Clone> Repeats<T> {
             }
         }
         let Some(seen) = self.0.get_mut(&key) else {
-            self.0.insert(key, Seen { shown: now, left_out: 0, sample: sample.clone() });
+            self.0.insert(key, Seen { shown: now, last: now, left_out: 0, sample: sample.clone() });
             return Some(0);
         };
         if now.saturating_sub(seen.shown) < PERIOD {
             seen.left_out += 1;
+            seen.last = now;
             return None;
         }
         seen.shown = now;
         Some(std::mem::take(&mut seen.left_out))
     }
 
-    /// What was left out more than a minute ago and has not come since, with the count of each. Forgets
-    /// what is old.
-    pub(super) fn take_due(&mut self, now: Duration) -> Vec<(T, u64)> {
+    /// What was left out more than a minute ago and has not come since, with the count of each and the
+    /// time since it last occurred. Forgets what is old.
+    pub(super) fn take_due(&mut self, now: Duration) -> Vec<(T, u64, Duration)> {
         let mut due = Vec::new();
         self.0.retain(|_, seen| {
             if now.saturating_sub(seen.shown) < PERIOD {
@@ -68,7 +71,8 @@ impl<T: Clone> Repeats<T> {
             if seen.left_out == 0 {
                 return false;
             }
-            due.push((seen.sample.clone(), std::mem::take(&mut seen.left_out)));
+            let age = now.saturating_sub(seen.last);
+            due.push((seen.sample.clone(), std::mem::take(&mut seen.left_out), age));
             seen.shown = now;
             true
         });
@@ -102,9 +106,9 @@ mod tests {
         let shown = (0..5).filter_map(|second| repeats.admit(key, at(second), &"x"));
         assert_eq!(shown.collect::<Vec<_>>(), [0]);
         assert!(repeats.take_due(at(59)).is_empty());
-        assert_eq!(repeats.take_due(at(60)), [("x", 4)]);
+        assert_eq!(repeats.take_due(at(60)), [("x", 4, at(56))]);
         assert_eq!(repeats.admit(key, at(61), &"x"), None, "that was the one of this minute");
-        assert_eq!(repeats.take_due(at(120)), [("x", 1)]);
+        assert_eq!(repeats.take_due(at(120)), [("x", 1, at(59))]);
         assert!(repeats.take_due(at(180)).is_empty() && repeats.0.is_empty());
     }
 
@@ -116,6 +120,6 @@ mod tests {
             .count();
         assert_eq!(shown, VARIETY_MAX + 1);
         assert!(repeats.admit(Key { place: 2, about: 0 }, at(0), &"x").is_some());
-        assert_eq!(repeats.take_due(at(60)), [("x", 989)]);
+        assert_eq!(repeats.take_due(at(60)), [("x", 989, at(60))]);
     }
 }

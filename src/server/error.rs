@@ -37,6 +37,13 @@ pub(crate) enum NodeError {
     #[error("data-dir: {} and {} overlap; list one directory on each drive", .0.display(), .1.display())]
     OverlappingDirs(PathBuf, PathBuf),
     #[error(
+        "data-dir: {} and {} are one directory, because a drive is mounted twice or linked; correct the mounts or \
+         the link, and delete no data",
+        .0.display(),
+        .1.display()
+    )]
+    SameDir(PathBuf, PathBuf),
+    #[error(
         "cannot use the drive {}: {source}; if it is broken, mount an empty drive in its place, or remove it from \
          data-dir and start once with --accept-loss",
         dir.display()
@@ -45,7 +52,8 @@ pub(crate) enum NodeError {
     #[error("{} and {} belong to different nodes; correct data-dir or the mounts", .0.display(), .1.display())]
     MixedDrives(PathBuf, PathBuf),
     #[error(
-        "{} and {} are the same shard; if a move was interrupted, remove the incomplete directory",
+        "{} and {} are copies of the same shard; check the mounts. If a move was interrupted, move the \
+         incomplete copy out of data-dir",
         .0.display(),
         .1.display()
     )]

@@ -227,6 +227,22 @@ fn failed_drive_fails_no_redis_command() {
 }
 
 #[test]
+fn drive_that_is_mounted_twice_is_not_taken_for_a_copy() {
+    let dir = scratch();
+    let (root, setup) = (dir.path(), || on_drives(dir.path(), &["a/data", "b/data"]));
+    let Some(volume) = Volume::mount(&root.join("a")) else {
+        return skip("mounting a loop device requires root");
+    };
+    // Before and after the first start.
+    for _ in 0..2 {
+        let twin = volume.mount_again(&root.join("b"));
+        assert_refused(&setup(), "mounted twice");
+        drop(twin);
+        setup().start().terminate();
+    }
+}
+
+#[test]
 fn wrong_list_of_drives_is_refused_and_loses_nothing() {
     let dir = scratch();
     let (root, setup) = (dir.path(), |names: &[&str]| on_drives(dir.path(), names));

@@ -17,6 +17,14 @@ impl Volume {
         volume.run(script).then_some(volume)
     }
 
+    /// Mounts this volume at a second path.
+    pub(crate) fn mount_again(&self, point: &Path) -> Volume {
+        std::fs::create_dir_all(point).expect("the parent is writable");
+        let mounted = Command::new("mount").arg("--bind").args([&self.0, point]).status();
+        assert!(mounted.is_ok_and(|it| it.success()));
+        Volume(point.to_owned())
+    }
+
     pub(crate) fn freeze(&self) {
         assert!(self.run(r#"fsfreeze -f "$0""#));
     }

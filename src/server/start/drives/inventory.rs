@@ -3,6 +3,7 @@
 //! Invariant: read-only. The shards that it returns belong to one node, and none has been replaced or rolled back.
 
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use annulus_backup::mounts::{Mount, mount_of, resolved};
@@ -99,6 +100,7 @@ impl<'a> Inventory<'a> {
                 return Err(NodeError::OutdatedShard(path(shard)));
             }
             if let Some(twin) = self.shards[number as usize].replace(*shard) {
+                check_distinct(&path(&twin), &path(shard))?;
                 return Err(NodeError::DuplicateShard(path(&twin), path(shard)));
             }
         }
@@ -113,8 +115,21 @@ fn check_overlap(dirs: &[PathBuf]) -> Result<(), NodeError> {
         if let Some(other) = real[..index].iter().position(overlaps) {
             return Err(NodeError::OverlappingDirs(dirs[other].clone(), dirs[index].clone()));
         }
+        real[..index].iter().try_for_each(|other| check_distinct(other, dir))?;
     }
     Ok(())
+}
+
+/// Refuses two paths that lead to one directory, which need not exist yet.
+fn check_distinct(first: &Path, second: &Path) -> Result<(), NodeError> {
+    let identify = |dir: &Path| {
+        let (existing, file) = dir.ancestors().find_map(|it| Some((it, it.metadata().ok()?)))?;
+        Some((file.dev(), file.ino(), dir.strip_prefix(existing).ok()?.to_owned()))
+    };
+    match identify(first).is_some_and(|it| Some(it) == identify(second)) {
+        true => Err(NodeError::SameDir(first.to_owned(), second.to_owned())),
+        false => Ok(()),
+    }
 }
 
 /// Whether nothing suggests that the directory lacks some shards of its node. The survey reports all other faults.

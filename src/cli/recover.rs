@@ -96,8 +96,8 @@ fn describe(plan: &RecoveryPlan) -> String {
     let incomplete = match plan.incomplete.as_slice() {
         [] => String::new(),
         nodes => format!(
-            "WARNING: {} started with an empty data directory or drive and did not receive the cluster's data. Keys \
-             that no other survivor has are lost, also in namespaces that only the lost nodes know.\n",
+            "WARNING: {} started with an empty data directory or drive and did not receive all its former data. Keys \
+             that no remaining disk has are lost, also in namespaces that only the lost disks contain.\n",
             name_nodes(nodes)
         ),
     };
@@ -116,7 +116,7 @@ fn describe_loss(loss: &NamespaceLoss) -> String {
     let NamespaceLoss { name, partitions, partitions_lost, partitions_at_risk, .. } = loss;
     let all_keys = format!("ALL KEYS in {partitions_lost} of {partitions} partitions");
     let writes = format!(
-        "acknowledged writes that only the lost nodes had received, in up to {partitions_at_risk} of {partitions} \
+        "acknowledged writes that only the lost disks had received, in up to {partitions_at_risk} of {partitions} \
          partitions"
     );
     let what = match (partitions_lost, partitions_at_risk) {

@@ -2,12 +2,13 @@
 //! of `status` on which one applies. `replication/recovery.rs` executes the first two.
 //!
 //! Invariant: a node is treated as lost only if no node that replies is connected to it. The register is bypassed only
-//! if no majority of the metadata nodes can vote. A survivor with incomplete replicas counts as having no data. Pure.
+//! if no majority of the metadata nodes can vote. A drive with incomplete replicas counts as having no data. Pure.
 
 use std::collections::BTreeSet;
 
 use annulus_cluster::rebalance::{ClusterMap, MemberState};
 use annulus_cluster::{NodeId, Topology, member::majority};
+use annulus_engine::model::PartitionId;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -239,6 +240,15 @@ impl ClusterStatus {
         incomplete.map(|(id, _)| *id).collect()
     }
 
+    /// Whether an incomplete node keeps this partition on another drive than those that it has lost.
+    fn has_intact_drive(&self, node: NodeId, topology: &Topology, partition: PartitionId) -> bool {
+        let drives = || self.details.get(&node.0).into_iter().flat_map(|it| &it.drives);
+        let shard_count = drives().flat_map(|it| &it.shards).map(|_| 1).sum();
+        let shard = topology.partitioning().shard_of(partition, shard_count);
+        drives().any(|it| it.is_incomplete)
+            && drives().any(|it| !it.is_incomplete && !it.has_failed && it.shards.contains(&shard))
+    }
+
     /// Whether replicas stay incomplete until an operator accepts a loss.
     #[must_use]
     pub fn has_lost_majority(&self) -> bool {
@@ -379,10 +389,14 @@ impl Recover {
         let survivors = || topology.nodes().iter().filter(|it| !lost.contains(&it.id.0));
         let mut lost_data_centres = membership.data_centres;
         lost_data_centres.retain(|dc| survivors().all(|it| it.dc != *dc));
-        let gone = &lost | &incomplete;
+        let lacks = |node: NodeId, partition: PartitionId| {
+            lost.contains(&node.0)
+                || (incomplete.contains(&node.0)
+                    && !status.has_intact_drive(node, topology, partition))
+        };
         let plan = RecoveryPlan {
             survivors: survivors().map(|it| it.id.0).collect(),
-            namespaces: schema.iter().map(|it| NamespaceLoss::of(it, topology, &gone)).collect(),
+            namespaces: schema.iter().map(|it| NamespaceLoss::of(it, topology, lacks)).collect(),
             lost: lost.into_iter().collect(),
             lost_data_centres: lost_data_centres.into_iter().collect(),
             is_applied,
@@ -394,14 +408,18 @@ impl Recover {
 }
 
 impl NamespaceLoss {
-    fn of(namespace: &Namespace, topology: &Topology, lost: &BTreeSet<u32>) -> NamespaceLoss {
+    fn of(
+        namespace: &Namespace,
+        topology: &Topology,
+        lacks: impl Fn(NodeId, PartitionId) -> bool,
+    ) -> NamespaceLoss {
         let name = namespace.name.clone();
         let mut loss =
             NamespaceLoss { name, partitions: 0, partitions_lost: 0, partitions_at_risk: 0 };
         let (group, bits) = (namespace.id.placement_group(), topology.partition_bits());
         for partition in topology.partitions().filter(|it| it.placement_group(bits) == group) {
             let replicas = topology.replicas(partition);
-            let gone = replicas.iter().filter(|node| lost.contains(&node.0)).count();
+            let gone = replicas.iter().filter(|node| lacks(**node, partition)).count();
             // The fewest replicas that have an acknowledged write. A quorum may be that of one data centre.
             let all = u8::try_from(replicas.len()).unwrap_or(u8::MAX);
             let fewest = namespace.dc.values().copied().min().map_or(all, |it| it.min(all));

@@ -68,8 +68,10 @@ pub(super) fn run(arguments: DrainArguments) -> Outcome {
     let progress = match watched {
         Some(address) if wait_for_exit(address) => "has stopped",
         Some(_) => {
-            let what =
-                format!("node {node} is stopping, but has not exited after 30 s; check its log");
+            let what = format!(
+                "node {node} is stopping, but has not exited after 30 s; check its log. If a drive is stalled, the \
+                 process exits only once you thaw or detach that drive"
+            );
             return Err(Failure::negative(what).after_change());
         }
         None => "is stopping, but this host cannot reach it to wait for its exit",

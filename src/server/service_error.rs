@@ -73,7 +73,7 @@ pub(crate) enum ServiceError {
     NotLocal(&'static str),
     #[error("not a namespace command")]
     NotNamespaceCommand,
-    #[error("this is node {own}, not {wanted}")]
+    #[error("node {wanted} cannot be reached: node {own} has replied instead")]
     WrongNode { own: u32, wanted: u32 },
     #[error("there is no snapshot `{0}`")]
     NoSnapshot(String),

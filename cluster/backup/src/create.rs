@@ -179,7 +179,7 @@ fn check_lost_disks(backup: &Backup, earlier: &[&Summary], cluster: &ClusterInfo
     interval.check_without(&interval.nodes, &missing, &interval.complete_namespaces()).map_err(|gap| {
         BackupError::Failed(format!(
             "cannot back up: some data of {} is unavailable, and {} lost a disk, so writes to the \
-             namespace `{}` may be missing. Follow the advice of `annulus status`",
+             namespace `{}` may be missing. Start the missing nodes, or replace their failed drives",
             name_nodes(&backup.missing_nodes),
             name_nodes(&Vec::from_iter(rebuilt.nodes())),
             gap.namespace
@@ -195,7 +195,8 @@ fn check_majorities(backup: &Backup, cluster: &ClusterInfo) -> Result<()> {
     interval.check_without(&interval.nodes, &cluster.rebuilding, &namespaces).map_err(|gap| {
         BackupError::Failed(format!(
             "cannot back up: {} lost a disk, so writes to the linearizable namespace `{}` may be missing. An \
-             earlier backup or the archive may contain them. Follow the advice of `annulus status`",
+             earlier backup or the archive may contain them. Wait until those nodes have caught up. If they have lost a \
+             majority, `annulus recover` shows what is at risk",
             name_nodes(&gap.nodes),
             gap.namespace
         ))

@@ -224,7 +224,7 @@ fn check(required: Required, interval: &Interval) -> Result<()> {
     }
     Err(BackupError::Failed(format!(
         "cannot back up: some writes to the namespace `{}` may exist only on failed, full or unreachable drives of {}. \
-         Follow the advice of `annulus status`",
+         Start those nodes, free space on their drives, or replace the failed ones",
         gap.namespace,
         name_nodes(&gap.nodes)
     )))

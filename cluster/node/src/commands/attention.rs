@@ -11,7 +11,7 @@ use crate::commands::quota::reached_quotas;
 use crate::commands::recovery::{ADD_NODE, Membership};
 use crate::commands::{ClusterStatus, NodeDetails, NodeRow, StatusReply};
 use crate::health::Fault;
-use crate::metrics::NodeSnapshot;
+use crate::metrics::{DriveStatus, NodeSnapshot};
 use crate::units::{Size, off_by};
 
 /// Something that needs an operator.
@@ -71,17 +71,57 @@ fn of_fault(id: u32, fault: Fault) -> Option<Attention> {
     Some(Attention::new(format!("node {id} has {}", fault.description()), remedy))
 }
 
+/// Whether the incomplete replicas of `waiting` may need a failed drive of `other`. Shard s of n has the partitions
+/// between s/n and (s + 1)/n of each placement group.
+fn needs_failed_drive(waiting: &NodeDetails, other: &NodeDetails) -> bool {
+    let slices = |node: &NodeDetails, is_chosen: fn(&DriveStatus) -> bool| {
+        let count = node.drives.iter().map(|it| it.shards.len() as u64).sum::<u64>();
+        let shards = node.drives.iter().filter(|it| is_chosen(it)).flat_map(|it| &it.shards);
+        Vec::from_iter(shards.map(|shard| (u64::from(*shard), count)))
+    };
+    let incomplete = match waiting.drives.is_empty() {
+        true => vec![(0, 1)],
+        false => slices(waiting, |it| it.is_incomplete),
+    };
+    let overlaps = |&(s, n): &(u64, u64)| {
+        incomplete.iter().any(|&(t, m)| s * m < (t + 1) * n && t * n < (s + 1) * m)
+    };
+    waiting.faults.contains(Fault::Incomplete)
+        && slices(other, |it| it.has_failed).iter().any(overlaps)
+}
+
+/// When a node with a failed drive may be stopped.
+fn time_to_drain<'a>(
+    node: &NodeDetails,
+    mut others: impl Iterator<Item = &'a NodeDetails> + Clone,
+) -> &'static str {
+    let is_catching_up = |it: &NodeDetails| {
+        it.faults.contains(Fault::Incomplete)
+            || it.backup.as_ref().is_some_and(|it| it.awaits_archive)
+    };
+    match (others.clone().any(|it| needs_failed_drive(it, node)), node.stop_blocker.is_some()) {
+        (true, true) => " with --force",
+        (false, true) => " once the other nodes work, or else with --force",
+        (false, false) if others.any(is_catching_up) => " once the other nodes have caught up",
+        (_, false) => "",
+    }
+}
+
 fn of_node(
     node: &NodeRow,
-    details: Option<&NodeDetails>,
+    all_details: &BTreeMap<u32, NodeDetails>,
     remedy_for_down: impl Fn(&NodeRow) -> Option<String>,
 ) -> Vec<Attention> {
+    let details = all_details.get(&node.id);
     let (id, faults) = (node.id, details.map(|it| it.faults).unwrap_or_default());
     let is_drained = details.is_some_and(|it| it.is_drained);
     // Such a node does not catch up by itself.
     let is_stuck = faults.contains(Fault::MajorityLost) || faults.contains(Fault::AwaitingNodes);
+    let others = all_details.iter().filter(|(other, _)| **other != id);
+    let awaited =
+        others.clone().find(|(_, other)| details.is_some_and(|it| needs_failed_drive(it, other)));
     let shown = faults.iter().filter(|fault| match fault {
-        Fault::Incomplete => !is_stuck,
+        Fault::Incomplete => !is_stuck && awaited.is_none(),
         // Nothing can be rebuilt on a failed disk.
         Fault::Damaged => !faults.contains(Fault::DiskFailed),
         // Its remedy is for a full disk.
@@ -89,14 +129,17 @@ fn of_node(
         _ => true,
     });
     let mut found: Vec<Attention> = shown.filter_map(|it| of_fault(id, it)).collect();
-    let force = match details.is_some_and(|it| it.stop_blocker.is_some()) {
-        true => " once the other nodes work, or else with --force",
-        false => "",
-    };
+    if let Some((other, _)) = awaited.filter(|_| !is_stuck) {
+        found.push(Attention::new(
+            format!("node {id} has {}", Fault::Incomplete.description()),
+            format!("the failed drive of node {other} has some of the same partitions. Repair that drive if you can, because it may have the only copy of some writes; otherwise replace it"),
+        ));
+    }
+    let when = details.map_or("", |it| time_to_drain(it, others.map(|(_, other)| other)));
     for drive in details.iter().flat_map(|it| &it.drives).filter(|it| it.has_failed) {
         found.push(Attention::new(
             format!("node {id} cannot write to its drive {}", drive.dir.escape_debug()),
-            format!("if the drive is broken, run `annulus drain {id} --for 2h`{force}, mount an empty drive in its place, and start the node"),
+            format!("if the drive is broken, run `annulus drain {id} --for 2h`{when}, mount an empty drive in its place, and start the node"),
         ));
     }
     if details.and_then(|it| it.backup.as_ref()).is_some_and(|it| it.awaits_archive) {
@@ -244,10 +287,7 @@ impl StatusReply {
         others: impl Iterator<Item = Attention>,
         remedy_for_down: impl Fn(&NodeRow) -> Option<String>,
     ) -> Vec<Attention> {
-        let of_nodes = self
-            .nodes
-            .iter()
-            .flat_map(|node| of_node(node, details.get(&node.id), &remedy_for_down));
+        let of_nodes = self.nodes.iter().flat_map(|node| of_node(node, details, &remedy_for_down));
         let mut all: Vec<Attention> = of_nodes.chain(others).collect();
         if self.scale_wanted != 0 {
             let remedy = match self.scale_wanted > 0 {
@@ -322,6 +362,30 @@ mod tests {
         let down = NodeRow { id: 9, state: "down".to_owned(), ..status.nodes[0].clone() };
         status.reply.nodes.push(down);
         assert!(stalled_feeds(&status).unwrap().0.starts_with("node 9 "));
+    }
+
+    #[test]
+    fn failed_drive_waits_only_for_nodes_that_can_catch_up_without_it() {
+        let drives = |count: u32, chosen: u32, state: &str| {
+            Vec::from_iter((0..count).map(|shard| {
+                let mut drive =
+                    json!(DriveStatus { shards: vec![shard], ..DriveStatus::default() });
+                drive[state] = json!(shard == chosen);
+                drive
+            }))
+        };
+        for (shard, is_needed) in [(0, true), (1, true), (2, false)] {
+            let mut status = status(json!({ "drives": drives(2, 0, "failed") }));
+            assert!(status.attention()[0].remedy.contains("2h`, mount"));
+            let other =
+                json!({ "faults": ["incomplete"], "drives": drives(3, shard, "incomplete") });
+            status.details.insert(3, serde_json::from_value(other).unwrap());
+            let row = NodeRow { id: 3, ..status.nodes[0].clone() };
+            status.reply.nodes.push(row);
+            let [failed, incomplete] = &status.attention()[..] else { panic!("one for each node") };
+            assert_eq!(failed.remedy.contains("have caught up"), !is_needed, "{failed:?}");
+            assert_eq!(incomplete.remedy.contains("drive of node 2"), is_needed, "{incomplete:?}");
+        }
     }
 
     #[test]

@@ -48,14 +48,13 @@ type Renewals = BTreeMap<String, (Vec<SystemTime>, Instant)>;
 
 fn check(node: &Node, before: &Renewals, now: Instant) -> Renewals {
     let mut renewals = Renewals::new();
-    let dirs = crate::snapshots::dirs_of(node).into_iter().rev();
+    let dirs = crate::snapshots::dirs_of(node).into_iter();
     let entries = dirs.filter_map(|dir| std::fs::read_dir(dir).ok()).flatten().flatten();
     // A request renews the part on any drive. The first part identifies the directory.
     let mut found = BTreeMap::new();
     for entry in entries {
         let Ok(modified) = entry.metadata().and_then(|it| it.modified()) else { continue };
-        let (first, times) = found.entry(entry.file_name()).or_insert((entry.path(), Vec::new()));
-        *first = entry.path();
+        let (_, times) = found.entry(entry.file_name()).or_insert((entry.path(), Vec::new()));
         times.push(modified);
     }
     for (file_name, (first, modified)) in found {

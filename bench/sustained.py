@@ -8,6 +8,7 @@ up on compaction. A figure covers all rounds, and the column `Rounds` is the ran
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import os
 import signal
@@ -82,6 +83,8 @@ class Contender:
             for flag, kib in {**FULL_SIZES_KIB, "--cache-size": FULL_CACHE_KIB}.items():
                 options += (flag, f"{max(64, kib * arguments.data_mb // FULL_DATA_MB // 4 * 4)}KiB")
         self._options = options
+        # A repeated seed would repeat the keys, and reads would find them in the cache.
+        self._seeds = itertools.count(1)
         self.node = stack.enter_context(Node(program.resolve(), directory, options))
         stack.callback(self.node.process.send_signal, signal.SIGCONT)
         if self.run("--preload", "--workload", "get", "--ops", 1).errors:
@@ -96,6 +99,7 @@ class Contender:
     def command(self, *flags: object) -> list[str]:
         shape = ["--keys", self.keys, "--key-size", KEY_SIZE, "--value-size", self.data.value_size]
         shape += ["--compression-ratio", self.data.compression, "--conns", CONNECTIONS, "--depth", self.data.depth]
+        shape += ["--seed", next(self._seeds)]
         return [str(word) for word in (*self._bench, "--addr", self.node.address, *shape, *flags)]
 
     def run(self, *flags: object) -> Turn:

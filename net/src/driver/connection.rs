@@ -264,6 +264,8 @@ pub(super) struct Connection {
     /// Its last receive found no buffer.
     pub(super) starved: bool,
     pub(super) dirty: bool,
+    /// Flushes that have passed over its output.
+    pub(super) deferrals: u8,
     /// Waits in `ready` for its held bytes to be delivered.
     pub(super) ready: bool,
     /// Waits in `handshakes` for the next step.
@@ -308,6 +310,7 @@ impl Connection {
             choked: false,
             starved: false,
             dirty: false,
+            deferrals: 0,
             ready: false,
             in_handshakes: false,
             layer: Layer::Plain,

@@ -7,6 +7,7 @@
 //! gathered meanwhile forms the next. `dialing.rs` opens connections, `leaving.rs` closes them,
 //! `receiving.rs` rations what they receive, `security.rs` has their TLS.
 
+mod coalescing;
 mod dialing;
 mod leaving;
 mod receiving;
@@ -74,6 +75,8 @@ pub struct Connections {
     free: Vec<u32>,
     /// Connections whose `out` was requested since the last flush.
     dirty: Vec<u32>,
+    /// The memory that [`Connections::flush_coalescing`] reuses.
+    deferred: Vec<u32>,
     /// Connections with held bytes to deliver.
     ready: Vec<u32>,
     /// Connections whose receive found no buffer.
@@ -116,6 +119,7 @@ impl Connections {
             table: Vec::new(),
             free: Vec::new(),
             dirty: Vec::new(),
+            deferred: Vec::new(),
             ready: Vec::new(),
             starved: Vec::new(),
             rationed_until: Instant(0),
@@ -236,7 +240,7 @@ impl Connections {
         let mut dirty = mem::take(&mut self.dirty);
         for index in dirty.drain(..) {
             let connection = &mut self.table[index as usize];
-            connection.dirty = false;
+            (connection.dirty, connection.deferrals) = (false, 0);
             if connection.phase == Phase::Free {
                 continue;
             }

@@ -120,6 +120,42 @@ fn many_connections_echo_their_own_bytes() {
 }
 
 #[test]
+fn coalesced_output_shares_a_send_and_never_waits_for_an_event() {
+    let listener = listen("127.0.0.1:0".parse().unwrap()).unwrap();
+    let mut stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    let shard = start_shard(Default::default(), move |ring, runtime| async move {
+        let mut sockets = Sockets::new(&ring, Some(listener), Limits::default()).unwrap();
+        let (mut is_closed, mut sends, mut late) = (false, 0, None);
+        host(&ring, &runtime, HostOptions::default(), |now, completions| {
+            sends += completions.iter().filter(|it| Sockets::is_send(it)).count();
+            if let Some(id) = late.take() {
+                sockets.connections().out(id).unwrap().push(b'!');
+            }
+            sockets.turn(now, completions, |connections, event| {
+                is_closed |= matches!(event, Event::Closed(..));
+                if let Event::Received(id, _) = event {
+                    late = Some(id);
+                }
+                echo(connections, event);
+            });
+            sockets.connections().flush_coalescing(|_| true);
+            if is_closed { Turn::Stop } else { Turn::Idle }
+        })
+        .await;
+        sends
+    });
+    for round in 0..10 {
+        let mut reply = [0; 2];
+        stream.write_all(&[round]).unwrap();
+        stream.read_exact(&mut reply).unwrap();
+        assert_eq!(reply, [round, b'!']);
+    }
+    drop(stream);
+    assert_eq!(shard.unwrap().join().unwrap().unwrap(), 10);
+}
+
+#[test]
 fn short_reply_causes_no_iteration_of_its_own() {
     const ROUNDS: u8 = 100;
     let listener = listen("127.0.0.1:0".parse().unwrap()).unwrap();

@@ -260,6 +260,9 @@ impl Served {
         }
         match server.awaits_sends() || self.drain_until.is_some() {
             true => connections.flush(),
+            false if server.has_many_disk_reads() => {
+                connections.flush_coalescing(|id| server.is_reading_for(key_of(id)));
+            }
             false => connections.flush_unawaited(),
         }
         connections.take_delayed_sends(|nanos| server.note_delayed_send(nanos));

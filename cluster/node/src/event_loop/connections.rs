@@ -15,6 +15,9 @@ use crate::frontend::native::connections::Connections;
 use crate::frontend::native::sessions::Session;
 use crate::frontend::{Verdict, Wires};
 
+/// A lightly loaded shard has fewer reads in flight, even on a slow disk.
+const MANY_DISK_READS: usize = 32;
+
 impl<D: Disk, R: Runtime> ShardServer<D, R> {
     /// Adds an accepted connection.
     pub fn accepted(&mut self, connection: ConnectionKey) {
@@ -84,6 +87,21 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     #[inline]
     pub fn note_idle(&self) {
         self.cx.pauses().note_idle();
+    }
+
+    /// Whether so many requests wait for the disk that fewer sends matter more than the time of a single reply.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn has_many_disk_reads(&self) -> bool {
+        self.cx.tasks.read_waits() >= MANY_DISK_READS
+    }
+
+    /// Whether a read of this connection is under way.
+    #[doc(hidden)]
+    #[inline]
+    pub fn is_reading_for(&mut self, connection: ConnectionKey) -> bool {
+        self.connections.sessions.get_mut(connection).is_some_and(|it| it.work.order.reads() > 0)
     }
 
     /// Samples hot keys as after a long time with this many requests per second, for measurements that are too short

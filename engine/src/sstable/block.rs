@@ -92,9 +92,7 @@ impl Block {
         handle: BlockHandle,
         salt: u64,
     ) -> Result<Block, Invalid> {
-        // The device has written the bytes, so no cache has them; and the checksum reads three places in turn,
-        // which the processor does not predict.
-        prefetch::all(&buf[..buf.len().min(PREFETCHED_SIZE_MAX)]);
+        prefetch_for_checksum(buf.get(at..).unwrap_or_default(), handle);
         if let Some(block) = Block::of_parts(buf.get(at..).unwrap_or_default(), handle, salt)? {
             return Ok(block);
         }
@@ -355,6 +353,13 @@ impl Block {
     pub fn iter_range(&self, range: TokenRange) -> impl Iterator<Item = RecordRef<'_>> {
         self.positions(range).map(|index| self.record(index))
     }
+}
+
+/// Prefetches the block with which `bytes` begin. The device has written it, so no cache has it, and the checksum reads
+/// four places in turn, which the processor does not predict.
+#[inline]
+pub(super) fn prefetch_for_checksum(bytes: &[u8], handle: BlockHandle) {
+    prefetch::all(&bytes[..bytes.len().min(handle.len as usize).min(PREFETCHED_SIZE_MAX)]);
 }
 
 /// First position whose token is not below `token`.

@@ -175,11 +175,13 @@ impl<F: File> TableScan<F> {
         Ok(())
     }
 
-    /// The buffer of the loaded chunk, and the position of one of its blocks in it.
+    /// The buffer of the loaded chunk, and the position of one of its blocks in it. Prefetches that block.
     fn bytes_of(&self, handle: BlockHandle) -> (&Rc<AlignedBuf>, usize) {
         let chunk = self.chunk.as_ref().expect("loaded just now");
         let distance = usize::try_from(handle.offset - chunk.offset).expect("inside the chunk");
-        (&chunk.buf, chunk.at + distance)
+        let at = chunk.at + distance;
+        super::block::prefetch_for_checksum(chunk.buf.get(at..).unwrap_or_default(), handle);
+        (&chunk.buf, at)
     }
 
     /// Skips the blocks that the index shows to end before `token`, or before its key `after`.

@@ -95,7 +95,7 @@ pub(crate) use unknown::Damaged;
 pub(crate) use versions::{Unsettled, Versions};
 
 use crate::cache::{BlockCache, RowCacheStats};
-use crate::compaction::pace::{DELAY_FULL_MAX_NANOS, last_memtable_delay, log_delay};
+use crate::compaction::pace::{DELAY_FULL_MAX_NANOS, last_memtable_delay, log_delay, release_time};
 use crate::compaction::{Compactor, Pace, WriteThrottle};
 use crate::disk::Disk;
 use crate::identity::Identity;
@@ -465,9 +465,13 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             return log_nanos;
         }
         let (nanos_min, nanos_max) = self.delay_bounds();
-        let nanos_min = nanos_min.max(log_nanos);
+        let earliest = release_time(now, now.after_nanos(nanos_min));
         let mut throttle = self.state.throttle.borrow_mut();
-        throttle.admit(now, bytes, per_byte, nanos_max).nanos_since(now).max(nanos_min)
+        throttle
+            .admit(now, bytes, per_byte, nanos_max)
+            .max(earliest)
+            .nanos_since(now)
+            .max(log_nanos)
     }
 
     /// Minimum write delay due to the bytes that the log has not written; at its limit the log

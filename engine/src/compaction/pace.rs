@@ -263,8 +263,13 @@ impl WriteThrottle {
         let delayed = self.free_at.max(now).after_nanos(nanos(to_f64(bytes) * nanos_per_byte));
         // Bounded: beyond this, the number of waiting writers limits the rate.
         self.free_at = delayed.min(now.after_nanos(nanos_max));
-        Instant(self.free_at.0 - self.free_at.0 % TICK_NANOS).max(now)
+        release_time(now, self.free_at)
     }
+}
+
+/// When a write that is delayed `until` proceeds: at the start of that tick.
+pub(crate) fn release_time(now: Instant, until: Instant) -> Instant {
+    Instant(until.0 - until.0 % TICK_NANOS).max(now)
 }
 
 /// A duration, rounded and limited to an hour.

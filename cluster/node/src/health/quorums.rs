@@ -383,7 +383,8 @@ fn abilities_of(member: &Member) -> Abilities {
     let abilities = [
         (PRESENT, true),
         (SCANS, has_caught_up),
-        (READS, counts_for_reads && !faults.contains(Fault::ShardStalled)),
+        // With a failed or stalled disk, only keys in memory are certain to be readable.
+        (READS, counts_for_reads && works),
         (WRITES, works && is_serving),
         (HAS_SPACE, !faults.contains(Fault::DiskFull)),
         (VOTES_ON_KEYS, works && is_complete),

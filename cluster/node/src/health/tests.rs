@@ -128,10 +128,10 @@ fn fallback_replicas_keep_only_ap_namespaces_available() {
 }
 
 #[test]
-fn disk_faults_cost_writes_and_a_stalled_shard_also_reads() {
+fn full_disk_costs_writes_and_a_breakdown_also_reads() {
     for (fault, unreadable) in [
-        (Fault::DiskStalled, 0),
-        (Fault::DiskFailed, 0),
+        (Fault::DiskStalled, 64),
+        (Fault::DiskFailed, 64),
         (Fault::DiskFull, 0),
         (Fault::ShardStalled, 64),
     ] {
@@ -186,6 +186,13 @@ fn emptied_node_has_no_vote() {
     let found = cluster.assess();
     assert!(!found.health.metadata_quorum && !found.can_serve);
     assert!(found.health.to_string().contains("`default`: no quorum to read any key"), "{found:?}");
+}
+
+#[test]
+fn failed_disk_cannot_stand_in_for_an_incomplete_replica() {
+    let cluster = Cluster::new(3).faulty(1, Fault::Incomplete).faulty(2, Fault::DiskFailed);
+    let health = cluster.assess().health;
+    assert!(health.to_string().contains("`default`: no quorum to read any key"), "{health}");
 }
 
 #[test]

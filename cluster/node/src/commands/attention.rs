@@ -2,6 +2,8 @@
 //!
 //! Invariant: pure; each line names the cause and a remedy.
 
+mod drives;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
@@ -11,7 +13,7 @@ use crate::commands::quota::reached_quotas;
 use crate::commands::recovery::{ADD_NODE, Membership};
 use crate::commands::{ClusterStatus, NodeDetails, NodeRow, StatusReply};
 use crate::health::Fault;
-use crate::metrics::{DriveStatus, NodeSnapshot};
+use crate::metrics::NodeSnapshot;
 use crate::units::{Size, off_by};
 
 /// Something that needs an operator.
@@ -52,7 +54,8 @@ fn of_fault(id: u32, fault: Fault) -> Option<Attention> {
         }
         Fault::MajorityLost => {
             "their linearizable keys are unavailable, because they could revert. Start every node that still has \
-             its disk. Only if there is none, accept the loss: annulus recover --force"
+             its disk. If there is none, an archive may still have the writes: annulus restore --at latest. \
+             Otherwise accept the loss: annulus recover --force"
         }
         Fault::MetadataOutdated => {
             "it refuses clients until it can write to its data directory; free space on its disk"
@@ -71,42 +74,6 @@ fn of_fault(id: u32, fault: Fault) -> Option<Attention> {
     Some(Attention::new(format!("node {id} has {}", fault.description()), remedy))
 }
 
-/// Whether the incomplete replicas of `waiting` may need a failed drive of `other`. Shard s of n has the partitions
-/// between s/n and (s + 1)/n of each placement group.
-fn needs_failed_drive(waiting: &NodeDetails, other: &NodeDetails) -> bool {
-    let slices = |node: &NodeDetails, is_chosen: fn(&DriveStatus) -> bool| {
-        let count = node.drives.iter().map(|it| it.shards.len() as u64).sum::<u64>();
-        let shards = node.drives.iter().filter(|it| is_chosen(it)).flat_map(|it| &it.shards);
-        Vec::from_iter(shards.map(|shard| (u64::from(*shard), count)))
-    };
-    let incomplete = match waiting.drives.is_empty() {
-        true => vec![(0, 1)],
-        false => slices(waiting, |it| it.is_incomplete),
-    };
-    let overlaps = |&(s, n): &(u64, u64)| {
-        incomplete.iter().any(|&(t, m)| s * m < (t + 1) * n && t * n < (s + 1) * m)
-    };
-    waiting.faults.contains(Fault::Incomplete)
-        && slices(other, |it| it.has_failed).iter().any(overlaps)
-}
-
-/// When a node with a failed drive may be stopped.
-fn time_to_drain<'a>(
-    node: &NodeDetails,
-    mut others: impl Iterator<Item = &'a NodeDetails> + Clone,
-) -> &'static str {
-    let is_catching_up = |it: &NodeDetails| {
-        it.faults.contains(Fault::Incomplete)
-            || it.backup.as_ref().is_some_and(|it| it.awaits_archive)
-    };
-    match (others.clone().any(|it| needs_failed_drive(it, node)), node.stop_blocker.is_some()) {
-        (true, true) => " with --force",
-        (false, true) => " once the other nodes work, or else with --force",
-        (false, false) if others.any(is_catching_up) => " once the other nodes have caught up",
-        (_, false) => "",
-    }
-}
-
 fn of_node(
     node: &NodeRow,
     all_details: &BTreeMap<u32, NodeDetails>,
@@ -118,8 +85,9 @@ fn of_node(
     // Such a node does not catch up by itself.
     let is_stuck = faults.contains(Fault::MajorityLost) || faults.contains(Fault::AwaitingNodes);
     let others = all_details.iter().filter(|(other, _)| **other != id);
-    let awaited =
-        others.clone().find(|(_, other)| details.is_some_and(|it| needs_failed_drive(it, other)));
+    let awaited = others
+        .clone()
+        .find(|(_, other)| details.is_some_and(|it| drives::needs_failed_drive(it, other)));
     let shown = faults.iter().filter(|fault| match fault {
         Fault::Incomplete => !is_stuck && awaited.is_none(),
         // Nothing can be rebuilt on a failed disk.
@@ -132,17 +100,14 @@ fn of_node(
     if let Some((other, _)) = awaited.filter(|_| !is_stuck) {
         found.push(Attention::new(
             format!("node {id} has {}", Fault::Incomplete.description()),
-            format!("the failed drive of node {other} has some of the same partitions. Repair that drive if you can, because it may have the only copy of some writes; otherwise replace it"),
+            format!("the failed drive of node {other} has some of the same partitions. Repair that drive if you can, \
+                 because it may have the only copy of some writes; otherwise replace it"),
         ));
     }
-    let when = details.map_or("", |it| time_to_drain(it, others.map(|(_, other)| other)));
-    for drive in details.iter().flat_map(|it| &it.drives).filter(|it| it.has_failed) {
-        found.push(Attention::new(
-            format!("node {id} cannot write to its drive {}", drive.dir.escape_debug()),
-            format!("if the drive is broken, run `annulus drain {id} --for 2h`{when}, mount an empty drive in its place, and start the node"),
-        ));
-    }
-    if details.and_then(|it| it.backup.as_ref()).is_some_and(|it| it.awaits_archive) {
+    found.extend(details.into_iter().flat_map(|it| drives::of_failed(id, it, others.clone())));
+    if details.and_then(|it| it.backup.as_ref()).is_some_and(|it| it.awaits_archive)
+        && awaited.is_none()
+    {
         found.push(Attention::new(
             format!("node {id} is not ready, because the archive does not include it yet"),
             "keep the other nodes running meanwhile, or the archive may have a gap",
@@ -345,6 +310,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::metrics::DriveStatus;
 
     fn status(changes: serde_json::Value) -> ClusterStatus {
         let mut node = json!({ "id": 2, "address": "a:1", "dc": "dc1", "rack": "r", "state": "up",
@@ -385,6 +351,9 @@ mod tests {
             let [failed, incomplete] = &status.attention()[..] else { panic!("one for each node") };
             assert_eq!(failed.remedy.contains("have caught up"), !is_needed, "{failed:?}");
             assert_eq!(incomplete.remedy.contains("drive of node 2"), is_needed, "{incomplete:?}");
+            let other = json!({ "drives": drives(3, shard, "failed") });
+            status.details.insert(3, serde_json::from_value(other).unwrap());
+            assert_eq!(status.attention()[0].remedy.contains("can lose writes"), is_needed);
         }
     }
 

@@ -62,6 +62,7 @@ pub(super) fn run(arguments: LoginArguments) -> Outcome {
     if let Some(parent) = path.parent() {
         std::fs::create_dir_all(parent).map_err(failed)?;
     }
+    let replaced = saved().ok().flatten().filter(|it| !is_for(it, &login.addresses));
     let mut options = std::fs::OpenOptions::new();
     let options = options.write(true).create(true).truncate(true).mode(0o600);
     let mut file = options.open(&path).map_err(failed)?;
@@ -71,6 +72,12 @@ pub(super) fn run(arguments: LoginArguments) -> Outcome {
     written.map_err(failed)?;
     let (name, addresses) = (&login.name, login.addresses.join(", "));
     print_notice(&format!("logged in to {addresses} as {name}"));
+    if let Some(Login { addresses, .. }) = replaced {
+        print_notice(&format!(
+            "this replaces the saved login for {}; to use several clusters, set {VARIABLE}",
+            addresses.join(", ")
+        ));
+    }
     Ok(Exit::Success)
 }
 
@@ -199,7 +206,7 @@ pub(crate) fn of(addresses: &[String]) -> Result<Option<Login>, Failure> {
         return login.map(Some);
     }
     let file = std::env::var_os(cluster_secret::VARIABLE).filter(|file| !file.is_empty());
-    let login = match (saved_for(addresses)?, file) {
+    let login = match (saved()?.filter(|it| is_for(it, addresses)), file) {
         (None, Some(file)) => Some(operator_of_file(Path::new(&file))?),
         (saved, _) => saved,
     };
@@ -212,7 +219,7 @@ pub(crate) fn of(addresses: &[String]) -> Result<Option<Login>, Failure> {
     Ok(login)
 }
 
-fn saved_for(addresses: &[String]) -> Result<Option<Login>, Failure> {
+fn saved() -> Result<Option<Login>, Failure> {
     let Some(path) = login_path() else { return Ok(None) };
     let text =
         std::fs::File::open(&path).and_then(|file| bounded::read_text(file, SMALL_FILE_SIZE_MAX));
@@ -223,6 +230,9 @@ fn saved_for(addresses: &[String]) -> Result<Option<Login>, Failure> {
             path.display()
         ))
     })?;
-    let is_meant = addresses.iter().any(|address| login.addresses.contains(address));
-    Ok(Some(login).filter(|_| is_meant))
+    Ok(Some(login))
+}
+
+fn is_for(login: &Login, addresses: &[String]) -> bool {
+    addresses.iter().any(|address| login.addresses.contains(address))
 }

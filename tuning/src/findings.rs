@@ -273,7 +273,7 @@ fn check_memory(host: &Host, shards: u32) -> Finding {
         Ok(budget) => good(
             "memory",
             format!(
-                "{source}: {} MiB for the node, including {} MiB of cache",
+                "{source}: enough for a node of {} MiB, including {} MiB of cache",
                 proposed >> 20,
                 budget.cache >> 20
             ),

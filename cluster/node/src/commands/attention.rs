@@ -54,8 +54,8 @@ fn of_fault(id: u32, fault: Fault) -> Option<Attention> {
         }
         Fault::MajorityLost => {
             "their linearizable keys are unavailable, because they could revert. Start every node that still has \
-             its disk. If there is none, an archive may still have the writes: annulus restore --at latest. \
-             Otherwise accept the loss: annulus recover --force"
+             its disk. If there is none, an archive may still have older writes, and can be restored into a \
+             new cluster. To continue with this cluster's data, accept the loss: annulus recover --force"
         }
         Fault::MetadataOutdated => {
             "it refuses clients until it can write to its data directory; free space on its disk"

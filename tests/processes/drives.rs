@@ -167,7 +167,7 @@ fn failed_drive_fails_no_request_and_only_its_shards_are_rebuilt() {
 }
 
 /// Breaks a drive while a Redis client of each node increments and reads counters. Such clients do not retry.
-fn check_redis_clients(fault: fn(&Volume)) {
+fn check_redis_clients(fault: fn(&Volume), mode: &str) {
     let dir = scratch();
     // Declared first, so that the drive thaws before the nodes are ended.
     let nodes;
@@ -186,7 +186,7 @@ fn check_redis_clients(fault: fn(&Volume)) {
     });
     nodes = [first, second, third];
     let _ = nodes[0].cli(&["status", "--wait"]).expect_code(0);
-    create_namespace(|| nodes[0].cli(&["ns", "create", "redis-0", "--mode", "linearizable"]));
+    create_namespace(|| nodes[0].cli(&["ns", "create", "redis-0", "--mode", mode]));
     nodes.iter().for_each(Server::await_ready);
     let mut clients = addresses.map(|address| Client::new(address.parse().unwrap()));
     let mut count = 0u32;
@@ -200,6 +200,7 @@ fn check_redis_clients(fault: fn(&Volume)) {
                         client.expect_replies(&format!("INCR {key}"), &format!(":{count}"));
                         client.expect_replies(&format!("GET {key}"), bulk);
                         client.expect_replies(&format!("SET other-{key} 1"), "+OK");
+                        client.expect_replies(&format!("DEL other-{key}"), ":1");
                     }
                 });
             }
@@ -218,12 +219,17 @@ fn check_redis_clients(fault: fn(&Volume)) {
 
 #[test]
 fn frozen_drive_fails_no_redis_command() {
-    check_redis_clients(Volume::freeze);
+    check_redis_clients(Volume::freeze, "linearizable");
+}
+
+#[test]
+fn frozen_drive_fails_no_conditional_lww_write() {
+    check_redis_clients(Volume::freeze, "lww");
 }
 
 #[test]
 fn failed_drive_fails_no_redis_command() {
-    check_redis_clients(Volume::fail);
+    check_redis_clients(Volume::fail, "linearizable");
 }
 
 #[test]

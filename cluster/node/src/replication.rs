@@ -503,6 +503,7 @@ impl Replication {
             self.forwards.end_forwards_to_lost(cx, self.operations.coordinator.health(), clients);
         worked |= !self.early.is_empty() && self.retry_early(cx, clients);
         worked |= coordinator::queue::turn(self, cx, clients);
+        self.operations.own_writes.withdraw_stalled(cx, &mut self.forwards);
         worked |= self.operations.act(cx, &mut self.replica, &mut self.forwards, clients);
         worked |= self.keys.turn(cx, &self.replica, &mut self.forwards, clients);
         worked |= self.registers.turn(cx);

@@ -14,7 +14,7 @@ use annulus_cluster::repair::{ReadId, Repairer};
 use annulus_engine::Error;
 use annulus_engine::log::Lsn;
 use annulus_engine::model::{Instant, NamespaceId, Record, Timestamp, Token, VersionVector};
-use annulus_engine::shard::{Found, Outcome};
+use annulus_engine::shard::{Found, Merge, Outcome};
 
 use crate::commands::change::MetadataChange;
 use crate::commands::error::AdminError;
@@ -188,6 +188,7 @@ pub(crate) struct OwnWrite {
     pub(crate) token: Token,
     pub(crate) namespace: NamespaceId,
     pub(crate) sample: WriteSample,
+    pub(crate) merge: Merge,
     pub(crate) traced: bool,
 }
 

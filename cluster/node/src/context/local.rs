@@ -104,7 +104,7 @@ impl OwnedMutation {
         Ok(outcome)
     }
 
-    fn as_ref(&self) -> Mutation<'_> {
+    pub(crate) fn as_ref(&self) -> Mutation<'_> {
         Mutation {
             token: self.token,
             namespace: self.namespace,

@@ -18,6 +18,7 @@ mod lanes;
 pub(crate) mod operations;
 pub(super) mod queue;
 mod read;
+pub(super) mod reading_writes;
 pub(crate) mod relay;
 pub(crate) mod scan;
 mod staleness;

@@ -32,6 +32,7 @@ use crate::context::writes::WriteSample;
 use crate::context::{Context, Network};
 use crate::replication::coordinator::forward::{Forwards, micros_until};
 use crate::replication::coordinator::lanes::Lanes;
+use crate::replication::coordinator::reading_writes::ReadingWrites;
 use crate::replication::coordinator::relay::RelayedWrites;
 use crate::replication::coordinator::staleness;
 use crate::replication::replica::Replica;
@@ -92,7 +93,7 @@ pub(crate) struct Operations {
     /// Requests that have not begun for lack of room.
     pub(super) queue: Lanes,
     /// Writes that are being applied here in a task. No window counts them yet.
-    pub(super) own_writes: usize,
+    pub(in crate::replication) own_writes: ReadingWrites,
 }
 
 impl Operations {
@@ -104,7 +105,7 @@ impl Operations {
             actions: Vec::new(),
             acting: Vec::new(),
             queue: Lanes::default(),
-            own_writes: 0,
+            own_writes: ReadingWrites::default(),
         }
     }
 

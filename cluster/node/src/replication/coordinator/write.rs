@@ -1,7 +1,7 @@
 //! Writes over the replicas of their keys: appended here, sent to the others meanwhile, acknowledged.
 //!
-//! Invariant: a record has its version here before it is sent to another replica. A write that must read the
-//! key first is sent with the key's resulting state.
+//! Invariant: a record has its version here before it is sent to another replica. A write of siblings is sent
+//! with the key's resulting state, once that is visible. Other writes do not wait for this shard's log.
 
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::{Failure as Lack, OpId, WriteOp};
@@ -9,7 +9,7 @@ use annulus_cluster::hints::size_of;
 use annulus_cluster::message::{PeerMessage, Reason, WriteResult};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
-use annulus_engine::model::{Instant, Kind, Record, RecordRef};
+use annulus_engine::model::{Instant, Kind, NamespaceId, Record, RecordRef};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Condition, Merge, Mutation, Outcome};
 use annulus_net::wire::fields::{OperationFlags, Version};
@@ -30,6 +30,7 @@ use crate::replication::coordinator::forward::micros_until;
 use crate::replication::coordinator::operations::{
     Operation, OperationKind, Operations, WriteFollowers,
 };
+use crate::replication::coordinator::reading_writes::WriteProgress;
 use crate::replication::coordinator::{NoRoom, Quorums};
 use crate::replication::hints::QuotaFull;
 use crate::replication::ids::WriteId;
@@ -72,7 +73,7 @@ impl Operations {
         let may_need_task =
             mutation.merge == Merge::Siblings || !matches!(mutation.condition, Condition::None);
         let has_no_task = || {
-            self.own_writes >= OWN_WRITES_MAX
+            self.own_writes.count() >= OWN_WRITES_MAX
                 || cx.tasks.len() >= TASKS_MAX
                 || cx.would_miss_deadline(WaitStage::Read, deadline)
         };
@@ -150,16 +151,7 @@ impl Operations {
         };
         debug_assert!(applied.lsn <= cx.store.appended(), "a write is logged before it is sent");
         let op = self.begin_write(cx, write, &record);
-        let not_before = cx.throttle(sample.bytes);
-        cx.writes.push(Waiting {
-            applied,
-            deadline,
-            not_before,
-            sample,
-            namespace: mutation.namespace,
-            origin: Some(WriteOrigin::Operation(op)),
-            trace: false,
-        });
+        await_own_log(cx, op, applied, deadline, sample, mutation.namespace);
         Some(op)
     }
 
@@ -223,13 +215,14 @@ impl Operations {
     ) {
         let (origin, logged) = cx.timings.defer_until_read(target, mutation);
         let task = cx.waiting.add(origin, deadline, Status::MAY_BE_APPLIED);
-        self.own_writes += 1;
+        let progress = self.own_writes.add(task, cx.now, mutation.token);
         let own = OwnWrite {
             task,
             plan,
             epoch: cx.network.topology.generation(),
             deadline,
             token: mutation.token,
+            merge: mutation.merge,
             namespace: mutation.namespace,
             sample: WriteSample::of_mutation(cx.now, mutation),
             traced: flags.has(OperationFlags::TRACE),
@@ -237,6 +230,22 @@ impl Operations {
         let shard = cx.store.clone();
         let (mutation, is_late) = (OwnedMutation::of(mutation), cx.lateness_check(deadline));
         cx.spawn(async move {
+            let is_late = || progress.get() == WriteProgress::Withdrawn || is_late();
+            if own.merge == Merge::LastWriteWins {
+                // The task ends with the append, so the write joins the queue in the order of the log.
+                let mutation = &mutation.as_ref();
+                let outcome = shard.apply_after_read_unless(mutation, is_late).await;
+                let record = match &outcome {
+                    Ok(Outcome::Applied(applied)) => Some(record_of(mutation, applied).to_owned()),
+                    _ => None,
+                };
+                let outcome = outcome.map_err(WriteError::NotStarted);
+                return Done::OwnWrite { own: Box::new(own), outcome, record };
+            }
+            let logged = || {
+                assert_eq!(progress.replace(WriteProgress::Logged), WriteProgress::Reading);
+                logged();
+            };
             let mut outcome = mutation.apply(&shard, is_late, logged).await;
             let mut record = None;
             if matches!(outcome, Ok(Outcome::Applied(_))) {
@@ -263,10 +272,10 @@ impl Operations {
         record: Option<Record>,
         clients: &mut impl Responder,
     ) {
-        self.own_writes -= 1;
+        self.own_writes.remove(own.task);
         let nanos = cx.now.nanos_since(own.sample.began);
         cx.metrics.borrow_mut().own_writes.record(nanos);
-        // It was answered at its deadline; the other replicas get it by catch-up.
+        // It was withdrawn, or answered at its deadline. If it is logged, the other replicas get it by catch-up.
         let Some(origin) = cx.waiting.take(own.task) else { return };
         match outcome {
             Ok(Outcome::Applied(applied)) => {
@@ -287,8 +296,15 @@ impl Operations {
                 let OwnWrite { deadline, plan, epoch, sample, .. } = *own;
                 let write = LoggedWrite { origin, deadline, plan, epoch, context, sample, trace };
                 let op = self.begin_write(cx, write, &record);
-                self.set_version(op, &applied);
-                self.own_ack(cx, op);
+                match own.merge {
+                    Merge::LastWriteWins => {
+                        await_own_log(cx, op, applied, deadline, sample, own.namespace)
+                    }
+                    Merge::Siblings => {
+                        self.set_version(op, &applied);
+                        self.own_ack(cx, op);
+                    }
+                }
             }
             Ok(Outcome::ConditionFalse(version)) => {
                 clients.answer(cx, origin, &Answer::condition_false(version));
@@ -365,4 +381,26 @@ impl Operations {
             }
         }
     }
+}
+
+/// Lets the operation count this shard's acknowledgement once the write that was just appended is visible.
+#[inline]
+fn await_own_log<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    op: OpId,
+    applied: Applied,
+    deadline: Instant,
+    sample: WriteSample,
+    namespace: NamespaceId,
+) {
+    let (not_before, origin) = (cx.throttle(sample.bytes), Some(WriteOrigin::Operation(op)));
+    cx.writes.push(Waiting {
+        applied,
+        deadline,
+        not_before,
+        sample,
+        namespace,
+        origin,
+        trace: false,
+    });
 }

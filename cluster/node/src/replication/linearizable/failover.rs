@@ -21,11 +21,10 @@ use crate::context::pause::LONG_PAUSE_NANOS_MIN;
 use crate::health::Fault;
 use crate::replication::conditions::faults_of;
 use crate::replication::coordinator::forward::{ForwardRequest, Forwards, Route};
+use crate::replication::coordinator::reading_writes::{STALLED_NANOS, WITHDRAWN};
 use crate::replication::linearizable::Keys;
 use crate::replication::linearizable::operation::Operation;
 
-/// An operation of this age is taken to wait for a stalled disk, in nanoseconds. Younger ones may use another drive.
-const STALLED_NANOS: u64 = 1_000_000_000;
 /// Interval of the search for such operations, in nanoseconds.
 const SEARCH_NANOS: u64 = 100_000_000;
 
@@ -62,8 +61,7 @@ pub(super) fn pass_on<D: Disk, R: Runtime>(
     let Some(route) = substitute(cx, operation) else { return };
     let Some(origin) = operation.origin.take() else { return };
     if operation.write.is_some() && cx.now.nanos_since(operation.began) >= LONG_PAUSE_NANOS_MIN {
-        let what = "the disk of the coordinating node does not work, so the write was not started; send it again";
-        return forwards.refuse_later(origin, Status::BUSY, what);
+        return forwards.refuse_later(origin, Status::BUSY, WITHDRAWN);
     }
     let (request, mut body) = (request_of(operation), cx.network.buffers.take());
     request.for_any_receiver().encode(&mut body);

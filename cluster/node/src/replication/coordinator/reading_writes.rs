@@ -5,8 +5,8 @@
 //!
 //! Invariant: a write is either withdrawn or appended to the log, never both.
 
-use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::rc::Rc;
 
 use annulus_engine::disk::Disk;
@@ -25,9 +25,8 @@ pub(in crate::replication) const STALLED_NANOS: u64 = 1_000_000_000;
 pub(in crate::replication) const WITHDRAWN: &str =
     "the disk of the coordinating node does not work, so the write was not started; send it again";
 
-/// The state that a write shares with its task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum WriteProgress {
+enum Progress {
     Reading,
     Withdrawn,
     Logged,
@@ -35,33 +34,49 @@ pub(super) enum WriteProgress {
 
 #[derive(Debug)]
 struct ReadingWrite {
+    task: u64,
     began: Instant,
     token: Token,
-    progress: Rc<Cell<WriteProgress>>,
+    progress: Progress,
 }
 
-/// The writes whose tasks have not ended, by task ID and thus by age.
-#[derive(Debug, Default)]
-pub(in crate::replication) struct ReadingWrites(BTreeMap<u64, ReadingWrite>);
+/// The writes whose tasks have not ended, ordered by task ID and thus by age. Each task has a clone.
+#[derive(Clone, Debug, Default)]
+pub(in crate::replication) struct ReadingWrites(Rc<RefCell<VecDeque<ReadingWrite>>>);
 
 impl ReadingWrites {
+    #[inline]
     pub(super) fn count(&self) -> usize {
-        self.0.len()
+        self.0.borrow().len()
     }
 
-    pub(super) fn add(
-        &mut self,
-        task: u64,
-        began: Instant,
-        token: Token,
-    ) -> Rc<Cell<WriteProgress>> {
-        let progress = Rc::new(Cell::new(WriteProgress::Reading));
-        self.0.insert(task, ReadingWrite { began, token, progress: Rc::clone(&progress) });
-        progress
+    pub(super) fn add(&self, task: u64, began: Instant, token: Token) {
+        self.0.borrow_mut().push_back(ReadingWrite {
+            task,
+            began,
+            token,
+            progress: Progress::Reading,
+        });
     }
 
-    pub(super) fn remove(&mut self, task: u64) {
-        self.0.remove(&task);
+    /// Decides that the write is appended without a further wait, if its condition holds. Returns false if it was
+    /// withdrawn.
+    pub(super) fn try_log(&self, task: u64) -> bool {
+        let at = self.position(task);
+        let progress = &mut self.0.borrow_mut()[at].progress;
+        if *progress == Progress::Reading {
+            *progress = Progress::Logged;
+        }
+        *progress == Progress::Logged
+    }
+
+    pub(super) fn remove(&self, task: u64) {
+        let at = self.position(task);
+        self.0.borrow_mut().remove(at);
+    }
+
+    fn position(&self, task: u64) -> usize {
+        self.0.borrow().binary_search_by_key(&task, |it| it.task).expect("the task has not ended")
     }
 
     /// Refuses the writes that wait for a stalled disk, if another replica can run them.
@@ -71,8 +86,7 @@ impl ReadingWrites {
         cx: &mut Context<D, R>,
         forwards: &mut Forwards,
     ) {
-        if !self.0.is_empty()
-            && faults_of(cx, cx.network.topology.own()).contains(Fault::DiskStalled)
+        if self.count() > 0 && faults_of(cx, cx.network.topology.own()).contains(Fault::DiskStalled)
         {
             self.withdraw_old(cx, forwards);
         }
@@ -81,14 +95,13 @@ impl ReadingWrites {
     #[cold]
     fn withdraw_old<D: Disk, R: Runtime>(&self, cx: &mut Context<D, R>, forwards: &mut Forwards) {
         let now = cx.now;
-        for (task, write) in
-            self.0.iter().take_while(|it| now.nanos_since(it.1.began) >= STALLED_NANOS)
-        {
-            if write.progress.get() == WriteProgress::Reading
+        let is_old = |it: &&mut ReadingWrite| now.nanos_since(it.began) >= STALLED_NANOS;
+        for write in self.0.borrow_mut().iter_mut().take_while(is_old) {
+            if write.progress == Progress::Reading
                 && has_substitute(cx, write.token)
-                && let Some(origin) = cx.waiting.take(*task)
+                && let Some(origin) = cx.waiting.take(write.task)
             {
-                write.progress.set(WriteProgress::Withdrawn);
+                write.progress = Progress::Withdrawn;
                 forwards.refuse_later(origin, Status::BUSY, WITHDRAWN);
             }
         }

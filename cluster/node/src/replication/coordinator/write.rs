@@ -30,7 +30,6 @@ use crate::replication::coordinator::forward::micros_until;
 use crate::replication::coordinator::operations::{
     Operation, OperationKind, Operations, WriteFollowers,
 };
-use crate::replication::coordinator::reading_writes::WriteProgress;
 use crate::replication::coordinator::{NoRoom, Quorums};
 use crate::replication::hints::QuotaFull;
 use crate::replication::ids::WriteId;
@@ -215,7 +214,7 @@ impl Operations {
     ) {
         let (origin, logged) = cx.timings.defer_until_read(target, mutation);
         let task = cx.waiting.add(origin, deadline, Status::MAY_BE_APPLIED);
-        let progress = self.own_writes.add(task, cx.now, mutation.token);
+        self.own_writes.add(task, cx.now, mutation.token);
         let own = OwnWrite {
             task,
             plan,
@@ -227,10 +226,10 @@ impl Operations {
             sample: WriteSample::of_mutation(cx.now, mutation),
             traced: flags.has(OperationFlags::TRACE),
         };
-        let shard = cx.store.clone();
+        let (shard, writes) = (cx.store.clone(), self.own_writes.clone());
         let (mutation, is_late) = (OwnedMutation::of(mutation), cx.lateness_check(deadline));
+        let is_late = move || is_late() || !writes.try_log(task);
         cx.spawn(async move {
-            let is_late = || progress.get() == WriteProgress::Withdrawn || is_late();
             if own.merge == Merge::LastWriteWins {
                 // The task ends with the append, so the write joins the queue in the order of the log.
                 let mutation = &mutation.as_ref();
@@ -242,10 +241,6 @@ impl Operations {
                 let outcome = outcome.map_err(WriteError::NotStarted);
                 return Done::OwnWrite { own: Box::new(own), outcome, record };
             }
-            let logged = || {
-                assert_eq!(progress.replace(WriteProgress::Logged), WriteProgress::Reading);
-                logged();
-            };
             let mut outcome = mutation.apply(&shard, is_late, logged).await;
             let mut record = None;
             if matches!(outcome, Ok(Outcome::Applied(_))) {

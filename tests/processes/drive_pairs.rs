@@ -186,7 +186,7 @@ fn backup_is_refused_until_the_loss_of_a_majority_is_accepted() {
     let refused = node.cli(&["backup", &target]).expect_code(4).stderr;
     assert!(refused.contains("linearizable namespace `exact`"), "{refused}");
     let plan = node.cli(&["recover", "--force", "--yes", "--json"]).expect_code(0);
-    let plan: serde_json::Value = serde_json::from_str(&plan.text()).unwrap();
+    let plan: serde_json::Value = serde_json::from_str(plan.text()).unwrap();
     let count = |name| plan["namespaces"][0][name].as_u64().unwrap();
     assert_eq!(2 * count("partitions_at_risk"), count("partitions"), "one of two drives: {plan}");
     eventually("a backup is made", TIMEOUT, || node.cli(&["backup", &target]).code == 0);

@@ -46,6 +46,7 @@
 
 use annulus_engine::model::Instant;
 
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
 /// Acceptable delay of a request due to queueing, in nanoseconds.
 pub(crate) const TARGET_NANOS: u64 = 5_000_000;
 /// How long a queue must persist to count as standing, in nanoseconds.
@@ -84,8 +85,11 @@ struct Stage {
     was_drained: bool,
     /// The shortest time of this period and of the previous one.
     quiet: [u64; 2],
-    /// While there is a standing queue: how many requests passed, in how many nanoseconds.
-    capacity: Option<(u32, u64)>,
+    /// The highest recent throughput, in requests per second. It falls by at most a quarter per interval, so that a
+    /// short stall is not taken to last until the deadlines.
+    throughput: u64,
+    /// Whether a queue persisted throughout the last interval.
+    stands: bool,
 }
 
 impl Stage {
@@ -94,7 +98,8 @@ impl Stage {
         least: u64::MAX,
         was_drained: false,
         quiet: [u64::MAX, u64::MAX],
-        capacity: None,
+        throughput: 0,
+        stands: false,
     };
 
     fn took(&mut self, nanos: u64, count: u32) {
@@ -113,15 +118,11 @@ impl Stage {
     fn close(&mut self, nanos: u64) -> bool {
         let (through, least) = (self.through, self.least);
         (self.through, self.least, self.was_drained) = (0, u64::MAX, false);
-        if through == 0 {
-            self.capacity = None;
-            return false;
-        }
+        let throughput = (u64::from(through) * NANOS_PER_SECOND).div_ceil(nanos);
+        self.throughput = throughput.max(self.throughput * 3 / 4);
         self.quiet[0] = self.quiet[0].min(least);
-        let quiet = self.quiet[0].min(self.quiet[1]);
-        let stands = least > quiet.saturating_add(TARGET_NANOS);
-        self.capacity = stands.then_some((through, nanos));
-        stands
+        self.stands = through > 0 && least > self.quiet().saturating_add(TARGET_NANOS);
+        self.stands
     }
 
     /// Starts a new period; the minimum of the one before the last expires.
@@ -297,9 +298,8 @@ impl Admission {
     /// `waiting` others wait already. Only while there is a standing queue.
     #[inline]
     pub(crate) fn would_miss_deadline(&self, place: WaitStage, waiting: usize, left: u64) -> bool {
-        self.stages[place as usize].capacity.is_some_and(|(through, nanos)| {
-            waiting as u128 * u128::from(nanos) > u128::from(through) * u128::from(left)
-        })
+        let stage = &self.stages[place as usize];
+        stage.stands && waiting as u64 * NANOS_PER_SECOND > stage.throughput.saturating_mul(left)
     }
 
     /// Most requests of clients that may be in flight; `None` while there is no standing queue.
@@ -488,6 +488,23 @@ mod tests {
         assert!(admission.would_miss_deadline(WaitStage::Read, 60, 50 * MS));
         assert!(!admission.would_miss_deadline(WaitStage::Read, 40, 50 * MS));
         assert!(!admission.would_miss_deadline(WaitStage::Log, 60, 50 * MS), "another place");
+    }
+
+    #[test]
+    fn short_stall_refuses_no_request_but_a_lasting_one_does() {
+        // The second case is a process that was stopped.
+        for (interval_ms, through) in [(100, 5), (30_000, 800)] {
+            let (mut admission, mut now) = (Admission::new(Instant(0)), INTERVAL_NANOS);
+            admission.record_waits(WaitStage::Log, MS, 10_000);
+            admission.begin_turn(Instant(now));
+            let refusals = [(); 30].map(|()| {
+                admission.record_waits(WaitStage::Log, 90 * MS, through);
+                now += interval_ms * MS;
+                admission.begin_turn(Instant(now));
+                admission.would_miss_deadline(WaitStage::Log, 800, 5_000 * MS)
+            });
+            assert!(!refusals[..10].contains(&true) && refusals[29], "{refusals:?}");
+        }
     }
 
     #[test]

@@ -261,6 +261,6 @@ fn reply_in(
     session.work.socket_bytes = unsent.map_or(0, |unsent| unsent.saturating_sub(out.len()));
     let replies = &mut session.wire.replies(out);
     write(replies);
-    session.work.settle_replies(replies);
+    session.work.settle_answered(replies);
     Connections::watch_output(attention, connection, session);
 }

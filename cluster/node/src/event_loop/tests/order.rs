@@ -321,3 +321,22 @@ fn batch_with_oversized_results_is_refused_permanently() {
     assert_eq!(statuses.iter().filter(|status| **status == Status::OK).count(), 10);
     assert_eq!(statuses.iter().filter(|status| **status == Status::TOO_BIG).count(), 10);
 }
+
+#[test]
+fn large_writes_are_charged_until_their_replies_without_checks_in_each_iteration() {
+    let mut client = Pipeliner::new(World::new());
+    // The read is held, and is answered at once when it begins.
+    let ids = [client.put("a", &[1; 20_000]), client.put("b", &[2; 20_000]), client.get("b")];
+    client.deliver();
+    let charged = |it: &Pipeliner| it.world.server.connections.budget.used(Purpose::Requests);
+    assert!(charged(&client) > 40_000);
+    client.finish();
+    assert_eq!((ids.map(|id| client.status(id)), charged(&client)), ([Status::OK; 3], 0));
+
+    client.turn();
+    client.put("c", &[3; 20_000]);
+    client.deliver();
+    assert!(charged(&client) > 20_000 && client.world.server.connections.attention.is_empty());
+    client.finish();
+    assert_eq!(charged(&client), 0);
+}

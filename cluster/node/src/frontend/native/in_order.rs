@@ -274,7 +274,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             {
                 worked |= self.resume_key(connection, work, replies, number);
             }
-            work.settle_replies(replies);
+            work.settle_answered(replies);
             Connections::watch_output(&mut self.connections.attention, connection, &mut session);
             self.connections.sessions.insert(connection, session);
         }

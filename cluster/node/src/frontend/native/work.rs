@@ -152,6 +152,15 @@ impl SessionWork {
         self.replies.settle(&self.budget, usage);
     }
 
+    /// Updates the charges after replies were written.
+    #[inline]
+    pub(crate) fn settle_answered(&mut self, replies: &mut Replies<'_>) {
+        if self.requests.bytes() > 0 {
+            self.settle_requests(replies);
+        }
+        self.settle_replies(replies);
+    }
+
     /// The check in each loop iteration. Returns whether a request that waits can begin.
     pub(crate) fn check(&mut self, replies: &mut Replies<'_>) -> bool {
         self.settle_requests(replies);
@@ -169,6 +178,6 @@ impl SessionWork {
     /// Whether [`SessionWork::check`] must be called.
     #[inline]
     pub(crate) fn needs_checks(&self) -> bool {
-        self.replies.needs_checks() || self.requests.bytes() > 0 || !self.pages.is_empty()
+        self.replies.needs_checks() || !self.pages.is_empty()
     }
 }

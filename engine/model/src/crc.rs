@@ -65,16 +65,19 @@ pub fn restart(sum: u32, len: u32, old: u32, new: u32) -> u32 {
     sum ^ difference
 }
 
-/// The checksum of 24 bytes, the size of a frame header, without the loops of [`of`].
+/// The checksum of the three little-endian words of a frame header. They are passed in registers, because loading a word
+/// that was just stored in parts stalls the processor.
 #[doc(hidden)]
 #[inline]
 #[must_use]
-pub fn of_header(bytes: &[u8; 24]) -> u32 {
+pub fn of_header(words: [u64; 3]) -> u32 {
     #[cfg(target_arch = "x86_64")]
     if is_x86_feature_detected!("sse4.2") {
         // SAFETY: the processor has the instructions, which is all that the function needs.
-        return unsafe { x86::of_three_words(bytes) };
+        return unsafe { x86::of_three_words(words[0], words[1], words[2]) };
     }
+    let bytes = words.map(u64::to_le_bytes);
+    let bytes = bytes.as_flattened();
     if cfg!(target_arch = "aarch64") { of(bytes) } else { crc32c::crc32c(bytes) }
 }
 
@@ -138,8 +141,8 @@ mod x86 {
     };
 
     #[target_feature(enable = "sse4.2")]
-    pub(super) fn of_three_words(bytes: &[u8; 24]) -> u32 {
-        append_short(0, bytes)
+    pub(super) fn of_three_words(first: u64, second: u64, third: u64) -> u32 {
+        !narrow(_mm_crc32_u64(_mm_crc32_u64(_mm_crc32_u64(u32::MAX.into(), first), second), third))
     }
 
     #[inline]
@@ -301,8 +304,9 @@ mod tests {
                 sum = expected;
             }
         }
-        for header in bytes.as_chunks().0 {
-            assert_eq!(of_header(header), crc32c::crc32c(header));
+        for header in bytes.as_chunks::<24>().0 {
+            let words = [0, 1, 2].map(|at| u64::from_le_bytes(header.as_chunks().0[at]));
+            assert_eq!(of_header(words), crc32c::crc32c(header));
         }
         assert_eq!(of(b"123456789"), 0xe306_9283);
     }

@@ -74,19 +74,28 @@ impl FrameDecoder {
             self.partial.clear();
             self.partial.shrink_to(PARTIAL_KEPT);
         }
-        if !self.partial.is_empty() {
-            return self.next_gathered(input);
+        let is_gathered = !self.partial.is_empty();
+        if is_gathered && !self.complete_partial(input)? {
+            return Ok(None);
         }
-        let bytes = *input;
+        let bytes = if is_gathered { &self.partial[..] } else { *input };
         let Some(head) = bytes.first_chunk::<HEADER_SIZE>() else {
-            return self.gather(input);
+            if !input.is_empty() {
+                self.fill(input, HEADER_SIZE);
+            }
+            return Ok(None);
         };
         let header = self.header(head)?;
         let size = header.frame_size();
-        let Some((raw, rest)) = bytes.split_at_checked(size) else {
-            return self.gather(input);
+        let raw = if is_gathered {
+            self.handed_out = true;
+            &self.partial[..]
+        } else if let Some(raw) = input.split_off(..size) {
+            raw
+        } else {
+            self.fill(input, size);
+            return Ok(None);
         };
-        *input = rest;
         self.position = self.position.wrapping_add(size as u64);
         Ok(Some(checked(header, raw)?))
     }
@@ -126,37 +135,28 @@ impl FrameDecoder {
         Ok(header)
     }
 
-    /// Keeps the rest of the input: the beginning of a frame, or nothing.
+    /// Continues the frame in `partial`, taking no more bytes than it needs. Returns whether it is complete.
     #[cold]
-    fn gather<'a>(&'a mut self, input: &mut &[u8]) -> Result<Option<Frame<'a>>, FrameError> {
-        self.partial.extend_from_slice(std::mem::take(input));
-        Ok(None)
-    }
-
-    /// Continues the frame in `partial`, taking no more bytes than it needs.
-    #[cold]
-    fn next_gathered<'a>(&'a mut self, input: &mut &[u8]) -> Result<Option<Frame<'a>>, FrameError> {
+    fn complete_partial(&mut self, input: &mut &[u8]) -> Result<bool, FrameError> {
         self.fill(input, HEADER_SIZE);
         let Some(head) = self.partial.first_chunk::<HEADER_SIZE>() else {
-            return Ok(None);
+            return Ok(false);
         };
-        // Checked again with each piece that arrives: at most once per receive, and a corrupt
-        // header is refused before its body has arrived.
-        let header = self.header(head)?;
-        let size = header.frame_size();
+        // Checked again with each piece that arrives, so that a corrupt header is refused before its body has arrived.
+        let size = self.header(head)?.frame_size();
         self.fill(input, size);
-        if self.partial.len() < size {
-            return Ok(None);
-        }
-        self.position = self.position.wrapping_add(size as u64);
-        self.handed_out = true;
-        Ok(Some(checked(header, &self.partial)?))
+        Ok(self.partial.len() == size)
     }
 
     /// Moves bytes from the input until `partial` has `size` of them.
+    #[cold]
     fn fill(&mut self, input: &mut &[u8], size: usize) {
-        let wanted = size.saturating_sub(self.partial.len()).min(input.len());
-        let (head, rest) = input.split_at(wanted);
+        let len = self.partial.len();
+        let (head, rest) = input.split_at(size.saturating_sub(len).min(input.len()));
+        if len + head.len() > self.partial.capacity() {
+            // The rest of the frame usually fits too. A header alone does not get the memory that it announces.
+            self.partial.reserve_exact(size.min(2 * (len + head.len())) - len);
+        }
         self.partial.extend_from_slice(head);
         *input = rest;
     }

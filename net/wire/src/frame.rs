@@ -143,16 +143,19 @@ impl FrameHeader {
     #[inline]
     #[must_use]
     pub fn encode(&self, position: u64) -> [u8; HEADER_SIZE] {
+        let mut words = [
+            u64::from(self.body_size) | u64::from(self.request_id) << 32,
+            u64::from(self.time_or_window)
+                | u64::from(self.code) << 32
+                | u64::from(self.opcode) << 48
+                | u64::from(self.flags) << 56,
+            u64::from(self.body_checksum),
+        ];
+        words[2] |= u64::from(checksum(words, position)) << 32;
         let mut bytes = [0; HEADER_SIZE];
-        bytes[0..4].copy_from_slice(&self.body_size.to_le_bytes());
-        bytes[4..8].copy_from_slice(&self.request_id.to_le_bytes());
-        bytes[8..12].copy_from_slice(&self.time_or_window.to_le_bytes());
-        bytes[12..14].copy_from_slice(&self.code.to_le_bytes());
-        bytes[14] = self.opcode;
-        bytes[15] = self.flags;
-        bytes[16..20].copy_from_slice(&self.body_checksum.to_le_bytes());
-        let sum = checksum(&bytes, position);
-        bytes[20..24].copy_from_slice(&sum.to_le_bytes());
+        for (part, word) in bytes.as_chunks_mut().0.iter_mut().zip(words) {
+            *part = word.to_le_bytes();
+        }
         bytes
     }
 
@@ -160,12 +163,13 @@ impl FrameHeader {
     ///
     /// # Errors
     /// [`FrameError`]: the rest of the stream cannot be trusted; the connection must be closed.
-    #[inline]
+    #[inline(always)]
     pub fn decode(bytes: &[u8; HEADER_SIZE], position: u64) -> Result<FrameHeader, FrameError> {
         let four = |at: usize| {
             u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
         };
-        if checksum(bytes, position) != four(20) {
+        let word = |at: usize| u64::from_le_bytes(bytes.as_chunks().0[at]);
+        if checksum([word(0), word(1), four(16).into()], position) != four(20) {
             return Err(FrameError::HeaderChecksum);
         }
         let header = FrameHeader {
@@ -208,13 +212,11 @@ impl FrameHeader {
     }
 }
 
-/// The header's checksum: the position takes the place of the checksum itself, so that the sum
-/// is over three whole words.
+/// The checksum of a header whose last four bytes are zero. The position takes their place, so that the sum is over
+/// three whole words.
 #[inline]
-fn checksum(bytes: &[u8; HEADER_SIZE], position: u64) -> u32 {
-    let mut words = *bytes;
-    words[20..24].copy_from_slice(&position.to_le_bytes()[..4]);
-    crc::of_header(&words)
+fn checksum([first, second, third]: [u64; 3], position: u64) -> u32 {
+    crc::of_header([first, second, third | position << 32])
 }
 
 /// The stream of frames is corrupt: the rest cannot be trusted, the connection is closed.

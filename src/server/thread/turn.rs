@@ -636,6 +636,11 @@ fn handle(
             if server.is_reading_backlog() && connections.has_peer_closed(id) {
                 server.note_hangup(key_of(id));
             }
+            // Encrypted requests could not be prefetched with those of the other connections.
+            if !connections.is_plain(id) {
+                server.prefetch(bytes);
+                server.run_prefetch();
+            }
             let unsent = connections.unsent(id);
             let Some(out) = connections.out(id) else { return };
             let verdict = match server.is_redis(key_of(id)) {

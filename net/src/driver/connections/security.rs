@@ -92,7 +92,10 @@ impl Connections {
     }
 
     /// Whether received bytes are those of the protocol, without TLS.
-    pub(in crate::driver) fn is_plain(&self, id: ConnId) -> bool {
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn is_plain(&self, id: ConnId) -> bool {
         self.table.get(id.index as usize).is_some_and(|it| matches!(it.layer, Layer::Plain))
     }
 

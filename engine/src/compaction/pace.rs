@@ -30,9 +30,10 @@ const MEMORY_S: f64 = 20.0;
 const RATE_GUESS: f64 = 128.0 * 1024.0 * 1024.0;
 /// Burst allowed after a pause, in nanoseconds of the current rate.
 const BURST_NANOS: u64 = 20_000_000;
-/// Delayed writes are released at multiples of this many nanoseconds. One by one, each would cost a wake-up or a spin, a
-/// send, and then a write to the log of its own.
-const TICK_NANOS: u64 = 1_000_000;
+/// Delayed writes are released at multiples of a tick. One by one, each would cost a wake-up or a spin, a send, and then
+/// a write to the log of its own. These are the shortest and the longest tick, in nanoseconds.
+const TICK_NANOS_MIN: u64 = 1_000_000;
+const TICK_NANOS_MAX: u64 = 8 * TICK_NANOS_MIN;
 
 /// A rate measured from amounts and times, as a decaying average.
 #[derive(Clone, Copy, Debug)]
@@ -267,9 +268,10 @@ impl WriteThrottle {
     }
 }
 
-/// When a write that is delayed `until` proceeds: at the start of that tick.
+/// When a write that is delayed `until` proceeds: at the start of that tick. Longer delays have longer ticks.
 pub(crate) fn release_time(now: Instant, until: Instant) -> Instant {
-    Instant(until.0 - until.0 % TICK_NANOS).max(now)
+    let ticks = (until.nanos_since(now) / 2).clamp(TICK_NANOS_MIN, TICK_NANOS_MAX) / TICK_NANOS_MIN;
+    Instant(until.0 - until.0 % (TICK_NANOS_MIN << ticks.ilog2())).max(now)
 }
 
 /// A duration, rounded and limited to an hour.
@@ -396,6 +398,16 @@ mod tests {
         times.dedup();
         assert_eq!(times, [500, 1_000_000, 2_000_000, 3_000_000].map(Instant), "in few batches");
         assert_eq!(throttle.admit(now, 1000, 0.0, DELAY_MAX_NANOS), now);
+    }
+
+    #[test]
+    fn long_delays_end_in_few_batches_and_keep_half_of_their_length() {
+        let delays = (20..400).map(|it| it * 100_000);
+        let mut times: Vec<_> =
+            delays.clone().map(|it| release_time(Instant(0), Instant(it)).0).collect();
+        assert!(delays.zip(&times).all(|(delay, time)| (delay / 2..=delay).contains(time)));
+        times.dedup();
+        assert_eq!(times, [2, 3, 4, 6, 8, 12, 16, 24, 32].map(|ms| ms * 1_000_000));
     }
 
     #[test]

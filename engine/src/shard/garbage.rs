@@ -31,6 +31,8 @@ use crate::tables::set::{LiveTable, TableSet};
 const SAMPLES_MAX: u64 = 64;
 /// A small table gets one sample for this many bytes.
 const SAMPLE_DISTANCE_MIN: u64 = 512;
+/// The last-level tables of a step share about this many samples. A join leaves hundreds of small tables in one step.
+const STEP_SAMPLES: u64 = 512;
 /// Sampling reads at most an eighth of a table, or this many bytes. Only large states of keys with
 /// siblings reach the limit, because they cannot be read without their values.
 const READ_BYTES_MIN: u64 = 4 << 20;
@@ -149,9 +151,17 @@ struct TableSample {
 
 impl TableSample {
     /// Reads the samples, and adds the bytes read to `total`. A damaged block yields none: scrubbing reports it.
-    async fn read<F: File>(table: &LiveTable<F>, total: &mut u64) -> Result<TableSample> {
+    async fn read<F: File>(
+        table: &LiveTable<F>,
+        step: &Step,
+        total: &mut u64,
+    ) -> Result<TableSample> {
         let size = table.meta().data_bytes;
-        let count = (size / SAMPLE_DISTANCE_MIN).next_power_of_two().clamp(2, SAMPLES_MAX);
+        let distance = match table.entry().level {
+            Level::Last => (step.bytes / STEP_SAMPLES).max(SAMPLE_DISTANCE_MIN),
+            Level::Upper { .. } => SAMPLE_DISTANCE_MIN,
+        };
+        let count = (size / distance).next_power_of_two().clamp(2, SAMPLES_MAX);
         let (mut samples, mut visited, mut bytes_read) = (Vec::new(), 0, 0);
         let mut last: Option<Block> = None;
         while visited < count && bytes_read < (size / 8).max(READ_BYTES_MIN) {
@@ -286,7 +296,7 @@ impl Survey {
         debug_assert!(step.is_bottom());
         let (mut freed, mut overwritten, mut freed_after_flush, mut kept) = (0.0, 0.0, 0.0, 0.0);
         for table in set.overlapping(step.range) {
-            let Ok(sampled) = self.samples_of(set, table, counted).await else {
+            let Ok(sampled) = self.samples_of(set, table, step, counted).await else {
                 kept += table.entry().bytes_within(&step.range);
                 continue;
             };
@@ -324,13 +334,14 @@ impl Survey {
         &mut self,
         set: &TableSet<F>,
         table: &LiveTable<F>,
+        step: &Step,
         counted: Counted,
     ) -> Result<&TableSample> {
         use std::collections::btree_map::Entry;
         let sampled = match self.tables.entry(table.id()) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
-                new.insert(TableSample::read(table, &mut self.uncounted_bytes).await?)
+                new.insert(TableSample::read(table, step, &mut self.uncounted_bytes).await?)
             }
         };
         if counted == Counted::All {

@@ -114,8 +114,24 @@ impl TableMemory {
         }
     }
 
+    /// Whether all parts of the live tables are in memory, and may stay there.
+    fn has_room(&self) -> bool {
+        !self.is_short.get() && self.account.get() <= self.limits.soft
+    }
+
+    /// Evicts the parts that no longer fit after a commit has `added` tables to the set.
+    pub(super) fn committed<F: File>(
+        &self,
+        set: &TableSet<F>,
+        added: &BTreeMap<TableId, Rc<Table<F>>>,
+    ) {
+        if !self.has_room() || added.values().any(|table| table.residency() != Residency::ALL) {
+            self.shed(set);
+        }
+    }
+
     /// Evicts the parts that no longer fit. Returns the tables for which more parts fit.
-    pub(super) fn shed<F: File>(&self, set: &TableSet<F>) -> Vec<(Rc<Table<F>>, Residency)> {
+    fn shed<F: File>(&self, set: &TableSet<F>) -> Vec<(Rc<Table<F>>, Residency)> {
         let failed = self.failed.borrow();
         let usage = set.tables().enumerate().map(|(position, table)| Usage {
             is_upper: position < set.upper().len(),
@@ -154,10 +170,7 @@ impl TableMemory {
     /// Evicts the parts that no longer fit, and loads those of up to `loads_max` tables that fit
     /// again. Returns whether it has loaded any.
     pub(crate) async fn balance<F: File>(&self, set: Rc<TableSet<F>>, loads_max: usize) -> bool {
-        let bytes = self.account.get();
-        if (!self.is_short.get() && bytes <= self.limits.soft)
-            || self.settled_bytes.get() == Some(bytes)
-        {
+        if self.has_room() || self.settled_bytes.get() == Some(self.account.get()) {
             return false;
         }
         let round = self.round.replace(self.round.get() + 1);

@@ -480,7 +480,7 @@ impl<D: Disk> Tables<D> {
         }
         drop(before);
         if let Some(resources) = &inner.resources {
-            resources.memory.shed(&after);
+            resources.memory.committed(&after, &opened);
         }
         // The manifest's content is certain again, and names none of these.
         let doubtful = inner.doubtful.take();

@@ -296,8 +296,9 @@ fn repeated_get_needs_no_read_although_the_index_is_evicted() {
     world.options.cache_size = 1 << 20;
     let shard = open(&world, memory(0));
     shard.state.tables.current().tables().for_each(|table| table.evict(Residency::NONE));
-    // A commit notices what is missing.
-    world.run(shard.state.tables.commit(Vec::new(), |_| TableSetEdit::default())).unwrap();
+    // A commit notices what is missing of the tables that it is given.
+    let opened = shard.state.tables.current().tables().map(|it| Rc::clone(it.table())).collect();
+    world.run(shard.state.tables.commit(opened, |_| TableSetEdit::default())).unwrap();
     world.run(read(&shard, 7)).unwrap();
     assert_eq!(read(&shard, 7).now_or_never().unwrap().unwrap(), Some(value(7)));
     // There is room for everything, so it is loaded again, though not at the first attempt.

@@ -2,12 +2,15 @@
 
 use std::ops::Range;
 
+use super::scan::{Fixture, record};
 use super::*;
-use crate::compaction::Mode;
+use crate::compaction::{Mode, Step};
 use crate::model::causality::KeyState;
 use crate::model::{Dot, VersionVector};
 use crate::options::{Compression, SpaceOptions};
+use crate::shard::garbage::{Counted, Survey};
 use crate::sim::{Op, Rng};
+use crate::tables::Level;
 
 const OTHER: NamespaceId = NamespaceId(1);
 const SECOND: u64 = 1_000_000_000;
@@ -382,4 +385,24 @@ fn expired_values_that_must_not_be_purged_become_tombstones() {
         idle(&world, 30);
         assert_eq!(shard.stats().compactions, stats.compactions);
     }
+}
+
+#[test]
+fn small_tables_of_a_step_share_their_samples() {
+    let fixture = Fixture::new();
+    let tokens = |table: u64| 64 * table..64 * (table + 1);
+    let add = |table| {
+        fixture.add(Level::Last, &Vec::from_iter(tokens(table).map(|it| record(it, it, 1, 2500))))
+    };
+    let last = Vec::from_iter((0..100).map(add));
+    let newer = Vec::from_iter((0..6400).step_by(2).map(|it| record(it, it, 2, 1)));
+    let upper = vec![fixture.add(Level::Upper { order: 1 }, &newer)];
+    let Fixture { world, shard, .. } = &fixture;
+    let (set, bytes, mut survey) =
+        (shard.state.tables.current(), shard.stats().table_bytes, Survey::default());
+    let step = Step { range: TokenRange::FULL, upper, last, into: Level::Last, bytes, hand: None };
+    let now = world.executor.runtime().wall();
+    let estimate = world.run(survey.estimate(&set, &step, &shard.state.keep, now, Counted::All));
+    assert!(survey.uncounted_bytes < bytes / 3, "{} of {bytes}", survey.uncounted_bytes);
+    assert!((40..60).contains(&(100 * estimate.freed / bytes)), "{estimate:?} of {bytes}");
 }

@@ -16,7 +16,7 @@ fn key_of(record: &Record) -> Key {
     (record.token, record.namespace, record.key.clone())
 }
 
-fn record(token: u64, key: u64, timestamp: u64, value_size: usize) -> Record {
+pub(super) fn record(token: u64, key: u64, timestamp: u64, value_size: usize) -> Record {
     Record {
         token: Token(token),
         namespace: NS,

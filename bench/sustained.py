@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares sustained overwrites, joins and reads from disk of two builds of Annulus, each as one shard on one core.
+"""Compares sustained overwrites, joins, restores and disk reads of two builds of Annulus, each as one shard.
 
 The nodes of a load take turns. A node is frozen between its turns, so that it neither disturbs the others nor catches
 up on compaction. A figure covers all rounds, and the column `Rounds` is the range of their ratios.
@@ -11,6 +11,7 @@ import argparse
 import itertools
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -28,11 +29,16 @@ KEY_SIZE = 16
 READ_VALUE_SIZE = 224
 READ_RATE = 2000
 CONNECTIONS = 50
+# A node that was frozen refuses writes for 20 ms, because their clients may have given up on them.
+THAW_SECONDS = 0.05
 MEMORY = "640MiB"
 # With less data than this, the sizes that this memory gives shrink in proportion.
 FULL_DATA_MB = 1800
 FULL_SIZES_KIB = {"--memtable-size": 63 << 10, "--segment-size": 64 << 10, "--table-size": 256 << 10}
 FULL_CACHE_KIB = 240 << 10
+# A node saves writes only with the space beyond this share of the disk, and the nodes need this multiple of their data.
+UNSPARED_SHARE = 0.2
+SPACE_FACTOR = 10
 
 
 @dataclass(frozen=True)
@@ -63,6 +69,7 @@ class Turn:
     written_bytes: int
     p99_us: float
     errors: int
+    stolen_seconds: float = 0
 
 
 Figure = Callable[[Sequence[Turn]], float]
@@ -105,7 +112,10 @@ class Contender:
     def run(self, *flags: object) -> Turn:
         with self.turn():
             cpu_seconds, written_bytes = self.node.cpu_seconds(), written_by(self.node)
+            time.sleep(THAW_SECONDS)
+            stolen = stolen_seconds()
             done = subprocess.run(self.command(*flags), env=ENVIRONMENT, capture_output=True, text=True)
+            stolen = stolen_seconds() - stolen
             cpu_seconds, written_bytes = self.node.cpu_seconds() - cpu_seconds, written_by(self.node) - written_bytes
         # A run with failed requests also prints its report, and the table counts them.
         report: Any = json.loads(done.stdout or "{}")
@@ -114,13 +124,15 @@ class Contender:
         for reason, count in report.get("reasons", {}).items():
             print(f"warning: {self.node.program}: {count} requests failed: {reason}", file=sys.stderr)
         ops, p99_us = report["ops"], report["latency_us"]["p99"]
-        return Turn(ops, ops / report["throughput_ops"], cpu_seconds, written_bytes, p99_us, report["errors"])
+        return Turn(ops, ops / report["throughput_ops"], cpu_seconds, written_bytes, p99_us, report["errors"], stolen)
 
     def overwrite(self, times: float) -> Turn:
         return self.run("--workload", "put", "--ops", max(1, round(times * self.keys)))
 
     def read_while_writing(self, writes_per_second: int, seconds: float) -> Turn:
         writer = self.command("--workload", "put", "--rate", writes_per_second, "--duration", f"{seconds}s")
+        self.node.process.send_signal(signal.SIGCONT)
+        time.sleep(THAW_SECONDS)
         with running(writer, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
             try:
                 return self.run("--workload", "get", "--rate", READ_RATE, "--duration", f"{seconds}s")
@@ -142,6 +154,18 @@ class Contender:
             wait_until_idle(node)
             return Turn(self.keys, seconds, node.cpu_seconds(), written_by(node), 0, 0)
 
+    def restore(self) -> Turn:
+        """The same for a new cluster that receives a backup of this node."""
+        directory, target = (self.node.directory.with_name(it) for it in ("restored", "backup"))
+        with self.turn():
+            self.node.run("backup", target)
+        with Node(self.node.program, directory, self._options) as node:
+            began = time.monotonic()
+            node.run("restore", target)
+            seconds = time.monotonic() - began
+            wait_until_idle(node)
+            return Turn(self.keys, seconds, node.cpu_seconds(), written_by(node), 0, 0)
+
 
 def wait_until_idle(node: Node) -> None:
     def is_idle() -> bool:
@@ -155,6 +179,16 @@ def wait_until_idle(node: Node) -> None:
 def written_by(node: Node) -> int:
     counters = dict(line.split(": ") for line in Path(f"/proc/{node.pid}/io").read_text().splitlines())
     return int(counters["write_bytes"])
+
+
+def stolen_seconds() -> float:
+    """How long the hypervisor has withheld the average core."""
+    ticks = int(Path("/proc/stat").read_text().split()[8])
+    return ticks / os.sysconf("SC_CLK_TCK") / os.sysconf("SC_NPROCESSORS_ONLN")
+
+
+def stolen_percent(turns: Sequence[Turn]) -> float:
+    return 100 * sum(it.stolen_seconds for it in turns) / sum(it.seconds for it in turns)
 
 
 def per_op(field: str, factor: float) -> Figure:
@@ -207,17 +241,21 @@ def compare_overwrites(name: str, arguments: argparse.Namespace) -> None:
                 nodes[:2], arguments.rounds, lambda node: node.read_while_writing(rate, arguments.seconds)
             )
             print_row(f"Read p99 during {rate:,} overwrites/s (µs)", median_p99, new, old)
+            print_row("Time that the hypervisor withheld meanwhile (%)", stolen_percent, new, old)
 
 
-def compare_joins(arguments: argparse.Namespace) -> None:
+def compare_bulk_loads(arguments: argparse.Namespace) -> None:
     data = OVERWRITES["1k"]
-    size, turns = KEY_SIZE + data.value_size, []
+    size, restores, joins = KEY_SIZE + data.value_size, [], []
     for program in (arguments.bin / "annulus", arguments.baseline):
         with ExitStack() as stack:
-            turns.append([Contender(stack, program, data, arguments).join()])
-    print_row("Join (s per GB)", per_op("seconds", 1e9 / size), *turns)
-    print_row("CPU time of the new node per GB (s)", per_op("cpu_seconds", 1e9 / size), *turns)
-    print_row("Bytes written per byte received", per_op("written_bytes", 1 / size), *turns)
+            source = Contender(stack, program, data, arguments)
+            restores.append([source.restore()])
+            joins.append([source.join()])
+    for title, turns in (("Join", joins), ("Restore", restores)):
+        print_row(f"{title} (s per GB)", per_op("seconds", 1e9 / size), *turns)
+        print_row("CPU time of the new node per GB (s)", per_op("cpu_seconds", 1e9 / size), *turns)
+        print_row("Bytes written per byte received", per_op("written_bytes", 1 / size), *turns)
 
 
 def compare_reads(arguments: argparse.Namespace) -> None:
@@ -245,12 +283,16 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=10, help="length of a round of reads")
     parser.add_argument("--only", nargs="+", choices=loads, default=loads, metavar="LOAD", help=", ".join(loads))
     arguments = parser.parse_args()
+    disk = shutil.disk_usage(arguments.dir or tempfile.gettempdir())
+    needed = UNSPARED_SHARE * disk.total + SPACE_FACTOR * arguments.data_mb * 1e6
+    if disk.free < needed:
+        print(f"warning: nodes write more unless {needed / 1e9:.0f} GB of this disk are free", file=sys.stderr)
     print(f"| Figure | Ratio | Rounds | This build | Baseline | Errors | Baseline |\n| ---{' | ---:' * 6} |")
     for name in arguments.only:
         if name in OVERWRITES:
             compare_overwrites(name, arguments)
         elif name == "join":
-            compare_joins(arguments)
+            compare_bulk_loads(arguments)
         else:
             compare_reads(arguments)
 

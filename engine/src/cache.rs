@@ -331,6 +331,10 @@ impl BlockCache {
         if let Some(offered) = self.offered.take() {
             self.recycle(offered);
         }
+        self.reuse(block)
+    }
+
+    fn reuse(&mut self, block: Block) -> Rc<Block> {
         let Some(mut shared) = self.spare.pop() else { return Rc::new(block) };
         *Rc::get_mut(&mut shared).expect("a spare block has no other owner") = block;
         shared
@@ -379,6 +383,7 @@ impl BlockCache {
     pub fn insert(&mut self, table: TableId, block: Rc<Block>) {
         if !block.is_shared() {
             let (key, bytes) = (Key { table, offset: block.handle().offset }, charge(&block));
+            let block = if block.wastes_memory() { self.reuse(block.copied()) } else { block };
             self.insert_content(key, Content::Block(block), bytes);
         }
     }
@@ -591,7 +596,7 @@ impl BlockCache {
 
 /// Bytes of the budget that a block takes.
 fn charge(block: &Block) -> usize {
-    block.size() + ENTRY_OVERHEAD
+    block.cached_size() + ENTRY_OVERHEAD
 }
 
 /// Magic number of an encoded warm list.

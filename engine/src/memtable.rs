@@ -152,7 +152,7 @@ impl Memtable {
     }
 
     /// As [`Memtable::get`], without a search if the token was prefetched.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn get_recent(
         &self,
         recent: &RecentSlots,

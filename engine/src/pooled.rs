@@ -50,6 +50,11 @@ impl PooledBytes {
         std::mem::take(&mut self.0)
     }
 
+    /// The capacity of a buffer of `len` bytes, at most [`POOLED_SIZE_MAX`].
+    pub(crate) fn capacity_for(len: usize) -> usize {
+        SizeClass::of(len).capacity
+    }
+
     /// Bytes of memory that the buffer occupies.
     pub(crate) fn capacity(&self) -> usize {
         self.0.capacity()

@@ -19,6 +19,7 @@
 pub mod arcs;
 mod buffer_limits;
 pub mod edit;
+mod exclusions;
 pub mod layout;
 pub mod manifest;
 pub mod metadata;

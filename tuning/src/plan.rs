@@ -346,7 +346,8 @@ impl Demand {
     fn filter_and_index_bytes(&self, upper: f64, sectors: SectorSize) -> f64 {
         let stored_record = self.record + RECORD_OVERHEAD;
         let records_per_block = match sectors {
-            SectorSize::Small => (BLOCK / stored_record).floor(),
+            // A block begins in the middle of a sector on average, and ends within a page of that sector's start.
+            SectorSize::Small => ((BLOCK - 256.0) / stored_record).floor(),
             // One block inside each sector, and one across its end.
             SectorSize::Large => BLOCK / stored_record / 2.0,
         };
@@ -390,7 +391,7 @@ mod tests {
 
     #[test]
     fn memory_per_terabyte_matches_the_size_of_filters_and_indexes() {
-        for (record, total) in [(100.0, "22 GB"), (1024.0, "8 GB"), (16_384.0, "1 GB")] {
+        for (record, total) in [(100.0, "23 GB"), (1024.0, "8 GB"), (16_384.0, "1 GB")] {
             let needs = Demand { data: 1e12, copies: 1.0, record, ..demand() }.needs(&MACHINE);
             let memory = needs.iter().find(|it| it.resource.starts_with("memory")).unwrap();
             assert_eq!(memory.total, total);

@@ -92,7 +92,7 @@ proptest! {
                     let id = TableId(u64::from(table) << 32 | generation[usize::from(table)]);
                     let block = &blocks[block];
                     match cache.get(id, block.handle().offset) {
-                        Some(found) => prop_assert!(Rc::ptr_eq(&found, block)),
+                        Some(found) => prop_assert!(found.handle() == block.handle() && found.iter().eq(block.iter())),
                         None => cache.insert(id, Rc::clone(block)),
                     }
                 }
@@ -240,6 +240,15 @@ fn blocks_of_a_removed_table_are_evicted_first() {
     assert!(cache.bytes() < full, "memory comes back without pressure");
     assert!(blocks.iter().all(|block| cache.contains(TableId(2), block.handle().offset)));
     check(&cache);
+}
+
+#[test]
+fn cached_block_gives_up_its_read_buffer_and_is_charged_its_size() {
+    let (block, mut cache) = (&blocks(1)[0], BlockCache::new(400_000));
+    cache.insert(TableId(1), Rc::clone(block));
+    let cached = cache.get(TableId(1), block.handle().offset).unwrap();
+    assert!(block.size() > 4096 && cached.size() < 1300 && Rc::strong_count(block) == 1);
+    assert_eq!(cache.bytes(), cached.size() + ENTRY_OVERHEAD);
 }
 
 #[test]

@@ -331,6 +331,9 @@ impl OpenFile {
         check_errno(flags)?;
         // SAFETY: as above.
         check_errno(unsafe { libc::fcntl(self.fd, libc::F_SETFL, flags | libc::O_DIRECT) })?;
+        // Spares each read the check of the access time. Only the file's owner may set it.
+        // SAFETY: as above.
+        unsafe { libc::fcntl(self.fd, libc::F_SETFL, flags | libc::O_DIRECT | libc::O_NOATIME) };
         self.direct.set(true);
         self.alignment = alignment;
         Ok(())

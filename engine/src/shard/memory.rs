@@ -15,7 +15,7 @@ use super::progress::Changed;
 use super::touched::Touched;
 use crate::log::{Control, Lsn, ReplayItem};
 use crate::memtable::{Memtable, RecentSlots};
-use crate::model::{NamespaceId, RecordRef, Timestamp, Token};
+use crate::model::{Dot, NamespaceId, RecordRef, Timestamp, Token};
 use crate::replicas::{Replicas, SealedReplicas, is_shown};
 
 /// A full memtable that waits to be flushed.
@@ -204,7 +204,7 @@ impl Memory {
     ///
     /// Only the active memtable is searched unless a sealed one could hold a greater version: if
     /// timestamps are equal, the greater dot wins.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn get(
         &self,
         token: Token,
@@ -216,24 +216,25 @@ impl Memory {
         if self.sealed.is_empty() || found.is_some_and(|found| found.timestamp > self.sealed_max) {
             return found;
         }
-        self.get_sealed(found, token, namespace, key)
+        self.get_sealed(found.map(|it| it.version()), token, namespace, key).or(found)
     }
 
-    /// The newest of `best` and the key's records in the sealed memtables.
+    /// The key's newest record in the sealed memtables, if its version is above `floor`.
     #[inline(never)]
-    fn get_sealed<'a>(
-        &'a self,
-        mut best: Option<RecordRef<'a>>,
+    fn get_sealed(
+        &self,
+        mut floor: Option<(Timestamp, Dot)>,
         token: Token,
         namespace: NamespaceId,
         key: &[u8],
-    ) -> Option<RecordRef<'a>> {
+    ) -> Option<RecordRef<'_>> {
+        let mut best = None;
         for sealed in self.sealed.iter().rev() {
             if let Some(found) = sealed.memtable.get(token, namespace, key)
                 && self.replicas.is_current(&found)
-                && best.is_none_or(|best| found.version() > best.version())
+                && floor.is_none_or(|floor| found.version() > floor)
             {
-                best = Some(found);
+                (best, floor) = (Some(found), Some(found.version()));
             }
         }
         best

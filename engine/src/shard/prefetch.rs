@@ -4,7 +4,7 @@
 //! in a cached table. Here each step is taken for a group of keys before the next step, so that their misses overlap
 //! (Chen, Ailamaki, Gibbons, Mowry, "Improving Hash Join Performance through Prefetching", 2004).
 //!
-//! Invariant: only a hint. It changes no state and no counter, and never reads the disk.
+//! Invariant: only a hint. It changes no result and no counter, and never reads the disk.
 
 use smallvec::SmallVec;
 
@@ -91,7 +91,10 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         }
         let mut tables = Group::new();
         for (token, candidates) in &mut candidates {
-            if let Some(found) = candidates.find(|candidate| candidate.table.may_contain(*token)) {
+            let count = candidates.len();
+            let found = candidates.enumerate().find(|(_, it)| it.table.may_contain(*token));
+            set.exclusions.set(*token, found.as_ref().map_or(count, |(position, _)| *position));
+            if let Some((_, found)) = found {
                 found.table.prefetch_directory(*token);
                 cache.rows().prefetch_entries(*token);
                 tables.push((*token, found.table));

@@ -177,9 +177,12 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let set = state.tables.current();
         let floor = in_memory.map(|found| found.version());
         let candidates = set.candidates(token);
-        candidates.prefetch(token);
+        let position = set.exclusions.get(token).unwrap_or_else(|| {
+            candidates.prefetch(token);
+            0
+        });
         let incarnation = memory.replicas().incarnation(token);
-        let mut search = Search { incarnation, floor, best: None, position: 0 };
+        let mut search = Search { incarnation, floor, best: None, position };
         let step = search.run(wanted, candidates, &mut Loaded::new(&state.cache));
         // Lost tables are checked in `finish`, which can return an error.
         if matches!(step, Step::Done) && set.layout().lost.is_empty() {

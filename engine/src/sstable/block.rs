@@ -19,7 +19,7 @@ use crate::checksum::Location;
 use crate::model::{
     Dot, Kind, NamespaceId, OriginId, Piece, Pieces, RecordRef, Timestamp, Token, TokenRange, Value,
 };
-use crate::pooled::PooledBytes;
+use crate::pooled::{POOLED_SIZE_MAX, PooledBytes};
 use crate::{checksum, prefetch};
 
 pub(crate) const HEADER: usize = size_of::<BlockHeader>();
@@ -40,7 +40,7 @@ enum Storage {
     Read(AlignedBuf),
     /// Part of a larger read, of a scan.
     Shared(Rc<AlignedBuf>),
-    /// Decompressed, or copied because the buffer was much larger than the block.
+    /// Decompressed, or copied for the cache.
     Heap(PooledBytes),
 }
 
@@ -97,16 +97,11 @@ impl Block {
             return Ok(block);
         }
         let (header, unpacked) = check(&buf, at, handle, salt)?;
-        let start = at + HEADER;
-        let raw_len = header.raw_len as usize;
         let (storage, start) = match unpacked {
             Some(bytes) => (Storage::Heap(bytes), 0),
-            // A cache of half-empty buffers would hold half as much; copying is cheaper.
-            None if buf.capacity() - buf.capacity() / 8 > handle.len as usize => {
-                (Storage::Heap(PooledBytes::copy_of(&buf[start..start + raw_len])), 0)
-            }
-            None => (Storage::Read(buf), start),
+            None => (Storage::Read(buf), at + HEADER),
         };
+        let raw_len = header.raw_len as usize;
         let count = header.record_count.into();
         Block { storage, start, raw_len, count, handle, value: None }.validated()
     }
@@ -141,7 +136,7 @@ impl Block {
             .raw_len
             .checked_sub(self.count * COLUMNS)
             .ok_or("a block is shorter than its columns")?;
-        let (tokens, offsets, _) = self.columns(payload);
+        let (tokens, offsets, mut rest) = self.columns(payload);
         if !tokens.is_sorted_by_key(|token| u64::from_le_bytes(*token)) {
             return Err("the tokens of a block are out of order");
         }
@@ -155,8 +150,10 @@ impl Block {
         if !in_order {
             return Err("the offsets of a block are out of order");
         }
-        if (0..self.count).any(|index| self.try_record(index).is_none()) {
-            return Err("a record of a block cannot be decoded");
+        for offset in offsets.iter().rev() {
+            let record;
+            (rest, record) = rest.split_at(u16::from_le_bytes(*offset).into());
+            decode(Token::MIN, record).ok_or("a record of a block cannot be decoded")?;
         }
         Ok(self)
     }
@@ -179,7 +176,7 @@ impl Block {
         (tokens.as_chunks::<8>().0, offsets.as_chunks::<2>().0, records)
     }
 
-    #[inline]
+    #[inline(always)]
     fn try_record(&self, index: usize) -> Option<RecordRef<'_>> {
         let (tokens, offsets, records) = self.columns(self.payload());
         let token = Token(u64::from_le_bytes(*tokens.get(index)?));
@@ -234,14 +231,27 @@ impl Block {
 
     /// The same block with bytes of its own, so that it can be cached.
     pub(crate) fn unshared(self) -> Block {
-        match self.is_shared() {
-            true => Block {
-                storage: Storage::Heap(PooledBytes::copy_of(self.payload())),
-                start: 0,
-                ..self
-            },
-            false => self,
+        if self.is_shared() { self.copied() } else { self }
+    }
+
+    /// Whether a cache should keep a [copy](Block::copied) instead. The buffer of a short read has whole pages, and its
+    /// alignment wastes up to one more.
+    pub(crate) fn wastes_memory(&self) -> bool {
+        matches!(self.storage, Storage::Read(_)) && self.raw_len <= POOLED_SIZE_MAX
+    }
+
+    /// The [size](Block::size) of the block in a cache.
+    pub(crate) fn cached_size(&self) -> usize {
+        match self.wastes_memory() {
+            true => PooledBytes::capacity_for(self.raw_len) + size_of::<Block>(),
+            false => self.size(),
         }
+    }
+
+    /// A copy in a buffer of about its own size.
+    pub(crate) fn copied(&self) -> Block {
+        let storage = Storage::Heap(PooledBytes::copy_of(self.payload()));
+        Block { storage, start: 0, value: self.value.clone(), ..*self }
     }
 
     /// The position of the first record that is not below the key, or `len()`.
@@ -529,7 +539,7 @@ pub(crate) fn encode(record: &RecordRef<'_>, out: &mut Vec<u8>) {
 }
 
 /// Decodes a record; `None` when the bytes are invalid.
-#[inline]
+#[inline(always)]
 pub(crate) fn decode(token: Token, bytes: &[u8]) -> Option<RecordRef<'_>> {
     let (&first, rest) = bytes.split_first()?;
     let kind = Kind::from_u8(first & (EXPIRY_FLAG - 1))?;
@@ -572,14 +582,18 @@ fn put_varint(out: &mut Vec<u8>, mut number: u64) {
 }
 
 /// Reads a varint from the front; `None` when it is truncated, too long, or not minimal.
-#[inline]
+#[inline(always)]
 fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     let (&first, rest) = bytes.split_first()?;
     if first < 0x80 {
         *bytes = rest;
         return Some(first.into());
     }
-    take_long_varint(bytes)
+    // A copy, so that the caller's slice can stay in registers.
+    let mut rest = *bytes;
+    let number = take_long_varint(&mut rest);
+    *bytes = rest;
+    number
 }
 
 /// Sequences and TTLs take up to eight bytes, which are decoded at once if as many can be loaded.

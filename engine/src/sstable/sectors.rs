@@ -1,7 +1,10 @@
-//! Chooses where blocks end on a device whose sectors are as large as a block.
+//! Chooses where blocks end, so that a GET reads one page.
 //!
-//! A block at an arbitrary offset nearly always crosses a sector boundary, so a GET would read two
-//! sectors. Padding would avoid that, but it needs a new format and wastes a fifth of the space for
+//! With small sectors, a block ends at most a page after the start of its first sector. The kernel then pins one page
+//! for the read instead of two, and recent kernels have a shorter path for such reads.
+//!
+//! If sectors are as large as a block, a block at an arbitrary offset nearly always crosses a sector boundary, so a GET
+//! would read two sectors. Padding would avoid that, but it needs a new format and wastes a fifth of the space for
 //! records of 1 KiB. Instead the records that cross a boundary get a small block of their own, a
 //! *bridge*, and the other records of a sector form a block that lies inside it:
 //!
@@ -19,6 +22,7 @@
 
 use super::block::HEADER;
 use super::format::{BLOCK_UNIT, SECTOR};
+use crate::buffer::BUFFER_ALIGNMENT;
 
 /// The ratio of stored to uncompressed bytes of data that is not compressed.
 pub(super) const RATIO_ONE: usize = 256;
@@ -39,23 +43,27 @@ enum Goal {
 #[derive(Debug)]
 pub(super) struct SectorFit {
     sector_size: usize,
+    block_size: usize,
     goal: Goal,
     /// Bytes that bridges have needed beyond what their records would need in full blocks.
     lost_bytes: u64,
 }
 
 impl SectorFit {
-    /// `None` if sectors are small, or if blocks are configured with another size.
+    /// `None` unless blocks have the size of a page or of a large sector.
     pub(super) fn new(sector_size: usize, block_size: usize) -> Option<SectorFit> {
-        let fit = SectorFit { sector_size, goal: Goal::Fill(sector_size), lost_bytes: 0 };
-        (sector_size > SECTOR && sector_size == block_size).then_some(fit)
+        let fit =
+            SectorFit { sector_size, block_size, goal: Goal::Fill(block_size), lost_bytes: 0 };
+        let is_page = block_size == BUFFER_ALIGNMENT && sector_size == SECTOR;
+        (is_page || (sector_size > SECTOR && sector_size == block_size)).then_some(fit)
     }
 
     /// Starts a block at `offset`, whose first record gives a payload of `raw_len` bytes.
     pub(super) fn open(&mut self, offset: u64, raw_len: usize, ratio: usize) {
         let used = usize::try_from(offset % self.sector_size as u64).expect("below a sector");
-        let room = self.sector_size - used;
-        self.goal = if room >= self.sector_size / 4 && raw_len <= capacity(room, ratio) {
+        let room = self.block_size - used;
+        let fits = room >= self.block_size / 4 && raw_len <= capacity(room, ratio);
+        self.goal = if fits || self.sector_size == SECTOR {
             Goal::Fill(room)
         } else if self.lost_bytes * 100 <= offset * LOSS_PERCENT_MAX {
             Goal::Bridge(room)

@@ -61,7 +61,6 @@ pub struct TableWriter<F> {
     bytes_by_codec: [usize; Codec::ALL.len()],
     /// Average compressed size of this table's blocks, in 1/256 of their content; changes slowly.
     packed_ratio: usize,
-    /// Only on a device with large sectors.
     sector_fit: Option<SectorFit>,
     index: IndexBuilder,
     /// The filter's entry of each record.

@@ -11,6 +11,7 @@ use std::ops::Deref;
 use std::rc::Rc;
 
 use super::arcs::ArcTable;
+use super::exclusions::Exclusions;
 use super::layout::{Entry, Layout};
 use crate::model::{Timestamp, Token, TokenRange};
 use crate::sstable::{Table, TableId};
@@ -59,6 +60,7 @@ pub struct TableSet<F> {
     layout: Layout,
     upper: Vec<Rc<LiveTable<F>>>,
     last: Vec<Rc<LiveTable<F>>>,
+    pub(crate) exclusions: Exclusions,
 }
 
 impl<F> TableSet<F> {
@@ -76,7 +78,7 @@ impl<F> TableSet<F> {
         let last = layout.last().iter().map(open).collect();
         // Built now, so that the first read does not pay for it.
         let _ = layout.arcs();
-        TableSet { layout, upper, last }
+        TableSet { layout, upper, last, exclusions: Exclusions::new() }
     }
 
     /// The set with another layout; new tables come from `opened`, others from this set.
@@ -88,7 +90,7 @@ impl<F> TableSet<F> {
         let upper = carry(&self.upper, layout.upper(), opened);
         let last = carry(&self.last, layout.last(), opened);
         let _ = layout.arcs();
-        TableSet { layout, upper, last }
+        TableSet { layout, upper, last, exclusions: Exclusions::new() }
     }
 
     /// The layout: what is live, without files.

@@ -31,3 +31,21 @@ fn prefetching_changes_no_counter_and_no_result() {
         assert_eq!(world.get(&shard, key), (number < 300).then(|| value(number)));
     }
 }
+
+#[test]
+fn read_finds_a_table_that_was_added_after_its_prefetch() {
+    let world = World::new();
+    let shard = world.open();
+    let keys = ["a", "b", "c"];
+    let tokens = keys.map(|key| Token::of_key(key.as_bytes(), 3));
+    for (written, key) in keys.into_iter().enumerate() {
+        shard.prefetch(&tokens);
+        assert!(shard.state.tables.current().exclusions.get(tokens[2]).is_some());
+        for (number, key) in keys.into_iter().enumerate() {
+            assert_eq!(world.get(&shard, key).is_some(), number < written);
+        }
+        world.put(&shard, key, b"value");
+        world.run(shard.flush()).unwrap();
+        assert!(world.get(&shard, key).is_some());
+    }
+}

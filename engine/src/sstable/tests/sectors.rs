@@ -1,4 +1,4 @@
-//! Blocks on a device with large sectors: the bytes that a GET reads, and the size of the table.
+//! Blocks that are fitted to sectors: the bytes that a GET reads, and the size of the table.
 
 use std::path::Path;
 
@@ -82,6 +82,29 @@ fn gets_on_large_sectors_read_less_at_little_cost_in_space() {
         }
     }
     assert!(failed.is_empty(), "{failed:#?}");
+}
+
+#[test]
+fn gets_on_small_sectors_read_one_page() {
+    for (codec, is_text, percent_min) in
+        [(Codec::None, false, 100), (Codec::Lz4, false, 100), (Codec::Lz4, true, 90)]
+    {
+        for value_len in [100, 224, 1 << 10] {
+            let file = MemFile::new(512);
+            let count =
+                write(&file, &records(value_len, is_text), options(codec)).block_count as usize;
+            let table = open(&file).unwrap();
+            let reads =
+                Vec::from_iter((0..count).map(|it| table.read_range(table.index().handle(it)).1));
+            let (within, mean) = (
+                reads.iter().filter(|it| **it <= 4096).count(),
+                reads.iter().sum::<usize>() / count,
+            );
+            let case =
+                format!("{codec:?}, text {is_text}, {value_len} B: {within} of {count}, {mean} B");
+            assert!(within * 100 >= count * percent_min && mean > 3500, "{case}");
+        }
+    }
 }
 
 #[test]

@@ -28,7 +28,7 @@ use crate::model::{NamespaceId, RecordRef, Token};
 use crate::pooled::{POOLED_SIZE_MAX, PooledBytes};
 use crate::sstable::{Block, TableId, TokenIndex};
 use crate::{checksum, prefetch};
-use admission::Admission;
+use admission::{Admission, Miss};
 use balance::{Balance, Shift, WantedRow};
 use ghost::Ghost;
 pub(crate) use rows::RowCache;
@@ -262,9 +262,7 @@ impl BlockCache {
         self.stats.hits += 1;
         let slot = &mut self.slots[slot as usize];
         slot.frequency = (slot.frequency + 1).min(FREQUENCY_MAX);
-        if slot.queue == Queue::Small {
-            self.admission.hit();
-        }
+        self.admission.hit(slot.queue);
         slot.content.block().cloned()
     }
 
@@ -281,8 +279,11 @@ impl BlockCache {
     /// Inserts a page of the table's index. Pages bypass admission: each serves many blocks.
     pub(crate) fn insert_page(&mut self, table: TableId, page: usize, index: Rc<TokenIndex>) {
         let bytes = index.size() + size_of::<TokenIndex>() + ENTRY_OVERHEAD;
-        self.note_miss(Key::of_page(table, page), bytes, None);
-        self.insert_content(Key::of_page(table, page), Content::Page(index), bytes);
+        let key = Key::of_page(table, page);
+        self.note_miss(key, bytes, None);
+        if self.accepts(key, bytes) {
+            self.insert_content(key, Content::Page(index), bytes);
+        }
     }
 
     /// Where the block is kept, if it is cached: prefetched, not waited for. Does not count as a read.
@@ -291,6 +292,14 @@ impl BlockCache {
         let slot = &self.slots[*self.map.get(&Key { table, offset })? as usize];
         prefetch::all(std::slice::from_ref(slot));
         Some(&slot.content)
+    }
+
+    /// Prefetches what [`BlockCache::offer_row`] and [`BlockCache::offer`] remember of a block.
+    #[inline]
+    pub(crate) fn prefetch_history(&self, table: TableId, offset: u64) {
+        let hash = Key { table, offset }.ghost_hash();
+        self.ghost.prefetch(hash);
+        self.balance.prefetch(hash);
     }
 
     /// Whether the block is cached; does not count as a read.
@@ -304,7 +313,8 @@ impl BlockCache {
         let key = Key { table, offset: block.handle().offset };
         // A rejected block is not charged to the budget, so only a small one is kept.
         self.offered = (block.size() <= POOLED_SIZE_MAX).then(|| Rc::clone(block));
-        if self.is_full(charge(block)) && !self.is_ghost(key) && !self.admission.takes() {
+        let miss = if self.is_ghost(key) { Miss::Repeated } else { Miss::First };
+        if self.is_full(charge(block)) && !self.admission.takes(miss) {
             return self.ghost.remember(key.ghost_hash());
         }
         self.insert(table, Rc::clone(block));
@@ -381,17 +391,18 @@ impl BlockCache {
     /// Inserts a block and evicts others for it. Does nothing if the block is already cached, is
     /// too long for this cache, or comes from a scan.
     pub fn insert(&mut self, table: TableId, block: Rc<Block>) {
-        if !block.is_shared() {
-            let (key, bytes) = (Key { table, offset: block.handle().offset }, charge(&block));
+        let (key, bytes) = (Key { table, offset: block.handle().offset }, charge(&block));
+        if !block.is_shared() && self.accepts(key, bytes) {
             let block = if block.wastes_memory() { self.reuse(block.copied()) } else { block };
             self.insert_content(key, Content::Block(block), bytes);
         }
     }
 
+    fn accepts(&self, key: Key, bytes: usize) -> bool {
+        bytes <= self.budget / BLOCK_PART && !self.map.contains_key(&key)
+    }
+
     fn insert_content(&mut self, key: Key, content: Content, bytes: usize) {
-        if bytes > self.budget / BLOCK_PART || self.map.contains_key(&key) {
-            return;
-        }
         for _ in 0..DOOMED_A_TURN {
             if !self.drop_doomed() {
                 break;

@@ -57,7 +57,7 @@ impl Balance {
     /// Records a miss of the block with this hash.
     #[expect(clippy::cast_possible_truncation, reason = "each part of the hash has its use")]
     pub(super) fn note_miss(&mut self, hash: u64, row: Option<WantedRow>) -> Option<Shift> {
-        let index = (((hash >> 32) * self.recent.len() as u64) >> 32) as usize;
+        let index = self.index_of(hash);
         let (slot, fingerprint) = (&mut self.recent[index], (hash >> 16) as u16 | 1);
         if slot[0] == fingerprint {
             let ratio = row.filter(|row| row.position == slot[1]).map_or(0, |row| row.ratio);
@@ -75,6 +75,16 @@ impl Balance {
         }
         self.credit -= STEP * self.credit.signum();
         Some(if self.credit > 0 { Shift::ToRows } else { Shift::ToBlocks })
+    }
+
+    #[inline]
+    pub(super) fn prefetch(&self, hash: u64) {
+        crate::prefetch::value(&self.recent[self.index_of(hash)]);
+    }
+
+    #[inline]
+    fn index_of(&self, hash: u64) -> usize {
+        (((hash >> 32) * self.recent.len() as u64) >> 32) as usize
     }
 }
 

@@ -35,6 +35,11 @@ impl Ghost {
         found == fingerprint && self.count.wrapping_sub(count) as usize <= limit
     }
 
+    #[inline]
+    pub(super) fn prefetch(&self, hash: u64) {
+        crate::prefetch::value(&self.places[self.locate(hash).0]);
+    }
+
     #[expect(clippy::cast_possible_truncation, reason = "each half of the hash has its use")]
     fn locate(&self, hash: u64) -> (usize, u32) {
         ((((hash >> 32) * self.places.len() as u64) >> 32) as usize, hash as u32 | 1)

@@ -200,9 +200,17 @@ fn uniform_reads_insert_few_blocks_at_the_same_hit_rate() {
     assert!(with.misses < without.misses * 101 / 100, "{with:?} {without:?}");
 }
 
+/// A seventh of these reads repeat a recent miss by chance, and each of those replaced a block.
+#[test]
+fn uniform_reads_of_seven_times_the_cache_replace_few_blocks() {
+    let [with, without] = with_and_without_admission(|rng, _| rng.index(3_500));
+    assert!(with.inserts < without.inserts / 10, "{with:?} {without:?}");
+    assert!(with.misses < without.misses * 101 / 100, "{with:?} {without:?}");
+}
+
 #[test]
 fn admission_costs_other_reads_few_misses() {
-    let shapes: [(&str, Draw); 4] = [
+    let shapes: [(&str, Draw); 5] = [
         ("zipfian", |rng, _| {
             let bits = rng.index(15);
             rng.index(1 << bits)
@@ -211,6 +219,11 @@ fn admission_costs_other_reads_few_misses() {
         ("a hot set that moves", |rng, number| match rng.one_in(2) {
             true => number / 20_000 * 300 + rng.index(300),
             false => rng.index(20_000),
+        }),
+        ("a few hot blocks, and a warm set that moves", |rng, number| match rng.index(10) {
+            0 => rng.index(10),
+            1 => number / 50_000 * 300 + rng.index(300),
+            _ => rng.index(20_000),
         }),
         ("uniform, then each twice", |rng, number| match number < 50_000 {
             true => rng.index(20_000),

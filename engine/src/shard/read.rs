@@ -448,6 +448,7 @@ impl Search {
         }
         let requested_at = state.runtime.now();
         let block = table.read_block(handle).await?;
+        state.cache.borrow().prefetch_history(table.id(), handle.offset);
         let nanos = state.runtime.now().nanos_since(requested_at);
         let stats = &mut *state.stats.borrow_mut();
         stats.blocks_read += 1;

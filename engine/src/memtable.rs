@@ -409,12 +409,15 @@ impl<'a> Iterator for Sorted<'a> {
                 if token > self.last {
                     return None;
                 }
-                self.spot.slot = slot + 1;
-                // Entries are stored in order of arrival: each is a cache miss.
-                if let Some(address) = leaf.peek(slot + READ_AHEAD) {
-                    prefetch::record(self.memtable.arena.tail(address));
+                let record = self.memtable.entry(token, address);
+                // Entries are stored in order of arrival: each is a cache miss. The next ones probably have a similar size.
+                let first =
+                    if self.spot.slot == 0 { slot + 1 } else { self.spot.slot + READ_AHEAD };
+                for ahead in (first..=slot + READ_AHEAD).filter_map(|it| leaf.peek(it)) {
+                    prefetch::sized_record(self.memtable.arena.tail(ahead), record.value.len());
                 }
-                return Some(self.memtable.entry(token, address));
+                self.spot.slot = slot + 1;
+                return Some(record);
             }
             self.spot = SlotPosition { leaf: self.spot.leaf + 1, slot: 0 };
         }

@@ -6,6 +6,8 @@ use std::slice;
 const LINE_SIZE: usize = 64;
 /// Lines with the header, key and value of a small record.
 const RECORD_LINES: usize = 3;
+/// The processor prefetches the rest of a longer record by itself.
+const RECORD_LINES_MAX: usize = 18;
 
 /// Starts to load `count` lines from the slice's first element on, without waiting.
 #[inline]
@@ -57,6 +59,13 @@ pub fn all<T>(slice: &[T]) {
 #[inline]
 pub fn record(bytes: &[u8]) {
     lines(bytes, RECORD_LINES);
+}
+
+/// The same for a record whose value has about `value_size` bytes.
+#[doc(hidden)]
+#[inline]
+pub fn sized_record(bytes: &[u8], value_size: usize) {
+    lines(bytes, (2 + value_size / LINE_SIZE).min(RECORD_LINES_MAX));
 }
 
 /// Starts to load the line where the value begins.

@@ -330,10 +330,10 @@ impl OpenFile {
         let flags = unsafe { libc::fcntl(self.fd, libc::F_GETFL) };
         check_errno(flags)?;
         // SAFETY: as above.
-        check_errno(unsafe { libc::fcntl(self.fd, libc::F_SETFL, flags | libc::O_DIRECT) })?;
-        // Spares each read the check of the access time. Only the file's owner may set it.
-        // SAFETY: as above.
-        unsafe { libc::fcntl(self.fd, libc::F_SETFL, flags | libc::O_DIRECT | libc::O_NOATIME) };
+        let add =
+            |more: i32| check_errno(unsafe { libc::fcntl(self.fd, libc::F_SETFL, flags | more) });
+        // `O_NOATIME` spares each read the check of the access time. Only the file's owner may set it.
+        add(libc::O_DIRECT | libc::O_NOATIME).or_else(|_| add(libc::O_DIRECT))?;
         self.direct.set(true);
         self.alignment = alignment;
         Ok(())

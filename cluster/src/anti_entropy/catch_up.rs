@@ -281,11 +281,22 @@ impl Tracking {
     }
 
     /// Records whether a catch-up has fetched enough to bypass the log; call it before [`Tracking::sync_ended`].
+    /// The next one then begins without a pause, which would make the rate of a join depend on the size of a partition.
     #[doc(hidden)]
     pub fn note_bulk(&mut self, partition: PartitionId, is_bulk: bool) {
         if self.catch_up.under_way.get(&partition).is_some_and(|it| it.is_size_unknown) {
             self.catch_up.was_last_bulk = is_bulk;
+            if is_bulk {
+                self.catch_up.searched_at = None;
+            }
         }
+    }
+
+    /// Whether the end of a bulk catch-up has made [`Tracking::sync_wanted`] due.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn continues_bulk(&self) -> bool {
+        self.catch_up.was_last_bulk && self.catch_up.searched_at.is_none()
     }
 
     /// Records that the helper's set becomes visible at this log position. Until then the partition still seems

@@ -547,6 +547,24 @@ fn bulk_catch_ups_are_large_however_few_writes_seem_to_be_missing() {
     }
 }
 
+/// A join copied at most 200 partitions per second.
+#[test]
+fn bulk_catch_up_is_followed_by_the_next_without_a_pause() {
+    let mut seen = SeenSet::new();
+    seen.void_up_to(OriginId(2), 1 << 46, Timestamp(1));
+    for (is_bulk, expected) in [(true, 4), (false, 0)] {
+        let ((mut tracking, replica), now) = (lagging(&seen), Instant(400 * MS));
+        for SyncWanted { partition, .. } in tracking.sync_wanted(now, &replica, &|_| true) {
+            tracking.note_fetched(partition, 1000);
+            tracking.note_bulk(partition, is_bulk);
+            tracking.sync_ended(now, partition, true);
+        }
+        assert_eq!(tracking.continues_bulk(), is_bulk);
+        assert_eq!(tracking.sync_wanted(now, &replica, &|_| true).len(), expected);
+        assert!(!tracking.continues_bulk());
+    }
+}
+
 /// With a slow log, a new replica made its helper read each partition twice.
 #[test]
 fn catch_up_is_not_repeated_before_its_adopted_set_is_visible() {

@@ -186,17 +186,17 @@ fn carry<F>(
             carried.push(Rc::clone(&old[next - 1]));
             continue;
         }
+        if let Some(table) = opened.get(&entry.id()) {
+            carried.push(Rc::new(LiveTable { entry: Rc::clone(entry), table: Rc::clone(table) }));
+            continue;
+        }
         let by_id = by_id.get_or_insert_with(|| {
             old.iter().map(|live| (live.entry.id(), live)).collect::<BTreeMap<_, _>>()
         });
-        let before = by_id.get(&entry.id());
-        carried.push(match before {
-            Some(live) if Rc::ptr_eq(&live.entry, entry) => Rc::clone(live),
-            _ => {
-                let table = before.map(|live| &live.table).or_else(|| opened.get(&entry.id()));
-                let table = Rc::clone(table.expect("a live table is open or was just written"));
-                Rc::new(LiveTable { entry: Rc::clone(entry), table })
-            }
+        let live = by_id.get(&entry.id()).expect("a live table is open or was just written");
+        carried.push(match Rc::ptr_eq(&live.entry, entry) {
+            true => Rc::clone(live),
+            false => Rc::new(LiveTable { entry: Rc::clone(entry), table: Rc::clone(&live.table) }),
         });
     }
     carried

@@ -170,7 +170,8 @@ impl Done {
             }
             Done::SyncServed { to, page } => send_page(cx, to, page),
             Done::SyncMerged { id, merged } => {
-                replication.catch_up.merged(cx, &mut replication.replica.tracking, id, merged)
+                replication.catch_up.merged(cx, &mut replication.replica.tracking, id, merged);
+                replication.continue_bulk_catch_up(cx.now);
             }
             Done::RepairRead { repairer, id, read } => {
                 replication.repair.read_done(cx, &repairer, id, read)

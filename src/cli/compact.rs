@@ -138,7 +138,7 @@ fn start(jobs: &mut [Job], command: &AdminRequest, login: Option<&Login>) -> Res
 }
 
 fn wait(jobs: &mut [Job], login: Option<&Login>) {
-    let (bar, mut checks) = (bar("{wide_bar} {msg}"), 0);
+    let (bar, mut checks) = (bar("{wide_bar} {msg}"), 1);
     while jobs.iter().any(|job| job.reply.running) {
         let sum = |field: fn(&CompactReply) -> u64| jobs.iter().map(|job| field(&job.reply)).sum();
         let (done, total) = (sum(|reply| reply.done_bytes), sum(|reply| reply.total_bytes));

@@ -41,7 +41,7 @@ import subprocess
 import sys
 import time
 
-from launcher import DevCluster, Node, Redis, Server, run_main, wait_until
+from launcher import DevCluster, Node, Redis, Server, run_main, stolen_seconds, wait_until
 
 HERE = pathlib.Path(__file__).resolve().parent
 BIN = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", HERE.parent / "target")) / "release"
@@ -74,25 +74,19 @@ def redis(*options):
     return Redis(["taskset", "-c", "0", "redis-server"], fresh("redis"), 7800, options)
 
 
-def stolen():
-    """Seconds that the host has kept from this machine's cores since it started."""
-    with open("/proc/stat") as stat:
-        return int(stat.readline().split()[8]) / os.sysconf("SC_CLK_TCK")
-
-
 def bench(*options, cores="1", server=None, allowed=(0,)):
     command = [BENCH, "run", "--json", *options]
     if cores:
         command += ["--cores", cores]
     if server:
         command += ["--server-pid", str(server.pid)]
-    before = stolen()
+    before = stolen_seconds()
     done = subprocess.run(command, capture_output=True, text=True, timeout=900)
-    lost = stolen() - before
+    lost = stolen_seconds() - before
     if done.returncode not in allowed:
         sys.exit(f"{' '.join(command)}: exit {done.returncode}\n{done.stderr[-2000:]}")
     run = json.loads(done.stdout.strip().splitlines()[-1])
-    return run | {"stolen": lost / os.cpu_count() / max(run["seconds"], 0.001)}
+    return run | {"stolen": lost / max(run["seconds"], 0.001)}
 
 
 OURS = ["--addr", "127.0.0.1:7801"]
@@ -188,14 +182,14 @@ def section_sync():
 
 def section_resp():
     def ask(server, port, test, pipeline, count):
-        began, before, lost = time.monotonic(), server.cpu_seconds(), stolen()
+        began, before, lost = time.monotonic(), server.cpu_seconds(), stolen_seconds()
         subprocess.run(["taskset", "-c", "1", "redis-benchmark", "-p", str(port), "-q", "-c", "50",
                         "-r", str(KEYS), "-d", "100", "-t", test, "-P", str(pipeline),
                         "-n", str(count)], check=True, capture_output=True, timeout=300)
         seconds = time.monotonic() - began
         return {"server": {"cpu_us_per_op": (server.cpu_seconds() - before) / count * 1e6},
                 "throughput_ops": count / seconds,
-                "stolen": (stolen() - lost) / os.cpu_count() / seconds}
+                "stolen": (stolen_seconds() - lost) / seconds}
 
     kinds = {"everysec": "periodic", "always": "sync"}
     for fsync, durability in kinds.items():

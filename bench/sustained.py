@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from launcher import ENVIRONMENT, IDLE_SECONDS, BenchmarkError, Node, run_main, running, wait_until
+from launcher import ENVIRONMENT, IDLE_SECONDS, BenchmarkError, Node, run_main, running, stolen_seconds, wait_until
 
 KEY_SIZE = 16
 READ_VALUE_SIZE = 224
@@ -109,10 +109,14 @@ class Contender:
         shape += ["--seed", next(self._seeds)]
         return [str(word) for word in (*self._bench, "--addr", self.node.address, *shape, *flags)]
 
-    def run(self, *flags: object) -> Turn:
-        with self.turn():
+    def run(self, *flags: object, beside: Sequence[object] = ()) -> Turn:
+        """`beside` are the flags of a second load, whose report is ignored."""
+        with self.turn(), ExitStack() as stack:
             cpu_seconds, written_bytes = self.node.cpu_seconds(), written_by(self.node)
             time.sleep(THAW_SECONDS)
+            if beside:
+                second = running(self.command(*beside), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+                stack.callback(stack.enter_context(second).wait)
             stolen = stolen_seconds()
             done = subprocess.run(self.command(*flags), env=ENVIRONMENT, capture_output=True, text=True)
             stolen = stolen_seconds() - stolen
@@ -130,15 +134,8 @@ class Contender:
         return self.run("--workload", "put", "--ops", max(1, round(times * self.keys)))
 
     def read_while_writing(self, writes_per_second: int, seconds: float) -> Turn:
-        writer = self.command("--workload", "put", "--rate", writes_per_second, "--duration", f"{seconds}s")
-        self.node.process.send_signal(signal.SIGCONT)
-        time.sleep(THAW_SECONDS)
-        with running(writer, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
-            try:
-                return self.run("--workload", "get", "--rate", READ_RATE, "--duration", f"{seconds}s")
-            finally:
-                with self.turn():
-                    process.wait()
+        writes = ("--workload", "put", "--rate", writes_per_second, "--duration", f"{seconds}s")
+        return self.run("--workload", "get", "--rate", READ_RATE, "--duration", f"{seconds}s", beside=writes)
 
     def settle(self) -> None:
         with self.turn():
@@ -179,12 +176,6 @@ def wait_until_idle(node: Node) -> None:
 def written_by(node: Node) -> int:
     counters = dict(line.split(": ") for line in Path(f"/proc/{node.pid}/io").read_text().splitlines())
     return int(counters["write_bytes"])
-
-
-def stolen_seconds() -> float:
-    """How long the hypervisor has withheld the average core."""
-    ticks = int(Path("/proc/stat").read_text().split()[8])
-    return ticks / os.sysconf("SC_CLK_TCK") / os.sysconf("SC_NPROCESSORS_ONLN")
 
 
 def stolen_percent(turns: Sequence[Turn]) -> float:
@@ -262,13 +253,17 @@ def compare_reads(arguments: argparse.Namespace) -> None:
     with ExitStack() as stack:
         nodes = [Contender(stack, it, READS, arguments) for it in (arguments.bin / "annulus", arguments.baseline)]
         flags = ("--workload", "get", "--duration", f"{arguments.seconds}s")
-        for node in nodes:
-            node.settle()
-            node.run(*flags)
-        new, old = alternately(nodes, arguments.rounds, lambda node: node.run(*flags))
-        print_row(f"Uniform GET at depth {READS.depth} (CPU, µs)", per_op("cpu_seconds", 1e6), new, old)
-        new, old = alternately(nodes, arguments.rounds, lambda node: node.run(*flags, "--rate", READ_RATE))
-        print_row(f"{READ_RATE:,} GET/s (CPU, µs)", per_op("cpu_seconds", 1e6), new, old)
+        for state, reads in (("after the load", 0), ("after two reads per key", 2 * nodes[0].keys)):
+            if reads:
+                # The baseline merges its upper tables when it is idle, and this build once reads have paid for that.
+                nodes[0].run("--workload", "get", "--ops", reads)
+            for node in nodes:
+                node.settle()
+                node.run(*flags)
+            new, old = alternately(nodes, arguments.rounds, lambda node: node.run(*flags))
+            print_row(f"Uniform GET at depth {READS.depth} {state} (CPU, µs)", per_op("cpu_seconds", 1e6), new, old)
+            new, old = alternately(nodes, arguments.rounds, lambda node: node.run(*flags, "--rate", READ_RATE))
+            print_row(f"{READ_RATE:,} GET/s {state} (CPU, µs)", per_op("cpu_seconds", 1e6), new, old)
 
 
 def main() -> None:

@@ -15,6 +15,7 @@
 
 mod alone;
 mod background;
+mod backlog;
 mod ballast;
 mod bounds;
 mod ceiling;

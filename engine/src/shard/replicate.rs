@@ -9,6 +9,7 @@
 //! version. `ingest.rs` writes many of them at once. Key states are read, filled, merged, stripped
 //! and appended.
 
+use super::backlog::BacklogWait;
 use super::read::Damage;
 use super::{Merge, Shard};
 use crate::disk::Disk;
@@ -80,6 +81,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let bad = |error| Error::Invalid { what: format!("invalid replicated record: {error}") };
         let theirs = KeyState::of_record(record).map_err(bad)?;
         let is_put = theirs.siblings().iter().any(|sibling| !sibling.is_delete);
+        if self.has_write_backlog() {
+            self.pause_for_backlog(&mut BacklogWait::default()).await;
+        }
         self.admit(record.key, record.value.len(), is_put)?;
         let own_dots = theirs.siblings().iter().map(|it| (it.dot, it.timestamp));
         let dots: Vec<_> = own_dots.chain([(record.dot, record.timestamp)]).collect();

@@ -8,6 +8,7 @@
 //! reads again. The loop terminates because each iteration means that another write succeeded.
 
 use super::Shard;
+use super::backlog::BacklogWait;
 use super::read::{Damage, Probe};
 use crate::disk::Disk;
 use crate::log::Lsn;
@@ -134,7 +135,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         }
     }
 
-    /// Reads the key, checks the condition, merges siblings, and appends the result.
+    /// Reads the key, checks the condition, merges siblings, and appends the result. Waits up to 2 s while the log or
+    /// the memtables are full.
     ///
     /// # Errors
     /// As [`Shard::apply`], and read errors. State: unchanged.
@@ -152,11 +154,15 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         mutation: &Mutation<'_>,
         is_late: impl Fn() -> bool,
     ) -> Result<Outcome> {
-        self.admit_mutation(mutation)?;
+        let mut wait = BacklogWait::default();
         loop {
+            if self.must_wait(&wait) {
+                self.pause_for_backlog(&mut wait).await;
+            }
+            self.admit_mutation(mutation)?;
             let current =
                 self.get_settled(mutation.token, mutation.namespace, mutation.key).await?;
-            let Some(current) = current else { continue };
+            let Some(current) = current.filter(|_| !self.must_wait(&wait)) else { continue };
             // No await from here to the append, so no other write can intervene.
             let wall = self.state.runtime.wall();
             if is_late() {
@@ -383,10 +389,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     #[must_use]
     pub fn room(&self) -> usize {
         let options = &self.state.options;
-        if self.is_poisoned()
-            || self.state.background_error.borrow().is_some()
-            || self.state.space.refuses_data(0)
-        {
+        if self.has_disk_problem() {
             return usize::MAX;
         }
         let log = options.log.pending_size_max.saturating_sub(self.state.log.pending_bytes());

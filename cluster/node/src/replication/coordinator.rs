@@ -422,6 +422,9 @@ impl Replication {
         admitted: &AdmittedRequest<'_>,
     ) -> Result<(), NoRoom> {
         let AdmittedRequest { request, namespace, deadline, .. } = *admitted;
+        if !matches!(request, Request::Get(_)) && cx.store.has_write_backlog() {
+            return self.try_begin_as_planned(cx, target, admitted);
+        }
         // Fast path of a single node.
         if namespace.mode == Mode::Lww && is_single(cx, request) {
             cx.execute_single_replica(target, deadline, request);
@@ -454,7 +457,12 @@ impl Replication {
         admitted: &AdmittedRequest<'_>,
     ) -> Result<(), NoRoom> {
         let AdmittedRequest { request, namespace, deadline, hops, obstacle } = *admitted;
-        let target = match namespace.mode == Mode::Linearizable && is_single(cx, request) {
+        // Such a write waits, unless another replica coordinates it.
+        let is_backlogged = !matches!(request, Request::Get(_)) && cx.store.has_write_backlog();
+        let target = match namespace.mode == Mode::Linearizable
+            && is_single(cx, request)
+            && !is_backlogged
+        {
             true => single::execute(&mut self.keys, cx, target, deadline, request),
             false => Some(target),
         };
@@ -484,6 +492,7 @@ impl Replication {
             }
         };
         match (plan, routing) {
+            (Plan::Here, _) if is_backlogged => return Err(NoRoom(target.defer())),
             (Plan::Here, Routing::Quorum { scope, entry }) => {
                 let placed = PlacedRequest {
                     request,

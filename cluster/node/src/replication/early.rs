@@ -1,8 +1,8 @@
 //! Requests of other nodes that arrive before this shard can serve them, and wait here instead of failing.
 //!
 //! A new schema reaches the nodes at different times, and a node that starts receives requests before its own
-//! links are up. Both last for milliseconds. Refusing a write then would fail it as `MAY_BE_APPLIED`, because
-//! its coordinator has applied it already.
+//! links are up. A burst can fill the log's queue or the memtables. All of these are brief. Refusing a write then would
+//! fail it as `MAY_BE_APPLIED`, because its coordinator has applied it already.
 //!
 //! Invariant: to its sender, a request that waits here is one that the network has delayed. Its wait, and the
 //! number and size of those that wait, are bounded; beyond that it is handled as if it were not early.
@@ -98,7 +98,8 @@ impl EarlyRequests {
     }
 }
 
-/// Whether a coordinator's request to a replica would be refused only because its sender has a newer schema.
+/// Whether a coordinator's request to a replica would be refused only because its sender has a newer schema, or
+/// because this shard has a backlog of writes.
 #[inline]
 pub(super) fn is_replica_request_early<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
@@ -107,7 +108,12 @@ pub(super) fn is_replica_request_early<D: Disk, R: Runtime>(
     let (epoch, token, namespace) = match message {
         PeerMessage::Write { epoch, record, .. }
         | PeerMessage::Relay { epoch, record, .. }
-        | PeerMessage::KeyAccept { epoch, record, .. } => (*epoch, record.token, record.namespace),
+        | PeerMessage::KeyAccept { epoch, record, .. } => {
+            if cx.store.has_write_backlog() {
+                return true;
+            }
+            (*epoch, record.token, record.namespace)
+        }
         PeerMessage::Read { epoch, token, namespace, .. } => (*epoch, *token, *namespace),
         PeerMessage::KeyAsk { epoch, ask: request, .. } => {
             (*epoch, request.token, request.namespace)

@@ -3,6 +3,7 @@
 //! ```text
 //! gate -> earlier requests wait in its lane or for its key -> waits
 //!      -> a window or a limit of this shard is full        -> waits
+//!      -> a write, and the log or the memtables are full   -> waits
 //!      -> the work in progress would outlast its deadline  -> waits
 //!      -> begins, as it does almost always
 //! each loop iteration: the lanes take turns until none has room; BUSY for requests that are out of time
@@ -66,7 +67,7 @@ pub(super) fn wait<D: Disk, R: Runtime>(
 ) {
     let queue = &mut replication.operations.queue;
     if queue.is_full() {
-        let what = "overloaded: too many requests are waiting for replicas";
+        let what = "overloaded: too many requests are waiting for replicas or the disk";
         let failure = Failure::new(Status::BUSY, what).retry_after(5);
         return replication.forwards.refusals.push((origin, failure));
     }

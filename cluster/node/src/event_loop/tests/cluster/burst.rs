@@ -212,3 +212,28 @@ fn write_that_has_waited_through_a_pause_does_not_begin() {
     assert_all(&mut cluster, &[id], Status::EXPIRED);
     assert_eq!(stored(&cluster, 1, 0, &keys[..1]), 0);
 }
+
+/// Such writes failed with BUSY, or as MAY_BE_APPLIED if the memtables of the other replicas were full.
+#[test]
+fn burst_that_exceeds_the_memtables_waits_for_slow_flushes() {
+    let (keys, value) = (keys(BURST), [7; 3000]);
+    for mode in [Mode::Lww, Mode::Siblings, Mode::Linearizable] {
+        for (count, slow) in [(1, 0..1), (3, 0..3), (3, 1..3)] {
+            println!("{mode:?}, {count} nodes, slow: {slow:?}");
+            let mut cluster = Cluster::new(count);
+            let settings = Settings { mode: Some(mode), ..Settings::default() };
+            assert_eq!(cluster.create(1, "burst", settings).0, Status::OK);
+            cluster.run(2_500 * MS);
+            for node in &cluster.nodes[slow] {
+                node.disk.inject(Rule::nth(Op::Sync, 1, Fault::Delay(1_500 * MS)).on("table"));
+            }
+            let puts = keys.iter().map(|key| match put(8, key, Level::Default) {
+                Operation::Put(put) => Operation::Put(Put { value: value[..].into(), ..put }),
+                _ => unreachable!("it is a put"),
+            });
+            let puts = begin(&mut cluster, puts);
+            assert_all(&mut cluster, &puts, Status::OK);
+            assert_eq!(stored(&cluster, 1, 8, &keys), BURST);
+        }
+    }
+}

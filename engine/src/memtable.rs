@@ -410,7 +410,7 @@ impl<'a> Iterator for Sorted<'a> {
                     return None;
                 }
                 let record = self.memtable.entry(token, address);
-                // Entries are stored in order of arrival: each is a cache miss. The next ones probably have a similar size.
+                // Entries are stored in order of arrival: each is a cache miss. Their sizes are usually similar.
                 let first =
                     if self.spot.slot == 0 { slot + 1 } else { self.spot.slot + READ_AHEAD };
                 for ahead in (first..=slot + READ_AHEAD).filter_map(|it| leaf.peek(it)) {

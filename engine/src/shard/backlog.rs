@@ -1,7 +1,7 @@
 //! Reports when a write should wait for the log or a flush, which would otherwise refuse it as busy.
 //!
-//! Delayed replies slow down only clients that wait for them. Deep pipelines and many connections can send more than the
-//! memtables hold before they receive the first reply.
+//! Delayed replies slow down only clients that wait for them. Deep pipelines and many connections can send more than
+//! the memtables hold before they receive the first reply.
 //!
 //! Invariant: only a hint; `write.rs` and the log enforce the limits. A failed or full disk is not a backlog, because
 //! waiting would only delay its error.

@@ -74,10 +74,10 @@ impl Admission {
 
     fn observed_pattern(&self) -> Pattern {
         // The ghost forgets some blocks early, and both counts are random.
-        let by_chance = self.hits / 2..=self.hits.saturating_add(self.hits / 4);
+        let if_uniform = self.hits / 2..=self.hits.saturating_add(self.hits / 4);
         if self.new_hits >= self.first_misses / MISSES_PER_HIT {
             Pattern::RereadsNewBlocks
-        } else if self.hits <= UNIFORM_HITS_MAX && by_chance.contains(&self.repeated_misses) {
+        } else if self.hits <= UNIFORM_HITS_MAX && if_uniform.contains(&self.repeated_misses) {
             Pattern::Uniform
         } else {
             Pattern::Skewed

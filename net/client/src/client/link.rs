@@ -119,6 +119,8 @@ struct State {
     /// Replies on their way to their callers. Empty between reads, and kept for its memory.
     arrived: Vec<(oneshot::Sender<Outcome>, Answer)>,
     waiting: Waiters,
+    /// Reads from the socket that returned bytes.
+    read_count: u64,
     /// The thread that writes to the socket, and continues until `out` is empty.
     writer: Option<Flush>,
     /// The timer has this link on its list.
@@ -189,6 +191,7 @@ impl Shared {
     /// Delivers the replies in these bytes. Returns whether the connection continues.
     fn receive(&self, bytes: &[u8]) -> bool {
         let mut guard = self.lock();
+        guard.read_count += 1;
         let mut arrived = std::mem::take(&mut guard.arrived);
         let State { connection, answers, .. } = &mut *guard;
         let (mut old_map, mut is_denied) = (None, false);
@@ -380,6 +383,7 @@ impl Link {
                 answers: BTreeMap::new(),
                 arrived: Vec::new(),
                 waiting: Waiters::default(),
+                read_count: 0,
                 writer: None,
                 is_ticked: false,
                 lost: false,
@@ -451,6 +455,11 @@ impl Link {
             self.keep_ticking(state);
         }
         receiver
+    }
+
+    /// Changes whenever the node has sent something.
+    pub(super) fn read_count(&self) -> u64 {
+        self.shared.lock().read_count
     }
 
     /// Releases the lock, and makes sure that the timer checks the link's deadlines.

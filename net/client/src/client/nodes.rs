@@ -317,8 +317,15 @@ impl Pool {
         state.slots.take_links(node)
     }
 
-    /// Sends a PING on a connection to a node, or starts to open one.
-    fn probe(&self, state: &mut State, node: OriginId, now: Instant, random: u64) {
+    /// Sends a PING on a connection to a node, or starts to open one. Adds a connection to `ended` if it must be closed.
+    fn probe(
+        &self,
+        state: &mut State,
+        node: OriginId,
+        now: Instant,
+        random: u64,
+        ended: &mut Vec<Arc<Link>>,
+    ) {
         let doubted = state.watched.get(&node).and_then(|watched| watched.via.upgrade());
         let link =
             doubted.filter(|link| link.is_usable()).or_else(|| state.slots.link_to(node).cloned());
@@ -327,8 +334,12 @@ impl Pool {
                 let deadline = self.timer.clock.after(PING_TIMEOUT);
                 let sent = link.send(deadline, 0, &Outgoing::Ping(b"probe"), Flush::Writer).ok();
                 let is_sent = sent.is_some();
-                state.watch(node, now, &self.options).ping =
-                    sent.map(|outcome| Ping { outcome, _link: link });
+                let watched = state.watch(node, now, &self.options);
+                // Abandoned requests fill the window, so no PING can time out and close the connection.
+                if !is_sent && !link.is_busy() && watched.health.is_silent_for(now, PING_TIMEOUT) {
+                    ended.push(Arc::clone(&link));
+                }
+                watched.ping = sent.map(|outcome| Ping { outcome, _link: link });
                 is_sent
             }
             None => match self.connect_node(state, node, now) {
@@ -362,7 +373,7 @@ impl Ticked for Pool {
         for node in std::mem::take(&mut state.probed) {
             ended.extend(Pool::check_ping(state, node, now, random));
             if state.watch(node, now, &self.options).health.begin_probe(now) {
-                self.probe(state, node, now, random);
+                self.probe(state, node, now, random, &mut ended);
             }
             let watched = state.watch(node, now, &self.options);
             waits |= watched.ping.is_some();

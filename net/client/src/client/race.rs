@@ -485,14 +485,19 @@ impl Client {
         let mut room = chosen.link.wait_for_room(spec.deadline);
         loop {
             // The request keeps its place in the queue while the node is healthy.
+            let (since, read_count) = (clock.now(), chosen.link.read_count());
             let until = match self.pool.is_many() {
-                true => spec.deadline.min(clock.now().after_nanos(chosen.bound)),
+                true => spec.deadline.min(since.after_nanos(chosen.bound)),
                 false => spec.deadline,
             };
             let is_woken = self.within(until, &mut room).await.is_some();
             if clock.now() >= spec.deadline {
                 let what = "the server did not accept the request before the deadline";
                 return Err(Error::not_started(Status::BUSY, what));
+            }
+            // The calls whose requests fill the window may have ended, and then report no overdue reply.
+            if !is_woken && chosen.link.read_count() == read_count {
+                self.pool.overdue(chosen.node, &chosen.link, spec.kind, since);
             }
             if is_woken || !chosen.link.is_usable() || !self.pool.is_healthy(chosen.node) {
                 return Ok(());

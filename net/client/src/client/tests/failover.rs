@@ -22,6 +22,10 @@ impl Cluster {
 
     /// Three nodes, each of which sends clients a list of only the first `count`.
     fn cluster_listing(count: usize) -> Cluster {
+        Cluster::with_window(count, server_info().welcome.limits.in_flight_max)
+    }
+
+    fn with_window(count: usize, window: u32) -> Cluster {
         let listeners: Vec<TcpListener> =
             (0..3).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
         let id = |at: usize| OriginId(u32::try_from(at + 1).unwrap());
@@ -31,6 +35,7 @@ impl Cluster {
         let start = |at: usize| {
             let mut info = server_info();
             info.welcome.node = id(at);
+            info.welcome.limits.in_flight_max = window;
             info.welcome.map_version = u64::from(count == 3);
             info.welcome.nodes = (0..count)
                 .map(|at| Node {
@@ -121,6 +126,24 @@ fn client_avoids_a_paused_node_and_returns_to_it() {
     let before = cluster.requests();
     until("it is used again", || {
         space.get(b"k").unwrap();
+        cluster.requests()[0] > before[0] + 20
+    });
+}
+
+/// Abandoned requests filled the window, so no reply became overdue, and every call waited for room until its deadline.
+#[test]
+fn client_avoids_a_paused_node_whose_window_is_full() {
+    let cluster = Cluster::with_window(3, 1);
+    let suspect_after_min = Duration::from_secs(1);
+    let space = cluster.namespace(ClientOptions { suspect_after_min, ..cluster.options() });
+    let paused = cluster.pause(0);
+    let brief = WriteOptions { timeout: Some(Duration::from_millis(50)), ..Default::default() };
+    space.put_with(b"abandoned", b"v", &brief).unwrap_err();
+    space.put(b"k", b"other").unwrap();
+    drop(paused);
+    let before = cluster.requests();
+    until("it is used again", || {
+        space.put(b"k", b"v").unwrap();
         cluster.requests()[0] > before[0] + 20
     });
 }

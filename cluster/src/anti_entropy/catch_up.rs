@@ -281,7 +281,7 @@ impl Tracking {
     }
 
     /// Records whether a catch-up has fetched enough to bypass the log; call it before [`Tracking::sync_ended`].
-    /// The next one then begins without a pause, which would make the rate of a join depend on the size of a partition.
+    /// The next catch-up then begins at once. A pause would limit the partitions that a join copies per second.
     #[doc(hidden)]
     pub fn note_bulk(&mut self, partition: PartitionId, is_bulk: bool) {
         if self.catch_up.under_way.get(&partition).is_some_and(|it| it.is_size_unknown) {

@@ -3,7 +3,7 @@
 //! To keep a block and evict another costs about a sixth of the CPU time of a read from disk. Where new blocks are
 //! hardly ever read again, as with uniform reads of data much larger than the cache, that is spent for nothing.
 //!
-//! Uniform reads also repeat some blocks by chance. The ghost remembers as many blocks as the cache holds, so it is
+//! Uniform reads also repeat some blocks at random. The ghost remembers as many blocks as the cache holds, so it is
 //! then hit about as often as the cache, and exchanging blocks between the two gains nothing either.
 //!
 //! Invariant: some blocks of both kinds are always taken, so the cache follows any change of the workload.

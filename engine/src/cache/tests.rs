@@ -200,7 +200,7 @@ fn uniform_reads_insert_few_blocks_at_the_same_hit_rate() {
     assert!(with.misses < without.misses * 101 / 100, "{with:?} {without:?}");
 }
 
-/// A seventh of these reads repeat a recent miss by chance, and each of those replaced a block.
+/// A seventh of these reads repeat a recent miss at random, and each of those replaced a block.
 #[test]
 fn uniform_reads_of_seven_times_the_cache_replace_few_blocks() {
     let [with, without] = with_and_without_admission(|rng, _| rng.index(3_500));

@@ -44,10 +44,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
 
     /// Returns when [`Shard::must_wait`] is false.
     pub(super) async fn pause_for_backlog(&self, wait: &mut BacklogWait) {
-        let runtime = &self.state.runtime;
         while self.must_wait(wait) {
             wait.checks += 1;
-            runtime.sleep_until(runtime.now().after_nanos(CHECK_NANOS)).await;
+            self.pause(CHECK_NANOS).await;
         }
     }
 

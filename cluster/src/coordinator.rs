@@ -778,6 +778,12 @@ impl<P> Coordinator<P> {
         self.table.get_mut(op)?.payload.as_mut()
     }
 
+    /// The payloads of all operations that are not finished.
+    #[doc(hidden)]
+    pub fn payloads(&self) -> impl Iterator<Item = &P> {
+        (0..self.table.slots()).filter_map(|index| self.payload(self.table.id_at(index)?))
+    }
+
     /// When an operation must be answered.
     #[must_use]
     pub fn deadline(&self, op: OpId) -> Option<Instant> {

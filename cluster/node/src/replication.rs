@@ -108,6 +108,7 @@ use crate::replication::linearizable::Keys;
 use crate::replication::membership::Gossip;
 use crate::replication::missed_writes::MissedWrites;
 use crate::replication::rebalance::absent::Absent;
+use crate::replication::rebalance::grace::GraceExtender;
 use crate::replication::rebalance::moves::Moves;
 use crate::replication::rebalance::split::split_shard;
 use crate::replication::replica::Replica;
@@ -156,6 +157,7 @@ pub(crate) struct Replication {
     pub(crate) registers: Registers,
     pub(crate) keys: Keys,
     pub(crate) moves: Moves,
+    grace: GraceExtender,
     pub(crate) absent: Absent,
     pub(crate) feeds: Feeds,
     anti_entropy: AntiEntropy,
@@ -235,6 +237,7 @@ impl Replication {
                 reply: Vec::new(),
             },
             moves,
+            grace: GraceExtender::default(),
             absent: Absent::new(options.replace_after, now),
             boot_epoch: (options.life, 0),
             settings: Settings::new(now),
@@ -277,6 +280,7 @@ impl Replication {
     fn background_timeout(&self) -> Instant {
         let first = self.anti_entropy.next_exchange.min(self.repair.next_timeout());
         let first = self.moves.next_timeout().map_or(first, |at| at.min(first));
+        let first = self.grace.next_timeout().map_or(first, |at| at.min(first));
         self.gossip.next_timeout().map_or(first, |at| at.min(first))
     }
 
@@ -469,6 +473,7 @@ impl Replication {
         }
         self.operations.note_distances(&cx.network.topology);
         self.moves.follow(cx, before.generation());
+        self.grace.note_new_topology(cx.now);
         // End catch-up sessions of partitions that this node no longer holds.
         let own = topology.own();
         let sessions = self.catch_up.sessions.iter().map(|fetch| &fetch.session);
@@ -555,6 +560,7 @@ impl Replication {
             heartbeats.turn(cx, &mut self.replica.tracking, &mut self.gossip);
         }
         self.settings.turn(cx);
+        self.grace.turn(cx, &self.operations, &mut self.forwards);
         let (health, settings) = (self.operations.health(), &self.settings);
         let lacks_schema = |node, generation| {
             health.peer_status(node) == PeerStatus::Healthy

@@ -20,9 +20,9 @@ use crate::commands::{
     UserAdd, UserRotate, UserSet, check_snapshot_name, read,
 };
 use crate::metadata::member_commands::{
-    ACCEPT_LOSS, ADOPT, DRAIN, Drain, GET_LOCATION, JOIN, Join, LEAVE, LIVE_NODES, MemberArgs,
-    PEERS, PLANNED, Planned, READDRESS, REBALANCE, RECOVER, REJOIN, REPLACE, Readdress, SPLIT,
-    STOP, STOP_BEFORE, STOPPING, STORED_BYTES, WEIGH, WITHDRAWN, WeightArgs,
+    ACCEPT_LOSS, ADOPT, DRAIN, Drain, EXTEND_GRACE, GET_LOCATION, JOIN, Join, LEAVE, LIVE_NODES,
+    MemberArgs, PEERS, PLANNED, Planned, READDRESS, REBALANCE, RECOVER, REJOIN, REPLACE, Readdress,
+    SPLIT, STOP, STOP_BEFORE, STOPPING, STORED_BYTES, WEIGH, WITHDRAWN, WeightArgs,
 };
 use crate::metadata::namespaces::TopologyChange;
 
@@ -190,6 +190,8 @@ admin_requests! {
     peers {
         /// The sender is about to stop.
         Stopping = STOPPING, changes: true;
+        /// The sender still runs requests of an older topology.
+        ExtendGrace = EXTEND_GRACE, changes: true;
         /// A node will be down for a while.
         PlannedStop(it: Planned) = PLANNED, changes: true;
         /// This planned stop was withdrawn.
@@ -345,6 +347,7 @@ mod tests {
         for command in [
             AdminRequest::AdoptSchema(vec![1, 2, 3]),
             AdminRequest::Stopping,
+            AdminRequest::ExtendGrace,
             AdminRequest::PlannedStop(Planned { node: 2, until_us: 7, starts: None }),
             AdminRequest::WithdrawnStop(Planned { node: 2, until_us: 7, starts: None }),
             AdminRequest::Location,

@@ -152,6 +152,9 @@ pub enum PeerCommand {
     /// `members.slow`: returns this node's part of `slow`.
     #[doc(hidden)]
     NodeSlowLog(crate::commands::SlowQuery),
+    /// `members.grace`: the sender still runs requests of an older topology.
+    #[doc(hidden)]
+    ExtendGrace,
 }
 
 /// Converts in both directions. The lists name the variants that [`AdminRequest`] has under the same name.
@@ -205,7 +208,7 @@ conversions! {
         UserExport UserImport(it) BackupJournal(it) BackupUpload(it) MapSet(it) MembersStay(it)
         BackupLoad(it) Slow(it);
     PeerCommand: AdoptSchema(it) Stopping PlannedStop(it) Location StoredBytes StopBefore(it) AcceptLoss LiveNodes
-        RedisOptions RedisScripts(it) WithdrawnStop(it) NodeSlowLog(it);
+        RedisOptions RedisScripts(it) WithdrawnStop(it) NodeSlowLog(it) ExtendGrace;
 }
 
 impl From<Command> for AdminCommand {

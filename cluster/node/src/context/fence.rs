@@ -27,6 +27,8 @@ pub(crate) struct Fence {
     pub(crate) next_broadcast: Instant,
     /// When a request was last checked against the fence.
     pub(crate) last_request: Cell<Option<Instant>>,
+    /// When a coordinator last reported that it still runs requests of an older topology.
+    pub(crate) grace_extended_at: Instant,
 }
 
 impl Fence {
@@ -40,6 +42,7 @@ impl Fence {
             split_deadline: now,
             next_broadcast: now,
             last_request: Cell::new(None),
+            grace_extended_at: now,
         }
     }
 

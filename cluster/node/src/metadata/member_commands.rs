@@ -51,6 +51,9 @@ pub const ADOPT: &str = "ns.adopt";
 /// Between nodes only: the sender is about to stop, and must not be forwarded any more requests. No arguments.
 /// Earlier releases reply that they do not support it.
 pub(crate) const STOPPING: &str = "members.stopping";
+/// Between nodes only: the sender still runs requests of an older topology. No arguments. Earlier releases reply that
+/// they do not support it.
+pub(crate) const EXTEND_GRACE: &str = "members.grace";
 /// Between nodes only: like [`STOP`], but ignored after the time in the arguments, in microseconds since 2024.
 pub(crate) const STOP_BEFORE: &str = "members.stop.before";
 /// Between nodes only: an operator accepts the loss of what only lost replicas had. No arguments.

@@ -180,6 +180,7 @@ impl Commands<'_> {
             AdminRequest::UserImport(set) => MetadataChange::Import(set),
             AdminRequest::AdoptSchema(_)
             | AdminRequest::Stopping
+            | AdminRequest::ExtendGrace
             | AdminRequest::PlannedStop(_)
             | AdminRequest::WithdrawnStop(_)
             | AdminRequest::StopBefore(_)
@@ -284,6 +285,10 @@ impl Commands<'_> {
             }
             Ok(AdminRequest::Stopping) => {
                 self.forwards.targets.stop_announced(cx.now, from.node);
+                clients.answer(cx, origin, &Answer::Raw(Status::OK, b"{}".into()));
+            }
+            Ok(AdminRequest::ExtendGrace) => {
+                cx.network.fence.grace_extended_at = cx.now;
                 clients.answer(cx, origin, &Answer::Raw(Status::OK, b"{}".into()));
             }
             Ok(AdminRequest::Location) => {

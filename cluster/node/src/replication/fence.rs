@@ -5,7 +5,7 @@
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
-use annulus_cluster::message::{PeerMessage, Reason, WriteResult};
+use annulus_cluster::message::{PeerMessage, ReadResult, Reason, WriteResult};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::Token;
 use annulus_engine::runtime::Runtime;
@@ -41,6 +41,13 @@ impl<D: Disk, R: Runtime> Context<D, R> {
             let result = WriteResult::Refused(Status::UNAVAILABLE.0, Reason::Epoch);
             self.network.answer_write(coordinator, id, result);
         }
+        self.correct(coordinator);
+    }
+
+    /// Refuses a read that was planned with outdated metadata.
+    pub(super) fn refuse_fenced_read(&mut self, coordinator: PeerShard, id: u64) {
+        let result = ReadResult::Refused(super::coordinator::MISROUTED_READ);
+        self.network.post(coordinator, Lane::Foreground, &PeerMessage::ReadDone { id, result });
         self.correct(coordinator);
     }
 

@@ -7,7 +7,7 @@ use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::batch::BatchMessage;
 use annulus_cluster::message::heartbeats::Heartbeats;
-use annulus_cluster::message::{PeerMessage, ReadResult, envelope};
+use annulus_cluster::message::{PeerMessage, envelope};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::Token;
 use annulus_engine::runtime::Runtime;
@@ -108,6 +108,14 @@ impl Replication {
             // The sender is not in our topology. One of us is outdated; the schema exchange decides which.
             match message {
                 PeerMessage::Settings { .. } => self.exchange(cx, from, &message, bytes),
+                // A decommissioned node serves clients until it learns of its removal.
+                PeerMessage::Forward { id, .. } => {
+                    let what = "this node has just left or joined the cluster; use another node";
+                    let failure = Answer::Failure(Failure::new(Status::UNAVAILABLE, what));
+                    clients.answer(cx, Origin::Forward { from, id }, &failure);
+                    cx.correct(from);
+                }
+                PeerMessage::Read { id, .. } => cx.refuse_fenced_read(from, id),
                 _ => cx.correct(from),
             }
             return None;
@@ -139,9 +147,7 @@ impl Replication {
             PeerMessage::Read { id, epoch, token, namespace, .. }
                 if cx.is_fenced(epoch, token) || cx.has_missed_truncation(from.node, namespace) =>
             {
-                let result = ReadResult::Refused(super::coordinator::MISROUTED_READ);
-                cx.network.post(from, Lane::Foreground, &PeerMessage::ReadDone { id, result });
-                cx.correct(from);
+                cx.refuse_fenced_read(from, id);
             }
             PeerMessage::Write { id, deadline_us, record, .. } => {
                 self.replica.write(cx, from, id, cx.deadline_in(deadline_us), &record);

@@ -2,6 +2,7 @@
 //! too few partitions. Each step is a replicated change of the topology.
 
 pub(crate) mod absent;
+pub(super) mod grace;
 pub(crate) mod moves;
 pub(crate) mod places;
 mod reports;

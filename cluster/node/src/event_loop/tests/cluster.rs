@@ -12,6 +12,7 @@ mod linearizable_batches;
 mod linearizable_failover;
 mod linearizable_reads;
 mod linearizable_writes;
+mod moves;
 pub(crate) mod once;
 pub(crate) mod peer_input;
 mod redis;

@@ -38,8 +38,8 @@ use crate::replication::coordinator::timed::{
     CLOCK_REPORT, ClockReport, REPORT_NANOS, TIMED, TIMED_FORWARD_LEVEL, Timing, is_write,
 };
 
-/// How long a node that stops waits for the replies to [`STOPPING`], in nanoseconds.
-const STOPPING_NANOS: u64 = 1_000_000_000;
+/// How long a shard waits for the replies to a notice such as [`STOPPING`], in nanoseconds.
+const NOTICE_NANOS: u64 = 1_000_000_000;
 /// Interval of timeout checks for forwarded requests, in nanoseconds.
 const SWEEP_NANOS: u64 = 5_000_000;
 
@@ -170,8 +170,17 @@ impl Forwards {
     /// last request from its sender, and this shard is not idle before it has all replies.
     #[cold]
     pub(crate) fn announce_stop<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
+        self.notify_peer_shards(cx, STOPPING);
+    }
+
+    /// Sends a command without arguments to every shard of the other nodes whose partitions overlap this shard's.
+    pub(in crate::replication) fn notify_peer_shards<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        command: &str,
+    ) {
         let (partitioning, deadline) =
-            (cx.map.partitioning(), cx.runtime.now().after_nanos(STOPPING_NANOS));
+            (cx.map.partitioning(), cx.runtime.now().after_nanos(NOTICE_NANOS));
         let (own_first, own_end) = partitioning.run_of(cx.map.own(), cx.map.count());
         for (node, peer) in cx.network.peers.clone() {
             for (first, end) in
@@ -179,7 +188,7 @@ impl Forwards {
             {
                 let shared = first.max(own_first);
                 if shared < end.min(own_end) {
-                    let command = Admin { command: STOPPING, json: "{}" };
+                    let command = Admin { command, json: "{}" };
                     let to = Route { node, partition: PartitionId(shared) };
                     self.send_command(cx, to, deadline, command);
                 }

@@ -122,6 +122,13 @@ impl Operations {
         self.coordinator.next_timeout().into_iter().chain(self.queue.next_check()).min()
     }
 
+    /// Whether a client waits for a request that was planned before this topology generation, which was applied at
+    /// `applied_at`.
+    pub(in crate::replication) fn has_older(&self, generation: u32, applied_at: Instant) -> bool {
+        self.own_writes.first_began().is_some_and(|began| began <= applied_at)
+            || self.coordinator.payloads().any(|operation| operation.epoch < generation)
+    }
+
     /// Where the answer of an operation goes, while a client waits for it.
     pub(crate) fn origin_of(&self, op: OpId) -> Option<&Origin> {
         self.coordinator.payload(op).map(|operation| &operation.origin)

@@ -50,6 +50,10 @@ impl ReadingWrites {
         self.0.borrow().len()
     }
 
+    pub(super) fn first_began(&self) -> Option<Instant> {
+        self.0.borrow().front().map(|write| write.began)
+    }
+
     pub(super) fn add(&self, task: u64, began: Instant, token: Token) {
         self.0.borrow_mut().push_back(ReadingWrite {
             task,

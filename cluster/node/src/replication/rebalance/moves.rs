@@ -51,6 +51,8 @@ const IDLE_GRACE_NANOS: u64 = 100_000_000;
 const IDLE_NANOS: u64 = 10_000_000_000;
 /// The longest wait for the other nodes to apply it, in nanoseconds.
 const SPREAD_NANOS_MAX: u64 = 3_000_000_000;
+/// How long coordinators can extend the grace period (`grace.rs`), in nanoseconds.
+const EXTENSION_NANOS_MAX: u64 = 10_000_000_000;
 /// Interval of progress reports, in nanoseconds.
 const REPORT_NANOS: u64 = 250_000_000;
 /// Shortest interval between two looks at reports that have changed, in nanoseconds.
@@ -241,7 +243,10 @@ impl Moves {
         let last_request = cx.network.fence.last_request.get();
         let is_idle = last_request.is_none_or(|at| now.nanos_since(at) >= IDLE_NANOS);
         let grace_nanos = if is_idle { IDLE_GRACE_NANOS } else { GRACE_NANOS };
-        let grace_until = unconfirmed.grace_since.get_or_insert(now).after_nanos(grace_nanos);
+        let limit = unconfirmed.applied_at.after_nanos(EXTENSION_NANOS_MAX);
+        let extended_at = cx.network.fence.grace_extended_at.min(limit);
+        let grace_since = extended_at.max(*unconfirmed.grace_since.get_or_insert(now));
+        let grace_until = grace_since.after_nanos(grace_nanos);
         let (first, mark) = (cx.waiting.first_id(), unconfirmed.first_task);
         self.older.retain(|token| Rc::strong_count(token) > 1);
         let is_busy = !self.older.is_empty() || first.is_some_and(|first| first < mark);

@@ -5,6 +5,7 @@ A container has a numeric user, no capabilities, a read-only root without /sys, 
 address that was never used before.
 """
 
+import contextlib
 import itertools
 import json
 import os
@@ -182,7 +183,9 @@ class Container:
 
     def stop(self, signal):
         if pid := self.pid():
-            os.kill(pid, signal)
+            # A decommissioned node exits by itself.
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal)
         return self.process.wait(30)
 
     def drop_packets_to(self, addresses):

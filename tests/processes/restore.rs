@@ -631,6 +631,24 @@ fn backup_survives_the_restart_of_a_node_while_it_copies() {
     assert_eq!(export(&other), export(&first));
 }
 
+/// The backup waited two minutes for the node to return.
+#[test]
+fn backup_does_not_wait_for_a_node_that_is_decommissioned_while_it_copies() {
+    let dir = scratch();
+    let first = setup(dir.path(), "1").with("partition-bits", "7").start();
+    run(&first, "ns set default --n 1");
+    let _second = setup(dir.path(), "2").with("join", &first.client.to_string()).start();
+    eventually("the node has its share", LONG, || first.is_settled(2));
+    let (mut backup, target) = slow_backup(dir.path(), &first, "200kB");
+    run(&first, "decommission 2 --wait");
+    let limit = Duration::from_secs(100);
+    eventually("the backup ends", limit, || backup.0.try_wait().unwrap().is_some());
+    assert!(backup.0.wait().unwrap().success());
+    let other = setup(dir.path(), "other").start();
+    run(&other, &format!("restore {}", text(&target)));
+    assert_eq!(keys(&other, "default"), keys(&first, "default"));
+}
+
 /// Release 2 is the last one without journals.
 #[test]
 #[ignore = "needs the released programs in ANNULUS_RELEASED"]

@@ -22,7 +22,7 @@ use tokio::sync::Semaphore;
 use super::cluster::{monotonic_now, short_id};
 use super::delegate::{Delegate, delete_proofs};
 use super::manifest::{Backup, StoredFile, StoredShard};
-use super::nodes::{Node, REPLY_TIMEOUT};
+use super::nodes::{Node, REPLY_TIMEOUT, has_left};
 use super::pacing::{Limits, NodeLimits};
 use super::recorder::ARCHIVE_PREFIX;
 use super::reply::{Collected, CollectedShard};
@@ -409,6 +409,7 @@ impl<'a> Copying<'a> {
                     return Err(error);
                 }
                 Err(error) if began.elapsed() > self.timeout => return Err(error),
+                Err(error) if has_left(self.connector, node).await => return Err(error),
                 Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
             is_fresh = job.node.reconnect(self.connector).await.is_ok();

@@ -26,6 +26,8 @@ pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for a node that no other node reaches to accept a connection. It is still tried, because it may only be cut off
 /// from its peers.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for the list of members, if the caller can do without it.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for a node to flush its memory.
 pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -51,6 +53,12 @@ pub(super) async fn rows(connector: &Connector) -> Result<Vec<NodeRow>> {
     let addresses = status.nodes.iter().filter_map(|row| row.address.clone());
     connector.session.addresses.replace(addresses.collect());
     Ok(status.nodes)
+}
+
+/// Whether the node is known to be no longer a member.
+pub(super) async fn has_left(connector: &Connector, node: u32) -> bool {
+    let rows = tokio::time::timeout(MEMBERS_TIMEOUT, rows(connector)).await;
+    matches!(rows, Ok(Ok(rows)) if rows.iter().all(|row| row.id != node))
 }
 
 /// Connects to all nodes.

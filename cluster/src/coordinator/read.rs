@@ -171,6 +171,7 @@ pub struct ReadOp {
     freshness: Option<Freshness>,
     counted: Counted,
     is_answered: bool,
+    is_hedged: bool,
     /// In the order in which they are contacted: replicas, then fallbacks.
     targets: Inline<ReadTarget, TARGETS_MAX>,
     merged: Option<Record>,
@@ -224,6 +225,7 @@ impl ReadOp {
             freshness,
             counted: Counted::AllNodes,
             is_answered: false,
+            is_hedged: false,
             targets,
             merged: None,
             merged_digest: 0,
@@ -357,6 +359,7 @@ impl ReadOp {
         requests: &mut ReadRequests,
     ) {
         if !self.is_answered {
+            self.is_hedged = true;
             let has_state = self.targets.iter().any(|target| target.state == State::Full);
             let want = if has_state { Want::Digest } else { Want::Full };
             self.request_one_more(None, false, want, now_us, &is_healthy, requests);
@@ -603,8 +606,9 @@ impl ReadOp {
         requests.push((target.node, want))
     }
 
-    /// Requests the states behind digests that differ, from one node for each such digest. While the first
-    /// state is outstanding no digest is known to differ.
+    /// Requests the states behind digests that differ, from one node for each such digest. A hedged read requests
+    /// them from every such node, because that one may have stalled. While the first state is outstanding no digest is
+    /// known to differ.
     fn fetch_differing_states(&mut self, now_us: u32, requests: &mut ReadRequests) {
         let any = |state| self.targets.iter().any(|target| target.state == state);
         if any(State::Reading) && !any(State::Full) {
@@ -616,7 +620,7 @@ impl ReadOp {
                 other.state == State::Fetching && other.digest == target.digest
             };
             let differs = target.state == State::Digested && !self.is_covered(&target);
-            if differs && !self.targets.iter().any(is_fetched) {
+            if differs && (self.is_hedged || !self.targets.iter().any(is_fetched)) {
                 self.targets[at].state = State::Fetching;
                 self.targets[at].sent_us = now_us;
                 requests.push((target.node, Want::Full));

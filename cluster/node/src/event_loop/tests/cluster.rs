@@ -28,7 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::consensus::{Acceptor, RegisterId};
-use annulus_cluster::message::{FORWARD_HOPS_MAX, PeerMessage};
+use annulus_cluster::message::{FORWARD_HOPS_MAX, PeerMessage, Want};
 use annulus_cluster::{NodeId, NodeInfo, Topology, Weight};
 use annulus_engine::model::{Dot, Kind, PartitionId, RecordRef, Timestamp, TokenRange};
 use annulus_net::wire::frame::Opcode;
@@ -214,6 +214,30 @@ fn forwarded_write_is_dropped_if_its_sender_gave_up_during_a_pause() {
     cluster.run(2_000 * MS);
     assert_eq!(cluster.get(1, 0, key, flags).0, Status::NOT_FOUND);
     assert_eq!(cluster.put(to, 0, key, flags).0, Status::OK);
+}
+
+/// The read waited for the value of that replica alone. A value that arrived after the answer was also ignored, so the
+/// read delayed a stop until its deadline, and then counted as a failure of the replica.
+#[test]
+fn read_survives_a_replica_that_pauses_between_its_digest_and_its_value() {
+    let (mut cluster, flags) = (Cluster::new(3), OperationFlags::default());
+    cluster.lossy = Some(Lane::Background);
+    cluster.isolated.insert(1);
+    assert_eq!(cluster.put(2, 0, "key", flags).0, Status::OK);
+    cluster.isolated.clear();
+    let (get, _) = cluster.begin_forwarded(&get_of(0, "key", flags));
+    let wants_value = |(_, bytes): &(PeerShard, Vec<u8>)| {
+        matches!(PeerMessage::decode(bytes), Ok(PeerMessage::Read { want: Want::Full, .. }))
+    };
+    let slow = (0..10).find_map(|_| {
+        cluster.turn();
+        (2..=3).find(|node| cluster.nodes[*node as usize - 1].inbox.iter().any(wants_value))
+    });
+    cluster.paused = Some(slow.expect("the digests differ"));
+    assert_eq!(cluster.wait(1, get).0, Status::OK);
+    cluster.paused = None;
+    cluster.run(20 * MS);
+    assert!(cluster.nodes[0].server.replication.is_idle());
 }
 
 /// The end of a connection overtook the last reply, which travels on another one, so the write ended as uncertain.

@@ -130,14 +130,14 @@ impl Operations {
         let Some(Operation { token, namespace, what: OperationKind::Read { key, .. }, .. }) =
             coordinator.payload(op)
         else {
-            // The client has its reply: only the latency is recorded.
-            return coordinator.digest(
+            // The client has its reply: only the latency is recorded. Unlike a digest, a state ends any request.
+            return coordinator.full(
                 moment,
                 op,
                 from,
                 Timestamp::ZERO,
                 false,
-                0,
+                None,
                 &mut self.actions,
             );
         };

@@ -176,6 +176,11 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         Rc::clone(&self.merging)
     }
 
+    /// The tasks that merge records of other nodes, and began under the present topology.
+    pub(crate) fn merge_count(&self) -> usize {
+        Rc::strong_count(&self.merging) - 1
+    }
+
     pub(crate) fn namespace(&self, id: NamespaceId) -> Result<&Namespace, Failure<'static>> {
         self.schema.resolve(id).ok_or_else(no_namespace)
     }

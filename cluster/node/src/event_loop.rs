@@ -81,6 +81,9 @@ use crate::replication::{Replication, ReplicationOptions, conditions};
 const SWEEP_NANOS: u64 = 5_000_000;
 /// Interval of the check for connection timeouts, in nanoseconds.
 const SESSION_SWEEP_NANOS: u64 = 500_000_000;
+/// How long a stopping shard waits for a moment without writes of other coordinators, in nanoseconds. They keep sending
+/// until it exits, so a busy cluster has no such moment.
+const REPLICA_DRAIN_NANOS: u64 = 250_000_000;
 /// Timeout of a command of the node itself, in nanoseconds.
 const COMMAND_NANOS: u64 = 5_000_000_000;
 /// The event loop of one shard.
@@ -95,6 +98,8 @@ pub struct ShardServer<D: Disk, R: Runtime> {
     next_sweep: Instant,
     next_session_sweep: Instant,
     draining: bool,
+    /// When a stopping shard stops waiting for the writes of other coordinators.
+    replica_writes_awaited_until: Instant,
     /// Whether the stop must be announced once more, when nothing is in flight. A node that has replied to the second
     /// announcement has received every earlier reply, so the end of this node's connections cannot overtake one.
     must_confirm_stop: bool,
@@ -212,6 +217,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             next_sweep: now,
             next_session_sweep: now,
             draining: false,
+            replica_writes_awaited_until: Instant(u64::MAX),
             must_confirm_stop: false,
         }
     }
@@ -455,6 +461,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     /// Refuses new requests, and asks the other nodes to forward no more; those in flight are finished.
     pub fn drain(&mut self, wires: &mut dyn Wires) {
         self.draining = true;
+        self.replica_writes_awaited_until = self.cx.now.after_nanos(REPLICA_DRAIN_NANOS);
         self.replication.feeds.drain();
         // The other nodes would not reply to a node that was removed.
         if !self.is_removed() {
@@ -476,15 +483,22 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.review_redis(true);
     }
 
-    /// Whether nothing is in flight. After [`Self::drain`], the other nodes must also have received all replies.
+    /// Whether nothing is in flight. After [`Self::drain`], the other nodes must also have received all replies, and
+    /// the writes that they coordinate count only for a short time.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         !self.must_confirm_stop && self.has_nothing_in_flight()
     }
 
     fn has_nothing_in_flight(&self) -> bool {
-        self.cx.writes.is_empty()
-            && self.cx.tasks.is_empty()
+        let is_disk_done = match self.cx.now < self.replica_writes_awaited_until {
+            true => self.cx.writes.is_empty() && self.cx.tasks.is_empty(),
+            false => {
+                self.cx.writes.are_all_for_other_coordinators()
+                    && self.cx.tasks.len() <= self.cx.merge_count()
+            }
+        };
+        is_disk_done
             && self.cx.mesh.is_idle()
             && self.cx.network.truncations.is_idle()
             && self.replication.is_idle()

@@ -120,6 +120,12 @@ impl WriteQueue {
         self.count
     }
 
+    /// Whether no request that this shard coordinates waits here.
+    pub(crate) fn are_all_for_other_coordinators(&self) -> bool {
+        let mut origins = self.waiting.iter().filter_map(|it| it.origin.as_ref());
+        origins.all(|origin| matches!(origin, WriteOrigin::Request(Origin::Replica { .. })))
+    }
+
     /// When the first answer may be sent, if only the throttle delays it.
     #[inline]
     pub(crate) fn held_until(&self, visible: Lsn) -> Option<Instant> {

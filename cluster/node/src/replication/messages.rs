@@ -116,6 +116,7 @@ impl Replication {
                     cx.correct(from);
                 }
                 PeerMessage::Read { id, .. } => cx.refuse_fenced_read(from, id),
+                PeerMessage::Write { id, .. } => cx.refuse_fenced_write(from, id),
                 _ => cx.correct(from),
             }
             return None;

@@ -237,3 +237,29 @@ fn burst_that_exceeds_the_memtables_waits_for_slow_flushes() {
         }
     }
 }
+
+/// Such a node stopped only at its drain timeout, and without a handover.
+#[test]
+fn stopping_replica_becomes_idle_under_continuous_writes() {
+    for mode in [Mode::Lww, Mode::Siblings, Mode::Linearizable] {
+        let mut cluster = Cluster::new(3);
+        let settings = Settings { mode: Some(mode), ..Settings::default() };
+        assert_eq!(cluster.create(1, "busy", settings).0, Status::OK);
+        cluster.run(2_500 * MS);
+        let (mut puts, mut is_idle) = (Vec::new(), false);
+        for (turn, key) in keys(1_000).iter().enumerate() {
+            if turn == 100 {
+                cluster.nodes[2].server.drain(&mut NoWires);
+            }
+            puts.extend(begin(&mut cluster, [put(8, key, Level::Default)].into_iter()));
+            cluster.turn();
+            is_idle = turn > 100 && cluster.nodes[2].server.is_idle();
+            if is_idle {
+                break;
+            }
+        }
+        assert!(is_idle, "{mode:?}");
+        cluster.cut_off(3);
+        assert_all(&mut cluster, &puts, Status::OK);
+    }
+}

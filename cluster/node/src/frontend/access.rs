@@ -480,7 +480,7 @@ fn check_command(
         | AdminRequest::BackupJournal(_) => require(on_cluster(cluster_right::ADMIN), Permission::Admin),
         AdminRequest::AdoptSchema(_)
         | AdminRequest::Stopping
-| AdminRequest::ExtendGrace
+        | AdminRequest::ExtendGrace
         | AdminRequest::PlannedStop(_)
         | AdminRequest::WithdrawnStop(_)
         | AdminRequest::StopBefore(_)

@@ -1,0 +1,77 @@
+# shellcheck shell=bash
+# Functions that install the tools of the checks. Source this file.
+# The tools outlive the clone, so a second run installs nothing. Delete the cache directory to start afresh.
+# A caller may use a function as a condition, where `set -e` has no effect, so each one returns its errors explicitly.
+
+cache="${XDG_CACHE_HOME:-$HOME/.cache}/annulus-ci"
+
+# as_root COMMAND...
+as_root() {
+    if [ "$(id -u)" = 0 ]; then "$@"; else sudo -n "$@"; fi
+}
+
+# locked NAME COMMAND...: runs the command in a subshell, while no other process runs one under that name.
+locked() (
+    mkdir -p "$cache" && exec 9>"$cache/$1.lock" || exit
+    flock --timeout 1800 9 || { echo "timed out waiting for $cache/$1.lock" >&2 && exit 1; }
+    "${@:2}"
+)
+
+# need PROGRAM...: installs Debian's packages of the missing programs or files. `program:package` if the names differ.
+need() {
+    local program missing=()
+    for program in "$@"; do
+        PATH="$PATH:/usr/sbin" command -v "${program%:*}" >/dev/null || [[ "$program" = /* && -e "${program%:*}" ]] ||
+            missing+=("${program#*:}")
+    done
+    [ "${#missing[@]}" = 0 ] || locked apt install_packages "${missing[@]}"
+}
+
+install_packages() {
+    as_root apt-get update -qq >&2 &&
+        as_root apt-get install -qq -y --no-install-recommends -o DPkg::Lock::Timeout=600 "$@" >&2
+}
+
+# cached NAME COMMAND...: fills the directory $cache/NAME by running `COMMAND... DIRECTORY`, unless that has succeeded
+# before. NAME must change whenever the content should.
+cached() { locked "$1" fill_once "$cache/$1" "${@:2}"; }
+
+# Virtual environments cannot be renamed, so a marker tells a complete directory from an interrupted one.
+fill_once() {
+    [ -e "$1/.complete" ] || { rm -rf "$1" && "${@:2}" "$1" >&2 && touch "$1/.complete"; }
+}
+
+# Prints a short hash of the standard input.
+digest() { sha256sum | cut -c 1-16; }
+
+# python_env REQUIREMENTS_FILE: puts a virtual environment with these packages on PATH. The file must not include other
+# files. The environment is shared: install nothing else into it.
+python_env() {
+    local name
+    need python3 || return
+    name="python-$(python3 -c 'import sys; print(sys.version, sys.base_prefix)' | cat - "$1" | digest)" &&
+        cached "$name" install_python_env "$1" &&
+        PATH="$cache/$name/bin:$PATH"
+}
+
+install_python_env() {
+    # Debian's Python makes no virtual environments without that package.
+    { python3 -c 'import ensurepip' 2>/dev/null || need none:python3-venv; } &&
+        python3 -m venv "$2" &&
+        "$2/bin/pip" install --quiet --disable-pip-version-check --no-compile --requirement "$1"
+}
+
+# conda_tool SPEC: puts a package of conda-forge, such as `cargo-deny=0.19.0`, on PATH. Fails without micromamba.
+conda_tool() {
+    local name
+    command -v micromamba >/dev/null &&
+        name="conda-${1%%[<=>]*}-$(digest <<<"$1")" &&
+        cached "$name" micromamba create "$1" --quiet --yes --channel conda-forge --prefix &&
+        PATH="$cache/$name/bin:$PATH"
+}
+
+# Puts Go 1.23 or later on PATH.
+need_go() {
+    go list iter >/dev/null 2>&1 || conda_tool go-nocgo=1.26 ||
+        { echo "cannot test the Go driver: install Go 1.23 or later, or micromamba" >&2 && return 1; }
+}

@@ -244,6 +244,18 @@ class ClusterTest {
     }
 
     @Test
+    void caFileThatEndsInsideABlockIsRefused() throws Exception {
+        String pem = withAnotherKey(nodes.run("cert ca"));
+        Path file = directory.resolve("truncated.pem");
+        for (int size = 1; size < pem.length(); size++) {
+            Files.writeString(file, pem + "\n" + pem.substring(0, size));
+            assertThrows(IllegalArgumentException.class, () -> builder(nodes.login).tlsCa(file), size + " bytes");
+        }
+        Files.writeString(file, "# A comment\n" + pem + "\n" + nodes.run("cert ca").strip());
+        builder(nodes.login).tlsCa(file).connect().close();
+    }
+
+    @Test
     void restrictedUserIsDeniedAndRotatesItsSecret() throws Exception {
         assertRefused(Status.DENIED, "as the address", () -> builder(nodes.addresses()).connect());
         try (Client reader = builder(nodes.run("user add reader --read default")).connect()) {

@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"annulus.invalid/annulus"
+	"annulus.invalid/annulus/internal/login"
 )
 
 // selfSigned returns the settings of a server, and the content of a CA file that accepts it as node1.
@@ -28,6 +29,18 @@ func selfSigned() (*tls.Config, []byte) {
 	der := must(x509.CreateCertificate(rand.Reader, template, template, must(public, err), private))
 	server := &tls.Config{Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: private}}}
 	return server, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
+}
+
+func TestCAFileThatEndsInsideABlockIsRefused(t *testing.T) {
+	_, ca := selfSigned()
+	path := filepath.Join(t.TempDir(), "ca.pem")
+	for size := range len(ca) + 1 {
+		must(0, os.WriteFile(path, slices.Concat([]byte("# A comment\n"), ca, ca[:size]), 0o600))
+		complete := size == 0 || size >= len(ca)-1 // The last newline is optional.
+		if _, err := login.OpenCAFile(path); (err == nil) != complete {
+			t.Errorf("%d of %d bytes of the second certificate: error %v", size, len(ca), err)
+		}
+	}
 }
 
 func TestNewConnectionsUseTheLastUsableCAFile(t *testing.T) {

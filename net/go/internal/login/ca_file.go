@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"sync"
 )
 
@@ -48,7 +49,7 @@ func (f *CAFile) read() error {
 	if f.roots != nil && bytes.Equal(pem, f.pem) {
 		return nil
 	}
-	if bytes.Count(pem, []byte("-----BEGIN ")) > bytes.Count(pem, []byte("-----END ")) {
+	if endsInsideBlock(pem) {
 		return fmt.Errorf("the CA file %s is incomplete: a PEM block has no END line", f.path)
 	}
 	roots := x509.NewCertPool()
@@ -57,4 +58,14 @@ func (f *CAFile) read() error {
 	}
 	f.pem, f.roots = pem, roots
 	return nil
+}
+
+var endLine = regexp.MustCompile(`-----END .*?-----`)
+
+// endsInsideBlock detects a half-written file, of which crypto/x509 would use the first certificates.
+func endsInsideBlock(pem []byte) bool {
+	begin := []byte("-----BEGIN ")
+	lastLine := pem[bytes.LastIndexByte(pem, '\n')+1:]
+	return len(lastLine) > 0 && bytes.HasPrefix(begin, lastLine) ||
+		bytes.Count(pem, begin) > len(endLine.FindAllIndex(pem, -1))
 }

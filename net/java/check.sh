@@ -1,47 +1,87 @@
 #!/bin/bash
-# Usage: net/java/check.sh ANNULUS_PROGRAM OUTPUT_DIRECTORY
+# Usage: net/java/check.sh [--build] ANNULUS_PROGRAM OUTPUT_DIRECTORY
 #
-# Lints, builds and tests the Java driver, and runs the example of docs/using/java.md. Leaves annulus.jar and the
-# conformance kit's test program, driver-java, in OUTPUT_DIRECTORY. Uses only loopback.
-#
-# Debian packages: openjdk-17-jdk-headless junit5 checkstyle
+# Lints the Java driver, builds it with Maven, tests it on Java 17 and 25, and runs the example of docs/using/java.md.
+# Leaves annulus.jar and the conformance kit's test program, driver-java, in OUTPUT_DIRECTORY. With --build, only builds
+# those files.
 set -euo pipefail
 
+mode=check
+[ "${1:-}" != --build ] || { mode=build; shift; }
 if [ $# != 2 ]; then
-    echo "usage: $0 ANNULUS_PROGRAM OUTPUT_DIRECTORY" >&2
+    echo "usage: $0 [--build] ANNULUS_PROGRAM OUTPUT_DIRECTORY" >&2
     exit 2
 fi
 mkdir -p "$2"
 annulus=$(realpath "$1")
 out=$(realpath "$2")
 cd "$(dirname "$0")"
+# shellcheck source=.ci/tools.sh
+source ../../.ci/tools.sh
 page=$(realpath ../../docs/using/java.md)
 work=$(mktemp -d)
 node=
 trap '[ -z "$node" ] || { kill -KILL "$node"; wait "$node"; } 2>/dev/null || true; rm -rf "$work"' EXIT
 
 quick=(-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:-UsePerfData)
-lint=("${quick[@]/#/-J}" -encoding UTF-8 -proc:none -Werror)
-junit=$(printf '/usr/share/java/%s.jar:' junit-jupiter-{api,engine} junit-platform-{commons,console,engine,launcher} \
-    junit-platform-reporting opentest4j{,-reporting-events,-reporting-schema} apiguardian-api picocli)
 
-echo "== lint and build"
-JAVA_ARGS="${quick[*]}" checkstyle -c checkstyle.xml src
-# Checkstyle requires Javadoc on the API. Doclint's group `missing` would also require a tag for every parameter.
-mapfile -t sources < <(find src/main -name '*.java')
-javac "${lint[@]}" -Xlint:all -Xdoclint:all,-missing -d "$work/main" "${sources[@]}"
-jar "${quick[@]/#/-J}" --create --file "$out/annulus.jar" -C "$work/main" .
-# Debian's JUnit jars name other jars that may be absent, which the lint `path` would report.
-mapfile -t sources < <(find src/test -name '*.java')
-javac "${lint[@]}" -Xlint:all,-path -XDstringConcat=inline -cp "$junit$out/annulus.jar" -d "$work/test" "${sources[@]}"
-jar "${quick[@]/#/-J}" --create --file "$out/driver-java.jar" -C "$work/test" annulus/conformance
+# installed_jdk VERSION: prints the directory of the system's JDK with this major version.
+installed_jdk() {
+    local home
+    for home in /usr/lib/jvm/*; do
+        [ -x "$home/bin/javac" ] && grep -qs "^JAVA_VERSION=\"$1[.\"]" "$home/release" && echo "$home" && return
+    done
+    return 1
+}
 
-echo "== tests"
-ANNULUS_BIN=$annulus java "${quick[@]}" -ea -Xmx256m -cp "$junit$out/annulus.jar:$work/test" \
-    org.junit.platform.console.ConsoleLauncher --scan-classpath "$work/test" --fail-if-no-tests --disable-banner \
-    --disable-ansi-colors
+# jdk VERSION: the same, but installs a missing JDK. Each Debian release packages only one or two versions.
+jdk() {
+    installed_jdk "$1" ||
+        { conda_tool "openjdk=$1" && realpath "$(dirname "$(command -v javac)")/../lib/jvm"; } ||
+        { need "none:openjdk-$1-jdk-headless" && installed_jdk "$1"; } ||
+        { echo "cannot test the Java driver: install JDK $1 in /usr/lib/jvm, or micromamba" >&2 && return 1; }
+}
 
-echo "== the example of the manual"
+# With a repository of its own, so that `install` does not replace the user's copy of the driver.
+maven() {
+    MAVEN_OPTS="${MAVEN_OPTS:-} ${quick[*]}" mvn --batch-mode --no-transfer-progress -P lint -DfailIfNoTests \
+        -Dmaven.repo.local="$cache/maven" "$@" >"$work/maven" 2>&1 || { cat "$work/maven"; echo; exit 1; }
+}
+
+# run_tests OPTION...: runs the compiled tests with a server, and then requires that no report lists a skipped test.
+run_tests() {
+    ANNULUS_BIN=$annulus maven surefire:test "$@"
+    grep -h '^Tests run' target/surefire-reports/*.txt
+    if grep '<skipped' target/surefire-reports/*.xml; then echo "*** SKIPPED Java tests: see above"; exit 1; fi
+}
+
+check() {
+    echo "== lint, build and test on Java 17"
+    need checkstyle
+    JAVA_ARGS="${quick[*]}" checkstyle -c checkstyle.xml src
+    rm -rf target
+    # As in the manual, without a server, which only ClusterTest needs.
+    ANNULUS_BIN='' maven install
+    run_tests -Dtest=ClusterTest
+
+    echo "== test on Java 25"
+    newest=$(jdk 25)
+    rm -r target/surefire-reports
+    JAVA_HOME=$newest run_tests
+}
+
+build() {
+    if [ "$mode" = check ]; then check; else rm -f target/annulus-*.jar && maven package -DskipTests; fi
+    cp target/annulus-*.jar "$out/annulus.jar"
+    jar "${quick[@]/#/-J}" --create --file "$out/driver-java.jar" -C target/test-classes annulus/conformance
+}
+
+need mvn:maven
+JAVA_HOME=$(jdk 17)
+export JAVA_HOME PATH=$JAVA_HOME/bin:$PATH
+# Concurrent runs share the repository and the directory `target`.
+locked maven build
+
 cd "$work"
 unset "${!ANNULUS_@}"
 export HOME=$work
@@ -57,7 +97,10 @@ block java >Example.java
 block console | sed -n 's/^\$ annulus //p' | while read -r -a words; do
     "$annulus" "${words[@]}" --addr "$address" >/dev/null
 done
-java "${quick[@]}" -cp "$out/annulus.jar" Example.java "$address" | diff - <(block text)
+if [ "$mode" = check ]; then
+    echo "== the example of the manual"
+    java "${quick[@]}" -cp "$out/annulus.jar" Example.java "$address" | diff - <(block text)
+fi
 
 echo "== the test program"
 # An archive of the classes that a run with TLS loads shortens the JVM's start.
@@ -67,7 +110,7 @@ printf '%s\n' 'put k v' '@1 get-many k,l' 'append m v' 'scan' 'range room:7 ns=c
     ANNULUS_ADDRESS=$address ANNULUS_TLS_CA=ca.pem ANNULUS_TIMEOUT_MS=60000 \
         java "${quick[0]}" -XX:ArchiveClassesAtExit="$out/driver-java.jsa" "${flags[@]}" annulus.conformance.Driver |
     grep -c -E '^(@1 )?(ok|value)' | diff - <(echo 7)
-printf '#!/bin/bash\nexec java%s annulus.conformance.Driver\n' \
-    "$(printf ' %q' -XX:SharedArchiveFile="$out/driver-java.jsa" "${flags[@]}")" >"$out/driver-java"
+printf '#!/bin/bash\nexec%s annulus.conformance.Driver\n' \
+    "$(printf ' %q' "$JAVA_HOME/bin/java" -XX:SharedArchiveFile="$out/driver-java.jsa" "${flags[@]}")" >"$out/driver-java"
 chmod +x "$out/driver-java"
 echo "ok"

@@ -17,7 +17,6 @@
   <properties>
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <surefire.version>2.22.2</surefire.version>
   </properties>
 
   <dependencies>
@@ -30,7 +29,6 @@
   </dependencies>
 
   <build>
-    <!-- Debian 12 packages these versions. To build offline with its packages, pass -Dsurefire.version=2.22.3. -->
     <plugins>
       <plugin>
         <artifactId>maven-resources-plugin</artifactId>
@@ -42,9 +40,9 @@
       </plugin>
       <plugin>
         <artifactId>maven-surefire-plugin</artifactId>
-        <version>${surefire.version}</version>
+        <version>3.5.4</version>
         <configuration>
-          <argLine>-Xmx256m --add-opens annulus/annulus=ALL-UNNAMED
+          <argLine>-Xmx256m -XX:TieredStopAtLevel=1 -XX:+UseSerialGC --add-opens annulus/annulus=ALL-UNNAMED
             --add-opens annulus/annulus.internal=ALL-UNNAMED</argLine>
         </configuration>
       </plugin>
@@ -52,6 +50,33 @@
         <artifactId>maven-jar-plugin</artifactId>
         <version>3.3.0</version>
       </plugin>
+      <plugin>
+        <artifactId>maven-install-plugin</artifactId>
+        <version>3.1.4</version>
+      </plugin>
     </plugins>
   </build>
+
+  <profiles>
+    <!-- For check.sh. The warnings of a newer JDK must not fail a user's build. -->
+    <profile>
+      <id>lint</id>
+      <build>
+        <plugins>
+          <plugin>
+            <artifactId>maven-compiler-plugin</artifactId>
+            <configuration>
+              <showWarnings>true</showWarnings>
+              <compilerArgs>
+                <arg>-Werror</arg>
+                <arg>-Xlint:all</arg>
+                <!-- Checkstyle requires Javadoc on the API. `missing` would also require a tag for every parameter. -->
+                <arg>-Xdoclint:all,-missing</arg>
+              </compilerArgs>
+            </configuration>
+          </plugin>
+        </plugins>
+      </build>
+    </profile>
+  </profiles>
 </project>

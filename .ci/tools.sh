@@ -70,8 +70,8 @@ conda_tool() {
         PATH="$cache/$name/bin:$PATH"
 }
 
-# Puts Go 1.23 or later on PATH.
+# Puts Go 1.26 or later on PATH. The driver needs only 1.23, but staticcheck needs more.
 need_go() {
-    go list iter >/dev/null 2>&1 || conda_tool go-nocgo=1.26 ||
-        { echo "cannot test the Go driver: install Go 1.23 or later, or micromamba" >&2 && return 1; }
+    [[ "$(go list -f '{{context.ReleaseTags}}' unsafe 2>/dev/null)" = *go1.26* ]] || conda_tool go-nocgo=1.26 ||
+        { echo "cannot test the Go driver: install Go 1.26 or later, or micromamba" >&2 && return 1; }
 }

@@ -1,21 +1,38 @@
 #!/bin/bash
-# Checks the Go driver, and builds its test program as OUTPUT_DIRECTORY/driver-go. Requires go and a C compiler, which
-# only the race detector uses. Most of a first run compiles the standard library, so keep Go's build cache (GOCACHE).
+# Checks the Go driver, and builds its test program as OUTPUT_DIRECTORY/driver-go. With --build, only builds it.
+# Most of a first run compiles the standard library and staticcheck, so keep Go's build cache (GOCACHE).
 set -euo pipefail
-[ $# = 2 ] || { echo "usage: $0 ANNULUS_PROGRAM OUTPUT_DIRECTORY" >&2; exit 2; }
+mode=check
+[ "${1:-}" != --build ] || { mode=build; shift; }
+[ $# = 2 ] || { echo "usage: $0 [--build] ANNULUS_PROGRAM OUTPUT_DIRECTORY" >&2; exit 2; }
 mkdir -p "$2"
 ANNULUS_BIN=$(realpath "$1")
 output=$(realpath "$2")
 cd "$(dirname "$0")"
 ANNULUS_SOURCE=$(realpath ../..)
+source "$ANNULUS_SOURCE/.ci/tools.sh"
+need_go
 page=$ANNULUS_SOURCE/docs/using/go.md
 unset ANNULUS_LOGIN ANNULUS_TLS_CA
-export ANNULUS_BIN ANNULUS_SOURCE GOFLAGS='-mod=mod -buildvcs=false' GOPROXY=off GOTOOLCHAIN=local CGO_ENABLED=0
+export ANNULUS_BIN ANNULUS_SOURCE GOFLAGS='-mod=mod -buildvcs=false' GOTOOLCHAIN=local CGO_ENABLED=0
 
 # The compiler saves a third of its time with fewer garbage collections, and without debug information.
 build=(-gcflags=all=-dwarf=false -ldflags=-w)
 race=(-race -gcflags=all=-dwarf=false '-gcflags=std=-dwarf=false -N -l' -ldflags=-w)
 export GOGC=800
+
+GOPROXY=off go build "${build[@]}" -o "$output/driver-go" ./cmd/conformance
+[ "$mode" = check ] || exit 0
+
+# For the race detector.
+need gcc /usr/include/stdlib.h:libc6-dev
+# staticcheck cannot read the packages of a newer Go than the one that compiled it.
+staticcheck_version=v0.8.2
+staticcheck=staticcheck-$staticcheck_version-$(go version | digest)
+install_staticcheck() { GOBIN=$1 go install "${build[@]}" "honnef.co/go/tools/cmd/staticcheck@$staticcheck_version"; }
+cached "$staticcheck" install_staticcheck
+# The driver has no dependencies.
+export GOPROXY=off
 
 directory=$(mktemp -d)
 node=
@@ -27,9 +44,12 @@ blocks go > "$directory/main.go"
 
 unformatted=$(gofmt -l . "$directory")
 [ -z "$unformatted" ] || { echo "run gofmt on: $unformatted" >&2; exit 1; }
-go build "${build[@]}" -o "$output/driver-go" ./cmd/conformance
+GOFLAGS="$GOFLAGS ${build[*]}" "$cache/$staticcheck/staticcheck" ./...
 CGO_ENABLED=1 CC=gcc go vet "${race[@]}" ./...
-CGO_ENABLED=1 CC=gcc GORACE=atexit_sleep_ms=0 go test "${race[@]}" -vet=off -count=1 -timeout=5m ./...
+CGO_ENABLED=1 CC=gcc GORACE=atexit_sleep_ms=0 go test "${race[@]}" -vet=off -count=1 -timeout=5m -v ./... \
+    > "$directory/tests" || { cat "$directory/tests"; exit 1; }
+grep '^ok' "$directory/tests"
+if grep -B 1 -e '--- SKIP' "$directory/tests"; then echo "*** SKIPPED Go tests: see above"; exit 1; fi
 
 # The page's commands and example, in a module outside the checkout.
 cd "$directory"

@@ -237,7 +237,9 @@ func FuzzDecoders(f *testing.F) {
 		DecodeFailure(Busy, body)
 		DecodeClockReport(body)
 		ParseCursor(string(body), "")
-		SplitItemKey(string(body))
+		if group, item, ok := SplitItemKey(string(body)); ok && ItemKey(group, item) != string(body) {
+			t.Errorf("the key %q is split into %q and %q", body, group, item)
+		}
 
 		// Random bytes would fail the checksums, so the input becomes the bodies of well-formed slices.
 		var w Writer

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the packages of a release: annulus_VERSION_ARCH.deb, annulus-VERSION-ARCH.tar.gz, the Python wheel, and the
-# programs and notices for Containerfile. Needs Cargo and Python 3.9.
+# programs and notices for Containerfile. Needs Cargo and Python 3.9, and installs its other tools into ~/.cache.
 set -euo pipefail
 usage() {
     cat >&2 <<'USAGE'
@@ -16,14 +16,16 @@ USAGE
 
 here="$(cd "$(dirname "$0")" && pwd)"
 root="$(cd "$here/../.." && pwd)"
-out="${CARGO_TARGET_DIR:-$root/target}/package"
+source "$root/.ci/tools.sh"
+built="$(realpath -m "${CARGO_TARGET_DIR:-$root/target}")"
+out="$built/package"
 only="" prebuilt=""
 while [ $# -gt 0 ]; do
     case "$1 ${2:-}" in
     "--only programs" | "--only wheel") only="$2" && shift ;;
     "--out "?*) out="$2" && shift ;;
     -*) usage ;;
-    *) [ -z "$prebuilt" ] && prebuilt="$1" || usage ;;
+    *) if [ -z "$prebuilt" ]; then prebuilt="$1"; else usage; fi ;;
     esac
     shift
 done
@@ -32,15 +34,6 @@ machine="$(uname -m)"
 target="$machine-unknown-linux-gnu"
 work="$(mktemp -d)"
 trap 'rm -rf "$work"' EXIT
-
-# Installs build tools from PyPI for this run.
-install_tools() {
-    if [ ! -d "$work/python" ]; then
-        python3 -m venv "$work/python"
-        PATH="$work/python/bin:$PATH"
-    fi
-    pip install --quiet --disable-pip-version-check "$@"
-}
 
 # write_notices PACKAGE DIRECTORY: the licences of Annulus and of the code that is linked into the Cargo package.
 write_notices() {
@@ -53,7 +46,7 @@ write_notices() {
 build_programs() {
     local programs="$prebuilt"
     if [ -z "$programs" ]; then
-        install_tools cargo-zigbuild ziglang
+        python_env "$here/requirements-zig.txt"
         (cd "$root" && cargo zigbuild --profile dist --locked --bin annulus --bin annulus-bench --target "$target.2.28")
         programs="${CARGO_TARGET_DIR:-$root/target}/$target/dist"
     fi
@@ -105,12 +98,14 @@ CONTROL
 
 build_wheel() {
     local platform=(--compatibility linux)
-    install_tools 'maturin>=1.9,<2' wheel
+    python_env "$here/requirements-wheel.txt"
     if [ -z "$prebuilt" ]; then
-        install_tools ziglang
+        # maturin runs `python3 -m ziglang`, so this environment must come first on PATH.
+        python_env "$here/requirements-zig.txt"
         platform=(--zig --target "$target" --compatibility manylinux_2_28)
     fi
-    (cd "$root/net/python" && maturin build --quiet --release --locked "${platform[@]}" --out "$work/wheel")
+    (cd "$root/net/python" &&
+        CARGO_TARGET_DIR="$built/wheel" maturin build --quiet --release --locked "${platform[@]}" --out "$work/wheel")
 
     # maturin includes only files below net/python.
     wheel unpack --dest "$work/unpacked" "$work"/wheel/*.whl >/dev/null

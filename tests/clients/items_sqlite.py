@@ -27,7 +27,7 @@ class Node:
         self.command = [program, "serve", "--data-dir", directory, "--shards", "2", "--memory", "256MiB"]
         self.command += ["--memtable-size", "1MiB", "--segment-size", "4MiB", "--disk-reserve", "16MiB"]
         self.command += ["--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--admin-listen", "off"]
-        self.command += ["--log-level", "error"]
+        self.command += ["--log-level", "error", "--spin", "0s"]
         self.start()
 
     def start(self):

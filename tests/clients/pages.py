@@ -27,7 +27,7 @@ def start_node(annulus):
     with tempfile.TemporaryDirectory() as directory:
         command = [annulus, "serve", "--data-dir", directory, "--shards", "2", "--memory", "512MiB"]
         command += ["--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--redis-listen", "127.0.0.1:0"]
-        command += ["--admin-listen", "off", "--log-level", "error"]
+        command += ["--admin-listen", "off", "--log-level", "error", "--spin", "0s"]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as node:
             try:
                 ready = node.stdout.readline()

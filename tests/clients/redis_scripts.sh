@@ -23,7 +23,7 @@ for count in 1 3; do
         "$annulus" serve --data-dir "$data/$count-$first" --shards 2 --memory 512MiB --partition-bits 6 --join "$peers" \
             --listen "127.0.0.1:$first" --peer-listen "127.0.0.1:$((first + 1))" --admin-listen off --log-level error \
             --redis-listen "127.0.0.1:$((first + 2))" --redis-cluster-listen "127.0.0.1:$((first + 3))" \
-            >>"$data/ready-$count" &
+            --spin 0s >>"$data/ready-$count" &
         nodes+=($!)
     done
     export ANNULUS_ADDR="127.0.0.1:$base"
@@ -33,7 +33,8 @@ for count in 1 3; do
         # An attempt can fail and still take effect.
         until "$0" ns list | grep -q redis-0; do "$0" ns create redis-0 --mode linearizable || sleep 0.2; done
         for key in {1..64}; do until "$0" put "warm$key" v --ns redis-0 --w all; do sleep 0.2; done; done
-    ' "$annulus" "$data/ready-$count" "$count" >/dev/null 2>&1
+    ' "$annulus" "$data/ready-$count" "$count" >"$data/log" 2>&1 ||
+        { echo "the cluster of $count did not become ready"; tail "$data/log"; exit 1; }
     timeout 180 python "$here/redis_scripts.py" $((base + 3)) "${ports[@]}"
     timeout 180 node "$work/redis_scripts.mjs" "${ports[@]}"
     kill "${nodes[@]}"

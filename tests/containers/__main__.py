@@ -1,8 +1,8 @@
 """Tests the image and the manifests in tuning/package without a container engine.
 
-Usage: python3 tests/containers DIRECTORY [manifests|image|compose|kubernetes ...]
+Usage: tests/containers/run.sh DIRECTORY [manifests|image|compose|kubernetes ...]
 
-DIRECTORY contains annulus, annulus-bench and verified_load. Needs the packages in requirements.txt, `ip` and `openssl`.
+DIRECTORY contains annulus, annulus-bench and verified_load.
 All but `manifests` need root, and run in mount, network and process namespaces of their own.
 """
 

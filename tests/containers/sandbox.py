@@ -25,7 +25,12 @@ GATEWAY = "10.99.0.1"
 SEARCH = "search shop.svc.cluster.local svc.cluster.local cluster.local\noptions ndots:5"
 FILTER = [sys.executable, "-B", str(Path(__file__).resolve().parents[1] / "without_io_uring.py")]
 # Several nodes share the test machine, and there is no cgroup to derive the memory from.
-SMALL_NODE = {"ANNULUS_MEMORY": "256MiB", "ANNULUS_PARTITION_BITS": "8", "ANNULUS_SEGMENT_SIZE": "1MiB"}
+SMALL_NODE = {
+    "ANNULUS_MEMORY": "256MiB",
+    "ANNULUS_PARTITION_BITS": "8",
+    "ANNULUS_SEGMENT_SIZE": "1MiB",
+    "ANNULUS_SPIN": "0s",
+}
 
 
 def run(*command):
@@ -153,7 +158,9 @@ class Container:
 
     def pid(self):
         """The process ID of the container's command, unless that has ended."""
+        end = time.monotonic() + 90
         while self.process.poll() is None:
+            assert time.monotonic() < end, "timed out: the start of the container's command"
             for stat in Path("/proc").glob("[0-9]*/stat"):
                 try:
                     name, rest = stat.read_text().rsplit(")", 1)

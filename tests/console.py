@@ -30,6 +30,7 @@ SANDBOX = ["--no-sandbox"] if os.geteuid() == 0 else []
 
 def chromium(home, *options):
     program = shutil.which("chromium") or shutil.which("chromium-browser")
+    assert program, "cannot test the console: install Chromium"
     return [program, "--headless", "--disable-gpu", "--disable-quic", "--no-first-run",
             "--disable-background-networking", "--disable-component-update", "--disable-sync",
             f"--user-data-dir={home}", *SANDBOX, *options]
@@ -47,7 +48,7 @@ def browse(url):
 def check_node(program, dir):
     """The page of a real node agrees with /ready, and has its namespaces. Returns the page as served."""
     node = subprocess.Popen(
-        [program, "serve", "--data-dir", f"{dir}/data", "--shards", "1", "--memory", "256MiB",
+        [program, "serve", "--data-dir", f"{dir}/data", "--shards", "1", "--memory", "256MiB", "--spin", "0s",
          "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0"],
         stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
     try:

@@ -41,7 +41,7 @@ HEADER_BYTES, TYPE_A, CLASS_IN, FLAGS_ANSWER, POINTER_TO_QUESTION = 12, 1, 1, 0x
 def counts(lab: Lab) -> list[tuple[str, float, float]]:
     """What was counted, the count and its limit. Empty if this host allows no namespaces."""
     if not shutil.which(UNSHARE[0]) or subprocess.run([*UNSHARE, "true"], capture_output=True).returncode != 0:
-        print("skipped the DNS lookups: cannot create a network namespace", flush=True)
+        print("*** SKIPPED DNS lookups: cannot create a network namespace", flush=True)
         return []
     program = "import launcher, lookups; launcher.run_main(lookups.count_in_namespace)"
     command = [*UNSHARE, sys.executable, "-c", program, lab.programs, lab.directory]

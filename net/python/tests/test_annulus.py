@@ -806,7 +806,7 @@ class Upgrades(unittest.TestCase):
                 [it.bind(("127.0.0.1", 0)) for it in (client, peer)]
                 address, peer_address = (f"127.0.0.1:{it.getsockname()[1]}" for it in (client, peer))
             node = stack.enter_context(subprocess.Popen(
-                [program, "serve", "--data-dir", f"{home}/{name}", "--shards", "1", "--memory", "512MiB",
+                [program, "serve", "--data-dir", f"{home}/{name}", "--shards", "1", "--memory", "512MiB", "--spin", "0s",
                  "--listen", address, "--peer-listen", peer_address, "--admin-listen", "off", *more],
                 stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True))
             stack.callback(node.kill)
@@ -831,7 +831,7 @@ class Upgrades(unittest.TestCase):
 def start_server() -> Iterator[tuple[str, int]]:
     """Yields the address and the process ID of a new node."""
     with tempfile.TemporaryDirectory() as home, subprocess.Popen(
-        [PROGRAM, "serve", "--data-dir", f"{home}/data", "--shards", "2", "--memory", "512MiB",
+        [PROGRAM, "serve", "--data-dir", f"{home}/data", "--shards", "2", "--memory", "512MiB", "--spin", "0s",
          "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--admin-listen", "off"],
         stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
     ) as server:
@@ -846,7 +846,10 @@ def main() -> None:
     global PROGRAM, ADDRESS, SERVER_PID
     PROGRAM = sys.argv.pop(1)
     with start_server() as (ADDRESS, SERVER_PID):
-        unittest.main(verbosity=1, argv=sys.argv)
+        result = unittest.main(verbosity=1, argv=sys.argv, exit=False).result
+    for test, reason in result.skipped:
+        print(f"*** SKIPPED {test.id()}: {reason}")
+    sys.exit(0 if result.wasSuccessful() and result.testsRun else 1)
 
 
 if __name__ == "__main__":

@@ -1,19 +1,35 @@
 #!/usr/bin/env bash
 # Installs the Debian package and then the tar file into a fresh Debian root, and runs a node from each as its user.
 # tests/clients/run.sh tests the wheel.
-# tests/package.sh DIRECTORY      with the programs in it; needs root, for debootstrap
+# tests/package.sh DIRECTORY      with the programs in it; needs root or sudo
 set -euo pipefail
 root="$(cd "$(dirname "$0")/.." && pwd)"
+source "$root/.ci/tools.sh"
 work="$(mktemp -d)"
+release=trixie
+
+# bootstrap DIRECTORY: writes a minimal Debian system to DIRECTORY/root.tar.
+bootstrap() {
+    local status=0
+    need debootstrap && mkdir "$1" || return
+    # The mounts of an interrupted debootstrap end with their namespace.
+    as_root unshare --mount debootstrap --variant=minbase --include=ca-certificates "$release" "$work/debian" \
+        >"$work/log" 2>&1 &&
+        as_root tar -C "$work/debian" --numeric-owner --one-file-system --exclude='*.deb' -c . >"$1/root.tar" ||
+        status=$?
+    [ "$status" = 0 ] || tail "$work/log"
+    as_root rm -rf --one-file-system "$work/debian"
+    return "$status"
+}
 
 # The build uses the caller's Cargo, so only the installation runs as root.
 if [ "$1" != --install ]; then
     trap 'rm -rf "$work"' EXIT
+    need dpkg-deb:dpkg python3 strip:binutils systemd-analyze:systemd
+    cached "debian-$release" bootstrap
     # The default compression would take a minute for programs of a debug build.
     DPKG_DEB_COMPRESSOR_LEVEL=0 "$root/tuning/package/build.sh" --only programs --out "$work/package" "$1"
-    as=()
-    [ "$(id -u)" = 0 ] || as=(sudo -n)
-    "${as[@]}" "$0" --install "$work/package"
+    as_root "$0" --install "$work/package" "$cache/debian-$release/root.tar"
     exit
 fi
 package="$2"
@@ -27,7 +43,8 @@ finish() {
 }
 trap finish EXIT
 
-debootstrap --variant=minbase --include=ca-certificates stable "$system" >"$work/log" 2>&1 || { tail "$work/log"; exit 1; }
+mkdir "$system"
+tar -C "$system" --numeric-owner -xf "$3"
 mount -t proc proc "$system/proc"
 mount --bind /sys "$system/sys"
 cp "$package"/annulus_*.deb "$system/annulus.deb"
@@ -56,9 +73,9 @@ if tar -tf "$package"/annulus-*.tar.gz | grep -E '^\./(lib|etc)'; then exit 1; f
 mkfifo "$work/ready"
 start_node() {
     chroot "$system" setpriv --reuid annulus --regid annulus --clear-groups \
-        annulus serve --config /etc/annulus.toml >"$work/ready" 2>"$work/log" &
+        annulus serve --config /etc/annulus.toml --spin 0s >"$work/ready" 2>"$work/log" &
     node=$!
-    read -r line <"$work/ready"
+    read -r -t 120 line <"$work/ready" || { echo "the node did not start"; cat "$work/log"; exit 1; }
     echo "$line"
 }
 stop_node() {
@@ -75,10 +92,8 @@ in_system test -f /usr/share/man/man1/annulus-put.1.gz
 in_system bash -n /usr/share/bash-completion/completions/annulus
 grep -qx StartLimitIntervalSec=0 "$system/usr/lib/systemd/system/annulus.service"
 # Options of the unit that systemd does not know. The small root lacks other units.
-if command -v systemd-analyze >/dev/null; then
-    verified="$(systemd-analyze verify --man=no --root="$system" annulus.service 2>&1 || true)"
-    [[ ! "$verified" =~ Unknown|Invalid|"Failed to parse" ]] || { echo "$verified"; exit 1; }
-fi
+verified="$(systemd-analyze verify --man=no --root="$system" annulus.service 2>&1 || true)"
+[[ ! "$verified" =~ Unknown|Invalid|"Failed to parse" ]] || { echo "$verified"; exit 1; }
 stop_node
 
 # An upgrade to a package with other defaults, on a host whose systemctl records its calls.

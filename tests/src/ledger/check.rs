@@ -56,6 +56,12 @@ pub fn compare(measured: &Table, file: &LedgerFile, profile: &str, build: &str) 
 }
 
 impl Comparison {
+    /// Whether there were counts, and each was compared.
+    #[must_use]
+    pub fn covers(&self, measured: &Table) -> bool {
+        self.compared > 0 && self.compared == measured.rows.len() * measured.columns.len()
+    }
+
     fn add(&mut self, measured: &Table, recorded: &Table, columns: &[&str]) {
         for column in columns {
             let Some(position) = measured.columns.iter().position(|it| it == column) else {
@@ -126,6 +132,22 @@ mod tests {
         let (measured, recorded): (LedgerFile, LedgerFile) = (file(110), file(100));
         let comparison = compare(&measured.0["dev"].table, &recorded, "dev", "rustc 1");
         assert_eq!((comparison.risen.len(), comparison.changed_misses.len()), (0, 1));
+    }
+
+    #[test]
+    fn comparison_covers_a_measurement_only_if_every_count_was_compared() {
+        let file = |rows| format!("[dev] rustc 1\nrow instructions\n{rows}").parse().unwrap();
+        for (rows, build, is_covered) in [
+            ("put 1", "rustc 1", true),
+            ("put 1", "rustc 2", false),
+            ("put 1\nget 1", "rustc 1", false),
+            ("", "rustc 1", false),
+        ] {
+            let measured: LedgerFile = file(rows);
+            let measured = &measured.0["dev"].table;
+            let comparison = compare(measured, &file("put 1"), "dev", build);
+            assert_eq!(comparison.covers(measured), is_covered, "{comparison:?}");
+        }
     }
 
     #[test]

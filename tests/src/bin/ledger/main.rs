@@ -1,6 +1,7 @@
 //! Prints, records or checks the ledger of costs. `bench/ledger.md` describes it.
 //!
-//! Invariant: the exit code is 1 if a count has risen, and 2 if the ledger could not run.
+//! Invariant: the exit code is 1 if a count has risen, and 2 if the ledger could not run or could not compare a
+//! count that it measured.
 
 mod measure;
 mod meter;
@@ -28,7 +29,7 @@ type Result<T> = result::Result<T, Box<dyn std::error::Error>>;
 struct Arguments {
     /// Measure only the rows whose names contain one of these texts.
     rows: Vec<String>,
-    /// Fail if a count is more than 3% higher than in the file.
+    /// Fail if a count is more than 3% higher than in the file, or cannot be compared.
     #[arg(long)]
     check: bool,
     /// Write the counts to the file. Those of other profiles are kept.
@@ -79,7 +80,7 @@ fn run(mut arguments: Arguments) -> Result<ExitCode> {
     let measured = measure::measure(&arguments)?;
     print!("{measured}");
     match file {
-        Some(file) if arguments.check => return Ok(check(&arguments, &measured, &file)),
+        Some(file) if arguments.check => return check(&arguments, &measured, &file),
         Some(file) => record(&arguments, &measured, file)?,
         None => {}
     }
@@ -111,7 +112,7 @@ fn record(arguments: &Arguments, measured: &Table, mut file: LedgerFile) -> Resu
     Ok(())
 }
 
-fn check(arguments: &Arguments, measured: &Table, file: &LedgerFile) -> ExitCode {
+fn check(arguments: &Arguments, measured: &Table, file: &LedgerFile) -> Result<ExitCode> {
     let comparison = compare(measured, file, PROFILE, BUILD);
     let path = arguments.file.display();
     let print = |lines: &[String], heading: &str| {
@@ -134,5 +135,15 @@ fn check(arguments: &Arguments, measured: &Table, file: &LedgerFile) -> ExitCode
     let total = measured.rows.len() * (BUILD_COLUMNS.len() + IO_COLUMNS.len());
     let (compared, risen) = (comparison.compared, comparison.risen.len());
     println!("\ncompared {compared} of {total} counts with {path}: {risen} rose");
-    if risen == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if risen > 0 {
+        return Ok(ExitCode::FAILURE);
+    }
+    if !comparison.covers(measured) {
+        let advice = "use the recorded compiler and options, or run --record";
+        return Err(format!(
+            "the check is incomplete: {path} lacks counts of this build; {advice}"
+        )
+        .into());
+    }
+    Ok(ExitCode::SUCCESS)
 }

@@ -26,8 +26,7 @@ fn main() {
     let settings = ["CODEGEN_UNITS", "INCREMENTAL", "LTO"].map(|it| format!("{prefix}_{it}"));
     for name in settings.iter().map(String::as_str).chain(["CARGO_INCREMENTAL"]) {
         println!("cargo::rerun-if-env-changed={name}");
-        let value = env::var(name).ok().filter(|it| (name, &**it) != ("CARGO_INCREMENTAL", "0"));
-        build.extend(value.map(|value| format!("{name}={value}")));
+        build.extend(env::var(name).map(|value| format!("{name}={value}")));
     }
     println!("cargo::rustc-env=LEDGER_PROFILE={profile}");
     println!("cargo::rustc-env=LEDGER_BUILD={}", build.join(", "));

@@ -300,11 +300,7 @@ pub(crate) mod tests {
         Cli::try_parse_from(std::iter::once("x").chain(flags.split_whitespace())).unwrap().limits
     }
 
-    /// The back ends that this host allows.
-    pub(super) fn backends() -> Vec<IoBackend> {
-        let uring = ring::probe(32).inspect_err(|error| eprintln!("skipped io_uring: {error}"));
-        uring.map(|()| IoBackend::Uring).into_iter().chain([IoBackend::Threads]).collect()
-    }
+    pub(super) const BACKENDS: [IoBackend; 2] = [IoBackend::Uring, IoBackend::Threads];
 
     /// A directory in `target/tmp`, because the usual temporary directory may be in memory.
     pub(crate) fn directory_on_disk() -> tempfile::TempDir {

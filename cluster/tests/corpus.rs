@@ -1,6 +1,6 @@
 //! The fuzz corpus of messages between nodes, replayed on every change.
 //!
-//! `ANNULUS_BLESS=1 cargo test -p annulus-cluster --test corpus` rewrites the seeds; inputs that a fuzzer
+//! `ANNULUS_BLESS=1 cargo test --workspace --test corpus` rewrites the seeds; inputs that a fuzzer
 //! found are kept.
 
 #[path = "../../tests/fuzz/src/messages.rs"]

@@ -1,6 +1,6 @@
 //! The fuzz corpus, replayed: every stored input, through every target, on every change.
 //!
-//! `ANNULUS_BLESS=1 cargo test -p annulus-net --test corpus` rewrites the seeds; inputs that a
+//! `ANNULUS_BLESS=1 cargo test --workspace --test corpus` rewrites the seeds; inputs that a
 //! fuzzer found stay beside them.
 
 #[path = "../../tests/fuzz/src/targets.rs"]

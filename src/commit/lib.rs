@@ -79,6 +79,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs git"]
     fn commit_is_known_only_at_the_root_of_a_checkout() {
         let dir = tempfile::tempdir().unwrap();
         let (root, nested) = (dir.path(), dir.path().join("vendor"));
@@ -98,6 +99,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs git"]
     fn new_commit_changes_an_included_file() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path();

@@ -5,7 +5,7 @@ usage() {
     cat >&2 <<'USAGE'
 usage: tests/clients/run.sh PROGRAM [SUITE...]
 
-PROGRAM is the `annulus` of `cargo build --workspace --bins --examples`. All suites run by default.
+PROGRAM is the `annulus` of `cargo test --workspace --no-run`. All suites run by default.
 
   python   the wheel, its tests, the conformance kit, and a comparison of items with SQLite
   go       the Go driver's lints and tests, and the conformance kit

@@ -133,6 +133,7 @@ fn three_nodes(dir: &Path, target: &Path, program: Option<&Path>) -> Vec<Server>
 }
 
 #[test]
+#[ignore = "slow"]
 fn node_without_a_target_is_skipped_and_a_different_target_is_reported() {
     let dir = scratch();
     let [target, typo, alias] = ["target", "typo", "alias"].map(|name| dir.path().join(name));
@@ -161,6 +162,7 @@ fn node_without_a_target_is_skipped_and_a_different_target_is_reported() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn node_without_the_archive_leaves_the_backups_to_a_node_with_it() {
     let dir = scratch();
     let target = dir.path().join("target");
@@ -177,6 +179,7 @@ fn node_without_the_archive_leaves_the_backups_to_a_node_with_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn node_with_a_wrong_key_leaves_the_backups_to_another_node() {
     let dir = scratch();
     let target = dir.path().join("target");
@@ -213,6 +216,7 @@ fn restore_error_recommends_no_state_without_the_namespace() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rolling_restart_and_full_stop_leave_no_gap() {
     restart_and_stop_without_a_gap(None);
 }
@@ -221,6 +225,12 @@ fn rolling_restart_and_full_stop_leave_no_gap() {
 #[ignore = "needs the released programs in ANNULUS_RELEASED"]
 fn rolling_upgrade_and_full_stop_leave_no_gap() {
     restart_and_stop_without_a_gap(Some(&release(3)));
+}
+
+#[test]
+#[ignore = "needs the released programs in ANNULUS_RELEASED"]
+fn rolling_upgrade_from_the_fourth_release_leaves_no_gap() {
+    restart_and_stop_without_a_gap(Some(&release(4)));
 }
 
 /// The nodes first run the released program, if there is one. That program also restores their archive.
@@ -262,6 +272,7 @@ fn restart_and_stop_without_a_gap(released: Option<&Path>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn crash_after_a_replaced_node_is_ready_leaves_no_gap() {
     let dir = scratch();
     let target = dir.path().join("target");
@@ -299,6 +310,7 @@ fn crash_after_a_replaced_node_is_ready_leaves_no_gap() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_keeps_its_target_while_no_node_of_the_last_backup_runs() {
     let dir = scratch();
     let target = dir.path().join("target");
@@ -332,6 +344,7 @@ fn cluster_keeps_its_target_while_no_node_of_the_last_backup_runs() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn joined_node_is_ready_once_archived_and_its_earlier_stop_is_not_silent() {
     let dir = scratch();
     let target = dir.path().join("target");

@@ -35,8 +35,9 @@ fn backup(nodes: &Nodes, target: &Path) -> Value {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn backup_page_commands_run() {
-    let Some(mut site) = Site::new(&["db1", "db2"]) else { return };
+    let mut site = Site::new(&["db1", "db2"]);
     let mounted = scratch();
     let edit = |line: &str| line.replace("/mnt/backups", text(mounted.path()));
     let typed = site.follow("docs/operating/backup.md", edit, |line, printed| {
@@ -126,6 +127,7 @@ fn restore_into_a_different_cluster_size_is_exact() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cache_does_not_block_backups_of_other_namespaces_while_a_node_is_down() {
     let dir = scratch();
     let (target, nodes) =
@@ -153,6 +155,7 @@ fn cache_does_not_block_backups_of_other_namespaces_while_a_node_is_down() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn backup_under_load_has_exactly_the_earlier_writes() {
     let dir = scratch();
     let (target, nodes) =
@@ -206,6 +209,7 @@ fn backup_under_load_has_exactly_the_earlier_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn interrupted_backup_is_unlisted_and_the_next_one_resumes() {
     let dir = scratch();
     let target = dir.path().join("target");
@@ -334,6 +338,7 @@ fn target_damage_is_reported_and_encryption_needs_its_key() {
 
 /// After a step back a node gives names of tables again that the target has from before.
 #[test]
+#[ignore = "slow"]
 fn node_rolled_back_to_a_snapshot_is_backed_up_correctly() {
     let dir = scratch();
     let (target, data) = (dir.path().join("target"), dir.path().join("a"));
@@ -362,6 +367,7 @@ fn files_of(dir: &Path) -> Vec<std::path::PathBuf> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restore_stops_at_the_given_time() {
     let dir = scratch();
     let target = dir.path().join("target");
@@ -411,6 +417,7 @@ fn restore_stops_at_the_given_time() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn scheduled_backups_fail_over_to_another_node() {
     let dir = scratch();
     let target = dir.path().join("target");

@@ -131,6 +131,7 @@ fn retention_in_adopted_target_spares_foreign_files_and_links() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn new_cluster_is_refused_until_the_target_is_transferred() {
     let dir = scratch();
     let (old, target) = (cluster(dir.path(), "old"), dir.path().join("target"));
@@ -201,6 +202,7 @@ fn standalone_copy_is_refused_until_the_target_is_transferred() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rebuilt_cluster_with_same_id_is_refused_and_deletes_nothing() {
     let dir = scratch();
     let (target, peer) = (dir.path().join("target"), format!("127.0.0.1:{}", free_ports(1, 1)));
@@ -225,6 +227,7 @@ fn rebuilt_cluster_with_same_id_is_refused_and_deletes_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn node_with_a_lost_disk_does_not_cover_for_a_missing_node() {
     let dir = scratch();
     let (target, port) = (dir.path().join("target"), free_ports(1, 6));
@@ -249,6 +252,7 @@ fn node_with_a_lost_disk_does_not_cover_for_a_missing_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn vanished_target_is_reported_and_not_recreated() {
     let dir = scratch();
     let (target, unmounted) = (dir.path().join("target"), dir.path().join("unmounted"));
@@ -362,6 +366,7 @@ fn node_keeps_serving_and_reports_invalid_bucket_settings() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn bucket_gets_no_foreign_variables_and_keeps_no_failed_upload() {
     let (dir, bucket) = (scratch(), Bucket::start());
     let node = setup(dir.path(), "node").with("memory", "512MiB").with("memtable-size", "32MiB");
@@ -459,6 +464,7 @@ fn damaged_manifest_stops_nothing_else_and_can_be_deleted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn backup_reads_the_same_documents_however_many_are_kept() {
     let (dir, bucket) = (scratch(), Bucket::start());
     let node = cluster(dir.path(), "node");

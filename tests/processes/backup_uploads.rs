@@ -19,7 +19,7 @@ use crate::support::nodes::free_ports;
 use crate::support::schedule;
 use crate::support::server::{
     CommandOutput, Server, Setup, annulus, binary, create_namespace, eventually, plain_command,
-    run_with_input, scratch, skip,
+    run_with_input, scratch,
 };
 use crate::support::volume::Volume;
 
@@ -126,6 +126,7 @@ fn files_of(dir: &Path) -> BTreeSet<PathBuf> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_process_moves_more_than_its_share_of_a_backup_or_restore() {
     let (dir, bucket) = (scratch(), Bucket::start());
     let key = key_file(dir.path(), "a");
@@ -219,6 +220,7 @@ impl Drop for Coordinator {
 }
 
 #[test]
+#[ignore = "slow"]
 fn uploads_survive_the_death_of_a_node_and_of_the_coordinator() {
     let dir = scratch();
     let target = dir.path().join("target");
@@ -251,6 +253,7 @@ fn uploads_survive_the_death_of_a_node_and_of_the_coordinator() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restore_by_the_nodes_survives_its_own_death_and_that_of_a_node() {
     let dir = scratch();
     let target = dir.path().join("target");
@@ -307,14 +310,13 @@ fn restore_by_the_nodes_survives_its_own_death_and_that_of_a_node() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn restore_ends_although_a_loading_node_has_frozen() {
     let dir = scratch();
     let target = dir.path().join("target");
     // Declared first, so that the drive thaws before the nodes are ended.
     let nodes;
-    let Some(volume) = Volume::mount(&dir.path().join("node-3")) else {
-        return skip("mounting a loop device requires root");
-    };
+    let volume = Volume::mount(&dir.path().join("node-3"));
     nodes = cluster(3, |id| {
         setup(dir.path(), id).with("backup", text(&target)).with("memory", LARGE_MEMORY)
     });
@@ -329,6 +331,7 @@ fn restore_ends_although_a_loading_node_has_frozen() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn upload_may_take_longer_than_other_requests() {
     let (dir, bucket) = (scratch(), Bucket::start());
     let nodes = cluster(1, |id| with_bucket(setup(dir.path(), id), &bucket, "node"));

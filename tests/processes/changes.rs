@@ -197,6 +197,7 @@ fn query(database: &Path, sql: &str) -> BTreeMap<String, String> {
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn sqlite_mirror_stays_correct_while_nodes_and_the_reader_are_killed() {
     let dir = scratch();
     let nodes = Nodes::start(dir.path(), 3);
@@ -282,6 +283,7 @@ fn feed_of_a_separate_namespace_with_items_filters_by_group() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn following_reader_ends_when_its_cluster_or_its_login_is_gone() {
     let dir = scratch();
     // Another process could take an ephemeral port while the node restarts.
@@ -336,6 +338,7 @@ fn roll_back(directory: &Path, copy: &Path) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn slow_full_copy_fails_early_or_ends_with_a_new_cursor() {
     let dir = scratch();
     let server = Setup::new(dir.path().join("data")).with("shards", "1").start();
@@ -369,6 +372,7 @@ fn slow_full_copy_fails_early_or_ends_with_a_new_cursor() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn single_node_refuses_cursors_after_a_rollback_or_an_accepted_loss() {
     let dir = scratch();
     let (data, copy) = (dir.path().join("data"), dir.path().join("copy"));
@@ -407,6 +411,7 @@ fn single_node_refuses_cursors_after_a_rollback_or_an_accepted_loss() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_refuses_cursors_after_a_rollback_of_all_nodes_or_a_recovery() {
     let dir = scratch();
     let nodes = Nodes::start(dir.path(), 3);

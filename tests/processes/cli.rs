@@ -345,6 +345,7 @@ fn in_shell(script: &str, variables: &[(&str, &str)]) -> (i32, String) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn copy_preserves_expiry_siblings_deletes_and_bytes() {
     let dir = scratch();
     let server = setup(&dir).with("value-size-max", "2MiB").start();
@@ -406,6 +407,7 @@ fn values_of(keys: &BlockingNamespace, key: &[u8], flags: OperationFlags) -> Vec
 }
 
 #[test]
+#[ignore = "slow"]
 fn hashed_keys_survive_export_import_backup_and_restore() {
     const FLAGS: [OperationFlags; 2] = [OperationFlags::HASHED, OperationFlags(0)];
     let dir = scratch();
@@ -751,6 +753,7 @@ fn configuration_precedence_is_flags_environment_file() {
 
 /// A page with such a key after others was too large for a message between nodes.
 #[test]
+#[ignore = "slow"]
 fn export_of_a_cluster_includes_keys_with_large_siblings() {
     let dir = scratch();
     let nodes = Nodes::start_with(dir.path(), 3, &[], &["--partition-bits=5"]);

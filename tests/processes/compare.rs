@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::support::server::{bench, binary, plain_command, scratch};
 
 #[test]
+#[ignore = "slow"]
 fn compare_reports_every_server_and_removes_only_its_own_files() {
     let dir = scratch();
     fs::create_dir(dir.path().join("annulus")).expect("a new directory");
@@ -45,6 +46,7 @@ fn compare_reports_every_server_and_removes_only_its_own_files() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn compare_removes_its_servers_after_sigterm() {
     let dir = scratch();
     let flags = "compare --with annulus --keys 500 --conns 2 --duration 1s --rounds 600 --workloads get-1 --dir .";
@@ -67,6 +69,7 @@ fn compare_removes_its_servers_after_sigterm() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn compare_measures_a_cluster_in_both_modes_with_tls() {
     let dir = scratch();
     let flags = "compare --nodes 3 --tls clients --with annulus --keys 30 --conns 3 --duration 1s --rounds 1 \

@@ -64,6 +64,7 @@ fn connection_limit_spans_shards_and_excess_gets_an_error() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn slow_steady_reader_is_not_disconnected() {
     let dir = scratch();
     let server = start(&dir, "1", "cores", "0");

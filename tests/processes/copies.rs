@@ -52,6 +52,7 @@ fn write_everywhere(nodes: &[Server], what: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn copies_of_running_nodes_are_refused_without_disruption() {
     let dir = scratch();
     let nodes = found(dir.path());

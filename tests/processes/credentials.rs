@@ -12,7 +12,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::support::nodes::free_ports;
-use crate::support::server::{Server, Setup, eventually, plain_command, scratch, skip};
+use crate::support::server::{Server, Setup, eventually, plain_command, scratch};
 use crate::users::{expect, start_cluster};
 
 const SECRET: &str = "3f0c9a41d27be8650c13f7a9e24b8d5176c0aa3e";
@@ -143,11 +143,8 @@ fn verdicts(server: &Server, ca: &Path) -> [bool; 4] {
 }
 
 #[test]
+#[ignore = "needs openssl and python3"]
 fn rotation_keeps_other_tls_libraries_working_and_announces_a_lockout() {
-    let is_installed = |program, flag| plain_command(program).arg(flag).output().is_ok();
-    if !is_installed("openssl", "version") || !is_installed("python3", "--version") {
-        return skip("openssl or python3 is not installed");
-    }
     let dir = scratch();
     let server = Setup::new(dir.path().join("data")).with("shards", "1").start();
     let run = |code, line: &str| expect(code, "", &server, line);
@@ -173,6 +170,7 @@ fn rotation_keeps_other_tls_libraries_working_and_announces_a_lockout() {
 
 /// Connections end some seconds after a revocation. The second cluster shows when that time has passed for the first.
 #[test]
+#[ignore = "slow"]
 fn peer_connections_outlast_rotations_and_end_after_a_revocation() {
     let dirs = [scratch(), scratch()];
     let [rotated, revoked]: [[Server; 2]; 2] = std::thread::scope(|scope| {

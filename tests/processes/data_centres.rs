@@ -48,6 +48,7 @@ fn get(keys: &BlockingNamespace, level: Level) -> Duration {
 }
 
 #[test]
+#[ignore = "measures real time"]
 fn data_centre_is_unaffected_by_a_distant_or_lost_one() {
     schedule::run_alone();
     let dir = scratch();

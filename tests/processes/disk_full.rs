@@ -16,17 +16,9 @@ use annulus_net::wire::{Class, Status};
 
 use crate::support::nodes::free_ports;
 use crate::support::schedule;
-use crate::support::server::{Server, Setup, annulus, eventually, scratch, skip};
+use crate::support::server::{Server, Setup, annulus, eventually, scratch};
 
 const SCRIPT: &str = "mount -t tmpfs -o size=192m tmpfs \"$0\" && exec \"$@\"";
-
-pub(crate) fn namespaces_are_allowed() -> bool {
-    let tried = Command::new("unshare")
-        .args(["--user", "--map-root-user", "--mount", "sh", "-c"])
-        .args(["mount -t tmpfs -o size=1m tmpfs /tmp"])
-        .output();
-    tried.is_ok_and(|output| output.status.success())
-}
 
 /// The path of a file on the server's disk from outside its mount namespace.
 pub(crate) fn seen_from_here(server: &Server, name: &str) -> PathBuf {
@@ -55,11 +47,8 @@ pub(crate) fn on_a_small_disk(dir: &Path) -> Setup {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn full_disk_refuses_new_data_serves_the_rest_and_recovers() {
-    if !namespaces_are_allowed() {
-        skip("this host does not allow mounting a private tmpfs");
-        return;
-    }
     let dir = scratch();
     let server = on_a_small_disk(dir.path()).start();
     let keys = server.namespace();
@@ -145,11 +134,8 @@ fn full_disk_refuses_new_data_serves_the_rest_and_recovers() {
 
 /// A program that goes on writing, such as a runaway log, takes the space of the ballast as well.
 #[test]
+#[ignore = "needs user namespaces"]
 fn node_starts_and_serves_reads_with_no_free_space() {
-    if !namespaces_are_allowed() {
-        skip("this host does not allow mounting a private tmpfs");
-        return;
-    }
     let dir = scratch();
     let mount = dir.path().to_str().unwrap();
     // Keeps the file system between the starts, until its input is closed.
@@ -189,11 +175,8 @@ fn node_starts_and_serves_reads_with_no_free_space() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn node_without_a_free_byte_is_left_out_by_backups_and_by_clients() {
-    if !namespaces_are_allowed() {
-        skip("this host does not allow mounting a private tmpfs");
-        return;
-    }
     let (dir, timeout) = (scratch(), Duration::from_secs(60));
     let first = Setup::new(dir.path().join("1")).with("partition-bits", "4").start();
     let address = first.client.to_string();
@@ -242,11 +225,8 @@ fn node_without_a_free_byte_is_left_out_by_backups_and_by_clients() {
 
 /// The data itself fills the disk, down to the reserve and no further.
 #[test]
+#[ignore = "needs user namespaces"]
 fn writes_stop_above_the_reserve_and_overwrites_leave_space() {
-    if !namespaces_are_allowed() {
-        skip("this host does not allow mounting a private tmpfs");
-        return;
-    }
     let dir = scratch();
     let server =
         on_a_small_disk(dir.path()).with("table-size", "2MiB").with("compression", "none").start();

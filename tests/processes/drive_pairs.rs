@@ -10,25 +10,18 @@ use std::time::Duration;
 use crate::drives::{export, fill, on_drives};
 use crate::support::nodes::free_ports;
 use crate::support::schedule::release_slot;
-use crate::support::server::{Server, Setup, create_namespace, eventually, scratch, skip};
+use crate::support::server::{Server, Setup, create_namespace, eventually, scratch};
 use crate::support::volume::Volume;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
-const NO_ROOT: &str = "mounting a loop device requires root";
 
 fn path(root: &Path, name: &str) -> String {
     root.join(name).display().to_string()
 }
 
 /// The drives of each node. They have the same size, so each gets one shard.
-fn mount(root: &Path) -> Option<[[Volume; 2]; 3]> {
-    let of = |node: &str| {
-        Some([
-            Volume::mount(&root.join(node).join("a"))?,
-            Volume::mount(&root.join(node).join("b"))?,
-        ])
-    };
-    Some([of("1")?, of("2")?, of("3")?])
+fn mount(root: &Path) -> [[Volume; 2]; 3] {
+    ["1", "2", "3"].map(|node| ["a", "b"].map(|drive| Volume::mount(&root.join(node).join(drive))))
 }
 
 fn start(root: &Path, configure: impl Fn(Setup) -> Setup) -> [Server; 3] {
@@ -77,13 +70,14 @@ fn restored(node: &Server, arguments: &[&str]) -> Option<Vec<String>> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn backup_uses_the_working_drives_unless_a_key_has_lost_two_replicas() {
     let dir = scratch();
     let (root, target) = (dir.path(), path(dir.path(), "backups"));
     // Declared first, so that the drive thaws before the nodes are ended.
     let nodes;
     let volumes = mount(root);
-    let Some([[first, _], [_, second], [_, third]]) = &volumes else { return skip(NO_ROOT) };
+    let [[first, _], [_, second], [_, third]] = &volumes;
     let [one, two, three] = start(root, |it| it);
     // The remaining shard of node 1 will be younger than the node.
     let stopped = one.terminate().0;
@@ -113,13 +107,14 @@ fn backup_uses_the_working_drives_unless_a_key_has_lost_two_replicas() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn archive_and_stops_use_the_working_drives() {
     let dir = scratch();
     let (root, target) = (dir.path(), path(dir.path(), "backups"));
     // Declared first, so that the drive thaws before the nodes are ended.
     let nodes;
     let volumes = mount(root);
-    let Some([[first, _], [_, second], _]) = &volumes else { return skip(NO_ROOT) };
+    let [[first, _], [_, second], _] = &volumes;
     let other = Setup::new(root.join("other")).start();
     nodes = start(root, |it| it.with("backup", &target).with("backup-archive", "true"));
     let (node, latest) = (&nodes[2], || restored(&other, &[&target, "--at", "latest"]));
@@ -144,13 +139,14 @@ fn archive_and_stops_use_the_working_drives() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn archive_waits_for_frozen_drives_with_the_same_partitions() {
     let dir = scratch();
     let (root, target) = (dir.path(), path(dir.path(), "backups"));
     // Declared first, so that the drives thaw before the nodes are ended.
     let nodes;
     let volumes = mount(root);
-    let Some([_, [_, second], [_, third]]) = &volumes else { return skip(NO_ROOT) };
+    let [_, [_, second], [_, third]] = &volumes;
     nodes = start(root, |it| it.with("backup", &target).with("backup-archive", "true"));
     let node = &nodes[0];
     // The next step then needs both drives.
@@ -167,6 +163,7 @@ fn archive_waits_for_frozen_drives_with_the_same_partitions() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn backup_is_refused_until_the_loss_of_a_majority_is_accepted() {
     let dir = scratch();
     let (root, target) = (dir.path(), path(dir.path(), "backups"));
@@ -193,10 +190,11 @@ fn backup_is_refused_until_the_loss_of_a_majority_is_accepted() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn full_drives_with_different_partitions_refuse_no_write_and_no_backup() {
     let dir = scratch();
     let points = ["1/a", "2/b"].map(|name| dir.path().join(name));
-    let Some(_volumes) = mount(dir.path()) else { return skip(NO_ROOT) };
+    let _volumes = mount(dir.path());
     let nodes = start(dir.path(), |it| it.with("disk-reserve", "32MiB"));
     for point in &points {
         let script = "fallocate -l $(($(df -k --output=avail . | tail -1) - 16384))KiB filler";

@@ -13,9 +13,7 @@ use annulus_net::wire::Class;
 
 use crate::redis::Client;
 use crate::support::nodes::free_ports;
-use crate::support::server::{
-    Server, Setup, StopOnDrop, create_namespace, eventually, scratch, skip,
-};
+use crate::support::server::{Server, Setup, StopOnDrop, create_namespace, eventually, scratch};
 use crate::support::volume::Volume;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -95,13 +93,11 @@ fn under_load(node: &Server, fault: impl FnOnce()) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn failed_drive_fails_no_request_and_only_its_shards_are_rebuilt() {
     let dir = scratch();
     let (root, names) = (dir.path(), ["a", "b", "c"]);
-    let mut volumes = names.map(|name| Volume::mount(&root.join(name)));
-    if volumes.iter().any(Option::is_none) {
-        return skip("mounting a loop device requires root");
-    }
+    let mut volumes = names.map(|name| Some(Volume::mount(&root.join(name))));
     let port = free_ports(1, 2);
     let setup = on_drives(root, &names)
         .with("listen", &format!("127.0.0.1:{port}"))
@@ -148,7 +144,7 @@ fn failed_drive_fails_no_request_and_only_its_shards_are_rebuilt() {
         assert_refused(&setup, "mount an empty drive in its place");
         volumes[lost] = None;
         assert_refused(&setup, "mount every drive");
-        volumes[lost] = Volume::mount(&point);
+        volumes[lost] = Some(Volume::mount(&point));
         node = setup.start();
         await_health(&node);
         let received = metric(&node, "annulus_peer_received_bytes_total");
@@ -171,9 +167,7 @@ fn check_redis_clients(fault: fn(&Volume), mode: &str) {
     let dir = scratch();
     // Declared first, so that the drive thaws before the nodes are ended.
     let nodes;
-    let Some(volume) = Volume::mount(&dir.path().join("a")) else {
-        return skip("mounting a loop device requires root");
-    };
+    let volume = Volume::mount(&dir.path().join("a"));
     let port = free_ports(3, 1);
     let addresses = [0, 1, 2].map(|node| format!("127.0.0.1:{}", port + node));
     let start = |setup: Setup, node: usize| {
@@ -218,27 +212,29 @@ fn check_redis_clients(fault: fn(&Volume), mode: &str) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn frozen_drive_fails_no_redis_command() {
     check_redis_clients(Volume::freeze, "linearizable");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn frozen_drive_fails_no_conditional_lww_write() {
     check_redis_clients(Volume::freeze, "lww");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn failed_drive_fails_no_redis_command() {
     check_redis_clients(Volume::fail, "linearizable");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn drive_that_is_mounted_twice_is_not_taken_for_a_copy() {
     let dir = scratch();
     let (root, setup) = (dir.path(), || on_drives(dir.path(), &["a/data", "b/data"]));
-    let Some(volume) = Volume::mount(&root.join("a")) else {
-        return skip("mounting a loop device requires root");
-    };
+    let volume = Volume::mount(&root.join("a"));
     // Before and after the first start.
     for _ in 0..2 {
         let twin = volume.mount_again(&root.join("b"));
@@ -321,13 +317,22 @@ fn second_start_needs_no_space_for_the_boot_epoch_of_a_shard() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn snapshots_and_backups_cover_every_drive() {
     let dir = scratch();
-    let (root, names) = (dir.path(), ["a", "b", "c"]);
-    // Without the privilege, the directories share a file system.
-    let volumes = names.map(|name| Volume::mount(&root.join(name)));
+    let _volumes = ["a", "b", "c"].map(|name| Volume::mount(&dir.path().join(name)));
+    check_snapshots_and_backups(dir.path(), 3);
+}
+
+#[test]
+fn snapshots_and_backups_cover_every_directory_of_one_file_system() {
+    check_snapshots_and_backups(scratch().path(), 1);
+}
+
+fn check_snapshots_and_backups(root: &Path, file_systems: u64) {
+    let names = ["a", "b", "c"];
     let budget = |names| on_drives(root, names).doctor()["disk"]["disk"].as_u64().unwrap();
-    assert_eq!(budget(&names), budget(&names[..1]) * if volumes[0].is_some() { 3 } else { 1 });
+    assert_eq!(budget(&names), budget(&names[..1]) * file_systems);
     let node = on_drives(root, &names).start();
     fill(&node, 60);
     let all = export(&node, &[]);
@@ -352,14 +357,13 @@ fn snapshots_and_backups_cover_every_drive() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn backup_and_restore_pass_over_a_node_with_a_frozen_drive() {
     let dir = scratch();
     let (root, target) = (dir.path(), dir.path().join("backups").display().to_string());
     // Declared first, so that the drive thaws before the node is ended.
     let frozen;
-    let Some(volume) = Volume::mount(&root.join("a")) else {
-        return skip("mounting a loop device requires root");
-    };
+    let volume = Volume::mount(&root.join("a"));
     let first =
         Setup::new(root.join("1")).with("partition-bits", "9").with("backup", &target).start();
     let join = |setup: Setup| {
@@ -386,12 +390,11 @@ fn backup_and_restore_pass_over_a_node_with_a_frozen_drive() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn doctor_names_a_frozen_drive_while_it_waits() {
     let dir = scratch();
     let (point, log) = (dir.path().join("a"), dir.path().join("log"));
-    let Some(volume) = Volume::mount(&point) else {
-        return skip("mounting a loop device requires root");
-    };
+    let volume = Volume::mount(&point);
     volume.freeze();
     crate::support::schedule::release_slot();
     let file = fs::File::create(&log).unwrap();

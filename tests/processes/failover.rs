@@ -141,6 +141,7 @@ fn gets(nodes: &Nodes, node: u16) -> u64 {
 }
 
 #[test]
+#[ignore = "measures real time"]
 fn paused_or_killed_node_fails_at_most_the_in_flight_write() {
     schedule::run_alone();
     let dir = scratch();

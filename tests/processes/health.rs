@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::support::server::{Server, Setup, eventually, scratch, skip};
+use crate::support::server::{Server, Setup, eventually, scratch};
 use crate::support::volume::Volume;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -91,13 +91,12 @@ fn drains_keep_the_quorum_and_its_loss_shows_everywhere() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn frozen_disk_of_an_idle_node_is_reported_until_it_thaws() {
     let dir = scratch();
     // Declared first, so that the disk thaws before the node is ended.
     let node;
-    let Some(volume) = Volume::mount(&dir.path().join("disk")) else {
-        return skip("mounting a loop device requires root");
-    };
+    let volume = Volume::mount(&dir.path().join("disk"));
     node = small(&dir.path().join("disk/data")).start();
     volume.freeze();
     eventually("/ready reports it", TIMEOUT, || get(&node, "/ready").1.contains("stalled disk"));
@@ -113,6 +112,7 @@ fn frozen_disk_of_an_idle_node_is_reported_until_it_thaws() {
 }
 
 #[test]
+#[ignore = "needs ptrace"]
 fn stopped_shard_thread_is_reported_until_it_runs() {
     let dir = scratch();
     let node = small(dir.path()).start();
@@ -126,9 +126,7 @@ fn stopped_shard_thread_is_reported_until_it_runs() {
     let thread: libc::pid_t = shards.filter_map(id_of).next().unwrap();
     // SAFETY: these requests use no memory, and concern a thread of this test's own child.
     let trace = |request| unsafe { libc::ptrace(request, thread, 0usize, 0usize) } == 0;
-    if !trace(libc::PTRACE_SEIZE) {
-        return skip("ptrace is not permitted");
-    }
+    assert!(trace(libc::PTRACE_SEIZE), "ptrace is not permitted");
     assert!(trace(libc::PTRACE_INTERRUPT));
     let reported = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         eventually("/ready reports it", TIMEOUT, || {

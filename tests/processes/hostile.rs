@@ -17,7 +17,7 @@ use annulus_net::wire::{FrameHeader, Opcode, Status};
 
 use crate::support::raw::{self, Raw};
 use crate::support::schedule;
-use crate::support::server::{Server, Setup, eventually, scratch, skip};
+use crate::support::server::{Server, Setup, eventually, scratch};
 
 fn setup(dir: &tempfile::TempDir) -> Setup {
     Setup::new(dir.path().join("data")).with("shards", "1").with("cores", "0")
@@ -213,6 +213,7 @@ fn conversation_split_at_any_byte_gets_the_same_replies() {
 }
 
 #[test]
+#[ignore = "measures real time"]
 fn silent_or_trickling_client_is_dropped_in_five_seconds() {
     schedule::run_alone();
     let dir = scratch();
@@ -248,6 +249,7 @@ fn silent_or_trickling_client_is_dropped_in_five_seconds() {
 }
 
 #[test]
+#[ignore = "measures real time"]
 fn non_reading_client_is_disconnected_and_memory_stays_flat() {
     schedule::run_alone();
     let dir = scratch();
@@ -323,15 +325,16 @@ fn inconsistent_large_messages_are_refused_before_allocation() {
 }
 
 #[test]
+#[ignore = "measures real time"]
 fn idle_connections_cost_little_memory_and_no_cpu() {
     schedule::run_alone();
     let dir = scratch();
     let server = setup(&dir).start();
     let connections = 2_500;
-    if !may_open(connections + 200) {
-        skip("the descriptor limit is too low");
-        return;
-    }
+    assert!(
+        may_open(connections + 200),
+        "the descriptor limit is too low; raise it with `ulimit -n`"
+    );
     serves(&server);
     let before = server.resident();
     let descriptors = server.descriptors();
@@ -437,10 +440,19 @@ fn admin_port_checks_the_host_header_and_is_read_only() {
     let long = format!("/{}", "a".repeat(1 << 20));
     let (status, _) = request("GET", &long, &own);
     assert!(matches!(status, 0 | 400 | 414 | 431), "{status}");
-    // Under frequent scraping the shards reply as usual.
+    serves(&server);
+}
+
+#[test]
+#[ignore = "measures real time"]
+fn shards_reply_as_usual_under_frequent_scraping() {
+    let dir = scratch();
+    let server = setup(&dir).start();
+    let request =
+        format!("GET /metrics HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", server.admin);
     let begin = Instant::now();
     for _ in 0..300 {
-        assert_eq!(request("GET", "/metrics", &own).0, 200);
+        assert_eq!(server.http(&request).0, 200);
     }
     assert!(begin.elapsed() < Duration::from_secs(10));
     serves(&server);

@@ -5,6 +5,7 @@ use crate::support::server::{Setup, load, scratch};
 const WITHOUT_IO_URING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/without_io_uring.py");
 
 #[test]
+#[ignore = "needs python3"]
 fn fallback_is_reported_everywhere() {
     let dir = scratch();
     let server = Setup::new(dir.path().join("data")).under(&[WITHOUT_IO_URING]).start();
@@ -31,6 +32,7 @@ fn assert_doctor_reports_fallback(setup: &Setup) {
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn filter_that_refuses_only_io_uring_enter_causes_the_fallback() {
     let dir = scratch();
     let setup = Setup::new(dir.path().join("data")).under(&[WITHOUT_IO_URING, "--only-enter"]);
@@ -39,6 +41,7 @@ fn filter_that_refuses_only_io_uring_enter_causes_the_fallback() {
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn required_io_uring_is_refused_with_advice() {
     let dir = scratch();
     let setup = Setup::new(dir.path().join("data")).with("io", "uring");
@@ -47,10 +50,11 @@ fn required_io_uring_is_refused_with_advice() {
 }
 
 #[test]
+#[ignore = "needs io_uring"]
 fn back_ends_share_a_data_directory_across_crashes() {
     let dir = scratch();
     let setup = Setup::new(dir.path().join("data"));
-    for (round, io) in ["threads", "auto", "threads"].into_iter().enumerate() {
+    for (round, io) in ["threads", "uring", "threads"].into_iter().enumerate() {
         let server = setup.clone().with("io", io).start();
         for earlier in 0..round {
             assert_eq!(

@@ -167,6 +167,7 @@ fn items_work_on_the_command_line_and_survive_export_and_restore() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn items_respect_features_permissions_and_quotas_and_report_large_groups() {
     let dir = scratch();
     let server = Setup::new(dir.path().join("data")).start();

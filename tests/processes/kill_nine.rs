@@ -16,9 +16,12 @@ use std::time::{Duration, Instant};
 
 use annulus_net::client::{BlockingNamespace, ReadOptions, WriteOptions};
 
-use crate::support::server::{Setup, StopOnDrop, annulus, scratch};
+use crate::support::schedule;
+use crate::support::server::{Setup, StopOnDrop, annulus, eventually, scratch};
 
 const WRITERS: u64 = 3;
+/// The writes that each writer has in flight.
+const WINDOW: usize = 64;
 const KEYS_PER_WRITER: u64 = 400;
 
 /// The allowed states of one key. Writes of a key are numbered from 1; an even one deletes.
@@ -66,7 +69,7 @@ fn write(
     stop: &AtomicBool,
     seed: u64,
 ) {
-    let mut pipeline = keys.pipeline::<(u64, u64)>(64);
+    let mut pipeline = keys.pipeline::<(u64, u64)>(WINDOW);
     let mut state = seed.wrapping_mul(WRITERS).wrapping_add(writer) | 1;
     let note = |expected_keys: &mut ExpectedKeys, finished: Option<((u64, u64), Result<_, _>)>| {
         let Some(((key, number), result)) = finished else { return true };
@@ -87,7 +90,7 @@ fn write(
             continue;
         }
         recent.push_back(key);
-        if recent.len() > 64 {
+        if recent.len() > WINDOW {
             recent.pop_front();
         }
         let expected = expected_keys.entry(key).or_default();
@@ -169,6 +172,13 @@ fn rounds_of_kills(setup: Setup, rounds: u64) {
             // Different moments: some in the first batches, some after flushes.
             let _stopper = StopOnDrop(&stop);
             thread::sleep(Duration::from_millis(20 + round * 137 % 700));
+            if round + 1 == rounds {
+                // On a busy host, the pauses alone may be too short for a load.
+                eventually("the load runs", Duration::from_secs(60), || {
+                    server.stats()["counters"]["puts"].as_u64()
+                        > Some(rounds * 20 + WRITERS * WINDOW as u64)
+                });
+            }
             server.kill_nine()
         });
         let after: u64 = expected_by_writer
@@ -194,13 +204,16 @@ fn rounds_of_kills(setup: Setup, rounds: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn acknowledged_writes_survive_kills_under_load() {
+    schedule::run_alone();
     let dir = scratch();
     let setup = Setup::new(dir.path().join("data")).with("shards", "2");
     rounds_of_kills(setup, rounds());
 }
 
 #[test]
+#[ignore = "slow"]
 fn writes_survive_kills_during_rolls_flushes_and_compactions() {
     let dir = scratch();
     let setup = Setup::new(dir.path().join("data"))
@@ -209,4 +222,10 @@ fn writes_survive_kills_during_rolls_flushes_and_compactions() {
         .with("memtable-size", "128KiB")
         .with("table-size", "256KiB");
     rounds_of_kills(setup, rounds());
+}
+
+#[test]
+fn acknowledged_writes_survive_a_few_kills() {
+    let dir = scratch();
+    rounds_of_kills(Setup::new(dir.path().join("data")).with("shards", "2"), 3);
 }

@@ -503,7 +503,9 @@ fn stop_refuses_a_write_that_crosses_its_close() {
 }
 
 #[test]
+#[ignore = "measures real time"]
 fn stop_does_not_wait_for_an_exited_shard() {
+    schedule::run_alone();
     let dir = scratch();
     // On one core, so that one shard may end while the other has not received the stop request.
     let mut setup = two_shards(&dir).with("cores", "0");

@@ -31,13 +31,14 @@ fn blocks<const N: usize>(path: &str) -> [String; N] {
 /// Runs the steps in one shell on a new host. Every command must succeed.
 #[track_caller]
 fn run(steps: &[&str]) {
-    let Some(site) = Site::new(&["db1"]) else { return };
+    let site = Site::new(&["db1"]);
     std::fs::write(site.home(0).join("script"), format!("{PRELUDE}{}\n", steps.join("\n")))
         .unwrap();
     site.succeed(0, "timeout 180 bash script");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn readme_quick_start_runs() {
     let [_build, _install, quick_start] = blocks("README.md");
     run(&["start 1", "exec >printed", &quick_start, "grep -q hello printed"]);
@@ -45,6 +46,7 @@ fn readme_quick_start_runs() {
 
 /// `tests/clients/pages.py` runs the page's Python program.
 #[test]
+#[ignore = "needs root"]
 fn get_started_runs() {
     let [_install, one_node, condition, three_nodes, kill, restart, add, stop] =
         blocks("docs/get-started.md");
@@ -67,6 +69,7 @@ fn get_started_runs() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn host_checks_and_capacity_plans_run() {
     let [_package, _container, check] = blocks("docs/operating/install.md");
     let [tune] = blocks("docs/operating/tuning.md");
@@ -75,6 +78,7 @@ fn host_checks_and_capacity_plans_run() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn monitoring_and_maintenance_commands_run() {
     let [watch] = blocks("docs/operating/monitoring.md");
     let [configure, truncate, compact] = blocks("docs/operating/maintenance.md");
@@ -93,6 +97,7 @@ fn monitoring_and_maintenance_commands_run() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn user_commands_run() {
     let [add, change, add_repeatably, add_by_certificate] = blocks("docs/operating/users.md");
     run(&[
@@ -111,6 +116,7 @@ fn user_commands_run() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn quota_commands_run() {
     let [set, monitor] = blocks("docs/operating/quotas.md");
     run(&[
@@ -126,6 +132,7 @@ fn quota_commands_run() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn own_certificate_example_runs() {
     let [serve_with_certificate, rotate] = blocks("docs/operating/security.md");
     run(&[
@@ -137,6 +144,7 @@ fn own_certificate_example_runs() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn scaling_commands_run() {
     let [overview, add_node, replication, separate, hook] = blocks("docs/operating/scaling.md");
     let (while_node_3_is_up, after_node_3_is_lost) =
@@ -167,6 +175,7 @@ fn scaling_commands_run() {
 
 /// A directory replaces the page's bucket, and real names and times replace its examples.
 #[test]
+#[ignore = "needs root"]
 fn backup_and_restore_commands_run() {
     let [schedule, encrypt, restore, users, point_in_time] = blocks("docs/operating/backup.md")
         .map(|block| {

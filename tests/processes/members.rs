@@ -121,6 +121,7 @@ fn write_and_read(store: &BlockingNamespace, is_over: &AtomicBool, written: &Ato
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_join_and_leave_under_load() {
     let dir = scratch();
     let mut first = found(dir.path(), 3);
@@ -230,6 +231,7 @@ fn nodes_join_a_single_node_without_restarting_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_moves_to_nodes_with_other_shard_counts_after_finalization() {
     let dir = scratch();
     let mut first = found(dir.path(), 1).remove(0);
@@ -297,6 +299,7 @@ fn split_with_wait_returns_when_no_partition_moves() {
 
 /// Its stored topology no longer lists the node, which made `--standalone` refuse the directory.
 #[test]
+#[ignore = "slow"]
 fn removed_node_opens_as_a_standalone_node() {
     let dir = scratch();
     let mut nodes = found(dir.path(), 4);
@@ -337,6 +340,7 @@ fn node_with_data_cannot_join_another_cluster() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn existing_client_soon_routes_directly_to_a_new_node() {
     let dir = scratch();
     let first = found(dir.path(), 2);
@@ -422,6 +426,7 @@ fn rolling_upgrade_works_and_then_refuses_the_old_version() {
 }
 
 #[test]
+#[ignore = "measures real time"]
 fn join_waits_for_a_starting_node_and_can_be_cancelled() {
     let dir = scratch();
     let port = free_ports(1, 2);

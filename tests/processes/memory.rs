@@ -99,6 +99,7 @@ struct Node {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_request_type_stays_within_the_memory_budget() {
     schedule::run_alone();
     let dir = scratch();
@@ -134,6 +135,7 @@ fn every_request_type_stays_within_the_memory_budget() {
 
 /// The memtables fill up faster than they are flushed, so replicas are busy and repairs compete with the writes.
 #[test]
+#[ignore = "slow"]
 fn concurrent_changes_of_large_values_wait_instead_of_failing() {
     schedule::run_alone();
     let dir = scratch();
@@ -162,6 +164,7 @@ fn concurrent_changes_of_large_values_wait_instead_of_failing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn short_commands_that_create_large_values_stay_within_the_memory_budget() {
     schedule::run_alone();
     let dir = scratch();

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use crate::support::nodes::free_ports;
 use crate::support::server::{
     CommandOutput, Server, Setup, StopOnDrop, binary, eventually, plain_command, run_with_input,
-    scratch, skip,
+    scratch,
 };
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -172,15 +172,6 @@ struct Redis {
 }
 
 impl Redis {
-    /// Whether `redis-server` is installed. If not, reports that the test is skipped.
-    fn is_available() -> bool {
-        let found = Command::new("redis-server").arg("--version").output().is_ok();
-        if !found {
-            skip("no redis-server on PATH");
-        }
-        found
-    }
-
     /// Starts a server. `{port}` in the configuration is its port, and `{next}` the one after it.
     fn start(dir: &Path, configuration: &str) -> Redis {
         let port = free_ports(1, 2);
@@ -193,7 +184,11 @@ impl Redis {
         fs::write(dir.join("redis.conf"), text.replace('|', "\n")).unwrap();
         let mut command = Command::new("redis-server");
         let child = command.arg("./redis.conf").current_dir(&dir).stdout(Stdio::null()).spawn();
-        let redis = Redis { child: child.unwrap(), socket: dir.join("socket"), port };
+        let redis = Redis {
+            child: child.expect("redis-server is installed"),
+            socket: dir.join("socket"),
+            port,
+        };
         eventually("redis-server starts", PATIENCE, || UnixStream::connect(&redis.socket).is_ok());
         redis
     }
@@ -233,10 +228,8 @@ impl Drop for Redis {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn running_server_is_copied_like_its_snapshot() {
-    if !Redis::is_available() {
-        return;
-    }
     let dir = scratch();
     let target = Target::start(dir.path());
     let redis = Redis::start(dir.path(), "databases 20");
@@ -275,10 +268,8 @@ fn running_server_is_copied_like_its_snapshot() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn missing_permissions_on_the_source_are_reported() {
-    if !Redis::is_available() {
-        return;
-    }
     let dir = scratch();
     let target = Target::start(dir.path());
     let redis = Redis::start(dir.path(), "");
@@ -305,10 +296,8 @@ fn missing_permissions_on_the_source_are_reported() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn slow_copy_keeps_the_source_connection_active() {
-    if !Redis::is_available() {
-        return;
-    }
     let dir = scratch();
     let target = Target::start(dir.path());
     let redis = Redis::start(dir.path(), "");
@@ -321,10 +310,8 @@ fn slow_copy_keeps_the_source_connection_active() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn all_primaries_of_a_cluster_are_copied() {
-    if !Redis::is_available() {
-        return;
-    }
     let dir = scratch();
     let target = Target::start(dir.path());
     let start = || Redis::start(dir.path(), "cluster-enabled yes|cluster-port {next}");
@@ -345,10 +332,8 @@ fn all_primaries_of_a_cluster_are_copied() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn source_that_changes_during_the_copy_is_reported() {
-    if !Redis::is_available() {
-        return;
-    }
     let dir = scratch();
     let target = Target::start(dir.path());
     let redis = Redis::start(dir.path(), "");
@@ -371,10 +356,8 @@ fn source_that_changes_during_the_copy_is_reported() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn export_returns_strings_hashes_and_ttls_to_redis() {
-    if !Redis::is_available() {
-        return;
-    }
     let dir = scratch();
     let target = Target::start(dir.path());
     let redis = Redis::start(dir.path(), "enable-debug-command yes");
@@ -408,10 +391,8 @@ fn export_returns_strings_hashes_and_ttls_to_redis() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn disconnected_replica_is_not_a_complete_source() {
-    if !Redis::is_available() {
-        return;
-    }
     let dir = scratch();
     let target = Target::start(dir.path());
     let primary = Redis::start(dir.path(), "repl-diskless-sync no");
@@ -430,10 +411,8 @@ fn disconnected_replica_is_not_a_complete_source() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn tls_source_is_verified_and_receives_the_client_certificate() {
-    if !Redis::is_available() {
-        return;
-    }
     let dir = scratch();
     let (target, plain) = (Target::start(dir.path()), Redis::start(dir.path(), ""));
     let issue = |name: &str| {
@@ -449,10 +428,7 @@ fn tls_source_is_verified_and_receives_the_client_certificate() {
          tls-protocols TLSv1.2 tls-port {}",
         plain.port + 1
     ));
-    if reply.contains("Unknown option") {
-        return skip("redis-server was built without TLS");
-    }
-    assert_eq!(reply, "+OK +OK");
+    assert_eq!(reply, "+OK +OK", "redis-server must support TLS");
     let url = format!("rediss://127.0.0.1:{}", plain.port + 1);
     let login = ["--source-tls-cert", &cert, "--source-tls-key", &key];
     for (authority, login, code, text) in [

@@ -103,6 +103,7 @@ fn lose_disk(node: Server) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn named_cluster_is_created_only_on_request_also_after_losing_every_disk() {
     let dir = scratch();
     let named = Named::new(dir.path());
@@ -130,6 +131,7 @@ fn named_cluster_is_created_only_on_request_also_after_losing_every_disk() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn named_node_waits_for_its_volume_and_replaces_itself_on_request() {
     let dir = scratch();
     let named = Named::new(dir.path());
@@ -184,6 +186,7 @@ fn named_node_waits_for_its_volume_and_replaces_itself_on_request() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn init_names_the_directory_in_which_it_waits_for_a_node() {
     let dir = scratch();
     let init = Named::new(dir.path()).init(0, &["--wait", "4s"]);
@@ -192,6 +195,7 @@ fn init_names_the_directory_in_which_it_waits_for_a_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn init_creates_nothing_while_another_cluster_may_need_the_node() {
     let dir = scratch();
     let named = Named::new(dir.path());

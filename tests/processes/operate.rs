@@ -24,6 +24,7 @@ fn state_of(nodes: &Nodes, id: u32) -> Option<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn drained_node_fails_no_request_and_is_not_replaced() {
     let dir = scratch();
     let nodes = Nodes::start_with(&dir.path().join("dev"), 4, &[], &SERVE);
@@ -128,6 +129,7 @@ fn options_change_at_run_time_and_on_reload() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn largest_namespace_and_hottest_key_are_reported() {
     let dir = scratch();
     let node = Setup::new(dir.path().join("a")).with("shards", "2").start();

@@ -26,6 +26,7 @@ fn number(document: &Value, name: &str) -> f64 {
 }
 
 #[test]
+#[ignore = "measures real time"]
 fn server_keeps_most_throughput_at_twice_its_capacity() {
     schedule::run_alone();
     let dir = scratch();

@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use crate::support::hosts::Hosts;
 use crate::support::schedule;
-use crate::support::server::{Server, Setup, StopOnDrop, eventually, scratch, skip};
+use crate::support::server::{Server, Setup, StopOnDrop, eventually, scratch};
 
 /// The initial nodes of the cluster are on the first hosts.
 const INITIAL_NODES: u8 = 5;
@@ -290,12 +290,10 @@ fn print_times(chapters: &[(&str, Instant)], done: &[Done]) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn acked_writes_survive_network_faults_and_membership_changes() {
     schedule::run_alone();
-    let hosts = match Hosts::new(WITNESS + 1) {
-        Ok(hosts) => hosts,
-        Err(missing) => return skip(&missing),
-    };
+    let hosts = Hosts::new(WITNESS + 1).unwrap();
     let dir = scratch();
     std::fs::write(dir.path().join(KEY_FILE), "only the members of this test know it").unwrap();
     let founders: Vec<String> =

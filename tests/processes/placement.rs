@@ -137,6 +137,7 @@ fn placement_changes_on_request_under_writes_and_survives_kills() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn new_cluster_from_a_list_is_balanced_without_a_command() {
     let dir = scratch();
     let mut setups = listed(dir.path());

@@ -18,8 +18,9 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::support::schedule;
 use crate::support::server::{
-    Server, Setup, binary, eventually, load, plain_command, scratch, send_signal, skip,
+    Server, Setup, binary, eventually, load, plain_command, scratch, send_signal,
 };
 
 const SOON: Duration = Duration::from_secs(30);
@@ -59,7 +60,9 @@ fn signal_thread_sleeps(server: &Server) -> u64 {
 
 /// A single node did not sleep while it waited for links to other nodes.
 #[test]
+#[ignore = "measures real time"]
 fn idle_node_uses_almost_no_cpu() {
+    schedule::run_alone();
     let dir = scratch();
     let server = Setup::new(dir.path().join("data")).with("shards", "1").start();
     let ticks = || {
@@ -185,6 +188,7 @@ fn clients_leave_descriptors_for_files_and_the_admin_port() {
 
 /// A node took twice its memory: for reads, and for writes that its clients had sent ahead.
 #[test]
+#[ignore = "slow"]
 fn large_values_from_many_clients_stay_within_memory() {
     let dir = scratch();
     let setup = Setup::bare(dir.path().join("data")).with("shards", "1");
@@ -266,15 +270,15 @@ fn doctor_fails_where_serve_fails() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn sigterm_ends_a_command_that_is_process_one() {
     let unshare = || {
         let mut command = plain_command("unshare");
         command.args(["--user", "--map-root-user", "--pid", "--fork", "--kill-child"]);
         command
     };
-    if !unshare().arg("true").output().is_ok_and(|it| it.status.success()) {
-        return skip("cannot create a process namespace");
-    }
+    let is_allowed = unshare().arg("true").output().is_ok_and(|it| it.status.success());
+    assert!(is_allowed, "cannot create a process namespace");
     let dir = scratch();
     let server = setup(&dir).with("partition-bits", "7").start();
     let backups = dir.path().join("backups");

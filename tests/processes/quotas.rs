@@ -30,6 +30,7 @@ fn run(server: &Server, line: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn import_and_export_slow_down_and_a_backup_keeps_the_quota() {
     let dir = scratch();
     let server = Setup::new(dir.path().join("data")).with("shards", "2").start();
@@ -92,6 +93,7 @@ fn forwarded_requests_are_charged_once_and_obey_the_storage_quota() {
 
 /// One node has the whole group and the other nothing, so neither can extrapolate from its own replicas.
 #[test]
+#[ignore = "slow"]
 fn storage_quota_counts_a_group_of_items_once_on_every_node() {
     let dir = scratch();
     let setup = |name| Setup::new(dir.path().join(name)).with("partition-bits", "7");

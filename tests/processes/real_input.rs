@@ -17,7 +17,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 use crate::support::schedule;
-use crate::support::server::{Setup, scratch, skip};
+use crate::support::server::{Setup, scratch};
 
 fn corpus(into: &Path) -> Option<PathBuf> {
     if let Some(given) = std::env::var_os("ANNULUS_CORPUS") {
@@ -52,13 +52,11 @@ fn records(text: &[u8]) -> (BTreeMap<Vec<u8>, Vec<u8>>, usize) {
 }
 
 #[test]
+#[ignore = "needs apt's package lists"]
 fn debian_package_list_survives_import_kill_and_export() {
     schedule::run_alone();
     let dir = scratch();
-    let Some(path) = corpus(dir.path()) else {
-        skip("no package lists on this host: run `apt-get update` first");
-        return;
-    };
+    let path = corpus(dir.path()).expect("no package lists found; run `apt-get update`");
     let input = std::fs::read(&path).unwrap();
     let (expected, lines) = records(&input);
     assert!(lines > 1_000, "{lines} lines are no corpus");

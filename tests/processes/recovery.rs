@@ -135,6 +135,7 @@ fn recover_as_advised(node: &Server, lost: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn first_node_with_an_empty_disk_reports_the_conflict_and_rejoins() {
     let dir = scratch();
     let (setups, clients, _) = setups(dir.path(), 3);
@@ -184,6 +185,7 @@ fn first_node_with_an_empty_disk_reports_the_conflict_and_rejoins() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn node_that_loses_its_disk_right_after_joining_joins_again() {
     let dir = scratch();
     let (setups, clients, _) = setups(dir.path(), 4);
@@ -202,6 +204,7 @@ fn node_that_loses_its_disk_right_after_joining_joins_again() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn listed_node_with_an_empty_disk_does_not_count_until_it_has_its_data() {
     let dir = scratch();
     let mut nodes = from_list(dir.path(), 3);
@@ -241,6 +244,7 @@ fn listed_node_with_an_empty_disk_does_not_count_until_it_has_its_data() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn emptied_majority_of_a_list_exports_nothing_until_the_loss_is_accepted() {
     let dir = scratch();
     let mut nodes = from_list(dir.path(), 3);
@@ -271,6 +275,7 @@ fn emptied_majority_of_a_list_exports_nothing_until_the_loss_is_accepted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn second_lost_disk_of_a_linearizable_partition_is_replaced_only_by_force() {
     let dir = scratch();
     let mut nodes = from_list(dir.path(), 5);
@@ -304,6 +309,7 @@ fn second_lost_disk_of_a_linearizable_partition_is_replaced_only_by_force() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_of_five_nodes_recover_and_the_lost_ones_cannot_return() {
     let dir = scratch();
     let mut nodes = from_list(dir.path(), 5);
@@ -346,6 +352,7 @@ fn two_of_five_nodes_recover_and_the_lost_ones_cannot_return() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_old_copies_stop_and_the_true_node_recovers() {
     let dir = scratch();
     let mut nodes = from_list(dir.path(), 3);
@@ -397,6 +404,7 @@ fn new_cluster_survives_the_loss_of_a_node_as_soon_as_it_is_ready() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn joined_cluster_survives_the_loss_of_a_node_as_soon_as_all_are_ready() {
     let dir = scratch();
     let (setups, clients, _) = setups(dir.path(), 3);
@@ -415,6 +423,7 @@ fn joined_cluster_survives_the_loss_of_a_node_as_soon_as_all_are_ready() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn joining_node_waits_for_a_cluster_that_is_still_starting() {
     let dir = scratch();
     let (setups, clients, _) = setups(dir.path(), 3);
@@ -459,9 +468,10 @@ fn host_names_may_have_253_characters() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn secured_hosts_refuse_loopback_addresses_and_report_a_conflict() {
     const PUBLIC: &str = "--peer-listen 0.0.0.0:7302";
-    let Some(mut site) = Site::new(&["db1", "db2"]) else { return };
+    let mut site = Site::new(&["db1", "db2"]);
     release_slot();
     let first = "annulus serve --listen 0.0.0.0:7301 --shards 1 --partition-bits 7";
     let second = format!("ANNULUS_JOIN=\"$(cat invitation)\" {first}");

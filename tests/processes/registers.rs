@@ -143,6 +143,7 @@ fn counter_keeps_all_acked_increments_when_a_node_is_killed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn periodic_node_syncs_registers_once_another_node_joins() {
     let (dir, base) = (scratch(), free_ports(2, 1));
     let setup = |node: u16| {

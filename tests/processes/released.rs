@@ -2,7 +2,7 @@
 //! upgrade. The data of the first release opens with every key, and its commands and names still exist.
 //!
 //! `released/make.sh` created `released/format-1` with that release. Tests that need released programs
-//! run only with `--include-ignored`, and find the programs in `ANNULUS_RELEASED`.
+//! run only with `--ignored`, and find the programs in `ANNULUS_RELEASED`.
 
 #![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "real processes are waited for in real time")]
@@ -377,9 +377,9 @@ fn list_with_a_node_of_the_second_release_keeps_its_formats_and_placement() {
 #[test]
 #[ignore = "needs the released programs in ANNULUS_RELEASED"]
 fn partitions_move_between_this_release_and_earlier_ones() {
-    let old = release(2);
-    let previous = release(3);
-    for (planner, other) in [(Some(&*old), None), (None, Some(&*old)), (Some(&*previous), None)] {
+    let [second, third, fourth] = [2, 3, 4].map(release);
+    let planners = [&second, &third, &fourth].map(|old| (Some(&**old), None));
+    for (planner, other) in planners.into_iter().chain([(None, Some(&*second))]) {
         let dir = scratch();
         let node = |name: &str, program| {
             let peer = format!("127.0.0.1:{}", free_ports(1, 1));

@@ -135,6 +135,7 @@ fn run(node: &Server, line: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restore_to_a_time_has_the_namespaces_of_that_time() {
     let dir = scratch();
     let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
@@ -202,6 +203,7 @@ fn restore_to_a_time_has_the_namespaces_of_that_time() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restore_to_a_time_has_all_keys_after_nodes_have_joined() {
     let dir = scratch();
     let first = setup(dir.path(), "1").with("partition-bits", "7").start();
@@ -226,6 +228,7 @@ fn restore_to_a_time_has_all_keys_after_nodes_have_joined() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restore_refuses_a_time_in_a_gap_and_names_one_that_works() {
     let dir = scratch();
     let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
@@ -255,6 +258,7 @@ fn restore_refuses_a_time_in_a_gap_and_names_one_that_works() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn interrupted_restore_completes_when_run_again() {
     const KEYS: usize = 20_000;
     let dir = scratch();
@@ -339,6 +343,7 @@ fn backup_with_settings(dir: &Path) -> (Server, PathBuf) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn resumed_restore_configures_exactly_the_namespaces_that_it_has_created() {
     let dir = scratch();
     let (node, target) = backup_with_settings(dir.path());
@@ -390,6 +395,7 @@ fn restore_that_stopped_while_creating_namespaces_configures_them_when_resumed()
 }
 
 #[test]
+#[ignore = "slow"]
 fn refusal_after_an_interruption_in_the_last_step_lists_the_remaining_commands() {
     let dir = scratch();
     let (node, target) = backup_with_settings(dir.path());
@@ -440,6 +446,7 @@ fn restore_into_an_existing_namespace_reports_the_settings_that_differ() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn disturbed_restore_fails_and_leaves_its_marker() {
     let dir = scratch();
     let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
@@ -469,6 +476,7 @@ fn disturbed_restore_fails_and_leaves_its_marker() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restore_says_why_it_waits_and_keeps_what_clients_write_meanwhile() {
     let dir = scratch();
     let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
@@ -557,6 +565,7 @@ fn restore_to_a_time_omits_the_users_that_were_dropped_before_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn idle_archive_stores_one_document_and_stops_on_a_signal() {
     let dir = scratch();
     let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
@@ -602,6 +611,7 @@ fn interrupted_backup_releases_its_snapshot_and_lock() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn crashed_backup_loses_its_lease_and_operator_snapshots_stay() {
     let dir = scratch();
     let node = setup(dir.path(), "a").start();
@@ -613,6 +623,7 @@ fn crashed_backup_loses_its_lease_and_operator_snapshots_stay() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn backup_survives_the_restart_of_a_node_while_it_copies() {
     let dir = scratch();
     let first = setup(dir.path(), "1").with("partition-bits", "7").start();
@@ -633,6 +644,7 @@ fn backup_survives_the_restart_of_a_node_while_it_copies() {
 
 /// The backup waited two minutes for the node to return.
 #[test]
+#[ignore = "slow"]
 fn backup_does_not_wait_for_a_node_that_is_decommissioned_while_it_copies() {
     let dir = scratch();
     let first = setup(dir.path(), "1").with("partition-bits", "7").start();
@@ -710,6 +722,7 @@ fn restore_keeps_data_centres_or_reports_that_it_cannot() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restore_of_many_shards_needs_few_descriptors() {
     let dir = scratch();
     let other = setup(dir.path(), "other").start();
@@ -784,6 +797,7 @@ fn backup_before_finalize_is_restored_after_a_rollback() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn siblings_beyond_the_limit_are_kept_in_a_file_for_import() {
     let dir = scratch();
     let nodes = Nodes::start(&dir.path().join("dev"), 2);

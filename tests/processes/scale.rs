@@ -13,6 +13,7 @@ const SCALED: Duration = Duration::from_secs(240);
 const KEYS: u32 = 100;
 
 #[test]
+#[ignore = "slow"]
 fn cluster_scales_up_under_load_and_back_down_when_idle() {
     let dir = scratch();
     let how = [

@@ -37,8 +37,9 @@ impl Bootstrapped for Site {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn security_page_commands_run() {
-    let Some(mut site) = Site::new(&NAMES) else { return };
+    let mut site = Site::new(&NAMES);
     let typed = site.follow("docs/operating/security.md", str::to_owned, |line, printed| {
         assert!(!line.ends_with("get 7") || printed == "apples", "{printed}");
         assert!(!line.contains("curl") || printed.contains("annulus_gets_total"));
@@ -94,8 +95,9 @@ fn security_page_commands_run() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn node_without_a_valid_invitation_cannot_join() {
-    let Some(mut site) = Site::new(&NAMES) else { return };
+    let mut site = Site::new(&NAMES);
     site.bootstrap_two_nodes();
     site.succeed(0, "annulus put k v");
     site.succeed(0, "annulus user add shop --read '*' --write '*' > shop.login");
@@ -135,8 +137,9 @@ fn node_without_a_valid_invitation_cannot_join() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn cluster_secret_rotates_while_a_node_is_down() {
-    let Some(mut site) = Site::new(&NAMES) else { return };
+    let mut site = Site::new(&NAMES);
     site.bootstrap_two_nodes();
     site.succeed(0, "annulus invite > invitation");
     site.copy(0);

@@ -35,6 +35,7 @@ fn are_up(server: &Server, members: usize) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_change_address_and_weight_and_are_replaced() {
     let dir = scratch();
     let base = free_ports(4, 1);

@@ -59,6 +59,7 @@ fn compact_does_not_report_the_tables_of_a_snapshot_as_freed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn three_nodes_free_space_by_themselves_and_on_request() {
     let dir = scratch();
     let options = ["--partition-bits=7", "--compression=none"];

@@ -79,6 +79,7 @@ fn stopped_node_returns_and_catches_up() {
 
 /// On Linux 6.18 a peer's message woke a sleeping shard only at its next timer: 3 to 9 ms a read.
 #[test]
+#[ignore = "measures real time"]
 fn read_from_two_replicas_waits_for_no_timer() {
     schedule::run_alone();
     let dir = scratch();
@@ -179,6 +180,7 @@ fn check(nodes: &Nodes, loads: &[(u64, Load)]) {
 }
 
 #[test]
+#[ignore = "measures real time"]
 fn quorum_writes_survive_node_kills_and_pauses() {
     schedule::run_alone();
     let dir = scratch();
@@ -267,6 +269,7 @@ fn refusals(server: &Server, reason: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unknown_client_on_the_peer_port_is_refused_and_counted() {
     let dir = scratch();
     let base = free_ports(3, 1);
@@ -325,6 +328,7 @@ fn unknown_client_on_the_peer_port_is_refused_and_counted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mismatched_nodes_report_it_and_stay_separate() {
     let dir = scratch();
     let base = free_ports(3, 1);

@@ -9,8 +9,9 @@ use crate::support::site::Site;
 const LISTEN: &str = "--listen 0.0.0.0:7301 --peer-listen 0.0.0.0:7302 --admin-listen 0.0.0.0:7303";
 
 #[test]
+#[ignore = "needs root"]
 fn troubleshooting_page_commands_run() {
-    let Some(mut site) = Site::new(&["db1", "db2", "db3", "db4"]) else { return };
+    let mut site = Site::new(&["db1", "db2", "db3", "db4"]);
     let mounted = scratch();
     let place = mounted.path().display().to_string();
     site.serve(0, &format!("annulus serve {LISTEN} --advertise db1 --shards 1 --partition-bits 7"));

@@ -387,6 +387,7 @@ fn users_replicate_to_all_nodes_and_joining_needs_permission() {
 
 /// The reply waits for the paused node. The connection, which has no login, used to be closed meanwhile.
 #[test]
+#[ignore = "slow"]
 fn first_user_receives_the_login_while_a_node_is_paused() {
     let dir = scratch();
     let nodes = start_cluster::<3>(dir.path(), |_, setup| setup);
@@ -533,6 +534,7 @@ fn restore_keeps_user_secrets_and_existing_users() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn backup_without_users_does_not_hide_those_of_an_earlier_one() {
     let dir = scratch();
     let (old, ann, shop) = with_shop(&Setup::new(dir.path().join("old")));
@@ -551,6 +553,7 @@ fn backup_without_users_does_not_hide_those_of_an_earlier_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn separately_restored_users_follow_renamed_namespaces() {
     let dir = scratch();
     let (key, target) = (key_file(dir.path()), dir.path().join("target"));

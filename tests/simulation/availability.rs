@@ -4,14 +4,16 @@ use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_tests::availability::AvailabilityScenario;
 use annulus_tests::calls::{CallMix, Target};
 use annulus_tests::cluster::{ClusterOptions, FeedOptions, LWW, SimCluster};
+use annulus_tests::scenarios::feature_seeds;
 
 const MS: u64 = 1_000_000;
 
 /// Each impairment runs on one of the cluster shapes. `swarm --scenario availability` runs the others.
 #[test]
+#[ignore = "slow"]
 fn every_operation_succeeds_under_every_impairment() {
     let run = |seed| AvailabilityScenario::draw(seed).run().err();
-    let failures: Vec<String> = (0..AvailabilityScenario::IMPAIRMENTS).filter_map(run).collect();
+    let failures: Vec<String> = feature_seeds("availability").filter_map(run).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 

@@ -7,16 +7,18 @@ use annulus_net::wire::status::{Class, Status};
 use annulus_tests::calls::{CallMix, Target};
 use annulus_tests::cluster::{ClusterOptions, LWW, SIBLINGS, SimCluster};
 use annulus_tests::cluster_scenario::ClusterScenario;
+use annulus_tests::scenarios::feature_seeds;
 
 const MS: u64 = 1_000_000;
 const HOUR: i64 = 3_600_000_000;
 
 #[test]
+#[ignore = "slow"]
 fn guarantees_hold_with_arbitrary_clocks() {
     let run = |seed| ClusterScenario::draw_with_clocks(seed).run();
     // The last ones: a node that reached no other since its start took a new step for the right time; a kill
     // and a clock behind left a node's writes below an `as_of` that it had given.
-    let seeds = (0..60).chain([1_885_305_841_909_868, 5_000_765]);
+    let seeds = feature_seeds("clocks").chain([1_885_305_841_909_868, 5_000_765]);
     let results = seeds.map(|seed| run(seed).unwrap_or_else(|found| panic!("{found}")));
     let answered: u64 = results.map(|it| it.answered).sum();
     assert!(answered > 5_000, "{answered}");
@@ -24,13 +26,14 @@ fn guarantees_hold_with_arbitrary_clocks() {
 
 /// Without clock checks, nodes stamp writes with the host's clock, and scenarios fail.
 #[test]
+#[ignore = "slow"]
 fn scenarios_fail_without_clock_checks() {
     let is_missed = |seed: u64| {
         let mut scenario = ClusterScenario::draw_with_clocks(seed);
         scenario.options.checks_clocks = false;
         scenario.run().is_err()
     };
-    let missed = (0..20).filter(|seed| is_missed(*seed)).count();
+    let missed = (0..20).filter(|seed| is_missed(*seed)).take(3).count();
     assert!(missed > 2, "{missed}");
 }
 

@@ -1,7 +1,6 @@
 //! Complete nodes in simulated clusters, for a fixed set of seeds; see `cluster_scenario.rs`.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 
 use annulus_cluster::rebalance::plan::Rules;
 use annulus_engine::options::Durability;
@@ -14,30 +13,34 @@ use annulus_tests::cluster::{
 use annulus_tests::cluster_scenario::{ClusterScenario, ScenarioStats};
 use annulus_tests::history::Call;
 use annulus_tests::network::{NetworkConditions, ShardAddress};
+use annulus_tests::scenarios::{Scenario, feature_seeds};
 
-/// Runs the scenarios of these seeds, all of which must pass.
-#[track_caller]
-fn run_seeds(seeds: Range<u64>, draw: fn(u64) -> ClusterScenario) -> Vec<ScenarioStats> {
-    seeds.map(|seed| draw(seed).run().unwrap_or_else(|found| panic!("{found}"))).collect()
+/// Runs the feature seeds of this scenario, all of which must pass.
+fn run_feature_seeds(name: &str) -> Vec<ScenarioStats> {
+    let run = |seed| Scenario::named(name).run(seed).expect("a cluster scenario has statistics");
+    feature_seeds(name).map(run).collect()
 }
 
 #[test]
+#[ignore = "slow"]
 fn guarantees_hold_under_node_faults() {
-    let stats = run_seeds(0..60, ClusterScenario::draw);
+    let stats = run_feature_seeds("cluster");
     let answered: u64 = stats.iter().map(|it| it.answered).sum();
     assert!(answered > 5_000, "{answered}");
 }
 
 #[test]
+#[ignore = "slow"]
 fn guarantees_hold_for_batches_under_node_faults() {
-    let stats = run_seeds(0..8, ClusterScenario::draw_with_batches);
+    let stats = run_feature_seeds("batches");
     let batches: u64 = stats.iter().map(|it| it.batches).sum();
     assert!(batches > 1_000, "{stats:?}");
 }
 
 #[test]
+#[ignore = "slow"]
 fn keys_stay_linearizable_in_batches_under_node_faults() {
-    let stats = run_seeds(0..3, ClusterScenario::draw_with_register_batches);
+    let stats = run_feature_seeds("register-batches");
     let batches: u64 = stats.iter().map(|it| it.batches).sum();
     assert!(batches > 100, "{stats:?}");
 }
@@ -51,8 +54,9 @@ fn same_seed_gives_the_same_scenario() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn concurrent_namespace_changes_never_fork() {
-    let stats = run_seeds(0..20, ClusterScenario::draw_with_operators);
+    let stats = run_feature_seeds("namespaces");
     let changes: u64 = stats.iter().map(|it| it.changes).sum();
     assert!(changes > 100, "{changes}");
 }
@@ -60,8 +64,9 @@ fn concurrent_namespace_changes_never_fork() {
 /// While nodes are cut off and killed, a user gets and loses the right to write. All others have logins too, and
 /// keep all other promises.
 #[test]
+#[ignore = "slow"]
 fn revoked_permission_is_refused_by_every_informed_node() {
-    let stats = run_seeds(0..40, ClusterScenario::draw_with_users);
+    let stats = run_feature_seeds("users");
     let (accepted, refused) = stats
         .iter()
         .map(|it| it.restricted_writes)
@@ -72,6 +77,7 @@ fn revoked_permission_is_refused_by_every_informed_node() {
 /// A lost disk takes a metadata replica's acceptor state with it: if the replica then votes as a
 /// new one, it undoes changes that a majority agreed on.
 #[test]
+#[ignore = "slow"]
 fn namespaces_are_lost_if_a_node_votes_after_losing_its_disk() {
     let is_missed = |seed: u64| {
         let mut scenario = ClusterScenario::draw_with_operators(seed);
@@ -82,8 +88,9 @@ fn namespaces_are_lost_if_a_node_votes_after_losing_its_disk() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn keys_are_linearizable_under_node_faults() {
-    let stats = run_seeds(0..60, ClusterScenario::draw_registers);
+    let stats = run_feature_seeds("registers");
     let calls: u64 = stats.iter().map(|it| it.calls).sum();
     let answered: u64 = stats.iter().map(|it| it.answered).sum();
     // Majorities are often missing, and deadlines short; but most calls succeed.
@@ -91,8 +98,9 @@ fn keys_are_linearizable_under_node_faults() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn registers_are_linearizable_with_periodic_durability() {
-    let stats = run_seeds(0..20, ClusterScenario::draw_periodic_registers);
+    let stats = run_feature_seeds("periodic");
     let answered: u64 = stats.iter().map(|it| it.answered).sum();
     assert!(answered > 3_000, "{answered}");
 }
@@ -148,13 +156,15 @@ fn full_disks_refuse_puts_of_registers_and_accept_deletes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn operations_on_one_key_keep_their_order_under_node_faults() {
-    run_seeds(0..40, ClusterScenario::draw_with_bursts);
+    run_feature_seeds("order");
 }
 
 /// Without the ordering rule, an operation on a key can overtake an earlier one of the same
 /// connection.
 #[test]
+#[ignore = "slow"]
 fn operations_are_reordered_when_ordering_is_disabled() {
     let is_missed = |seed: &u64| {
         let mut scenario = ClusterScenario::draw_with_bursts(*seed);
@@ -168,13 +178,14 @@ fn operations_are_reordered_when_ordering_is_disabled() {
 /// Clients retry a write that was not answered. If the retry does not carry the same id, the write
 /// is applied twice.
 #[test]
+#[ignore = "slow"]
 fn retry_with_a_different_id_is_applied_twice() {
     let is_missed = |seed: u64| {
         let mut scenario = ClusterScenario::draw_registers(seed);
         scenario.options.keeps_ids = false;
         scenario.run().is_err()
     };
-    let missed = (0..60).filter(|seed| is_missed(*seed)).count();
+    let missed = (0..60).filter(|seed| is_missed(*seed)).take(6).count();
     assert!(missed > 5, "{missed}");
 }
 
@@ -182,8 +193,9 @@ fn retry_with_a_different_id_is_applied_twice() {
 /// and seed 10 a value when a new owner was filled by a node that did not consider it a replica;
 /// seed 2 waited forever for a force-removed node.
 #[test]
+#[ignore = "slow"]
 fn guarantees_hold_while_nodes_change_and_partitions_move() {
-    let stats = run_seeds(0..40, ClusterScenario::draw_with_members);
+    let stats = run_feature_seeds("members");
     let answered: u64 = stats.iter().map(|it| it.answered).sum();
     assert!(answered > 5_000, "{answered}");
 }
@@ -191,22 +203,25 @@ fn guarantees_hold_while_nodes_change_and_partitions_move() {
 /// A node that was a replica for three-replica namespaces and became one for two-replica namespaces
 /// was taken to have the records of both.
 #[test]
+#[ignore = "slow"]
 fn guarantees_hold_with_mixed_replication_while_nodes_change() {
-    let stats = run_seeds(0..20, ClusterScenario::draw_with_few_copies);
+    let stats = run_feature_seeds("few");
     let answered: u64 = stats.iter().map(|it| it.answered).sum();
     assert!(answered > 2_500, "{answered}");
 }
 
 #[test]
+#[ignore = "slow"]
 fn node_killed_while_joining_still_receives_its_share() {
-    let stats = run_seeds(0..30, ClusterScenario::draw_with_killed_joiner);
+    let stats = run_feature_seeds("joins");
     let interrupted: u64 = stats.iter().map(|it| it.interrupted).sum();
     assert!(interrupted > 10, "{interrupted}");
 }
 
 #[test]
+#[ignore = "slow"]
 fn guarantees_hold_when_one_of_two_data_centres_is_cut_off() {
-    let stats = run_seeds(0..40, ClusterScenario::draw_with_data_centres);
+    let stats = run_feature_seeds("dcs");
     let answered: u64 = stats.iter().map(|it| it.answered).sum();
     assert!(answered > 3_000, "{answered}");
 }
@@ -214,8 +229,9 @@ fn guarantees_hold_when_one_of_two_data_centres_is_cut_off() {
 /// A node's disks are replaced by an old copy, such as last night's backup, with all other faults:
 /// the node is refused, and gets new disks.
 #[test]
+#[ignore = "slow"]
 fn guarantees_hold_when_old_disk_copies_replace_nodes() {
-    let stats = run_seeds(0..25, ClusterScenario::draw_with_restores);
+    let stats = run_feature_seeds("restores");
     let answered: u64 = stats.iter().map(|it| it.answered).sum();
     let refused: u64 = stats.iter().map(|it| it.copies_refused).sum();
     assert!(answered > 2_000 && refused > 15, "{answered} {refused}");
@@ -223,8 +239,9 @@ fn guarantees_hold_when_old_disk_copies_replace_nodes() {
 
 /// A restore may refuse, but most must succeed, or the scenarios would check nothing.
 #[test]
+#[ignore = "slow"]
 fn restores_to_random_times_contain_acknowledged_writes() {
-    let stats = run_seeds(8..28, ClusterScenario::draw_with_archive);
+    let stats = run_feature_seeds("archives");
     let checked: u64 = stats.iter().map(|it| it.restores.0).sum();
     let refused: u64 = stats.iter().map(|it| it.restores.1).sum();
     println!("{checked} restores were checked, {refused} refused");
@@ -244,6 +261,7 @@ type Without = fn(&mut ClusterOptions);
 /// A restored copy lacks what its node has acknowledged and promised since. Most copies are made
 /// and restored within one boot, and can be recognized only by the end of their log.
 #[test]
+#[ignore = "slow"]
 fn guarantees_fail_without_copy_detection() {
     let without: [(&str, Without); 2] = [
         ("copies are refused", |options| options.knows_copies = false),
@@ -265,8 +283,9 @@ fn guarantees_fail_without_copy_detection() {
 /// An operator moves all replicas to a second data centre, or away from it, while clients work,
 /// with all other faults.
 #[test]
+#[ignore = "slow"]
 fn guarantees_hold_while_replicas_move_between_data_centres() {
-    let stats = run_seeds(0..40, ClusterScenario::draw_with_copies_that_move);
+    let stats = run_feature_seeds("copies");
     let answered: u64 = stats.iter().map(|it| it.answered).sum();
     let moves: u64 = stats.iter().map(|it| it.moves).sum();
     assert!(answered > 5_000 && moves > 40, "{answered} {moves}");
@@ -274,13 +293,16 @@ fn guarantees_hold_while_replicas_move_between_data_centres() {
 
 /// Reads go to the new replicas before these have all data.
 #[test]
+#[ignore = "slow"]
 fn guarantees_fail_if_new_replicas_are_read_too_early() {
     let is_missed = |seed: &u64| {
         let mut scenario = ClusterScenario::draw_with_copies_that_move(*seed);
         scenario.options.rules.new_owners_ready = false;
         scenario.run().is_err()
     };
-    let seed = (0..400).find(is_missed).expect("a scenario needs the rule");
+    // The range starts at the first seed that is known to need the rule.
+    let seed = (35..435).find(is_missed).expect("a scenario needs the rule");
+    println!("seed {seed}");
     assert_eq!(ClusterScenario::draw_with_copies_that_move(seed).run().err(), None);
 }
 
@@ -305,23 +327,26 @@ fn shards_all_report_their_freshness() {
 
 /// Partitions are split at any moment, while nodes are down, killed, isolated or about to join.
 #[test]
+#[ignore = "slow"]
 fn guarantees_hold_while_partitions_are_split() {
-    let stats = run_seeds(0..40, ClusterScenario::draw_with_splits);
+    let stats = run_feature_seeds("splits");
     let answered: u64 = stats.iter().map(|it| it.answered).sum();
     let splits: u32 = stats.iter().map(|it| it.splits).sum();
     assert!(answered > 5_000 && splits > 30, "{answered} {splits}");
 }
 
 #[test]
+#[ignore = "slow"]
 fn guarantees_hold_with_mixed_shard_counts() {
-    let stats = run_seeds(0..16, ClusterScenario::draw_with_mixed_shard_counts);
+    let stats = run_feature_seeds("shards");
     let answered: u64 = stats.iter().map(|it| it.answered).sum();
     assert!(answered > 2_000, "{answered}");
 }
 
 #[test]
+#[ignore = "slow"]
 fn guarantees_hold_while_the_placement_version_changes() {
-    let stats = run_seeds(0..12, ClusterScenario::draw_with_placements);
+    let stats = run_feature_seeds("placement");
     let answered: u64 = stats.iter().map(|it| it.answered).sum();
     assert!(answered > 1_500, "{answered}");
     let rebalanced = stats.iter().filter(|it| it.is_rebalanced).count();
@@ -331,8 +356,9 @@ fn guarantees_hold_while_the_placement_version_changes() {
 /// Machines are lost for good, and each time the remaining members still accept changes. This fails
 /// if the metadata replicas stay on the nodes that had them before the replacement.
 #[test]
+#[ignore = "slow"]
 fn machines_are_lost_and_replaced_one_after_another() {
-    run_seeds(0..12, ClusterScenario::draw_with_lost_machines);
+    run_feature_seeds("losses");
     let found = |seed: u64| {
         let mut scenario = ClusterScenario::draw_with_lost_machines(seed);
         scenario.options.rules.metadata_follows = false;
@@ -350,9 +376,10 @@ type LeftOut = (&'static str, fn(&mut Rules), u64);
 /// rare for scenarios. One scenario in 100 to 200 shows it. Which one changes with the timing, so
 /// the following seeds are tried too.
 #[test]
+#[ignore = "slow"]
 fn disabling_a_rebalance_rule_causes_a_violation() {
     let without: [LeftOut; 2] = [
-        ("new owners are ready", |rules| rules.new_owners_ready = false, 229),
+        ("new owners are ready", |rules| rules.new_owners_ready = false, 423),
         ("writes to both", |rules| rules.writes_to_both = false, 110),
     ];
     for (name, leave_out, first) in without {
@@ -363,6 +390,7 @@ fn disabling_a_rebalance_rule_causes_a_violation() {
         };
         let missed = (first..first + 600).find(is_missed);
         let seed = missed.unwrap_or_else(|| panic!("{name}: no scenario needs it"));
+        println!("{name}: seed {seed}");
         assert_eq!(ClusterScenario::draw_with_members(seed).run().err(), None, "{name}");
     }
 }

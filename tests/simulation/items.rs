@@ -2,11 +2,13 @@
 
 use annulus_tests::item_history::ItemStats;
 use annulus_tests::item_scenario::ItemScenario;
+use annulus_tests::scenarios::feature_seeds;
 
 #[test]
+#[ignore = "slow"]
 fn range_reads_lose_and_revive_no_item_under_faults_and_topology_changes() {
     let run = |seed| ItemScenario::draw(seed).run().unwrap_or_else(|found| panic!("{found}"));
-    let stats: Vec<ItemStats> = (0..10).map(run).collect();
+    let stats: Vec<ItemStats> = feature_seeds("items").map(run).collect();
     let sum = |count: fn(&ItemStats) -> u64| stats.iter().map(count).sum::<u64>();
     let counts = [
         ("pages", 300, sum(|it| it.pages)),

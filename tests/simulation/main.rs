@@ -2,6 +2,7 @@
 //! `cargo test --workspace --test simulation repair::` runs one module.
 
 mod absent;
+mod all_scenarios;
 mod availability;
 mod clocks;
 mod cluster;

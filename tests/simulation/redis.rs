@@ -10,6 +10,7 @@ use annulus_tests::cluster::{ClusterOptions, RedisOptions, SimCluster};
 use annulus_tests::redis_history::{Call, Key, Operation, Outcome};
 use annulus_tests::redis_scenario::RedisScenario;
 use annulus_tests::resp::Reply;
+use annulus_tests::scenarios::feature_seeds;
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -52,8 +53,10 @@ fn last_reply(cluster: &mut SimCluster, connection: ConnectionKey, commands: &st
 }
 
 #[test]
+#[ignore = "slow"]
 fn counters_locks_and_transactions_are_exact_under_node_faults() {
-    let calls: Vec<Call> = (0..16).flat_map(|seed| run(&RedisScenario::draw(seed))).collect();
+    let calls: Vec<Call> =
+        feature_seeds("redis").flat_map(|seed| run(&RedisScenario::draw(seed))).collect();
     let count = |is_it: fn(&Call) -> bool| calls.iter().filter(|call| is_it(call)).count();
     let is_commit = |it: &&Call| matches!(it.operation, Operation::Commit { .. });
     let commits =
@@ -104,6 +107,7 @@ fn same_seed_gives_the_same_calls() {
 
 /// The manual states that this mode can lose updates when a node pauses or is cut off.
 #[test]
+#[ignore = "slow"]
 fn checker_finds_the_lost_updates_of_last_write_wins() {
     let is_found = |seed: u64| {
         let mut scenario = RedisScenario::draw(seed);

@@ -7,6 +7,7 @@ use annulus_node::metadata::namespaces::{self, Settings};
 use annulus_tests::calls::{CallMix, Target};
 use annulus_tests::cluster::{ClusterOptions, LWW, REGISTERS, SIBLINGS, SimCluster};
 use annulus_tests::cluster_scenario::ClusterScenario;
+use annulus_tests::scenarios::feature_seeds;
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -104,14 +105,17 @@ fn registers_survive_a_crash_right_after_their_replicas_are_reduced() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn guarantees_hold_while_the_number_of_replicas_changes() {
     let run = |seed| ClusterScenario::draw_with_replica_counts(seed).run();
-    let stats = (0..12).map(|seed| run(seed).unwrap_or_else(|found| panic!("{found}")));
+    let stats =
+        feature_seeds("counts").map(|seed| run(seed).unwrap_or_else(|found| panic!("{found}")));
     let moves: u64 = stats.map(|it| it.moves).sum();
     assert!(moves > 8, "{moves}");
 }
 
 #[test]
+#[ignore = "slow"]
 fn guarantees_fail_if_remaining_replicas_are_read_too_early() {
     let run = |seed, has_rule| {
         let mut scenario = ClusterScenario::draw_with_replica_counts(seed);

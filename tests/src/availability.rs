@@ -52,8 +52,10 @@ struct Run {
 }
 
 impl AvailabilityScenario {
-    /// The number of columns. The seeds below it run each column once, and twelve times as many run the whole table.
+    /// The number of columns. The seeds below it run each column once.
     pub const IMPAIRMENTS: u64 = COLUMNS.len() as u64;
+    /// The seeds below this number run the whole table: each column on every shape, with each of the three modes.
+    pub const TABLE_SEEDS: u64 = Self::IMPAIRMENTS * SHAPES.len() as u64 * 3;
 
     /// The scenario of a seed.
     #[must_use]

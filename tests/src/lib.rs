@@ -26,5 +26,6 @@ pub mod reading;
 pub mod redis_history;
 pub mod redis_scenario;
 pub mod resp;
+pub mod scenarios;
 pub mod store;
 pub mod workload;

@@ -540,12 +540,15 @@ fn sources_have_no_todo_ignore_or_allow() {
     // Compiled into each bench, which uses a part of it: what is unused differs from one to the
     // next, and `expect` would fail where nothing is.
     let shared = ["bench/benches/common/"];
-    // `.ci/run` runs these with `--include-ignored`.
-    let is_upgrade_test = |source: &Source, line: usize| {
-        let mark = "#[ignore = \"needs the released programs in ANNULUS_RELEASED\"]";
-        source.is_in(&["tests/processes/"]) && source.text.lines().nth(line - 1) == Some(mark)
+    // `.ci/run` runs every ignored test. These are the reasons why `cargo test` may leave one out.
+    let is_extended_test = |source: &Source, line: usize| {
+        let text = source.text.lines().nth(line - 1).unwrap().trim();
+        let reason = text.strip_prefix("#[ignore = \"").and_then(|it| it.strip_suffix("\"]"));
+        reason.is_some_and(|it| {
+            ["slow", "measures real time"].contains(&it) || it.starts_with("needs ")
+        })
     };
-    let found = violations(|source| !source.is_in(&shared), &words, is_upgrade_test);
+    let found = violations(|source| !source.is_in(&shared), &words, is_extended_test);
     assert_none("forbidden", &found);
 }
 

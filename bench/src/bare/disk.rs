@@ -248,7 +248,7 @@ mod tests {
     use std::os::unix::fs::MetadataExt as _;
 
     use super::*;
-    use crate::bare::tests::{backends, directory_on_disk};
+    use crate::bare::tests::{BACKENDS, directory_on_disk};
 
     #[test]
     fn file_has_no_name_and_no_holes() {
@@ -269,6 +269,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs io_uring"]
     fn one_durable_write_changes_one_block_and_reads_change_none() {
         let dir = directory_on_disk();
         let created = TestFile::create(dir.path(), 1).unwrap();
@@ -279,7 +280,7 @@ mod tests {
         };
         let cases = [(Access::Read, 32, 0), (Access::DurableWrite, 1, 1)];
         for (io, (access, depth, expected)) in
-            backends().into_iter().flat_map(|io| cases.map(|it| (io, it)))
+            BACKENDS.into_iter().flat_map(|io| cases.map(|it| (io, it)))
         {
             let before = content();
             created.measure(io, access, depth, Duration::ZERO).unwrap();

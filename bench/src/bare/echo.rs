@@ -289,10 +289,11 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs io_uring"]
     fn every_message_is_echoed_while_buffers_are_reused() {
         let cores = [core_affinity::get_core_ids().unwrap()[0]; 2];
         let cases = |io| [(io, 1, 3_000), (io, 16, 30_000)];
-        for (io, depth, count) in crate::bare::tests::backends().into_iter().flat_map(cases) {
+        for (io, depth, count) in crate::bare::tests::BACKENDS.into_iter().flat_map(cases) {
             let echo = Echo { connections: 20, depth, cores, duration: Duration::ZERO, io };
             let (summary, ..) = echo.run(Until::Sent(count)).unwrap();
             assert_eq!((summary.ops, summary.errors), (count, 0));

@@ -211,6 +211,7 @@ fn key_is_linearizable_if_only_some_writes_reserve_ballots() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn retried_write_is_applied_once() {
     let (mut recalled, mut made) = (0, 0);
     for seed in 0..SEEDS {

@@ -182,6 +182,7 @@ mod data_centres;
 mod racks;
 
 #[test]
+#[ignore = "slow"]
 fn caps_are_rounded_up_only_for_released_cluster_sizes() {
     let fullest = |bits, nodes| {
         let ring = Ring::new(bits, 3, &equal(nodes)).unwrap();

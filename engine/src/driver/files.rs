@@ -719,6 +719,7 @@ mod tests {
     /// A file system that supports direct I/O refuses a misaligned length with the same error with
     /// which others refuse all direct I/O.
     #[test]
+    #[ignore = "needs direct I/O"]
     fn refused_direct_io_falls_back_to_the_page_cache() {
         let test = |ring: Ring, runtime| async move {
             let folder = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();

@@ -833,28 +833,29 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs io_uring"]
     fn sleep_counts_as_iowait_only_during_a_file_operation() {
-        let ring = Ring::new(RingConfig::default()).unwrap();
+        let ring = Ring::with_uring(RingConfig::default()).unwrap();
         let kernel = match &*ring.0.io.borrow() {
-            Io::Uring(io) if io.params().is_feature_no_iowait() => io.params().clone(),
-            _ => return eprintln!("skipped: requires the io_uring of Linux 6.15"),
+            Io::Uring(io) => io.params().clone(),
+            _ => unreachable!("the ring uses io_uring"),
         };
         let is_iowait = || !ring.0.sleep_flags(&kernel).contains(EnterFlags::NO_IOWAIT);
-        assert!(!is_iowait());
+        // Kernels before Linux 6.15 refuse the flag.
+        assert_eq!(is_iowait(), !kernel.is_feature_no_iowait());
         ring.sleep(Some(1));
         ring.close(std::os::fd::IntoRawFd::into_raw_fd(tempfile::tempfile().unwrap()));
         assert!(is_iowait());
     }
 
     #[test]
+    #[ignore = "needs io_uring"]
     fn blocked_file_operations_leave_a_worker_for_others() {
         let dir = tempfile::tempdir().unwrap();
         let pipe = std::ffi::CString::new(dir.path().join("pipe").to_str().unwrap()).unwrap();
         // SAFETY: a terminated path.
         assert_eq!(unsafe { libc::mkfifo(pipe.as_ptr(), 0o600) }, 0);
-        let Ok(ring) = Ring::with_uring(RingConfig::default()) else {
-            return eprintln!("skipped: requires io_uring");
-        };
+        let ring = Ring::with_uring(RingConfig::default()).unwrap();
         // Opening a pipe blocks until it has a writer. The last operation fails as soon as it runs.
         for (tag, path) in (1..).zip([&*pipe; 16].into_iter().chain([c"/dev/null/x"])) {
             let entry = opcode::OpenAt::new(types::Fd(libc::AT_FDCWD), path.as_ptr()).build();

@@ -447,6 +447,7 @@ fn cpu_ns() -> u64 {
 }
 
 #[test]
+#[ignore = "measures real time"]
 fn idle_shard_with_background_task_uses_almost_no_cpu() {
     let (cpu, wall) = on_shard(|ring, runtime| async move {
         let inner = runtime.clone();

@@ -156,6 +156,7 @@ fn coalesced_output_shares_a_send_and_never_waits_for_an_event() {
 }
 
 #[test]
+#[ignore = "measures real time"]
 fn short_reply_causes_no_iteration_of_its_own() {
     const ROUNDS: u8 = 100;
     let listener = listen("127.0.0.1:0".parse().unwrap()).unwrap();

@@ -11,6 +11,7 @@ use crate::support::server::{Server, Setup, create_namespace, eventually, releas
 /// Clients of Redis do not retry. A node that started accepted forwarded requests before it could reply, and one
 /// that stopped was forwarded requests until it exited.
 #[test]
+#[ignore = "slow"]
 fn clients_of_other_nodes_do_not_notice_a_restart() {
     let (dir, base) = (scratch(), free_ports(3, 2));
     let address = |node: u16, offset| format!("127.0.0.1:{}", base + 2 * node + offset);
@@ -53,6 +54,7 @@ fn clients_of_other_nodes_do_not_notice_a_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn flushdb_is_safe_before_and_after_finalization() {
     let dir = scratch();
     let (nodes, redis, _) = three_with(&dir, Setup::restarted);
@@ -143,6 +145,7 @@ fn three_with(
 }
 
 #[test]
+#[ignore = "slow"]
 fn wait_reports_only_replicas_that_the_write_level_requires() {
     let dir = scratch();
     let (nodes, redis, _) = three(&dir);
@@ -157,6 +160,7 @@ fn wait_reports_only_replicas_that_the_write_level_requires() {
 /// The reply used to exceed the largest message between nodes, so the key's first replica applied the write and dropped
 /// the reply.
 #[test]
+#[ignore = "slow"]
 fn write_with_a_large_reply_is_applied_once_through_every_node() {
     const SIZE: usize = 1_000_000;
     let dir = scratch();
@@ -180,6 +184,7 @@ fn write_with_a_large_reply_is_applied_once_through_every_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_keeps_serving_without_one_node() {
     let dir = scratch();
     let (nodes, redis, cluster) = three(&dir);
@@ -260,6 +265,7 @@ fn scan_page(client: &mut Client, cursor: &str, found: &mut Vec<String>) -> Stri
 
 /// No node replies MOVED, so a client with an outdated map used to get the keys of only some slots without an error.
 #[test]
+#[ignore = "slow"]
 fn cluster_listing_is_complete_or_refused_after_the_slot_map_changes() {
     let dir = scratch();
     let ([_first, _second, third], redis, cluster) = three(&dir);
@@ -320,6 +326,7 @@ fn cluster_listing_is_complete_or_refused_after_the_slot_map_changes() {
 /// redis-py keeps the replies that it has, and after a failure repeats a listing only on the other nodes of the new map.
 /// A reply for a third of the slots then became a listing that lacked the paused node's third.
 #[test]
+#[ignore = "slow"]
 fn cluster_listing_is_not_divided_with_a_node_that_has_just_paused() {
     let dir = scratch();
     let ([_first, _second, third], redis, cluster) = three(&dir);
@@ -491,6 +498,7 @@ fn linearizable_counters_and_locks_survive_a_node_failure() {
 /// Each increment gets its own number, whichever node receives it, and the locks that were taken while a node was down
 /// stay taken.
 #[test]
+#[ignore = "slow"]
 fn default_database_keeps_counters_and_locks_across_a_restart() {
     let dir = scratch();
     let ([first, second, third], redis, _) = three(&dir);
@@ -540,6 +548,7 @@ fn default_database_keeps_counters_and_locks_across_a_restart() {
 
 /// The connection's shard forwarded a change itself, and so connected to every shard of the other nodes.
 #[test]
+#[ignore = "slow"]
 fn changes_use_only_links_between_shards_that_share_partitions() {
     let (dir, base) = (scratch(), free_ports(2, 2));
     let address = |node: u16, offset| format!("127.0.0.1:{}", base + 2 * node + offset);

@@ -98,6 +98,7 @@ fn database_that_is_created_without_a_mode_gets_a_warning() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn info_counts_the_keys_that_have_a_ttl() {
     let dir = scratch();
     let (server, address) = start(&dir);

@@ -10,6 +10,7 @@ use crate::support::server::{Setup, eventually, scratch};
 
 /// Blocking clients send a whole pipeline before they read.
 #[test]
+#[ignore = "slow"]
 fn pipeline_is_received_before_its_replies_are_read_up_to_a_limit() {
     let dir = scratch();
     let (_server, address) = start(&dir);
@@ -33,6 +34,7 @@ fn pipeline_is_received_before_its_replies_are_read_up_to_a_limit() {
 /// Clients repeat what was not started.
 /// Of incomplete commands, the node holds as many bytes as it has memory for, and serves everybody else. It refuses none.
 #[test]
+#[ignore = "slow"]
 fn large_commands_share_the_message_memory() {
     let dir = scratch();
     let address = format!("127.0.0.1:{}", free_ports(1, 1));
@@ -103,6 +105,7 @@ fn large_pipelined_values_are_throttled_not_refused() {
 
 /// Every reply was made at once: the node took a gigabyte, and then closed the connections.
 #[test]
+#[ignore = "slow"]
 fn large_pipelined_replies_stay_within_memory() {
     let dir = scratch();
     let (server, address) = start(&dir);

@@ -27,6 +27,13 @@ pub(crate) fn release_slot() {
     HELD.set(Some(Slots(0)));
 }
 
+/// Options for the servers of this test. A shard that spins takes its core from the other tests, so only a test that
+/// runs alone keeps the default.
+pub(super) fn server_options() -> Option<String> {
+    let is_alone = HELD.with_borrow(|held| held.as_ref().is_some_and(|slots| slots.0 == cores()));
+    (!is_alone).then(|| "--spin=0s".to_owned())
+}
+
 /// Waits for a slot, unless this test has already been scheduled.
 pub(super) fn admit() {
     HELD.with_borrow_mut(|held| _ = held.get_or_insert_with(|| Slots::acquire(1)));

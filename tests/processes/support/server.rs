@@ -192,7 +192,8 @@ impl Setup {
     /// segments and flushes are frequent.
     #[must_use]
     pub(crate) fn new(data_dir: impl Into<PathBuf>) -> Setup {
-        let setup = Setup::bare(data_dir);
+        let mut setup = Setup::bare(data_dir);
+        setup.arguments.extend(super::schedule::server_options());
         setup.with("memory", "256MiB").with("segment-size", "4MiB").with("memtable-size", "2MiB")
     }
 
@@ -672,12 +673,4 @@ pub(crate) fn create_namespace(attempt: impl Fn() -> CommandOutput) {
         let output = attempt();
         output.code == 0 || output.stderr.contains("exists")
     });
-}
-
-/// Reports that the current test did not run, so that it is not taken for a success.
-pub(crate) fn skip(why: &str) {
-    let test = thread::current();
-    let line = format!("\n*** SKIPPED {}: {why}\n\n", test.name().unwrap_or_default());
-    // Not `eprintln!`, which the test harness would capture.
-    let _ = std::io::stderr().write_all(line.as_bytes());
 }

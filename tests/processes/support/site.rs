@@ -11,7 +11,7 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use super::hosts::Hosts;
-use super::server::{LONG_TIMEOUT, binary, eventually, scratch, skip};
+use super::server::{LONG_TIMEOUT, binary, eventually, scratch};
 
 /// Reads a page of the manual. `path` is relative to the root of the repository.
 pub(crate) fn read_page(path: &str) -> String {
@@ -37,18 +37,12 @@ impl Drop for Site {
 }
 
 impl Site {
-    /// Creates hosts with these names; `None` if this machine does not allow it.
+    /// Creates hosts with these names. Requires root and the program `ip`.
     #[must_use]
-    pub(crate) fn new(names: &'static [&'static str]) -> Option<Site> {
-        let hosts = match Hosts::new(u8::try_from(names.len()).unwrap()) {
-            Ok(hosts) => hosts,
-            Err(why) => {
-                skip(&why);
-                return None;
-            }
-        };
+    pub(crate) fn new(names: &'static [&'static str]) -> Site {
+        let hosts = Hosts::new(u8::try_from(names.len()).unwrap()).unwrap();
         hosts.assign_names(names).unwrap();
-        Some(Site { hosts, names, dir: scratch(), nodes: Vec::new() })
+        Site { hosts, names, dir: scratch(), nodes: Vec::new() }
     }
 
     fn hosts_count(&self) -> u8 {

@@ -9,12 +9,13 @@ use std::process::Command;
 pub(crate) struct Volume(PathBuf);
 
 impl Volume {
-    /// Mounts a new, empty volume at this path; `None` without the privilege.
-    pub(crate) fn mount(point: &Path) -> Option<Volume> {
+    /// Mounts a new, empty volume at this path.
+    pub(crate) fn mount(point: &Path) -> Volume {
         let volume = Volume(point.to_owned());
         assert!(volume.run(r#"mkdir -p "$0" && truncate -s 400M "$0.image""#));
         let script = r#"mkfs.ext4 -q "$0.image" && mount -o loop "$0.image" "$0" && rm "$0.image""#;
-        volume.run(script).then_some(volume)
+        assert!(volume.run(script), "mounting a loop device requires root and mkfs.ext4");
+        volume
     }
 
     /// Mounts this volume at a second path.

@@ -22,6 +22,7 @@ extern "C" fn doze(_: libc::c_int) {
 }
 
 #[test]
+#[ignore = "measures real time"]
 fn preempted_shard_never_misses_a_wakeup() {
     const PAUSES: u64 = 500;
     // SAFETY: installs a handler that touches no memory, for an otherwise unused signal.
@@ -107,6 +108,7 @@ fn shard_without_remote_wakers_can_sleep_repeatedly() {
 }
 
 #[test]
+#[ignore = "measures real time"]
 fn remote_wakeup_works_despite_a_busy_background_task() {
     let requested = Arc::new(AtomicBool::new(false));
     let (sender, receiver) = mpsc::channel();

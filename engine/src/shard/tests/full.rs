@@ -440,6 +440,7 @@ fn externally_filled_disk_causes_only_refusals() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn out_of_space_at_any_operation_causes_only_refusals() {
     let places = [
         (Op::Open, ".sst"),

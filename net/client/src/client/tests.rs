@@ -612,6 +612,7 @@ fn rate_limited_request_is_retried_without_the_budget_while_the_wait_fits() {
 }
 
 #[test]
+#[ignore = "measures real time"]
 fn pipelined_writes_back_off_together_on_busy() {
     let server = FakeServer::start();
     let space = server.namespace();

@@ -1,0 +1,121 @@
+# shellcheck shell=bash
+# The steps of .ci/tiers/steps.py that need more than one command. Every step runs in a shell that has read this file.
+set -euo pipefail
+source .ci/tools.sh
+
+target="$(realpath -m "${CARGO_TARGET_DIR:-target}")"
+built="$target/debug"
+releases="${RELEASES_DIR:-$PWD/../shared/released}"
+
+# Property tests use fixed cases here, and new ones everywhere else, so that the result is repeatable.
+export PROPTEST_RNG_SEED=20261219
+
+# cargo_tool NAME VERSION: compiles a program from crates.io, and puts it on PATH.
+cargo_tool() {
+    cached "$1-$2" cargo install --quiet --locked --debug "$1@$2" --root
+    PATH="$cache/$1-$2/bin:$PATH"
+}
+
+check_licences() {
+    conda_tool cargo-deny=0.19.0 || cargo_tool cargo-deny 0.19.0
+    cargo deny --workspace --locked check licenses
+}
+
+check_alerts() {
+    need promtool:prometheus
+    promtool check rules tuning/alerts.yml
+    promtool test rules tuning/alerts.test.yml
+    sed -n 's/^ *- alert: //p' tuning/alerts.yml | while read -r alert; do
+        grep -q "alertname=\"$alert\"" tuning/alerts.test.yml || { echo "$alert has no test" >&2 && exit 1; }
+    done
+}
+
+# A new clone starts with the compiled dependencies of an earlier one. Cargo compares the sources of the workspace only
+# by their modification times, so two clones must not share the workspace's own crates.
+build() {
+    local name
+    name="dependencies-$(rustc -vV | cat - Cargo.lock Cargo.toml | digest)"
+    locked dependencies restore_dependencies "$cache/$name"
+    cargo test --workspace --no-run
+    locked dependencies fill_once "$cache/$name" save_dependencies
+}
+
+restore_dependencies() {
+    [ -e "$built" ] || [ ! -e "$1/.complete" ] || { mkdir -p "$built" && tar -C "$built" -xf "$1/debug.tar"; }
+}
+
+# The fingerprints come last, so Cargo trusts no file of an interrupted extraction.
+save_dependencies() (
+    rm -rf "$cache"/dependencies-*/ && mkdir "$1" && cd "$built" &&
+        tar --format=posix --exclude='*annulus*' -cf "$1/debug.tar" build deps/lib* .fingerprint
+)
+
+# Lists the released programs in ANNULUS_RELEASED, the oldest first, unless the caller has.
+use_releases() {
+    [ -z "${ANNULUS_RELEASED:-}" ] || return 0
+    local format name packed
+    need zstd
+    for ((format = 1; ; format++)); do
+        packed="$releases/format-$format/annulus.zst"
+        [ -f "$packed" ] || break
+        name="format-$format-$(digest <"$packed")"
+        cached "$name" unpack_release "$packed"
+        export ANNULUS_RELEASED+="${ANNULUS_RELEASED:+:}$cache/$name/annulus"
+    done
+}
+
+unpack_release() { mkdir "$2" && zstd -dq "$1" -o "$2/annulus" && chmod +x "$2/annulus"; }
+
+check_released_data() {
+    if [ -f "$releases/check.sh" ]; then
+        need zstd
+        bash "$releases/check.sh" "$built/annulus"
+    else
+        echo "*** SKIPPED released data: $releases/check.sh not found; set RELEASES_DIR"
+    fi
+}
+
+# Runs the ignored tests of all test programs that have no step of their own.
+extended_unit_tests() {
+    local programs
+    programs="$(cargo metadata --no-deps --format-version 1 | python3 -c '
+import json, sys
+targets = [it for package in json.load(sys.stdin)["packages"] for it in package["targets"] if it["test"]]
+options = {f"--{kind}=" + it["name"] for it in targets for kind in it["kind"] if kind not in ("lib", "proc-macro")}
+print(*options - {"--test=processes", "--test=simulation"})')"
+    # shellcheck disable=SC2086
+    cargo test --workspace --no-fail-fast --lib $programs -- --ignored
+}
+
+# extended_process_tests [FILTER...]
+extended_process_tests() {
+    local runner=()
+    need curl ip:iproute2 mkfs.ext4:e2fsprogs openssl redis-server
+    compgen -G '/var/lib/apt/lists/*_Packages*' >/dev/null || locked apt as_root apt-get update -qq
+    use_releases
+    ulimit -S -n hard
+    [ "$(id -u)" = 0 ] || runner=(--config "target.'cfg(unix)'.runner = 'sudo -n --preserve-env'")
+    cargo test "${runner[@]}" --workspace --test processes -- --ignored "$@"
+}
+
+# The two excluded tests examine io_uring itself.
+tests_without_io_uring() {
+    tests/without_io_uring.py cargo test --workspace --no-fail-fast --quiet --lib --test processes -- --include-ignored \
+        driver:: kill_nine:: three_nodes:: drivers:: \
+        --skip sleep_counts_as_iowait --skip blocked_file_operations_leave_a_worker
+}
+
+# A failure is a bug, but possibly an old one, so only `.ci/run release` fails for a new seed.
+sample_new_seeds() {
+    "$built/swarm" --seconds 15 ||
+        echo "*** WARNING a new seed failed: replay it with the command in the log, and fix the fault"
+}
+
+# fuzz TARGET SECONDS. Without a sanitizer, the stable compiler suffices. New inputs stay in the build directory.
+fuzz() {
+    need c++:g++
+    cargo_tool cargo-fuzz 0.13.2
+    mkdir -p "$target/fuzz/corpus/$1"
+    cargo fuzz run --fuzz-dir tests/fuzz --target-dir "$target/fuzz" --sanitizer none "$1" \
+        "$target/fuzz/corpus/$1" "tests/fuzz/corpus/$1" -- -max_total_time="$2" -timeout=30 -verbosity=0 -print_final_stats=1
+}

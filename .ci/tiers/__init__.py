@@ -1,0 +1,1 @@
+"""The tiers of checks that .ci/run offers."""

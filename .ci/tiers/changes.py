@@ -1,0 +1,63 @@
+"""Selects the steps of `.ci/run changed`.
+
+Invariant: a path that no rule mentions selects all steps.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import re
+import subprocess
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+from .runner import Step
+from .steps import EXTENDED_PROCESSES, PROCESS_MODULES, SHARED, STEPS, UNCHECKED
+
+
+def git(*arguments: str) -> str:
+    return os.fsdecode(subprocess.run(["git", *arguments], check=True, capture_output=True).stdout)
+
+
+def default_base() -> str:
+    """The published main branch, or else the local one."""
+    return "origin/main" if git("for-each-ref", "refs/remotes/origin/main") else "main"
+
+
+def changed_paths(base: str) -> list[str]:
+    """The files that were changed, added or removed since HEAD left `base`, whether committed or not."""
+    fork = git("merge-base", "HEAD", base).strip()
+    names = git("diff", "--name-only", "--no-renames", "-z", fork)
+    names += git("ls-files", "--others", "--exclude-standard", "-z")
+    return sorted(set(names.split("\0")) - {""})
+
+
+def select(paths: Sequence[str]) -> list[Step]:
+    selected: set[Step] = set()
+    modules: set[str] = set()
+    for path in paths:
+        steps, named = [step for step in STEPS if matches(path, step.paths)], process_modules(path)
+        if path in SHARED or not (steps or named or path in UNCHECKED):
+            return list(STEPS)
+        selected.update(steps)
+        modules.update(named)
+    filtered = " ".join([EXTENDED_PROCESSES.command, *(f"{module}::" for module in sorted(modules))])
+    return [
+        step if step in selected else dataclasses.replace(step, command=filtered)
+        for step in STEPS
+        if step in selected or (step is EXTENDED_PROCESSES and modules)
+    ]
+
+
+def process_modules(path: str) -> list[str]:
+    listed = [module for pattern, names in PROCESS_MODULES.items() if fnmatchcase(path, pattern) for module in names]
+    if found := re.match(r"tests/processes/(\w+)", path):
+        files = Path("tests/processes").rglob("*.rs")
+        listed += [found[1], *(file.stem for file in files if f"crate::{found[1]}::" in file.read_text())]
+    return listed
+
+
+def matches(path: str, patterns: Sequence[str]) -> bool:
+    return any(fnmatchcase(path, pattern) for pattern in patterns)

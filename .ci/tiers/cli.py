@@ -1,0 +1,145 @@
+"""The command line of .ci/run.
+
+Invariant: the exit code is 0 only if every step of the tier has passed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import fcntl
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from . import changes, runner
+from .release import Progress, SourcesChanged, long_steps
+from .runner import Outcome, Result, Step
+from .steps import BUILD, QUICK, STEPS
+
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or "target")
+LOGS = TARGET / "ci"
+# The lines of a log that the summary repeats.
+NOTABLE = re.compile(r"^(?:.*\*\*\* (?:SKIPPED|WARNING)|FAILED: |test \S+ \.\.\. FAILED).*", re.MULTILINE)
+
+
+class UsageError(Exception):
+    """The run cannot start."""
+
+
+def main() -> int:
+    arguments = parse()
+    for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
+        # nohup ignores SIGHUP.
+        if signal.getsignal(number) != signal.SIG_IGN:
+            signal.signal(number, signal.default_int_handler)
+    try:
+        steps = steps_of(arguments)
+        if arguments.list:
+            print("".join(f"{step.name:20} {step.command}\n" for step in steps), end="")
+            if arguments.tier == "release":
+                print("then batches of seeds for each scenario, and each fuzz target")
+            return 0
+        with Run() as run:
+            return 0 if (run.release() if arguments.tier == "release" else run.steps(steps)) else 1
+    except KeyboardInterrupt:
+        print("interrupted", file=sys.stderr)
+        return 130
+    except SourcesChanged:
+        message = "the sources changed during the run; revert the change to resume, or run again to start over"
+    except subprocess.CalledProcessError as error:
+        message = f"`{' '.join(error.cmd)}` failed: {os.fsdecode(error.stderr).strip()}"
+    except UsageError as error:
+        message = str(error)
+    print(f"error: {message}", file=sys.stderr)
+    return 2
+
+
+def parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog=".ci/run", description="Without a tier, runs all that a change must pass.")
+    tiers = parser.add_subparsers(dest="tier", title="tiers")
+    tiers.add_parser("quick", help="formatting, Clippy, the tidy test and the unit tests")
+    changed = tiers.add_parser("changed", help="the lints and suites that test the changed paths")
+    changed.add_argument("base", nargs="?", help="the commit to compare with [default: origin/main, or else main]")
+    only = tiers.add_parser("only", help="the named steps")
+    only.add_argument("names", nargs="+", metavar="STEP", choices=[step.name for step in STEPS])
+    tiers.add_parser("release", help="all checks, the whole availability table, new seeds and fuzzing; resumes")
+    for command in parser, *tiers.choices.values():
+        command.add_argument("--list", action="store_true", default=argparse.SUPPRESS, help="only print the steps")
+    return parser.parse_args(namespace=argparse.Namespace(list=False))
+
+
+def steps_of(arguments: argparse.Namespace) -> list[Step]:
+    steps = list(QUICK if arguments.tier == "quick" else STEPS)
+    if arguments.tier == "only":
+        steps = [step for step in STEPS if step.name in arguments.names]
+    elif arguments.tier == "changed":
+        base = arguments.base or changes.default_base()
+        paths = changes.changed_paths(base)
+        if not paths:
+            raise UsageError(f"no file differs from {base}; name an earlier commit, as in `.ci/run changed HEAD~1`")
+        steps = changes.select(paths)
+        others = ", ".join(step.name for step in STEPS if step not in (BUILD, *steps))
+        print(f"Files changed since {base}: {len(paths)}. Left for the full run: {others or 'nothing'}.")
+    if BUILD not in steps and any(step.needs_build for step in steps):
+        steps.insert(sum(step.lane is BUILD.lane for step in steps), BUILD)
+    return steps
+
+
+class Run:
+    """Owns the directory of the logs, and prints a summary at the end."""
+
+    def __enter__(self) -> Run:
+        LOGS.mkdir(parents=True, exist_ok=True)
+        self.lock = (LOGS / "lock").open("w")
+        try:
+            fcntl.flock(self.lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise UsageError(f"another .ci/run is using {TARGET}; wait for it, or stop it") from None
+        self.began = time.monotonic()
+        self.planned = 0
+        self.results: list[Result] = []
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        print("\n== summary")
+        for result in sorted(self.results, key=lambda it: it.outcome is not Outcome.PASSED):
+            print(result, *NOTABLE.findall(result.output)[:20], sep="\n    ")
+        cpu_s = sum(result.cpu_s for result in self.results)
+        wall_s = time.monotonic() - self.began
+        print(f"{self.passed()} of {self.planned} steps passed in {wall_s:.0f} s wall, {cpu_s:.0f} s CPU", flush=True)
+        self.lock.close()
+
+    def passed(self) -> int:
+        return sum(result.outcome is Outcome.PASSED for result in self.results)
+
+    def steps(self, steps: Sequence[Step], progress: Progress | None = None) -> bool:
+        """Runs the steps that have not passed yet, and returns whether all steps so far have passed."""
+
+        def report(result: Result) -> None:
+            self.results.append(result)
+            print(f"\n{result.output}\n== {result}", flush=True)
+            if progress and result.outcome is Outcome.PASSED:
+                progress.add(result.step)
+
+        # Other sources may have been built since an interruption.
+        left = [step for step in steps if step is BUILD or not (progress and step.name in progress.passed)]
+        if len(left) < len(steps):
+            print(f"== resuming: {len(steps) - len(left)} of {len(steps)} steps have passed before")
+        self.planned += len(left)
+        runner.run(left, LOGS, report)
+        return self.passed() == self.planned
+
+    def release(self) -> bool:
+        progress = Progress(LOGS / "release.json")
+        if not self.steps(STEPS, progress):
+            return False
+        listed = subprocess.run([f"{TARGET}/debug/swarm", "--list"], check=True, capture_output=True)
+        if not self.steps(long_steps(listed.stdout.decode(), progress.first_seed), progress):
+            return False
+        progress.finish()
+        return True

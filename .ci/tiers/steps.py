@@ -1,0 +1,162 @@
+"""The steps of a full run, and the paths that select each one in `.ci/run changed`."""
+
+from .runner import Lane, Step
+
+
+def crates(*directories: str) -> tuple[str, ...]:
+    return tuple(f"{directory}/{name}" for directory in directories for name in ("*.rs", "*Cargo.toml"))
+
+
+def client_suite(name: str, *paths: str) -> Step:
+    command = f'use_releases; tests/clients/run.sh "$built/annulus" {name}'
+    return Step(f"clients-{name}", Lane.MAIN, command, ("tests/clients/*", *paths))
+
+
+RUST = ("*.rs", "*/Cargo.toml")
+SIMULATED = (*crates("engine", "net/wire", "cluster"), "net/src/*", "net/Cargo.toml", "tests/src/*", "tests/Cargo.toml")
+STORAGE = crates("engine", "cluster", "src/server")
+PROTOCOL = (*crates("net/wire", "net/conformance"), "net/vectors.json")
+RUST_DRIVER = (*PROTOCOL, *crates("net/client", "engine/model"))
+WHEEL = (*RUST_DRIVER, "net/python/*", "tuning/package/*")
+# Rust tests read these files.
+TEST_INPUTS = (
+    "engine/*",
+    "cluster/*",
+    "src/*",
+    "docs/reference/*",
+    "docs/internals/peer-protocol.md",
+    "docs/operating/*",
+    "docs/using/rust.md",
+    "net/vectors.json",
+    "net/wire/*",
+    "tests/fuzz/*",
+    "tests/released/*",
+    "tuning/alerts.yml",
+    "tuning/dashboard.json",
+)
+# No step reads these files. Any other path that matches no step, such as Cargo.lock, selects all steps.
+UNCHECKED = (".gitignore", "bench/rivals/Cargo.lock")
+# These paths select all steps, although they match some.
+SHARED = (".ci/tiers/steps.py", ".ci/tiers/runner.py")
+
+BUILD = Step("build", Lane.FIRST, "build")
+EXTENDED_PROCESSES = Step(
+    "extended-processes",
+    Lane.MAIN,
+    "extended_process_tests",
+    (*crates("src", "cluster/backup"), "tests/processes/main.rs", "tests/processes/support*"),
+)
+# These paths select only some modules of that step. The file of a module selects that module and its users.
+PROCESS_MODULES = {
+    "README.md": ("manual",),
+    "docs/get-started.md": ("manual",),
+    "docs/operating/*": ("manual", "secured", "backup", "troubleshooting"),
+    "bench/corpus.sh": ("real_input",),
+    "bench/src/*": ("bench", "compare", "overload"),
+    "cluster/*.rs": ("released", "three_nodes"),
+    "cluster/node/src/frontend/redis*": ("redis",),
+    "engine/*.rs": ("released", "disk_full", "kill_nine"),
+    "net/src/*": ("released", "connections", "hostile"),
+    "net/wire/*.rs": ("released",),
+    "net/client/src/*": ("drivers", "failover"),
+    "net/examples/sqlite_mirror.py": ("changes",),
+    "tests/released/*": ("released",),
+    "tests/without_io_uring.py": ("io_backend",),
+}
+
+STEPS = (
+    Step("format", Lane.FIRST, "cargo fmt --all -- --check", (*RUST, "rustfmt.toml"), needs_build=False),
+    BUILD,
+    # The steps that call Cargo come first in this lane and last in the idle lane, so they rarely wait for its lock.
+    Step(
+        "tidy",
+        Lane.MAIN,
+        "cargo test --workspace --test tidy",
+        ("*.md", "docs/*", "net/go/*", "net/java/*", "net/python/*", "tuning/package/*"),
+        needs_build=False,
+    ),
+    Step("tests", Lane.MAIN, "cargo test --workspace --no-fail-fast", (*RUST, *TEST_INPUTS)),
+    Step("extended-units", Lane.MAIN, "extended_unit_tests", RUST),
+    Step(
+        "without-io-uring",
+        Lane.MAIN,
+        "tests_without_io_uring",
+        ("engine/src/driver*", "net/src/driver*", "tests/without_io_uring.py"),
+    ),
+    EXTENDED_PROCESSES,
+    Step("released-data", Lane.MAIN, "check_released_data", STORAGE),
+    client_suite("python", *WHEEL),
+    client_suite("go", *PROTOCOL, "net/go/*", "docs/using/go.md"),
+    client_suite("java", *PROTOCOL, "net/java/*", "docs/using/java.md"),
+    client_suite("rust", *RUST_DRIVER, "docs/using/rust.md"),
+    client_suite("faults", *WHEEL, "net/go/*", "net/java/*", "tests/src/bin/driver_faults/*"),
+    client_suite("redis", "net/src/*redis*", "cluster/node/*redis*"),
+    client_suite("bucket", *crates("cluster/backup")),
+    client_suite("pages", *WHEEL, "docs/using/*.md", "docs/get-started.md"),
+    Step(
+        "containers",
+        Lane.MAIN,
+        'tests/containers/run.sh "$built"',
+        (
+            "tests/containers/*",
+            "tests/src/bin/verified_load.rs",
+            "tests/without_io_uring.py",
+            "tuning/package/*",
+            "src/server/start*",
+            "src/cli/pre_stop.rs",
+        ),
+    ),
+    Step("console", Lane.MAIN, 'need chromium; tests/console.py "$built/annulus"', ("tests/console.py", "src/admin/*")),
+    Step(
+        "package",
+        Lane.MAIN,
+        'tests/package.sh "$built"',
+        ("tests/package.sh", "tuning/package/*", "src/cli/extras.rs", "LICENSE-*"),
+    ),
+    # In the build directory: the checks count reads from a disk, and TMPDIR may be in memory.
+    Step(
+        "growth",
+        Lane.MAIN,
+        'need ip:iproute2; python3 -B bench/growth --check --bin "$built" --dir "$built"',
+        ("bench/growth/*.py", "bench/launcher.py"),
+    ),
+    Step(
+        "extended-simulation",
+        Lane.IDLE,
+        "cargo test --workspace --test simulation -- --ignored",
+        (*SIMULATED, "tests/simulation/*"),
+    ),
+    Step("ledger", Lane.IDLE, 'need valgrind; "$built/ledger" --check', (*SIMULATED, "bench/ledger.txt", "*/build.rs")),
+    Step("python-lints", Lane.IDLE, ".ci/python", ("*.py", "*.pyi"), needs_build=False),
+    Step("licences", Lane.IDLE, "check_licences", ("*/Cargo.toml", ".cargo/deny.toml"), needs_build=False),
+    Step("alerts", Lane.IDLE, "check_alerts", ("tuning/alerts*",), needs_build=False),
+    Step("tiers", Lane.MAIN, "PYTHONPATH=.ci python3 -B .ci/tests/test_tiers.py", (".ci/*.py",), needs_build=False),
+    Step(
+        "clippy",
+        Lane.IDLE,
+        "cargo clippy --workspace --all-targets --all-features -- -D warnings",
+        (*RUST, "clippy.toml"),
+        needs_build=False,
+    ),
+    Step(
+        "no-default-features",
+        Lane.IDLE,
+        "cargo check --workspace --exclude annulus-bench --no-default-features",
+        RUST,
+        needs_build=False,
+    ),
+    Step("rustdoc", Lane.IDLE, 'RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps', RUST, needs_build=False),
+    # Runs each benchmark once, without measuring it.
+    Step(
+        "benches",
+        Lane.IDLE,
+        "BENCH_SMOKE=1 cargo test --quiet --workspace --bench '*'",
+        (*crates("engine", "net/wire"), "bench/benches/*", "bench/Cargo.toml"),
+    ),
+    Step("new-seeds", Lane.IDLE, "sample_new_seeds", ("tests/swarm.sh", "tests/src/bin/swarm.rs")),
+)
+
+QUICK = (
+    *(step for step in STEPS if step.name in ("format", "clippy", "tidy")),
+    Step("units", Lane.MAIN, "cargo test --workspace --quiet --lib", needs_build=False),
+)

@@ -1,0 +1,28 @@
+//! Runs the seeds that all scenarios share; see `scenarios.rs` in the library.
+
+use std::panic::catch_unwind;
+
+use annulus_tests::scenarios::{DEFAULT_SEEDS, EXTENDED_SEEDS, SCENARIOS, Scenario};
+
+#[test]
+fn every_scenario_passes_with_the_default_seeds() {
+    run_all(|_| DEFAULT_SEEDS.collect());
+}
+
+#[test]
+#[ignore = "slow"]
+fn every_scenario_passes_with_the_extended_seeds() {
+    run_all(|it| EXTENDED_SEEDS.filter(|seed| !it.feature_seeds.contains(seed)).collect());
+}
+
+fn run_all(seeds_of: fn(&Scenario) -> Vec<u64>) {
+    let mut failed = Vec::new();
+    for scenario in SCENARIOS {
+        for seed in seeds_of(scenario) {
+            if catch_unwind(|| scenario.run(seed)).is_err() {
+                failed.push(scenario.replay_command(seed));
+            }
+        }
+    }
+    assert!(failed.is_empty(), "replay the failures with:\n{}", failed.join("\n"));
+}

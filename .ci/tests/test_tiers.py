@@ -20,10 +20,15 @@ class InDirectory(unittest.TestCase):
 
 
 class Runner(InDirectory):
+    def setUp(self):
+        super().setUp()
+        self.lock = os.open(self.dir, os.O_RDONLY)
+        self.addCleanup(os.close, self.lock)
+
     def outcomes(self, *steps):
         results = []
         with contextlib.redirect_stdout(io.StringIO()):
-            runner.run(steps, self.dir, results.append)
+            runner.run(steps, self.dir, self.lock, results.append)
         return {result.step.name: result.outcome for result in results}
 
     def test_step_passes_only_without_a_failure_or_a_skip(self):
@@ -51,7 +56,7 @@ class Runner(InDirectory):
             Step("wait", Lane.IDLE, f"until [ -s {pid} ]; do sleep 0.1; done"),
         ]
         with self.assertRaises(KeyboardInterrupt), contextlib.redirect_stdout(io.StringIO()):
-            runner.run(steps, self.dir, interrupt)
+            runner.run(steps, self.dir, self.lock, interrupt)
         self.assertIn(os.getpid(), runner.live_processes())
         self.assertNotIn(int(pid.read_text()), runner.live_processes())
 
@@ -101,21 +106,30 @@ class Repository(InDirectory):
         first.first_seed = 7
         first.add(STEPS[0])
         self.assertEqual(release.Progress(path).passed, [STEPS[0].name])
+        Path("output.log").touch()
+        first.add(STEPS[1])
         Path("old").write_text("fixed")
-        self.assertRaises(release.SourcesChanged, first.add, STEPS[1])
+        self.assertRaises(runner.RunError, first.add, STEPS[2])
         second = release.Progress(path)
         self.assertEqual((second.passed, second.first_seed), ([], 7))
-        second.add(STEPS[0])
+        Path("old").write_text("text")
+        self.assertEqual(release.Progress(path).passed, first.passed)
         second.finish()
         third = release.Progress(path)
         self.assertEqual(third.passed, [])
         self.assertNotEqual(third.first_seed, 7)
 
+
+class Batches(unittest.TestCase):
+    def test_missing_scenarios_are_an_error(self):
+        self.assertRaises(runner.RunError, release.long_steps, "", 0)
+
     def test_batches_cover_each_seed_once(self):
         seeds = {"random": [], "table": []}
         for step in release.long_steps("random\ntable 396\n", 5000):
-            name, first, count = step.command.split()[2::2]
-            seeds[name] += range(int(first), int(first) + int(count))
+            if step.name.startswith("seeds-"):
+                name, first, count = step.command.split()[2::2]
+                seeds[name] += range(int(first), int(first) + int(count))
         self.assertEqual(seeds, {"random": list(range(5000, 5000 + release.NEW_SEEDS)), "table": list(range(396))})
 
 

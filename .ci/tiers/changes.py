@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from .runner import Step
-from .steps import EXTENDED_PROCESSES, PROCESS_MODULES, SHARED, STEPS, UNCHECKED
+from .runner import RunError, Step
+from .steps import EXTENDED_PROCESSES, PROCESS_MODULES, SHARED, STEPS, TIDY, UNCHECKED
 
 
 def git(*arguments: str) -> str:
@@ -28,14 +28,18 @@ def default_base() -> str:
 
 def changed_paths(base: str) -> list[str]:
     """The files that were changed, added or removed since HEAD left `base`, whether committed or not."""
-    fork = git("merge-base", "HEAD", base).strip()
+    try:
+        fork = git("merge-base", "HEAD", base).strip()
+    except subprocess.CalledProcessError:
+        raise RunError(f"{base} is unknown or unrelated to HEAD; name a commit: `.ci/run changed BASE`") from None
     names = git("diff", "--name-only", "--no-renames", "-z", fork)
     names += git("ls-files", "--others", "--exclude-standard", "-z")
     return sorted(set(names.split("\0")) - {""})
 
 
 def select(paths: Sequence[str]) -> list[Step]:
-    selected: set[Step] = set()
+    # The manual can link to any file.
+    selected = {TIDY}
     modules: set[str] = set()
     for path in paths:
         steps, named = [step for step in STEPS if matches(path, step.paths)], process_modules(path)
@@ -54,7 +58,7 @@ def select(paths: Sequence[str]) -> list[Step]:
 def process_modules(path: str) -> list[str]:
     listed = [module for pattern, names in PROCESS_MODULES.items() if fnmatchcase(path, pattern) for module in names]
     if found := re.match(r"tests/processes/(\w+)", path):
-        files = Path("tests/processes").rglob("*.rs")
+        files = Path("tests/processes").rglob("[a-z]*.rs")
         listed += [found[1], *(file.stem for file in files if f"crate::{found[1]}::" in file.read_text())]
     return listed
 

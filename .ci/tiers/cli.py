@@ -16,27 +16,24 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from . import changes, runner
-from .release import Progress, SourcesChanged, long_steps
-from .runner import Outcome, Result, Step
+from . import changes, runner, sources
+from .release import Progress, long_steps
+from .runner import Outcome, Result, RunError, Step
 from .steps import BUILD, QUICK, STEPS
 
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or "target")
 LOGS = TARGET / "ci"
 # The lines of a log that the summary repeats.
 NOTABLE = re.compile(r"^(?:.*\*\*\* (?:SKIPPED|WARNING)|FAILED: |test \S+ \.\.\. FAILED).*", re.MULTILINE)
-
-
-class UsageError(Exception):
-    """The run cannot start."""
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 
 
 def main() -> int:
     arguments = parse()
-    for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
+    for number in STOP_SIGNALS:
         # nohup ignores SIGHUP.
         if signal.getsignal(number) != signal.SIG_IGN:
-            signal.signal(number, signal.default_int_handler)
+            signal.signal(number, interrupt)
     try:
         steps = steps_of(arguments)
         if arguments.list:
@@ -45,18 +42,24 @@ def main() -> int:
                 print("then batches of seeds for each scenario, and each fuzz target")
             return 0
         with Run() as run:
-            return 0 if (run.release() if arguments.tier == "release" else run.steps(steps)) else 1
+            return 0 if (run.release(steps) if arguments.tier == "release" else run.steps(steps)) else 1
     except KeyboardInterrupt:
-        print("interrupted", file=sys.stderr)
+        print("interrupted" + ("; run it again to resume" if arguments.tier == "release" else ""), file=sys.stderr)
         return 130
-    except SourcesChanged:
-        message = "the sources changed during the run; revert the change to resume, or run again to start over"
     except subprocess.CalledProcessError as error:
         message = f"`{' '.join(error.cmd)}` failed: {os.fsdecode(error.stderr).strip()}"
-    except UsageError as error:
+    except (RunError, OSError) as error:
         message = str(error)
     print(f"error: {message}", file=sys.stderr)
     return 2
+
+
+def interrupt(*_: object) -> None:
+    """Ignores further signals, which would interrupt the stopping of the steps."""
+    for number in STOP_SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
+    os.write(sys.stderr.fileno(), b"stopping the steps\n")
+    raise KeyboardInterrupt
 
 
 def parse() -> argparse.Namespace:
@@ -65,7 +68,7 @@ def parse() -> argparse.Namespace:
     tiers.add_parser("quick", help="formatting, Clippy, the tidy test and the unit tests")
     changed = tiers.add_parser("changed", help="the lints and suites that test the changed paths")
     changed.add_argument("base", nargs="?", help="the commit to compare with [default: origin/main, or else main]")
-    only = tiers.add_parser("only", help="the named steps")
+    only = tiers.add_parser("only", help="the named steps of the full run")
     only.add_argument("names", nargs="+", metavar="STEP", choices=[step.name for step in STEPS])
     tiers.add_parser("release", help="all checks, the whole availability table, new seeds and fuzzing; resumes")
     for command in parser, *tiers.choices.values():
@@ -77,11 +80,14 @@ def steps_of(arguments: argparse.Namespace) -> list[Step]:
     steps = list(QUICK if arguments.tier == "quick" else STEPS)
     if arguments.tier == "only":
         steps = [step for step in STEPS if step.name in arguments.names]
+    elif arguments.tier == "release":
+        # That step only warns. The batches of seeds replace it.
+        steps = [step for step in STEPS if step.name != "new-seeds"]
     elif arguments.tier == "changed":
         base = arguments.base or changes.default_base()
         paths = changes.changed_paths(base)
         if not paths:
-            raise UsageError(f"no file differs from {base}; name an earlier commit, as in `.ci/run changed HEAD~1`")
+            raise RunError(f"no file differs from {base}; name an earlier commit, as in `.ci/run changed HEAD~1`")
         steps = changes.select(paths)
         others = ", ".join(step.name for step in STEPS if step not in (BUILD, *steps))
         print(f"Files changed since {base}: {len(paths)}. Left for the full run: {others or 'nothing'}.")
@@ -99,9 +105,11 @@ class Run:
         try:
             fcntl.flock(self.lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise UsageError(f"another .ci/run is using {TARGET}; wait for it, or stop it") from None
+            raise RunError(f"another run or one of its steps has locked {self.lock.name}; wait, or stop it") from None
         self.began = time.monotonic()
+        self.watch = sources.Watch()
         self.planned = 0
+        self.resumed = 0
         self.results: list[Result] = []
         return self
 
@@ -109,13 +117,19 @@ class Run:
         print("\n== summary")
         for result in sorted(self.results, key=lambda it: it.outcome is not Outcome.PASSED):
             print(result, *NOTABLE.findall(result.output)[:20], sep="\n    ")
+            if result.outcome is not Outcome.PASSED:
+                print(f"    see {LOGS / result.step.name}.log")
+        if missing := self.planned - self.resumed - len(self.results):
+            print(f"Steps that did not run to their end: {missing}")
+        if edited := self.watch.edited():
+            print(f"*** WARNING the results may not cover files that changed during the run, such as {edited[0]}")
         cpu_s = sum(result.cpu_s for result in self.results)
         wall_s = time.monotonic() - self.began
         print(f"{self.passed()} of {self.planned} steps passed in {wall_s:.0f} s wall, {cpu_s:.0f} s CPU", flush=True)
         self.lock.close()
 
     def passed(self) -> int:
-        return sum(result.outcome is Outcome.PASSED for result in self.results)
+        return self.resumed + sum(result.outcome is Outcome.PASSED for result in self.results)
 
     def steps(self, steps: Sequence[Step], progress: Progress | None = None) -> bool:
         """Runs the steps that have not passed yet, and returns whether all steps so far have passed."""
@@ -130,13 +144,14 @@ class Run:
         left = [step for step in steps if step is BUILD or not (progress and step.name in progress.passed)]
         if len(left) < len(steps):
             print(f"== resuming: {len(steps) - len(left)} of {len(steps)} steps have passed before")
-        self.planned += len(left)
-        runner.run(left, LOGS, report)
+        self.planned += len(steps)
+        self.resumed += len(steps) - len(left)
+        runner.run(left, LOGS, self.lock.fileno(), report)
         return self.passed() == self.planned
 
-    def release(self) -> bool:
+    def release(self, steps: Sequence[Step]) -> bool:
         progress = Progress(LOGS / "release.json")
-        if not self.steps(STEPS, progress):
+        if not self.steps(steps, progress):
             return False
         listed = subprocess.run([f"{TARGET}/debug/swarm", "--list"], check=True, capture_output=True)
         if not self.steps(long_steps(listed.stdout.decode(), progress.first_seed), progress):

@@ -5,15 +5,13 @@ Invariant: a step counts as passed only for the sources and the compiler with wh
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
-import subprocess
 import time
 from pathlib import Path
 
-from .changes import changed_paths, git
-from .runner import Lane, Step
+from . import sources
+from .runner import Lane, RunError, Step
 
 NEW_SEEDS = 1000
 # An interruption loses at most one step.
@@ -21,25 +19,27 @@ SEEDS_PER_STEP = 100
 FUZZ_S = 600
 
 
-class SourcesChanged(Exception):
-    """The work tree was edited during a run."""
-
-
 class Progress:
     """The seeds of a release run, and the steps that have passed."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.sources = digest_of_sources()
-        saved = json.loads(path.read_text()) if path.exists() else {}
-        # A fix must pass the seeds that found the fault, so the seeds outlast a change of the sources.
-        self.first_seed: int = saved.get("first_seed", int(time.time()) << 20)
-        self.passed: list[str] = saved["passed"] if saved.get("sources") == self.sources else []
+        self.watch = sources.Watch()
+        try:
+            saved = json.loads(path.read_text()) if path.exists() else {}
+            # A fix must pass the seeds that found the fault, so the seeds outlast a change of the sources.
+            self.first_seed = int(saved.get("first_seed", int(time.time()) << 20))
+            self.passed_by_digest: dict[str, list[str]] = saved.get("passed", {})
+            self.passed = self.passed_by_digest.setdefault(sources.digest(), [])
+        except (AttributeError, TypeError, ValueError):
+            raise RunError(f"cannot resume: {path} is damaged; delete it to start over") from None
+        if saved and not self.passed:
+            print("== starting over: no step has passed with these sources and this compiler")
         self.save()
 
     def add(self, step: Step) -> None:
-        if digest_of_sources() != self.sources:
-            raise SourcesChanged
+        if edited := self.watch.edited():
+            raise RunError(f"{edited[0]} changed during the run; run again, and undo the edit first to resume")
         self.passed.append(step.name)
         self.save()
 
@@ -48,10 +48,9 @@ class Progress:
         self.path.unlink()
 
     def save(self) -> None:
-        names = "sources", "first_seed", "passed"
         temporary = self.path.with_suffix(".new")
         with temporary.open("w") as file:
-            json.dump({name: getattr(self, name) for name in names}, file)
+            json.dump({"first_seed": self.first_seed, "passed": self.passed_by_digest}, file)
             file.flush()
             os.fsync(file)
         temporary.replace(self.path)
@@ -68,12 +67,6 @@ def long_steps(scenarios: str, first_seed: int) -> list[Step]:
     # Every scenario runs its first batch before any runs its second.
     steps = [step for _, step in sorted(batches, key=lambda batch: batch[0])]
     targets = sorted(path.stem for path in Path("tests/fuzz/fuzz_targets").glob("*.rs"))
+    if not (steps and targets):
+        raise RunError("found no scenarios or no fuzz targets; check `swarm --list` and tests/fuzz/fuzz_targets")
     return steps + [Step(f"fuzz-{target}", Lane.MAIN, f"fuzz {target} {FUZZ_S}") for target in targets]
-
-
-def digest_of_sources() -> str:
-    digest = hashlib.sha256(git("rev-parse", "HEAD^{tree}").encode())
-    digest.update(subprocess.run(["rustc", "-vV"], check=True, capture_output=True).stdout)
-    for path in map(Path, changed_paths("HEAD")):
-        digest.update(bytes(path) + (hashlib.sha256(path.read_bytes()).digest() if path.is_file() else b"\0"))
-    return digest.hexdigest()

@@ -19,6 +19,10 @@ from pathlib import Path
 STOP_GRACE_S = 10
 
 
+class RunError(Exception):
+    """The run cannot start or continue."""
+
+
 class Lane(enum.Enum):
     """The steps of one lane run in order."""
 
@@ -62,15 +66,18 @@ class Result:
         return f"{self.step.name:28} {self.outcome.value:9} {self.wall_s:6.0f} s wall {self.cpu_s:6.0f} s CPU"
 
 
-def run(steps: Sequence[Step], logs: Path, report: Callable[[Result], None]) -> None:
-    """Calls `report` whenever a step ends. An exception, such as KeyboardInterrupt, stops the running steps."""
+def run(steps: Sequence[Step], logs: Path, lock: int, report: Callable[[Result], None]) -> None:
+    """Calls `report` whenever a step ends. An exception, such as KeyboardInterrupt, stops the running steps.
+
+    Each step keeps the descriptor `lock` open, even if this process is killed.
+    """
     waiting = {lane: [step for step in steps if step.lane is lane] for lane in Lane}
     running: dict[Lane, Job] = {}
     try:
         while running or any(waiting.values()):
             for lane in [Lane.FIRST] if waiting[Lane.FIRST] or Lane.FIRST in running else list(Lane):
                 if lane not in running and waiting[lane]:
-                    running[lane] = Job(waiting[lane].pop(0), logs)
+                    running[lane] = Job(waiting[lane].pop(0), logs, lock)
             time.sleep(0.05)
             for lane, job in list(running.items()):
                 if result := job.poll():
@@ -87,7 +94,7 @@ def run(steps: Sequence[Step], logs: Path, report: Callable[[Result], None]) -> 
 class Job:
     """A running step."""
 
-    def __init__(self, step: Step, logs: Path) -> None:
+    def __init__(self, step: Step, logs: Path, lock: int) -> None:
         self.step = step
         self.log = logs / f"{step.name}.log"
         self.began = time.monotonic()
@@ -96,7 +103,8 @@ class Job:
         with self.log.open("wb") as log:
             # A process group, not a session: Linux gives each session its own share of the CPU, whatever its priority.
             self.process = subprocess.Popen(
-                [*priority, "bash", "-c", f"source .ci/steps.sh; {step.command}"],
+                [*priority, "bash", "-c", f"(source .ci/steps.sh; {step.command}) {lock}>&-; exit"],
+                pass_fds=[lock],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -112,6 +120,8 @@ class Job:
         if pid == 0:
             return None
         self.process.returncode = os.waitstatus_to_exitcode(status)
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(pid, signal.SIGKILL)
         output = self.log.read_text(errors="replace")
         if is_late:
             outcome = Outcome.TIMED_OUT

@@ -40,6 +40,13 @@ UNCHECKED = (".gitignore", "bench/rivals/Cargo.lock")
 SHARED = (".ci/tiers/steps.py", ".ci/tiers/runner.py")
 
 BUILD = Step("build", Lane.FIRST, "build")
+TIDY = Step(
+    "tidy",
+    Lane.MAIN,
+    "cargo test --workspace --test tidy",
+    ("*.md", "docs/*", "net/go/*", "net/java/*", "net/python/*", "tuning/package/*"),
+    needs_build=False,
+)
 EXTENDED_PROCESSES = Step(
     "extended-processes",
     Lane.MAIN,
@@ -68,13 +75,7 @@ STEPS = (
     Step("format", Lane.FIRST, "cargo fmt --all -- --check", (*RUST, "rustfmt.toml"), needs_build=False),
     BUILD,
     # The steps that call Cargo come first in this lane and last in the idle lane, so they rarely wait for its lock.
-    Step(
-        "tidy",
-        Lane.MAIN,
-        "cargo test --workspace --test tidy",
-        ("*.md", "docs/*", "net/go/*", "net/java/*", "net/python/*", "tuning/package/*"),
-        needs_build=False,
-    ),
+    TIDY,
     Step("tests", Lane.MAIN, "cargo test --workspace --no-fail-fast", (*RUST, *TEST_INPUTS)),
     Step("extended-units", Lane.MAIN, "extended_unit_tests", RUST),
     Step(

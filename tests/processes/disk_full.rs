@@ -2,8 +2,7 @@
 //! deletes continue, and no restart is needed.
 //!
 //! The disk is a small tmpfs in the server's own mount namespace, so that nothing of it is left
-//! behind, whatever happens to the test. Where that is not allowed, the test reports that it was
-//! skipped. tmpfs has no direct I/O; the server logs that and continues.
+//! behind, whatever happens to the test. tmpfs has no direct I/O; the server logs that and continues.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};

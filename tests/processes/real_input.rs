@@ -1,8 +1,8 @@
 //! Real input: every package in Debian's lists, imported and exported again, with a `kill -9` in
 //! between, and compared byte for byte.
 //!
-//! `bench/corpus.sh` makes the input from this host's package lists; a host without them skips the
-//! test and reports that. The comparison is of lines: the input of `import` is compared with the
+//! `bench/corpus.sh` makes the input from this host's package lists.
+//! The comparison is of lines: the input of `import` is compared with the
 //! output of `export`, both as (key, value) bytes, both sorted.
 
 #![expect(clippy::disallowed_methods, reason = "real processes are timed in real time")]

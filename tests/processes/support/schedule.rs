@@ -1,6 +1,6 @@
 //! Decides which tests run at the same time.
 //!
-//! There is one slot for each core. A test takes a slot when it first calls
+//! Each core provides one or two slots. A test takes a slot when it first calls
 //! [`scratch`](super::server::scratch), and keeps it until its thread ends. A test that measures time
 //! or saturates the machine takes all slots with [`run_alone`]. A test that only waits for timers
 //! gives its slot back with [`release_slot`].
@@ -13,13 +13,15 @@ use std::cell::RefCell;
 use std::num::NonZero;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
-/// How many tests may run without a slot, in addition to those that have one.
-const WAITING_TESTS_MAX: usize = 6;
+/// The default tests mostly wait, so they share cores.
+const DEFAULT_TESTS_PER_CORE: usize = 2;
+/// Threads for tests that run without a slot, in addition to the highest number of slots.
+const SPARE_THREADS: usize = 4;
 
 /// Waits until no other test has a slot, and takes all of them. Call it first in the test.
 pub(crate) fn run_alone() {
     release_slot();
-    HELD.set(Some(Slots::acquire(cores())));
+    HELD.set(Some(Slots::acquire(slot_count())));
 }
 
 /// Lets another test start, because the rest of this one needs almost no CPU time.
@@ -30,7 +32,8 @@ pub(crate) fn release_slot() {
 /// Options for the servers of this test. A shard that spins takes its core from the other tests, so only a test that
 /// runs alone keeps the default.
 pub(super) fn server_options() -> Option<String> {
-    let is_alone = HELD.with_borrow(|held| held.as_ref().is_some_and(|slots| slots.0 == cores()));
+    let is_alone =
+        HELD.with_borrow(|held| held.as_ref().is_some_and(|slots| slots.0 == slot_count()));
     (!is_alone).then(|| "--spin=0s".to_owned())
 }
 
@@ -63,7 +66,7 @@ struct Slots(usize);
 
 impl Slots {
     fn acquire(count: usize) -> Slots {
-        let (mut queue, total) = (lock_queue(), cores().max(count));
+        let (mut queue, total) = (lock_queue(), slot_count().max(count));
         let ticket = queue.next_ticket;
         queue.next_ticket += 1;
         while queue.first_waiting_ticket != ticket || queue.slots_in_use + count > total {
@@ -83,6 +86,11 @@ impl Drop for Slots {
     }
 }
 
+fn slot_count() -> usize {
+    let is_extended = std::env::args().any(|it| it == "--ignored" || it == "--include-ignored");
+    if is_extended { cores() } else { cores() * DEFAULT_TESTS_PER_CORE }
+}
+
 fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, NonZero::get)
 }
@@ -94,7 +102,7 @@ fn cores() -> usize {
 static SET_TEST_THREADS: extern "C" fn() = {
     extern "C" fn set_test_threads() {
         if std::env::var_os("RUST_TEST_THREADS").is_none() {
-            let threads = (cores() + WAITING_TESTS_MAX).to_string();
+            let threads = (cores() * DEFAULT_TESTS_PER_CORE + SPARE_THREADS).to_string();
             // SAFETY: before `main` the process has only one thread.
             unsafe { std::env::set_var("RUST_TEST_THREADS", threads) };
         }

@@ -76,7 +76,8 @@ STEPS = (
     BUILD,
     # The steps that call Cargo come first in this lane and last in the idle lane, so they rarely wait for its lock.
     TIDY,
-    Step("tests", Lane.MAIN, "cargo test --workspace --no-fail-fast", (*RUST, *TEST_INPUTS)),
+    # With the descriptor limit of a new user.
+    Step("tests", Lane.MAIN, "ulimit -S -n 1024; cargo test --workspace --no-fail-fast", (*RUST, *TEST_INPUTS)),
     Step("extended-units", Lane.MAIN, "extended_unit_tests", RUST),
     Step(
         "without-io-uring",

@@ -7,9 +7,6 @@ target="$(realpath -m "${CARGO_TARGET_DIR:-target}")"
 built="$target/debug"
 releases="${RELEASES_DIR:-$PWD/../shared/released}"
 
-# Property tests use fixed cases here, and new ones everywhere else, so that the result is repeatable.
-export PROPTEST_RNG_SEED=20261219
-
 # cargo_tool NAME VERSION: compiles a program from crates.io, and puts it on PATH.
 cargo_tool() {
     cached "$1-$2" cargo install --quiet --locked --debug "$1@$2" --root

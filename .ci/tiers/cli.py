@@ -39,7 +39,7 @@ def main() -> int:
         if arguments.list:
             print("".join(f"{step.name:20} {step.command}\n" for step in steps), end="")
             if arguments.tier == "release":
-                print("then batches of seeds for each scenario, and each fuzz target")
+                print("then batches of seeds for each scenario, new cases of the property tests, and each fuzz target")
             return 0
         with Run() as run:
             return 0 if (run.release(steps) if arguments.tier == "release" else run.steps(steps)) else 1

@@ -69,4 +69,5 @@ def long_steps(scenarios: str, first_seed: int) -> list[Step]:
     targets = sorted(path.stem for path in Path("tests/fuzz/fuzz_targets").glob("*.rs"))
     if not (steps and targets):
         raise RunError("found no scenarios or no fuzz targets; check `swarm --list` and tests/fuzz/fuzz_targets")
+    steps.append(Step("properties", Lane.MAIN, f"PROPTEST_RNG_SEED={first_seed} cargo test --workspace --lib"))
     return steps + [Step(f"fuzz-{target}", Lane.MAIN, f"fuzz {target} {FUZZ_S}") for target in targets]

@@ -498,15 +498,17 @@ fn tier_step_at(
     let least = if avoid.places.is_empty() { width } else { 2 };
     let chosen = (least..=width).rev().find_map(lightest)?;
 
-    let holds_all = |arc: usize| {
-        chosen.iter().all(|place| arcs.tables_of(arc).iter().any(|table| table.place == *place))
+    // The output takes the place of the newest input, so it would overtake a table between the inputs.
+    let are_adjacent = |arc: usize| {
+        let mut windows = arcs.tables_of(arc).windows(chosen.len());
+        windows.any(|window| window.iter().map(|table| &table.place).eq(chosen))
     };
     let mut range = arcs.range(start);
     let bytes_of =
         |range: &TokenRange| chosen.iter().map(|p| entry(*p).bytes_within(range)).sum::<f64>();
     let limit = 2.0 * to_f64(options.table_size);
     for arc in start + 1..arcs.len() {
-        let merges_on = depth(arc) * 8 >= options.runs_max * 7 && holds_all(arc);
+        let merges_on = depth(arc) * 8 >= options.runs_max * 7 && are_adjacent(arc);
         if !merges_on || !is_whole(chosen, arc) || bytes_of(&range) >= limit {
             break;
         }

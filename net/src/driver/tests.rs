@@ -24,16 +24,6 @@ struct Server {
     thread: JoinHandle<Result<SocketStats, String>>,
 }
 
-/// The usual soft limit of 1,024 is too low for both ends of many connections.
-fn raise_descriptor_limit() {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: a writable `rlimit` that outlives the call.
-    assert_eq!(unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) }, 0);
-    limit.rlim_cur = limit.rlim_max;
-    // SAFETY: a readable `rlimit` that outlives the call.
-    assert_eq!(unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) }, 0);
-}
-
 impl Server {
     fn start(
         limits: Limits,
@@ -509,7 +499,7 @@ fn connections_over_the_limit_are_closed_and_slots_reused() {
 
 #[test]
 fn senders_outnumbering_buffers_are_all_served() {
-    raise_descriptor_limit();
+    annulus_engine::driver::descriptors::raise_limit().unwrap();
     let server = Server::start(Limits::default(), echo);
     let mut streams: Vec<_> = (0..600).map(|_| server.connect()).collect();
     let request = pattern(60_000, 2);
@@ -524,7 +514,7 @@ fn senders_outnumbering_buffers_are_all_served() {
 
 #[test]
 fn idle_connections_hold_no_buffers() {
-    raise_descriptor_limit();
+    annulus_engine::driver::descriptors::raise_limit().unwrap();
     let server = Server::start(Limits::default(), echo);
     let mut streams: Vec<_> = (0..1000).map(|_| server.connect()).collect();
     for stream in &mut streams {

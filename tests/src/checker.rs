@@ -1,13 +1,14 @@
 //! Checkers: pure functions from a history to the violations in it.
 //!
 //! Invariant: a checker is sound: what it reports violates a guarantee of the manual (P1 to P9),
-//! whatever else happened in the run. It is not complete: what it cannot decide, it lets pass.
+//! whatever else happened in the run. `tally.rs` counts what a loss excuses or a checker cannot decide.
 //! Each is tested on histories of a toy store (`toy.rs`): thousands of correct ones, in which it
 //! must find nothing, and ones from the same store with a bug, which it must find.
 //!
 //! | file            | guarantee                                                           |
 //! |-----------------|---------------------------------------------------------------------|
 //! | `origin.rs`     | only written values, none `NOT_STARTED`, one version for each       |
+//! | `levels.rs`     | a reply counts as many nodes as the client required                 |
 //! | `versions.rs`   | last write wins: a read returns the newest version it must see      |
 //! | `siblings.rs`   | siblings: complete, and none that was replaced                      |
 //! | `as_of.rs`      | no write at or below `as_of` is missing from the reply              |
@@ -19,19 +20,23 @@
 //! | `converge.rs`   | all replicas are equal after healing                                |
 //!
 //! `redis.rs` checks the calls of Redis clients, which have a history of their own. `feed.rs` checks the
-//! mirrors of change feeds.
+//! mirrors of change feeds, and `restore.rs` restored keys.
 
 pub mod as_of;
 pub mod converge;
 pub mod feed;
 mod ledger;
+pub mod levels;
+pub(crate) mod losses;
 pub mod order;
 pub mod origin;
 pub mod redis;
 pub mod register;
+pub(crate) mod restore;
 pub mod resurrection;
 pub mod session;
 pub mod siblings;
+mod tally;
 #[cfg(test)]
 mod toy;
 pub mod ttl;
@@ -42,6 +47,7 @@ use std::fmt;
 
 use crate::history::{Answer, Call, EventId, History, Mode, Reading, Receipt, Seen};
 pub use converge::{Dump, Held};
+pub use tally::{Share, Tally};
 
 /// A violated guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,6 +79,7 @@ pub fn check(history: &History) -> Vec<Violation> {
     found.extend(ttl::check(history));
     match history.rules.mode {
         Mode::Lww => {
+            found.extend(levels::check(history));
             found.extend(versions::check(history));
             found.extend(session::check(history));
             found.extend(order::check(history));
@@ -80,6 +87,7 @@ pub fn check(history: &History) -> Vec<Violation> {
             found.extend(resurrection::check(history));
         }
         Mode::Siblings => {
+            found.extend(levels::check(history));
             found.extend(siblings::check(history));
             found.extend(session::check(history));
             found.extend(as_of::check(history));

@@ -18,6 +18,7 @@
 //! `point_in_time.rs` restores of them, `backups.rs` backups as earlier releases make them,
 //! `redis.rs` the Redis clients, `items.rs` the clients of ordered items, `scripted.rs` clients that are
 //! `async` functions, `monitor.rs` the faults and the readiness of nodes.
+//! `observer.rs` records what clients cannot see, and `planted.rs` has bugs that test the checkers.
 //! Nodes are numbered from 0; as origins of writes, from 1.
 
 mod archives;
@@ -34,8 +35,10 @@ pub(crate) mod lockstep;
 mod members;
 mod monitor;
 mod nodes;
+mod observer;
 mod operator;
 mod options;
+mod planted;
 mod point_in_time;
 mod redis;
 mod restores;
@@ -66,13 +69,14 @@ pub(crate) use items::ItemOptions;
 use operator::Operator;
 pub use options::{ClusterOptions, FEW, LWW, REGISTERS, SIBLINGS};
 use options::{centres, schema};
+pub use planted::PlantedBug;
 use redis::RedisClients;
 pub use redis::RedisOptions;
 use restores::DiskCopy;
 use wires::Streams;
 
 use crate::calls::{CallMix, PlannedCall};
-use crate::checker::Violation;
+use crate::checker::{Tally, Violation};
 use crate::history::{History, Mark, Mode, Rules};
 use crate::network::{Network, ShardAddress};
 use crate::store::tiny_options;
@@ -80,7 +84,10 @@ use crate::store::tiny_options;
 /// A disk with this capacity refuses new data, and still has room for deletes.
 pub const FULL_DISK_BYTES: u64 = 64 << 20;
 /// Time for the final reads, in nanoseconds.
-const AUDIT_NANOS: u64 = 120_000_000_000;
+const AUDIT_NANOS: u64 = 60_000_000_000;
+/// The most disk operations for which a record of the log waits: its write, a sync in progress and the next sync, each
+/// of at most two segments. Segments are tiny here, so it can also wait for the creation of two, of six operations each.
+const LOG_OPERATIONS_MAX: u64 = 5 + 2 * 6;
 
 struct Node {
     hosts: Vec<Host>,
@@ -148,6 +155,9 @@ pub struct SimCluster {
     copies_refused: u64,
     archive: archives::Archive,
     history_log: HistoryLog,
+    observer: observer::Observer,
+    /// The unproved results of the audits.
+    audits: Tally,
     /// Violations that are not found in histories.
     broken: Vec<Violation>,
     /// Log of what happened to the nodes.
@@ -254,14 +264,14 @@ impl SimCluster {
             operators.push(Operator::restricted(index, all, rng.next_u64(), now));
         }
         let mut history_log = HistoryLog::default();
+        history_log.planted_bug = options.planted_bug;
+        if centres(options) > 1 {
+            history_log.local_namespaces = vec![LWW, SIBLINGS, FEW];
+        }
         let window_nanos = match options.durability {
             Durability::Sync => 0,
-            // Time for the disk: for the write, for a sync in progress when the window has passed,
-            // and for the next sync; each covers at most two segments. Segments in scenarios are
-            // tiny: writes that arrive while one is created, which takes six operations, may fill
-            // it and wait for the next (members 1493).
             Durability::Periodic { window_ms } => {
-                (window_ms + 100) * 1_000_000 + (5 + 2 * 6) * options.disk_nanos_max
+                (window_ms + 100) * 1_000_000 + LOG_OPERATIONS_MAX * options.disk_nanos_max
             }
         };
         let rules = |mode| Rules {
@@ -309,6 +319,8 @@ impl SimCluster {
             copies_refused: 0,
             archive: archives::Archive::default(),
             history_log,
+            observer: observer::Observer::default(),
+            audits: Tally::default(),
             broken: Vec::new(),
             event_log: Vec::new(),
             turns: 0,
@@ -451,9 +463,14 @@ impl SimCluster {
         self.history_log.histories()
     }
 
+    /// Like [`Self::quiet`], but only for the clients that read and write single keys.
+    pub fn quiet_clients(&mut self) {
+        self.clients.iter_mut().for_each(|client| client.is_quiet = true);
+    }
+
     /// Stops clients from starting calls; calls in progress continue.
     pub fn quiet(&mut self) {
-        self.clients.iter_mut().for_each(|client| client.is_quiet = true);
+        self.quiet_clients();
         self.operators.iter_mut().for_each(|operator| operator.is_quiet = true);
         self.redis.set_quiet(true);
         self.items.set_quiet(true);
@@ -517,6 +534,7 @@ impl SimCluster {
         };
         let ended = self.drive_until(until, done);
         self.clients.truncate(drivers);
+        self.count_repeated_reads(now);
         let auditors = drivers..operator::FIRST as usize;
         let is_over = |route: &Route| auditors.contains(&(route.client as usize));
         let over = self.routes.extract_if(.., |_, route| is_over(route));

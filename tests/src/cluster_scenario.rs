@@ -13,7 +13,7 @@ mod draw;
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use annulus_engine::sim::Rng;
 
-use crate::checker::{Violation, describe};
+use crate::checker::{Tally, Violation, describe};
 use crate::cluster::{ClusterOptions, REGISTERS, SimCluster};
 use crate::fault_plan::{self, ScenarioEvent, Severity};
 
@@ -42,6 +42,8 @@ pub struct ClusterScenario {
     pub splits: u64,
     /// Changes to the newest placement version requested per chapter.
     pub rebalances: u64,
+    /// Attempts per chapter to raise an older format version.
+    pub finalizations: u64,
     /// How often the first node that joins is killed while it joins.
     pub kills: u64,
     /// How often per chapter a node's disks are replaced by an old copy.
@@ -87,6 +89,10 @@ pub struct ScenarioStats {
     pub restricted_writes: (u64, u64),
     /// Restores that were checked, and those that were refused.
     pub restores: (u64, u64),
+    /// Whether the cluster raised its format version.
+    pub is_upgraded: bool,
+    /// The results that passed without being proved correct.
+    pub tally: Tally,
 }
 
 impl ClusterScenario {
@@ -104,6 +110,7 @@ impl ClusterScenario {
     pub(crate) fn run_on(&self, cluster: &mut SimCluster) -> Result<ScenarioStats, String> {
         let mut rng = Rng::new(self.options.seed ^ 0x7E11);
         let mut interrupted = 0;
+        let upgrades = self.finalizations > 0 && !cluster.is_finalized();
         if self.restore_points > 0 {
             cluster.archive();
         }
@@ -123,6 +130,7 @@ impl ClusterScenario {
                 || self.options.operators + self.options.spares > 0
                 || self.options.replicas_begin > 0
                 || self.options.users
+                || upgrades
             {
                 keep_a_majority(&mut plan);
             }
@@ -141,6 +149,12 @@ impl ClusterScenario {
                 ]);
             }
             plan.extend(self.draw_changes(&mut rng));
+            if upgrades {
+                plan.extend(
+                    (0..self.finalizations)
+                        .map(|_| (rng.below(self.nanos), ScenarioEvent::Finalize)),
+                );
+            }
             plan.sort_by_key(|(at, _)| *at);
             for (at, event) in plan {
                 cluster.drive_until(begin.after_nanos(at), |_| false);
@@ -174,6 +188,8 @@ impl ClusterScenario {
             copies_refused: cluster.copies_refused(),
             restricted_writes: cluster.restricted_writes(),
             restores: cluster.restores(),
+            is_upgraded: upgrades && cluster.is_finalized(),
+            tally: cluster.tally(),
         };
         Ok(stats)
     }
@@ -362,14 +378,17 @@ impl ClusterScenario {
         cluster.drive(self.options.disk_nanos_max);
         self.start_all(cluster)?;
         cluster.drive_until(cluster.settles_at(), |_| false);
+        let healed = cluster.now();
         // A change whose proposer was lost takes effect when the planner reads the register: every 20 s.
         cluster.drive_until(cluster.now().after_nanos(25_000 * MS), |it| !it.has_open_vote());
+        // Only moves of partitions extend the time, because they transfer data.
+        let left_nanos = HEALING_NANOS - cluster.now().nanos_since(healed);
         self.settle_members(cluster)?;
-        // Usually they are equal much earlier.
-        let begin = cluster.now();
+        let until = cluster.now().after_nanos(left_nanos);
+        // Usually the replicas are equal much earlier.
         let mut differences = Vec::new();
         for millis in [2_000, 4_000, 8_000, 16_000, 30_000] {
-            cluster.drive(millis * MS);
+            cluster.drive_until(cluster.now().after_nanos(millis * MS).min(until), |_| false);
             // A membership change in progress may have been made only now.
             if cluster.map().is_some_and(|map| !map.is_settled()) {
                 self.settle_members(cluster)?;
@@ -385,11 +404,9 @@ impl ClusterScenario {
                 break;
             }
         }
-        debug_assert!(cluster.now() <= begin.after_nanos(HEALING_NANOS + 1_000 * MS));
         if !differences.is_empty() {
             return Err(self.report(cluster, "replicas differ after healing", &differences));
         }
-        let until = begin.after_nanos(HEALING_NANOS);
         while !cluster.doubts().is_empty() && cluster.now() < until {
             cluster.drive(500 * MS);
         }

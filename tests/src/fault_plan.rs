@@ -76,6 +76,8 @@ pub enum ScenarioEvent {
     Leave(u32),
     /// The node is force-removed; if the flag is set, it crashes first.
     Replace(u32, bool),
+    /// An operator raises the format version.
+    Finalize,
     /// Each partition is split in two.
     Split,
     /// Partitions move to the newest placement version.
@@ -270,6 +272,7 @@ impl ScenarioEvent {
                 }
                 cluster.replace(*node);
             }
+            ScenarioEvent::Finalize => cluster.finalize(),
             ScenarioEvent::Split => cluster.split(),
             ScenarioEvent::Rebalance => cluster.rebalance(),
             ScenarioEvent::Place(near, far) => cluster.set_replica_counts(*near, *far),

@@ -5,6 +5,7 @@
 use annulus_engine::sim::Rng;
 
 use crate::calls::Target;
+use crate::checker::Tally;
 use crate::cluster::{FeedOptions, LWW, SimCluster};
 use crate::cluster_scenario::ClusterScenario;
 use crate::fault_plan::ScenarioEvent;
@@ -63,6 +64,14 @@ impl FeedScenario {
     /// # Errors
     /// A description of the violations.
     pub fn run(&self) -> Result<usize, String> {
+        self.run_with_tally().map(|(cursors, _)| cursors)
+    }
+
+    /// Like [`Self::run`], and also returns the unproved results.
+    ///
+    /// # Errors
+    /// A description of the violations.
+    pub fn run_with_tally(&self) -> Result<(usize, Tally), String> {
         let mut cluster = SimCluster::new(&self.cluster.options);
         cluster.add_feeds(self.feeds);
         cluster.start_in_turn();
@@ -70,8 +79,8 @@ impl FeedScenario {
         if self.cluster.options.seed % 4 < 2 && self.cluster.options.spares == 0 {
             self.stop_a_node(&mut cluster);
         }
-        self.cluster.run_on(&mut cluster)?;
-        Ok(cluster.feed_cursors())
+        let stats = self.cluster.run_on(&mut cluster)?;
+        Ok((cluster.feed_cursors(), stats.tally))
     }
 
     /// Lets a node hand over, so that the first faults strike while cursors pass it.

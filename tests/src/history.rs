@@ -3,11 +3,20 @@
 //!
 //! Invariant: a history is plain data in the order of invocation, from one namespace of one run;
 //! times are true virtual time in nanoseconds, whatever the nodes' clocks. Every value is written
-//! at most once, so a value identifies its write. It is the client's view only: nothing comes from
-//! inside a node, except the marks of faults and of convergence.
+//! at most once, so a value identifies its write. Results come only from clients. Marks, clocks and
+//! topologies limit what a fault may excuse.
+
+mod clocks;
+mod placement;
+
+use std::collections::BTreeMap;
 
 use annulus_engine::model::{OriginId, Timestamp};
-use annulus_net::wire::fields::Version;
+use annulus_net::wire::fields::{Level, Version};
+
+pub(crate) use self::clocks::ClockOffsets;
+use self::placement::Placement;
+pub use self::placement::Shards;
 
 /// Index of an event in a history.
 pub type EventId = usize;
@@ -131,6 +140,19 @@ impl Call {
     }
 }
 
+/// What a client required of a call.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Request {
+    /// W or R, with the namespace's default filled in.
+    pub(crate) level: Level,
+    /// PW or PR.
+    pub(crate) primary: Level,
+    /// Whether only replicas count.
+    pub(crate) is_strict: bool,
+    /// The time after which no node may assign a timestamp to the write, if the nodes know it.
+    pub(crate) deadline: Option<u64>,
+}
+
 /// One live value that a read returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Seen {
@@ -251,12 +273,21 @@ pub fn origin_of(node: u32) -> OriginId {
 /// Faults and events of nodes on which guarantees depend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {
-    /// A node lost unsynced writes: its process or its power ended.
+    /// A node lost unsynced writes: its power or its disk failed.
     Crashed {
         /// The node.
         node: u32,
         /// The time.
         at: u64,
+    },
+    /// A node's process ended, and lost the writes that it had not passed to the kernel.
+    Killed {
+        /// The node.
+        node: u32,
+        /// The time.
+        at: u64,
+        /// The longest time for which the process keeps an acknowledged write to itself.
+        buffered_nanos: u64,
     },
     /// A node or its disk stalled, so that due syncs were late.
     Stood {
@@ -269,6 +300,22 @@ pub enum Mark {
     },
     /// A node lost its disks permanently.
     DiskLost {
+        /// The node.
+        node: u32,
+        /// The time.
+        at: u64,
+    },
+    /// A node lost the data of some shards permanently.
+    ShardsLost {
+        /// The node.
+        node: u32,
+        /// The lost shards.
+        shards: Shards,
+        /// The time.
+        at: u64,
+    },
+    /// All lost shards of a node have caught up with the other replicas.
+    Rebuilt {
         /// The node.
         node: u32,
         /// The time.
@@ -291,8 +338,7 @@ pub enum Mark {
         /// The time.
         at: u64,
     },
-    /// A node was removed and its data has moved: only writes that it alone had acknowledged are
-    /// lost.
+    /// A node is no longer a member, and its partitions have moved.
     Left {
         /// The node.
         node: u32,
@@ -311,13 +357,33 @@ impl Mark {
     #[must_use]
     pub fn disks_gone(&self) -> Option<(u32, u64)> {
         match *self {
-            Mark::DiskLost { node, at } | Mark::GivenUp { node, at } | Mark::Left { node, at } => {
-                Some((node, at))
-            }
-            Mark::Crashed { .. }
-            | Mark::Stood { .. }
-            | Mark::RolledBack { .. }
-            | Mark::Converged { .. } => None,
+            Mark::DiskLost { node, at }
+            | Mark::ShardsLost { node, at, .. }
+            | Mark::GivenUp { node, at } => Some((node, at)),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn node(&self) -> Option<u32> {
+        self.node_and_time().0
+    }
+
+    pub(crate) fn time(&self) -> u64 {
+        self.node_and_time().1
+    }
+
+    fn node_and_time(&self) -> (Option<u32>, u64) {
+        match *self {
+            Mark::Crashed { node, at }
+            | Mark::Killed { node, at, .. }
+            | Mark::Stood { node, until: at, .. }
+            | Mark::DiskLost { node, at }
+            | Mark::ShardsLost { node, at, .. }
+            | Mark::Rebuilt { node, at }
+            | Mark::RolledBack { node, at, .. }
+            | Mark::GivenUp { node, at }
+            | Mark::Left { node, at } => (Some(node), at),
+            Mark::Converged { at } => (None, at),
         }
     }
 }
@@ -331,13 +397,25 @@ pub struct History {
     pub events: Vec<Event>,
     /// Marks in the order of time.
     pub marks: Vec<Mark>,
+    /// For the calls of simulated clients.
+    pub(crate) requests: BTreeMap<EventId, Request>,
+    /// In the order of time; empty if the clocks are unknown.
+    pub(crate) clocks: Vec<ClockOffsets>,
+    pub(crate) placement: Placement,
 }
 
 impl History {
     /// An empty history.
     #[must_use]
     pub fn new(rules: Rules) -> History {
-        History { rules, events: Vec::new(), marks: Vec::new() }
+        History {
+            rules,
+            events: Vec::new(),
+            marks: Vec::new(),
+            requests: BTreeMap::new(),
+            clocks: Vec::new(),
+            placement: Placement::default(),
+        }
     }
 
     /// Adds a call; its reply may be filled in later.
@@ -355,6 +433,27 @@ impl History {
     /// Reads that were answered.
     pub fn readings(&self) -> impl Iterator<Item = (EventId, &Event, &Reading)> {
         self.iter().filter_map(|(id, event)| Some((id, event, event.reading()?)))
+    }
+
+    /// The put that writes this value.
+    pub(crate) fn put_of(&self, written: ValueId) -> Option<&Event> {
+        self.events.iter().find(|it| matches!(it.call, Call::Put { value, .. } if value == written))
+    }
+
+    /// The time by which a write has received its timestamp, if it ever does; `u64::MAX` if there is no such time.
+    pub(crate) fn stamped_by(&self, id: EventId) -> u64 {
+        let event = &self.events[id];
+        if event.receipt().is_some() {
+            return event.returned;
+        }
+        let deadline = self.requests.get(&id).and_then(|it| it.deadline);
+        deadline.or_else(|| self.converged_after(event.returned)).unwrap_or(u64::MAX)
+    }
+
+    /// The first time after `time` at which all replicas were equal.
+    pub(crate) fn converged_after(&self, time: u64) -> Option<u64> {
+        let converged = self.marks.iter().filter(|mark| matches!(mark, Mark::Converged { .. }));
+        converged.map(Mark::time).find(|at| time < *at)
     }
 
     /// The latest time not after `time` at which all replicas were equal.

@@ -9,14 +9,15 @@
 //! - No item shows less than a write that was acknowledged before the read, if their replicas must overlap. So no
 //!   item is lost, and no deleted item returns.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use annulus_engine::model::{Instant, NamespaceId};
 use annulus_net::wire::Version;
 
 use crate::checker::Violation;
-use crate::history::Mark;
+use crate::checker::losses::KeyFaults;
+use crate::history::{History, Receipt};
 
 /// A namespace and the number of a group in it.
 pub type Group = (NamespaceId, u8);
@@ -107,9 +108,11 @@ pub struct ItemHistory {
 }
 
 impl ItemHistory {
-    /// Checks all pages. A key has at most `replicas` replicas, and `marks` are the faults of the run.
+    /// Checks all pages. A key has at most `replicas` replicas, and `run` is any other history of the run.
     #[must_use]
-    pub fn check(&self, replicas: u8, marks: &[Mark]) -> (ItemStats, Vec<Violation>) {
+    pub fn check(&self, replicas: u8, run: &History) -> (ItemStats, Vec<Violation>) {
+        // That history has no such key, so the faults of all nodes count.
+        let faults = KeyFaults::of(run, u32::MAX);
         let (mut stats, mut found) = (ItemStats::default(), Vec::new());
         for page in &self.pages {
             let mut report = |key: u32, what: String| {
@@ -132,7 +135,7 @@ impl ItemHistory {
                     (writes[at].outcome == WriteOutcome::Unknown, writes[at].version, at)
                 };
                 let required =
-                    (0..writes.len()).filter(|at| must_see(page, &writes[*at], replicas, marks));
+                    (0..writes.len()).filter(|at| must_see(page, &writes[*at], replicas, &faults));
                 let floor = required.max_by_key(|at| rank(*at));
                 let is_possible = |at: usize, is_delete: bool| {
                     let is_sent = |it: &ItemWrite| {
@@ -140,6 +143,9 @@ impl ItemHistory {
                     };
                     writes.get(at).is_some_and(|it| it.is_delete == is_delete && is_sent(it))
                         && Some(rank(at)) >= floor.map(rank)
+                        && !floor.is_some_and(|floor| {
+                            is_settled_before(run, &writes[at], &writes[floor])
+                        })
                 };
                 let value = shown.remove(item);
                 let is_correct = match value {
@@ -166,14 +172,20 @@ impl ItemHistory {
 }
 
 /// Whether the replicas that still have the write overlap those of the page.
-fn must_see(page: &Page, write: &ItemWrite, replica_count: u8, marks: &[Mark]) -> bool {
+fn must_see(page: &Page, write: &ItemWrite, replica_count: u8, faults: &KeyFaults<'_>) -> bool {
     let WriteOutcome::Acknowledged { at, replicas } = write.outcome else { return false };
-    let lost = marks.iter().filter_map(|mark| match *mark {
-        // A node that was force-removed may acknowledge writes until it learns of that.
-        Mark::GivenUp { node, at } if at <= page.replied.0 => Some(node),
-        Mark::DiskLost { node, at } if (write.sent.0..=page.replied.0).contains(&at) => Some(node),
-        _ => None,
-    });
-    let left = || usize::from(replicas).saturating_sub(lost.collect::<BTreeSet<_>>().len());
-    at <= page.sent && left() + usize::from(page.replicas) > usize::from(replica_count)
+    let receipt =
+        Receipt { acks: replicas, primary: replicas, durable: replicas, ..Receipt::default() };
+    let copies =
+        || faults.survival(write.sent.0, at.0, receipt).during(page.sent.0, page.replied.0);
+    at <= page.sent && copies().readable + page.replicas > replica_count
+}
+
+/// Whether a write with an unknown outcome was over too early to win over the later one.
+fn is_settled_before(run: &History, write: &ItemWrite, later: &ItemWrite) -> bool {
+    write.outcome == WriteOutcome::Unknown
+        && run.converged_after(write.sent.0).is_some_and(|at| match later.version {
+            Some(version) => run.latest_timestamp_us(at) < version.timestamp.wall().0,
+            None => write.is_delete && at < later.sent.0,
+        })
 }

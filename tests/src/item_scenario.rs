@@ -77,6 +77,7 @@ impl ItemScenario {
             batch_max,
             delete_percent: [30, 60, 95][rng.index(3)],
             levels,
+            removals_max: u8::try_from(cluster.changes * cluster.chapters).expect("a few"),
             pause_nanos_max: 2 * cluster.nanos * clients / requests,
         };
         ItemScenario { cluster, items }
@@ -92,9 +93,8 @@ impl ItemScenario {
         self.cluster.start_all(&mut cluster)?;
         self.cluster.run_on(&mut cluster)?;
         let is_audited = cluster.audit_items();
-        let marks = cluster.histories().next().map_or(&[][..], |(_, history)| &history.marks);
-        let (stats, violations) =
-            cluster.item_history().check(self.cluster.options.replicas, marks);
+        let (_, run) = cluster.histories().next().expect("every run has histories");
+        let (stats, violations) = cluster.item_history().check(self.cluster.options.replicas, run);
         match (is_audited, violations.is_empty()) {
             (true, true) => Ok(stats),
             (false, _) => Err(self.cluster.report(

@@ -7,6 +7,7 @@ use std::ops::Range;
 use annulus_engine::sim::Rng;
 
 use crate::availability::AvailabilityScenario;
+use crate::checker::Tally;
 use crate::cluster_scenario::{ClusterScenario, ScenarioStats};
 use crate::concurrent_scenario;
 use crate::engine_scenario::{self, CrashScenario};
@@ -54,8 +55,16 @@ pub const SCENARIOS: &[Scenario] = &[
     cluster("archives", ClusterScenario::draw_with_archive, 8..28),
     other("redis", run_redis, 0..16),
     other("items", run_items, 0..10),
-    other("feed", run_feed, 0..8),
-    other("availability", run_availability, 0..AvailabilityScenario::IMPAIRMENTS),
+    Scenario {
+        name: "feed",
+        feature_seeds: 0..8,
+        exhaustive_seeds: None,
+        body: Body::Tallied(run_feed),
+    },
+    Scenario {
+        exhaustive_seeds: Some(AvailabilityScenario::TABLE_SEEDS),
+        ..other("availability", run_availability, 0..AvailabilityScenario::IMPAIRMENTS)
+    },
 ];
 
 /// A row of [`SCENARIOS`].
@@ -66,12 +75,15 @@ pub struct Scenario {
     /// The seeds that the extended test of the scenario's feature runs. That test also asserts that they reach the
     /// feature often enough.
     pub feature_seeds: Range<u64>,
+    /// How many seeds cover all its cases, if their number is fixed.
+    pub exhaustive_seeds: Option<u64>,
     body: Body,
 }
 
 #[derive(Debug)]
 enum Body {
     Cluster(fn(u64) -> ClusterScenario),
+    Tallied(fn(u64) -> Tally),
     Other(fn(u64)),
 }
 
@@ -86,6 +98,9 @@ impl Scenario {
     pub fn run(&self, seed: u64) -> Option<ScenarioStats> {
         match self.body {
             Body::Cluster(draw) => Some(draw(seed).run().unwrap_or_else(|found| panic!("{found}"))),
+            Body::Tallied(run) => {
+                Some(ScenarioStats { tally: run(seed), ..ScenarioStats::default() })
+            }
             Body::Other(run) => {
                 run(seed);
                 None
@@ -106,16 +121,30 @@ pub fn feature_seeds(name: &str) -> Range<u64> {
     Scenario::named(name).feature_seeds.clone()
 }
 
+/// Runs the feature seeds of a cluster scenario. All must pass, with few unproved results.
+pub fn run_feature_seeds(name: &str) -> Vec<ScenarioStats> {
+    let run = |seed| Scenario::named(name).run(seed).expect("a cluster scenario has statistics");
+    let stats: Vec<_> = feature_seeds(name).map(run).collect();
+    assert_mostly_proved(stats.iter().map(|it| it.tally));
+    stats
+}
+
+/// Panics if unproved results are common in these runs.
+pub fn assert_mostly_proved(runs: impl IntoIterator<Item = Tally>) {
+    let tally: Tally = runs.into_iter().sum();
+    assert!(tally.too_common().is_empty(), "too many {:?}:\n{tally}", tally.too_common());
+}
+
 const fn cluster(
     name: &'static str,
     draw: fn(u64) -> ClusterScenario,
     feature_seeds: Range<u64>,
 ) -> Scenario {
-    Scenario { name, feature_seeds, body: Body::Cluster(draw) }
+    Scenario { name, feature_seeds, exhaustive_seeds: None, body: Body::Cluster(draw) }
 }
 
 const fn other(name: &'static str, run: fn(u64), feature_seeds: Range<u64>) -> Scenario {
-    Scenario { name, feature_seeds, body: Body::Other(run) }
+    Scenario { name, feature_seeds, exhaustive_seeds: None, body: Body::Other(run) }
 }
 
 fn run_log(seed: u64) {
@@ -189,10 +218,8 @@ fn run_items(seed: u64) {
     }
 }
 
-fn run_feed(seed: u64) {
-    if let Err(found) = FeedScenario::draw(seed).run() {
-        panic!("{found}");
-    }
+fn run_feed(seed: u64) -> Tally {
+    FeedScenario::draw(seed).run_with_tally().unwrap_or_else(|found| panic!("{found}")).1
 }
 
 fn run_availability(seed: u64) {

@@ -2,7 +2,7 @@
 //! line that replays it; `swarm --help` lists the options.
 //!
 //! Invariant: a scenario is a function of its kind and its seed, so the printed line suffices to
-//! replay it. The exit code is 1 when any scenario failed.
+//! replay it. The exit code is 1 when any scenario failed, or when excused or undecided results are common.
 
 #![forbid(unsafe_code)]
 
@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use annulus_tests::availability::AvailabilityScenario;
+use annulus_tests::checker::Tally;
 use annulus_tests::scenarios::{SCENARIOS, Scenario};
 use clap::Parser;
 use clap::builder::PossibleValuesParser;
@@ -57,9 +57,9 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     if arguments.list {
         for scenario in SCENARIOS {
-            match scenario.name {
-                name @ "availability" => println!("{name} {}", AvailabilityScenario::TABLE_SEEDS),
-                name => println!("{name}"),
+            match scenario.exhaustive_seeds {
+                Some(count) => println!("{} {count}", scenario.name),
+                None => println!("{}", scenario.name),
             }
         }
         return ExitCode::SUCCESS;
@@ -81,6 +81,7 @@ fn main() -> ExitCode {
     }));
     let (next, completed, failed) = (AtomicU64::new(first), AtomicU64::new(0), AtomicU64::new(0));
     let worker = || {
+        let mut tally = Tally::default();
         while until.is_none_or(|until| now() < until) {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= last {
@@ -89,18 +90,24 @@ fn main() -> ExitCode {
             for scenario in SCENARIOS.iter().filter(is_selected) {
                 CURRENT_RUN.set(Some((scenario, seed)));
                 completed.fetch_add(1, Ordering::Relaxed);
-                if catch_unwind(AssertUnwindSafe(|| scenario.run(seed))).is_err() {
-                    failed.fetch_add(1, Ordering::Relaxed);
+                match catch_unwind(AssertUnwindSafe(|| scenario.run(seed))) {
+                    Ok(stats) => tally = stats.iter().map(|it| it.tally).chain([tally]).sum(),
+                    Err(_) => _ = failed.fetch_add(1, Ordering::Relaxed),
                 }
             }
         }
+        tally
     };
-    thread::scope(|threads| {
-        for _ in 0..thread::available_parallelism().map_or(1, NonZero::get) {
-            threads.spawn(worker);
-        }
+    let tally: Tally = thread::scope(|threads| {
+        let cores = thread::available_parallelism().map_or(1, NonZero::get);
+        let workers: Vec<_> = (0..cores).map(|_| threads.spawn(worker)).collect();
+        workers.into_iter().map(|it| it.join().expect("a worker catches panics")).sum()
     });
     let (completed, failed) = (completed.into_inner(), failed.into_inner());
-    println!("{completed} scenarios, {failed} failed");
-    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    let too_common = tally.too_common();
+    for name in &too_common {
+        println!("FAILED: too many {name}");
+    }
+    println!("{tally}{completed} scenarios, {failed} failed");
+    if failed == 0 && too_common.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

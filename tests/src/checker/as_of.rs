@@ -9,7 +9,6 @@ use super::Violation;
 use super::ledger::{Ledger, Write};
 use super::siblings::Replacements;
 use super::versions::{is_at_or_below, misses};
-use super::visibility::survives;
 use crate::history::{Event, EventId, History, Mode, Reading};
 
 /// Returns all violations.
@@ -17,12 +16,11 @@ use crate::history::{Event, EventId, History, Mode, Reading};
 pub fn check(history: &History) -> Vec<Violation> {
     let ledger = Ledger::of(history);
     let replacements = Replacements::of(history, &ledger);
-    let disks_lost = history.marks.iter().any(|mark| mark.disks_gone().is_some());
     let mut found = Vec::new();
     for (id, event, reading) in history.readings() {
         let rules = &history.rules;
         let ahead_us = reading.as_of.wall().0.saturating_sub(rules.wall_us(event.returned));
-        if ahead_us > rules.skew_us + rules.max_offset_us + rules.ahead_us {
+        if reading.as_of.wall().0 > history.latest_timestamp_us(event.returned) {
             let what = format!("as_of is {ahead_us} us in the future");
             found.push(violation(event, id, what));
         }
@@ -30,19 +28,12 @@ pub fn check(history: &History) -> Vec<Violation> {
         let covered = writes.iter().filter(|write| {
             write.version.is_some_and(|version| is_at_or_below(version, reading.as_of))
         });
-        for write in covered {
-            // A write that was read but never acknowledged is synced on at least one replica; it is
-            // lost with that replica's disk.
-            let lasts = match write.acked {
-                Some(_) => survives(history, write, event.returned),
-                None => !disks_lost && rules.window_nanos == 0,
-            };
-            if !lasts {
-                continue;
-            }
+        for write in covered.filter(|write| write.survives(event.returned)) {
             let what = match rules.mode {
                 Mode::Siblings => missing(history, &replacements, event, reading, write),
-                Mode::Lww | Mode::Register => misses(history, writes, event, reading, write),
+                Mode::Lww | Mode::Register => {
+                    misses(history, writes, event.returned, reading.winner(), write)
+                }
             };
             if let Some(what) = what {
                 let what = format!(

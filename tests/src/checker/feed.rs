@@ -13,7 +13,6 @@ use annulus_net::wire::fields::Version;
 
 use super::Violation;
 use super::ledger::{Ledger, Write};
-use super::visibility::survives;
 use crate::history::History;
 
 /// The state of a mirror when it received a cursor.
@@ -35,22 +34,27 @@ pub fn check(history: &History, checkpoints: &[Checkpoint]) -> Vec<Violation> {
     check_with_exceptions(history, checkpoints.iter().map(|it| (it, Exceptions::default())))
 }
 
-/// The same for checkpoints with the exceptions of their cursors.
+/// The keys with a write that may have been lost with its only disks, and that no surviving write has replaced.
+pub(crate) fn keys_with_lost_writes(history: &History) -> impl Iterator<Item = u32> {
+    let ledger = Ledger::of(history);
+    let is_any_disk_lost = history.marks.iter().any(|mark| mark.disks_gone().is_some());
+    history.placement.tokens.keys().copied().filter(move |key| {
+        let (kept, lost): (Vec<_>, Vec<_>) =
+            ledger.of_key(*key).iter().partition(|it| it.survives(u64::MAX));
+        let newest = kept.iter().filter_map(|write| write.version).max().unwrap_or_default();
+        is_any_disk_lost && lost.iter().any(|write| write.may_win(history, newest, u64::MAX))
+    })
+}
+
+/// Like [`check`], for checkpoints with the exceptions of their cursors.
 pub(crate) fn check_with_exceptions<'a>(
     history: &History,
     checkpoints: impl Iterator<Item = (&'a Checkpoint, Exceptions)>,
 ) -> Vec<Violation> {
     let ledger = Ledger::of(history);
-    let disks_lost = history.marks.iter().any(|mark| mark.disks_gone().is_some());
     let keys = history.events.iter().map(|event| event.key).max().map_or(0, |key| key + 1);
     let violation = |checkpoint: &Checkpoint, exceptions: Exceptions, key: u32| {
         let (writes, received) = (ledger.of_key(key), checkpoint.versions.get(&key));
-        let lasts = |write: &Write| match write.acked {
-            Some(_) => {
-                survives(history, write, checkpoint.at) && survives(history, write, u64::MAX)
-            }
-            None => !disks_lost && history.rules.window_nanos == 0,
-        };
         let is_covered = |version: Version| {
             version.timestamp <= checkpoint.cursor
                 || exceptions.covers(version.timestamp, version.dot.origin.0)
@@ -65,15 +69,11 @@ pub(crate) fn check_with_exceptions<'a>(
                 .is_some_and(|(acked, since)| acked < since),
             Some(received) => *received < version,
             // A full copy does not contain the tombstones that were purged before it.
-            None => !writes.iter().any(|other| {
-                other.version.is_none_or(|other| other >= version)
-                    && other.invoked < checkpoint.at
-                    && other.may_read_as_absent(history, checkpoint.at)
-            }),
+            None => !writes.iter().any(|other| other.may_hide(history, version, checkpoint.at)),
         };
-        let write = writes
-            .iter()
-            .find(|it| it.version.is_some_and(|version| is_missing(it, version)) && lasts(it))?;
+        let write = writes.iter().find(|it| {
+            it.version.is_some_and(|version| is_missing(it, version)) && it.survives(checkpoint.at)
+        })?;
         let what = format!(
             "cursor {:?} at {} us: the mirror has {:?} instead of {:?}",
             checkpoint.cursor,

@@ -3,9 +3,9 @@
 //!
 //! Invariant checked: when the time between two writes of a key exceeds the possible clock
 //! difference between nodes that stamp writes, the later one has the greater version. A write ends
-//! when it is acknowledged or timed out. A timed-out write may still wait in the socket of a paused
-//! node, which applies it when it resumes: it ended when it was stamped, unless that timestamp lies
-//! after the end of the run.
+//! when it is acknowledged, or else at its deadline (see [`History::stamped_by`]).
+
+use std::cmp::Reverse;
 
 use super::Violation;
 use super::ledger::Ledger;
@@ -15,8 +15,6 @@ use crate::history::History;
 #[must_use]
 pub fn check(history: &History) -> Vec<Violation> {
     let ledger = Ledger::of(history);
-    let rules = &history.rules;
-    let slack_us = rules.max_offset_us + 2 * rules.skew_us + rules.ahead_us;
     let mut keys: Vec<u32> = history.events.iter().map(|event| event.key).collect();
     keys.sort_unstable();
     keys.dedup();
@@ -24,27 +22,23 @@ pub fn check(history: &History) -> Vec<Violation> {
     let mut found = Vec::new();
     for key in keys {
         let writes = ledger.of_key(key);
-        let ended = |write: &&super::ledger::Write| {
-            let (returned, version) = (history.events[write.id].returned, write.version?);
-            let stamped_us = version.timestamp.wall().0.saturating_sub(rules.wall_at_zero_us);
-            let is_late = write.acked.is_none() && stamped_us <= last / 1000 + slack_us;
-            let at = if is_late { returned.max(stamped_us * 1000) } else { returned };
-            Some((at, version, write.id))
-        };
-        let mut ended: Vec<_> = writes.iter().filter_map(|write| ended(&write)).collect();
-        ended.sort_unstable_by_key(|(returned, ..)| *returned);
-        let mut ended = ended.into_iter().peekable();
-        let mut greatest = None;
+        // Each write with the greatest timestamp that it may have.
+        let ended = writes.iter().filter_map(|write| {
+            Some((
+                history.latest_timestamp_us(write.stamped_by.min(last)),
+                write.version?,
+                write.id,
+            ))
+        });
+        let mut ended: Vec<_> = ended.collect();
+        ended.sort_unstable_by_key(|(_, version, _)| Reverse(*version));
         for write in writes {
-            while let Some((returned, version, id)) = ended.peek().copied()
-                && returned.saturating_add(slack_us * 1000) < write.invoked
-            {
-                greatest = greatest.max(Some((version, id)));
-                ended.next();
-            }
+            let earliest_us = history.earliest_wall_us(write.invoked, write.stamped_by);
+            let mut winners =
+                ended.iter().take_while(|(_, version, _)| Some(*version) > write.version);
             if write.acked.is_some()
-                && let (Some(version), Some((before, earlier))) = (write.version, greatest)
-                && version < before
+                && let Some(version) = write.version
+                && let Some((_, before, earlier)) = winners.find(|it| it.0 < earliest_us)
             {
                 let what = format!(
                     "its version {:?} loses to {:?} of event {earlier}, which had ended long before",

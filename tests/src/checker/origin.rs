@@ -2,8 +2,8 @@
 //!
 //! Invariant checked: each value that a read returns was written to this key before the read ended;
 //! its write was not answered `NOT_STARTED`; it has the version that its writer received; and no
-//! version and no dot identifies two values. Only a write that its node alone had, and lost with
-//! its disk before any other node received anything from it, can share its dot with a later one.
+//! version and no dot identifies two values. Only a write that its node alone had, and lost in
+//! a rollback before any other node received anything from it, can share its dot with a later one.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ impl Owner {
     /// began.
     fn is_lost(&self, history: &History, dot: Dot, later: &Event) -> bool {
         let is_it = |mark: &Mark| {
-            matches!(mark, Mark::DiskLost { node, at }
+            matches!(mark, Mark::RolledBack { node, at, .. }
                 if origin_of(*node) == dot.origin && (self.since..=later.invoked).contains(at))
         };
         self.is_alone && history.marks.iter().any(is_it)
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn dot_may_be_reused_if_only_a_lost_disk_had_it() {
+    fn dot_may_be_reused_if_only_a_rolled_back_disk_had_it() {
         let write = |value, invoked, acks| {
             let dot = Dot { origin: origin_of(0), sequence: 7 };
             let version = Version { timestamp: Timestamp(invoked), dot };
@@ -157,7 +157,7 @@ mod tests {
         for (acks, node, is_right) in [(1, 0, true), (2, 0, false), (1, 1, false)] {
             let mut history = generate(1, Mode::Lww, None);
             history.events = vec![write(1, 10, acks), write(2, 30, 1)];
-            history.marks = vec![Mark::DiskLost { node, at: 20 }];
+            history.marks = vec![Mark::RolledBack { node, copied: 0, at: 20 }];
             assert_eq!(check(&history).is_empty(), is_right, "{acks} {node}");
         }
     }

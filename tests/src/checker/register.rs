@@ -2,21 +2,23 @@
 //!
 //! Invariant checked: there is one order of all operations of a key in which each takes effect
 //! between its call and its reply, and each reply is what a plain variable would have returned.
-//! Wing and Gong's search ("Testing and verifying concurrent objects", 1993) with Lowe's memo of
-//! (operations done, value) ("Testing for linearizability", 2017). An operation without a reply may
+//! `register/search.rs` looks for that order. An operation without a reply may
 //! take effect at any time after its call, or never. Once a majority of the replicas may have lost
 //! their disks, the variable may change to any value once: what is left of a key is then what one
 //! of the remaining replicas had.
 //!
-//! The search is exponential in the worst case; it stops after a number of steps without a verdict.
-//! Each key is checked separately, which is sufficient: linearizability is local.
+//! The search is exponential in the worst case; it stops after a number of steps without a verdict, which
+//! `tally.rs` counts. Each key is checked separately, which is sufficient: linearizability is local.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod search;
+
+use std::collections::BTreeMap;
 
 use annulus_net::wire::fields::Version;
 
 use super::Violation;
-use crate::history::{Answer, Call, EventId, Expect, History, Mark, ValueId};
+use super::losses::KeyFaults;
+use crate::history::{Answer, Call, EventId, Expect, History, ValueId};
 
 /// Number of steps after which the search for a key stops.
 pub const STEPS_MAX: usize = 300_000;
@@ -33,7 +35,7 @@ pub enum Verdict {
 }
 
 /// The effect of an operation on the variable, and its reply.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     /// Returns the value.
     Read(Option<ValueId>),
@@ -78,7 +80,7 @@ pub fn check(history: &History) -> Vec<Violation> {
 #[must_use]
 pub fn check_key(history: &History, key: u32, steps_max: usize) -> Verdict {
     let operations = operations(history, key);
-    search(&operations, steps_max)
+    search::search(operations, steps_max)
 }
 
 /// The operations of a key in the order of their calls.
@@ -121,7 +123,7 @@ fn operations(history: &History, key: u32) -> Vec<Operation> {
         };
         found.push(Operation { id: Some(id), invoked: event.invoked, returned, step });
     }
-    found.extend(losses(history).into_iter().map(|invoked| Operation {
+    found.extend(losses(history, key).into_iter().map(|invoked| Operation {
         id: None,
         invoked,
         returned: u64::MAX,
@@ -131,26 +133,11 @@ fn operations(history: &History, key: u32) -> Vec<Operation> {
     found
 }
 
-/// When a majority of a key's replicas may have lost their disks since all replicas were equal.
-fn losses(history: &History) -> Vec<u64> {
-    let mut bare = BTreeSet::new();
-    let mut found = Vec::new();
-    for mark in &history.marks {
-        match mark {
-            Mark::Converged { .. } => bare.clear(),
-            Mark::DiskLost { node, at } | Mark::GivenUp { node, at } => {
-                bare.insert(*node);
-                if bare.len() > usize::from(history.rules.replicas / 2) {
-                    found.push(*at);
-                }
-            }
-            Mark::Crashed { .. }
-            | Mark::Stood { .. }
-            | Mark::RolledBack { .. }
-            | Mark::Left { .. } => {}
-        }
-    }
-    found
+/// When a majority of the key's replicas may have lacked their data at once.
+fn losses(history: &History, key: u32) -> Vec<u64> {
+    let faults = KeyFaults::of(history, key);
+    let majorities = faults.replica_losses().filter(|(_, lost)| *lost > history.rules.replicas / 2);
+    majorities.map(|(at, _)| at).collect()
 }
 
 impl Step {
@@ -164,86 +151,6 @@ impl Step {
             Step::Lose => Some(None),
         }
     }
-}
-
-/// A set of operations, as a bitmap.
-type Done = Vec<u64>;
-
-fn is_done(done: &Done, index: usize) -> bool {
-    done[index / 64] >> (index % 64) & 1 == 1
-}
-
-fn flip(done: &mut Done, index: usize) {
-    done[index / 64] ^= 1 << (index % 64);
-}
-
-/// Searches for a valid order. Depth first, without recursion: `path` holds the operations in it,
-/// each with the value before it.
-fn search(operations: &[Operation], steps_max: usize) -> Verdict {
-    let must_end = operations.iter().filter(|it| it.returned < u64::MAX).count();
-    let mut done: Done = vec![0; operations.len().div_ceil(64).max(1)];
-    let mut ended = 0;
-    let mut held: Held = Some(None);
-    let mut path: Vec<(usize, Held)> = Vec::new();
-    let mut seen: BTreeSet<(Done, Held)> = BTreeSet::new();
-    // The longest path explains why no longer one is possible.
-    let mut furthest = (0, 0);
-    let mut from = 0;
-    for _ in 0..steps_max {
-        if ended == must_end {
-            return Verdict::Linearizable;
-        }
-        // The next operation was called before the earliest reply among the remaining ones.
-        let first_open = (0..operations.len()).find(|index| !is_done(&done, *index));
-        let rest = first_open.map_or(&[][..], |first| &operations[first..]);
-        let base = first_open.unwrap_or(0);
-        let horizon = rest
-            .iter()
-            .enumerate()
-            .filter(|(offset, _)| !is_done(&done, base + offset))
-            .map(|(offset, operation)| (operation.returned, base + offset))
-            .min()
-            .unwrap_or((u64::MAX, 0));
-        if ended >= furthest.0 {
-            furthest = (ended, horizon.1);
-        }
-        let mut next = None;
-        for (index, operation) in operations.iter().enumerate().skip(from.max(base)) {
-            if operation.invoked > horizon.0 {
-                break;
-            }
-            if is_done(&done, index) {
-                continue;
-            }
-            if let Some(after) = operation.step.apply(held) {
-                flip(&mut done, index);
-                if seen.insert((done.clone(), after)) {
-                    next = Some((index, after));
-                    break;
-                }
-                flip(&mut done, index);
-            }
-        }
-        match next {
-            Some((index, after)) => {
-                path.push((index, held));
-                ended += usize::from(operations[index].returned < u64::MAX);
-                held = after;
-                from = 0;
-            }
-            None => {
-                let Some((index, before)) = path.pop() else {
-                    let unexplained = operations[furthest.1].id;
-                    return Verdict::Impossible(unexplained.expect("a loss is never waited for"));
-                };
-                flip(&mut done, index);
-                ended -= usize::from(operations[index].returned < u64::MAX);
-                held = before;
-                from = index + 1;
-            }
-        }
-    }
-    Verdict::Unknown
 }
 
 #[cfg(test)]

@@ -5,28 +5,20 @@
 //! further write of it, no later read, at any level and from any replica, returns a value whose
 //! write began before; and no read after convergence returns a value below the greatest
 //! acknowledged delete. `versions.rs` considers only acknowledged deletes; this also catches a
-//! delete with an unknown outcome whose effect was visible everywhere. Values that expire are
-//! ignored: clocks that differ may show them once more.
+//! delete with an unknown outcome whose effect was visible everywhere. A value that may have
+//! expired by then is exempt, because a node with a slower clock may still return it.
 
 use std::collections::BTreeMap;
 
 use super::Violation;
 use super::ledger::{Ledger, Write};
-use super::visibility::{reads_a_holder, survives};
-use crate::history::{Call, EventId, History, ValueId};
+use super::visibility::Visibility;
+use crate::history::{EventId, History};
 
 /// Returns all violations.
 #[must_use]
 pub fn check(history: &History) -> Vec<Violation> {
     let ledger = Ledger::of(history);
-    let begun: BTreeMap<ValueId, u64> = history
-        .events
-        .iter()
-        .filter_map(|event| match event.call {
-            Call::Put { value, .. } => Some((value, event.invoked)),
-            _ => None,
-        })
-        .collect();
     let mut found = Vec::new();
     // By key: when it was last found absent on converged replicas, the time of the convergence, and
     // the read.
@@ -37,7 +29,7 @@ pub fn check(history: &History) -> Vec<Violation> {
         let Some(seen) = reading.winner() else {
             let quiet = |write: &Write| !(converged..event.returned).contains(&write.invoked);
             let is_newer = gone.get(&event.key).is_none_or(|(_, since, _)| *since < converged);
-            let is_informed = reads_a_holder(history, reading, converged, event.returned);
+            let is_informed = Visibility::of(history, id).converged.is_some();
             if is_newer && is_informed && writes.iter().all(quiet) {
                 gone.insert(event.key, (event.returned, converged, id));
             }
@@ -45,8 +37,9 @@ pub fn check(history: &History) -> Vec<Violation> {
         };
         if let Some((returned, converged, witness)) = gone.get(&event.key)
             && event.invoked >= *returned
-            && seen.expiry_ms == 0
-            && begun.get(&seen.value).is_some_and(|begun| begun < converged)
+            && let Some(put) = writes.iter().find(|write| write.value == Some(seen.value))
+            && put.invoked < *converged
+            && !put.may_have_expired(history, *returned)
         {
             let what = format!("value {} is back; event {witness} found it gone", seen.value);
             found.push(violation(event.key, id, what));
@@ -54,7 +47,7 @@ pub fn check(history: &History) -> Vec<Violation> {
         let deletes = writes.iter().filter(|write| {
             write.value.is_none()
                 && write.acked.is_some_and(|acked| acked <= converged)
-                && survives(history, write, event.returned)
+                && write.survives(converged)
         });
         if let Some(delete) = deletes.max_by_key(|write| write.version)
             && delete.version > Some(seen.version)

@@ -7,7 +7,7 @@
 //!
 //! What a client had read is derived from the history alone, not from the context's bytes: the
 //! values in the reply, and those that they had replaced. A delete without a context replaces what
-//! its coordinator finds, so it explains the absence of everything begun before it ended.
+//! its coordinator finds, so it explains the absence of everything begun before its reply or its deadline.
 //!
 //! The manual states one exception. A node that runs on an undetected copy of its disks has forgotten its own later
 //! writes, and its next write of such a key replaces them.
@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Violation;
 use super::ledger::{Ledger, Write};
-use super::visibility::must_see;
+use super::visibility::Visibility;
 use crate::history::{Call, Event, EventId, History, Mark, ValueId, origin_of};
 
 /// Which writes replaced which values.
@@ -79,11 +79,10 @@ impl<'h> Replacements<'h> {
             .and_then(|value| self.replacers.get(&value))
             .is_some_and(|replacers| replacers.iter().any(before));
         let blindly = self.blind_deletes.get(&read.key).is_some_and(|deletes| {
-            deletes.iter().filter(|id| before(id)).any(|id| {
-                let delete = &self.history.events[*id];
-                // A delete without a reply may have been applied at any time.
-                delete.receipt().is_none() || write.invoked < delete.returned
-            })
+            deletes
+                .iter()
+                .filter(|id| before(id))
+                .any(|id| write.invoked < self.history.stamped_by(*id))
         });
         replaced || blindly || self.forgotten.contains(&write.id)
     }
@@ -139,9 +138,10 @@ pub fn check(history: &History) -> Vec<Violation> {
         if shown.len() != reading.values.len() {
             report("shows a value twice".to_owned());
         }
+        let visibility = Visibility::of(history, id);
         for write in ledger.of_key(event.key) {
             let is_shown = write.value.is_some_and(|value| shown.contains(&value));
-            let reason = must_see(history, event, reading, write);
+            let reason = visibility.must_see(write);
             if let (Some(value), Some(reason)) = (write.value, reason)
                 && !is_shown
                 && !write.may_have_expired(history, event.returned)

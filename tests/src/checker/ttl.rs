@@ -1,8 +1,8 @@
 //! Values that expire (P7): absent after their expiry time, and not earlier.
 //!
-//! Invariant checked: a value has the expiry time that its writer requested, by the clock of a node
-//! within the skew; a read that began after that time plus the possible clock difference does not
-//! return it. That a value does not disappear earlier is checked by `versions.rs` and
+//! Invariant checked: a value has the expiry time that its writer requested, by the clock of some node
+//! during the write. A read does not return the value if the clocks of all nodes have passed that time.
+//! That a value does not disappear earlier is checked by `versions.rs` and
 //! `siblings.rs`, which accept an absence only from then on.
 
 use std::collections::BTreeMap;
@@ -13,14 +13,10 @@ use crate::history::{Call, Event, EventId, History, ValueId};
 /// Returns all violations.
 #[must_use]
 pub fn check(history: &History) -> Vec<Violation> {
-    let rules = &history.rules;
-    // The clocks of the node that stamped it and of the node that serves it.
-    let slack_ms = (rules.max_offset_us + 2 * rules.skew_us) / 1000 + 1;
-    let puts: BTreeMap<ValueId, (&Event, u64)> = history
-        .events
+    let puts: BTreeMap<ValueId, (EventId, u64)> = history
         .iter()
-        .filter_map(|event| match event.call {
-            Call::Put { value, ttl_ms, .. } => Some((value, (event, ttl_ms))),
+        .filter_map(|(id, event)| match event.call {
+            Call::Put { value, ttl_ms, .. } => Some((value, (id, ttl_ms))),
             _ => None,
         })
         .collect();
@@ -36,18 +32,19 @@ pub fn check(history: &History) -> Vec<Violation> {
             if *ttl_ms == 0 {
                 continue;
             }
-            let earliest = (rules.wall_us(put.invoked) / 1000 + ttl_ms).saturating_sub(slack_ms);
-            let is_known = put.receipt().is_some();
-            let latest = rules.wall_us(put.returned) / 1000 + ttl_ms + slack_ms;
-            if seen.expiry_ms < earliest || (is_known && seen.expiry_ms > latest) {
+            let (from, until) =
+                (history.events[*put].invoked, history.stamped_by(*put).min(event.returned));
+            let earliest = history.earliest_wall_us(from, until) / 1000 + ttl_ms;
+            let latest = history.latest_wall_us(from, until).div_ceil(1000) + ttl_ms;
+            if !(earliest..=latest).contains(&seen.expiry_ms) {
                 let what = format!(
                     "value {} expires at {} ms, not between {earliest} and {latest}",
                     seen.value, seen.expiry_ms
                 );
                 found.push(violation(event, id, what));
             }
-            let began_ms = rules.wall_us(event.invoked) / 1000;
-            if began_ms > seen.expiry_ms + slack_ms {
+            let began_ms = history.earliest_wall_us(event.invoked, event.returned) / 1000;
+            if began_ms > seen.expiry_ms {
                 let what = format!(
                     "value {} shows {} ms after its time",
                     seen.value,

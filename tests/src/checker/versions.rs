@@ -5,16 +5,16 @@
 //! a delete, or an expired value, that may be above F. So no acknowledged write is lost either:
 //! after convergence every read must see all of them.
 //!
-//! Not detected: a key reads as absent while a delete with an unknown outcome was in progress. A
-//! workload that needs certainty has keys that are never deleted.
+//! A delete with an unknown outcome can win only over versions from before its deadline. If the nodes do not know that
+//! deadline, the next convergence takes its place.
 
 use annulus_engine::model::Timestamp;
 use annulus_net::wire::fields::Version;
 
 use super::Violation;
 use super::ledger::{Ledger, Write};
-use super::visibility::must_see;
-use crate::history::{Event, EventId, History, Reading};
+use super::visibility::{Reason, Visibility};
+use crate::history::{Event, EventId, History, Seen};
 
 /// Returns all violations.
 #[must_use]
@@ -23,15 +23,16 @@ pub fn check(history: &History) -> Vec<Violation> {
     let mut found = Vec::new();
     for (id, event, reading) in history.readings() {
         let writes = ledger.of_key(event.key);
-        let mut floor: Option<(&Write, String)> = None;
-        for write in writes {
+        let visibility = Visibility::of(history, id);
+        let mut floor: Option<(&Write, Reason)> = None;
+        for write in writes.iter().rev() {
             let higher = floor.as_ref().is_none_or(|(floor, _)| floor.version < write.version);
-            if higher && let Some(reason) = must_see(history, event, reading, write) {
-                floor = Some((write, reason.to_string()));
+            if higher && let Some(reason) = visibility.must_see(write) {
+                floor = Some((write, reason));
             }
         }
         let Some((floor, reason)) = floor else { continue };
-        if let Some(what) = misses(history, writes, event, reading, floor) {
+        if let Some(what) = misses(history, writes, event.returned, reading.winner(), floor) {
             let what = format!("{what}; it must have seen event {}: {reason}", floor.id);
             found.push(violation(event, id, what));
         }
@@ -43,19 +44,16 @@ pub fn check(history: &History) -> Vec<Violation> {
 pub(super) fn misses(
     history: &History,
     writes: &[Write],
-    event: &Event,
-    reading: &Reading,
+    returned: u64,
+    winner: Option<&Seen>,
     floor: &Write,
 ) -> Option<String> {
     let version = floor.version?;
-    if let Some(seen) = reading.winner() {
+    if let Some(seen) = winner {
         let older = seen.version < version;
         return older.then(|| format!("shows {}, which is older than {version}", seen.version));
     }
-    let explained = writes.iter().any(|write| {
-        let newer = write.version.is_none_or(|other| other >= version);
-        newer && write.invoked < event.returned && write.may_read_as_absent(history, event.returned)
-    });
+    let explained = writes.iter().any(|write| write.may_hide(history, version, returned));
     (!explained).then(|| format!("shows nothing, and nothing deleted {version}"))
 }
 
@@ -72,7 +70,7 @@ fn violation(event: &Event, id: EventId, what: String) -> Violation {
 mod tests {
     use super::super::toy::{Bug, caught, clean, generate};
     use super::*;
-    use crate::history::{Answer, Call, Mark, Mode, Receipt};
+    use crate::history::{Answer, Call, Mark, Mode, Reading, Receipt};
 
     #[test]
     fn valid_histories_pass() {
@@ -131,6 +129,36 @@ mod tests {
         assert_eq!(lost(0, 5), 1, "the window was over");
         assert_eq!(lost(2, 100), 1, "both were synced");
         assert_eq!(lost(1, 100), 1, "one was synced, and all were read");
+    }
+
+    #[test]
+    fn kill_may_lose_only_buffered_writes() {
+        let lost = |buffered_nanos| {
+            wrong((1, 0), 100, |_, end| {
+                vec![Mark::Killed { node: 0, at: end + 10, buffered_nanos }]
+            })
+        };
+        assert_eq!((lost(20), lost(5)), (0, 1));
+    }
+
+    #[test]
+    fn decommission_excuses_no_lost_write() {
+        assert_eq!(wrong((1, 1), 0, |_, end| vec![Mark::Left { node: 0, at: end + 10 }]), 1);
+    }
+
+    #[test]
+    fn lost_disk_counts_only_until_it_is_rebuilt() {
+        let lost = |rebuilt| {
+            wrong((2, 2), 0, |_, end| {
+                let loss = |node, at| Mark::DiskLost { node, at };
+                let mut marks = vec![loss(0, end + 10), loss(1, end + 30)];
+                marks.push(Mark::Rebuilt { node: 0, at: end + rebuilt });
+                marks.push(Mark::Converged { at: end + 50 });
+                marks.sort_by_key(Mark::time);
+                marks
+            })
+        };
+        assert_eq!((lost(40), lost(20)), (0, 1));
     }
 
     /// Scenario 1885179117305883 of the members: a force-removed node acknowledged a write alone.

@@ -12,7 +12,7 @@ use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::sim::Rng;
 use annulus_net::client_connection::{ClientConnection, Event as WireEvent};
 use annulus_net::wire::fields::OnceId;
-use annulus_net::wire::hello::{FEATURE_ONCE, Hello};
+use annulus_net::wire::hello::{FEATURE_DEADLINE, FEATURE_ONCE, Hello};
 use annulus_net::wire::request::Outgoing;
 use annulus_net::wire::status::{Class, Status};
 use annulus_node::ConnectionKey;
@@ -25,8 +25,9 @@ use crate::history::EventId;
 use crate::network::ShardAddress;
 
 const MS: u64 = 1_000_000;
-/// How long after its deadline a reply may arrive before it counts as overdue.
-const GRACE_NANOS: u64 = 150 * MS;
+/// How long after its deadline a reply may arrive. A node waits 50 ms longer for a request that it has forwarded, and
+/// the simulated connection adds up to 51 ms.
+const GRACE_NANOS: u64 = 105 * MS;
 /// How often a write that carries an id is sent at most.
 const COPIES_MAX: u32 = 4;
 
@@ -264,7 +265,8 @@ impl Client {
         let key = ConnectionKey(self.connections_made << 32 | u64::from(self.number));
         let mut out = Vec::new();
         let (name, credential) = ("simulated", &self.credential[..]);
-        let hello = Hello { name, features: FEATURE_ONCE, credential, ..Hello::default() };
+        let features = FEATURE_ONCE | FEATURE_DEADLINE;
+        let hello = Hello { name, features, credential, ..Hello::default() };
         // The client checks its time-outs itself.
         let never = Instant(u64::MAX);
         let wire = ClientConnection::new(&hello, never, &mut out);
@@ -411,6 +413,7 @@ impl Client {
             WireEvent::OldMap { .. } | WireEvent::TimedOut { .. } => {}
         };
         let received = connection.wire.receive(bytes, &mut visit);
+        connection.wire.note_arrival(|| now);
         if let Some(welcome) = opened {
             let remembers = welcome.features & FEATURE_ONCE != 0;
             (connection.is_open, connection.since) = (true, now);

@@ -137,6 +137,7 @@ impl SimCluster {
             None => {}
             Some(Change::Opened) => {
                 self.note(format!("{address:?} serves"));
+                self.observe(address.node);
                 self.note_disturbance(address.node);
                 if self.is_up(address.node) {
                     self.check_disks_are_current(address.node);
@@ -204,7 +205,10 @@ impl SimCluster {
             node.hosts[shard as usize].push_mesh(message);
         }
         let now = self.now();
-        for (to, lane, bytes) in output.envelopes {
+        for (to, lane, mut bytes) in output.envelopes {
+            if let Some(bug) = self.history_log.planted_bug {
+                bug.alter_message(&mut bytes);
+            }
             let to = ShardAddress { node: to.node.0 - 1, shard: to.shard };
             // An envelope that is refused is lost, as when a link breaks.
             self.network.send(now, Packet { from: address, boot_epoch, seen, to, lane, bytes });
@@ -227,6 +231,7 @@ impl SimCluster {
             self.note(format!("node {} is removed", address.node));
             self.stop(address.node);
         }
+        self.observe(address.node);
         self.reconcile_members();
     }
 

@@ -15,6 +15,7 @@ use annulus_node::{ConnectionKey, FeedRule};
 
 use self::reader::Reader;
 use super::client::ClientAction;
+use super::history_log::key_name;
 use super::wires::Output;
 use super::{FEW, LWW, SimCluster, host};
 use crate::checker::{self, Violation};
@@ -181,6 +182,9 @@ impl SimCluster {
         let shards = self.nodes.iter().flat_map(|node| &node.hosts).filter_map(|host| host.shard());
         let latest_us = shards.map(|shard| shard.clock_last().wall().0).max().unwrap_or(0);
         let skew_us = latest_us.saturating_sub(self.runtime().true_wall().0);
+        for _ in &self.feeds.readers {
+            self.audits.unaudited_mirrors.count(skew_us > SKEW_US_MAX);
+        }
         if self.feeds.readers.is_empty() || skew_us > SKEW_US_MAX {
             return;
         }
@@ -201,16 +205,15 @@ impl SimCluster {
     }
 
     fn difference_from_replicas(&self, reader: &Reader) -> Option<String> {
-        // The mirror may have a write that was lost with its only disk.
         let (_, history) = self.histories().find(|(id, _)| *id == reader.namespace)?;
-        if history.marks.iter().any(|mark| mark.disks_gone().is_some()) {
-            return None;
-        }
+        // The mirror may have a write that was lost with its only disks.
+        let exempt: Vec<_> = checker::feed::keys_with_lost_writes(history).map(key_name).collect();
         let stored = self.newest_records(reader.namespace);
         // A node whose clock is ahead may have purged a record that expires soon.
-        let now = WallMicros(self.runtime().true_wall().0 + history.rules.skew_us);
+        let now = WallMicros(history.latest_wall_us(0, self.now().0));
         let live = |records: &BTreeMap<Vec<u8>, Record>| -> Vec<_> {
-            let live = records.values().filter(|record| record.as_ref().is_live(now));
+            let live =
+                records.values().filter(|it| it.as_ref().is_live(now) && !exempt.contains(&it.key));
             live.map(|it| {
                 (
                     String::from_utf8_lossy(&it.key).into_owned(),

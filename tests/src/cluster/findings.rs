@@ -3,16 +3,17 @@
 //!
 //! Invariant: checks change nothing, though time passes while a disk is read.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use annulus_cluster::membership::{MemberView, Status};
 use annulus_cluster::{NodeId, Topology};
-use annulus_engine::model::{NamespaceId, PartitionId, RecordRef, Timestamp};
+use annulus_engine::model::{Instant, NamespaceId, PartitionId, RecordRef, Timestamp};
 use annulus_engine::shard::ScanRequest;
 use annulus_node::metadata::namespaces::Schema;
 
 use super::{SimCluster, history_log, host, operator};
-use crate::checker::{self, Dump, Violation};
+use crate::checker::{self, Dump, Share, Tally, Violation};
 
 impl SimCluster {
     /// The data of a partition on a node's shards, as a reader at `now` would see it.
@@ -151,11 +152,8 @@ impl SimCluster {
     /// The running members that have lost their disks and not yet caught up in every partition.
     #[must_use]
     pub fn incomplete_nodes(&self) -> Vec<u32> {
-        let is_incomplete = |node: &u32| {
-            let hosts = self.nodes[*node as usize].hosts.iter();
-            let mut shards = hosts.filter_map(|host| host.shard());
-            shards.any(|shard| shard.gaps().into_iter().any(|it| !shard.is_founded(it)))
-        };
+        let is_incomplete =
+            |node: &u32| self.nodes[*node as usize].hosts.iter().any(host::Host::is_incomplete);
         self.member_numbers().into_iter().filter(is_incomplete).collect()
     }
 
@@ -226,6 +224,28 @@ impl SimCluster {
             }));
         }
         found
+    }
+
+    /// Counts the reads of an audit that began at this time.
+    pub(super) fn count_repeated_reads(&mut self, began: Instant) {
+        for (_, history) in self.history_log.histories() {
+            let mut repeating = BTreeSet::new();
+            for event in history.events.iter().filter(|it| it.invoked > began.0) {
+                match event.reading() {
+                    Some(_) => self.audits.repeated_reads.count(repeating.remove(&event.client)),
+                    None => _ = repeating.insert(event.client),
+                }
+            }
+        }
+    }
+
+    /// The results of the run so far that passed without being proved correct.
+    #[must_use]
+    pub fn tally(&self) -> Tally {
+        let (checked, refused) = self.restores();
+        let refused_restores = Share { unproved: refused, total: checked + refused };
+        let keys = self.histories().map(|(_, history)| Tally::of(history));
+        keys.chain([Tally { refused_restores, ..self.audits }]).sum()
     }
 
     /// The namespace and key that a violation is about.

@@ -4,7 +4,9 @@
 //! and any wrong byte is found here, before any checker runs.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use annulus_cluster::Topology;
 use annulus_engine::model::{Dot, Instant, NamespaceId, Timestamp, Token};
 use annulus_engine::sim::Rng;
 use annulus_net::wire::fields::{Condition, Level, OnceId, OperationFlags, Ttl, Version};
@@ -12,9 +14,11 @@ use annulus_net::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
 use annulus_net::wire::response::{ReadReply, decode_failure, decode_write};
 use annulus_net::wire::status::{Class, Status};
 
+use super::{PlantedBug, REGISTERS};
 use crate::calls::{PlannedCall, Verb};
 use crate::history::{
-    Answer, Call, Event, EventId, Expect, History, Mark, Reading, Receipt, Rules, Seen, ValueId,
+    Answer, Call, ClockOffsets, Event, EventId, Expect, History, Mark, Reading, Receipt, Request,
+    Rules, Seen, ValueId,
 };
 use crate::workload::HASH_SEED;
 
@@ -116,6 +120,11 @@ pub(super) fn value_of(bytes: &[u8]) -> Result<ValueId, String> {
 pub(super) struct HistoryLog {
     histories: BTreeMap<NamespaceId, History>,
     next_value: ValueId,
+    /// The namespaces whose default consistency level is `local` instead of `quorum`.
+    pub(super) local_namespaces: Vec<NamespaceId>,
+    /// Whether a forwarded write keeps its deadline.
+    pub(super) has_timed_writes: bool,
+    pub(super) planted_bug: Option<PlantedBug>,
     /// The versions that reads last returned, for conditional writes.
     shown: BTreeMap<(NamespaceId, u32), annulus_net::wire::fields::Version>,
     /// Errors in the bytes of replies.
@@ -135,6 +144,29 @@ impl HistoryLog {
 
     pub(super) fn mark(&mut self, mark: Mark) {
         self.histories.values_mut().for_each(|history| history.marks.push(mark));
+    }
+
+    /// The crash that was just marked ended only the process.
+    pub(super) fn note_kill(&mut self, buffered_nanos: u64) {
+        for mark in self.histories.values_mut().filter_map(|history| history.marks.last_mut()) {
+            if let Mark::Crashed { node, at } = *mark {
+                *mark = Mark::Killed { node, at, buffered_nanos };
+            }
+        }
+    }
+
+    pub(super) fn marks(&self) -> &[Mark] {
+        self.histories.values().next().map_or(&[], |history| &history.marks)
+    }
+
+    pub(super) fn note_topology(&mut self, since: u64, topology: &Arc<Topology>) {
+        for history in self.histories.values_mut() {
+            history.placement.topologies.push((since, Arc::clone(topology)));
+        }
+    }
+
+    pub(super) fn note_clocks(&mut self, offsets: ClockOffsets) {
+        self.histories.values_mut().for_each(|history| history.clocks.push(offsets));
     }
 
     pub(super) fn note_skew(&mut self, skew_us: u64) {
@@ -185,6 +217,21 @@ impl HistoryLog {
             call,
             answer: Answer::Perhaps,
         });
+        let level = match plan.level {
+            Level::Default if self.local_namespaces.contains(&plan.namespace) => Level::Local,
+            Level::Default => Level::Quorum,
+            level => level,
+        };
+        // A client sends a linearizable write again with a new deadline.
+        let is_timed = self.has_timed_writes && plan.namespace != REGISTERS;
+        let deadline = is_timed.then_some(now.0 + plan.deadline_ms * 1_000_000);
+        let is_strict = plan.flags.has(OperationFlags::STRICT) || level == Level::Each;
+        history
+            .requests
+            .insert(event, Request { level, primary: plan.primary, is_strict, deadline });
+        let token = Token::of(plan.namespace, &key_name(plan.key), HASH_SEED);
+        history.placement.tokens.insert(plan.key, token);
+        let plan = self.planted_bug.map_or(*plan, |bug| bug.alter_call(*plan, history));
         let request = OwnedRequest {
             namespace: plan.namespace,
             key: key_name(plan.key),

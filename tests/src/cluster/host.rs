@@ -25,7 +25,9 @@ use annulus_engine::shard::Shard;
 use annulus_engine::sim::{Rng, SimDisk, SimDiskOptions, SimExecutor, SimRuntime};
 use annulus_net::server_connection::{ConnectionOptions, ServerInfo};
 use annulus_net::wire::boots::BootInfo;
-use annulus_net::wire::hello::{FEATURE_ITEMS, FEATURE_ONCE, Limits, VERSION, Welcome};
+use annulus_net::wire::hello::{
+    FEATURE_DEADLINE, FEATURE_ITEMS, FEATURE_ONCE, Limits, VERSION, Welcome,
+};
 use annulus_node::health::Faults;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metrics::ShardSnapshot;
@@ -503,7 +505,7 @@ impl Host {
             shard_count,
             shard: self.address.shard,
             node,
-            features: services.shared_schema().map().map_or(0, |_| FEATURE_ONCE | FEATURE_ITEMS),
+            features: FEATURE_DEADLINE | FEATURE_ONCE | FEATURE_ITEMS,
             cluster,
             hash_seed,
             map_version: 1,

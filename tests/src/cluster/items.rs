@@ -45,6 +45,8 @@ pub(crate) struct ItemOptions {
     pub(crate) delete_percent: u64,
     /// The consistency levels, each with the fewest replicas that it reads. The last one reads all.
     pub(crate) levels: Vec<(Level, u8)>,
+    /// The most nodes that are removed, each of which can leave a key with one replica less.
+    pub(crate) removals_max: u8,
     /// The longest pause between two requests of a client, in nanoseconds.
     pub(crate) pause_nanos_max: u64,
 }
@@ -67,7 +69,8 @@ enum Phase {
 
 #[derive(Debug)]
 enum Request {
-    Writes(Group, Vec<u32>),
+    /// With the fewest nodes that must acknowledge them.
+    Writes(Group, Vec<u32>, u8),
     Page(Page),
 }
 
@@ -237,7 +240,7 @@ impl ItemClient {
                 planned.push((item, key, (!is_delete).then(|| writes.len().to_string())));
             }
         }
-        let (token, namespace, level) = (Token::MIN, group.0, self.level().0);
+        let (token, namespace, (level, acks_min)) = (Token::MIN, group.0, self.level());
         let operations = planned.iter().map(|(item, key, value)| {
             let context = self.contexts.get(&(group, *item)).map(Vec::as_slice);
             let options = WriteOptions { level, context, ..WriteOptions::default() };
@@ -260,7 +263,9 @@ impl ItemClient {
             };
             history.writes.entry((group, *item)).or_default().push(write);
         }
-        self.waiting = Some(Request::Writes(group, planned.iter().map(|it| it.0).collect()));
+        let acks_min = acks_min.saturating_sub(self.options.removals_max);
+        self.waiting =
+            Some(Request::Writes(group, planned.iter().map(|it| it.0).collect(), acks_min));
         true
     }
 
@@ -322,13 +327,17 @@ impl ItemClient {
 
     fn answered(&mut self, status: Status, body: &[u8], now: Instant, history: &mut ItemHistory) {
         match self.waiting.take() {
-            Some(Request::Writes(group, items)) => {
+            Some(Request::Writes(group, items, acks_min)) => {
                 let mut end = |item: u32, status: Status, body: &[u8]| {
                     let write = history.writes.get_mut(&(group, item)).and_then(|it| it.last_mut());
                     let write = write.expect("it was sent");
                     write.outcome = match status.class() {
                         Class::Answered => {
                             let info = decode_write(body).expect("a valid reply");
+                            assert!(
+                                info.durable >= acks_min,
+                                "levels: {info:?} is below {acks_min}"
+                            );
                             match info.context {
                                 [] => write.version = Some(info.version),
                                 context => {

@@ -13,9 +13,9 @@ use annulus_node::metadata::member_commands;
 use annulus_node::metadata::namespaces::Settings;
 use annulus_node::metadata::upgrade::LEVELS;
 
+use super::operator::Operator;
 use super::options::{data_centre, peer_address};
 use super::{SimCluster, host};
-use crate::history::Mark;
 
 impl SimCluster {
     /// The newest topology that any node has; none in a cluster of one.
@@ -87,9 +87,23 @@ impl SimCluster {
 
     /// Force-removes a node: data that it alone has is lost.
     pub fn replace(&mut self, node: u32) {
-        let at = self.now().0;
-        self.history_log.mark(Mark::GivenUp { node, at });
         self.change_members(member_commands::REPLACE, which(node));
+    }
+
+    /// Raises the format version. A separate operator requests that, so it can coincide with any other change.
+    pub fn finalize(&mut self) {
+        let (index, now) = (u32::try_from(self.operators.len()).expect("a few"), self.now());
+        let mut operator =
+            Operator::membership_operator(index, self.node_count(), self.rng.next_u64(), now);
+        operator.credential.clone_from(&self.credential);
+        operator.send_command(Command::Finalize.name(), Command::Finalize.arguments(), now);
+        self.operators.push(operator);
+    }
+
+    /// Whether a node has the newest format version.
+    #[must_use]
+    pub fn is_finalized(&self) -> bool {
+        self.common.generations.borrow().newest().is_some_and(|it| it.level() == LEVELS.highest)
     }
 
     /// Splits each partition in two, if no other change is in progress.
@@ -132,7 +146,7 @@ impl SimCluster {
         }
     }
 
-    /// Starts nodes that have joined, and records those that were removed.
+    /// Starts nodes that have joined.
     pub(super) fn reconcile_members(&mut self) {
         let count = self.common.generations.borrow().count();
         if self.membership_operator.is_none() || count == self.tended {
@@ -141,7 +155,6 @@ impl SimCluster {
         self.tended = count;
         let Some(newest) = self.common.generations.borrow().newest() else { return };
         let Some(map) = newest.map() else { return };
-        let at = self.now().0;
         self.note(format!("map {}", summary(map)));
         for node in 0..self.node_count() {
             let first = &mut self.common.schemas[node as usize];
@@ -149,8 +162,6 @@ impl SimCluster {
                 *first = Some(Rc::clone(&newest));
                 self.note(format!("node {node} has joined"));
                 self.start(node);
-            } else if map.is_removed(host::node_id(node)) {
-                self.history_log.mark(Mark::Left { node, at });
             }
         }
     }

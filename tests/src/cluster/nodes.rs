@@ -12,8 +12,11 @@ use std::sync::Arc;
 
 use super::host::Host;
 use super::services::SharedServices;
-use super::{SimCluster, disk_options};
+use super::{LOG_OPERATIONS_MAX, SimCluster, disk_options};
 use crate::history::Mark;
+
+/// How long a node with `periodic` durability may wait before it writes to its log.
+const WRITE_DELAY_NANOS: u64 = 5_000_000;
 
 /// Whether a clock is further from true time than allowed.
 fn is_far(micros: i64) -> bool {
@@ -81,6 +84,7 @@ impl SimCluster {
     /// Ends all shards of a node, also if not all of them opened, and keeps what they have written.
     pub(super) fn end_process(&mut self, node: u32) {
         self.end(node);
+        self.history_log.note_kill(WRITE_DELAY_NANOS + LOG_OPERATIONS_MAX * self.disk_nanos_max);
         for host in &mut self.nodes[node as usize].hosts {
             host.disk = host.disk.fork_onto(&host.runtime);
             host.disk.vary_alignment();
@@ -122,6 +126,7 @@ impl SimCluster {
                 }
             }
         }
+        self.observe_clock(node);
         self.wake_at_closed_links();
     }
 
@@ -180,8 +185,11 @@ impl SimCluster {
         let skew_us = micros.unsigned_abs();
         let seen = if is_outvoted { skew_us.min(CLOCK_OFFSET_MAX_US) } else { skew_us };
         self.history_log.note_skew(seen);
-        let node = &mut self.nodes[node as usize];
-        node.hosts.iter().for_each(|host| host.runtime.set_wall_offset(micros));
+        self.nodes[node as usize]
+            .hosts
+            .iter()
+            .for_each(|host| host.runtime.set_wall_offset(micros));
+        self.observe_clock(node);
     }
 
     /// Makes a shard flush its memory to tables in the background. Does nothing if it is down.
@@ -212,14 +220,12 @@ impl SimCluster {
             faulty.disk_delay = faulty.disk_delay.max(nanos);
         }
         self.disk(node, shard).inject(rule);
-        self.note_disturbance(node);
     }
 
     /// Ends the faults of a shard's disk.
     pub fn heal_disk(&mut self, node: u32, shard: u32) {
         self.disk(node, shard).clear_faults();
         self.disk(node, shard).cut_power_at(u64::MAX);
-        self.note_disturbance(node);
         self.end_disk_fault(node);
     }
 

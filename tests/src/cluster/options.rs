@@ -16,7 +16,7 @@ use annulus_node::metadata::namespaces::{
 };
 use annulus_node::metadata::secret::ClusterSecret;
 
-use super::{host, users};
+use super::{PlantedBug, host, users};
 use crate::calls::CallMix;
 use crate::network::NetworkConditions;
 
@@ -31,6 +31,8 @@ pub const REGISTERS: NamespaceId = NamespaceId(16);
 /// A last-write-wins namespace with a different number of replicas. Exists only if
 /// [`ClusterOptions::replicas_few`] is set.
 pub const FEW: NamespaceId = NamespaceId(25);
+
+pub(super) const CLUSTER_SECRET: ClusterSecret = ClusterSecret([9; 32]);
 
 /// Configuration of a cluster.
 #[derive(Clone, Debug)]
@@ -108,6 +110,10 @@ pub struct ClusterOptions {
     pub users: bool,
     /// Whether the cluster has the highest format version. It always has if there are users.
     pub finalized: bool,
+    /// The format version with which the cluster starts otherwise.
+    pub older_format: u16,
+    /// Set only in tests of the checkers.
+    pub planted_bug: Option<PlantedBug>,
     /// Whether the cluster starts with the newest placement version, which requires the highest
     /// format version.
     pub starts_balanced: bool,
@@ -166,7 +172,9 @@ impl ClusterOptions {
             clients: 0,
             operators: 0,
             users: false,
-            finalized: false,
+            finalized: true,
+            older_format: 1,
+            planted_bug: None,
             starts_balanced: false,
             nodes_per_host: 1,
             partition_bits: 3,
@@ -247,8 +255,13 @@ pub(super) fn schema(options: &ClusterOptions, partition_bits: u32) -> Schema {
         let shard_counts = (0..).map(host::node_id).zip(options.shard_counts());
         map = map.with_newest_placement(&shard_counts.collect());
     }
-    let schema = schema.founded(map);
-    let is_finalized = options.finalized || options.users || options.starts_balanced;
-    let schema = if is_finalized { schema.with_secret(ClusterSecret([9; 32])) } else { schema };
+    let mut schema = schema.founded(map);
+    if options.finalized || options.users || options.starts_balanced {
+        schema = schema.with_secret(CLUSTER_SECRET);
+    }
+    schema.raise(options.older_format);
+    if schema.lacks_secret() {
+        schema.add_secret(CLUSTER_SECRET);
+    }
     if options.users { users::with_users(schema) } else { schema }
 }

@@ -16,8 +16,8 @@ use annulus_node::metadata::namespaces::Mode;
 use super::archives::{Stored, archive_name};
 use super::history_log::key_name;
 use super::{REGISTERS, SIBLINGS, SimCluster};
-use crate::checker::Violation;
-use crate::history::{Answer, Call, EventId, History, Mark, Reading, Seen};
+use crate::checker::{Violation, restore};
+use crate::history::{Answer, EventId, Reading, Seen};
 
 /// Restores have numbers above those of all clients and backups.
 const FIRST_CLIENT: u32 = 1 << 24;
@@ -170,7 +170,10 @@ impl SimCluster {
         let histories: BTreeMap<_, _> = self.histories().collect();
         let began = |(namespace, keys): (&NamespaceId, &Vec<(u32, Vec<Seen>)>)| {
             let values = keys.iter().flat_map(|(_, values)| values);
-            values.filter_map(|seen| began_at(histories[namespace], seen)).max()
+            values
+                .filter_map(|seen| histories[namespace].put_of(seen.value))
+                .map(|put| put.invoked)
+                .max()
         };
         // A backup has no holes: it contains all that was acknowledged before any of its writes began.
         let last_began = found.iter().filter_map(began).max().filter(|_| point.backup.is_some());
@@ -178,11 +181,10 @@ impl SimCluster {
             point.earliest.0.max(last_began.filter(|_| restored.missing == 0).unwrap_or(0));
         let mut wrong = Vec::new();
         for (namespace, keys) in found.iter().filter(|(namespace, _)| **namespace != SIBLINGS) {
-            for (key, values) in keys {
-                let window = (earliest, point.latest.0);
-                let checked = check_newest(histories[namespace], *key, values.first(), window);
-                wrong.extend(checked.err().map(|what| (*key, format!("{namespace:?}: {what}"))));
-            }
+            let checked = restore::check(histories[namespace], keys, &(earliest..=point.latest.0));
+            wrong.extend(
+                checked.into_iter().map(|(key, what)| (key, format!("{namespace:?}: {what}"))),
+            );
         }
         wrong.into_iter().for_each(|(key, what)| self.report_restore(key, what));
     }
@@ -227,43 +229,5 @@ fn read(backup: &Stored, later: &[Stored], selection: &Selection<'_>) -> Restore
         records,
         namespaces: selection.namespaces.iter().map(|it| (it.id, it.name.clone())).collect(),
         missing: missing.windows(2).map(in_both).max().unwrap_or(0),
-    }
-}
-
-fn began_at(history: &History, seen: &Seen) -> Option<u64> {
-    let is_its = |call: &Call| matches!(call, Call::Put { value, .. } if *value == seen.value);
-    history.events.iter().find(|event| is_its(&event.call)).map(|event| event.invoked)
-}
-
-/// Checks the value of a key without siblings: it was written before `latest`, and is not older
-/// than any write that a majority had on disk before `earliest`.
-fn check_newest(
-    history: &History,
-    key: u32,
-    found: Option<&Seen>,
-    (earliest, latest): (u64, u64),
-) -> Result<(), String> {
-    if found.is_some_and(|seen| began_at(history, seen).is_none_or(|began| began > latest)) {
-        return Err(format!("{found:?} was written after {latest} ns"));
-    }
-    if history.marks.iter().filter_map(Mark::disks_gone).any(|(_, at)| at <= latest) {
-        // Acknowledged writes may be lost in the cluster too.
-        return Ok(());
-    }
-    let writes = || history.events.iter().filter(|it| it.key == key && it.may_have_written());
-    let acknowledged = writes().filter(|it| it.returned < earliest).filter_map(|it| it.receipt());
-    let durable = acknowledged.filter(|it| it.durable > history.rules.replicas / 2);
-    let Some(newest) = durable.map(|receipt| receipt.version).max() else { return Ok(()) };
-    let removes = |call: &Call| !matches!(call, Call::Put { ttl_ms: 0, .. });
-    let is_explained = match found {
-        Some(seen) => seen.version >= newest,
-        None => writes().any(|it| {
-            let is_newer = it.receipt().is_none_or(|receipt| receipt.version >= newest);
-            removes(&it.call) && it.invoked <= latest && is_newer
-        }),
-    };
-    match is_explained {
-        true => Ok(()),
-        false => Err(format!("{found:?}, but {newest} was acknowledged before {earliest} ns")),
     }
 }

@@ -27,6 +27,7 @@ use annulus_node::{AdminJob, HeartbeatBoard, NodeServices, Recalled, RedisScript
 use futures_util::lock::Mutex;
 
 use super::monitor::Monitor;
+use super::options::CLUSTER_SECRET;
 
 /// Every schema that any node ever had, by generation.
 pub(super) struct Generations {
@@ -202,6 +203,11 @@ impl NodeServices for ServicesOf {
 
     fn note_can_vote(&self, shard: u32, _generation: u32) {
         self.0.monitor.voting_shards.borrow_mut().insert(shard);
+    }
+
+    fn add_secret(&self, changed: &mut Schema) -> std::io::Result<()> {
+        changed.add_secret(CLUSTER_SECRET);
+        Ok(())
     }
 
     fn client_address(&self) -> String {

@@ -7,6 +7,7 @@ use annulus_cluster::rebalance::window::BYTES_PER_SHARD;
 use annulus_engine::options::Durability;
 use annulus_engine::sim::Rng;
 use annulus_net::wire::fields::{Level, OperationFlags};
+use annulus_node::metadata::upgrade::LEVELS;
 
 use super::{ClusterScenario, MS};
 use crate::calls::{CallMix, Target};
@@ -58,6 +59,7 @@ impl ClusterScenario {
         // Drawn separately, so that existing seeds keep their faults.
         let room = Rng::new(seed ^ 0x4001).index(4);
         let moves_at_once = Rng::new(seed ^ 0xBA7C).one_in(3);
+        let mut formats = Rng::new(seed ^ 0xF17A);
         let options = ClusterOptions {
             seed,
             nodes,
@@ -93,7 +95,10 @@ impl ClusterScenario {
             clients: u32::try_from(rng.between(2, 6)).expect("a few"),
             operators: 0,
             users: false,
-            finalized: false,
+            finalized: !formats.one_in(4),
+            older_format: 1 + u16::try_from(formats.below(u64::from(LEVELS.highest) - 1))
+                .expect("a few"),
+            planted_bug: None,
             starts_balanced: false,
             nodes_per_host: 1,
             partition_bits: 3,
@@ -123,6 +128,7 @@ impl ClusterScenario {
             changes,
             splits,
             rebalances: 0,
+            finalizations: formats.below(4),
             kills,
             restores,
             moves,
@@ -275,7 +281,9 @@ impl ClusterScenario {
         if options.nodes == 1 {
             (options.nodes, options.replicas) = (3, 3);
         }
-        (options.finalized, options.clients) = (true, 6 * options.nodes);
+        options.clients = 6 * options.nodes;
+        // A cluster with an older format begins to send batches during the run.
+        options.finalized |= scenario.finalizations < 3;
         (options.gather_nanos, options.pause_max) = (50 * MS, 20 * MS);
         let mix = &mut options.mix;
         mix.targets =
@@ -393,7 +401,7 @@ impl ClusterScenario {
             _ => (6, 3, 1, &[(1, 0), (0, 1), (1, 1), (1, 2), (3, 2), (3, 0)][..]),
         };
         (options.replicas_begin, options.quorums_intersect) = (options.replicas, true);
-        (options.durability, options.finalized) = (Durability::Sync, rng.one_in(2));
+        options.durability = Durability::Sync;
         options.moving_bytes_per_shard = if rng.one_in(3) { 0 } else { BYTES_PER_SHARD };
         options.partition_bits = [3, 5][rng.index(2)];
         (options.clients, options.pause_max) = (3, 40 * MS);
@@ -536,8 +544,6 @@ impl ClusterScenario {
         options.replicas = 3;
         options.clients = options.clients.min(4);
         options.pause_max = options.pause_max.max(20 * MS);
-        // The format version decides how shards report their progress.
-        options.finalized = Rng::new(options.seed ^ 0xF17A).one_in(2);
         scenario.nanos = rng.between(4_000, 14_000) * MS;
         scenario.changes = rng.between(1, 4);
         scenario

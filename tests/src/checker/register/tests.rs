@@ -4,7 +4,7 @@ use annulus_engine::model::{Dot, OriginId, Timestamp};
 use annulus_engine::sim::Rng;
 
 use super::*;
-use crate::history::{Event, Mode, Reading, Receipt, Rules, Seen};
+use crate::history::{Event, Mark, Mode, Reading, Receipt, Rules, Seen};
 
 fn version(value: ValueId) -> Version {
     Version { timestamp: Timestamp(value), dot: Dot { origin: OriginId(1), sequence: value } }
@@ -205,4 +205,54 @@ fn non_monotonic_read_is_caught() {
 #[test]
 fn search_is_abandoned_when_it_takes_too_long() {
     assert_eq!(check_key(&simulate(1, 6, 20), 0, 5), Verdict::Unknown);
+}
+
+#[test]
+fn stale_read_is_caught_among_many_unknown_writes() {
+    let unknown = |value: ValueId| match value % 4 {
+        0 => Call::Delete { after: None, expect: Expect::Always },
+        1 => cas(Expect::Absent, value),
+        2 => cas(Expect::Version(version(value / 4 % 50)), value),
+        _ => Call::put(value),
+    };
+    let mut calls: Vec<_> = (100..300).map(|it| (0, 1, unknown(it), Answer::Perhaps)).collect();
+    calls.extend((1..50).map(|it| (2 * it, 2 * it + 1, Call::put(it), written(it))));
+    assert!(allowed(&calls));
+    calls.push((200, 201, Call::Get, reading(Some(48))));
+    assert!(!allowed(&calls));
+}
+
+/// Tries every order.
+fn has_order(rest: &[Operation], held: Held) -> bool {
+    let horizon = rest.iter().map(|it| it.returned).min().unwrap_or(u64::MAX);
+    horizon == u64::MAX
+        || rest.iter().enumerate().filter(|(_, it)| it.invoked <= horizon).any(|(index, it)| {
+            let others = [&rest[..index], &rest[index + 1..]].concat();
+            it.step.apply(held).is_some_and(|held| has_order(&others, held))
+        })
+}
+
+#[test]
+fn search_agrees_with_trying_every_order() {
+    let mut valid = 0;
+    for seed in 0..5_000 {
+        let mut rng = Rng::new(seed);
+        let draw = |value: ValueId| {
+            let earlier = rng.below(value);
+            let expect =
+                [Expect::Always, Expect::Absent, Expect::Version(version(earlier))][rng.index(3)];
+            let answer = [written(value), Answer::ConditionFalse].get(rng.index(4)).cloned();
+            let (call, answer) = match rng.below(4) {
+                0 => (Call::Get, Some(reading(rng.one_in(2).then_some(earlier)))),
+                1 => (Call::Delete { after: None, expect }, answer),
+                _ => (cas(expect, value), answer),
+            };
+            (value, value + rng.below(4), call, answer.unwrap_or(Answer::Perhaps))
+        };
+        let calls: Vec<_> = (1..9).map(draw).collect();
+        let expected = has_order(&operations(&history(&calls), 0), Some(None));
+        assert_eq!(allowed(&calls), expected, "seed {seed}");
+        valid += u32::from(expected);
+    }
+    assert!((500..4_500).contains(&valid), "{valid}");
 }

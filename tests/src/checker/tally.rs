@@ -1,0 +1,142 @@
+//! Counts the results that passed without being proved correct.
+//!
+//! Invariant: a sweep of seeds in which such results are common fails, because it would prove little.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::iter::Sum;
+
+use super::register::{self, Verdict};
+use crate::history::{Answer, History, Mark, Mode};
+
+/// How many of some results passed unproved.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Share {
+    /// The results that passed unproved.
+    pub unproved: u64,
+    /// All results.
+    pub total: u64,
+}
+
+impl Share {
+    pub(crate) fn count(&mut self, is_unproved: bool) {
+        *self = self.plus(Share { unproved: is_unproved.into(), total: 1 });
+    }
+
+    fn plus(self, other: Share) -> Share {
+        Share { unproved: self.unproved + other.unproved, total: self.total + other.total }
+    }
+}
+
+/// The unproved results of one or more runs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Tally {
+    /// Reads whose result only a lost disk, or a crash with `periodic` durability, explains.
+    pub excused_reads: Share,
+    /// Linearizable keys for which the search ended without a verdict.
+    pub undecided_keys: Share,
+    /// Reads that failed after all faults had ended, and succeeded when they were repeated.
+    pub repeated_reads: Share,
+    /// Restores that were refused.
+    pub refused_restores: Share,
+    /// Mirrors of change feeds that could not be compared with the replicas.
+    pub unaudited_mirrors: Share,
+}
+
+impl Tally {
+    /// Counts the results of a history without violations.
+    #[must_use]
+    pub fn of(history: &History) -> Tally {
+        let mut tally = Tally::default();
+        let excused = without_losses(history).map_or_else(Vec::new, |it| super::check(&it));
+        let excused: BTreeSet<_> = excused.iter().filter_map(|it| it.event).collect();
+        tally.excused_reads =
+            Share { unproved: excused.len() as u64, total: history.readings().count() as u64 };
+        if history.rules.mode == Mode::Register {
+            for key in history.events.iter().map(|event| event.key).collect::<BTreeSet<_>>() {
+                let verdict = register::check_key(history, key, register::STEPS_MAX);
+                tally.undecided_keys.count(verdict == Verdict::Unknown);
+            }
+        }
+        tally
+    }
+
+    /// The names of the kinds of unproved results that are too common.
+    #[must_use]
+    pub fn too_common(&self) -> Vec<&'static str> {
+        let common = self.rows().into_iter().filter(|(_, share, per_mille, allowance)| {
+            share.unproved > share.total * per_mille / 1000 + allowance
+        });
+        common.map(|(name, ..)| name).collect()
+    }
+
+    /// Each kind with its limit per thousand results, and an allowance for one unlucky run.
+    fn rows(&self) -> [(&'static str, Share, u64, u64); 5] {
+        [
+            ("reads excused by a loss", self.excused_reads, 20, 200),
+            ("linearizable keys undecided", self.undecided_keys, 1, 0),
+            ("final reads repeated", self.repeated_reads, 10, 20),
+            ("restores refused", self.refused_restores, 333, 12),
+            ("mirrors not audited", self.unaudited_mirrors, 50, 8),
+        ]
+    }
+}
+
+impl Sum for Tally {
+    fn sum<I: Iterator<Item = Tally>>(tallies: I) -> Tally {
+        tallies.fold(Tally::default(), |sum, it| Tally {
+            excused_reads: sum.excused_reads.plus(it.excused_reads),
+            undecided_keys: sum.undecided_keys.plus(it.undecided_keys),
+            repeated_reads: sum.repeated_reads.plus(it.repeated_reads),
+            refused_restores: sum.refused_restores.plus(it.refused_restores),
+            unaudited_mirrors: sum.unaudited_mirrors.plus(it.unaudited_mirrors),
+        })
+    }
+}
+
+/// One line for each kind that has results.
+impl fmt::Display for Tally {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut rows = self.rows().into_iter().filter(|(_, share, ..)| share.total > 0);
+        rows.try_for_each(|(name, it, ..)| writeln!(f, "{} of {} {name}", it.unproved, it.total))
+    }
+}
+
+/// The same history, as if no fault could have lost a write; `None` if none could.
+fn without_losses(history: &History) -> Option<History> {
+    let is_loss =
+        |mark: &Mark| mark.disks_gone().is_some() || matches!(mark, Mark::RolledBack { .. });
+    if history.rules.window_nanos == 0 && !history.marks.iter().any(is_loss) {
+        return None;
+    }
+    let mut history = history.clone();
+    history.marks.retain(|mark| !is_loss(mark));
+    history.rules.window_nanos = 0;
+    for event in &mut history.events {
+        if let Answer::Written(receipt) = &mut event.answer {
+            receipt.durable = receipt.acks;
+        }
+    }
+    Some(history)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::toy::{Bug, generate};
+    use super::*;
+
+    #[test]
+    fn sweep_fails_if_losses_excuse_many_reads() {
+        let sweep = |bug| {
+            let run = |seed| {
+                let mut history = generate(seed, Mode::Lww, bug);
+                history.marks.splice(0..0, (0..3).map(|node| Mark::GivenUp { node, at: 0 }));
+                Tally::of(&history)
+            };
+            (0..100).map(run).sum::<Tally>().too_common()
+        };
+        assert!(sweep(None).is_empty());
+        assert_eq!(sweep(Some(Bug::DropHints)), ["reads excused by a loss"]);
+    }
+}

@@ -2,7 +2,9 @@
 
 use std::panic::catch_unwind;
 
-use annulus_tests::scenarios::{DEFAULT_SEEDS, EXTENDED_SEEDS, SCENARIOS, Scenario};
+use annulus_tests::scenarios::{
+    DEFAULT_SEEDS, EXTENDED_SEEDS, SCENARIOS, Scenario, assert_mostly_proved,
+};
 
 #[test]
 fn every_scenario_passes_with_the_default_seeds() {
@@ -16,13 +18,15 @@ fn every_scenario_passes_with_the_extended_seeds() {
 }
 
 fn run_all(seeds_of: fn(&Scenario) -> Vec<u64>) {
-    let mut failed = Vec::new();
+    let (mut failed, mut tallies) = (Vec::new(), Vec::new());
     for scenario in SCENARIOS {
         for seed in seeds_of(scenario) {
-            if catch_unwind(|| scenario.run(seed)).is_err() {
-                failed.push(scenario.replay_command(seed));
+            match catch_unwind(|| scenario.run(seed)) {
+                Ok(stats) => tallies.extend(stats.map(|it| it.tally)),
+                Err(_) => failed.push(scenario.replay_command(seed)),
             }
         }
     }
     assert!(failed.is_empty(), "replay the failures with:\n{}", failed.join("\n"));
+    assert_mostly_proved(tallies);
 }

@@ -7,7 +7,9 @@ use annulus_net::wire::status::{Class, Status};
 use annulus_tests::calls::{CallMix, Target};
 use annulus_tests::cluster::{ClusterOptions, LWW, SIBLINGS, SimCluster};
 use annulus_tests::cluster_scenario::ClusterScenario;
-use annulus_tests::scenarios::feature_seeds;
+use annulus_tests::scenarios::{assert_mostly_proved, feature_seeds};
+
+use crate::planted_bugs::{Variant, assert_caught};
 
 const MS: u64 = 1_000_000;
 const HOUR: i64 = 3_600_000_000;
@@ -20,7 +22,9 @@ fn guarantees_hold_with_arbitrary_clocks() {
     // and a clock behind left a node's writes below an `as_of` that it had given.
     let seeds = feature_seeds("clocks").chain([1_885_305_841_909_868, 5_000_765]);
     let results = seeds.map(|seed| run(seed).unwrap_or_else(|found| panic!("{found}")));
-    let answered: u64 = results.map(|it| it.answered).sum();
+    let stats: Vec<_> = results.collect();
+    assert_mostly_proved(stats.iter().map(|it| it.tally));
+    let answered: u64 = stats.iter().map(|it| it.answered).sum();
     assert!(answered > 5_000, "{answered}");
 }
 
@@ -28,13 +32,12 @@ fn guarantees_hold_with_arbitrary_clocks() {
 #[test]
 #[ignore = "slow"]
 fn scenarios_fail_without_clock_checks() {
-    let is_missed = |seed: u64| {
+    assert_caught(&["converge"], |seed, variant| {
         let mut scenario = ClusterScenario::draw_with_clocks(seed);
-        scenario.options.checks_clocks = false;
-        scenario.run().is_err()
-    };
-    let missed = (0..20).filter(|seed| is_missed(*seed)).take(3).count();
-    assert!(missed > 2, "{missed}");
+        (scenario.steps, scenario.chapters, scenario.severity.fault_count) = (8, 1, 0);
+        scenario.options.checks_clocks = variant == Variant::Correct;
+        scenario.run()
+    });
 }
 
 /// Three nodes, and clients that call keys of both modes; all nodes reply from the start.

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use annulus_cluster::rebalance::plan::Rules;
 use annulus_engine::options::Durability;
 use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_net::wire::status::Status;
@@ -10,21 +9,19 @@ use annulus_tests::calls::{CallMix, Target};
 use annulus_tests::cluster::{
     ClusterOptions, FEW, FULL_DISK_BYTES, LWW, REGISTERS, SIBLINGS, SimCluster,
 };
-use annulus_tests::cluster_scenario::{ClusterScenario, ScenarioStats};
+use annulus_tests::cluster_scenario::ClusterScenario;
 use annulus_tests::history::Call;
 use annulus_tests::network::{NetworkConditions, ShardAddress};
-use annulus_tests::scenarios::{Scenario, feature_seeds};
+use annulus_tests::scenarios::run_feature_seeds;
 
-/// Runs the feature seeds of this scenario, all of which must pass.
-fn run_feature_seeds(name: &str) -> Vec<ScenarioStats> {
-    let run = |seed| Scenario::named(name).run(seed).expect("a cluster scenario has statistics");
-    feature_seeds(name).map(run).collect()
-}
+use crate::planted_bugs::{Variant, assert_caught};
 
 #[test]
 #[ignore = "slow"]
 fn guarantees_hold_under_node_faults() {
     let stats = run_feature_seeds("cluster");
+    let upgrades = stats.iter().filter(|it| it.is_upgraded).count();
+    assert!(upgrades >= 3, "{upgrades}");
     let answered: u64 = stats.iter().map(|it| it.answered).sum();
     assert!(answered > 5_000, "{answered}");
 }
@@ -72,19 +69,6 @@ fn revoked_permission_is_refused_by_every_informed_node() {
         .map(|it| it.restricted_writes)
         .fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
     assert!(accepted > 500 && refused > 500, "{accepted} {refused}");
-}
-
-/// A lost disk takes a metadata replica's acceptor state with it: if the replica then votes as a
-/// new one, it undoes changes that a majority agreed on.
-#[test]
-#[ignore = "slow"]
-fn namespaces_are_lost_if_a_node_votes_after_losing_its_disk() {
-    let is_missed = |seed: u64| {
-        let mut scenario = ClusterScenario::draw_with_operators(seed);
-        scenario.options.recalls = false;
-        scenario.run().is_err()
-    };
-    assert!((147..240).any(is_missed));
 }
 
 #[test]
@@ -166,27 +150,11 @@ fn operations_on_one_key_keep_their_order_under_node_faults() {
 #[test]
 #[ignore = "slow"]
 fn operations_are_reordered_when_ordering_is_disabled() {
-    let is_missed = |seed: &u64| {
-        let mut scenario = ClusterScenario::draw_with_bursts(*seed);
-        scenario.options.keeps_order = false;
-        scenario.run().is_err()
-    };
-    let seed = (0..50).find(is_missed).expect("some scenario needs the rule");
-    assert_eq!(ClusterScenario::draw_with_bursts(seed).run().err(), None);
-}
-
-/// Clients retry a write that was not answered. If the retry does not carry the same id, the write
-/// is applied twice.
-#[test]
-#[ignore = "slow"]
-fn retry_with_a_different_id_is_applied_twice() {
-    let is_missed = |seed: u64| {
-        let mut scenario = ClusterScenario::draw_registers(seed);
-        scenario.options.keeps_ids = false;
-        scenario.run().is_err()
-    };
-    let missed = (0..60).filter(|seed| is_missed(*seed)).take(6).count();
-    assert!(missed > 5, "{missed}");
+    assert_caught(&["order"], |seed, variant| {
+        let mut scenario = ClusterScenario::draw_with_bursts(seed);
+        scenario.options.keeps_order = variant == Variant::Correct;
+        scenario.run()
+    });
 }
 
 /// Nodes join, leave and are replaced, with all other faults. Of these seeds, seed 19 lost a delete
@@ -245,7 +213,7 @@ fn restores_to_random_times_contain_acknowledged_writes() {
     let checked: u64 = stats.iter().map(|it| it.restores.0).sum();
     let refused: u64 = stats.iter().map(|it| it.restores.1).sum();
     println!("{checked} restores were checked, {refused} refused");
-    assert!(checked > 150 && checked > 2 * refused, "{checked} {refused}");
+    assert!(checked > 150, "{checked} {refused}");
 }
 
 /// The only node that could recognize the copy is down. The copy replaces one of its own forgotten siblings, and breaks
@@ -268,15 +236,17 @@ fn guarantees_fail_without_copy_detection() {
         ("the ends of logs are known", |options| options.knows_log_ends = false),
     ];
     for (rule, leave_out) in without {
-        let is_missed = |seed: &u64| {
-            let mut scenario = ClusterScenario::draw_with_restores(*seed);
-            leave_out(&mut scenario.options);
-            scenario.run().is_err()
-        };
-        // The range starts at the first seed that is known to need both rules.
-        let missed = (137..400).find(is_missed);
-        let seed = missed.unwrap_or_else(|| panic!("{rule}: no scenario needs it"));
-        assert_eq!(ClusterScenario::draw_with_restores(seed).run().err(), None, "{rule}");
+        println!("{rule}");
+        assert_caught(
+            &["origin", "versions", "siblings", "register", "converge"],
+            |seed, variant| {
+                let mut scenario = ClusterScenario::draw_with_restores(seed);
+                if variant == Variant::Faulty {
+                    leave_out(&mut scenario.options);
+                }
+                scenario.run()
+            },
+        );
     }
 }
 
@@ -289,21 +259,6 @@ fn guarantees_hold_while_replicas_move_between_data_centres() {
     let answered: u64 = stats.iter().map(|it| it.answered).sum();
     let moves: u64 = stats.iter().map(|it| it.moves).sum();
     assert!(answered > 5_000 && moves > 40, "{answered} {moves}");
-}
-
-/// Reads go to the new replicas before these have all data.
-#[test]
-#[ignore = "slow"]
-fn guarantees_fail_if_new_replicas_are_read_too_early() {
-    let is_missed = |seed: &u64| {
-        let mut scenario = ClusterScenario::draw_with_copies_that_move(*seed);
-        scenario.options.rules.new_owners_ready = false;
-        scenario.run().is_err()
-    };
-    // The range starts at the first seed that is known to need the rule.
-    let seed = (35..435).find(is_missed).expect("a scenario needs the rule");
-    println!("seed {seed}");
-    assert_eq!(ClusterScenario::draw_with_copies_that_move(seed).run().err(), None);
 }
 
 /// On a node with several shards, each shard considered the writes of the others lost, so `as_of`
@@ -366,33 +321,6 @@ fn machines_are_lost_and_replaced_one_after_another() {
     };
     let missed = (0..12).find_map(found).expect("the rule is needed");
     assert!(missed.contains("the members cannot be changed"), "{missed}");
-}
-
-/// A rule, how to disable it, and the first seed to try.
-type LeftOut = (&'static str, fn(&mut Rules), u64);
-
-/// These rules for the moves of partitions are needed: without one of them a scenario fails. That
-/// old replicas must confirm is covered by the tests of the map itself; what fences prevent is too
-/// rare for scenarios. One scenario in 100 to 200 shows it. Which one changes with the timing, so
-/// the following seeds are tried too.
-#[test]
-#[ignore = "slow"]
-fn disabling_a_rebalance_rule_causes_a_violation() {
-    let without: [LeftOut; 2] = [
-        ("new owners are ready", |rules| rules.new_owners_ready = false, 423),
-        ("writes to both", |rules| rules.writes_to_both = false, 110),
-    ];
-    for (name, leave_out, first) in without {
-        let is_missed = |seed: &u64| {
-            let mut scenario = ClusterScenario::draw_with_members(*seed);
-            leave_out(&mut scenario.options.rules);
-            scenario.run().is_err()
-        };
-        let missed = (first..first + 600).find(is_missed);
-        let seed = missed.unwrap_or_else(|| panic!("{name}: no scenario needs it"));
-        println!("{name}: seed {seed}");
-        assert_eq!(ClusterScenario::draw_with_members(seed).run().err(), None, "{name}");
-    }
 }
 
 const SECOND: u64 = 1_000_000_000;

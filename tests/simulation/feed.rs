@@ -11,15 +11,18 @@ use annulus_node::metadata::member_commands::WEIGH;
 use annulus_tests::calls::{CallMix, Target};
 use annulus_tests::cluster::{ClusterOptions, FULL_DISK_BYTES, FeedOptions, LWW, SimCluster};
 use annulus_tests::feed_scenario::FeedScenario;
-use annulus_tests::scenarios::feature_seeds;
+use annulus_tests::scenarios::{assert_mostly_proved, feature_seeds};
 
 const MS: u64 = 1_000_000;
 
 #[test]
 #[ignore = "slow"]
 fn mirrors_are_exact_under_all_faults() {
-    let run = |seed| FeedScenario::draw(seed).run().unwrap_or_else(|found| panic!("{found}"));
-    let cursors: usize = feature_seeds("feed").map(run).sum();
+    let run =
+        |seed| FeedScenario::draw(seed).run_with_tally().unwrap_or_else(|found| panic!("{found}"));
+    let (cursors, tallies): (Vec<_>, Vec<_>) = feature_seeds("feed").map(run).unzip();
+    assert_mostly_proved(tallies);
+    let cursors: usize = cursors.iter().sum();
     assert!(cursors > 100, "{cursors}");
 }
 

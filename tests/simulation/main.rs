@@ -16,6 +16,7 @@ mod hints;
 mod items;
 mod log_crash;
 mod moves;
+mod planted_bugs;
 mod redis;
 mod regressions;
 mod repair;

@@ -7,7 +7,9 @@ use annulus_node::metadata::namespaces::{self, Settings};
 use annulus_tests::calls::{CallMix, Target};
 use annulus_tests::cluster::{ClusterOptions, LWW, REGISTERS, SIBLINGS, SimCluster};
 use annulus_tests::cluster_scenario::ClusterScenario;
-use annulus_tests::scenarios::feature_seeds;
+use annulus_tests::scenarios::run_feature_seeds;
+
+use crate::planted_bugs::{Variant, assert_caught};
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -107,17 +109,14 @@ fn registers_survive_a_crash_right_after_their_replicas_are_reduced() {
 #[test]
 #[ignore = "slow"]
 fn guarantees_hold_while_the_number_of_replicas_changes() {
-    let run = |seed| ClusterScenario::draw_with_replica_counts(seed).run();
-    let stats =
-        feature_seeds("counts").map(|seed| run(seed).unwrap_or_else(|found| panic!("{found}")));
-    let moves: u64 = stats.map(|it| it.moves).sum();
+    let moves: u64 = run_feature_seeds("counts").iter().map(|it| it.moves).sum();
     assert!(moves > 8, "{moves}");
 }
 
 #[test]
 #[ignore = "slow"]
 fn guarantees_fail_if_remaining_replicas_are_read_too_early() {
-    let run = |seed, has_rule| {
+    assert_caught(&["versions", "siblings", "register"], |seed, variant| {
         let mut scenario = ClusterScenario::draw_with_replica_counts(seed);
         // With this load and few other faults, more than half of the seeds show the violation.
         (scenario.options, scenario.nanos) = (options(seed), 12 * SECOND);
@@ -125,9 +124,7 @@ fn guarantees_fail_if_remaining_replicas_are_read_too_early() {
         // One change that adds no replica, so that only the remaining ones are not awaited.
         scenario.chapters = 1;
         scenario.moves = (1, &[(1, 0)]);
-        scenario.options.rules.new_owners_ready = has_rule;
+        scenario.options.rules.new_owners_ready = variant == Variant::Correct;
         scenario.run()
-    };
-    let seed = (0..30).find(|seed| run(*seed, false).is_err()).expect("a scenario needs the rule");
-    run(seed, true).unwrap_or_else(|found| panic!("{found}"));
+    });
 }

@@ -29,7 +29,7 @@ public final class Feed implements AutoCloseable {
         return engine.await(handover::next, false);
     }
 
-    /** Starts {@link #nextPage}. The previous page must have arrived. Cancelling the future loses no change. */
+    /** Starts {@link #nextPage}. The previous page must have arrived. A cancelled future loses no change. */
     public CompletableFuture<FeedPage> nextPageAsync() {
         return handover.next();
     }

@@ -7,7 +7,7 @@ import java.util.concurrent.CompletableFuture;
 final class PageHandover<P> {
     private final PageSource<P> source;
     private CompletableFuture<P> fetched;
-    private CompletableFuture<P> offered;
+    private PageFuture<P> offered;
 
     PageHandover(PageSource<P> source) {
         this.source = source;
@@ -27,15 +27,13 @@ final class PageHandover<P> {
         if (!isPageLeft()) {
             fetched = source.fetch();
         }
-        CompletableFuture<P> result = new CompletableFuture<>();
-        offered = result;
-        Futures.forward(fetched, result);
-        return result;
+        offered = new PageFuture<>();
+        Futures.forward(fetched, offered);
+        return offered;
     }
 
     private boolean isPageLeft() {
-        return offered != null && !fetched.isCompletedExceptionally()
-                && !(fetched.isDone() && offered.isDone() && !offered.isCompletedExceptionally()
-                        && offered.join() == fetched.join());
+        return offered != null
+                && (!fetched.isDone() || !fetched.isCompletedExceptionally() && !offered.holds(fetched.join()));
     }
 }

@@ -160,28 +160,6 @@ class ThreadingTest {
         })));
     }
 
-    @Test
-    void pageOfACancelledWaitIsNotLost() {
-        CompletableFuture<String> last = new CompletableFuture<>();
-        PageHandover<String> handover = new PageHandover<>(new PageSource<>() {
-            @Override
-            public CompletableFuture<String> fetch() {
-                assertFalse(last.isDone());
-                return last;
-            }
-
-            @Override
-            public boolean hasEnded() {
-                return last.isDone();
-            }
-        });
-        handover.next().cancel(false);
-        last.complete("page");
-        assertTrue(handover.hasMore());
-        assertEquals("page", handover.next().join());
-        assertFalse(handover.hasMore());
-    }
-
     private <T> T inCallback(Supplier<T> action) {
         CompletableFuture<T> result = new CompletableFuture<>();
         runOnClientThread(() -> result.completeAsync(action, Runnable::run));

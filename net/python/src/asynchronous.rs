@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use annulus_client::{self as client, BatchOperation, Error, block_on};
 use pyo3::exceptions::{PyRuntimeError, PyStopAsyncIteration};
 use pyo3::prelude::*;
+use pyo3::sync::PyOnceLock;
 use pyo3::types::PyDict;
 
 use crate::arguments::{self, Setup, bytes, to_json};
@@ -484,28 +485,36 @@ impl AsyncItems {
         this
     }
 
-    fn __anext__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+    fn __anext__<'py>(this: &Bound<'py, Self>) -> PyResult<Bound<'py, PyAny>> {
+        static NEXT: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+        NEXT.import(this.py(), "annulus._call", "NextItem")?.call1((this,))
+    }
+
+    /// Starts a call that ends when a key is available, or with `StopAsyncIteration`.
+    #[pyo3(name = "_fill")]
+    fn fill<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         self.pages.warn_of_older_node(py)?;
         let mut step = self.pages.step();
-        if let Step::Pair(pair) = &step {
-            return self.runner.done(py, self.pages.item(py, pair));
+        if matches!(step, Step::Ready) {
+            return self.runner.done(py, Ok(py.None()));
         }
         let pages = Arc::clone(&self.pages);
-        let next = async move {
-            loop {
-                match step {
-                    Step::Pair(pair) => return Ok::<_, Error>((pages, Some(pair))),
-                    Step::End => return Ok((pages, None)),
-                    Step::Fetch(request) => pages.store(request.fetch().await?),
-                }
+        let filled = async move {
+            while let Step::Fetch(request) = step {
+                pages.store(request.fetch().await?);
                 step = pages.step();
             }
+            Ok::<_, Error>((pages, step))
         };
-        self.runner.start(py, next, |py, next| match next {
-            (pages, Some(pair)) => pages.item(py, &pair),
-            (pages, None) => {
-                pages.warn_of_older_node(py).and(Err(PyStopAsyncIteration::new_err(())))
-            }
+        self.runner.start(py, filled, |py, (pages, step)| match step {
+            Step::End => pages.warn_of_older_node(py).and(Err(PyStopAsyncIteration::new_err(()))),
+            _ => Ok(py.None()),
         })
+    }
+
+    /// Removes the next key, or returns `None` if its page has not arrived.
+    #[pyo3(name = "_take")]
+    fn take(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
+        self.pages.take(py)
     }
 }

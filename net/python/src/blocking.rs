@@ -351,8 +351,11 @@ impl Items {
     fn __next__(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
         loop {
             self.0.warn_of_older_node(py)?;
+            if let Some(item) = self.0.take(py)? {
+                return Ok(Some(item));
+            }
             match self.0.step() {
-                Step::Pair(pair) => return self.0.item(py, &pair).map(Some),
+                Step::Ready => {}
                 Step::End => return Ok(None),
                 Step::Fetch(request) => self.0.store(wait(py, request.fetch())?),
             }

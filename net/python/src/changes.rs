@@ -10,11 +10,11 @@ use annulus_model::{Kind, Record};
 use annulus_wire::fields::{self, OperationFlags};
 use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
-use pyo3::types::PyBytes;
+use pyo3::types::{PyBytes, PyTuple};
 
 use crate::arguments::bytes;
 use crate::keys;
-use crate::tasks::Runner;
+use crate::tasks::{Runner, lock};
 use crate::values::Version;
 use crate::wait::wait;
 
@@ -37,14 +37,14 @@ impl Lease {
         }
     }
 
-    async fn next_batch(mut self) -> Result<Option<ChangeBatch>, Error> {
+    async fn next_batch(&mut self) -> Result<Option<ChangeBatch>, Error> {
         self.feed.as_mut().expect("it is returned only on drop").next_batch().await
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        *crate::tasks::lock(&self.slot) = self.feed.take();
+        *lock(&self.slot) = self.feed.take();
     }
 }
 
@@ -63,8 +63,10 @@ fn open(
     Ok(Arc::new(Mutex::new(Some(namespace.changes(options)))))
 }
 
-fn to_python(py: Python<'_>, batch: &ChangeBatch) -> PyResult<Py<PyAny>> {
-    let module = py.import(MODULE)?;
+/// Runs no bytecode, as the constructor of a named tuple would, so no signal handler can interrupt it.
+fn to_python(module: &Bound<'_, PyModule>, batch: &ChangeBatch) -> PyResult<Py<PyAny>> {
+    let py = module.py();
+    let new_tuple = py.get_type::<PyTuple>().getattr("__new__")?;
     let class = module.getattr("Change")?;
     let change = |record: &Record| {
         let value = (record.kind != Kind::Delete).then(|| PyBytes::new(py, &record.value));
@@ -73,16 +75,20 @@ fn to_python(py: Python<'_>, batch: &ChangeBatch) -> PyResult<Py<PyAny>> {
             .then(|| (record.expiry_ms + EPOCH_UNIX_MICROS / 1000) as f64 / 1e3);
         let is_hashed = OperationFlags::of_record(record).has(OperationFlags::HASHED);
         let key = keys::shown(py, record.namespace.has_items(), &record.key)?;
-        class.call1((key, value, version, expires, is_hashed))
+        new_tuple.call1((&class, (key, value, version, expires, is_hashed)))
     };
     let records = batch.records.iter().map(change).collect::<PyResult<Vec<_>>>()?;
     let cursor = batch.cursor.map(|cursor| cursor.to_string());
-    Ok(module.getattr("ChangeBatch")?.call1((records, cursor))?.unbind())
+    Ok(new_tuple.call1((module.getattr("ChangeBatch")?, (records, cursor)))?.unbind())
 }
 
 /// An iterator over the batches of a change feed. After `NotStarted` or an interruption it continues where it was.
 #[pyclass(frozen, module = "annulus")]
-pub(crate) struct Changes(Slot);
+pub(crate) struct Changes {
+    slot: Slot,
+    /// The batch of an interrupted call.
+    unread: Mutex<Option<Py<PyAny>>>,
+}
 
 impl Changes {
     pub(crate) fn open(
@@ -92,7 +98,8 @@ impl Changes {
         prefix: Option<&Bound<'_, PyAny>>,
         allow_missing_nodes: bool,
     ) -> PyResult<Changes> {
-        open(namespace, since, follow, prefix, allow_missing_nodes).map(Changes)
+        let slot = open(namespace, since, follow, prefix, allow_missing_nodes)?;
+        Ok(Changes { slot, unread: Mutex::default() })
     }
 
     /// The same feed as an asynchronous iterator.
@@ -101,7 +108,7 @@ impl Changes {
         py: Python<'py>,
         runner: &Arc<Runner>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let next = NextBatch { runner: Arc::clone(runner), slot: self.0 };
+        let next = NextBatch { runner: Arc::clone(runner), slot: self.slot };
         py.import(MODULE)?.getattr("AsyncChanges")?.call1((next,))
     }
 }
@@ -113,7 +120,16 @@ impl Changes {
     }
 
     fn __next__(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
-        wait(py, Lease::take(&self.0)?.next_batch())?.map(|batch| to_python(py, &batch)).transpose()
+        let module = py.import(MODULE)?;
+        let mut lease = Lease::take(&self.slot)?;
+        if lock(&self.unread).is_none() {
+            let Some(batch) = wait(py, lease.next_batch())? else { return Ok(None) };
+            let batch = to_python(&module, &batch)?;
+            *lock(&self.unread) = Some(batch);
+        }
+        // A signal that arrived with the batch would otherwise raise its exception in place of the batch.
+        py.check_signals()?;
+        Ok(lock(&self.unread).take())
     }
 }
 
@@ -127,8 +143,10 @@ struct NextBatch {
 #[pymethods]
 impl NextBatch {
     fn __call__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        self.runner.start(py, Lease::take(&self.slot)?.next_batch(), |py, batch| match batch {
-            Some(batch) => to_python(py, &batch),
+        let (module, mut lease) = (py.import(MODULE)?.unbind(), Lease::take(&self.slot)?);
+        let next = async move { lease.next_batch().await };
+        self.runner.start(py, next, move |py, batch| match batch {
+            Some(batch) => to_python(module.bind(py), &batch),
             None => Ok(py.None()),
         })
     }

@@ -63,7 +63,8 @@ struct Position {
 }
 
 pub(crate) enum Step {
-    Pair(Pair),
+    /// [`Pages::take`] has a key.
+    Ready,
     End,
     /// Fetch this, pass it to [`Pages::store`], and try again.
     Fetch(PageRequest),
@@ -132,9 +133,9 @@ impl Pages {
     }
 
     pub(crate) fn step(&self) -> Step {
-        let mut position = lock(&self.position);
-        if let Some(pair) = position.page.next() {
-            return Step::Pair(pair);
+        let position = lock(&self.position);
+        if position.page.len() > 0 {
+            return Step::Ready;
         }
         let page_number = position.page_number + 1;
         let request = |source| Step::Fetch(PageRequest { source, page_number });
@@ -149,11 +150,15 @@ impl Pages {
         }
     }
 
-    pub(crate) fn item(&self, py: Python<'_>, Pair { key, value }: &Pair) -> PyResult<Py<PyAny>> {
-        let key = shown(py, self.splits_keys, key)?;
-        Ok(match self.yields {
+    /// Removes the next key of the current page. Nothing may interrupt its way to the application.
+    pub(crate) fn take(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
+        // A signal that arrived with the page would otherwise raise its exception in place of the key.
+        py.check_signals()?;
+        let Some(Pair { key, value }) = lock(&self.position).page.next() else { return Ok(None) };
+        let key = shown(py, self.splits_keys, &key)?;
+        Ok(Some(match self.yields {
             Yield::Keys => key.unbind(),
-            Yield::Items => (key, PyBytes::new(py, value)).into_pyobject(py)?.into_any().unbind(),
-        })
+            Yield::Items => (key, PyBytes::new(py, &value)).into_pyobject(py)?.into_any().unbind(),
+        }))
     }
 }

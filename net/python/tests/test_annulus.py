@@ -537,6 +537,66 @@ class ChangeFeed(unittest.TestCase):
         asyncio.run(asyncio.wait_for(run(create("lww")), PATIENCE))
 
 
+class InterruptedReaders(unittest.TestCase):
+    """Scans, ranges and feeds of several pages."""
+
+    ITEMS = [b"%02d" % number for number in range(40)]
+    READERS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], list[bytes]]]] = {
+        "scan": (lambda keys: keys.items(), lambda found: [key[1] for key, _ in found]),
+        "range": (lambda keys: keys.range("g"), lambda found: [item for item, _ in found]),
+        "feed": (lambda keys: keys.changes(), lambda found: sorted({it.key[1] for of in found for it in of.records})),
+    }
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        command = [PROGRAM, "ns", "create", "readers", "--items", "--changes", "1h", "--addr", ADDRESS]
+        subprocess.run(command, check=True, capture_output=True)
+        with connect() as db:
+            db.namespace("readers").put_many({("g", item): bytes(60_000) for item in cls.ITEMS})
+
+    def test_a_signal_that_arrives_with_a_page_loses_nothing(self) -> None:
+        def interrupt_and_resume() -> None:
+            os.kill(os.getpid(), signal.SIGINT)
+            os.kill(SERVER_PID, signal.SIGCONT)
+
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        for name, (begin, items_of) in self.READERS.items():
+            with self.subTest(name), connect() as db:
+                reader = begin(db.namespace("readers"))
+                with server_paused(), self.assertRaises(KeyboardInterrupt):
+                    threading.Timer(0.005, interrupt_and_resume).start()
+                    next(reader)
+                self.assertEqual(items_of(reader), self.ITEMS)
+
+    def test_cancelling_all_tasks_at_any_step_loses_nothing(self) -> None:
+        async def run(begin: Callable[[Any], Any]) -> list[Any]:
+            async with async_client() as db:
+                reader, found = begin(await db.namespace("readers")), []
+                with contextlib.suppress(StopAsyncIteration):
+                    for turns in itertools.cycle(range(5)):
+                        step = asyncio.ensure_future(reader.__anext__())
+                        for _ in range(turns):
+                            time.sleep(0.002)
+                            await asyncio.sleep(0)
+                        for task in asyncio.all_tasks() - {asyncio.current_task()} if turns < 4 else ():
+                            task.cancel()
+                        with contextlib.suppress(asyncio.CancelledError):
+                            found.append(await step)
+                return found
+
+        for name, (begin, items_of) in self.READERS.items():
+            with self.subTest(name):
+                self.assertEqual(items_of(asyncio.run(run(begin))), self.ITEMS)
+
+    def test_concurrent_calls_get_different_keys(self) -> None:
+        async def run() -> list[Any]:
+            async with async_client() as db:
+                reader = (await db.namespace("readers")).range("g")
+                return await asyncio.gather(*(reader.__anext__() for _ in self.ITEMS))
+
+        self.assertEqual(sorted(item for item, _ in asyncio.run(run())), self.ITEMS)
+
+
 class Asynchronous(unittest.TestCase):
     def run_on(self, work: Callable[[annulus.AsyncNamespace], Awaitable[None]], name: str = "default") -> None:
         async def run() -> None:

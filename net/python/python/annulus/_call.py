@@ -86,6 +86,44 @@ class Call(Coroutine[Any, Any, _T]):
         return f"<annulus.Call {self._future!r}>"
 
 
+class NextItem(Call[Any]):
+    """The call for the next key of a scan or a range.
+
+    A task can be cancelled after its future has ended. The future therefore only waits for a page, and the key stays in
+    the iterator until the result is read.
+    """
+
+    __slots__ = ("_items", "_item")
+
+    def __init__(self, items: Any) -> None:
+        super().__init__(items._fill()._future)
+        self._items = items
+        self._item: Any = None
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        while not self._claim():
+            yield from self._future.__await__()
+        return self._item
+
+    def send(self, value: Any, /) -> Any:
+        if self._claim():
+            raise StopIteration(self._item)
+        return next(self._future.__await__())
+
+    def result(self) -> Any:
+        return self._item if self._claim() else self._future.result()
+
+    def _claim(self) -> bool:
+        """Returns whether the call has its key, or raises its error."""
+        while self._item is None and self._future.done():
+            self._future.result()
+            self._item = self._items._take()
+            if self._item is None:
+                # Concurrent calls have used up the page.
+                self._future = self._items._fill()._future
+        return self._item is not None
+
+
 class Done(Coroutine[Any, Any, None]):
     """The result of a method that has already done its work. It needs no event loop, and need not be awaited."""
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Awaitable, Callable, NamedTuple
+from typing import TYPE_CHECKING, Callable, NamedTuple
 
 if TYPE_CHECKING:
     import asyncio
 
     from ._annulus import Version
+    from ._call import Call
 
 
 class Change(NamedTuple):
@@ -41,7 +42,7 @@ class ChangeBatch(NamedTuple):
 class AsyncChanges:
     """An asynchronous iterator over the batches of a change feed. A cancellation loses no batch."""
 
-    def __init__(self, next_batch: Callable[[], Awaitable[ChangeBatch | None]]) -> None:
+    def __init__(self, next_batch: Callable[[], Call[ChangeBatch | None]]) -> None:
         self._next_batch = next_batch
         self._pending: asyncio.Future[ChangeBatch | None] | None = None
 
@@ -52,11 +53,16 @@ class AsyncChanges:
         # Blocking programs do not pay for this import.
         import asyncio
 
-        if self._pending is None:
-            self._pending = asyncio.ensure_future(self._next_batch())
         pending = self._pending
-        # Unlike a plain await, this leaves the call running if the caller is cancelled.
-        await asyncio.wait([pending])
+        if pending is None or (not pending.done() and pending.get_loop().is_closed()):
+            # No task runs the call, because a program that cancels all tasks would drop its batch.
+            pending = self._pending = self._next_batch()._future
+        if pending.done():
+            # A long copy must let other tasks run.
+            await asyncio.sleep(0)
+        else:
+            # Unlike a plain await, this leaves the call running if the caller is cancelled.
+            await asyncio.wait([pending])
         if self._pending is not pending:
             raise RuntimeError("another call is reading from this change feed")
         self._pending = None

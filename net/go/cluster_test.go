@@ -40,6 +40,7 @@ func TestRealNodes(t *testing.T) {
 	run("large values", testLargeValues)
 	run("items", testItems)
 	run("feed", testFeed)
+	run("cancelled readers", testCancelledReaders)
 	run("namespace created again", testNamespaceCreatedAgain)
 	run("TLS and users", testTLSAndUsers)
 	run("pause and kill", testPauseAndKill)
@@ -275,6 +276,47 @@ func testFeed(t *testing.T, n *nodes) {
 	equal(t, late.Err(), context.DeadlineExceeded)
 	n.run(t, "ns", "truncate", "orders")
 	is(t, errorOf(catchUp(cursor)), annulus.ErrRefused, annulus.ErrCursorInvalid, annulus.StatusCursorOtherNamespace)
+}
+
+// A reader whose context is cancelled at any time ends with that error or with all keys, and its cursor skips nothing.
+func testCancelledReaders(t *testing.T, n *nodes) {
+	const rounds = 40
+	ns, copied := n.create(t, "cancelled", "--items", "--changes", "1h"), mirror{}
+	var cursor annulus.Cursor
+	readFeed := func(ctx context.Context) (int, error) {
+		for page, err := range ns.Changes(ctx, cursor) {
+			if err != nil {
+				return 0, err
+			}
+			copied.apply(page)
+			cursor = page.Cursor
+		}
+		return len(copied), nil
+	}
+	count := func(entries iter.Seq2[annulus.Entry, error]) (count int, err error) {
+		for _, err = range entries {
+			count++
+		}
+		return count, err
+	}
+	must(readFeed(ctx))
+	for round := range rounds {
+		must(ns.Put(ctx, annulus.ItemKey("g", fmt.Sprint(round)), make([]byte, 60_000)))
+		for _, read := range []func(context.Context) (int, error){
+			readFeed,
+			func(ctx context.Context) (int, error) { return count(ns.Scan(ctx)) },
+			func(ctx context.Context) (int, error) { return count(ns.Range(ctx, "g", annulus.Bounds{})) },
+		} {
+			short, cancel := context.WithCancel(ctx)
+			time.AfterFunc(10*time.Microsecond<<(round%13), cancel)
+			if found, err := read(short); err != nil {
+				is(t, err, annulus.ErrNotStarted, context.Canceled)
+			} else {
+				equal(t, found, round+1)
+			}
+		}
+	}
+	equal(t, must(readFeed(ctx)), rounds)
 }
 
 func testNamespaceCreatedAgain(t *testing.T, n *nodes) {

@@ -10,12 +10,14 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use annulus_net::client::{
-    Access, BatchAnswer, BatchOperation, BlockingClient, BlockingNamespace, ClientOptions, Error,
-    Read, ReadOptions, ScanOptions, WriteOptions, Written, block_on,
+    Access, BatchAnswer, BatchOperation, BlockingClient, BlockingNamespace, ChangesOptions,
+    ClientOptions, Error, RangeOptions, Read, ReadOptions, ScanOptions, WriteOptions, Written,
+    block_on,
 };
 use annulus_net::wire::hello::Mode;
 use annulus_net::wire::{Class, Status, Ttl};
@@ -701,4 +703,45 @@ fn writes_that_were_abandoned_during_a_pause_are_not_applied() {
         keys.get(b"forgotten").unwrap().is_some()
     });
     assert_eq!((keys.get(b"of-redis").unwrap(), keys.get(b"of-driver").unwrap()), (None, None));
+}
+
+/// Polls a call twice, so that it may receive a reply and send its next request, and then drops it.
+fn poll_and_drop<T>(call: impl Future<Output = T>) -> Option<T> {
+    let mut call = std::pin::pin!(call);
+    (0..2).find_map(|_| {
+        thread::sleep(Duration::from_micros(50));
+        match call.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(result) => Some(result),
+            Poll::Pending => None,
+        }
+    })
+}
+
+/// All pages of a reader, with a dropped call before each.
+fn pages_despite_drops<T>(mut next: impl AsyncFnMut() -> Result<Option<T>, Error>) -> Vec<T> {
+    let page = || {
+        let early = poll_and_drop(next());
+        early.unwrap_or_else(|| block_on(next())).unwrap()
+    };
+    std::iter::from_fn(page).collect()
+}
+
+#[test]
+fn dropped_calls_lose_nothing_of_a_scan_a_range_or_a_feed() {
+    let dir = scratch();
+    let server = start(&dir, "2");
+    let _ = server.cli(&["ns", "create", "chat", "--items", "--changes", "1h"]).expect_code(0);
+    let chat = server.client().namespace("chat").unwrap().asynchronous();
+    for item in 1..=60 {
+        block_on(chat.put_item(b"g", &[item], &vec![item; 50_000])).unwrap();
+    }
+    let mut scan = chat.scan(ScanOptions::default().with_page_size(3));
+    assert_eq!(pages_despite_drops(async || scan.next_page().await).concat().len(), 60);
+    let mut range = chat.range(b"g", RangeOptions::default().with_page_size(3));
+    let items = pages_despite_drops(async || range.next_page().await).concat();
+    assert!(items.iter().map(|it| it.item[0]).eq(1..=60));
+    let mut feed = chat.changes(ChangesOptions::default());
+    let batches = pages_despite_drops(async || feed.next_batch().await);
+    let keys: BTreeSet<_> = batches.iter().flat_map(|it| &it.records).map(|it| &it.key).collect();
+    assert!(keys.len() == 60 && batches.last().unwrap().cursor.is_some());
 }

@@ -36,8 +36,9 @@ pub(crate) use crate::cli::arguments::cluster::{
 };
 pub(crate) use crate::cli::arguments::container::{PreStopArguments, Probe, ProbeArguments};
 pub(crate) use crate::cli::arguments::data::{
-    DelArguments, ExportArguments, ExportFormat, Format, GetArguments, Header, ImportArguments,
-    PutArguments, RangeArguments, RedisSourceArguments, ScanArguments, ShellArguments, WriteLevel,
+    CqlshEscapes, DelArguments, ExportArguments, ExportFormat, Format, GetArguments, Header,
+    ImportArguments, PutArguments, RangeArguments, RedisSourceArguments, ScanArguments,
+    ShellArguments, WriteLevel,
 };
 pub(crate) use crate::cli::arguments::namespace::{
     NsArguments, NsChangeArguments, NsCommand, NsCreateArguments, NsRemoveArguments,

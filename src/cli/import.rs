@@ -3,7 +3,7 @@
 //! ```text
 //! input.rs     bytes -> text: gzip, UTF-16, code pages; refuses binary data
 //! form.rs      detects the format; refuses ambiguous text
-//! records.rs   text -> keys: lines, JSON values; table.rs: CSV; tsv.rs; redis.rs: `redis-cli --csv`
+//! records.rs   text -> keys: lines, JSON values; table.rs: CSV; cqlsh.rs; tsv.rs; redis.rs: `redis-cli --csv`
 //! titles.rs    decides which rows above the data are skipped; columns.rs: the names in a header row
 //! warnings.rs  reports doubtful decisions; artifacts.rs: formatting in a row that would be stored as data
 //! reader.rs    keys -> checked keys; overwrites.rs, sorter.rs: duplicate keys; checkpoint.rs: resuming
@@ -20,6 +20,7 @@
 mod artifacts;
 mod checkpoint;
 mod columns;
+mod cqlsh;
 mod error;
 mod form;
 mod ignored_item;
@@ -53,7 +54,7 @@ use encoding_rs::Encoding;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::json;
 
-use crate::cli::arguments::{Format, Header, ImportArguments};
+use crate::cli::arguments::{CqlshEscapes, Format, Header, ImportArguments};
 use crate::cli::data::ttl;
 use crate::cli::import::checkpoint::Checkpoint;
 pub(super) use crate::cli::import::checkpoint::describe;
@@ -93,6 +94,7 @@ struct FormatOptions {
     header: Option<Header>,
     delimiter: Option<u8>,
     skip_space: bool,
+    cqlsh_escapes: Option<CqlshEscapes>,
     encoding: Option<&'static Encoding>,
     columns: Option<ColumnList>,
     /// The namespace stores ordered items.
@@ -107,6 +109,7 @@ impl FormatOptions {
             header: arguments.header,
             delimiter: arguments.delimiter.map(|delimiter| delimiter.0),
             skip_space: arguments.skip_space,
+            cqlsh_escapes: arguments.cqlsh_escapes,
             encoding: arguments.encoding.map(|encoding| encoding.0),
             columns: arguments.columns.clone(),
             has_items: false,
@@ -141,9 +144,11 @@ impl FormatOptions {
             ("--columns", self.columns.is_some() && !is_csv),
             ("--skip-space", self.skip_space && !is_csv && !is_tsv),
         ];
+        let lacks_format = self.cqlsh_escapes.is_some() && self.format != Format::Cqlsh;
         options
             .into_iter()
             .filter_map(|(name, is_ignored)| is_ignored.then_some(Warning::IgnoredOption(name)))
+            .chain(lacks_format.then_some(Warning::IgnoredCqlshEscapes))
     }
 }
 

@@ -35,6 +35,7 @@ fn overwritten_rows_are_reported_and_warnings_can_be_fatal() {
         (&repeated, "line 1 by line 3"),
         (&file(&dir, "b.tsv", "key\tvalue\nu1\tAda\n"), "--header yes"),
         (&file(&dir, "c.csv", "u1,1\nu2,2\nTotal:,3\n"), "spreadsheet total"),
+        (&file(&dir, "e.csv", "u1,1\nu2,2\nu3,\"a, \\\"b\\\"\"\n"), "--format cqlsh"),
     ] {
         let ran = server.cli(&["import", path, "--fail-on-warning"]).expect_code(2);
         assert!(ran.stderr.contains(warning) && count(&server, "default") == 0, "{ran:?}");

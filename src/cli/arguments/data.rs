@@ -233,6 +233,17 @@ pub(crate) enum Format {
     Csv,
     /// Output of `redis-cli --csv`: keys and values alternate.
     Redis,
+    /// CSV from `COPY TO` in cqlsh.
+    Cqlsh,
+}
+
+/// How often cqlsh has escaped the backslashes of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum CqlshEscapes {
+    /// Before Python 3.10.
+    Once,
+    /// Since Python 3.10.
+    Twice,
 }
 
 /// Which rows at the start of a CSV or TSV file are titles or column names.
@@ -361,6 +372,9 @@ pub(crate) struct ImportArguments {
     /// Ignore a space after each separator of a CSV or TSV file.
     #[arg(long)]
     pub(crate) skip_space: bool,
+    /// How often cqlsh has escaped backslashes [default: detected].
+    #[arg(long, value_name = "TIMES")]
+    pub(crate) cqlsh_escapes: Option<CqlshEscapes>,
     /// Character encoding, such as windows-1252 [default: UTF-8, or UTF-16 if detected].
     #[arg(long, value_name = "NAME")]
     pub(crate) encoding: Option<TextEncoding>,

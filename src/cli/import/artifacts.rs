@@ -41,6 +41,16 @@ pub(super) enum Artifact {
          remove it"
     )]
     TsvReturn,
+    #[error(
+        "a field has backslash escapes as from COPY TO in cqlsh, which are not decoded; use \
+         --format cqlsh to decode them"
+    )]
+    CqlshEscapes,
+    #[error(
+        "the file does not show whether cqlsh has escaped its backslashes twice, as it does since \
+         Python 3.10; use --cqlsh-escapes twice to confirm that, or --cqlsh-escapes once"
+    )]
+    CqlshGuess,
     #[error("the row repeats the header row, but is read as data; remove it from the file")]
     RepeatedHeader,
     #[error("the row looks like a comment, but is read as data; remove comments from the file")]
@@ -194,7 +204,7 @@ impl ArtifactDetector {
         Some(Warning::Artifact { line, artifact })
     }
 
-    fn record(&mut self, number: u64, artifact: Artifact, is_present: bool) {
+    pub(super) fn record(&mut self, number: u64, artifact: Artifact, is_present: bool) {
         if is_present && self.found.iter().all(|(_, known)| *known != artifact) {
             self.found.push((number, artifact));
         }

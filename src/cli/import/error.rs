@@ -26,7 +26,7 @@ pub(super) enum FileError {
     DelimitedNotJson,
     #[error(
         "has backslashes in quoted fields, which are data in CSV but escapes in the output of \
-         redis-cli --csv; use --format csv or --format redis"
+         redis-cli --csv; use --format csv or --format redis, or --format cqlsh if cqlsh wrote it"
     )]
     AmbiguousBackslashes,
     #[error(
@@ -61,6 +61,10 @@ pub(super) enum FileError {
          --format redis"
     )]
     MayBeRedisOutput(TableDefect),
+    #[error(
+        "is not ordinary CSV: its quotes are escaped as by COPY TO in cqlsh; use --format cqlsh"
+    )]
+    CqlshOutput,
 }
 
 /// Why a CSV file is not a table of keys and values.

@@ -10,6 +10,7 @@ use serde::de::IgnoredAny;
 use crate::cli::arguments::Format;
 use crate::cli::import::FormatOptions;
 use crate::cli::import::columns::{Column, ColumnList, names_key_and_value};
+use crate::cli::import::cqlsh::Recognizer;
 use crate::cli::import::error::{FileError, TableDefect};
 use crate::cli::import::input::MARK;
 use crate::cli::import::records::{Form, Values};
@@ -38,7 +39,7 @@ pub(super) fn form_of(
         Format::Tsv => tsv_form(text, is_whole, end, options, whole_lines),
         Format::Redis => Ok(Form::Redis { line_end: end, warning: None }),
         Format::Jsonl => json_form(text, end, whole_lines),
-        Format::Csv | Format::ExcelTsv => {
+        Format::Csv | Format::ExcelTsv | Format::Cqlsh => {
             if text.contains(&0) {
                 return Err(FileError::Binary);
             }
@@ -51,7 +52,10 @@ pub(super) fn form_of(
             if let Some(line) = whole_lines().position(is_foreign) {
                 return Err(FileError::NotUtf8 { line: line + 1 });
             }
-            csv_form(text, is_whole, end, options, whole_lines)
+            match options.format {
+                Format::Cqlsh => table_form(text, is_whole, options),
+                _ => csv_form(text, is_whole, end, options, whole_lines),
+            }
         }
     }
 }
@@ -147,11 +151,16 @@ fn csv_form<'a, L: Iterator<Item = &'a [u8]>>(
     let is_one_reply = || {
         filled().count() == 1 && filled().all(|line| line[0] == b'"' && redis::parse(line).is_ok())
     };
+    let is_from_cqlsh =
+        |line| Recognizer::default().matches(line, options.delimiter.unwrap_or(b','));
     match table_form(text, is_whole, options) {
         Err(FileError::NotKeysAndValues(defect))
             if found == FormatMatch::Certain || is_one_reply() =>
         {
             Err(FileError::MayBeRedisOutput(defect))
+        }
+        Err(FileError::NotKeysAndValues(_)) if filled().any(is_from_cqlsh) => {
+            Err(FileError::CqlshOutput)
         }
         form => form,
     }

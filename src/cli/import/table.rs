@@ -1,5 +1,6 @@
 //! Parses CSV as spreadsheets write it: quoted fields, also with line ends in them, and an optional header
-//! line. Also parses TSV with more than two columns, which has backslash escapes instead of quotes.
+//! line. Also parses TSV with more than two columns, which has backslash escapes instead of quotes, and the
+//! CSV of cqlsh, which has both.
 //!
 //! Invariant: a row is read as every CSV reader would read it, or is an error with its line number: an
 //! unclosed quote and text after a closing quote are never guessed at. Memory is bounded. `csv-core` splits
@@ -12,8 +13,9 @@ use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 
 use crate::cli::arguments::{Format, Header};
 use crate::cli::import::FormatOptions;
-use crate::cli::import::artifacts::ArtifactDetector;
+use crate::cli::import::artifacts::{Artifact, ArtifactDetector};
 use crate::cli::import::columns::{Column, ColumnList, names_key_and_value};
+use crate::cli::import::cqlsh;
 use crate::cli::import::error::{FileError, TableDefect};
 use crate::cli::import::ignored_item::IgnoredItem;
 use crate::cli::import::input::{MARK, SKIP_MAX, endless};
@@ -33,6 +35,8 @@ pub(super) struct Row {
     pub(super) line: u64,
     /// Line where it ends.
     last_line: u64,
+    /// As in the file. Only the beginning of a row that is too long.
+    raw: Vec<u8>,
     text: Vec<u8>,
     ends: Vec<usize>,
     /// Why it is invalid.
@@ -72,14 +76,15 @@ impl Row {
         SampleRow { line: self.line, last_line: self.last_line, fields: self.fields().collect() }
     }
 
-    /// Decodes the backslash escapes of TSV.
-    fn unescape(&mut self) {
-        match self.fields().map(unescape_tsv).collect::<Result<Vec<_>, _>>() {
+    /// Replaces the fields with the result of decoding their escapes.
+    fn set_decoded(&mut self, fields: Result<Vec<Vec<u8>>, LineError>) {
+        match fields {
             Ok(fields) => {
                 self.text.clear();
-                for (field, end) in fields.iter().zip(&mut self.ends) {
-                    self.text.extend_from_slice(field);
-                    *end = self.text.len();
+                self.ends.clear();
+                for field in fields {
+                    self.text.extend(field);
+                    self.ends.push(self.text.len());
                 }
             }
             Err(error) => self.wrong = Some(error),
@@ -100,14 +105,22 @@ enum Quoting {
     Quoted,
     /// After a quote that ends the field, or is the first of two.
     Closing,
+    /// After a backslash in a quoted field of cqlsh.
+    Escaped,
+}
+
+/// What a backslash means.
+enum Backslash {
+    Data(cqlsh::Recognizer),
+    TsvEscape,
+    CqlshEscape(cqlsh::Decoder),
 }
 
 /// Reads rows.
 pub(super) struct Rows {
     core: Reader,
     delimiter: u8,
-    /// False in TSV, where quotes are data.
-    has_quotes: bool,
+    format: Format,
     quoting: Quoting,
     line: u64,
     /// The last line that was not empty.
@@ -118,11 +131,16 @@ pub(super) struct Rows {
 
 impl Rows {
     fn new(format: Format, delimiter: u8, size_max: usize) -> Rows {
-        let has_quotes = format != Format::Tsv;
+        let (has_quotes, escape) =
+            (format != Format::Tsv, (format == Format::Cqlsh).then_some(b'\\'));
         Rows {
-            core: ReaderBuilder::new().delimiter(delimiter).quoting(has_quotes).build(),
+            core: ReaderBuilder::new()
+                .delimiter(delimiter)
+                .quoting(has_quotes)
+                .escape(escape)
+                .build(),
             delimiter,
-            has_quotes,
+            format,
             quoting: Quoting::Begin,
             line: 1,
             filled_line: 0,
@@ -157,6 +175,7 @@ impl Rows {
         let mut row =
             Row { line: self.line, text: vec![0; 256], ends: vec![0; 8], ..Row::default() };
         let (mut text_len, mut ends_len, mut size) = (0, 0, 0u64);
+        let mut is_too_long = false;
         self.quoting = Quoting::Begin;
         loop {
             let bytes = input.fill_buf()?;
@@ -167,6 +186,9 @@ impl Rows {
                 self.core.read_record(bytes, &mut row.text[text_len..], &mut row.ends[ends_len..]);
             if let Some(wrong) = self.track_position(&bytes[..read]) {
                 row.wrong = Some(wrong);
+            }
+            if !is_too_long {
+                row.raw.extend_from_slice(&bytes[..read]);
             }
             input.consume(if has_ended { 0 } else { read });
             size += read as u64;
@@ -190,6 +212,7 @@ impl Rows {
                 // The rest is skipped.
                 ReadRecordResult::OutputFull | ReadRecordResult::OutputEndsFull => {
                     row.wrong = Some(LineError::RowTooLong);
+                    is_too_long = true;
                     (text_len, ends_len) = (0, 0);
                 }
             }
@@ -215,9 +238,11 @@ impl Rows {
             self.after_return = *byte == b'\r';
             let is_end = *byte == self.delimiter || matches!(byte, b'\r' | b'\n');
             self.quoting = match (self.quoting, byte) {
-                _ if !self.has_quotes => Quoting::Plain,
+                _ if self.format == Format::Tsv => Quoting::Plain,
+                (Quoting::Quoted, b'\\') if self.format == Format::Cqlsh => Quoting::Escaped,
                 (Quoting::Quoted, b'"') => Quoting::Closing,
-                (Quoting::Quoted, _) | (Quoting::Begin | Quoting::Closing, b'"') => Quoting::Quoted,
+                (Quoting::Quoted | Quoting::Escaped, _)
+                | (Quoting::Begin | Quoting::Closing, b'"') => Quoting::Quoted,
                 _ if is_end => Quoting::Begin,
                 (Quoting::Closing, _) => {
                     wrong = Some(LineError::CsvTextAfterQuote);
@@ -233,6 +258,7 @@ impl Rows {
 /// A table of keys.
 pub(super) struct Table {
     rows: Rows,
+    backslash: Backslash,
     /// Number of lines before the first key.
     skipped: u64,
     columns: Vec<Option<Column>>,
@@ -256,7 +282,19 @@ impl Table {
     ) -> Result<Table, FileError> {
         let mut table = Table::detect(sample, is_whole, options)?;
         table.is_spaced |= options.skip_space;
-        table.rows = Rows::new(options.format, table.rows.delimiter, usize::MAX);
+        let delimiter = table.rows.delimiter;
+        table.rows = Rows::new(options.format, delimiter, usize::MAX);
+        let rows = rows_of(sample, is_whole, options.format, delimiter);
+        // A single row may be cut within an escape.
+        let whole_rows = rows.iter().filter(|row| is_whole || row.raw.len() <= sample.len());
+        let raw: Vec<&[u8]> = whole_rows.map(|row| &row.raw[..]).collect();
+        table.backslash = match options.format {
+            Format::Tsv => Backslash::TsvEscape,
+            Format::Cqlsh => {
+                Backslash::CqlshEscape(cqlsh::Decoder::new(&raw, delimiter, options.cqlsh_escapes))
+            }
+            _ => Backslash::Data(cqlsh::Recognizer::new(&raw, delimiter)),
+        };
         if let Some(list) = &options.columns {
             table.columns = list.columns().to_vec();
         }
@@ -447,6 +485,7 @@ impl Table {
         Table {
             ignored_item: None,
             rows: Rows::new(Format::Csv, delimiter, usize::MAX),
+            backslash: Backslash::Data(cqlsh::Recognizer::default()),
             skipped,
             columns: vec![Some(Column::Key), Some(Column::Value)],
             is_spaced: false,
@@ -484,10 +523,7 @@ impl Table {
     ) -> io::Result<Option<(u64, Result<Line, LineError>)>> {
         while let Some(mut row) = self.rows.next(input)? {
             if row.line > self.skipped && row.is_filled() {
-                if !self.rows.has_quotes {
-                    row.fields().for_each(|field| self.artifacts.check_tsv(row.line, field));
-                    row.unescape();
-                }
+                self.unescape(&mut row);
                 let mut line = self.line_of(&row);
                 if let (Ok(Line { key, .. }), Some(ignored)) = (&line, &mut self.ignored_item) {
                     let item = row.fields().nth(ignored.at).unwrap_or_default();
@@ -513,6 +549,26 @@ impl Table {
             }
         }
         Ok(None)
+    }
+
+    /// Decodes the escapes of the format, and reports those of other formats.
+    fn unescape(&mut self, row: &mut Row) {
+        match &mut self.backslash {
+            Backslash::Data(recognizer) => {
+                let is_from_cqlsh = recognizer.matches(&row.raw, self.rows.delimiter);
+                self.artifacts.record(row.line, Artifact::CqlshEscapes, is_from_cqlsh);
+            }
+            _ if row.wrong.is_some() => {}
+            Backslash::TsvEscape => {
+                row.fields().for_each(|field| self.artifacts.check_tsv(row.line, field));
+                let fields = row.fields().map(unescape_tsv).collect();
+                row.set_decoded(fields);
+            }
+            Backslash::CqlshEscape(decoder) => {
+                row.set_decoded(decoder.decode(&row.raw));
+                self.artifacts.record(row.line, Artifact::CqlshGuess, decoder.has_guessed);
+            }
+        }
     }
 
     fn line_of(&self, row: &Row) -> Result<Line, LineError> {

@@ -15,6 +15,7 @@ fn options(name: &str) -> FormatOptions {
         header: None,
         delimiter: None,
         skip_space: false,
+        cqlsh_escapes: None,
         encoding: None,
         columns: None,
         has_items: false,
@@ -799,4 +800,90 @@ fn import_may_be_retried_only_if_no_failed_write_was_started() {
     assert_eq!([None, Some(75)].map(|it| tally.outcome().unwrap_err().code(it)), [4, 75]);
     tally.count(2, Err(Error::NoNamespace { name: "x".into() }));
     assert_eq!(tally.outcome(), Ok(Exit::NotStarted));
+}
+
+fn import_csv(flags: &str, rows: &str) -> (String, String) {
+    import_with("a.csv", flags, Cursor::new(format!("{rows}\r\n")))
+}
+
+#[test]
+fn cqlsh_escapes_are_reported_and_the_advice_decodes_them() {
+    for (field, value) in [
+        (r#"{\"name\":\"Ada\"}"#, r#"{"name":"Ada"}"#),
+        (r#""{\"a\":1,\"b\":2}""#, r#"{"a":1,"b":2}"#),
+        (r#""pipe, 5\"""#, r#"pipe, 5""#),
+        (r#""\",x""#, r#"",x"#),
+        (r"C:\\\\new\\\\", r"C:\new\"),
+        (r#""C:\\new\\""#, r"C:\new\"),
+        (r"a\\r\\nb\\t\\x00\\xa0", "a\r\nb\t\0\u{a0}"),
+        (r#""a\r\nb\t\x00\xa0""#, "a\r\nb\t\0\u{a0}"),
+        (r#"\"x\\\\\"y\""#, r#""x\"y""#),
+        (r#""\"x\\\"y\"""#, r#""x\"y""#),
+    ] {
+        for (above, keys) in [("", ""), ("key,value\r\nk0,\r\n", "k0= ")] {
+            let rows = format!("{above}k1,{field}");
+            let messages = import_csv("", &rows).1;
+            assert!(messages.contains("--format cqlsh"), "{rows}: {messages}");
+            let expected = (format!("{keys}k1={value}"), String::new());
+            assert_eq!(import_csv("--format cqlsh", &rows), expected);
+        }
+    }
+}
+
+#[test]
+fn cqlsh_field_with_two_readings_follows_the_other_rows_or_is_reported() {
+    for (flags, other, keys, message) in [
+        ("", "x", "k1=a,\nb k2=x", "--cqlsh-escapes twice"),
+        ("", r"x\\t", "k1=a,\nb k2=x\t", ""),
+        ("", r#""x\t""#, "k1=a,\\nb k2=x\t", ""),
+        ("--cqlsh-escapes once", "x", "k1=a,\\nb k2=x", ""),
+        ("--cqlsh-escapes twice", r#""x\t""#, "k1=a,\nb", "--cqlsh-escapes once"),
+        ("--cqlsh-escapes twice", r#""x""y""#, "k1=a,\nb", "--format csv"),
+    ] {
+        let rows = format!("k1,\"a,\\\\nb\"\r\nk2,{other}");
+        let (found, messages) = import_csv(&format!("--format cqlsh {flags}"), &rows);
+        assert_eq!((&*found, messages.is_empty()), (keys, message.is_empty()), "{messages}");
+        assert!(messages.contains(message), "{rows}: {messages}");
+    }
+}
+
+#[test]
+fn backslashes_of_ordinary_csv_are_not_taken_for_cqlsh() {
+    for rows in [
+        r#"k1,"{""a"":""x\""y\\n""}""#,
+        r#"k1,"say \""hi\""""#,
+        r#"k1,{"a":"x\"y"}"#,
+        r#"k1,"C:\dir\""#,
+        r#"k1,"C:\new\table""#,
+        r"k1,C:\\temp\\new",
+        r"k1,\\nas\team",
+        r"k1,^\d+\\n$",
+        r"k1,one\ntwo",
+        r#"k1,"one,\ntwo""#,
+        r#""k1","one\ntwo""#,
+        "k1,a\\\\nb\r\nk2,\"5\"\"\"",
+    ] {
+        assert_eq!(import_csv("", &format!("key,value\r\n{rows}")).1, "", "{rows}");
+    }
+}
+
+#[test]
+fn cqlsh_rows_of_any_special_characters_are_decoded_and_never_panic() {
+    use crate::cli::arguments::CqlshEscapes::{Once, Twice};
+    const CHARACTERS: [char; 6] = ['\\', '"', ',', '\n', 'n', 'x'];
+    for number in 0..6_usize.pow(5) {
+        let value: String = (0..5).map(|at| CHARACTERS[number / 6_usize.pow(at) % 6]).collect();
+        let _ = cqlsh::Decoder::new(&[value.as_bytes()], b',', None).decode(value.as_bytes());
+        let once = value.replace('\\', r"\\").replace('\n', r"\n");
+        for (escapes, text) in [(Twice, once.replace('\\', r"\\")), (Once, once)] {
+            let is_quoted = text.contains(',') || escapes == Once && text.contains('\\');
+            let quote = if is_quoted { "\"" } else { "" };
+            let row = format!("{quote}{}{quote}\r", text.replace('"', "\\\""));
+            for given in [None, Some(escapes)] {
+                let mut decoder = cqlsh::Decoder::new(&[], b',', given);
+                let is_exact = decoder.decode(row.as_bytes()).unwrap() == [value.as_bytes()];
+                assert!(is_exact || decoder.has_guessed && given.is_none(), "{row}");
+            }
+        }
+    }
 }

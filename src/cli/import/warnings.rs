@@ -62,7 +62,7 @@ pub(super) enum Warning {
     #[error(
         "reading the file as the output of redis-cli --csv, so backslash escapes are decoded, and \
          keys and values alternate within each line; use --delimiter , to read it as ordinary CSV, \
-         or --format redis to confirm this format"
+         --format cqlsh if cqlsh wrote it, or --format redis to confirm this format"
     )]
     RedisOutput,
     #[error(
@@ -86,6 +86,8 @@ pub(super) enum Warning {
     UncheckedOverwrites(String),
     #[error("{0} has no effect on this format; for a CSV file, add --format csv")]
     IgnoredOption(&'static str),
+    #[error("--cqlsh-escapes has no effect without --format cqlsh")]
+    IgnoredCqlshEscapes,
     #[error("line {line}: {artifact}")]
     Artifact { line: u64, artifact: Artifact },
     #[error("nothing was imported, because there are no rows below the header")]

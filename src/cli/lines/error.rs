@@ -83,6 +83,12 @@ pub(crate) enum LineError {
          redis for the output of redis-cli --csv"
     )]
     CsvTextAfterQuote,
+    #[error(
+        "a quote or a backslash is not escaped as cqlsh does; for ordinary CSV, use --format csv"
+    )]
+    NotCqlsh,
+    #[error("a backslash is not escaped twice; import the file again with --cqlsh-escapes once")]
+    CqlshEscapedOnce,
     #[error("a space before an opening quote; remove the spaces after the separators")]
     QuoteAfterSpace,
     #[error(

@@ -7,6 +7,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use annulus_backup::mounts::{Mount, mount_of};
 use annulus_config::durable;
 use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
 use serde::{Deserialize, Serialize};
@@ -29,7 +30,7 @@ pub(crate) struct ShardEntry {
     pub(crate) boot_epoch: u64,
     /// The absolute path of its data directory.
     pub(crate) dir: String,
-    /// Where the file system of that directory was mounted.
+    /// Where the file system of that directory was mounted, or `/` if it was not a volume.
     pub(crate) mount_point: String,
     /// Whether a start has given up the shard's data, and may not have created its new directory yet.
     pub(crate) is_pending: bool,
@@ -67,7 +68,10 @@ impl ShardEntry {
         let existing = dir.ancestors().find_map(|it| it.canonicalize().ok()).unwrap_or_default();
         let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
         let top = existing.ancestors().take_while(|it| device(it) == device(&existing)).last();
-        let mount_point = top.unwrap_or(&existing).display().to_string();
+        let mount_point = match mount_of(&dir) {
+            Mount::Root => "/".to_owned(),
+            Mount::Volume | Mount::Missing(_) => top.unwrap_or(&existing).display().to_string(),
+        };
         ShardEntry {
             created_us,
             boot_epoch: 0,

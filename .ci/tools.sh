@@ -75,3 +75,13 @@ need_go() {
     [[ "$(go list -f '{{context.ReleaseTags}}' unsafe 2>/dev/null)" = *go1.26* ]] || conda_tool go-nocgo=1.26 ||
         { echo "cannot test the Go driver: install Go 1.26 or later, or micromamba" >&2 && return 1; }
 }
+
+# Puts staticcheck on PATH. It cannot read the packages of a newer Go than the one that compiled it.
+need_staticcheck() {
+    local version=v0.8.2 name
+    name="staticcheck-$version-$(go version | digest)" &&
+        cached "$name" install_go_tool "honnef.co/go/tools/cmd/staticcheck@$version" &&
+        PATH="$cache/$name:$PATH"
+}
+
+install_go_tool() { GOBIN=$2 go install -gcflags=all=-dwarf=false -ldflags=-w "$1"; }

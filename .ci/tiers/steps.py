@@ -91,7 +91,7 @@ STEPS = (
     client_suite("go", *PROTOCOL, "net/go/*", "docs/using/go.md"),
     client_suite("java", *PROTOCOL, "net/java/*", "docs/using/java.md"),
     client_suite("rust", *RUST_DRIVER, "docs/using/rust.md"),
-    client_suite("faults", *WHEEL, "net/go/*", "net/java/*", "tests/src/bin/driver_faults/*"),
+    client_suite("faults", *WHEEL, "net/go/*", "net/java/*", "tests/src/bin/driver_faults/*", "tests/porcupine/*"),
     client_suite("redis", "net/src/*redis*", "cluster/node/*redis*"),
     client_suite("bucket", *crates("cluster/backup")),
     client_suite("pages", *WHEEL, "docs/using/*.md", "docs/get-started.md"),

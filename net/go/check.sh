@@ -26,11 +26,7 @@ GOPROXY=off go build "${build[@]}" -o "$output/driver-go" ./cmd/conformance
 
 # For the race detector.
 need gcc /usr/include/stdlib.h:libc6-dev
-# staticcheck cannot read the packages of a newer Go than the one that compiled it.
-staticcheck_version=v0.8.2
-staticcheck=staticcheck-$staticcheck_version-$(go version | digest)
-install_staticcheck() { GOBIN=$1 go install "${build[@]}" "honnef.co/go/tools/cmd/staticcheck@$staticcheck_version"; }
-cached "$staticcheck" install_staticcheck
+need_staticcheck
 # The driver has no dependencies.
 export GOPROXY=off
 
@@ -44,7 +40,7 @@ blocks go > "$directory/main.go"
 
 unformatted=$(gofmt -l . "$directory")
 [ -z "$unformatted" ] || { echo "run gofmt on: $unformatted" >&2; exit 1; }
-GOFLAGS="$GOFLAGS ${build[*]}" "$cache/$staticcheck/staticcheck" ./...
+GOFLAGS="$GOFLAGS ${build[*]}" staticcheck ./...
 CGO_ENABLED=1 CC=gcc go vet "${race[@]}" ./...
 CGO_ENABLED=1 CC=gcc GORACE=atexit_sleep_ms=0 go test "${race[@]}" -vet=off -count=1 -timeout=5m -v ./... \
     > "$directory/tests" || { cat "$directory/tests"; exit 1; }

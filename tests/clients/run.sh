@@ -115,8 +115,9 @@ suite_faults() {
         [ -x "$work/drivers/driver-$language" ] || check_driver "$language" --build
     done
     "$here/broken_drivers.py" "$annulus"
-    timeout --kill-after=10 900 "$built/driver_faults" --seed 1 "$annulus" "$built/examples/driver" \
+    timeout --kill-after=10 900 "$built/driver_faults" --seed 1 --history history "$annulus" "$built/examples/driver" \
         "python $root/net/python/tests/driver.py" "$work/drivers/driver-go" "$work/drivers/driver-java"
+    "$root/tests/porcupine/check.sh" history
 }
 
 suite_redis() {

@@ -11,12 +11,14 @@
 //! | `run.rs` | the phases of a run |
 //! | `progress.rs` | what each driver must achieve in a phase |
 //! | `verify.rs` | the histories for the checkers |
+//! | `export.rs` | the history for Porcupine |
 
 #![forbid(unsafe_code)]
 #![expect(clippy::disallowed_methods, reason = "real processes run in real time")]
 
 mod cluster;
 mod command;
+mod export;
 mod programs;
 mod progress;
 mod reply;
@@ -46,6 +48,8 @@ type Fallible<T> = Result<T, Box<dyn Error>>;
 
 /// Violations that are printed with their histories.
 const VIOLATIONS_SHOWN_MAX: usize = 5;
+/// A wrong history needs the longest search, so undecided registers can hide violations.
+const UNDECIDED_PERCENT_MAX: usize = 2;
 
 /// Test drivers against three real nodes that are killed and paused in turn.
 #[derive(Parser)]
@@ -64,6 +68,9 @@ struct Options {
     /// How long to wait for a result, and at least for the progress of the drivers in a phase.
     #[arg(long, default_value_t = 60)]
     patience_seconds: u64,
+    /// Write the operations on linearizable keys to this file, for `tests/porcupine/check.sh`.
+    #[arg(long, value_name = "FILE")]
+    history: Option<PathBuf>,
 }
 
 fn main() -> ExitCode {
@@ -96,6 +103,9 @@ fn test(options: &Options, seed: u64) -> Fallible<()> {
 
     // The history of an incomplete run is checked too, because a violation can explain a lack of progress.
     let exchanges = run.into_exchanges();
+    if let Some(file) = &options.history {
+        std::fs::write(file, export::json_lines(&exchanges))?;
+    }
     let began = Instant::now();
     let report = verify::check(&exchanges, &names, zero_unix_us);
     println!("checked {} commands in {:.1?}", exchanges.len(), began.elapsed());
@@ -112,8 +122,8 @@ fn test(options: &Options, seed: u64) -> Fallible<()> {
         "{} of {registers} registers are proven linearizable",
         registers - registers_undecided
     );
-    if registers_undecided * 2 > registers {
-        return Err("too many writes have an unknown outcome to check the registers".into());
+    if registers_undecided * 100 > registers * UNDECIDED_PERCENT_MAX {
+        return Err(format!("{registers_undecided} of {registers} registers are undecided").into());
     }
     Ok(())
 }

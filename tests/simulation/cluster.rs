@@ -213,7 +213,7 @@ fn restores_to_random_times_contain_acknowledged_writes() {
     let checked: u64 = stats.iter().map(|it| it.restores.0).sum();
     let refused: u64 = stats.iter().map(|it| it.restores.1).sum();
     println!("{checked} restores were checked, {refused} refused");
-    assert!(checked > 150, "{checked} {refused}");
+    assert!(checked > 150 && checked > 2 * refused, "{checked} {refused}");
 }
 
 /// The only node that could recognize the copy is down. The copy replaces one of its own forgotten siblings, and breaks

@@ -97,9 +97,10 @@ fn violations(mut cluster: SimCluster) -> Vec<String> {
 
 /// Checks that the mirror is exact with the rule, and is wrong without it.
 fn assert_needed(rule: FeedRule, run: impl Fn(Option<FeedRule>) -> SimCluster) {
-    // `as_of` does not cover the writes of fallback replicas.
-    let found = violations(run(None));
-    assert!(!found.iter().any(|it| it.starts_with("feed")), "{found:?}");
+    let mut found = violations(run(None));
+    // The test of that rule writes with a PW of 0, which `as_of` does not cover.
+    found.retain(|it| rule != FeedRule::AllMembers || !it.starts_with("as_of"));
+    assert!(found.is_empty(), "{found:?}");
     let found = violations(run(Some(rule)));
     assert!(found.iter().any(|it| it.contains("the mirror has")), "{found:?}");
 }

@@ -4,10 +4,10 @@
 
 use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_tests::calls::{CallMix, PlannedCall, Target, Verb};
-use annulus_tests::checker::Violation;
+use annulus_tests::checker::{Violation, versions};
 use annulus_tests::cluster::{ClusterOptions, LWW, PlantedBug, REGISTERS, SIBLINGS, SimCluster};
 use annulus_tests::cluster_scenario::ClusterScenario;
-use annulus_tests::history::{Answer, Call, Event};
+use annulus_tests::history::{Answer, Call, Event, Mark, Shards};
 use annulus_tests::network::NetworkConditions;
 
 const MS: u64 = 1_000_000;
@@ -114,6 +114,24 @@ fn write_that_is_missing_after_a_decommission_is_caught() {
         cluster.audit()?;
         verdict(&cluster, |_| true)
     });
+}
+
+#[test]
+fn lost_write_is_excused_only_by_a_shard_that_can_have_held_it() {
+    let options = ClusterOptions { clients: 0, shards: 2, ..options(0, 5, 1) };
+    let mut cluster = start(&options);
+    let get = PlannedCall { level: Level::All, ..options.mix.reads_of_all()[0] };
+    cluster.begin_calls(0, vec![PlannedCall { verb: Verb::Put, level: Level::ONE, ..get }, get]);
+    cluster.drive(SECOND);
+    let mut history = cluster.histories().next().unwrap().1.clone();
+    let Answer::Values(reading) = &mut history.events[1].answer else { panic!("the get failed") };
+    reading.values.clear();
+    let at = history.events[0].returned;
+    let excuses = (0..5).flat_map(|node| [(node, 0), (node, 1)]).filter(|&(node, shard)| {
+        history.marks = vec![Mark::ShardsLost { node, shards: Shards::of([shard], 2), at }];
+        versions::check(&history).is_empty()
+    });
+    assert_eq!(excuses.count(), 3);
 }
 
 /// Clients retry a write that was not answered. If the retry has another idempotency key, the write is applied twice.

@@ -157,6 +157,11 @@ impl SimCluster {
         let Some(map) = newest.map() else { return };
         self.note(format!("map {}", summary(map)));
         for node in 0..self.node_count() {
+            // Wrong clocks can be a majority of the new members.
+            let offset = self.nodes[node as usize].wall_offset;
+            if offset != 0 {
+                self.set_clock(node, offset);
+            }
             let first = &mut self.common.schemas[node as usize];
             if first.is_none() && map.member(host::node_id(node)).is_some() {
                 *first = Some(Rc::clone(&newest));

@@ -182,7 +182,8 @@ impl SimCluster {
             && (self.is_up(node) || self.is_down(node))
             && members.len() > 2
             && 2 * members.iter().copied().filter(|node| is_off(node)).count() < members.len();
-        let skew_us = micros.unsigned_abs();
+        // Otherwise the nodes may follow any of the wrong clocks.
+        let skew_us = self.nodes.iter().map(|it| it.wall_offset.unsigned_abs()).fold(0, u64::max);
         let seen = if is_outvoted { skew_us.min(CLOCK_OFFSET_MAX_US) } else { skew_us };
         self.history_log.note_skew(seen);
         self.nodes[node as usize]

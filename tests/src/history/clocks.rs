@@ -56,7 +56,7 @@ impl History {
     }
 
     fn offset_wall_us(&self, time: u64, offset_us: i64) -> u64 {
-        let limit_us = (self.rules.skew_us + self.rules.max_offset_us / 2).cast_signed();
+        let limit_us = (self.rules.skew_us + self.rules.max_offset_us).cast_signed();
         self.rules.wall_us(time).saturating_add_signed(offset_us.clamp(-limit_us, limit_us))
     }
 }

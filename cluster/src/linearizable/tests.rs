@@ -12,7 +12,7 @@ use world::{Broken, MS, Message, World};
 use super::*;
 use crate::consensus::tests::history::{Call, CallResult, Operation, is_linearizable};
 
-/// Enough to detect each rule left out, and quick.
+/// The seeds of a quick test. Some rules are needed far more rarely.
 const SEEDS: u64 = 3_000;
 
 /// Runs a seed; returns whether it was linearizable.
@@ -240,7 +240,17 @@ fn disabling_any_rule_causes_a_violation() {
         (Broken::Doubt, 101_200),
     ] {
         let missed = (first..first + 20 * SEEDS).find(|seed| !run(*seed, broken).0);
-        assert!(missed.is_some(), "{broken:?} is not missed");
-        println!("{broken:?} is missed at seed {missed:?}");
+        let seed = missed.unwrap_or_else(|| panic!("{broken:?} is not missed"));
+        println!("{broken:?} is missed at seed {seed}");
+        // This also catches a real loss of the rule, however rare its seeds are.
+        assert!(run(seed, Broken::Nothing).0, "seed {seed} fails with all rules");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn key_is_linearizable_with_further_seeds() {
+    for seed in SEEDS..10 * SEEDS {
+        assert!(run(seed, Broken::Nothing).0, "seed {seed}");
     }
 }

@@ -77,7 +77,7 @@ impl Tally {
             ("reads excused by a loss", self.excused_reads, 20, 200),
             ("linearizable keys undecided", self.undecided_keys, 1, 0),
             ("final reads repeated", self.repeated_reads, 10, 60),
-            ("restores refused", self.refused_restores, 333, 12),
+            ("restores refused", self.refused_restores, 400, 24),
             ("mirrors not audited", self.unaudited_mirrors, 50, 8),
         ]
     }

@@ -39,6 +39,8 @@
 //! the one up to which this node reports to be complete, and so the floor (`annulus_engine`,
 //! `shard/reserved.rs`).
 //!
+//! The expiry of a value is a change of the key, so it needs a ballot too (`expiry.rs`).
+//!
 //! A write may be retried, also on another replica: [`once`] defines which writes a key remembers, as a
 //! part of its state. So a retry has no second effect, whichever node proposes it.
 //!
@@ -47,6 +49,8 @@
 //! value is put again under a greater ballot.
 
 pub mod acceptor;
+#[doc(hidden)]
+pub mod expiry;
 mod latest;
 pub mod once;
 pub mod proposer;
@@ -95,6 +99,20 @@ impl Head {
     #[must_use]
     pub fn is_live(&self, wall: WallMicros) -> bool {
         self.is_put && (self.expiry_ms == 0 || wall.as_millis() < self.expiry_ms)
+    }
+
+    /// Whether a clock decides if there is a value.
+    #[inline]
+    fn has_ttl(&self) -> bool {
+        self.is_put && self.expiry_ms != 0
+    }
+
+    /// Whether it has a value that is no longer live.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn is_expired(&self, wall: WallMicros) -> bool {
+        self.is_put && !self.is_live(wall)
     }
 
     /// Whether the record may have been purged where `purged` is the floor.

@@ -8,6 +8,8 @@ pub(crate) mod admin;
 pub(crate) mod admission;
 pub(crate) mod answer;
 pub(crate) mod done;
+pub(crate) mod earlier_writes;
+mod expiry;
 pub(crate) mod feed;
 pub(crate) mod fence;
 pub(crate) mod forwarded;
@@ -43,6 +45,7 @@ use std::rc::Rc;
 
 use annulus_cluster::anti_entropy::{Floor, PeerShard, Tracking};
 use annulus_cluster::coordinator::Moment;
+use annulus_cluster::linearizable::expiry::Horizon;
 use annulus_cluster::message::{PeerMessage, Reason, WriteResult, check_record};
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::Error;
@@ -64,6 +67,7 @@ use crate::context::admin::NodeServices;
 use crate::context::admission::Admission;
 use crate::context::answer::{Answer, Origin};
 use crate::context::done::Done;
+use crate::context::earlier_writes::EarlierWrites;
 use crate::context::fence::Fence;
 use crate::context::hot::HotKeys;
 use crate::context::idempotency::IdempotencyKeys;
@@ -123,12 +127,15 @@ pub(crate) struct Context<D: Disk, R: Runtime> {
     pub(crate) timings: Rc<Timings>,
     /// Writes that were appended to the log and are not answered yet.
     pub(crate) writes: WriteQueue,
+    pub(crate) earlier_writes: EarlierWrites,
     pub(crate) admission: Admission,
     /// The other shards of the node.
     pub(crate) mesh: Mesh,
     pub(crate) watched: Watched,
     /// Merges records of linearizable keys that arrive late.
     pub(crate) late: LateRecords,
+    /// Up to when the expiries of linearizable values are final.
+    pub(crate) expiry_horizon: Horizon,
     /// Held by background merges that began under the current topology.
     pub(crate) merging: Rc<()>,
     /// Whether unreadable records were found that can be fetched from other replicas.

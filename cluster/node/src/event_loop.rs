@@ -31,6 +31,7 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use annulus_cluster::anti_entropy::{Census, PeerShard};
+use annulus_cluster::linearizable::expiry::Horizon;
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::ContextSecret;
@@ -46,6 +47,7 @@ use crate::commands::{AdminRequest, SlowLog};
 use crate::context::admin::{self, NodeServices};
 use crate::context::admission::Admission;
 use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::earlier_writes::EarlierWrites;
 use crate::context::fence::Fence;
 use crate::context::hot::{HotKeys, Load};
 use crate::context::links::Links;
@@ -204,7 +206,9 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                     serving,
                     memory: memory.clone(),
                 },
+                earlier_writes: EarlierWrites::default(),
                 late: replication.late_records(),
+                expiry_horizon: Horizon::default(),
                 merging: Rc::default(),
                 damage_met: false,
             },

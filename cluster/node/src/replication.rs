@@ -337,6 +337,9 @@ impl Replication {
         self.restart_tracking(cx, None);
         self.replica.hints.count(cx, &self.replica.tracking);
         self.keys.forget_promises(cx);
+        // The reopened shard's clock lacks the timestamps of forwarded writes.
+        let last_write = std::mem::take(&mut cx.earlier_writes.last);
+        cx.note_write(last_write);
     }
 
     /// The present topology as tracking needs it.

@@ -27,8 +27,9 @@ mod evaluate;
 mod step;
 mod vote;
 
-use annulus_engine::model::{Instant, Timestamp};
+use annulus_engine::model::{Instant, Timestamp, WallMicros};
 
+use super::expiry::ExpiryView;
 use super::once::{Earlier, is_in_time};
 use super::recent::Kept;
 use super::{AcceptedState, Contents, Head, Memory, Version};
@@ -98,6 +99,18 @@ struct Proposal {
     is_own: bool,
 }
 
+/// How the TTL of the key's value affects the current round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Expiring {
+    No,
+    /// A read proposes a value again that expires at this time, in milliseconds since 2024-01-01.
+    At(u64),
+    /// The proposal deletes the expired value.
+    Proposed,
+    /// The round has ended because it could not decide whether the value has expired.
+    Undecided,
+}
+
 /// What the operation waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
@@ -154,6 +167,10 @@ pub struct KeyOp {
     /// Request values as well: a record may have to be put again.
     want_whole: bool,
     answered: u8,
+    expiry: ExpiryView,
+    /// When it last evaluated the key's record.
+    evaluated_at: WallMicros,
+    expiring: Expiring,
     rng: Rng,
     #[cfg(test)]
     forgets: bool,
@@ -221,6 +238,9 @@ impl KeyOp {
             conflicts: 0,
             want_whole: matches!(goal, Goal::Mend(_)),
             answered: 0,
+            expiry: ExpiryView::default(),
+            evaluated_at: WallMicros(0),
+            expiring: Expiring::No,
             rng: Rng::new(seed),
             #[cfg(test)]
             forgets: false,
@@ -247,6 +267,35 @@ impl KeyOp {
                 }
             }
         }
+    }
+
+    /// Sets what this replica knows about time. To be called before the operation begins or resumes.
+    #[doc(hidden)]
+    #[inline]
+    pub fn set_expiry(&mut self, expiry: ExpiryView) {
+        (self.expiry, self.expiring) = (expiry, Expiring::No);
+    }
+
+    /// Whether [`Step::ProposeSame`] must store the record as [expired](super::value::expired).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn proposes_expiry(&self) -> bool {
+        self.expiring == Expiring::Proposed
+    }
+
+    /// Whether it has ended only because it needs another round to decide if the value has expired.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_expiry_undecided(&self) -> bool {
+        self.expiring == Expiring::Undecided
+    }
+
+    /// The time that decides whether the record of [`Ended::Read`] is live.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn evaluated_at(&self) -> WallMicros {
+        self.evaluated_at
     }
 
     /// Its purpose.
@@ -703,7 +752,8 @@ impl KeyOp {
         self.end(ended, out);
     }
 
-    fn end_as(&mut self, from: NodeId, agreed: usize, out: &mut Vec<Step>) {
+    fn end_as(&mut self, wall: WallMicros, from: NodeId, agreed: usize, out: &mut Vec<Step>) {
+        self.evaluated_at = wall;
         let answers = u8::try_from(agreed).unwrap_or(u8::MAX);
         match self.goal {
             Goal::Mend(_) => self.end(Ended::Mended, out),

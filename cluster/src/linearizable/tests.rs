@@ -32,7 +32,14 @@ fn run_to_end(mut world: World) -> (bool, World) {
     for _ in 0..700 {
         world.step(&mut calls);
     }
-    (is_linearizable(&world.history), world)
+    let expiries = world.history.iter().filter_map(|put| match put.call {
+        Call::Put(to) | Call::Swap { to, .. } if world.ttl_ms(to).is_some() => {
+            Some(Operation { call: Call::Expire(to), result: CallResult::Perhaps, ..*put })
+        }
+        _ => None,
+    });
+    let history: Vec<_> = world.history.iter().copied().chain(expiries).collect();
+    (is_linearizable(&history), world)
 }
 
 /// Delivers the messages that are `is_wanted`, and those that follow from them.
@@ -174,6 +181,21 @@ fn repair_proposes_an_absence_only_if_no_replica_can_return_the_late_record() {
     assert_eq!(out.pop(), Some(Step::Void));
     op.failed(moment, holder, out);
     assert_eq!(out.pop(), Some(Step::ProposeSame(own)));
+}
+
+#[test]
+fn expiry_is_one_irreversible_step() {
+    let violations = |broken| {
+        (0..SEEDS).filter(move |seed| {
+            let mut world = World::new(*seed, broken);
+            (world.has_ttls, world.repeats) = (true, seed.is_multiple_of(2));
+            !run_to_end(world).0
+        })
+    };
+    assert_eq!(violations(Broken::Nothing).next(), None);
+    for broken in [Broken::Expiry, Broken::Horizon] {
+        assert!(violations(broken).next().is_some(), "{broken:?} is not missed");
+    }
 }
 
 #[test]

@@ -136,6 +136,17 @@ pub fn again(record: &RecordRef<'_>) -> Vec<u8> {
     bytes
 }
 
+/// As [`again`], for a put whose value has expired: the value is deleted, and the version and the remembered writes stay.
+#[doc(hidden)]
+#[must_use]
+pub fn expired(record: &RecordRef<'_>) -> Vec<u8> {
+    let mut bytes = again(&header_only(record, &mut Vec::new()));
+    let (at, had) = (1 + VERSION_SIZE, if bytes[0] & GONE == 0 { 0 } else { 8 });
+    bytes[0] |= GONE;
+    bytes.splice(at..at + had, [0; 8]);
+    bytes
+}
+
 /// Whether a single node made this write.
 #[inline]
 #[must_use]
@@ -465,6 +476,30 @@ mod tests {
             let head = head_of(&record);
             assert_eq!((head.is_put, head.expiry_ms), (value.is_some(), expiry_ms));
             assert_eq!(memory_of(&record), *memory);
+        }
+    }
+
+    #[test]
+    fn stored_expiry_is_a_delete_that_keeps_the_version_and_idempotency_keys() {
+        let single = (version(5).0, Dot { origin: SINGLE_NODE, sequence: 7 });
+        let mut values = vec![(single, vec![GONE; 900], Memory::default())];
+        for (memory, expiry_ms) in
+            memories().iter().flat_map(|it| [(it, EXPIRY), (it, 2 * KEPT_MS)])
+        {
+            values.push((
+                version(5),
+                stored(Some(&[7; 900]), expiry_ms, version(5), memory).2,
+                memory.clone(),
+            ));
+        }
+        for (made, bytes, memory) in values {
+            let bytes = expired(&record(Value::Whole(&bytes), made));
+            let deleted = record(Value::Whole(&bytes), version(9));
+            assert_eq!((version_of(&deleted), memory_of(&deleted)), (made, memory));
+            assert_eq!(
+                (effect(&deleted, WallMicros(0)), head_size(&deleted)),
+                (Kind::Delete, bytes.len())
+            );
         }
     }
 

@@ -117,7 +117,10 @@ impl Sample {
     fn is_removed(&self, rules: &RetentionRules, now: WallMicros, released: Lsn) -> bool {
         let is_purgeable = || match &self.writes {
             Some(writes) => rules.is_stable(self.token, writes),
-            None => rules.is_purgeable(&self.as_tombstone(), released),
+            None => rules.is_purgeable(
+                &RecordRef { expiry_ms: self.dead_from_ms, ..self.as_tombstone() },
+                released,
+            ),
         };
         self.successor_dead_from_ms.is_some()
             || (self.dead_from_ms <= now.as_millis() && is_purgeable())

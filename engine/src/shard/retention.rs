@@ -86,6 +86,9 @@ pub(crate) struct RetentionRules {
     /// Sorted: the namespaces whose values become tombstones if they have expired by `expired_by`.
     dropping_values: RefCell<Vec<NamespaceId>>,
     expired_by: Cell<WallMicros>,
+    /// Sorted: the namespaces whose values are purged only if they have expired by `kept_after`.
+    keeping_values: RefCell<Vec<NamespaceId>>,
+    kept_after: Cell<WallMicros>,
 }
 
 impl<D: Disk, R: Runtime> Shard<D, R> {
@@ -104,6 +107,21 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         list.sort_unstable();
         rules.expired_by.set(now);
     }
+
+    /// Makes compactions keep the values of these namespaces that expire after `time`, whatever the clock shows.
+    #[doc(hidden)]
+    pub fn keep_expired_values(
+        &self,
+        namespaces: impl IntoIterator<Item = NamespaceId>,
+        time: WallMicros,
+    ) {
+        let rules = &self.state.keep;
+        let list = &mut *rules.keeping_values.borrow_mut();
+        list.clear();
+        list.extend(namespaces);
+        list.sort_unstable();
+        rules.kept_after.set(time);
+    }
 }
 
 impl RetentionRules {
@@ -113,7 +131,17 @@ impl RetentionRules {
         let (namespaces, horizons) = (RefCell::default(), RefCell::default());
         let (floors, dropping_values, expired_by) =
             (RefCell::new(floors), RefCell::default(), Cell::default());
-        RetentionRules { memory, namespaces, floors, horizons, dropping_values, expired_by }
+        let (keeping_values, kept_after) = (RefCell::default(), Cell::default());
+        RetentionRules {
+            memory,
+            namespaces,
+            floors,
+            horizons,
+            dropping_values,
+            expired_by,
+            keeping_values,
+            kept_after,
+        }
     }
 
     pub(crate) fn set_horizons(&self, new: impl IntoIterator<Item = (NamespaceId, Timestamp)>) {
@@ -129,6 +157,11 @@ impl RetentionRules {
         found.is_ok_and(|at| record.timestamp > horizons[at].1)
     }
 
+    fn keeps_expired_value(&self, record: &RecordRef<'_>) -> bool {
+        record.expiry_ms > self.kept_after.get().as_millis()
+            && self.keeping_values.borrow().binary_search(&record.namespace).is_ok()
+    }
+
     pub(crate) fn set_dropped(&self, mut ranges: Vec<RangeInclusive<NamespaceId>>) {
         ranges.sort_unstable_by_key(|range| *range.start());
         *self.namespaces.borrow_mut() = ranges;
@@ -137,6 +170,7 @@ impl RetentionRules {
     pub(crate) fn copy_dropped(&self, other: &RetentionRules) {
         self.namespaces.borrow_mut().clone_from(&other.namespaces.borrow());
         self.horizons.borrow_mut().clone_from(&other.horizons.borrow());
+        self.keeping_values.borrow_mut().clone_from(&other.keeping_values.borrow());
     }
 
     /// Sets a floor: every write at or below `floor` that will ever exist was visible as of
@@ -233,7 +267,7 @@ impl Retention for RetentionRules {
     }
 
     fn is_purgeable(&self, record: &RecordRef<'_>, released: Lsn) -> bool {
-        if self.is_above_horizon(record) {
+        if self.is_above_horizon(record) || self.keeps_expired_value(record) {
             return false;
         }
         let floors = self.floors.borrow();

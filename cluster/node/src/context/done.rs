@@ -13,7 +13,9 @@ use annulus_cluster::message::Want;
 use annulus_cluster::repair::{ReadId, Repairer};
 use annulus_engine::Error;
 use annulus_engine::log::Lsn;
-use annulus_engine::model::{Instant, NamespaceId, Record, Timestamp, Token, VersionVector};
+use annulus_engine::model::{
+    Instant, NamespaceId, Record, Timestamp, Token, VersionVector, WallMicros,
+};
 use annulus_engine::shard::{Found, Merge, Outcome};
 
 use crate::commands::change::MetadataChange;
@@ -48,6 +50,8 @@ pub(crate) enum Done {
     Changes(Box<(Poll, PollStep)>),
     /// The key of a delete was read for the limit on tombstones.
     DeleteChecked(Box<crate::context::quotas::CheckedDelete>),
+    /// A step of a delete of siblings has ended.
+    Deleted(Box<crate::context::earlier_writes::OrderedDelete>),
     /// It is time to check the requests that wait for the links of this shard.
     WaitedAtGate,
     /// The sizes of the namespaces were counted.
@@ -167,6 +171,8 @@ pub(crate) enum Reader {
         trace: Vec<u8>,
         base: VersionVector,
         began: Instant,
+        /// The clock at `began`.
+        wall: WallMicros,
     },
     /// A coordinator on another node.
     Peer { request: PeerRequest, want: Want, status: ReplicaStatus, base: VersionVector },

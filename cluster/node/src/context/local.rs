@@ -248,7 +248,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
                     self.timings.defer(target, Stage::Disk, Label::new("get", namespace, get.key));
                 let task = self.waiting.add(origin, deadline, Status::EXPIRED);
                 let (base, began) = (self.read_base(namespace, token), self.now);
-                let reader = Reader::Client { task, key, mode, as_of, trace, base, began };
+                let reader = Reader::Client { task, key, mode, as_of, trace, base, began, wall };
                 self.tasks.read(&self.store, read, reader);
             }
             (Probe::Pending(_), None) => unreachable!("a pending probe has not answered"),
@@ -320,7 +320,10 @@ impl<D: Disk, R: Runtime> Context<D, R> {
             return Appended::Refused;
         }
         match self.store.apply_from_memory(mutation, self.wall) {
-            Ok(Some(Outcome::Applied(applied))) => return Appended::Logged(target, applied),
+            Ok(Some(Outcome::Applied(applied))) => {
+                self.earlier_writes.last = applied.timestamp;
+                return Appended::Logged(target, applied);
+            }
             Ok(Some(Outcome::ConditionFalse(version))) => {
                 target.answer(&Answer::condition_false(version));
                 return Appended::ConditionFalse;

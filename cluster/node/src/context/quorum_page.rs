@@ -121,6 +121,16 @@ impl Quorum {
     }
 }
 
+/// What another replica's record must share with the local one, or else the key is read again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Agreement {
+    Version,
+    /// The stored expiry of a linearizable value has the version of that value.
+    VersionAndKind,
+    /// Only a get can decide whether this linearizable value has expired.
+    Never,
+}
+
 /// What is compared of one replica's record.
 #[derive(Clone, Copy, Debug)]
 struct Summary {
@@ -128,6 +138,7 @@ struct Summary {
     digest: Option<u64>,
     version: Version,
     is_deleted: bool,
+    agreement: Agreement,
 }
 
 impl Summary {
@@ -136,7 +147,18 @@ impl Summary {
             digest: digest(record).ok(),
             version: Version { timestamp: record.timestamp, dot: record.dot },
             is_deleted: record.kind == Kind::Delete,
+            agreement: Agreement::Version,
         }
+    }
+
+    fn agrees(&self, other: &Summary) -> bool {
+        self.digest.is_some()
+            && self.digest == other.digest
+            && match self.agreement {
+                Agreement::Version => true,
+                Agreement::VersionAndKind => self.is_deleted == other.is_deleted,
+                Agreement::Never => false,
+            }
     }
 }
 
@@ -158,9 +180,13 @@ impl LocalPage {
     }
 
     /// Lists a record for the comparison. `start` is the end of the page before the record was added to it.
-    pub(crate) fn list(&mut self, record: &RecordRef<'_>, start: PageMark) {
+    pub(crate) fn list(&mut self, record: &RecordRef<'_>, start: PageMark, agreement: Agreement) {
         let position = (record.token, record.key.to_vec());
-        self.keys.push((position, Summary::of(record), start..self.page.mark()));
+        self.keys.push((
+            position,
+            Summary { agreement, ..Summary::of(record) },
+            start..self.page.mark(),
+        ));
         self.key_bytes += record.key.len();
     }
 
@@ -201,7 +227,7 @@ struct Copies {
     local: Option<Range<PageMark>>,
     first: Summary,
     newest: Version,
-    /// Number of replicas whose digest equals that of `first`.
+    /// Number of replicas that agree with `first`.
     equal: usize,
     is_deleted_everywhere: bool,
 }
@@ -214,7 +240,7 @@ impl Copies {
     }
 
     fn add(&mut self, other: Summary) {
-        self.equal += usize::from(other.digest.is_some() && other.digest == self.first.digest);
+        self.equal += usize::from(self.first.agrees(&other));
         self.is_deleted_everywhere &= other.is_deleted;
         if (other.version.timestamp, other.version.dot) > (self.newest.timestamp, self.newest.dot) {
             self.newest = other.version;

@@ -19,6 +19,7 @@ use crate::context::reply::{
 };
 use crate::context::{Context, sizes};
 use crate::frontend::clients::Clients;
+use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
 use crate::replication::Replication;
 use crate::replication::coordinator::scan::quorum::continue_page;
@@ -54,7 +55,10 @@ impl Done {
     ) {
         self.time_wait(cx, replication);
         match self {
-            Done::Read(Reader::Client { task, key, mode, as_of, trace, base, began }, found) => {
+            Done::Read(
+                Reader::Client { task, key, mode, as_of, trace, base, began, wall },
+                found,
+            ) => {
                 let nanos = cx.now.nanos_since(began);
                 cx.admission.record_wait(WaitStage::Read, nanos);
                 // It was answered at its deadline.
@@ -74,8 +78,10 @@ impl Done {
                 let info =
                     ReadInfo { as_of, answers: 1, primaries: 1, context: &[], trace: &trace };
                 let context = |state: &KeyState<'_>| context_of(state, &base);
+                // A linearizable value may have been renewed during the read, so its expiry meanwhile proves nothing.
+                let wall = if mode == Mode::Linearizable { wall } else { cx.wall };
                 with_record_of(mode, found.record().as_ref(), |record| {
-                    with_read_answer(key, record, cx.wall, info, context, |answer| {
+                    with_read_answer(key, record, wall, info, context, |answer| {
                         cx.metrics.borrow_mut().counters.get_hits += u64::from(answer.is_hit());
                         clients.answer(cx, origin, answer);
                     });
@@ -111,6 +117,7 @@ impl Done {
             Done::DeleteChecked(delete) => {
                 crate::replication::tombstones::resume(replication, cx, clients, *delete);
             }
+            Done::Deleted(delete) => replication.continue_ordered_delete(cx, clients, *delete),
             Done::WaitedAtGate => {
                 crate::replication::gate::waiting::retry(replication, cx, clients)
             }

@@ -20,7 +20,7 @@ use crate::frontend::Wires;
 use crate::frontend::handler::refusal_of_batch_read;
 use crate::frontend::native::connections::{BatchInProgress, Connections};
 use crate::frontend::native::in_order::OperationTiming;
-use crate::frontend::native::order::{Held, Kind};
+use crate::frontend::native::order::{Access, Held};
 use crate::frontend::native::sessions::Session;
 use crate::frontend::redis::change::ReplyContext;
 use crate::frontend::redis::route::receive_from_node;
@@ -198,7 +198,7 @@ impl Clients<'_> {
             let OperationTiming { deadline, longs_before } = waiting.timing;
             let origin = Origin::Batch { batch, index, verb, place: 0 };
             let held =
-                Held { origin, deadline, kind: Kind::Read, longs_before, opcode: verb, body };
+                Held { origin, deadline, access: Access::Read, longs_before, opcode: verb, body };
             work.order.hold_again(token, held);
             self.connections.unblocked.push(connection);
             return Connections::note_held(&mut self.connections.holding, connection, session);

@@ -72,6 +72,7 @@ impl AntiEntropy {
             return false;
         }
         feeds.retain_deletes(cx, &replica.tracking);
+        cx.advance_expiry_horizon(&replica.tracking);
         let mut view = View { shard: &cx.store, wall: cx.wall };
         let AntiEntropy { next_exchange, next_check, next_fallback, gaps, can_vote } = self;
         let tracking = &mut replica.tracking;

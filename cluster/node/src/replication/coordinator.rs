@@ -16,6 +16,7 @@ mod current;
 pub(crate) mod forward;
 mod lanes;
 pub(crate) mod operations;
+mod order;
 pub(super) mod queue;
 mod read;
 pub(super) mod reading_writes;
@@ -35,7 +36,7 @@ use annulus_cluster::coordinator::{Defaults, OtherReplicas, PeerStatus, Requirem
 use annulus_cluster::message::FORWARD_HOPS_MAX;
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, PartitionId, Timestamp, Token};
+use annulus_engine::model::{Instant, NamespaceId, PartitionId, Timestamp, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Mutation;
 use annulus_net::wire::fields::{Condition, Level};
@@ -44,7 +45,6 @@ use annulus_net::wire::request::Refusal;
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
-use crate::context::Context;
 use crate::context::answer::{Answer, Origin, PeerRequest};
 use crate::context::local::ResolvedOperation;
 use crate::context::mesh::REDIS_CHANGE;
@@ -53,6 +53,7 @@ use crate::context::serving::RequestKind;
 use crate::context::timing::Label;
 use crate::context::truncation::HeldRequest;
 use crate::context::view::View;
+use crate::context::{Context, TASKS_MAX};
 use crate::health::Fault;
 use crate::metadata::namespaces::{Availability, Mode, Namespace, QuorumRule};
 use crate::metrics::Stage;
@@ -266,9 +267,15 @@ impl Replication {
         cx: &mut Context<D, R>,
         to: Route,
         deadline: Instant,
+        namespace: NamespaceId,
         body: Vec<u8>,
         origin: Origin,
     ) -> Result<(), Origin> {
+        if cx.schema.resolve(namespace).is_some_and(|it| it.mode == Mode::Lww)
+            && let Some(peer) = cx.network.peer_shard(to.node, to.partition)
+        {
+            cx.report_last_write(peer);
+        }
         let request = ForwardRequest { opcode: REDIS_CHANGE, hops: 0, body };
         self.forwards.forward(cx, to, request, deadline, origin)
     }
@@ -285,8 +292,10 @@ impl Replication {
     ) {
         debug_assert_ne!(to.node, cx.network.topology.own(), "a node does not forward to itself");
         let mut body = cx.network.buffers.take();
-        body.reserve(request.size());
-        request.for_any_receiver().encode(&mut body);
+        let context = order::forwarded_context(cx, request);
+        let sent = context.as_ref().map_or(*request, |it| order::with_context(*request, it));
+        body.reserve(sent.size());
+        sent.for_any_receiver().encode(&mut body);
         let origin = cx.timings.defer(target, Stage::Replicas, Label::of(request));
         let request = ForwardRequest { opcode: request.opcode(), hops, body };
         if let Err(origin) = self.forwards.forward(cx, to, request, deadline, origin) {
@@ -491,6 +500,16 @@ impl Replication {
                 return Ok(());
             }
         };
+        if namespace.mode == Mode::Siblings
+            && hops == 0
+            && let Some(puts) = order::puts_to_cover(cx, &target, request, plan)
+        {
+            if cx.tasks.len() >= TASKS_MAX / 2 {
+                return Err(NoRoom(target.defer()));
+            }
+            self.begin_ordered_delete(cx, target, deadline, request, puts);
+            return Ok(());
+        }
         match (plan, routing) {
             (Plan::Here, _) if is_backlogged => return Err(NoRoom(target.defer())),
             (Plan::Here, Routing::Quorum { scope, entry }) => {

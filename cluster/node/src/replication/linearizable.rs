@@ -49,6 +49,7 @@ use std::rc::Rc;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::Moment;
+use annulus_cluster::linearizable::expiry::Horizon;
 use annulus_cluster::linearizable::{Contents, Ended, Goal, Promises, Recent, Step, Version};
 use annulus_cluster::message::batch::KeyPromises;
 use annulus_cluster::message::{KeyResult, Want, WriteResult};
@@ -377,6 +378,7 @@ impl Keys {
         let (topology, operation) = (&cx.network.topology, &mut self.operations[slot]);
         let partition = operation.token.partition(topology.partition_bits());
         operation.machine.resume(cx.moment(), &topology.voters(partition));
+        operation.machine.set_expiry(cx.expiry_view());
         (operation.epoch, operation.has_spares) = (topology.generation(), false);
         (operation.has_met_busy, operation.has_met_restart) = (false, false);
         self.operations.renumber(slot);
@@ -510,6 +512,7 @@ impl Keys {
         *self.promises.borrow_mut() = Promises::new(bits, floor);
         self.held = HeldAccepts::default();
         self.single = SingleNode::new(floor);
+        cx.expiry_horizon = Horizon::default();
         self.recent.clear();
     }
 }

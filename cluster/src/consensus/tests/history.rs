@@ -15,7 +15,12 @@ pub(crate) enum Call {
     Read,
     Put(u64),
     Delete,
-    Swap { from: Option<u64>, to: u64 },
+    Swap {
+        from: Option<u64>,
+        to: u64,
+    },
+    /// Deletes this value, if the register has it.
+    Expire(u64),
 }
 
 /// Its result.
@@ -52,6 +57,7 @@ impl Change for Call {
             }
             Call::Put(to) | Call::Swap { to, .. } => to.to_le_bytes().to_vec(),
             Call::Delete => Vec::new(),
+            Call::Expire(_) => unreachable!("no client requests it"),
         };
         Applied::Write { version: current.version + 1, value, reply: CallResult::Made }
     }
@@ -92,6 +98,7 @@ fn search(
             (Call::Read, _) => Some(value),
             (Call::Put(to), _) => Some(Some(to)),
             (Call::Delete, _) => Some(None),
+            (Call::Expire(expired), _) => (value == Some(expired)).then_some(None),
             (Call::Swap { from, to }, CallResult::Made) => (from == value).then_some(Some(to)),
             (Call::Swap { from, to }, _) => Some(if from == value { Some(to) } else { value }),
         };

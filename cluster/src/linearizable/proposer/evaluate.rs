@@ -6,11 +6,12 @@
 //! That is safe because a replica accepts it only if it has promised the ballot. It cannot tell this ACCEPT from one
 //! that was sent because its promise arrived in time, and its vote is not counted.
 
-use annulus_engine::model::Timestamp;
+use annulus_engine::model::{Timestamp, WallMicros};
 use annulus_net::wire::fields::OnceId;
 
-use super::{Ended, Goal, KeyOp, Phase, Proposal, STRAGGLER_WAIT_NANOS, Step, Vote};
+use super::{Ended, Expiring, Goal, KeyOp, Phase, Proposal, STRAGGLER_WAIT_NANOS, Step, Vote};
 use crate::clock::Moment;
+use crate::linearizable::expiry::ExpiryView;
 use crate::linearizable::once::Earlier;
 use crate::linearizable::{AcceptedState, Head, Version};
 use crate::message::Want;
@@ -38,6 +39,13 @@ impl KeyOp {
             && self.is_chosen(accepted, moment.wall)
             && self.is_new_enough(accepted)
         {
+            if !self.is_expiry_decided(accepted, moment.wall) {
+                return if self.expiry.is_clock_unchecked {
+                    self.postpone(out)
+                } else {
+                    self.settle(out)
+                };
+            }
             let own = self.own_reply();
             let stored = |accepted: &AcceptedState| accepted.head.map(|head| head.stored);
             let is_here = own.is_some_and(|own| match self.goal {
@@ -49,7 +57,7 @@ impl KeyOp {
                 if !is_here && (own.is_some() || matches!(self.goal, Goal::Mend(_))) {
                     out.push(Step::Learn(from));
                 }
-                return self.end_as(from, agreed, out);
+                return self.end_as(moment.wall, from, agreed, out);
             }
         }
         if matches!(self.phase, Phase::Preparing { hedge_at: Some(_), .. }) {
@@ -72,6 +80,27 @@ impl KeyOp {
         } else if is_majority {
             self.wait_for_others(moment);
         }
+    }
+
+    /// Whether the operation may end with this chosen record, as far as its TTL is concerned.
+    #[inline]
+    fn is_expiry_decided(&self, accepted: &AcceptedState, wall: WallMicros) -> bool {
+        let Some(head) = self.head_with_ttl(accepted) else { return true };
+        // The horizon states only what this replica holds.
+        let horizon = if self.has_own_reply() { self.expiry.horizon } else { WallMicros(0) };
+        ExpiryView { horizon, ..self.expiry }.is_decided(head, wall)
+    }
+
+    /// A repair reports nothing to a client, so it ignores TTLs.
+    #[inline]
+    fn head_with_ttl<'a>(&self, accepted: &'a AcceptedState) -> Option<&'a Head> {
+        accepted.head.as_ref().filter(|head| head.has_ttl() && !matches!(self.goal, Goal::Mend(_)))
+    }
+
+    /// Leaves the expiry of the value to the round with which the caller resumes the operation.
+    fn postpone(&mut self, out: &mut Vec<Step>) {
+        self.expiring = Expiring::Undecided;
+        self.give_up(false, out);
     }
 
     /// Limits the wait for the remaining replicas: they may never reply, and a greater ballot may not need
@@ -119,11 +148,22 @@ impl KeyOp {
     /// A majority, this replica among it, has promised the ballot.
     fn promised(&mut self, moment: Moment, version: Version, want: Want, out: &mut Vec<Step>) {
         let Some((from, &accepted, agreed)) = self.greatest(moment.wall) else { return };
-        let is_chosen = self.is_chosen(&accepted, moment.wall) && self.is_new_enough(&accepted);
+        self.evaluated_at = moment.wall;
+        self.expiring = match self.head_with_ttl(&accepted) {
+            Some(_) if self.expiry.is_clock_unchecked => return self.postpone(out),
+            Some(head) if head.is_expired(moment.wall) => Expiring::Proposed,
+            Some(head) if self.goal == Goal::Read => Expiring::At(head.expiry_ms),
+            _ => Expiring::No,
+        };
+        let is_chosen = self.is_chosen(&accepted, moment.wall)
+            && self.is_new_enough(&accepted)
+            && self.is_expiry_decided(&accepted, moment.wall);
         let answers = u8::try_from(agreed).unwrap_or(u8::MAX);
         let again = |then| (Step::ProposeSame(from), Proposal { version, then, is_own: false });
         let (step, proposal) = match self.goal {
-            Goal::Read | Goal::Mend(_) if is_chosen => return self.end_as(from, agreed, out),
+            Goal::Read | Goal::Mend(_) if is_chosen => {
+                return self.end_as(moment.wall, from, agreed, out);
+            }
             // Another replica has the late record, whose client may still wait. Proposing the key's earlier absence
             // would leave a tombstone, which the record's proposer cannot distinguish from a later delete.
             Goal::Mend(_) if self.lacks_late_record(&accepted) => {
@@ -198,6 +238,10 @@ impl KeyOp {
         let acks = self.count(|vote| *vote == Vote::Accepted);
         let needed = if matches!(proposal.then, Ended::Written(..)) { self.needed } else { 0 };
         if self.have(needed, |vote| *vote == Vote::Accepted) {
+            if matches!(self.expiring, Expiring::At(expiry_ms) if expiry_ms <= moment.wall.as_millis())
+            {
+                return self.postpone(out);
+            }
             self.is_accepted = true;
             let silent = self.voters.iter().filter(|voter| voter.vote == Vote::Silent);
             out.extend(silent.map(|voter| Step::Accept(voter.node)));

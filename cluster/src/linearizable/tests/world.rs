@@ -13,6 +13,7 @@ use annulus_engine::model::{Instant, NamespaceId, Timestamp, Token, WallMicros};
 
 use crate::clock::Moment;
 use crate::consensus::tests::history::{Call, Operation};
+use crate::linearizable::expiry::ExpiryView;
 use crate::linearizable::{
     AcceptedState, Ended, Goal, Head, KeyOp, Memory, Promises, Recent, Step, Version,
 };
@@ -23,6 +24,8 @@ pub(super) const MS: u64 = 1_000_000;
 const NS: NamespaceId = NamespaceId(0);
 /// For how many microseconds an ACCEPT promises ballots.
 const PROMISED_US: u64 = 8_000;
+/// More microseconds than a ballot can be ahead of any clock.
+const HORIZON_US: u64 = PROMISED_US + 3_000;
 
 /// A rule that is left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +53,10 @@ pub(super) enum Broken {
     Doubt,
     /// Keys do not remember the writes that were made.
     Once,
+    /// A clock alone decides that a value has expired.
+    Expiry,
+    /// The horizon follows the clock, although writes may be missing.
+    Horizon,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +64,7 @@ pub(super) struct Rec {
     stored: Version,
     version: Version,
     value: Option<u64>,
+    expiry_ms: u64,
     /// It remembers writes, so after its deletion it is kept for longer than a run takes.
     remembers: bool,
 }
@@ -65,8 +73,8 @@ impl Rec {
     fn head(&self) -> Head {
         let is_put = self.value.is_some();
         let kept_until_ms = if is_put || self.remembers { u64::MAX } else { 0 };
-        let Rec { stored, version, .. } = *self;
-        Head { stored, version, is_put, expiry_ms: 0, kept_until_ms }
+        let Rec { stored, version, expiry_ms, .. } = *self;
+        Head { stored, version, is_put, expiry_ms, kept_until_ms }
     }
 
     fn is_kept(&self, dropped: Timestamp) -> bool {
@@ -151,6 +159,10 @@ pub(super) struct World {
     pub(super) repeats: bool,
     /// Every second write requests no promise with its ACCEPT.
     pub(super) has_cold_writes: bool,
+    /// Most values expire within milliseconds.
+    pub(super) has_ttls: bool,
+    /// All replicas have all writes up to this timestamp.
+    complete: u64,
     /// Retries to come, with the index of their operation.
     copies: Vec<(usize, Goal, Call)>,
     /// Attempts that were started, by operation.
@@ -179,6 +191,8 @@ impl World {
             without_prepare: 0,
             repeats: false,
             has_cold_writes: false,
+            has_ttls: false,
+            complete: 0,
             copies: Vec::new(),
             begun: BTreeMap::new(),
             memories: BTreeMap::new(),
@@ -225,8 +239,21 @@ impl World {
         usize::try_from(self.below(most as u64)).unwrap()
     }
 
-    fn moment(&self) -> Moment {
-        Moment { now: Instant(self.now), wall: WallMicros(1) }
+    fn moment(&self, at: usize) -> Moment {
+        let wall = (self.now / 1000).saturating_add_signed(4 * self.replicas[at].skew);
+        Moment { now: Instant(self.now), wall: WallMicros(wall) }
+    }
+
+    fn expiry_view(&self) -> ExpiryView {
+        let complete = match self.broken {
+            Broken::Expiry => u64::MAX,
+            Broken::Horizon => self.now / 1000,
+            _ => self.complete.min(self.now / 1000),
+        };
+        ExpiryView {
+            horizon: WallMicros(complete.saturating_sub(HORIZON_US)),
+            is_clock_unchecked: false,
+        }
     }
 
     fn tick(&mut self, replica: usize) -> u64 {
@@ -264,7 +291,7 @@ impl World {
             Body::Prepare(ballot) => self.prepare(message, ballot),
             Body::Accept(rec, until) => self.accept(message, rec, until),
             answer => {
-                let moment = self.moment();
+                let moment = self.moment(to);
                 let node = id(from);
                 let mut steps = Vec::new();
                 let (broken, count) = (self.broken, self.replicas.len());
@@ -343,7 +370,7 @@ impl World {
             self.replicas[at].promises.bar();
         }
         self.replicas[at].recent.clear();
-        let moment = self.moment();
+        let moment = self.moment(at);
         let ops: Vec<u64> = self.replicas[at].ops.keys().copied().collect();
         for op in ops {
             let mut steps = Vec::new();
@@ -401,7 +428,7 @@ impl World {
     }
 
     pub(super) fn time(&mut self, at: usize) {
-        let moment = self.moment();
+        let moment = self.moment(at);
         let ops: Vec<u64> = self.replicas[at].ops.keys().copied().collect();
         for op in ops {
             let mut steps = Vec::new();

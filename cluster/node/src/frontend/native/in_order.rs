@@ -6,7 +6,7 @@
 use std::rc::Rc;
 
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, Token};
+use annulus_engine::model::{Instant, Timestamp};
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Replies, Ticket};
 use annulus_net::wire::fields::Condition;
@@ -23,7 +23,7 @@ use crate::frontend::Wires;
 use crate::frontend::entry::{RequestHandler, account};
 use crate::frontend::handler::refusal_of_batch_read;
 use crate::frontend::native::connections::Connections;
-use crate::frontend::native::order::{Access, Held, Kind};
+use crate::frontend::native::order::{Access, Held};
 use crate::frontend::native::pages::begin_pages;
 use crate::frontend::native::sessions::Session;
 use crate::frontend::native::work::SessionWork;
@@ -90,10 +90,15 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 return self.hold((connection, work), replies, parent, moment, operation, obstacle);
             }
         }
+        let last_write = self.cx.earlier_writes.last;
         if self.begin((connection, work), replies, parent, number, moment.deadline, operation)
             && number != 0
         {
-            work.order.enter(number, token, self.presumed_access(operation));
+            work.order.enter(
+                number,
+                token,
+                self.access_after_begin(operation.opcode(), last_write),
+            );
         }
     }
 
@@ -124,7 +129,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         let held = Held {
             origin,
             deadline: moment.deadline,
-            kind: self.kind_of(operation),
+            access: self.access_of(operation),
             longs_before: moment.longs_before,
             opcode: verb,
             body: operation.to_pieces(),
@@ -179,70 +184,31 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         }
     }
 
-    fn kind_of(&self, operation: &Operation<'_>) -> Kind {
-        match operation {
-            Operation::Get(_) => Kind::Read,
-            Operation::Put(Put { options, namespace, .. })
-            | Operation::Delete(Delete { options, namespace, .. }) => {
-                let mode = self.cx.schema.resolve(*namespace).map(|namespace| namespace.mode);
-                match mode == Some(Mode::Lww) && options.condition == Condition::Always {
-                    true => Kind::BlindWrite,
-                    false => Kind::Other,
-                }
-            }
-        }
-    }
-
-    /// Which other operations on the key may run at the same time, with its current replicas.
-    fn access(&self, kind: Kind, token: Token) -> Access {
-        match kind {
-            Kind::Read => Access::Read,
-            Kind::Other => Access::Exclusive,
-            Kind::BlindWrite => {
-                let topology = &self.cx.network.topology;
-                let partition = token.partition(self.cx.map.partition_bits());
-                let is_replica = match topology.nodes() {
-                    // Saves a single node a cache miss.
-                    [only] => only.id == topology.own(),
-                    _ => topology.is_replica(partition),
-                };
-                // Another replica has another clock, and another shard may have a different topology.
-                let is_here = self.cx.map.is_own(partition) && is_replica;
-                if is_here { self.append_access() } else { Access::Exclusive }
-            }
-        }
-    }
-
-    #[inline]
-    fn append_access(&self) -> Access {
-        Access::Append {
-            topology: self.cx.network.topology.generation(),
-            schema: self.cx.schema.generation(),
-        }
-    }
-
-    /// The access to record for an operation that has begun. It saves the look-ups of [`Self::access_of`], because only
-    /// a later operation on the key needs the truth. If that one may append under the same topology and schema, then so
-    /// may this one. If it may not, it waits for this one in any case.
-    #[inline]
-    fn presumed_access(&self, operation: &Operation<'_>) -> Access {
+    /// The access that an operation needs to begin.
+    #[inline(never)]
+    fn access_of(&self, operation: &Operation<'_>) -> Access {
         match operation {
             Operation::Get(_) => Access::Read,
             Operation::Put(Put { options, namespace, .. })
             | Operation::Delete(Delete { options, namespace, .. }) => {
-                match options.condition == Condition::Always
-                    && !self.cx.schema.is_future(*namespace)
-                {
-                    true => self.append_access(),
+                let mode = self.cx.schema.resolve(*namespace).map(|namespace| namespace.mode);
+                match mode == Some(Mode::Lww) && options.condition == Condition::Always {
+                    true => Access::Append,
                     false => Access::Exclusive,
                 }
             }
         }
     }
 
-    #[inline(never)]
-    fn access_of(&self, operation: &Operation<'_>) -> Access {
-        self.access(self.kind_of(operation), operation.token())
+    /// The access of an operation that has just begun. `last_write` is that of the shard before it began. A write that
+    /// got no timestamp was forwarded or is waiting, so a later one could overtake it.
+    #[inline]
+    fn access_after_begin(&self, opcode: Opcode, last_write: Timestamp) -> Access {
+        match opcode {
+            Opcode::Get => Access::Read,
+            _ if self.cx.earlier_writes.last == last_write => Access::Exclusive,
+            _ => Access::Append,
+        }
     }
 
     /// Begins the held operations that no earlier one blocks any more.
@@ -295,23 +261,24 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 work.order.note_behind_long(number);
                 break;
             }
-            let (opcode, kind) = (held.opcode, held.kind);
+            let (opcode, access) = (held.opcode, held.access);
             if opcode == Opcode::Get && !work.try_read(replies) {
                 work.order.note_crowded(number);
                 break;
             }
-            let access = self.access(kind, token);
             // An earlier operation on the key still blocks it.
             let Some(held) = work.order.take(number, access) else { break };
             worked = true;
             let (timings, id) = (Rc::clone(&self.cx.timings), TrackingId::of(&held.origin));
             timings.release(id);
+            let last_write = self.cx.earlier_writes.last;
             let is_under_way =
                 timings.within_tracked(|| self.begin_held(connection, work, replies, number, held));
             if !is_under_way {
                 timings.finish(id, None);
             }
-            work.order.began(number, is_under_way.then_some(access));
+            work.order
+                .began(number, is_under_way.then(|| self.access_after_begin(opcode, last_write)));
         }
         worked
     }

@@ -3,7 +3,7 @@
 //! ```text
 //! no unfinished operation on the key        executed at once; the usual case costs a comparison
 //! reads behind reads                        concurrent
-//! blind writes behind blind writes          concurrent, where one log keeps their order
+//! blind writes behind blind writes          concurrent, if the earlier ones are in this shard's log
 //! anything else                             held until those before it are answered
 //! ```
 //! Reads are also held while there is no memory for their answers: this slows the client down instead of
@@ -12,7 +12,8 @@
 //! long request is that of its first slice (see [`Replies::is_behind_long`]).
 //!
 //! Invariant: of two operations on one key of one connection, at least one a write, the later one is begun
-//! when the earlier one is answered, or when both are appends to the same log. Held operations are requests
+//! when the earlier one is answered, or when it is blind and the earlier one has its timestamp.
+//! Held operations are requests
 //! in flight, and bounded as those are. All calls are O(1) except [`KeyOrder::expire`].
 //!
 //! [`Replies::is_behind_long`]: annulus_net::server_connection::Replies::is_behind_long
@@ -34,20 +35,10 @@ const IDLE_QUEUES_MAX: usize = 64;
 pub(crate) enum Access {
     /// Other reads.
     Read,
-    /// Other appends under the same generations of the topology and the schema, which send them all to the same log,
-    /// in order.
-    Append { topology: u32, schema: u64 },
+    /// Other blind writes. A running write has this access only if it already has its timestamp.
+    Append,
     /// None.
     Exclusive,
-}
-
-/// The kind of an operation, whatever the current replicas of its key are.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
-    Read,
-    /// Does not depend on the key's current value.
-    BlindWrite,
-    Other,
 }
 
 /// An operation that waits for earlier ones on its key.
@@ -55,7 +46,7 @@ pub(crate) enum Kind {
 pub(crate) struct Held {
     pub(crate) origin: Origin,
     pub(crate) deadline: Instant,
-    pub(crate) kind: Kind,
+    pub(crate) access: Access,
     /// How many long requests had begun on the connection before it.
     pub(crate) longs_before: u64,
     pub(crate) opcode: Opcode,

@@ -467,6 +467,13 @@ impl Queue {
                         // With last-write-wins, only a new read shows what other replicas have accepted meanwhile.
                         written = Some((write, version));
                     }
+                    for queued in self.changes.iter().take(count) {
+                        if let Origin::Forward { from, .. } = queued.origin
+                            && !is_exact(requests.cx, namespace)
+                        {
+                            requests.cx.report_last_write(from);
+                        }
+                    }
                     self.finish(count, None, finished);
                 }
                 (Some(InFlight::Write { .. }), Some(Outcome::Conflict)) if self.retries == 0 => {

@@ -7,7 +7,7 @@
 //!
 //! With last-write-wins, a change that begins with a plain SET needs no other node's queue, so it stays on this node and
 //! does not wait for a paused one. The exception is a SET that its connection has held behind a change for the first
-//! replica. It follows that change, because the clock of this node could give it an earlier timestamp.
+//! replica. It follows that change, because a first replica of an earlier release does not report its timestamps.
 //!
 //! Invariant: a change is forwarded to another node at most once, and is queued on this node instead only if it was
 //! never sent, or the other node has refused it as unsupported. Only the key's shard forwards it, because a shard is
@@ -106,7 +106,7 @@ pub(super) fn submit<D: Disk, R: Runtime>(
         let sent = if shard == cx.map.own() {
             let mut body = cx.network.buffers.take();
             message::encode(&mut body, token, &change);
-            replication.forward_redis_change(cx, route, deadline, body, origin)
+            replication.forward_redis_change(cx, route, deadline, change.namespace, body, origin)
         } else {
             let body = cx.mesh.outbox.body(|body| message::encode(body, token, &change));
             cx.forward(shard, REDIS_RELAY, body, deadline, origin)
@@ -165,7 +165,7 @@ pub(crate) fn relay_from_shard<D: Disk, R: Runtime>(
         cx.timings.track(&origin, Stage::Queue, label);
         let mut copy = cx.network.buffers.take();
         copy.extend_from_slice(body);
-        replication.forward_redis_change(cx, route, deadline, copy, origin).is_ok()
+        replication.forward_redis_change(cx, route, deadline, namespace, copy, origin).is_ok()
     });
     if !is_sent {
         receive_from_shard(requests, shard, id, deadline, body);
@@ -198,7 +198,7 @@ pub(super) fn replicated_set<D: Disk, R: Runtime>(
         cx.timings.track(&origin, Stage::Queue, label());
         let mut body = cx.network.buffers.take();
         message::encode_set(&mut body, token, blind);
-        replication.forward_redis_change(cx, route, deadline, body, origin).is_ok()
+        replication.forward_redis_change(cx, route, deadline, blind.namespace, body, origin).is_ok()
     });
     if !is_sent {
         set(requests, (connection, place), deadline, token, blind, take);

@@ -14,12 +14,12 @@ use annulus_cluster::coordinator::plan::{Plan, PlanRequest, Routing, plan};
 use annulus_cluster::message::{FORWARD_HOPS_MAX, PeerMessage};
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, PartitionId, Value};
+use annulus_engine::model::{Instant, PartitionId, Timestamp, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::deadline::RemoteClock;
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::request::{Admin, Outgoing};
-use annulus_net::wire::response::{Failure, decode_failure};
+use annulus_net::wire::response::{Failure, decode_failure, decode_write};
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
 use base64::Engine as _;
@@ -28,11 +28,13 @@ use futures_channel::oneshot;
 
 use crate::context::Context;
 use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::earlier_writes::{KeyId, LAST_WRITE};
 use crate::context::forwarded::{Forwarded, ForwardedRequests};
 use crate::context::links::Lane;
 use crate::context::mesh::REDIS_CHANGE;
 use crate::context::pause::{LONG_PAUSE_NANOS_MIN, WAS_PAUSED};
 use crate::metadata::member_commands::{ADOPT, STOPPING};
+use crate::replication::coordinator::order::sibling_key;
 use crate::replication::coordinator::targets::ForwardTargets;
 use crate::replication::coordinator::timed::{
     CLOCK_REPORT, ClockReport, REPORT_NANOS, TIMED, TIMED_FORWARD_LEVEL, Timing, is_write,
@@ -73,6 +75,8 @@ struct Destination {
     /// Set for a write that was sent without an estimate of the receiver's clock. It is sent again with the estimate.
     untimed: Option<ForwardRequest>,
     sent: Instant,
+    /// Set for a put of a key with siblings.
+    sibling: Option<KeyId>,
 }
 
 /// Forwarded requests, and those that are refused instead.
@@ -243,6 +247,7 @@ impl Forwards {
         if !self.requests.has_room() || hops >= FORWARD_HOPS_MAX {
             return Err(origin);
         }
+        let sibling = (opcode == Opcode::Put).then(|| sibling_key(cx, &request.body)).flatten();
         let timing = (is_write(opcode) && cx.schema.level() >= TIMED_FORWARD_LEVEL).then(|| {
             let clock = self.clocks.get(&route.node).copied().unwrap_or_default();
             let is_recent = |at| now.nanos_since(at) < REPORT_NANOS;
@@ -282,7 +287,7 @@ impl Forwards {
             (None, None)
         };
         cx.timings.enter(Some(&origin), route.node);
-        let to = Destination { route, opcode, read, untimed, sent: now };
+        let to = Destination { route, opcode, read, untimed, sent: now, sibling };
         self.requests.insert(id, Forwarded { origin, deadline, to });
         Ok(())
     }
@@ -343,7 +348,21 @@ impl Forwards {
         if status == CLOCK_REPORT {
             return self.clock_reported(cx, id, body, clients);
         }
+        if status == LAST_WRITE
+            && let Ok(bytes) = body.try_into()
+        {
+            return cx.note_write(Timestamp(u64::from_le_bytes(bytes)));
+        }
         let Some(Forwarded { origin, to, .. }) = self.requests.remove(id) else { return };
+        if matches!(to.opcode, Opcode::Put | Opcode::Delete)
+            && Status(status) == Status::OK
+            && let Ok(written) = decode_write(body)
+        {
+            cx.note_write(written.version.timestamp);
+            if let Some(key) = to.sibling {
+                cx.earlier_writes.note_sibling(cx.now, key, written.version.dot);
+            }
+        }
         if let Some(read) = to.read {
             cx.network.buffers.recycle(read.body);
         }

@@ -166,7 +166,7 @@ fn read_local_page<D: Disk, R: Runtime>(
         Ok(checked) => checked,
         Err((status, message)) => return forwards.refuse_later(request.origin, status, message),
     };
-    let is_register = settings.mode == Mode::Linearizable;
+    let register = (settings.mode == Mode::Linearizable).then(|| cx.expiry_view());
     let Some(replicas) = PageReplicas::choose(cx, health, &request, settings, level) else {
         return quorum::pause_or_refuse(cx, health, forwards, request);
     };
@@ -187,7 +187,7 @@ fn read_local_page<D: Disk, R: Runtime>(
         };
         request.memory = memory;
     }
-    let format = PageFormat { flags: request.flags, is_register, secret: cx.secret, wall: cx.wall };
+    let format = PageFormat { flags: request.flags, register, secret: cx.secret, wall: cx.wall };
     let page = page_of(cx, &request.scan());
     cx.timings.enter(Some(&request.origin), Stage::Disk);
     let shard = cx.store.clone();

@@ -286,6 +286,11 @@ impl Operations {
                     context = sign(covered, &state, cx.secret, own.namespace, own.token);
                 }
                 let record = record.as_ref();
+                cx.note_write(applied.timestamp);
+                if own.merge == Merge::Siblings && own.sample.is_put {
+                    let key = (own.namespace, own.token.for_key(own.namespace, record.key));
+                    cx.earlier_writes.note_sibling(cx.now, key, applied.dot);
+                }
                 cx.timings.enter(Some(&origin), Stage::Replicas);
                 let trace = own.traced.then(|| Trace::begun(own.sample.began));
                 let OwnWrite { deadline, plan, epoch, sample, .. } = *own;

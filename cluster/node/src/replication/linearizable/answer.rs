@@ -5,7 +5,7 @@
 
 use annulus_cluster::linearizable::{Ended, Head, Version};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{NamespaceId, RecordRef, Timestamp, Token, Value};
+use annulus_engine::model::{NamespaceId, RecordRef, Timestamp, Token, Value, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::{self, OperationFlags};
 use annulus_net::wire::response::{Failure, ReadInfo, ValueRef, WriteInfo};
@@ -25,6 +25,8 @@ pub(super) struct ChosenRead<'a> {
     pub(super) token: Token,
     pub(super) record: Option<RecordRef<'a>>,
     pub(super) as_of: Timestamp,
+    /// When the record was evaluated. An expiry after that time is not decided.
+    pub(super) wall: WallMicros,
     /// How many replicas hold the record.
     pub(super) answers: u8,
     pub(super) version_only: bool,
@@ -44,7 +46,7 @@ pub(super) fn answer_read<D: Disk, R: Runtime>(
     let key = ReadKey::new(cx, namespace, token, OperationFlags::default());
     let context = &key.context_of(head.map_or(key.purged, |head| head.version.0));
     let info = ReadInfo { as_of, answers, primaries: answers, context, trace };
-    let live = read.record.as_ref().filter(|_| head.is_some_and(|head| head.is_live(cx.wall)));
+    let live = read.record.as_ref().filter(|_| head.is_some_and(|head| head.is_live(read.wall)));
     let Some(live) = live else { return clients.answer(cx, origin, &Answer::Read(info, &[])) };
     cx.metrics.borrow_mut().counters.get_hits += 1;
     with_client_record(live, |record| {
@@ -92,8 +94,8 @@ pub(super) fn answer<D: Disk, R: Runtime>(
         Ended::Read { from, answers } => {
             cx.count_read(cx.now.nanos_since(operation.began));
             let Operation { namespace, token, as_of, version_only, .. } = *operation;
-            let record = operation.returned_by(from);
-            let read = ChosenRead { namespace, token, record, as_of, answers, version_only };
+            let (record, wall) = (operation.returned_by(from), operation.machine.evaluated_at());
+            let read = ChosenRead { namespace, token, record, as_of, wall, answers, version_only };
             answer_read(cx, origin, &read, trace, clients);
         }
         Ended::Written(version, acks) => {

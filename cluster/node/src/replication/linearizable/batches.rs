@@ -15,7 +15,8 @@ use std::collections::VecDeque;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
-use annulus_cluster::linearizable::Goal;
+use annulus_cluster::linearizable::expiry::ExpiryView;
+use annulus_cluster::linearizable::{Goal, Head};
 use annulus_cluster::message::batch::{DigestsDone, REQUESTS_MAX};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId, Timestamp, Value};
@@ -51,6 +52,7 @@ pub(super) struct Leader {
     pub(super) to: PeerShard,
     pub(super) began: Instant,
     pub(super) hedge_at: Instant,
+    pub(super) expiry: ExpiryView,
 }
 
 #[derive(Debug)]
@@ -75,7 +77,7 @@ struct FollowingRead {
     flags: OperationFlags,
     as_of: Timestamp,
     local: LocalRead,
-    /// The other replica has the same record.
+    /// The other replica has the same record, and no expiry needs a ballot.
     is_chosen: bool,
 }
 
@@ -235,8 +237,12 @@ impl Keys {
         else {
             return;
         };
-        for (read, theirs) in batch.followers.reads.iter_mut().zip(reply.digests()) {
-            read.is_chosen = matches!(theirs, Ok(Some(it)) if it.digest == read.local.digest);
+        let (Leader { namespace, expiry, .. }, Followers { reads, local }) =
+            (batch.leader, &mut batch.followers);
+        for (read, theirs) in reads.iter_mut().zip(reply.digests()) {
+            let expiring = local.record(namespace, &read.local).filter(|it| it.expiry_ms != 0);
+            read.is_chosen = matches!(theirs, Ok(Some(it)) if it.digest == read.local.digest)
+                && expiring.is_none_or(|it| expiry.is_decided(&Head::of(&it), cx.wall));
         }
         self.end_batch(cx, replica, batch, clients);
     }
@@ -272,8 +278,15 @@ impl Keys {
             if read.is_chosen {
                 let version_only = flags.has(OperationFlags::VERSION_ONLY);
                 let record = local.record(namespace, &read.local);
-                let chosen =
-                    ChosenRead { namespace, token, record, as_of, answers: 2, version_only };
+                let chosen = ChosenRead {
+                    namespace,
+                    token,
+                    record,
+                    as_of,
+                    wall: cx.wall,
+                    answers: 2,
+                    version_only,
+                };
                 cx.watched.usage.get_mut().enter(namespace);
                 answer_read(cx, origin, &chosen, &[], clients);
                 answered += 1;

@@ -179,11 +179,13 @@ impl Keys {
                 targets = self.read_targets.choose(topology, replicas, now, id);
             }
         }
+        let expiry = cx.expiry_view();
+        operation.machine.set_expiry(expiry);
         operation.has_spares = targets.is_some();
         let leader = match targets {
             Some((&[other], hedge_at)) => cx.network.peer_shard(other, partition).map(|to| {
                 let (namespace, epoch) = (begun.namespace, operation.epoch);
-                Leader { id, namespace, epoch, to, began: now, hedge_at }
+                Leader { id, namespace, epoch, to, began: now, hedge_at, expiry }
             }),
             _ => None,
         };

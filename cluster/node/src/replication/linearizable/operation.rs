@@ -254,7 +254,10 @@ impl Operation {
         out.value.clear();
         let (kind, expiry_ms) = match (same, same.and_then(|of| self.returned_by(of)), self.write) {
             (Some(_), Some(returned), _) => {
-                out.value = value::again(&returned);
+                out.value = match self.machine.proposes_expiry() {
+                    true => value::expired(&returned),
+                    false => value::again(&returned),
+                };
                 (returned.kind, returned.expiry_ms)
             }
             (None, _, Some(Write { is_put, expiry_ms })) => {
@@ -331,7 +334,8 @@ impl Operation {
     }
 
     /// Whether a client's operation may have failed only because a replica is busy or has restarted, or because its
-    /// partition moves: its topology is outdated, a replica has another one, or a new replica does not vote yet.
+    /// partition moves: its topology is outdated, a replica has another one, or a new replica does not vote yet. An
+    /// undecided expiry gets another round too.
     pub(super) fn should_resume<D: Disk, R: Runtime>(
         &self,
         cx: &Context<D, R>,
@@ -348,7 +352,11 @@ impl Operation {
             && is_recent;
         // A client cannot simply repeat a write with an unknown outcome, so that one waits until its deadline.
         let is_busy = self.has_met_busy && (is_recent || matches!(ended, Ended::MayBeApplied(_)));
-        (is_moving || is_busy || self.has_met_restart || self.epoch != topology.generation())
+        (is_moving
+            || is_busy
+            || self.has_met_restart
+            || self.machine.is_expiry_undecided()
+            || self.epoch != topology.generation())
             && topology.is_replica_of(partition, topology.own())
     }
 }

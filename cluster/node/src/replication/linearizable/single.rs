@@ -16,7 +16,7 @@ use annulus_engine::model::{Instant, NamespaceId, RecordRef, Timestamp, Token, V
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Probe;
 use annulus_net::wire::fields::{Condition, OperationFlags};
-use annulus_net::wire::operation::{Operation as Request, WriteOptions};
+use annulus_net::wire::operation::{Get, Operation as Request, WriteOptions};
 
 use crate::context::Context;
 use crate::context::answer::Answer;
@@ -108,7 +108,9 @@ pub(in crate::replication) fn execute<'r, 's, D: Disk, R: Runtime>(
         return Some(target);
     }
     match cx.resolve_operation(request) {
-        Ok(ResolvedOperation::Read(get)) if get.flags.only(PROTOCOL_FLAGS).0 == 0 => {
+        Ok(ResolvedOperation::Read(get))
+            if get.flags.only(PROTOCOL_FLAGS).0 == 0 && !may_be_renewed(keys, cx, get) =>
+        {
             let as_of = cx.store.complete_up_to(cx.wall);
             cx.get(target, deadline, get, as_of);
             None
@@ -118,6 +120,19 @@ pub(in crate::replication) fn execute<'r, 's, D: Disk, R: Runtime>(
         }
         _ => Some(target),
     }
+}
+
+/// Whether the visible value may have expired although a write that depends on it is unfinished.
+#[inline]
+fn may_be_renewed<D: Disk, R: Runtime>(keys: &Keys, cx: &Context<D, R>, get: &Get<'_>) -> bool {
+    let is_expired =
+        |found: Option<RecordRef<'_>>| found.is_some_and(|it| Head::of(&it).is_expired(cx.wall));
+    (keys.has_proposals(get.token)
+        || (cx.store.visible() < cx.store.appended() && cx.store.is_settling(get.token)))
+        && !matches!(
+            cx.store.probe(get.token, get.namespace, get.key, is_expired),
+            Probe::Done(false)
+        )
 }
 
 fn may_bypass<D: Disk, R: Runtime>(

@@ -88,8 +88,12 @@ impl World {
         self.memories.get(&rec.stored).cloned().unwrap_or_default()
     }
 
+    pub(in crate::linearizable::tests) fn ttl_ms(&self, value: u64) -> Option<u64> {
+        (self.has_ttls && !value.is_multiple_of(3)).then_some(4 + value * 7 % 16)
+    }
+
     fn propose(&mut self, at: usize, op: u64, step: Step) {
-        let (moment, boot_epoch) = (self.moment(), self.replicas[at].boot_epoch);
+        let (moment, boot_epoch) = (self.moment(at), self.replicas[at].boot_epoch);
         let replica = &self.replicas[at];
         let wall = (self.now / 1000).saturating_add_signed(replica.skew);
         let Some(op_of) = replica.ops.get(&op) else { return };
@@ -97,12 +101,14 @@ impl World {
         let (rec, memory) = match step {
             Step::ProposeSame(of) => {
                 let same = op_of.whole.get(&of).copied().flatten();
-                let value = same.and_then(|same| same.value);
+                let value =
+                    same.and_then(|same| same.value).filter(|_| !op_of.machine.proposes_expiry());
+                let expiry_ms = same.map_or(0, |same| same.expiry_ms);
                 let memory = same.map(|same| self.memory_of(&same)).unwrap_or_default();
                 let remembers = memory != Memory::default();
                 let kept = same.filter(|same| same.value.is_some() || remembers);
                 let made = kept.map_or(version, |same| same.version);
-                (Rec { stored: version, version: made, value, remembers }, memory)
+                (Rec { stored: version, version: made, value, expiry_ms, remembers }, memory)
             }
             _ => {
                 let memory = match self.broken {
@@ -111,7 +117,10 @@ impl World {
                 };
                 let remembers = memory != Memory::default();
                 let value = op_of.write.flatten();
-                (Rec { stored: version, version, value, remembers }, memory)
+                let expiry_ms = value
+                    .and_then(|it| self.ttl_ms(it))
+                    .map_or(0, |ttl_ms| moment.wall.as_millis() + ttl_ms);
+                (Rec { stored: version, version, value, expiry_ms, remembers }, memory)
             }
         };
         let mut steps = Vec::new();
@@ -128,8 +137,8 @@ impl World {
             self.memories.insert(rec.stored, memory);
             if let Some(value) = rec.value {
                 self.values.insert(rec.version, value);
-                // With retries only versions that were returned: this attempt may not be made.
-                if !self.repeats {
+                // With retries or renewals only versions that were returned: this attempt may not be made.
+                if !self.repeats && !self.has_ttls {
                     self.versions.insert(value, rec.version);
                 }
             }
@@ -162,6 +171,7 @@ impl World {
         let result = match ended {
             Ended::Read { from, .. } => {
                 let read = op_of.whole.get(&from).copied().flatten();
+                let read = read.filter(|rec| rec.head().is_live(op_of.machine.evaluated_at()));
                 if let Some(Rec { value: Some(value), version, .. }) = read {
                     self.versions.insert(value, version);
                 }
@@ -202,7 +212,7 @@ impl World {
 
     fn turn(&mut self, at: usize) {
         let Some(op) = self.replicas[at].queue.front().copied() else { return };
-        let (moment, mut steps) = (self.moment(), Vec::new());
+        let (moment, mut steps) = (self.moment(at), Vec::new());
         let replica = &mut self.replicas[at];
         let before = replica.recent.clone();
         let kept = replica.recent.take(T, (NS, b""), 0);
@@ -236,13 +246,14 @@ impl World {
         self.next += 1;
         let (op, broken) = (self.next, self.broken);
         let mut machine = KeyOp::new(id(at), &[&nodes], goal, 0, deadline, seed);
+        machine.set_expiry(self.expiry_view());
         if broken == Broken::Memory {
             machine.forgets_what_it_sent();
         }
         let write = match call {
             Some(Call::Put(to) | Call::Swap { to, .. }) => Some(Some(to)),
             Some(Call::Delete) => Some(None),
-            Some(Call::Read) | None => None,
+            Some(Call::Read | Call::Expire(_)) | None => None,
         };
         let mut steps = Vec::new();
         if goal == Goal::Read && seed.is_multiple_of(2) {
@@ -267,6 +278,9 @@ impl World {
         let call = match self.below(10) {
             0..4 => Call::Read,
             4..6 => Call::Put(value),
+            6..8 if self.has_ttls => {
+                seen.last().map_or(Call::Put(value), |it| Call::Swap { from: Some(*it), to: value })
+            }
             6..8 => Call::Delete,
             8 => Call::Swap { from: None, to: value },
             _ if seen.is_empty() => Call::Read,
@@ -277,6 +291,7 @@ impl World {
         };
         let goal = match call {
             Call::Read => Goal::Read,
+            Call::Expire(_) => unreachable!("no client requests it"),
             Call::Put(_) | Call::Delete => Goal::Write(Expect::Always, None),
             Call::Swap { from: None, .. } => Goal::Write(Expect::Absent, None),
             Call::Swap { from: Some(from), .. } => {

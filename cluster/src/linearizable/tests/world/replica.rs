@@ -180,6 +180,7 @@ impl World {
         if !is_informed || !is_complete {
             return;
         }
+        self.complete = self.complete.max(floor);
         for at in 0..self.replicas.len() {
             let (is_raised, is_dropped) = (self.below(2) == 0, self.below(2) == 0);
             let replica = &mut self.replicas[at];

@@ -246,7 +246,7 @@ impl Cluster {
     }
 
     fn node(executor: &SimExecutor, id: u32, count: u32, data_centres: u32) -> Node {
-        let runtime = executor.runtime();
+        let runtime = executor.runtime_of(id);
         let disk = SimDisk::new(&runtime, SimDiskOptions::seeded(u64::from(id)));
         let mut options =
             Options { partition_bits: BITS, cache_size: 1 << 20, ..Options::default() };

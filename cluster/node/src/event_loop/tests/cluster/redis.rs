@@ -52,6 +52,37 @@ fn node_that_refuses_a_redis_change_gets_none_for_a_while() {
     assert_eq!(receivers(&mut cluster, &format!("INCR {key}")), [2]);
 }
 
+#[test]
+fn set_wins_over_a_change_that_a_node_with_a_fast_clock_has_made() {
+    let mut cluster = Cluster::new(3);
+    let (_, reply) = cluster.create(1, "redis-0", Settings::default());
+    cluster.run(2_500 * MS);
+    let namespace = NamespaceId(u32::try_from(reply["id"].as_u64().unwrap()).unwrap());
+    let topology = Rc::clone(&cluster.nodes[0].server.cx.network.topology);
+    let replicas =
+        |key: &String| topology.replicas(Token::of(namespace, key.as_bytes(), 3).partition(BITS));
+    let key = (0..1_000)
+        .map(|it| format!("key{it}"))
+        .find(|it| replicas(it)[1..].contains(&NodeId(1)))
+        .unwrap();
+    let first = replicas(&key)[0].0;
+    cluster.executor.runtime_of(first).set_wall_offset(300_000);
+    cluster.nodes[0].server.accepted_redis(CONNECTION, None, false);
+    cluster.lossy = Some(Lane::Background);
+    for command in [format!("INCR {key}\r\n"), format!("SET {key} last\r\n")] {
+        cluster.nodes[0].server.received_redis(CONNECTION, command.as_bytes(), &mut Vec::new(), 0);
+        for _ in 0..60 {
+            cluster.turn();
+            // The client's node misses the write of the change.
+            cluster.nodes[0].inbox.retain(|(_, it)| {
+                !matches!(PeerMessage::decode(it), Ok(PeerMessage::Write { .. }))
+            });
+        }
+    }
+    let (_, body) = cluster.get(first, namespace.0, &key, OperationFlags::default());
+    assert_eq!(response::ReadReply::decode(&body).unwrap().values[0].value.to_vec(), b"last");
+}
+
 /// The change used to go to node 3, whose refusal then counted against node 2.
 #[test]
 fn unsent_redis_change_does_not_count_against_its_node() {

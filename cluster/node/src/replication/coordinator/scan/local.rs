@@ -4,6 +4,7 @@
 //! that its replicas can serve; these are checked a few at a time, so a short page does not pay for the whole shard.
 
 use annulus_cluster::linearizable::Head;
+use annulus_cluster::linearizable::expiry::ExpiryView;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::{ContextSecret, KeyState};
 use annulus_engine::model::{Kind, RecordRef, Timestamp, Token, TokenRange, WallMicros};
@@ -15,7 +16,7 @@ use annulus_net::wire::response::Page;
 use annulus_net::wire::scan::{KEYS_ONLY, READS, Scan, TOMBSTONES};
 
 use super::replicas::PageReplicas;
-use crate::context::quorum_page::{LocalPage, Position};
+use crate::context::quorum_page::{Agreement, LocalPage, Position};
 use crate::context::reply::{ReadKey, context_of, with_values};
 use crate::replication::with_client_record;
 
@@ -113,10 +114,16 @@ impl<D: Disk, R: Runtime> Filler<'_, D, R> {
         }
         let (start, local) = (self.local.page.mark(), &mut self.local);
         self.pushed = self.format.push(&mut local.page, self.shard, record);
-        match self.format.is_register {
+        match self.format.register {
             _ if !self.lists_keys => {}
-            true => with_client_record(record, |record| local.list(record, start)),
-            false => local.list(record, start),
+            Some(expiry) => {
+                let agreement = match expiry.is_decided(&Head::of(record), self.format.wall) {
+                    true => Agreement::VersionAndKind,
+                    false => Agreement::Never,
+                };
+                with_client_record(record, |record| local.list(record, start, agreement));
+            }
+            None => local.list(record, start, Agreement::Version),
         }
         self.pushed.is_ok() && !local.is_full()
     }
@@ -132,7 +139,8 @@ impl<D: Disk, R: Runtime> Filler<'_, D, R> {
 pub(super) struct PageFormat {
     /// The flags of the scan.
     pub(super) flags: u16,
-    pub(super) is_register: bool,
+    /// Set in a linearizable namespace.
+    pub(super) register: Option<ExpiryView>,
     pub(super) secret: ContextSecret,
     pub(super) wall: WallMicros,
 }
@@ -145,7 +153,7 @@ impl PageFormat {
         shard: &Shard<D, R>,
         record: &RecordRef<'_>,
     ) -> Result<()> {
-        let PageFormat { flags, is_register, secret, wall } = *self;
+        let PageFormat { flags, register, secret, wall } = *self;
         let shows_all = flags & TOMBSTONES != 0;
         let mut push = |record: &RecordRef<'_>| {
             if flags & READS != 0 {
@@ -163,7 +171,7 @@ impl PageFormat {
             }
             Ok(())
         };
-        if !is_register {
+        if register.is_none() {
             push(record)
         } else if shows_all || Head::of(record).is_live(wall) {
             with_client_record(record, push)

@@ -71,7 +71,7 @@ impl Fixture {
 
     fn page(&self, scan: &Scan<'_>, replicas: &PageReplicas) -> Result<(LocalPage, Token)> {
         let (secret, wall) = (ContextSecret([1, 2]), WallMicros(0));
-        let format = PageFormat { flags: scan.flags, is_register: false, secret, wall };
+        let format = PageFormat { flags: scan.flags, register: None, secret, wall };
         self.executor.run(read(
             &self.shard,
             scan,

@@ -1,0 +1,49 @@
+//! Advances the time up to which the expiries of linearizable values are final on this shard.
+//!
+//! Invariant: compaction keeps every linearizable value that expires after that time, because a missing record is reported
+//! without a ballot. `annulus_cluster::linearizable::expiry` explains the rules.
+
+use annulus_cluster::anti_entropy::Tracking;
+use annulus_cluster::linearizable::expiry::ExpiryView;
+use annulus_engine::disk::Disk;
+use annulus_engine::runtime::Runtime;
+
+use crate::context::Context;
+use crate::metadata::namespaces::Mode;
+
+/// The period of the horizon in microseconds: 20 times the clock offset at which a node refuses writes.
+const PERIOD_US: u64 = 10_000_000;
+/// The same for a single node, which need not allow for other clocks.
+const SINGLE_PERIOD_US: u64 = 250_000;
+
+impl<D: Disk, R: Runtime> Context<D, R> {
+    /// Applies only to records that are read after this call.
+    #[inline]
+    pub(crate) fn expiry_view(&self) -> ExpiryView {
+        let is_clock_unchecked = self.runtime.node_clock().is_some_and(|clock| !clock.is_known());
+        ExpiryView { horizon: self.expiry_horizon.time(), is_clock_unchecked }
+    }
+
+    /// Call it before purge floors are set, because they may cover the values of a new namespace.
+    pub(crate) fn advance_expiry_horizon(&mut self, tracking: &Tracking) {
+        let linearizable = self.schema.iter().filter(|it| it.mode == Mode::Linearizable);
+        let mut namespaces = linearizable.map(|it| it.id).peekable();
+        if namespaces.peek().is_none() {
+            return;
+        }
+        let (topology, mut horizon) = (&self.network.topology, self.expiry_horizon);
+        let (moment, last) = (self.moment(), self.store.clock_last());
+        if topology.is_alone() {
+            horizon.advance(moment, last, SINGLE_PERIOD_US, |time| {
+                self.store.complete_up_to(self.wall) >= time
+            });
+        } else if !self.expiry_view().is_clock_unchecked {
+            horizon.advance(moment, last, PERIOD_US, |time| {
+                let mut held = topology.partitions().filter(|it| tracking.is_holder(*it));
+                held.all(|partition| self.as_of(tracking, partition) >= time)
+            });
+        }
+        self.store.keep_expired_values(namespaces, horizon.time());
+        self.expiry_horizon = horizon;
+    }
+}

@@ -138,7 +138,15 @@ impl Calls {
             namespace: target.namespace,
             key,
             verb,
-            ttl_ms: if mortal { rng.between(1, 8_000) } else { 0 },
+            ttl_ms: match mortal {
+                // Keys that are mostly written under conditions are locks, whose expiry should meet a renewal.
+                true if target.weights[4] > 1 => {
+                    let longest = 32 << rng.below(5);
+                    rng.between(1, longest)
+                }
+                true => rng.between(1, 8_000),
+                false => 0,
+            },
             level: self.mix.levels[rng.index(self.mix.levels.len())],
             primary: if rng.one_in(4) { Level::ONE } else { self.mix.primary },
             flags: self.mix.flags[rng.index(self.mix.flags.len())],

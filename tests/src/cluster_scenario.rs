@@ -9,6 +9,8 @@
 //! key.
 
 mod draw;
+mod locks;
+mod pipelines;
 
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use annulus_engine::sim::Rng;
@@ -261,6 +263,7 @@ impl ClusterScenario {
                 plan.push((at + lasts, ScenarioEvent::SetClock(node, 0)));
             }
         }
+        plan.extend(self.draw_full_disks(rng));
         for _ in 0..self.backups {
             plan.push((rng.below(self.nanos), ScenarioEvent::BackUp));
         }

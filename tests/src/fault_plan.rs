@@ -70,6 +70,8 @@ pub enum ScenarioEvent {
     Disk(u32, u32, Rule),
     /// The faults of a shard's disk end.
     HealDisk(u32, u32),
+    /// Each disk of the node gets this size in bytes.
+    SetCapacity(u32, u64),
     /// A new node joins the cluster.
     Join,
     /// The node leaves the cluster.
@@ -264,6 +266,8 @@ impl ScenarioEvent {
                 cluster.inject_disk_fault(*node, *shard, rule.clone())
             }
             ScenarioEvent::HealDisk(node, shard) => cluster.heal_disk(*node, *shard),
+            ScenarioEvent::SetCapacity(node, bytes) => (0..cluster.shard_count(*node))
+                .for_each(|shard| cluster.disk(*node, shard).set_capacity(*bytes)),
             ScenarioEvent::Join => cluster.join_next(),
             ScenarioEvent::Leave(node) => cluster.leave(*node),
             ScenarioEvent::Replace(node, dies) => {

@@ -36,6 +36,8 @@ pub const SCENARIOS: &[Scenario] = &[
     cluster("registers", ClusterScenario::draw_registers, 0..60),
     cluster("periodic", ClusterScenario::draw_periodic_registers, 0..20),
     cluster("order", ClusterScenario::draw_with_bursts, 0..40),
+    cluster("pipelines", ClusterScenario::draw_with_pipelines, 0..0),
+    cluster("locks", ClusterScenario::draw_locks, 0..0),
     cluster("batches", ClusterScenario::draw_with_batches, 0..8),
     cluster("register-batches", ClusterScenario::draw_with_register_batches, 0..3),
     cluster("members", ClusterScenario::draw_with_members, 0..40),

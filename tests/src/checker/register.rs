@@ -122,6 +122,7 @@ fn operations(history: &History, key: u32) -> Vec<Operation> {
             (Answer::NotStarted | Answer::Perhaps, _) => continue,
         };
         found.push(Operation { id: Some(id), invoked: event.invoked, returned, step });
+        found.extend(expiry(history, id));
     }
     found.extend(losses(history, key).into_iter().map(|invoked| Operation {
         id: None,
@@ -138,6 +139,25 @@ fn losses(history: &History, key: u32) -> Vec<u64> {
     let faults = KeyFaults::of(history, key);
     let majorities = faults.replica_losses().filter(|(_, lost)| *lost > history.rules.replicas / 2);
     majorities.map(|(at, _)| at).collect()
+}
+
+/// If the event puts a value with a TTL: its expiry, which deletes that value once some clock may have reached its time.
+fn expiry(history: &History, id: EventId) -> Option<Operation> {
+    let event = &history.events[id];
+    let Call::Put { value, ttl_ms: ttl_ms @ 1.., .. } = event.call else { return None };
+    let expiry_us =
+        (history.earliest_wall_us(event.invoked, history.stamped_by(id)) / 1000 + ttl_ms) * 1000;
+    // The first time at which the fastest clock has reached it.
+    let (mut invoked, mut until) = (event.invoked, event.invoked + ttl_ms * 1_000_000);
+    while invoked < until {
+        let middle = invoked.midpoint(until);
+        match history.latest_wall_us(event.invoked, middle) + 1 < expiry_us {
+            true => invoked = middle + 1,
+            false => until = middle,
+        }
+    }
+    let step = Step::Write { to: None, from: Some(Some(value)) };
+    Some(Operation { id: Some(id), invoked, returned: u64::MAX, step })
 }
 
 impl Step {

@@ -427,7 +427,7 @@ impl Client {
             }
         }
         if let Some(burst) = self.burst.take_if(|burst| burst.is_over()) {
-            actions.extend(burst.first_wrong_reply().map(ClientAction::Disorder));
+            actions.extend(burst.first_wrong_reply(self.nodes).map(ClientAction::Disorder));
             self.next_at = now.after_nanos(self.rng.between(0, self.pause_max));
         }
         match received {

@@ -202,7 +202,7 @@ impl ClusterScenario {
         scenario.nanos = rng.between(4_000, 14_000) * MS;
         scenario.options.pause_max = scenario.options.pause_max.max(40 * MS);
         scenario.steps = rng.between(1, 4);
-        scenario
+        scenario.with_expiring_registers()
     }
 
     /// A scenario of namespaces that are created and dropped on all nodes at once.
@@ -229,7 +229,8 @@ impl ClusterScenario {
         let copies = [3, 3, 5][rng.index(3)];
         options.replicas = u8::try_from(options.nodes.min(copies)).expect("at most five");
         call_registers(options, &mut rng);
-        match options.nodes >= 3 && rng.one_in(3) {
+        let scenario = scenario.with_expiring_registers();
+        match scenario.options.nodes >= 3 && rng.one_in(3) {
             true => scenario.with_members(&mut rng),
             false => scenario,
         }
@@ -248,7 +249,7 @@ impl ClusterScenario {
     }
 
     /// A scenario of clients that pipeline operations on one key: on a single node, or on
-    /// registers. Elsewhere clocks that are off decide what a read finds.
+    /// registers. `pipelines.rs` covers the other keys.
     #[must_use]
     pub fn draw_with_bursts(seed: u64) -> ClusterScenario {
         let mut scenario = ClusterScenario::draw_registers(seed);
@@ -310,7 +311,7 @@ impl ClusterScenario {
         }];
         (mix.levels, mix.flags) = (vec![Level::Default], vec![OperationFlags::default()]);
         scenario.nanos = scenario.nanos.min(2_000 * MS);
-        scenario
+        scenario.with_expiring_registers()
     }
 
     /// A scenario of nodes that join, leave and are replaced, with all other faults.

@@ -51,6 +51,26 @@ fn sequential_read_must_see_the_preceding_write() {
 }
 
 #[test]
+fn value_expires_once_and_not_before_its_time() {
+    const SECOND: u64 = 1_000_000_000;
+    let lock = || {
+        (
+            0,
+            1,
+            Call::Put { value: 1, ttl_ms: 5_000, after: None, expect: Expect::Absent },
+            written(1),
+        )
+    };
+    let renewal = || (2, 3, cas(Expect::Version(version(1)), 2), Answer::Perhaps);
+    let at = |seconds, value| (seconds * SECOND, seconds * SECOND, Call::Get, reading(value));
+    assert!(allowed(&[lock(), renewal(), at(4, Some(1)), at(5, None)]));
+    assert!(allowed(&[lock(), renewal(), at(6, Some(2))]));
+    assert!(!allowed(&[lock(), at(4, None)]));
+    assert!(!allowed(&[lock(), at(5, None), at(6, Some(1))]));
+    assert!(!allowed(&[lock(), renewal(), at(5, None), at(6, Some(2))]));
+}
+
+#[test]
 fn concurrent_writes_need_one_agreed_order() {
     let two = [(0, 10, Call::put(1), written(1)), (0, 10, Call::put(2), written(2))];
     let then = |reads: &[(u64, ValueId)]| {

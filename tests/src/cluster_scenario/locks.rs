@@ -1,0 +1,42 @@
+//! Linearizable keys that expire while clients renew them.
+
+use annulus_engine::sim::Rng;
+
+use super::{ClusterScenario, MS};
+use crate::calls::Target;
+use crate::cluster::REGISTERS;
+
+impl ClusterScenario {
+    /// A scenario of locks that are acquired, read and renewed, mostly on nodes whose clocks differ, with all other faults.
+    #[must_use]
+    pub fn draw_locks(seed: u64) -> ClusterScenario {
+        let mut rng = Rng::new(seed ^ 0x10C5);
+        let mut scenario = ClusterScenario::draw_registers(seed);
+        let options = &mut scenario.options;
+        options.mix.targets = vec![Target {
+            namespace: REGISTERS,
+            keys: 3,
+            weights: [12, 0, 0, 3, 3],
+            ttl_one_in: 1,
+        }];
+        (options.clients, options.pause_max) = (6, 30 * MS);
+        scenario.severity.skew_us =
+            if options.nodes == 1 { 0 } else { [0, 100_000, 200_000, 3_000_000][rng.index(4)] };
+        scenario.nanos = scenario.nanos.clamp(2_000 * MS, 4_000 * MS);
+        scenario
+    }
+
+    /// Gives TTLs to the linearizable keys of every third seed. A value can return if the cluster's clock is set back, so
+    /// this skips the seeds that set back the clock of a single node, or many clocks long after an expiry.
+    pub(super) fn with_expiring_registers(mut self) -> ClusterScenario {
+        let is_set_back = match self.options.nodes {
+            1 => self.severity.skew_us + self.steps > 0,
+            _ => self.steps > 0 && self.chapters > 1,
+        };
+        let has_ttls = Rng::new(self.options.seed ^ 0x77E5).one_in(3) && !is_set_back;
+        for target in self.options.mix.targets.iter_mut().filter(|it| it.namespace == REGISTERS) {
+            target.ttl_one_in = if has_ttls { 2 } else { 0 };
+        }
+        self
+    }
+}

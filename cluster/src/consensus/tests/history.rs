@@ -99,13 +99,17 @@ fn search(
             (Call::Put(to), _) => Some(Some(to)),
             (Call::Delete, _) => Some(None),
             (Call::Expire(expired), _) => (value == Some(expired)).then_some(None),
-            (Call::Swap { from, to }, CallResult::Made) => (from == value).then_some(Some(to)),
-            (Call::Swap { from, to }, _) => Some(if from == value { Some(to) } else { value }),
+            // An unanswered swap that fails is the same as one that never takes effect.
+            (Call::Swap { from, to }, _) => (from == value).then_some(Some(to)),
         };
         // A swap that returned another value must not have found the one it expected.
         let is_honest = !matches!((it.call, it.result),
             (Call::Swap { from, .. }, CallResult::Value(found)) if found == from);
-        is_honest && after.is_some_and(|value| search(operations, done | 1 << i, value, seen))
+        // A value is written once, so an unanswered operation that expects it cannot repeat. Not recording it saves states.
+        let is_implied = it.result == CallResult::Perhaps
+            && matches!(it.call, Call::Expire(_) | Call::Swap { from: Some(_), .. });
+        let done = if is_implied { done } else { done | 1 << i };
+        is_honest && after.is_some_and(|value| search(operations, done, value, seen))
     })
 }
 

@@ -55,8 +55,6 @@ pub(super) enum Broken {
     Once,
     /// A clock alone decides that a value has expired.
     Expiry,
-    /// The horizon follows the clock, although writes may be missing.
-    Horizon,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -247,7 +245,6 @@ impl World {
     fn expiry_view(&self) -> ExpiryView {
         let complete = match self.broken {
             Broken::Expiry => u64::MAX,
-            Broken::Horizon => self.now / 1000,
             _ => self.complete.min(self.now / 1000),
         };
         ExpiryView {

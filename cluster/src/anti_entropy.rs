@@ -13,6 +13,7 @@
 //! | `exceptions.rs` | up to which timestamp a replica is complete apart from the writes of some nodes |
 //! | `catch_up.rs` | which partitions to catch up and from where; hints to drop; gaps that are void |
 //! | `targets.rs` | the announcements that an incomplete replica must catch up with |
+//! | `succession.rs` | what replicas know about each other's data directories: which are new, and which lack data |
 //! | `promises.rs` | the watermark of a change feed, and the first timestamp of a new data directory |
 //! | `handover.rs` | the promise of a node that has stopped cleanly |
 //! | `figures.rs` | how far replicas agree, and which nodes hold back the purge |
@@ -60,13 +61,17 @@ mod floors;
 mod handover;
 mod heartbeats;
 mod promises;
+mod succession;
 mod targets;
 
 pub use catch_up::{GapClosed, SyncWanted};
 pub use figures::{Census, Convergence};
 pub use floors::Floor;
 #[doc(hidden)]
-pub use handover::{Handover, Presence};
+pub use {
+    handover::{Handover, Presence},
+    succession::Succession,
+};
 
 /// The shard's engine, as tracking sees it. All results during one call of [`Tracking`] are of the same
 /// moment.
@@ -89,13 +94,11 @@ pub trait Replica {
     /// them; ends with [`GapClosed`].
     fn has_gap(&self, partition: PartitionId) -> bool;
 
-    /// Whether a gap of the partition is known to contain no write in mode `siblings` that another node has, apart from
-    /// those that were dropped with the partition.
+    /// False from the creation of the data directory until the partition's first gap has closed.
     #[doc(hidden)]
-    fn has_kept_own_siblings(&self, _partition: PartitionId) -> bool {
-        false
+    fn is_founded(&self, _partition: PartitionId) -> bool {
+        true
     }
-
     /// An upper bound on the records that are stored of the partition.
     #[doc(hidden)]
     fn records_max(&self, _partition: PartitionId) -> u64 {
@@ -270,6 +273,8 @@ struct Announced {
     version: u128,
     seen: Rc<SeenSet>,
     complete: Timestamp,
+    /// The replica has lost its data, and has not caught up.
+    is_lost: bool,
 }
 
 /// A partition in a peer's announcements.
@@ -291,6 +296,10 @@ struct Peer {
     /// The announcement contains all that it accepted before it confirmed this topology generation.
     epoch: u32,
     entries: PartitionMap<Entry>,
+    /// The partitions whose data it has lost, and not copied again.
+    lost: PartitionSet,
+    /// The sequence above which its data directory began.
+    first_sequence: Option<u64>,
     /// Earlier announcements of partitions that are incomplete here: see `targets.rs`.
     targets: BTreeMap<PartitionId, Rc<SeenSet>>,
     /// It has acknowledged all up to this announcement.
@@ -365,6 +374,9 @@ pub struct Tracking {
     floors_at: Option<Instant>,
     catch_up: catch_up::CatchUp,
     handovers: handover::Handovers,
+    succession: Succession,
+    /// The sequence above which this data directory began, if peers can read that signal.
+    first_sequence: Option<u64>,
 }
 
 impl Tracking {
@@ -405,6 +417,8 @@ impl Tracking {
             floors_at: None,
             catch_up: catch_up::CatchUp::default(),
             handovers: handover::Handovers::default(),
+            succession: Succession::None,
+            first_sequence: None,
         };
         tracking.set_shared(shared);
         tracking
@@ -434,7 +448,12 @@ impl Tracking {
                 holders: Vec::new(),
                 held_since: 0,
                 complete: Timestamp::ZERO,
-                announced: Announced { version: 0, seen: Rc::default(), complete: Timestamp::ZERO },
+                announced: Announced {
+                    version: 0,
+                    seen: Rc::default(),
+                    complete: Timestamp::ZERO,
+                    is_lost: false,
+                },
                 behind: None,
             });
             self.known.resize_with(count, Cell::default);

@@ -19,6 +19,11 @@ impl PartitionSet {
         self.len == 0
     }
 
+    pub(crate) fn contains(&self, partition: PartitionId) -> bool {
+        let (at, mask) = locate(partition);
+        self.words.get(at).is_some_and(|word| word & mask != 0)
+    }
+
     pub(crate) fn insert(&mut self, partition: PartitionId) {
         let (at, mask) = locate(partition);
         if at >= self.words.len() {

@@ -45,10 +45,10 @@ mod reserved;
 mod retention;
 mod scan;
 mod scrub;
+mod skip;
 mod snapshot;
 mod space;
 mod split;
-mod synced;
 mod tail;
 mod touched;
 mod unknown;
@@ -90,7 +90,6 @@ pub(crate) use retention::RetentionRules;
 pub(crate) use scan::ScanBuffers;
 pub(crate) use scrub::Scrub;
 pub(crate) use space::{SpaceWatch, Thresholds};
-pub(crate) use synced::SyncedHistory;
 pub(crate) use tail::Tails;
 pub(crate) use unknown::Damaged;
 pub(crate) use versions::{Unsettled, Versions};
@@ -166,7 +165,6 @@ pub(crate) struct ShardState<D: Disk, R: Runtime> {
     pub(crate) has_crash_gaps: Cell<bool>,
     /// One bit for each placement group that other nodes have shared in this boot epoch: see `alone.rs`.
     pub(crate) shared_groups: Cell<u32>,
-    pub(crate) synced: SyncedHistory,
     pub(crate) handover: HandoverFiles,
     pub(crate) bounds: FoundBounds,
     pub(crate) unsettled: RefCell<Unsettled>,

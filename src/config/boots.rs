@@ -77,6 +77,18 @@ impl Boots {
         self.own.remove(&shard);
     }
 
+    /// Forgets where the log of a shard ended in its last boot, because that was read from another directory.
+    #[doc(hidden)]
+    pub fn reopen_last(&mut self, shard: u32) {
+        let Some(list) = self.own.get_mut(&shard) else { return };
+        let old = std::mem::take(list);
+        for listed in old.iter() {
+            let log_end =
+                if Some(listed.boot) == old.present() { LOG_OPEN } else { listed.log_end };
+            list.add(ListedBoot { log_end, ..*listed });
+        }
+    }
+
     /// Lists a boot in which the node is a member.
     pub fn begin(&mut self, boot: Boot, shards: u32) {
         (0..shards).for_each(|shard| self.own.entry(shard).or_default().begin(boot));

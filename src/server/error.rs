@@ -66,6 +66,12 @@ pub(crate) enum NodeError {
     )]
     OutdatedShard(PathBuf),
     #[error(
+        "{} is incomplete: it has no commit log. Use the original directory, or copy it again. If its data is lost, \
+         delete it and start once with --accept-loss",
+        .0.display()
+    )]
+    IncompleteShard(PathBuf),
+    #[error(
         "cannot find {shards} in data-dir `{dirs}`; mount every drive, and check that list. If the data is lost, \
          start once with --accept-loss: {consequence}"
     )]

@@ -271,6 +271,9 @@ fn serve_until_stopped(
                 opening -= 1;
                 replayed = (replayed.0 + records, replayed.1 + bytes);
                 if opening == 0 {
+                    if !node.has_other_members() {
+                        drives::record_admission(&node).map_err(ServeError::new)?;
+                    }
                     first_start::complete(&node).map_err(ServeError::new)?;
                 }
                 if opening == 0 && has_peers {
@@ -367,7 +370,9 @@ fn serve_until_stopped(
     let why = ended.as_ref().map_or_else(String::as_str, |why| *why);
     let finished = finish(&node, threads, &receiver, why);
     *exit_listener = node.exit_listener().and_then(|listener| listener.try_clone().ok());
+    crate::node::replacement::save(&node);
     node.admission.save_new_boots(&node.writable_dirs());
+    drives::end_boot(&node);
     retire::erase_secret_if_removed(&node);
     if node.is_decommissioned() && node.settings.cluster_secret_file().is_some() {
         node.writable_dirs().into_iter().for_each(recycle::mark_decommissioned);

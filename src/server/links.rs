@@ -38,6 +38,7 @@ use annulus_net::peer_connection::{LocalPeerInfo, PeerTarget};
 use annulus_net::wire::boots::{BOOTS_MAX, Boot, BootInfo, BootList};
 use annulus_net::wire::frame::FRAME_BODY_MAX;
 use annulus_net::wire::peer::PeerRefusal;
+use annulus_node::lifecycle::Remembered;
 
 use crate::links::candidates::Candidates;
 use crate::links::delay::Delay;
@@ -133,27 +134,16 @@ pub(crate) enum LinkChange {
     Copy(NodeId),
 }
 
-/// What another node remembers of this one from before the present boot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Remembered {
-    Nothing,
-    /// An earlier boot of this data directory.
-    ThisDirectory,
-    /// A boot from before this data directory was created.
-    LostDirectory,
-}
-
-impl Remembered {
-    fn of(seen: Option<Boot>, own: &BootList) -> Remembered {
-        // A full list has dropped its first boots.
-        let first = own.iter().next().filter(|_| own.iter().count() < BOOTS_MAX);
-        match seen.filter(|seen| Some(*seen) != own.present()) {
-            None => Remembered::Nothing,
-            Some(seen) if first.is_some_and(|it| seen.epoch < it.boot.epoch) => {
-                Remembered::LostDirectory
-            }
-            Some(_) => Remembered::ThisDirectory,
+/// What it means that another node has last seen this boot.
+fn remembered_of(seen: Option<Boot>, own: &BootList) -> Remembered {
+    // A full list has dropped its first boots.
+    let first = own.iter().next().filter(|_| own.iter().count() < BOOTS_MAX);
+    match seen.filter(|seen| Some(*seen) != own.present()) {
+        None => Remembered::Nothing,
+        Some(seen) if first.is_some_and(|it| seen.epoch < it.boot.epoch) => {
+            Remembered::LostDirectory
         }
+        Some(_) => Remembered::ThisDirectory,
     }
 }
 
@@ -383,8 +373,7 @@ impl LinkSet {
             Ok(false) => {}
             Ok(true) => {
                 let welcome = *dialer.welcome().expect("just welcomed");
-                let remembered =
-                    Remembered::of(dialer.remembered_boot(), &self.peer_info.boots.own);
+                let remembered = remembered_of(dialer.remembered_boot(), &self.peer_info.boots.own);
                 self.remembered.push((NodeId::from(welcome.node), remembered));
                 link.state = State::Up(id, self.now);
                 self.stats.opened += 1;

@@ -92,13 +92,7 @@ impl NodeIdentity {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u8)]
-pub(crate) enum State {
-    Starting = 0,
-    Serving = 1,
-    Draining = 2,
-}
+pub(crate) use annulus_node::lifecycle::Phase as State;
 
 /// What shards send to each other.
 pub(crate) enum ShardMessage {

@@ -189,6 +189,14 @@ impl NodeServices for Services {
         self.node.admission.replacement.accept_loss();
     }
 
+    fn is_unconfirmed(&self, shard: u32) -> bool {
+        self.node.admission.replacement.is_unconfirmed(shard)
+    }
+
+    fn confirm_successor(&self, shard: u32) {
+        self.node.admission.replacement.confirm(shard);
+    }
+
     fn is_loss_accepted(&self) -> bool {
         self.node.admission.replacement.is_loss_accepted()
     }

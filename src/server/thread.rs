@@ -154,7 +154,10 @@ pub(crate) async fn run(
     }
     let opened = shard.stats().counters;
     let has_lost_writes = opened.log_losses > 0;
-    let start = crate::node::downtime::Start { floor: shard.floor(), wall, has_lost_writes };
+    let replaced_at =
+        Some(shard.identity().created).filter(|it| options.alone && *it > node_identity.created);
+    let start =
+        crate::node::downtime::Start { floor: shard.floor(), wall, has_lost_writes, replaced_at };
     node.admission.downtime.record(index, &dir, start, &node.schema());
     let limits = SocketLimits {
         connections: budget.connections_max as usize,

@@ -411,6 +411,20 @@ fn single_node_refuses_cursors_after_a_rollback_or_an_accepted_loss() {
 }
 
 #[test]
+fn single_node_refuses_cursors_from_before_the_loss_of_a_drive() {
+    let dir = scratch();
+    let server = crate::drives::on_drives(dir.path(), &["a", "b"]).start();
+    run(&server, "ns set default --changes 1h");
+    let (_, old) = changes(&server, "--ns default");
+    let setup = server.terminate().0;
+    std::fs::remove_dir_all(dir.path().join("b")).unwrap();
+    let server = setup.accepting_loss().start();
+    assert_refused(&server, &format!("changes --since {old}"), 4, "CURSOR_TOO_OLD");
+    let (_, new) = changes(&server, "--ns default");
+    run(&server.kill_nine().start(), &format!("changes --since {new}"));
+}
+
+#[test]
 #[ignore = "slow"]
 fn cluster_refuses_cursors_after_a_rollback_of_all_nodes_or_a_recovery() {
     let dir = scratch();

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::drives::{export, fill, on_drives};
+use crate::drives::{copy_tree, export, fill, on_drives};
 use crate::support::nodes::free_ports;
 use crate::support::schedule::release_slot;
 use crate::support::server::{Server, Setup, create_namespace, eventually, scratch};
@@ -219,4 +219,43 @@ fn full_drives_with_different_partitions_refuse_no_write_and_no_backup() {
     let _ = nodes[2].cli(&["backup", &target]).expect_code(0);
     let other = Setup::new(dir.path().join("other")).start();
     assert!(restored(&other, &[&target]) == Some(export(&nodes[2], &[])));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn empty_volumes_on_all_nodes_are_reported_and_the_drives_return() {
+    let dir = scratch();
+    let (root, _volumes) = (dir.path(), mount(dir.path()));
+    let nodes = start(root, |it| it);
+    fill(&nodes[0], 60);
+    let all = export(&nodes[0], &[]);
+    let setups = nodes.map(|it| it.terminate().0);
+    let empty = ["1", "2", "3"].map(|node| Volume::mount(&root.join(node).join("empty")));
+    let wrong = [0, 1, 2].map(|it| empty[it].mount_again(&root.join(format!("{}/a", it + 1))));
+    let nodes = setups.map(|it| it.start());
+    await_status(&nodes[0], "check the mounts", 3);
+    assert_ne!(nodes[0].cli(&["status", "--check"]).code, 0);
+    let setups = nodes.map(|it| it.terminate().0);
+    drop(wrong);
+    let nodes = setups.map(|it| it.start());
+    let _ = nodes[0].cli(&["status", "--wait"]).expect_code(0);
+    assert!(export(&nodes[0], &[]) == all);
+}
+
+#[test]
+#[ignore = "slow"]
+fn refused_copy_of_a_drive_does_not_disown_the_original() {
+    let dir = scratch();
+    let root = dir.path();
+    let [node, _two, _three] = start(root, |it| it);
+    node.signal(libc::SIGSTOP);
+    copy_tree(root, "1/b", "1/copy");
+    node.signal(libc::SIGCONT);
+    fill(&node, 60);
+    let (all, setup) = (export(&node, &[]), node.terminate().0);
+    let with_copy =
+        setup.clone().with("data-dir", &["1/a", "1/copy"].map(|it| path(root, it)).join(","));
+    let stderr = with_copy.refusal().stderr;
+    assert!(stderr.contains("has seen a later state"), "{stderr}");
+    assert!(export(&setup.start(), &["--single-replica"]) == all);
 }

@@ -271,9 +271,7 @@ fn wrong_list_of_drives_is_refused_and_loses_nothing() {
     assert!(export(&setup(&["b", "c"]).start(), &[]) == all);
 
     // One drive is rolled back to a copy from before the last start.
-    assert!(
-        Command::new("cp").args(["-r", "b", "copy"]).current_dir(root).status().unwrap().success()
-    );
+    copy_tree(root, "b", "copy");
     drop(setup(&["b", "c"]).start());
     assert_refused(&setup(&["copy", "c"]), "copy/shard-000 is outdated");
 
@@ -282,6 +280,54 @@ fn wrong_list_of_drives_is_refused_and_loses_nothing() {
     assert_refused(&setup(&["b", "c"]), "b/shard-000 is outdated");
     let salvaged = export(&setup(&["b"]).standalone().accepting_loss().start(), &[]);
     assert_eq!(salvaged.len() + rest.len(), all.len());
+}
+
+pub(crate) fn copy_tree(root: &Path, from: &str, to: &str) {
+    assert!(
+        Command::new("cp").args(["-r", from, to]).current_dir(root).status().unwrap().success()
+    );
+}
+
+#[test]
+fn failed_start_on_an_incomplete_copy_does_not_disown_the_original() {
+    let dir = scratch();
+    let (root, setup) = (dir.path(), on_drives(dir.path(), &["a", "b"]));
+    let node = setup.start();
+    fill(&node, 60);
+    let all = export(&node, &[]);
+    node.terminate();
+    copy_tree(root, "b", "copy");
+    let shard = root.join("copy/shard-002");
+    let files = fs::read_dir(&shard).unwrap().map(|it| it.unwrap().path());
+    files
+        .filter(|it| it.to_string_lossy().contains("MANIFEST"))
+        .for_each(|it| fs::remove_file(it).unwrap());
+    assert_refused(&on_drives(root, &["a", "copy"]), "shard-002");
+    fs::remove_dir_all(shard.join("log")).unwrap();
+    assert_refused(&on_drives(root, &["a", "copy"]), "shard-002 is incomplete");
+    assert!(export(&setup.start(), &[]) == all);
+}
+
+#[test]
+#[ignore = "needs the released programs in ANNULUS_RELEASED"]
+fn release_without_drives_starts_only_when_the_shards_are_moved_back() {
+    let dir = scratch();
+    let (root, program) = (dir.path(), crate::support::server::release(3));
+    let (old, [home, away]) = (
+        on_drives(root, &["a"]).running(Some(&program)),
+        ["a", "b"].map(|it| root.join(it).join("shard-001")),
+    );
+    let node = old.start();
+    fill(&node, 60);
+    let all = export(&node, &[]);
+    node.terminate();
+    fs::create_dir(root.join("b")).unwrap();
+    fs::rename(&home, &away).unwrap();
+    on_drives(root, &["a", "b"]).start().terminate();
+    assert_refused(&old, "shard-001");
+    fs::remove_file(&home).unwrap();
+    fs::rename(&away, &home).unwrap();
+    assert!(export(&old.start(), &[]) == all);
 }
 
 #[test]

@@ -216,13 +216,6 @@ fn restores_to_random_times_contain_acknowledged_writes() {
     assert!(checked > 150 && checked > 2 * refused, "{checked} {refused}");
 }
 
-/// The only node that could recognize the copy is down. The copy replaces one of its own forgotten siblings, and breaks
-/// no other guarantee.
-#[test]
-fn undetected_copy_loses_only_siblings_that_it_coordinated() {
-    assert_eq!(ClusterScenario::draw_with_restores(1_886_086_100_942_854).run().err(), None);
-}
-
 /// Disables a rule.
 type Without = fn(&mut ClusterOptions);
 

@@ -6,6 +6,7 @@ mod all_scenarios;
 mod availability;
 mod clocks;
 mod cluster;
+mod drives;
 mod engine_concurrent;
 mod engine_crash;
 mod engine_faults;

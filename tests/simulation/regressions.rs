@@ -17,13 +17,13 @@ use annulus_tests::cluster_scenario::ClusterScenario;
 use annulus_tests::history::{Answer, Event};
 
 const MS: u64 = 1_000_000;
-const SECOND: u64 = 1_000 * MS;
+pub(crate) const SECOND: u64 = 1_000 * MS;
 const SEEDS: Range<u64> = 0..4;
 /// Enough keys to fill every partition of a namespace.
-const KEYS: u32 = 48;
+pub(crate) const KEYS: u32 = 48;
 
 /// A cluster without faults or clients. The final reads cover the keys of this namespace.
-fn options(seed: u64, nodes: u32, namespace: NamespaceId) -> ClusterOptions {
+pub(crate) fn options(seed: u64, nodes: u32, namespace: NamespaceId) -> ClusterOptions {
     let mix = CallMix {
         targets: vec![Target { namespace, keys: KEYS, weights: [1; 5], ttl_one_in: 0 }],
         levels: vec![Level::Default],
@@ -37,7 +37,7 @@ fn options(seed: u64, nodes: u32, namespace: NamespaceId) -> ClusterOptions {
 }
 
 /// Starts the nodes, and waits until they have met. Operators stay quiet.
-fn start(options: &ClusterOptions) -> SimCluster {
+pub(crate) fn start(options: &ClusterOptions) -> SimCluster {
     println!("seed {}", options.seed);
     let mut cluster = SimCluster::new(options);
     cluster.quiet();
@@ -47,19 +47,19 @@ fn start(options: &ClusterOptions) -> SimCluster {
 }
 
 #[track_caller]
-fn wait(cluster: &mut SimCluster, what: &str, done: impl Fn(&SimCluster) -> bool) {
+pub(crate) fn wait(cluster: &mut SimCluster, what: &str, done: impl Fn(&SimCluster) -> bool) {
     let until = cluster.now().after_nanos(30 * SECOND);
     assert!(cluster.drive_until(until, done), "timeout: {what}\n{}", cluster.describe_moves());
 }
 
 /// Ends the faults, and applies the checks of a random scenario.
 #[track_caller]
-fn check(cluster: &mut SimCluster, options: ClusterOptions) {
+pub(crate) fn check(cluster: &mut SimCluster, options: ClusterOptions) {
     let drawn = ClusterScenario::draw(options.seed);
     ClusterScenario { options, ..drawn }.heal(cluster).unwrap_or_else(|found| panic!("{found}"));
 }
 
-fn put(namespace: NamespaceId) -> PlannedCall {
+pub(crate) fn put(namespace: NamespaceId) -> PlannedCall {
     PlannedCall {
         namespace,
         key: 0,
@@ -73,14 +73,14 @@ fn put(namespace: NamespaceId) -> PlannedCall {
     }
 }
 
-fn events(cluster: &SimCluster, namespace: NamespaceId) -> &[Event] {
+pub(crate) fn events(cluster: &SimCluster, namespace: NamespaceId) -> &[Event] {
     let history = cluster.histories().find(|(id, _)| *id == namespace);
     &history.expect("the namespace exists").1.events
 }
 
 /// Writes these keys through a node, which must acknowledge them.
 #[track_caller]
-fn write(cluster: &mut SimCluster, node: u32, keys: Range<u32>, call: PlannedCall) {
+pub(crate) fn write(cluster: &mut SimCluster, node: u32, keys: Range<u32>, call: PlannedCall) {
     let before = events(cluster, call.namespace).len();
     cluster.begin_calls(node, keys.map(|key| PlannedCall { key, ..call }).collect());
     wait(cluster, "the writes end", SimCluster::are_clients_idle);
@@ -318,18 +318,23 @@ fn crash_two_while_one_is_down(options: &ClusterOptions) -> SimCluster {
 #[test]
 fn siblings_are_written_after_two_crashes_while_a_node_is_down() {
     for seed in SEEDS {
-        let options = options(seed, 3, SIBLINGS);
+        let durability = if seed % 2 == 0 {
+            Durability::Sync
+        } else {
+            Durability::Periodic { window_ms: 1_000 }
+        };
+        let options = ClusterOptions { durability, ..options(seed, 3, SIBLINGS) };
         let mut cluster = crash_two_while_one_is_down(&options);
         (0..2).for_each(|node| write(&mut cluster, node, 0..KEYS, put(SIBLINGS)));
         check(&mut cluster, options);
     }
 }
 
-/// Such a node may have lost a write that only the third has. Its next write of the key would replace that one unread.
+/// Such a node may have lost a write that only the third has. Without block entries, its next write of the key would
+/// replace that one unread.
 #[test]
-fn siblings_wait_for_all_nodes_after_crashes_with_periodic_durability() {
-    let durability = Durability::Periodic { window_ms: 1_000 };
-    let options = ClusterOptions { durability, ..options(0, 3, SIBLINGS) };
+fn siblings_wait_for_all_nodes_after_crashes_before_format_5() {
+    let options = ClusterOptions { finalized: false, older_format: 4, ..options(0, 3, SIBLINGS) };
     let mut cluster = crash_two_while_one_is_down(&options);
     cluster.begin_calls(0, vec![put(SIBLINGS)]);
     wait(&mut cluster, "the write ends", SimCluster::are_clients_idle);

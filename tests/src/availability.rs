@@ -143,7 +143,12 @@ impl AvailabilityScenario {
         let node_count = u32::try_from(self.shards.len()).expect("a few nodes");
         let mut cluster = SimCluster::new(&ClusterOptions {
             spares: 2,
-            shards_by_node: self.shards.to_vec(),
+            shards_by_node: self
+                .shards
+                .iter()
+                .map(|it| it + u32::from(self.column.has_drives && *it == 1))
+                .collect(),
+            has_separate_drives: self.column.has_drives,
             clients: 2,
             pause_max: 300 * MS,
             users: true,

@@ -19,6 +19,7 @@
 //! `redis.rs` the Redis clients, `items.rs` the clients of ordered items, `scripted.rs` clients that are
 //! `async` functions, `monitor.rs` the faults and the readiness of nodes.
 //! `observer.rs` records what clients cannot see, and `planted.rs` has bugs that test the checkers.
+//! `drives.rs` has the faults of single drives.
 //! Nodes are numbered from 0; as origins of writes, from 1.
 
 mod archives;
@@ -26,6 +27,7 @@ mod backups;
 mod burst;
 mod client;
 mod drive;
+mod drives;
 mod feed;
 mod findings;
 mod history_log;
@@ -61,6 +63,7 @@ use annulus_node::ConnectionKey;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metrics::ShardSnapshot;
 use client::Client;
+pub use drives::{DriveEvent, DriveStats};
 pub use feed::FeedOptions;
 use history_log::HistoryLog;
 use host::{Common, Host};
@@ -91,6 +94,7 @@ const LOG_OPERATIONS_MAX: u64 = 5 + 2 * 6;
 
 struct Node {
     hosts: Vec<Host>,
+    files: drives::DriveFiles,
     /// Offset of its wall clock from true time, in microseconds.
     wall_offset: i64,
     paused: bool,
@@ -150,8 +154,9 @@ pub struct SimCluster {
     disk_copies: BTreeMap<u32, DiskCopy>,
     /// Nodes whose disks were restored from such a copy.
     restored: BTreeSet<u32>,
-    /// Those of them that stay down until a node that can recognize the copy is reachable.
-    kept_down: BTreeSet<u32>,
+    /// Those of them that have not been admitted since, each with the time of its copy.
+    unadmitted: BTreeMap<u32, u64>,
+    drives: drives::Drives,
     copies_refused: u64,
     archive: archives::Archive,
     history_log: HistoryLog,
@@ -200,7 +205,9 @@ impl SimCluster {
             knows_log_ends: options.knows_log_ends,
             redis: RedisOptions::default(),
             disabled_feed_rule: None,
-            is_monitored: false,
+            disabled_loss_rule: options.disabled_loss_rule,
+            has_separate_drives: options.has_separate_drives,
+            is_monitored: options.has_separate_drives,
             has_random_losses: true,
             schemas: (0..all).map(|it| (it < options.nodes).then(|| first.clone())).collect(),
             generations: Rc::new(services::Generations::new(executor.runtime()).into()),
@@ -210,7 +217,7 @@ impl SimCluster {
         let mut host = |node, shard, rng: &mut Rng| {
             let seed = rng.next_u64();
             let disk = disk_options(seed, options.disk_nanos_max);
-            let host = Host::new(ShardAddress { node, shard }, group, &executor, disk, 0);
+            let host = Host::new(ShardAddress { node, shard }, group, &executor, disk);
             group += 1;
             host
         };
@@ -218,6 +225,7 @@ impl SimCluster {
             .zip(options.shard_counts())
             .map(|(node, shard_count)| Node {
                 hosts: (0..shard_count).map(|shard| host(node, shard, &mut rng)).collect(),
+                files: drives::DriveFiles::default(),
                 wall_offset: 0,
                 paused: false,
                 wanted: false,
@@ -315,7 +323,8 @@ impl SimCluster {
             disk_nanos_max: options.disk_nanos_max,
             disk_copies: BTreeMap::new(),
             restored: BTreeSet::new(),
-            kept_down: BTreeSet::new(),
+            unadmitted: BTreeMap::new(),
+            drives: drives::Drives::default(),
             copies_refused: 0,
             archive: archives::Archive::default(),
             history_log,
@@ -479,6 +488,7 @@ impl SimCluster {
 
     /// Lets clients make calls again.
     pub fn resume_clients(&mut self) {
+        self.drives.accepts_losses = false;
         let now = self.now();
         for client in &mut self.clients {
             client.wake(now);

@@ -9,6 +9,7 @@
 //! key.
 
 mod draw;
+mod drives;
 mod locks;
 mod pipelines;
 
@@ -16,7 +17,7 @@ use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use annulus_engine::sim::Rng;
 
 use crate::checker::{Tally, Violation, describe};
-use crate::cluster::{ClusterOptions, REGISTERS, SimCluster};
+use crate::cluster::{ClusterOptions, DriveStats, REGISTERS, SimCluster};
 use crate::fault_plan::{self, ScenarioEvent, Severity};
 
 const MS: u64 = 1_000_000;
@@ -50,6 +51,8 @@ pub struct ClusterScenario {
     pub kills: u64,
     /// How often per chapter a node's disks are replaced by an old copy.
     pub restores: u64,
+    /// Incidents of single drives per chapter.
+    pub drive_incidents: u64,
     /// Number of placement changes per chapter, and the choices: replicas in either data centre.
     pub moves: (u64, &'static [(u8, u8)]),
     /// Whether a machine is lost for good and replaced between chapters.
@@ -87,6 +90,8 @@ pub struct ScenarioStats {
     pub moves: u64,
     /// How many old copies of disks were refused.
     pub copies_refused: u64,
+    /// What has become of lost and copied drives.
+    pub drives: DriveStats,
     /// Writes of the restricted user that were accepted, and those that were refused.
     pub restricted_writes: (u64, u64),
     /// Restores that were checked, and those that were refused.
@@ -151,6 +156,7 @@ impl ClusterScenario {
                 ]);
             }
             plan.extend(self.draw_changes(&mut rng));
+            plan.extend(self.draw_drive_incidents(&mut rng));
             if upgrades {
                 plan.extend(
                     (0..self.finalizations)
@@ -188,6 +194,7 @@ impl ClusterScenario {
             interrupted,
             moves: cluster.moves_of_copies(),
             copies_refused: cluster.copies_refused(),
+            drives: cluster.drive_stats(),
             restricted_writes: cluster.restricted_writes(),
             restores: cluster.restores(),
             is_upgraded: upgrades && cluster.is_finalized(),

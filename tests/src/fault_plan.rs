@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use annulus_engine::model::Instant;
 use annulus_engine::sim::{Fault, Op, Rng, Rule};
 
-use crate::cluster::SimCluster;
+use crate::cluster::{DriveEvent, SimCluster};
 use crate::network::NetworkConditions;
 
 const MS: u64 = 1_000_000;
@@ -72,6 +72,12 @@ pub enum ScenarioEvent {
     HealDisk(u32, u32),
     /// Each disk of the node gets this size in bytes.
     SetCapacity(u32, u64),
+    /// Something happens to the drive of a shard.
+    Drive(u32, u32, DriveEvent),
+    /// All shards purge what they may.
+    CompactAll,
+    /// Clients stop making calls, or continue.
+    Quiet(bool),
     /// A new node joins the cluster.
     Join,
     /// The node leaves the cluster.
@@ -268,6 +274,10 @@ impl ScenarioEvent {
             ScenarioEvent::HealDisk(node, shard) => cluster.heal_disk(*node, *shard),
             ScenarioEvent::SetCapacity(node, bytes) => (0..cluster.shard_count(*node))
                 .for_each(|shard| cluster.disk(*node, shard).set_capacity(*bytes)),
+            ScenarioEvent::Drive(node, shard, event) => cluster.strike_drive(*node, *shard, *event),
+            ScenarioEvent::CompactAll => cluster.compact_all(),
+            ScenarioEvent::Quiet(true) => cluster.quiet(),
+            ScenarioEvent::Quiet(false) => cluster.resume_clients(),
             ScenarioEvent::Join => cluster.join_next(),
             ScenarioEvent::Leave(node) => cluster.leave(*node),
             ScenarioEvent::Replace(node, dies) => {

@@ -26,7 +26,7 @@ impl FeedScenario {
     #[must_use]
     pub fn draw(seed: u64) -> FeedScenario {
         let mut rng = Rng::new(seed ^ 0xFEED);
-        let kinds: [fn(u64) -> ClusterScenario; 14] = [
+        let kinds: [fn(u64) -> ClusterScenario; 15] = [
             ClusterScenario::draw,
             ClusterScenario::draw,
             ClusterScenario::draw,
@@ -41,6 +41,7 @@ impl FeedScenario {
             ClusterScenario::draw_with_placements,
             ClusterScenario::draw_with_restores,
             ClusterScenario::draw_with_clocks,
+            ClusterScenario::draw_with_drives,
         ];
         let mut cluster = kinds[rng.index(kinds.len())](seed);
         cluster.nanos = cluster.nanos.max(3_000 * MS);

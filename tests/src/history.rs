@@ -321,7 +321,7 @@ pub enum Mark {
         /// The time.
         at: u64,
     },
-    /// A node's disks were replaced by an earlier copy. A [`Mark::DiskLost`] has the same time.
+    /// A node was admitted with an earlier copy of some disks. A [`Mark::DiskLost`] precedes it.
     RolledBack {
         /// The node.
         node: u32,
@@ -342,6 +342,11 @@ pub enum Mark {
     Left {
         /// The node.
         node: u32,
+        /// The time.
+        at: u64,
+    },
+    /// An operator has accepted that linearizable keys revert.
+    LossAccepted {
         /// The time.
         at: u64,
     },
@@ -383,7 +388,7 @@ impl Mark {
             | Mark::RolledBack { node, at, .. }
             | Mark::GivenUp { node, at }
             | Mark::Left { node, at } => (Some(node), at),
-            Mark::Converged { at } => (None, at),
+            Mark::Converged { at } | Mark::LossAccepted { at } => (None, at),
         }
     }
 }

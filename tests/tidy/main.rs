@@ -79,7 +79,7 @@ const NODE_LAYERS: &[&[&str]] = &[
     &["durable", "start", "units"],
     &["metadata", "metrics"],
     &["health"],
-    &["commands"],
+    &["commands", "lifecycle"],
     &["context"],
     &["replication"],
     &["frontend"],

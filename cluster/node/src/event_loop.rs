@@ -171,12 +171,10 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         );
         let gate = Rc::new(Authenticator::new(Rc::clone(&options.schema), options.secret));
         let quotas = Quotas::new(Arc::default(), &options.schema);
-        let mut replication =
-            Replication::new(options.replication, cluster, map, clock, floor, now);
-        replication.restore_handovers(&shard);
+        let replication = Replication::new(options.replication, cluster, map, clock, floor, now);
         let memory = MemoryBudget::new(options.message_memory);
         let timings = Timings::new(map.own(), runtime.timing().cloned().unwrap_or_default(), now);
-        ShardServer {
+        let mut server = ShardServer {
             cx: Context {
                 store: shard,
                 runtime,
@@ -223,7 +221,9 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             draining: false,
             replica_writes_awaited_until: Instant(u64::MAX),
             must_confirm_stop: false,
-        }
+        };
+        server.replication.begin(&server.cx);
+        server
     }
 
     /// The underlying shard.

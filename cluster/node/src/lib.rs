@@ -9,6 +9,7 @@
 //! replication         the services: coordinator, replica, membership, consensus, repair, rebalancing
 //! context             state that the services share: the store, tasks, queues and outboxes
 //! commands            admin commands and their replies
+//! lifecycle           what a node decides about its drives, its faults and its readiness
 //! health              the health of the cluster, from the conditions of its nodes
 //! start               the decision whether a node opens its directory, joins a cluster or creates one
 //! metadata, metrics   the schema, users and members; counters and latencies
@@ -28,6 +29,8 @@ pub mod durable;
 mod event_loop;
 mod frontend;
 pub mod health;
+#[doc(hidden)]
+pub mod lifecycle;
 pub mod metadata;
 pub mod metrics;
 mod replication;

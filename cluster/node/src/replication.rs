@@ -15,6 +15,8 @@
 //!                       early.rs          requests that wait for a newer schema, or for this node's start
 //! background         -> anti_entropy.rs   what each replica has seen, and what it lacks
 //!                       heartbeats.rs     one announcement for all idle shards of the node
+//!                       sequences.rs      where the sequences continue after a start, perhaps from an old copy
+//!                       succession.rs     what a replica on a new disk may store
 //!                       completion.rs     when a replica on a new disk may count again
 //!                       missed_writes.rs  when a replica whose disk was full has caught up
 //!                       settings.rs       exchange of schema and topology
@@ -59,12 +61,14 @@ pub(crate) mod rebalance;
 pub(crate) mod recovery;
 pub(crate) mod redis_options;
 pub(crate) mod replica;
+mod sequences;
 pub(crate) mod settings;
 mod slow;
 mod status;
 mod stop;
 pub(crate) mod stored_bytes;
 pub(crate) mod streaming;
+mod succession;
 pub(crate) mod tombstones;
 pub(crate) mod truncation;
 mod voting;
@@ -112,6 +116,7 @@ use crate::replication::rebalance::grace::GraceExtender;
 use crate::replication::rebalance::moves::Moves;
 use crate::replication::rebalance::split::split_shard;
 use crate::replication::replica::Replica;
+use crate::replication::sequences::SequenceStart;
 use crate::replication::settings::Settings;
 use crate::replication::streaming::catch_up::CatchUp;
 use crate::replication::streaming::rebuild::Rebuild;
@@ -163,6 +168,7 @@ pub(crate) struct Replication {
     anti_entropy: AntiEntropy,
     missed_writes: MissedWrites,
     handovers: Handovers,
+    sequences: SequenceStart,
     /// The last result of [`Replication::window`], and until when it may be reused.
     window: (Option<u32>, Instant),
     /// Until then, only a timer of theirs makes a loop iteration visit the background services.
@@ -254,11 +260,20 @@ impl Replication {
             anti_entropy: AntiEntropy::new(now),
             missed_writes: MissedWrites::default(),
             handovers: Handovers::new(now),
+            sequences: SequenceStart::Continued,
             window: (None, now),
             next_background: now,
         };
         replication.operations.note_distances(&topology);
         replication
+    }
+
+    /// Applies the state of the data directory, before the first request or message.
+    pub(crate) fn begin<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>) {
+        self.restore_handovers(&cx.store);
+        self.sequences = SequenceStart::new(cx);
+        self.sequences.apply(cx);
+        succession::follow(cx, &mut self.replica.tracking);
     }
 
     /// When the next loop iteration is due without an event.
@@ -334,6 +349,7 @@ impl Replication {
     /// everything again.
     pub(crate) fn replicate_anew<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
         forget_gaps_of_others(&cx.store, cx.map);
+        self.sequences.reopen(cx);
         self.restart_tracking(cx, None);
         self.replica.hints.count(cx, &self.replica.tracking);
         self.keys.forget_promises(cx);
@@ -395,6 +411,7 @@ impl Replication {
                 self.replica.tracking.set_shared(shared);
             }
             self.replica.tracking.set_epoch(cx.network.fence.confirmed);
+            succession::follow(cx, &mut self.replica.tracking);
         }
     }
 
@@ -562,6 +579,9 @@ impl Replication {
         if let Some(heartbeats) = &mut self.heartbeats {
             heartbeats.turn(cx, &mut self.replica.tracking, &mut self.gossip);
         }
+        self.anti_entropy.renewal.turn(cx, &mut self.registers);
+        self.sequences
+            .turn(cx, &self.replica.tracking, |node| self.forwards.targets.may_be_running(node));
         self.settings.turn(cx);
         self.grace.turn(cx, &self.operations, &mut self.forwards);
         let (health, settings) = (self.operations.health(), &self.settings);

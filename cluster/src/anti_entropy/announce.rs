@@ -12,8 +12,10 @@ use annulus_engine::model::seen::SeenSet;
 use annulus_engine::model::{Instant, PartitionId, Timestamp};
 
 use super::handover::{Handover, Round, Signal};
+use super::succession::{LOST, Succession};
 use super::{Announced, BadTrack, Entry, Options, Peer, PeerShard, Replica, Tracking, origin_of};
 use crate::message::{PeerMessage, TrackEntry};
+use crate::partition_set::PartitionSet;
 
 /// A version is a boot epoch and, in this many bits, a count of the changes in it.
 const BOOT_EPOCH_SHIFT: u32 = u64::BITS;
@@ -65,6 +67,8 @@ pub(super) struct Snapshot {
     untaken: Vec<PartitionId>,
     /// Partitions whose state is still to be checked.
     candidates: Vec<(PartitionId, Rc<SeenSet>)>,
+    /// Those that were marked as lost when the snapshot began.
+    lost: PartitionSet,
     position: u64,
     has_begun: bool,
 }
@@ -134,6 +138,9 @@ impl Tracking {
     /// A write that was accepted but is not visible is in no snapshot, so the snapshot's clock must be from
     /// before it was accepted.
     fn check_log_visibility(&mut self, replica: &impl Replica) {
+        if self.succession == Succession::Unconfirmed {
+            return;
+        }
         let visible = replica.visible();
         if let Some((_, clock, epoch)) = self.mark.take_if(|mark| mark.0 <= visible) {
             (self.visible, self.visible_epoch) = (clock, epoch);
@@ -166,9 +173,13 @@ impl Tracking {
         let round_header =
             RoundHeader { clock: self.visible, promise, epoch: self.visible_epoch, handover };
         let candidates = Vec::with_capacity(untaken.len());
+        let mut lost = PartitionSet::default();
+        if self.succession != Succession::None {
+            lost.extend(untaken.iter().copied().filter(|it| self.has_lost(self.own, *it, replica)));
+        }
         let position = replica.visible();
         self.snapshot =
-            Some(Snapshot { round_header, untaken, candidates, position, has_begun: false });
+            Some(Snapshot { round_header, untaken, candidates, lost, position, has_begun: false });
     }
 
     /// Releases a snapshot for announcement, a part in each poll. Lines without the clock that belongs to
@@ -179,7 +190,8 @@ impl Tracking {
         candidates.iter().for_each(|(_, seen)| seen.prefetch());
         self.peers.values().for_each(|peer| prefetch_entries(peer, candidates));
         for (partition, seen) in snapshot.candidates.drain(rest..) {
-            self.note_change(partition, seen, snapshot.round_header.promise);
+            let is_lost = snapshot.lost.contains(partition);
+            self.note_change(partition, seen, snapshot.round_header.promise, is_lost);
         }
         match rest {
             0 => self.round_header = Some(snapshot.round_header),
@@ -188,7 +200,13 @@ impl Tracking {
     }
 
     /// Records a change of a partition, as seen at the moment of the promise, if there is one.
-    fn note_change(&mut self, partition: PartitionId, seen: Rc<SeenSet>, promise: Timestamp) {
+    fn note_change(
+        &mut self,
+        partition: PartitionId,
+        seen: Rc<SeenSet>,
+        promise: Timestamp,
+        is_lost: bool,
+    ) {
         let Some(at) = self.index_of(partition) else { return };
         if self.locals[at].holders.is_empty() {
             // Not announced until a namespace with records there is known.
@@ -204,7 +222,7 @@ impl Tracking {
         // An idle replica sends nothing once it is complete beyond its newest write: no tombstone of any
         // replica waits for more, unless it is of a write that will be new here.
         let is_complete_further = complete > before.complete && before.complete < seen.newest();
-        if !has_new_writes && !is_complete_further {
+        if !has_new_writes && !is_complete_further && is_lost == before.is_lost {
             return;
         }
         match complete < seen.newest() {
@@ -212,7 +230,7 @@ impl Tracking {
             false => self.unsettled.remove(partition),
         }
         let version = self.next_version(partition);
-        self.locals[at].announced = Announced { version, seen, complete };
+        self.locals[at].announced = Announced { version, seen, complete, is_lost };
         self.note_fallback(partition);
         self.moved.insert(partition);
     }
@@ -325,7 +343,8 @@ impl Tracking {
                 (version, is_last) = (number - 1, false);
                 break;
             }
-            lines.push((*partition, announced.complete, begin, sets.len()));
+            let complete = if announced.is_lost { LOST } else { announced.complete };
+            lines.push((*partition, complete, begin, sets.len()));
         }
         let line = |line: &(PartitionId, Timestamp, usize, usize)| TrackEntry {
             partition: line.0,
@@ -504,7 +523,7 @@ impl Tracking {
         now: Instant,
         from: PeerShard,
         partition: PartitionId,
-        entry: Entry,
+        mut entry: Entry,
         replica: &impl Replica,
     ) {
         if let Some(at) = self.index_of(partition) {
@@ -514,6 +533,12 @@ impl Tracking {
         self.moved.insert(partition);
         // Completeness may depend on it.
         self.dirty.insert(partition);
+        if entry.complete == LOST {
+            entry.complete = Timestamp::ZERO;
+            peer.lost.insert(partition);
+        } else {
+            peer.lost.remove(partition);
+        }
         if entry.seen.is_empty() {
             // A fallback replica that has handed over all its hints.
             peer.entries.remove(&partition);

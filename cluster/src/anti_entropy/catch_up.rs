@@ -155,6 +155,17 @@ impl Tracking {
         replica: &impl Replica,
         is_up: &impl Fn(NodeId) -> bool,
     ) -> Vec<SyncWanted> {
+        self.sync_wanted_from(now, replica, &|_, node, _| is_up(node))
+    }
+
+    /// The same, if the nodes to fetch from depend on the partition.
+    #[doc(hidden)]
+    pub fn sync_wanted_from(
+        &mut self,
+        now: Instant,
+        replica: &impl Replica,
+        is_source: &impl Fn(&Tracking, NodeId, PartitionId) -> bool,
+    ) -> Vec<SyncWanted> {
         let mut wanted = Vec::new();
         let searched_at = self.catch_up.searched_at;
         if searched_at.is_some_and(|at| now.nanos_since(at) < self.options.search_every) {
@@ -181,7 +192,9 @@ impl Tracking {
                 continue;
             }
             let seen = replica.seen(partition);
-            if let Some((helper, lacked)) = self.helper(now, partition, &seen, is_up) {
+            if let Some((helper, lacked)) =
+                self.helper(now, partition, &seen, &|node| is_source(self, node, partition))
+            {
                 let theirs = self.entry(helper.node, partition);
                 let is_size_unknown = lacked >= UNKNOWN_SYNC
                     || theirs.is_some_and(|entry| lacks_void(&seen, &entry.seen));
@@ -471,10 +484,9 @@ impl Tracking {
     /// up with the replicas. So only a crash can have taken one.
     #[must_use]
     pub fn may_write_siblings(&self, partition: PartitionId, replica: &impl Replica) -> bool {
-        let has_gap = replica.has_gap(partition);
-        match self.is_holder(partition) && !self.shared.moves.here_from.contains_key(&partition) {
-            true => !has_gap || replica.has_kept_own_siblings(partition),
-            false => !has_gap && self.is_own_among(partition, &replica.seen(partition)),
-        }
+        let is_replica =
+            self.is_holder(partition) && !self.shared.moves.here_from.contains_key(&partition);
+        !replica.has_gap(partition)
+            && (is_replica || self.is_own_among(partition, &replica.seen(partition)))
     }
 }

@@ -74,11 +74,14 @@ pub(super) enum Signal {
     Handover(Handover),
     Returning,
     Welcome,
+    /// See [`Tracking::set_first_sequence`].
+    FirstSequence(u64),
 }
 
 const HANDOVER: u8 = 128;
 const RETURNING: u8 = 129;
 const WELCOME: u8 = 130;
+const FIRST_SEQUENCE: u8 = 131;
 
 impl Signal {
     pub(super) fn encode(self) -> Vec<u8> {
@@ -93,6 +96,9 @@ impl Signal {
             }
             Signal::Returning => vec![RETURNING],
             Signal::Welcome => vec![WELCOME],
+            Signal::FirstSequence(sequence) => {
+                [&[FIRST_SEQUENCE][..], &sequence.to_le_bytes()].concat()
+            }
         }
     }
 
@@ -107,6 +113,9 @@ impl Signal {
             [HANDOVER, rest @ ..] => decode_handover(rest).ok().map(Signal::Handover),
             [RETURNING] => Some(Signal::Returning),
             [WELCOME] => Some(Signal::Welcome),
+            [FIRST_SEQUENCE, rest @ ..] => {
+                Some(Signal::FirstSequence(u64::from_le_bytes(rest.try_into().ok()?)))
+            }
             _ => None,
         }
     }
@@ -284,6 +293,7 @@ impl Tracking {
             handover.map(Signal::Handover),
             (presence == Presence::Returning).then_some(Signal::Returning),
             (peer.signals.is_returning && is_established).then_some(Signal::Welcome),
+            self.first_sequence.filter(|_| peer.sent == 0).map(Signal::FirstSequence),
         ];
         signals.into_iter().flatten().collect()
     }
@@ -318,6 +328,7 @@ impl Tracking {
                     self.handovers.is_welcome_due = true;
                 }
                 (Signal::Welcome, _) => peer.signals.has_welcomed = true,
+                (Signal::FirstSequence(sequence), _) => peer.first_sequence = Some(sequence),
             }
         }
         self.review_handover(from.node);

@@ -35,10 +35,12 @@ impl Tracking {
         })
     }
 
-    /// Announces directly to the shards of a node until they reply, which proves that a new link works.
+    /// Announces to the shards of a node at once, and directly until they reply, which proves that a new link works.
     pub fn await_replies(&mut self, node: NodeId) {
         let shards = PeerShard { node, shard: 0 }..=PeerShard { node, shard: u32::MAX };
-        self.peers.range_mut(shards).for_each(|(_, peer)| peer.has_replied_on_link = false);
+        for (_, peer) in self.peers.range_mut(shards) {
+            (peer.has_replied_on_link, peer.sent_at) = (false, None);
+        }
     }
 
     /// Applies a bundled heartbeat. Returns a reply if the peer must announce everything again.

@@ -81,7 +81,13 @@ impl VersionVector {
     /// Whether this write has been seen.
     #[must_use]
     pub fn covers(&self, dot: Dot) -> bool {
-        dot.sequence <= self.get(dot.origin)
+        dot.is_covered(|origin| self.get(origin))
+    }
+
+    /// Whether this vector covers all that an entry of another one covers.
+    pub(crate) fn implies(&self, entry: Dot) -> bool {
+        entry.sequence <= self.get(entry.origin)
+            || entry.sequence <= self.get(entry.last_write().origin)
     }
 
     /// Records a write and all earlier writes of the same origin.
@@ -103,7 +109,7 @@ impl VersionVector {
     /// Whether everything that `other` has seen has been seen here.
     #[must_use]
     pub fn descends(&self, other: &VersionVector) -> bool {
-        other.iter().all(|dot| self.covers(dot))
+        other.iter().all(|entry| self.implies(entry))
     }
 }
 

@@ -95,7 +95,7 @@ impl BoundContext {
         if fitting(&context.vector, size_max).count() == context.vector.len() {
             return BoundContext { context, epoch: EPOCH_COMPLETE };
         }
-        let dots: VersionVector = state.siblings().iter().map(|sibling| sibling.dot).collect();
+        let dots: VersionVector = state.sibling_entries().collect();
         let context = Context { vector: fitting(&dots, size_max).collect(), ..context };
         BoundContext { context, epoch: EPOCH_ABRIDGED }
     }
@@ -105,7 +105,8 @@ impl BoundContext {
     /// value that they have replaced, and never learn that.
     #[must_use]
     pub fn is_usable(&self, has_seen: impl Fn(Dot) -> bool) -> bool {
-        self.epoch != EPOCH_ABRIDGED || self.context.vector.iter().all(has_seen)
+        self.epoch != EPOCH_ABRIDGED
+            || self.context.vector.iter().map(Dot::last_write).all(has_seen)
     }
 
     /// Appends the context, signed for this key.

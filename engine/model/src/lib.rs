@@ -3,6 +3,8 @@
 //! Nothing here does I/O, reads a clock, or allocates implicitly. The engine exports this crate as its module `model`.
 //! Hidden items serve the other crates of the workspace, and are not offered to programs.
 
+#[doc(hidden)]
+pub mod blocks;
 pub mod buffer;
 pub mod causality;
 mod compat;

@@ -152,7 +152,7 @@ impl SeenOrigin {
     #[inline]
     #[must_use]
     pub fn lacks(&self, other: &SeenOrigin) -> Option<Timestamp> {
-        if self.base_covers(other) { None } else { self.lacks_in_runs(other) }
+        if self.base_covers(other) { None } else { self.lacks_in_runs(other, u64::MAX) }
     }
 
     /// The usual case between replicas, which needs no walk over runs.
@@ -161,10 +161,11 @@ impl SeenOrigin {
         other.base <= self.base && other.above.is_empty()
     }
 
-    fn lacks_in_runs(&self, other: &SeenOrigin) -> Option<Timestamp> {
+    /// All dots above `created` are known to be of one data directory.
+    fn lacks_in_runs(&self, other: &SeenOrigin, created: u64) -> Option<Timestamp> {
         let stamps_before = self.lacked_runs(other).map(|(first, last)| {
             let (end, stamp) = self.end_before(first);
-            if last - end < DIRECTORY_MIN { stamp } else { Timestamp::ZERO }
+            if end >= created || last - end < DIRECTORY_MIN { stamp } else { Timestamp::ZERO }
         });
         stamps_before.min()
     }
@@ -410,6 +411,21 @@ impl SeenSet {
     #[must_use]
     pub fn lacks(&self, other: &SeenSet) -> Option<Timestamp> {
         other.iter().filter_map(|(origin, seen)| self.of(origin).lacks(seen)).min()
+    }
+
+    /// As [`SeenSet::lacks`], given the sequence above which each origin's present data directory began. Sequences that an
+    /// origin has skipped since are then not taken for a new directory, whose timestamps may be earlier.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lacks_given(
+        &self,
+        other: &SeenSet,
+        created: impl Fn(OriginId) -> Option<u64>,
+    ) -> Option<Timestamp> {
+        let lacks = |(origin, seen)| {
+            self.of(origin).lacks_in_runs(seen, created(origin).unwrap_or(u64::MAX))
+        };
+        other.iter().filter_map(lacks).min()
     }
 
     /// How many writes the other has seen that this set lacks.

@@ -65,6 +65,12 @@ struct Seen {
     timestamp: Timestamp,
 }
 
+impl Seen {
+    fn entry(&self) -> Dot {
+        Dot { origin: self.origin, sequence: self.sequence }
+    }
+}
+
 /// State of a key in `siblings` mode. Borrows its values, so that decoding and merging copy none.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct KeyState<'a> {
@@ -180,17 +186,25 @@ impl<'a> KeyState<'a> {
     /// The vector as stored.
     #[must_use]
     pub fn vector(&self) -> VersionVector {
-        self.seen.iter().map(|seen| Dot { origin: seen.origin, sequence: seen.sequence }).collect()
+        self.seen.iter().map(Seen::entry).collect()
     }
 
     /// The context of a reader of this state: a write with this context replaces all of it.
     #[must_use]
     pub fn context(&self) -> Context {
         let mut vector = self.vector();
-        self.siblings.iter().for_each(|sibling| vector.observe(sibling.dot));
+        self.sibling_entries().for_each(|entry| vector.observe(entry));
         let stamps = self.siblings.iter().map(|sibling| sibling.timestamp);
         let stamps = stamps.chain(self.seen.iter().map(|seen| seen.timestamp));
         Context { vector, timestamp: stamps.max().unwrap_or_default() }
+    }
+
+    /// For each sibling, the entry with which a context covers it and nothing that this state has not seen.
+    pub(crate) fn sibling_entries(&self) -> impl Iterator<Item = Dot> {
+        self.siblings.iter().map(|Sibling { dot, .. }| {
+            let is_in_block = self.sequence_of(dot.origin) < dot.sequence && self.has_seen(*dot);
+            if is_in_block { dot.block_entry() } else { *dot }
+        })
     }
 
     /// Merges two states of one key.
@@ -224,6 +238,28 @@ impl<'a> KeyState<'a> {
     /// [`TooManySiblings`] if the write would take the key further beyond a limit; a write that
     /// replaces all other siblings is never refused.
     pub fn write(&mut self, write: Sibling<'a>, context: &Context) -> Result<(), TooManySiblings> {
+        self.write_with_entry(write, write.dot, context)
+    }
+
+    /// As [`KeyState::write`], for a replica that may lack its own writes from before the dot's block: see `blocks.rs`.
+    ///
+    /// # Errors
+    /// As [`KeyState::write`].
+    #[doc(hidden)]
+    pub fn write_in_block(
+        &mut self,
+        write: Sibling<'a>,
+        context: &Context,
+    ) -> Result<(), TooManySiblings> {
+        self.write_with_entry(write, write.dot.block_entry(), context)
+    }
+
+    fn write_with_entry(
+        &mut self,
+        write: Sibling<'a>,
+        entry: Dot,
+        context: &Context,
+    ) -> Result<(), TooManySiblings> {
         let stays = |sibling: &&Sibling<'_>| !context.vector.covers(sibling.dot);
         let size = |sibling: &Sibling<'_>| sibling.value.len();
         let count = self.siblings.iter().filter(stays).count() + 1;
@@ -238,7 +274,7 @@ impl<'a> KeyState<'a> {
         for Dot { origin, sequence } in context.vector.iter() {
             self.see(Seen { origin, sequence, timestamp: context.timestamp });
         }
-        let Dot { origin, sequence } = write.dot;
+        let Dot { origin, sequence } = entry;
         self.see(Seen { origin, sequence, timestamp: write.timestamp });
         let at = self.siblings.partition_point(|sibling| sibling.dot < write.dot);
         self.siblings.insert(at, write);
@@ -256,7 +292,7 @@ impl<'a> KeyState<'a> {
     /// Removes the entries that the partition's seen-set implies; `fill` with the same or a later
     /// base restores them.
     pub fn strip(&mut self, base: &VersionVector) {
-        self.seen.retain(|seen| seen.sequence > base.get(seen.origin));
+        self.seen.retain(|seen| !base.implies(seen.entry()));
     }
 
     /// Shortens the vector to `entries_max`, oldest entry first, as far as possible without
@@ -265,16 +301,17 @@ impl<'a> KeyState<'a> {
     pub fn prune(&mut self, entries_max: usize, base: &VersionVector) -> Pruned {
         let mut pruned = Pruned::default();
         while self.seen.len() > entries_max {
-            let has_sibling =
-                |seen: &Seen| self.siblings.iter().any(|sibling| sibling.dot.origin == seen.origin);
+            let has_sibling = |seen: &Seen| {
+                let mut entries =
+                    self.siblings.iter().map(|it| it.dot).chain(self.sibling_entries());
+                entries.any(|entry| entry.origin == seen.origin)
+            };
             let oldest = self
                 .seen
                 .iter()
                 .enumerate()
                 .filter(|(_, seen)| !has_sibling(seen))
-                .map(|(at, seen)| {
-                    (seen.sequence > base.get(seen.origin), seen.timestamp, seen.origin, at)
-                })
+                .map(|(at, seen)| (!base.implies(seen.entry()), seen.timestamp, seen.origin, at))
                 .min();
             let Some((is_needed, _, _, at)) = oldest else { break };
             self.seen.remove(at);
@@ -293,9 +330,12 @@ impl<'a> KeyState<'a> {
     }
 
     fn has_seen(&self, dot: Dot) -> bool {
-        self.seen
-            .binary_search_by_key(&dot.origin, |seen| seen.origin)
-            .is_ok_and(|at| dot.sequence <= self.seen[at].sequence)
+        dot.is_covered(|origin| self.sequence_of(origin))
+    }
+
+    fn sequence_of(&self, origin: OriginId) -> u64 {
+        let found = self.seen.binary_search_by_key(&origin, |seen| seen.origin);
+        found.map_or(0, |at| self.seen[at].sequence)
     }
 
     fn see(&mut self, seen: Seen) {

@@ -112,11 +112,6 @@ impl ReplayEnd {
         }
     }
 
-    /// The last boot epoch that has a segment; zero in a new log.
-    pub(crate) fn boot_epoch(&self) -> u64 {
-        self.boot_epoch
-    }
-
     /// The number of boot epochs with segments that are still needed.
     pub(crate) fn needed_boot_epochs(&self) -> usize {
         let needed = self.segments.iter().filter(|old| old.last > Lsn::ZERO);

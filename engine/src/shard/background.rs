@@ -345,7 +345,6 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         while !state.stop.get() {
             self.pause(state.watch_nanos.get().max(WATCH_NANOS)).await;
             self.refresh_free_space().await;
-            self.save_synced_history().await;
             self.balance().await;
             state.tables.balance_memory().await;
             self.fit_cache();

@@ -23,6 +23,8 @@ const NOTE_PREFIX: &str = "NOTE-";
 #[derive(Debug)]
 pub(crate) struct HandoverFiles {
     pub(super) is_suspended: Cell<bool>,
+    /// Suspends versions too: see `skip.rs`.
+    pub(super) is_held: Cell<bool>,
     found_handover: Option<u32>,
     found_note: Option<String>,
     closing_note: RefCell<Option<String>>,
@@ -48,6 +50,7 @@ impl HandoverFiles {
         let found_handover = numbers.min().filter(|_| options.replicated && !options.alone);
         Ok(HandoverFiles {
             is_suspended: Cell::new(found_handover.is_some()),
+            is_held: Cell::new(false),
             found_handover,
             found_note,
             closing_note: RefCell::default(),
@@ -57,7 +60,7 @@ impl HandoverFiles {
     /// Fails while the shard may assign no version.
     #[inline]
     pub(super) fn admit_version(&self) -> Result<()> {
-        match self.is_suspended.get() {
+        match self.is_suspended.get() | self.is_held.get() {
             true => Err(Error::Busy { what: "this node is stopping, or has just started" }),
             false => Ok(()),
         }
@@ -69,7 +72,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// Whether writes that need a version of this shard fail as busy. Records of other nodes are still merged.
     #[must_use]
     pub fn are_versions_suspended(&self) -> bool {
-        self.state.handover.is_suspended.get()
+        self.state.handover.admit_version().is_err()
     }
 
     /// Assigns no more versions, until [`Shard::resume_versions`] or the next start.

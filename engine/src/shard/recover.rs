@@ -22,13 +22,14 @@ use crate::log::{
     CommitLog, Control, LogIdentity, Loss, Lsn, OnDamage, Relief, ReplayEnd, ReplayItem,
     keep_aside, remove_damaged, replay_with,
 };
+use crate::model::blocks::block_end;
 use crate::model::{NamespaceId, PartitionId, Timestamp, Token, TokenRange, WallMicros, limits};
 use crate::options::{Compression, Options};
 use crate::runtime::Runtime;
 use crate::shard::{
     Ballast, Counters, FIRST_INCARNATION, Journals, LongReads, Memory, Notify, Replicas,
-    RetentionRules, ScanBuffers, Scrub, Shard, ShardState, SpaceWatch, SyncedHistory, Tails,
-    Thresholds, Unsettled, Versions, give_up_ballast,
+    RetentionRules, ScanBuffers, Scrub, Shard, ShardState, SpaceWatch, Tails, Thresholds,
+    Unsettled, Versions, give_up_ballast,
 };
 use crate::sstable::{Codec, TableOptions};
 use crate::tables::metadata::{EditMetadata, LOG, Lost};
@@ -170,7 +171,6 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let startup = Startup::new(&disk, &options, open);
         let shard = prepare(disk, runtime, dir, wanted, options, startup).await?;
         shard.reserve_at_start().await;
-        shard.save_synced_history().await;
         shard.start_tasks();
         shard.release_old_segments().await;
         Ok(shard)
@@ -326,10 +326,9 @@ async fn prepare_with<D: Disk, R: Runtime>(
         let handover = super::HandoverFiles::open(&disk, dir, &names, &options, is_whole).await?;
         let has_lost_data = !end.losses.is_empty() || !set.layout().lost.is_empty();
         let bounds = super::FoundBounds::open(&disk, dir, &names, has_lost_data).await?;
-        let synced = SyncedHistory::open(&disk, dir, names, &options, &end, set.layout()).await?;
-        Ok((synced, handover, bounds))
+        Ok((handover, bounds))
     };
-    let (synced, handover, bounds) = match marker_files.await {
+    let (handover, bounds) = match marker_files.await {
         Ok(found) => found,
         Err(error) => return spill.abandon(error).await,
     };
@@ -457,7 +456,6 @@ async fn prepare_with<D: Disk, R: Runtime>(
         open_gap: Cell::new(None),
         has_crash_gaps: Cell::new(!is_clean || gave_up.is_some()),
         shared_groups: Cell::new(0),
-        synced,
         handover,
         bounds,
         unsettled: RefCell::new(Unsettled::new()),
@@ -566,6 +564,9 @@ fn versions(
     let first = first_sequence(identity, options);
     let seen = replicas.touched().map(|id| replicas.of(id).seen.last(own));
     let sequence = seen.fold(found.sequence.max(first), u64::max) + found.sequences_lost;
+    // A block must contain no write that a crash has lost.
+    let begins_block = options.replicated && !options.alone && !is_clean && sequence > first;
+    let sequence = if begins_block { block_end(sequence) } else { sequence };
     let mut versions = Versions::starting_above(floor, sequence, replicas.bits());
     let continues = is_clean && options.replicated && !options.alone;
     if continues {

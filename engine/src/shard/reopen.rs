@@ -19,6 +19,7 @@ use crate::cache::BlockCache;
 use crate::disk::Disk;
 use crate::identity::Identity;
 use crate::log::{Control, OnDamage};
+use crate::model::blocks::block_end;
 use crate::model::{PartitionId, Record, Token};
 use crate::options::{Durability, Options};
 use crate::runtime::Runtime;
@@ -66,6 +67,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let new = &*shard.state;
         if let Control::Ceiling { timestamp, sequence } = old.versions.borrow().ceiling() {
             // Timestamps and sequences of lost writes are not reused.
+            let sequence = if options.replicated { block_end(sequence) } else { sequence };
             new.versions.borrow_mut().raise(timestamp, sequence);
         }
         new.has_crash_gaps.set(true);

@@ -28,8 +28,8 @@ mod replicas;
 mod rows;
 mod scan;
 mod scrub;
+mod skip;
 mod split;
-mod synced;
 mod tail;
 mod unknown;
 

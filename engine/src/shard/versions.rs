@@ -241,6 +241,11 @@ impl Versions {
         let sequence = sequence.max(self.ceiling_sequence);
         let fresh = Versions::starting_above(stamp, sequence, self.partition_bits);
         self.partitions = std::mem::replace(self, fresh).partitions;
+        self.skip_to(sequence);
+    }
+
+    /// Continues all partitions after this sequence, which is at or above every used one.
+    pub(crate) fn skip_to(&mut self, sequence: u64) {
         self.partitions.change_all(|entry| *entry = Sequences::after(sequence, entry.incarnation));
     }
 

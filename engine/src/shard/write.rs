@@ -17,7 +17,7 @@ use crate::model::{
     Context, Dot, Kind, NamespaceId, OriginId, Record, RecordRef, Timestamp, Token, Value,
     VersionVector, WallMicros, limits,
 };
-use crate::options::Durability;
+use crate::options::{Durability, Options};
 use crate::runtime::Runtime;
 use crate::{Error, Result};
 
@@ -239,7 +239,11 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             }
             (None, Some(_)) => &Context::default(),
         };
-        state.write(sibling, context)?;
+        let Options { replicated, alone, .. } = self.state.options;
+        match replicated && !alone && self.has_gap(self.partition_of(mutation.token)) {
+            true => state.write_in_block(sibling, context)?,
+            false => state.write(sibling, context)?,
+        }
         let record = self.stored(state, &base, &written, current);
         let lsn = self.append(&record.as_ref(), true)?;
         self.issue(mutation.token, dot);

@@ -14,6 +14,7 @@ use annulus_cluster::NodeId;
 use annulus_cluster::rebalance::ClusterMap;
 
 use crate::node::lookups::Lookups;
+use crate::node::replacement;
 use crate::node::{Node, State};
 use crate::pause::pause;
 
@@ -115,6 +116,7 @@ pub(crate) fn start(node: &Arc<Node>) -> io::Result<()> {
             {
                 node.monitor().set_awaits_dns(false);
             }
+            replacement::save(&node);
             node.admission.save_new_boots(&node.writable_dirs());
             pause_while_saving(&node);
         }
@@ -128,9 +130,7 @@ fn pause_while_saving(node: &Node) {
     let steps = if replacement.is_saved_complete() { 1 } else { SAVES_PER_PAUSE };
     for _ in 0..steps {
         pause(PAUSE / steps);
-        if !replacement.is_pending() {
-            replacement.save(&node.writable_dirs());
-        }
+        replacement::save(node);
     }
 }
 

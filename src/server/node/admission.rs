@@ -11,13 +11,13 @@ use std::sync::{Arc, OnceLock, RwLock};
 use annulus_cluster::NodeId;
 use annulus_net::peer_connection::LocalPeerInfo;
 use annulus_net::wire::boots::{Boot, BootInfo};
+use annulus_node::lifecycle::Replacement;
 
 use crate::boots::SharedBoots;
 use crate::error::NodeError;
 use crate::node::Node;
 use crate::node::conflict::Conflict;
 use crate::node::exclusion::Exclusion;
-use crate::node::replacement::Replacement;
 use annulus_config::boots::Boots;
 
 /// What a node knows of boots, and whether it may take part in its cluster.
@@ -53,11 +53,12 @@ impl Admission {
         self.boots.write().end_last(shard, log_end);
     }
 
-    /// Lists this boot in the directory, unless `check` refuses the directory. From then on the shards dial.
+    /// Calls `record` and lists this boot, unless `check` refuses the directory. From then on the shards dial.
     pub(crate) fn admit(
         &self,
         dirs: &[&Path],
         check: impl FnOnce(&BTreeMap<u32, LocalPeerInfo>) -> Result<(), NodeError>,
+        record: impl FnOnce() -> Result<(), NodeError>,
     ) -> Result<(), NodeError> {
         let shards = self.shards.read().expect("no holder of this lock panics").clone();
         // A new directory has no other boot, and is no copy.
@@ -66,6 +67,7 @@ impl Admission {
             self.boots.save(dirs)?;
             check(&shards)?;
         }
+        record()?;
         let boot = self.boot.get().copied().unwrap_or_default();
         let count = u32::try_from(shards.len()).unwrap_or(u32::MAX);
         self.boots.write().begin(boot, count);
@@ -80,7 +82,6 @@ impl Admission {
 
     /// Saves the boots of other nodes in the data directory, if any are new.
     pub(crate) fn save_new_boots(&self, dirs: &[&Path]) {
-        self.replacement.save(dirs);
         if self.is_admitted() {
             self.boots.save_if_dirty(dirs);
         }

@@ -39,6 +39,8 @@ pub(crate) struct Start {
     pub(crate) wall: WallMicros,
     /// Whether a part of the log was given up.
     pub(crate) has_lost_writes: bool,
+    /// When it took the place of a lost shard that had no other replica.
+    pub(crate) replaced_at: Option<WallMicros>,
 }
 
 /// The content of one file. Times are in microseconds since 2024-01-01.
@@ -52,7 +54,8 @@ impl ShardDowntime {
     fn add(&mut self, start: Start, retention_ms: u64) {
         let (from, now) = (start.floor.wall().0 + MARGIN_US, start.wall.0);
         // The clock may have been ahead at an earlier start.
-        self.lost_before = if start.has_lost_writes { now } else { self.lost_before.min(now) };
+        let lost_before = self.lost_before.max(start.replaced_at.map_or(0, |it| it.0));
+        self.lost_before = if start.has_lost_writes { now } else { lost_before.min(now) };
         self.periods.iter_mut().for_each(|it| it.end = it.end.min(start.floor.wall().0));
         self.periods.extend((start.floor > Timestamp::ZERO).then_some(from..now));
         // Older cursors have expired by the shard's clock, which is at or above the floor.
@@ -146,7 +149,12 @@ mod tests {
         for (shard, floor) in (0..).zip(floors) {
             let dir = dir.join(shard.to_string());
             std::fs::create_dir_all(&dir).unwrap();
-            let start = Start { floor: at(floor), wall: at(now).wall(), has_lost_writes: false };
+            let start = Start {
+                floor: at(floor),
+                wall: at(now).wall(),
+                has_lost_writes: false,
+                replaced_at: None,
+            };
             downtime.record(shard, &dir, start, &schema);
         }
         downtime

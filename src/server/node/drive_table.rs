@@ -10,6 +10,7 @@ use std::path::Path;
 use annulus_backup::mounts::{Mount, mount_of};
 use annulus_config::durable;
 use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
+use annulus_node::lifecycle::Lineage;
 use serde::{Deserialize, Serialize};
 
 pub(crate) const FILE_NAME: &str = "DRIVES";
@@ -24,10 +25,8 @@ pub(crate) struct DriveTable {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ShardEntry {
-    /// As in the shard's identity. It distinguishes a rebuilt shard from the lost one.
-    pub(crate) created_us: u64,
-    /// Its directory has a `LIFE` file with at least this boot epoch, unless it is an outdated copy. 0 if unknown.
-    pub(crate) boot_epoch: u64,
+    #[serde(flatten)]
+    pub(crate) lineage: Lineage,
     /// The absolute path of its data directory.
     pub(crate) dir: String,
     /// Where the file system of that directory was mounted, or `/` if it was not a volume.
@@ -51,7 +50,9 @@ impl DriveTable {
 
     /// The table for a snapshot, whose shards have no boot epoch.
     pub(crate) fn of_snapshot(mut self) -> DriveTable {
-        self.shards.iter_mut().for_each(|shard| shard.boot_epoch = 0);
+        self.shards
+            .iter_mut()
+            .for_each(|shard| shard.lineage = Lineage::new(shard.lineage.current.created_us));
         self
     }
 
@@ -63,7 +64,7 @@ impl DriveTable {
 
 impl ShardEntry {
     /// For a shard in this data directory, which need not exist yet.
-    pub(crate) fn new(dir: &Path, created_us: u64) -> ShardEntry {
+    pub(crate) fn new(dir: &Path, lineage: Lineage) -> ShardEntry {
         let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
         let existing = dir.ancestors().find_map(|it| it.canonicalize().ok()).unwrap_or_default();
         let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
@@ -72,12 +73,6 @@ impl ShardEntry {
             Mount::Root => "/".to_owned(),
             Mount::Volume | Mount::Missing(_) => top.unwrap_or(&existing).display().to_string(),
         };
-        ShardEntry {
-            created_us,
-            boot_epoch: 0,
-            dir: dir.display().to_string(),
-            mount_point,
-            is_pending: false,
-        }
+        ShardEntry { lineage, dir: dir.display().to_string(), mount_point, is_pending: false }
     }
 }

@@ -12,14 +12,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_engine::compaction::SharedSpace;
-use annulus_node::health::{Fault, Faults};
+use annulus_node::health::Fault;
+use annulus_node::lifecycle::DriveObservation;
 use annulus_node::metrics::{DiskLevel, DriveStatus};
 
 use crate::layout::dir_name;
 use crate::node::Node;
 use crate::node::data_directory::DataDirectory;
 use crate::node::disk_state::DiskState;
-use crate::node::health::ShardHealth;
 use crate::service_error::ServiceError;
 
 pub(crate) struct Drive {
@@ -46,6 +46,10 @@ pub(crate) struct FileSystem {
 impl Drive {
     pub(crate) fn dir(&self) -> &Path {
         self.directory.path()
+    }
+
+    pub(crate) fn observe(&self) -> DriveObservation {
+        DriveObservation { shards: self.shards.clone(), faults: self.state.faults() }
     }
 }
 
@@ -97,7 +101,7 @@ impl Node {
 
     /// Whether a drive still works, and other nodes can serve the shards of the rest.
     pub(crate) fn tolerates_failed_drives(&self) -> bool {
-        self.drives().iter().any(|drive| !self.has_failed(drive)) && self.has_other_members()
+        self.monitor().observe(self).tolerates_failed_drives()
     }
 
     /// Ends the process if the path of a drive in use leads to another directory. A failed drive may be unmounted.
@@ -135,16 +139,6 @@ impl Node {
         self.several_drives().iter().map(status_of).collect()
     }
 
-    /// The faults of each shard and its drive. Empty unless the node has several drives.
-    pub(crate) fn faults_by_shard(&self) -> Vec<Faults> {
-        let shards = self.health().iter().enumerate().take_while(|_| self.drives().len() > 1);
-        let of_shard = |(shard, health): (usize, &ShardHealth)| {
-            let space = Faults::of_disk_level(DiskLevel::of(health.disk_level()));
-            health.faults() | space | self.drive_of(shard).state.faults()
-        };
-        shards.map(of_shard).collect()
-    }
-
     pub(crate) fn is_full(&self, drive: &Drive) -> bool {
         let mut shards = drive.shards.iter().filter_map(|it| self.health().get(*it as usize));
         shards.any(|it| DiskLevel::of(it.disk_level()) >= DiskLevel::Refuse)
@@ -161,7 +155,7 @@ impl Node {
     }
 
     fn has_failed(&self, drive: &Drive) -> bool {
-        drive.state.faults().breakdown().is_some() || self.has_shard_with(drive, Fault::DiskFailed)
+        self.monitor().observe(self).has_failed(&drive.observe())
     }
 
     fn has_shard_with(&self, drive: &Drive, fault: Fault) -> bool {

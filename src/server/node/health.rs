@@ -10,7 +10,8 @@ use std::sync::{PoisonError, RwLock};
 use annulus_engine::log::LogStats;
 use annulus_engine::model::Instant;
 use annulus_engine::shard::{BackgroundTask, Closing, ClosingStage};
-use annulus_node::health::Faults;
+use annulus_node::health::{Fault, Faults};
+use annulus_node::lifecycle::ShardObservation;
 use annulus_node::metrics::{DiskLevel, RowCacheMetrics, TimingMetrics};
 
 /// Shortest time between two updates, in nanoseconds.
@@ -169,8 +170,12 @@ impl ShardHealth {
         self.votes_below.store(u64::from(generation) + 1, Ordering::Relaxed);
     }
 
-    pub(crate) fn can_vote(&self, generation: u32) -> bool {
-        u64::from(generation) < self.votes_below.load(Ordering::Relaxed)
+    pub(crate) fn observe(&self) -> ShardObservation {
+        ShardObservation {
+            faults: self.faults().with(Fault::ShardStalled, self.is_stalled()),
+            disk_level: DiskLevel::of(self.disk_level()),
+            votes_below: self.votes_below.load(Ordering::Relaxed),
+        }
     }
 
     pub(crate) fn note_log(&self, log: &LogStats) {

@@ -5,8 +5,6 @@
 //!
 //! Invariant: reading never waits for a shard, another node or the disk, so a stall cannot hide itself.
 
-mod votes;
-
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -15,17 +13,16 @@ use annulus_cluster::Topology;
 use annulus_node::health::{
     Assessment, Fault, Faults, HealthState, NodeCondition, Reach, Traffic, assess,
 };
+use annulus_node::lifecycle::{ClusterObservation, Observation, Readiness, Unready, Waits};
 use annulus_node::metadata::member_commands::Planned;
 use annulus_node::metadata::namespaces::Schema;
-use annulus_node::units::off_by;
 
 use crate::node::conflict;
+use crate::node::drives::Drive;
+use crate::node::health::ShardHealth;
 use crate::node::{Node, State};
 use crate::service_error::conflict_message;
 use annulus_admin::HealthReport;
-
-/// How long a node that has started waits for its connections to all members before it reports that it is ready.
-const CONNECTING_MAX: Duration = Duration::from_secs(10);
 
 /// A failure to store a schema counts for this long. The other nodes send the schema again every 10 s.
 const UNSTORED_SCHEMA_MAX: Duration = Duration::from_secs(30);
@@ -42,12 +39,9 @@ pub(crate) struct Monitor {
     peer_traffic: AtomicU64,
     planned_stops: RwLock<Vec<Planned>>,
     serving_since: OnceLock<Instant>,
-    /// Whether all members were reachable at some time since the start.
-    has_reached_all: AtomicBool,
+    readiness: Readiness,
     /// Whether the node's own name does not lead to it yet.
     awaits_dns: AtomicBool,
-    /// Whether the wait of `votes.rs` is over.
-    has_awaited_votes: AtomicBool,
     /// The epoch of the last schema that could not be stored, and when.
     unstored_schema: RwLock<Option<(u64, Instant)>>,
 }
@@ -61,36 +55,41 @@ struct ClusterView {
 }
 
 impl Monitor {
-    /// Why the node cannot serve clients; `None` if it can. The first reason that applies is reported. A full disk is
-    /// no reason: the node serves reads and deletes, and forwards other writes.
+    /// Why the node cannot serve clients; `None` if it can.
     pub(crate) fn unready_reason(&self, node: &Node) -> Option<String> {
-        let (state, faults) = (node.state(), self.faults(node));
-        let when = |applies: bool, reason: &str| applies.then(|| reason.to_owned());
-        when(state == State::Starting, "starting")
-            .or_else(|| when(state == State::Draining, "draining"))
-            .or_else(|| conflict::exists(node).then(conflict_message))
-            .or_else(|| {
-                let stops_node =
-                    |it: &Fault| *it == Fault::ShardStalled || !node.tolerates_failed_drives();
-                let breakdown = faults.breakdown().filter(stops_node)?;
-                Some(format!("this node has {}", breakdown.description()))
-            })
-            .or_else(|| {
-                let reason =
-                    "this node cannot store the cluster's metadata; free space on its disk";
-                when(faults.contains(Fault::MetadataOutdated), reason)
-            })
-            .or_else(|| clock_reason(node.clock_off_us()))
-            .or_else(|| {
-                let can_serve = self.assess(node).is_none_or(|(_, it)| it.can_serve);
-                when(!can_serve, "no quorum: this node reaches too few working replicas")
-            })
-            .or_else(|| when(self.is_connecting(), "connecting to the other nodes"))
-            .or_else(|| when(self.awaits_dns(), "waiting for the DNS record of this node"))
-            .or_else(|| self.vote_reason(node))
-            .or_else(|| {
-                when(self.awaits_archive(node), "waiting for the archive to include this node")
-            })
+        let assessed = self.assess(node);
+        let cluster =
+            assessed.as_ref().map(|(ClusterView { topology, schema, nodes }, assessment)| {
+                ClusterObservation { topology, schema, nodes, assessment }
+            });
+        let waits = Waits {
+            serving: self.serving_since.get().map_or(Duration::ZERO, Instant::elapsed),
+            has_conflict: conflict::exists(node),
+            awaits_dns: self.awaits_dns(),
+            awaits_archive: self.awaits_archive(node),
+        };
+        Some(match self.readiness.obstacle(&self.observe(node), cluster, waits)? {
+            Unready::Conflict => conflict_message(),
+            reason => reason.to_string(),
+        })
+    }
+
+    /// The faults of the whole node.
+    pub(crate) fn faults(&self, node: &Node) -> Faults {
+        self.observe(node).faults()
+    }
+
+    pub(crate) fn observe(&self, node: &Node) -> Observation {
+        let schema = node.schema();
+        Observation {
+            phase: node.state(),
+            shards: node.health().iter().map(ShardHealth::observe).collect(),
+            drives: node.drives().iter().map(Drive::observe).collect(),
+            metadata_faults: outage_faults(node, &schema)
+                .with(Fault::MetadataOutdated, self.is_outdated(&schema)),
+            clock_off_us: node.clock_off_us(),
+            has_other_members: node.has_other_members(),
+        }
     }
 
     /// Whether the loss of another node could leave a gap in the archive, because it does not include this one yet.
@@ -115,28 +114,6 @@ impl Monitor {
 
     pub(crate) fn set_awaits_dns(&self, awaits_dns: bool) {
         self.awaits_dns.store(awaits_dns, Ordering::Relaxed);
-    }
-
-    /// A quorum is not enough after a start: a rolling restart stops the next node when this one is ready, and that
-    /// node may be the only one that this one has reached so far.
-    fn is_connecting(&self) -> bool {
-        !self.has_reached_all.load(Ordering::Relaxed)
-            && cloned(&self.view).is_some()
-            && self.serving_since.get().is_some_and(|since| since.elapsed() < CONNECTING_MAX)
-    }
-
-    /// The faults of the whole node.
-    pub(crate) fn faults(&self, node: &Node) -> Faults {
-        let shards = node.health().iter();
-        let shards = shards.map(|it| it.faults().with(Fault::ShardStalled, it.is_stalled()));
-        let disk = Faults::of_disk_level(node.disk_level());
-        shards
-            .chain(node.drives().iter().map(|drive| drive.state.faults()))
-            .fold(disk | outage_faults(node, &node.schema()), |all, it| all | it)
-            .with(Fault::ClockWrong, node.clock_off_us() != 0)
-            .with(Fault::Stopping, node.state() == State::Draining)
-            .with(Fault::MetadataOutdated, self.is_outdated(&node.schema()))
-            .confined_to(&node.faults_by_shard())
     }
 
     /// Records that the cluster has a schema of this epoch, which this node has failed to store.
@@ -204,9 +181,7 @@ impl Monitor {
         peer_traffic: Traffic,
     ) {
         self.peer_traffic.store(peer_traffic.encode(), Ordering::Relaxed);
-        if nodes.iter().all(|it| it.reach != Reach::Unreachable) {
-            self.has_reached_all.store(true, Ordering::Relaxed);
-        }
+        self.readiness.note_members(&nodes);
         let mut view = write(&self.view);
         let known = view.take().filter(|it| {
             Arc::ptr_eq(&it.schema, schema) && it.topology.generation() == topology.generation()
@@ -260,15 +235,6 @@ pub(crate) fn outage_faults(node: &Node, schema: &Schema) -> Faults {
     Faults::default()
         .with(Fault::Conflict, conflict::stops_requests(node))
         .with(Fault::AwaitingNodes, node.admission.replacement.awaits_nodes(schema))
-}
-
-fn clock_reason(off_us: i64) -> Option<String> {
-    (off_us != 0).then(|| {
-        format!(
-            "this host's clock is {}: reads are served, but writes are refused until it is corrected",
-            off_by(off_us)
-        )
-    })
 }
 
 fn cloned<T: Clone>(lock: &RwLock<T>) -> T {

@@ -20,6 +20,7 @@ use annulus_engine::model::causality::ContextSecret;
 use annulus_engine::model::limits::MEMBER_SEQUENCE_MIN;
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::boots::Boot;
+use annulus_node::lifecycle::Stage;
 use annulus_node::metadata::acceptor::Registers;
 use annulus_node::metadata::members::new_address;
 use annulus_node::metadata::namespaces::Schema;
@@ -30,7 +31,7 @@ use crate::loopback;
 use crate::node::admission::refusal;
 use crate::node::data_directory::DataDirectory;
 use crate::node::exclusion::Exclusion;
-use crate::node::replacement::Replacement;
+use crate::node::replacement;
 use crate::node::{Node, NodeIdentity};
 use crate::pinning::Pinning;
 use crate::start::directory;
@@ -291,12 +292,10 @@ async fn begin_boot(
     }
     let new_peer = check_peer_address(node, &schema, NodeId::from(own))?;
     if node.is_new_list_member() {
-        Replacement::mark_new(dir)?;
+        replacement::write(dir, Stage::Unknown)?;
     }
     let is_standalone = boots.is_standalone;
-    if !is_standalone {
-        node.admission.replacement.load(dir)?;
-    }
+
     let secret = secret(dir, existing.is_some(), &key)?;
     let boot_epoch = boots.count_start(starts, existing.map_or(0, |found| found.shard_count));
     boots.save(dir)?;

@@ -98,6 +98,14 @@ pub(super) fn shards(dir: &Path) -> io::Result<Vec<PathBuf>> {
     paths.filter(|path| path.as_ref().map_or(true, is_shard)).collect()
 }
 
+/// Deletes the shards, and the files that stand for those on other drives.
+pub(super) fn remove_shards(dir: &Path) -> io::Result<()> {
+    let remove = |path: PathBuf| {
+        if path.is_file() { std::fs::remove_file(path) } else { std::fs::remove_dir_all(path) }
+    };
+    shards(dir)?.into_iter().try_for_each(remove)
+}
+
 /// Explains why the directory cannot be used, where the system's error does not.
 pub(crate) fn explain(dir: &Path, error: &Error) -> String {
     let Error::Io { path, source, .. } = error else { return error.to_string() };

@@ -6,6 +6,7 @@
 //! recover       gives the primary drive the newest metadata, and creates the successors of lost shards
 //!               (the rest of the start then uses only the primary drive)
 //! place_shards  assigns new shards, and copies the metadata to the other drives
+//! record_admission  disowns all other copies of the shards, once these have opened and no member objects
 //! ```
 //!
 //! Invariant: a shard that has served is never created again unnoticed. A node that has always had one directory gets
@@ -15,16 +16,20 @@ mod assignment;
 mod copies;
 mod inventory;
 mod loss;
+mod placeholders;
+mod returns;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use annulus_config::boots::Boots;
 use annulus_config::{Config, data_dirs, durable, room_needed};
 use annulus_engine::disk::Disk;
 use annulus_engine::driver::RingDisk;
 use annulus_engine::identity::{self, Identity};
 use annulus_engine::model::WallMicros;
+use annulus_node::lifecycle::Lineage;
 use annulus_node::units::Size;
 use annulus_tuning::numa::Numa;
 
@@ -32,13 +37,13 @@ use crate::error::NodeError;
 use crate::layout::{BOOT_EPOCH_NAME, dir_name};
 use crate::node::data_directory::DataDirectory;
 use crate::node::disk_state::DiskState;
-use crate::node::drive_table::ShardEntry;
+use crate::node::drive_table::{DriveTable, ShardEntry};
 use crate::node::drives::{Drive, FileSystem};
-use crate::node::{Node, NodeIdentity};
+use crate::node::{Node, NodeIdentity, replacement};
 use crate::pinning::Pinning;
 use crate::start::drives::assignment::Volumes;
-use crate::start::drives::inventory::{FoundShard, Inventory};
-use crate::start::{directory, first_start};
+use crate::start::drives::inventory::Inventory;
+use crate::start::{directory, first_start, survey};
 
 /// The configuration with the primary drive as its `data_dir`, and all directories of the given one.
 pub(crate) fn configure(given: &Config) -> Result<(Arc<Config>, Vec<PathBuf>), NodeError> {
@@ -75,7 +80,12 @@ pub(super) async fn recover(
     if !found.has_served() {
         return Ok(());
     }
-    copies::update_primary(&node.config().data_dir, &found.used_dirs())?;
+    let primary = &node.config().data_dir;
+    copies::update_primary(primary, &found.used_dirs())?;
+    if !node.config().accept_loss {
+        found.require_logs(&Boots::load(primary)?.unwrap_or_default())?;
+    }
+    returns::take_back(&found, primary)?;
     loss::replace_shards(&found, &locations, node.config(), disk, now).await
 }
 
@@ -144,40 +154,78 @@ pub(super) fn place_shards(
         volumes.assign(&locations, |shard, index| pinning.of(shard, count).is_within(near[index]));
     let drives = drives_of(locked, &locations, &volumes);
 
-    copies::distribute(&node.config().data_dir, drives.iter().map(Drive::dir))?;
+    let primary = &node.config().data_dir;
+    copies::distribute(primary, drives.iter().map(Drive::dir))?;
+    let lineages = found.shards.iter().map(|shard| match shard {
+        Some(shard) => found.lineage_of(shard).with_found(shard.directory),
+        None => Lineage::new(identity.created.0),
+    });
+    let is_given_up = node.config().accept_loss || identity.is_standalone;
+    let lineages: Vec<Lineage> =
+        lineages.map(|it| if is_given_up { it.without_original() } else { it }).collect();
     if drives.len() > 1 || !found.table.shards.is_empty() {
-        let entries = locations.iter().zip(&found.shards);
-        let entries = entries.map(|(index, shard)| record_boot(&dirs[*index], *shard, identity));
-        let table = found.table.with_shards(entries.collect::<Result<_, _>>()?);
+        for shard in found.shards.iter().flatten() {
+            record_boot(&dirs[shard.location], shard.identity.shard as usize, identity.boot_epoch)?;
+        }
+        let entries =
+            locations.iter().zip(&lineages).map(|(index, it)| ShardEntry::new(&dirs[*index], *it));
+        let table = found.table.with_shards(entries.collect());
         for drive in &drives {
             table.save(drive.dir()).map_err(NodeError::file(drive.dir()))?;
             tracing::info!(dir = %drive.dir().display(), shards = ?drive.shards, "using a drive");
         }
+        // Until all shards have opened, another copy of each may still take its place.
+        node.set_provisional(true);
+    }
+    if !identity.is_standalone {
+        let successors = (0..).zip(&lineages).filter(|(_, it)| it.original.is_some());
+        node.admission
+            .replacement
+            .load(replacement::read(primary)?, successors.map(|it| it.0).collect());
     }
     // Only this thread sets them.
     let _ = node.drives.set(drives);
-    Ok(())
+    placeholders::update(node).map_err(NodeError::file(primary))
 }
 
-/// Stores the boot epoch in a shard's directory, if that exists, and returns the shard's entry for the table.
-fn record_boot(
-    dir: &Path,
-    found: Option<FoundShard>,
-    node: &NodeIdentity,
-) -> Result<ShardEntry, NodeError> {
-    let Some(FoundShard { identity, .. }) = found else {
-        return Ok(ShardEntry::new(dir, node.created.0));
+/// Makes every other copy of the shards outdated.
+pub(crate) fn record_admission(node: &Node) -> Result<(), NodeError> {
+    let primary = &node.config().data_dir;
+    let Some(before) = DriveTable::load(primary).map_err(NodeError::file(primary))? else {
+        return Ok(());
     };
-    let (shard_dir, boot_epoch) = (dir.join(dir_name(identity.shard as usize)), node.boot_epoch);
-    let text = format!("{boot_epoch}\n");
-    let boot_epoch =
-        match durable::replace(&shard_dir, BOOT_EPOCH_NAME, text.as_bytes(), durable::READABLE) {
-            Ok(()) => boot_epoch,
-            // The file does not exist before the shard's second start.
-            Err(error) if durable::is_full(&error) => 0,
-            Err(source) => return Err(NodeError::File { path: shard_dir, source }),
-        };
-    Ok(ShardEntry { boot_epoch, ..ShardEntry::new(dir, identity.created.0) })
+    let (mut table, boot_epoch) =
+        (before.with_shards(before.shards.clone()), node.identity().map_or(0, |it| it.boot_epoch));
+    for (shard, entry) in table.shards.iter_mut().enumerate() {
+        entry.lineage.current.boot_epoch =
+            record_boot(node.drive_of(shard).dir(), shard, boot_epoch)?;
+    }
+    node.drives()
+        .iter()
+        .try_for_each(|drive| table.save(drive.dir()).map_err(NodeError::file(drive.dir())))
+}
+
+/// Lets an operator move shards freely after a stop, if the cluster has been finalized.
+pub(crate) fn end_boot(node: &Node) {
+    if node.drives().len() > 1
+        && node.require_all_drives().is_ok()
+        && let Err(error) = placeholders::update(node)
+    {
+        tracing::warn!(%error, "cannot delete the files that stand for the shards of other drives");
+    }
+}
+
+/// Stores the boot epoch in the directory of a shard on this drive. Returns the epoch that the directory then has.
+fn record_boot(dir: &Path, shard: usize, boot_epoch: u64) -> Result<u64, NodeError> {
+    let (path, text) = (dir.join(dir_name(shard)), format!("{boot_epoch}\n"));
+    if survey::read_boot_epoch(&path)? == Some(boot_epoch) {
+        return Ok(boot_epoch);
+    }
+    match durable::replace(&path, BOOT_EPOCH_NAME, text.as_bytes(), durable::READABLE) {
+        Ok(()) => Ok(boot_epoch),
+        Err(error) if durable::is_full(&error) => Ok(0),
+        Err(source) => Err(NodeError::File { path, source }),
+    }
 }
 
 /// The directories that have shards, in the order of their first shards.

@@ -62,7 +62,7 @@ pub(super) fn discard(dir: &Path) -> Result<(), NodeError> {
     let delete = || {
         // Without the identity, the next start repeats an interrupted deletion.
         remove(&dir.join(dir_name(0)), identity::FILE_NAME)?;
-        directory::shards(dir)?.iter().try_for_each(fs::remove_dir_all)?;
+        directory::remove_shards(dir)?;
         remove(dir, SECRET_NAME)?;
         remove(dir, drive_table::FILE_NAME)?;
         remove(dir, replacement::FILE_NAME)?;

@@ -109,9 +109,7 @@ fn set_aside(dir: &Path, target: &Path) -> io::Result<bool> {
     let is_handed_over = target.join(DECOMMISSIONED).exists();
     if is_handed_over {
         // Snapshots and the small files remain.
-        for name in names(target)?.iter().filter(|name| name.starts_with("shard-")) {
-            fs::remove_dir_all(target.join(name))?;
-        }
+        super::directory::remove_shards(target)?;
     }
     sync(dir)?;
     fs::rename(target, target.with_extension(""))?;

@@ -39,10 +39,11 @@ const QUERIED_MEMBERS_MAX: usize = 32;
 /// part; if it may not, the reason is recorded in the node.
 pub(crate) fn start(node: &Arc<Node>, sender: mpsc::Sender<MainEvent>) -> std::io::Result<()> {
     let node = Arc::clone(node);
-    let work = move || match node
-        .admission
-        .admit(&node.writable_dirs(), |shards| query_members(&node, shards))
-    {
+    let work = move || match node.admission.admit(
+        &node.writable_dirs(),
+        |shards| query_members(&node, shards),
+        || super::drives::record_admission(&node),
+    ) {
         Ok(()) => {
             node.changed();
             // The main thread waits for it.

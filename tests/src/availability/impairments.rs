@@ -14,7 +14,7 @@ use annulus_node::metadata::{acceptor, namespaces};
 use super::operations::{Before, Client, INCREMENT_SCRIPT, keys, puts};
 use super::session::{Outcome, Session, expect};
 use super::{MS, Run, SECOND};
-use crate::cluster::FULL_DISK_BYTES;
+use crate::cluster::{DriveEvent, FULL_DISK_BYTES};
 use crate::resp::Reply;
 
 /// A column of the table.
@@ -32,6 +32,8 @@ pub(super) struct Column {
     /// The impairment follows at once when all nodes are ready for the first time.
     pub(super) is_cluster_new: bool,
     pub(super) nodes_min: u32,
+    /// Each node has at least two shards, on separate drives.
+    pub(super) has_drives: bool,
 }
 
 /// What `/ready` reports on the impaired node.
@@ -52,7 +54,17 @@ const fn column(
     victim: Victim,
 ) -> Column {
     let (load, is_cluster_new, nodes_min) = (None, false, 3);
-    Column { name, impair, detection_ms, health, victim, load, is_cluster_new, nodes_min }
+    Column {
+        name,
+        impair,
+        detection_ms,
+        health,
+        victim,
+        load,
+        is_cluster_new,
+        nodes_min,
+        has_drives: false,
+    }
 }
 
 const WELL: Column = column("", |_| Ok(()), 0, &[Healthy], Victim::Ready);
@@ -87,6 +99,36 @@ pub(super) const COLUMNS: &[Column] = &[
         ..column("two disks full", fill_two_disks, 2_000, &[Unavailable], Victim::Ready)
     },
     Column { name: "two crashes while one is down", impair: crash_two_more, ..KILLED },
+    Column {
+        has_drives: true,
+        ..column(
+            "one drive failing",
+            |run| impair_drive(run, DriveEvent::Fail),
+            4_000,
+            &[Degraded],
+            Victim::Ready,
+        )
+    },
+    Column {
+        has_drives: true,
+        ..column(
+            "one drive full",
+            |run| impair_drive(run, DriveEvent::Fill),
+            2_000,
+            &[Degraded],
+            Victim::Ready,
+        )
+    },
+    Column {
+        has_drives: true,
+        ..column(
+            "one drive frozen",
+            |run| impair_drive(run, DriveEvent::Freeze(3_600 * SECOND)),
+            8_000,
+            &[Degraded],
+            Victim::Ready,
+        )
+    },
 ];
 
 /// A direction of the impaired node's messages.
@@ -163,6 +205,12 @@ fn impair_disk(run: &mut Run, fault: Fault) -> Outcome {
             run.cluster.inject_disk_fault(run.victim, shard, rule);
         }
     }
+    Ok(())
+}
+
+/// The first drive also has the votes of its node.
+fn impair_drive(run: &mut Run, event: DriveEvent) -> Outcome {
+    run.cluster.strike_drive(run.victim, run.victim % 2, event);
     Ok(())
 }
 

@@ -36,6 +36,8 @@ const SILENT: &[&str] = &[
     "cannot send",
     "disk stalled",
     "disk failing",
+    "one drive failing",
+    "one drive frozen",
     "killed in a new cluster",
     "two crashes while one is down",
 ];
@@ -64,7 +66,9 @@ pub(super) fn is_limited(column: &str, node_count: u32, needs: Need) -> bool {
         // A join also moves some partitions between the old nodes. A full one cannot receive any. Another one must begin
         // empty, or an old hint could bring back a deleted value, and it cannot drop its hints for the full node: they
         // are among the W copies of acknowledged writes. These moves end when those to the new node have freed space.
-        Need::AllReplicas => &[SILENT, STOPPED, &["disk full", "no free byte", "two disks full"]],
+        Need::AllReplicas => {
+            &[SILENT, STOPPED, &["disk full", "one drive full", "no free byte", "two disks full"]]
+        }
     };
     columns.concat().contains(&column)
 }

@@ -122,6 +122,31 @@ impl<'h> KeyFaults<'h> {
         })
     }
 
+    /// The times from which a linearizable key may change once to a value that some replica has. That requires an accepted
+    /// loss of a majority, or an undetected copy. The value that a copy has forgotten can also return.
+    pub(super) fn reversions(&self) -> Vec<u64> {
+        let mut times = Vec::new();
+        let mut losses: Vec<u64> = self
+            .replica_losses()
+            .filter(|(_, lost)| *lost > self.history.rules.replicas / 2)
+            .map(|it| it.0)
+            .collect();
+        for (mark, is_replica) in &self.marks {
+            match *mark {
+                Mark::LossAccepted { at } => {
+                    // Drives without an intact replica are disowned only afterwards.
+                    let converged = self.history.converged_before(at);
+                    let accepted = losses
+                        .extract_if(.., |lost| self.history.converged_before(*lost) <= converged);
+                    times.extend(accepted.map(|lost| lost.max(at)));
+                }
+                Mark::RolledBack { at, .. } if *is_replica => times.extend([at, at]),
+                _ => {}
+            }
+        }
+        times
+    }
+
     fn has_left(&self, removed: u32, time: u64) -> bool {
         let mut marks = self.history.marks.iter();
         marks.any(|it| matches!(*it, Mark::Left { node, at } if node == removed && at < time))

@@ -3,9 +3,8 @@
 //! Invariant checked: there is one order of all operations of a key in which each takes effect
 //! between its call and its reply, and each reply is what a plain variable would have returned.
 //! `register/search.rs` looks for that order. An operation without a reply may
-//! take effect at any time after its call, or never. Once a majority of the replicas may have lost
-//! their disks, the variable may change to any value once: what is left of a key is then what one
-//! of the remaining replicas had.
+//! take effect at any time after its call, or never. The variable may change to any value only where the
+//! manual allows that: see `KeyFaults::reversions`.
 //!
 //! The search is exponential in the worst case; it stops after a number of steps without a verdict, which
 //! `tally.rs` counts. Each key is checked separately, which is sufficient: linearizability is local.
@@ -124,7 +123,7 @@ fn operations(history: &History, key: u32) -> Vec<Operation> {
         found.push(Operation { id: Some(id), invoked: event.invoked, returned, step });
         found.extend(expiry(history, id));
     }
-    found.extend(losses(history, key).into_iter().map(|invoked| Operation {
+    found.extend(KeyFaults::of(history, key).reversions().into_iter().map(|invoked| Operation {
         id: None,
         invoked,
         returned: u64::MAX,
@@ -132,13 +131,6 @@ fn operations(history: &History, key: u32) -> Vec<Operation> {
     }));
     found.sort_by_key(|operation| operation.invoked);
     found
-}
-
-/// When a majority of the key's replicas may have lacked their data at once.
-fn losses(history: &History, key: u32) -> Vec<u64> {
-    let faults = KeyFaults::of(history, key);
-    let majorities = faults.replica_losses().filter(|(_, lost)| *lost > history.rules.replicas / 2);
-    majorities.map(|(at, _)| at).collect()
 }
 
 /// If the event puts a value with a TTL: its expiry, which deletes that value once some clock may have reached its time.

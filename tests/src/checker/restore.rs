@@ -19,7 +19,7 @@ pub(crate) fn check(
     let check_key = |key: u32, found: Option<&Seen>| {
         let writes = ledger.of_key(key);
         if let Some(seen) = found
-            && !history.put_of(seen.value).is_some_and(|put| put.invoked <= latest)
+            && history.put_of(seen.value).is_none_or(|put| put.invoked > latest)
         {
             return Some(format!("{seen:?} was written after {latest} ns"));
         }

@@ -8,16 +8,13 @@
 //! What a client had read is derived from the history alone, not from the context's bytes: the
 //! values in the reply, and those that they had replaced. A delete without a context replaces what
 //! its coordinator finds, so it explains the absence of everything begun before its reply or its deadline.
-//!
-//! The manual states one exception. A node that runs on an undetected copy of its disks has forgotten its own later
-//! writes, and its next write of such a key replaces them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Violation;
 use super::ledger::{Ledger, Write};
 use super::visibility::Visibility;
-use crate::history::{Call, Event, EventId, History, Mark, ValueId, origin_of};
+use crate::history::{Call, Event, EventId, History, ValueId};
 
 /// Which writes replaced which values.
 #[derive(Debug)]
@@ -29,8 +26,6 @@ pub(super) struct Replacements<'h> {
     replacers: BTreeMap<ValueId, Vec<EventId>>,
     /// Deletes without a context, by key.
     blind_deletes: BTreeMap<u32, Vec<EventId>>,
-    /// The writes that a copy of their coordinator has replaced.
-    forgotten: BTreeSet<EventId>,
 }
 
 impl<'h> Replacements<'h> {
@@ -40,7 +35,6 @@ impl<'h> Replacements<'h> {
             seen_by: BTreeMap::new(),
             replacers: BTreeMap::new(),
             blind_deletes: BTreeMap::new(),
-            forgotten: BTreeSet::new(),
         };
         let mut by_value: BTreeMap<ValueId, EventId> = BTreeMap::new();
         let keys: BTreeSet<u32> = history.events.iter().map(|event| event.key).collect();
@@ -52,9 +46,7 @@ impl<'h> Replacements<'h> {
             if write.value.is_none() && write.after.is_none() {
                 made.blind_deletes.entry(key).or_default().push(write.id);
             }
-            if is_replaced_by_copy(history, write, ledger.of_key(key)) {
-                made.forgotten.insert(write.id);
-            }
+
             let mut seen = BTreeSet::new();
             for value in known_after(history, write.after) {
                 seen.insert(value);
@@ -84,27 +76,13 @@ impl<'h> Replacements<'h> {
                 .filter(|id| before(id))
                 .any(|id| write.invoked < self.history.stamped_by(*id))
         });
-        replaced || blindly || self.forgotten.contains(&write.id)
+        replaced || blindly
     }
 
     /// The values that the write replaces on every replica that receives it.
     pub(super) fn replaced_by(&self, write: EventId) -> impl Iterator<Item = ValueId> + '_ {
         self.seen_by.get(&write).into_iter().flatten().copied()
     }
-}
-
-/// Whether the write's coordinator was rolled back to a copy without it, and then coordinated one of the `others` before
-/// that copy was refused.
-fn is_replaced_by_copy(history: &History, write: &Write, others: &[Write]) -> bool {
-    history.marks.iter().any(|mark| {
-        let Mark::RolledBack { node, copied, at } = *mark else { return false };
-        let is_own = |it: &Write| it.version.is_some_and(|it| it.dot.origin == origin_of(node));
-        let mut losses = history.marks.iter().filter_map(Mark::disks_gone);
-        let refused = losses.find(|it| it.0 == node && it.1 > at).map_or(u64::MAX, |it| it.1);
-        is_own(write)
-            && write.acked.is_some_and(|acked| copied <= acked && write.invoked <= at)
-            && others.iter().any(|it| is_own(it) && (at..refused).contains(&it.invoked))
-    })
 }
 
 /// The values that a client knows from the reply of this event.

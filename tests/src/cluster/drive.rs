@@ -231,6 +231,7 @@ impl SimCluster {
             self.note(format!("node {} is removed", address.node));
             self.stop(address.node);
         }
+        self.follow_replacement(address);
         self.observe(address.node);
         self.reconcile_members();
     }

@@ -17,6 +17,7 @@ use annulus_cluster::{NodeId, Topology};
 use annulus_engine::Result;
 use annulus_engine::disk::Disk as _;
 use annulus_engine::identity::Identity;
+use annulus_engine::model::PartitionId;
 use annulus_engine::model::causality::ContextSecret;
 use annulus_engine::model::{Instant, NodeClock, WallMicros};
 use annulus_engine::options::Options;
@@ -24,11 +25,12 @@ use annulus_engine::runtime::{Class, Runtime as _};
 use annulus_engine::shard::Shard;
 use annulus_engine::sim::{Rng, SimDisk, SimDiskOptions, SimExecutor, SimRuntime};
 use annulus_net::server_connection::{ConnectionOptions, ServerInfo};
-use annulus_net::wire::boots::BootInfo;
+use annulus_net::wire::boots::{BootInfo, BootList};
 use annulus_net::wire::hello::{
     FEATURE_DEADLINE, FEATURE_ITEMS, FEATURE_ONCE, Limits, VERSION, Welcome,
 };
 use annulus_node::health::Faults;
+use annulus_node::lifecycle::{LossRule, ShardDirectory};
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metrics::ShardSnapshot;
 use annulus_node::{
@@ -38,7 +40,7 @@ use annulus_node::{
 
 use super::monitor::Monitor;
 use super::redis::{RedisOptions, is_redis};
-use super::services::{Generations, ServicesOf, SharedServices, SimServices};
+use super::services::{Generations, Machine, ServicesOf, SharedServices, SimServices};
 use super::wires::{Input, NodeSet, SimLinks, SimMesh, SimWires};
 use crate::history::origin_of;
 use crate::network::{Packet, ShardAddress};
@@ -46,6 +48,8 @@ use crate::workload::HASH_SEED;
 
 /// The longest time that a clean stop may take, in nanoseconds.
 const DRAIN_NANOS: u64 = 10_000_000_000;
+/// The shortest time between a start and the creation of a directory that replaces its disk, in microseconds.
+const REPLACEMENT_US_MIN: u64 = 2_000_000;
 /// Signs contexts on all nodes.
 pub(super) const SECRET: ContextSecret = ContextSecret([3, 4]);
 pub(super) const CLUSTER: u128 = 7;
@@ -101,6 +105,8 @@ pub(super) struct Common {
     pub(super) knows_log_ends: bool,
     pub(super) redis: RedisOptions,
     pub(super) disabled_feed_rule: Option<annulus_node::FeedRule>,
+    pub(super) disabled_loss_rule: Option<LossRule>,
+    pub(super) has_separate_drives: bool,
     /// Whether nodes detect and gossip their faults.
     pub(super) is_monitored: bool,
     /// Whether some messages between shards are refused, and some requests of backups are lost.
@@ -145,9 +151,13 @@ pub(super) struct Host {
     pub(super) boot_epoch: u64,
     /// The boots by which restored disks are recognized.
     pub(super) boots: BootInfo,
-    /// When its disk was created.
-    created: WallMicros,
-    pub(super) replaces_lost_disk: bool,
+    pub(super) directory: ShardDirectory,
+    /// The greatest sequence with which one of its boot epochs began.
+    start_sequence_max: u64,
+    /// Whether its disk has missed a start of the node, whose votes it must then not use.
+    pub(super) has_outdated_votes: bool,
+    /// When it next publishes its state.
+    pub(super) next_note: Instant,
     /// A loop iteration may have something to do.
     pub(super) dirty: bool,
     /// When the shard server's next time-out is due.
@@ -155,13 +165,12 @@ pub(super) struct Host {
 }
 
 impl Host {
-    /// Creates a shard that is down, on a new disk; `boot_epoch` is its node's boot epoch.
+    /// Creates a shard that is down, on a new disk.
     pub(super) fn new(
         address: ShardAddress,
         group: u32,
         executor: &SimExecutor,
         disk: SimDiskOptions,
-        boot_epoch: u64,
     ) -> Host {
         let runtime = executor.runtime_of(group);
         // True time, whatever the node's own clock.
@@ -180,13 +189,27 @@ impl Host {
             packets: VecDeque::new(),
             wires: SimWires::default(),
             links: NodeSet::default(),
-            boot_epoch,
+            boot_epoch: 0,
             boots: BootInfo::default(),
-            created,
-            replaces_lost_disk: false,
+            directory: ShardDirectory { created_us: created.0, boot_epoch: 0 },
+            start_sequence_max: 0,
+            has_outdated_votes: false,
+            next_note: Instant(0),
             dirty: false,
             timeout: None,
         }
+    }
+
+    /// Gives a shard that is down an empty disk. Returns the time at which its directory is created.
+    pub(super) fn replace_disk(&mut self, options: SimDiskOptions) -> WallMicros {
+        // Replacing a real drive takes longer than a clock that the other nodes accept can be ahead.
+        let earliest_us =
+            self.start_sequence_max.max(self.directory.created_us) + REPLACEMENT_US_MIN;
+        let created_us = self.runtime.true_wall().0.max(earliest_us);
+        self.disk = SimDisk::new(&self.runtime, options);
+        self.directory = ShardDirectory { created_us, boot_epoch: 0 };
+        self.boots.own = BootList::default();
+        WallMicros(created_us)
     }
 
     pub(super) fn is_down(&self) -> bool {
@@ -273,13 +296,12 @@ impl Host {
         self.services.as_ref().is_some_and(|(services, _)| services.has_open_vote())
     }
 
-    /// Starts to open the shard; the first one to open also opens the node's services, on its first
-    /// disk.
+    /// Starts to open the shard; the first one to open also opens the node's services.
     pub(super) fn start(
         &mut self,
         common: &Common,
         shared: &SharedServices,
-        services_disk: &SimDisk,
+        machine: &Machine,
         clock: &Arc<NodeClock>,
     ) {
         assert!(self.is_down(), "a shard is started when it is down");
@@ -288,15 +310,19 @@ impl Host {
         }
         self.recorder = Recorder::new(self.runtime.clone());
         self.boot_epoch += 1;
+        self.directory.boot_epoch = self.boot_epoch;
         let slot = Slot::default();
         let (disk, runtime) = (self.disk.clone(), self.runtime.clone());
-        let identity = Identity { created: self.created, ..identity(self.address, common) };
+        let identity = Identity {
+            created: WallMicros(self.directory.created_us),
+            ..identity(self.address, common)
+        };
         let mut options = common.options;
         if let Some(durability) = common.redis.others_durability.filter(|_| self.address.node > 0) {
             options.log.durability = durability;
         }
         let (result_slot, shared) = (Rc::clone(&slot), Rc::clone(shared));
-        let owner = (node_id(self.address.node), services_disk.clone());
+        let owner = machine.clone();
         let first = common.schemas[self.address.node as usize].clone();
         let first = first.expect("only members are started");
         let (generations, recalls) = (Rc::clone(&common.generations), common.recalls);
@@ -467,6 +493,8 @@ impl Host {
         let worked = server.turn(&mut self.wires, &mut mesh, &mut links);
         let (sent, envelopes) = (mesh.sent, links.sent);
         server.end_turn();
+        self.start_sequence_max =
+            self.start_sequence_max.max(server.shard().start_sequence(PartitionId(0)));
         self.dirty = worked;
         self.timeout = server.next_timeout();
         let (bytes, closed) = self.wires.flush();
@@ -530,7 +558,7 @@ impl Host {
             services: Rc::new(ServicesOf(
                 Rc::clone(services),
                 common.moving_bytes_per_shard,
-                self.replaces_lost_disk,
+                common.disabled_loss_rule,
             )),
             replication: ReplicationOptions {
                 topology: Rc::new(topology.expect("a few equal members have a ring")),

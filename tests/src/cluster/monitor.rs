@@ -1,11 +1,11 @@
-//! What the server's threads add to the shard servers: a node's faults, its disk probe, its row in `status`, and
-//! whether it is ready.
+//! What the server's threads add to the shard servers: the probes of a node's drives, and the observations from which
+//! `annulus_node::lifecycle` derives its faults and its readiness.
 //!
-//! Invariant: it has the intervals of `src/server`, and computes the health with production's `assess`. It runs only
-//! after [`SimCluster::monitor_nodes`], because the faults change what the nodes gossip.
+//! Invariant: it has the intervals of `src/server`, and no rule of its own. It runs only after
+//! [`SimCluster::monitor_nodes`], because the faults change what the nodes gossip.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,11 +13,16 @@ use std::time::Duration;
 use annulus_cluster::Topology;
 use annulus_cluster::rebalance::ClusterMap;
 use annulus_engine::disk::Disk as _;
-use annulus_engine::model::Instant;
+use annulus_engine::model::{ClockState, Instant};
 use annulus_engine::runtime::{Class, Runtime as _};
+use annulus_engine::sim::{SimDisk, SimRuntime};
 use annulus_node::commands::{ClusterStatus, NodeDetails, Placement, StatusReply};
 use annulus_node::disk_level;
 use annulus_node::health::{Assessment, DiskSpeed, Fault, Faults, assess};
+use annulus_node::lifecycle::{
+    ClusterObservation, DriveObservation, Observation, Phase, Readiness, Replacement,
+    ShardObservation, Waits,
+};
 use annulus_node::metadata::member_commands::Planned;
 use annulus_node::metadata::upgrade::LEVELS;
 use annulus_node::metrics::{DiskLevel, NodeSnapshot};
@@ -25,28 +30,75 @@ use annulus_node::metrics::{DiskLevel, NodeSnapshot};
 use super::SimCluster;
 use super::host::Host;
 
-/// Interval at which shard 0 collects the faults, in nanoseconds.
-const NOTE_NANOS: u64 = 100_000_000;
-/// Pause between two probes of the disk, in nanoseconds.
+/// Interval at which the shards publish their state, in nanoseconds.
+pub(super) const NOTE_NANOS: u64 = 100_000_000;
+/// Pause between two probes of a drive, in nanoseconds.
 const PROBE_NANOS: u64 = 2_000_000_000;
-/// A probe that takes this long means a stalled disk, in nanoseconds.
+/// A probe that takes this long means a stalled drive, in nanoseconds.
 const STALLED_NANOS: u64 = 4_000_000_000;
 
-/// The state of a node's monitor since the node started.
+/// What the shards of a node have shared since it started.
 #[derive(Default)]
 pub(super) struct Monitor {
+    /// The drive of shard 0 comes first.
+    pub(super) drives: Vec<Rc<Drive>>,
+    pub(super) replacement: Replacement,
+    readiness: Readiness,
+    started: Instant,
     next_note: Cell<Instant>,
-    next_probe: Cell<Instant>,
-    probing_since: Cell<Option<Instant>>,
-    has_probe_failed: Cell<bool>,
-    disk_speed: RefCell<DiskSpeed>,
     faults: Cell<Faults>,
     disk_level: Cell<DiskLevel>,
     pub(super) planned_stops: RefCell<Vec<Planned>>,
-    pub(super) voting_shards: RefCell<BTreeSet<u32>>,
+    /// By shard: see [`ShardObservation::votes_below`].
+    pub(super) votes_below: RefCell<BTreeMap<u32, u64>>,
+}
+
+/// A drive and its probe. The disk of its first shard has the metadata.
+pub(super) struct Drive {
+    pub(super) disk: SimDisk,
+    pub(super) runtime: SimRuntime,
+    shards: Vec<u32>,
+    next_probe: Cell<Instant>,
+    probing_since: Cell<Option<Instant>>,
+    has_probe_failed: Cell<bool>,
+    speed: RefCell<DiskSpeed>,
+}
+
+impl Drive {
+    pub(super) fn new(disk: SimDisk, runtime: SimRuntime, shards: Vec<u32>) -> Rc<Drive> {
+        let (next_probe, probing_since, has_probe_failed, speed) = Default::default();
+        Rc::new(Drive { disk, runtime, shards, next_probe, probing_since, has_probe_failed, speed })
+    }
+
+    pub(super) fn faults(&self) -> Faults {
+        let is_stalled = |since| self.runtime.now().nanos_since(since) >= STALLED_NANOS;
+        Faults::default()
+            .with(Fault::DiskStalled, self.probing_since.get().is_some_and(is_stalled))
+            .with(Fault::DiskSlow, self.speed.borrow().is_slow())
+            .with(Fault::DiskFailed, self.has_probe_failed.get())
+    }
+
+    fn probe_if_due(self: &Rc<Drive>) {
+        let (drive, began) = (Rc::clone(self), self.runtime.now());
+        if self.probing_since.get().is_some() || began < self.next_probe.get() {
+            return;
+        }
+        self.probing_since.set(Some(began));
+        self.runtime.spawn(Class::Background, async move {
+            drive.has_probe_failed.set(drive.disk.sync_dir(Path::new("data")).await.is_err());
+            let now = drive.runtime.now();
+            drive.speed.borrow_mut().note_probe(Duration::from_nanos(now.nanos_since(began)));
+            drive.probing_since.set(None);
+            drive.next_probe.set(now.after_nanos(PROBE_NANOS));
+        });
+    }
 }
 
 impl Monitor {
+    pub(super) fn new(drives: Vec<Rc<Drive>>) -> Monitor {
+        Monitor { started: drives[0].runtime.now(), drives, ..Monitor::default() }
+    }
+
     /// The node's own part of the reply to `status`.
     pub(super) fn status(&self, node: u32) -> Vec<u8> {
         let placement = Placement {
@@ -66,19 +118,6 @@ impl Monitor {
         let status = ClusterStatus::of_one(StatusReply::of_one(&placement, &numbers), &details);
         serde_json::to_vec(&status).expect("plain data")
     }
-
-    fn begin_probe(self: Rc<Monitor>, host: &Host) {
-        let (disk, runtime) = (host.disk.clone(), host.runtime.clone());
-        let began = runtime.now();
-        self.probing_since.set(Some(began));
-        host.runtime.spawn(Class::Background, async move {
-            self.has_probe_failed.set(disk.sync_dir(Path::new("data")).await.is_err());
-            let duration = Duration::from_nanos(runtime.now().nanos_since(began));
-            self.disk_speed.borrow_mut().note_probe(duration);
-            self.probing_since.set(None);
-            self.next_probe.set(runtime.now().after_nanos(PROBE_NANOS));
-        });
-    }
 }
 
 impl SimCluster {
@@ -89,28 +128,55 @@ impl SimCluster {
 
     /// Follows each loop iteration of a node's first shard.
     pub(super) fn note_faults(&mut self, node: u32) {
-        let (now, hosts) = (self.now(), &self.nodes[node as usize].hosts);
-        let Some(monitor) = hosts[0].monitor().filter(|it| it.next_note.get() <= now) else {
+        let (now, first) = (self.now(), &self.nodes[node as usize].hosts[0]);
+        let Some(monitor) = first.monitor().filter(|it| it.next_note.get() <= now) else { return };
+        monitor.next_note.set(now.after_nanos(NOTE_NANOS));
+        let Some((server, observation)) = first.server().zip(self.observation(node)) else {
             return;
         };
-        monitor.next_note.set(now.after_nanos(NOTE_NANOS));
-        let probing_since = monitor.probing_since.get();
-        if probing_since.is_none() && monitor.next_probe.get() <= now {
-            Rc::clone(&monitor).begin_probe(&hosts[0]);
+        if observation.phase == Phase::Serving {
+            monitor.drives.iter().for_each(Drive::probe_if_due);
         }
-        let servers = || hosts.iter().filter_map(Host::server);
-        let level = servers().map(|server| server.shard().space_level()).max();
-        let Some(level) = level.map(disk_level) else { return };
-        let is_stalled = probing_since.is_some_and(|it| now.nanos_since(it) >= STALLED_NANOS);
-        let faults = servers()
-            .fold(Faults::of_disk_level(level), |all, server| all | server.faults())
-            .with(Fault::DiskStalled, is_stalled)
-            .with(Fault::DiskSlow, monitor.disk_speed.borrow().is_slow())
-            .with(Fault::DiskFailed, monitor.has_probe_failed.get())
-            .with(Fault::Stopping, !self.nodes[node as usize].wanted);
-        monitor.faults.set(faults);
-        monitor.disk_level.set(level);
-        self.nodes[node as usize].hosts[0].note_condition(faults);
+        monitor.faults.set(observation.faults());
+        monitor.disk_level.set(observation.disk_level());
+        monitor.readiness.note_members(&server.conditions());
+        self.nodes[node as usize].hosts[0].note_condition(monitor.faults.get());
+    }
+
+    /// `None` unless the node's first shard has opened.
+    fn observation(&self, number: u32) -> Option<Observation> {
+        let node = &self.nodes[number as usize];
+        let (monitor, server) = node.hosts[0].monitor().zip(node.hosts[0].server())?;
+        let of_shard = |host: &Host| ShardObservation {
+            faults: host.server().map(|it| it.faults()).unwrap_or_default(),
+            disk_level: host
+                .server()
+                .map(|it| disk_level(it.shard().space_level()))
+                .unwrap_or_default(),
+            votes_below: monitor
+                .votes_below
+                .borrow()
+                .get(&host.address.shard)
+                .copied()
+                .unwrap_or(0),
+        };
+        let of_drive =
+            |it: &Rc<Drive>| DriveObservation { shards: it.shards.clone(), faults: it.faults() };
+        Some(Observation {
+            phase: match (node.wanted, self.is_up(number)) {
+                (false, _) => Phase::Draining,
+                (true, false) => Phase::Starting,
+                (true, true) => Phase::Serving,
+            },
+            shards: node.hosts.iter().map(of_shard).collect(),
+            drives: monitor.drives.iter().map(of_drive).collect(),
+            metadata_faults: Faults::default(),
+            clock_off_us: match node.hosts[0].runtime.node_clock().map(|it| it.state()) {
+                Some(ClockState::Off(micros)) => micros,
+                _ => 0,
+            },
+            has_other_members: !server.topology().is_alone(),
+        })
     }
 
     /// The health that a node exports as its metric; `None` if the node does not run.
@@ -127,22 +193,27 @@ impl SimCluster {
         (topology.generation() == map.generation).then_some((topology, map))
     }
 
-    /// Whether `/ready` would succeed, apart from the limits on its waits after a start.
+    /// Whether `/ready` succeeds.
     pub(crate) fn is_ready(&self, node: u32) -> bool {
-        let hosts = &self.nodes[node as usize].hosts;
-        let can_vote = |monitor: Rc<Monitor>| {
-            let faults = monitor.faults.get();
-            monitor.voting_shards.borrow().len() == hosts.len()
-                && !faults.contains(Fault::NoMetadata)
-        };
-        hosts[0].monitor().is_some_and(can_vote) && self.can_serve(node)
+        self.is_ready_after(node, Duration::ZERO) == Some(true)
     }
 
     /// Whether `/ready` would succeed once its waits after a start are over.
     pub(crate) fn can_serve(&self, node: u32) -> bool {
-        let monitor = self.nodes[node as usize].hosts[0].monitor();
-        self.is_up(node)
-            && monitor.is_some_and(|it| it.faults.get().breakdown().is_none())
-            && self.assessment(node).is_some_and(|it| it.can_serve)
+        self.is_ready_after(node, Duration::from_secs(3_600)) == Some(true)
+    }
+
+    fn is_ready_after(&self, node: u32, delay: Duration) -> Option<bool> {
+        let (host, assessment) = (&self.nodes[node as usize].hosts[0], &self.assessment(node)?);
+        let (server, monitor, schema) = (host.server()?, host.monitor()?, &host.schema()?);
+        let cluster = ClusterObservation {
+            topology: server.topology(),
+            schema,
+            nodes: &server.conditions(),
+            assessment,
+        };
+        let serving = Duration::from_nanos(self.now().nanos_since(monitor.started)) + delay;
+        let waits = Waits { serving, ..Waits::default() };
+        Some(monitor.readiness.obstacle(&self.observation(node)?, Some(cluster), waits).is_none())
     }
 }

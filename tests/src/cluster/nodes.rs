@@ -6,12 +6,14 @@
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use annulus_engine::model::{ClockState, NodeClock};
 use annulus_engine::runtime::{Class, Runtime as _};
+use annulus_engine::sim::SimDiskOptions;
 use annulus_engine::sim::{Fault, Rule};
 
 use std::sync::Arc;
 
-use super::host::Host;
-use super::services::SharedServices;
+use super::drives::DriveFiles;
+use super::host::{Host, node_id};
+use super::services::{Machine, SharedServices};
 use super::{LOG_OPERATIONS_MAX, SimCluster, disk_options};
 use crate::history::Mark;
 
@@ -38,13 +40,19 @@ impl SimCluster {
         let schema = self.common.schemas[node as usize].as_ref();
         let is_alone = schema.and_then(|it| it.map()).is_none_or(|map| map.members.len() < 2);
         let state = if is_alone { ClockState::Right } else { ClockState::Unknown };
-        let (node, common) = (&mut self.nodes[node as usize], &self.common);
-        if node.hosts.iter().all(Host::is_down) {
+        if self.is_down(node) {
+            let has_outdated_votes = self.nodes[node as usize].hosts[0].has_outdated_votes;
+            let machine = Machine {
+                node: node_id(node),
+                monitor: self.find_drives(node),
+                has_outdated_votes,
+            };
+            let (node, common) = (&mut self.nodes[node as usize], &self.common);
             let clock = Arc::new(NodeClock::new(node.hosts[0].runtime.host_clocks(), state));
             node.wanted = true;
             node.disturbed = now;
-            let (shared, disk) = (SharedServices::default(), node.hosts[0].disk.clone());
-            node.hosts.iter_mut().for_each(|host| host.start(common, &shared, &disk, &clock));
+            let shared = SharedServices::default();
+            node.hosts.iter_mut().for_each(|host| host.start(common, &shared, &machine, &clock));
         }
     }
 
@@ -97,16 +105,20 @@ impl SimCluster {
         let at = self.now().0;
         self.replace_disks(node);
         self.history_log.mark(Mark::DiskLost { node, at });
+        // A single node on an empty disk is a new cluster.
+        if self.node_count() == 1 {
+            self.history_log.mark(Mark::LossAccepted { at });
+        }
     }
 
     pub(super) fn replace_disks(&mut self, node: u32) {
         self.restored.remove(&node);
+        self.unadmitted.remove(&node);
+        self.nodes[node as usize].files = DriveFiles::of_replacement();
         let seed = self.rng.next_u64();
         for host in &mut self.nodes[node as usize].hosts {
-            let Host { address, group, boot_epoch, .. } = *host;
-            let disk = disk_options(seed ^ u64::from(group), self.disk_nanos_max);
-            *host = Host::new(address, group, &self.executor, disk, boot_epoch);
-            host.replaces_lost_disk = true;
+            host.replace_disk(disk_options(seed ^ u64::from(host.group), self.disk_nanos_max));
+            host.boots.last_seen.clear();
         }
     }
 
@@ -211,6 +223,12 @@ impl SimCluster {
         }
     }
 
+    /// Makes every running shard purge what it may.
+    pub fn compact_all(&mut self) {
+        let shards = self.nodes.iter().flat_map(|node| &node.hosts).filter_map(Host::shard);
+        shards.for_each(|shard| shard.request_compaction(None, self.now()));
+    }
+
     /// Makes a shard's disk fail by this rule.
     pub fn inject_disk_fault(&mut self, node: u32, shard: u32, rule: Rule) {
         let now = self.now();
@@ -226,6 +244,7 @@ impl SimCluster {
     /// Ends the faults of a shard's disk.
     pub fn heal_disk(&mut self, node: u32, shard: u32) {
         self.disk(node, shard).clear_faults();
+        self.disk(node, shard).set_capacity(SimDiskOptions::default().capacity);
         self.disk(node, shard).cut_power_at(u64::MAX);
         self.end_disk_fault(node);
     }
@@ -236,6 +255,7 @@ impl SimCluster {
             self.halted(group);
         }
         self.network.heal(self.now());
+        self.drives.accepts_losses = true;
         for node in 0..self.node_count() {
             self.resume(node);
             (0..self.shard_count(node)).for_each(|shard| self.heal_disk(node, shard));

@@ -5,19 +5,19 @@
 //! refused node gets new disks. Taking a node's current disks for an old copy is a violation.
 
 use annulus_engine::runtime::Runtime as _;
-use annulus_engine::sim::SimDisk;
 use annulus_net::wire::boots::{Boot, BootInfo, LastSeen};
 
+use super::SimCluster;
+use super::drives::{DriveFiles, UnmountedDisk};
 use super::host::{Host, node_id};
-use super::{REGISTERS, SimCluster};
 use crate::checker::Violation;
 use crate::history::{Mark, origin_of};
 use crate::network::{Packet, ShardAddress};
 
 /// An earlier copy of a node's disks, with the boots known there.
 pub(super) struct DiskCopy {
-    made_at: u64,
-    shards: Vec<(SimDisk, BootInfo)>,
+    shards: Vec<(UnmountedDisk, BootInfo)>,
+    files: DriveFiles,
 }
 
 impl Host {
@@ -39,9 +39,9 @@ impl Host {
 impl SimCluster {
     /// Copies a node's current disks, as a snapshot of its volumes does.
     pub fn copy_disks(&mut self, node: u32) {
-        let hosts = &self.nodes[node as usize].hosts;
-        let copy = |host: &Host| (host.disk.fork_onto(&host.runtime), host.boots.clone());
-        let copy = DiskCopy { made_at: self.now().0, shards: hosts.iter().map(copy).collect() };
+        let super::Node { hosts, files, .. } = &self.nodes[node as usize];
+        let copy = |host: &Host| (host.copy_disk(self.now().0), host.boots.clone());
+        let copy = DiskCopy { shards: hosts.iter().map(copy).collect(), files: files.clone() };
         self.disk_copies.insert(node, copy);
     }
 
@@ -49,15 +49,19 @@ impl SimCluster {
     pub fn restore_disks(&mut self, node: u32) {
         self.crash(node);
         let Some(copy) = self.disk_copies.remove(&node) else { return };
+        self.note_rollback(node, copy.shards[0].0.since);
+        self.nodes[node as usize].files = copy.files;
         for (host, (disk, boots)) in self.nodes[node as usize].hosts.iter_mut().zip(copy.shards) {
-            (host.disk, host.boots) = (disk, boots);
+            host.mount(disk);
+            host.boots = boots;
         }
+    }
+
+    /// Some disks of a node were replaced by copies from this time.
+    pub(super) fn note_rollback(&mut self, node: u32, copied: u64) {
         self.restored.insert(node);
-        let at = self.now().0;
-        self.history_log.mark(Mark::DiskLost { node, at });
-        if self.common.knows_copies && self.common.knows_log_ends {
-            self.history_log.mark(Mark::RolledBack { node, copied: copy.made_at, at });
-        }
+        self.unadmitted.insert(node, copied);
+        self.history_log.mark(Mark::DiskLost { node, at: self.now().0 });
     }
 
     /// The number of copies that were refused.
@@ -68,26 +72,6 @@ impl SimCluster {
 
     fn host(&self, address: ShardAddress) -> &Host {
         &self.nodes[address.node as usize].hosts[address.shard as usize]
-    }
-
-    /// Whether some node would recognize the node's disks as a copy, but none such is reachable.
-    ///
-    /// With linearizable keys an operator does not let such a node run: together with a replica
-    /// that was also down it is a majority that lacks what the third replica acknowledged.
-    fn is_undetectable_copy(&self, node: u32) -> bool {
-        let has_registers =
-            self.common.schemas.iter().flatten().any(|schema| schema.get(REGISTERS).is_some());
-        if !has_registers || !self.common.knows_copies || !self.restored.contains(&node) {
-            return false;
-        }
-        let knows = |other: &u32| {
-            let others = self.nodes[*other as usize].hosts.iter();
-            let mut pairs = others.zip(&self.nodes[node as usize].hosts);
-            !self.kept_down.contains(other)
-                && pairs.any(|(queried, own)| !queried.assumes_directory_current(own))
-        };
-        let mut knowing = (0..self.node_count()).filter(knows).peekable();
-        knowing.peek().is_some() && !knowing.any(|other| self.can_query(node, other))
     }
 
     /// Whether a node that starts gets replies from another.
@@ -106,12 +90,16 @@ impl SimCluster {
                 self.nodes[it as usize].hosts.iter().zip(&self.nodes[node as usize].hosts);
             pairs.any(|(queried, own)| !queried.assumes_directory_current(own))
         });
-        self.kept_down.remove(&node);
         if is_refused && self.common.knows_copies {
-            self.refuse_copy(node);
-        } else if self.is_undetectable_copy(node) {
-            self.kept_down.insert(node);
-            self.kill(node);
+            return self.refuse_copy(node);
+        }
+        self.record_admission(node);
+        if let Some(copied) = self.unadmitted.remove(&node)
+            && self.common.knows_copies
+            && self.common.knows_log_ends
+        {
+            self.drives.stats.undetected_copies += 1;
+            self.history_log.mark(Mark::RolledBack { node, copied, at: self.now().0 });
         }
     }
 
@@ -125,6 +113,10 @@ impl SimCluster {
         if from.boots.own.present() != Some(packet.seen.boot) {
             // It was in flight when its sender stopped.
             return true;
+        }
+        // A node dials no other before it is admitted.
+        if self.unadmitted.contains_key(&packet.from.node) {
+            return false;
         }
         let copy = match (to.assumes_directory_current(from), from.assumes_directory_current(to)) {
             (false, _) => packet.from.node,

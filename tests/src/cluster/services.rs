@@ -1,5 +1,5 @@
-//! The services of a simulated node: its namespaces and its acceptor state for them, on the disk of
-//! its first shard.
+//! The services of a simulated node: its namespaces, on every drive, and its acceptor state for them, on the
+//! first one.
 //!
 //! Invariant: they store what production stores, in the same files and in the same order: a vote or
 //! a schema is durable before it is reported to any other node or client. All shards of a node
@@ -8,25 +8,30 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::consensus::{Acceptor, RegisterId};
+use annulus_engine::disk::Disk as _;
 use annulus_engine::model::{Instant, WallMicros};
 use annulus_engine::runtime::Runtime as _;
 use annulus_engine::sim::{SimDisk, SimRuntime};
 use annulus_net::wire::status::Status;
 use annulus_node::commands::change::SchemaChange;
 use annulus_node::commands::{Command, NsOutcome};
-use annulus_node::metadata::acceptor::{Registers, state_of};
+use annulus_node::health::Fault;
+use annulus_node::lifecycle::LossRule;
+use annulus_node::metadata::acceptor::{self, Registers, state_of};
 use annulus_node::metadata::compression::Compression;
 use annulus_node::metadata::member_commands::Planned;
 use annulus_node::metadata::namespaces::{self, Schema};
 use annulus_node::{AdminJob, HeartbeatBoard, NodeServices, Recalled, RedisScripts, Vote};
+use futures_util::future::{Either, join_all, select};
 use futures_util::lock::Mutex;
 
-use super::monitor::Monitor;
+use super::monitor::{Drive, Monitor, NOTE_NANOS};
 use super::options::CLUSTER_SECRET;
 
 /// Every schema that any node ever had, by generation.
@@ -113,6 +118,49 @@ pub(super) struct SimServices {
 /// Opened by the first shard of a node that starts, and shared with the others.
 pub(super) type SharedServices = Rc<Mutex<Option<Rc<SimServices>>>>;
 
+/// The node whose services are opened.
+#[derive(Clone)]
+pub(super) struct Machine {
+    pub(super) node: NodeId,
+    pub(super) monitor: Rc<Monitor>,
+    pub(super) has_outdated_votes: bool,
+}
+
+/// Gives every drive the newest schema that any has, or else `first`.
+async fn load_schema(drives: &[Rc<Drive>], first: &Schema) -> annulus_engine::Result<Schema> {
+    let mut stored = Vec::new();
+    for drive in drives {
+        stored.push(Schema::load(&drive.disk, dir()).await?);
+    }
+    let newest = stored.iter().flatten().max_by_key(|it| it.epoch()).unwrap_or(first);
+    for (drive, _) in drives.iter().zip(&stored).filter(|(_, it)| it.as_ref() != Some(newest)) {
+        drive.disk.create_dir(dir()).await?;
+        drive.disk.sync_dir(Path::new("")).await?;
+        newest.save(&drive.disk, dir()).await?;
+    }
+    Ok(newest.clone())
+}
+
+/// Stores the schema on each drive that does not stall. One is enough.
+async fn save_schema(drives: &[Rc<Drive>], schema: &Schema) -> Result<(), String> {
+    let save = async |drive: &Rc<Drive>| {
+        let stalled = async {
+            while drives.len() == 1 || !drive.faults().contains(Fault::DiskStalled) {
+                drive.runtime.sleep_until(drive.runtime.now().after_nanos(NOTE_NANOS)).await;
+            }
+        };
+        match select(pin!(stalled), pin!(schema.save(&drive.disk, dir()))).await {
+            Either::Left(_) => Err("the drive is stalled".to_owned()),
+            Either::Right((saved, _)) => saved.map_err(|error| error.to_string()),
+        }
+    };
+    join_all(drives.iter().map(save))
+        .await
+        .into_iter()
+        .reduce(Result::or)
+        .expect("a node has a drive")
+}
+
 fn dir() -> &'static Path {
     Path::new("data")
 }
@@ -121,7 +169,7 @@ impl SimServices {
     /// Opens the services of a node that starts: from its files, or with `first` on a new disk.
     pub(super) async fn open(
         shared: &SharedServices,
-        (node, disk): (NodeId, SimDisk),
+        Machine { node, monitor, has_outdated_votes }: Machine,
         first: &Schema,
         generations: Rc<RefCell<Generations>>,
         recalls: bool,
@@ -130,13 +178,12 @@ impl SimServices {
         if let Some(services) = &*shared {
             return Ok(Rc::clone(services));
         }
-        let schema = match Schema::load(&disk, dir()).await? {
-            Some(schema) => schema,
-            None => {
-                first.save(&disk, dir()).await?;
-                first.clone()
-            }
-        };
+        let (schema, disk) =
+            (load_schema(&monitor.drives, first).await?, monitor.drives[0].disk.clone());
+        if has_outdated_votes && Registers::load(&disk, dir(), node).await?.is_some() {
+            disk.remove(&dir().join(acceptor::FILE_NAME)).await?;
+            disk.sync_dir(dir()).await?;
+        }
         let registers = Registers::load(&disk, dir(), node).await?;
         let mut registers = registers.unwrap_or_else(|| Registers::new(node));
         if !recalls {
@@ -153,7 +200,7 @@ impl SimServices {
             changing: Mutex::new(()),
             registers: Mutex::new(registers),
             generations,
-            monitor: Rc::default(),
+            monitor,
             scripts: Arc::default(),
             heartbeats: Arc::default(),
         });
@@ -177,14 +224,34 @@ impl SimServices {
     }
 }
 
-/// A shard's reference to its node's services, how many bytes of partitions move to a shard at a time, and whether its
-/// disk replaces a lost one.
+/// A shard's reference to its node's services, how many bytes of partitions move to a shard at a time, and the rule that
+/// it ignores.
 #[derive(Clone)]
-pub(super) struct ServicesOf(pub(super) Rc<SimServices>, pub(super) u64, pub(super) bool);
+pub(super) struct ServicesOf(
+    pub(super) Rc<SimServices>,
+    pub(super) u64,
+    pub(super) Option<LossRule>,
+);
 
 impl NodeServices for ServicesOf {
     fn may_lack_data(&self) -> bool {
-        self.2
+        self.0.monitor.replacement.may_lack_data()
+    }
+
+    fn is_unconfirmed(&self, shard: u32) -> bool {
+        self.0.monitor.replacement.is_unconfirmed(shard)
+    }
+
+    fn confirm_successor(&self, shard: u32) {
+        self.0.monitor.replacement.confirm(shard);
+    }
+
+    fn is_loss_accepted(&self) -> bool {
+        self.0.monitor.replacement.is_loss_accepted()
+    }
+
+    fn obeys(&self, rule: LossRule) -> bool {
+        self.2 != Some(rule)
     }
 
     fn begin(&self, command: &str, _arguments: &str) -> AdminJob {
@@ -201,8 +268,8 @@ impl NodeServices for ServicesOf {
         self.0.monitor.planned_stops.borrow().clone()
     }
 
-    fn note_can_vote(&self, shard: u32, _generation: u32) {
-        self.0.monitor.voting_shards.borrow_mut().insert(shard);
+    fn note_can_vote(&self, shard: u32, generation: u32) {
+        self.0.monitor.votes_below.borrow_mut().insert(shard, u64::from(generation) + 1);
     }
 
     fn add_secret(&self, changed: &mut Schema) -> std::io::Result<()> {
@@ -254,7 +321,9 @@ impl NodeServices for ServicesOf {
             let _one_change_at_a_time = services.changing.lock().await;
             services.generations.borrow_mut().note(services.node, &schema);
             if schema.epoch() > services.shared_schema().epoch() {
-                schema.save(&services.disk, dir()).await.map_err(failed)?;
+                save_schema(&services.monitor.drives, &schema)
+                    .await
+                    .map_err(|what| (Status::FAILED, what))?;
                 *services.schema.borrow_mut() = Rc::new(schema);
                 services.changes.set(services.changes.get() + 1);
             }

@@ -99,6 +99,8 @@ impl ClusterScenario {
             older_format: 1 + u16::try_from(formats.below(u64::from(LEVELS.highest) - 1))
                 .expect("a few"),
             planted_bug: None,
+            has_separate_drives: false,
+            disabled_loss_rule: None,
             starts_balanced: false,
             nodes_per_host: 1,
             partition_bits: 3,
@@ -128,6 +130,7 @@ impl ClusterScenario {
             changes,
             splits,
             rebalances: 0,
+            drive_incidents: 0,
             finalizations: formats.below(4),
             kills,
             restores,

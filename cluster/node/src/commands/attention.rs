@@ -57,6 +57,10 @@ fn of_fault(id: u32, fault: Fault) -> Option<Attention> {
              its disk. If there is none, an archive may still have older writes, and can be restored into a \
              new cluster. To continue with this cluster's data, accept the loss: annulus recover --force"
         }
+        Fault::ReplicasLost => {
+            "check the mounts of all nodes, and restart them with their original drives. If those drives are lost, \
+             accept the loss of their keys: annulus recover --force"
+        }
         Fault::MetadataOutdated => {
             "it refuses clients until it can write to its data directory; free space on its disk"
         }
@@ -83,7 +87,9 @@ fn of_node(
     let (id, faults) = (node.id, details.map(|it| it.faults).unwrap_or_default());
     let is_drained = details.is_some_and(|it| it.is_drained);
     // Such a node does not catch up by itself.
-    let is_stuck = faults.contains(Fault::MajorityLost) || faults.contains(Fault::AwaitingNodes);
+    let is_stuck = faults
+        .iter()
+        .any(|it| matches!(it, Fault::MajorityLost | Fault::ReplicasLost | Fault::AwaitingNodes));
     let others = all_details.iter().filter(|(other, _)| **other != id);
     let awaited = others
         .clone()

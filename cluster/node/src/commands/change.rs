@@ -90,6 +90,8 @@ pub(crate) enum MetadataChange {
     Rejoin(NodeId, Join),
     /// Remove lost members, however few remain.
     Recover(RecoveryPlan),
+    /// Invalidate the cursors of the feeds that still have these IDs.
+    RenewFeeds(Vec<u64>),
 }
 
 /// What all members of a new cluster have reported.
@@ -164,6 +166,10 @@ impl MetadataChange {
                 return recovery::rejoin(*lost, join, schema, apply_base);
             }
             MetadataChange::Recover(plan) => plan.apply(schema),
+            MetadataChange::RenewFeeds(ids) => {
+                crate::metadata::namespaces::renew_feeds_with_ids(&mut changed, ids);
+                Ok(with_reply(json!({}), changed))
+            }
             MetadataChange::Namespace(change, now) => {
                 change.complete(apply_base(&change.base(), schema)?, *now)
             }

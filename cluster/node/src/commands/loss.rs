@@ -30,7 +30,7 @@ pub(crate) fn linearizable_groups(schema: &Schema) -> Vec<PlacementGroup> {
 }
 
 /// Refuses to remove `nodes` if a partition of theirs would then lack a majority of intact replicas. `topology` is that
-/// of `schema`. The `incomplete` nodes have lost their disks and not caught up.
+/// of `schema`. The `incomplete` nodes have a failed drive, or a new one that has not caught up.
 pub(crate) fn check_removal(
     schema: &Schema,
     topology: &Topology,
@@ -81,7 +81,8 @@ pub(crate) fn check_concurrent_removal(schema: &Schema, node: NodeId) -> Result<
     check_removal(schema, &topology, &[node.0], &BTreeSet::new())
 }
 
-fn is_replaced(schema: &Schema, node: NodeId) -> bool {
+/// Whether the node is being removed by force.
+pub(crate) fn is_replaced(schema: &Schema, node: NodeId) -> bool {
     schema.map().and_then(|map| map.member(node)).is_some_and(|it| it.state == MemberState::Dead)
 }
 

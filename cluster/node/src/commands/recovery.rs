@@ -240,6 +240,12 @@ impl ClusterStatus {
         incomplete.map(|(id, _)| *id).collect()
     }
 
+    /// The same, and the nodes with a failed drive.
+    pub(crate) fn nodes_with_lost_data(&self) -> BTreeSet<u32> {
+        let failed = self.details.iter().filter(|(_, it)| it.faults.may_have_lost_data());
+        failed.map(|(id, _)| *id).chain(self.incomplete_nodes()).collect()
+    }
+
     /// Whether an incomplete node keeps this partition on another drive than those that it has lost.
     fn has_intact_drive(&self, node: NodeId, topology: &Topology, partition: PartitionId) -> bool {
         let drives = || self.details.get(&node.0).into_iter().flat_map(|it| &it.drives);
@@ -252,7 +258,8 @@ impl ClusterStatus {
     /// Whether replicas stay incomplete until an operator accepts a loss.
     #[must_use]
     pub fn has_lost_majority(&self) -> bool {
-        self.details.values().any(|details| details.faults.contains(Fault::MajorityLost))
+        let mut faults = self.details.values().map(|details| details.faults);
+        faults.any(|it| it.contains(Fault::MajorityLost) || it.contains(Fault::ReplicasLost))
     }
 
     /// The nodes that are down and not being removed yet.
@@ -377,7 +384,8 @@ impl Recover {
         let has_majority = method == Method::Register && !status.is_half_lost(&membership);
         let incomplete = status.incomplete_nodes();
         let may_revert = status.has_lost_majority()
-            || loss::check_removal(schema, topology, &lost, &incomplete).is_err();
+            || loss::check_removal(schema, topology, &lost, &status.nodes_with_lost_data())
+                .is_err();
         if has_majority && !is_applied && !may_revert {
             return Err(RecoveryError::HasMajority);
         }

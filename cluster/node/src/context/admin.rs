@@ -119,6 +119,22 @@ pub trait NodeServices {
         false
     }
 
+    /// Whether this shard replaces a lost one that may still return. It must then store nothing.
+    #[doc(hidden)]
+    fn is_unconfirmed(&self, _shard: u32) -> bool {
+        false
+    }
+
+    /// Records that other replicas have the data of such a shard, or that an operator accepts its loss.
+    #[doc(hidden)]
+    fn confirm_successor(&self, _shard: u32) {}
+
+    /// False only in a test that shows what the rule is for.
+    #[doc(hidden)]
+    fn obeys(&self, _rule: crate::lifecycle::LossRule) -> bool {
+        true
+    }
+
     /// With several drives, the bytes that the node can store before the first of them is full.
     #[doc(hidden)]
     fn usable_free_bytes(&self) -> Option<u64> {

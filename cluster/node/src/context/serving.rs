@@ -99,6 +99,8 @@ pub(crate) struct ServingState {
     pub(crate) withheld_since: Cell<Option<Instant>>,
     /// The partitions of those replicas.
     pub(crate) withheld: crate::context::withheld::Withheld,
+    /// Whether this shard replaces a lost one, and no other replica of some partition is intact.
+    pub(crate) has_no_source: Cell<bool>,
     /// The faults of the members, as gossip has last delivered them.
     pub(crate) reported: ReportedFaults,
     /// Whether this shard may lack writes that it refused. Set by `replication/missed_writes.rs`.

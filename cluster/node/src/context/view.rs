@@ -45,8 +45,8 @@ impl<D: Disk, R: Runtime> Replica for View<'_, D, R> {
         self.shard.has_gap(partition)
     }
 
-    fn has_kept_own_siblings(&self, partition: PartitionId) -> bool {
-        self.shard.has_kept_own_siblings(partition)
+    fn is_founded(&self, partition: PartitionId) -> bool {
+        self.shard.is_founded(partition)
     }
 
     fn records_max(&self, partition: PartitionId) -> u64 {

@@ -47,6 +47,8 @@ pub enum Fault {
     MetadataOutdated = 14,
     /// Writes and syncs have been slow for several seconds, so other replicas coordinate the writes.
     DiskSlow = 15,
+    /// A drive is empty, and no other replica has some of its partitions. It stays empty until an operator accepts that.
+    ReplicasLost = 16,
 }
 
 /// The token space of a placement group is divided into this many *slices*. The shards of 2, 3, 4, 6, 8 or 12 equal
@@ -107,6 +109,7 @@ impl Fault {
         Fault::Behind,
         Fault::MetadataOutdated,
         Fault::DiskSlow,
+        Fault::ReplicasLost,
     ];
 
     /// The name in JSON and in the metrics.
@@ -129,6 +132,7 @@ impl Fault {
             Fault::Behind => "behind",
             Fault::MetadataOutdated => "metadata_outdated",
             Fault::DiskSlow => "disk_slow",
+            Fault::ReplicasLost => "replicas_lost",
         }
     }
 
@@ -152,6 +156,7 @@ impl Fault {
             Fault::Behind => "not caught up after a full disk",
             Fault::MetadataOutdated => "outdated metadata that it cannot replace",
             Fault::DiskSlow => "a slow disk",
+            Fault::ReplicasLost => "an empty drive with partitions that no other node has",
         }
     }
 
@@ -242,6 +247,11 @@ impl Faults {
         self.stores_data() && !self.contains(Fault::DiskSlow)
     }
 
+    /// Whether writes that the node has acknowledged may be gone.
+    pub(crate) fn may_have_lost_data(self) -> bool {
+        self.contains(Fault::Incomplete) || self.contains(Fault::DiskFailed)
+    }
+
     /// Whether the node serves reads although it misses writes that other nodes acknowledge.
     #[inline]
     pub(crate) fn lacks_writes(self) -> bool {
@@ -283,6 +293,7 @@ impl Faults {
             Fault::DiskFull,
             Fault::Incomplete,
             Fault::MajorityLost,
+            Fault::ReplicasLost,
         ];
         faults.into_iter().fold(self, Faults::without)
     }

@@ -29,7 +29,9 @@ use annulus_engine::model::{NamespaceId, WallMicros};
 
 use crate::metadata::compression::Compression;
 pub use crate::metadata::namespaces::feed::Feed;
-pub(crate) use crate::metadata::namespaces::feed::{renew_feeds, renew_feeds_after_removal};
+pub(crate) use crate::metadata::namespaces::feed::{
+    renew_feeds, renew_feeds_after_removal, renew_feeds_with_ids,
+};
 use crate::metadata::namespaces::ids::IdRanges;
 pub(crate) use crate::metadata::namespaces::items::enable_items;
 pub use crate::metadata::namespaces::level::Level;

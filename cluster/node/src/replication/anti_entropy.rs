@@ -5,6 +5,7 @@
 //! between. Messages may be lost, duplicated or late, because each round repeats everything that matters.
 
 mod gaps;
+mod renewal;
 
 use annulus_cluster::anti_entropy::Census;
 use annulus_engine::disk::Disk;
@@ -16,11 +17,13 @@ use crate::context::view::View;
 use crate::context::{Context, Network};
 use crate::metrics::ReplicationLag;
 use crate::replication::anti_entropy::gaps::GapSearch;
+use crate::replication::anti_entropy::renewal::FeedRenewal;
 use crate::replication::feed::Feeds;
 use crate::replication::rebalance::moves::Moves;
 use crate::replication::replica::Replica;
 use crate::replication::streaming::catch_up::CatchUp;
 use crate::replication::streaming::rebuild::Rebuild;
+use crate::replication::succession;
 
 /// Interval of rounds, in nanoseconds.
 const EXCHANGE_NANOS: u64 = 20_000_000;
@@ -42,6 +45,7 @@ pub(super) struct AntiEntropy {
     /// Where the search for hints to drop continues, while it is under way.
     next_fallback: Option<PartitionId>,
     gaps: GapSearch,
+    pub(super) renewal: FeedRenewal,
     /// The generation of the last topology in which this shard has reported that it can vote.
     can_vote: Option<u32>,
 }
@@ -53,6 +57,7 @@ impl AntiEntropy {
             next_check: now,
             next_fallback: None,
             gaps: GapSearch::default(),
+            renewal: FeedRenewal::default(),
             can_vote: None,
         }
     }
@@ -74,8 +79,10 @@ impl AntiEntropy {
         feeds.retain_deletes(cx, &replica.tracking);
         cx.advance_expiry_horizon(&replica.tracking);
         let mut view = View { shard: &cx.store, wall: cx.wall };
-        let AntiEntropy { next_exchange, next_check, next_fallback, gaps, can_vote } = self;
+        let AntiEntropy { next_exchange, next_check, next_fallback, gaps, renewal, can_vote } =
+            self;
         let tracking = &mut replica.tracking;
+        succession::follow(cx, tracking);
         let Network { outbox, peers, .. } = &mut cx.network;
         tracking.poll(cx.now, &mut view, &mut |to, message| {
             let is_up = peers.contains_key(&to.node);
@@ -84,7 +91,10 @@ impl AntiEntropy {
             }
             is_up
         });
-        let wanted = tracking.sync_wanted(cx.now, &view, &|node| peers.contains_key(&node));
+        let wanted = tracking.sync_wanted_from(cx.now, &view, &|tracking, node, partition| {
+            cx.network.peers.contains_key(&node)
+                && succession::may_copy(cx, tracking, node, partition)
+        });
         let floors = tracking.take_floors(cx.now);
         let is_moving = cx.schema.map().is_some_and(|map| !map.is_settled());
         let pause = match tracking.is_under_way() {
@@ -107,7 +117,7 @@ impl AntiEntropy {
             done.extend(checked.filter(|partition| tracking.fallback_done(*partition, &view)));
             *next_fallback = fallbacks.next();
         }
-        let closed = gaps.check_some(cx, tracking, feeds);
+        let closed = gaps.check_some(cx, tracking, feeds, renewal);
         if replica.hints.count_moved(cx, &replica.tracking)
             || next_fallback.is_some()
             || gaps.is_under_way()

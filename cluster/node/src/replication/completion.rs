@@ -21,6 +21,7 @@ use annulus_engine::runtime::Runtime;
 use crate::commands::loss::linearizable_groups;
 use crate::context::Context;
 use crate::context::view::View;
+use crate::replication::succession;
 
 /// How long replicas are withheld before that is a fault, in nanoseconds. A node that has just restarted also announces
 /// the promise zero, until all nodes have replied to it.
@@ -67,6 +68,28 @@ pub(super) fn withhold<D: Disk, R: Runtime>(
     closed.len() < before
 }
 
+/// The same for a partition that cannot close, because force-removed members never reply. They stay listed while
+/// `succession.rs` keeps the partition from moving.
+pub(super) fn withhold_beside_removed<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    tracking: &Tracking,
+    partition: PartitionId,
+) -> bool {
+    let (removed, view) = (force_removed(cx), View { shard: &cx.store, wall: cx.wall });
+    let is_withheld = !removed.is_empty()
+        && succession::may_revert(cx, tracking, partition)
+        && tracking.caught_up_without(partition, &removed, &view).is_some();
+    if is_withheld {
+        cx.watched.serving.withheld.insert(partition);
+    }
+    is_withheld
+}
+
+fn force_removed<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Vec<NodeId> {
+    let members = cx.schema.map().into_iter().flat_map(|map| &map.members);
+    members.filter(|it| it.state == MemberState::Dead).map(|it| it.info.id).collect()
+}
+
 /// Records whether a check of all partitions has withheld any.
 pub(super) fn note_withheld<D: Disk, R: Runtime>(cx: &Context<D, R>, is_any: bool) {
     let since = &cx.watched.serving.withheld_since;
@@ -76,17 +99,16 @@ pub(super) fn note_withheld<D: Disk, R: Runtime>(cx: &Context<D, R>, is_any: boo
 /// Completes the replicas of a node that has joined while force-removed members are still listed.
 ///
 /// Those members never reply, and are listed until their partitions have moved. A move may need this node's vote on a
-/// linearizable key, so waiting for them could last for ever. A new node has no earlier writes that they could report.
+/// linearizable key, so waiting for them could last for ever. A new node has no earlier writes that they could report,
+/// and an operator who accepts a loss gives up those of a successor.
 pub(super) fn add_joined<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     tracking: &Tracking,
     gaps: impl Iterator<Item = PartitionId>,
     closed: &mut Vec<GapClosed>,
 ) {
-    let members = cx.schema.map().into_iter().flat_map(|map| &map.members);
-    let removed: Vec<NodeId> =
-        members.filter(|it| it.state == MemberState::Dead).map(|it| it.info.id).collect();
-    if removed.is_empty() || cx.may_lack_data() {
+    let removed = force_removed(cx);
+    if removed.is_empty() || (cx.may_lack_data() && !cx.services.is_loss_accepted()) {
         return;
     }
     let (store, view) = (&cx.store, View { shard: &cx.store, wall: cx.wall });

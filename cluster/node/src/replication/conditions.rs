@@ -55,13 +55,13 @@ pub(crate) fn of_members<D: Disk, R: Runtime>(
     cx.network.topology.nodes().iter().map(condition).collect()
 }
 
-/// The members that have last reported incomplete replicas, including those that are down since.
+/// The members that have last reported incomplete replicas or a failed drive, including those that are down since.
 pub(crate) fn incomplete_members<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     gossip: &Gossip,
 ) -> BTreeSet<u32> {
     let members = of_members(cx, gossip).into_iter();
-    members.filter(|it| it.faults.contains(Fault::Incomplete)).map(|it| it.node.0).collect()
+    members.filter(|it| it.faults.may_have_lost_data()).map(|it| it.node.0).collect()
 }
 
 /// The traffic of the other nodes that answer probes.
@@ -83,6 +83,7 @@ pub(crate) fn faults_of_shard<D: Disk, R: Runtime>(
         .with(Fault::DiskFailed, store.is_poisoned())
         .with(Fault::Incomplete, is_incomplete)
         .with(Fault::MajorityLost, is_incomplete && completion::awaits_operator(cx))
+        .with(Fault::ReplicasLost, cx.watched.serving.has_no_source.get())
         .with(Fault::Behind, is_catching_up(cx))
         .with(Fault::Damaged, !store.unknown_ranges().is_empty())
         // A single node needs no other node to get its vote.

@@ -52,7 +52,6 @@ use crate::context::reply::Target;
 use crate::context::serving::RequestKind;
 use crate::context::timing::Label;
 use crate::context::truncation::HeldRequest;
-use crate::context::view::View;
 use crate::context::{Context, TASKS_MAX};
 use crate::health::Fault;
 use crate::metadata::namespaces::{Availability, Mode, Namespace, QuorumRule};
@@ -595,14 +594,15 @@ impl Replication {
         namespace: &Namespace,
         partition: PartitionId,
     ) -> bool {
-        let view = View { shard: &cx.store, wall: cx.wall };
         match (namespace.mode, request) {
             (Mode::Linearizable, _) => {
                 cx.store.is_founded(partition) && !cx.store.is_unknown(request.token())
             }
             (_, Request::Get(_)) => true,
             // A replica that may lack its own writes must not write a version vector that covers them.
-            (Mode::Siblings, _) if !self.replica.tracking.may_write_siblings(partition, &view) => {
+            (Mode::Siblings, _)
+                if !self.sequences.may_write_siblings(cx, &self.replica.tracking, partition) =>
+            {
                 false
             }
             _ => super::feed::may_stamp(self, cx, &namespace.name, partition),

@@ -29,7 +29,7 @@ mod present;
 use std::collections::BTreeMap;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::anti_entropy::Tracking;
+use annulus_cluster::anti_entropy::{Succession, Tracking};
 use annulus_cluster::coordinator::plan::{Plan, PlanRequest, Routing, plan};
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;
@@ -257,10 +257,13 @@ pub(super) fn may_stamp<D: Disk, R: Runtime>(
     partition: PartitionId,
 ) -> bool {
     let view = View { shard: &cx.store, wall: cx.wall };
+    let tracking = &replication.replica.tracking;
     cx.store.lost_after().is_none()
-        || !(cx.may_lack_data() || cx.schema.feed(namespace).is_some())
-        || !replication.feeds.obeys(FeedRule::EarlierPromises)
-        || has_passed_earlier_promises(&view, &replication.replica.tracking, partition)
+        || (tracking.succession() != Succession::Unconfirmed
+            && !super::succession::is_outnumbered(cx, tracking, partition)
+            && (!(cx.may_lack_data() || cx.schema.feed(namespace).is_some())
+                || !replication.feeds.obeys(FeedRule::EarlierPromises)
+                || has_passed_earlier_promises(&view, tracking, partition)))
 }
 
 fn refusal(status: Status, message: impl Into<String>) -> AdminError {

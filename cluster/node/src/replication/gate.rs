@@ -38,7 +38,7 @@ pub(crate) enum Obstacle {
     ClockUnknown,
     /// Its clock differs from those of the other nodes by this many microseconds.
     ClockOff(u64),
-    /// It has promised to assign no timestamps: it stops, or no other node has replied since its last clean stop.
+    /// It assigns no versions: it stops, or still needs replies of other nodes after its start.
     HandedOver,
 }
 

@@ -170,13 +170,15 @@ impl Handovers {
 
 impl Replication {
     /// Continues with what the previous boot epoch has left on disk.
-    pub(crate) fn restore_handovers<D: Disk, R: Runtime>(&mut self, store: &Shard<D, R>) {
+    pub(super) fn restore_handovers<D: Disk, R: Runtime>(&mut self, store: &Shard<D, R>) {
         if let Some(last_member) = store.found_handover().map(NodeId) {
             self.handovers.phase = Phase::Returning { last_member };
         }
         let Some(handover) = store.found_note().and_then(decode_note) else { return };
         self.replica.tracking.restore_handover(handover);
         self.handovers.reopened_gaps = store.gaps();
+        // The other gaps consist of skipped sequences, and restrict nothing.
+        self.handovers.reopened_gaps.retain(|partition| !store.is_founded(*partition));
     }
 
     /// Begins the handover of a shard that has finished its requests. Returns whether the handover has ended.

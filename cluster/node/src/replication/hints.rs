@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use annulus_cluster::Topology;
-use annulus_cluster::anti_entropy::Tracking;
+use annulus_cluster::anti_entropy::{Succession, Tracking};
 use annulus_cluster::hints::{HintQuota, size_of};
 use annulus_cluster::message::PeerMessage;
 use annulus_engine::disk::Disk;
@@ -48,7 +48,7 @@ pub(super) struct Hint {
     bytes: u64,
 }
 
-/// The hint quota is full.
+/// The hint quota is full, or the shard must stay empty.
 pub(super) struct QuotaFull;
 
 impl Hints {
@@ -81,6 +81,9 @@ impl Hints {
         bytes: u64,
     ) -> Result<Option<Hint>, QuotaFull> {
         let partition = token.partition(topology.partition_bits());
+        if tracking.succession() == Succession::Unconfirmed {
+            return Err(QuotaFull);
+        }
         if tracking.is_holder(partition) {
             return Ok(None);
         }

@@ -304,6 +304,8 @@ impl Replication {
                     // Before the reply confirms the sender's new epoch.
                     self.keys.bar();
                     self.keys.replica_lost(cx, from.node);
+                    // The sender assigns no version until it has this shard's announcements.
+                    self.anti_entropy.next_exchange = cx.now;
                 }
                 let view = View { shard: &cx.store, wall: cx.wall };
                 let (tracking, outbox) = (&mut self.replica.tracking, &mut cx.network.outbox);
@@ -316,7 +318,7 @@ impl Replication {
                     cx.metrics.borrow_mut().counters.peer_refused += 1;
                 }
             }
-            PeerMessage::Sync { .. } => catch_up::serve(cx, from, message),
+            PeerMessage::Sync { .. } => catch_up::serve(cx, &self.replica.tracking, from, message),
             PeerMessage::SyncPage { id, .. } => match PageId::decode(*id) {
                 PageId::Repair(id) => self.repair.take_page(cx, from, id, message, raw),
                 PageId::Session(id) if self.rebuild.awaits(id) => {
@@ -347,6 +349,7 @@ impl Replication {
         self.forwards.targets.link_up(cx.now, node);
         self.note_shard_count(cx, node, shard_count);
         self.replica.tracking.await_replies(node);
+        self.anti_entropy.next_exchange = cx.now;
         if shard_count != cx.map.count() {
             self.operations.batches.note_shard_count(shard_count);
         }

@@ -67,7 +67,7 @@ pub(super) fn rejoin<D: Disk, R: Runtime>(
             if is_linked || !status.is_down(lost.0) {
                 return Err(RecoveryError::AddressInUse { address: join.peer, node: lost }.into());
             }
-            check_removal(&schema, &topology, &[lost.0], &status.incomplete_nodes())?;
+            check_removal(&schema, &topology, &[lost.0], &status.nodes_with_lost_data())?;
             tracing::warn!(
                 node = lost.0,
                 address = join.peer,

@@ -6,12 +6,14 @@
 
 mod batches;
 
+use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::{Census, PeerShard, Tracking};
 use annulus_cluster::coordinator::read::digest;
 use annulus_cluster::linearizable::value;
 use annulus_cluster::message::{PeerMessage, ReadResult, Reason, Want, WriteResult};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
+use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::{Instant, Kind, NamespaceId, Record, RecordRef, Token, VersionVector};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Found, MergedIn, Probe, Shard};
@@ -28,6 +30,7 @@ use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::{Mode, Namespace, Schema};
 use crate::replication::hints::{Hint, Hints, QuotaFull};
+use crate::replication::succession;
 
 /// Partitions counted in one step, between requests.
 const COUNTED_AT_ONCE: usize = 64;
@@ -62,6 +65,10 @@ impl Replica {
             Ok(mode) => mode,
             Err((status, reason)) => return self.refuse_peer(cx, from, id, status, reason),
         };
+        if record.kind == Kind::Siblings && !self.may_merge_state(cx, from.node, record) {
+            let result = WriteResult::Refused(Status::UNAVAILABLE.0, Reason::Status);
+            return origin.map_or((), |_| cx.network.answer_write(from, id, result));
+        }
         match self.hints.admit_record(&cx.network.topology, &self.tracking, record) {
             Ok(hint) => self.merge(cx, mode, origin, deadline, record, hint),
             Err(QuotaFull) if id != 0 => {
@@ -71,6 +78,24 @@ impl Replica {
             // Read repair: the replicas have the record, or get it by catch-up.
             Err(QuotaFull) => {}
         }
+    }
+
+    /// Besides its write, a state contains the earlier siblings that its coordinator has.
+    fn may_merge_state<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        from: NodeId,
+        record: &RecordRef<'_>,
+    ) -> bool {
+        let count_new = |state: KeyState<'_>| {
+            state.siblings().iter().filter(|it| !cx.store.has_seen(record.token, it.dot)).count()
+        };
+        succession::may_copy(
+            cx,
+            &self.tracking,
+            from,
+            record.token.partition(cx.map.partition_bits()),
+        ) || KeyState::of_record(record).map_or(0, count_new) <= 1
     }
 
     fn merge<D: Disk, R: Runtime>(

@@ -275,17 +275,6 @@ fn lost_writes_are_unseen_until_replicas_refill_them() {
 }
 
 #[test]
-fn accepted_loss_leaves_own_siblings_in_doubt() {
-    let (mut world, ..) = logged(true);
-    let partition = crate::model::PartitionId(0);
-    world.disk.flip_bit(&segment(1), (64 << 10) * 8 + 555);
-    let shard = try_open(&world, OnDamage::Accept).expect("the loss is accepted");
-    assert!(shard.has_gap(partition) && !shard.has_kept_own_siblings(partition));
-    stop(&mut world, shard, 1);
-    assert!(!world.open().has_kept_own_siblings(partition));
-}
-
-#[test]
 fn stored_bounds_survive_a_crash_but_not_an_accepted_loss() {
     use crate::disk::OpenMode;
     let (mut world, ..) = logged(true);

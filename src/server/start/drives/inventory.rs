@@ -10,11 +10,14 @@ use annulus_backup::mounts::{Mount, mount_of, resolved};
 use annulus_config::SHARDS_MAX;
 use annulus_config::boots::Boots;
 use annulus_engine::identity::{self, Identity};
+use annulus_engine::recover::LOG_DIR;
 use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
+use annulus_node::lifecycle::{Lineage, ShardDirectory, Stage, Provenance};
 
 use crate::error::NodeError;
 use crate::layout::dir_name;
 use crate::node::drive_table::{self, DriveTable};
+use crate::node::replacement;
 use crate::start::{directory, first_start, recycle, survey};
 
 pub(super) struct Inventory<'a> {
@@ -30,6 +33,7 @@ pub(super) struct FoundShard {
     /// The index of its directory.
     pub(super) location: usize,
     pub(super) identity: Identity,
+    pub(super) directory: ShardDirectory,
 }
 
 impl<'a> Inventory<'a> {
@@ -57,8 +61,23 @@ impl<'a> Inventory<'a> {
                 .map_err(|error| failed(about(drive_table::FILE_NAME, &error)))?;
             if let Some(newer) = table.filter(|it| it.generation > inventory.table.generation) {
                 inventory.table = newer;
+                if replacement::read(dir)? != Stage::Unconfirmed {
+                    inventory
+                        .table
+                        .shards
+                        .iter_mut()
+                        .for_each(|it| it.lineage = it.lineage.without_original());
+                }
             }
-            found.extend(identities.into_iter().map(|identity| FoundShard { location, identity }));
+            for identity in identities {
+                let boot_epoch =
+                    survey::read_boot_epoch(&dir.join(dir_name(identity.shard as usize)))?;
+                let directory = ShardDirectory {
+                    created_us: identity.created.0,
+                    boot_epoch: boot_epoch.unwrap_or(0),
+                };
+                found.push(FoundShard { location, identity, directory });
+            }
         }
         inventory.add(&found)?;
         Ok(inventory)
@@ -67,6 +86,12 @@ impl<'a> Inventory<'a> {
     /// The identity of the first shard that was found.
     pub(super) fn identity(&self) -> Option<Identity> {
         self.shards.iter().flatten().next().map(|it| it.identity)
+    }
+
+    /// What the table records of a shard that was found.
+    pub(super) fn lineage_of(&self, shard: &FoundShard) -> Lineage {
+        let entry = self.table.shards.get(shard.identity.shard as usize);
+        entry.map_or(Lineage::new(shard.directory.created_us), |it| it.lineage)
     }
 
     pub(super) fn locations(&self) -> Vec<Option<usize>> {
@@ -84,6 +109,23 @@ impl<'a> Inventory<'a> {
         !self.used_dirs().into_iter().all(first_start::has_failed)
     }
 
+    /// Refuses a shard that has served and has no commit log. The engine would take it for a new one.
+    pub(super) fn require_logs(&self, boots: &Boots) -> Result<(), NodeError> {
+        for shard in self.shards.iter().flatten() {
+            let (number, lineage) =
+                (shard.identity.shard, self.lineage_of(shard).with_found(shard.directory));
+            let path = self.dirs[shard.location].join(dir_name(number as usize));
+            let is_empty = match path.join(LOG_DIR).read_dir() {
+                Ok(mut entries) => entries.next().is_none(),
+                Err(error) => error.kind() == io::ErrorKind::NotFound,
+            };
+            if is_empty && (boots.has_opened(number) || lineage.current.boot_epoch > 0) {
+                return Err(NodeError::IncompleteShard(path));
+            }
+        }
+        Ok(())
+    }
+
     fn add(&mut self, found: &[FoundShard]) -> Result<(), NodeError> {
         let (dirs, Some(first)) = (self.dirs, found.first()) else { return Ok(()) };
         let path = |it: &FoundShard| dirs[it.location].join(dir_name(it.identity.shard as usize));
@@ -93,10 +135,8 @@ impl<'a> Inventory<'a> {
         }
         self.shards = vec![None; first.identity.shard_count as usize];
         for shard in found {
-            let Identity { shard: number, created, .. } = shard.identity;
-            let boot_epoch = survey::read_boot_epoch(&path(shard))?.unwrap_or(0);
-            let entry = self.table.shards.get(number as usize);
-            if entry.is_some_and(|it| it.created_us != created.0 || it.boot_epoch > boot_epoch) {
+            let number = shard.identity.shard;
+            if self.lineage_of(shard).provenance(shard.directory) == Provenance::Outdated {
                 return Err(NodeError::OutdatedShard(path(shard)));
             }
             if let Some(twin) = self.shards[number as usize].replace(*shard) {

@@ -1,7 +1,7 @@
 //! Decides whether missing shards are lost, and creates their empty successors.
 //!
 //! The node keeps its ID, so a successor is a replica of data that it lacks. It recovers like a node of a bootstrap list
-//! on a new disk (`node/replacement.rs`), while the other shards keep their data.
+//! on a new disk (`annulus_node::lifecycle`), while the other shards keep their data.
 //!
 //! Invariant: a successor is created only after every drive marks the node as incomplete. It is younger than the lost
 //! shard, so it reuses none of that shard's sequence numbers. The next start completes an interrupted replacement.
@@ -14,15 +14,17 @@ use annulus_config::boots::Boots;
 use annulus_engine::driver::RingDisk;
 use annulus_engine::identity::Identity;
 use annulus_engine::model::WallMicros;
+use annulus_node::lifecycle::{Lineage, Stage};
 use annulus_node::metadata::namespaces::Schema;
 
 use crate::error::NodeError;
 use crate::layout::dir_name;
 use crate::node::drive_table::{self, ShardEntry};
-use crate::node::replacement::Replacement;
+use crate::node::replacement;
+use crate::start::directory;
 use crate::start::drives::assignment::Volumes;
-use crate::start::drives::copies;
 use crate::start::drives::inventory::Inventory;
+use crate::start::drives::{copies, placeholders};
 
 /// The location of each shard or its successor. `None` for a shard that a first start has not created yet.
 ///
@@ -76,13 +78,25 @@ pub(super) async fn replace_shards(
 ) -> Result<(), NodeError> {
     let (primary, missing) = (&config.data_dir, missing_shards(found));
     let Some(survivor) = found.identity().filter(|_| !missing.is_empty()) else { return Ok(()) };
-    if now <= survivor.created || found.table.shards.iter().any(|it| now.0 <= it.created_us) {
+    if now <= survivor.created
+        || found.table.shards.iter().any(|it| now.0 <= it.lineage.current.created_us)
+    {
         return Err(NodeError::ClockBeforeShards);
     }
     let shards = describe(found, &missing);
     if cluster_schema(found, config).is_some() {
-        tracing::warn!(shards, "rebuilding lost shards from the other nodes");
-        Replacement::mark_rebuilding(primary)?;
+        tracing::warn!(
+            shards,
+            "shards are missing; they will be rebuilt if other nodes have their data"
+        );
+        // The stored table may name shards that are disowned already, which the new stage would admit again.
+        for dir in found.used_dirs() {
+            found.table.save(dir).map_err(NodeError::file(dir))?;
+        }
+        replacement::write(
+            primary,
+            if config.accept_loss { Stage::Rebuilding } else { Stage::Unconfirmed },
+        )?;
     } else {
         tracing::warn!(shards, "replacing lost shards with empty ones");
     }
@@ -91,10 +105,18 @@ pub(super) async fn replace_shards(
         boots.save(primary)?;
     }
     let dirs: Vec<&Path> = locations.iter().flatten().map(|it| &*found.dirs[*it]).collect();
-    let entries = dirs.iter().zip(&found.shards).map(|(dir, shard)| match shard {
-        Some(shard) => ShardEntry::new(dir, shard.identity.created.0),
-        None => ShardEntry { is_pending: true, ..ShardEntry::new(dir, now.0) },
-    });
+    let entries =
+        dirs.iter().zip(&found.shards).enumerate().map(|(number, (dir, shard))| match shard {
+            Some(shard) => ShardEntry::new(dir, found.lineage_of(shard)),
+            None => {
+                let lineage = found
+                    .table
+                    .shards
+                    .get(number)
+                    .map_or(Lineage::new(now.0), |it| it.lineage.with_successor(now.0));
+                ShardEntry { is_pending: true, ..ShardEntry::new(dir, lineage) }
+            }
+        });
     let table = found.table.with_shards(entries.collect());
     // The remaining drives come first, because a drive with a table no longer counts as new.
     for dir in found.used_dirs().into_iter().chain(missing.iter().map(|it| dirs[*it as usize])) {
@@ -102,7 +124,9 @@ pub(super) async fn replace_shards(
         table.save(dir).map_err(NodeError::file(dir))?;
     }
     for shard in missing {
-        let dir = dirs[shard as usize].join(dir_name(shard as usize));
+        let drive = dirs[shard as usize];
+        placeholders::remove(drive).map_err(NodeError::file(drive))?;
+        let dir = drive.join(dir_name(shard as usize));
         Identity::create(disk, &dir, &Identity { shard, created: now, ..survivor }).await?;
     }
     Ok(())
@@ -120,7 +144,7 @@ fn cluster_schema(found: &Inventory<'_>, config: &Config) -> Option<Schema> {
 
 /// The listed directory that has the path and the mount point of this entry.
 fn same_place(found: &Inventory<'_>, entry: &ShardEntry) -> Option<usize> {
-    let mut listed = found.dirs.iter().map(|dir| ShardEntry::new(dir, entry.created_us));
+    let mut listed = found.dirs.iter().map(|dir| ShardEntry::new(dir, entry.lineage));
     listed.position(|it| {
         Path::new(&it.dir) == Path::new(&entry.dir) && it.mount_point == entry.mount_point
     })
@@ -137,6 +161,8 @@ fn is_new_drive(
     entry.mount_point != "/"
         && volumes.shards_beside(location, &used) == 0
         && !found.dirs[location].join(drive_table::FILE_NAME).exists()
+// An incomplete copy of a shard may lack its identity.
+&& directory::shards(&found.dirs[location]).unwrap_or_default().is_empty()
 }
 
 /// Such as "shard-001, shard-004 of /mnt/b".

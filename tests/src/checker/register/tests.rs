@@ -131,12 +131,17 @@ fn old_value_may_return_only_if_most_replicas_are_lost() {
         (2, 3, Call::put(2), written(2)),
         (10, 11, Call::Get, reading(Some(1))),
     ];
-    let judged = |marks: &[Mark], more: &[(u64, u64, Call, Answer)]| {
+    let judged_alone = |marks: &[Mark], more: &[(u64, u64, Call, Answer)]| {
         let mut history = history(&[&calls, more].concat());
         history.marks = marks.to_vec();
         check_key(&history, 0, STEPS_MAX) == Verdict::Linearizable
     };
     let lost = |node, at| Mark::DiskLost { node, at };
+    assert!(!judged_alone(&[lost(0, 4), lost(1, 5)], &[]), "the loss was not accepted");
+    assert!(judged_alone(&[lost(0, 4), Mark::RolledBack { node: 0, copied: 1, at: 5 }], &[]));
+    let judged = |marks: &[Mark], more: &[_]| {
+        judged_alone(&[marks, &[Mark::LossAccepted { at: 8 }]].concat(), more)
+    };
     assert!(judged(&[lost(0, 4), lost(1, 5)], &[]));
     assert!(!judged(&[lost(0, 4)], &[]), "one of three");
     assert!(!judged(&[lost(0, 4), lost(0, 5)], &[]), "one of three, twice");

@@ -31,8 +31,8 @@ use annulus_node::{
 use super::links::{BOOT_EPOCH, Envelopes, FramedLinks};
 use super::poll_ready;
 use crate::cluster::host::{CLUSTER, SECRET, node_id};
-use crate::cluster::monitor::Monitor;
-use crate::cluster::services::{Generations, ServicesOf, SharedServices, SimServices};
+use crate::cluster::monitor::{Drive, Monitor};
+use crate::cluster::services::{Generations, Machine, ServicesOf, SharedServices, SimServices};
 use crate::history::origin_of;
 use crate::workload::HASH_SEED;
 
@@ -135,7 +135,7 @@ impl Node {
 
     /// Whether the node is alone, or has caught up with the others and can vote.
     pub(super) fn is_ready(&self) -> bool {
-        self.server.topology().is_alone() || !self.monitor.voting_shards.borrow().is_empty()
+        self.server.topology().is_alone() || !self.monitor.votes_below.borrow().is_empty()
     }
 
     /// Accepts a client's connection, and returns the position of its socket.
@@ -250,7 +250,9 @@ async fn open_server(
     let shard = Shard::open(disk.clone(), runtime.clone(), dir, &identity, options, None).await?;
     let generations = Rc::new(RefCell::new(Generations::new(runtime.clone())));
     let shared = SharedServices::default();
-    let services = SimServices::open(&shared, (own, disk), &schema, generations, true).await?;
+    let monitor = Rc::new(Monitor::new(vec![Drive::new(disk, runtime.clone(), vec![0])]));
+    let machine = Machine { node: own, monitor, has_outdated_votes: false };
+    let services = SimServices::open(&shared, machine, &schema, generations, true).await?;
     let topology = Topology::of_map(own, map, schema.placement_groups());
     let welcome = Welcome {
         version: VERSION,
@@ -275,7 +277,7 @@ async fn open_server(
         secret: SECRET,
         schema: Rc::clone(&schema),
         message_memory: 64 << 20,
-        services: Rc::new(ServicesOf(services, BYTES_PER_SHARD, false)),
+        services: Rc::new(ServicesOf(services, BYTES_PER_SHARD, None)),
         replication: ReplicationOptions {
             topology: Rc::new(topology.expect("a few equal members have a ring")),
             life: BOOT_EPOCH,

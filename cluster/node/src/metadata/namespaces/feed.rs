@@ -122,6 +122,15 @@ pub(crate) fn renew_feeds_after_removal(schema: &mut Schema, before: &Schema) {
     }
 }
 
+/// The same as a change of its own, for the feeds that have these IDs.
+pub(crate) fn renew_feeds_with_ids(schema: &mut Schema, ids: &[u64]) {
+    let epoch = schema.epoch + 1;
+    for feed in schema.feeds.values_mut().filter(|feed| ids.contains(&feed.id)) {
+        feed.renew(epoch, 0);
+        schema.epoch = epoch;
+    }
+}
+
 /// See [`Schema::set_feed`].
 pub(super) fn set(
     schema: &mut Schema,

@@ -6,14 +6,16 @@
 use std::rc::Rc;
 
 use annulus_cluster::Topology;
-use annulus_cluster::anti_entropy::{GapClosed, Tracking};
+use annulus_cluster::anti_entropy::{GapClosed, Succession, Tracking};
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 
 use crate::context::Context;
 use crate::context::view::View;
+use crate::replication::anti_entropy::renewal::FeedRenewal;
 use crate::replication::completion;
 use crate::replication::feed::{FeedRule, Feeds, has_passed_earlier_promises};
+use crate::replication::succession::{self, Survival};
 
 /// Partitions of one call: some 300 us if all their gaps close.
 const PARTITIONS_AT_ONCE: usize = 512;
@@ -25,6 +27,7 @@ pub(super) struct GapSearch {
     /// The topology in which no partition of this replica has a forgotten gap. Gaps are forgotten only in
     /// partitions of other nodes, so that holds until the topology changes.
     without_held_gaps: Option<Rc<Topology>>,
+    has_reported_clock: bool,
 }
 
 /// One pass over all partitions. It runs backwards, because the engine discards closed gaps from the end of its list.
@@ -35,6 +38,7 @@ struct Pass {
     topology: Rc<Topology>,
     has_held_gap: bool,
     has_withheld: bool,
+    survival: Survival,
 }
 
 impl GapSearch {
@@ -47,7 +51,13 @@ impl GapSearch {
             return completion::note_withheld(cx, false);
         }
         let (left, topology) = (tracking.partition_count(), Rc::clone(&cx.network.topology));
-        self.pass = Some(Pass { left, topology, has_held_gap: false, has_withheld: false });
+        self.pass = Some(Pass {
+            left,
+            topology,
+            has_held_gap: false,
+            has_withheld: false,
+            survival: Survival::Confirmed,
+        });
     }
 
     pub(super) fn is_under_way(&self) -> bool {
@@ -69,20 +79,48 @@ impl GapSearch {
         cx: &Context<D, R>,
         tracking: &mut Tracking,
         feeds: &Feeds,
+        renewal: &mut FeedRenewal,
     ) -> Vec<GapClosed> {
         let mut closed = Vec::new();
         let Some(mut pass) = self.pass.take() else { return closed };
         let end = pass.left.min(tracking.partition_count());
         pass.left = end.saturating_sub(PARTITIONS_AT_ONCE);
         let (view, topology) = (View { shard: &cx.store, wall: cx.wall }, &cx.network.topology);
+        let is_unconfirmed = tracking.succession() == Succession::Unconfirmed;
         for position in pass.left..end {
             let partition = tracking.partition_at(position);
-            if tracking.is_holder(partition) && !cx.store.is_founded(partition) {
+            if succession::is_outnumbered(cx, tracking, partition) {
+                pass.survival = pass.survival.max(Survival::Unknown);
+                if !std::mem::replace(&mut self.has_reported_clock, true) {
+                    tracing::error!(
+                        shard = cx.map.own(),
+                        "cannot rebuild the shard: the clock was wrong when it was created, or at an earlier start; correct \
+                         the clock and empty its drive again, or let the node join with empty drives"
+                    );
+                }
+            } else if is_unconfirmed {
+                pass.survival = pass.survival.max(succession::survival(cx, tracking, partition));
+            } else if tracking.is_holder(partition) && !cx.store.is_founded(partition) {
                 tracking.set_targets(partition, &view);
+                if (tracking.succession() == Succession::LossAccepted
+                    && topology.is_replica(partition))
+                    || (tracking.has_lost(topology.own(), partition, &view)
+                        && succession::has_lost_majority(cx, tracking, partition))
+                {
+                    renewal.note_loss(
+                        &cx.schema,
+                        partition.placement_group(topology.partition_bits()),
+                    );
+                    pass.has_withheld |=
+                        completion::withhold_beside_removed(cx, tracking, partition);
+                }
             }
         }
         let partitions = (pass.left..end).map(|position| tracking.partition_at(position));
-        if cx.store.lost_after().is_some() {
+        if cx.store.lost_after().is_some()
+            && !is_unconfirmed
+            && renewal.pending(&cx.schema).is_empty()
+        {
             let gaps = partitions.clone().filter(|partition| cx.store.has_gap(*partition));
             closed = tracking.closed_among(gaps.clone(), &view);
             // A directory that replaces a lost one is complete when it has what the other replicas
@@ -112,6 +150,14 @@ impl GapSearch {
             return closed;
         }
         completion::note_withheld(cx, pass.has_withheld);
+        // The mounts may be corrected one node at a time, so the first intact replica must not end this state.
+        let has_no_source = &cx.watched.serving.has_no_source;
+        has_no_source
+            .set(is_unconfirmed && (has_no_source.get() || pass.survival == Survival::Lost));
+        let is_proven = pass.survival == Survival::Confirmed && !has_no_source.get();
+        if is_unconfirmed && (is_proven || cx.services.is_loss_accepted()) {
+            cx.services.confirm_successor(cx.map.own());
+        }
         // A pass during which the topology has changed proves nothing about either topology.
         let is_proof = !pass.has_held_gap && Rc::ptr_eq(&pass.topology, topology);
         self.without_held_gaps = is_proof.then_some(pass.topology);

@@ -10,6 +10,7 @@ use annulus_cluster::coordinator::{
 use annulus_cluster::message::{ReadResult, Want};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
+use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::{
     Instant, NamespaceId, RecordRef, Timestamp, Token, VersionVector, WallMicros,
 };
@@ -28,6 +29,7 @@ use crate::context::reply::Target;
 use crate::context::timing::Label;
 use crate::context::trace::{Step, Subject, Trace};
 use crate::context::view::ReplicaStatus;
+use crate::lifecycle::LossRule;
 use crate::metrics::Stage;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::coordinator::operations::{Operation, OperationKind, Operations};
@@ -151,7 +153,7 @@ impl Operations {
                 coordinator.failed(moment, op, from, Lack::Refused, actions);
             }
             ReadResult::Full { as_of, is_primary, record } => {
-                let record = record.as_ref();
+                let record = record.as_ref().filter(|it| *is_primary || !may_be_deleted(cx, it));
                 charge_value(coordinator, cx.memory(), op, record);
                 coordinator.full(moment, op, from, *as_of, *is_primary, record, actions);
             }
@@ -247,6 +249,20 @@ impl Operations {
             }
         }
     }
+}
+
+/// Whether a hint must be ignored. If this replica has seen its write, the replica has that write or a later one, which
+/// may be a delete whose tombstone is purged. A replica that has lost its data cannot tell.
+#[cold]
+fn may_be_deleted<D: Disk, R: Runtime>(cx: &Context<D, R>, hint: &RecordRef<'_>) -> bool {
+    let partition = hint.token.partition(cx.map.partition_bits());
+    let is_seen = |state: KeyState<'_>| {
+        state.siblings().iter().any(|it| cx.store.has_seen(hint.token, it.dot))
+    };
+    cx.network.topology.is_replica(partition)
+        && (cx.lacks_data_of(partition, hint.namespace)
+            || KeyState::of_record(hint).is_ok_and(is_seen))
+        && cx.services.obeys(LossRule::DistrustHints)
 }
 
 /// Charges a large value that a read keeps until the other replicas have replied.

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use annulus_cluster::anti_entropy::PeerShard;
+use annulus_cluster::anti_entropy::Succession;
 use annulus_cluster::membership::MemberView;
 use annulus_cluster::message::PeerMessage;
 use annulus_cluster::rebalance::plan::{MoveStatus, Policy, Rules, next_under};
@@ -41,6 +42,7 @@ use crate::replication::membership::Gossip;
 use crate::replication::rebalance::reports::{self, Reports, Scope};
 use crate::replication::replica::Replica;
 use crate::replication::streaming::repair::is_damaged;
+use crate::replication::succession;
 
 /// Grace period after all healthy nodes have applied a newer topology, in nanoseconds: requests of the previous
 /// one are still accepted while their operations end.
@@ -281,7 +283,9 @@ impl Moves {
             }
             compared += 1;
             let since = cx.network.fence.written_since(partition).unwrap_or(topology.generation());
-            if replica.tracking.has_all_of(partition, &old, since, &view) {
+            if replica.tracking.has_all_of(partition, &old, since, &view)
+                && !succession::may_revert(cx, &replica.tracking, partition)
+            {
                 self.caught_up.insert(partition, cx.store.visible());
             }
         }
@@ -339,8 +343,11 @@ impl Moves {
                 && !(awaits_gaps && cx.store.has_gap(partition) && may_wait(partition))
                 && !is_damaged(&cx.store, partition.range(bits))
         };
+        // The lost shard may return, with records of any partition.
+        let is_unconfirmed = tracking.succession() == Succession::Unconfirmed;
         for partition in cx.own_partitions() {
             let is_listed = match (topology.stage(partition), topology.moves_here_from(partition)) {
+                (_, Some(_)) if is_unconfirmed => false,
                 // With no old replica left, the hints here are the only copies, and no node could take them.
                 (Stage::Prepared, Some(old)) => {
                     let is_empty =
@@ -361,6 +368,7 @@ impl Moves {
             }
         }
         report.is_empty = topology.is_leaving()
+            && !is_unconfirmed
             && cx.own_partitions().into_iter().all(|partition| {
                 !tracking.is_holder(partition)
                     && cx.store.seen(partition).is_empty()

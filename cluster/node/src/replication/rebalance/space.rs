@@ -37,6 +37,7 @@ impl Gossip {
             MetadataChange::Stay(node) => stay(*node, known).ok()?,
             // A recovery cannot wait for space, and the others move no data.
             MetadataChange::Recover(_)
+            | MetadataChange::RenewFeeds(_)
             | MetadataChange::Bootstrap(_)
             | MetadataChange::Topology(_)
             | MetadataChange::Truncate(_)

@@ -324,6 +324,7 @@ impl CatchUp {
 /// The helper's side: one page of what the receiver may lack.
 pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
+    tracking: &Tracking,
     from: PeerShard,
     message: &PeerMessage<'_>,
 ) {
@@ -339,10 +340,15 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
         return cx.count_peer_refusal(from);
     }
     cx.store.add_unused(partition, &mut needy);
+    let identity = cx.store.identity();
+    let first_sequence = |origin| match origin == identity.node {
+        true => Some(identity.created.0),
+        false => tracking.first_sequence_of(origin, partition),
+    };
     let mut own_seen = Vec::new();
     let floor = cx.store.with_seen(partition, |own| {
         own.encode(&mut own_seen);
-        needy.lacks(own)
+        needy.lacks_given(own, first_sequence)
     });
     if !cx.network.topology.is_replica_of(partition, from.node) {
         // One of the topologies is outdated. An empty page would claim that there is nothing.

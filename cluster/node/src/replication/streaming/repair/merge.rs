@@ -81,6 +81,12 @@ impl<D: Disk, R: Runtime> MergeAgain<D, R> {
         let Some(Namespace { mode, .. }) = self.schema.get(record.namespace) else {
             return Ok(None);
         };
+        // Catch-up fills a new directory, under the rules of `succession.rs`.
+        if !self.shard.is_founded(self.shard.partition_of(record.token))
+            && !self.shard.has_seen(record.token, record.dot)
+        {
+            return Ok(None);
+        }
         // The partition is looked up each time: it may have been split since.
         let seen_here = || self.shard.seen(self.shard.partition_of(record.token));
         let is_current = || self.seen.covers(&seen_here());

@@ -1,0 +1,27 @@
+//! What a node decides about its drives, its faults and its readiness. It is not offered to programs.
+//!
+//! Invariant: no module here reads a file or a clock. The server and the simulator collect the observations and store the
+//! results, so both make the same decisions.
+
+mod lineage;
+mod observation;
+mod readiness;
+mod replacement;
+
+pub use lineage::{Lineage, Provenance, ShardDirectory};
+pub use observation::{DriveObservation, Observation, Phase, ShardObservation};
+pub use readiness::{ClusterObservation, Readiness, Unready, Waits};
+pub use replacement::{Remembered, Replacement, Stage};
+
+/// A rule that keeps a lost or rolled-back drive from damaging data. Tests disable one to show what it is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LossRule {
+    /// An empty shard copies nothing until all replicas have replied to it.
+    AwaitReplicas,
+    /// Hints that may be older than a purged tombstone are neither copied nor read.
+    DistrustHints,
+    /// Linearizable keys do not move while they lack a majority.
+    HoldMoves,
+    /// A shard that may be an old copy skips the sequences that it may have forgotten.
+    SkipSequences,
+}

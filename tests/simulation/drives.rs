@@ -1,0 +1,147 @@
+//! Drives that are lost, mounted wrongly or rolled back: random scenarios with and without each rule, and scripts for the
+//! states that they rarely reach.
+
+use annulus_net::wire::fields::OperationFlags;
+use annulus_net::wire::status::Status;
+use annulus_node::lifecycle::LossRule;
+use annulus_tests::calls::{PlannedCall, Verb};
+use annulus_tests::cluster::{
+    ClusterOptions, DriveEvent, DriveStats, FeedOptions, LWW, SimCluster,
+};
+use annulus_tests::cluster_scenario::ClusterScenario;
+use annulus_tests::history::Event;
+use annulus_tests::scenarios::run_feature_seeds;
+
+use crate::planted_bugs::{Variant, assert_caught};
+use crate::regressions::{KEYS, SECOND, check, events, options, put, start, wait, write};
+
+#[test]
+#[ignore = "slow"]
+fn guarantees_hold_under_drive_faults() {
+    let stats = run_feature_seeds("drives");
+    let sum = |count: fn(DriveStats) -> u64| stats.iter().map(|it| count(it.drives)).sum::<u64>();
+    let reached = [
+        sum(|it| it.lost),
+        sum(|it| it.returned),
+        sum(|it| it.undetected_copies),
+        sum(|it| it.accepted_losses),
+    ];
+    assert!(!reached.contains(&0), "{reached:?}");
+}
+
+/// Runs the seeds whose first incident has this number.
+#[track_caller]
+fn assert_needed(rule: LossRule, incident: u64, checkers: &[&str]) {
+    assert_caught(checkers, |round, variant| {
+        let mut scenario =
+            ClusterScenario::draw_with_drives(round * ClusterScenario::DRIVE_INCIDENTS + incident);
+        scenario.options.disabled_loss_rule = (variant == Variant::Faulty).then_some(rule);
+        scenario.run()
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn deleted_keys_return_if_an_empty_shard_copies_at_once() {
+    assert_needed(LossRule::AwaitReplicas, 1, &["converge", "resurrection"]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn linearizable_keys_revert_if_they_move_without_a_majority() {
+    assert_needed(LossRule::HoldMoves, 3, &["register"]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn writes_are_lost_if_a_copy_continues_its_sequences() {
+    assert_needed(LossRule::SkipSequences, 5, &["converge", "siblings"]);
+}
+
+fn with_drives(nodes: u32) -> ClusterOptions {
+    ClusterOptions { shards: 2, has_separate_drives: true, ..options(1, nodes, LWW) }
+}
+
+fn restart_with(cluster: &mut SimCluster, nodes: &[u32], event: DriveEvent) {
+    nodes.iter().for_each(|node| cluster.strike_drive(*node, 1, event));
+    nodes.iter().for_each(|node| cluster.start(*node));
+    cluster.drive(8 * SECOND);
+}
+
+/// Reads all keys through a node. Returns how many reads have succeeded, and how many of them have found a value.
+fn read_all(cluster: &mut SimCluster, node: u32) -> (u32, u32) {
+    let before = events(cluster, LWW).len();
+    let get = |key| PlannedCall { key, verb: Verb::Get, flags: OperationFlags::SLOPPY, ..put(LWW) };
+    cluster.begin_calls(node, (0..KEYS).map(get).collect());
+    wait(cluster, "the reads end", SimCluster::are_clients_idle);
+    let readings = events(cluster, LWW)[before..].iter().filter_map(Event::reading);
+    readings.fold((0, 0), |(all, found), it| (all + 1, found + u32::from(!it.values.is_empty())))
+}
+
+#[test]
+fn drives_return_after_a_wrong_mount_on_every_node() {
+    let mut cluster = start(&with_drives(3));
+    write(&mut cluster, 0, 0..KEYS, put(LWW));
+    restart_with(&mut cluster, &[0, 1, 2], DriveEvent::Replace);
+    let (answered, found) = read_all(&mut cluster, 0);
+    assert!(found == answered && (1..KEYS).contains(&found), "{found} of {answered}");
+    (0..3).for_each(|node| restart_with(&mut cluster, &[node], DriveEvent::Return));
+    assert_eq!(read_all(&mut cluster, 0), (KEYS, KEYS));
+    check(&mut cluster, with_drives(3));
+    assert_eq!(cluster.drive_stats(), DriveStats { returned: 3, ..DriveStats::default() });
+}
+
+#[test]
+fn feed_cursor_is_refused_only_after_a_majority_of_drives_is_lost() {
+    let mut cluster = SimCluster::new(&with_drives(3));
+    cluster.add_feeds({
+        let mut feeds = FeedOptions::default();
+        feeds.retention_ms = 3_600_000;
+        feeds
+    });
+    cluster.start_in_turn();
+    cluster.drive(5 * SECOND);
+    write(&mut cluster, 0, 0..KEYS, put(LWW));
+    for nodes in [&[0][..], &[1], &[2], &[0, 1]] {
+        cluster.audit_feeds();
+        restart_with(&mut cluster, nodes, DriveEvent::Replace);
+        cluster.audit_feeds();
+        let refusals = [Status::CURSOR_TOO_OLD, Status::CURSOR_OTHER_NAMESPACE]
+            .map(|it| cluster.feed_refusals(it));
+        assert_eq!(refusals != [0, 0], nodes.len() == 2, "{nodes:?}: {refusals:?}");
+    }
+    check(&mut cluster, with_drives(3));
+}
+
+/// Node 3 stops with its hints for node 2, and returns when the tombstones of those keys are purged.
+#[test]
+fn old_hints_bring_no_deleted_key_back() {
+    for disabled_loss_rule in [Some(LossRule::DistrustHints), None] {
+        let options = ClusterOptions { disabled_loss_rule, partition_bits: 5, ..with_drives(4) };
+        let mut cluster = start(&options);
+        cluster.stop(2);
+        cluster.drive(SECOND);
+        write(&mut cluster, 0, 0..KEYS, put(LWW));
+        cluster.start(2);
+        cluster.drive(SECOND / 5);
+        cluster.stop(3);
+        cluster.drive(6 * SECOND);
+        write(&mut cluster, 0, 0..KEYS, PlannedCall { verb: Verb::Delete, ..put(LWW) });
+        cluster.drive(8 * SECOND);
+        cluster.compact_all();
+        cluster.drive(3 * SECOND);
+        cluster.crash(2);
+        cluster.start(3);
+        restart_with(&mut cluster, &[1], DriveEvent::Replace);
+        for node in [0, 1] {
+            assert_eq!(
+                read_all(&mut cluster, node).1 > 0,
+                disabled_loss_rule.is_some(),
+                "node {node}"
+            );
+        }
+        if disabled_loss_rule.is_none() {
+            check(&mut cluster, options);
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! Scenarios of single drives. Independent faults would rarely coincide in the ways that lose data, so each *incident* is
+//! a sequence of faults on random nodes, with random pauses. Incidents overlap each other and all other faults.
+//!
+//! Invariant: an incident assumes nothing about the state of the cluster.
+
+use annulus_engine::model::NamespaceId;
+use annulus_engine::sim::Rng;
+use annulus_net::wire::fields::OperationFlags;
+
+use super::{ClusterScenario, MS};
+use crate::calls::Target;
+use crate::cluster::{DriveEvent, LWW, REGISTERS, SIBLINGS};
+use crate::fault_plan::ScenarioEvent::{
+    self, CompactAll, CopyDisks, Crash, Drive, HealDisk, HealNetwork, Join, Partition, Pause,
+    Quiet, Replace, RestoreDisks, Resume, Start, Stop,
+};
+
+const INCIDENTS: [fn(&mut Incident<'_>); 7] = [
+    ailing_drive,
+    interrupted_rebuild,
+    old_hints,
+    lost_majority,
+    wrong_mounts,
+    rollback,
+    ailing_drive,
+];
+
+impl ClusterScenario {
+    /// The number of kinds of incidents. Consecutive seeds begin with each of them.
+    pub const DRIVE_INCIDENTS: u64 = INCIDENTS.len() as u64;
+
+    /// A scenario of drives that fail, fill, freeze, return, roll back and are replaced, with keys of every mode and with
+    /// all other faults.
+    #[must_use]
+    pub fn draw_with_drives(seed: u64) -> ClusterScenario {
+        let mut rng = Rng::new(seed ^ 0xD21F);
+        let mut scenario = ClusterScenario::draw_with_members(seed);
+        let options = &mut scenario.options;
+        (options.has_separate_drives, options.spares, options.shards) = (true, 1, 2);
+        if rng.one_in(4) {
+            options.shards_by_node =
+                (0..=options.nodes).map(|_| [1, 2, 2, 3][rng.index(4)]).collect();
+        }
+        // Most keys keep their last write for seconds.
+        let target = |namespace: NamespaceId| Target {
+            namespace,
+            keys: 24,
+            weights: [6, 8, 5, 0, 0],
+            ttl_one_in: 0,
+        };
+        options.mix.targets = [LWW, SIBLINGS, REGISTERS].map(target).into();
+        (options.clients, options.pause_max, options.mix.deadline_ms) = (4, 100 * MS, (50, 500));
+        options.mix.flags.retain(|it| *it != OperationFlags::SLOPPY);
+        options.disk_nanos_max = options.disk_nanos_max.min(5 * MS);
+        (scenario.chapters, scenario.nanos) = (1, 14_000 * MS);
+        (scenario.changes, scenario.splits) =
+            ([0, 0, 0, 1, 2][rng.index(5)], u64::from(rng.one_in(10)));
+        scenario.severity.fault_count = [0, 0, 1, 2, 5][rng.index(5)];
+        scenario.drive_incidents = [1, 1, 2, 3][rng.index(4)];
+        // Other faults often interrupt an incident before it becomes dangerous.
+        if rng.one_in(3) {
+            (scenario.severity.fault_count, scenario.severity.skew_us) = (0, 0);
+            (scenario.options.nodes, scenario.changes, scenario.drive_incidents) = (3, 0, 1);
+            scenario.options.shards_by_node.clear();
+        }
+        scenario
+    }
+
+    pub(super) fn draw_drive_incidents(&self, rng: &mut Rng) -> Vec<(u64, ScenarioEvent)> {
+        let mut plan = Vec::new();
+        let mut kind = usize::try_from(self.options.seed % Self::DRIVE_INCIDENTS).expect("a few");
+        for _ in 0..self.drive_incidents {
+            let mut others: Vec<u32> = (0..self.options.nodes).collect();
+            let nodes = [(); 3].map(|()| others.swap_remove(rng.index(others.len())));
+            let (draw, at, position) =
+                (INCIDENTS[kind], rng.between(2_500, 4_500) * MS, rng.index(6));
+            let shard_of = |count: u32| u32::try_from(position).expect("a few") * count / 6;
+            let shards = self.options.shard_counts().into_iter().map(shard_of).collect();
+            draw(&mut Incident { rng, plan: &mut plan, at, nodes, shards });
+            kind = rng.index(INCIDENTS.len());
+        }
+        plan
+    }
+}
+
+struct Incident<'a> {
+    rng: &'a mut Rng,
+    plan: &'a mut Vec<(u64, ScenarioEvent)>,
+    at: u64,
+    /// Distinct nodes.
+    nodes: [u32; 3],
+    /// By node, shards that have partitions in common.
+    shards: Vec<u32>,
+}
+
+impl Incident<'_> {
+    /// Adds events, and then a pause of about this length. Some pauses are much shorter.
+    fn add(&mut self, events: impl IntoIterator<Item = ScenarioEvent>, pause_ms: u64) {
+        self.plan.extend(events.into_iter().map(|event| (self.at, event)));
+        let shortest_ms = if self.rng.one_in(8) { 0 } else { pause_ms * 3 / 4 };
+        self.at += self.rng.between(shortest_ms, pause_ms * 5 / 4 + 1) * MS;
+    }
+
+    fn drive(&self, node: u32, event: DriveEvent) -> ScenarioEvent {
+        Drive(node, self.shards[node as usize], event)
+    }
+
+    fn stop_or_crash(&mut self, node: u32, pause_ms: u64) {
+        let event = if self.rng.one_in(3) { Crash(node) } else { Stop(node) };
+        self.add([event], pause_ms);
+    }
+}
+
+fn ailing_drive(it: &mut Incident<'_>) {
+    let [node, ..] = it.nodes;
+    let fault =
+        [DriveEvent::Fail, DriveEvent::Fill, DriveEvent::Freeze(7_000 * MS)][it.rng.index(3)];
+    it.add([it.drive(node, fault)], 6_000);
+    if it.rng.one_in(2) {
+        it.add([it.drive(node, DriveEvent::Replace)], 200);
+    }
+    it.add([HealDisk(node, it.shards[node as usize]), Start(node)], 0);
+}
+
+/// The empty drive meets only a replica that has missed deletes.
+fn interrupted_rebuild(it: &mut Incident<'_>) {
+    let [silent, stale, emptied] = it.nodes;
+    it.stop_or_crash(stale, 5_000);
+    it.add([Quiet(true)], 1_500);
+    let silence = if it.rng.one_in(4) { Pause(silent) } else { Partition([silent].into()) };
+    it.add([silence, it.drive(emptied, DriveEvent::Replace), Start(stale), Start(emptied)], 3_000);
+    it.add([Crash(emptied), Resume(silent), HealNetwork], 6_000);
+    it.add([CompactAll], 2_000);
+    it.add([Start(emptied)], 0);
+}
+
+/// A node stops with hints, and the replicas purge the tombstones of the same keys.
+fn old_hints(it: &mut Incident<'_>) {
+    let [absent, fallback, emptied] = it.nodes;
+    it.add([Stop(absent)], 2_000);
+    it.add([Start(absent)], 200);
+    it.add([Stop(fallback)], 2_000);
+    it.add([Quiet(true)], 5_000);
+    it.add([CompactAll], 1_000);
+    it.add(
+        [
+            Pause(absent),
+            it.drive(emptied, DriveEvent::Replace),
+            Start(emptied),
+            Start(fallback),
+            Quiet(false),
+        ],
+        2_000,
+    );
+    it.add([Resume(absent)], 0);
+}
+
+/// Both replicas that have the latest writes lose them, and then partitions move.
+fn lost_majority(it: &mut Incident<'_>) {
+    let [stale, first, second] = it.nodes;
+    it.stop_or_crash(stale, 2_500);
+    it.add(
+        [it.drive(first, DriveEvent::Replace), it.drive(second, DriveEvent::Replace), Start(stale)],
+        500,
+    );
+    if it.rng.one_in(3) {
+        it.add([Replace(first, false)], 1_500);
+    }
+    it.add([Start(first), Start(second)], 1_500);
+    it.add([Join], 9_000);
+    it.add([HealNetwork], 0);
+}
+
+/// Nodes boot with an empty volume in place of a drive, and later with the drive.
+fn wrong_mounts(it: &mut Incident<'_>) {
+    let nodes = it.nodes;
+    let wrong = &nodes[..[1, 2, 3, 3][it.rng.index(4)]];
+    it.add(nodes.map(Stop), 1_000);
+    for (event, pause_ms) in [(DriveEvent::Replace, 100), (DriveEvent::Return, 1_000)] {
+        wrong.iter().for_each(|node| it.add([it.drive(*node, event), Start(*node)], pause_ms));
+        it.add([], 2_000);
+    }
+    it.add(nodes.map(Start), 0);
+}
+
+/// A copy starts while the only node that has seen its later state is down.
+fn rollback(it: &mut Incident<'_>) {
+    let [copied, witness, stale] = it.nodes;
+    let (copy, restore) = match it.rng.one_in(3) {
+        true => (it.drive(copied, DriveEvent::Copy), it.drive(copied, DriveEvent::RollBack)),
+        false => (CopyDisks(copied), RestoreDisks(copied)),
+    };
+    it.stop_or_crash(stale, 1_000);
+    if it.rng.one_in(2) {
+        it.add([Stop(copied)], 4_000);
+    }
+    it.add([copy, Start(copied)], 3_000);
+    it.add([Crash(witness), restore, Start(copied), Start(stale)], 3_000);
+    // Later writes would replace what was lost.
+    it.add([Quiet(true), Start(witness)], 0);
+}

@@ -169,7 +169,7 @@ pub(crate) enum NodeError {
     NotMember(NodeId),
     #[error(
         "{} is a copy of the data directory of node {node}: {reason}. Starting it would replace the node with \
-         outdated data. If the original is lost, start this node with an empty --data-dir and --join, and run \
+         outdated data. If the original is lost, start this node with an empty --data-dir (all drives) and --join, and run \
          `annulus init --replace` if its log asks for that; it receives \
          the data from the others, without `annulus replace`. If they have no majority, first run `annulus \
          recover` on one of them. To read the data in the copy, start it with --standalone, which permanently separates it from its cluster",

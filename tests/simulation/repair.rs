@@ -180,9 +180,8 @@ fn damaged_block_is_never_absent_and_is_rebuilt() {
     assert_eq!(counter(&cluster, "repair_faults"), 0);
 }
 
-#[test]
-fn accepted_log_loss_is_recovered_from_other_replicas() {
-    let mut cluster = cluster();
+/// Damages the log of node 1, and starts the node with that loss accepted.
+fn lose_log(cluster: &mut SimCluster) {
     let shard = cluster.shard(1, 0);
     let (identity, options) = (*shard.identity(), *shard.options());
     let dir = shard.dir().to_owned();
@@ -207,6 +206,26 @@ fn accepted_log_loss_is_recovered_from_other_replicas() {
     cluster.run(shard.close()).expect("closed");
     drop(shard);
     cluster.start(1);
+}
+
+/// The silent replica may be the only other one that has a lost write.
+#[test]
+fn accepted_log_loss_is_rebuilt_only_when_all_replicas_have_replied() {
+    let mut cluster = cluster();
+    cluster.kill(0);
+    lose_log(&mut cluster);
+    cluster.drive(20 * SECOND);
+    assert_eq!(counter_of(&cluster, 1, "ranges_refilled"), 0);
+    cluster.start(0);
+    cluster.drive(30 * SECOND);
+    assert_eq!(cluster.shard(1, 0).unknown_ranges(), []);
+    assert_eq!(cluster.differences(), []);
+}
+
+#[test]
+fn accepted_log_loss_is_recovered_from_other_replicas() {
+    let mut cluster = cluster();
+    lose_log(&mut cluster);
     cluster.drive(30 * SECOND);
     assert_eq!(cluster.shard(1, 0).unknown_ranges(), []);
     assert_eq!(cluster.differences(), []);

@@ -7,7 +7,7 @@
 //! Invariant: an unconfirmed successor announces these marks, but no clock and no topology. No other node therefore
 //! concludes anything from its emptiness, and the lost shard can still return.
 
-use annulus_engine::model::seen::SeenOrigin;
+use annulus_engine::model::seen::{SeenOrigin, SeenSet};
 use annulus_engine::model::{OriginId, PartitionId, Timestamp};
 
 use super::{Replica, Tracking, origin_of};
@@ -81,6 +81,19 @@ impl Tracking {
         self.peer(node, partition).is_some_and(|peer| {
             peer.has_answered() && peer.is_target_reached(partition, &replica.seen(partition))
         })
+    }
+
+    /// All writes that these nodes have announced, if each has done so since it replied to this boot epoch.
+    #[must_use]
+    pub fn seen_by(&self, nodes: &[NodeId], partition: PartitionId) -> Option<SeenSet> {
+        let mut seen = SeenSet::new();
+        for node in nodes {
+            let peer = self.peer(*node, partition).filter(|peer| peer.has_answered())?;
+            if let Some(entry) = peer.entries.get(&partition) {
+                seen.union(&entry.seen);
+            }
+        }
+        Some(seen)
     }
 
     /// The nodes of which some shard has not completed a round of announcements since this shard started.

@@ -29,7 +29,7 @@ use annulus_engine::disk::Disk;
 use annulus_engine::driver::RingDisk;
 use annulus_engine::identity::{self, Identity};
 use annulus_engine::model::WallMicros;
-use annulus_node::lifecycle::Lineage;
+use annulus_node::lifecycle::{Lineage, Stage};
 use annulus_node::units::Size;
 use annulus_tuning::numa::Numa;
 
@@ -82,8 +82,14 @@ pub(super) async fn recover(
     }
     let primary = &node.config().data_dir;
     copies::update_primary(primary, &found.used_dirs())?;
-    if !node.config().accept_loss {
+    let is_replicated = loss::cluster_schema(&found, node.config()).is_some();
+    // A replica without any log would not know that it has lost something.
+    if is_replicated || !node.config().accept_loss {
         found.require_logs(&Boots::load(primary)?.unwrap_or_default())?;
+    }
+    if is_replicated && node.config().accept_loss {
+        // A partition whose every record was lost looks new.
+        replacement::write(primary, Stage::Rebuilding)?;
     }
     returns::take_back(&found, primary)?;
     loss::replace_shards(&found, &locations, node.config(), disk, now).await

@@ -158,7 +158,7 @@ impl AntiEntropy {
             catch_up.begin(cx, wanted.partition, wanted.helper);
         }
         catch_up.expire(cx, &mut replica.tracking);
-        rebuild.turn(cx);
+        rebuild.turn(cx, &replica.tracking);
         // The log could not take the split when the topology arrived.
         is_check_due && cx.schema.map().is_some_and(|map| map.splits > cx.map.partitioning().splits)
     }

@@ -137,7 +137,7 @@ fn missing_shards(found: &Inventory<'_>) -> Vec<u32> {
 }
 
 /// The schema, if the node has other nodes to copy from.
-fn cluster_schema(found: &Inventory<'_>, config: &Config) -> Option<Schema> {
+pub(super) fn cluster_schema(found: &Inventory<'_>, config: &Config) -> Option<Schema> {
     let (_, schema) = copies::newest_schema(&found.used_dirs())?;
     (schema.map()?.members.len() > 1 && !config.standalone).then_some(schema)
 }

@@ -8,6 +8,8 @@
 //! after the last page the range is marked as complete
 //! ```
 //!
+//! A shard that opens with a loss may have forgotten what it had seen. Its helper must have all that the other replicas have.
+//!
 //! Invariant: until then reads of the range fail here and are served by other replicas; "absent" is never
 //! returned. During a rebuild the partition's purge floor does not advance, so that tombstones of the
 //! meantime still cover what an older page brings back.
@@ -16,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::anti_entropy::{Floor, PeerShard};
+use annulus_cluster::anti_entropy::{Floor, PeerShard, Tracking};
 use annulus_cluster::message::PeerMessage;
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
@@ -29,9 +31,11 @@ use annulus_engine::model::{
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{MergedIn, ScanRequest, Shard};
 
+use crate::commands::loss::is_replaced;
 use crate::context::Context;
 use crate::context::done::{Done, FilledPage};
 use crate::context::late::LateRecords;
+use crate::health::Fault;
 use crate::metadata::namespaces::Mode;
 use crate::replication::streaming::session::{
     LatePageAction, Session, StreamPosition, wait_for_room,
@@ -50,7 +54,7 @@ const REGISTER_TRIES_MAX: u32 = 400;
 struct Filling {
     session: Session,
     range: TokenRange,
-    /// What this replica had seen at the beginning: the helper must have seen it too.
+    /// The writes that the helper must have seen.
     seen: Rc<SeenSet>,
     /// A purge floor to be applied after the rebuild.
     floor: Option<Floor>,
@@ -63,11 +67,13 @@ pub(crate) struct Rebuild {
     next_check: Instant,
     /// Counts attempts, so that ranges and helpers alternate.
     attempts: usize,
+    /// The ranges that were unreadable when the shard opened, until all are rebuilt.
+    lost: Option<Vec<TokenRange>>,
 }
 
 impl Rebuild {
     pub(in crate::replication) fn new(now: Instant) -> Rebuild {
-        Rebuild { filling: None, next_check: now, attempts: 0 }
+        Rebuild { filling: None, next_check: now, attempts: 0, lost: None }
     }
 
     /// Holds a purge floor back while its partition is being rebuilt.
@@ -82,7 +88,11 @@ impl Rebuild {
     }
 
     /// Begins a rebuild if one is needed, and ends one whose page does not arrive.
-    pub(in crate::replication) fn turn<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
+    pub(in crate::replication) fn turn<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        tracking: &Tracking,
+    ) {
         let now = cx.now;
         if std::mem::take(&mut cx.damage_met) {
             self.next_check = now;
@@ -97,12 +107,19 @@ impl Rebuild {
         }
         self.next_check = now.after_nanos(CHECK_INTERVAL_NANOS);
         let unknown = cx.store.unknown_ranges();
-        if !unknown.is_empty() {
-            self.begin(cx, &unknown);
+        let lost = self.lost.get_or_insert_with(|| unknown.clone());
+        match unknown.is_empty() {
+            true => lost.clear(),
+            false => self.begin(cx, tracking, &unknown),
         }
     }
 
-    fn begin<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, unknown: &[TokenRange]) {
+    fn begin<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        tracking: &Tracking,
+        unknown: &[TokenRange],
+    ) {
         let bits = cx.map.partition_bits();
         let topology = Rc::clone(&cx.network.topology);
         let own = topology.own();
@@ -138,7 +155,11 @@ impl Rebuild {
         }
         let helper = helpers[(attempt / parts.len()) % helpers.len()];
         let helper = cx.network.peer_shard(helper, partition).expect("helpers are connected");
-        let seen = cx.store.seen(partition);
+        let seen = match self.lost.iter().flatten().any(|it| it.overlaps(&range)) {
+            true => seen_elsewhere(cx, tracking, partition).map(Rc::new),
+            false => Some(cx.store.seen(partition)),
+        };
+        let Some(seen) = seen else { return };
         tracing::warn!(
             partition = partition.0,
             first = %range.first,
@@ -292,6 +313,24 @@ impl Rebuild {
     pub(crate) fn forget(&mut self) {
         self.filling = None;
     }
+}
+
+/// The writes of the other replicas, once all have replied. A damaged replica, including this one, cannot pass on what only
+/// it has, so waiting for that could last for ever.
+fn seen_elsewhere<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    tracking: &Tracking,
+    partition: PartitionId,
+) -> Option<SeenSet> {
+    let topology = &cx.network.topology;
+    let token = partition.range(topology.partition_bits()).first;
+    let counts = |node: &NodeId| {
+        let faults = cx.watched.serving.reported.of(*node).of_token(topology.partitioning(), token);
+        let is_damaged = faults.contains(Fault::Damaged) && cx.network.peers.contains_key(node);
+        *node != topology.own() && !is_replaced(&cx.schema, *node) && !is_damaged
+    };
+    let others: Vec<NodeId> = topology.holders(partition).into_iter().filter(counts).collect();
+    tracking.seen_by(&others, partition)
 }
 
 type Key = (Token, NamespaceId, Vec<u8>);

@@ -46,15 +46,17 @@ impl ItemScenario {
         // A batch takes many disk operations.
         options.disk_nanos_max = options.disk_nanos_max.min(5 * MS);
         cluster.nanos = cluster.nanos.max(2_000 * MS);
-        // The fewest replicas of a key at any time.
+        // The fewest replicas of a key at any time. A data centre has at most one on each of its nodes.
+        let nodes = u8::try_from(options.nodes).expect("a few");
+        let placed = |(near, far): &(u8, u8)| nodes.div_ceil(2).min(*near) + (nodes / 2).min(*far);
         let replicas = match options.replicas_begin {
             0 => options.replicas,
             _ => cluster
                 .moves
                 .1
                 .iter()
-                .map(|(near, far)| near + far)
-                .fold(options.replicas_begin, u8::min),
+                .map(placed)
+                .fold(placed(&(options.replicas_begin, 0)), u8::min),
         };
         let quorum = (Level::Quorum, replicas / 2 + 1);
         let mut levels = match options.replicas_far {

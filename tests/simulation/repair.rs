@@ -141,17 +141,22 @@ fn corruption_is_repaired_between_nodes_with_different_shard_counts() {
     assert_eq!(indexes.map(|index| record(&cluster, 2, LWW, index).value), good.map(|it| it.value));
 }
 
-#[test]
-fn damaged_block_is_never_absent_and_is_rebuilt() {
-    let mut cluster = cluster();
-    let shard = cluster.shard(1, 0);
-    cluster.run(shard.flush()).expect("a flush");
+/// Flips a bit in the largest table of node 1.
+fn damage_table(cluster: &SimCluster) {
     let disk = cluster.disk(1, 0).clone();
     let mut tables = disk.files();
     tables.retain(|(path, _)| path.to_string_lossy().ends_with(".sst"));
     tables.sort_by_key(|(_, size)| *size);
     let (table, size) = tables.last().expect("a table");
     disk.flip_bit(table, size / 3 * 8);
+}
+
+#[test]
+fn damaged_block_is_never_absent_and_is_rebuilt() {
+    let mut cluster = cluster();
+    let shard = cluster.shard(1, 0);
+    cluster.run(shard.flush()).expect("a flush");
+    damage_table(&cluster);
     let mut unreadable = 0;
     for index in 0..KEYS {
         for namespace in [LWW, SIBLINGS] {
@@ -178,6 +183,27 @@ fn damaged_block_is_never_absent_and_is_rebuilt() {
     assert!(refilled > 0 && refilled + synced >= unreadable as u64, "{refilled}, {synced}");
     compare(&mut cluster);
     assert_eq!(counter(&cluster, "repair_faults"), 0);
+}
+
+/// The restart skips sequences, which the other replicas cannot learn from a damaged one.
+#[test]
+fn damaged_block_is_rebuilt_after_a_restart_without_a_member() {
+    let mut cluster = cluster();
+    cluster.run(cluster.shard(1, 0).flush()).expect("a flush");
+    cluster.kill(0);
+    cluster.kill(1);
+    cluster.start(1);
+    cluster.drive(5 * SECOND);
+    damage_table(&cluster);
+    cluster.start(0);
+    cluster.drive(5 * SECOND);
+    for (index, namespace) in (0..KEYS).flat_map(|it| [(it, LWW), (it, SIBLINGS)]) {
+        let _ = cluster.run(cluster.shard(1, 0).get(token_of(index), namespace, &key_of(index)));
+    }
+    cluster.drive(30 * SECOND);
+    assert!(counter_of(&cluster, 1, "ranges_refilled") > 0);
+    assert_eq!(cluster.shard(1, 0).unknown_ranges(), []);
+    assert_eq!(cluster.differences(), []);
 }
 
 /// Damages the log of node 1, and starts the node with that loss accepted.

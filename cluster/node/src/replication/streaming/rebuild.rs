@@ -56,6 +56,8 @@ struct Filling {
     range: TokenRange,
     /// The writes that the helper must have seen.
     seen: Rc<SeenSet>,
+    /// If known, it replaces `seen` for this node's own sequences. Others learn of skipped ones only from its pages.
+    elsewhere: Option<Rc<SeenSet>>,
     /// A purge floor to be applied after the rebuild.
     floor: Option<Floor>,
 }
@@ -155,8 +157,9 @@ impl Rebuild {
         }
         let helper = helpers[(attempt / parts.len()) % helpers.len()];
         let helper = cx.network.peer_shard(helper, partition).expect("helpers are connected");
+        let elsewhere = seen_elsewhere(cx, tracking, partition).map(Rc::new);
         let seen = match self.lost.iter().flatten().any(|it| it.overlaps(&range)) {
-            true => seen_elsewhere(cx, tracking, partition).map(Rc::new),
+            true => elsewhere.clone(),
             false => Some(cx.store.seen(partition)),
         };
         let Some(seen) = seen else { return };
@@ -169,7 +172,7 @@ impl Rebuild {
         );
         let session = Session::new(partition, range.first, helper, cx.now);
         assert!(self.filling.is_none(), "one rebuild runs at a time");
-        self.filling = Some(Filling { session, range, seen, floor: None });
+        self.filling = Some(Filling { session, range, seen, elsewhere, floor: None });
         self.request_page(cx);
     }
 
@@ -211,7 +214,13 @@ impl Rebuild {
             }
         };
         // A helper that lacks writes cannot show what is missing here.
-        if !their_seen.covers(&filling.seen) {
+        let own = cx.store.identity().node;
+        let is_covered = filling.seen.iter().all(|(origin, here)| {
+            let elsewhere = filling.elsewhere.as_ref().filter(|_| origin == own);
+            their_seen.of(origin).covers(here)
+                || elsewhere.is_some_and(|it| their_seen.of(own).covers(it.of(own)))
+        });
+        if !is_covered {
             return self.end(cx, false);
         }
         let modes = cx.schema.iter().map(|namespace| (namespace.id, namespace.mode)).collect();

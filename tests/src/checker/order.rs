@@ -3,7 +3,7 @@
 //!
 //! Invariant checked: when the time between two writes of a key exceeds the possible clock
 //! difference between nodes that stamp writes, the later one has the greater version. A write ends
-//! when it is acknowledged, or else at its deadline (see [`History::stamped_by`]).
+//! when it is acknowledged, or else at its deadline (see `History::stamped_by`).
 
 use std::cmp::Reverse;
 

@@ -65,7 +65,8 @@ fn value_expires_once_and_not_before_its_time() {
     let at = |seconds, value| (seconds * SECOND, seconds * SECOND, Call::Get, reading(value));
     assert!(allowed(&[lock(), renewal(), at(4, Some(1)), at(5, None)]));
     assert!(allowed(&[lock(), renewal(), at(6, Some(2))]));
-    assert!(!allowed(&[lock(), at(4, None)]));
+    // The clocks of the writer and the reader may each be wrong by half a second.
+    assert!(!allowed(&[lock(), at(3, None)]));
     assert!(!allowed(&[lock(), at(5, None), at(6, Some(1))]));
     assert!(!allowed(&[lock(), renewal(), at(5, None), at(6, Some(2))]));
 }

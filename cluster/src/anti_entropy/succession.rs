@@ -61,12 +61,13 @@ impl Tracking {
     }
 
     /// Whether another replica has announced the partition without a mark, or is complete without any write in it.
+    /// `None` while its announcement may be on the way.
     #[must_use]
-    pub fn has_kept(&self, node: NodeId, partition: PartitionId) -> bool {
-        self.peer(node, partition).is_some_and(|peer| {
-            !peer.lost.contains(partition)
-                && (peer.entries.contains_key(&partition) || peer.promise > Timestamp::ZERO)
-        })
+    pub fn has_kept(&self, node: NodeId, partition: PartitionId) -> Option<bool> {
+        let peer = self.peer(node, partition)?;
+        let has_kept = !peer.lost.contains(partition)
+            && (peer.entries.contains_key(&partition) || peer.promise > Timestamp::ZERO);
+        (has_kept || peer.has_answered()).then_some(has_kept)
     }
 
     /// Whether a node has replied to this boot epoch, and has thus discarded the announcements of earlier ones.

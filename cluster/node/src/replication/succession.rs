@@ -126,12 +126,15 @@ pub(super) fn survival<D: Disk, R: Runtime>(
     let token = partition.range(topology.partition_bits()).first;
     let of_replica = |node: &NodeId| {
         let faults = cx.watched.serving.reported.of(*node).of_token(topology.partitioning(), token);
+        // A replica that has never been complete waits for this one, so this one cannot wait for it.
+        let has_kept = tracking.has_kept(*node, partition);
         if tracking.has_lost(*node, partition, &view)
+            || has_kept == Some(false)
             || is_replaced(&cx.schema, *node)
             || faults.contains(Fault::DiskFailed)
         {
             Survival::Lost
-        } else if tracking.has_kept(*node, partition) && cx.network.peers.contains_key(node) {
+        } else if has_kept == Some(true) && cx.network.peers.contains_key(node) {
             Survival::Confirmed
         } else {
             Survival::Unknown

@@ -88,7 +88,7 @@ pub fn check(history: &History) -> Vec<Violation> {
                 found.push(violation(event, id, what));
             }
             let known = *versions.entry(value).or_insert(seen.version);
-            if known != seen.version {
+            if known != seen.version && !may_be_repeated(history, put) {
                 let what = format!("value {value} is of version {known} and {}", seen.version);
                 found.push(violation(event, id, what));
             }
@@ -108,6 +108,13 @@ pub fn check(history: &History) -> Vec<Violation> {
         }
     }
     found
+}
+
+/// Whether an undetected copy started during the call. A linearizable key that reverts also forgets the write's
+/// idempotency key, so a resend is applied again.
+fn may_be_repeated(history: &History, put: &Event) -> bool {
+    let call = put.invoked..=put.returned;
+    history.marks.iter().any(|it| matches!(it, Mark::RolledBack { at, .. } if call.contains(at)))
 }
 
 fn violation(event: &Event, id: EventId, what: String) -> Violation {

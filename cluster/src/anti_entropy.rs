@@ -311,6 +311,8 @@ struct Peer {
     sent_epoch: u32,
     /// Whether the last message did not complete its round.
     has_more: bool,
+    /// It has just started, and waits for a round with a later clock than this one.
+    awaits_round_after: Option<Timestamp>,
     /// Since when a reply is outstanding.
     waiting_since: Instant,
     /// Its clock when it first replied to this boot epoch.

@@ -307,7 +307,10 @@ impl Tracking {
         let is_complete = self.snapshot.as_ref().is_none_or(|snapshot| !snapshot.has_begun);
         let is_epoch_new = self.round_header.is_some_and(|last| last.epoch > peer.sent_epoch);
         let handover = self.round_header.and_then(|last| last.handover);
+        let is_passed = |at: &mut Timestamp| self.round_header.is_some_and(|it| it.clock > *at);
+        let is_awaited = peer.awaits_round_after.take_if(is_passed).is_some();
         let is_due = std::mem::take(&mut peer.has_more)
+            || is_awaited
             || is_return_due
             || (handover.is_some() && handover != peer.signals.sent)
             || is_epoch_new
@@ -417,8 +420,8 @@ impl Tracking {
                 let round = (has == *version).then_some(Round { clock: *hlc, epoch: *epoch });
                 self.take_signals(from, entries, round);
                 let hlc = replica.clock();
-                if is_first {
-                    self.first_reply_at = hlc;
+                if is_first && let Some(peer) = self.peers.get_mut(&from) {
+                    (self.first_reply_at, peer.awaits_round_after) = (hlc, Some(hlc));
                 }
                 out(from, &PeerMessage::TrackDone { version: has, hlc });
             }

@@ -162,7 +162,6 @@ fn replica_that_is_still_reading_a_linearizable_key_does_not_miss_its_write() {
 #[test]
 fn writes_that_wait_for_a_silent_replica_hold_up_only_their_own_keys() {
     let (mut cluster, keys) = (Cluster::new(3), keys(200));
-    cluster.run(1_000 * MS);
     cluster.paused = Some(3);
     let to_all = begin(&mut cluster, keys.iter().map(|key| put(0, key, Level::All)));
     cluster.run(200 * MS);

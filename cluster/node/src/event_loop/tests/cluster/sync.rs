@@ -41,8 +41,6 @@ fn key_written_during_sync_page_is_sent_with_its_full_state() {
     let mut cluster = Cluster::new(3);
     let settings = Settings { mode: Some(namespaces::Mode::Siblings), ..Settings::default() };
     assert_eq!(cluster.create(1, "siblings", settings).0, Status::OK);
-    // New replicas write siblings only after all nodes have replied to them.
-    cluster.run(1_000 * MS);
     for at in 1..=3 {
         assert_eq!(cluster.put(at, SIBLINGS.0, "k", OperationFlags::default()).0, Status::OK);
     }

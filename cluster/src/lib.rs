@@ -24,6 +24,8 @@ pub mod coordinator;
 mod copies;
 pub mod hardware;
 pub mod hints;
+#[doc(hidden)]
+pub mod internal;
 pub mod linearizable;
 pub mod map;
 pub mod member;

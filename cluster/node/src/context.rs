@@ -23,6 +23,7 @@ pub(crate) mod memory;
 pub(crate) mod mesh;
 pub(crate) mod outbox;
 pub(crate) mod pause;
+pub(crate) mod peers;
 pub(crate) mod quorum_page;
 pub(crate) mod quotas;
 pub(crate) mod reply;
@@ -39,12 +40,11 @@ pub(crate) mod withheld;
 pub(crate) mod writes;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::future::Future;
 use std::rc::Rc;
 
 use annulus_cluster::anti_entropy::{Floor, PeerShard, Tracking};
-use annulus_cluster::coordinator::Moment;
+use annulus_cluster::coordinator::{Health, Moment};
 use annulus_cluster::linearizable::expiry::Horizon;
 use annulus_cluster::message::{PeerMessage, Reason, WriteResult, check_record};
 use annulus_cluster::{NodeId, Topology};
@@ -76,6 +76,7 @@ use crate::context::links::Lane;
 use crate::context::mesh::{Mesh, ShardMap};
 use crate::context::outbox::Outbox;
 use crate::context::pause::PauseDetector;
+use crate::context::peers::PeerTable;
 use crate::context::quotas::Quotas;
 use crate::context::reply::failure_of;
 use crate::context::serving::ServingState;
@@ -146,6 +147,17 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     /// Both clocks of this loop iteration.
     pub(crate) fn moment(&self) -> Moment {
         Moment { now: self.now, wall: self.wall }
+    }
+
+    /// The latencies and request windows of the nodes.
+    #[inline(always)]
+    pub(crate) fn health(&self) -> &Health {
+        &self.network.peers.health
+    }
+
+    #[inline(always)]
+    pub(crate) fn health_mut(&mut self) -> &mut Health {
+        &mut self.network.peers.health
     }
 
     /// Whether this shard was paused.
@@ -326,7 +338,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     #[inline]
     pub(crate) fn may_lack_data(&self) -> bool {
         self.services.may_lack_data()
-            && !(self.schema.is_initial() && self.network.peers.is_empty())
+            && !(self.schema.is_initial() && self.network.peers.linked().next().is_none())
     }
 
     /// The deadline of another node's request that has this much time left.
@@ -420,17 +432,10 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     }
 }
 
-/// A node that is connected.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Peer {
-    pub(crate) shard_count: u32,
-}
-
 /// The other nodes: where partitions are, which nodes are connected, and what is to be sent to them.
 pub(crate) struct Network {
     pub(crate) topology: Rc<Topology>,
-    /// Nodes to which a link is up.
-    pub(crate) peers: BTreeMap<NodeId, Peer>,
+    pub(crate) peers: PeerTable,
     pub(crate) outbox: Outbox,
     /// For the bodies of forwarded requests and their replies.
     pub(crate) buffers: SpareBuffers<Vec<u8>, { 1 << 20 }>,
@@ -451,8 +456,8 @@ impl Network {
             idempotency_keys: IdempotencyKeys::new(
                 first_id ^ u64::from(topology.own().0).rotate_right(16),
             ),
+            peers: PeerTable::new(&topology),
             topology,
-            peers: BTreeMap::new(),
             outbox: Outbox::default(),
             buffers: SpareBuffers::default(),
             fence,
@@ -484,8 +489,7 @@ impl Network {
     /// The shard of another node that has the partition, if the node is connected.
     #[inline]
     pub(crate) fn peer_shard(&self, node: NodeId, partition: PartitionId) -> Option<PeerShard> {
-        let peer = self.peers.get(&node)?;
-        let shard = self.topology.partitioning().shard_of(partition, peer.shard_count);
+        let shard = self.topology.partitioning().shard_of(partition, self.peers.link(node)?);
         Some(PeerShard { node, shard })
     }
 }

@@ -273,7 +273,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.cx.pauses().tick(now);
         self.cx.timings.begin_turn(now, self.cx.wall);
         self.cx.admission.begin_turn(now);
-        self.cx.admission.set_replicas(self.replication.window(&self.cx.network.topology, now));
+        self.cx.admission.set_replicas(self.replication.window(&self.cx));
         // Ids of writes are compared with timestamps, so they follow those even where they run far ahead.
         let wall_us = self.cx.store.clock_horizon(self.cx.wall).0;
         Rc::make_mut(&mut self.cx.server_info).welcome.wall_us = wall_us;
@@ -678,8 +678,8 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                 self.cx.mesh.outbox.recycle(body);
             }
             Message::Members(views) => {
-                let Replication { gossip, operations, forwards, .. } = &mut **replication;
-                gossip.take_views(cx, operations, forwards, views);
+                let Replication { gossip, forwards, .. } = &mut **replication;
+                gossip.take_views(cx, forwards, views);
             }
             Message::Moving(shard, report) => {
                 replication.moves.take_report(cx, shard, *report);

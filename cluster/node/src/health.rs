@@ -3,15 +3,15 @@
 //!
 //! [`assess`] is the only source of the state that `status`, `top`, the console, the metrics and the probes show.
 //! `quorums.rs` counts the replicas, `faults.rs` defines what a node reports about itself, and `traffic.rs` its load.
-//! `reported.rs` holds the faults of all members for the coordinators, and `disk_speed.rs` decides when a disk is slow.
+//! `abilities.rs` derives what a node can do, and `disk_speed.rs` decides when a disk is slow.
 //!
 //! Invariant: `assess` is pure, and off the request path. The cost is O(nodes + partitions × replicas × distinct
 //! settings), so it does not grow with the number of namespaces that have the same settings.
 
+pub(crate) mod abilities;
 mod disk_speed;
 mod faults;
 mod quorums;
-mod reported;
 mod traffic;
 
 #[cfg(test)]
@@ -28,7 +28,6 @@ use serde::{Deserialize, Serialize};
 pub use crate::health::disk_speed::DiskSpeed;
 pub use crate::health::faults::{Fault, Faults, Outage};
 use crate::health::quorums::{Blocker, Outcome, Quorums};
-pub(crate) use crate::health::reported::ReportedFaults;
 pub use crate::health::traffic::Traffic;
 use crate::metadata::namespaces::{Namespace, Schema};
 

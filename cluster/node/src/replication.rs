@@ -73,13 +73,13 @@ pub(crate) mod tombstones;
 pub(crate) mod truncation;
 mod voting;
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use annulus_cluster::anti_entropy::{
     Moves as TrackedMoves, Options as TrackingOptions, PeerShard, Shared, Tracking,
 };
-use annulus_cluster::coordinator::{Coordinator, CoordinatorOptions, Fallbacks, PeerStatus};
+use annulus_cluster::coordinator::{CoordinatorOptions, Fallbacks};
+use annulus_cluster::internal::InFlight;
 use annulus_cluster::message::envelope;
 use annulus_cluster::rebalance::ClusterMap;
 use annulus_cluster::rebalance::plan::Rules;
@@ -94,7 +94,7 @@ use crate::context::answer::Responder;
 use crate::context::late::LateRecords;
 use crate::context::links::Links;
 use crate::context::mesh::ShardMap;
-pub use crate::context::reply::with_client_record;
+use crate::context::peers::PeerEvent;
 use crate::metadata::namespaces::Schema;
 use crate::metrics::ShardSnapshot;
 use crate::replication::anti_entropy::AntiEntropy;
@@ -122,6 +122,8 @@ use crate::replication::streaming::catch_up::CatchUp;
 use crate::replication::streaming::rebuild::Rebuild;
 use crate::replication::streaming::repair::Repair;
 use crate::replication::streaming::session::Session;
+
+pub use crate::context::reply::with_client_record;
 
 /// Cluster configuration of a shard server.
 #[derive(Clone, Debug)]
@@ -152,8 +154,6 @@ pub(crate) struct Replication {
     boot_epoch: (u64, u64),
     pub(crate) settings: Settings,
     early: EarlyRequests,
-    /// The number of shards of each node that has been linked since the start.
-    shard_counts: BTreeMap<NodeId, u32>,
     fallbacks: Fallbacks,
     pub(crate) catch_up: CatchUp,
     pub(crate) repair: Repair,
@@ -218,10 +218,7 @@ impl Replication {
         let shared = Shared::new(&options.topology, map.own(), map.count());
         let first_id = first_id(options.life);
         let registers = Registers::new(&options, cluster, map);
-        let mut coordinator = Coordinator::new(own, CoordinatorOptions::default(), first_id);
-        for node in options.topology.nodes().iter().filter(|node| node.id != own) {
-            coordinator.health_mut().set_linked(node.id, false);
-        }
+        let coordinator = InFlight::new(own, CoordinatorOptions::default(), first_id);
         let keys = Keys::new(options.topology.partition_bits(), floor, first_id);
         let gossip = Gossip::new(&options.topology, clock, options.life, map.own(), now);
         let moves = Moves::new(options.rules, now);
@@ -232,10 +229,9 @@ impl Replication {
             shared,
         );
         tracking.set_epoch(options.topology.generation());
-        let topology = Rc::clone(&options.topology);
-        let mut replication = Replication {
+        Replication {
             operations: Operations::new(coordinator),
-            forwards: Forwards::new(&topology, now),
+            forwards: Forwards::default(),
             heartbeats: None,
             replica: Replica {
                 tracking,
@@ -248,7 +244,6 @@ impl Replication {
             boot_epoch: (options.life, 0),
             settings: Settings::new(now),
             early: EarlyRequests::default(),
-            shard_counts: BTreeMap::new(),
             fallbacks: Fallbacks::default(),
             catch_up: CatchUp::default(),
             repair: Repair::new(options.life, now),
@@ -263,9 +258,7 @@ impl Replication {
             sequences: SequenceStart::Continued,
             window: (None, now),
             next_background: now,
-        };
-        replication.operations.note_distances(&topology);
-        replication
+        }
     }
 
     /// Applies the state of the data directory, before the first request or message.
@@ -309,13 +302,12 @@ impl Replication {
     /// The largest request window among the other replicas. Finding it visits every node, so the result is reused
     /// for a short time.
     #[inline]
-    pub(crate) fn window(&mut self, topology: &Topology, now: Instant) -> Option<u32> {
-        let (window, until) = &mut self.window;
-        if now >= *until {
-            *window = self.operations.coordinator.health().window(topology.own());
-            *until = now.after_nanos(WINDOW_REUSE_NANOS);
+    pub(crate) fn window<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>) -> Option<u32> {
+        if cx.now >= self.window.1 {
+            let window = cx.health().window(cx.network.topology.own());
+            self.window = (window, cx.now.after_nanos(WINDOW_REUSE_NANOS));
         }
-        *window
+        self.window.0
     }
 
     /// Lets this loop iteration begin the next catch-up, if a bulk one has just ended.
@@ -361,20 +353,17 @@ impl Replication {
     /// The present topology as tracking needs it.
     fn shared<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) -> Shared {
         let mut shared = Shared::new(&cx.network.topology, cx.map.own(), cx.map.count());
-        for (node, count) in &self.shard_counts {
-            shared.members.entry(*node).and_modify(|assumed| *assumed = *count);
+        for (node, assumed) in &mut shared.members {
+            *assumed = cx.network.peers.shard_count(*node).unwrap_or(*assumed);
         }
         shared
     }
 
     /// A link has reported a node's number of shards. No announcement is exchanged with a node before that.
-    fn note_shard_count<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        node: NodeId,
-        count: u32,
-    ) {
-        match self.shard_counts.insert(node, count) {
+    fn note_link<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, node: NodeId, count: u32) {
+        let before = cx.network.peers.shard_count(node);
+        cx.network.peers.note(cx.now, node, PeerEvent::LinkUp(count));
+        match before {
             // The node has a new data directory: what its shards have announced is about other partitions.
             Some(before) if before != count => self.restart_tracking(cx, None),
             None if count != cx.map.count() => self.replica.tracking.set_shared(self.shared(cx)),
@@ -429,7 +418,7 @@ impl Replication {
         let generation = cx.schema.map().map_or(before.generation(), |map| map.generation);
         let is_new =
             *before.placement_groups() != placement_groups || generation != before.generation();
-        if is_new && split_shard(cx, &mut self.operations, &mut self.keys, self.boot_epoch.1) {
+        if is_new && split_shard(cx, &mut self.keys, self.boot_epoch.1) {
             let (bits, nodes) = (before.partition_bits(), before.nodes().to_vec());
             let topology = match cx.schema.map() {
                 Some(map) => before.follow(map, placement_groups, cx.services.known_rings()),
@@ -482,16 +471,12 @@ impl Replication {
             topology.nodes().iter().map(|node| node.id).collect()
         };
         if ids(&topology) != ids(before) {
-            for node in ids(&topology).into_iter().filter(|node| before.node(*node).is_none()) {
-                let is_linked = cx.network.peers.contains_key(&node);
-                self.operations.coordinator.health_mut().set_linked(node, is_linked);
-            }
             self.gossip.follow(cx);
         }
         if !topology.is_alone() {
             cx.schema.iter().for_each(|it| cx.store.note_shared(it.id.placement_group()));
         }
-        self.operations.note_distances(&cx.network.topology);
+        cx.network.peers.follow(&topology);
         self.moves.follow(cx, before.generation());
         self.grace.note_new_topology(cx.now);
         // End catch-up sessions of partitions that this node no longer holds.
@@ -516,8 +501,8 @@ impl Replication {
 
     /// The services that handle operator commands.
     pub(crate) fn commands(&mut self) -> Commands<'_> {
-        let Replication { gossip, registers, forwards, absent, moves, operations, .. } = self;
-        Commands { gossip, registers, forwards, absent, moves, health: operations.health() }
+        let Replication { gossip, registers, forwards, absent, moves, .. } = self;
+        Commands { gossip, registers, forwards, absent, moves }
     }
 
     /// The end of a loop iteration: carries out the decisions and sends all envelopes.
@@ -531,8 +516,7 @@ impl Replication {
         if worked {
             truncation::review_truncations(self, cx, clients);
         }
-        worked |=
-            self.forwards.end_forwards_to_lost(cx, self.operations.coordinator.health(), clients);
+        worked |= self.forwards.end_forwards_to_lost(cx, clients);
         worked |= !self.early.is_empty() && self.retry_early(cx, clients);
         worked |= coordinator::queue::turn(self, cx, clients);
         self.operations.own_writes.withdraw_stalled(cx, &mut self.forwards);
@@ -558,12 +542,7 @@ impl Replication {
             }
         });
         for bytes in not_sent {
-            self.forwards.not_sent(
-                cx,
-                self.operations.coordinator.health(),
-                &bytes[usize::from(mark.is_some())..],
-                clients,
-            );
+            self.forwards.not_sent(cx, &bytes[usize::from(mark.is_some())..], clients);
         }
         worked
     }
@@ -580,16 +559,13 @@ impl Replication {
             heartbeats.turn(cx, &mut self.replica.tracking, &mut self.gossip);
         }
         self.anti_entropy.renewal.turn(cx, &mut self.registers);
-        self.sequences
-            .turn(cx, &self.replica.tracking, |node| self.forwards.targets.may_be_running(node));
+        self.sequences.turn(cx, &self.replica.tracking);
         self.settings.turn(cx);
         self.grace.turn(cx, &self.operations, &mut self.forwards);
-        let (health, settings) = (self.operations.health(), &self.settings);
-        let lacks_schema = |node, generation| {
-            health.peer_status(node) == PeerStatus::Healthy
-                && !settings.has_reached(node, generation)
-        };
-        if self.moves.confirm_map(cx, lacks_schema) {
+        if self
+            .moves
+            .confirm_map(cx, |node, generation| !self.settings.has_reached(node, generation))
+        {
             self.replica.hints.end_grace();
             self.replica.tracking.set_epoch(cx.network.fence.confirmed);
         }
@@ -598,7 +574,7 @@ impl Replication {
         self.absent.turn(cx, &self.gossip, &mut self.registers, &mut self.forwards);
         self.repair.turn(cx);
         if let Some(views) = self.gossip.turn(cx) {
-            self.gossip.take_views(cx, &mut self.operations, &mut self.forwards, views);
+            self.gossip.take_views(cx, &mut self.forwards, views);
         }
         // The steps of a move follow each other's messages, and have no timers.
         if self.moves.is_confirmed() && cx.schema.map().is_none_or(ClusterMap::is_settled) {

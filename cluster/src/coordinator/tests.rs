@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use annulus_engine::model::{Dot, Kind, NamespaceId, OriginId, Token, WallMicros};
 use annulus_net::wire::fields::{Level, OperationFlags};
+use annulus_net::wire::status::Status;
 use proptest::prelude::*;
 
 use super::*;
@@ -327,9 +328,9 @@ fn late_read_is_hedged_within_the_budget() {
 fn read_blocked_by_silent_node_is_retried_without_budget() {
     for busy in [false, true] {
         let mut t = fixture();
-        t.coordinator.hedge_tokens = 0;
+        t.coordinator.in_flight.hedge_tokens = 0;
         if busy {
-            t.coordinator.hedges_paused_until = Instant(u64::MAX);
+            t.coordinator.in_flight.hedges_paused_until = Instant(u64::MAX);
         }
         let request = ReadRequest {
             requirement: need_read(3, 2, false),

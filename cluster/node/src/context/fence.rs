@@ -1,15 +1,11 @@
 //! The topology generations that this shard still accepts. `replication/fence.rs` refuses the requests of older ones.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
+use annulus_cluster::Topology;
 use annulus_cluster::rebalance::Stage;
-use annulus_cluster::{NodeId, Topology};
 use annulus_engine::model::{Instant, PartitionId};
-
-/// How long after a split the other nodes are expected to report theirs, in nanoseconds: three heartbeats of
-/// anti-entropy. A node that takes longer is paused, cut off or unable to split.
-const SPLIT_WAIT_NANOS: u64 = 3_000_000_000;
 
 /// Which topology generations are still accepted.
 #[derive(Debug)]
@@ -20,10 +16,6 @@ pub(crate) struct Fence {
     pub(crate) confirmed: u32,
     /// Partitions that move here, with the topology generation since which coordinators write to this node.
     coming: BTreeMap<PartitionId, u32>,
-    /// Nodes that may not have split their partitions as often as this shard: see `replication/rebalance/split.rs`.
-    pub(crate) behind: BTreeSet<NodeId>,
-    /// Until when the nodes in `behind` are expected to report their split.
-    split_deadline: Instant,
     pub(crate) next_broadcast: Instant,
     /// When a request was last checked against the fence.
     pub(crate) last_request: Cell<Option<Instant>>,
@@ -38,24 +30,10 @@ impl Fence {
             is_on,
             confirmed: generation,
             coming: BTreeMap::new(),
-            behind: BTreeSet::new(),
-            split_deadline: now,
             next_broadcast: now,
             last_request: Cell::new(None),
             grace_extended_at: now,
         }
-    }
-
-    /// This shard has split its partitions, and does not know whether the other nodes have.
-    pub(crate) fn note_split(&mut self, now: Instant, others: impl Iterator<Item = NodeId>) {
-        self.behind = others.collect();
-        self.split_deadline = now.after_nanos(SPLIT_WAIT_NANOS);
-    }
-
-    /// Whether the node has not reported its split yet, and is still expected to.
-    #[inline]
-    pub(crate) fn expects_split_of(&self, now: Instant, node: NodeId) -> bool {
-        now < self.split_deadline && self.behind.contains(&node)
     }
 
     /// The topology generation since which coordinators write a partition here that moves here.

@@ -18,7 +18,7 @@ use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::pause::PauseDetector;
 use crate::context::truncation::HeldRequest;
-use crate::health::{Outage, ReportedFaults};
+use crate::health::Outage;
 
 /// How long after its start a node without contact to another serves nothing on its own, in nanoseconds.
 const ALONE_NANOS: u64 = 5_000_000_000;
@@ -101,8 +101,6 @@ pub(crate) struct ServingState {
     pub(crate) withheld: crate::context::withheld::Withheld,
     /// Whether this shard replaces a lost one, and no other replica of some partition is intact.
     pub(crate) has_no_source: Cell<bool>,
-    /// The faults of the members, as gossip has last delivered them.
-    pub(crate) reported: ReportedFaults,
     /// Whether this shard may lack writes that it refused. Set by `replication/missed_writes.rs`.
     pub(crate) is_behind: bool,
 }

@@ -219,9 +219,8 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 }
             }
             Opcode::Scan => Scan::decode(&body.value().side_by_side()).map(|scan| {
-                let Replication { operations, forwards, .. } = &mut *self.replication;
-                let health = operations.health();
-                start_scan(self.cx, health, forwards, origin, deadline, 0, &scan)
+                let Replication { forwards, .. } = &mut *self.replication;
+                start_scan(self.cx, forwards, origin, deadline, 0, &scan)
             }),
             Opcode::Changes => {
                 ChangesRequest::decode(&body.value().side_by_side()).map(|request| {

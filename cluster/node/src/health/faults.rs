@@ -241,21 +241,9 @@ impl Faults {
         !self.contains(Fault::DiskFull) && self.breakdown().is_none()
     }
 
-    /// Whether the node can do so without a delay.
-    #[inline]
-    pub(crate) fn stores_promptly(self) -> bool {
-        self.stores_data() && !self.contains(Fault::DiskSlow)
-    }
-
     /// Whether writes that the node has acknowledged may be gone.
     pub(crate) fn may_have_lost_data(self) -> bool {
         self.contains(Fault::Incomplete) || self.contains(Fault::DiskFailed)
-    }
-
-    /// Whether the node serves reads although it misses writes that other nodes acknowledge.
-    #[inline]
-    pub(crate) fn lacks_writes(self) -> bool {
-        !self.stores_data() || self.contains(Fault::Behind)
     }
 
     /// Confines the faults of drives to the shards that have one, given the faults of each shard and its drive.

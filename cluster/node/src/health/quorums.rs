@@ -15,27 +15,13 @@ use annulus_cluster::rebalance::{ClusterMap, MemberState, Stage};
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::model::{PartitionId, PlacementGroup};
 
+use crate::health::abilities::{
+    self, Abilities, HAS_SPACE, PRESENT, READS, RELIABLE, SCANS, UNIMPAIRED, VOTES_ON_KEYS,
+    VOTES_ON_METADATA, WORKS, WRITES, only_if,
+};
 use crate::health::faults::SLICES;
-use crate::health::{Fault, Impairment, Member, Outage, describe_all, list};
+use crate::health::{Fault, Impairment, Member, describe_all, list};
 use crate::metadata::namespaces::{Availability, Level, Mode, Namespace, Schema};
-
-/// What a node can do, as a set of the bits below.
-type Abilities = u16;
-
-const PRESENT: Abilities = 1 << 0;
-const READS: Abilities = 1 << 1;
-/// It accepts deletes, and with `HAS_SPACE` all writes.
-const WRITES: Abilities = 1 << 2;
-const VOTES_ON_KEYS: Abilities = 1 << 3;
-const VOTES_ON_METADATA: Abilities = 1 << 4;
-/// It has no impairment.
-const UNIMPAIRED: Abilities = 1 << 5;
-/// It can be relied on while another node is stopped.
-const RELIABLE: Abilities = 1 << 6;
-/// Stopping it would take something away: it is neither absent nor broken down.
-const CONTRIBUTES: Abilities = 1 << 7;
-const SCANS: Abilities = 1 << 8;
-const HAS_SPACE: Abilities = 1 << 9;
 
 /// What the partitions of a namespace can do.
 #[derive(Clone, Copy, Debug, Default)]
@@ -292,7 +278,7 @@ impl<'a> Quorums<'a> {
                 continue;
             }
             let in_scope = || set.iter().filter(|it| it.is_in(dc));
-            for stopped in in_scope().filter(|it| it.can(CONTRIBUTES)) {
+            for stopped in in_scope().filter(|it| it.can(WORKS)) {
                 if reliable - u8::from(stopped.can(abilities)) >= needed {
                     continue;
                 }
@@ -372,28 +358,10 @@ fn abilities_of(member: &Member) -> Abilities {
     if member.absence().is_some() {
         return 0;
     }
-    let faults = member.condition.faults;
-    let works = faults.breakdown().is_none();
-    let is_serving = !faults.contains(Fault::Conflict);
-    let is_complete = faults.outage().is_none() && !faults.contains(Fault::Incomplete);
-    // A replica whose partition has lost its majority has caught up, and lacks only its vote.
-    let has_caught_up =
-        is_complete || (faults.outage().is_none() && faults.contains(Fault::MajorityLost));
-    let counts_for_reads = has_caught_up || faults.outage() == Some(Outage::AwaitingNodes);
-    let abilities = [
-        (PRESENT, true),
-        (SCANS, has_caught_up),
-        // With a failed or stalled disk, only keys in memory are certain to be readable.
-        (READS, counts_for_reads && works),
-        (WRITES, works && is_serving),
-        (HAS_SPACE, !faults.contains(Fault::DiskFull)),
-        (VOTES_ON_KEYS, works && is_complete),
-        (VOTES_ON_METADATA, works && !faults.contains(Fault::NoMetadata)),
-        (UNIMPAIRED, member.impairments().next().is_none()),
-        (RELIABLE, member.unreliability().is_none()),
-        (CONTRIBUTES, works),
-    ];
-    abilities.into_iter().filter(|(_, has)| *has).map(|(ability, _)| ability).sum()
+    abilities::with_faults(member.condition.faults)
+        | PRESENT
+        | only_if(member.impairments().next().is_none(), UNIMPAIRED)
+        | only_if(member.unreliability().is_none(), RELIABLE)
 }
 
 /// The replicas in this data centre, or in all, that have these abilities.

@@ -85,15 +85,14 @@ impl AntiEntropy {
         succession::follow(cx, tracking);
         let Network { outbox, peers, .. } = &mut cx.network;
         tracking.poll(cx.now, &mut view, &mut |to, message| {
-            let is_up = peers.contains_key(&to.node);
+            let is_up = peers.is_linked(to.node);
             if is_up {
                 outbox.post(to, Lane::Background, message);
             }
             is_up
         });
         let wanted = tracking.sync_wanted_from(cx.now, &view, &|tracking, node, partition| {
-            cx.network.peers.contains_key(&node)
-                && succession::may_copy(cx, tracking, node, partition)
+            cx.network.peers.is_linked(node) && succession::may_copy(cx, tracking, node, partition)
         });
         let floors = tracking.take_floors(cx.now);
         let is_moving = cx.schema.map().is_some_and(|map| !map.is_settled());

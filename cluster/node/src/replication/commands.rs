@@ -15,7 +15,6 @@
 //! not known of a node is reported as unknown, never guessed.
 
 use annulus_cluster::anti_entropy::PeerShard;
-use annulus_cluster::coordinator::Health;
 use annulus_cluster::rebalance::{ClusterMap, MemberState};
 use annulus_cluster::{NodeId, NodeInfo};
 use annulus_engine::disk::Disk;
@@ -40,6 +39,7 @@ use crate::context::Context;
 use crate::context::admin::AdminJob;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::Done;
+use crate::context::peers::PeerEvent;
 use crate::health::Outage;
 use crate::metadata::member_commands::MemberArgs;
 use crate::metadata::namespaces::{DEFAULT_NAME, Refusal};
@@ -64,7 +64,6 @@ pub(crate) struct Commands<'a> {
     pub(super) forwards: &'a mut Forwards,
     pub(super) absent: &'a mut Absent,
     pub(super) moves: &'a Moves,
-    pub(super) health: &'a Health,
 }
 
 impl Commands<'_> {
@@ -166,10 +165,7 @@ impl Commands<'_> {
             AdminRequest::NsTruncate(named) => MetadataChange::Truncate(named.name),
             AdminRequest::RedisFlush(named) => MetadataChange::Flush(named.name),
             AdminRequest::RedisCreate(named) => {
-                let Commands { health, forwards, .. } = self;
-                return redis_options::create_database(
-                    cx, health, forwards, origin, deadline, named,
-                );
+                return redis_options::create_database(cx, self.forwards, origin, deadline, named);
             }
             AdminRequest::UserGrant(change) => MetadataChange::Grant(change),
             AdminRequest::UserRevoke(change) => MetadataChange::Revoke(change),
@@ -222,10 +218,7 @@ impl Commands<'_> {
         if let Some(what) = self.gossip.lacks_room(cx, &change) {
             return reply(cx, origin, Err(AdminError::NoDiskSpace(what)));
         }
-        match self
-            .check_change(cx, &change)
-            .and_then(|()| check_reachable(cx, self.health, &change))
-        {
+        match self.check_change(cx, &change).and_then(|()| check_reachable(cx, &change)) {
             Ok(()) => self.registers.change(cx, origin, deadline, change),
             Err(refusal) => reply(cx, origin, Err(refusal)),
         }
@@ -240,7 +233,7 @@ impl Commands<'_> {
         let (topology, peers) = (&cx.network.topology, &cx.network.peers);
         // The wait of a new cluster is about to end if all its nodes are running.
         let may_end = cx.watched.serving.has_just_started(cx.now)
-            || peers.len() + 1 >= topology.nodes().len();
+            || peers.linked().count() + 1 >= topology.nodes().len();
         match (change, cx.watched.serving.outage()) {
             // The node's services explain why no node can join.
             (MetadataChange::Recover(_), _)
@@ -284,7 +277,7 @@ impl Commands<'_> {
                 reply_after(cx, origin, job);
             }
             Ok(AdminRequest::Stopping) => {
-                self.forwards.targets.stop_announced(cx.now, from.node);
+                cx.network.peers.note(cx.now, from.node, PeerEvent::StopAnnounced);
                 clients.answer(cx, origin, &Answer::Raw(Status::OK, b"{}".into()));
             }
             Ok(AdminRequest::ExtendGrace) => {
@@ -300,7 +293,7 @@ impl Commands<'_> {
                 reply(cx, origin, report);
             }
             Ok(AdminRequest::LiveNodes) => {
-                let checksum = to_json(&LiveNodes::of(cx, self.health).checksum());
+                let checksum = to_json(&LiveNodes::of(cx).checksum());
                 reply(cx, origin, checksum);
             }
             Ok(AdminRequest::RedisOptions) => {

@@ -1,5 +1,5 @@
 //! The input of [`crate::health::assess`]: this shard's own faults, and the condition of each member according to the
-//! links, gossip and the planned stops. Coordinators read the same faults through [`faults_of`].
+//! links, gossip and the planned stops.
 //!
 //! Invariant: sends no request, and a member counts as unreachable without being declared down. A node that has lost
 //! its majority finds no second reporter, so gossip never declares its peers down.
@@ -10,7 +10,6 @@ use annulus_cluster::membership::{MemberView, Status};
 use annulus_cluster::{NodeId, NodeInfo};
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
-use annulus_engine::shard::SpaceLevel;
 
 use crate::context::Context;
 use crate::health::{Fault, Faults, NodeCondition, Reach, Traffic};
@@ -45,7 +44,7 @@ pub(crate) fn of_members<D: Disk, R: Runtime>(
                 (true, Faults::default().confined_like(view.map(faults_in).unwrap_or_default()))
             }
             false => (
-                cx.network.peers.contains_key(&node) && view.is_none_or(answers_probes),
+                cx.network.peers.is_linked(node) && view.is_none_or(answers_probes),
                 view.map(faults_in).unwrap_or_default(),
             ),
         };
@@ -84,45 +83,10 @@ pub(crate) fn faults_of_shard<D: Disk, R: Runtime>(
         .with(Fault::Incomplete, is_incomplete)
         .with(Fault::MajorityLost, is_incomplete && completion::awaits_operator(cx))
         .with(Fault::ReplicasLost, cx.watched.serving.has_no_source.get())
-        .with(Fault::Behind, is_catching_up(cx))
+        .with(Fault::Behind, cx.is_catching_up())
         .with(Fault::Damaged, !store.unknown_ranges().is_empty())
         // A single node needs no other node to get its vote.
         .with(Fault::NoMetadata, registers.lacks_vote() && !topology.is_alone())
-}
-
-/// The faults of a member. This shard knows the state of its own disk sooner than gossip does.
-pub(super) fn faults_of<D: Disk, R: Runtime>(cx: &Context<D, R>, node: NodeId) -> Faults {
-    let reported = cx.watched.serving.reported.of(node);
-    match node == cx.network.topology.own() {
-        true => reported.without(Fault::DiskFull).without(Fault::Behind) | faults_of_disk(cx),
-        false => reported,
-    }
-}
-
-/// Contains the faults of every member, so a request in a healthy cluster need not check its replicas.
-#[inline]
-pub(super) fn faults_of_any<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Faults {
-    cx.watched.serving.reported.of_any() | faults_of_disk(cx)
-}
-
-/// Whether this shard refuses new data.
-#[inline]
-pub(super) fn is_disk_full<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
-    cx.store.space_level() >= SpaceLevel::RefuseData
-}
-
-/// Whether this shard has [`Fault::Behind`].
-#[inline]
-pub(super) fn is_catching_up<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
-    cx.watched.serving.is_behind && !is_disk_full(cx)
-}
-
-#[inline]
-fn faults_of_disk<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Faults {
-    Faults::default()
-        .with(Fault::DiskFailed, cx.store.is_poisoned())
-        .with(Fault::DiskFull, is_disk_full(cx))
-        .with(Fault::Behind, is_catching_up(cx))
 }
 
 fn answers_probes(view: &MemberView) -> bool {

@@ -246,7 +246,7 @@ impl Registers {
         let own = cx.network.topology.own();
         let peers = &cx.network.peers;
         let Registers { proposer, waiting, actions, .. } = self;
-        let is_reached = |node: &NodeId| *node == own || peers.contains_key(node);
+        let is_reached = |node: &NodeId| *node == own || peers.is_linked(*node);
         let reached: Vec<NodeId> =
             proposer.acceptors().iter().copied().filter(is_reached).collect();
         let refusal = if let Some(group) = proposer.lacking(&reached) {

@@ -23,7 +23,6 @@ pub(super) mod reading_writes;
 pub(crate) mod relay;
 pub(crate) mod scan;
 mod staleness;
-mod targets;
 pub(crate) mod timed;
 mod writable;
 
@@ -32,7 +31,7 @@ pub(crate) mod write;
 use std::rc::Rc;
 
 use annulus_cluster::coordinator::plan::{Plan, PlanRequest, ReplicaSets, Routing};
-use annulus_cluster::coordinator::{Defaults, OtherReplicas, PeerStatus, Requirement, Scope};
+use annulus_cluster::coordinator::{Defaults, OtherReplicas, Requirement, Scope};
 use annulus_cluster::message::FORWARD_HOPS_MAX;
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
@@ -53,11 +52,10 @@ use crate::context::serving::RequestKind;
 use crate::context::timing::Label;
 use crate::context::truncation::HeldRequest;
 use crate::context::{Context, TASKS_MAX};
-use crate::health::Fault;
+use crate::health::abilities::{ANSWERS, STAMPS, STORES, TAKES_FORWARDS, TRUSTED};
 use crate::metadata::namespaces::{Availability, Mode, Namespace, QuorumRule};
 use crate::metrics::Stage;
 use crate::replication::Replication;
-use crate::replication::conditions::faults_of;
 use crate::replication::coordinator::current::ReadSet;
 use crate::replication::coordinator::forward::{ForwardRequest, Route};
 use crate::replication::gate::{self, Obstacle, waiting};
@@ -201,8 +199,8 @@ fn check_obstacles<D: Disk, R: Runtime>(
 ) -> Result<Option<Obstacle>, Failure<'static>> {
     // A client that receives the refusal chooses another node. A node that has forwarded the request would not. A shard
     // that cannot store data may be unable to complete its start, and forwards its writes in any case.
-    let may_forward = hops < FORWARD_HOPS_MAX
-        && (hops > 0 || !faults_of(cx, cx.network.topology.own()).stores_data());
+    let may_forward =
+        hops < FORWARD_HOPS_MAX && (hops > 0 || !cx.can(cx.network.topology.own(), STORES, None));
     match gate::may_serve(cx, kind).err() {
         Some(obstacle) if !(may_forward && obstacle.allows_forwarding()) => Err(obstacle.failure()),
         obstacle => Ok(obstacle),
@@ -210,11 +208,6 @@ fn check_obstacles<D: Disk, R: Runtime>(
 }
 
 impl Replication {
-    /// Whether a request may be forwarded to the node.
-    pub(in crate::replication) fn accepts_forwards(&self, now: Instant, node: NodeId) -> bool {
-        self.forwards.targets.accepts(self.operations.health(), now, node)
-    }
-
     /// The other node that judges the condition of a request whose client has not chosen one: the key's first replica
     /// that answers. So of two clients that ask different nodes only one succeeds. Drivers send to that replica by
     /// themselves, and know better when it is behind.
@@ -236,25 +229,14 @@ impl Replication {
         if topology.is_alone() {
             return None;
         }
-        let health = self.operations.health();
-        let is_up = |node| {
-            self.accepts_forwards(cx.now, node)
-                && health.peer_status(node) == PeerStatus::Healthy
-                && !health.is_silent(cx.now, node)
-                && !faults_of(cx, node).contains(Fault::ClockWrong)
-        };
+        let needed = TAKES_FORWARDS | TRUSTED | ANSWERS | STAMPS;
         let partition = token.partition(cx.map.partition_bits());
         let (routing, replicas) = (Routing::OrderedWrite, topology.replicas(partition));
         let request = PlanRequest { routing, replicas, hops: 0, is_fit: true };
-        match writable::plan_append(cx, health, request, topology.own(), is_up) {
+        match writable::plan_append(cx, request, token, topology.own(), needed) {
             Plan::Forward(node) => Some(Route { node, partition }),
             Plan::Here | Plan::Unavailable => None,
         }
-    }
-
-    /// Whether the node has not recently refused a Redis change as unsupported.
-    pub(crate) fn supports_redis_changes(&self, now: Instant, node: NodeId) -> bool {
-        self.forwards.targets.supports_redis_changes(now, node)
     }
 
     /// Sends an encoded Redis change to a replica of its key.
@@ -488,11 +470,8 @@ impl Replication {
         };
         let is_fit = obstacle.is_none() && self.has_data_for(cx, request, namespace, partition);
         let planned = PlanRequest { routing, replicas, hops, is_fit };
-        let accepts = |node| self.accepts_forwards(cx.now, node);
-        let (health, sender) = (self.operations.health(), entry_of(&target, topology.own()));
-        let plan = match writable::plan_request(
-            cx, health, request, namespace, planned, sender, accepts,
-        ) {
+        let sender = entry_of(&target, topology.own());
+        let plan = match writable::plan_request(cx, request, namespace, planned, sender) {
             Ok(plan) => plan,
             Err(failure) => {
                 cx.refuse(target, failure);
@@ -526,7 +505,7 @@ impl Replication {
             }
             (Plan::Here, _)
                 if self.operations.would_miss_deadline(cx, deadline)
-                    || !self.keys.has_room(self.operations.health(), request) =>
+                    || !self.keys.has_room(cx.health(), request) =>
             {
                 return Err(NoRoom(target.defer()));
             }
@@ -569,7 +548,7 @@ impl Replication {
         request: &Request<'_>,
     ) -> Option<(Target<'r, 's>, Option<Obstacle>)> {
         let (kind, token) = (RequestKind::of_operation(request), request.token());
-        if waiting::must_wait(cx, self.operations.health(), &self.forwards, kind, token, hops) {
+        if waiting::must_wait(cx, kind, token, hops) {
             let (namespace, opcode, body) =
                 (request.namespace(), request.opcode(), request.to_pieces());
             let held = HeldRequest::of_client(target.defer(), deadline, namespace, opcode, body);
@@ -665,7 +644,7 @@ impl Replication {
         };
         let write = match cx.resolve_operation(request) {
             Ok(ResolvedOperation::Read(get)) => {
-                let set = ReadSet::of_get(cx, self.operations.health(), namespace, &quorums);
+                let set = ReadSet::of_get(cx, namespace, &quorums, get.token);
                 let quorums = set.as_ref().map_or(quorums, |set| set.restrict(quorums));
                 let alone = requirement.needed() <= 1
                     && others.is_empty()
@@ -701,9 +680,7 @@ impl Replication {
         let leader =
             operations.write_replicas(cx, replica, target, deadline, &mutation, quorums, flags)?;
         // A relay carries one record.
-        if let Some(op) =
-            leader.filter(|_| !replicas.iter().any(|it| operations.health().is_far(*it)))
-        {
+        if let Some(op) = leader.filter(|_| !replicas.iter().any(|it| cx.health().is_far(*it))) {
             operations.batches.open(cx, op, deadline, &placed, &quorums);
         }
         Ok(())

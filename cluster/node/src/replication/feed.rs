@@ -57,9 +57,9 @@ use crate::context::timing::Label;
 use crate::context::truncation::HeldRequest;
 use crate::context::view::View;
 use crate::context::{Context, TASKS_MAX};
+use crate::health::abilities::{MAY_RUN, STORES_PROMPTLY, TAKES_FORWARDS};
 use crate::metadata::namespaces::Mode;
-use crate::metrics::CursorLag;
-use crate::metrics::Stage;
+use crate::metrics::{CursorLag, Stage};
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::{ForwardRequest, Route};
 use crate::replication::gate::{self, waiting};
@@ -296,11 +296,8 @@ pub(crate) fn begin<D: Disk, R: Runtime>(
         };
         return forwarded.unwrap_or_else(|origin| refuse(cx, origin, AdminError::ShardOverloaded));
     }
-    let (kind, token, health) =
-        (RequestKind::Changes, request.first_token(), replication.operations.health());
-    if request.flags & OWN_CLOCK == 0
-        && waiting::must_wait(cx, health, &replication.forwards, kind, token, hops)
-    {
+    let (kind, token) = (RequestKind::Changes, request.first_token());
+    if request.flags & OWN_CLOCK == 0 && waiting::must_wait(cx, kind, token, hops) {
         let body = request.to_vec().into();
         let held =
             HeldRequest::of_client(origin, deadline, request.namespace, Opcode::Changes, body);
@@ -356,7 +353,7 @@ fn serve<D: Disk, R: Runtime>(
     if is_full && poll.hops > 0 && poll.request.position.node == cx.network.topology.own().0 {
         return refuse(cx, poll.origin, refusal(Status::UNAVAILABLE, DISK_FULL));
     }
-    match other_server(replication, cx, &poll, is_served && !(is_full && poll.hops == 0)) {
+    match other_server(cx, &poll, is_served && !(is_full && poll.hops == 0)) {
         Some(node) => return forward(replication, cx, poll, node),
         None if is_served => {}
         None => return refuse(cx, poll.origin, refusal(Status::UNAVAILABLE, NO_REPLICA)),
@@ -411,7 +408,6 @@ const NO_REPLICA: &str = "cannot read changes: no complete replica of the token 
 
 /// The replica to which a request is forwarded: the one that has the reader's ring, or any if this one cannot serve it.
 fn other_server<D: Disk, R: Runtime>(
-    replication: &Replication,
     cx: &Context<D, R>,
     poll: &Poll,
     is_served: bool,
@@ -421,11 +417,11 @@ fn other_server<D: Disk, R: Runtime>(
     let routing = Routing::Changes { previous: NodeId(poll.request.position.node) };
     let request = PlanRequest { routing, replicas, hops: poll.hops, is_fit: is_served };
     let is_sender = |node| matches!(poll.origin, Origin::Forward { from, .. } if from.node == node);
-    let accepts = |node| !is_sender(node) && replication.accepts_forwards(cx.now, node);
+    let accepts = |node| !is_sender(node) && cx.can(node, TAKES_FORWARDS, None);
     // The watermark of a replica stands still or lags if its disk is full or slow.
-    let stores = |node| super::conditions::faults_of(cx, node).stores_promptly();
+    let stores = |node| cx.can(node, STORES_PROMPTLY, Some(poll.request.first_token()));
     let is_fit = is_served && (poll.hops > 0 || stores(topology.own()));
-    let (health, preferred) = (replication.operations.health(), PlanRequest { is_fit, ..request });
+    let (health, preferred) = (cx.health(), PlanRequest { is_fit, ..request });
     let planned = match plan(topology, health, cx.now, preferred, |it| accepts(it) && stores(it)) {
         Plan::Unavailable => plan(topology, health, cx.now, request, accepts),
         planned => planned,
@@ -486,8 +482,7 @@ fn may_wait_for_cursor<D: Disk, R: Runtime>(
     poll: &Poll,
 ) -> bool {
     let stopped = replication.replica.tracking.handover().map(|handover| handover.node);
-    let will_promise =
-        |node| replication.forwards.targets.may_be_running(node) || Some(node) == stopped;
+    let will_promise = |node| cx.can(node, MAY_RUN, None) || Some(node) == stopped;
     is_copy(&poll.request)
         && cx.now < poll.wait_until
         && !replication.feeds.is_draining
@@ -536,7 +531,7 @@ pub(crate) fn continue_poll<D: Disk, R: Runtime>(
         }
         PollStep::PageRead { page: Ok(page), incarnations } => (page, incarnations),
         PollStep::PageRead { page: Err(error), .. } => {
-            if let Some(node) = other_server(replication, cx, &poll, false) {
+            if let Some(node) = other_server(cx, &poll, false) {
                 return forward(replication, cx, poll, node);
             }
             let message = client_message(&error);

@@ -78,12 +78,12 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     pub(super) fn broadcast_settings(&mut self, needs_schema: impl Fn(NodeId) -> bool) {
         let may_omit = self.schema.level() >= SCHEMA_NOTICE_LEVEL;
         let mut encoded = None;
-        for (node, peer) in self.network.peers.clone() {
+        for (node, count) in self.network.peers.links().collect::<Vec<_>>() {
             let schema: &[u8] = match may_omit && !needs_schema(node) {
                 true => &[],
                 false => encoded.get_or_insert_with(|| self.schema.encode()),
             };
-            self.send_settings_to_node(node, peer.shard_count, schema);
+            self.send_settings_to_node(node, count, schema);
         }
     }
 

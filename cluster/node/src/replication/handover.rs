@@ -16,7 +16,6 @@ use std::rc::Rc;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::{Handover, Presence, Tracking};
-use annulus_cluster::coordinator::PeerStatus;
 use annulus_cluster::rebalance::MemberState;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, PartitionId, Timestamp};
@@ -25,6 +24,7 @@ use annulus_engine::shard::Shard;
 
 use crate::context::Context;
 use crate::context::view::View;
+use crate::health::abilities::{MAY_RUN, PRESENT};
 use crate::replication::Replication;
 
 /// The format version from which on all nodes read the signals of a handover.
@@ -185,7 +185,7 @@ impl Replication {
     #[cold]
     pub(crate) fn hand_over<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>) -> bool {
         match self.handovers.phase {
-            Phase::Running if may_hand_over(self, cx) => {}
+            Phase::Running if may_hand_over(cx) => {}
             Phase::Running | Phase::Returning { .. } | Phase::Stopped => return true,
             Phase::Stopping { .. } => return false,
         }
@@ -237,10 +237,7 @@ fn step<D: Disk, R: Runtime>(replication: &mut Replication, cx: &Context<D, R>) 
             let view = View { shard: &cx.store, wall: cx.wall };
             if replication.replica.tracking.has_handed_over(&view) {
                 replication.handovers.phase = Phase::Stopped;
-            } else if cx.now >= until
-                || file == FileOperation::Failed
-                || !may_hand_over(replication, cx)
-            {
+            } else if cx.now >= until || file == FileOperation::Failed || !may_hand_over(cx) {
                 tracing::info!(
                     shard = cx.map.own(),
                     "stopping without a complete handover; `as_of` and cursors may wait for this node"
@@ -258,20 +255,16 @@ fn step<D: Disk, R: Runtime>(replication: &mut Replication, cx: &Context<D, R>) 
         handovers.next_step = cx.now.after_nanos(pause);
     }
     let is_returning = matches!(handovers.phase, Phase::Returning { .. });
-    (is_urgent || is_returning && !cx.network.peers.is_empty()).then_some(handovers.next_step)
+    (is_urgent || is_returning && cx.network.peers.linked().next().is_some())
+        .then_some(handovers.next_step)
 }
 
 /// Whether the other members could pass this node: all of them are running, and none of them stops too.
-fn may_hand_over<D: Disk, R: Runtime>(replication: &Replication, cx: &Context<D, R>) -> bool {
-    let is_running = |node| {
-        cx.network.peers.contains_key(&node)
-            && replication.forwards.targets.may_be_running(node)
-            && replication.operations.health().peer_status(node) != PeerStatus::Down
-    };
+fn may_hand_over<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
     cx.schema.level() >= HANDOVER_LEVEL
         && cx.network.topology.nodes().len() >= NODES_MIN
         && !cx.store.is_poisoned()
-        && others(cx).all(is_running)
+        && others(cx).all(|node| cx.can(node, PRESENT | MAY_RUN, None))
 }
 
 fn others<D: Disk, R: Runtime>(cx: &Context<D, R>) -> impl Iterator<Item = NodeId> {

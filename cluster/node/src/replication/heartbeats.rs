@@ -84,7 +84,7 @@ impl HeartbeatExchange {
     ) {
         if cx.now < self.next_visit
             || cx.schema.level() < HEARTBEATS_LEVEL
-            || cx.network.peers.is_empty()
+            || cx.network.peers.linked().next().is_none()
         {
             return;
         }
@@ -110,8 +110,8 @@ impl HeartbeatExchange {
         drop(unsent);
         self.next_send = cx.now.after_nanos(SEND_NANOS);
         let message = all.encode();
-        for node in cx.network.peers.keys() {
-            let to = PeerShard { node: *node, shard: CARRIER_SHARD };
+        for node in cx.network.peers.linked() {
+            let to = PeerShard { node, shard: CARRIER_SHARD };
             cx.network.outbox.post_bytes(to, Lane::Background, &message);
         }
     }

@@ -208,7 +208,7 @@ impl Hints {
         // No announcement is due.
         let Some(is_left) = self.quota.poll_broadcast(cx.now) else { return };
         let Network { outbox, peers, .. } = &mut cx.network;
-        let reached = tracking.peer_shards().filter(|peer| peers.contains_key(&peer.node));
+        let reached = tracking.peer_shards().filter(|peer| peers.is_linked(peer.node));
         let message = PeerMessage::Room { is_left };
         reached.for_each(|to| outbox.post(to, Lane::Foreground, &message));
     }

@@ -7,7 +7,6 @@
 //! KeyAsk     -> promise, ceiling, what the key holds   -> KeySaid
 //! KeyAccept  -> the promise still holds -> the log     -> WriteDone, when it is durable
 //! begin.rs         starts an operation
-//! read_targets.rs  chooses the replicas of a read
 //! batches.rs       lets reads share a message
 //! write_batches.rs lets writes share their messages
 //! operation.rs     holds the state of an operation
@@ -35,7 +34,6 @@ mod failover;
 pub(super) mod held;
 mod operation;
 mod queues;
-mod read_targets;
 pub(crate) mod serve;
 pub(super) mod single;
 pub(crate) mod steps;
@@ -71,7 +69,6 @@ use crate::replication::linearizable::batches::ReadBatches;
 use crate::replication::linearizable::held::HeldAccepts;
 use crate::replication::linearizable::operation::{RecordBuffer, Write};
 use crate::replication::linearizable::queues::KeyQueues;
-use crate::replication::linearizable::read_targets::ReadTargets;
 use crate::replication::linearizable::single::SingleNode;
 use crate::replication::linearizable::table::OperationTable;
 use crate::replication::linearizable::write_batches::WriteBatches;
@@ -135,7 +132,6 @@ pub(crate) struct Keys {
     recent: Recent,
     operations: OperationTable,
     queues: KeyQueues,
-    read_targets: ReadTargets,
     batches: ReadBatches,
     write_batches: WriteBatches,
     /// The number of operations that are reads.
@@ -167,7 +163,6 @@ impl Keys {
             recent: Recent::default(),
             operations: OperationTable::new(WriteId::first_linearizable(first_id)),
             queues: KeyQueues::default(),
-            read_targets: ReadTargets::default(),
             batches: ReadBatches::default(),
             write_batches: WriteBatches::default(),
             reads: 0,
@@ -269,7 +264,7 @@ impl Keys {
     ) {
         let moment = cx.moment();
         if matches!(result, KeyResult::Shown { .. }) {
-            self.read_targets.replied(moment.now, from, id);
+            cx.network.peers.replied(moment.now, from, id);
         }
         let Some(slot) = self.operations.find(id) else {
             return self.write_batches.handle_reply(cx, from, id, ballot, result);
@@ -356,7 +351,7 @@ impl Keys {
         }
         let is_read = matches!(ended, Ended::Read { .. });
         if operation.has_spares && is_read && !operation.machine.needs_records() {
-            self.read_targets.read_ended(cx.now, operation.began, &operation.machine);
+            cx.network.peers.read_ended(cx.now, operation.began, &operation.machine);
         }
         let conflicts = operation.machine.conflicts();
         cx.metrics.borrow_mut().counters.cas_conflicts += u64::from(conflicts);

@@ -6,7 +6,6 @@
 //! Invariant: a confirmation succeeds only if each of those nodes has replied to a request that was sent for it.
 
 use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::{Health, PeerStatus};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, crc};
 use annulus_engine::runtime::Runtime;
@@ -16,6 +15,7 @@ use crate::commands::error::AdminError;
 use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
+use crate::health::abilities::PRESENT;
 use crate::metadata::member_commands::LIVE_NODES;
 use crate::replication::coordinator::forward::{Forwards, PeerReply, PendingReply};
 
@@ -24,11 +24,9 @@ use crate::replication::coordinator::forward::{Forwards, PeerReply, PendingReply
 pub(crate) struct LiveNodes(Vec<NodeId>);
 
 impl LiveNodes {
-    pub(crate) fn of<D: Disk, R: Runtime>(cx: &Context<D, R>, health: &Health) -> LiveNodes {
+    pub(crate) fn of<D: Disk, R: Runtime>(cx: &Context<D, R>) -> LiveNodes {
         let welcome = &cx.server_info.welcome;
-        let is_up = |node: &NodeId| {
-            node.0 == welcome.node.0 || health.peer_status(*node) != PeerStatus::Down
-        };
+        let is_up = |node: &NodeId| node.0 == welcome.node.0 || cx.can(*node, PRESENT, None);
         let mut nodes: Vec<NodeId> =
             welcome.nodes.iter().map(|node| NodeId(node.id.0)).filter(is_up).collect();
         nodes.sort_unstable();

@@ -22,12 +22,11 @@ use crate::context::admin::disk_level;
 use crate::context::links::Lane;
 use crate::context::mesh::Message;
 use crate::context::{Context, Network};
-use crate::health::{Fault, Faults, ReportedFaults, Traffic};
+use crate::health::{Fault, Faults, Traffic};
 use crate::metrics::ShardSnapshot;
 use crate::replication::clock::Clock;
-use crate::replication::conditions::{faults_in, is_catching_up};
+use crate::replication::conditions::faults_in;
 use crate::replication::coordinator::forward::Forwards;
-use crate::replication::coordinator::operations::Operations;
 
 /// The shard that runs gossip for its node.
 const GOSSIP_SHARD: u32 = 0;
@@ -164,7 +163,7 @@ impl Gossip {
     fn is_alive(&self, network: &Network, node: NodeId) -> bool {
         let belief = self.view(node).map(|view| view.status);
         node == network.topology.own()
-            || (network.peers.contains_key(&node) && belief == Some(Belief::Alive))
+            || (network.peers.is_linked(node) && belief == Some(Belief::Alive))
     }
 
     /// Load of the whole node, in thousandths of its capacity.
@@ -220,7 +219,7 @@ impl Gossip {
         if machine.next_timeout() > cx.now && is_broadcast_recent {
             return None;
         }
-        let is_behind = is_catching_up(cx);
+        let is_behind = cx.is_catching_up();
         let members_epoch = cx.network.topology.generation().into();
         if !is_broadcast_recent {
             let stats = cx.store.stats();
@@ -339,12 +338,11 @@ impl Gossip {
     pub(crate) fn take_views<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        operations: &mut Operations,
         forwards: &mut Forwards,
         views: Arc<[MemberView]>,
     ) {
         let own = cx.network.topology.own();
-        let health = operations.coordinator.health_mut();
+        let health = cx.health_mut();
         for view in views.iter().filter(|view| view.node != own) {
             health.set_peer_status(view.node, peer_status_of(view.status));
             // A node that lost its power does not close its connections.
@@ -353,13 +351,10 @@ impl Gossip {
             }
         }
         debug_assert!(views.is_sorted_by_key(|view| view.node), "members are ordered by ID");
-        let reports = views.iter().map(|view| (view.node, faults_in(view)));
-        let reported = ReportedFaults::new(reports);
-        if !reported.slow_writers().eq(cx.watched.serving.reported.slow_writers()) {
+        self.views = views;
+        if cx.network.peers.set_faults(|node| self.view(node).map(faults_in).unwrap_or_default()) {
             cx.network.idempotency_keys.note_peer_change(cx.now);
         }
-        cx.watched.serving.reported = reported;
-        self.views = views;
     }
 }
 

@@ -19,12 +19,13 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
 
+use crate::context::Context;
 use crate::context::answer::{Answer, Origin, PeerRequest, Responder};
 use crate::context::links::Lane;
 use crate::context::mesh::REDIS_CHANGE;
+use crate::context::peers::{PeerEvent, PeerTable};
 use crate::context::serving::RequestKind;
 use crate::context::view::View;
-use crate::context::{Context, Peer};
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::late_write;
 use crate::replication::coordinator::scan::start_scan;
@@ -92,7 +93,7 @@ impl Replication {
             let batch = batch.map_err(|malformed| refuse_malformed(cx, from, malformed)).ok()?;
             if cx.network.topology.node(from.node).is_none() {
                 cx.correct(from);
-            } else if self.is_of_current_boot(from, boot_epoch) {
+            } else if self.is_of_current_boot(&mut cx.network.peers, from, boot_epoch) {
                 return self.dispatch_batch(cx, from, splits, &batch, may_wait, clients);
             }
             return None;
@@ -121,7 +122,7 @@ impl Replication {
             }
             return None;
         }
-        if !self.is_of_current_boot(from, boot_epoch) {
+        if !self.is_of_current_boot(&mut cx.network.peers, from, boot_epoch) {
             return None;
         }
         if matches!(message, PeerMessage::Settings { .. }) {
@@ -133,7 +134,7 @@ impl Replication {
         // An announcement also states that nothing is in the sender's other partitions. Which those are depends on
         // its number of shards, which the first link to it reports.
         if matches!(message, PeerMessage::Track { .. })
-            && !self.shard_counts.contains_key(&from.node)
+            && cx.network.peers.shard_count(from.node).is_none()
         {
             return may_wait.then(|| Early::of(&message));
         }
@@ -176,7 +177,7 @@ impl Replication {
             | PeerMessage::ProbeForDone { .. }
             | PeerMessage::Gossip { .. } => {
                 if let Some(views) = self.gossip.handle_gossip(cx, from, &message) {
-                    self.gossip.take_views(cx, &mut self.operations, &mut self.forwards, views);
+                    self.gossip.take_views(cx, &mut self.forwards, views);
                 }
             }
             PeerMessage::Prepare { .. } | PeerMessage::Accept { .. } => {
@@ -196,7 +197,7 @@ impl Replication {
                 self.keys.handle_accept(cx, accept, &record);
             }
             PeerMessage::Room { is_left } => {
-                self.operations.coordinator.health_mut().set_room(cx.now, from.node, is_left)
+                cx.network.peers.health.set_room(cx.now, from.node, is_left)
             }
             PeerMessage::Moving { .. } => self.moves.handle_moves_report(cx, from, &message),
             background => self.exchange(cx, from, &background, bytes),
@@ -209,10 +210,10 @@ impl Replication {
     /// Each lane has its own connection, so an envelope can arrive after the news of its sender's restart. If its write
     /// was lost in that crash, only this replica would have it.
     #[inline]
-    fn is_of_current_boot(&mut self, from: PeerShard, boot_epoch: u64) -> bool {
+    fn is_of_current_boot(&self, peers: &mut PeerTable, from: PeerShard, boot_epoch: u64) -> bool {
         let is_current = !self.has_started_since(from, boot_epoch);
         if is_current {
-            self.forwards.targets.message_received(from.node);
+            peers.note_message(from.node);
         }
         is_current
     }
@@ -228,7 +229,7 @@ impl Replication {
         clients: &mut impl Responder,
     ) -> Option<Early> {
         let is_splitting =
-            splits != cx.map.partitioning().splits || !cx.network.fence.behind.is_empty();
+            splits != cx.map.partitioning().splits || cx.network.peers.is_splitting();
         let generation = cx.network.topology.generation();
         match batch {
             BatchMessage::Writes(writes) => {
@@ -344,18 +345,12 @@ impl Replication {
         node: NodeId,
         shard_count: u32,
     ) {
-        cx.network.peers.insert(node, Peer { shard_count });
         cx.network.idempotency_keys.note_peer_change(cx.now);
-        self.forwards.targets.link_up(cx.now, node);
-        self.note_shard_count(cx, node, shard_count);
+        self.note_link(cx, node, shard_count);
         self.replica.tracking.await_replies(node);
         self.anti_entropy.next_exchange = cx.now;
         if shard_count != cx.map.count() {
             self.operations.batches.note_shard_count(shard_count);
-        }
-        self.operations.coordinator.peer_up(node);
-        if cx.network.fence.behind.contains(&node) {
-            self.operations.coordinator.health_mut().set_linked(node, false);
         }
         self.repair.peer_up(node);
         self.gossip.greet(cx, node);
@@ -366,18 +361,14 @@ impl Replication {
 
     /// A node cannot be reached: end everything that waits for it.
     pub(crate) fn peer_down<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, node: NodeId) {
-        if cx.network.peers.remove(&node).is_some() {
+        let was_linked = cx.network.peers.is_linked(node);
+        cx.network.peers.note(cx.now, node, PeerEvent::LinkDown);
+        if was_linked {
             cx.network.idempotency_keys.note_peer_change(cx.now);
-            let moment = cx.moment();
-            self.operations.peer_down(&mut cx.network, moment, node);
-            self.forwards.lost.push(node);
-            self.forwards.targets.link_down(node);
-            self.keys.replica_lost(cx, node);
+            self.end_requests_to(cx, node);
             self.repair.peer_down(cx, node);
             self.catch_up.helper_lost(cx, &mut self.replica.tracking, node);
             self.rebuild.helper_lost(cx, node);
-        } else {
-            self.forwards.targets.dial_failed(node);
         }
     }
 
@@ -387,14 +378,16 @@ impl Replication {
         cx: &mut Context<D, R>,
         node: NodeId,
     ) {
+        self.end_requests_to(cx, node);
+        cx.network.peers.note(cx.now, node, PeerEvent::Interrupted);
+        self.settings.repeat_soon(cx, node);
+    }
+
+    fn end_requests_to<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, node: NodeId) {
         let moment = cx.moment();
         self.operations.peer_down(&mut cx.network, moment, node);
-        let is_linked =
-            cx.network.peers.contains_key(&node) && !cx.network.fence.behind.contains(&node);
-        self.operations.coordinator.health_mut().set_linked(node, is_linked);
         self.forwards.lost.push(node);
         self.keys.replica_lost(cx, node);
-        self.settings.repeat_soon(cx, node);
     }
 
     /// Whether a forwarded request would fail only because this node has just started, or has an older topology
@@ -405,8 +398,7 @@ impl Replication {
         kind: RequestKind,
         token: Token,
     ) -> bool {
-        early::is_forward_early(&cx.network.topology, token)
-            || is_connecting(cx, self.operations.health(), &self.forwards, kind, token)
+        early::is_forward_early(&cx.network.topology, token) || is_connecting(cx, kind, token)
     }
 
     /// Executes a forwarded request, unless it is early and `may_wait`.
@@ -440,7 +432,7 @@ impl Replication {
                 // A report that is sent before the link to the sender is up may be lost.
                 if may_wait
                     && cx.watched.serving.has_just_started(cx.now)
-                    && !cx.network.peers.contains_key(&from.node)
+                    && !cx.network.peers.is_linked(from.node)
                 {
                     return Some(Early::of(message));
                 }
@@ -470,8 +462,7 @@ impl Replication {
                     return Some(Early::of(message));
                 }
                 Ok(scan) => {
-                    let (health, forwards) = (self.operations.health(), &mut self.forwards);
-                    start_scan(cx, health, forwards, origin, deadline, hops, &scan);
+                    start_scan(cx, &mut self.forwards, origin, deadline, hops, &scan);
                     return None;
                 }
                 Err(refusal) => refusal.into(),
@@ -500,13 +491,7 @@ impl Replication {
                 Ok(it)
                     if may_wait
                         && it.flags & OWN_CLOCK == 0
-                        && is_connecting(
-                            cx,
-                            self.operations.health(),
-                            &self.forwards,
-                            RequestKind::Changes,
-                            it.first_token(),
-                        ) =>
+                        && is_connecting(cx, RequestKind::Changes, it.first_token()) =>
                 {
                     return Some(Early::of(message));
                 }

@@ -13,7 +13,6 @@ use annulus_engine::runtime::Runtime;
 
 use crate::context::Context;
 use crate::context::view::View;
-use crate::replication::conditions::is_disk_full;
 
 /// Time in which the other nodes announce the last refused write, in nanoseconds. A busy shard announces every 4 s.
 const ANNOUNCED_NANOS: u64 = 5_000_000_000;
@@ -40,7 +39,7 @@ impl MissedWrites {
         cx: &mut Context<D, R>,
         tracking: &mut Tracking,
     ) {
-        let is_full = is_disk_full(cx);
+        let is_full = cx.is_disk_full();
         tracking.set_disk_full(is_full);
         if is_full && !cx.network.topology.is_alone() {
             self.0 = Some(Check { due: cx.now.after_nanos(ANNOUNCED_NANOS), next: Token::MIN });

@@ -55,7 +55,7 @@ pub(super) fn rejoin<D: Disk, R: Runtime>(
     lost: NodeId,
     join: Join,
 ) {
-    let is_linked = cx.network.peers.contains_key(&lost);
+    let is_linked = cx.network.peers.is_linked(lost);
     let (schema, topology) = (Rc::clone(&cx.schema), Rc::clone(&cx.network.topology));
     let (services, admitted_under) =
         (Rc::clone(&cx.services), cx.schema.secrets().first().copied());
@@ -88,7 +88,7 @@ pub(super) fn recover<D: Disk, R: Runtime>(
     request: Recover,
 ) {
     let (schema, topology) = (Rc::clone(&cx.schema), Rc::clone(&cx.network.topology));
-    let linked: BTreeSet<u32> = cx.network.peers.keys().map(|node| node.0).collect();
+    let linked: BTreeSet<u32> = cx.network.peers.linked().map(|node| node.0).collect();
     cx.spawn(async move {
         let checked = received(status)
             .await

@@ -5,7 +5,6 @@
 use std::future::Future;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::{Health, PeerStatus};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
@@ -17,6 +16,7 @@ use crate::commands::{Command, Named, NsChange};
 use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
+use crate::health::abilities::PRESENT;
 use crate::metadata::namespaces::Settings;
 use crate::replication::coordinator::forward::{Forwards, PendingReply};
 
@@ -31,15 +31,13 @@ pub(super) fn own<D: Disk, R: Runtime>(cx: &Context<D, R>) -> RedisOptions {
 /// Sends a command to each other node that is connected and not considered down.
 pub(crate) fn send_to_live_nodes<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
-    health: &Health,
     forwards: &mut Forwards,
     deadline: Instant,
     command: &str,
     arguments: &str,
 ) -> Vec<(NodeId, PendingReply)> {
-    let peers = cx.network.peers.keys().copied();
-    let peers: Vec<NodeId> =
-        peers.filter(|it| health.peer_status(*it) != PeerStatus::Down).collect();
+    let peers = cx.network.peers.linked();
+    let peers: Vec<NodeId> = peers.filter(|it| cx.can(*it, PRESENT, None)).collect();
     let send =
         |node| Some((node, forwards.send_to_member(cx, node, deadline, command, arguments)?));
     peers.into_iter().filter_map(send).collect()
@@ -48,11 +46,10 @@ pub(crate) fn send_to_live_nodes<D: Disk, R: Runtime>(
 /// The other nodes that have replied, with their options; `None` for an earlier release.
 pub(crate) fn request<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
-    health: &Health,
     forwards: &mut Forwards,
     deadline: Instant,
 ) -> impl Future<Output = Vec<(NodeId, Option<RedisOptions>)>> + use<D, R> {
-    let requests = send_to_live_nodes(cx, health, forwards, deadline, REDIS_OPTIONS, "{}");
+    let requests = send_to_live_nodes(cx, forwards, deadline, REDIS_OPTIONS, "{}");
     async move {
         let mut replies = Vec::new();
         for (node, pending) in requests {
@@ -69,7 +66,6 @@ pub(crate) fn request<D: Disk, R: Runtime>(
 /// Creates the namespace of a database, in the mode that follows from the options of all reachable nodes.
 pub(super) fn create_database<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
-    health: &Health,
     forwards: &mut Forwards,
     origin: Origin,
     deadline: Instant,
@@ -77,7 +73,7 @@ pub(super) fn create_database<D: Disk, R: Runtime>(
 ) {
     // The change itself needs time too.
     let until = cx.now.after_nanos(OPTIONS_NANOS.min(deadline.nanos_since(cx.now) / 2));
-    let (own, others, wall) = (own(cx), request(cx, health, forwards, until), cx.wall);
+    let (own, others, wall) = (own(cx), request(cx, forwards, until), cx.wall);
     let topology = &cx.network.topology;
     let is_one_data_centre = topology.nodes().iter().all(|node| topology.is_near(node.id));
     cx.spawn(async move {

@@ -8,7 +8,6 @@
 //! Invariant: a shard assigns no version before that decision. A `siblings` write covers all earlier writes of this node
 //! only in a partition without a gap; otherwise it covers those of its block (`annulus_engine::model::blocks`).
 
-use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::Tracking;
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;
@@ -17,6 +16,7 @@ use annulus_engine::runtime::Runtime;
 
 use crate::context::Context;
 use crate::context::view::View;
+use crate::health::abilities::MAY_RUN;
 use crate::lifecycle::LossRule;
 use crate::replication::succession::BLOCKS_LEVEL;
 
@@ -54,14 +54,9 @@ impl SequenceStart {
     }
 
     #[inline]
-    pub(super) fn turn<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &Context<D, R>,
-        tracking: &Tracking,
-        may_be_running: impl Fn(NodeId) -> bool,
-    ) {
+    pub(super) fn turn<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, tracking: &Tracking) {
         *self = match *self {
-            SequenceStart::Undecided(since) => decide(cx, tracking, may_be_running, since),
+            SequenceStart::Undecided(since) => decide(cx, tracking, since),
             SequenceStart::Skipping(next) if cx.store.is_sequence_reserved(next) => {
                 SequenceStart::Skipped
             }
@@ -105,7 +100,6 @@ impl SequenceStart {
 fn decide<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     tracking: &Tracking,
-    may_be_running: impl Fn(NodeId) -> bool,
     since: Option<Instant>,
 ) -> SequenceStart {
     // Sequences that have followed a wrong clock could lie above those of a later data directory.
@@ -118,7 +112,7 @@ fn decide<D: Disk, R: Runtime>(
             return SequenceStart::Continued;
         }
     } else if cx.now.nanos_since(since) < WAIT_NANOS_MAX
-        && tracking.unheard_nodes().all(may_be_running)
+        && tracking.unheard_nodes().all(|it| cx.can(it, MAY_RUN, None))
     {
         return SequenceStart::Undecided(Some(since));
     }

@@ -63,7 +63,7 @@ impl Settings {
     pub(super) fn turn<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
         while let Some((_, node)) = self.repeats.first().copied().filter(|(at, _)| *at <= cx.now) {
             self.repeats.pop_first();
-            let Some(shard_count) = cx.network.peers.get(&node).map(|it| it.shard_count) else {
+            let Some(shard_count) = cx.network.peers.link(node) else {
                 continue;
             };
             let needs_schema =
@@ -129,8 +129,8 @@ impl Settings {
         }
         serving.schema_epoch_reported = serving.schema_epoch_reported.max(generation);
         if let Ok(client) = std::str::from_utf8(client) {
-            match cx.network.peers.get(&from.node) {
-                Some(peer) => cx.services.note_client(from.node, client, peer.shard_count),
+            match cx.network.peers.link(from.node) {
+                Some(count) => cx.services.note_client(from.node, client, count),
                 None => drop(self.early.insert(from.node, client.to_owned())),
             }
         }

@@ -128,7 +128,7 @@ impl Commands<'_> {
         command: &Command,
     ) -> impl Future<Output = Vec<(NodeId, PeerReply<T>)>> + use<T, D, R> {
         let views = self.gossip.views();
-        let peers: Vec<NodeId> = cx.network.peers.keys().copied().collect();
+        let peers: Vec<NodeId> = cx.network.peers.linked().collect();
         let request = |node: NodeId| {
             let is_down = views.iter().any(|it| it.node == node && it.status == MemberStatus::Down);
             let deadline =

@@ -47,7 +47,7 @@ impl Commands<'_> {
             ),
             false => (AdminRequest::MembersStop(which), deadline),
         };
-        let pending = cx.network.peers.contains_key(&node).then(|| {
+        let pending = cx.network.peers.is_linked(node).then(|| {
             self.forwards.send_to_member(cx, node, deadline, command.name(), &command.arguments())
         });
         let Some(pending) = pending.flatten() else {

@@ -157,7 +157,7 @@ impl StoredBytesPoll {
         self.reports.retain(|node, _| needed.contains(node));
         self.silent.retain(|node| needed.contains(node));
         let (before, after): (Vec<NodeId>, Vec<NodeId>) = (needed.into_iter())
-            .filter(|node| cx.network.peers.contains_key(node))
+            .filter(|node| cx.network.peers.is_linked(*node))
             .partition(|node| Some(*node) <= self.last_polled);
         for node in after.into_iter().chain(before).take(REQUESTS_MAX) {
             let sent = replication.forwards.send_to_member(cx, node, self.next, STORED_BYTES, "{}");
@@ -189,7 +189,7 @@ impl StoredBytesPoll {
             };
             let is_current = |node| {
                 node == topology.own()
-                    || cx.network.peers.contains_key(&node) && !self.silent.contains(&node)
+                    || cx.network.peers.is_linked(node) && !self.silent.contains(&node)
             };
             account.set_combined_bytes(
                 counts.mean_of_current(is_current, |node| Some(report_of(node)?.live())),

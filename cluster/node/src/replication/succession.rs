@@ -125,7 +125,7 @@ pub(super) fn survival<D: Disk, R: Runtime>(
     }
     let token = partition.range(topology.partition_bits()).first;
     let of_replica = |node: &NodeId| {
-        let faults = cx.watched.serving.reported.of(*node).of_token(topology.partitioning(), token);
+        let faults = cx.reported_faults(*node, token);
         // A replica that has never been complete waits for this one, so this one cannot wait for it.
         let has_kept = tracking.has_kept(*node, partition);
         if tracking.has_lost(*node, partition, &view)
@@ -134,7 +134,7 @@ pub(super) fn survival<D: Disk, R: Runtime>(
             || faults.contains(Fault::DiskFailed)
         {
             Survival::Lost
-        } else if has_kept == Some(true) && cx.network.peers.contains_key(node) {
+        } else if has_kept == Some(true) && cx.network.peers.is_linked(*node) {
             Survival::Confirmed
         } else {
             Survival::Unknown

@@ -23,6 +23,7 @@ use crate::context::mesh::with_operation;
 use crate::context::quotas::{CheckedDelete, DeleteCheck};
 use crate::context::reply::Target;
 use crate::context::{Context, TASKS_MAX};
+use crate::health::abilities::TAKES_FORWARDS;
 use crate::replication::Replication;
 
 /// Returns the target if the operation may begin now. Otherwise it is answered, or continues in [`resume`].
@@ -55,7 +56,7 @@ pub(super) fn admit<'r, 's, D: Disk, R: Runtime>(
     let (topology, partition) =
         (&cx.network.topology, delete.token.partition(cx.map.partition_bits()));
     let is_other_replica =
-        |node: &NodeId| *node != topology.own() && cx.network.peers.contains_key(node);
+        |node: &NodeId| *node != topology.own() && cx.can(*node, TAKES_FORWARDS, None);
     if !topology.is_replica(partition) && topology.replicas(partition).iter().any(is_other_replica)
     {
         // It is forwarded, and checked there.

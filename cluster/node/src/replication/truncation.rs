@@ -41,6 +41,7 @@ use crate::context::mesh::with_operation;
 use crate::context::reply::Target;
 use crate::context::truncation::{HeldRequest, Switch, Truncations};
 use crate::context::{Context, no_namespace};
+use crate::health::abilities::PRESENT;
 use crate::metadata::member_commands::ADOPT;
 use crate::metadata::namespaces::{FILE_NAME, Namespace, Schema};
 use crate::replication::Replication;
@@ -167,16 +168,15 @@ fn begin_switches<D: Disk, R: Runtime>(
     truncated: Vec<Range<NamespaceId>>,
 ) {
     let (generation, deadline) = (cx.schema.generation(), cx.now.after_nanos(SPREAD_NANOS));
-    let health = replication.operations.health();
-    let mut peers: Vec<NodeId> = cx.network.peers.keys().copied().collect();
-    peers.retain(|node| health.peer_status(*node) != PeerStatus::Down);
+    let peers: Vec<NodeId> =
+        cx.network.peers.linked().filter(|it| cx.can(*it, PRESENT, None)).collect();
     let schema = STANDARD.encode(cx.schema.encode());
     let send = |node| {
         Some((node, replication.forwards.send_to_member(cx, node, deadline, ADOPT, &schema)?))
     };
     let replies: Vec<_> = peers.into_iter().filter_map(send).collect();
-    let patience_nanos = |node| match health.peer_status(node) {
-        PeerStatus::Healthy if health.is_far(node) => SWITCH_FAR_NANOS,
+    let patience_nanos = |node| match cx.health().peer_status(node) {
+        PeerStatus::Healthy if cx.health().is_far(node) => SWITCH_FAR_NANOS,
         PeerStatus::Healthy => SWITCH_NANOS,
         PeerStatus::Suspected | PeerStatus::Down => 0,
     };
@@ -318,8 +318,8 @@ pub(super) fn begin_held<D: Disk, R: Runtime>(
             namespace: cx.id_for_request(Some(cx.network.topology.own()), namespace),
             ..scan
         };
-        let (health, forwards) = (replication.operations.health(), &mut replication.forwards);
-        return read_page(cx, health, forwards, origin, deadline, hops, &scan);
+        let forwards = &mut replication.forwards;
+        return read_page(cx, forwards, origin, deadline, hops, &scan);
     }
     let mut answer = None;
     with_operation(opcode, &body, &cx.server_info.decode_context(), |operation| {

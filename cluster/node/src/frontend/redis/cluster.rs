@@ -59,12 +59,12 @@ pub(crate) fn map_version<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>)
     for node in &handler.cx.server_info.welcome.nodes {
         (node.id.0, &node.address).hash(&mut hasher);
     }
-    let availability_changes = handler.replication.operations.health().availability_changes();
+    let availability_changes = handler.cx.health().availability_changes();
     MapVersion { nodes: hasher.finish(), availability_changes }
 }
 
 pub(super) fn live_nodes<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> LiveNodes {
-    LiveNodes::of(handler.cx, handler.replication.operations.health())
+    LiveNodes::of(handler.cx)
 }
 
 /// The nodes that are up.

@@ -60,12 +60,11 @@ pub(super) fn are_current<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>)
 pub(super) fn request<D: Disk, R: Runtime>(handler: &mut RedisHandler<'_, D, R>, origin: Origin) {
     let (map, reported) =
         (map_version(handler), Rc::clone(&handler.connections.redis.ports.reported));
-    let (cx, Replication { operations, forwards, .. }) =
-        (&mut *handler.cx, &mut *handler.replication);
+    let (cx, Replication { forwards, .. }) = (&mut *handler.cx, &mut *handler.replication);
     let are_known =
-        cx.network.peers.keys().all(|node| reported.borrow().by_node.contains_key(node));
+        cx.network.peers.linked().all(|node| reported.borrow().by_node.contains_key(&node));
     let deadline = cx.now.after_nanos(if are_known { REFRESH_NANOS } else { OPTIONS_NANOS });
-    let replies = redis_options::request(cx, operations.health(), forwards, deadline);
+    let replies = redis_options::request(cx, forwards, deadline);
     let runtime = cx.runtime.clone();
     cx.spawn(async move {
         let ports =

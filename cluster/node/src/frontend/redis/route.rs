@@ -28,12 +28,12 @@ use crate::context::mesh::{REDIS_CHANGE, REDIS_RELAY, overloaded};
 use crate::context::reply::Target;
 use crate::context::timing::Label;
 use crate::frontend::entry::RequestHandler;
-use crate::frontend::redis::RedisConnections;
 use crate::frontend::redis::change::{BlindSet, Change, METERED_LEVEL, WHOLE_TRANSACTION_LEVEL};
-use crate::frontend::redis::input;
 use crate::frontend::redis::message::{self, RedisWrite};
 use crate::frontend::redis::operation::{idempotency_key, is_exact};
 use crate::frontend::redis::step::ChangeStep;
+use crate::frontend::redis::{RedisConnections, input};
+use crate::health::abilities::TAKES_REDIS_CHANGES;
 use crate::metrics::Stage;
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::Route;
@@ -142,7 +142,7 @@ fn remote_queue<D: Disk, R: Runtime>(
     namespace: NamespaceId,
 ) -> Option<Route> {
     replication.first_replica(cx, token).filter(|route| {
-        replication.supports_redis_changes(cx.now, route.node)
+        cx.can(route.node, TAKES_REDIS_CHANGES, None)
             // A read in another data centre could miss the client's own writes.
             && (is_exact(cx, namespace) || cx.network.topology.is_near(route.node))
     })

@@ -47,11 +47,10 @@ pub(super) fn request<D: Disk, R: Runtime>(
 ) {
     let scripts = handler.connections.redis.scripts.as_ref().expect("the command was accepted");
     let (scripts, cx) = (Arc::clone(scripts.shared()), &mut *handler.cx);
-    let Replication { operations, forwards, .. } = &mut *handler.replication;
+    let Replication { forwards, .. } = &mut *handler.replication;
     let (deadline, json) =
         (cx.now.after_nanos(SHARING_NANOS), serde_json::json!(request).to_string());
-    let sent =
-        send_to_live_nodes(cx, operations.health(), forwards, deadline, REDIS_SCRIPTS, &json);
+    let sent = send_to_live_nodes(cx, forwards, deadline, REDIS_SCRIPTS, &json);
     let mut replies: FuturesUnordered<_> = sent.into_iter().map(|(_, reply)| reply).collect();
     cx.spawn(async move {
         while let Some(reply) = replies.next().await {

@@ -14,16 +14,16 @@
 //! own state without gossip, so it never counts itself as current after it has refused a write for lack of space.
 
 use annulus_cluster::NodeId;
+use annulus_cluster::coordinator::Requirement;
 use annulus_cluster::coordinator::quorum::overlaps;
-use annulus_cluster::coordinator::{Health, PeerStatus, Requirement};
 use annulus_engine::disk::Disk;
+use annulus_engine::model::Token;
 use annulus_engine::runtime::Runtime;
 use smallvec::SmallVec;
 
 use crate::context::Context;
-use crate::health::Fault;
+use crate::health::abilities::{ANSWERS, COMPLETE, CURRENT, INTACT, PRESENT, TRUSTED};
 use crate::metadata::namespaces::{Availability, Mode, Namespace, QuorumRule};
-use crate::replication::conditions::{faults_of, faults_of_any};
 use crate::replication::coordinator::Quorums;
 
 /// What is known about the replicas of a namespace at the start of a read or a page.
@@ -66,31 +66,25 @@ impl ReplicaStates {
     #[inline]
     pub(super) fn of<D: Disk, R: Runtime>(
         cx: &Context<D, R>,
-        health: &Health,
         namespace: &Namespace,
         nodes: impl Iterator<Item = NodeId>,
+        token: Option<Token>,
         failed: &[NodeId],
     ) -> Option<ReplicaStates> {
         // The majorities of a linearizable key always intersect.
-        if !faults_of_any(cx).lacks_writes() || namespace.mode == Mode::Linearizable {
+        if cx.all_can(CURRENT) || namespace.mode == Mode::Linearizable {
             return None;
         }
         let topology = &cx.network.topology;
         let state = |node| {
-            let (faults, status) = (faults_of(cx, node), health.peer_status(node));
-            let reply = if status == PeerStatus::Down || faults.contains(Fault::Incomplete) {
+            let reply = if !cx.can(node, PRESENT | COMPLETE, token) {
                 Reply::Absent
-            } else if status == PeerStatus::Suspected
-                || health.is_silent(cx.now, node)
-                || failed.contains(&node)
-                || faults.contains(Fault::Damaged)
-                || faults.contains(Fault::ShardStalled)
-            {
+            } else if !cx.can(node, TRUSTED | ANSWERS | INTACT, token) || failed.contains(&node) {
                 Reply::Doubtful
             } else {
                 Reply::Dependable
             };
-            (node, ReplicaState { is_behind: faults.lacks_writes(), reply })
+            (node, ReplicaState { is_behind: !cx.can(node, CURRENT, token), reply })
         };
         Some(ReplicaStates {
             own: topology.own(),
@@ -145,12 +139,12 @@ impl ReadSet {
     #[inline]
     pub(super) fn of_get<D: Disk, R: Runtime>(
         cx: &Context<D, R>,
-        health: &Health,
         namespace: &Namespace,
         quorums: &Quorums<'_>,
+        token: Token,
     ) -> Option<ReadSet> {
         let states =
-            ReplicaStates::of(cx, health, namespace, quorums.replicas.iter().copied(), &[]);
+            ReplicaStates::of(cx, namespace, quorums.replicas.iter().copied(), Some(token), &[]);
         states?.read_set(quorums.replicas, quorums.requirement.needed())
     }
 

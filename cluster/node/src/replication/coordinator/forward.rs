@@ -9,10 +9,9 @@
 
 use std::collections::BTreeMap;
 
-use annulus_cluster::coordinator::Health;
+use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::plan::{Plan, PlanRequest, Routing, plan};
 use annulus_cluster::message::{FORWARD_HOPS_MAX, PeerMessage};
-use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, PartitionId, Timestamp, Value};
 use annulus_engine::runtime::Runtime;
@@ -33,9 +32,10 @@ use crate::context::forwarded::{Forwarded, ForwardedRequests};
 use crate::context::links::Lane;
 use crate::context::mesh::REDIS_CHANGE;
 use crate::context::pause::{LONG_PAUSE_NANOS_MIN, WAS_PAUSED};
+use crate::context::peers::PeerEvent;
+use crate::health::abilities::{MAY_RUN, TAKES_FORWARDS};
 use crate::metadata::member_commands::{ADOPT, STOPPING};
 use crate::replication::coordinator::order::sibling_key;
-use crate::replication::coordinator::targets::ForwardTargets;
 use crate::replication::coordinator::timed::{
     CLOCK_REPORT, ClockReport, REPORT_NANOS, TIMED, TIMED_FORWARD_LEVEL, Timing, is_write,
 };
@@ -80,32 +80,19 @@ struct Destination {
 }
 
 /// Forwarded requests, and those that are refused instead.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Forwards {
     requests: ForwardedRequests<Destination>,
     /// Refused at the end of the loop iteration.
     pub(in crate::replication) refusals: Vec<(Origin, Failure<'static>)>,
     /// Nodes lost since the last loop iteration.
     pub(in crate::replication) lost: Vec<NodeId>,
-    pub(in crate::replication) targets: ForwardTargets,
     /// The clocks of the nodes that writes were forwarded to.
     clocks: BTreeMap<NodeId, RemoteClock>,
     next_sweep: Instant,
 }
 
 impl Forwards {
-    pub(in crate::replication) fn new(topology: &Topology, now: Instant) -> Forwards {
-        let others = topology.nodes().iter().map(|node| node.id).filter(|id| *id != topology.own());
-        Forwards {
-            targets: ForwardTargets::new(others),
-            requests: ForwardedRequests::default(),
-            refusals: Vec::new(),
-            lost: Vec::new(),
-            clocks: BTreeMap::new(),
-            next_sweep: now,
-        }
-    }
-
     pub(crate) fn is_empty(&self) -> bool {
         self.requests.is_empty()
     }
@@ -186,10 +173,8 @@ impl Forwards {
         let (partitioning, deadline) =
             (cx.map.partitioning(), cx.runtime.now().after_nanos(NOTICE_NANOS));
         let (own_first, own_end) = partitioning.run_of(cx.map.own(), cx.map.count());
-        for (node, peer) in cx.network.peers.clone() {
-            for (first, end) in
-                (0..peer.shard_count).map(|it| partitioning.run_of(it, peer.shard_count))
-            {
+        for (node, count) in cx.network.peers.links().collect::<Vec<_>>() {
+            for (first, end) in (0..count).map(|it| partitioning.run_of(it, count)) {
                 let shared = first.max(own_first);
                 if shared < end.min(own_end) {
                     let command = Admin { command, json: "{}" };
@@ -209,7 +194,7 @@ impl Forwards {
         deadline: Instant,
     ) -> Vec<(NodeId, PendingReply)> {
         let arguments = STANDARD.encode(cx.services.schema().encode());
-        let others: Vec<NodeId> = cx.network.peers.keys().copied().collect();
+        let others: Vec<NodeId> = cx.network.peers.linked().collect();
         let send = |node| Some((node, self.send_to_member(cx, node, deadline, ADOPT, &arguments)?));
         others.into_iter().filter_map(send).collect()
     }
@@ -296,7 +281,6 @@ impl Forwards {
     pub(super) fn fastest_replica<D: Disk, R: Runtime>(
         &self,
         cx: &Context<D, R>,
-        health: &Health,
         partition: PartitionId,
         hops: u8,
         except: Option<NodeId>,
@@ -304,8 +288,8 @@ impl Forwards {
         let topology = &cx.network.topology;
         let replicas = topology.replicas(partition);
         let request = PlanRequest { routing: Routing::Fastest, replicas, hops, is_fit: false };
-        let accepts = |node| Some(node) != except && self.targets.accepts(health, cx.now, node);
-        match plan(topology, health, cx.now, request, accepts) {
+        let accepts = |node| Some(node) != except && cx.can(node, TAKES_FORWARDS, None);
+        match plan(topology, cx.health(), cx.now, request, accepts) {
             Plan::Forward(node) => Some(Route { node, partition }),
             Plan::Here | Plan::Unavailable => None,
         }
@@ -315,14 +299,13 @@ impl Forwards {
     pub(crate) fn scan_elsewhere<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        health: &Health,
         origin: Origin,
         deadline: Instant,
         hops: u8,
         scan: &Scan<'_>,
     ) {
         let partition = scan.range.first.partition(cx.map.partition_bits());
-        let Some(route) = self.fastest_replica(cx, health, partition, hops, None) else {
+        let Some(route) = self.fastest_replica(cx, partition, hops, None) else {
             let what = "cannot scan: no replica of the token range is reachable";
             return self.refuse_later(origin, Status::UNAVAILABLE, what);
         };
@@ -370,7 +353,7 @@ impl Forwards {
             && Status(status) == Status::UNSUPPORTED
             && !decode_failure(Status(status), body).is_ok_and(|it| it.message == WAS_PAUSED)
         {
-            self.targets.redis_change_refused(cx.now, to.route.node);
+            cx.network.peers.note(cx.now, to.route.node, PeerEvent::RedisChangeRefused);
         }
         clients.answer(cx, origin, &Answer::Raw(Status(status), Value::Whole(body)));
     }
@@ -393,7 +376,7 @@ impl Forwards {
         let Some(Forwarded { mut origin, deadline, to }) = refused else { return };
         if let Some(request) = to.untimed
             && cx.now < deadline.min(to.sent.after_nanos(LONG_PAUSE_NANOS_MIN))
-            && !self.targets.is_stopping(cx.now, to.route.node)
+            && cx.can(to.route.node, MAY_RUN, None)
         {
             match self.send(cx, to.route, request, deadline, origin) {
                 Ok(()) => return,
@@ -408,17 +391,15 @@ impl Forwards {
     pub(in crate::replication) fn end_forwards_to_lost<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        health: &Health,
         clients: &mut impl Responder,
     ) -> bool {
-        !self.lost.is_empty() && self.forget_lost_nodes(cx, health, clients)
+        !self.lost.is_empty() && self.forget_lost_nodes(cx, clients)
     }
 
     #[cold]
     fn forget_lost_nodes<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        health: &Health,
         clients: &mut impl Responder,
     ) -> bool {
         let lost = std::mem::take(&mut self.lost);
@@ -438,7 +419,7 @@ impl Forwards {
                     );
                     let request = ForwardRequest { hops: read.hops + 1, ..read };
                     let failed = Forwarded { origin, deadline, to: to.route };
-                    self.forward_elsewhere(cx, health, failed, request, clients);
+                    self.forward_elsewhere(cx, failed, request, clients);
                 }
                 None if to.untimed.is_some() => {
                     let failure = Failure::new(late_write(to.opcode).status, NOT_SENT);
@@ -459,7 +440,6 @@ impl Forwards {
     pub(in crate::replication) fn not_sent<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        health: &Health,
         envelope: &[u8],
         clients: &mut impl Responder,
     ) {
@@ -485,7 +465,7 @@ impl Forwards {
         );
         let request = ForwardRequest { opcode: to.opcode, hops, body };
         let failed = Forwarded { origin, deadline, to: to.route };
-        self.forward_elsewhere(cx, health, failed, request, clients);
+        self.forward_elsewhere(cx, failed, request, clients);
     }
 
     /// Forwards a request that has had no effect to another replica than the lost one. `request` counts the
@@ -493,7 +473,6 @@ impl Forwards {
     fn forward_elsewhere<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        health: &Health,
         failed: Forwarded<Route>,
         request: ForwardRequest,
         clients: &mut impl Responder,
@@ -502,8 +481,7 @@ impl Forwards {
         // An operator's command is for one node only.
         if request.opcode != Opcode::Admin
             && deadline > cx.now
-            && let Some(route) =
-                self.fastest_replica(cx, health, partition, request.hops, Some(lost))
+            && let Some(route) = self.fastest_replica(cx, partition, request.hops, Some(lost))
         {
             match self.forward(cx, route, request, deadline, origin) {
                 Ok(()) => return,

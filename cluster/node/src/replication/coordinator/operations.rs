@@ -6,11 +6,12 @@
 
 mod batches;
 
+use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::{
-    Acks, Action, Coordinator, Failure as Lack, Finished, Health, Moment, OpId, Outcome as Ended,
+    Acks, Action, Failure as Lack, Finished, Moment, OpId, Outcome as Ended,
 };
+use annulus_cluster::internal::InFlight;
 use annulus_cluster::message::{PeerMessage, Want};
-use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::{Instant, NamespaceId, Record, Token};
@@ -21,7 +22,6 @@ use annulus_net::wire::response::{Failure, ReadInfo, WriteInfo};
 use annulus_net::wire::status::Status;
 use smallvec::SmallVec;
 
-pub(super) use self::batches::WriteFollowers;
 use self::batches::{Batches, ReadFollowers};
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Origin, Responder};
@@ -36,6 +36,8 @@ use crate::replication::coordinator::reading_writes::ReadingWrites;
 use crate::replication::coordinator::relay::RelayedWrites;
 use crate::replication::coordinator::staleness;
 use crate::replication::replica::Replica;
+
+pub(super) use self::batches::WriteFollowers;
 
 /// The payload of an operation that other nodes take part in.
 #[derive(Debug)]
@@ -82,7 +84,7 @@ impl OperationKind {
 
 /// Operations over replicas that are in progress.
 pub(crate) struct Operations {
-    pub(in crate::replication) coordinator: Coordinator<Operation>,
+    pub(in crate::replication) coordinator: InFlight<Operation>,
     pub(in crate::replication) batches: Batches,
     /// Writes on their way to other data centres.
     pub(in crate::replication) relays: RelayedWrites,
@@ -97,7 +99,7 @@ pub(crate) struct Operations {
 }
 
 impl Operations {
-    pub(in crate::replication) fn new(coordinator: Coordinator<Operation>) -> Operations {
+    pub(in crate::replication) fn new(coordinator: InFlight<Operation>) -> Operations {
         Operations {
             coordinator,
             batches: Batches::default(),
@@ -107,11 +109,6 @@ impl Operations {
             queue: Lanes::default(),
             own_writes: ReadingWrites::default(),
         }
-    }
-
-    /// Which nodes accept requests.
-    pub(crate) fn health(&self) -> &Health {
-        self.coordinator.health()
     }
 
     pub(in crate::replication) fn is_empty(&self) -> bool {
@@ -143,12 +140,16 @@ impl Operations {
         }
     }
 
-    /// Updates which nodes are in other data centres.
-    pub(in crate::replication) fn note_distances(&mut self, topology: &Topology) {
-        for node in topology.nodes().iter().map(|node| node.id) {
-            let is_far = !topology.is_near(node);
-            self.coordinator.health_mut().set_far(node, is_far);
-        }
+    /// A request of the operation to a node has failed.
+    pub(super) fn fail<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        op: OpId,
+        node: NodeId,
+        lack: Lack,
+    ) {
+        let moment = cx.moment();
+        self.coordinator.step(cx.health_mut()).failed(moment, op, node, lack, &mut self.actions);
     }
 
     /// A node cannot be reached: operations stop waiting for it.
@@ -160,8 +161,8 @@ impl Operations {
     ) {
         self.batches.close();
         let Operations { coordinator, relays, actions, .. } = self;
-        coordinator.peer_down(moment, node, actions);
-        relays.peer_down(network, coordinator.health_mut(), moment.now, node);
+        coordinator.step(&mut network.peers.health).peer_down(moment, node, actions);
+        relays.peer_down(network, moment.now, node);
     }
 
     /// Carries out the coordinator's decisions. Returns whether there were any.
@@ -176,9 +177,9 @@ impl Operations {
         let moment = cx.moment();
         if self.coordinator.next_timeout().is_some_and(|at| at <= moment.now) {
             let actions = &mut self.actions;
-            self.coordinator.handle_timeout(moment, actions);
+            self.coordinator.step(cx.health_mut()).handle_timeout(moment, actions);
         }
-        self.relays.turn(&mut cx.network, self.coordinator.health_mut(), moment.now);
+        self.relays.turn(&mut cx.network, moment.now);
         for (origin, failure) in std::mem::take(&mut forwards.refusals) {
             clients.answer(cx, origin, &Answer::Failure(failure));
         }
@@ -216,10 +217,7 @@ impl Operations {
         assert!(!envelope.is_empty(), "a write is encoded, with its version, before it is sent");
         match cx.network.peer_shard(to, token.partition(bits)) {
             Some(to) => cx.network.outbox.post_bytes(to, Lane::Foreground, envelope),
-            None => {
-                let actions = &mut self.actions;
-                self.coordinator.failed(moment, op, to, Lack::Lost, actions);
-            }
+            None => self.fail(cx, op, to, Lack::Lost),
         }
     }
 
@@ -249,7 +247,7 @@ impl Operations {
         let (token, namespace, epoch) = (*token, *namespace, *epoch);
         if to == cx.network.topology.own() && epoch < cx.network.fence.confirmed {
             let actions = &mut self.actions;
-            return self.coordinator.misrouted(moment, op, to, actions);
+            return self.coordinator.step(cx.health_mut()).misrouted(moment, op, to, actions);
         }
         if to == cx.network.topology.own() {
             let key = SmallVec::<[u8; 32]>::from_slice(key);
@@ -274,10 +272,7 @@ impl Operations {
                 }
                 cx.network.post(to, Lane::Foreground, &message);
             }
-            None => {
-                let actions = &mut self.actions;
-                self.coordinator.failed(moment, op, to, Lack::Lost, actions);
-            }
+            None => self.fail(cx, op, to, Lack::Lost),
         }
     }
 
@@ -349,7 +344,7 @@ impl Operations {
                 if let Some(followers) = followers {
                     self.answer_followers(cx, followers, &mut envelope, &origin, &answer, clients);
                 }
-                self.coordinator.buffers().give_back(envelope);
+                self.coordinator.buffers.give_back(envelope);
                 clients.answer(cx, origin, &answer);
             }
             (Ended::Read(info), OperationKind::Read { flags, began, .. }) => {
@@ -370,7 +365,7 @@ impl Operations {
                     clients.answer(cx, origin, answer);
                 });
                 if let Some(record) = state {
-                    self.coordinator.buffers().give_back_record(record);
+                    self.coordinator.buffers.give_back_record(record);
                 }
             }
             (outcome, _) => {

@@ -4,9 +4,8 @@
 //! Invariant: a reply counts only if it is for the requested key.
 
 use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::{
-    Action, Coordinator, Failure as Lack, Freshness, OpId, ReadRequest,
-};
+use annulus_cluster::coordinator::{Action, Failure as Lack, Freshness, OpId, ReadRequest};
+use annulus_cluster::internal::InFlight;
 use annulus_cluster::message::{ReadResult, Want};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
@@ -45,7 +44,7 @@ impl Operations {
         deadline: Instant,
     ) -> bool {
         let left = deadline.nanos_since(cx.now);
-        cx.admission.would_miss_deadline(WaitStage::Replicas, self.coordinator.unanswered(), left)
+        cx.admission.would_miss_deadline(WaitStage::Replicas, self.coordinator.unanswered, left)
     }
 
     /// Begins a read. This shard's own replica is read at once, while the prefetched record is in the core's cache.
@@ -89,7 +88,13 @@ impl Operations {
         };
         let (earlier, actions) = (self.actions.len(), &mut self.actions);
         let mut leader = None;
-        match self.coordinator.begin_read(moment, &request, |_| true, operation, actions) {
+        match self.coordinator.step(cx.health_mut()).begin_read(
+            moment,
+            &request,
+            |_| true,
+            operation,
+            actions,
+        ) {
             Ok(op) => {
                 let own = Action::SendRead { to: cx.network.topology.own(), op, want: Want::Full };
                 if actions.get(earlier) == Some(&own) {
@@ -133,7 +138,7 @@ impl Operations {
             coordinator.payload(op)
         else {
             // The client has its reply: only the latency is recorded. Unlike a digest, a state ends any request.
-            return coordinator.full(
+            return coordinator.step(cx.health_mut()).full(
                 moment,
                 op,
                 from,
@@ -150,22 +155,40 @@ impl Operations {
         match result {
             ReadResult::Full { record: Some(record), .. } if !is_of_key(record) => {
                 cx.metrics.borrow_mut().counters.peer_refused += 1;
-                coordinator.failed(moment, op, from, Lack::Refused, actions);
+                self.fail(cx, op, from, Lack::Refused);
             }
             ReadResult::Full { as_of, is_primary, record } => {
                 let record = record.as_ref().filter(|it| *is_primary || !may_be_deleted(cx, it));
                 charge_value(coordinator, cx.memory(), op, record);
-                coordinator.full(moment, op, from, *as_of, *is_primary, record, actions);
+                coordinator.step(cx.health_mut()).full(
+                    moment,
+                    op,
+                    from,
+                    *as_of,
+                    *is_primary,
+                    record,
+                    actions,
+                );
             }
             ReadResult::Digest { as_of, is_primary, digest } => {
-                coordinator.digest(moment, op, from, *as_of, *is_primary, *digest, actions);
+                coordinator.step(cx.health_mut()).digest(
+                    moment,
+                    op,
+                    from,
+                    *as_of,
+                    *is_primary,
+                    *digest,
+                    actions,
+                );
             }
-            ReadResult::Refused(MISROUTED_READ) => coordinator.misrouted(moment, op, from, actions),
+            ReadResult::Refused(MISROUTED_READ) => {
+                coordinator.step(cx.health_mut()).misrouted(moment, op, from, actions)
+            }
             ReadResult::Refused(status) => {
                 let lack = if *status == Status::BUSY.0 { Lack::Busy } else { Lack::Refused };
-                coordinator.failed(moment, op, from, lack, actions);
+                self.fail(cx, op, from, lack);
             }
-            ReadResult::Unknown => coordinator.failed(moment, op, from, Lack::Unknown, actions),
+            ReadResult::Unknown => self.fail(cx, op, from, Lack::Unknown),
         }
     }
 
@@ -181,11 +204,10 @@ impl Operations {
     ) {
         let partition = token.partition(cx.map.partition_bits());
         if cx.lacks_data_of(partition, namespace) {
-            let own = cx.network.topology.own();
-            return self.coordinator.failed(cx.moment(), op, own, Lack::Refused, &mut self.actions);
+            return self.fail(cx, op, cx.network.topology.own(), Lack::Refused);
         }
         let status = cx.replica_freshness(&replica.tracking, partition);
-        let probe = cx.store.probe(token, namespace, key, |found| {
+        let probe = cx.store.clone().probe(token, namespace, key, |found| {
             debug_assert!(found.is_none_or(|it| it.key == key), "only the requested key counts");
             self.take_local(cx, op, status, found.as_ref());
         });
@@ -199,7 +221,7 @@ impl Operations {
     /// Passes a read the record that this shard has found without the disk.
     pub(super) fn take_local<D: Disk, R: Runtime>(
         &mut self,
-        cx: &Context<D, R>,
+        cx: &mut Context<D, R>,
         op: OpId,
         ReplicaStatus { as_of, is_primary }: ReplicaStatus,
         found: Option<&RecordRef<'_>>,
@@ -211,7 +233,15 @@ impl Operations {
         self.note(op, |trace| trace.replied(moment.now, own, Subject::State, as_of, is_found));
         let Operations { coordinator, actions, .. } = self;
         charge_value(coordinator, cx.memory(), op, record.as_ref());
-        coordinator.full(moment, op, own, as_of, is_primary, record.as_ref(), actions);
+        coordinator.step(cx.health_mut()).full(
+            moment,
+            op,
+            own,
+            as_of,
+            is_primary,
+            record.as_ref(),
+            actions,
+        );
     }
 
     /// This shard's own read from disk is done.
@@ -239,13 +269,21 @@ impl Operations {
                 let found = found.map(|record| replica::outgoing_with_base(&shard, base, &record));
                 let record = found.as_ref().map(|record| record.as_ref());
                 charge_value(coordinator, cx.memory(), op, record.as_ref());
-                coordinator.full(moment, op, own, as_of, is_primary, record.as_ref(), actions);
+                coordinator.step(cx.health_mut()).full(
+                    moment,
+                    op,
+                    own,
+                    as_of,
+                    is_primary,
+                    record.as_ref(),
+                    actions,
+                );
             }
             Err(error) => {
                 tracing::error!(%error, "local read failed; using the other replicas");
                 let damaged = matches!(error, Error::Corrupt { .. });
                 let lack = if damaged { Lack::Unknown } else { Lack::Refused };
-                coordinator.failed(moment, op, own, lack, actions);
+                self.fail(cx, op, own, lack);
             }
         }
     }
@@ -268,7 +306,7 @@ fn may_be_deleted<D: Disk, R: Runtime>(cx: &Context<D, R>, hint: &RecordRef<'_>)
 /// Charges a large value that a read keeps until the other replicas have replied.
 #[inline]
 fn charge_value(
-    coordinator: &mut Coordinator<Operation>,
+    coordinator: &mut InFlight<Operation>,
     budget: &MemoryBudget,
     op: OpId,
     record: Option<&RecordRef<'_>>,

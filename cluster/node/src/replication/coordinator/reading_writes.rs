@@ -15,8 +15,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::health::Fault;
-use crate::replication::conditions::faults_of;
+use crate::health::abilities::{STORES, UNSTALLED};
 use crate::replication::coordinator::forward::Forwards;
 
 /// An operation of this age is taken to wait for a stalled disk, in nanoseconds. Younger ones may use another drive.
@@ -90,8 +89,7 @@ impl ReadingWrites {
         cx: &mut Context<D, R>,
         forwards: &mut Forwards,
     ) {
-        if self.count() > 0 && faults_of(cx, cx.network.topology.own()).contains(Fault::DiskStalled)
-        {
+        if self.count() > 0 && !cx.all_can(UNSTALLED) {
             self.withdraw_old(cx, forwards);
         }
     }
@@ -101,8 +99,11 @@ impl ReadingWrites {
         let now = cx.now;
         let is_old = |it: &&mut ReadingWrite| now.nanos_since(it.began) >= STALLED_NANOS;
         for write in self.0.borrow_mut().iter_mut().take_while(is_old) {
+            let (topology, token) = (&cx.network.topology, write.token);
+            let replicas = topology.replicas(token.partition(topology.partition_bits()));
             if write.progress == Progress::Reading
-                && has_substitute(cx, write.token)
+                && !cx.can(topology.own(), UNSTALLED, Some(token))
+                && cx.best(replicas, STORES, token).is_some()
                 && let Some(origin) = cx.waiting.take(write.task)
             {
                 write.progress = Progress::Withdrawn;
@@ -110,10 +111,4 @@ impl ReadingWrites {
             }
         }
     }
-}
-
-fn has_substitute<D: Disk, R: Runtime>(cx: &Context<D, R>, token: Token) -> bool {
-    let topology = &cx.network.topology;
-    let mut replicas = topology.replicas(token.partition(topology.partition_bits())).iter();
-    replicas.any(|node| cx.network.peers.contains_key(node) && faults_of(cx, *node).stores_data())
 }

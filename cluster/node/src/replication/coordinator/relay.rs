@@ -10,7 +10,7 @@
 
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::coordinator::scope::by_dc;
-use annulus_cluster::coordinator::{Health, OpId, Relays};
+use annulus_cluster::coordinator::{OpId, Relays};
 use annulus_cluster::message::{PeerMessage, WriteResult};
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
@@ -99,7 +99,6 @@ impl RelayedWrites {
     pub(super) fn answered(
         &mut self,
         network: &mut Network,
-        health: &mut Health,
         now: Instant,
         op: OpId,
         from: NodeId,
@@ -107,31 +106,29 @@ impl RelayedWrites {
     ) {
         let mut sent = Vec::new();
         match result {
-            WriteResult::Refused(..) => self.0.refused(now, op, from, health, &mut sent),
-            WriteResult::Durable | WriteResult::Accepted(_) => self.0.acked(now, op, from, health),
+            WriteResult::Refused(..) => {
+                self.0.refused(now, op, from, &mut network.peers.health, &mut sent)
+            }
+            WriteResult::Durable | WriteResult::Accepted(_) => {
+                self.0.acked(now, op, from, &mut network.peers.health)
+            }
         }
         post(network, sent);
     }
 
     /// Sends writes again that were not acknowledged in time.
-    pub(super) fn turn(&mut self, network: &mut Network, health: &mut Health, now: Instant) {
+    pub(super) fn turn(&mut self, network: &mut Network, now: Instant) {
         if self.0.next_timeout().is_some_and(|at| at <= now) {
             let mut sent = Vec::new();
-            self.0.handle_timeout(now, health, &mut sent);
+            self.0.handle_timeout(now, &mut network.peers.health, &mut sent);
             post(network, sent);
         }
     }
 
     /// A node can no longer be reached.
-    pub(super) fn peer_down(
-        &mut self,
-        network: &mut Network,
-        health: &mut Health,
-        now: Instant,
-        node: NodeId,
-    ) {
+    pub(super) fn peer_down(&mut self, network: &mut Network, now: Instant, node: NodeId) {
         let mut sent = Vec::new();
-        self.0.peer_down(now, node, health, &mut sent);
+        self.0.peer_down(now, node, &mut network.peers.health, &mut sent);
         post(network, sent);
     }
 
@@ -139,14 +136,13 @@ impl RelayedWrites {
     pub(super) fn begin<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        health: &mut Health,
         op: OpId,
         record: &RecordRef<'_>,
         epoch: u32,
         deadline: Instant,
     ) -> Vec<NodeId> {
         let now = cx.now;
-        if !health.has_far() {
+        if !cx.health().has_far() {
             return Vec::new();
         }
         let partition = record.token.partition(cx.map.partition_bits());
@@ -171,7 +167,7 @@ impl RelayedWrites {
         let mut sent = Vec::new();
         for replicas in by_dc(&topology, &far) {
             let envelope = (RelayEnvelope::clone(&envelope), size);
-            self.0.begin(now, op, replicas, envelope, health, &mut sent);
+            self.0.begin(now, op, replicas, envelope, cx.health_mut(), &mut sent);
         }
         let requested = sent.iter().map(|(node, _)| *node).collect();
         post(&mut cx.network, sent);

@@ -10,7 +10,6 @@ pub(crate) mod quorum;
 mod range;
 mod replicas;
 
-use annulus_cluster::coordinator::Health;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
@@ -40,7 +39,6 @@ use crate::replication::truncation::hold;
 
 pub(crate) fn route_scan<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
-    health: &Health,
     forwards: &mut Forwards,
     origin: Origin,
     deadline: Instant,
@@ -63,7 +61,7 @@ pub(crate) fn route_scan<D: Disk, R: Runtime>(
     let scan = &Scan { range, after, namespace: cx.schema.current_id(scan.namespace), ..*scan };
     let shard = cx.map.shard_of(range.first);
     if shard == cx.map.own() || cx.schema.get(scan.namespace).is_none() {
-        return start_scan(cx, health, forwards, origin, deadline, 0, scan);
+        return start_scan(cx, forwards, origin, deadline, 0, scan);
     }
     // Refused only when thousands are in progress; the deadline then ends it.
     if let Err(origin) = cx.forward(shard, Opcode::Scan, scan.to_vec().into(), deadline, origin) {
@@ -77,7 +75,6 @@ pub(crate) fn route_scan<D: Disk, R: Runtime>(
 /// Reads a page of this shard's tokens: here, or from a replica of the first one. `hops`: forwards so far.
 pub(crate) fn start_scan<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
-    health: &Health,
     forwards: &mut Forwards,
     origin: Origin,
     deadline: Instant,
@@ -94,13 +91,12 @@ pub(crate) fn start_scan<D: Disk, R: Runtime>(
             HeldRequest { origin, deadline, hops, namespace, awaits_new_id: false, opcode, body },
         );
     }
-    read_page(cx, health, forwards, origin, deadline, hops, &Scan { namespace, ..*scan });
+    read_page(cx, forwards, origin, deadline, hops, &Scan { namespace, ..*scan });
 }
 
 /// The same, once the scan has the ID under which it begins.
 pub(in crate::replication) fn read_page<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
-    health: &Health,
     forwards: &mut Forwards,
     origin: Origin,
     deadline: Instant,
@@ -108,7 +104,7 @@ pub(in crate::replication) fn read_page<D: Disk, R: Runtime>(
     scan: &Scan<'_>,
 ) {
     let (kind, token) = (RequestKind::of_scan(&origin, scan.flags), scan.range.first);
-    if waiting::must_wait(cx, health, forwards, kind, token, hops) {
+    if waiting::must_wait(cx, kind, token, hops) {
         let body = scan.to_vec().into();
         let held = HeldRequest::of_client(origin, deadline, scan.namespace, Opcode::Scan, body);
         return waiting::wait(cx, forwards, kind, token, held);
@@ -121,17 +117,16 @@ pub(in crate::replication) fn read_page<D: Disk, R: Runtime>(
         cx.watched.hot.note_range(cx.now, bits, token, scan.namespace, selection.group);
     }
     if !is_held(cx, scan) {
-        return forwards.scan_elsewhere(cx, health, origin, deadline, hops, scan);
+        return forwards.scan_elsewhere(cx, origin, deadline, hops, scan);
     }
     cx.metrics.borrow_mut().counters.scans += 1;
     let request = PageRequest { hops, ..PageRequest::new(origin, deadline, scan) };
-    read_local_page(cx, health, forwards, request);
+    read_local_page(cx, forwards, request);
 }
 
 /// Starts a page again after one of its replicas has failed, or after it has waited for memory or a quorum.
 fn retry_page<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
-    health: &Health,
     forwards: &mut Forwards,
     request: PageRequest,
 ) {
@@ -139,13 +134,12 @@ fn retry_page<D: Disk, R: Runtime>(
         let what = "the partition has moved to other nodes; retry";
         return forwards.refuse_later(request.origin, Status::UNAVAILABLE, what);
     }
-    read_local_page(cx, health, forwards, request);
+    read_local_page(cx, forwards, request);
 }
 
 /// Chooses the other replicas of a page and reads the local one. The caller has checked [`is_held`].
 fn read_local_page<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
-    health: &Health,
     forwards: &mut Forwards,
     mut request: PageRequest,
 ) {
@@ -167,8 +161,8 @@ fn read_local_page<D: Disk, R: Runtime>(
         Err((status, message)) => return forwards.refuse_later(request.origin, status, message),
     };
     let register = (settings.mode == Mode::Linearizable).then(|| cx.expiry_view());
-    let Some(replicas) = PageReplicas::choose(cx, health, &request, settings, level) else {
-        return quorum::pause_or_refuse(cx, health, forwards, request);
+    let Some(replicas) = PageReplicas::choose(cx, &request, settings, level) else {
+        return quorum::pause_or_refuse(cx, forwards, request);
     };
     // The wait for memory belongs to the read stage. Otherwise overload control would not see that queue.
     let (wait, began) = (cx.tasks.begin_read_wait(), waiting_since.unwrap_or(cx.now));

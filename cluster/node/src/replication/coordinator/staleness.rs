@@ -29,7 +29,7 @@ pub(super) fn message<D: Disk, R: Runtime>(
     // A running node may only pass on the wait for one that is down. A handover counts while `as_of` advances.
     let stopped = tracking.handover().map(|handover| handover.node);
     let down =
-        tracking.peer_shards().map(|it| it.node).filter(|it| !cx.network.peers.contains_key(it));
+        tracking.peer_shards().map(|it| it.node).filter(|it| !cx.network.peers.is_linked(*it));
     let down =
         down.filter(|it| is_stalled || Some(*it) != stopped).min_by_key(|it| Some(*it) == stopped);
     let cause = match down {

@@ -11,17 +11,19 @@
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::plan::{Plan, PlanRequest, ReplicaSets, Routing, plan};
 use annulus_cluster::coordinator::quorum::majority;
-use annulus_cluster::coordinator::{Health, PeerStatus, Requirement, Scope};
+use annulus_cluster::coordinator::{Requirement, Scope};
 use annulus_engine::disk::Disk;
+use annulus_engine::model::Token;
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::operation::Operation as Request;
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::health::{Fault, Faults};
+use crate::health::abilities::{
+    Abilities, HAS_SPACE, PRESENT, STORES, STORES_PROMPTLY, TAKES_FORWARDS,
+};
 use crate::metadata::namespaces::{Mode, Namespace};
-use crate::replication::conditions::{faults_of, faults_of_any, is_disk_full};
 use crate::replication::coordinator::{defaults, requirement_of};
 
 /// Retry delay for clients while a replica is full and another is down, in milliseconds.
@@ -34,28 +36,27 @@ const RETRY_PAUSE_MS: u32 = 100;
 #[inline]
 pub(super) fn plan_request<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
-    health: &Health,
     request: &Request<'_>,
     namespace: &Namespace,
     planned: PlanRequest<'_>,
     sender: NodeId,
-    accepts: impl Fn(NodeId) -> bool,
 ) -> Result<Plan, Failure<'static>> {
     match request {
         // A replica serves such a get itself, whatever the state of its disk.
         Request::Get(_)
             if namespace.mode != Mode::Linearizable
-                && (faults_of_any(cx).stores_promptly()
+                && (cx.all_can(STORES_PROMPTLY)
                     || planned.replicas.contains(&cx.network.topology.own())) =>
         {
-            return Ok(plan(&cx.network.topology, health, cx.now, planned, accepts));
+            let accepts = |node| cx.can(node, TAKES_FORWARDS, None);
+            return Ok(plan(&cx.network.topology, cx.health(), cx.now, planned, accepts));
         }
-        Request::Put(_) if faults_of_any(cx).contains(Fault::DiskFull) => {
-            check_space(cx, health, request, namespace, planned)?;
+        Request::Put(_) if !cx.all_can(HAS_SPACE) => {
+            check_space(cx, request, namespace, planned)?;
         }
         _ => {}
     }
-    Ok(plan_append(cx, health, planned, sender, accepts))
+    Ok(plan_append(cx, planned, request.token(), sender, TAKES_FORWARDS))
 }
 
 /// As [`plan`], but prefers the replicas that can store data, and among them those without a slow disk. If none is
@@ -63,17 +64,18 @@ pub(super) fn plan_request<D: Disk, R: Runtime>(
 #[inline]
 pub(super) fn plan_append<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
-    health: &Health,
     planned: PlanRequest<'_>,
+    token: Token,
     sender: NodeId,
-    accepts: impl Fn(NodeId) -> bool,
+    needed: Abilities,
 ) -> Plan {
     let (topology, own) = (&*cx.network.topology, cx.network.topology.own());
-    if faults_of_any(cx).stores_promptly() {
+    let (health, accepts) = (cx.health(), |node| cx.can(node, needed, Some(token)));
+    if cx.all_can(STORES_PROMPTLY) {
         return plan(topology, health, cx.now, planned, accepts);
     }
-    for is_preferred in [Faults::stores_promptly, Faults::stores_data] {
-        let stores = |node| is_preferred(faults_of(cx, node));
+    for preferred in [STORES_PROMPTLY, STORES] {
+        let stores = |node| cx.can(node, preferred, Some(token));
         if planned.replicas.iter().copied().all(stores) {
             break;
         }
@@ -92,7 +94,6 @@ pub(super) fn plan_append<D: Disk, R: Runtime>(
 #[cold]
 fn check_space<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
-    health: &Health,
     request: &Request<'_>,
     namespace: &Namespace,
     PlanRequest { routing, replicas, .. }: PlanRequest<'_>,
@@ -102,13 +103,8 @@ fn check_space<D: Disk, R: Runtime>(
         Routing::Quorum { scope, entry } => (scope, entry),
         _ => (Scope::All, topology.own()),
     };
-    let has_space = |node| match node == topology.own() {
-        true => !is_disk_full(cx),
-        false => !faults_of(cx, node)
-            .of_token(topology.partitioning(), request.token())
-            .contains(Fault::DiskFull),
-    };
-    let is_up = |node| health.peer_status(node) != PeerStatus::Down;
+    let has_space = |node| cx.can(node, HAS_SPACE, Some(request.token()));
+    let is_up = |node| cx.can(node, PRESENT, None);
     for set in ReplicaSets::new(topology, replicas, scope, entry).iter() {
         let copies = u8::try_from(set.len()).unwrap_or(u8::MAX);
         // An invalid consistency level is refused later.

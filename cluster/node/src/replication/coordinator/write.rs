@@ -82,8 +82,8 @@ impl Operations {
         {
             return Err(NoRoom(target.defer()));
         }
-        let coordinator = &mut self.coordinator;
-        match coordinator.plan_write_to_all(cx.now, requirement, replicas, others, fallbacks) {
+        let mut step = self.coordinator.step(&mut cx.network.peers.health);
+        match step.plan_write_to_all(cx.now, requirement, replicas, others, fallbacks) {
             Ok(mut plan) => {
                 plan.set_data_centres(data_centres);
                 let op =
@@ -168,7 +168,7 @@ impl Operations {
         let moment = cx.moment();
         let version = Version { timestamp: record.timestamp, dot: record.dot };
         let bytes = record.key.len() + record.value.len();
-        let envelope = self.coordinator.buffers().take(WRITE_FIELDS_SIZE + bytes);
+        let envelope = self.coordinator.buffers.take(WRITE_FIELDS_SIZE + bytes);
         let operation = Operation {
             origin,
             token: record.token,
@@ -178,7 +178,10 @@ impl Operations {
             trace,
         };
         let actions = &mut self.actions;
-        let op = self.coordinator.begin_write(moment, plan, deadline, bytes, operation, actions);
+        let op = self
+            .coordinator
+            .step(cx.health_mut())
+            .begin_write(moment, plan, deadline, bytes, operation, actions);
         assert!(
             op.0 != 0 && WriteId::decode(op.0) == WriteId::Replicated(op),
             "replies find the operation by its ID"
@@ -195,8 +198,7 @@ impl Operations {
             unreachable!("the write has just begun");
         };
         message.encode(envelope);
-        let Operations { coordinator, relays, .. } = self;
-        let relayed = relays.begin(cx, coordinator.health_mut(), op, record, epoch, deadline);
+        let relayed = self.relays.begin(cx, op, record, epoch, deadline);
         for node in relayed {
             self.note(op, |trace| trace.request_sent(moment.now, node, Subject::Relay));
         }
@@ -328,7 +330,7 @@ impl Operations {
         let own = cx.network.topology.own();
         self.note(op, |trace| trace.acked(moment.now, own, is_durable));
         let actions = &mut self.actions;
-        self.coordinator.acked(moment, op, own, is_durable, actions);
+        self.coordinator.step(cx.health_mut()).acked(moment, op, own, is_durable, actions);
     }
 
     /// This shard's own part of a write has ended.
@@ -345,8 +347,7 @@ impl Operations {
         let moment = cx.moment();
         let own = cx.network.topology.own();
         self.note(op, |trace| trace.add(moment.now, Step::Refused { node: own.0 }));
-        let actions = &mut self.actions;
-        self.coordinator.failed(moment, op, own, Lack::Refused, actions);
+        self.fail(cx, op, own, Lack::Refused);
     }
 
     /// A replica has replied to a write.
@@ -364,20 +365,18 @@ impl Operations {
             WriteResult::Refused(..) => trace.add(moment.now, Step::Refused { node: from.0 }),
         });
         let Operations { coordinator, relays, actions, .. } = self;
-        let health = coordinator.health_mut();
-        relays.answered(&mut cx.network, health, moment.now, op, from, &result);
+        relays.answered(&mut cx.network, moment.now, op, from, &result);
+        if matches!(result, WriteResult::Refused(status, _) if status == Status::FULL.0) {
+            cx.health_mut().set_room(moment.now, from, false);
+        }
+        let mut step = coordinator.step(cx.health_mut());
         match result {
-            WriteResult::Durable => coordinator.acked(moment, op, from, true, actions),
-            WriteResult::Accepted(_) => coordinator.acked(moment, op, from, false, actions),
-            WriteResult::Refused(_, Reason::Epoch) => {
-                coordinator.misrouted(moment, op, from, actions)
-            }
+            WriteResult::Durable => step.acked(moment, op, from, true, actions),
+            WriteResult::Accepted(_) => step.acked(moment, op, from, false, actions),
+            WriteResult::Refused(_, Reason::Epoch) => step.misrouted(moment, op, from, actions),
             WriteResult::Refused(status, _) => {
-                if status == Status::FULL.0 {
-                    coordinator.health_mut().set_room(moment.now, from, false);
-                }
                 let lack = if status == Status::BUSY.0 { Lack::Busy } else { Lack::Refused };
-                coordinator.failed(moment, op, from, lack, actions);
+                step.failed(moment, op, from, lack, actions);
             }
         }
     }

@@ -75,7 +75,7 @@ impl Coverages {
                 coverage.greatest_watermark = coverage.watermark.max(earlier.greatest_watermark);
                 // Tracking forgets the handover when the partitions are split.
                 let stopped = earlier.stopped_node.filter(|it| {
-                    cx.network.topology.node(*it).is_some() && !cx.network.peers.contains_key(it)
+                    cx.network.topology.node(*it).is_some() && !cx.network.peers.is_linked(*it)
                 });
                 coverage.stopped_node = coverage.stopped_node.or(stopped);
             }
@@ -96,7 +96,7 @@ impl Coverages {
         let (first, end) = cx.map.partitioning().run_of(cx.map.own(), cx.map.count());
         let base = group.range().first.partition(bits).0;
         let is_reachable =
-            |node: &NodeId| *node == topology.own() || cx.network.peers.contains_key(node);
+            |node: &NodeId| *node == topology.own() || cx.network.peers.is_linked(*node);
         let (mut served, mut watermark, mut incarnations) = (Vec::new(), Timestamp::MAX, 0);
         let (missing, mut reach) = (missing::nodes(cx, tracking), Timestamp::MAX);
         // These three include the partitions of which this node is a replica, but which it cannot serve now.

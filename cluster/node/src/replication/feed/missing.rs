@@ -24,7 +24,7 @@ pub(super) const SILENT_MS: u64 = 10_000;
 /// all.
 pub(super) fn nodes<D: Disk, R: Runtime>(cx: &Context<D, R>, tracking: &Tracking) -> Vec<NodeId> {
     let stopped = tracking.handover().map(|handover| handover.node);
-    let is_down = |node| !cx.network.peers.contains_key(&node) && Some(node) != stopped;
+    let is_down = |node| !cx.network.peers.is_linked(node) && Some(node) != stopped;
     let oldest = horizon(cx.store.clock_last(), SILENT_MS);
     let late = tracking.promises().filter(|(node, promise)| *promise < oldest || is_down(*node));
     let mut missing: BTreeSet<NodeId> = late.map(|(node, _)| node).collect();

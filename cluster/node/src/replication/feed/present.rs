@@ -102,8 +102,8 @@ pub(super) fn query_members<D: Disk, R: Runtime>(
     let deadline = cx.now.after_nanos(poll.deadline.nanos_since(cx.now) / 2);
     let forwards = &mut replication.forwards;
     let mut query = |peer: PeerShard| {
-        let linked = cx.network.peers.get(&peer.node).filter(|it| peer.shard < it.shard_count)?;
-        let partition = PartitionId(partitioning.run_of(peer.shard, linked.shard_count).0);
+        let count = cx.network.peers.link(peer.node).filter(|count| peer.shard < *count)?;
+        let partition = PartitionId(partitioning.run_of(peer.shard, count).0);
         let ranges = vec![partition.range(partitioning.bits)];
         let body = ChangesRequest { flags: OWN_CLOCK, since, ranges, ..ChangesRequest::default() };
         // As the last hop it is never sent to another node instead.

@@ -8,7 +8,6 @@
 //! requests, are bounded. A request begins only under the schema by which it was authorized.
 
 use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::Health;
 use annulus_cluster::member::majority;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Token};
@@ -24,6 +23,7 @@ use crate::context::done::Done;
 use crate::context::pause::{LONG_PAUSE_NANOS_MIN, WAS_PAUSED};
 use crate::context::serving::{RequestKind, WaitingRequest};
 use crate::context::truncation::HeldRequest;
+use crate::health::abilities::{MAY_RUN, TAKES_FORWARDS};
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::truncation::begin_held;
 use crate::replication::{Replication, feed};
@@ -41,8 +41,6 @@ const _: () = assert!(WAIT_NANOS_MAX < LONG_PAUSE_NANOS_MIN, "no client gives up
 /// Whether the request would fail only because this shard has just started, and has not met nodes that may be running.
 pub(in crate::replication) fn is_connecting<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
-    health: &Health,
-    forwards: &Forwards,
     kind: RequestKind,
     token: Token,
 ) -> bool {
@@ -50,8 +48,8 @@ pub(in crate::replication) fn is_connecting<D: Disk, R: Runtime>(
         return false;
     }
     let (topology, own) = (&cx.network.topology, cx.network.topology.own());
-    let is_met = |node: &&NodeId| **node == own || forwards.targets.accepts(health, cx.now, **node);
-    let may_run = |node: &&NodeId| **node == own || forwards.targets.may_be_running(**node);
+    let is_met = |node: &&NodeId| **node == own || cx.can(**node, TAKES_FORWARDS, None);
+    let may_run = |node: &&NodeId| cx.can(**node, MAY_RUN, None);
     match may_serve(cx, kind) {
         Ok(()) => {
             let partition = token.partition(topology.partition_bits());
@@ -73,17 +71,13 @@ pub(in crate::replication) fn is_connecting<D: Disk, R: Runtime>(
 /// Whether a request that has been forwarded `hops` times must be passed to [`wait`].
 pub(in crate::replication) fn must_wait<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
-    health: &Health,
-    forwards: &Forwards,
     kind: RequestKind,
     token: Token,
     hops: u8,
 ) -> bool {
     let waiting = &cx.watched.serving.waiting;
     let would_overtake = kind == RequestKind::Write && !waiting.requests.is_empty();
-    hops == 0
-        && !waiting.is_releasing
-        && (would_overtake || is_connecting(cx, health, forwards, kind, token))
+    hops == 0 && !waiting.is_releasing && (would_overtake || is_connecting(cx, kind, token))
 }
 
 /// Holds a request, or refuses it at the end of the loop iteration if too many wait.
@@ -120,8 +114,7 @@ pub(crate) fn retry<D: Disk, R: Runtime>(
     let mut kept = Vec::new();
     cx.watched.serving.waiting.is_releasing = true;
     for (position, waiting) in requests.into_iter().enumerate() {
-        let (health, forwards) = (replication.operations.health(), &replication.forwards);
-        if position >= due && is_connecting(cx, health, forwards, waiting.kind, waiting.token) {
+        if position >= due && is_connecting(cx, waiting.kind, waiting.token) {
             kept.push(waiting);
         } else {
             cx.watched.serving.waiting.bytes -= waiting.request.body.len();

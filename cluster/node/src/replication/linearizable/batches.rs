@@ -29,12 +29,12 @@ use crate::context::Context;
 use crate::context::admission::WaitStage;
 use crate::context::answer::Responder;
 use crate::context::links::Lane;
+use crate::context::peers::races::HEDGE_NANOS_MAX;
 use crate::context::reply::Target;
 use crate::context::timing::{Follower, Label};
 use crate::metrics::Stage;
 use crate::replication::batching::{BATCH_BYTES_MAX, BATCH_LEVEL, OPEN_MAX, Spares};
 use crate::replication::linearizable::answer::{ChosenRead, answer_read};
-use crate::replication::linearizable::read_targets::HEDGE_NANOS_MAX;
 use crate::replication::linearizable::{Begun, Keys};
 use crate::replication::local_reads::{LocalRead, LocalReads};
 use crate::replication::replica::Replica;
@@ -109,7 +109,7 @@ impl ReadBatches {
     pub(super) fn open<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, leader: Leader) {
         if self.open.len() < OPEN_MAX
             && cx.schema.level() >= BATCH_LEVEL
-            && cx.network.fence.behind.is_empty()
+            && !cx.network.peers.is_splitting()
             && !voting::must_sync(cx)
         {
             self.open.push(Batch { leader, followers: Followers::default(), is_closed: false });

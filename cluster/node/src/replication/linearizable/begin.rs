@@ -168,7 +168,7 @@ impl Keys {
         };
         // So that different nodes wait for different times.
         let seed = id.rotate_left(32) ^ u64::from(own.0);
-        let mut targets = None;
+        let (mut targets, expiry) = (None, cx.expiry_view());
         if topology.other_replicas(partition).is_some() {
             operation.machine.reset(own, &topology.voters(partition), goal, needed, deadline, seed);
         } else {
@@ -176,21 +176,22 @@ impl Keys {
             operation.machine.reset(own, &[replicas], goal, needed, deadline, seed);
             // While the key is being written, its replicas are likely to differ.
             if is_read && begun.followed_since.is_none() && !self.queues.contains(token) {
-                targets = self.read_targets.choose(topology, replicas, now, id);
+                targets = cx.network.peers.choose_readers(own, replicas, now, id);
             }
         }
-        let expiry = cx.expiry_view();
         operation.machine.set_expiry(expiry);
         operation.has_spares = targets.is_some();
-        let leader = match targets {
-            Some((&[other], hedge_at)) => cx.network.peer_shard(other, partition).map(|to| {
-                let (namespace, epoch) = (begun.namespace, operation.epoch);
-                Leader { id, namespace, epoch, to, began: now, hedge_at, expiry }
-            }),
+        let leader = match &targets {
+            &Some((ref others, hedge_at)) if let [other] = others[..] => {
+                cx.network.peer_shard(other, partition).map(|to| {
+                    let (namespace, epoch) = (begun.namespace, operation.epoch);
+                    Leader { id, namespace, epoch, to, began: now, hedge_at, expiry }
+                })
+            }
             _ => None,
         };
         operation.drive(|machine, out| match targets {
-            Some((others, hedge_at)) => machine.begin_read(others, hedge_at, out),
+            Some((others, hedge_at)) => machine.begin_read(&others, hedge_at, out),
             None => machine.begin(out),
         });
         // A later write that bypasses the protocol must find this one in the queue.

@@ -18,8 +18,7 @@ use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::context::pause::LONG_PAUSE_NANOS_MIN;
-use crate::health::Fault;
-use crate::replication::conditions::faults_of;
+use crate::health::abilities::{STORES, UNSTALLED};
 use crate::replication::coordinator::forward::{ForwardRequest, Forwards, Route};
 use crate::replication::coordinator::reading_writes::{STALLED_NANOS, WITHDRAWN};
 use crate::replication::linearizable::Keys;
@@ -32,7 +31,7 @@ impl Keys {
     /// Ends the operations that wait for a stalled disk, if another replica can run them.
     #[inline]
     pub(super) fn withdraw_stalled<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>) {
-        if cx.watched.serving.reported.of_any().contains(Fault::DiskStalled)
+        if !cx.network.peers.all_report(UNSTALLED)
             && cx.now.nanos_since(self.stalls_searched_at) >= SEARCH_NANOS
         {
             self.withdraw_begun_before(cx, Instant(cx.now.0.saturating_sub(STALLED_NANOS)));
@@ -71,20 +70,18 @@ pub(super) fn pass_on<D: Disk, R: Runtime>(
         forwards.forward(cx, route, request, operation.machine.deadline(), origin).err();
 }
 
-/// If this replica of the key is broken: the first one that is connected and reports no such fault.
+/// If this replica of the key is broken: the one that takes over.
 fn substitute<D: Disk, R: Runtime>(cx: &Context<D, R>, operation: &Operation) -> Option<Route> {
     let (topology, own) = (&cx.network.topology, operation.own);
-    let is_broken = |node| !faults_of(cx, node).stores_data();
-    let is_reported = is_broken(own);
+    let is_reported = !cx.can(own, STORES, Some(operation.token));
     if !is_reported && !operation.has_read_failed {
         return None;
     }
     let partition = operation.token.partition(topology.partition_bits());
-    let replicas = topology.replicas(partition).iter().copied();
+    let replicas = topology.replicas(partition);
     // Other nodes do not learn of a failed read. Skipping the earlier replicas prevents a cycle.
-    let node = replicas
-        .skip_while(|node| !is_reported && *node != own)
-        .find(|node| cx.network.peers.contains_key(node) && !is_broken(*node))?;
+    let first = replicas.iter().position(|node| is_reported || *node == own)?;
+    let node = cx.best(&replicas[first..], STORES, operation.token)?;
     Some(Route { node, partition })
 }
 

@@ -207,11 +207,12 @@ impl Keys {
         }
         let partition = token.partition(cx.network.topology.partition_bits());
         // A node that has not split its partitions would promise, and then refuse the write.
-        let is_behind = cx.network.fence.behind.contains(&to);
+        let is_behind = cx.network.peers.split_due(to).is_some();
         match cx.network.peer_shard(to, partition).filter(|_| !is_behind) {
             Some(to) => {
                 let request = KeyRequest { ballot, token, namespace, key: operation.key(), want };
                 let message = PeerMessage::KeyAsk { id, epoch, ask: request };
+                cx.network.peers.note_round(cx.now, to.node);
                 cx.network.post(to, Lane::Foreground, &message);
             }
             None => operation.replica_failed(cx.moment(), to),
@@ -326,6 +327,7 @@ impl Keys {
         let record = operation.record(&operation.proposal);
         let record = record.expect("a proposal is logged here before it is sent");
         let (id, epoch, until) = (operation.id, operation.epoch, operation.until);
+        cx.network.peers.note_round(cx.now, to);
         cx.network.post(
             peer,
             Lane::Foreground,

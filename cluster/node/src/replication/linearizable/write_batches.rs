@@ -342,7 +342,7 @@ impl WriteBatches {
     fn open<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, route: Route) -> Option<usize> {
         if self.open.len() == OPEN_MAX
             || route.peers == [None; 2]
-            || !cx.network.fence.behind.is_empty()
+            || cx.network.peers.is_splitting()
             || voting::must_sync(cx)
             || cx.served_namespace(cx.network.topology.own(), route.namespace).is_none()
             || cx.pauses().has_interrupted(cx.now, cx.now)

@@ -9,8 +9,7 @@
 //! Invariant: every node records which nodes are down, so that a new planner knows since when; only the
 //! planner acts.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::collections::BTreeSet;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::membership::Status as Belief;
@@ -26,15 +25,15 @@ use annulus_net::wire::status::Status;
 use crate::commands::change::{SchemaChange, check_data_centres};
 use crate::commands::error::AdminError;
 use crate::commands::loss::check_removal;
+use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
-use crate::context::{Context, Peer};
+use crate::context::peers::PeerTable;
 use crate::metadata::member_commands::{DRAIN, Drain, PLANNED, Planned, WITHDRAWN};
-use crate::replication::Gossip;
-use crate::replication::conditions;
 use crate::replication::consensus::Registers;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::rebalance::moves::PLANNER_SHARD;
+use crate::replication::{Gossip, conditions};
 
 /// Interval of checks for nodes that are down, in nanoseconds.
 const LOOK_NANOS: u64 = 1_000_000_000;
@@ -85,13 +84,11 @@ impl Absent {
     }
 
     /// The node after the last one that planned stops were sent to, if there are any.
-    fn next_recipient(&mut self, peers: &BTreeMap<NodeId, Peer>) -> Option<NodeId> {
+    fn next_recipient(&mut self, peers: &PeerTable) -> Option<NodeId> {
         if self.absences.planned().next().is_none() && self.withdrawals.is_empty() {
             return None;
         }
-        let after = (Bound::Excluded(self.last_recipient), Bound::Unbounded);
-        let next = peers.range(after).next().or_else(|| peers.first_key_value());
-        let next = *next?.0;
+        let next = peers.linked().find(|it| *it > self.last_recipient).or(peers.linked().next())?;
         self.last_recipient = next;
         Some(next)
     }
@@ -127,7 +124,7 @@ impl Absent {
             }
         };
         let json = serde_json::json!(planned).to_string();
-        let others: Vec<NodeId> = cx.network.peers.keys().copied().collect();
+        let others: Vec<NodeId> = cx.network.peers.linked().collect();
         let send =
             |node| Some((node, forwards.send_to_member(cx, node, deadline, PLANNED, &json)?));
         let replies: Vec<_> = others.into_iter().filter_map(send).collect();

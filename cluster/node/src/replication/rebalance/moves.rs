@@ -15,8 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use annulus_cluster::anti_entropy::PeerShard;
-use annulus_cluster::anti_entropy::Succession;
+use annulus_cluster::anti_entropy::{PeerShard, Succession};
 use annulus_cluster::membership::MemberView;
 use annulus_cluster::message::PeerMessage;
 use annulus_cluster::rebalance::plan::{MoveStatus, Policy, Rules, next_under};
@@ -35,6 +34,7 @@ use crate::context::links::Lane;
 use crate::context::mesh::{Message, MovesReport};
 use crate::context::view::View;
 use crate::health::Fault;
+use crate::health::abilities::TRUSTED;
 use crate::metadata::upgrade::NODE_REPORTS_LEVEL;
 use crate::replication::conditions::faults_in;
 use crate::replication::consensus::Registers;
@@ -223,7 +223,7 @@ impl Moves {
     }
 
     /// Refuses requests of older topologies from now on, if none of their operations is in progress any more.
-    /// Returns whether that changed just now. `lacks_schema`: whether a node is healthy and may still
+    /// Returns whether that changed just now. `lacks_schema`: whether a node may still
     /// coordinate requests without the schema of this generation.
     pub(in crate::replication) fn confirm_map<D: Disk, R: Runtime>(
         &mut self,
@@ -235,9 +235,11 @@ impl Moves {
         let Some(unconfirmed) = &mut self.taken_over else { return false };
         if unconfirmed.grace_since.is_none() {
             let mut peers =
-                cx.network.peers.keys().filter(|it| cx.network.topology.node(**it).is_some());
+                cx.network.peers.linked().filter(|it| cx.network.topology.node(*it).is_some());
             if now < unconfirmed.applied_at.after_nanos(SPREAD_NANOS_MAX)
-                && peers.any(|node| lacks_schema(*node, unconfirmed.schema_generation))
+                && peers.any(|node| {
+                    cx.can(node, TRUSTED, None) && lacks_schema(node, unconfirmed.schema_generation)
+                })
             {
                 return false;
             }
@@ -321,7 +323,7 @@ impl Moves {
         let awaits_vote = map.members.iter().all(|member| match member.state {
             MemberState::Joining => true,
             MemberState::Up | MemberState::Leaving => {
-                member.info.id == topology.own() || cx.network.peers.contains_key(&member.info.id)
+                member.info.id == topology.own() || cx.network.peers.is_linked(member.info.id)
             }
             MemberState::Dead => false,
         });
@@ -539,7 +541,7 @@ fn send_report<D: Disk, R: Runtime>(
 pub(in crate::replication) fn shard_counts<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
 ) -> impl Iterator<Item = (NodeId, u32)> {
-    let peers = cx.network.peers.iter().map(|(node, peer)| (*node, peer.shard_count));
+    let peers = cx.network.peers.links();
     peers.chain([(cx.network.topology.own(), cx.map.count())])
 }
 

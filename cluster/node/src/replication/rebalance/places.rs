@@ -92,7 +92,7 @@ impl Moves {
         let others: Vec<NodeId> =
             map.members.iter().filter(is_there).map(|member| member.info.id).collect();
         // When the last one connects, this is due again.
-        if !others.iter().all(|node| cx.network.peers.contains_key(node)) {
+        if !others.iter().all(|node| cx.network.peers.is_linked(*node)) {
             return;
         }
         let deadline = now.after_nanos(REPLY_TIMEOUT_NANOS);

@@ -23,6 +23,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
+use crate::context::peers::PeerEvent;
 use crate::replication::BOOT_EPOCHS_PER_START;
 use crate::replication::coordinator::MISROUTED_READ;
 use crate::replication::coordinator::operations::Operations;
@@ -32,7 +33,6 @@ use crate::replication::linearizable::Keys;
 /// Returns whether the shard has as many partitions as the topology.
 pub(in crate::replication) fn split_shard<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
-    operations: &mut Operations,
     keys: &mut Keys,
     reopenings: u64,
 ) -> bool {
@@ -55,9 +55,8 @@ pub(in crate::replication) fn split_shard<D: Disk, R: Runtime>(
     cx.network.outbox.drop_background();
     let own = cx.network.topology.own();
     let others = cx.network.topology.nodes().iter().map(|node| node.id);
-    cx.network.fence.note_split(cx.now, others.filter(|node| *node != own));
-    for node in &cx.network.fence.behind {
-        operations.coordinator.health_mut().set_linked(*node, false);
+    for node in others.filter(|node| *node != own) {
+        cx.network.peers.note(cx.now, node, PeerEvent::SplitAwaited);
     }
     tracing::info!(
         shard = cx.map.own(),
@@ -75,7 +74,7 @@ pub(in crate::replication) fn is_any_splitting<D: Disk, R: Runtime>(
     replicas: &[NodeId],
 ) -> bool {
     replicas.iter().any(|node| {
-        cx.network.fence.expects_split_of(cx.now, *node) && cx.network.peers.contains_key(node)
+        cx.network.peers.split_due(*node) > Some(cx.now) && cx.network.peers.is_linked(*node)
     })
 }
 
@@ -89,7 +88,7 @@ pub(in crate::replication) fn is_fit<D: Disk, R: Runtime>(
     theirs: u32,
     message: &PeerMessage<'_>,
 ) -> bool {
-    let is_awaited = !cx.network.fence.behind.is_empty();
+    let is_awaited = cx.network.peers.is_splitting();
     (theirs == cx.map.partitioning().splits && !is_awaited)
         || look_at_splits(cx, operations, keys, from, theirs, message)
 }
@@ -106,9 +105,8 @@ fn look_at_splits<D: Disk, R: Runtime>(
     let ours = cx.map.partitioning().splits;
     if theirs < ours {
         cx.correct(from);
-    } else if cx.network.fence.behind.remove(&from.node) {
-        let is_linked = cx.network.peers.contains_key(&from.node);
-        operations.coordinator.health_mut().set_linked(from.node, is_linked);
+    } else if cx.network.peers.split_due(from.node).is_some() {
+        cx.network.peers.note(cx.now, from.node, PeerEvent::SplitReported);
     }
     match message.fit(theirs, ours) {
         Fit::Taken => {

@@ -147,7 +147,7 @@ impl Rebuild {
         let (partition, range) = parts[attempt % parts.len()];
         let may_help = |node: &NodeId| {
             *node != own
-                && cx.network.peers.contains_key(node)
+                && cx.network.peers.is_linked(*node)
                 && topology.is_replica_of(partition, *node)
         };
         let helpers: Vec<NodeId> =
@@ -178,7 +178,7 @@ impl Rebuild {
 
     fn request_page<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
         let Filling { session, .. } = self.filling.as_mut().expect("a rebuild is in progress");
-        match cx.network.peers.contains_key(&session.helper.node) {
+        match cx.network.peers.is_linked(session.helper.node) {
             true => session.request_next_page(cx, &SeenSet::new(), PAGE_BYTES),
             false => self.end(cx, false),
         }
@@ -334,8 +334,8 @@ fn seen_elsewhere<D: Disk, R: Runtime>(
     let topology = &cx.network.topology;
     let token = partition.range(topology.partition_bits()).first;
     let counts = |node: &NodeId| {
-        let faults = cx.watched.serving.reported.of(*node).of_token(topology.partitioning(), token);
-        let is_damaged = faults.contains(Fault::Damaged) && cx.network.peers.contains_key(node);
+        let faults = cx.reported_faults(*node, token);
+        let is_damaged = faults.contains(Fault::Damaged) && cx.network.peers.is_linked(*node);
         *node != topology.own() && !is_replaced(&cx.schema, *node) && !is_damaged
     };
     let others: Vec<NodeId> = topology.holders(partition).into_iter().filter(counts).collect();

@@ -189,7 +189,7 @@ impl Repair {
             let options = RepairOptions::default();
             let mut repairer = Repairer::new(options, bits, seed, jitter, position, moment.now);
             for node in cx.network.topology.nodes().iter().map(|node| node.id) {
-                if !cx.network.peers.contains_key(&node) {
+                if !cx.network.peers.is_linked(node) {
                     repairer.peer_down(node, moment);
                 }
             }

@@ -9,7 +9,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_cluster::consensus::majority;
-use annulus_cluster::coordinator::{Health, PeerStatus};
 use annulus_cluster::rebalance::MemberState;
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
@@ -18,6 +17,7 @@ use annulus_engine::runtime::Runtime;
 use crate::commands::change::MetadataChange;
 use crate::commands::error::AdminError;
 use crate::context::Context;
+use crate::health::abilities::TRUSTED;
 use crate::metadata::namespaces::{Level, Namespace, Schema};
 use crate::metadata::upgrade::TRUNCATE_LEVEL;
 
@@ -36,12 +36,11 @@ pub(in crate::replication) fn truncated_names<'c>(
 /// Refuses a truncation if the nodes that are down or suspected include a quorum.
 pub(in crate::replication) fn check_reachable<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
-    health: &Health,
     change: &MetadataChange,
 ) -> Result<(), AdminError> {
     let Some(names) = truncated_names(change, &cx.schema) else { return Ok(()) };
-    let peers = cx.network.peers.keys().copied();
-    let reachable = peers.filter(|node| health.peer_status(*node) == PeerStatus::Healthy).collect();
+    let peers = cx.network.peers.linked();
+    let reachable = peers.filter(|node| cx.can(*node, TRUSTED, None)).collect();
     let found = describe_absent_quorum(&cx.schema, &cx.network.topology, names, &reachable);
     let Some((name, nodes)) = found else { return Ok(()) };
     Err(AdminError::TruncationUnsafe { name: name.to_owned(), nodes })

@@ -89,7 +89,7 @@ fn stored_version(cluster: &Cluster, node: usize, key: &str) -> Option<(Timestam
 pub(super) fn assert_nothing_in_flight(cluster: &mut Cluster) {
     cluster.run(6_000 * MS);
     for node in &cluster.nodes {
-        let health = node.server.replication.operations.health();
+        let health = node.server.cx.health();
         assert!(health.peers().all(|peer| peer.in_flight == 0), "{health:?}");
         assert!(node.server.is_idle() && node.server.load().1 == 0);
     }
@@ -164,7 +164,7 @@ fn replica_refuses_a_batch_with_an_invalid_record() {
 fn burst_of_batches_stays_within_the_windows() {
     let mut cluster = finalized(3);
     let ids = begin_puts(&mut cluster, 1, &keys(600), "v");
-    let health = cluster.nodes[0].server.replication.operations.health();
+    let health = cluster.nodes[0].server.cx.health();
     assert_eq!(health.peers().map(|peer| peer.in_flight).collect::<Vec<_>>(), [160; 3]);
     for id in ids {
         assert_eq!(cluster.wait(1, id).0, Status::OK);

@@ -16,10 +16,8 @@ fn cluster_awaiting_splits() -> (Cluster, String, Vec<NodeId>) {
     let key = keys.find(|key| replicas_of(key).contains(&NodeId(1))).expect("a key of node 1");
     let mut others = replicas_of(&key);
     others.retain(|node| *node != NodeId(1));
-    server.cx.network.fence.note_split(now, others.iter().copied());
     for node in &others {
-        // Makes a node that is behind count as unreachable, as a split does.
-        server.peer_up(*node, 1);
+        server.cx.network.peers.note(now, *node, crate::context::peers::PeerEvent::SplitAwaited);
     }
     cluster.nodes[0].inbox.clear();
     cluster.isolated.extend(others.iter().map(|node| node.0));
@@ -35,7 +33,7 @@ fn splitting_replicas_are_not_replaced_by_fallbacks() {
     assert_eq!(cluster.get(1, 0, &key, flags).0, Status::UNAVAILABLE);
     cluster.isolated.clear();
     cluster.run(1_500 * MS);
-    assert!(cluster.nodes[0].server.cx.network.fence.behind.is_empty());
+    assert!(!cluster.nodes[0].server.cx.network.peers.is_splitting());
     assert_eq!(cluster.put(1, 0, &key, flags).0, Status::OK);
 }
 

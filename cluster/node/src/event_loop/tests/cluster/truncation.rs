@@ -247,9 +247,7 @@ fn paused_node_delays_requests_briefly_and_suspect_not_at_all() {
         let mut cluster = cluster(namespaces::Mode::Lww);
         let (old, runtime) = (id_at(&cluster, 1), cluster.executor.runtime());
         cluster.isolated.insert(3);
-        while cluster.nodes[0].server.replication.operations.health().peer_status(NodeId(3))
-            < peer_status
-        {
+        while cluster.nodes[0].server.cx.health().peer_status(NodeId(3)) < peer_status {
             cluster.turn();
         }
         let command = cluster.begin_admin(1, &truncate());

@@ -213,7 +213,7 @@ impl Replication {
         let batch = &open[at];
         let has_room = batch.requests < annulus_cluster::message::batch::REQUESTS_MAX
             && batch.bytes < BATCH_BYTES_MAX
-            && operations.coordinator.has_room_in(cx.now, batch.op)
+            && operations.coordinator.has_room_in(cx.health(), cx.now, batch.op)
             && !operations.would_miss_deadline(cx, deadline);
         has_room.then_some(at)
     }

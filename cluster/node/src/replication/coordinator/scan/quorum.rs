@@ -5,7 +5,6 @@
 //! serve the range refuses the request instead of forwarding it, so no replica counts twice.
 
 use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::{Health, PeerStatus};
 use annulus_cluster::message::FORWARD_HOPS_MAX;
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
@@ -26,6 +25,7 @@ use crate::context::done::Done;
 use crate::context::memory::NO_MEMORY;
 use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, Quorum, QuorumPage, RawReply};
 use crate::context::reply::{Target, client_message, failure_of};
+use crate::health::abilities::PRESENT;
 use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
 use crate::replication::Replication;
@@ -60,7 +60,6 @@ fn no_quorum(request: &PageRequest) -> &'static str {
 /// are only overloaded, reconnecting or still incomplete, as all are in the first second of a cluster.
 pub(super) fn pause_or_refuse<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
-    health: &Health,
     forwards: &mut Forwards,
     mut request: PageRequest,
 ) {
@@ -69,7 +68,7 @@ pub(super) fn pause_or_refuse<D: Disk, R: Runtime>(
     let retry_at = cx.now.after_nanos(RETRY_PAUSE_NANOS);
     let replicas =
         cx.network.topology.replicas(request.range.first.partition(cx.map.partition_bits()));
-    let is_any_down = replicas.iter().any(|node| health.peer_status(*node) == PeerStatus::Down);
+    let is_any_down = replicas.iter().any(|node| !cx.can(*node, PRESENT, None));
     // The node that requests a replica's page may have another replica to use.
     if is_any_down || retry_at > retry_until || request.is_part_of_quorum() {
         let what = no_quorum(&request);
@@ -97,11 +96,11 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
         }
         PageStep::Reserved(Some(memory)) => {
             request.memory = memory;
-            retry_page(cx, replication.operations.health(), &mut replication.forwards, request);
+            retry_page(cx, &mut replication.forwards, request);
         }
         PageStep::Paused => {
             request.failed.clear();
-            retry_page(cx, replication.operations.health(), &mut replication.forwards, request);
+            retry_page(cx, &mut replication.forwards, request);
         }
         PageStep::LocalRead { local, quorum, began } => {
             let nanos = cx.now.nanos_since(began);
@@ -120,9 +119,8 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
         }
         PageStep::PeersReplied { local, last, replies } => {
             let Some(others) = decode_pages(&mut request, last, &replies) else {
-                let (health, forwards) =
-                    (replication.operations.health(), &mut replication.forwards);
-                return retry_page(cx, health, forwards, request);
+                let forwards = &mut replication.forwards;
+                return retry_page(cx, forwards, request);
             };
             let page = QuorumPage::new(&request, local, &others, page_of(cx, &request.scan()));
             let until = cx.now.after_nanos(request.deadline.nanos_since(cx.now) / 2);
@@ -151,11 +149,11 @@ fn forward_or_fail<D: Disk, R: Runtime>(
     request: PageRequest,
     error: &Error,
 ) {
-    let (health, forwards) = (replication.operations.health(), &mut replication.forwards);
+    let forwards = &mut replication.forwards;
     let (partition, hops) = (request.range.first.partition(cx.map.partition_bits()), request.hops);
     let may_forward = matches!(error, Error::Io { .. } | Error::Corrupt { .. })
         && request.flags & SINGLE_REPLICA == 0;
-    let route = forwards.fastest_replica(cx, health, partition, hops, None).filter(|_| may_forward);
+    let route = forwards.fastest_replica(cx, partition, hops, None).filter(|_| may_forward);
     let forwarded = match route {
         Some(route) => {
             let scan = ForwardRequest { opcode: Opcode::Scan, hops, body: request.scan().to_vec() };

@@ -8,8 +8,8 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use annulus_cluster::coordinator::Scope;
 use annulus_cluster::coordinator::plan::ReplicaSets;
-use annulus_cluster::coordinator::{Health, Scope};
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{PartitionId, Token};
@@ -47,7 +47,6 @@ impl PageReplicas {
     /// Chooses a quorum of the first partition of a page; `None` if too few replicas are reachable.
     pub(super) fn choose<D: Disk, R: Runtime>(
         cx: &Context<D, R>,
-        health: &Health,
         request: &PageRequest,
         namespace: &Namespace,
         read_level: Level,
@@ -81,16 +80,16 @@ impl PageReplicas {
             let needed = needed.saturating_sub(usize::from(counts_own && replicas.contains(&own)));
             let mut usable = replicas.to_vec();
             usable.retain(|it| {
-                *it != own && health.is_responsive(cx.now, *it) && !request.failed.contains(it)
+                *it != own && cx.health().is_responsive(cx.now, *it) && !request.failed.contains(it)
             });
-            health.order(cx.now, &mut usable);
+            cx.health().order(cx.now, &mut usable);
             peers.extend(usable.iter().take(needed));
             has_spare &= needed == 0 || usable.len() > needed;
             usable.len() >= needed
         };
         let rule = QuorumRule::of(namespace);
         let nodes = topology.nodes().iter().map(|node| node.id);
-        let states = ReplicaStates::of(cx, health, namespace, nodes, &request.failed);
+        let states = ReplicaStates::of(cx, namespace, nodes, None, &request.failed);
         let has_quorum =
             |level| all_replica_sets(&topology, rule, level, first, states.as_ref(), add_peers);
         if !level.is_none_or(has_quorum) {

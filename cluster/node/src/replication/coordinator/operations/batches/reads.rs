@@ -87,25 +87,27 @@ impl Operations {
         cx.metrics.borrow_mut().counters.gets += 1;
         let as_of = cx.as_of(&replica.tracking, token.partition(cx.map.partition_bits()));
         let mut target = Some(target);
-        let continue_alone = |this: &mut Operations, target: Target<'_, '_>| {
+        let continue_alone = |this: &mut Operations,
+                              cx: &mut Context<D, R>,
+                              target: Target<'_, '_>| {
             let origin =
                 cx.timings.defer(target, Stage::Replicas, Label::new("get", namespace, key));
             let read = ContinuedRead { origin, began: cx.now, deadline, token, key, known: None };
             let batch = this.batches.open[at].clone();
             this.continue_read(cx, &batch, read)
         };
-        let probe = cx.store.probe(token, namespace, key, |found| {
+        let probe = cx.store.clone().probe(token, namespace, key, |found| {
             let target = target.take().expect("a probe visits the key once");
             let record = found.as_ref();
             if !LocalReads::admits(record) {
-                let op = continue_alone(self, target);
+                let op = continue_alone(self, cx, target);
                 return self.take_local(cx, op, ReplicaStatus { as_of, is_primary: true }, record);
             }
             let follower = cx.timings.defer_follower(target, || Label::new("get", namespace, key));
             self.add_follower(cx, at, (follower, deadline), get, as_of, record);
         });
         if let (Probe::Pending(read), Some(target)) = (probe, target) {
-            let op = continue_alone(self, target);
+            let op = continue_alone(self, cx, target);
             cx.timings.enter(self.origin_of(op), Stage::Disk);
             let (status, base) =
                 (ReplicaStatus { as_of, is_primary: true }, cx.read_base(namespace, token));
@@ -116,7 +118,7 @@ impl Operations {
     #[inline]
     fn add_follower<D: Disk, R: Runtime>(
         &mut self,
-        cx: &Context<D, R>,
+        cx: &mut Context<D, R>,
         at: usize,
         (follower, deadline): (Follower, Instant),
         get: &Get<'_>,
@@ -124,7 +126,8 @@ impl Operations {
         record: Option<&RecordRef<'_>>,
     ) {
         let batch = &mut self.batches.open[at];
-        let operation = self.coordinator.join(cx.now, batch.op, deadline, 0);
+        let operation =
+            self.coordinator.step(&mut cx.network.peers.health).join(cx.now, batch.op, deadline, 0);
         let OperationKind::Read { followers, .. } = &mut operation.what else {
             unreachable!("the requests of a batch have one opcode");
         };
@@ -134,14 +137,14 @@ impl Operations {
             followers.local.begin(batch.op.0, batch.kind.epoch, get.namespace);
             followers
         });
-        let local = followers.local.push(cx.memory(), get.token, get.key, record);
+        let local = followers.local.push(&cx.watched.memory, get.token, get.key, record);
         followers.reads.push(FollowingRead { follower: Some(follower), deadline, as_of, local });
         (batch.requests, batch.bytes) = (batch.requests + 1, followers.local.bytes());
     }
 
     fn continue_read<D: Disk, R: Runtime>(
         &mut self,
-        cx: &Context<D, R>,
+        cx: &mut Context<D, R>,
         batch: &OpenBatch,
         ContinuedRead { origin, began, deadline, token, key, known }: ContinuedRead<'_>,
     ) -> OpId {
@@ -161,13 +164,20 @@ impl Operations {
             what: OperationKind::read(key, batch.kind.flags, began),
             trace: None,
         };
-        self.coordinator.continue_read(cx.moment(), &request, known, operation, &mut self.actions)
+        let moment = cx.moment();
+        self.coordinator.step(cx.health_mut()).continue_read(
+            moment,
+            &request,
+            known,
+            operation,
+            &mut self.actions,
+        )
     }
 
     /// Lets the follower with the index `at` continue by itself, unless it has ended.
     fn continue_follower<D: Disk, R: Runtime>(
         &mut self,
-        cx: &Context<D, R>,
+        cx: &mut Context<D, R>,
         followers: &mut ReadFollowers,
         at: usize,
         known: Option<(NodeId, KeyDigest)>,
@@ -187,7 +197,7 @@ impl Operations {
     /// The leader is about to be answered: its remaining followers continue by themselves.
     pub(in crate::replication::coordinator) fn release_followers<D: Disk, R: Runtime>(
         &mut self,
-        cx: &Context<D, R>,
+        cx: &mut Context<D, R>,
         op: OpId,
     ) {
         if let Some(mut followers) = self.followers_of(op).and_then(Option::take) {

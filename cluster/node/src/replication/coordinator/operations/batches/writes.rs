@@ -74,7 +74,10 @@ impl Operations {
         (batch.requests, batch.bytes) = (batch.requests + 1, batch.bytes + bytes);
         let not_before = cx.throttle(bytes);
         cx.writes.join(batch.op, applied, not_before, bytes);
-        let operation = self.coordinator.join(cx.now, batch.op, deadline, bytes);
+        let operation = self
+            .coordinator
+            .step(&mut cx.network.peers.health)
+            .join(cx.now, batch.op, deadline, bytes);
         let OperationKind::Write { envelope, sample, followers, .. } = &mut operation.what else {
             unreachable!("the requests of a batch have one opcode");
         };

@@ -4,65 +4,62 @@
 //! request counts in the windows and limits, but there is one plan, one timer and one reply per replica.
 //!
 //! Invariant: a follower joins only if it could have begun by itself. A read that has joined is admitted, so
-//! [`Coordinator::continue_read`] never refuses it.
+//! [`Step::continue_read`] never refuses it.
 
 use annulus_engine::model::Instant;
 
-use super::read::{ReadOp, no_requests};
-use super::{Action, Coordinator, Entry, Moment, Op, OpId, ReadRequest};
+use super::{Action, Entry, Health, InFlight, Moment, Op, OpId, ReadRequest, Step};
+use crate::coordinator::read::{ReadOp, no_requests};
 use crate::member::NodeId;
 use crate::message::batch::KeyDigest;
 
-impl<P> Coordinator<P> {
-    /// Whether the windows and limits have room for one more request of the operation.
-    #[doc(hidden)]
+impl<P> InFlight<P> {
     #[inline]
     #[must_use]
-    pub fn has_room_in(&self, now: Instant, op: OpId) -> bool {
+    pub fn has_room_in(&self, health: &Health, now: Instant, op: OpId) -> bool {
         let Some(entry) = self.table.get(op).filter(|_| !self.is_full()) else { return false };
-        let is_open = |node| node == self.me || self.health.is_healthy(node);
+        let is_open = |node| node == self.me || health.is_healthy(node);
         match &entry.op {
             Op::Read(read) => read.outstanding().all(is_open),
             Op::Write(write) if write.nodes().all(is_open) => true,
             Op::Write(write) => {
                 let takes = |node| {
-                    is_open(node) || (write.is_replica(node) && self.takes_backlog(now, node))
+                    is_open(node)
+                        || (write.is_replica(node) && self.takes_backlog(health, now, node))
                 };
                 let peers = write.nodes().filter(|it| *it != self.me && write.is_replica(*it));
                 write.outstanding().all(takes)
-                    && !self.health.must_write_wait(now, peers, write.needed().saturating_sub(1))
+                    && !health.must_write_wait(now, peers, write.needed().saturating_sub(1))
             }
         }
     }
+}
 
-    /// Adds a follower to an operation that no other node has been sent yet. `bytes` is the size of its payload. The
-    /// operation keeps the earliest deadline.
-    #[doc(hidden)]
+impl<'a, P> Step<'a, P> {
     #[inline]
-    pub fn join(&mut self, now: Instant, op: OpId, deadline: Instant, bytes: usize) -> &mut P {
-        self.table.bring_forward(op, deadline);
-        let entry = self.table.get_mut(op).expect("a batch is closed before its operation ends");
+    pub fn join(self, now: Instant, op: OpId, deadline: Instant, bytes: usize) -> &'a mut P {
+        self.state.table.bring_forward(op, deadline);
+        let entry =
+            self.state.table.get_mut(op).expect("a batch is closed before its operation ends");
         entry.deadline = entry.deadline.min(deadline);
         entry.requests += 1;
-        (self.requests, self.unanswered) = (self.requests + 1, self.unanswered + 1);
-        let health = &mut self.health;
+        (self.state.requests, self.state.unanswered) =
+            (self.state.requests + 1, self.state.unanswered + 1);
+        let health = self.health;
         match &entry.op {
             Op::Write(write) => {
-                (entry.bytes, self.bytes) = (entry.bytes + bytes, self.bytes + bytes);
-                self.counters.writes += 1;
+                (entry.bytes, self.state.bytes) = (entry.bytes + bytes, self.state.bytes + bytes);
+                self.state.counters.writes += 1;
                 write.outstanding().for_each(|node| health.sent(now, node));
             }
             Op::Read(read) => {
-                self.counters.reads += 1;
+                self.state.counters.reads += 1;
                 read.outstanding().for_each(|node| health.sent(now, node));
             }
         }
         entry.payload.as_mut().expect("a batch is closed before its operation is answered")
     }
 
-    /// Begins an operation for a read that cannot be completed in a batch. The caller reads the local replica, and
-    /// reports the result. `known` is the digest that another replica has sent already.
-    #[doc(hidden)]
     pub fn continue_read(
         &mut self,
         moment: Moment,
@@ -73,18 +70,20 @@ impl<P> Coordinator<P> {
     ) -> OpId {
         let order = self.order(moment.now, request, |_| true);
         let ReadRequest { requirement, others, fallbacks, freshness, deadline, .. } = *request;
-        let mut read = ReadOp::begin(requirement, self.me, &order, others, fallbacks, freshness);
+        let mut read =
+            ReadOp::begin(requirement, self.state.me, &order, others, fallbacks, freshness);
         if !fallbacks.is_empty() {
             read.count_replicas();
             read.note_impaired(|node| self.health.is_impaired(moment.now, node));
         }
-        self.earn_hedge();
+        self.state.earn_hedge();
         let mut requests = no_requests();
         read.resume(known, &mut requests);
         let delay = order.iter().map(|node| self.health.hedge_delay(*node)).max().unwrap_or(0);
         let due = moment.now.after_nanos(delay).min(deadline);
         requests.iter().for_each(|(node, _)| self.health.sent(moment.now, *node));
-        let op = self.insert(due, Entry::new(Op::Read(read), moment.now, deadline, 0, payload));
+        let op =
+            self.state.insert(due, Entry::new(Op::Read(read), moment.now, deadline, 0, payload));
         self.advance(moment, op, out);
         op
     }

@@ -6,113 +6,84 @@
 //!
 //! Invariant: the choice affects only cost and latency. A read needs the same majority whichever replicas it contacts.
 
-use std::rc::{Rc, Weak};
-
+use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::quorum::majority;
 use annulus_cluster::linearizable::KeyOp;
-use annulus_cluster::{NodeId, Topology};
 use annulus_engine::model::Instant;
+use smallvec::SmallVec;
+
+use super::PeerTable;
 
 /// Bounds of the hedge delay, which is twice the average latency of reads, in nanoseconds.
 const HEDGE_NANOS_MIN: u64 = 2_000_000;
-pub(super) const HEDGE_NANOS_MAX: u64 = 20_000_000;
+pub(crate) const HEDGE_NANOS_MAX: u64 = 20_000_000;
 /// Least time between two probes of a replica, in nanoseconds. It exceeds the hedge delay.
 const PROBE_NANOS: u64 = 25_000_000;
 /// About this many reads make up the average latency.
 const LATENCY_SAMPLES: u64 = 128;
 
 #[derive(Debug)]
-struct AvoidedNode {
-    node: NodeId,
+pub(super) struct Avoided {
     /// The ID of the read that was its latest probe.
     probe: Option<u64>,
     /// When that probe was sent, or when the node was first avoided.
     probed: Instant,
 }
 
-/// What a shard has learned from its reads about the other nodes.
-#[derive(Debug, Default)]
-pub(super) struct ReadTargets {
-    avoided: Vec<AvoidedNode>,
-    /// The nodes in other data centres according to `topology`, sorted.
-    far: Vec<NodeId>,
-    topology: Weak<Topology>,
-    latency_nanos: u64,
-    chosen: Vec<NodeId>,
-}
-
-impl ReadTargets {
+impl PeerTable {
     /// The other replicas with which the read `id` begins, and when it contacts the rest. `None` if it should contact
     /// all at once, because too few replicas are near and not avoided.
-    pub(super) fn choose(
+    pub(crate) fn choose_readers(
         &mut self,
-        topology: &Rc<Topology>,
+        own: NodeId,
         replicas: &[NodeId],
         now: Instant,
         id: u64,
-    ) -> Option<(&[NodeId], Instant)> {
-        if !std::ptr::eq(self.topology.as_ptr(), Rc::as_ptr(topology)) {
-            self.follow(topology);
-        }
-        let own = topology.own();
+    ) -> Option<(SmallVec<[NodeId; 8]>, Instant)> {
         let copies = u8::try_from(replicas.len()).ok()?;
         let mut missing = majority(copies) - u8::from(replicas.contains(&own));
-        self.chosen.clear();
+        let mut chosen = SmallVec::new();
         for &node in replicas.iter().filter(|node| **node != own) {
-            if let Some(avoided) = self.avoided.iter_mut().find(|it| it.node == node) {
+            if let Some(avoided) = &mut self.row_mut(node).avoided {
                 if now.nanos_since(avoided.probed) >= PROBE_NANOS {
                     (avoided.probe, avoided.probed) = (Some(id), now);
-                    self.chosen.push(node);
+                    chosen.push(node);
                 }
-            } else if missing > 0 && self.far.binary_search(&node).is_err() {
+            } else if missing > 0 && !self.health.is_far(node) {
                 missing -= 1;
-                self.chosen.push(node);
+                chosen.push(node);
             }
         }
-        (missing == 0).then(|| (self.chosen.as_slice(), now.after_nanos(self.hedge_nanos())))
+        (missing == 0).then(|| (chosen, now.after_nanos(self.hedge_nanos())))
     }
 
     /// A replica has returned its version to the operation `id`, which may have ended.
     #[inline]
-    pub(super) fn replied(&mut self, now: Instant, node: NodeId, id: u64) {
-        if let Some(at) = self.avoided.iter().position(|it| it.node == node && it.probe == Some(id))
-            && now.nanos_since(self.avoided[at].probed) <= self.hedge_nanos()
-        {
-            self.avoided.remove(at);
-        }
+    pub(crate) fn replied(&mut self, now: Instant, node: NodeId, id: u64) {
+        let sent_after = Instant(now.0.saturating_sub(self.hedge_nanos()));
+        self.row_mut(node).avoided.take_if(|it| it.probe == Some(id) && it.probed >= sent_after);
     }
 
     /// A read that began with the chosen replicas has ended in its first round.
-    pub(super) fn read_ended(&mut self, now: Instant, began: Instant, read: &KeyOp) {
+    pub(crate) fn read_ended(&mut self, now: Instant, began: Instant, read: &KeyOp) {
         let mut is_usual = true;
         if let Some(race) = read.race_with_spares() {
             for (node, has_replied) in race {
                 is_usual &= has_replied;
-                if has_replied {
-                    self.avoided.retain(|it| it.node != node);
-                } else if self.avoided.iter().all(|it| it.node != node) {
-                    self.avoided.push(AvoidedNode { node, probe: None, probed: now });
-                }
+                let avoided = &mut self.row_mut(node).avoided;
+                *avoided = (!has_replied)
+                    .then(|| avoided.take().unwrap_or(Avoided { probe: None, probed: now }));
             }
         }
         // Otherwise a slow replica would raise the hedge delay until it counted as timely.
         if is_usual {
             let sample = now.nanos_since(began).min(HEDGE_NANOS_MAX);
-            self.latency_nanos =
-                (self.latency_nanos * (LATENCY_SAMPLES - 1) + sample) / LATENCY_SAMPLES;
+            self.read_nanos = (self.read_nanos * (LATENCY_SAMPLES - 1) + sample) / LATENCY_SAMPLES;
         }
     }
 
     #[inline]
     fn hedge_nanos(&self) -> u64 {
-        (2 * self.latency_nanos).clamp(HEDGE_NANOS_MIN, HEDGE_NANOS_MAX)
-    }
-
-    #[cold]
-    fn follow(&mut self, topology: &Rc<Topology>) {
-        self.topology = Rc::downgrade(topology);
-        let nodes = topology.nodes().iter().map(|node| node.id);
-        self.far = nodes.filter(|node| !topology.is_near(*node)).collect();
-        self.avoided.retain(|it| topology.node(it.node).is_some());
+        (2 * self.read_nanos).clamp(HEDGE_NANOS_MIN, HEDGE_NANOS_MAX)
     }
 }

@@ -1,0 +1,342 @@
+//! The condition of every node, as this shard knows it. Links, gossip, stop notices and replies update the table, and
+//! requests choose their nodes with [`Context::can`] and [`Context::best`].
+//!
+//! Invariant: the table affects only cost and availability. Fencing, purge floors and forced removals have their own
+//! evidence, so an outdated row costs at most a forward or a refusal.
+
+pub(crate) mod races;
+
+use annulus_cluster::coordinator::health::SILENT_NANOS;
+use annulus_cluster::coordinator::{Health, PeerStatus};
+use annulus_cluster::{NodeId, Topology};
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{Instant, Token};
+use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::SpaceLevel;
+
+use crate::context::Context;
+use crate::health::abilities::{
+    self, ANSWERS, Abilities, CAUGHT_UP, FAULTLESS, HAS_SPACE, MAY_RUN, PRESENT, STORES_PROMPTLY,
+    TAKES_FORWARDS, TAKES_REDIS_CHANGES, TRUSTED,
+};
+use crate::health::{Fault, Faults};
+
+/// How long a node is skipped that is linked but has sent nothing. After that the failure detector decides: the node may
+/// have nothing to send, or may still be replaying its logs.
+const FIRST_MESSAGE_NANOS: u64 = 3_000_000_000;
+/// How long a node is skipped that has announced its stop but is still linked.
+const STOPPING_NANOS: u64 = 60_000_000_000;
+/// How long no Redis change is forwarded to a node that has refused one as unsupported.
+const UNSUPPORTED_NANOS: u64 = 10_000_000_000;
+/// How long after a split the other nodes are expected to report theirs: three heartbeats of anti-entropy. A node that
+/// takes longer is paused, cut off or unable to split.
+const SPLIT_WAIT_NANOS: u64 = 3_000_000_000;
+
+/// What a shard learns about another node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum PeerEvent {
+    /// With its number of shards.
+    LinkUp(u32),
+    /// Its link is down, or an attempt to reach it has failed.
+    LinkDown,
+    /// Messages to or from it may be lost.
+    Interrupted,
+    StopAnnounced,
+    RedisChangeRefused,
+    /// This shard has split its partitions, and does not know whether the node has.
+    SplitAwaited,
+    SplitReported,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+enum Contact {
+    #[default]
+    Running,
+    /// This shard has just started, and its first attempt to reach the node has not ended.
+    Dialling,
+    /// There is no link to it, and it has sent nothing since.
+    Lost,
+    /// Its link is up again, but it has sent nothing: a node that starts accepts connections before it dials.
+    Quiet(Instant),
+    Stopping(Instant),
+}
+
+#[derive(Debug, Default)]
+struct Peer {
+    /// As its last link has reported it.
+    shard_count: Option<u32>,
+    is_linked: bool,
+    contact: Contact,
+    /// As gossip has last delivered them.
+    faults: Faults,
+    /// The abilities that those faults take from the node as a whole.
+    lacks: Abilities,
+    /// The first linearizable request since its last message. `Health` counts the requests of the other modes.
+    asked_at: Option<Instant>,
+    redis_refused_until: Instant,
+    /// Until when it is expected to report its split. It counts as unreachable until it does.
+    split_due: Option<Instant>,
+    avoided: Option<races::Avoided>,
+}
+
+/// One row for each node that is or was a member or linked, including this one.
+#[derive(Debug, Default)]
+pub(crate) struct PeerTable {
+    /// Ordered by ID.
+    rows: Vec<(NodeId, Peer)>,
+    /// Latencies and request windows, which the quorum operations borrow.
+    pub(crate) health: Health,
+    /// The abilities that any row lacks.
+    lacks: Abilities,
+    /// Whether any row has a `split_due`.
+    is_splitting: bool,
+    /// The average of linearizable reads.
+    read_nanos: u64,
+}
+
+impl<D: Disk, R: Runtime> Context<D, R> {
+    /// Whether a node, which may be this one, has all these abilities for a key. Without a token, a fault of any of its
+    /// drives counts.
+    #[inline]
+    pub(crate) fn can(&self, node: NodeId, needed: Abilities, token: Option<Token>) -> bool {
+        (needed & FAULTLESS == 0
+            || self.all_can(needed & FAULTLESS)
+            || self.lacks(node, token) & needed == 0)
+            && (needed & !FAULTLESS == 0
+                || self.network.peers.is_in_contact(self.now, node, needed))
+    }
+
+    /// Whether no fault takes one of these abilities from any node, so that a request need not check its replicas.
+    #[inline]
+    pub(crate) fn all_can(&self, needed: Abilities) -> bool {
+        debug_assert_eq!(needed & !FAULTLESS, 0, "only faults are summarized");
+        (self.network.peers.lacks | self.own_disk_lacks()) & needed == 0
+    }
+
+    /// The first of the other replicas that is not suspected and can take over a request that needs these abilities.
+    /// Silent ones come last.
+    pub(crate) fn best(
+        &self,
+        replicas: &[NodeId],
+        needed: Abilities,
+        token: Token,
+    ) -> Option<NodeId> {
+        let others = replicas.iter().copied().filter(|it| *it != self.network.topology.own());
+        let able =
+            others.filter(|it| self.can(*it, needed | TRUSTED | TAKES_FORWARDS, Some(token)));
+        able.min_by_key(|it| !self.can(*it, ANSWERS, None))
+    }
+
+    /// The faults that a node has reported for the drive of a key.
+    pub(crate) fn reported_faults(&self, node: NodeId, token: Token) -> Faults {
+        let faults = self.network.peers.row(node).map(|it| it.faults).unwrap_or_default();
+        faults.of_token(self.network.topology.partitioning(), token)
+    }
+
+    /// Whether this shard refuses new data.
+    #[inline]
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.store.space_level() >= SpaceLevel::RefuseData
+    }
+
+    /// Whether this shard has [`Fault::Behind`].
+    #[inline]
+    pub(crate) fn is_catching_up(&self) -> bool {
+        self.watched.serving.is_behind && !self.is_disk_full()
+    }
+
+    #[cold]
+    fn lacks(&self, node: NodeId, token: Option<Token>) -> Abilities {
+        let reported = match (self.network.peers.row(node).map_or(0, |it| it.lacks), token) {
+            (1.., Some(token)) => taken_by(self.reported_faults(node, token)),
+            (lacks, _) => lacks,
+        };
+        match node == self.network.topology.own() {
+            true => reported & !(HAS_SPACE | CAUGHT_UP) | self.own_disk_lacks(),
+            false => reported,
+        }
+    }
+
+    /// This shard knows the state of its disk sooner than gossip does.
+    #[inline]
+    fn own_disk_lacks(&self) -> Abilities {
+        let faults = Faults::default()
+            .with(Fault::DiskFailed, self.store.is_poisoned())
+            .with(Fault::DiskFull, self.is_disk_full())
+            .with(Fault::Behind, self.is_catching_up());
+        if faults == Faults::default() { 0 } else { taken_by(faults) }
+    }
+}
+
+#[cold]
+fn taken_by(faults: Faults) -> Abilities {
+    FAULTLESS & !abilities::with_faults(faults)
+}
+
+impl PeerTable {
+    /// For a shard that has no links yet.
+    pub(crate) fn new(topology: &Topology) -> PeerTable {
+        let mut table = PeerTable::default();
+        table.follow(topology);
+        table.rows.iter_mut().for_each(|(_, peer)| peer.contact = Contact::Dialling);
+        table.row_mut(topology.own());
+        table
+    }
+
+    /// Adds the new members of a topology, and updates which nodes are in other data centres.
+    pub(crate) fn follow(&mut self, topology: &Topology) {
+        for node in topology.nodes().iter().map(|it| it.id).filter(|it| *it != topology.own()) {
+            self.update_reach(node);
+            self.health.set_far(node, !topology.is_near(node));
+        }
+    }
+
+    pub(crate) fn note(&mut self, now: Instant, node: NodeId, event: PeerEvent) {
+        let peer = self.row_mut(node);
+        peer.asked_at = None;
+        match event {
+            PeerEvent::LinkUp(count) => {
+                (peer.is_linked, peer.shard_count) = (true, Some(count));
+                if !matches!(peer.contact, Contact::Running) {
+                    peer.contact = Contact::Quiet(now);
+                }
+            }
+            PeerEvent::LinkDown if peer.is_linked || matches!(peer.contact, Contact::Dialling) => {
+                (peer.is_linked, peer.contact) = (false, Contact::Lost);
+            }
+            PeerEvent::LinkDown | PeerEvent::Interrupted => {}
+            PeerEvent::StopAnnounced => peer.contact = Contact::Stopping(now),
+            PeerEvent::RedisChangeRefused => {
+                peer.redis_refused_until = now.after_nanos(UNSUPPORTED_NANOS)
+            }
+            PeerEvent::SplitAwaited => peer.split_due = Some(now.after_nanos(SPLIT_WAIT_NANOS)),
+            PeerEvent::SplitReported => peer.split_due = None,
+        }
+        self.is_splitting = self.rows.iter().any(|(_, peer)| peer.split_due.is_some());
+        self.update_reach(node);
+    }
+
+    /// The node has sent a message, so it can reply.
+    #[inline]
+    pub(crate) fn note_message(&mut self, node: NodeId) {
+        let peer = self.row_mut(node);
+        peer.asked_at = None;
+        if !matches!(peer.contact, Contact::Stopping(_)) {
+            peer.contact = Contact::Running;
+        }
+    }
+
+    /// The node was sent a round of a linearizable key. Forwarded requests do not count, because they may be long polls.
+    #[inline]
+    pub(crate) fn note_round(&mut self, now: Instant, node: NodeId) {
+        self.row_mut(node).asked_at.get_or_insert(now);
+    }
+
+    /// Takes over the faults from gossip. Returns whether that can change which replica coordinates a write.
+    pub(crate) fn set_faults(&mut self, faults_of: impl Fn(NodeId) -> Faults) -> bool {
+        let (mut changed, mut all) = (0, 0);
+        for (node, peer) in &mut self.rows {
+            peer.faults = faults_of(*node);
+            changed |= std::mem::replace(&mut peer.lacks, taken_by(peer.faults)) ^ peer.lacks;
+            all |= peer.lacks;
+        }
+        self.lacks = all;
+        changed & STORES_PROMPTLY != 0
+    }
+
+    /// As [`Context::all_can`], for faults that only gossip reports.
+    #[inline]
+    pub(crate) fn all_report(&self, needed: Abilities) -> bool {
+        self.lacks & needed == 0
+    }
+
+    /// The number of shards of a node to which a link is up.
+    #[inline]
+    pub(crate) fn link(&self, node: NodeId) -> Option<u32> {
+        self.row(node).filter(|it| it.is_linked)?.shard_count
+    }
+
+    pub(crate) fn is_linked(&self, node: NodeId) -> bool {
+        self.link(node).is_some()
+    }
+
+    /// The nodes to which a link is up, with their numbers of shards.
+    pub(crate) fn links(&self) -> impl Iterator<Item = (NodeId, u32)> {
+        self.rows
+            .iter()
+            .filter_map(|(node, it)| Some((*node, it.shard_count.filter(|_| it.is_linked)?)))
+    }
+
+    pub(crate) fn linked(&self) -> impl Iterator<Item = NodeId> {
+        self.links().map(|(node, _)| node)
+    }
+
+    /// The number of shards of a node that has been linked since the start.
+    pub(crate) fn shard_count(&self, node: NodeId) -> Option<u32> {
+        self.row(node)?.shard_count
+    }
+
+    /// Whether some node may not have split its partitions as often as this shard.
+    #[inline]
+    pub(crate) fn is_splitting(&self) -> bool {
+        self.is_splitting
+    }
+
+    /// If the node is one of those, until when it is expected to report its split.
+    #[inline]
+    pub(crate) fn split_due(&self, node: NodeId) -> Option<Instant> {
+        if self.is_splitting { self.row(node)?.split_due } else { None }
+    }
+
+    /// Whether the node has those of these abilities that do not depend on its faults.
+    #[inline]
+    fn is_in_contact(&self, now: Instant, node: NodeId, needed: Abilities) -> bool {
+        let (peer, health) = (self.row(node), &self.health);
+        let contact = peer.map(|it| it.contact).unwrap_or_default();
+        let is_trusted = || health.peer_status(node) == PeerStatus::Healthy;
+        let can_reply = || match contact {
+            Contact::Running => true,
+            Contact::Dialling | Contact::Lost => false,
+            Contact::Quiet(since) => now.nanos_since(since) >= FIRST_MESSAGE_NANOS && is_trusted(),
+            Contact::Stopping(since) => now.nanos_since(since) >= STOPPING_NANOS,
+        };
+        // A round trip to another data centre can take longer than that.
+        let is_late = |at| now.nanos_since(at) >= SILENT_NANOS && !health.is_far(node);
+        let is_silent =
+            || health.is_silent(now, node) || peer.and_then(|it| it.asked_at).is_some_and(is_late);
+        (needed & PRESENT == 0 || health.peer_status(node) != PeerStatus::Down)
+            && (needed & TRUSTED == 0 || is_trusted())
+            && (needed & ANSWERS == 0 || !is_silent())
+            && (needed & TAKES_FORWARDS == 0 || (health.is_responsive(now, node) && can_reply()))
+            && (needed & TAKES_REDIS_CHANGES == 0
+                || peer.is_none_or(|it| it.redis_refused_until <= now))
+            && (needed & MAY_RUN == 0 || !matches!(contact, Contact::Lost | Contact::Stopping(_)))
+    }
+
+    fn update_reach(&mut self, node: NodeId) {
+        let Peer { is_linked, split_due, .. } = *self.row_mut(node);
+        self.health.set_linked(node, is_linked && split_due.is_none());
+    }
+
+    #[inline(always)]
+    fn position(&self, node: NodeId) -> Result<usize, usize> {
+        // The IDs of most clusters have no holes.
+        let guess = (node.0 as usize).wrapping_sub(1);
+        match self.rows.get(guess) {
+            Some((found, _)) if *found == node => Ok(guess),
+            _ => self.rows.binary_search_by_key(&node, |(it, _)| *it),
+        }
+    }
+
+    #[inline]
+    fn row(&self, node: NodeId) -> Option<&Peer> {
+        Some(&self.rows[self.position(node).ok()?].1)
+    }
+
+    #[inline]
+    fn row_mut(&mut self, node: NodeId) -> &mut Peer {
+        let (Ok(at) | Err(at)) =
+            self.position(node).inspect_err(|at| self.rows.insert(*at, (node, Peer::default())));
+        &mut self.rows[at].1
+    }
+}

@@ -35,6 +35,7 @@ pub(crate) mod timing;
 pub(crate) mod trace;
 pub(crate) mod truncation;
 pub(crate) mod view;
+pub(crate) mod wait_queue;
 pub(crate) mod waiting;
 pub(crate) mod withheld;
 pub(crate) mod writes;
@@ -86,6 +87,7 @@ use crate::context::tasks::Tasks;
 use crate::context::timing::Timings;
 use crate::context::truncation::Truncations;
 use crate::context::view::{ReplicaStatus, View};
+use crate::context::wait_queue::WaitQueue;
 use crate::context::waiting::WaitingTasks;
 use crate::context::writes::{WriteQueue, WriteSample};
 use crate::metadata::namespaces::{Mode, Namespace, Schema};
@@ -124,6 +126,9 @@ pub(crate) struct Context<D: Disk, R: Runtime> {
     pub(crate) network: Network,
     pub(crate) tasks: Tasks<D, R>,
     pub(crate) waiting: WaitingTasks,
+    pub(crate) queue: WaitQueue,
+    /// Failures with their messages, which are sent at the end of the loop iteration.
+    pub(crate) refusals: RefCell<Vec<(Origin, Failure<'static>, String)>>,
     pub(crate) metrics: Rc<RefCell<ShardMetrics>>,
     pub(crate) timings: Rc<Timings>,
     /// Writes that were appended to the log and are not answered yet.
@@ -349,6 +354,13 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     pub(crate) fn count_peer_refusal(&self, from: PeerShard) {
         tracing::warn!(node = from.node.0, "refused an invalid request from a peer");
         self.metrics.borrow_mut().counters.peer_refused += 1;
+    }
+
+    /// Refuses a request at the end of the loop iteration, where its reply finds the connection.
+    #[cold]
+    pub(crate) fn refuse_later(&self, origin: Origin, failure: Failure<'_>) {
+        let message = failure.message.to_owned();
+        self.refusals.borrow_mut().push((origin, Failure { message: "", ..failure }, message));
     }
 
     /// Counts a failed client request, on the node that executes it.

@@ -57,6 +57,7 @@ use crate::context::serving::ServingState;
 use crate::context::sizes::{self, Sizes};
 use crate::context::tasks::Tasks;
 use crate::context::timing::Timings;
+use crate::context::wait_queue::WaitQueue;
 use crate::context::waiting::WaitingTasks;
 use crate::context::writes::WriteQueue;
 use crate::context::{Context, Network, Watched};
@@ -191,6 +192,8 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                 network,
                 tasks: Tasks::new(),
                 waiting: WaitingTasks::default(),
+                queue: WaitQueue::default(),
+                refusals: RefCell::default(),
                 metrics: Rc::default(),
                 timings: Rc::new(timings),
                 writes: WriteQueue::default(),
@@ -441,7 +444,9 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     pub fn next_timeout(&mut self) -> Option<Instant> {
         let sizes = self.cx.watched.sizes.next_timeout();
         let redis = self.connections.redis.next_timeout(self.cx.now);
-        let others = sizes.into_iter().chain(self.cx.network.truncations.next_timeout());
+        // While requests wait, their frequent checks also review the truncations.
+        let waits = self.cx.queue.next_check().or(self.cx.network.truncations.due);
+        let others = sizes.into_iter().chain(waits);
         let others = others.chain(self.connections.throttle.next_timeout());
         let others = others.chain(self.cx.pauses().next_timeout(self.cx.now));
         let replication = others.chain(redis).chain([self.replication.next_timeout()]).min();
@@ -504,7 +509,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         };
         is_disk_done
             && self.cx.mesh.is_idle()
-            && self.cx.network.truncations.is_idle()
+            && self.cx.queue.is_empty()
             && self.replication.is_idle()
             && self.connections.sessions.values().all(|session| session.wire.in_flight() == 0)
             && self.connections.redis.queues.is_empty()
@@ -561,7 +566,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         sizes::follow_quotas(&mut self.cx);
         self.replication.repair.forget_dropped(&mut self.cx, &before);
         self.replication.spread_settings(&mut self.cx, &before);
-        follow_truncations(&mut self.replication, &mut self.cx, &before);
+        follow_truncations(&mut self.replication.forwards, &mut self.cx, &before);
         self.review_redis(false);
     }
 

@@ -35,6 +35,7 @@
 //! Invariant: handlers only queue envelopes, which are sent at the end of the loop iteration, so no handler
 //! needs the links. Each service owns its state and gets what it needs of another as an argument.
 
+mod admit;
 pub(crate) mod anti_entropy;
 mod batching;
 pub(crate) mod clock;
@@ -61,6 +62,7 @@ pub(crate) mod rebalance;
 pub(crate) mod recovery;
 pub(crate) mod redis_options;
 pub(crate) mod replica;
+mod resume;
 mod sequences;
 pub(crate) mod settings;
 mod slow;
@@ -69,7 +71,6 @@ mod stop;
 pub(crate) mod stored_bytes;
 pub(crate) mod streaming;
 mod succession;
-pub(crate) mod tombstones;
 pub(crate) mod truncation;
 mod voting;
 
@@ -88,9 +89,10 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Timestamp};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Shard;
+use annulus_net::wire::response::Failure;
 
 use crate::context::Context;
-use crate::context::answer::Responder;
+use crate::context::answer::{Answer, Responder};
 use crate::context::late::LateRecords;
 use crate::context::links::Links;
 use crate::context::mesh::ShardMap;
@@ -512,15 +514,15 @@ impl Replication {
         clients: &mut impl Responder,
         links: &mut dyn Links,
     ) -> bool {
-        let mut worked = cx.network.truncations.next_timeout().is_some_and(|due| due <= cx.now);
+        let mut worked = cx.network.truncations.due.is_some_and(|due| due <= cx.now);
         if worked {
-            truncation::review_truncations(self, cx, clients);
+            truncation::review_truncations(cx);
         }
         worked |= self.forwards.end_forwards_to_lost(cx, clients);
         worked |= !self.early.is_empty() && self.retry_early(cx, clients);
-        worked |= coordinator::queue::turn(self, cx, clients);
-        self.operations.own_writes.withdraw_stalled(cx, &mut self.forwards);
-        worked |= self.operations.act(cx, &mut self.replica, &mut self.forwards, clients);
+        worked |= !cx.queue.is_empty() && self.resume_requests(cx, clients);
+        self.operations.own_writes.withdraw_stalled(cx);
+        worked |= self.operations.act(cx, &mut self.replica, clients);
         worked |= self.keys.turn(cx, &self.replica, &mut self.forwards, clients);
         worked |= self.registers.turn(cx);
         worked |= feed::turn(self, cx);
@@ -533,6 +535,17 @@ impl Replication {
         }
         self.missed_writes.turn(cx, &mut self.replica.tracking);
         worked |= self.forwards.expire_forwards(cx, clients);
+        while !cx.refusals.get_mut().is_empty() {
+            worked = true;
+            cx.watched.usage.get_mut().leave();
+            for (origin, failure, message) in cx.refusals.take() {
+                clients.answer(
+                    cx,
+                    origin,
+                    &Answer::Failure(Failure { message: &message, ..failure }),
+                );
+            }
+        }
         let mark = envelope::mark(cx.map.partitioning().splits);
         let mut not_sent = Vec::new();
         worked |= cx.network.outbox.send(mark, |to, lane, bytes| {

@@ -103,10 +103,6 @@ pub(crate) enum AdminError {
     // Overload.
     #[error("overloaded: too many metadata changes are pending")]
     TooManyChanges,
-    #[error("overloaded: too many requests wait for a change of their namespace")]
-    TooManyHeldRequests,
-    #[error("the key's shard is overloaded")]
-    ShardOverloaded,
 }
 
 impl AdminError {
@@ -127,9 +123,7 @@ impl AdminError {
             | AdminError::ChangeNotStored(_)
             | AdminError::StopUnconfirmed(_)
             | AdminError::TruncationIncomplete { .. } => Status::MAY_BE_APPLIED,
-            AdminError::TooManyChanges
-            | AdminError::TooManyHeldRequests
-            | AdminError::ShardOverloaded => Status::BUSY,
+            AdminError::TooManyChanges => Status::BUSY,
             AdminError::Json(_)
             | AdminError::Unreachable(_)
             | AdminError::StopExpired(_)

@@ -23,6 +23,7 @@ use crate::commands::error::AdminError;
 use crate::commands::recovery::{Method, RecoveryPlan};
 use crate::context::admin::AcceptorError;
 use crate::context::answer::{Origin, PeerRequest};
+use crate::context::earlier_writes::KeyId;
 use crate::context::feed::{Poll, PollStep};
 use crate::context::quorum_page::{PageRequest, PageStep};
 use crate::context::reply::{ReadKey, WriteError};
@@ -49,11 +50,12 @@ pub(crate) enum Done {
     /// A step of a request of a change feed has ended.
     Changes(Box<(Poll, PollStep)>),
     /// The key of a delete was read for the limit on tombstones.
-    DeleteChecked(Box<crate::context::quotas::CheckedDelete>),
+    LookedUp {
+        key: KeyId,
+        has_record: bool,
+    },
     /// A step of a delete of siblings has ended.
     Deleted(Box<crate::context::earlier_writes::OrderedDelete>),
-    /// It is time to check the requests that wait for the links of this shard.
-    WaitedAtGate,
     /// The sizes of the namespaces were counted.
     Sized(Counted),
     Admin {

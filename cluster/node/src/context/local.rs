@@ -266,9 +266,6 @@ impl<D: Disk, R: Runtime> Context<D, R> {
             Err(failure) => return target.answer(&Answer::Failure(failure)),
         };
         let mutation = Mutation { context: context.as_ref(), ..mutation };
-        if self.would_miss_deadline(WaitStage::Log, deadline) {
-            return self.refuse_overloaded(target);
-        }
         let (target, applied) = match self.append(target, deadline, &mutation) {
             Appended::Logged(target, applied) => (target, applied),
             Appended::NeedsRead(target) => {
@@ -334,9 +331,6 @@ impl<D: Disk, R: Runtime> Context<D, R> {
                     "overloaded: too many writes are waiting for a disk read",
                 );
                 self.refuse(target, failure.retry_after(2));
-            }
-            Ok(None) if self.would_miss_deadline(WaitStage::Read, deadline) => {
-                self.refuse_overloaded(target)
             }
             Ok(None) => return Appended::NeedsRead(target),
             Err(error) => self.refuse(target, failure_of(&error, &client_message(&error))),
@@ -455,9 +449,9 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         self.admission.would_miss_deadline(place, waiting, deadline.nanos_since(self.now))
     }
 
-    /// Refuses a request that would miss its deadline.
-    pub(crate) fn refuse_overloaded(&self, target: Target<'_, '_>) {
-        self.refuse(target, deadline_overload());
+    /// Whether a request may begin a task that reads from the disk.
+    pub(crate) fn has_room_to_read(&self, deadline: Instant) -> bool {
+        self.tasks.len() < TASKS_MAX && !self.would_miss_deadline(WaitStage::Read, deadline)
     }
 
     /// Refuses a request before any work was done for it.

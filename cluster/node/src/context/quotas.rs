@@ -21,16 +21,16 @@ use std::sync::Arc;
 
 use ahash::AHashMap;
 use annulus_engine::model::placement_group::PLACEMENT_GROUP_BITS;
-use annulus_engine::model::{Instant, NamespaceId, Pieces, Token};
+use annulus_engine::model::{Instant, NamespaceId};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
-pub use self::shared::NodeQuotas;
 use self::shared::{Meter, SharedUsage};
-use crate::context::answer::Origin;
 use crate::metadata::namespaces::{Quota, Schema};
 use crate::metrics::QuotaNumbers;
 use crate::units::Size;
+
+pub use self::shared::NodeQuotas;
 
 /// Entries of the table that finds namespaces without limits.
 const FILTER_SIZE: usize = 1024;
@@ -254,28 +254,6 @@ pub(crate) struct Quotas {
     pub(crate) checked: u32,
     /// Those that were refused since their connection last took this count.
     pub(crate) refusals: u32,
-    /// The keys whose delete waits for a read, or has just passed it: `replication/tombstones.rs`.
-    pub(crate) deletes: BTreeMap<(NamespaceId, Token), DeleteCheck>,
-}
-
-/// How far the check of a delete has come.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DeleteCheck {
-    Reading,
-    Passed,
-}
-
-/// A delete that has waited for a read of its key.
-pub(crate) struct CheckedDelete {
-    pub(crate) origin: Origin,
-    pub(crate) deadline: Instant,
-    pub(crate) hops: u8,
-    /// Its entry in [`Quotas::deletes`].
-    pub(crate) key: (NamespaceId, Token),
-    /// The encoded request.
-    pub(crate) body: Pieces,
-    /// Whether the key is known to have no record.
-    pub(crate) is_absent: bool,
 }
 
 #[inline]
@@ -286,9 +264,7 @@ fn filter_index(id: NamespaceId) -> usize {
 impl Quotas {
     pub(crate) fn new(node: Arc<NodeQuotas>, schema: &Schema) -> Quotas {
         let (by_id, by_number, filter) = (AHashMap::new(), BTreeMap::new(), [false; FILTER_SIZE]);
-        let deletes = BTreeMap::new();
-        let mut quotas =
-            Quotas { node, filter, by_id, by_number, checked: 0, refusals: 0, deletes };
+        let mut quotas = Quotas { node, filter, by_id, by_number, checked: 0, refusals: 0 };
         quotas.follow(schema);
         quotas
     }

@@ -32,7 +32,7 @@ pub(crate) enum Target<'r, 's> {
     Redis(&'r mut dyn FnMut(&Answer<'_>), ConnectionKey, RedisOperationId),
     /// Another node, which forwarded the request. The caller provides an empty body, and sends it if there is a status.
     Forward(&'r mut (Option<Status>, Vec<u8>), PeerShard, u64),
-    /// A request that was held during a truncation; the caller delivers the answer.
+    /// A request that has waited, or that this shard makes itself; the caller delivers the answer.
     Held(&'r mut Option<(Origin, Status, Pieces)>, Origin),
 }
 

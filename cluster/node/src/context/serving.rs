@@ -1,4 +1,4 @@
-//! What decides whether this shard may serve data, and the requests that wait for its start.
+//! What decides whether this shard may serve data.
 //! `replication/gate.rs` makes the decision.
 //!
 //! Invariant: while `is_open` is set, nothing keeps any request from beginning, so a request checks only that field.
@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use annulus_cluster::Topology;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{ClockState, Instant, Token};
+use annulus_engine::model::{ClockState, Instant};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::operation::Operation;
 use annulus_net::wire::scan::{SINGLE_REPLICA, TOMBSTONES};
@@ -17,14 +17,13 @@ use annulus_net::wire::scan::{SINGLE_REPLICA, TOMBSTONES};
 use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::pause::PauseDetector;
-use crate::context::truncation::HeldRequest;
 use crate::health::Outage;
 
 /// How long after its start a node without contact to another serves nothing on its own, in nanoseconds.
 const ALONE_NANOS: u64 = 5_000_000_000;
 
 /// What a data request does, as far as that decides whether a shard may serve it. The namespace's mode does not.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RequestKind {
     Get,
     /// A put or a delete.
@@ -58,26 +57,6 @@ impl RequestKind {
     }
 }
 
-/// A client's request that waits for the links of a shard that has just started.
-#[derive(Debug)]
-pub(crate) struct WaitingRequest {
-    pub(crate) request: HeldRequest,
-    pub(crate) kind: RequestKind,
-    pub(crate) token: Token,
-    pub(crate) arrived: Instant,
-    /// The epoch of the schema under which it was authorized.
-    pub(crate) schema_epoch: u64,
-}
-
-/// The requests that wait, in the order of their arrival.
-#[derive(Debug, Default)]
-pub(crate) struct WaitingRequests {
-    pub(crate) requests: Vec<WaitingRequest>,
-    pub(crate) bytes: usize,
-    /// Set while requests that have waited are begun, so that they do not wait again.
-    pub(crate) is_releasing: bool,
-}
-
 /// The state of the node that decides whether a shard serves data.
 #[derive(Debug, Default)]
 pub(crate) struct ServingState {
@@ -92,7 +71,6 @@ pub(crate) struct ServingState {
     pub(crate) schema_epoch_first_reported: Option<u64>,
     /// The newest schema epoch that another node has reported.
     pub(crate) schema_epoch_reported: u64,
-    pub(crate) waiting: WaitingRequests,
     /// Writes that have waited through a pause are refused.
     pub(crate) pauses: Rc<PauseDetector>,
     /// Since when `replication/completion.rs` keeps replicas incomplete that have caught up.

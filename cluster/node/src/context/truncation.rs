@@ -1,4 +1,4 @@
-//! The recent truncations of a shard, and the requests that wait for them. `replication/truncation.rs` describes and
+//! The recent truncations of a shard. `replication/truncation.rs` describes and
 //! runs the protocol.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -6,12 +6,10 @@ use std::ops::Range;
 
 use annulus_cluster::NodeId;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, NamespaceId, Pieces};
+use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::frame::Opcode;
 
 use crate::context::Context;
-use crate::context::answer::Origin;
 use crate::metadata::namespaces::{Namespace, Schema};
 
 /// One namespace's change to a new ID.
@@ -38,63 +36,22 @@ impl Switch {
     }
 }
 
-/// A request that has not begun.
-#[derive(Debug)]
-pub(crate) struct HeldRequest {
-    pub(crate) origin: Origin,
-    pub(crate) deadline: Instant,
-    pub(crate) hops: u8,
-    /// The ID under which it will begin.
-    pub(crate) namespace: NamespaceId,
-    /// The ID is being replaced by a schema that this node is still storing.
-    pub(crate) awaits_new_id: bool,
-    pub(crate) opcode: Opcode,
-    pub(crate) body: Pieces,
-}
-
-impl HeldRequest {
-    /// A client's request that no other node has forwarded.
-    pub(crate) fn of_client(
-        origin: Origin,
-        deadline: Instant,
-        namespace: NamespaceId,
-        opcode: Opcode,
-        body: Pieces,
-    ) -> HeldRequest {
-        HeldRequest { origin, deadline, hops: 0, namespace, awaits_new_id: false, opcode, body }
-    }
-}
-
-/// The recent truncations of a shard, and the requests that wait for them.
+/// The recent truncations of a shard.
 #[derive(Debug, Default)]
 pub(crate) struct Truncations {
     /// The oldest first.
     pub(crate) switches: VecDeque<Switch>,
     /// How many of the switches hold requests.
     pub(crate) unfinished: usize,
-    pub(crate) held: Vec<HeldRequest>,
-    pub(crate) held_bytes: usize,
-    /// IDs that were unknown when a request was held for them. Later requests must not overtake that one.
-    pub(crate) future_ids: BTreeSet<NamespaceId>,
     /// The generation of the newest schema that a peer has sent.
     pub(crate) announced_generation: u64,
     /// The current IDs that this schema replaces.
     pub(crate) announced_ids: BTreeSet<NamespaceId>,
-    /// When a held request expires or may begin, or a switch is forgotten.
+    /// When a switch is decided or forgotten.
     pub(crate) due: Option<Instant>,
 }
 
 impl Truncations {
-    /// Whether no request is held.
-    pub(crate) fn is_idle(&self) -> bool {
-        self.held.is_empty()
-    }
-
-    #[inline]
-    pub(crate) fn next_timeout(&self) -> Option<Instant> {
-        self.due
-    }
-
     /// The IDs whose records may be deleted.
     pub(crate) fn dropped_ranges(&self, schema: &Schema) -> Vec<Range<NamespaceId>> {
         schema.dropped_ranges(self.switches.iter().map(|switch| switch.old_ids.clone()))
@@ -121,5 +78,32 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         };
         (namespace.id == id || self.network.truncations.switches.iter().rev().any(allows))
             .then_some(namespace)
+    }
+
+    /// Whether `coordinator` uses this ID because it has missed a truncation.
+    #[inline]
+    pub(crate) fn has_missed_truncation(&self, coordinator: NodeId, id: NamespaceId) -> bool {
+        self.schema.current_id(id) != id && self.served_namespace(coordinator, id).is_none()
+    }
+
+    /// The ID under which a request begins. A request that a shard of `forwarder` has routed keeps its ID if that is
+    /// still served; every other request gets the current one.
+    #[inline]
+    pub(crate) fn id_for_request(&self, forwarder: Option<NodeId>, id: NamespaceId) -> NamespaceId {
+        let current = self.schema.current_id(id);
+        let is_served = |node| self.served_namespace(node, id).is_some();
+        if current == id || forwarder.is_some_and(is_served) { id } else { current }
+    }
+
+    /// Whether requests under this ID wait until the other nodes have switched to it.
+    #[inline]
+    pub(crate) fn is_switching_to(&self, id: NamespaceId) -> bool {
+        let Truncations { switches, unfinished, .. } = &self.network.truncations;
+        let holds = |switch: &Switch| {
+            switch.old_ids.start < id
+                && self.schema.current_id(switch.old_ids.end) == self.schema.current_id(id)
+        };
+        *unfinished > 0
+            && switches.iter().rev().filter(|it| it.until.is_none()).take(*unfinished).any(holds)
     }
 }

@@ -114,13 +114,12 @@ impl Done {
                 let (poll, step) = *step;
                 crate::replication::feed::continue_poll(replication, cx, clients, poll, step);
             }
-            Done::DeleteChecked(delete) => {
-                crate::replication::tombstones::resume(replication, cx, clients, *delete);
+            Done::LookedUp { key, has_record } => {
+                if let Some(delete) = cx.queue.first_of(key) {
+                    delete.attempt.has_record = Some(has_record);
+                }
             }
             Done::Deleted(delete) => replication.continue_ordered_delete(cx, clients, *delete),
-            Done::WaitedAtGate => {
-                crate::replication::gate::waiting::retry(replication, cx, clients)
-            }
             Done::Sized(counted) => sizes::counted(cx, counted),
             Done::Admin { origin, reply } => clients.answer_admin(cx, origin, reply),
             Done::Agreed { origin, deadline, level } => {

@@ -230,7 +230,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                         origin,
                         deadline,
                         0,
-                        request,
+                        &request,
                     );
                 })
             }

@@ -1,11 +1,11 @@
 //! Coordinates the requests of this shard's clients over the replicas of their keys.
 //!
 //! ```text
-//! write: gate -> plan -> append here, send to the others meanwhile   -> acks  -> reply
-//! read:  gate -> plan -> own replica at once, digests of the others -> merge -> reply, read repair
+//! write: admit -> plan -> append here, send to the others meanwhile   -> acks  -> reply
+//! read:  admit -> plan -> own replica at once, digests of the others -> merge -> reply, read repair
 //! ```
 //! This file has what both begin with; `write.rs` and `read.rs` the rest of each, `operations.rs` carries out
-//! the coordinator's decisions. A request that finds no room waits in `queue.rs`. Similar requests of one loop
+//! the coordinator's decisions. `begin_request` lists the steps of a request. Similar requests of one loop
 //! iteration share a plan and its messages (`operations/batches.rs`).
 //!
 //! Invariant: the coordinator's decisions are carried out at the end of the loop iteration, never in the
@@ -14,10 +14,8 @@
 
 mod current;
 pub(crate) mod forward;
-mod lanes;
 pub(crate) mod operations;
 mod order;
-pub(super) mod queue;
 mod read;
 pub(super) mod reading_writes;
 pub(crate) mod relay;
@@ -32,7 +30,6 @@ use std::rc::Rc;
 
 use annulus_cluster::coordinator::plan::{Plan, PlanRequest, ReplicaSets, Routing};
 use annulus_cluster::coordinator::{Defaults, OtherReplicas, Requirement, Scope};
-use annulus_cluster::message::FORWARD_HOPS_MAX;
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId, PartitionId, Timestamp, Token};
@@ -44,32 +41,27 @@ use annulus_net::wire::request::Refusal;
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
+use crate::context::Context;
 use crate::context::answer::{Answer, Origin, PeerRequest};
 use crate::context::local::ResolvedOperation;
 use crate::context::mesh::REDIS_CHANGE;
 use crate::context::reply::Target;
-use crate::context::serving::RequestKind;
 use crate::context::timing::Label;
-use crate::context::truncation::HeldRequest;
-use crate::context::{Context, TASKS_MAX};
-use crate::health::abilities::{ANSWERS, STAMPS, STORES, TAKES_FORWARDS, TRUSTED};
+use crate::context::wait_queue::{Attempt, Blocked};
+use crate::health::abilities::{ANSWERS, STAMPS, TAKES_FORWARDS, TRUSTED};
 use crate::metadata::namespaces::{Availability, Mode, Namespace, QuorumRule};
 use crate::metrics::Stage;
 use crate::replication::Replication;
+use crate::replication::admit::{self, DataRequest, Verdict};
 use crate::replication::coordinator::current::ReadSet;
 use crate::replication::coordinator::forward::{ForwardRequest, Route};
-use crate::replication::gate::{self, Obstacle, waiting};
+use crate::replication::gate::Obstacle;
 use crate::replication::linearizable::single;
 use crate::replication::rebalance::split::is_any_splitting;
-use crate::replication::truncation::coordinate_truncated;
 
 /// The status with which a replica refuses a read that was planned with another topology. Reads have no
 /// [`Reason`](annulus_cluster::message::Reason), and earlier releases treat this status like any other refusal.
 pub(in crate::replication) const MISROUTED_READ: u16 = Status::EXPIRED.0;
-
-/// A request that has not begun, because a window or a limit of this shard is full.
-#[derive(Debug)]
-struct NoRoom(Origin);
 
 /// The nodes that a request is sent to, and how many of them must reply.
 #[derive(Clone, Copy)]
@@ -83,18 +75,6 @@ struct Quorums<'a> {
     /// How many of `others` are data centres.
     data_centres: usize,
     fallbacks: &'a [NodeId],
-}
-
-/// A get or a write that has passed the gate.
-#[derive(Clone, Copy)]
-struct AdmittedRequest<'a> {
-    request: &'a Request<'a>,
-    namespace: &'a Namespace,
-    deadline: Instant,
-    /// How often it was forwarded.
-    hops: u8,
-    /// If there is one, only another replica may run the request.
-    obstacle: Option<Obstacle>,
 }
 
 /// A get or a write, with the replicas of its key.
@@ -148,14 +128,8 @@ fn requirement_of(defaults: &Defaults, request: &Request<'_>) -> Result<Requirem
 /// Whether the request needs more than the immediate reply of a single replica.
 #[inline]
 fn needs_others(request: &Request<'_>) -> bool {
-    let levels = match request {
-        Request::Get(get) if get.max_staleness_ms > 0 => return true,
-        Request::Get(get) => [get.level, get.primary, Level::Default],
-        Request::Put(Put { options, .. }) | Request::Delete(Delete { options, .. }) => {
-            [options.level, options.primary, options.durable]
-        }
-    };
-    levels.iter().any(|level| matches!(level, Level::Count(2..)))
+    matches!(request, Request::Get(get) if get.max_staleness_ms > 0)
+        || admit::levels_of(request).iter().any(|level| matches!(level, Level::Count(2..)))
 }
 
 /// The actual number of replicas, and the namespace's defaults for requests that give no level.
@@ -191,20 +165,33 @@ fn is_single<D: Disk, R: Runtime>(cx: &Context<D, R>, request: &Request<'_>) -> 
     cx.network.topology.is_alone() && !needs_others(request)
 }
 
-/// Returns the obstacle, if there is one and another replica may run the request instead.
-fn check_obstacles<D: Disk, R: Runtime>(
-    cx: &Context<D, R>,
-    kind: RequestKind,
-    hops: u8,
-) -> Result<Option<Obstacle>, Failure<'static>> {
-    // A client that receives the refusal chooses another node. A node that has forwarded the request would not. A shard
-    // that cannot store data may be unable to complete its start, and forwards its writes in any case.
-    let may_forward =
-        hops < FORWARD_HOPS_MAX && (hops > 0 || !cx.can(cx.network.topology.own(), STORES, None));
-    match gate::may_serve(cx, kind).err() {
-        Some(obstacle) if !(may_forward && obstacle.allows_forwarding()) => Err(obstacle.failure()),
-        obstacle => Ok(obstacle),
+/// Carries out a verdict by which a get or a write does not begin.
+#[inline(never)]
+fn turn_away<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    target: Target<'_, '_>,
+    namespace: Option<&Namespace>,
+    verdict: Verdict,
+) -> Result<(), Blocked> {
+    match namespace {
+        Some(namespace) => cx.watched.usage.get_mut().enter(namespace.id),
+        None => cx.watched.usage.get_mut().leave(),
     }
+    match verdict {
+        Verdict::Begin(_) => unreachable!("a request begins only in a known namespace"),
+        Verdict::Wait(reason) => return Err(Blocked(target.defer(), reason)),
+        Verdict::Refuse(failure) => cx.refuse(target, failure),
+        Verdict::OverQuota(account) => target.answer(&Answer::Failure(account.refuse_tombstone())),
+    }
+    Ok(())
+}
+
+fn no_replica(mode: Mode) -> Failure<'static> {
+    let what = match mode {
+        Mode::Linearizable => "no up-to-date replica of the key is reachable",
+        Mode::Lww | Mode::Siblings => "no replica of the key can accept writes now; retry",
+    };
+    Failure::new(Status::UNAVAILABLE, what).retry_after(100)
 }
 
 impl Replication {
@@ -281,7 +268,7 @@ impl Replication {
         let request = ForwardRequest { opcode: request.opcode(), hops, body };
         if let Err(origin) = self.forwards.forward(cx, to, request, deadline, origin) {
             let what = "overloaded: cannot forward the request to a replica of the key";
-            self.forwards.refuse_later(origin, Status::BUSY, what);
+            cx.refuse_later(origin, Failure::new(Status::BUSY, what));
         }
     }
 
@@ -329,239 +316,109 @@ impl Replication {
         hops: u8,
         request: &Request<'_>,
     ) {
-        let schema = Rc::clone(&cx.schema);
-        let may_wait = |id| cx.holds_requests_for(id) || cx.is_truncation_announced(id);
-        match schema.get(request.namespace()).filter(|it| !may_wait(it.id)) {
-            Some(namespace) => self.coordinate_in(cx, target, deadline, hops, request, namespace),
-            None => coordinate_truncated(self, cx, target, deadline, hops, request),
+        let mut attempt = Attempt::new(cx.now, request.namespace(), deadline, hops);
+        if let Err(blocked) = self.begin_request(cx, target, &mut attempt, request) {
+            admit::wait(cx, DataRequest::Key(request), attempt, blocked);
         }
     }
 
-    /// The same, once the request has the ID under which it begins.
-    #[inline]
-    pub(in crate::replication) fn coordinate_in<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        target: Target<'_, '_>,
-        deadline: Instant,
-        hops: u8,
-        request: &Request<'_>,
-        namespace: &Namespace,
-    ) {
-        if cx.watched.quotas.may_limit(namespace.id) || !gate::is_open(cx) {
-            return self.coordinate_with_checks(cx, target, deadline, hops, request, namespace);
-        }
-        cx.watched.usage.get_mut().enter(namespace.id);
-        let admitted = &AdmittedRequest { request, namespace, deadline, hops, obstacle: None };
-        self.begin_or_wait(cx, target, admitted);
-    }
-
-    /// The same, if a quota or the gate may stop the request.
-    #[inline(never)]
-    fn coordinate_with_checks<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        target: Target<'_, '_>,
-        deadline: Instant,
-        hops: u8,
-        request: &Request<'_>,
-        namespace: &Namespace,
-    ) {
-        let target = match cx.watched.quotas.may_limit(namespace.id) {
-            true => super::tombstones::admit(cx, target, deadline, hops, request),
-            false => Some(target),
-        };
-        let Some(target) = target else { return };
-        cx.watched.usage.get_mut().enter(namespace.id);
-        let passed = match gate::is_open(cx) {
-            true => Some((target, None)),
-            false => self.pass_gate(cx, target, deadline, hops, request),
-        };
-        let Some((target, obstacle)) = passed else { return };
-        let admitted = &AdmittedRequest { request, namespace, deadline, hops, obstacle };
-        self.begin_or_wait(cx, target, admitted);
-    }
-
-    /// Continues with a request that has just passed the gate.
+    /// One attempt of the same: all steps of a get or a write, until it has begun or is answered.
     #[inline(always)]
-    fn begin_or_wait<D: Disk, R: Runtime>(
+    pub(super) fn begin_request<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         target: Target<'_, '_>,
-        admitted: &AdmittedRequest<'_>,
-    ) {
-        let AdmittedRequest { request, deadline, hops, .. } = *admitted;
-        if hops == 0 {
+        attempt: &mut Attempt,
+        request: &Request<'_>,
+    ) -> Result<(), Blocked> {
+        let (schema, Attempt { deadline, hops, .. }) = (Rc::clone(&cx.schema), *attempt);
+
+        // 1. Admit.
+        let renamed;
+        let (request, namespace, obstacle) = match schema.get(attempt.namespace) {
+            Some(namespace) if admit::is_clear(cx, attempt) => (request, namespace, None),
+            _ => {
+                let forwarder = target.forwarder(cx.network.topology.own());
+                let verdict = admit::admit(cx, DataRequest::Key(request), attempt, forwarder);
+                let namespace = schema.resolve(attempt.namespace);
+                let (&Verdict::Begin(obstacle), Some(namespace)) = (&verdict, namespace) else {
+                    return turn_away(cx, target, namespace, verdict);
+                };
+                renamed = request.with_namespace(attempt.namespace);
+                (&renamed, namespace, obstacle)
+            }
+        };
+        cx.watched.usage.get_mut().enter(namespace.id);
+        if !std::mem::replace(&mut attempt.is_counted, true) {
             cx.watched.hot.note(cx.now, cx.map.partition_bits(), request);
         }
-        let outcome = match queue::is_behind_others(&self.operations.queue, cx, request) {
-            true => Err(NoRoom(target.defer())),
-            false => self.try_begin(cx, target, admitted),
-        };
-        if let Err(NoRoom(origin)) = outcome {
-            queue::wait(self, cx, origin, deadline, hops, request);
-        }
-    }
 
-    /// Begins, forwards or refuses a request that has passed the gate.
-    #[inline(always)]
-    fn try_begin<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        target: Target<'_, '_>,
-        admitted: &AdmittedRequest<'_>,
-    ) -> Result<(), NoRoom> {
-        let AdmittedRequest { request, namespace, deadline, .. } = *admitted;
-        if !matches!(request, Request::Get(_)) && cx.store.has_write_backlog() {
-            return self.try_begin_as_planned(cx, target, admitted);
-        }
-        // Fast path of a single node.
-        if namespace.mode == Mode::Lww && is_single(cx, request) {
-            cx.execute_single_replica(target, deadline, request);
-            return Ok(());
-        }
-        self.try_begin_replicated(cx, target, admitted)
-    }
-
-    #[inline(never)]
-    fn try_begin_replicated<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        target: Target<'_, '_>,
-        admitted: &AdmittedRequest<'_>,
-    ) -> Result<(), NoRoom> {
-        let AdmittedRequest { request, namespace, deadline, hops, obstacle } = *admitted;
-        let target = match obstacle {
-            None => self.join_batch(cx, target, deadline, hops, request, namespace),
-            Some(_) => Some(target),
-        };
-        let Some(target) = target else { return Ok(()) };
-        self.try_begin_as_planned(cx, target, admitted)
-    }
-
-    #[inline(never)]
-    fn try_begin_as_planned<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        target: Target<'_, '_>,
-        admitted: &AdmittedRequest<'_>,
-    ) -> Result<(), NoRoom> {
-        let AdmittedRequest { request, namespace, deadline, hops, obstacle } = *admitted;
-        // Such a write waits, unless another replica coordinates it.
-        let is_backlogged = !matches!(request, Request::Get(_)) && cx.store.has_write_backlog();
-        let target = match namespace.mode == Mode::Linearizable
-            && is_single(cx, request)
-            && !is_backlogged
-        {
-            true => single::execute(&mut self.keys, cx, target, deadline, request),
-            false => Some(target),
-        };
-        let Some(target) = target else { return Ok(()) };
-        let topology = &Rc::clone(&cx.network.topology);
-        let partition = request.token().partition(cx.map.partition_bits());
-        let replicas = topology.replicas(partition);
-        let routing = match (namespace.mode, request) {
-            (Mode::Linearizable, Request::Get(_)) => Routing::LinearizableGet,
-            (Mode::Linearizable, _) => Routing::OrderedWrite,
-            (Mode::Lww | Mode::Siblings, _) => Routing::Quorum {
-                scope: scope_of(namespace, request),
-                entry: entry_of(&target, topology.own()),
-            },
-        };
-        let is_fit = obstacle.is_none() && self.has_data_for(cx, request, namespace, partition);
-        let planned = PlanRequest { routing, replicas, hops, is_fit };
-        let sender = entry_of(&target, topology.own());
-        let plan = match writable::plan_request(cx, request, namespace, planned, sender) {
-            Ok(plan) => plan,
-            Err(failure) => {
-                cx.refuse(target, failure);
-                return Ok(());
-            }
-        };
-        if namespace.mode == Mode::Siblings
-            && hops == 0
-            && let Some(puts) = order::puts_to_cover(cx, &target, request, plan)
-        {
-            if cx.tasks.len() >= TASKS_MAX / 2 {
-                return Err(NoRoom(target.defer()));
-            }
-            self.begin_ordered_delete(cx, target, deadline, request, puts);
-            return Ok(());
-        }
-        match (plan, routing) {
-            (Plan::Here, _) if is_backlogged => return Err(NoRoom(target.defer())),
-            (Plan::Here, Routing::Quorum { scope, entry }) => {
-                let placed = PlacedRequest {
-                    request,
-                    namespace,
-                    topology,
-                    partition,
-                    replicas,
-                    scope,
-                    entry,
-                    hops,
-                };
-                return self.run_on_quorums(cx, target, deadline, placed);
-            }
-            (Plan::Here, _)
-                if self.operations.would_miss_deadline(cx, deadline)
-                    || !self.keys.has_room(cx.health(), request) =>
-            {
-                return Err(NoRoom(target.defer()));
-            }
-            (Plan::Here, _) => {
-                self.keys.propose(
-                    cx,
-                    &self.replica,
-                    target,
-                    deadline,
-                    request,
-                    namespace,
-                    replicas,
-                );
-            }
-            (Plan::Forward(node), _) => {
-                self.send_to(cx, target, Route { node, partition }, deadline, hops, request);
-            }
-            (Plan::Unavailable, _) => {
-                let what = match namespace.mode {
-                    Mode::Linearizable => "no up-to-date replica of the key is reachable",
-                    Mode::Lww | Mode::Siblings => {
-                        "no replica of the key can accept writes now; retry"
-                    }
-                };
-                let failure = Failure::new(Status::UNAVAILABLE, what).retry_after(100);
-                cx.refuse(target, obstacle.map_or(failure, Obstacle::failure));
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the target unless the request waits or is refused. With an obstacle, only another replica may run it.
-    #[cold]
-    fn pass_gate<'r, 's, D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        target: Target<'r, 's>,
-        deadline: Instant,
-        hops: u8,
-        request: &Request<'_>,
-    ) -> Option<(Target<'r, 's>, Option<Obstacle>)> {
-        let (kind, token) = (RequestKind::of_operation(request), request.token());
-        if waiting::must_wait(cx, kind, token, hops) {
-            let (namespace, opcode, body) =
-                (request.namespace(), request.opcode(), request.to_pieces());
-            let held = HeldRequest::of_client(target.defer(), deadline, namespace, opcode, body);
-            waiting::wait(cx, &mut self.forwards, kind, token, held);
-            return None;
-        }
-        match check_obstacles(cx, kind, hops) {
-            Ok(obstacle) => Some((target, obstacle)),
-            Err(failure) => {
-                cx.refuse(target, failure);
+        // 2. Skip the plan on a single node, or share that of an open batch.
+        let has_room = self.operations.has_local_room(cx, request, namespace.mode, deadline);
+        let target = match namespace.mode {
+            _ if !has_room || obstacle.is_some() => Some(target),
+            Mode::Lww if is_single(cx, request) => {
+                cx.execute_single_replica(target, deadline, request);
                 None
             }
+            Mode::Lww => self.join_batch(cx, target, deadline, hops, request, namespace),
+            Mode::Linearizable if is_single(cx, request) => {
+                single::execute(&mut self.keys, cx, target, deadline, request)
+            }
+            Mode::Linearizable | Mode::Siblings => Some(target),
+        };
+        let Some(target) = target else { return Ok(()) };
+
+        // 3. Choose the node that runs it.
+        let topology = &Rc::clone(&cx.network.topology);
+        let partition = request.token().partition(cx.map.partition_bits());
+        let (replicas, entry) = (topology.replicas(partition), entry_of(&target, topology.own()));
+        let scope = if namespace.mode == Mode::Linearizable {
+            Scope::All
+        } else {
+            scope_of(namespace, request)
+        };
+        let placed = &PlacedRequest {
+            request,
+            namespace,
+            topology,
+            partition,
+            replicas,
+            scope,
+            entry,
+            hops,
+        };
+        let is_fit = obstacle.is_none() && self.has_data_for(cx, request, namespace, partition);
+        match writable::plan_request(cx, placed, is_fit) {
+            Err(failure) => cx.refuse(target, failure),
+            Ok(Plan::Unavailable) => {
+                cx.refuse(target, obstacle.map_or(no_replica(namespace.mode), Obstacle::failure))
+            }
+            Ok(plan)
+                if namespace.mode == Mode::Siblings
+                    && hops == 0
+                    && let Some(puts) = order::puts_to_cover(cx, &target, request, plan) =>
+            {
+                return self.begin_ordered_delete(cx, target, deadline, request, puts);
+            }
+
+            // 4. Run it there, or here by consensus or by quorums.
+            Ok(Plan::Forward(node)) => {
+                self.send_to(cx, target, Route { node, partition }, deadline, hops, request)
+            }
+            Ok(Plan::Here) if !has_room => return Err(Blocked::no_room(target)),
+            Ok(Plan::Here) if namespace.mode == Mode::Linearizable => {
+                let Replication { operations, keys, replica, .. } = self;
+                if operations.would_miss_deadline(cx, deadline)
+                    || !keys.has_room(cx.health(), request)
+                {
+                    return Err(Blocked::no_room(target));
+                }
+                keys.propose(cx, replica, target, deadline, request, namespace, replicas);
+            }
+            Ok(Plan::Here) => return self.run_on_quorums(cx, target, deadline, placed),
         }
+        Ok(())
     }
 
     /// Whether this node's data of the partition allows it to run the request.
@@ -589,21 +446,21 @@ impl Replication {
     }
 
     /// Runs a get or a write at its consistency level, with this node as the coordinator.
-    #[inline]
+    #[inline(never)]
     fn run_on_quorums<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         target: Target<'_, '_>,
         deadline: Instant,
-        placed: PlacedRequest<'_>,
-    ) -> Result<(), NoRoom> {
+        placed: &PlacedRequest<'_>,
+    ) -> Result<(), Blocked> {
         let refuse = |cx: &Context<D, R>, target: Target<'_, '_>, failure: Failure<'_>| {
             cx.refuse(target, failure);
             Ok(())
         };
         let PlacedRequest {
             request, namespace, topology, partition, replicas, scope, entry, ..
-        } = placed;
+        } = *placed;
         let needed = |replicas: &[NodeId]| {
             let copies = u8::try_from(replicas.len()).unwrap_or(u8::MAX);
             requirement_of(&defaults(cx, namespace, copies), request)
@@ -655,11 +512,11 @@ impl Replication {
                     cx.get(target, deadline, get, self.as_of(cx, get.token));
                     return Ok(());
                 }
-                let Replication { operations, replica, forwards, .. } = self;
-                let leader = operations
-                    .read_replicas(cx, replica, forwards, target, deadline, get, quorums)?;
+                let Replication { operations, replica, .. } = self;
+                let leader =
+                    operations.read_replicas(cx, replica, target, deadline, get, quorums)?;
                 if let Some(op) = leader.filter(|_| set.is_none() && !alone) {
-                    operations.batches.open(cx, op, deadline, &placed, &quorums);
+                    operations.batches.open(cx, op, deadline, placed, &quorums);
                 }
                 return Ok(());
             }
@@ -681,7 +538,7 @@ impl Replication {
             operations.write_replicas(cx, replica, target, deadline, &mutation, quorums, flags)?;
         // A relay carries one record.
         if let Some(op) = leader.filter(|_| !replicas.iter().any(|it| cx.health().is_far(*it))) {
-            operations.batches.open(cx, op, deadline, &placed, &quorums);
+            operations.batches.open(cx, op, deadline, placed, &quorums);
         }
         Ok(())
     }

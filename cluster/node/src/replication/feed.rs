@@ -42,6 +42,7 @@ use annulus_net::wire::changes::{
     divide_ranges,
 };
 use annulus_net::wire::frame::Opcode;
+use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use self::aging::{AgingClock, Pace};
@@ -51,18 +52,19 @@ use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::Done;
 use crate::context::feed::{ChangesPage, Poll, PollStep};
 use crate::context::memory::reserve;
+use crate::context::mesh::overloaded;
 use crate::context::reply::{client_message, failure_of};
 use crate::context::serving::RequestKind;
 use crate::context::timing::Label;
-use crate::context::truncation::HeldRequest;
 use crate::context::view::View;
+use crate::context::wait_queue::{Attempt, Blocked};
 use crate::context::{Context, TASKS_MAX};
 use crate::health::abilities::{MAY_RUN, STORES_PROMPTLY, TAKES_FORWARDS};
 use crate::metadata::namespaces::Mode;
 use crate::metrics::{CursorLag, Stage};
-use crate::replication::Replication;
+use crate::replication::admit::{self, DataRequest};
 use crate::replication::coordinator::forward::{ForwardRequest, Route};
-use crate::replication::gate::{self, waiting};
+use crate::replication::{Replication, gate};
 
 /// Most requests of a shard that wait for a change.
 const WAITING_MAX: usize = 1024;
@@ -271,7 +273,7 @@ fn refusal(status: Status, message: impl Into<String>) -> AdminError {
 }
 
 fn refuse<D: Disk, R: Runtime>(cx: &Context<D, R>, origin: Origin, error: AdminError) {
-    cx.spawn(std::future::ready(Done::Admin { origin, reply: Err(error) }));
+    cx.refuse_later(origin, Failure::new(error.status(), &error.to_string()));
 }
 
 /// Begins an admitted request of a client, another shard or another node. `hops`: forwards between nodes so far.
@@ -281,9 +283,9 @@ pub(crate) fn begin<D: Disk, R: Runtime>(
     origin: Origin,
     deadline: Instant,
     hops: u8,
-    request: ChangesRequest,
+    request: &ChangesRequest,
 ) {
-    if request.flags & OWN_CLOCK == 0 && !may_idle(&request) {
+    if request.flags & OWN_CLOCK == 0 && !may_idle(request) {
         cx.timings.track(&origin, Stage::Queue, Label::of_namespace("feed", request.namespace));
     }
     let shard = cx.map.shard_of(request.first_token());
@@ -294,15 +296,28 @@ pub(crate) fn begin<D: Disk, R: Runtime>(
             }
             origin => Err(origin),
         };
-        return forwarded.unwrap_or_else(|origin| refuse(cx, origin, AdminError::ShardOverloaded));
+        return forwarded.unwrap_or_else(|origin| cx.refuse_later(origin, overloaded()));
     }
-    let (kind, token) = (RequestKind::Changes, request.first_token());
-    if request.flags & OWN_CLOCK == 0 && waiting::must_wait(cx, kind, token, hops) {
-        let body = request.to_vec().into();
-        let held =
-            HeldRequest::of_client(origin, deadline, request.namespace, Opcode::Changes, body);
-        return waiting::wait(cx, &mut replication.forwards, kind, token, held);
+    if request.flags & OWN_CLOCK != 0 {
+        return present::reply_with_own_clock(cx, &replication.replica.tracking, origin, request);
     }
+    let mut attempt = Attempt::new(cx.now, request.namespace, deadline, hops);
+    if let Err(blocked) = begin_poll(replication, cx, origin, &mut attempt, request) {
+        admit::wait(cx, DataRequest::Changes(request), attempt, blocked);
+    }
+}
+
+/// One attempt of the same.
+pub(super) fn begin_poll<D: Disk, R: Runtime>(
+    replication: &mut Replication,
+    cx: &mut Context<D, R>,
+    origin: Origin,
+    attempt: &mut Attempt,
+    request: &ChangesRequest,
+) -> Result<(), Blocked> {
+    let admitted = admit::admit_page(cx, DataRequest::Changes(request), attempt, origin)?;
+    let Some(origin) = admitted else { return Ok(()) };
+    let (request, Attempt { deadline, hops, .. }) = (request.clone(), *attempt);
     let wait_ms = if is_copy(&request) { COPY_WAIT_MS } else { request.wait_ms.min(WAIT_MS_MAX) };
     // Half of the time is left for the page.
     let wait = (u64::from(wait_ms) * 1_000_000).min(deadline.nanos_since(cx.now) / 2);
@@ -316,10 +331,8 @@ pub(crate) fn begin<D: Disk, R: Runtime>(
         left_out: Vec::new(),
         is_in_history: false,
     };
-    match poll.request.flags & OWN_CLOCK {
-        0 => serve(replication, cx, poll),
-        _ => present::reply_with_own_clock(cx, &replication.replica.tracking, poll),
-    }
+    serve(replication, cx, poll);
+    Ok(())
 }
 
 /// Takes the next step of a request whose first token belongs to this shard.
@@ -332,8 +345,7 @@ fn serve<D: Disk, R: Runtime>(
         return refuse(cx, poll.origin, refusal(Status::EXPIRED, "the deadline had passed"));
     }
     if let Err(obstacle) = gate::may_serve(cx, RequestKind::Changes) {
-        let failure = obstacle.failure();
-        return refuse(cx, poll.origin, refusal(failure.status, failure.message));
+        return cx.refuse_later(poll.origin, obstacle.failure());
     }
     let feed = match cursor::check(replication, cx, &poll.request) {
         Ok(feed) => feed,
@@ -384,7 +396,7 @@ fn serve<D: Disk, R: Runtime>(
         return wait(feeds, cx, poll);
     }
     if cx.tasks.len() >= TASKS_MAX {
-        return refuse(cx, poll.origin, AdminError::ShardOverloaded);
+        return cx.refuse_later(poll.origin, overloaded());
     }
     poll.request.bytes_max = page::size(poll.request.bytes_max);
     let known = poll.request.exceptions().unwrap_or_default();

@@ -1,19 +1,13 @@
 //! The gate that every data request passes before its replicas are chosen: whether this shard may serve it.
 //!
-//! ```text
-//! request -> open, as it is almost always                         -> plan
-//!         -> must_wait: the node is connecting, after a start     -> gate/waiting.rs -> again
-//!         -> may_serve: an obstacle that stops this kind          -> refused
-//! ```
-//!
 //! Invariant: [`Obstacle::stops`] is the only list of the states of a node in which it refuses data requests. A request
-//! that the gate refuses or holds has had no effect. What depends on the key is decided afterwards, by
+//! that the gate refuses has had no effect. What depends on the key is decided afterwards, by
 //! `annulus_cluster::coordinator::plan`.
 
-pub(crate) mod waiting;
-
+use annulus_cluster::NodeId;
+use annulus_cluster::member::majority;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::ClockState;
+use annulus_engine::model::{ClockState, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
@@ -21,6 +15,7 @@ use annulus_net::wire::status::Status;
 use crate::context::Context;
 use crate::context::serving::RequestKind;
 use crate::health::Outage;
+use crate::health::abilities::{MAY_RUN, TAKES_FORWARDS};
 
 /// Retry delay for clients after an obstacle that may end at any moment, in milliseconds.
 const RETRY_PAUSE_MS: u32 = 50;
@@ -115,7 +110,7 @@ pub(crate) fn may_serve<D: Disk, R: Runtime>(
         return Ok(());
     }
     let serving = &cx.watched.serving;
-    let has_started = !serving.has_just_started(cx.now) && serving.waiting.requests.is_empty();
+    let has_started = !serving.has_just_started(cx.now);
     serving.set_open(has_started && obstacles(cx).next().is_none());
     obstacles(cx).find(|obstacle| obstacle.stops(kind)).map_or(Ok(()), Err)
 }
@@ -137,6 +132,37 @@ fn obstacles<D: Disk, R: Runtime>(cx: &Context<D, R>) -> impl Iterator<Item = Ob
     let removal = removal.into_iter().filter_map(|(is_present, it)| is_present.then_some(it));
     let handover = cx.store.are_versions_suspended().then_some(Obstacle::HandedOver);
     serving.outage().map(Obstacle::Outage).into_iter().chain(removal).chain(clock).chain(handover)
+}
+
+/// Whether the request would fail only because this shard has just started, and has not met nodes that may be running.
+/// Each shard has its own links, and accepts requests before they are up.
+pub(in crate::replication) fn is_connecting<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    kind: RequestKind,
+    token: Token,
+) -> bool {
+    if !cx.watched.serving.has_just_started(cx.now) || kind == RequestKind::ReplicaPage {
+        return false;
+    }
+    let (topology, own) = (&cx.network.topology, cx.network.topology.own());
+    let is_met = |node: &&NodeId| **node == own || cx.can(**node, TAKES_FORWARDS, None);
+    let may_run = |node: &&NodeId| cx.can(**node, MAY_RUN, None);
+    match may_serve(cx, kind) {
+        Ok(()) => {
+            let partition = token.partition(topology.partition_bits());
+            let replicas = topology.replicas(partition);
+            let (needed, running) =
+                (majority(replicas.len()), replicas.iter().filter(may_run).count());
+            // An incomplete replica counts for no read.
+            let is_incomplete = replicas.contains(&own) && !cx.store.is_founded(partition);
+            let awaited = running.min(needed + usize::from(is_incomplete));
+            running >= needed && replicas.iter().filter(is_met).count() < awaited
+        }
+        Err(obstacle) => {
+            obstacle.is_part_of_start()
+                && topology.nodes().iter().any(|node| node.id != own && may_run(&&node.id))
+        }
+    }
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ use crate::replication::coordinator::timed::{
     CLOCK_REPORT, ClockReport, ForwardedWrite, TIMED, Timing, is_write,
 };
 use crate::replication::early::{self, Early, EarlyRequest};
-use crate::replication::gate::waiting::is_connecting;
+use crate::replication::gate::is_connecting;
 use crate::replication::ids::{PageId, WriteId};
 use crate::replication::linearizable::held::Accept;
 use crate::replication::rebalance::split;
@@ -496,7 +496,7 @@ impl Replication {
                     return Some(Early::of(message));
                 }
                 Ok(request) => {
-                    super::feed::begin(self, cx, origin, deadline, hops, request);
+                    super::feed::begin(self, cx, origin, deadline, hops, &request);
                     return None;
                 }
                 Err(refusal) => refusal.into(),

@@ -19,34 +19,25 @@ pub(super) mod quorum;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
-use std::rc::Rc;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::PeerStatus;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::frame::Opcode;
-use annulus_net::wire::operation::Operation;
-use annulus_net::wire::response::Failure;
-use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::commands::error::AdminError;
-use crate::context::answer::{Answer, Responder};
+use crate::context::Context;
 use crate::context::done::{Done, SwitchReply};
-use crate::context::mesh::with_operation;
-use crate::context::reply::Target;
-use crate::context::truncation::{HeldRequest, Switch, Truncations};
-use crate::context::{Context, no_namespace};
+use crate::context::truncation::Switch;
+use crate::context::wait_queue::{QueuedRequest, WaitReason};
 use crate::health::abilities::PRESENT;
 use crate::metadata::member_commands::ADOPT;
 use crate::metadata::namespaces::{FILE_NAME, Namespace, Schema};
-use crate::replication::Replication;
 use crate::replication::consensus::SPREAD_NANOS;
-use crate::replication::coordinator::scan::read_page;
+use crate::replication::coordinator::forward::Forwards;
 
 /// How long requests are held for a node that does not reply, in nanoseconds: half of the drivers' default timeout.
 const SWITCH_NANOS: u64 = 500_000_000;
@@ -58,66 +49,6 @@ const RETIRE_NANOS: u64 = 5_000_000_000;
 const RETIRE_MARGIN_NANOS: u64 = 1_000_000_000;
 /// Most finished switches that are remembered.
 const SWITCHES_MAX: usize = 4096;
-/// Most held requests of a shard.
-const HELD_MAX: usize = 16_384;
-/// Bytes of held requests at which no more are held.
-const HELD_BYTES_MAX: usize = 64 << 20;
-
-impl<D: Disk, R: Runtime> Context<D, R> {
-    /// Whether `coordinator` uses this ID because it has missed a truncation.
-    #[inline]
-    pub(crate) fn has_missed_truncation(&self, coordinator: NodeId, id: NamespaceId) -> bool {
-        self.schema.current_id(id) != id && self.served_namespace(coordinator, id).is_none()
-    }
-
-    /// The ID under which a request begins. A request that a shard of `forwarder` has routed keeps its ID if that is
-    /// still served; every other request gets the current one.
-    #[inline]
-    fn id_for_request(&self, forwarder: Option<NodeId>, id: NamespaceId) -> NamespaceId {
-        let current = self.schema.current_id(id);
-        let is_served = |node| self.served_namespace(node, id).is_some();
-        if current == id || forwarder.is_some_and(is_served) { id } else { current }
-    }
-
-    /// Whether a new request under this ID waits: for a switch, or behind a request that waited for its schema.
-    #[inline]
-    pub(crate) fn holds_requests_for(&self, id: NamespaceId) -> bool {
-        self.is_switching_to(id) || self.network.truncations.future_ids.contains(&id)
-    }
-
-    /// Whether a schema that this node is still storing replaces this ID.
-    #[inline]
-    pub(crate) fn is_truncation_announced(&self, id: NamespaceId) -> bool {
-        self.network.truncations.announced_ids.contains(&id)
-    }
-
-    /// Whether requests under this ID wait until the other nodes have switched to it.
-    #[inline]
-    fn is_switching_to(&self, id: NamespaceId) -> bool {
-        let Truncations { switches, unfinished, .. } = &self.network.truncations;
-        let holds = |switch: &Switch| {
-            switch.old_ids.start < id
-                && self.schema.current_id(switch.old_ids.end) == self.schema.current_id(id)
-        };
-        *unfinished > 0
-            && switches.iter().rev().filter(|it| it.until.is_none()).take(*unfinished).any(holds)
-    }
-}
-
-/// Holds a request until its ID may be used, or refuses it at the end of the loop iteration if too many are held.
-pub(crate) fn hold<D: Disk, R: Runtime>(cx: &mut Context<D, R>, request: HeldRequest) {
-    let truncations = &mut cx.network.truncations;
-    if truncations.held.len() >= HELD_MAX || truncations.held_bytes >= HELD_BYTES_MAX {
-        let (origin, reply) = (request.origin, Err(AdminError::TooManyHeldRequests));
-        return cx.spawn(std::future::ready(Done::Admin { origin, reply }));
-    }
-    truncations.wake_at(request.deadline);
-    truncations.held_bytes += request.body.len();
-    if cx.schema.is_future(request.namespace) {
-        truncations.future_ids.insert(request.namespace);
-    }
-    truncations.held.push(request);
-}
 
 /// A peer has sent its schema. If that truncates namespaces, this shard's clients wait from now on: a slow disk may
 /// take longer to store the schema than the other nodes serve the old IDs.
@@ -138,7 +69,7 @@ pub(super) fn note_announcement<D: Disk, R: Runtime>(
 
 /// The schema has changed: begins a switch for each namespace that was truncated since `before`.
 pub(crate) fn follow_truncations<D: Disk, R: Runtime>(
-    replication: &mut Replication,
+    forwards: &mut Forwards,
     cx: &mut Context<D, R>,
     before: &Schema,
 ) {
@@ -147,23 +78,23 @@ pub(crate) fn follow_truncations<D: Disk, R: Runtime>(
         (old < namespace.id).then_some(old..namespace.id)
     };
     let truncated: Vec<_> = cx.schema.iter().filter_map(old_ids).collect();
-    let Truncations { held, announced_ids, .. } = &mut cx.network.truncations;
-    announced_ids.retain(|id| cx.schema.get(*id).is_some());
-    for request in held.iter_mut().filter(|request| request.awaits_new_id) {
-        request.awaits_new_id = announced_ids.contains(&request.namespace);
-        request.namespace = cx.schema.current_id(request.namespace);
-    }
+    let announced = &mut cx.network.truncations.announced_ids;
+    announced.retain(|id| cx.schema.get(*id).is_some());
+    cx.queue.update(&cx.watched.memory, |QueuedRequest { attempt, key, .. }| {
+        let current = cx.schema.current_id(attempt.namespace);
+        *key = key.map(|(_, token)| (cx.schema.first_id(current), token));
+        if attempt.waited == Some(WaitReason::NewId) && !announced.contains(&attempt.namespace) {
+            (attempt.namespace, attempt.waited) = (current, Some(WaitReason::Switch));
+        }
+    });
     if !truncated.is_empty() {
-        begin_switches(replication, cx, truncated);
+        begin_switches(forwards, cx, truncated);
     }
     cx.store.set_dropped_namespace_ranges(cx.network.truncations.dropped_ranges(&cx.schema));
-    if !cx.network.truncations.held.is_empty() {
-        cx.network.truncations.wake_at(cx.now);
-    }
 }
 
 fn begin_switches<D: Disk, R: Runtime>(
-    replication: &mut Replication,
+    forwards: &mut Forwards,
     cx: &mut Context<D, R>,
     truncated: Vec<Range<NamespaceId>>,
 ) {
@@ -171,9 +102,7 @@ fn begin_switches<D: Disk, R: Runtime>(
     let peers: Vec<NodeId> =
         cx.network.peers.linked().filter(|it| cx.can(*it, PRESENT, None)).collect();
     let schema = STANDARD.encode(cx.schema.encode());
-    let send = |node| {
-        Some((node, replication.forwards.send_to_member(cx, node, deadline, ADOPT, &schema)?))
-    };
+    let send = |node| Some((node, forwards.send_to_member(cx, node, deadline, ADOPT, &schema)?));
     let replies: Vec<_> = peers.into_iter().filter_map(send).collect();
     let patience_nanos = |node| match cx.health().peer_status(node) {
         PeerStatus::Healthy if cx.health().is_far(node) => SWITCH_FAR_NANOS,
@@ -255,33 +184,12 @@ fn finish_switches<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
     }
 }
 
-/// Begins or refuses the held requests that need not wait any longer, in their order, and forgets old switches.
+/// Ends the switches that are due, and forgets old ones.
 #[cold]
-pub(crate) fn review_truncations<D: Disk, R: Runtime>(
-    replication: &mut Replication,
-    cx: &mut Context<D, R>,
-    clients: &mut impl Responder,
-) {
-    (cx.network.truncations.due, cx.network.truncations.held_bytes) = (None, 0);
-    cx.network.truncations.future_ids.clear();
+pub(crate) fn review_truncations<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
+    cx.network.truncations.due = None;
     finish_switches(cx);
-    for request in std::mem::take(&mut cx.network.truncations.held) {
-        if request.deadline <= cx.now {
-            let what = "the deadline passed while the nodes agreed on a change of the namespace";
-            let failure = Failure::new(Status::EXPIRED, what);
-            clients.answer(cx, request.origin, &Answer::Failure(failure));
-        } else if request.awaits_new_id
-            || cx.schema.is_future(request.namespace)
-            || cx.is_switching_to(request.namespace)
-        {
-            hold(cx, request);
-        } else {
-            begin_held(replication, cx, request, clients);
-        }
-    }
-    let Truncations { switches, held, held_bytes, .. } = &mut cx.network.truncations;
-    assert!(held.len() <= HELD_MAX, "the number of held requests is bounded");
-    debug_assert_eq!(*held_bytes, held.iter().map(|it| it.body.len()).sum::<usize>());
+    let switches = &mut cx.network.truncations.switches;
     let count = switches.len();
     while let Some(until) = switches.front().and_then(|switch| switch.until)
         && (until <= cx.now || switches.len() > SWITCHES_MAX)
@@ -302,70 +210,4 @@ pub(crate) fn retired_at<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Instant {
     let unfinished = cx.now.after_nanos(SWITCH_FAR_NANOS + RETIRE_NANOS);
     let ends = cx.network.truncations.switches.iter().map(|it| it.until.unwrap_or(unfinished));
     ends.max().map_or(cx.now, |end| end.after_nanos(RETIRE_MARGIN_NANOS))
-}
-
-/// Begins a get, a write or a scan that has waited.
-pub(super) fn begin_held<D: Disk, R: Runtime>(
-    replication: &mut Replication,
-    cx: &mut Context<D, R>,
-    HeldRequest { origin, deadline, hops, namespace, opcode, body, .. }: HeldRequest,
-    clients: &mut impl Responder,
-) {
-    if opcode == Opcode::Scan {
-        let body = body.value().side_by_side();
-        let scan = Scan::decode(&body).expect("this shard has encoded it");
-        let scan = Scan {
-            namespace: cx.id_for_request(Some(cx.network.topology.own()), namespace),
-            ..scan
-        };
-        let forwards = &mut replication.forwards;
-        return read_page(cx, forwards, origin, deadline, hops, &scan);
-    }
-    let mut answer = None;
-    with_operation(opcode, &body, &cx.server_info.decode_context(), |operation| {
-        let target = Target::Held(&mut answer, origin);
-        match operation {
-            Ok(operation) => {
-                let operation = operation.with_namespace(namespace);
-                replication.coordinate(cx, target, deadline, hops, &operation);
-            }
-            Err(refusal) => target.answer(&Answer::Failure(refusal.into())),
-        }
-    });
-    if let Some((origin, status, body)) = answer {
-        clients.answer(cx, origin, &Answer::Raw(status, body.value()));
-    }
-}
-
-/// Coordinates an operation that names no current ID, or one whose requests may have to wait.
-pub(super) fn coordinate_truncated<D: Disk, R: Runtime>(
-    replication: &mut Replication,
-    cx: &mut Context<D, R>,
-    target: Target<'_, '_>,
-    deadline: Instant,
-    hops: u8,
-    request: &Operation<'_>,
-) {
-    let forwarder = target.forwarder(cx.network.topology.own());
-    let namespace = cx.id_for_request(forwarder, request.namespace());
-    let request = request.with_namespace(namespace);
-    // A forwarded request keeps its ID, as the later ones from its forwarder do.
-    let awaits_new_id = forwarder.is_none() && cx.is_truncation_announced(namespace);
-    // A shard or node that forwards an ID from the future has a schema that is on its way here.
-    if awaits_new_id
-        || cx.holds_requests_for(namespace)
-        || (forwarder.is_some() && cx.schema.is_future(namespace))
-    {
-        let (origin, opcode, body) = (target.defer(), request.opcode(), request.to_pieces());
-        return hold(
-            cx,
-            HeldRequest { origin, deadline, hops, namespace, awaits_new_id, opcode, body },
-        );
-    }
-    let schema = Rc::clone(&cx.schema);
-    let Some(namespace) = schema.resolve(namespace) else {
-        cx.watched.usage.get_mut().leave();
-        return cx.refuse(target, no_namespace());
-    };
-    replication.coordinate_in(cx, target, deadline, hops, &request, namespace);
 }

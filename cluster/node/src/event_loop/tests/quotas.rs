@@ -454,7 +454,7 @@ fn tombstones_of_a_feed_are_limited_but_existing_keys_can_be_deleted() {
     assert_eq!([delete(b"a"), delete(b"a")].map(|it| tenant.status(it)), [Status::OK; 2]);
     assert_eq!(tenant.status(get(b"a")), Status::NOT_FOUND);
     assert_eq!(tenant.redis("RENAME b e|DEL b c|GET c"), "-OOM :2 $-1");
-    assert!(tenant.world.server.cx.watched.quotas.deletes.is_empty());
+    assert!(tenant.world.server.cx.queue.is_empty());
 
     tenant.set_feed("redis-0", 10_000);
     tenant.wait(30_000 * MS);

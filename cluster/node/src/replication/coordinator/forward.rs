@@ -79,12 +79,10 @@ struct Destination {
     sibling: Option<KeyId>,
 }
 
-/// Forwarded requests, and those that are refused instead.
+/// Forwarded requests.
 #[derive(Debug, Default)]
 pub(crate) struct Forwards {
     requests: ForwardedRequests<Destination>,
-    /// Refused at the end of the loop iteration.
-    pub(in crate::replication) refusals: Vec<(Origin, Failure<'static>)>,
     /// Nodes lost since the last loop iteration.
     pub(in crate::replication) lost: Vec<NodeId>,
     /// The clocks of the nodes that writes were forwarded to.
@@ -115,16 +113,6 @@ const NOT_SENT: &str = "the node that has the key was lost before the write was 
 const NO_REPLICA: &str = "the node that has the key was lost, and no other replica can be reached";
 
 impl Forwards {
-    /// Refuses a request at the end of the loop iteration.
-    pub(in crate::replication) fn refuse_later(
-        &mut self,
-        origin: Origin,
-        status: Status,
-        what: &'static str,
-    ) {
-        self.refusals.push((origin, Failure::new(status, what)));
-    }
-
     // ---- commands ---------------------------------------------------------------------------
 
     /// Sends a command to another node. The receiver gets its reply, or an error if none arrives in time.
@@ -307,14 +295,16 @@ impl Forwards {
         let partition = scan.range.first.partition(cx.map.partition_bits());
         let Some(route) = self.fastest_replica(cx, partition, hops, None) else {
             let what = "cannot scan: no replica of the token range is reachable";
-            return self.refuse_later(origin, Status::UNAVAILABLE, what);
+            return cx.refuse_later(origin, Failure::new(Status::UNAVAILABLE, what));
         };
         let request = ForwardRequest { opcode: Opcode::Scan, hops, body: scan.to_vec() };
         if let Err(origin) = self.forward(cx, route, request, deadline, origin) {
-            self.refuse_later(
+            cx.refuse_later(
                 origin,
-                Status::BUSY,
-                "cannot scan: the replica of the token range is overloaded",
+                Failure::new(
+                    Status::BUSY,
+                    "cannot scan: the replica of the token range is overloaded",
+                ),
             );
         }
     }

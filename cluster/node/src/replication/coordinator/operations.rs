@@ -30,8 +30,7 @@ use crate::context::reply::{ReadKey, with_read_answer};
 use crate::context::trace::{Subject, Trace};
 use crate::context::writes::WriteSample;
 use crate::context::{Context, Network};
-use crate::replication::coordinator::forward::{Forwards, micros_until};
-use crate::replication::coordinator::lanes::Lanes;
+use crate::replication::coordinator::forward::micros_until;
 use crate::replication::coordinator::reading_writes::ReadingWrites;
 use crate::replication::coordinator::relay::RelayedWrites;
 use crate::replication::coordinator::staleness;
@@ -92,8 +91,6 @@ pub(crate) struct Operations {
     pub(in crate::replication) actions: Vec<Action>,
     /// Those that are being carried out.
     acting: Vec<Action>,
-    /// Requests that have not begun for lack of room.
-    pub(super) queue: Lanes,
     /// Writes that are being applied here in a task. No window counts them yet.
     pub(in crate::replication) own_writes: ReadingWrites,
 }
@@ -106,17 +103,16 @@ impl Operations {
             relays: RelayedWrites::default(),
             actions: Vec::new(),
             acting: Vec::new(),
-            queue: Lanes::default(),
             own_writes: ReadingWrites::default(),
         }
     }
 
     pub(in crate::replication) fn is_empty(&self) -> bool {
-        self.actions.is_empty() && self.coordinator.is_empty() && self.queue.is_empty()
+        self.actions.is_empty() && self.coordinator.is_empty()
     }
 
     pub(in crate::replication) fn next_timeout(&mut self) -> Option<Instant> {
-        self.coordinator.next_timeout().into_iter().chain(self.queue.next_check()).min()
+        self.coordinator.next_timeout()
     }
 
     /// Whether a client waits for a request that was planned before this topology generation, which was applied at
@@ -170,7 +166,6 @@ impl Operations {
         &mut self,
         cx: &mut Context<D, R>,
         replica: &mut Replica,
-        forwards: &mut Forwards,
         clients: &mut impl Responder,
     ) -> bool {
         self.batches.close();
@@ -180,9 +175,6 @@ impl Operations {
             self.coordinator.step(cx.health_mut()).handle_timeout(moment, actions);
         }
         self.relays.turn(&mut cx.network, moment.now);
-        for (origin, failure) in std::mem::take(&mut forwards.refusals) {
-            clients.answer(cx, origin, &Answer::Failure(failure));
-        }
         let mut any = false;
         // The two lists change places, so that both keep their memory.
         let mut acting = std::mem::take(&mut self.acting);

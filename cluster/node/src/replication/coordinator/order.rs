@@ -24,12 +24,13 @@ use annulus_net::wire::response::{Failure, decode_write};
 use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
 
-use crate::context::Context;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::Done;
 use crate::context::earlier_writes::{KeyId, OrderedDelete};
 use crate::context::reply::{Target, sign};
 use crate::context::timing::Label;
+use crate::context::wait_queue::Blocked;
+use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
 use crate::replication::Replication;
@@ -107,15 +108,16 @@ impl Replication {
         deadline: Instant,
         request: &Request<'_>,
         puts: VersionVector,
-    ) {
+    ) -> Result<(), Blocked> {
+        if cx.tasks.len() >= TASKS_MAX / 2 {
+            return Err(Blocked::no_room(target));
+        }
         let (origin, mut body) =
             (cx.timings.defer(target, Stage::Replicas, Label::of(request)), Vec::new());
         request.encode(&mut body);
-        self.run_delete(
-            cx,
-            OrderedDelete { origin, deadline, body, puts, written: None, reply: None },
-            request,
-        );
+        let delete = OrderedDelete { origin, deadline, body, puts, written: None, reply: None };
+        self.run_delete(cx, delete, request);
+        Ok(())
     }
 
     /// Begins the second delete if it is needed, or else replies.

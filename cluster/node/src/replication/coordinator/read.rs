@@ -28,11 +28,11 @@ use crate::context::reply::Target;
 use crate::context::timing::Label;
 use crate::context::trace::{Step, Subject, Trace};
 use crate::context::view::ReplicaStatus;
+use crate::context::wait_queue::{Blocked, WaitReason};
 use crate::lifecycle::LossRule;
 use crate::metrics::Stage;
-use crate::replication::coordinator::forward::Forwards;
 use crate::replication::coordinator::operations::{Operation, OperationKind, Operations};
-use crate::replication::coordinator::{MISROUTED_READ, NoRoom, Quorums};
+use crate::replication::coordinator::{MISROUTED_READ, Quorums};
 use crate::replication::replica::{self, Replica};
 
 impl Operations {
@@ -49,19 +49,17 @@ impl Operations {
 
     /// Begins a read. This shard's own replica is read at once, while the prefetched record is in the core's cache.
     /// Returns the operation if it has begun with that replica.
-    #[expect(clippy::too_many_arguments, reason = "all of it is one request's")]
     pub(super) fn read_replicas<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         replica: &mut Replica,
-        forwards: &mut Forwards,
         target: Target<'_, '_>,
         deadline: Instant,
         get: &Get<'_>,
         Quorums { requirement, replicas, others, fallbacks, .. }: Quorums<'_>,
-    ) -> Result<Option<OpId>, NoRoom> {
+    ) -> Result<Option<OpId>, Blocked> {
         if self.would_miss_deadline(cx, deadline) {
-            return Err(NoRoom(target.defer()));
+            return Err(Blocked::no_room(target));
         }
         let moment = cx.moment();
         let freshness = (get.max_staleness_ms > 0).then(|| {
@@ -104,11 +102,9 @@ impl Operations {
                 }
             }
             Err((refusal, operation)) if refusal.status == Status::BUSY => {
-                return Err(NoRoom(operation.origin));
+                return Err(Blocked(operation.origin, WaitReason::Room));
             }
-            Err((refusal, operation)) => {
-                forwards.refuse_later(operation.origin, refusal.status, refusal.reason);
-            }
+            Err((refusal, operation)) => cx.refuse_later(operation.origin, refusal.into()),
         }
         cx.metrics.borrow_mut().counters.gets += 1;
         Ok(leader)

@@ -12,11 +12,11 @@ use std::rc::Rc;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Token};
 use annulus_engine::runtime::Runtime;
+use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::health::abilities::{STORES, UNSTALLED};
-use crate::replication::coordinator::forward::Forwards;
 
 /// An operation of this age is taken to wait for a stalled disk, in nanoseconds. Younger ones may use another drive.
 pub(in crate::replication) const STALLED_NANOS: u64 = 1_000_000_000;
@@ -87,15 +87,14 @@ impl ReadingWrites {
     pub(in crate::replication) fn withdraw_stalled<D: Disk, R: Runtime>(
         &self,
         cx: &mut Context<D, R>,
-        forwards: &mut Forwards,
     ) {
         if self.count() > 0 && !cx.all_can(UNSTALLED) {
-            self.withdraw_old(cx, forwards);
+            self.withdraw_old(cx);
         }
     }
 
     #[cold]
-    fn withdraw_old<D: Disk, R: Runtime>(&self, cx: &mut Context<D, R>, forwards: &mut Forwards) {
+    fn withdraw_old<D: Disk, R: Runtime>(&self, cx: &mut Context<D, R>) {
         let now = cx.now;
         let is_old = |it: &&mut ReadingWrite| now.nanos_since(it.began) >= STALLED_NANOS;
         for write in self.0.borrow_mut().iter_mut().take_while(is_old) {
@@ -107,7 +106,7 @@ impl ReadingWrites {
                 && let Some(origin) = cx.waiting.take(write.task)
             {
                 write.progress = Progress::Withdrawn;
-                forwards.refuse_later(origin, Status::BUSY, WITHDRAWN);
+                cx.refuse_later(origin, Failure::new(Status::BUSY, WITHDRAWN));
             }
         }
     }

@@ -15,27 +15,25 @@ use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::Purpose;
 use annulus_net::wire::frame::Opcode;
-use annulus_net::wire::response::Page;
+use annulus_net::wire::response::{Failure, Page};
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
 
 use self::local::PageFormat;
 use self::replicas::PageReplicas;
-use crate::commands::error::AdminError;
-use crate::context::admission::WaitStage;
+use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::context::memory::{reserve, try_reserve};
+use crate::context::mesh::overloaded;
 use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, Quorum};
 use crate::context::serving::RequestKind;
 use crate::context::timing::Label;
-use crate::context::truncation::HeldRequest;
-use crate::context::{Context, TASKS_MAX};
+use crate::context::wait_queue::{Attempt, Blocked, WaitReason};
 use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
+use crate::replication::admit::{self, DataRequest};
 use crate::replication::coordinator::forward::Forwards;
-use crate::replication::gate::{self, waiting};
-use crate::replication::truncation::hold;
 
 pub(crate) fn route_scan<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
@@ -65,10 +63,7 @@ pub(crate) fn route_scan<D: Disk, R: Runtime>(
     }
     // Refused only when thousands are in progress; the deadline then ends it.
     if let Err(origin) = cx.forward(shard, Opcode::Scan, scan.to_vec().into(), deadline, origin) {
-        cx.tasks.push(Box::pin(std::future::ready(Done::Admin {
-            origin,
-            reply: Err(AdminError::ShardOverloaded),
-        })));
+        cx.refuse_later(origin, overloaded());
     }
 }
 
@@ -82,87 +77,65 @@ pub(crate) fn start_scan<D: Disk, R: Runtime>(
     scan: &Scan<'_>,
 ) {
     cx.timings.track(&origin, Stage::Queue, Label::of_scan(scan));
-    let namespace = cx.schema.current_id(scan.namespace);
-    let is_forwarded = matches!(origin, Origin::Shard { .. } | Origin::Forward { .. });
-    if cx.holds_requests_for(namespace) || (is_forwarded && cx.schema.is_future(namespace)) {
-        let (opcode, body) = (Opcode::Scan, scan.to_vec().into());
-        return hold(
-            cx,
-            HeldRequest { origin, deadline, hops, namespace, awaits_new_id: false, opcode, body },
-        );
+    let mut attempt = Attempt::new(cx.now, cx.schema.current_id(scan.namespace), deadline, hops);
+    let request = DataRequest::Scan(scan, RequestKind::of_scan(&origin, scan.flags));
+    if let Err(blocked) = begin_page(cx, forwards, origin, &mut attempt, scan) {
+        admit::wait(cx, request, attempt, blocked);
     }
-    read_page(cx, forwards, origin, deadline, hops, &Scan { namespace, ..*scan });
 }
 
-/// The same, once the scan has the ID under which it begins.
-pub(in crate::replication) fn read_page<D: Disk, R: Runtime>(
+/// One attempt of the same.
+pub(in crate::replication) fn begin_page<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     forwards: &mut Forwards,
     origin: Origin,
-    deadline: Instant,
-    hops: u8,
+    attempt: &mut Attempt,
     scan: &Scan<'_>,
-) {
-    let (kind, token) = (RequestKind::of_scan(&origin, scan.flags), scan.range.first);
-    if waiting::must_wait(cx, kind, token, hops) {
-        let body = scan.to_vec().into();
-        let held = HeldRequest::of_client(origin, deadline, scan.namespace, Opcode::Scan, body);
-        return waiting::wait(cx, forwards, kind, token, held);
-    }
-    if let Err(obstacle) = gate::may_serve(cx, kind) {
-        return forwards.refusals.push((origin, obstacle.failure()));
-    }
-    if let Some(selection) = scan.selection().filter(|_| hops == 0) {
-        let bits = cx.map.partition_bits();
-        cx.watched.hot.note_range(cx.now, bits, token, scan.namespace, selection.group);
-    }
+) -> Result<(), Blocked> {
+    let request = DataRequest::Scan(scan, RequestKind::of_scan(&origin, scan.flags));
+    let Some(origin) = admit::admit_page(cx, request, attempt, origin)? else { return Ok(()) };
+    let Attempt { namespace, deadline, hops, .. } = *attempt;
+    let scan = &Scan { namespace, ..*scan };
     if !is_held(cx, scan) {
-        return forwards.scan_elsewhere(cx, origin, deadline, hops, scan);
+        forwards.scan_elsewhere(cx, origin, deadline, hops, scan);
+    } else if cx.has_room_to_read(deadline) || deadline <= cx.now {
+        cx.metrics.borrow_mut().counters.scans += 1;
+        let request = PageRequest { hops, ..PageRequest::new(origin, deadline, scan) };
+        read_local_page(cx, request);
+    } else {
+        return Err(Blocked(origin, WaitReason::Room));
     }
-    cx.metrics.borrow_mut().counters.scans += 1;
-    let request = PageRequest { hops, ..PageRequest::new(origin, deadline, scan) };
-    read_local_page(cx, forwards, request);
+    if let Some(selection) = scan.selection().filter(|_| !attempt.is_counted) {
+        let bits = cx.map.partition_bits();
+        cx.watched.hot.note_range(cx.now, bits, scan.range.first, namespace, selection.group);
+    }
+    Ok(())
 }
 
 /// Starts a page again after one of its replicas has failed, or after it has waited for memory or a quorum.
-fn retry_page<D: Disk, R: Runtime>(
-    cx: &mut Context<D, R>,
-    forwards: &mut Forwards,
-    request: PageRequest,
-) {
+fn retry_page<D: Disk, R: Runtime>(cx: &mut Context<D, R>, request: PageRequest) {
     if !is_held(cx, &request.scan()) {
         let what = "the partition has moved to other nodes; retry";
-        return forwards.refuse_later(request.origin, Status::UNAVAILABLE, what);
+        return cx.refuse_later(request.origin, Failure::new(Status::UNAVAILABLE, what));
     }
-    read_local_page(cx, forwards, request);
+    read_local_page(cx, request);
 }
 
 /// Chooses the other replicas of a page and reads the local one. The caller has checked [`is_held`].
-fn read_local_page<D: Disk, R: Runtime>(
-    cx: &mut Context<D, R>,
-    forwards: &mut Forwards,
-    mut request: PageRequest,
-) {
+fn read_local_page<D: Disk, R: Runtime>(cx: &mut Context<D, R>, mut request: PageRequest) {
     let (deadline, waiting_since) = (request.deadline, request.waiting_since.take());
-    // A page that has waited for memory is at the front of the queue.
-    let is_too_late = waiting_since.is_none() && cx.would_miss_deadline(WaitStage::Read, deadline);
-    let checked = match cx.namespace(request.namespace) {
-        _ if deadline <= cx.now => Err((Status::EXPIRED, "the deadline had passed")),
-        _ if cx.tasks.len() >= TASKS_MAX || is_too_late => {
-            Err((Status::BUSY, "overloaded: the request would miss its deadline"))
-        }
-        Err(_) => Err((Status::NO_NAMESPACE, "no namespace has this ID")),
-        Ok(settings) => range::level_of(cx, &request, settings)
-            .map(|level| (settings, level))
-            .map_err(|refusal| (refusal.status, refusal.reason)),
+    let checked = match deadline <= cx.now {
+        true => Err(Failure::new(Status::EXPIRED, "the deadline had passed")),
+        false => cx.namespace(request.namespace),
     };
-    let (settings, level) = match checked {
-        Ok(checked) => checked,
-        Err((status, message)) => return forwards.refuse_later(request.origin, status, message),
-    };
+    let (settings, level) =
+        match checked.and_then(|it| Ok((it, range::level_of(cx, &request, it)?))) {
+            Ok(checked) => checked,
+            Err(failure) => return cx.refuse_later(request.origin, failure),
+        };
     let register = (settings.mode == Mode::Linearizable).then(|| cx.expiry_view());
     let Some(replicas) = PageReplicas::choose(cx, &request, settings, level) else {
-        return quorum::pause_or_refuse(cx, forwards, request);
+        return quorum::pause_or_refuse(cx, request);
     };
     // The wait for memory belongs to the read stage. Otherwise overload control would not see that queue.
     let (wait, began) = (cx.tasks.begin_read_wait(), waiting_since.unwrap_or(cx.now));

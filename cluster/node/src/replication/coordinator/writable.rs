@@ -9,9 +9,9 @@
 //! done. No guarantee depends on which replica coordinates, so an outdated report costs at most a forward or a refusal.
 
 use annulus_cluster::NodeId;
+use annulus_cluster::coordinator::Requirement;
 use annulus_cluster::coordinator::plan::{Plan, PlanRequest, ReplicaSets, Routing, plan};
 use annulus_cluster::coordinator::quorum::majority;
-use annulus_cluster::coordinator::{Requirement, Scope};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::Token;
 use annulus_engine::runtime::Runtime;
@@ -19,44 +19,47 @@ use annulus_net::wire::operation::Operation as Request;
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
+use super::PlacedRequest;
 use crate::context::Context;
 use crate::health::abilities::{
     Abilities, HAS_SPACE, PRESENT, STORES, STORES_PROMPTLY, TAKES_FORWARDS,
 };
-use crate::metadata::namespaces::{Mode, Namespace};
+use crate::metadata::namespaces::Mode;
 use crate::replication::coordinator::{defaults, requirement_of};
 
 /// Retry delay for clients while a replica is full and another is down, in milliseconds.
 const RETRY_PAUSE_MS: u32 = 100;
 
-/// As [`plan`], for a request that this node has from `sender`, which is this node for its own clients.
+/// As [`plan`], for a get or a write. `is_fit` is whether this node may run it.
 ///
 /// # Errors
 /// The refusal of a put that too few nodes have space for.
 #[inline]
 pub(super) fn plan_request<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
-    request: &Request<'_>,
-    namespace: &Namespace,
-    planned: PlanRequest<'_>,
-    sender: NodeId,
+    placed: &PlacedRequest<'_>,
+    is_fit: bool,
 ) -> Result<Plan, Failure<'static>> {
+    let PlacedRequest { request, namespace, replicas, scope, entry, hops, .. } = *placed;
+    let routing = match (namespace.mode, request) {
+        (Mode::Linearizable, Request::Get(_)) => Routing::LinearizableGet,
+        (Mode::Linearizable, _) => Routing::OrderedWrite,
+        (Mode::Lww | Mode::Siblings, _) => Routing::Quorum { scope, entry },
+    };
+    let planned = PlanRequest { routing, replicas, hops, is_fit };
     match request {
         // A replica serves such a get itself, whatever the state of its disk.
         Request::Get(_)
             if namespace.mode != Mode::Linearizable
-                && (cx.all_can(STORES_PROMPTLY)
-                    || planned.replicas.contains(&cx.network.topology.own())) =>
+                && (cx.all_can(STORES_PROMPTLY) || replicas.contains(&placed.topology.own())) =>
         {
             let accepts = |node| cx.can(node, TAKES_FORWARDS, None);
             return Ok(plan(&cx.network.topology, cx.health(), cx.now, planned, accepts));
         }
-        Request::Put(_) if !cx.all_can(HAS_SPACE) => {
-            check_space(cx, request, namespace, planned)?;
-        }
+        Request::Put(_) if !cx.all_can(HAS_SPACE) => check_space(cx, placed)?,
         _ => {}
     }
-    Ok(plan_append(cx, planned, request.token(), sender, TAKES_FORWARDS))
+    Ok(plan_append(cx, planned, request.token(), entry, TAKES_FORWARDS))
 }
 
 /// As [`plan`], but prefers the replicas that can store data, and among them those without a slow disk. If none is
@@ -94,15 +97,9 @@ pub(super) fn plan_append<D: Disk, R: Runtime>(
 #[cold]
 fn check_space<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
-    request: &Request<'_>,
-    namespace: &Namespace,
-    PlanRequest { routing, replicas, .. }: PlanRequest<'_>,
+    placed: &PlacedRequest<'_>,
 ) -> Result<(), Failure<'static>> {
-    let topology = &cx.network.topology;
-    let (scope, entry) = match routing {
-        Routing::Quorum { scope, entry } => (scope, entry),
-        _ => (Scope::All, topology.own()),
-    };
+    let PlacedRequest { request, namespace, topology, replicas, scope, entry, .. } = *placed;
     let has_space = |node| cx.can(node, HAS_SPACE, Some(request.token()));
     let is_up = |node| cx.can(node, PRESENT, None);
     for set in ReplicaSets::new(topology, replicas, scope, entry).iter() {

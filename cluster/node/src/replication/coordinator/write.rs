@@ -11,11 +11,13 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::{Instant, Kind, NamespaceId, Record, RecordRef};
 use annulus_engine::runtime::Runtime;
-use annulus_engine::shard::{Applied, Condition, Merge, Mutation, Outcome};
+use annulus_engine::shard::{Applied, Merge, Mutation, Outcome};
 use annulus_net::wire::fields::{OperationFlags, Version};
+use annulus_net::wire::operation::Operation as Request;
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
+use super::is_conditional;
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::{Done, OwnWrite};
@@ -23,14 +25,16 @@ use crate::context::local::{Appended, OwnedMutation, record_of};
 use crate::context::reply::{Target, WriteError, context_after_write, sign};
 use crate::context::timing::Label;
 use crate::context::trace::{Step, Subject, Trace};
+use crate::context::wait_queue::Blocked;
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, TASKS_MAX};
+use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
+use crate::replication::coordinator::Quorums;
 use crate::replication::coordinator::forward::micros_until;
 use crate::replication::coordinator::operations::{
     Operation, OperationKind, Operations, WriteFollowers,
 };
-use crate::replication::coordinator::{NoRoom, Quorums};
 use crate::replication::hints::QuotaFull;
 use crate::replication::ids::WriteId;
 use crate::replication::replica::Replica;
@@ -57,6 +61,24 @@ struct LoggedWrite {
 }
 
 impl Operations {
+    /// Whether this shard's log and disk have room for the request's own part.
+    #[inline(always)]
+    pub(super) fn has_local_room<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        request: &Request<'_>,
+        mode: Mode,
+        deadline: Instant,
+    ) -> bool {
+        let reads_first =
+            || mode == Mode::Siblings || (mode == Mode::Lww && is_conditional(request));
+        let may_read = || self.own_writes.count() < OWN_WRITES_MAX && cx.has_room_to_read(deadline);
+        matches!(request, Request::Get(_))
+            || (!cx.store.has_write_backlog()
+                && !cx.would_miss_deadline(WaitStage::Log, deadline)
+                && (!reads_first() || may_read()))
+    }
+
     /// Begins a write. Returns its operation if the write is in the log already, and small enough to lead a batch.
     #[expect(clippy::too_many_arguments, reason = "all of it is one request's")]
     pub(super) fn write_replicas<D: Disk, R: Runtime>(
@@ -68,19 +90,9 @@ impl Operations {
         mutation: &Mutation<'_>,
         Quorums { requirement, replicas, others, data_centres, fallbacks }: Quorums<'_>,
         flags: OperationFlags,
-    ) -> Result<Option<OpId>, NoRoom> {
-        let may_need_task =
-            mutation.merge == Merge::Siblings || !matches!(mutation.condition, Condition::None);
-        let has_no_task = || {
-            self.own_writes.count() >= OWN_WRITES_MAX
-                || cx.tasks.len() >= TASKS_MAX
-                || cx.would_miss_deadline(WaitStage::Read, deadline)
-        };
-        if self.would_miss_deadline(cx, deadline)
-            || cx.would_miss_deadline(WaitStage::Log, deadline)
-            || (may_need_task && has_no_task())
-        {
-            return Err(NoRoom(target.defer()));
+    ) -> Result<Option<OpId>, Blocked> {
+        if self.would_miss_deadline(cx, deadline) {
+            return Err(Blocked::no_room(target));
         }
         let mut step = self.coordinator.step(&mut cx.network.peers.health);
         match step.plan_write_to_all(cx.now, requirement, replicas, others, fallbacks) {
@@ -90,7 +102,7 @@ impl Operations {
                     self.write_as_planned(cx, replica, target, deadline, mutation, plan, flags);
                 Ok(op.filter(|_| WriteFollowers::fits(mutation)))
             }
-            Err(refusal) if refusal.status == Status::BUSY => Err(NoRoom(target.defer())),
+            Err(refusal) if refusal.status == Status::BUSY => Err(Blocked::no_room(target)),
             Err(refusal) => {
                 cx.refuse(target, refusal.into());
                 Ok(None)

@@ -139,20 +139,21 @@ fn unreachable(node: NodeId) -> AdminError {
 pub(super) fn reply_with_own_clock<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     tracking: &Tracking,
-    poll: Poll,
+    origin: Origin,
+    request: &ChangesRequest,
 ) {
     let mut head = ChangesHead { present: own_present(cx), ..ChangesHead::default() };
-    head.slowest_node = Witness::of(cx, poll.request.since.timestamp) as u32;
+    head.slowest_node = Witness::of(cx, request.since.timestamp) as u32;
     head.position.node = cx.network.topology.own().0;
     (head.position.shard, head.position.ring) =
         tracking.handover().map(name_of).unwrap_or_default();
-    if !matches!(poll.origin, Origin::Forward { .. }) {
+    if !matches!(origin, Origin::Forward { .. }) {
         return refuse(
             cx,
-            poll.origin,
+            origin,
             refusal(Status::BAD_REQUEST, "only nodes may request the clock of a shard"),
         );
     }
     let reply = Ok(head.to_body(&page::empty(0).into_body(None)));
-    cx.spawn(std::future::ready(Done::Admin { origin: poll.origin, reply }));
+    cx.spawn(std::future::ready(Done::Admin { origin, reply }));
 }

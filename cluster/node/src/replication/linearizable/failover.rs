@@ -14,6 +14,7 @@ use annulus_engine::model::{Instant, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::{Condition, Level, OperationFlags, Ttl, Version};
 use annulus_net::wire::operation::{Delete, Get, Operation as Request, Put, WriteOptions};
+use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
@@ -60,7 +61,7 @@ pub(super) fn pass_on<D: Disk, R: Runtime>(
     let Some(route) = substitute(cx, operation) else { return };
     let Some(origin) = operation.origin.take() else { return };
     if operation.write.is_some() && cx.now.nanos_since(operation.began) >= LONG_PAUSE_NANOS_MIN {
-        return forwards.refuse_later(origin, Status::BUSY, WITHDRAWN);
+        return cx.refuse_later(origin, Failure::new(Status::BUSY, WITHDRAWN));
     }
     let (request, mut body) = (request_of(operation), cx.network.buffers.take());
     request.for_any_receiver().encode(&mut body);

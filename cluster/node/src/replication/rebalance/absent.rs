@@ -20,6 +20,7 @@ use annulus_engine::model::{Instant, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::request::{Admin, Outgoing};
+use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::commands::change::{SchemaChange, check_data_centres};
@@ -109,10 +110,12 @@ impl Absent {
             Outgoing::Admin(Admin { command: DRAIN, json }).encode(&mut body);
             let body = body.into();
             if let Err(origin) = cx.forward(PLANNER_SHARD, Opcode::Admin, body, deadline, origin) {
-                forwards.refuse_later(
+                cx.refuse_later(
                     origin,
-                    Status::BUSY,
-                    "overloaded: too many requests are waiting for shard 0",
+                    Failure::new(
+                        Status::BUSY,
+                        "overloaded: too many requests are waiting for shard 0",
+                    ),
                 );
             }
             return;

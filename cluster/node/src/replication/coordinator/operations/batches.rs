@@ -147,7 +147,7 @@ impl Batches {
 impl Replication {
     /// Adds a request to an open batch, or refuses it as it would be refused alone. Returns the target if the request
     /// needs an operation of its own.
-    #[inline]
+    #[inline(never)]
     pub(in crate::replication::coordinator) fn join_batch<'r, 's, D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,

@@ -60,7 +60,6 @@ fn no_quorum(request: &PageRequest) -> &'static str {
 /// are only overloaded, reconnecting or still incomplete, as all are in the first second of a cluster.
 pub(super) fn pause_or_refuse<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
-    forwards: &mut Forwards,
     mut request: PageRequest,
 ) {
     let wait_nanos = REPLICA_WAIT_NANOS.min(request.deadline.nanos_since(cx.now) / 2);
@@ -72,7 +71,7 @@ pub(super) fn pause_or_refuse<D: Disk, R: Runtime>(
     // The node that requests a replica's page may have another replica to use.
     if is_any_down || retry_at > retry_until || request.is_part_of_quorum() {
         let what = no_quorum(&request);
-        return forwards.refuse_later(request.origin, Status::UNAVAILABLE, what);
+        return cx.refuse_later(request.origin, Failure::new(Status::UNAVAILABLE, what));
     }
     let pause = cx.pause_for(RETRY_PAUSE_NANOS);
     cx.spawn(async move {
@@ -96,11 +95,11 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
         }
         PageStep::Reserved(Some(memory)) => {
             request.memory = memory;
-            retry_page(cx, &mut replication.forwards, request);
+            retry_page(cx, request);
         }
         PageStep::Paused => {
             request.failed.clear();
-            retry_page(cx, &mut replication.forwards, request);
+            retry_page(cx, request);
         }
         PageStep::LocalRead { local, quorum, began } => {
             let nanos = cx.now.nanos_since(began);
@@ -119,8 +118,7 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
         }
         PageStep::PeersReplied { local, last, replies } => {
             let Some(others) = decode_pages(&mut request, last, &replies) else {
-                let forwards = &mut replication.forwards;
-                return retry_page(cx, forwards, request);
+                return retry_page(cx, request);
             };
             let page = QuorumPage::new(&request, local, &others, page_of(cx, &request.scan()));
             let until = cx.now.after_nanos(request.deadline.nanos_since(cx.now) / 2);

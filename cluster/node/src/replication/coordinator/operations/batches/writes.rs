@@ -13,7 +13,6 @@ use annulus_net::wire::operation::Operation as Request;
 use annulus_net::wire::response::WriteInfo;
 
 use crate::context::Context;
-use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::local::{Appended, ResolvedOperation, record_of};
 use crate::context::reply::Target;
@@ -60,7 +59,7 @@ impl Operations {
             return Some(target);
         };
         let Ok((mutation, context)) = cx.mutation(&write) else { return Some(target) };
-        if !WriteFollowers::fits(&mutation) || cx.would_miss_deadline(WaitStage::Log, deadline) {
+        if !WriteFollowers::fits(&mutation) {
             return Some(target);
         }
         let bytes = size_of_write(&mutation);

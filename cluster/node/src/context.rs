@@ -83,7 +83,7 @@ use crate::context::reply::failure_of;
 use crate::context::serving::ServingState;
 use crate::context::sizes::Sizes;
 use crate::context::spare::SpareBuffers;
-use crate::context::tasks::Tasks;
+use crate::context::tasks::{TaskOwner, Tasks};
 use crate::context::timing::Timings;
 use crate::context::truncation::Truncations;
 use crate::context::view::{ReplicaStatus, View};
@@ -179,12 +179,21 @@ impl<D: Disk, R: Runtime> Context<D, R> {
 
     /// Runs a task in the background. Its result is handled in a later loop iteration.
     pub(crate) fn spawn(&self, task: impl Future<Output = Done> + 'static) {
-        self.tasks.push(Box::pin(task));
+        self.spawn_for(TaskOwner::Client, task);
+    }
+
+    pub(crate) fn spawn_for(&self, owner: TaskOwner, task: impl Future<Output = Done> + 'static) {
+        self.tasks.push(owner, Box::pin(task));
     }
 
     /// The same for a task that may compute for long. Stalls report it under this name.
-    pub(crate) fn spawn_as(&self, name: &'static str, task: impl Future<Output = Done> + 'static) {
-        self.spawn(annulus_engine::runtime::named(&self.runtime, name, task));
+    pub(crate) fn spawn_as(
+        &self,
+        owner: TaskOwner,
+        name: &'static str,
+        task: impl Future<Output = Done> + 'static,
+    ) {
+        self.spawn_for(owner, annulus_engine::runtime::named(&self.runtime, name, task));
     }
 
     /// A pause for a task. It counts from the present, not from `now`: in a slow loop iteration, a task that is started
@@ -198,11 +207,6 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     /// they end.
     pub(crate) fn merge_token(&self) -> Rc<()> {
         Rc::clone(&self.merging)
-    }
-
-    /// The tasks that merge records of other nodes, and began under the present topology.
-    pub(crate) fn merge_count(&self) -> usize {
-        Rc::strong_count(&self.merging) - 1
     }
 
     pub(crate) fn namespace(&self, id: NamespaceId) -> Result<&Namespace, Failure<'static>> {

@@ -100,9 +100,8 @@ pub struct ShardServer<D: Disk, R: Runtime> {
     waker: Waker,
     next_sweep: Instant,
     next_session_sweep: Instant,
-    draining: bool,
-    /// When a stopping shard stops waiting for the writes of other coordinators.
-    replica_writes_awaited_until: Instant,
+    /// Set while the shard stops: until when it also waits for the requests of other coordinators.
+    draining: Option<Instant>,
     /// Whether the stop must be announced once more, when nothing is in flight. A node that has replied to the second
     /// announcement has received every earlier reply, so the end of this node's connections cannot overtake one.
     must_confirm_stop: bool,
@@ -221,8 +220,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             waker: Waker::noop().clone(),
             next_sweep: now,
             next_session_sweep: now,
-            draining: false,
-            replica_writes_awaited_until: Instant(u64::MAX),
+            draining: None,
             must_confirm_stop: false,
         };
         server.replication.begin(&server.cx);
@@ -353,7 +351,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let clients = &mut Clients { connections, wires };
         worked |= replication.turn(cx, clients, links);
         worked |= send_messages(cx, &mut replication.gossip, clients, peers);
-        if !self.draining {
+        if self.draining.is_none() {
             sizes::turn(cx);
         } else if self.must_confirm_stop
             && self.has_nothing_in_flight()
@@ -469,8 +467,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
 
     /// Refuses new requests, and asks the other nodes to forward no more; those in flight are finished.
     pub fn drain(&mut self, wires: &mut dyn Wires) {
-        self.draining = true;
-        self.replica_writes_awaited_until = self.cx.now.after_nanos(REPLICA_DRAIN_NANOS);
+        self.draining = Some(self.cx.now.after_nanos(REPLICA_DRAIN_NANOS));
         self.replication.feeds.drain();
         // The other nodes would not reply to a node that was removed.
         if !self.is_removed() {
@@ -500,11 +497,10 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     }
 
     fn has_nothing_in_flight(&self) -> bool {
-        let is_disk_done = match self.cx.now < self.replica_writes_awaited_until {
+        let is_disk_done = match self.draining.is_none_or(|until| self.cx.now < until) {
             true => self.cx.writes.is_empty() && self.cx.tasks.is_empty(),
             false => {
-                self.cx.writes.are_all_for_other_coordinators()
-                    && self.cx.tasks.len() <= self.cx.merge_count()
+                self.cx.writes.are_all_for_other_coordinators() && !self.cx.tasks.serves_clients()
             }
         };
         is_disk_done

@@ -36,6 +36,7 @@
 //! needs the links. Each service owns its state and gets what it needs of another as an argument.
 
 mod admit;
+mod admit_peer;
 pub(crate) mod anti_entropy;
 mod batching;
 pub(crate) mod clock;
@@ -47,6 +48,7 @@ pub(crate) mod coordinator;
 mod early;
 pub(crate) mod feed;
 pub(crate) mod fence;
+mod forwarded;
 pub(crate) mod gate;
 mod handover;
 pub(crate) mod heartbeats;

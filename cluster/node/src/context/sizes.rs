@@ -28,6 +28,7 @@ use crate::context::Context;
 use crate::context::done::Done;
 use crate::context::groups::{GroupCensus, warn_of_growth};
 use crate::context::quotas::StoredBytes;
+use crate::context::tasks::TaskOwner;
 use crate::metrics::StoredSize;
 
 /// Records in a full sample.
@@ -214,7 +215,7 @@ fn begin_count<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
     let (schema, topology) = (Rc::clone(&cx.schema), Rc::clone(&cx.network.topology));
     let rules = CountingRules::new(&schema, cx.wall);
     let estimates_groups = part < 1.0 && cx.schema.iter().any(|it| it.id.has_items());
-    cx.spawn_as("size estimate", async move {
+    cx.spawn_as(TaskOwner::Client, "size estimate", async move {
         let mut estimates = if estimates_groups { shard.large_groups().await } else { Vec::new() };
         estimates.retain(|it| runs.iter().any(|run| run.contains(it.token)));
         let mut census = GroupCensus::new(estimates);

@@ -26,9 +26,19 @@ use crate::context::done::{Done, Reader, Task};
 /// Slots that are kept while no read is in progress.
 const IDLE_SLOTS_MAX: usize = 256;
 
+/// Whom a task serves. A shard that stops finishes only the work of its own clients.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum TaskOwner {
+    Client,
+    /// A request of another node, or anti-entropy.
+    Peer,
+}
+
 /// All tasks of one shard.
 pub(crate) struct Tasks<D: Disk, R: Runtime> {
-    others: FuturesUnordered<Task>,
+    others: FuturesUnordered<OwnedTask>,
+    /// Each of those with [`TaskOwner::Peer`] has a clone.
+    of_peers: Rc<()>,
     slots: Vec<Slot<D, R>>,
     free: Vec<usize>,
     /// Slots to poll in this loop iteration.
@@ -50,6 +60,7 @@ impl<D: Disk, R: Runtime> Tasks<D, R> {
         let bits = [const { AtomicU64::new(0) }; TASKS_MAX / 64];
         Tasks {
             others: FuturesUnordered::new(),
+            of_peers: Rc::default(),
             slots: Vec::new(),
             free: Vec::new(),
             runnable: VecDeque::new(),
@@ -81,9 +92,16 @@ impl<D: Disk, R: Runtime> Tasks<D, R> {
         ReadWait { _count: Rc::clone(&self.read_waits) }
     }
 
-    /// Adds a task.
-    pub(crate) fn push(&self, task: Task) {
-        self.others.push(task);
+    pub(crate) fn push(&self, owner: TaskOwner, task: Task) {
+        let _peer = matches!(owner, TaskOwner::Peer).then(|| Rc::clone(&self.of_peers));
+        self.others.push(OwnedTask { task, _peer });
+    }
+
+    /// Whether any task has [`TaskOwner::Client`].
+    pub(crate) fn serves_clients(&self) -> bool {
+        let mut readers = self.slots.iter().filter_map(|it| it.reader.as_ref());
+        self.others.len() >= Rc::strong_count(&self.of_peers)
+            || readers.any(|(reader, _)| !matches!(reader, Reader::Peer { .. }))
     }
 
     /// Adds a read from disk.
@@ -97,8 +115,8 @@ impl<D: Disk, R: Runtime> Tasks<D, R> {
         if self.free.is_empty() {
             if self.slots.len() == TASKS_MAX {
                 // A coordinator's own read is not refused at the limit.
-                return self
-                    .push(Box::pin(async { Done::Read(reader, finish(shard, read).await) }));
+                let task = async { Done::Read(reader, finish(shard, read).await) };
+                return self.push(TaskOwner::Client, Box::pin(task));
             }
             let (index, woken) = (self.slots.len(), Arc::clone(&self.woken));
             self.slots.push(Slot {
@@ -157,6 +175,20 @@ async fn finish<D: Disk, R: Runtime>(
     read: Box<PendingRead<D::File>>,
 ) -> Result<Found> {
     read.finish(&shard).await
+}
+
+struct OwnedTask {
+    task: Task,
+    _peer: Option<Rc<()>>,
+}
+
+impl Future for OwnedTask {
+    type Output = Done;
+
+    #[inline]
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Done> {
+        self.task.as_mut().poll(context)
+    }
 }
 
 struct Slot<D: Disk, R: Runtime> {

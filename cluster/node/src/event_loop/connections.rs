@@ -26,7 +26,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             &self.cx.server_info,
             self.connections.budget.clone(),
         );
-        if self.draining {
+        if self.draining.is_some() {
             // It has not sent HELLO, so there is nothing to send yet.
             wire.drain(&mut Vec::new());
         }

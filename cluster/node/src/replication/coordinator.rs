@@ -42,7 +42,7 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::context::answer::{Answer, Origin, PeerRequest};
+use crate::context::answer::{Answer, Origin};
 use crate::context::local::ResolvedOperation;
 use crate::context::mesh::REDIS_CHANGE;
 use crate::context::reply::Target;
@@ -270,33 +270,6 @@ impl Replication {
             let what = "overloaded: cannot forward the request to a replica of the key";
             cx.refuse_later(origin, Failure::new(Status::BUSY, what));
         }
-    }
-
-    /// An operation that another node forwarded; `hops` times in all.
-    pub(in crate::replication) fn execute_forwarded<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        PeerRequest { from, id }: PeerRequest,
-        deadline: Instant,
-        hops: u8,
-        operation: &Request<'_>,
-    ) {
-        let mut reply = (None, cx.network.buffers.take());
-        let target = Target::Forward(&mut reply, from, id);
-        if deadline <= cx.now {
-            let failure = Failure::new(Status::EXPIRED, "the deadline had passed");
-            target.answer(&Answer::Failure(failure));
-        } else if cx.map.shard_of(operation.token()) != cx.map.own() {
-            let failure = Failure::new(Status::UNAVAILABLE, "the key is on another shard");
-            target.answer(&Answer::Failure(failure));
-        } else {
-            self.coordinate(cx, target, deadline, hops, operation);
-        }
-        let (status, body) = reply;
-        if let Some(status) = status {
-            cx.answer_forwarded(from, id, status, &body);
-        }
-        cx.network.buffers.recycle(body);
     }
 
     /// Every write at or below this timestamp is visible to a read of the key.

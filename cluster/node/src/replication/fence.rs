@@ -5,11 +5,10 @@
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
-use annulus_cluster::message::{PeerMessage, ReadResult, Reason, WriteResult};
+use annulus_cluster::message::PeerMessage;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::Token;
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::context::links::Lane;
@@ -33,22 +32,6 @@ impl<D: Disk, R: Runtime> Context<D, R> {
             || fence
                 .written_since(token.partition(self.map.partition_bits()))
                 .is_some_and(|since| epoch < since)
-    }
-
-    /// Refuses a write for which [`Context::is_fenced`] holds. `id` 0: no reply is expected.
-    pub(super) fn refuse_fenced_write(&mut self, coordinator: PeerShard, id: u64) {
-        if id != 0 {
-            let result = WriteResult::Refused(Status::UNAVAILABLE.0, Reason::Epoch);
-            self.network.answer_write(coordinator, id, result);
-        }
-        self.correct(coordinator);
-    }
-
-    /// Refuses a read that was planned with outdated metadata.
-    pub(super) fn refuse_fenced_read(&mut self, coordinator: PeerShard, id: u64) {
-        let result = ReadResult::Refused(super::coordinator::MISROUTED_READ);
-        self.network.post(coordinator, Lane::Foreground, &PeerMessage::ReadDone { id, result });
-        self.correct(coordinator);
     }
 
     /// Sends the present schema to a node with an old topology, at a limited rate.

@@ -4,20 +4,22 @@
 //! acknowledged only when it is visible here, which in `sync` mode means durable. A damaged range is
 //! reported as unknown, never as absent.
 
-mod batches;
-
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::{Census, PeerShard, Tracking};
 use annulus_cluster::coordinator::read::digest;
 use annulus_cluster::linearizable::value;
+use annulus_cluster::message::batch::{Digests, DigestsDone, KeyDigest};
 use annulus_cluster::message::{PeerMessage, ReadResult, Reason, Want, WriteResult};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
-use annulus_engine::model::{Instant, Kind, NamespaceId, Record, RecordRef, Token, VersionVector};
+use annulus_engine::model::{
+    Kind, NamespaceId, Record, RecordRef, Timestamp, Token, VersionVector,
+};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Found, MergedIn, Probe, Shard};
 use annulus_net::server_connection::{Charge, Purpose};
+use annulus_net::wire::codec::Malformed;
 use annulus_net::wire::status::Status;
 
 use crate::context::answer::{Origin, PeerRequest};
@@ -25,12 +27,13 @@ use crate::context::done::{Done, Reader};
 use crate::context::links::Lane;
 use crate::context::memory::UNCHARGED_VALUE_SIZE;
 use crate::context::reply::failure_of;
+use crate::context::tasks::TaskOwner;
 use crate::context::view::{ReplicaStatus, View};
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::{Mode, Namespace, Schema};
-use crate::replication::hints::{Hint, Hints, QuotaFull};
-use crate::replication::succession;
+use crate::replication::hints::{Hints, QuotaFull};
+use crate::replication::{succession, voting};
 
 /// Partitions counted in one step, between requests.
 const COUNTED_AT_ONCE: usize = 64;
@@ -46,38 +49,88 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// Merges a coordinator's write. `id` 0: no reply is expected.
-    pub(super) fn write<D: Disk, R: Runtime>(
+    /// Merges a coordinator's records, and replies once, when all are visible. One refusal ends the request, although the
+    /// records before it stay applied, as they may after any lost reply. `id` 0 is a read repair, which has no reply.
+    pub(super) fn write<'a, D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         from: PeerShard,
         id: u64,
-        deadline: Instant,
-        record: &RecordRef<'_>,
+        deadline_us: u32,
+        records: impl IntoIterator<Item = Result<RecordRef<'a>, Malformed>>,
     ) {
-        let origin = (id != 0).then_some(PeerRequest { from, id });
-        let mode = match cx.check_written_record(from.node, record) {
-            // Registers have messages of their own.
-            Ok(Mode::Linearizable) => {
-                let (status, reason) = (Status::BAD_REQUEST, Reason::Namespace);
-                return self.refuse_peer(cx, from, id, status, reason);
+        let (request, records) = (PeerRequest { from, id }, records.into_iter());
+        let is_alone = records.size_hint().1 == Some(1);
+        let mut sample = WriteSample { began: cx.now, bytes: 0, count: 0, is_put: true };
+        let (mut last, mut must_reply) = (None, id != 0);
+        for record in records {
+            let merged = match &record {
+                Ok(record) => self.merge(cx, request, record, is_alone),
+                Err(_) => Err(invalid(cx, from, (Status::BAD_REQUEST, Reason::Size))),
+            };
+            match (merged, record) {
+                (Ok(Some(MergedIn::Applied(lsn))), Ok(record)) => {
+                    let RecordRef { timestamp, dot, namespace, key, value, .. } = record;
+                    sample.add(key.len() + value.len());
+                    last = Some((Applied { lsn, timestamp, dot }, namespace));
+                }
+                (Ok(merged), _) => must_reply &= merged.is_some(),
+                (Err(refusal), _) => {
+                    if std::mem::take(&mut must_reply) {
+                        cx.network.answer_write(from, id, refusal);
+                    }
+                    break;
+                }
             }
-            Ok(mode) => mode,
-            Err((status, reason)) => return self.refuse_peer(cx, from, id, status, reason),
-        };
+        }
+        if let Some((applied, namespace)) = last {
+            // The other replicas can be a quorum, so the coordinator's own delay would slow no client down.
+            let (not_before, deadline) = (cx.throttle(sample.bytes), cx.deadline_in(deadline_us));
+            let (origin, trace) =
+                (must_reply.then_some(WriteOrigin::Request(Origin::Replica { from, id })), false);
+            let waiting =
+                Waiting { applied, deadline, not_before, sample, namespace, origin, trace };
+            cx.writes.push(waiting);
+        } else if must_reply {
+            cx.acknowledge(from, id);
+        }
+    }
+
+    /// Returns `None` if a task merges the record and replies, which only a request of one record allows.
+    #[inline(always)]
+    fn merge<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        request @ PeerRequest { from, .. }: PeerRequest,
+        record: &RecordRef<'_>,
+        is_alone: bool,
+    ) -> Result<Option<MergedIn>, WriteResult> {
+        let refused = |status: Status| WriteResult::Refused(status.0, Reason::Status);
+        let mode =
+            cx.check_written_record(from.node, record).map_err(|it| invalid(cx, from, it))?;
+        let is_state = mode == Mode::Siblings || record.kind == Kind::Siblings;
+        // Registers have messages of their own.
+        if mode == Mode::Linearizable || (is_state && !is_alone) {
+            return Err(invalid(cx, from, (Status::BAD_REQUEST, Reason::Namespace)));
+        }
         if record.kind == Kind::Siblings && !self.may_merge_state(cx, from.node, record) {
-            let result = WriteResult::Refused(Status::UNAVAILABLE.0, Reason::Status);
-            return origin.map_or((), |_| cx.network.answer_write(from, id, result));
+            return Err(refused(Status::UNAVAILABLE));
         }
-        match self.hints.admit_record(&cx.network.topology, &self.tracking, record) {
-            Ok(hint) => self.merge(cx, mode, origin, deadline, record, hint),
-            Err(QuotaFull) if id != 0 => {
-                let result = WriteResult::Refused(Status::FULL.0, Reason::Status);
-                cx.network.answer_write(from, id, result);
+        let hint = self.hints.admit_record(&cx.network.topology, &self.tracking, record);
+        let hint = hint.map_err(|QuotaFull| refused(Status::FULL))?;
+        let merged = match is_state {
+            true if cx.tasks.len() >= TASKS_MAX => return Err(refused(Status::BUSY)),
+            true => {
+                merge_state(cx, Some(request).filter(|it| it.id != 0), record);
+                None
             }
-            // Read repair: the replicas have the record, or get it by catch-up.
-            Err(QuotaFull) => {}
-        }
+            false => {
+                let merged = cx.store.merge_in(record, cx.wall);
+                Some(merged.map_err(|error| refused(failure_of(&error, "").status))?)
+            }
+        };
+        self.hints.keep(hint.filter(|_| merged != Some(MergedIn::Duplicate)));
+        Ok(merged)
     }
 
     /// Besides its write, a state contains the earlier siblings that its coordinator has.
@@ -98,111 +151,20 @@ impl Replica {
         ) || KeyState::of_record(record).map_or(0, count_new) <= 1
     }
 
-    fn merge<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        mode: Mode,
-        origin: Option<PeerRequest>,
-        deadline: Instant,
-        record: &RecordRef<'_>,
-        hint: Option<Hint>,
-    ) {
-        if mode == Mode::Siblings || record.kind == Kind::Siblings {
-            return self.merge_state(cx, origin, record, hint);
-        }
-        self.merge_blind(cx, origin, deadline, record, hint);
-    }
-
-    fn refuse_peer<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        from: PeerShard,
-        id: u64,
-        status: Status,
-        reason: Reason,
-    ) {
-        cx.metrics.borrow_mut().counters.peer_refused += 1;
-        tracing::warn!(node = from.node.0, ?reason, "refused an invalid record from a peer");
-        if id != 0 {
-            let result = WriteResult::Refused(status.0, reason);
-            cx.network.answer_write(from, id, result);
-        }
-    }
-
     /// Merges a record that a read found on another replica and not here.
     pub(super) fn merge_here<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         record: &RecordRef<'_>,
     ) {
-        let mode = match cx.check_peer_record(record) {
-            Ok(mode) => mode,
+        match cx.check_peer_record(record) {
+            Ok(_) => {
+                let own = PeerShard { node: cx.network.topology.own(), shard: cx.map.own() };
+                self.write(cx, own, 0, 0, [Ok(*record)]);
+            }
             // For example, its namespace was dropped during the read.
-            Err((_, reason)) => return tracing::debug!(?reason, "read repair was skipped"),
-        };
-        if let Ok(hint) = self.hints.admit_record(&cx.network.topology, &self.tracking, record) {
-            self.merge(cx, mode, None, cx.now, record, hint);
+            Err((_, reason)) => tracing::debug!(?reason, "read repair was skipped"),
         }
-    }
-
-    fn merge_blind<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        origin: Option<PeerRequest>,
-        deadline: Instant,
-        record: &RecordRef<'_>,
-        hint: Option<Hint>,
-    ) {
-        match cx.store.merge_in(record, cx.wall) {
-            Ok(MergedIn::Applied(lsn)) => {
-                self.hints.keep(hint);
-                let applied = Applied { lsn, timestamp: record.timestamp, dot: record.dot };
-                let sample = WriteSample::of_record(cx.now, record);
-                acknowledge_when_visible(cx, origin, deadline, applied, record.namespace, sample);
-            }
-            Ok(MergedIn::Duplicate) => {
-                if let Some(PeerRequest { from, id }) = origin {
-                    cx.acknowledge(from, id);
-                }
-            }
-            Err(error) => match origin {
-                Some(PeerRequest { from, id }) => cx.refuse_write(from, id, &error),
-                None => tracing::debug!(%error, "read repair failed"),
-            },
-        }
-    }
-
-    fn merge_state<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        origin: Option<PeerRequest>,
-        record: &RecordRef<'_>,
-        hint: Option<Hint>,
-    ) {
-        if cx.tasks.len() >= TASKS_MAX {
-            // A read repair is dropped: catch-up brings the record later.
-            if let Some(PeerRequest { from, id }) = origin {
-                let result = WriteResult::Refused(Status::BUSY.0, Reason::Status);
-                cx.network.answer_write(from, id, result);
-            }
-            return;
-        }
-        self.hints.keep(hint);
-        let (shard, record) = (cx.store.clone(), record.to_owned());
-        let (token, mut memory) = (cx.merge_token(), Charge::default());
-        if record.value.len() > UNCHARGED_VALUE_SIZE {
-            // The task also holds the stored record and the result. New reads wait while such values fill the account.
-            memory.set(cx.memory(), Purpose::Values, 3 * record.value.len());
-        }
-        cx.spawn(async move {
-            let merged = match shard.merge_in_state(&record.as_ref()).await {
-                Ok(MergedIn::Applied(lsn)) if origin.is_some() => shard.wait_visible(lsn).await,
-                // Nothing waits for a read repair.
-                merged => merged.map(drop),
-            };
-            drop((token, memory));
-            Done::Merged { origin, merged }
-        });
     }
 
     pub(super) fn read<D: Disk, R: Runtime>(
@@ -248,6 +210,49 @@ impl Replica {
         }
     }
 
+    /// Replies with the digests of the keys that this shard holds as a replica and can read without the disk.
+    pub(super) fn read_digests<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        from: PeerShard,
+        request: &Digests<'_>,
+    ) {
+        let Digests { id, epoch, namespace, .. } = *request;
+        let is_linearizable = match cx.served_namespace(from.node, namespace).map(|it| it.mode) {
+            Some(Mode::Lww) => false,
+            Some(Mode::Linearizable) => true,
+            Some(Mode::Siblings) | None => return,
+        };
+        let reply = &mut self.reply;
+        reply.clear();
+        DigestsDone::begin(reply, id);
+        for element in request.keys() {
+            let Ok((token, key)) = element else { return cx.count_peer_refusal(from) };
+            let partition = token.partition(cx.map.partition_bits());
+            let mut found = None;
+            let as_of = if is_linearizable {
+                voting::votes_at_once(cx, epoch, token).then_some(Timestamp::ZERO)
+            } else if cx.map.is_own(partition)
+                && !cx.is_fenced(epoch, token)
+                && !cx.lacks_data_of(partition, namespace)
+            {
+                let ReplicaStatus { as_of, is_primary } =
+                    cx.replica_freshness(&self.tracking, partition);
+                is_primary.then_some(as_of)
+            } else {
+                None
+            };
+            if let Some(as_of) = as_of
+                && let Probe::Done(Ok(digest)) =
+                    cx.store.probe(token, namespace, key, |it| it.as_ref().map_or(Ok(0), digest))
+            {
+                found = Some(KeyDigest { as_of, digest });
+            }
+            DigestsDone::push(reply, found);
+        }
+        cx.network.outbox.post_bytes(from, Lane::Foreground, reply);
+    }
+
     /// A read from disk for another node is done.
     pub(crate) fn read_done<D: Disk, R: Runtime>(
         &mut self,
@@ -282,21 +287,38 @@ impl Replica {
     }
 }
 
-/// Queues the reply to writes of another coordinator, the last of which is `applied`.
-fn acknowledge_when_visible<D: Disk, R: Runtime>(
-    cx: &mut Context<D, R>,
+#[cold]
+fn invalid<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    from: PeerShard,
+    (status, reason): (Status, Reason),
+) -> WriteResult {
+    cx.metrics.borrow_mut().counters.peer_refused += 1;
+    tracing::warn!(node = from.node.0, ?reason, "refused an invalid record from a peer");
+    WriteResult::Refused(status.0, reason)
+}
+
+#[inline(never)]
+fn merge_state<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
     origin: Option<PeerRequest>,
-    deadline: Instant,
-    applied: Applied,
-    namespace: NamespaceId,
-    sample: WriteSample,
+    record: &RecordRef<'_>,
 ) {
-    // The other replicas can be a quorum, so the coordinator's own delay would slow no client down.
-    let not_before = cx.throttle(sample.bytes);
-    let origin =
-        origin.map(|PeerRequest { from, id }| WriteOrigin::Request(Origin::Replica { from, id }));
-    let trace = false;
-    cx.writes.push(Waiting { applied, deadline, not_before, sample, namespace, origin, trace });
+    let (shard, record) = (cx.store.clone(), record.to_owned());
+    let (token, mut memory) = (cx.merge_token(), Charge::default());
+    if record.value.len() > UNCHARGED_VALUE_SIZE {
+        // The task also holds the stored record and the result. New reads wait while such values fill the account.
+        memory.set(cx.memory(), Purpose::Values, 3 * record.value.len());
+    }
+    cx.spawn_for(TaskOwner::Peer, async move {
+        let merged = match shard.merge_in_state(&record.as_ref()).await {
+            Ok(MergedIn::Applied(lsn)) if origin.is_some() => shard.wait_visible(lsn).await,
+            // Nothing waits for a read repair.
+            merged => merged.map(drop),
+        };
+        drop((token, memory));
+        Done::Merged { origin, merged }
+    });
 }
 
 /// A record as other nodes see it: a siblings state complete with its partition's version vector, a

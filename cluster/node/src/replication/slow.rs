@@ -15,6 +15,7 @@ use crate::commands::{AdminRequest, SilentNode, SlowLog, SlowQuery, SlowReply};
 use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
+use crate::context::tasks::TaskOwner;
 use crate::replication::Replication;
 use crate::replication::commands::{Commands, to_json};
 use crate::replication::coordinator::forward::PendingReply;
@@ -40,7 +41,7 @@ impl Commands<'_> {
             |node| log_of(node, self.forwards.send_to_member(cx, node, deadline, name, &arguments));
         let replies = join_all(others.into_iter().map(send).collect::<Vec<_>>());
         let own = cx.slow_log_of_node(&query);
-        cx.spawn_as("slow log", async move {
+        cx.spawn_as(TaskOwner::Client, "slow log", async move {
             let (own, replies) = join(own, replies).await;
             let (mut logs, mut not_reporting) = (vec![own], Vec::new());
             for reply in replies {
@@ -61,7 +62,9 @@ impl Commands<'_> {
         query: &SlowQuery,
     ) {
         let log = cx.slow_log_of_node(query);
-        cx.spawn_as("slow log", async move { Done::Admin { origin, reply: to_json(&log.await) } });
+        cx.spawn_as(TaskOwner::Client, "slow log", async move {
+            Done::Admin { origin, reply: to_json(&log.await) }
+        });
     }
 }
 

@@ -15,6 +15,7 @@ use crate::commands::{AdminRequest, SLOW_ROWS_MAX, SlowQuery, SlowReply, SlowReq
 use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
+use crate::context::tasks::TaskOwner;
 use crate::frontend::access::readable_namespaces;
 
 /// The entries that GET returns without a count, as in Redis.
@@ -72,7 +73,7 @@ impl Slowlog {
     ) {
         let query = SlowQuery { readable: readable_namespaces(&cx.schema, user), ..self.query() };
         let log = cx.slow_log_of_node(&query);
-        cx.spawn_as("slow log", async move {
+        cx.spawn_as(TaskOwner::Client, "slow log", async move {
             let mut requests = SlowReply::new(vec![log.await], &query).requests;
             let mut out = Vec::new();
             // These types are the same in both versions of the protocol.

@@ -49,9 +49,6 @@ impl Replica {
         if !is_member || *id == 0 {
             return cx.count_peer_refusal(from);
         }
-        if cx.is_fenced(*epoch, record.token) {
-            return cx.refuse_fenced_write(*origin, *id);
-        }
         if *is_first {
             let partition = record.token.partition(cx.map.partition_bits());
             let replicas = replicas_of(&cx.network.topology, partition);
@@ -73,7 +70,7 @@ impl Replica {
                 }
             }
         }
-        self.write(cx, *origin, *id, cx.deadline_in(*deadline_us), record);
+        self.write(cx, *origin, *id, *deadline_us, [Ok(*record)]);
     }
 }
 

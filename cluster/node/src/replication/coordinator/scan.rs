@@ -28,6 +28,7 @@ use crate::context::memory::{reserve, try_reserve};
 use crate::context::mesh::overloaded;
 use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, Quorum};
 use crate::context::serving::RequestKind;
+use crate::context::tasks::TaskOwner;
 use crate::context::timing::Label;
 use crate::context::wait_queue::{Attempt, Blocked, WaitReason};
 use crate::metadata::namespaces::Mode;
@@ -147,7 +148,7 @@ fn read_local_page<D: Disk, R: Runtime>(cx: &mut Context<D, R>, mut request: Pag
             // The replicas are chosen again afterwards, because the topology may change meanwhile.
             let memory = reserve(cx, purpose, bytes, deadline);
             request.waiting_since = Some(began);
-            return cx.spawn_as("scan", async move {
+            return cx.spawn_as(TaskOwner::Client, "scan", async move {
                 let _wait = wait;
                 Done::Scan(Box::new((request, PageStep::Reserved(memory.await))))
             });
@@ -158,7 +159,7 @@ fn read_local_page<D: Disk, R: Runtime>(cx: &mut Context<D, R>, mut request: Pag
     let page = page_of(cx, &request.scan());
     cx.timings.enter(Some(&request.origin), Stage::Disk);
     let shard = cx.store.clone();
-    cx.spawn_as("scan", async move {
+    cx.spawn_as(TaskOwner::Client, "scan", async move {
         let _wait = wait;
         let (local, last) =
             match local::read(&shard, &request.scan(), &replicas, &format, page).await {

@@ -20,6 +20,7 @@ use crate::commands::error::AdminError;
 use crate::context::Context;
 use crate::context::done::Done;
 use crate::context::feed::{Poll, PollStep};
+use crate::context::tasks::TaskOwner;
 use crate::replication::Replication;
 
 /// What a member knows about the time of a cursor. The number is sent in the field `slowest_node` of the reply to
@@ -75,7 +76,7 @@ pub(super) fn query_members<D: Disk, R: Runtime>(
     own: Witness,
 ) {
     let mut replies = present::query_members(replication, cx, &poll, &[]);
-    cx.spawn_as("change feed", async move {
+    cx.spawn_as(TaskOwner::Client, "change feed", async move {
         let (mut is_denied, mut silent) = (own == Witness::Denies, None);
         let checked = loop {
             match replies.next().await {

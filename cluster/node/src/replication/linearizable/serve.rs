@@ -31,6 +31,7 @@ use crate::context::answer::{Origin, PeerRequest};
 use crate::context::done::{Done, KeyRead};
 use crate::context::links::Lane;
 use crate::context::reply::failure_of;
+use crate::context::tasks::TaskOwner;
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, Network, TASKS_MAX};
 use crate::metadata::namespaces::Mode;
@@ -166,9 +167,10 @@ impl Keys {
         if cx.tasks.len() >= TASKS_MAX {
             return Err(Refusal::Status(Status::BUSY));
         }
-        let shard = cx.store.clone();
+        let (shard, owner) =
+            (cx.store.clone(), query.from.map_or(TaskOwner::Client, |_| TaskOwner::Peer));
         if let Some(read) = pending {
-            cx.spawn(async move {
+            cx.spawn_for(owner, async move {
                 let found = read.finish(&shard).await;
                 query.done(found.map(|found| found.record().map(|it| it.to_owned())))
             });
@@ -178,7 +180,7 @@ impl Keys {
             self.held.promise_waits(token, ballot);
         }
         let (key, must_sync) = (key.to_vec(), must_sync(cx));
-        cx.spawn(async move {
+        cx.spawn_for(owner, async move {
             let found = async {
                 if let Some(ceiling) = ceiling {
                     shard.wait_durable(ceiling).await?;
@@ -452,9 +454,9 @@ fn accept<D: Disk, R: Runtime>(
     promises.borrow_mut().accepted(record.token, record.timestamp, from.node, until);
     if must_sync(cx) {
         let shard = cx.store.clone();
-        cx.spawn(
-            async move { Done::AcceptSynced { from, id, synced: shard.wait_durable(lsn).await } },
-        );
+        cx.spawn_for(TaskOwner::Peer, async move {
+            Done::AcceptSynced { from, id, synced: shard.wait_durable(lsn).await }
+        });
         return None;
     }
     // Two other replicas are a majority, so delaying only the proposer's own vote would slow no client down.

@@ -1,4 +1,4 @@
-//! Splits partitions in two while the shard serves requests, and handles messages while some nodes have split
+//! Splits partitions in two while the shard serves requests. `admit_peer` handles messages while some nodes have split
 //! theirs and others have not.
 //!
 //! ```text
@@ -15,18 +15,12 @@
 //! when it receives the topology.
 
 use annulus_cluster::NodeId;
-use annulus_cluster::anti_entropy::PeerShard;
-use annulus_cluster::message::envelope::Fit;
-use annulus_cluster::message::{KeyResult, PeerMessage, ReadResult, Reason, WriteResult};
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::context::peers::PeerEvent;
 use crate::replication::BOOT_EPOCHS_PER_START;
-use crate::replication::coordinator::MISROUTED_READ;
-use crate::replication::coordinator::operations::Operations;
 use crate::replication::linearizable::Keys;
 
 /// Splits the shard's partitions if the topology has more; `reopenings`: how often the shard was reopened.
@@ -76,82 +70,4 @@ pub(in crate::replication) fn is_any_splitting<D: Disk, R: Runtime>(
     replicas.iter().any(|node| {
         cx.network.peers.split_due(*node) > Some(cx.now) && cx.network.peers.is_linked(*node)
     })
-}
-
-/// Whether to accept a message of a shard with this many splits. A refused sender that waits gets a reply.
-#[inline]
-pub(in crate::replication) fn is_fit<D: Disk, R: Runtime>(
-    cx: &mut Context<D, R>,
-    operations: &mut Operations,
-    keys: &mut Keys,
-    from: PeerShard,
-    theirs: u32,
-    message: &PeerMessage<'_>,
-) -> bool {
-    let is_awaited = cx.network.peers.is_splitting();
-    (theirs == cx.map.partitioning().splits && !is_awaited)
-        || look_at_splits(cx, operations, keys, from, theirs, message)
-}
-
-#[cold]
-fn look_at_splits<D: Disk, R: Runtime>(
-    cx: &mut Context<D, R>,
-    operations: &mut Operations,
-    keys: &mut Keys,
-    from: PeerShard,
-    theirs: u32,
-    message: &PeerMessage<'_>,
-) -> bool {
-    let ours = cx.map.partitioning().splits;
-    if theirs < ours {
-        cx.correct(from);
-    } else if cx.network.peers.split_due(from.node).is_some() {
-        cx.network.peers.note(cx.now, from.node, PeerEvent::SplitReported);
-    }
-    match message.fit(theirs, ours) {
-        Fit::Taken => {
-            if let PeerMessage::Write { record, .. }
-            | PeerMessage::Relay { record, .. }
-            | PeerMessage::KeyAccept { record, .. } = message
-                && theirs < ours
-                && cx.check_peer_record(record).is_ok()
-            {
-                // If this fails, other nodes report it partition by partition.
-                let _ = cx.store.note_pre_split_record(record, ours - theirs);
-            }
-            true
-        }
-        Fit::Refused => {
-            refuse_split(cx, operations, keys, from, message);
-            false
-        }
-        Fit::Dropped => false,
-    }
-}
-
-fn refuse_split<D: Disk, R: Runtime>(
-    cx: &mut Context<D, R>,
-    operations: &mut Operations,
-    keys: &mut Keys,
-    from: PeerShard,
-    message: &PeerMessage<'_>,
-) {
-    let status = Status::UNAVAILABLE.0;
-    match message {
-        PeerMessage::Write { id, .. } | PeerMessage::KeyAccept { id, .. } if *id != 0 => {
-            let result = WriteResult::Refused(status, Reason::Epoch);
-            cx.network.answer_write(from, *id, result);
-        }
-        PeerMessage::Relay { origin, id, .. } => {
-            let result = WriteResult::Refused(status, Reason::Epoch);
-            cx.network.answer_write(*origin, *id, result);
-        }
-        PeerMessage::ReadDone { id, .. } => {
-            operations.read_done(cx, from.node, *id, &ReadResult::Refused(MISROUTED_READ));
-        }
-        PeerMessage::KeySaid { id, ballot, .. } => {
-            keys.handle_reply(cx, from.node, *id, *ballot, &KeyResult::Refused(status));
-        }
-        _ => {}
-    }
 }

@@ -34,6 +34,7 @@ use annulus_engine::shard::{Ingest, MergedIn, ScanRequest, Shard};
 use crate::context::done::{Done, MergedPage};
 use crate::context::late::LateRecords;
 use crate::context::links::Lane;
+use crate::context::tasks::TaskOwner;
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Mode;
 use crate::replication::replica::{outgoing, with_header};
@@ -210,7 +211,7 @@ impl CatchUp {
             cx.schema.iter().map(|namespace| (namespace.id, namespace.mode)).collect();
         let late = cx.late.clone();
         let (shard, runtime, raw) = (cx.store.clone(), cx.runtime.clone(), raw.to_vec());
-        cx.spawn_as("catch-up", async move {
+        cx.spawn_as(TaskOwner::Peer, "catch-up", async move {
             let mut page = MergedPage { last: Lsn(0), merged: 0, is_spoiled: false, ingest, next };
             let merged = merge_page(&shard, &runtime, &raw, &modes, &late, &mut page).await;
             drop(token);
@@ -363,7 +364,7 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
     let range = TokenRange { first, last: range.last };
     let (shard, incarnation) = (cx.store.clone(), cx.store.incarnation(partition));
     let schema = Rc::clone(&cx.schema);
-    cx.spawn_as("catch-up", async move {
+    cx.spawn_as(TaskOwner::Peer, "catch-up", async move {
         let mut page = RecordPage::new();
         let mut last_namespace = NamespaceId(0);
         let (mut next, mut scanned_bytes) = (None, 0);

@@ -35,6 +35,7 @@ use crate::commands::loss::is_replaced;
 use crate::context::Context;
 use crate::context::done::{Done, FilledPage};
 use crate::context::late::LateRecords;
+use crate::context::tasks::TaskOwner;
 use crate::health::Fault;
 use crate::metadata::namespaces::Mode;
 use crate::replication::streaming::session::{
@@ -237,7 +238,9 @@ impl Rebuild {
         };
         filling.session.merging = true;
         let (id, raw) = (*id, raw.to_vec());
-        cx.spawn_as("rebuild", async move { Done::Rebuilt { id, page: page.merge(&raw).await } });
+        cx.spawn_as(TaskOwner::Peer, "rebuild", async move {
+            Done::Rebuilt { id, page: page.merge(&raw).await }
+        });
     }
 
     /// A page has been merged.

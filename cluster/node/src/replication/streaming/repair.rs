@@ -33,6 +33,7 @@ use annulus_engine::shard::{ScanRequest, Shard, Touch};
 
 use crate::context::done::Done;
 use crate::context::links::Lane;
+use crate::context::tasks::TaskOwner;
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Schema;
 use crate::replication::ids::{PageId, RepairId};
@@ -415,7 +416,7 @@ impl Repair {
     ) {
         let (shard, schema) = (cx.store.clone(), Rc::clone(&cx.schema));
         let repairer = Rc::clone(repairer);
-        cx.spawn_as("repair", async move {
+        cx.spawn_as(TaskOwner::Peer, "repair", async move {
             let mut bytes = 0;
             let request =
                 ScanRequest { range, after: None, namespace: None, newer_than: Timestamp::ZERO };
@@ -531,7 +532,7 @@ impl Repair {
         let mut seen = Vec::new();
         cx.store.with_seen(partition, |set| set.encode(&mut seen));
         let (shard, incarnation) = (cx.store.clone(), cx.store.incarnation(partition));
-        cx.spawn_as("repair", async move {
+        cx.spawn_as(TaskOwner::Peer, "repair", async move {
             let mut page = RecordPage::new();
             for token in tokens {
                 let range = TokenRange { first: token, last: token };
@@ -611,7 +612,7 @@ impl Repair {
             votes: Rc::clone(&self.votes),
         };
         let (raw, id) = (raw.to_vec(), id.encode());
-        cx.spawn_as("repair", async move {
+        cx.spawn_as(TaskOwner::Peer, "repair", async move {
             let merged = merge.page(&raw).await;
             Done::RepairMerged { from, id, merged }
         });

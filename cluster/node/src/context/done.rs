@@ -12,7 +12,6 @@ use annulus_cluster::coordinator::{OpId, WriteOp};
 use annulus_cluster::message::Want;
 use annulus_cluster::repair::{ReadId, Repairer};
 use annulus_engine::Error;
-use annulus_engine::log::Lsn;
 use annulus_engine::model::{
     Instant, NamespaceId, Record, Timestamp, Token, VersionVector, WallMicros,
 };
@@ -147,7 +146,7 @@ pub(crate) enum Done {
     /// A page of a rebuild was merged.
     Rebuilt {
         id: u64,
-        page: annulus_engine::Result<FilledPage>,
+        page: annulus_engine::Result<MergedPage>,
     },
     /// A rebuilt range was marked as complete.
     RebuildCleared {
@@ -241,8 +240,6 @@ pub(crate) struct SwitchReply {
 /// The result of merging a page.
 #[derive(Debug)]
 pub(crate) struct MergedPage {
-    /// The last write.
-    pub(crate) last: Lsn,
     /// Number of records that were new here.
     pub(crate) merged: u64,
     /// A key must be repaired first.
@@ -250,15 +247,6 @@ pub(crate) struct MergedPage {
     /// Holds the session's records that go straight to tables, until the last page.
     pub(crate) ingest: Option<annulus_engine::shard::Ingest>,
     /// Where the next page begins.
-    pub(crate) next: Next,
-}
-
-/// The result of merging a page.
-#[derive(Debug)]
-pub(crate) struct FilledPage {
-    /// Number of records that were new here.
-    pub(crate) merged: u64,
-    /// Where the next page begins; `None` at the end of the range.
     pub(crate) next: Next,
 }
 

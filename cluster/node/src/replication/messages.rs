@@ -218,10 +218,11 @@ impl Replication {
             PeerMessage::SyncPage { id, .. } => match PageId::decode(*id) {
                 PageId::Repair(id) => self.repair.take_page(cx, from, id, message, raw),
                 PageId::Session(id) if self.rebuild.awaits(id) => {
-                    self.rebuild.take_page(cx, from, message, raw);
+                    self.rebuild.take_page(cx, PeerRequest { from, id }, message, raw);
                 }
-                PageId::Session(_) => {
-                    self.catch_up.take_page(cx, &mut self.replica.tracking, from, message, raw);
+                PageId::Session(id) => {
+                    let (tracking, reply) = (&mut self.replica.tracking, PeerRequest { from, id });
+                    self.catch_up.take_page(cx, tracking, reply, message, raw);
                 }
             },
             PeerMessage::Settings { client, peer, generation, schema } => {

@@ -8,6 +8,7 @@
 //! ```
 
 pub(crate) mod catch_up;
+mod page;
 pub(crate) mod rebuild;
 pub(crate) mod repair;
 pub(crate) mod session;

@@ -24,23 +24,21 @@ use annulus_cluster::anti_entropy::{PeerShard, Tracking};
 use annulus_cluster::message::{PeerMessage, RecordPage};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
-use annulus_engine::log::Lsn;
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::seen::SeenSet;
 use annulus_engine::model::{Kind, NamespaceId, PartitionId, RecordRef, Token, TokenRange};
 use annulus_engine::runtime::Runtime;
-use annulus_engine::shard::{Ingest, MergedIn, ScanRequest, Shard};
+use annulus_engine::shard::{Ingest, MergedIn, ScanRequest};
 
+use crate::context::answer::PeerRequest;
 use crate::context::done::{Done, MergedPage};
-use crate::context::late::LateRecords;
 use crate::context::links::Lane;
 use crate::context::tasks::TaskOwner;
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Mode;
 use crate::replication::replica::{outgoing, with_header};
-use crate::replication::streaming::session::{
-    LatePageAction, Session, page_message, wait_for_room,
-};
+use crate::replication::streaming::page::ReceivedPage;
+use crate::replication::streaming::session::{LatePageAction, Session, page_message};
 use crate::replication::streaming::throttle::Throttle;
 
 /// Target size of a page, in bytes.
@@ -50,8 +48,6 @@ const PAGE_BYTES_RANGE: std::ops::RangeInclusive<u32> = (4 << 10)..=(4 << 20);
 /// A page ends after records of this many times its size were scanned, even if the receiver has them all.
 /// Otherwise the scan of a large partition would outlast the receiver's timeout, and begin again.
 const SCANNED_PAGES_MAX: usize = 32;
-/// Records merged between two yields, about 50 us: requests do not wait for a whole page.
-const RECORDS_AT_ONCE: usize = 32;
 
 /// A session and its progress.
 #[derive(Debug)]
@@ -59,8 +55,6 @@ pub(in crate::replication) struct Fetch {
     pub(in crate::replication) session: Session,
     /// The seen set that came with the first page.
     adopted: Option<SeenSet>,
-    /// The last write merged so far.
-    last: Lsn,
     /// A record could not be merged yet: the seen set must not be adopted.
     is_spoiled: bool,
     /// The request for the next page waits for the throttle.
@@ -141,7 +135,6 @@ impl CatchUp {
         let mut fetch = Fetch {
             session,
             adopted: None,
-            last: Lsn(0),
             is_spoiled: false,
             is_held: false,
             ingest: None,
@@ -157,38 +150,19 @@ impl CatchUp {
         &mut self,
         cx: &mut Context<D, R>,
         tracking: &mut Tracking,
-        from: PeerShard,
+        PeerRequest { from, id }: PeerRequest,
         message: &PeerMessage<'_>,
         raw: &[u8],
     ) {
-        let PeerMessage::SyncPage { id, records, next, seen, .. } = message else {
-            unreachable!("dispatched by its kind")
-        };
-        // Everything is validated before anything is merged.
-        let (mut refused, mut lww_bytes) = (None, 0);
-        for record in records.iter() {
-            match cx.check_peer_record(&record) {
-                Ok(Mode::Lww) => lww_bytes += record.key.len() + record.value.len(),
-                Ok(Mode::Siblings | Mode::Linearizable) => {}
-                Err((_, reason)) => {
-                    refused = Some(reason);
-                    break;
-                }
-            }
-        }
         // A late or duplicate page.
-        let Some(fetch) = self.sessions.iter_mut().find(|fetch| fetch.session.awaits(*id, from))
+        let Some(fetch) = self.sessions.iter_mut().find(|fetch| fetch.session.awaits(id, from))
         else {
             return;
         };
-        let id = *id;
-        let seen = match SeenSet::decode(seen) {
-            Ok(seen) if refused.is_none() => seen,
-            _ => {
-                tracing::warn!(node = from.node.0, ?refused, "refused an invalid catch-up page");
-                return self.end(cx, tracking, id, false);
-            }
+        let Some(page) = ReceivedPage::check(cx, from, message, raw) else {
+            return self.end(cx, tracking, id, false);
         };
+        let ReceivedPage { ref seen, ref next, lww_bytes, .. } = page;
         // The first page's seen set is adopted at the end. A helper that has seen less since then has crashed
         // or dropped its records, so its later pages prove nothing.
         if !seen.covers(fetch.adopted.get_or_insert_with(|| seen.clone())) {
@@ -201,22 +175,13 @@ impl CatchUp {
         }
         let (partition, mut ingest) = (fetch.session.partition, fetch.ingest.take());
         if !fetch.has_ingested && !fetch.is_spoiled && !self.interrupted.contains(&partition) {
-            let bytes = fetch.bytes_ahead(lww_bytes, next.map(|it| it.0), cx.map.partition_bits());
+            let bytes =
+                fetch.bytes_ahead(lww_bytes, next.as_ref().map(|it| it.0), cx.map.partition_bits());
             ingest = cx.store.begin_ingest(partition, bytes);
             fetch.has_ingested = ingest.is_some();
         }
-        let token = cx.merge_token();
-        let next = next.map(|(token, namespace, key)| (token, namespace, key.to_vec()));
-        let modes: Vec<(NamespaceId, Mode)> =
-            cx.schema.iter().map(|namespace| (namespace.id, namespace.mode)).collect();
-        let late = cx.late.clone();
-        let (shard, runtime, raw) = (cx.store.clone(), cx.runtime.clone(), raw.to_vec());
         cx.spawn_as(TaskOwner::Peer, "catch-up", async move {
-            let mut page = MergedPage { last: Lsn(0), merged: 0, is_spoiled: false, ingest, next };
-            let merged = merge_page(&shard, &runtime, &raw, &modes, &late, &mut page).await;
-            drop(token);
-            let merged = merged.map(|()| page);
-            Done::SyncMerged { id, merged }
+            Done::SyncMerged { id, merged: merge_page(page, ingest).await }
         });
     }
 
@@ -239,7 +204,6 @@ impl CatchUp {
                 return self.end(cx, tracking, id, false);
             }
         };
-        fetch.last = fetch.last.max(page.last);
         fetch.is_spoiled |= page.is_spoiled;
         fetch.ingest = page.ingest;
         cx.metrics.borrow_mut().counters.synced_records += page.merged;
@@ -251,7 +215,6 @@ impl CatchUp {
             return self.end(cx, tracking, id, false);
         }
         let seen = fetch.adopted.take().expect("the first page has set it");
-        debug_assert!(fetch.last <= cx.store.visible(), "a page ends when it is visible");
         let adopted = cx.store.adopt_seen(partition, &seen);
         match &adopted {
             Ok(lsn) => tracking.note_adopted(partition, lsn.0),
@@ -412,80 +375,33 @@ pub(crate) fn send_page<D: Disk, R: Runtime>(
     }
 }
 
-/// Merges the records of a page in order and waits until all of them are visible, or left to the session's ingestion.
+/// Merges the records that this replica has not seen, or leaves them to the session's ingestion.
 async fn merge_page<D: Disk, R: Runtime>(
-    shard: &Shard<D, R>,
-    runtime: &R,
-    raw: &[u8],
-    modes: &[(NamespaceId, Mode)],
-    late: &LateRecords,
-    page: &mut MergedPage,
-) -> Result<(), Error> {
-    let Ok(PeerMessage::SyncPage { records, .. }) = PeerMessage::decode(raw) else {
-        unreachable!("these bytes were decoded on receipt");
-    };
-    for (at, record) in records.iter().enumerate() {
-        if at % RECORDS_AT_ONCE == RECORDS_AT_ONCE - 1 {
-            runtime.yield_now().await;
-        }
-        let mode = modes.iter().find(|(id, _)| *id == record.namespace).map(|(_, mode)| *mode);
-        let siblings = record.kind == Kind::Siblings || mode == Some(Mode::Siblings);
-        let result = loop {
-            let result = match mode {
-                _ if siblings => shard.merge_in_state(&record).await,
-                Some(Mode::Linearizable) => {
-                    merge_register(shard, runtime, late, &record, page).await
-                }
-                _ => match &mut page.ingest {
-                    Some(ingest) => shard.merge_into(ingest, &record, runtime.wall()),
-                    None => shard.merge_in(&record, runtime.wall()),
-                },
+    page: ReceivedPage<D, R>,
+    mut ingest: Option<Ingest>,
+) -> Result<MergedPage, Error> {
+    let (shard, mut is_spoiled) = (&page.shard, false);
+    let merge = async |record: &RecordRef<'_>, mode| match (mode, &mut ingest) {
+        (Mode::Siblings, _) => shard.merge_in_state(record).await,
+        (Mode::Lww, Some(ingest)) => shard.merge_into(ingest, record, page.runtime.wall()),
+        (Mode::Lww, None) => shard.merge_in(record, page.runtime.wall()),
+        (Mode::Linearizable, _) => {
+            let found = match shard.get_taken(record.token, record.namespace, record.key).await {
+                Err(Error::Corrupt { .. }) => None,
+                found => found?,
             };
-            match result {
-                Err(Error::Busy { .. }) => {
-                    wait_for_room(runtime).await;
-                }
-                result => break result,
-            }
-        };
-        if let MergedIn::Applied(lsn) = result? {
-            page.last = page.last.max(lsn);
-            page.merged += 1;
+            let merged = page.merge_register(record, found)?;
+            is_spoiled |= merged.is_none();
+            Ok(merged.unwrap_or(MergedIn::Duplicate))
         }
-    }
+    };
+    let merged = page.apply(page.records(), merge).await?;
     // A spoiled session adopts nothing, so the next one fetches the ingested records again.
-    if let Some(mut ingest) = page.ingest.take().filter(|_| !page.is_spoiled) {
-        if page.next.is_some() {
-            ingest.write().await?;
-            page.ingest = Some(ingest);
-        } else {
-            ingest.commit().await?;
-        }
+    let mut ingest = ingest.filter(|_| !is_spoiled);
+    if let Some(ingest) = ingest.take_if(|_| page.next.is_none()) {
+        ingest.commit().await?;
+    } else if let Some(ingest) = &mut ingest {
+        ingest.write().await?;
     }
-    shard.wait_visible(page.last).await
-}
-
-/// Merges a record of a register if it is newer and no promise forbids it.
-async fn merge_register<D: Disk, R: Runtime>(
-    shard: &Shard<D, R>,
-    runtime: &R,
-    late: &LateRecords,
-    record: &RecordRef<'_>,
-    page: &mut MergedPage,
-) -> Result<MergedIn, Error> {
-    let found = shard.get_taken(record.token, record.namespace, record.key).await;
-    match found {
-        Ok(Some(found)) if found.as_ref().version() >= record.version() => {
-            return Ok(MergedIn::Duplicate);
-        }
-        Ok(_) | Err(Error::Corrupt { .. }) => {}
-        Err(error) => return Err(error),
-    }
-    match late.merge(shard, record, runtime.wall())? {
-        Some(lsn) => Ok(MergedIn::Applied(lsn)),
-        None => {
-            page.is_spoiled = true;
-            Ok(MergedIn::Duplicate)
-        }
-    }
+    Ok(MergedPage { merged, is_spoiled, ingest, next: page.next })
 }

@@ -14,33 +14,31 @@
 //! returned. During a rebuild the partition's purge floor does not advance, so that tombstones of the
 //! meantime still cover what an older page brings back.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::anti_entropy::{Floor, PeerShard, Tracking};
+use annulus_cluster::anti_entropy::{Floor, Tracking};
 use annulus_cluster::message::PeerMessage;
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
-use annulus_engine::log::Lsn;
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::seen::SeenSet;
 use annulus_engine::model::{
     Dot, Instant, Kind, NamespaceId, PartitionId, Record, RecordRef, Timestamp, Token, TokenRange,
 };
 use annulus_engine::runtime::Runtime;
-use annulus_engine::shard::{MergedIn, ScanRequest, Shard};
+use annulus_engine::shard::{MergedIn, ScanRequest};
 
 use crate::commands::loss::is_replaced;
 use crate::context::Context;
-use crate::context::done::{Done, FilledPage};
-use crate::context::late::LateRecords;
+use crate::context::answer::PeerRequest;
+use crate::context::done::{Done, MergedPage};
 use crate::context::tasks::TaskOwner;
 use crate::health::Fault;
 use crate::metadata::namespaces::Mode;
-use crate::replication::streaming::session::{
-    LatePageAction, Session, StreamPosition, wait_for_room,
-};
+use crate::replication::streaming::page::ReceivedPage;
+use crate::replication::streaming::session::{LatePageAction, Session, StreamPosition};
 
 /// Target size of a page, in bytes.
 const PAGE_BYTES: u32 = 256 << 10;
@@ -194,52 +192,32 @@ impl Rebuild {
     pub(in crate::replication) fn take_page<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        from: PeerShard,
+        PeerRequest { from, id }: PeerRequest,
         message: &PeerMessage<'_>,
         raw: &[u8],
     ) {
-        let PeerMessage::SyncPage { id, records, next, seen, .. } = message else {
-            unreachable!("dispatched by its kind")
-        };
-        let is_sound = records.iter().all(|record| cx.check_peer_record(&record).is_ok());
         let filling = self.filling.as_mut().expect("the caller has checked `awaits`");
         // A duplicate, or not from the helper.
-        if !filling.session.awaits(*id, from) {
+        if !filling.session.awaits(id, from) {
             return;
         }
-        let their_seen = match SeenSet::decode(seen) {
-            Ok(seen) if is_sound => seen,
-            _ => {
-                cx.count_peer_refusal(from);
-                return self.end(cx, false);
-            }
+        let Some(page) = ReceivedPage::check(cx, from, message, raw) else {
+            return self.end(cx, false);
         };
         // A helper that lacks writes cannot show what is missing here.
         let own = cx.store.identity().node;
         let is_covered = filling.seen.iter().all(|(origin, here)| {
             let elsewhere = filling.elsewhere.as_ref().filter(|_| origin == own);
-            their_seen.of(origin).covers(here)
-                || elsewhere.is_some_and(|it| their_seen.of(own).covers(it.of(own)))
+            page.seen.of(origin).covers(here)
+                || elsewhere.is_some_and(|it| page.seen.of(own).covers(it.of(own)))
         });
         if !is_covered {
             return self.end(cx, false);
         }
-        let modes = cx.schema.iter().map(|namespace| (namespace.id, namespace.mode)).collect();
-        let next = next.map(|(token, namespace, key)| (token, namespace, key.to_vec()));
-        let page = Page {
-            late: cx.late.clone(),
-            shard: cx.store.clone(),
-            runtime: cx.runtime.clone(),
-            range: filling.range,
-            place: filling.session.place.clone(),
-            next,
-            seen: their_seen,
-            modes,
-        };
         filling.session.merging = true;
-        let (id, raw) = (*id, raw.to_vec());
+        let (range, place) = (filling.range, filling.session.place.clone());
         cx.spawn_as(TaskOwner::Peer, "rebuild", async move {
-            Done::Rebuilt { id, page: page.merge(&raw).await }
+            Done::Rebuilt { id, page: page.rebuild(range, place).await }
         });
     }
 
@@ -248,13 +226,14 @@ impl Rebuild {
         &mut self,
         cx: &mut Context<D, R>,
         id: u64,
-        page: Result<FilledPage, Error>,
+        page: Result<MergedPage, Error>,
     ) {
         // The rebuild was given up during the merge.
         let Some(filling) = self.filling.as_mut().filter(|filling| filling.session.id == id) else {
             return;
         };
         let page = match page {
+            Ok(page) if page.is_spoiled => return self.end(cx, false),
             Ok(page) => page,
             Err(error) => {
                 tracing::warn!(%error, "cannot merge a rebuild page");
@@ -351,65 +330,54 @@ fn key_of(record: &RecordRef<'_>) -> Key {
     (record.token, record.namespace, record.key.to_vec())
 }
 
-/// A page of the helper, and what is needed to merge it.
-struct Page<D: Disk, R: Runtime> {
-    late: LateRecords,
-    shard: Shard<D, R>,
-    runtime: R,
-    range: TokenRange,
-    /// Where it begins.
-    place: StreamPosition,
-    /// Where the next one begins.
-    next: Option<Key>,
-    /// What the helper had seen before it read the page.
-    seen: SeenSet,
-    modes: BTreeMap<NamespaceId, Mode>,
-}
-
-impl<D: Disk, R: Runtime> Page<D, R> {
-    async fn merge(self, raw: &[u8]) -> Result<FilledPage, Error> {
-        let Ok(PeerMessage::SyncPage { records, .. }) = PeerMessage::decode(raw) else {
-            unreachable!("these bytes were decoded on receipt");
+impl<D: Disk, R: Runtime> ReceivedPage<D, R> {
+    /// Merges what this replica lacks of the range, and deletes what the helper has deleted. The page begins at `place`.
+    async fn rebuild(self, range: TokenRange, place: StreamPosition) -> Result<MergedPage, Error> {
+        let (mut ours, shard) = (self.ours(range, &place).await?, &self.shard);
+        let is_wanted = |record: &RecordRef<'_>| {
+            let own = ours.remove(&key_of(record));
+            let mode = self.schema.get(record.namespace).map(|it| it.mode);
+            record.kind == Kind::Siblings
+                || mode == Some(Mode::Siblings)
+                || own.is_none_or(|own| own.as_ref().version() < record.version())
         };
-        let mut ours = self.ours().await?;
-        let (mut last, mut merged) = (Lsn(0), 0);
-        for record in records.iter().filter(|record| self.range.contains(record.token)) {
-            let own = ours.remove(&key_of(&record));
-            // Its namespace no longer exists.
-            let Some(mode) = self.modes.get(&record.namespace) else { continue };
-            let is_state = record.kind == Kind::Siblings || *mode == Mode::Siblings;
-            // This replica has the record, or a newer one.
-            if !is_state && own.is_some_and(|own| own.as_ref().version() >= record.version()) {
-                continue;
+        let mut tries = 0;
+        let mut merge = async |record: &RecordRef<'_>, mode| match mode {
+            // If a register cannot be repaired, the whole rebuild is tried again.
+            _ if tries == REGISTER_TRIES_MAX => Ok(MergedIn::Duplicate),
+            Mode::Siblings => shard.merge_state_again(record).await,
+            Mode::Lww => shard.merge_again(record, self.runtime.wall()).map(MergedIn::Applied),
+            Mode::Linearizable => {
+                let found = shard.get_readable(record.token, record.namespace, record.key).await?;
+                let merged = self.merge_register(record, found)?;
+                tries = if merged.is_some() { 0 } else { tries + 1 };
+                merged.ok_or(Error::Busy { what: "a linearizable key is being repaired" })
             }
-            if let Some(lsn) = self.again(&record, is_state).await? {
-                last = last.max(lsn);
-                merged += 1;
-            }
-        }
+        };
+        let theirs = self.records().filter(|it| range.contains(it.token)).filter(is_wanted);
+        let mut merged = self.apply(theirs, &mut merge).await?;
         // The helper does not have the remaining keys.
-        for (_, own) in ours {
-            if let Some(record) = self.without_obsolete(&own) {
-                let is_state = record.kind == Kind::Siblings;
-                if let Some(lsn) = self.again(&record.as_ref(), is_state).await? {
-                    last = last.max(lsn);
-                    merged += 1;
-                }
-            }
-        }
-        self.shard.wait_visible(last).await?;
-        let next = self.next.filter(|(token, ..)| *token <= self.range.last);
-        Ok(FilledPage { merged, next })
+        let deletes: Vec<Record> =
+            ours.values().filter_map(|it| self.without_obsolete(it)).collect();
+        let delete = async |record: &RecordRef<'_>, mode| {
+            let is_plain = mode == Mode::Siblings && record.kind != Kind::Siblings;
+            merge(record, if is_plain { Mode::Lww } else { mode }).await
+        };
+        merged += self.apply(deletes.iter().map(Record::as_ref), delete).await?;
+        let next = self.next.filter(|(token, ..)| *token <= range.last);
+        Ok(MergedPage { merged, is_spoiled: tries == REGISTER_TRIES_MAX, ingest: None, next })
     }
 
     /// The readable records here of the keys that the page covers.
-    async fn ours(&self) -> Result<BTreeMap<Key, Record>, Error> {
-        let (first, after) = &self.place;
+    async fn ours(
+        &self,
+        range: TokenRange,
+        (first, after): &StreamPosition,
+    ) -> Result<BTreeMap<Key, Record>, Error> {
         let end = self.next.as_ref();
-        let last = end.map_or(self.range.last, |(token, ..)| (*token).min(self.range.last));
+        let last = end.map_or(range.last, |(token, ..)| (*token).min(range.last));
         let after = after.as_ref().map(|(namespace, key)| (*namespace, key.as_slice()));
         let range = TokenRange { first: *first, last };
-        let held: BTreeSet<NamespaceId> = self.modes.keys().copied().collect();
         let mut ours = BTreeMap::new();
         let request = ScanRequest { range, after, namespace: None, newer_than: Timestamp::ZERO };
         self.shard
@@ -417,7 +385,7 @@ impl<D: Disk, R: Runtime> Page<D, R> {
                 let is_within = end.is_none_or(|(token, namespace, key)| {
                     record.cmp_key(*token, *namespace, key).is_le()
                 });
-                if is_within && held.contains(&record.namespace) {
+                if is_within && self.schema.get(record.namespace).is_some() {
                     ours.insert(key_of(record), record.to_owned());
                 }
                 is_within
@@ -447,38 +415,5 @@ impl<D: Disk, R: Runtime> Page<D, R> {
             value: Vec::new(),
             ..own.clone()
         })
-    }
-
-    async fn again(&self, record: &RecordRef<'_>, is_state: bool) -> Result<Option<Lsn>, Error> {
-        let mut tries = 0;
-        loop {
-            tries += 1;
-            let is_register = self.modes.get(&record.namespace) == Some(&Mode::Linearizable);
-            let result = match is_state {
-                true => self.shard.merge_state_again(record).await,
-                false if is_register => self.register_again(record).await,
-                false => self.shard.merge_again(record, self.runtime.wall()).map(MergedIn::Applied),
-            };
-            match result {
-                // If a register cannot be repaired, the whole rebuild is tried again.
-                Err(Error::Busy { .. }) if !is_register || tries < REGISTER_TRIES_MAX => {
-                    wait_for_room(&self.runtime).await;
-                }
-                Ok(MergedIn::Applied(lsn)) => return Ok(Some(lsn)),
-                Ok(MergedIn::Duplicate) => return Ok(None),
-                Err(error) => return Err(error),
-            }
-        }
-    }
-
-    /// Merges a record of a register, which may have to be repaired first. Returns `Busy` until then.
-    async fn register_again(&self, record: &RecordRef<'_>) -> Result<MergedIn, Error> {
-        let found = self.shard.get_readable(record.token, record.namespace, record.key).await?;
-        if found.is_some_and(|found| found.as_ref().version() >= record.version()) {
-            return Ok(MergedIn::Duplicate);
-        }
-        let merged = self.late.merge(&self.shard, record, self.runtime.wall())?;
-        let busy = Error::Busy { what: "a linearizable key is being repaired" };
-        merged.map(MergedIn::Applied).ok_or(busy)
     }
 }

@@ -25,9 +25,7 @@ use annulus_cluster::repair::{
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::seen::SeenSet;
-use annulus_engine::model::{
-    Instant, NamespaceId, PartitionId, RecordRef, Timestamp, Token, TokenRange,
-};
+use annulus_engine::model::{Instant, NamespaceId, PartitionId, Timestamp, Token, TokenRange};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{ScanRequest, Shard, Touch};
 
@@ -38,6 +36,7 @@ use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Schema;
 use crate::replication::ids::{PageId, RepairId};
 use crate::replication::replica::with_header;
+use crate::replication::streaming::page::ReceivedPage;
 use crate::replication::streaming::repair::merge::{MergeAgain, Votes};
 use crate::replication::streaming::session::page_message;
 
@@ -571,9 +570,6 @@ impl Repair {
         message: &PeerMessage<'_>,
         raw: &[u8],
     ) {
-        let PeerMessage::SyncPage { partition, records, seen, .. } = message else {
-            unreachable!("dispatched by its kind")
-        };
         let fetched = (id.trees == self.instance).then_some(id.request);
         let is_pushed = id == RepairId::PUSHED;
         let is_awaited = fetched.is_some_and(|inner| {
@@ -582,39 +578,20 @@ impl Repair {
         if !(is_pushed || is_awaited) || cx.tasks.len() >= TASKS_MAX {
             return;
         }
-        let partition = *partition;
-        if !cx.has_partition(partition) {
-            return cx.count_peer_refusal(from);
-        }
-        let range = partition.range(cx.map.partition_bits());
-        let is_sound = |record: &RecordRef<'_>| {
-            range.contains(record.token) && cx.check_peer_record(record).is_ok()
-        };
-        let Ok(seen) = SeenSet::decode(seen) else {
-            return cx.count_peer_refusal(from);
-        };
-        if !records.iter().all(|record| is_sound(&record)) {
-            return cx.count_peer_refusal(from);
-        }
-        let topology = &cx.network.topology;
+        let Some(page) = ReceivedPage::check(cx, from, message, raw) else { return };
+        let (topology, partition) = (&cx.network.topology, page.partition);
         if !topology.is_replica_of(partition, topology.own()) {
             return;
         }
         let merge = MergeAgain {
-            late: cx.late.clone(),
-            shard: cx.store.clone(),
-            runtime: cx.runtime.clone(),
+            page,
             from: from.node,
-            seen,
-            schema: Rc::clone(&cx.schema),
             copies: topology.replicas(partition).len(),
             seed: HashSeed(cx.server_info.welcome.hash_seed),
             votes: Rc::clone(&self.votes),
         };
-        let (raw, id) = (raw.to_vec(), id.encode());
         cx.spawn_as(TaskOwner::Peer, "repair", async move {
-            let merged = merge.page(&raw).await;
-            Done::RepairMerged { from, id, merged }
+            Done::RepairMerged { from, id: id.encode(), merged: merge.apply().await }
         });
     }
 

@@ -17,8 +17,6 @@ use crate::context::links::Lane;
 /// How often a page is requested: messages of this lane can be lost, and a new session reads the whole
 /// partition again.
 const PAGE_TRIES: u32 = 3;
-/// Pause of a merge while memory is full, in nanoseconds.
-const BUSY_PAUSE_NANOS: u64 = 5_000_000;
 
 /// A position: a token, and the key after which to continue, if any.
 pub(super) type StreamPosition = (Token, Option<(NamespaceId, Vec<u8>)>);
@@ -134,9 +132,4 @@ pub(super) fn page_message(
     PeerMessage::SyncPage { id, partition, records, next, seen, helper_incarnation }
         .encode(&mut bytes);
     bytes
-}
-
-/// Waits for a moment while memory accepts no more records.
-pub(super) async fn wait_for_room<R: Runtime>(runtime: &R) {
-    runtime.sleep_until(runtime.now().after_nanos(BUSY_PAUSE_NANOS)).await;
 }

@@ -8,20 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::message::PeerMessage;
 use annulus_cluster::repair::sum::for_each_part;
 use annulus_cluster::repair::{HashSeed, Sum};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
-use annulus_engine::log::Lsn;
-use annulus_engine::model::seen::SeenSet;
-use annulus_engine::model::{Dot, Kind, NamespaceId, RecordRef, Token};
+use annulus_engine::model::{Dot, NamespaceId, RecordRef, Token};
 use annulus_engine::runtime::Runtime;
-use annulus_engine::shard::{MergedIn, Shard};
+use annulus_engine::shard::MergedIn;
 
-use crate::context::late::LateRecords;
-use crate::metadata::namespaces::{Mode, Namespace, Schema};
+use crate::metadata::namespaces::Mode;
 use crate::replication::replica::with_header;
+use crate::replication::streaming::page::ReceivedPage;
 
 /// Most contents that are voted on at a time.
 const VOTES_MAX: usize = 4096;
@@ -47,13 +44,8 @@ impl Votes {
 
 /// A page of records to merge although their writes are seen.
 pub(super) struct MergeAgain<D: Disk, R: Runtime> {
-    pub(super) late: LateRecords,
-    pub(super) shard: Shard<D, R>,
-    pub(super) runtime: R,
+    pub(super) page: ReceivedPage<D, R>,
     pub(super) from: NodeId,
-    /// What the sender had seen before it read them.
-    pub(super) seen: SeenSet,
-    pub(super) schema: Rc<Schema>,
     /// Number of replicas of each record.
     pub(super) copies: usize,
     pub(super) seed: HashSeed,
@@ -62,48 +54,36 @@ pub(super) struct MergeAgain<D: Disk, R: Runtime> {
 
 impl<D: Disk, R: Runtime> MergeAgain<D, R> {
     /// Merges the page, and waits until all of it is visible. Returns how many records were new.
-    pub(super) async fn page(&self, raw: &[u8]) -> Result<u64, Error> {
-        let (mut last, mut count) = (Lsn(0), 0);
-        let Ok(PeerMessage::SyncPage { records, .. }) = PeerMessage::decode(raw) else {
-            unreachable!("these bytes were decoded on receipt");
-        };
-        for record in records.iter() {
-            if let Some(lsn) = self.merge(&record).await? {
-                last = last.max(lsn);
-                count += 1;
-            }
-        }
-        self.shard.wait_visible(last).await?;
-        Ok(count)
+    pub(super) async fn apply(&self) -> Result<u64, Error> {
+        self.page.apply(self.page.records(), async |it, mode| self.merge(it, mode).await).await
     }
 
-    async fn merge(&self, record: &RecordRef<'_>) -> Result<Option<Lsn>, Error> {
-        let Some(Namespace { mode, .. }) = self.schema.get(record.namespace) else {
-            return Ok(None);
-        };
+    async fn merge(&self, record: &RecordRef<'_>, mode: Mode) -> Result<MergedIn, Error> {
+        let ReceivedPage { shard, runtime, seen, .. } = &self.page;
+        // The engine would wait too, but after the check of the seen sets.
+        if shard.has_write_backlog() {
+            return Err(Error::Busy { what: "memory is full until the next flush is done" });
+        }
         // Catch-up fills a new directory, under the rules of `succession.rs`.
-        if !self.shard.is_founded(self.shard.partition_of(record.token))
-            && !self.shard.has_seen(record.token, record.dot)
+        if !shard.is_founded(shard.partition_of(record.token))
+            && !shard.has_seen(record.token, record.dot)
         {
-            return Ok(None);
+            return Ok(MergedIn::Duplicate);
         }
         // The partition is looked up each time: it may have been split since.
-        let seen_here = || self.shard.seen(self.shard.partition_of(record.token));
-        let is_current = || self.seen.covers(&seen_here());
-        if record.kind == Kind::Siblings || *mode == Mode::Siblings {
+        let seen_here = || shard.seen(shard.partition_of(record.token));
+        let is_current = || seen.covers(&seen_here());
+        if mode == Mode::Siblings {
             if !is_current() {
-                return Ok(None);
+                return Ok(MergedIn::Duplicate);
             }
-            return Ok(match self.shard.merge_state_again(record).await? {
-                MergedIn::Applied(lsn) => Some(lsn),
-                MergedIn::Duplicate => None,
-            });
+            return shard.merge_state_again(record).await;
         }
-        let found = self.shard.get(record.token, record.namespace, record.key).await;
+        let found = shard.get(record.token, record.namespace, record.key).await;
         let found = match found {
             Ok(found) => found,
             // The whole range will be rebuilt.
-            Err(Error::Corrupt { .. }) => return Ok(None),
+            Err(Error::Corrupt { .. }) => return Ok(MergedIn::Duplicate),
             Err(error) => return Err(error),
         };
         let is_wanted = match &found {
@@ -115,19 +95,20 @@ impl<D: Disk, R: Runtime> MergeAgain<D, R> {
         };
         // No await after this check, so no other write can interleave.
         if !is_wanted || !is_current() {
-            return Ok(None);
+            return Ok(MergedIn::Duplicate);
         }
-        let wall = self.runtime.wall();
         match mode {
-            Mode::Linearizable => self.late.merge(&self.shard, record, wall),
-            Mode::Lww | Mode::Siblings => self.shard.merge_again(record, wall).map(Some),
+            Mode::Linearizable => {
+                Ok(self.page.merge_register(record, None)?.unwrap_or(MergedIn::Duplicate))
+            }
+            _ => shard.merge_again(record, runtime.wall()).map(MergedIn::Applied),
         }
     }
 
     /// Whether the other replica's content of the same version replaces this one.
     fn prefers(&self, theirs: &RecordRef<'_>, ours: &RecordRef<'_>) -> bool {
         let sum_of = |record: &RecordRef<'_>| {
-            let (record, mut sum) = (with_header(&self.schema, record), Sum::ZERO);
+            let (record, mut sum) = (with_header(&self.page.schema, record), Sum::ZERO);
             for_each_part(&record.as_ref(), self.seed, |_, part| sum += part);
             sum
         };

@@ -332,7 +332,7 @@ impl<P> Coordinator<P> {
         self.step().continue_read(moment, request, known, payload, out)
     }
 
-    fn step(&mut self) -> Step<'_, P> {
+    fn step(&mut self) -> Step<'_, '_, P> {
         self.in_flight.step(&mut self.health)
     }
 }

@@ -128,14 +128,14 @@ pub struct InFlight<P> {
 
 /// The operations, with the health that their events read and update.
 #[derive(Debug)]
-pub struct Step<'a, P> {
+pub struct Step<'a, 'h, P> {
     state: &'a mut InFlight<P>,
-    health: &'a mut Health,
+    health: &'h mut Health,
 }
 
 impl<P> InFlight<P> {
     #[inline(always)]
-    pub fn step<'a>(&'a mut self, health: &'a mut Health) -> Step<'a, P> {
+    pub fn step<'a, 'h>(&'a mut self, health: &'h mut Health) -> Step<'a, 'h, P> {
         Step { state: self, health }
     }
 
@@ -261,7 +261,7 @@ impl<P> InFlight<P> {
     }
 }
 
-impl<P> Step<'_, P> {
+impl<P> Step<'_, '_, P> {
     pub fn plan_write_to_all(
         &mut self,
         now: Instant,

@@ -124,6 +124,14 @@ struct Begun<'a> {
     followed_since: Option<Instant>,
 }
 
+impl<'a> Begun<'a> {
+    /// Without a value, and for a majority.
+    fn new(token: Token, namespace: NamespaceId, key: &'a [u8], goal: Goal) -> Begun<'a> {
+        let value = Value::EMPTY;
+        Begun { token, namespace, key, goal, write: None, value, needed: 0, followed_since: None }
+    }
+}
+
 /// The proposer and acceptor state of a shard.
 pub(crate) struct Keys {
     promises: Rc<RefCell<Promises>>,

@@ -35,7 +35,7 @@ impl<P> InFlight<P> {
     }
 }
 
-impl<'a, P> Step<'a, P> {
+impl<'a, P> Step<'a, '_, P> {
     #[inline]
     pub fn join(self, now: Instant, op: OpId, deadline: Instant, bytes: usize) -> &'a mut P {
         self.state.table.bring_forward(op, deadline);

@@ -3,8 +3,10 @@
 //!
 //! Invariant: each request is counted once. A follower that has waited before is tracked by itself.
 
+use annulus_cluster::NodeId;
+
 use super::request::{Label, RequestId, Role, Tracked};
-use super::{State, TRACKED_MAX, Timings, error_of};
+use super::{State, TRACKED_MAX, Timings, TrackingId, error_of};
 use crate::context::answer::{Answer, Origin};
 use crate::context::reply::Target;
 use crate::metrics::Stage;
@@ -59,21 +61,27 @@ impl Timings {
         Follower { origin, is_tracked }
     }
 
-    /// These followers are about to be answered. `label` is that of the first one.
+    /// The leader and its followers have waited for this replica.
+    pub(crate) fn followers_waited(&self, leader: Option<TrackingId>, replica: NodeId) {
+        self.update(leader.map(|it| it.0), |it, clock| it.waited(clock, replica.into()));
+    }
+
+    /// These followers, which may include the leader, are about to be answered. `label` is that of one of them.
     pub(crate) fn finish_followers<'a>(
         &self,
-        leader: &Origin,
+        leader: Option<TrackingId>,
         label: Label,
         followers: impl Iterator<Item = &'a Follower>,
         answer: Option<&Answer<'_>>,
     ) {
         let state = &mut *self.state.borrow_mut();
-        let leader = state.stages_so_far(Some(leader));
+        let (leader_id, leader) = (leader.map(|it| it.0), state.stages_so_far(leader));
         let mut counts = [(Role::Client, 0), (Role::Forwarded, 0)];
         for Follower { origin, is_tracked } in followers {
             if !is_tracked {
                 counts[usize::from(Role::of(origin) == Role::Forwarded)].1 += 1;
             } else if let Some(leader) = &leader
+                && RequestId::of(origin) != leader_id
                 && let Some(own) = RequestId::of(origin).and_then(|id| state.tracked.get_mut(&id))
             {
                 own.absorb(state.clock, leader);
@@ -90,12 +98,18 @@ impl Timings {
         }
     }
 
-    /// A follower continues by itself, with the stages that its leader has had so far.
-    pub(crate) fn track_like(&self, leader: Option<&Origin>, origin: &Origin, label: Label) {
-        let state = &mut *self.state.borrow_mut();
-        let Some(id) = RequestId::of(origin) else { return };
+    /// Tracks a follower by itself from now on, with the stages that its leader has had so far. It may then lead others.
+    pub(crate) fn track_like(
+        &self,
+        leader: Option<TrackingId>,
+        Follower { origin, is_tracked }: &mut Follower,
+        label: Label,
+    ) -> Option<TrackingId> {
+        let (state, id) = (&mut *self.state.borrow_mut(), RequestId::of(origin)?);
+        *is_tracked = true;
         let (has_room, role) = (state.tracked.len() < TRACKED_MAX, Role::of(origin));
         match (state.stages_so_far(leader), state.tracked.get_mut(&id)) {
+            _ if leader.is_some_and(|it| it.0 == id) => {}
             (Some(leader), Some(own)) => own.absorb(state.clock, &leader),
             (Some(mut own), None) if has_room => {
                 (own.sample.label, own.sample.role) = (label, role);
@@ -103,13 +117,14 @@ impl Timings {
             }
             _ => state.track(id, role, Stage::Replicas, label),
         }
+        Some(TrackingId(id))
     }
 }
 
 impl State {
     /// A copy of a tracked request, with its time up to now divided into stages.
-    fn stages_so_far(&self, origin: Option<&Origin>) -> Option<Tracked> {
-        let mut tracked = self.tracked.get(&RequestId::of(origin?)?)?.clone();
+    fn stages_so_far(&self, id: Option<TrackingId>) -> Option<Tracked> {
+        let mut tracked = self.tracked.get(&id?.0)?.clone();
         tracked.enter(self.clock, Stage::Replicas.into());
         Some(tracked)
     }

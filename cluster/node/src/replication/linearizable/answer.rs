@@ -23,7 +23,7 @@ use crate::replication::voting;
 pub(super) struct ChosenRead<'a> {
     pub(super) namespace: NamespaceId,
     pub(super) token: Token,
-    pub(super) record: Option<RecordRef<'a>>,
+    pub(super) record: Option<&'a RecordRef<'a>>,
     pub(super) as_of: Timestamp,
     /// When the record was evaluated. An expiry after that time is not decided.
     pub(super) wall: WallMicros,
@@ -42,11 +42,11 @@ pub(super) fn answer_read<D: Disk, R: Runtime>(
     clients: &mut impl Responder,
 ) {
     let ChosenRead { namespace, token, as_of, answers, .. } = *read;
-    let head = read.record.as_ref().map(Head::of);
+    let head = read.record.map(Head::of);
     let key = ReadKey::new(cx, namespace, token, OperationFlags::default());
     let context = &key.context_of(head.map_or(key.purged, |head| head.version.0));
     let info = ReadInfo { as_of, answers, primaries: answers, context, trace };
-    let live = read.record.as_ref().filter(|_| head.is_some_and(|head| head.is_live(read.wall)));
+    let live = read.record.filter(|_| head.is_some_and(|head| head.is_live(read.wall)));
     let Some(live) = live else { return clients.answer(cx, origin, &Answer::Read(info, &[])) };
     cx.metrics.borrow_mut().counters.get_hits += 1;
     with_client_record(live, |record| {
@@ -95,6 +95,7 @@ pub(super) fn answer<D: Disk, R: Runtime>(
             cx.count_read(cx.now.nanos_since(operation.began));
             let Operation { namespace, token, as_of, version_only, .. } = *operation;
             let (record, wall) = (operation.returned_by(from), operation.machine.evaluated_at());
+            let record = record.as_ref();
             let read = ChosenRead { namespace, token, record, as_of, wall, answers, version_only };
             answer_read(cx, origin, &read, trace, clients);
         }

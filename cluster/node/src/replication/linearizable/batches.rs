@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! first read (leader)    -> an operation, which chooses the other replica -> a batch is open
-//! later ones (followers) -> read here, added to a list of keys
+//! later ones (followers) -> read here, added to a list of keys (`local_reads.rs`)
 //! end of the iteration   -> Digests -> DigestsDone -> the same digest: the record is chosen, and is the reply
 //!                                                  -> otherwise, or after the hedge delay: an operation
 //! ```
@@ -15,28 +15,24 @@ use std::collections::VecDeque;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
+use annulus_cluster::linearizable::Goal;
 use annulus_cluster::linearizable::expiry::ExpiryView;
-use annulus_cluster::linearizable::{Goal, Head};
 use annulus_cluster::message::batch::{DigestsDone, REQUESTS_MAX};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, NamespaceId, Timestamp, Value};
+use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::runtime::Runtime;
-use annulus_engine::shard::Probe;
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::operation::Get;
 
 use crate::context::Context;
-use crate::context::admission::WaitStage;
 use crate::context::answer::Responder;
 use crate::context::links::Lane;
 use crate::context::peers::races::HEDGE_NANOS_MAX;
 use crate::context::reply::Target;
-use crate::context::timing::{Follower, Label};
-use crate::metrics::Stage;
 use crate::replication::batching::{BATCH_BYTES_MAX, BATCH_LEVEL, OPEN_MAX, Spares};
 use crate::replication::linearizable::answer::{ChosenRead, answer_read};
 use crate::replication::linearizable::{Begun, Keys};
-use crate::replication::local_reads::{LocalRead, LocalReads};
+use crate::replication::local_reads::{ContinuedRead, LocalRead, LocalReads};
 use crate::replication::replica::Replica;
 use crate::replication::voting;
 
@@ -58,27 +54,9 @@ pub(super) struct Leader {
 #[derive(Debug)]
 struct Batch {
     leader: Leader,
-    followers: Followers,
+    followers: LocalReads,
     /// No further read joins it.
     is_closed: bool,
-}
-
-#[derive(Debug, Default)]
-struct Followers {
-    /// Only the first one is timed. The others get its stages.
-    reads: Vec<FollowingRead>,
-    local: LocalReads,
-}
-
-#[derive(Debug)]
-struct FollowingRead {
-    follower: Follower,
-    deadline: Instant,
-    flags: OperationFlags,
-    as_of: Timestamp,
-    local: LocalRead,
-    /// The other replica has the same record, and no expiry needs a ballot.
-    is_chosen: bool,
 }
 
 /// The batches of a shard.
@@ -87,7 +65,7 @@ pub(super) struct ReadBatches {
     open: Vec<Batch>,
     /// In the order in which they were sent, which is also the order in which they are hedged.
     sent: VecDeque<Batch>,
-    spares: Spares<Followers>,
+    spares: Spares<LocalReads>,
     followers: usize,
 }
 
@@ -100,7 +78,7 @@ impl ReadBatches {
 
     #[inline]
     pub(super) fn next_timeout(&self) -> Option<Instant> {
-        let unsent = self.open.iter().find(|it| !it.followers.reads.is_empty());
+        let unsent = self.open.iter().find(|it| it.followers.len() > 0);
         unsent.map(|it| it.leader.began).or(self.sent.front().map(|it| it.leader.hedge_at))
     }
 
@@ -112,7 +90,7 @@ impl ReadBatches {
             && !cx.network.peers.is_splitting()
             && !voting::must_sync(cx)
         {
-            self.open.push(Batch { leader, followers: Followers::default(), is_closed: false });
+            self.open.push(Batch { leader, followers: LocalReads::default(), is_closed: false });
         }
     }
 
@@ -131,33 +109,24 @@ impl ReadBatches {
         deadline: Instant,
         get: &Get<'_>,
     ) -> Option<Target<'r, 's>> {
-        let Get { token, namespace, key, flags, .. } = *get;
+        let Get { token, namespace, key, .. } = *get;
         let Some(at) = self.find(cx, deadline, get) else { return Some(target) };
         let as_of = cx.as_of(&replica.tracking, token.partition(cx.map.partition_bits()));
         let Batch { leader, followers, is_closed } = &mut self.open[at];
-        let probe = cx.store.probe(token, namespace, key, |record| {
-            LocalReads::admits(record.as_ref()).then(|| {
-                if followers.reads.is_empty() {
+        let mut target = Some(target);
+        cx.store.probe(token, namespace, key, |record| {
+            if let Some(target) = target.take_if(|_| LocalReads::admits(record.as_ref())) {
+                if followers.len() == 0 {
                     *followers = self.spares.take();
-                    followers.local.begin(leader.id, leader.epoch, namespace);
+                    followers.begin(cx.now, leader.id, leader.epoch, namespace);
                 }
-                followers.local.push(cx.memory(), token, key, record.as_ref())
-            })
+                followers.push(cx, target, deadline, get, as_of, record.as_ref());
+                self.followers += 1;
+            }
         });
-        let Probe::Done(Some(local)) = probe else {
-            // The key is looked up again. Closing the batch limits that cost where most keys are on disk.
-            *is_closed = true;
-            return Some(target);
-        };
-        let label = || Label::new("get", namespace, key);
-        let follower = cx.timings.defer_follower(target, label);
-        if followers.reads.is_empty() {
-            cx.timings.track(&follower.origin, Stage::Replicas, label());
-        }
-        let is_chosen = false;
-        followers.reads.push(FollowingRead { follower, deadline, flags, as_of, local, is_chosen });
-        self.followers += 1;
-        None
+        // A read that has not joined looks its key up again. Closing limits that cost where most keys are on disk.
+        *is_closed = target.is_some();
+        target
     }
 
     /// The index of an open batch that the read may join.
@@ -181,8 +150,8 @@ impl ReadBatches {
         let at = self.open.iter().rposition(|Batch { leader, followers, is_closed }| {
             !is_closed
                 && (leader.namespace, leader.epoch) == (get.namespace, epoch)
-                && followers.reads.len() < REQUESTS_MAX
-                && followers.local.bytes() < BATCH_BYTES_MAX
+                && followers.len() < REQUESTS_MAX
+                && followers.bytes() < BATCH_BYTES_MAX
                 && replicas.contains(&leader.to.node)
                 && cx.network.peer_shard(leader.to.node, partition) == Some(leader.to)
         })?;
@@ -191,16 +160,6 @@ impl ReadBatches {
             && cx.served_namespace(topology.own(), get.namespace).is_some()
             && voting::votes_at_once(cx, epoch, get.token))
         .then_some(at)
-    }
-
-    /// Closes the open batches, and sends the keys of their followers.
-    #[inline]
-    fn send<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
-        for batch in self.open.drain(..).filter(|it| !it.followers.reads.is_empty()) {
-            let message = batch.followers.local.message();
-            cx.network.outbox.post_bytes(batch.leader.to, Lane::Foreground, message);
-            self.sent.push_back(batch);
-        }
     }
 }
 
@@ -211,11 +170,18 @@ impl Keys {
         &mut self,
         cx: &mut Context<D, R>,
         replica: &Replica,
-        clients: &mut impl Responder,
     ) {
-        self.batches.send(cx);
+        for batch in self.batches.open.drain(..).filter(|it| it.followers.len() > 0) {
+            let message = &batch.followers.message;
+            cx.network.outbox.post_bytes(batch.leader.to, Lane::Foreground, message);
+            self.batches.sent.push_back(batch);
+        }
         while let Some(batch) = self.batches.sent.pop_front_if(|it| it.leader.hedge_at <= cx.now) {
-            self.end_batch(cx, replica, batch, clients);
+            let Batch { leader, mut followers, .. } = batch;
+            self.batches.followers -= followers.len();
+            cx.timings.followers_waited(followers.timed, leader.to.node);
+            followers.release(cx, |cx, read| self.continue_read(cx, replica, read));
+            self.batches.spares.give_back(followers);
         }
     }
 
@@ -229,89 +195,32 @@ impl Keys {
         clients: &mut impl Responder,
     ) {
         let is_answered = |Batch { leader, followers, .. }: &Batch| {
-            (leader.id, leader.to.node) == (reply.id, from)
-                && reply.has_count(followers.reads.len())
+            (leader.id, leader.to.node) == (reply.id, from) && followers.awaits(from, reply)
         };
         let sent = &mut self.batches.sent;
-        let Some(mut batch) = sent.iter().position(is_answered).and_then(|at| sent.remove(at))
-        else {
-            return;
-        };
-        let (Leader { namespace, expiry, .. }, Followers { reads, local }) =
-            (batch.leader, &mut batch.followers);
-        for (read, theirs) in reads.iter_mut().zip(reply.digests()) {
-            let expiring = local.record(namespace, &read.local).filter(|it| it.expiry_ms != 0);
-            read.is_chosen = matches!(theirs, Ok(Some(it)) if it.digest == read.local.digest)
-                && expiring.is_none_or(|it| expiry.is_decided(&Head::of(&it), cx.wall));
-        }
-        self.end_batch(cx, replica, batch, clients);
+        let batch = sent.iter().position(is_answered).and_then(|at| sent.remove(at));
+        let Some(Batch { leader, mut followers, .. }) = batch else { return };
+        self.batches.followers -= followers.len();
+        let (namespace, expiry, wall) = (leader.namespace, Some(leader.expiry), cx.wall);
+        let answers = followers
+            .compare(cx, from, reply, expiry, |cx, it| self.continue_read(cx, replica, it));
+        assert!(2 * usize::from(answers) > REPLICAS_MAX, "a majority has the remaining records");
+        followers.answer(cx, |cx, origin, &LocalRead { token, as_of, flags, .. }, record| {
+            let version_only = flags.has(OperationFlags::VERSION_ONLY);
+            let read = ChosenRead { namespace, token, record, as_of, wall, answers, version_only };
+            answer_read(cx, origin, &read, &[], clients);
+        });
+        self.batches.spares.give_back(followers);
     }
 
-    /// Answers the followers whose records are chosen, and begins an operation for each of the others.
-    fn end_batch<D: Disk, R: Runtime>(
+    fn continue_read<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         replica: &Replica,
-        Batch { leader, mut followers, .. }: Batch,
-        clients: &mut impl Responder,
+        ContinuedRead { origin, batch, read, .. }: ContinuedRead<'_>,
     ) {
-        let Leader { namespace, began, .. } = leader;
-        let Followers { reads, local } = &mut followers;
-        let label = |read: &FollowingRead| Label::new("get", namespace, local.key(&read.local));
-        let (first, others) = reads.split_first().expect("an empty batch is not sent");
-        let timed = &first.follower.origin;
-        cx.timings.waited(Some(timed), leader.to.node);
-        let chosen = || others.iter().filter(|it| it.is_chosen);
-        if let Some(read) = chosen().next() {
-            cx.timings.finish_followers(timed, label(read), chosen().map(|it| &it.follower), None);
-        }
-        for read in others.iter().filter(|it| !it.is_chosen) {
-            cx.timings.track_like(Some(timed), &read.follower.origin, label(read));
-        }
-
-        self.batches.followers -= reads.len();
-        let mut answered = 0;
-        for read in reads.drain(..) {
-            let FollowingRead { follower: Follower { origin, .. }, deadline, flags, as_of, .. } =
-                read;
-            let token = read.local.token;
-            if read.is_chosen {
-                let version_only = flags.has(OperationFlags::VERSION_ONLY);
-                let record = local.record(namespace, &read.local);
-                let chosen = ChosenRead {
-                    namespace,
-                    token,
-                    record,
-                    as_of,
-                    wall: cx.wall,
-                    answers: 2,
-                    version_only,
-                };
-                cx.watched.usage.get_mut().enter(namespace);
-                answer_read(cx, origin, &chosen, &[], clients);
-                answered += 1;
-            } else {
-                let (key, goal, value) = (local.key(&read.local), Goal::Read, Value::EMPTY);
-                let begun = Begun {
-                    token,
-                    namespace,
-                    key,
-                    goal,
-                    write: None,
-                    value,
-                    needed: 0,
-                    followed_since: Some(began),
-                };
-                self.begin(cx, replica, &begun, flags, deadline, Some(origin));
-            }
-        }
-        if answered > 0 {
-            let nanos = cx.now.nanos_since(began);
-            cx.admission.record_waits(WaitStage::Replicas, nanos, answered);
-            cx.watched.usage.get_mut().enter(namespace);
-            cx.count_reads(nanos, answered);
-        }
-        local.clear();
-        self.batches.spares.give_back(followers);
+        let mut begun = Begun::new(read.token, batch.namespace, batch.key(read), Goal::Read);
+        begun.followed_since = Some(batch.began);
+        self.begin(cx, replica, &begun, read.flags, read.deadline, Some(origin));
     }
 }

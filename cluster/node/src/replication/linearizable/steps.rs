@@ -11,7 +11,7 @@ use annulus_cluster::linearizable::{Goal, Promises, Step, Version, value};
 use annulus_cluster::message::{KeyRequest, PeerMessage, Want};
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;
-use annulus_engine::model::{RecordRef, Timestamp, Value, WallMicros};
+use annulus_engine::model::{RecordRef, Timestamp, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Applied;
 use annulus_net::wire::fields::OperationFlags;
@@ -94,7 +94,7 @@ impl Keys {
             }
         }
         self.withdraw_stalled(cx);
-        self.turn_batches(cx, replica, clients);
+        self.turn_batches(cx, replica);
         let mut worked = self.turn_write_batches(cx, replica, clients);
         worked |= self.start_key_repairs(cx, replica);
         while let Some(slot) = self.operations.pop_ready() {
@@ -128,17 +128,7 @@ impl Keys {
             }
             worked = true;
             cx.metrics.borrow_mut().counters.keys_mended += 1;
-            let (goal, value) = (Goal::Mend(late.timestamp), Value::EMPTY);
-            let begun = Begun {
-                token,
-                namespace,
-                key: &key,
-                goal,
-                write: None,
-                value,
-                needed: 0,
-                followed_since: None,
-            };
+            let begun = Begun::new(token, namespace, &key, Goal::Mend(late.timestamp));
             let id = self.begin(cx, replica, &begun, OperationFlags::default(), deadline, None);
             self.repairing.insert(id, Repair { namespace, key, value_size: late.value_size });
         }

@@ -40,7 +40,6 @@ use crate::context::answer::Origin;
 use crate::context::links::Lane;
 use crate::context::reply::Target;
 use crate::context::timing::{Follower, Label};
-use crate::metrics::Stage;
 use crate::replication::batching::{
     BATCH_BYTES_MAX, BATCH_LEVEL, FOLLOWER_BYTES_MAX, OPEN_MAX, Spares,
 };
@@ -417,9 +416,9 @@ impl Keys {
         let value_start = batch.bytes.len();
         begun.value.copy_to(&mut batch.bytes);
 
-        let follower = cx.timings.defer_follower(target, || label(write, namespace, key));
+        let mut follower = cx.timings.defer_follower(target, || label(write, namespace, key));
         if batch.writes.is_empty() {
-            cx.timings.track(&follower.origin, Stage::Replicas, label(write, namespace, key));
+            cx.timings.track_like(None, &mut follower, label(write, namespace, key));
         }
         batch.votes.add(batch.writes.len());
         batch.deadline = batch.deadline.min(deadline);

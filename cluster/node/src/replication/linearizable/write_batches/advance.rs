@@ -18,6 +18,7 @@ use crate::context::Context;
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Responder};
 use crate::context::links::Lane;
+use crate::context::timing::TrackingId;
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::replication::linearizable::answer::write_info;
 use crate::replication::linearizable::steps::{append_proposal, reserved_until};
@@ -53,7 +54,7 @@ impl Batch {
         chosen: WriteSet,
         failed: WriteSet,
     ) {
-        let (timed, others) = (self.origin(self.timed), !(1 << self.timed));
+        let (timed, others) = (TrackingId::of(self.origin(self.timed)), !(1 << self.timed));
         if let Some(first) = positions(chosen & others).next() {
             let all = positions(chosen & others).filter_map(|at| self.writes[at].follower.as_ref());
             cx.timings.finish_followers(timed, self.label(first), all, None);
@@ -61,7 +62,8 @@ impl Batch {
         let is_leaving = (chosen | failed) & !others != 0;
         let successor = positions(self.votes.remaining()).next().filter(|_| is_leaving);
         for at in positions(failed & others).chain(successor) {
-            cx.timings.track_like(Some(timed), self.origin(at), self.label(at));
+            let (label, follower) = (self.label(at), self.writes[at].follower.as_mut());
+            cx.timings.track_like(timed, follower.expect("the write has not left"), label);
         }
         self.timed = successor.unwrap_or(self.timed);
     }

@@ -16,7 +16,7 @@ use crate::context::Context;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::local::{Appended, ResolvedOperation, record_of};
 use crate::context::reply::Target;
-use crate::context::timing::{Follower, Label};
+use crate::context::timing::{Follower, Label, TrackingId};
 use crate::replication::batching::FOLLOWER_BYTES_MAX;
 use crate::replication::coordinator::operations::{OperationKind, Operations};
 
@@ -93,6 +93,7 @@ impl Operations {
         followers
             .writes
             .push((follower, Version { timestamp: applied.timestamp, dot: applied.dot }));
+        debug_assert!(followers.writes.len() + 1 == batch.requests, "all share one outcome");
         None
     }
 
@@ -108,7 +109,7 @@ impl Operations {
     ) {
         let label = followers.label.take().expect("set with the first follower");
         let all = followers.writes.iter().map(|(follower, _)| follower);
-        cx.timings.finish_followers(leader, label, all, Some(answer));
+        cx.timings.finish_followers(TrackingId::of(leader), label, all, Some(answer));
         for (Follower { origin, .. }, version) in followers.writes.drain(..) {
             match answer {
                 Answer::Written(info) => {

@@ -46,9 +46,10 @@
 //!
 //! [`acceptor`] has the promises of a shard, [`proposer`] one operation of a client, [`recent`] the
 //! state that the next one on the key starts with, [`value`] the version, which stays the same when a
-//! value is put again under a greater ballot.
+//! value is put again under a greater ballot. `batch.rs` runs the first round of many writes at once.
 
 pub mod acceptor;
+pub(crate) mod batch;
 #[doc(hidden)]
 pub mod expiry;
 mod latest;

@@ -30,7 +30,6 @@ mod vote;
 use annulus_engine::model::{Instant, Timestamp, WallMicros};
 
 use super::expiry::ExpiryView;
-use super::once::{Earlier, is_in_time};
 use super::recent::Kept;
 use super::{AcceptedState, Contents, Head, Memory, Version};
 use crate::clock::Moment;
@@ -414,9 +413,8 @@ impl KeyOp {
     /// As [`KeyOp::memory`], but overwrites `memory`.
     #[doc(hidden)]
     pub fn memory_into(&self, version: Version, memory: &mut Memory) {
-        let once = if let Goal::Write(_, once) = self.goal { once } else { None };
         memory.copy_from(&self.memory);
-        memory.add(once, version);
+        memory.add(self.goal.once(), version);
     }
 
     /// If a spare has replied in the latest round: the other replicas that the read began with, and the spares that
@@ -485,13 +483,12 @@ impl KeyOp {
     #[doc(hidden)]
     pub fn leave_queue(&mut self, moment: Moment, kept: Option<&Kept>, out: &mut Vec<Step>) {
         match (self.phase, self.goal) {
-            (Phase::Waiting, Goal::Write(expect, once)) => {
+            (Phase::Waiting, Goal::Write(..)) => {
                 // ASK is needed if the condition seems to be false, if the write was made before, or if
                 // more than a majority must have the write.
                 let is_usable = |kept: &&Kept| {
                     self.sizes().all(|size| self.needed <= majority(size))
-                        && expect.holds(Some(&kept.head), moment.wall)
-                        && once.is_none_or(|once| kept.memory.earlier(once) == Earlier::Never)
+                        && self.goal.may_replace(Some(&kept.head), &kept.memory, moment.wall)
                 };
                 if let Some(kept) = kept.filter(is_usable) {
                     self.kept = Some((kept.until, kept.head));
@@ -527,9 +524,7 @@ impl KeyOp {
         if self.phase != Phase::Drawing {
             return;
         }
-        if let Goal::Write(_, Some(once)) = self.goal
-            && !is_in_time(once, version.0)
-        {
+        if !self.goal.allows_ballot(version.0) {
             return self.forget(out);
         }
         match self.kept.filter(|(until, _)| version.0 <= *until) {
@@ -762,6 +757,9 @@ impl KeyOp {
     }
 
     fn end(&mut self, ended: Ended, out: &mut Vec<Step>) {
+        assert!(!self.is_over(), "an operation ends once");
+        let is_undone = matches!(ended, Ended::NotStarted { .. } | Ended::Forgotten);
+        assert!(!is_undone || self.sent.is_none(), "a write that was sent may be applied");
         self.phase = Phase::Over;
         out.push(Step::End(ended));
     }

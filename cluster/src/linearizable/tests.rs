@@ -231,6 +231,29 @@ fn key_is_linearizable_if_only_some_writes_reserve_ballots() {
 }
 
 #[test]
+fn key_is_linearizable_if_batches_compete_with_operations() {
+    let (mut chosen, mut unproposed, mut proposed) = (0, 0, 0);
+    for seed in 0..SEEDS {
+        let (is_right, world) = run_to_end(World::with_batches(seed, Broken::Nothing));
+        assert!(is_right, "seed {seed}");
+        chosen += world.chosen_in_batch;
+        unproposed += world.continued[0];
+        proposed += world.continued[1];
+    }
+    println!("{chosen} chosen; {unproposed} continued before their proposal, {proposed} after it");
+    assert!(chosen.min(unproposed).min(proposed) > SEEDS / 10, "so few batches prove little");
+}
+
+#[test]
+fn disabling_a_rule_of_batches_causes_a_violation() {
+    for broken in [Broken::Newer, Broken::Continuation] {
+        let missed = (0..SEEDS).find(|seed| !run_to_end(World::with_batches(*seed, broken)).0);
+        let seed = missed.unwrap_or_else(|| panic!("{broken:?} is not missed"));
+        println!("{broken:?} is missed at seed {seed}");
+    }
+}
+
+#[test]
 #[ignore = "slow"]
 fn retried_write_is_applied_once() {
     let (mut recalled, mut made) = (0, 0);

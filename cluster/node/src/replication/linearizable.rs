@@ -49,7 +49,6 @@ use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::Moment;
 use annulus_cluster::linearizable::expiry::Horizon;
 use annulus_cluster::linearizable::{Contents, Ended, Goal, Promises, Recent, Step, Version};
-use annulus_cluster::message::batch::KeyPromises;
 use annulus_cluster::message::{KeyResult, Want, WriteResult};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId, Timestamp, Token, Value};
@@ -312,16 +311,6 @@ impl Keys {
         self.operations.schedule(slot);
     }
 
-    /// A replica has promised ballots of a batch.
-    pub(super) fn promised<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &Context<D, R>,
-        from: NodeId,
-        reply: &KeyPromises,
-    ) {
-        self.write_batches.promised(cx, from, reply);
-    }
-
     /// Carries out the last step of an operation: replies to its client, or resumes it.
     fn end<D: Disk, R: Runtime>(
         &mut self,
@@ -396,21 +385,10 @@ impl Keys {
         id: u64,
         result: WriteResult,
     ) {
-        match self.find_proposal(id) {
-            Some((slot, ballot)) => self.count_vote(cx.moment(), slot, from, ballot, result),
-            None => self.resends.extend(self.write_batches.accepted(cx.now, from, id, result)),
-        }
-    }
-
-    fn count_vote(
-        &mut self,
-        moment: Moment,
-        slot: Slot,
-        from: NodeId,
-        ballot: Timestamp,
-        result: WriteResult,
-    ) {
-        let operation = &mut self.operations[slot];
+        let Some((slot, ballot)) = self.find_proposal(id) else {
+            return self.resends.extend(self.write_batches.accepted(cx.now, from, id, result));
+        };
+        let (moment, operation) = (cx.moment(), &mut self.operations[slot]);
         operation.note(|trace| match result {
             WriteResult::Durable => trace.acked(moment.now, from, true),
             WriteResult::Accepted(_) | WriteResult::Refused(..) => {
@@ -440,12 +418,11 @@ impl Keys {
         id: u64,
         is_visible: bool,
     ) {
-        let Some((slot, ballot)) = self.find_proposal(id) else {
-            return self.write_batches.logged(cx.now, id, is_visible && !voting::must_sync(cx));
+        let must_sync = is_visible && voting::must_sync(cx);
+        let Some((_, ballot)) = must_sync.then(|| self.find_proposal(id)).flatten() else {
+            // A batch does not wait for a sync.
+            return self.count_own_vote(cx, id, is_visible && !must_sync);
         };
-        if !is_visible || !voting::must_sync(cx) {
-            return self.count_own_vote(cx.moment(), slot, ballot, is_visible);
-        }
         let (shard, lsn) = (cx.store.clone(), cx.store.appended());
         cx.spawn(async move {
             let is_synced = shard.wait_durable(lsn).await.is_ok();
@@ -462,15 +439,20 @@ impl Keys {
         ballot: Timestamp,
         is_stored: bool,
     ) {
-        if let Some((slot, _)) = self.find_proposal(id).filter(|(_, latest)| *latest == ballot) {
-            self.count_own_vote(cx.moment(), slot, ballot, is_stored);
+        if self.find_proposal(id).is_some_and(|(_, latest)| latest == ballot) {
+            self.count_own_vote(cx, id, is_stored);
         }
     }
 
     #[inline]
-    fn count_own_vote(&mut self, moment: Moment, slot: Slot, ballot: Timestamp, is_stored: bool) {
+    fn count_own_vote<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        id: u64,
+        is_stored: bool,
+    ) {
         let result = if is_stored { WriteResult::Durable } else { WriteResult::Accepted(0) };
-        self.count_vote(moment, slot, self.operations[slot].own, ballot, result);
+        self.accepted(cx, cx.network.topology.own(), id, result);
     }
 
     /// The slot of an operation that has not ended, and the ballot of its latest proposal.

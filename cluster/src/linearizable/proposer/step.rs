@@ -1,11 +1,12 @@
 //! Goals, steps and results of an operation on a key that is a register.
 //!
-//! Invariant: plain values; nothing here decides.
+//! The rules of a goal are shared by all proposers.
 
 use annulus_engine::model::{Dot, Timestamp, WallMicros};
 use annulus_net::wire::fields::OnceId;
 
-use crate::linearizable::{Head, Version};
+use crate::linearizable::once::{Earlier, is_in_time};
+use crate::linearizable::{Head, Memory, Version};
 use crate::member::NodeId;
 use crate::message::Want;
 
@@ -47,6 +48,31 @@ pub enum Goal {
     /// which is that of a late record on some replica. If the chosen one is older it is put again above it,
     /// or that replica would differ from the others forever.
     Mend(Timestamp),
+}
+
+impl Goal {
+    #[inline]
+    pub(crate) fn once(&self) -> Option<OnceId> {
+        if let Goal::Write(_, once) = self { *once } else { None }
+    }
+
+    /// Whether it is a write whose condition holds for this state of its key, and that the key does not remember.
+    #[inline]
+    pub(crate) fn may_replace(
+        &self,
+        head: Option<&Head>,
+        memory: &Memory,
+        wall: WallMicros,
+    ) -> bool {
+        matches!(self, Goal::Write(it, _) if *it == Expect::Always || it.holds(head, wall))
+            && self.once().is_none_or(|once| memory.earlier(once) == Earlier::Never)
+    }
+
+    /// Whether the key would still remember an earlier attempt at the time of this ballot.
+    #[inline]
+    pub(crate) fn allows_ballot(&self, ballot: Timestamp) -> bool {
+        self.once().is_none_or(|once| is_in_time(once, ballot))
+    }
 }
 
 /// What the caller must do.

@@ -3,6 +3,7 @@
 //! Invariant: everything that happens is a step drawn from the seed. In a crash a random part of the
 //! unsynced records survives, up to some record.
 
+mod batches;
 mod calls;
 mod replica;
 
@@ -13,6 +14,7 @@ use annulus_engine::model::{Instant, NamespaceId, Timestamp, Token, WallMicros};
 
 use crate::clock::Moment;
 use crate::consensus::tests::history::{Call, Operation};
+use crate::internal::BatchProposer;
 use crate::linearizable::expiry::ExpiryView;
 use crate::linearizable::{
     AcceptedState, Ended, Goal, Head, KeyOp, Memory, Promises, Recent, Step, Version,
@@ -55,6 +57,10 @@ pub(super) enum Broken {
     Once,
     /// A clock alone decides that a value has expired.
     Expiry,
+    /// A replica promises the ballot of a batch without reporting its newer record.
+    Newer,
+    /// A write that leaves its batch forgets that it was proposed.
+    Continuation,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,7 +105,11 @@ pub(super) struct Message {
     body: Body,
 }
 
+/// A batch of one write, with the writes that its record remembers.
+type Batch = BatchProposer<Memory>;
+
 struct Op {
+    batch: Option<Batch>,
     machine: KeyOp,
     /// Index in the history; none for a repair.
     event: Option<usize>,
@@ -169,6 +179,10 @@ pub(super) struct World {
     memories: BTreeMap<Version, Memory>,
     /// Retries that were answered with the result of an earlier attempt.
     pub(super) recalled: u64,
+    has_batches: bool,
+    pub(super) chosen_in_batch: u64,
+    /// Writes that have failed in a batch before their proposal, and after it.
+    pub(super) continued: [u64; 2],
 }
 
 impl World {
@@ -195,6 +209,9 @@ impl World {
             begun: BTreeMap::new(),
             memories: BTreeMap::new(),
             recalled: 0,
+            has_batches: false,
+            chosen_in_batch: 0,
+            continued: [0; 2],
         };
         let count = if world.below(3) == 0 { 5 } else { 3 };
         for _ in 0..count {
@@ -222,6 +239,16 @@ impl World {
                 accepted: Vec::new(),
             });
         }
+        world
+    }
+
+    /// Three replicas, on which most writes begin in a batch if they can. The seed selects the other options.
+    pub(super) fn with_batches(seed: u64, broken: Broken) -> World {
+        let mut world = World::new(seed, broken);
+        world.replicas.truncate(3);
+        world.has_batches = true;
+        [world.has_cold_writes, world.repeats, world.has_ttls] =
+            [2, 3, 5].map(|it| seed.is_multiple_of(it));
         world
     }
 
@@ -287,6 +314,7 @@ impl World {
         match body {
             Body::Prepare(ballot) => self.prepare(message, ballot),
             Body::Accept(rec, until) => self.accept(message, rec, until),
+            answer if self.reply_to_batch(to, op, from, answer) => {}
             answer => {
                 let moment = self.moment(to);
                 let node = id(from);
@@ -371,7 +399,9 @@ impl World {
         let ops: Vec<u64> = self.replicas[at].ops.keys().copied().collect();
         for op in ops {
             let mut steps = Vec::new();
-            if let Some(op) = self.replicas[at].ops.get_mut(&op) {
+            if !self.drive_batch(at, op, |_, batch| batch.replica_lost(id(of)))
+                && let Some(op) = self.replicas[at].ops.get_mut(&op)
+            {
                 op.machine.failed(moment, id(of), &mut steps);
             }
             self.execute(at, op, steps);
@@ -429,7 +459,8 @@ impl World {
         let ops: Vec<u64> = self.replicas[at].ops.keys().copied().collect();
         for op in ops {
             let mut steps = Vec::new();
-            if let Some(op) = self.replicas[at].ops.get_mut(&op)
+            if !self.drive_batch(at, op, |_, _| {})
+                && let Some(op) = self.replicas[at].ops.get_mut(&op)
                 && op.machine.next_timeout() <= moment.now
             {
                 op.machine.handle_timeout(moment, &mut steps);

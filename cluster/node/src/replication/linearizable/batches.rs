@@ -99,21 +99,20 @@ impl ReadBatches {
         self.open.iter_mut().chain(&mut self.sent).for_each(|it| it.leader.hedge_at = now);
     }
 
-    /// Adds a read to an open batch. Returns the target if the read needs an operation of its own.
+    /// Adds a read to an open batch and takes its target, unless the read needs an operation of its own.
     #[inline]
-    pub(super) fn join<'r, 's, D: Disk, R: Runtime>(
+    pub(super) fn join<D: Disk, R: Runtime>(
         &mut self,
         cx: &Context<D, R>,
         replica: &Replica,
-        target: Target<'r, 's>,
+        target: &mut Option<Target<'_, '_>>,
         deadline: Instant,
         get: &Get<'_>,
-    ) -> Option<Target<'r, 's>> {
+    ) {
         let Get { token, namespace, key, .. } = *get;
-        let Some(at) = self.find(cx, deadline, get) else { return Some(target) };
+        let Some(at) = self.find(cx, deadline, get) else { return };
         let as_of = cx.as_of(&replica.tracking, token.partition(cx.map.partition_bits()));
         let Batch { leader, followers, is_closed } = &mut self.open[at];
-        let mut target = Some(target);
         cx.store.probe(token, namespace, key, |record| {
             if let Some(target) = target.take_if(|_| LocalReads::admits(record.as_ref())) {
                 if followers.len() == 0 {
@@ -126,7 +125,6 @@ impl ReadBatches {
         });
         // A read that has not joined looks its key up again. Closing limits that cost where most keys are on disk.
         *is_closed = target.is_some();
-        target
     }
 
     /// The index of an open batch that the read may join.

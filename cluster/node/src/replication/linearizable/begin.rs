@@ -12,7 +12,7 @@ use annulus_engine::model::{Instant, Timestamp, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Condition;
 use annulus_net::wire::fields::OperationFlags;
-use annulus_net::wire::operation::Operation as Request;
+use annulus_net::wire::operation::{Delete, Operation as Request, Put};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
@@ -70,18 +70,12 @@ impl Keys {
         namespace: &Namespace,
         replicas: &[NodeId],
     ) {
-        let (levels, options) = match request {
-            Request::Get(get) => ((get.level, get.primary, get.flags), None),
-            Request::Put(put) => {
-                let it = &put.options;
-                ((it.level, it.primary, it.flags), Some(it))
-            }
-            Request::Delete(delete) => {
-                let it = &delete.options;
-                ((it.level, it.primary, it.flags), Some(it))
+        let (level, primary, flags, options) = match request {
+            Request::Get(get) => (get.level, get.primary, get.flags, None),
+            Request::Put(Put { options, .. }) | Request::Delete(Delete { options, .. }) => {
+                (options.level, options.primary, options.flags, Some(options))
             }
         };
-        let (level, primary, flags) = levels;
         if flags.has(OperationFlags::SLOPPY) {
             let what = "`sloppy` is not supported in a linearizable namespace";
             return cx.refuse(target, Failure::new(Status::BAD_REQUEST, what));
@@ -101,24 +95,19 @@ impl Keys {
             Ok(goal) => goal,
             Err(failure) => return cx.refuse(target, failure),
         };
-        let (token, namespace, key) = match request {
-            Request::Get(get) => (get.token, get.namespace, get.key),
-            Request::Put(put) => (put.token, put.namespace, put.key),
-            Request::Delete(delete) => (delete.token, delete.namespace, delete.key),
-        };
+        let (token, (namespace, key)) = (request.token(), request.key());
         debug_assert!(self.operations.len() < OPERATIONS_MAX, "the caller has checked for room");
         let begun =
             Begun { token, namespace, key, goal, write, value, needed, followed_since: None };
-        let target = match request {
-            Request::Get(get) => {
-                cx.metrics.borrow_mut().counters.gets += 1;
-                match self.queues.contains(token) {
-                    true => Some(target),
-                    false => self.batches.join(cx, replica, target, deadline, get),
-                }
+        let mut target = Some(target);
+        if let Request::Get(get) = request {
+            cx.metrics.borrow_mut().counters.gets += 1;
+            if !self.queues.contains(token) {
+                self.batches.join(cx, replica, &mut target, deadline, get);
             }
-            _ => self.follow_write(cx, target, deadline, &begun, flags),
-        };
+        } else {
+            self.follow_write(cx, &mut target, deadline, &begun, flags);
+        }
         let Some(target) = target else { return };
         let origin = cx.timings.defer(target, Stage::Replicas, Label::of(request));
         let id = self.begin(cx, replica, &begun, flags, deadline, Some(origin));

@@ -99,6 +99,7 @@ impl KeyQueues {
     /// Removes a holder. Returns the operation that becomes the first.
     #[inline]
     pub(super) fn release(&mut self, token: Token, place: Slot) -> Option<Slot> {
+        debug_assert!(self.link(place).before.is_none(), "a holder is the first in its queue");
         self.free_places.push(place);
         self.leave(token, place)
     }
@@ -106,6 +107,7 @@ impl KeyQueues {
     /// Replaces a holder with an operation that is not queued.
     pub(super) fn hand_over(&mut self, token: Token, place: Slot, slot: Slot) {
         let link = self.links[place.index()].take().expect("a holder is queued");
+        assert!(link.before.is_none(), "a holder is the first in its queue");
         let replaced = self.links[slot.index()].replace(link);
         assert!(replaced.is_none(), "an operation joins its queue once");
         match link.after {

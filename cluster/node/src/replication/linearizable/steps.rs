@@ -49,18 +49,34 @@ pub(super) fn reserved_until(
     if is_hot { Timestamp::new(WallMicros(wall.0 + PROMISED_US), 0) } else { ballot }
 }
 
-/// Accepts an own proposal, whose promise still holds here.
+/// Why a proposal is not in the own log.
+pub(super) enum NotAppended {
+    /// The replicas of its topology generation are no longer those of the key.
+    Fenced,
+    /// The promise no longer holds here.
+    Overruled,
+    Log(annulus_engine::Error),
+}
+
+/// Accepts an own proposal of the topology generation `epoch`.
 #[inline]
 pub(super) fn append_proposal<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     promises: &RefCell<Promises>,
+    epoch: u32,
     record: &RecordRef<'_>,
     until: Timestamp,
     wall: WallMicros,
-) -> annulus_engine::Result<Lsn> {
-    cx.store.ceiling_before(until, wall)?;
-    let lsn = cx.store.apply_reserved_as(value::effect(record, wall), record, wall)?;
+) -> Result<Lsn, NotAppended> {
     let own = cx.network.topology.own();
+    if epoch < cx.network.fence.confirmed {
+        return Err(NotAppended::Fenced);
+    } else if !promises.borrow().accepts(record.token, record.timestamp, own) {
+        return Err(NotAppended::Overruled);
+    }
+    cx.store.ceiling_before(until, wall).map_err(NotAppended::Log)?;
+    let effect = value::effect(record, wall);
+    let lsn = cx.store.apply_reserved_as(effect, record, wall).map_err(NotAppended::Log)?;
     promises.borrow_mut().accepted(record.token, record.timestamp, own, until);
     Ok(lsn)
 }
@@ -90,7 +106,7 @@ impl Keys {
                     self.operations.schedule(slot);
                 }
                 Some(_) => {}
-                None => self.write_batches.resend(cx, id, to),
+                None => self.write_batches.resend(&mut cx.network, id, to),
             }
         }
         self.withdraw_stalled(cx);
@@ -254,19 +270,11 @@ impl Keys {
     ) {
         let (moment, wall) = (cx.moment(), cx.runtime.stamping(cx.wall));
         let operation = &mut self.operations[slot];
-        let (own, token) = (operation.own, operation.token);
         // An earlier step has voided the version.
         let Some(version) = operation.version else { return };
         if operation.machine.is_over() {
             // After a long pause of the node, its deadline has passed in this iteration.
             return;
-        }
-        if operation.epoch < cx.network.fence.confirmed {
-            // Its replicas are no longer those of the key.
-            return operation.drive(|machine, out| machine.not_proposed(moment, false, out));
-        }
-        if !self.promises.borrow().accepts(token, version.0, own) {
-            return operation.drive(|machine, out| machine.not_proposed(moment, true, out));
         }
         operation.build_proposal(version, same, &mut self.contents.memory, &mut self.draft);
         let record = operation.record(&self.draft).expect("a proposal is a record");
@@ -274,13 +282,16 @@ impl Keys {
         let until = operation.machine.promised_until().unwrap_or_else(|| {
             reserved_until(version.0, operation.machine.base(), self.queues.has_next(slot), wall)
         });
-        let lsn = match append_proposal(cx, &self.promises, &record, until, wall) {
+        let lsn = match append_proposal(cx, &self.promises, operation.epoch, &record, until, wall) {
             Ok(lsn) => lsn,
-            Err(error) => {
-                tracing::debug!(%error, "cannot append a linearizable write to the log");
+            Err(reason) => {
                 self.draft.clear();
-                operation.note_log_error(error);
-                return operation.drive(|machine, out| machine.not_proposed(moment, false, out));
+                let is_overruled = matches!(reason, NotAppended::Overruled);
+                if let NotAppended::Log(error) = reason {
+                    tracing::debug!(%error, "cannot append a linearizable write to the log");
+                    operation.note_log_error(error);
+                }
+                return operation.drive(|it, out| it.not_proposed(moment, is_overruled, out));
             }
         };
         let sample = WriteSample::of_record(cx.now, &record);

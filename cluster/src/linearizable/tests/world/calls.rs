@@ -22,6 +22,17 @@ impl World {
         self.execute(at, op, steps);
     }
 
+    pub(super) fn draw_version(&mut self, at: usize) -> Version {
+        let stamp = self.tick(at);
+        let replica = &mut self.replicas[at];
+        replica.sequence += 1;
+        let origin = OriginId(u32::try_from(at).unwrap() + 1);
+        let version = (Timestamp(stamp), Dot { origin, sequence: replica.sequence });
+        replica.out.insert(version.0);
+        replica.ceiling_requested = replica.ceiling_requested.max(stamp);
+        version
+    }
+
     fn void(&mut self, at: usize, op: u64) {
         let replica = &mut self.replicas[at];
         if let Some(version) = replica.ops.get_mut(&op).and_then(|op| op.version.take()) {
@@ -44,14 +55,9 @@ impl World {
                 }
                 Step::Ballot => {
                     self.void(at, op);
-                    let stamp = self.tick(at);
+                    let version = self.draw_version(at);
                     let replica = &mut self.replicas[at];
-                    replica.sequence += 1;
-                    let origin = OriginId(u32::try_from(at).unwrap() + 1);
-                    let version = (Timestamp(stamp), Dot { origin, sequence: replica.sequence });
-                    replica.out.insert(version.0);
-                    replica.ceiling_requested = replica.ceiling_requested.max(stamp);
-                    if replica.ceiling >= stamp {
+                    if replica.ceiling >= version.0.0 {
                         self.balloted(at, op, version);
                     } else {
                         replica.drawn.push((op, version));
@@ -93,11 +99,32 @@ impl World {
     }
 
     fn propose(&mut self, at: usize, op: u64, step: Step) {
+        let Some(op_of) = self.replicas[at].ops.get(&op) else { return };
+        let Some(version) = op_of.version else { return };
+        let until = self.append(at, op, step, op_of.machine.memory(version));
+        let (moment, mut steps) = (self.moment(at), Vec::new());
+        let machine = &mut self.replicas[at].ops.get_mut(&op).unwrap().machine;
+        match until {
+            Some(_) => machine.proposed(&mut steps),
+            None => machine.not_proposed(moment, true, &mut steps),
+        }
+        self.execute(at, op, steps);
+    }
+
+    /// Appends a proposal to the own log if the promise still holds, and returns up to when it reserves ballots. `memory`
+    /// belongs to the client's write.
+    pub(super) fn append(
+        &mut self,
+        at: usize,
+        op: u64,
+        step: Step,
+        memory: Memory,
+    ) -> Option<Timestamp> {
         let (moment, boot_epoch) = (self.moment(at), self.replicas[at].boot_epoch);
         let replica = &self.replicas[at];
         let wall = (self.now / 1000).saturating_add_signed(replica.skew);
-        let Some(op_of) = replica.ops.get(&op) else { return };
-        let Some(version) = op_of.version else { return };
+        let op_of = &replica.ops[&op];
+        let version = op_of.version.unwrap();
         let (rec, memory) = match step {
             Step::ProposeSame(of) => {
                 let same = op_of.whole.get(&of).copied().flatten();
@@ -113,7 +140,7 @@ impl World {
             _ => {
                 let memory = match self.broken {
                     Broken::Once => Memory::default(),
-                    _ => op_of.machine.memory(version),
+                    _ => memory,
                 };
                 let remembers = memory != Memory::default();
                 let value = op_of.write.flatten();
@@ -123,22 +150,21 @@ impl World {
                 (Rec { stored: version, version, value, expiry_ms, remembers }, memory)
             }
         };
-        let mut steps = Vec::new();
         let promised = op_of.machine.promised_until();
         let is_hot = !self.has_cold_writes || version.1.sequence.is_multiple_of(2);
         let until =
             promised.unwrap_or(if is_hot { Timestamp(wall + PROMISED_US) } else { version.0 });
         let is_taken = self.takes(at, at, rec, until);
         let replica = &mut self.replicas[at];
-        let Some(op_of) = replica.ops.get_mut(&op) else { return };
+        let op_of = replica.ops.get_mut(&op).unwrap();
         if is_taken {
             self.without_prepare += u64::from(promised.is_some());
             (op_of.version, op_of.record, op_of.until) = (None, Some(rec), until);
             self.memories.insert(rec.stored, memory);
             if let Some(value) = rec.value {
                 self.values.insert(rec.version, value);
-                // With retries or renewals only versions that were returned: this attempt may not be made.
-                if !self.repeats && !self.has_ttls {
+                // With retries, renewals or batches only versions that were returned: this attempt may not be made.
+                if !self.repeats && !self.has_ttls && !self.has_batches {
                     self.versions.insert(value, rec.version);
                 }
             }
@@ -146,11 +172,8 @@ impl World {
             let message =
                 Message { from: at, to: at, boot_epochs: (boot_epoch, boot_epoch), op, body };
             replica.accepted.push((replica.log.len(), message));
-            op_of.machine.proposed(&mut steps);
-        } else {
-            op_of.machine.not_proposed(moment, true, &mut steps);
         }
-        self.execute(at, op, steps);
+        is_taken.then_some(until)
     }
 
     fn end(&mut self, at: usize, op: u64, ended: Ended) {
@@ -158,7 +181,7 @@ impl World {
         let Some(op_of) = self.replicas[at].ops.remove(&op) else { return };
         self.replicas[at].queue.retain(|other| *other != op);
         if let Some(rec) = op_of.record
-            && op_of.machine.is_accepted()
+            && (op_of.machine.is_accepted() || op_of.batch.is_some())
             && op_of.until > rec.stored.0
         {
             let head = rec.head();
@@ -219,7 +242,7 @@ impl World {
         if self.broken == Broken::Doubt {
             replica.recent = before;
         }
-        if let Some(op) = replica.ops.get_mut(&op) {
+        if let Some(op) = replica.ops.get_mut(&op).filter(|it| it.batch.is_none()) {
             op.machine.begin_after_queue(moment, kept, &mut steps);
         }
         self.execute(at, op, steps);
@@ -267,9 +290,12 @@ impl World {
         }
         let whole = BTreeMap::new();
         let until = Timestamp::ZERO;
-        let op_of = Op { machine, event, write, version: None, record: None, until, whole };
+        let op_of =
+            Op { batch: None, machine, event, write, version: None, record: None, until, whole };
         self.replicas[at].ops.insert(op, op_of);
-        self.execute(at, op, steps);
+        if write.is_none() || !self.begin_batch(at, op) {
+            self.execute(at, op, steps);
+        }
     }
 
     pub(super) fn call(&mut self, at: usize) {

@@ -1,19 +1,19 @@
-//! Acts on the votes of the batches of writes at the end of a loop iteration: sends, proposes and replies.
+//! Carries out the decisions of the batches of writes at the end of a loop iteration: sends, proposes and replies.
 //!
 //! Invariant: as for an operation, a record is in this shard's log before another replica is sent it, and only if the
 //! promise still holds here. Both other replicas are sent a proposal at once, because a replica accepts it only if it has
 //! promised the ballot.
 
+use annulus_cluster::internal::{BatchedWrite, WriteSet, positions};
 use annulus_cluster::linearizable::{Goal, Step};
 use annulus_cluster::message::batch::{KeyAccepts, KeyPrepares, KeyProposal};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, Value};
+use annulus_engine::model::Value;
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Applied;
 use annulus_net::wire::fields::OperationFlags;
 
-use super::votes::{WriteSet, positions};
-use super::{Batch, FollowingWrite, Route, WriteBatches};
+use super::{Batch, FollowingWrite, Route, WriteBatches, record};
 use crate::context::Context;
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Responder};
@@ -32,21 +32,6 @@ impl Batch {
         }
     }
 
-    /// The writes whose deadline has passed.
-    fn late_writes(&mut self, now: Instant) -> WriteSet {
-        let mut late = 0;
-        if self.deadline <= now {
-            self.deadline = Instant(u64::MAX);
-            for at in positions(self.votes.remaining()) {
-                match self.writes[at].deadline {
-                    deadline if deadline <= now => late |= 1 << at,
-                    deadline => self.deadline = self.deadline.min(deadline),
-                }
-            }
-        }
-        late
-    }
-
     /// Gives the stages of the timed write to those that leave the batch, and to its successor if it leaves itself.
     fn pass_on_stages<D: Disk, R: Runtime>(
         &mut self,
@@ -54,18 +39,17 @@ impl Batch {
         chosen: WriteSet,
         failed: WriteSet,
     ) {
-        let (timed, others) = (TrackingId::of(self.origin(self.timed)), !(1 << self.timed));
-        if let Some(first) = positions(chosen & others).next() {
-            let all = positions(chosen & others).filter_map(|at| self.writes[at].follower.as_ref());
-            cx.timings.finish_followers(timed, self.label(first), all, None);
+        let remaining = self.proposer.remaining();
+        let timed = self.timed(chosen | failed | remaining).and_then(TrackingId::of);
+        if let Some(last) = chosen.checked_ilog2() {
+            let writes = &self.proposer.writes;
+            let all = positions(chosen).filter_map(|at| writes[at].payload.follower.as_ref());
+            cx.timings.finish_followers(timed, self.label(last as usize), all, None);
         }
-        let is_leaving = (chosen | failed) & !others != 0;
-        let successor = positions(self.votes.remaining()).next().filter(|_| is_leaving);
-        for at in positions(failed & others).chain(successor) {
-            let (label, follower) = (self.label(at), self.writes[at].follower.as_mut());
-            cx.timings.track_like(timed, follower.expect("the write has not left"), label);
+        for at in positions(failed).chain(positions(remaining).next()) {
+            let (label, write) = (self.label(at), &mut self.proposer.writes[at].payload);
+            cx.timings.track_like(timed, write.follower.as_mut().expect("it has not left"), label);
         }
-        self.timed = successor.unwrap_or(self.timed);
     }
 }
 
@@ -90,15 +74,16 @@ impl Keys {
     fn request_promises<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
         let WriteBatches { open, sent, spares, buffer, .. } = &mut self.write_batches;
         for mut batch in open.drain(..) {
-            if batch.writes.is_empty() {
+            if batch.proposer.writes.is_empty() {
                 spares.give_back(batch);
                 continue;
             }
-            batch.id = self.operations.skip_ids(2 * batch.writes.len() as u64);
+            batch.proposer.id = self.operations.skip_ids(2 * batch.proposer.writes.len() as u64);
             buffer.clear();
-            KeyPrepares::begin(buffer, batch.id, batch.route.epoch, batch.route.namespace);
-            for FollowingWrite { token, key, version, stored, .. } in &batch.writes {
-                KeyPrepares::push(buffer, *token, &batch.bytes[key.clone()], version.0, *stored);
+            KeyPrepares::begin(buffer, batch.proposer.id, batch.route.epoch, batch.route.namespace);
+            for BatchedWrite { token, version, stored, payload, .. } in &batch.proposer.writes {
+                let key = &batch.bytes[payload.key.clone()];
+                KeyPrepares::push(buffer, *token, key, version.0, *stored);
             }
             batch.post(cx, buffer);
             sent.push_back(batch);
@@ -114,10 +99,8 @@ impl Keys {
     ) {
         let mut sent = std::mem::take(&mut self.write_batches.sent);
         sent.retain_mut(|batch| {
-            let late = batch.late_writes(cx.now);
-            let not_proposed = self.propose_writes(cx, batch, batch.votes.proposable() & !late);
-            let (chosen, failed) =
-                (batch.votes.take_chosen(), batch.votes.take_failed(late | not_proposed));
+            self.propose_writes(cx, batch);
+            let (chosen, failed) = batch.proposer.take_ended();
             if chosen | failed == 0 {
                 return true;
             }
@@ -125,70 +108,48 @@ impl Keys {
             batch.pass_on_stages(cx, chosen, failed);
             self.answer_writes(cx, batch, chosen, clients);
             positions(failed).for_each(|at| self.continue_alone(cx, replica, batch, at));
-            if batch.votes.remaining() != 0 {
+            if batch.proposer.remaining() != 0 {
                 return true;
             }
-            debug_assert!(batch.writes.iter().all(|it| it.follower.is_none()), "all have left");
-            batch.writes.clear();
-            batch.bytes.clear();
-            batch.proposals.clear();
+            debug_assert!(batch.proposer.writes.iter().all(|it| it.payload.follower.is_none()));
             self.write_batches.spares.give_back(std::mem::take(batch));
             false
         });
-        self.write_batches.due = sent.iter().map(|batch| batch.deadline).min();
+        self.write_batches.due = sent.iter().map(|batch| batch.proposer.deadline).min();
         self.write_batches.sent = sent;
     }
 
-    /// Appends these writes to the own log, and sends them to the other replicas. Returns those that were not appended.
-    fn propose_writes<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        batch: &mut Batch,
-        writes: WriteSet,
-    ) -> WriteSet {
+    /// Appends the promised writes to the own log, and sends them to the other replicas.
+    fn propose_writes<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, batch: &mut Batch) {
         let Route { namespace, epoch, .. } = batch.route;
-        // Below the confirmed generation, its replicas are no longer those of the keys.
-        if writes == 0 || epoch < cx.network.fence.confirmed {
-            return writes;
-        }
+        let (writes @ 1.., id) = batch.proposer.proposable(cx.now) else { return };
         let WriteBatches { buffer, tokens, .. } = &mut self.write_batches;
         tokens.clear();
-        tokens.extend(positions(writes).map(|at| batch.writes[at].token));
+        tokens.extend(positions(writes).map(|at| batch.proposer.writes[at].token));
         cx.store.prefetch_writes(tokens);
-        let id = batch.id + (batch.writes.len() + batch.proposals.len()) as u64;
         buffer.clear();
         KeyAccepts::begin(buffer, id, epoch);
-        let (own, wall) = (cx.network.topology.own(), cx.runtime.stamping(cx.wall));
+        let wall = cx.runtime.stamping(cx.wall);
         let mut sample = WriteSample { began: cx.now, bytes: 0, count: 0, is_put: true };
-        let (mut proposed, mut last, mut deadline, mut not_before) = (0, None, cx.now, cx.now);
-        for at in positions(writes) {
-            let write = &mut batch.writes[at];
-            let (record, (timestamp, dot)) = (write.record(namespace, &batch.bytes), write.version);
-            if !self.promises.borrow().accepts(write.token, timestamp, own) {
-                continue;
-            }
-            let has_next = self.queues.has_next(write.place);
-            let until = reserved_until(timestamp, write.base, has_next, wall);
+        let (mut last, mut deadline, mut not_before) = (None, cx.now, cx.now);
+        batch.proposer.propose(|id, write| {
+            let record = record(write, &batch.route, &batch.bytes);
+            let has_next = self.queues.has_next(write.payload.place);
+            let until = reserved_until(record.timestamp, write.base, has_next, wall);
             // An operation meets the error again, and reports it.
-            let Ok(lsn) = append_proposal(cx, &self.promises, &record, until, wall) else {
-                continue;
-            };
-            KeyAccepts::push(buffer, &KeyProposal { id: batch.id + at as u64, until, record });
+            let lsn = append_proposal(cx, &self.promises, epoch, &record, until, wall).ok()?;
+            KeyAccepts::push(buffer, &KeyProposal { id, until, record });
             let bytes = record.key.len() + record.value.len();
             sample.add(bytes);
             not_before = not_before.max(cx.throttle(bytes));
-            write.until = Some(until);
-            proposed |= 1 << at;
-            (last, deadline) =
-                (Some(Applied { lsn, timestamp, dot }), deadline.max(write.deadline));
-        }
-        let Some(applied) = last else { return writes };
-        batch.votes.proposed(proposed);
-        batch.proposals.push(proposed);
+            deadline = deadline.max(write.deadline);
+            last = Some(Applied { lsn, timestamp: record.timestamp, dot: record.dot });
+            Some(until)
+        });
+        let Some(applied) = last else { return };
         batch.post(cx, buffer);
         let (origin, trace) = (Some(WriteOrigin::Proposal(id)), false);
         cx.writes.push(Waiting { applied, deadline, not_before, sample, namespace, origin, trace });
-        writes & !proposed
     }
 
     /// Replies to the writes that a majority has accepted, and lets the next operations on their keys begin.
@@ -203,17 +164,18 @@ impl Keys {
         let mut samples =
             [false, true].map(|is_put| WriteSample { began, bytes: 0, count: 0, is_put });
         for at in positions(chosen) {
-            let write = &mut batch.writes[at];
-            let FollowingWrite { token, place, version, .. } = *write;
-            samples[usize::from(write.write.is_put)].add(write.key.len() + write.value.len());
+            let write = &mut batch.proposer.writes[at];
+            let (token, version) = (write.token, write.version);
+            let FollowingWrite { place, ref key, ref value, .. } = write.payload;
+            samples[usize::from(write.payload.write.is_put)].add(key.len() + value.len());
             if let Some(until) = write.until.filter(|until| *until > version.0) {
-                self.recent.keep_record(&write.record(namespace, &batch.bytes), epoch, until);
+                self.recent.keep_record(&record(write, &batch.route, &batch.bytes), epoch, until);
             }
-            if matches!(write.goal, Goal::Write(_, Some(_))) {
+            if matches!(write.payload.goal, Goal::Write(_, Some(_))) {
                 self.single.note_retryable(namespace, version.0.wall().max(cx.wall).as_millis());
             }
-            let origin = write.follower.take().expect("a write leaves once").origin;
-            let info = write_info(cx, version, batch.votes.acks(at), &[]);
+            let origin = write.payload.follower.take().expect("a write leaves once").origin;
+            let info = write_info(cx, version, batch.proposer.acks(at), &[]);
             cx.watched.usage.get_mut().enter(namespace);
             clients.answer(cx, origin, &Answer::Written(info));
             if let Some(next) = self.queues.release(token, place) {
@@ -235,30 +197,25 @@ impl Keys {
         batch: &mut Batch,
         at: usize,
     ) {
-        let write = &mut batch.writes[at];
-        let FollowingWrite { token, place, goal, version, base, deadline, .. } = *write;
-        let sent = write.until.map(|_| version);
-        match sent {
+        let write = &mut batch.proposer.writes[at];
+        let BatchedWrite { token, version, deadline, .. } = *write;
+        let FollowingWrite { place, goal, ref key, ref value, .. } = write.payload;
+        match write.until {
             Some(_) => self.single.note_undecided(cx.store.appended()),
             None => cx.store.void_reserved(token, version),
         }
         let begun = Begun {
-            token,
-            namespace: batch.route.namespace,
-            key: &batch.bytes[write.key.clone()],
-            goal,
-            write: Some(write.write),
-            value: Value::Whole(&batch.bytes[write.value.clone()]),
-            needed: 0,
+            write: Some(write.payload.write),
+            value: Value::Whole(&batch.bytes[value.clone()]),
             followed_since: Some(batch.began),
+            ..Begun::new(token, batch.route.namespace, &batch.bytes[key.clone()], goal)
         };
-        let origin = write.follower.take().expect("a write leaves once").origin;
+        let origin = write.payload.follower.take().expect("a write leaves once").origin;
         let id = self.begin(cx, replica, &begun, OperationFlags::default(), deadline, Some(origin));
         let slot = self.operations.find(id).expect("an operation ends in its steps");
         let first = self.operations[slot].pop_step_if(|_| true);
         assert_eq!(first, Some(Step::Line), "a write begins by joining its queue");
         self.queues.hand_over(token, place, slot);
-        let moment = cx.moment();
-        self.operations.drive(slot, |machine, out| machine.continue_write(moment, sent, base, out));
+        self.operations.drive(slot, |machine, out| write.continue_as(machine, cx.moment(), out));
     }
 }

@@ -1,0 +1,307 @@
+//! Runs the first round of many writes at once, for keys whose majority is this replica and one other.
+//!
+//! ```text
+//! preparing -> another replica has promised -> accepting -> two replicas have accepted: chosen
+//!           -> both others are lost: failed              -> two replicas are lost: failed
+//! ```
+//! This changes no rule of the protocol. It is the round of a [`KeyOp`] whose own record turns out to be the greatest, so
+//! the proposal can be built in advance. A write that fails here continues as a `KeyOp`, with a new ballot.
+//!
+//! Invariant: a write is in one phase, and leaves it once. It is proposed only when another replica has promised its
+//! ballot and has no newer record. A replica that is lost for a write has no further vote on it. A batch of `n` writes
+//! owns `2n` IDs: one for each write, and then one for each set of proposals.
+
+use annulus_engine::model::{Instant, RecordRef, Timestamp, Token, WallMicros};
+use annulus_net::wire::status::Status;
+
+use super::{Contents, Expect, Goal, Head, KeyOp, Memory, Promises, Step, Version};
+use crate::clock::Moment;
+use crate::member::NodeId;
+use crate::message::{KeyResult, WriteResult};
+
+/// A set of writes of one batch: bit `i` stands for the write at position `i`.
+pub type WriteSet = u128;
+
+/// The positions of the writes in a set, in ascending order.
+#[inline]
+pub fn positions(mut set: WriteSet) -> impl Iterator<Item = usize> {
+    std::iter::from_fn(move || {
+        let at = (set != 0).then(|| set.trailing_zeros() as usize)?;
+        set &= set - 1;
+        Some(at)
+    })
+}
+
+/// A write that may join a batch.
+#[derive(Debug)]
+pub struct Candidate<'a> {
+    token: Token,
+    goal: &'a Goal,
+    own: &'a mut Contents,
+}
+
+impl<'a> Candidate<'a> {
+    /// `own` is this replica's latest record, which is durable. Returns `None` unless the write may replace it. A
+    /// condition on a value with a TTL depends on a clock, and is left to a [`KeyOp`].
+    #[inline]
+    pub fn new(token: Token, goal: &'a Goal, own: &'a mut Contents) -> Option<Candidate<'a>> {
+        let head = own.accepted.head.as_ref();
+        let is_blind = matches!(goal, Goal::Write(Expect::Always, _));
+        let may_join = (is_blind || !head.is_some_and(Head::has_ttl))
+            && goal.may_replace(head, &own.memory, WallMicros(0));
+        may_join.then_some(Candidate { token, goal, own })
+    }
+
+    /// Promises a ballot below the durable ceiling on this replica, `me`. Returns what the new record must remember, or
+    /// `None` if the version must be voided.
+    #[inline]
+    pub fn promise(
+        &mut self,
+        promises: &mut Promises,
+        me: NodeId,
+        version: Version,
+    ) -> Option<&Memory> {
+        let is_promised = self.own.accepted.head.as_ref().is_none_or(|it| it.stored.0 < version.0)
+            && self.goal.allows_ballot(version.0)
+            && promises.prepare(self.token, version.0, me).is_ok()
+            && promises.grant(self.token, version.0);
+        self.own.memory.add(self.goal.once(), version);
+        is_promised.then_some(&self.own.memory)
+    }
+}
+
+/// One write of a batch.
+#[derive(Debug)]
+pub struct BatchedWrite<P> {
+    /// The token of its key.
+    pub token: Token,
+    /// The write fails at this time.
+    pub deadline: Instant,
+    /// The ballot and dot of its record.
+    pub version: Version,
+    /// Those of the record that it replaces; zero if there is none.
+    pub stored: Version,
+    /// The version that clients see of that record.
+    pub base: Option<Version>,
+    /// Set with the proposal: replicas promise this proposer's ballots up to this timestamp.
+    pub until: Option<Timestamp>,
+    /// The caller's state.
+    pub payload: P,
+}
+
+impl<P> BatchedWrite<P> {
+    /// Passes a failed write to a new operation, which is the first in the queue of its key.
+    pub fn continue_as(&self, operation: &mut KeyOp, moment: Moment, out: &mut Vec<Step>) {
+        operation.continue_write(moment, self.until.map(|_| self.version), self.base, out);
+    }
+}
+
+/// The votes of one replica.
+#[derive(Clone, Copy, Debug, Default)]
+struct Tally {
+    promised: WriteSet,
+    accepted: WriteSet,
+    lost: WriteSet,
+}
+
+/// A replica that does not exist, cannot be reached, or has restarted.
+const LOST: Tally = Tally { promised: 0, accepted: 0, lost: WriteSet::MAX };
+
+#[derive(Debug, Default)]
+struct Votes {
+    preparing: WriteSet,
+    /// These are in the own log.
+    accepting: WriteSet,
+    chosen: WriteSet,
+    /// This replica is the last.
+    nodes: [Option<NodeId>; 3],
+    tallies: [Tally; 3],
+}
+
+impl Votes {
+    fn tally(&mut self, node: NodeId) -> Option<&mut Tally> {
+        Some(&mut self.tallies[self.nodes.iter().position(|it| *it == Some(node))?])
+    }
+
+    /// The writes for which two replicas have this vote.
+    fn majority(&self, vote: impl Fn(&Tally) -> WriteSet) -> WriteSet {
+        let [first, second, own] = &self.tallies;
+        (vote(first) & vote(second)) | ((vote(first) | vote(second)) & vote(own))
+    }
+
+    fn promised(&self) -> WriteSet {
+        self.preparing & self.majority(|it| it.promised & !it.lost)
+    }
+
+    fn abandon(&mut self, writes: WriteSet) {
+        self.tallies.iter_mut().for_each(|it| it.lost |= writes);
+    }
+}
+
+/// The CASPaxos proposer of a batch of writes to different keys with the same replicas.
+#[derive(Debug)]
+pub struct BatchProposer<P> {
+    /// The first of its IDs. The caller sets it before it requests the promises.
+    pub id: u64,
+    /// No remaining write has an earlier deadline.
+    pub deadline: Instant,
+    /// In the order in which they were [added](Self::push), including those that have ended.
+    pub writes: Vec<BatchedWrite<P>>,
+    proposals: Vec<WriteSet>,
+    votes: Votes,
+}
+
+impl<P> Default for BatchProposer<P> {
+    fn default() -> BatchProposer<P> {
+        let (id, deadline, writes, proposals, votes) = Default::default();
+        BatchProposer { id, deadline, writes, proposals, votes }
+    }
+}
+
+impl<P> BatchProposer<P> {
+    /// Begins an empty batch of the replica `me`. `others` are the other replicas that can be reached.
+    pub fn reset(&mut self, me: NodeId, others: [Option<NodeId>; 2]) {
+        assert_eq!(self.remaining(), 0, "every write of the previous batch has ended");
+        self.writes.clear();
+        self.proposals.clear();
+        (self.deadline, self.votes.nodes) = (Instant(u64::MAX), [others[0], others[1], Some(me)]);
+        self.votes.tallies = self.votes.nodes.map(|node| node.map_or(LOST, |_| Tally::default()));
+        self.promised(me, WriteSet::MAX);
+    }
+
+    /// Adds a write whose version is [promised](Candidate::promise) here.
+    #[inline]
+    pub fn push(&mut self, write: Candidate<'_>, version: Version, deadline: Instant, payload: P) {
+        let (token, head, until) = (write.token, write.own.accepted.head.as_ref(), None);
+        let (stored, base) = head.map(|it| (it.stored, Some(it.version))).unwrap_or_default();
+        self.votes.preparing |= 1 << self.writes.len();
+        self.deadline = self.deadline.min(deadline);
+        self.writes.push(BatchedWrite { token, deadline, version, stored, base, until, payload });
+    }
+
+    /// The writes that have not been [taken](Self::take_ended).
+    pub fn remaining(&self) -> WriteSet {
+        self.votes.preparing | self.votes.accepting | self.votes.chosen
+    }
+
+    /// The offset of an ID that the batch owns. For the ID of a write, that is its position.
+    pub fn position(&self, id: u64) -> Option<usize> {
+        usize::try_from(id.checked_sub(self.id)?).ok().filter(|at| *at < 2 * self.writes.len())
+    }
+
+    /// A replica has promised these ballots, and has no newer records than this one.
+    pub fn promised(&mut self, from: NodeId, writes: WriteSet) {
+        self.votes.tally(from).into_iter().for_each(|it| it.promised |= writes);
+    }
+
+    /// A replica has replied to one request for a promise. Returns whether that has overruled the write.
+    pub fn handle_reply(
+        &mut self,
+        from: NodeId,
+        at: usize,
+        ballot: Timestamp,
+        result: &KeyResult<'_>,
+    ) -> bool {
+        let write = self.writes.get(at).filter(|it| it.version.0 == ballot);
+        let Some((write, tally)) = write.zip(self.votes.tally(from)) else { return false };
+        let is_newer = |it: &RecordRef<'_>| it.token != write.token || it.version() > write.stored;
+        match result {
+            KeyResult::Shown { record: Some(it), .. } if is_newer(it) => {
+                return self.withdraw(1 << at);
+            }
+            KeyResult::Shown { .. } => tally.promised |= 1 << at,
+            KeyResult::Conflict(_) | KeyResult::Refused(_) => {
+                tally.lost |= 1 << at & !tally.accepted
+            }
+        }
+        matches!(result, KeyResult::Conflict(_)) && self.withdraw(1 << at)
+    }
+
+    /// A replica has replied to one proposal or to a set. Returns the ballot to send again later, if the replica is busy.
+    pub fn accepted(&mut self, from: NodeId, at: usize, result: WriteResult) -> Option<Timestamp> {
+        let is_busy = matches!(result, WriteResult::Refused(it, _) if it == Status::BUSY.0);
+        let writes = match at.checked_sub(self.writes.len()) {
+            None if is_busy => return self.awaited_from(from, at).map(|it| it.version.0),
+            None => 1 << at,
+            Some(set) => *self.proposals.get(set)?,
+        };
+        let proposed = self.votes.accepting | self.votes.chosen;
+        let tally = self.votes.tally(from)?;
+        match result {
+            WriteResult::Durable => tally.accepted |= writes & proposed & !tally.lost,
+            _ => tally.lost |= writes & !tally.accepted,
+        }
+        self.votes.chosen |= self.votes.accepting & self.votes.majority(|it| it.accepted);
+        self.votes.accepting &= !self.votes.chosen;
+        None
+    }
+
+    /// The write at a position, if it is proposed and still lacks the vote of the replica.
+    pub fn awaited_from(&mut self, node: NodeId, at: usize) -> Option<&BatchedWrite<P>> {
+        let Tally { accepted, lost, .. } = *self.votes.tally(node)?;
+        self.writes.get(at).filter(|_| self.votes.accepting & !(accepted | lost) & 1 << at != 0)
+    }
+
+    /// A replica cannot be reached or has restarted: its earlier votes no longer count.
+    pub fn replica_lost(&mut self, node: NodeId) {
+        self.votes.tally(node).into_iter().for_each(|it| *it = LOST);
+    }
+
+    /// Fails those of the writes that are not proposed. Returns whether there are any.
+    pub fn withdraw(&mut self, writes: WriteSet) -> bool {
+        self.votes.abandon(writes & self.votes.preparing);
+        writes & self.votes.preparing != 0
+    }
+
+    /// Fails the writes whose deadline has passed. Returns the writes to propose now, and the ID of that set.
+    pub fn proposable(&mut self, now: Instant) -> (WriteSet, u64) {
+        if self.deadline <= now {
+            self.deadline = Instant(u64::MAX);
+            for at in positions(self.remaining()) {
+                match self.writes[at].deadline {
+                    deadline if deadline <= now => self.votes.abandon(1 << at),
+                    deadline => self.deadline = self.deadline.min(deadline),
+                }
+            }
+        }
+        (self.votes.promised(), self.id + (self.writes.len() + self.proposals.len()) as u64)
+    }
+
+    /// Proposes those writes. `append` is [`Step::ProposeOwn`] for one write and its ID. It returns
+    /// [`BatchedWrite::until`], or `None` if the write is not in the own log. Send the others to both other replicas.
+    #[inline]
+    pub fn propose(&mut self, mut append: impl FnMut(u64, &BatchedWrite<P>) -> Option<Timestamp>) {
+        let mut proposed = self.votes.promised();
+        for at in positions(proposed) {
+            let write = &mut self.writes[at];
+            assert!(write.until.is_none(), "a write is proposed once");
+            write.until = append(self.id + at as u64, write);
+            if write.until.is_none() {
+                proposed ^= 1 << at;
+                self.votes.abandon(1 << at);
+            }
+        }
+        self.votes.preparing &= !proposed;
+        self.votes.accepting |= proposed;
+        self.proposals.extend((proposed != 0).then_some(proposed));
+        assert!(self.proposals.len() <= self.writes.len(), "each set of proposals has an ID");
+    }
+
+    /// Removes and returns the writes that a majority has accepted, and those that have failed.
+    pub fn take_ended(&mut self) -> (WriteSet, WriteSet) {
+        let Votes { preparing, accepting, chosen, .. } = self.votes;
+        assert_eq!(preparing & accepting | (preparing | accepting) & chosen, 0, "one phase each");
+        let failed = (preparing | accepting) & self.votes.majority(|it| it.lost);
+        (self.votes.preparing, self.votes.accepting) = (preparing & !failed, accepting & !failed);
+        (std::mem::take(&mut self.votes.chosen), failed)
+    }
+
+    /// The number of replicas that have accepted a chosen write.
+    #[inline]
+    pub fn acks(&self, at: usize) -> u8 {
+        2 + u8::from(self.votes.tallies.iter().all(|it| it.accepted & 1 << at != 0))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,99 @@
+//! Checks that the writes of a batch are counted separately. The simulation of the protocol has only one key.
+
+use annulus_engine::model::Dot;
+
+use super::*;
+use crate::message::Reason;
+
+const OWN: NodeId = NodeId(1);
+const FIRST: NodeId = NodeId(2);
+const SECOND: NodeId = NodeId(3);
+const BALLOT: Timestamp = Timestamp(5);
+const BLIND: Goal = Goal::Write(Expect::Always, None);
+
+/// The deadline of each write is its position plus 100.
+fn batch(count: u64) -> BatchProposer<()> {
+    let (mut batch, mut own) = (BatchProposer::default(), Contents::default());
+    batch.reset(OWN, [Some(FIRST), Some(SECOND)]);
+    for at in 0..count {
+        let write = Candidate::new(Token(at), &BLIND, &mut own).unwrap();
+        batch.push(write, (BALLOT, Dot::default()), Instant(100 + at), ());
+    }
+    batch
+}
+
+/// Returns the position of the set of proposals.
+fn propose(batch: &mut BatchProposer<()>, writes: WriteSet) -> usize {
+    batch.promised(FIRST, writes);
+    let (proposable, id) = batch.proposable(Instant(0));
+    assert_eq!(proposable, writes);
+    batch.propose(|_, _| Some(BALLOT));
+    batch.position(id).unwrap()
+}
+
+#[test]
+fn write_is_chosen_by_any_two_replicas_after_its_proposal() {
+    let mut batch = batch(4);
+    batch.accepted(FIRST, 3, WriteResult::Durable);
+    let [low, high] = [0b0011, 0b1100].map(|writes| propose(&mut batch, writes));
+    batch.accepted(FIRST, low, WriteResult::Durable);
+    batch.accepted(FIRST, low, WriteResult::Durable);
+    assert_eq!(batch.take_ended(), (0, 0));
+    let busy = WriteResult::Refused(Status::BUSY.0, Reason::Status);
+    assert_eq!([1, 2].map(|at| batch.accepted(FIRST, at, busy)), [None, Some(BALLOT)]);
+    for (from, at) in [(SECOND, 0), (SECOND, 2), (OWN, low), (OWN, high), (NodeId(4), 3)] {
+        batch.accepted(from, at, WriteResult::Durable);
+    }
+    assert_eq!([0, 1, 2].map(|at| batch.acks(at)), [3, 2, 2]);
+    assert_eq!([batch.take_ended(), batch.take_ended()], [(0b0111, 0), (0, 0)]);
+    assert_eq!(batch.remaining(), 0b1000);
+}
+
+#[test]
+fn lost_replica_has_no_earlier_or_later_vote() {
+    let mut batch = batch(2);
+    propose(&mut batch, 0b01);
+    batch.promised(FIRST, 0b11);
+    batch.accepted(FIRST, 0, WriteResult::Durable);
+    batch.replica_lost(FIRST);
+    batch.promised(FIRST, 0b11);
+    batch.accepted(FIRST, 0, WriteResult::Durable);
+    batch.accepted(OWN, 0, WriteResult::Durable);
+    assert_eq!((batch.proposable(Instant(0)).0, batch.take_ended()), (0, (0, 0)));
+    for at in 0..2 {
+        batch.handle_reply(SECOND, at, BALLOT, &KeyResult::Refused(Status::UNAVAILABLE.0));
+    }
+    assert_eq!((batch.take_ended(), batch.remaining()), ((0, 0b11), 0));
+}
+
+#[test]
+fn write_is_overruled_or_withdrawn_only_before_its_proposal() {
+    let mut batch = batch(128);
+    propose(&mut batch, 0b01);
+    batch.promised(FIRST, 0b10);
+    let conflict = KeyResult::Conflict(BALLOT);
+    assert_eq!([0, 1].map(|at| batch.handle_reply(SECOND, at, BALLOT, &conflict)), [false, true]);
+    batch.withdraw(1 | 1 << 127);
+    assert_eq!(batch.proposable(Instant(0)).0, 0);
+    assert_eq!(positions(batch.take_ended().1).collect::<Vec<_>>(), [1, 127]);
+}
+
+#[test]
+fn write_fails_at_its_deadline_or_if_the_own_log_refuses_it() {
+    let mut batch = batch(4);
+    propose(&mut batch, 0b0001);
+    batch.promised(SECOND, 0b1111);
+    assert_eq!((batch.proposable(Instant(101)).0, batch.deadline), (0b1100, Instant(102)));
+    batch.propose(|id, _| (id == 3).then_some(BALLOT));
+    assert_eq!((batch.take_ended(), batch.remaining()), ((0, 0b0111), 0b1000));
+}
+
+#[test]
+fn condition_on_a_value_with_a_ttl_needs_an_operation() {
+    let (version, mut own) = ((BALLOT, Dot::default()), Contents::default());
+    let head = Head { stored: version, version, is_put: true, expiry_ms: 1, kept_until_ms: 1 };
+    own.accepted.head = Some(head);
+    let joins = [Expect::Always, Expect::Absent, Expect::Version(version)]
+        .map(|expect| Candidate::new(Token(1), &Goal::Write(expect, None), &mut own).is_some());
+    assert_eq!(joins, [true, false, false]);
+}

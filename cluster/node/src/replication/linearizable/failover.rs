@@ -18,12 +18,14 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
+use crate::context::answer::Responder;
 use crate::context::pause::LONG_PAUSE_NANOS_MIN;
 use crate::health::abilities::{STORES, UNSTALLED};
 use crate::replication::coordinator::forward::{ForwardRequest, Forwards, Route};
 use crate::replication::coordinator::reading_writes::{STALLED_NANOS, WITHDRAWN};
 use crate::replication::linearizable::Keys;
 use crate::replication::linearizable::operation::Operation;
+use crate::replication::replica::Replica;
 
 /// Interval of the search for such operations, in nanoseconds.
 const SEARCH_NANOS: u64 = 100_000_000;
@@ -31,11 +33,20 @@ const SEARCH_NANOS: u64 = 100_000_000;
 impl Keys {
     /// Ends the operations that wait for a stalled disk, if another replica can run them.
     #[inline]
-    pub(super) fn withdraw_stalled<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>) {
+    pub(super) fn withdraw_stalled<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        replica: &Replica,
+        clients: &mut impl Responder,
+    ) {
         if !cx.network.peers.all_report(UNSTALLED)
             && cx.now.nanos_since(self.stalls_searched_at) >= SEARCH_NANOS
         {
-            self.withdraw_begun_before(cx, Instant(cx.now.0.saturating_sub(STALLED_NANOS)));
+            let time = Instant(cx.now.0.saturating_sub(STALLED_NANOS));
+            // Batched writes become operations first.
+            self.write_batches.withdraw_begun_before(time);
+            self.turn_write_batches(cx, replica, clients);
+            self.withdraw_begun_before(cx, time);
         }
     }
 

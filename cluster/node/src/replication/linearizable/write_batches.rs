@@ -210,6 +210,14 @@ impl WriteBatches {
         }
     }
 
+    /// The older writes that are not proposed leave their batches.
+    pub(super) fn withdraw_begun_before(&mut self, time: Instant) {
+        for batch in self.sent.iter_mut().filter(|it| it.began < time) {
+            batch.proposer.withdraw(WriteSet::MAX);
+            self.due = Some(time);
+        }
+    }
+
     /// The index of an open batch that a write may join, which may be a new one.
     #[inline]
     fn find_open<D: Disk, R: Runtime>(

@@ -8,6 +8,7 @@ use annulus_net::wire::fields::{Condition, OnceId, Version};
 use super::batches::{assert_nothing_in_flight, begin, finalized};
 use super::linearizable_batches::with_namespace;
 use super::*;
+use crate::health::{Fault as NodeFault, Faults};
 
 const REGISTERS: NamespaceId = NamespaceId(8);
 const COUNT: usize = 12;
@@ -244,5 +245,30 @@ fn follower_without_a_majority_reports_whether_it_was_proposed() {
         assert_eq!(statuses(&mut cluster, &ids), [expected; COUNT]);
         assert_eq!(stored(&cluster, 1, &keys).len(), if is_proposed { COUNT } else { 0 });
         assert!(cluster.nodes[0].server.replication.is_idle());
+    }
+}
+
+#[test]
+fn followers_leave_a_stalled_proposer_unless_they_are_proposed() {
+    for (is_proposed, waited_ms, expected) in [
+        (false, 1_100, Status::OK),
+        (false, 1_500, Status::BUSY),
+        (true, 1_100, Status::MAY_BE_APPLIED),
+    ] {
+        let (mut cluster, keys) = prepared(finalized(3));
+        let ids = begin_puts(&mut cluster, 1, &keys, if_absent());
+        if is_proposed {
+            run_until_proposed(&mut cluster);
+        }
+        cluster.isolated.insert(1);
+        cluster.run(10 * MS);
+        cluster.isolated.clear();
+        cluster.run(waited_ms * MS);
+        assert!(ids.iter().all(|id| !cluster.nodes[0].answers.0.contains_key(id)));
+        let stalled = Faults::default().with(NodeFault::DiskStalled, true);
+        cluster.nodes[0].server.note_condition(stalled, None);
+        assert_eq!(statuses(&mut cluster, &ids), [expected; COUNT]);
+        assert_nothing_in_flight(&mut cluster);
+        assert_eq!(stored(&cluster, 1, &keys).is_empty(), expected == Status::BUSY);
     }
 }

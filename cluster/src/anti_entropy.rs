@@ -51,6 +51,7 @@ pub use crate::member::PeerShard;
 use crate::partition_map::PartitionMap;
 use crate::partition_set::PartitionSet;
 use crate::partitioning::Partitioning;
+use crate::timeouts::{ANNOUNCE_NANOS, ANNOUNCE_NANOS_MAX, HEARTBEAT_NANOS};
 use crate::topology::Topology;
 
 mod announce;
@@ -216,11 +217,11 @@ impl Default for Options {
     fn default() -> Options {
         const MILLISECOND: u64 = 1_000_000;
         Options {
-            announce_every: 200 * MILLISECOND,
+            announce_every: ANNOUNCE_NANOS,
             announce_line: MILLISECOND / 2,
-            announce_every_max: 4000 * MILLISECOND,
+            announce_every_max: ANNOUNCE_NANOS_MAX,
             floors_every: 2000 * MILLISECOND,
-            heartbeat_every: 1000 * MILLISECOND,
+            heartbeat_every: HEARTBEAT_NANOS,
             repeat_after: 1000 * MILLISECOND,
             grace: 300 * MILLISECOND,
             search_every: 20 * MILLISECOND,

@@ -2,3 +2,4 @@
 
 pub use crate::coordinator::in_flight::{InFlight, Step};
 pub use crate::linearizable::batch::{BatchProposer, BatchedWrite, Candidate, WriteSet, positions};
+pub use crate::timeouts::{ANNOUNCE_NANOS, ANNOUNCE_NANOS_MAX, HEARTBEAT_NANOS};

@@ -38,6 +38,7 @@ pub mod rebalance;
 pub mod repair;
 pub mod ring;
 pub mod scale;
+mod timeouts;
 pub mod topology;
 
 pub use copies::{Copies, PlacementGroups};

@@ -79,16 +79,10 @@ use crate::replication::heartbeats::{HeartbeatBoard, HeartbeatExchange};
 use crate::replication::stored_bytes::StoredBytesPoll;
 use crate::replication::truncation::follow_truncations;
 use crate::replication::{Replication, ReplicationOptions, conditions};
+use crate::timeouts::{COMMAND_NANOS, REPLICA_DRAIN_NANOS, SWEEP_NANOS};
 
-/// Interval of the check for expired requests, in nanoseconds.
-const SWEEP_NANOS: u64 = 5_000_000;
 /// Interval of the check for connection timeouts, in nanoseconds.
 const SESSION_SWEEP_NANOS: u64 = 500_000_000;
-/// How long a stopping shard waits for a moment without writes of other coordinators, in nanoseconds. They keep sending
-/// until it exits, so a busy cluster has no such moment.
-const REPLICA_DRAIN_NANOS: u64 = 250_000_000;
-/// Timeout of a command of the node itself, in nanoseconds.
-const COMMAND_NANOS: u64 = 5_000_000_000;
 /// The event loop of one shard.
 pub struct ShardServer<D: Disk, R: Runtime> {
     cx: Context<D, R>,

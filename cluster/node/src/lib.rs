@@ -13,6 +13,7 @@
 //! health              the health of the cluster, from the conditions of its nodes
 //! start               the decision whether a node opens its directory, joins a cluster or creates one
 //! metadata, metrics   the schema, users and members; counters and latencies
+//! timeouts            the timeouts and intervals of replication
 //! ```
 //!
 //! Invariant: a module imports only the modules below it in this list. `compat` converts released types for any of them.
@@ -36,6 +37,7 @@ pub mod metrics;
 mod replication;
 #[doc(hidden)]
 pub mod start;
+mod timeouts;
 pub mod units;
 
 pub use crate::context::admin::{AdminJob, NodeServices, Recalled, Vote, disk_level};

@@ -126,6 +126,7 @@ use crate::replication::streaming::catch_up::CatchUp;
 use crate::replication::streaming::rebuild::Rebuild;
 use crate::replication::streaming::repair::Repair;
 use crate::replication::streaming::session::Session;
+use crate::timeouts::{BACKGROUND_PAUSE_NANOS, WINDOW_REUSE_NANOS};
 
 pub use crate::context::reply::with_client_record;
 
@@ -178,12 +179,6 @@ pub(crate) struct Replication {
     /// Until then, only a timer of theirs makes a loop iteration visit the background services.
     next_background: Instant,
 }
-
-/// How long the largest request window is reused, in nanoseconds.
-const WINDOW_REUSE_NANOS: u64 = 1_000_000;
-/// How long loop iterations skip the background services while the topology is settled, in nanoseconds. A service that
-/// must run at a certain time, or at once, reports that in [`Replication::background_timeout`].
-const BACKGROUND_PAUSE_NANOS: u64 = 1_000_000;
 
 /// First request id of a boot epoch. Ids of earlier epochs are never reused.
 pub(crate) fn first_id(boot_epoch: u64) -> u64 {

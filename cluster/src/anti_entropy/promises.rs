@@ -12,9 +12,10 @@ use annulus_engine::model::{PartitionId, Timestamp};
 
 use super::{Replica, Tracking};
 use crate::member::NodeId;
+use crate::timeouts::{ANNOUNCE_NANOS_MAX, HEARTBEAT_NANOS};
 
 /// A peer whose last announcement is older than this is silent, in microseconds.
-const SILENT_US: u64 = 5_000_000;
+const SILENT_US: u64 = (ANNOUNCE_NANOS_MAX + HEARTBEAT_NANOS) / 1000;
 
 impl Tracking {
     /// A timestamp at or above every `as_of` and every watermark of the partition that does not rest on a promise of this

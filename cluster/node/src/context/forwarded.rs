@@ -8,11 +8,10 @@ use std::collections::VecDeque;
 use annulus_engine::model::Instant;
 
 use crate::context::answer::Origin;
+use crate::timeouts::FORWARD_GRACE_NANOS;
 
 /// Most forwarded requests without a reply, to shards and to nodes each.
 const FORWARDED_MAX: usize = 16_384;
-/// How long a request is kept after its deadline, in nanoseconds: its reply may be on the way.
-const GRACE_NANOS: u64 = 50_000_000;
 /// Entries of ended requests that are kept in any case while an older request waits.
 const GAPS_KEPT: usize = 1024;
 
@@ -86,7 +85,7 @@ impl<T> ForwardedRequests<T> {
 
     /// Removes the requests whose deadline passed more than the grace period ago.
     pub(crate) fn remove_late(&mut self, now: Instant) -> Vec<Forwarded<T>> {
-        self.remove_if(|request| request.deadline.after_nanos(GRACE_NANOS) <= now)
+        self.remove_if(|request| request.deadline.after_nanos(FORWARD_GRACE_NANOS) <= now)
     }
 
     fn remove_if(&mut self, is_meant: impl Fn(&Forwarded<T>) -> bool) -> Vec<Forwarded<T>> {
@@ -143,7 +142,7 @@ mod tests {
             assert_eq!(requests.len(), waiting.len());
             assert!(requests.entries.len() <= 2 * (waiting.len() + 3) + GAPS_KEPT + 1);
         }
-        let late = requests.remove_late(Instant(GRACE_NANOS + last));
+        let late = requests.remove_late(Instant(FORWARD_GRACE_NANOS + last));
         assert!(late.iter().map(|it| it.to).eq(waiting) && requests.is_empty());
     }
 }

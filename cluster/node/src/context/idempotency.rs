@@ -10,8 +10,7 @@ use annulus_engine::model::rng::Rng;
 use annulus_engine::model::{Instant, WallMicros};
 use annulus_net::wire::fields::OnceId;
 
-/// For how long after a change of the reachable nodes writes get a key, in nanoseconds.
-const UNSETTLED_NANOS: u64 = 10_000_000_000;
+use crate::timeouts::UNSETTLED_NANOS;
 
 /// The source of a shard's idempotency keys.
 pub(crate) struct IdempotencyKeys {

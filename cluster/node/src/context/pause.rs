@@ -11,10 +11,8 @@ use std::cell::Cell;
 
 use annulus_engine::model::Instant;
 
-/// A longer time between two loop iterations is a pause. An idle shard wakes up every 200 ms.
-pub(crate) const PAUSE_NANOS_MIN: u64 = 400_000_000;
-/// After a *long* pause, a client whose timeout is unknown may have given up. Common Redis clients wait 2 s or more.
-pub(crate) const LONG_PAUSE_NANOS_MIN: u64 = 1_500_000_000;
+use crate::timeouts::{LONG_PAUSE_NANOS_MIN, PAUSE_NANOS_MIN};
+
 /// The backlog of a shard that stays busy lasts for this time, and for this many loop iterations: a connection in the
 /// accept queue needs several before its bytes are read.
 const BACKLOG_NANOS: u64 = 250_000_000;

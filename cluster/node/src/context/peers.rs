@@ -20,17 +20,7 @@ use crate::health::abilities::{
     TAKES_FORWARDS, TAKES_REDIS_CHANGES, TRUSTED,
 };
 use crate::health::{Fault, Faults};
-
-/// How long a node is skipped that is linked but has sent nothing. After that the failure detector decides: the node may
-/// have nothing to send, or may still be replaying its logs.
-const FIRST_MESSAGE_NANOS: u64 = 3_000_000_000;
-/// How long a node is skipped that has announced its stop but is still linked.
-const STOPPING_NANOS: u64 = 60_000_000_000;
-/// How long no Redis change is forwarded to a node that has refused one as unsupported.
-const UNSUPPORTED_NANOS: u64 = 10_000_000_000;
-/// How long after a split the other nodes are expected to report theirs: three heartbeats of anti-entropy. A node that
-/// takes longer is paused, cut off or unable to split.
-const SPLIT_WAIT_NANOS: u64 = 3_000_000_000;
+use crate::timeouts::{FIRST_MESSAGE_NANOS, SPLIT_WAIT_NANOS, STOPPING_NANOS, UNSUPPORTED_NANOS};
 
 /// What a shard learns about another node.
 #[derive(Clone, Copy, Debug)]

@@ -18,9 +18,7 @@ use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::pause::PauseDetector;
 use crate::health::Outage;
-
-/// How long after its start a node without contact to another serves nothing on its own, in nanoseconds.
-const ALONE_NANOS: u64 = 5_000_000_000;
+use crate::timeouts::ALONE_NANOS;
 
 /// What a data request does, as far as that decides whether a shard may serve it. The namespace's mode does not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

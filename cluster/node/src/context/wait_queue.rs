@@ -18,14 +18,12 @@ use crate::context::answer::Origin;
 use crate::context::earlier_writes::KeyId;
 use crate::context::reply::Target;
 use crate::context::serving::RequestKind;
+use crate::timeouts::SWEEP_NANOS;
 
 /// Bytes of waiting requests at which no more are accepted. The account normally stops the clients much earlier.
 const BYTES_MAX: usize = 64 << 20;
 /// Memory of a request apart from its body, in bytes.
 const OVERHEAD_BYTES: usize = 256;
-/// Interval at which the requests are checked if nothing arrives, in nanoseconds: a replica becomes silent without
-/// an event.
-const CHECK_NANOS: u64 = 5_000_000;
 
 /// Why a request waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -217,7 +215,7 @@ impl WaitQueue {
         if now < self.next_check {
             return late;
         }
-        self.next_check = now.after_nanos(CHECK_NANOS);
+        self.next_check = now.after_nanos(SWEEP_NANOS);
         if now < self.first_late {
             return late;
         }

@@ -24,7 +24,6 @@ use annulus_net::wire::status::Status;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::context::earlier_writes::KeyId;
-use crate::context::pause::LONG_PAUSE_NANOS_MIN;
 use crate::context::quotas::Account;
 use crate::context::reply::deadline_overload;
 use crate::context::serving::RequestKind;
@@ -34,13 +33,7 @@ use crate::context::{Context, TASKS_MAX, no_namespace};
 use crate::health::abilities::{STORES, TAKES_FORWARDS};
 use crate::metrics::Stage;
 use crate::replication::gate::{self, Obstacle};
-
-/// A request that waits for room begins only while it has a quarter of its time left, or this much. A write that began at
-/// its deadline would end with an unknown outcome.
-const RESERVE_NANOS_MAX: u64 = 250_000_000;
-/// A request waits for links for half of its time, or this long. It then tries the nodes that are there.
-const LINKS_WAIT_NANOS_MAX: u64 = 1_000_000_000;
-const _: () = assert!(LINKS_WAIT_NANOS_MAX < LONG_PAUSE_NANOS_MIN, "no client gives up meanwhile");
+use crate::timeouts::{LINKS_WAIT_NANOS_MAX, RESERVE_NANOS_MAX};
 
 /// A request for the data of this shard.
 #[derive(Clone, Copy)]

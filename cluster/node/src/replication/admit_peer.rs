@@ -19,9 +19,7 @@ use crate::context::links::Lane;
 use crate::context::peers::PeerEvent;
 use crate::replication::Replication;
 use crate::replication::coordinator::MISROUTED_READ;
-
-/// The longest wait of a request. It also waits for at most half of its time, so that a refusal arrives in time.
-const EARLY_NANOS_MAX: u64 = 2_000_000_000;
+use crate::timeouts::EARLY_NANOS_MAX;
 
 /// The sender of an envelope.
 #[derive(Clone, Copy, Debug)]

@@ -24,15 +24,7 @@ use crate::replication::replica::Replica;
 use crate::replication::streaming::catch_up::CatchUp;
 use crate::replication::streaming::rebuild::Rebuild;
 use crate::replication::succession;
-
-/// Interval of rounds, in nanoseconds.
-const EXCHANGE_NANOS: u64 = 20_000_000;
-
-/// Interval while a round is in progress: it is cut into steps, so that no request waits for long.
-const ROUND_NANOS: u64 = 1_000_000;
-
-/// Interval when idle: as often as new writes are announced. Gaps and hints are checked as often.
-const REST_NANOS: u64 = 200_000_000;
+use crate::timeouts::{EXCHANGE_NANOS, REST_NANOS, ROUND_NANOS};
 
 /// Most partitions whose hints one loop iteration checks, and perhaps drops.
 const FALLBACKS_AT_ONCE: usize = 64;

@@ -14,10 +14,9 @@ use annulus_engine::model::{ClockState, Instant, Timestamp};
 use annulus_engine::runtime::Runtime;
 
 use crate::context::Context;
+use crate::timeouts::CLOCK_CHECK_NANOS;
 use crate::units::off_by;
 
-/// Interval of clock comparisons, in nanoseconds.
-const CHECK_INTERVAL_NANOS: u64 = 50_000_000;
 /// The shard that compares clocks.
 const MONITOR_SHARD: u32 = 0;
 /// Timestamps of other nodes are followed up to this far ahead of wall time: ten years, in microseconds.
@@ -71,7 +70,7 @@ impl Clock {
         let (Some(monitor), Some(clock)) = (&mut self.monitor, cx.runtime.node_clock()) else {
             return;
         };
-        self.next = cx.now.after_nanos(CHECK_INTERVAL_NANOS);
+        self.next = cx.now.after_nanos(CLOCK_CHECK_NANOS);
         let host = cx.runtime.host_clocks();
         let topology = &cx.network.topology;
         let others = topology.nodes().len().saturating_sub(1);

@@ -22,10 +22,7 @@ use crate::commands::loss::linearizable_groups;
 use crate::context::Context;
 use crate::context::view::View;
 use crate::replication::succession;
-
-/// How long replicas are withheld before that is a fault, in nanoseconds. A node that has just restarted also announces
-/// the promise zero, until all nodes have replied to it.
-const FAULT_NANOS: u64 = 3_000_000_000;
+use crate::timeouts::WITHHELD_NANOS;
 
 /// Removes from `closed` the partitions that must stay incomplete. Returns whether any waits for an operator.
 pub(super) fn withhold<D: Disk, R: Runtime>(
@@ -129,5 +126,5 @@ pub(super) fn add_joined<D: Disk, R: Runtime>(
 /// Whether replicas stay incomplete until an operator accepts the loss.
 pub(super) fn awaits_operator<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
     let since = cx.watched.serving.withheld_since.get();
-    since.is_some_and(|since| cx.now.nanos_since(since) >= FAULT_NANOS)
+    since.is_some_and(|since| cx.now.nanos_since(since) >= WITHHELD_NANOS)
 }

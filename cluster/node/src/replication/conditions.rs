@@ -18,10 +18,7 @@ use crate::metrics::DiskLevel;
 use crate::replication::completion;
 use crate::replication::consensus::Registers;
 use crate::replication::membership::Gossip;
-
-/// A suspected node counts as unreachable when its last report is this old, in nanoseconds. Until then it may only
-/// have missed one probe.
-const SUSPECT_NANOS: u64 = 3_000_000_000;
+use crate::timeouts::SUSPECT_NANOS;
 
 /// The condition of each member, by ID. O(members).
 pub(crate) fn of_members<D: Disk, R: Runtime>(

@@ -47,17 +47,10 @@ use crate::metadata::secret::ClusterSecret;
 use crate::replication::ReplicationOptions;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::truncation::quorum::{check_confirmed, truncated_names};
+use crate::timeouts::{RECALL_NANOS, SPREAD_NANOS, STEP_DEADLINE_NANOS};
 
-/// How long a change waits for other nodes to adopt it before the reply, in nanoseconds; the reply may come
-/// this much later than the deadline.
-pub(super) const SPREAD_NANOS: u64 = 2_000_000_000;
-/// Timeout of a change that no client waits for, in nanoseconds.
-const STEP_DEADLINE_NANOS: u64 = 3_000_000_000;
 /// Session numbers per boot epoch, one for each shard.
 const SHARDS_OF_A_START: u64 = 1 << 16;
-
-/// How often a node without acceptor state asks for one, in nanoseconds.
-const RECALL_NANOS: u64 = 200_000_000;
 
 /// The reply to a change.
 type Reply = Result<Vec<u8>, AdminError>;

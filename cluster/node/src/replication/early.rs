@@ -11,8 +11,8 @@ use annulus_cluster::anti_entropy::PeerShard;
 use annulus_engine::model::Instant;
 use annulus_net::server_connection::{Charge, MemoryBudget, Purpose};
 
-/// Interval at which waiting requests are tried again, in nanoseconds.
-const RETRY_NANOS: u64 = 2_000_000;
+use crate::timeouts::EARLY_RETRY_NANOS;
+
 /// Most requests that wait, and most bytes from which on no more are accepted.
 const REQUESTS_MAX: usize = 8 << 10;
 const BYTES_MAX: usize = 16 << 20;
@@ -60,7 +60,7 @@ impl EarlyRequests {
         if self.is_empty() || now < self.next_retry {
             return Vec::new();
         }
-        (self.next_retry, self.memory) = (now.after_nanos(RETRY_NANOS), Charge::default());
+        (self.next_retry, self.memory) = (now.after_nanos(EARLY_RETRY_NANOS), Charge::default());
         std::mem::take(&mut self.requests)
     }
 }

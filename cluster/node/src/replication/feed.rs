@@ -65,19 +65,12 @@ use crate::metrics::{CursorLag, Stage};
 use crate::replication::admit::{self, DataRequest};
 use crate::replication::coordinator::forward::{ForwardRequest, Route};
 use crate::replication::{Replication, gate};
+use crate::timeouts::{
+    CHANGE_WAIT_MS_MAX, COPY_WAIT_MS, FOLLOW_NANOS, METRIC_NANOS, WATERMARK_NANOS,
+};
 
 /// Most requests of a shard that wait for a change.
 const WAITING_MAX: usize = 1024;
-/// Longest wait for a change, in milliseconds.
-const WAIT_MS_MAX: u32 = 10_000;
-/// Longest wait of a full copy for its cursor, in milliseconds. After a start, that takes two rounds of announcements.
-const COPY_WAIT_MS: u32 = 3_000;
-/// How often watermarks are computed while there are readers, in nanoseconds.
-const WATERMARK_NANOS: u64 = 200_000_000;
-/// The same without readers, for the metric.
-const METRIC_NANOS: u64 = 1_000_000_000;
-/// The keys of a namespace are recorded for this long after its last request, in nanoseconds.
-const FOLLOW_NANOS: u64 = 30_000_000_000;
 
 /// A rule on which the guarantee of a change feed depends. Simulations turn one off to show what it prevents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -318,7 +311,8 @@ pub(super) fn begin_poll<D: Disk, R: Runtime>(
     let admitted = admit::admit_page(cx, DataRequest::Changes(request), attempt, origin)?;
     let Some(origin) = admitted else { return Ok(()) };
     let (request, Attempt { deadline, hops, .. }) = (request.clone(), *attempt);
-    let wait_ms = if is_copy(&request) { COPY_WAIT_MS } else { request.wait_ms.min(WAIT_MS_MAX) };
+    let wait_ms =
+        if is_copy(&request) { COPY_WAIT_MS } else { request.wait_ms.min(CHANGE_WAIT_MS_MAX) };
     // Half of the time is left for the page.
     let wait = (u64::from(wait_ms) * 1_000_000).min(deadline.nanos_since(cx.now) / 2);
     let poll = Poll {

@@ -13,9 +13,7 @@ use annulus_engine::runtime::Runtime;
 use crate::context::Context;
 use crate::context::links::Lane;
 use crate::metadata::upgrade::SCHEMA_NOTICE_LEVEL;
-
-/// Shortest interval between two schema messages to nodes with an old topology, in nanoseconds.
-const BROADCAST_INTERVAL_NANOS: u64 = 50_000_000;
+use crate::timeouts::CORRECTION_NANOS;
 
 impl<D: Disk, R: Runtime> Context<D, R> {
     /// Whether a request of this topology generation is too old for the token, or this node may serve none.
@@ -37,7 +35,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     /// Sends the present schema to a node with an old topology, at a limited rate.
     pub(super) fn correct(&mut self, node: PeerShard) {
         if self.now >= self.network.fence.next_broadcast {
-            self.network.fence.next_broadcast = self.now.after_nanos(BROADCAST_INTERVAL_NANOS);
+            self.network.fence.next_broadcast = self.now.after_nanos(CORRECTION_NANOS);
             let shard = self.map.own().min(node.shard);
             self.send_settings(PeerShard { shard, ..node }, &self.schema.encode());
         }

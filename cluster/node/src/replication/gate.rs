@@ -16,9 +16,7 @@ use crate::context::Context;
 use crate::context::serving::RequestKind;
 use crate::health::Outage;
 use crate::health::abilities::{MAY_RUN, TAKES_FORWARDS};
-
-/// Retry delay for clients after an obstacle that may end at any moment, in milliseconds.
-const RETRY_PAUSE_MS: u32 = 50;
+use crate::timeouts::OBSTACLE_RETRY_MS;
 
 /// A state of this node in which it cannot serve some kinds of requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,23 +62,25 @@ impl Obstacle {
     pub(crate) fn failure(self) -> Failure<'static> {
         let unavailable = |what| Failure::new(Status::UNAVAILABLE, what);
         match self {
-            Obstacle::Outage(outage) => unavailable(outage.message()).retry_after(RETRY_PAUSE_MS),
+            Obstacle::Outage(outage) => {
+                unavailable(outage.message()).retry_after(OBSTACLE_RETRY_MS)
+            }
             Obstacle::Removed => unavailable(
                 "this node was removed from the cluster or is being replaced; use another node",
             ),
             Obstacle::MayBeRemoved => unavailable(
                 "this node has just started and has received no message from another node",
             )
-            .retry_after(RETRY_PAUSE_MS),
+            .retry_after(OBSTACLE_RETRY_MS),
             Obstacle::ClockUnknown => {
                 unavailable("this node has just started and has not compared its clock yet")
-                    .retry_after(RETRY_PAUSE_MS)
+                    .retry_after(OBSTACLE_RETRY_MS)
             }
             Obstacle::HandedOver => unavailable(
                 "cannot write: this node is stopping, or has reached no other node since it was \
                  stopped; use or start another node",
             )
-            .retry_after(RETRY_PAUSE_MS),
+            .retry_after(OBSTACLE_RETRY_MS),
             Obstacle::ClockOff(micros) => {
                 let what = "cannot write: this node's clock is off from the other nodes' clocks; fix its \
                      time synchronisation (`annulus status` shows the offset)";

@@ -26,16 +26,12 @@ use crate::context::Context;
 use crate::context::view::View;
 use crate::health::abilities::{MAY_RUN, PRESENT};
 use crate::replication::Replication;
+use crate::timeouts::{HANDOVER_NANOS_MAX, HANDOVER_STEP_NANOS, RETURNING_NANOS};
 
 /// The format version from which on all nodes read the signals of a handover.
 const HANDOVER_LEVEL: u16 = 4;
 /// In a smaller cluster, the node that returns could not write while its only peer is down.
 const NODES_MIN: usize = 3;
-/// The longest time that a handover adds to a stop, in nanoseconds. It normally takes a sync and a round trip.
-const HANDOVER_NANOS_MAX: u64 = 2_000_000_000;
-/// Interval of steps while a node stops, and while this one returns, in nanoseconds.
-const STOPPING_NANOS: u64 = 1_000_000;
-const RETURNING_NANOS: u64 = 10_000_000;
 
 #[derive(Clone, Copy, Debug)]
 enum Phase {
@@ -251,7 +247,7 @@ fn step<D: Disk, R: Runtime>(replication: &mut Replication, cx: &Context<D, R>) 
         (&mut replication.handovers, replication.replica.tracking.is_awaited());
     let is_urgent = is_awaited || matches!(handovers.phase, Phase::Stopping { .. });
     if is_due {
-        let pause = if is_urgent { STOPPING_NANOS } else { RETURNING_NANOS };
+        let pause = if is_urgent { HANDOVER_STEP_NANOS } else { RETURNING_NANOS };
         handovers.next_step = cx.now.after_nanos(pause);
     }
     let is_returning = matches!(handovers.phase, Phase::Returning { .. });

@@ -21,15 +21,11 @@ use crate::context::Context;
 use crate::context::links::Lane;
 use crate::context::view::View;
 use crate::replication::membership::Gossip;
+use crate::timeouts::{BUNDLE_NANOS, VISIT_NANOS};
 
 /// The format version from which on all nodes accept `Heartbeats`.
 const HEARTBEATS_LEVEL: u16 = 4;
 const CARRIER_SHARD: u32 = 0;
-/// Shortest interval between a shard's visits of the board, in nanoseconds. Anti-entropy wakes it every 200 ms.
-const VISIT_NANOS: u64 = 150_000_000;
-/// Shortest interval between messages, in nanoseconds. With the two visits, a clock is then no older on arrival than
-/// one that is announced directly every second.
-const SEND_NANOS: u64 = 400_000_000;
 
 /// The heartbeats that the shards of a node exchange. Pass the same board to all of them.
 #[doc(hidden)]
@@ -108,7 +104,7 @@ impl HeartbeatExchange {
         }
         let all = std::mem::take(&mut *unsent);
         drop(unsent);
-        self.next_send = cx.now.after_nanos(SEND_NANOS);
+        self.next_send = cx.now.after_nanos(BUNDLE_NANOS);
         let message = all.encode();
         for node in cx.network.peers.linked() {
             let to = PeerShard { node, shard: CARRIER_SHARD };

@@ -55,13 +55,12 @@ use annulus_engine::model::{Instant, NamespaceId, Timestamp, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
 
-use crate::context::Context;
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Origin, Responder};
 use crate::context::done::Done;
 use crate::context::late::{LateRecords, RepairQueue};
-use crate::context::trace;
 use crate::context::writes::Waiting;
+use crate::context::{Context, trace};
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::ids::WriteId;
 use crate::replication::linearizable::batches::ReadBatches;
@@ -72,9 +71,7 @@ use crate::replication::linearizable::single::SingleNode;
 use crate::replication::linearizable::table::OperationTable;
 use crate::replication::linearizable::write_batches::WriteBatches;
 use crate::replication::voting;
-
-/// Pause before a proposal is sent again to a replica that was busy, in nanoseconds.
-const RESEND_NANOS: u64 = 25_000_000;
+use crate::timeouts::RESEND_NANOS;
 
 /// The position of an operation in the table. Later operations reuse it, so it never leaves this shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -27,13 +27,10 @@ use crate::metrics::ShardSnapshot;
 use crate::replication::clock::Clock;
 use crate::replication::conditions::faults_in;
 use crate::replication::coordinator::forward::Forwards;
+use crate::timeouts::{MEMBERS_NANOS, MEMBERS_RETRY_NANOS};
 
 /// The shard that runs gossip for its node.
 const GOSSIP_SHARD: u32 = 0;
-/// How often the full member list is sent to all shards, in nanoseconds.
-const BROADCAST_INTERVAL_NANOS: u64 = 1_000_000_000;
-/// Delay before the list is sent again because an inbox was full, in nanoseconds.
-const BROADCAST_RETRY_NANOS: u64 = 10_000_000;
 
 /// A shard's view of the other members.
 pub(crate) struct Gossip {
@@ -317,7 +314,7 @@ impl Gossip {
             ..view
         };
         let views: Arc<[MemberView]> = machine.views(now).map(with_clock).collect();
-        self.next_broadcast = now.after_nanos(BROADCAST_INTERVAL_NANOS);
+        self.next_broadcast = now.after_nanos(MEMBERS_NANOS);
         for shard in (0..shards).filter(|shard| *shard != GOSSIP_SHARD) {
             cx.mesh.outbox.push((shard, Message::Members(Arc::clone(&views))));
         }
@@ -326,7 +323,7 @@ impl Gossip {
 
     /// An inbox was full: send the list again soon. Not in every loop iteration, because it goes to all shards.
     pub(crate) fn views_refused<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
-        self.next_broadcast = self.next_broadcast.min(cx.now.after_nanos(BROADCAST_RETRY_NANOS));
+        self.next_broadcast = self.next_broadcast.min(cx.now.after_nanos(MEMBERS_RETRY_NANOS));
     }
 
     /// Adds the membership metrics.

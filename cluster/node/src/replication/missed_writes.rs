@@ -13,12 +13,10 @@ use annulus_engine::runtime::Runtime;
 
 use crate::context::Context;
 use crate::context::view::View;
+use crate::timeouts::{ANNOUNCED_NANOS, EXCHANGE_NANOS};
 
-/// Time in which the other nodes announce the last refused write, in nanoseconds. A busy shard announces every 4 s.
-const ANNOUNCED_NANOS: u64 = 5_000_000_000;
-/// Partitions that one step checks, and the interval between steps in nanoseconds.
+/// Partitions that one step checks.
 const PARTITIONS_AT_ONCE: usize = 1024;
-const STEP_NANOS: u64 = 20_000_000;
 
 /// The progress of the check that ends the state; `None` if the shard is not behind.
 #[derive(Debug, Default)]
@@ -44,7 +42,7 @@ impl MissedWrites {
         if is_full && !cx.network.topology.is_alone() {
             self.0 = Some(Check { due: cx.now.after_nanos(ANNOUNCED_NANOS), next: Token::MIN });
         } else if let Some(check) = self.0.take_if(|check| check.due <= cx.now) {
-            let due = cx.now.after_nanos(STEP_NANOS);
+            let due = cx.now.after_nanos(EXCHANGE_NANOS);
             self.0 = advance(cx, tracking, check.next).map(|next| Check { due, next });
         }
         cx.watched.serving.is_behind = self.0.is_some();

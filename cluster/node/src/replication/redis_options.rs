@@ -19,9 +19,7 @@ use crate::context::done::Done;
 use crate::health::abilities::PRESENT;
 use crate::metadata::namespaces::Settings;
 use crate::replication::coordinator::forward::{Forwards, PendingReply};
-
-/// Longest wait for the options of a node, in nanoseconds.
-pub(crate) const OPTIONS_NANOS: u64 = 2_000_000_000;
+use crate::timeouts::OPTIONS_NANOS;
 
 /// The options of this node.
 pub(super) fn own<D: Disk, R: Runtime>(cx: &Context<D, R>) -> RedisOptions {

@@ -19,10 +19,7 @@ use crate::context::view::View;
 use crate::health::abilities::MAY_RUN;
 use crate::lifecycle::LossRule;
 use crate::replication::succession::BLOCKS_LEVEL;
-
-/// The longest wait for members that may be running, in nanoseconds. Skipping is always safe, but closing its gaps costs
-/// a catch-up for each partition.
-const WAIT_NANOS_MAX: u64 = 300_000_000;
+use crate::timeouts::SEQUENCES_WAIT_NANOS;
 
 /// Where the sequences of this boot epoch begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,7 +108,7 @@ fn decide<D: Disk, R: Runtime>(
         if !has_forgotten_writes(cx, tracking) {
             return SequenceStart::Continued;
         }
-    } else if cx.now.nanos_since(since) < WAIT_NANOS_MAX
+    } else if cx.now.nanos_since(since) < SEQUENCES_WAIT_NANOS
         && tracking.unheard_nodes().all(|it| cx.can(it, MAY_RUN, None))
     {
         return SequenceStart::Undecided(Some(since));

@@ -24,12 +24,7 @@ use crate::metadata::namespaces::Schema;
 use crate::replication::consensus::Registers;
 use crate::replication::membership::Gossip;
 use crate::replication::rebalance::moves::PLANNER_SHARD;
-
-/// How often the schema is sent to all nodes, in nanoseconds: it is the one message that is not repeated
-/// otherwise and may be lost.
-const SETTINGS_NANOS: u64 = 10_000_000_000;
-/// When a notice is repeated after a change of a link, in nanoseconds. A broken link is dialled again within 2 s.
-const REPEAT_NANOS: [u64; 3] = [250_000_000, 1_000_000_000, 3_000_000_000];
+use crate::timeouts::{REPEAT_NANOS, SETTINGS_NANOS};
 
 /// Schema generations received since this start.
 pub(crate) struct Settings {

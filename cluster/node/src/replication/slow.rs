@@ -20,9 +20,7 @@ use crate::replication::Replication;
 use crate::replication::commands::{Commands, to_json};
 use crate::replication::coordinator::forward::PendingReply;
 use crate::replication::ids::WriteId;
-
-/// Timeout for another node's reply, in nanoseconds.
-const REPLY_NANOS: u64 = 1_000_000_000;
+use crate::timeouts::REPLY_NANOS;
 
 impl Commands<'_> {
     /// Replies to `slow`.

@@ -1,6 +1,6 @@
 //! Collects the status and the hot keys of all connected nodes, and replies to the same request of another node.
 //!
-//! Invariant: the reply waits at most [`STATUS_NANOS`] for other nodes. The health in it is computed from the same
+//! Invariant: the reply waits at most [`REPLY_NANOS`] for other nodes. The health in it is computed from the same
 //! reports as its rows, so the two agree.
 
 use std::collections::BTreeSet;
@@ -25,11 +25,7 @@ use crate::context::done::Done;
 use crate::health::{Reach, assess};
 use crate::replication::commands::{Commands, to_json};
 use crate::replication::conditions;
-
-/// Timeout for another node's reply, in nanoseconds.
-const STATUS_NANOS: u64 = 1_000_000_000;
-/// The same for a connected node that gossip has declared down, such as a paused one.
-const DOWN_STATUS_NANOS: u64 = 100_000_000;
+use crate::timeouts::{DOWN_STATUS_NANOS, REPLY_NANOS};
 
 /// What became of a request to another node.
 enum PeerReply<T> {
@@ -132,7 +128,7 @@ impl Commands<'_> {
         let request = |node: NodeId| {
             let is_down = views.iter().any(|it| it.node == node && it.status == MemberStatus::Down);
             let deadline =
-                cx.now.after_nanos(if is_down { DOWN_STATUS_NANOS } else { STATUS_NANOS });
+                cx.now.after_nanos(if is_down { DOWN_STATUS_NANOS } else { REPLY_NANOS });
             let pending = self.forwards.send_to_member(cx, node, deadline, command.name(), "{}")?;
             let runtime = cx.runtime.clone();
             Some(async move {

@@ -20,9 +20,7 @@ use crate::context::done::Done;
 use crate::metadata::member_commands::MemberArgs;
 use crate::metadata::upgrade::EXPIRING_STOP_LEVEL;
 use crate::replication::commands::{Commands, reply};
-
-/// How long a request is valid at most, in microseconds.
-const VALID_US_MAX: u64 = 3_000_000;
+use crate::timeouts::STOP_VALID_US_MAX;
 
 impl Commands<'_> {
     /// Stops this node, or lets another one stop.
@@ -38,7 +36,7 @@ impl Commands<'_> {
             cx.services.stop();
             return reply(cx, origin, Ok(b"{}".to_vec()));
         }
-        let valid_us = VALID_US_MAX.min(deadline.nanos_since(cx.now) / 2000);
+        let valid_us = STOP_VALID_US_MAX.min(deadline.nanos_since(cx.now) / 2000);
         let expires = cx.schema.level() >= EXPIRING_STOP_LEVEL;
         let (command, deadline) = match expires {
             true => (

@@ -23,9 +23,8 @@ use crate::context::quotas::{Account, StoredBytes};
 use crate::metadata::member_commands::STORED_BYTES;
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::PendingReply;
+use crate::timeouts::POLL_NANOS;
 
-/// Interval between two rounds of requests, and the timeout of each, in nanoseconds.
-const POLL_NANOS: u64 = 1_000_000_000;
 /// Most requests of a round.
 const REQUESTS_MAX: usize = 16;
 

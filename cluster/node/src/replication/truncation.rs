@@ -36,17 +36,11 @@ use crate::context::wait_queue::{QueuedRequest, WaitReason};
 use crate::health::abilities::PRESENT;
 use crate::metadata::member_commands::ADOPT;
 use crate::metadata::namespaces::{FILE_NAME, Namespace, Schema};
-use crate::replication::consensus::SPREAD_NANOS;
 use crate::replication::coordinator::forward::Forwards;
+use crate::timeouts::{
+    RETIRE_MARGIN_NANOS, RETIRE_NANOS, SPREAD_NANOS, SWITCH_FAR_NANOS, SWITCH_NANOS,
+};
 
-/// How long requests are held for a node that does not reply, in nanoseconds: half of the drivers' default timeout.
-const SWITCH_NANOS: u64 = 500_000_000;
-/// The same for a node in another data centre.
-const SWITCH_FAR_NANOS: u64 = 700_000_000;
-/// How long an old ID is served after the switch, in nanoseconds.
-const RETIRE_NANOS: u64 = 5_000_000_000;
-/// Allowance for the end of a switch, and for the loop iteration that retires its IDs, in nanoseconds.
-const RETIRE_MARGIN_NANOS: u64 = 1_000_000_000;
 /// Most finished switches that are remembered.
 const SWITCHES_MAX: usize = 4096;
 

@@ -13,12 +13,8 @@ use annulus_engine::model::Instant;
 use smallvec::SmallVec;
 
 use super::PeerTable;
+use crate::timeouts::{HEDGE_NANOS_MAX, HEDGE_NANOS_MIN, PROBE_NANOS};
 
-/// Bounds of the hedge delay, which is twice the average latency of reads, in nanoseconds.
-const HEDGE_NANOS_MIN: u64 = 2_000_000;
-pub(crate) const HEDGE_NANOS_MAX: u64 = 20_000_000;
-/// Least time between two probes of a replica, in nanoseconds. It exceeds the hedge delay.
-const PROBE_NANOS: u64 = 25_000_000;
 /// About this many reads make up the average latency.
 const LATENCY_SAMPLES: u64 = 128;
 

@@ -13,9 +13,7 @@ use crate::commands::change::MetadataChange;
 use crate::context::Context;
 use crate::metadata::namespaces::Schema;
 use crate::replication::consensus::Registers;
-
-/// Interval of the attempts, in nanoseconds.
-const RETRY_NANOS: u64 = 1_000_000_000;
+use crate::timeouts::RENEWAL_RETRY_NANOS;
 
 #[derive(Default)]
 pub(in crate::replication) struct FeedRenewal {
@@ -47,7 +45,7 @@ impl FeedRenewal {
         if self.outdated.is_empty() || cx.now < self.next_attempt {
             return;
         }
-        self.next_attempt = cx.now.after_nanos(RETRY_NANOS);
+        self.next_attempt = cx.now.after_nanos(RENEWAL_RETRY_NANOS);
         let ids = self.pending(&cx.schema);
         if !ids.is_empty() {
             tracing::warn!(

@@ -31,19 +31,15 @@ use crate::context::earlier_writes::{KeyId, LAST_WRITE};
 use crate::context::forwarded::{Forwarded, ForwardedRequests};
 use crate::context::links::Lane;
 use crate::context::mesh::REDIS_CHANGE;
-use crate::context::pause::{LONG_PAUSE_NANOS_MIN, WAS_PAUSED};
+use crate::context::pause::WAS_PAUSED;
 use crate::context::peers::PeerEvent;
 use crate::health::abilities::{MAY_RUN, TAKES_FORWARDS};
 use crate::metadata::member_commands::{ADOPT, STOPPING};
 use crate::replication::coordinator::order::sibling_key;
 use crate::replication::coordinator::timed::{
-    CLOCK_REPORT, ClockReport, REPORT_NANOS, TIMED, TIMED_FORWARD_LEVEL, Timing, is_write,
+    CLOCK_REPORT, ClockReport, TIMED, TIMED_FORWARD_LEVEL, Timing, is_write,
 };
-
-/// How long a shard waits for the replies to a notice such as [`STOPPING`], in nanoseconds.
-const NOTICE_NANOS: u64 = 1_000_000_000;
-/// Interval of timeout checks for forwarded requests, in nanoseconds.
-const SWEEP_NANOS: u64 = 5_000_000;
+use crate::timeouts::{CLOCK_REPORT_NANOS, LONG_PAUSE_NANOS_MIN, NOTICE_NANOS, SWEEP_NANOS};
 
 /// A node's reply: status and body.
 pub(crate) type PeerReply = (Status, Vec<u8>);
@@ -223,7 +219,7 @@ impl Forwards {
         let sibling = (opcode == Opcode::Put).then(|| sibling_key(cx, &request.body)).flatten();
         let timing = (is_write(opcode) && cx.schema.level() >= TIMED_FORWARD_LEVEL).then(|| {
             let clock = self.clocks.get(&route.node).copied().unwrap_or_default();
-            let is_recent = |at| now.nanos_since(at) < REPORT_NANOS;
+            let is_recent = |at| now.nanos_since(at) < CLOCK_REPORT_NANOS;
             let wants_report = !clock.reported_at().is_some_and(is_recent);
             Timing { sent: clock.estimate(now, deadline), wants_report }
         });

@@ -17,9 +17,8 @@ use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::health::abilities::{STORES, UNSTALLED};
+use crate::timeouts::STALLED_NANOS;
 
-/// An operation of this age is taken to wait for a stalled disk, in nanoseconds. Younger ones may use another drive.
-pub(in crate::replication) const STALLED_NANOS: u64 = 1_000_000_000;
 /// The message for a write that was withdrawn.
 pub(in crate::replication) const WITHDRAWN: &str =
     "the disk of the coordinating node does not work, so the write was not started; send it again";

@@ -12,10 +12,8 @@ use annulus_engine::runtime::Runtime;
 
 use crate::context::Context;
 use crate::context::view::View;
+use crate::timeouts::USUAL_AGE_MS_MAX;
 use crate::units::Span;
-
-/// `as_of` can be this old in a healthy cluster, in milliseconds. A busy shard announces every 4 s.
-const USUAL_AGE_MS_MAX: u64 = 5_000;
 
 /// The message of `STALE_UNAVAILABLE`. `as_of` is that of the freshest replica.
 #[cold]

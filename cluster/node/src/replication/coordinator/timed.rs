@@ -10,7 +10,10 @@ use annulus_net::wire::codec::{Malformed, Reader, Write as _};
 use annulus_net::wire::frame::Opcode;
 
 use crate::context::mesh::REDIS_CHANGE;
-use crate::context::pause::{LONG_PAUSE_NANOS_MIN, PAUSE_NANOS_MIN, PauseDetector};
+use crate::context::pause::PauseDetector;
+use crate::timeouts::{
+    FUTURE_NANOS_MAX, LONG_PAUSE_NANOS_MIN, PAUSE_NANOS_MIN, TRANSMIT_NANOS_PER_BYTE,
+};
 
 /// The format version from which on forwarded writes are timed.
 pub(crate) const TIMED_FORWARD_LEVEL: u16 = 4;
@@ -18,12 +21,6 @@ pub(crate) const TIMED_FORWARD_LEVEL: u16 = 4;
 pub(crate) const TIMED: u8 = 0x40;
 /// The status of a `ForwardDone` whose body is a [`ClockReport`].
 pub(in crate::replication) const CLOCK_REPORT: u16 = 0xffff;
-/// A sender requests a report if its last one is older than this, in nanoseconds.
-pub(super) const REPORT_NANOS: u64 = 1_000_000_000;
-/// A send time further in the future than this belongs to a clock that has since stood still or restarted.
-const FUTURE_NANOS_MAX: u64 = 50_000_000;
-/// A large write may just be slow to transmit. This allows for 2 MB/s.
-const TRANSMIT_NANOS_PER_BYTE: u64 = 500;
 
 /// Whether a forwarded request with this opcode writes a key.
 pub(in crate::replication) fn is_write(opcode: Opcode) -> bool {

@@ -26,9 +26,7 @@ use crate::health::abilities::{
 };
 use crate::metadata::namespaces::Mode;
 use crate::replication::coordinator::{defaults, requirement_of};
-
-/// Retry delay for clients while a replica is full and another is down, in milliseconds.
-const RETRY_PAUSE_MS: u32 = 100;
+use crate::timeouts::NO_SPACE_RETRY_MS;
 
 /// As [`plan`], for a get or a write. `is_fit` is whether this node may run it.
 ///
@@ -126,7 +124,7 @@ fn check_space<D: Disk, R: Runtime>(
             true => {
                 let what = "cannot write: a replica of the key has a full disk, and too few others are reachable; \
                      start the nodes that are down, or free disk space (`annulus status` shows both)";
-                Failure::new(Status::UNAVAILABLE, what).retry_after(RETRY_PAUSE_MS)
+                Failure::new(Status::UNAVAILABLE, what).retry_after(NO_SPACE_RETRY_MS)
             }
             false => {
                 let what = "cannot write: the disk is full on too many replicas of the key; free disk space or add \

@@ -38,11 +38,10 @@ use crate::replication::coordinator::operations::{
 use crate::replication::hints::QuotaFull;
 use crate::replication::ids::WriteId;
 use crate::replication::replica::Replica;
+use crate::timeouts::NO_HINTS_RETRY_MS;
 
 /// Most writes that read their key first at a time. They may exceed the windows, and become tasks on each replica.
 const OWN_WRITES_MAX: usize = TASKS_MAX / 8;
-/// Retry delay for clients when the hint quota is full, in milliseconds.
-const FULL_PAUSE_MS: u32 = 1000;
 
 /// Bytes that suffice for a write's message besides its key and value.
 const WRITE_FIELDS_SIZE: usize = 96;
@@ -134,7 +133,8 @@ impl Operations {
             Err(QuotaFull) => {
                 let what =
                     "no replica of the key is reachable, and this node cannot store more hints";
-                let failure = Failure::new(Status::UNAVAILABLE, what).retry_after(FULL_PAUSE_MS);
+                let failure =
+                    Failure::new(Status::UNAVAILABLE, what).retry_after(NO_HINTS_RETRY_MS);
                 cx.refuse(target, failure);
                 return None;
             }

@@ -10,8 +10,8 @@
 
 use annulus_engine::model::{Instant, Timestamp, WallMicros};
 
-/// How old the newest cursor may be before the clock stops, in microseconds. Half of the shortest retention.
-const STALL_US: u64 = 5_000_000;
+use crate::timeouts::STALL_US;
+
 /// How many times faster than real time the clock catches up.
 const CATCH_UP_SPEED: u64 = 2;
 

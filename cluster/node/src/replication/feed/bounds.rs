@@ -27,12 +27,10 @@ use annulus_engine::runtime::{Class, Runtime};
 use super::{cursor, missing};
 use crate::context::Context;
 use crate::replication::Replication;
+use crate::timeouts::SAVE_MS_MAX;
 
 /// The format version from which on bounds are stored. An earlier release would keep them after a loss of data.
 const BOUNDS_LEVEL: u16 = 4;
-/// The longest interval at which bounds are stored, in milliseconds. They are stored at once when a member is missing, so
-/// it matters only if this node fails at the same time.
-const SAVE_MS_MAX: u64 = 60_000;
 /// They are also stored this many times in the shortest retention, so that their cursors are usable.
 const SAVES_PER_RETENTION: u64 = 4;
 

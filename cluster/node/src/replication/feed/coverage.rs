@@ -20,6 +20,7 @@ use super::{FeedRule, missing};
 use crate::context::Context;
 use crate::context::view::View;
 use crate::metrics::CursorLag;
+use crate::timeouts::SILENT_MS;
 
 /// The token ranges of a placement group that this shard can serve to a feed's readers, and their watermark.
 pub(super) struct Coverage {
@@ -151,7 +152,7 @@ impl Coverages {
                 reach = reach.min(lacked_of_removed);
             }
             // The other replicas may refuse a cursor from before a long stop, and a newer one normally follows at once.
-            if cx.now.nanos_since(self.started) > missing::SILENT_MS * 1_000_000
+            if cx.now.nanos_since(self.started) > SILENT_MS * 1_000_000
                 || !topology.nodes().iter().all(|node| is_reachable(&node.id))
             {
                 watermark = watermark.max(bound.watermark);

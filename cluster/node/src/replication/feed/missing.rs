@@ -16,9 +16,7 @@ use annulus_net::wire::changes::Exceptions;
 
 use super::horizon;
 use crate::context::Context;
-
-/// A connected node is missing when its promise is this old, in milliseconds. A busy shard announces every 4 s.
-pub(super) const SILENT_MS: u64 = 10_000;
+use crate::timeouts::SILENT_MS;
 
 /// The members that hold back the watermark because they are down or promise nothing; none if a cursor cannot name them
 /// all.

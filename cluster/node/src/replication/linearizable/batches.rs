@@ -27,7 +27,6 @@ use annulus_net::wire::operation::Get;
 use crate::context::Context;
 use crate::context::answer::Responder;
 use crate::context::links::Lane;
-use crate::context::peers::races::HEDGE_NANOS_MAX;
 use crate::context::reply::Target;
 use crate::replication::batching::{BATCH_BYTES_MAX, BATCH_LEVEL, OPEN_MAX, Spares};
 use crate::replication::linearizable::answer::{ChosenRead, answer_read};
@@ -35,6 +34,7 @@ use crate::replication::linearizable::{Begun, Keys};
 use crate::replication::local_reads::{ContinuedRead, LocalRead, LocalReads};
 use crate::replication::replica::Replica;
 use crate::replication::voting;
+use crate::timeouts::HEDGE_NANOS_MAX;
 
 /// Most replicas of which two are a majority.
 const REPLICAS_MAX: usize = 3;

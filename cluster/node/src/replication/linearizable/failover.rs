@@ -19,16 +19,13 @@ use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::context::answer::Responder;
-use crate::context::pause::LONG_PAUSE_NANOS_MIN;
 use crate::health::abilities::{STORES, UNSTALLED};
 use crate::replication::coordinator::forward::{ForwardRequest, Forwards, Route};
-use crate::replication::coordinator::reading_writes::{STALLED_NANOS, WITHDRAWN};
+use crate::replication::coordinator::reading_writes::WITHDRAWN;
 use crate::replication::linearizable::Keys;
 use crate::replication::linearizable::operation::Operation;
 use crate::replication::replica::Replica;
-
-/// Interval of the search for such operations, in nanoseconds.
-const SEARCH_NANOS: u64 = 100_000_000;
+use crate::timeouts::{LONG_PAUSE_NANOS_MIN, STALL_SEARCH_NANOS, STALLED_NANOS};
 
 impl Keys {
     /// Ends the operations that wait for a stalled disk, if another replica can run them.
@@ -40,7 +37,7 @@ impl Keys {
         clients: &mut impl Responder,
     ) {
         if !cx.network.peers.all_report(UNSTALLED)
-            && cx.now.nanos_since(self.stalls_searched_at) >= SEARCH_NANOS
+            && cx.now.nanos_since(self.stalls_searched_at) >= STALL_SEARCH_NANOS
         {
             let time = Instant(cx.now.0.saturating_sub(STALLED_NANOS));
             // Batched writes become operations first.

@@ -16,9 +16,8 @@ use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::memory::UNCHARGED_VALUE_SIZE;
 use crate::context::trace::{self, Subject, Trace};
+use crate::timeouts::RESUMING_NANOS_MAX;
 
-/// For how long after its start an operation is resumed while its partition moves or a replica is busy, in nanoseconds.
-const RESUMING_NANOS_MAX: u64 = 3_000_000_000;
 /// Largest buffer that is kept for the next operation, in bytes.
 const BUFFER_SIZE_MAX: usize = 2 << 10;
 

@@ -25,15 +25,12 @@ use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::linearizable::{Begun, Keys, Repair, Resend, Slot};
 use crate::replication::replica::Replica;
+use crate::timeouts::{KEY_REPAIR_NANOS, PROMISED_US};
 
-/// Most keys under repair at a time, and the timeout of a repair in nanoseconds.
+/// Most keys under repair at a time.
 const KEY_REPAIRS_MAX: usize = 64;
-const KEY_REPAIR_NANOS: u64 = 2_000_000_000;
 /// No further repair starts while the values under repair have this many bytes.
 const KEY_REPAIR_BYTES_MAX: usize = 1 << 20;
-/// How long replicas promise a hot key to its last writer, in microseconds: further writes within that time need
-/// one round. A proposer that overrules it uses timestamps that are this much further ahead.
-const PROMISED_US: u64 = 150_000;
 
 /// The timestamp up to which a proposal reserves the key's further ballots. `base` is the version that it replaces.
 #[inline]

@@ -35,11 +35,8 @@ use crate::replication::consensus::Registers;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::rebalance::moves::PLANNER_SHARD;
 use crate::replication::{Gossip, conditions};
+use crate::timeouts::{ABSENCE_CHECK_NANOS, COMMAND_NANOS};
 
-/// Interval of checks for nodes that are down, in nanoseconds.
-const LOOK_NANOS: u64 = 1_000_000_000;
-/// Timeout for sending a planned stop to a node, in nanoseconds.
-const SEND_TIMEOUT_NANOS: u64 = 5_000_000_000;
 /// Longest planned stop, in milliseconds: a year.
 const PLANNED_MS_MAX: u64 = 365 * 24 * 3_600_000;
 
@@ -237,13 +234,8 @@ impl Absent {
         for (command, planned) in stops.map(|it| (PLANNED, to_message(it))).chain(withdrawals) {
             let json = serde_json::json!(planned).to_string();
             // It gets them from other nodes too.
-            let _ = forwards.send_to_member(
-                cx,
-                to,
-                cx.now.after_nanos(SEND_TIMEOUT_NANOS),
-                command,
-                &json,
-            );
+            let _ =
+                forwards.send_to_member(cx, to, cx.now.after_nanos(COMMAND_NANOS), command, &json);
         }
     }
 
@@ -259,7 +251,7 @@ impl Absent {
         if shard != PLANNER_SHARD || now < self.next_look {
             return;
         }
-        self.next_look = now.after_nanos(LOOK_NANOS);
+        self.next_look = now.after_nanos(ABSENCE_CHECK_NANOS);
         self.absences.end_planned(wall, |node| gossip.boot_epoch_of(node));
         self.withdrawals.retain(|stop| wall.0 < stop.until_us);
         self.share_planned(cx);

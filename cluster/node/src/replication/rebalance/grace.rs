@@ -13,9 +13,7 @@ use crate::context::Context;
 use crate::metadata::member_commands::EXTEND_GRACE;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::coordinator::operations::Operations;
-
-/// Interval of the messages, in nanoseconds: half of the shortest grace period.
-const INTERVAL_NANOS: u64 = 50_000_000;
+use crate::timeouts::EXTEND_NANOS;
 
 /// The schedule of one shard's messages.
 #[derive(Debug, Default)]
@@ -29,7 +27,7 @@ pub(in crate::replication) struct GraceExtender {
 impl GraceExtender {
     pub(in crate::replication) fn note_new_topology(&mut self, now: Instant) {
         self.applied_at = now;
-        self.next_check.get_or_insert(now.after_nanos(INTERVAL_NANOS));
+        self.next_check.get_or_insert(now.after_nanos(EXTEND_NANOS));
     }
 
     #[inline]
@@ -46,7 +44,7 @@ impl GraceExtender {
         if self.next_check.take_if(|at| *at <= cx.now).is_some()
             && operations.has_older(cx.network.topology.generation(), self.applied_at)
         {
-            self.next_check = Some(cx.now.after_nanos(INTERVAL_NANOS));
+            self.next_check = Some(cx.now.after_nanos(EXTEND_NANOS));
             cx.network.fence.grace_extended_at = cx.now;
             forwards.notify_peer_shards(cx, EXTEND_GRACE);
         }

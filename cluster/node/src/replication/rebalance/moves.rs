@@ -43,31 +43,11 @@ use crate::replication::rebalance::reports::{self, Reports, Scope};
 use crate::replication::replica::Replica;
 use crate::replication::streaming::repair::is_damaged;
 use crate::replication::succession;
+use crate::timeouts::{
+    EXTENSION_NANOS_MAX, FIRST_READ_NANOS, GRACE_NANOS, IDLE_GRACE_NANOS, IDLE_NANOS, NEWS_NANOS,
+    READ_NANOS, REPORT_NANOS, SPREAD_NANOS_MAX, STEP_NANOS, STOPPED_CLOCK_US,
+};
 
-/// Grace period after all healthy nodes have applied a newer topology, in nanoseconds: requests of the previous
-/// one are still accepted while their operations end.
-const GRACE_NANOS: u64 = 300_000_000;
-/// The grace period of a shard that has received no request for [`IDLE_NANOS`], in nanoseconds. No safety rule
-/// depends on the grace period: it only spares clients a refusal.
-const IDLE_GRACE_NANOS: u64 = 100_000_000;
-const IDLE_NANOS: u64 = 10_000_000_000;
-/// The longest wait for the other nodes to apply it, in nanoseconds.
-const SPREAD_NANOS_MAX: u64 = 3_000_000_000;
-/// How long coordinators can extend the grace period (`grace.rs`), in nanoseconds.
-const EXTENSION_NANOS_MAX: u64 = 10_000_000_000;
-/// Interval of progress reports, in nanoseconds.
-const REPORT_NANOS: u64 = 250_000_000;
-/// Shortest interval between two looks at reports that have changed, in nanoseconds.
-const NEWS_NANOS: u64 = 10_000_000;
-/// Interval between two attempts at a step from the same topology, in nanoseconds.
-const STEP_NANOS: u64 = 500_000_000;
-/// When the planner first reads the register after its start, and how often from then on, in nanoseconds.
-/// After a crash of all nodes, no node may know what a majority had accepted; without this it would be found
-/// only with the next change.
-const FIRST_READ_NANOS: u64 = 2_000_000_000;
-const READ_NANOS: u64 = 20_000_000_000;
-/// The clock of a member with a full disk counts as stopped when its promise is this old, in microseconds.
-const STOPPED_CLOCK_US: u64 = 5_000_000;
 /// Partitions whose seen-sets one loop iteration compares with those of the old replicas: some 300 us.
 const COMPARED_AT_ONCE: usize = 256;
 /// The shard that plans, and that collects the reports of its node.

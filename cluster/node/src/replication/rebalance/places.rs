@@ -32,13 +32,7 @@ use crate::replication::consensus::Registers;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::membership::Gossip;
 use crate::replication::rebalance::moves::{Moves, PLANNER_SHARD, shard_counts};
-
-/// Delay before the nodes are asked after one has connected, and before they are asked again while the
-/// topology differs, in nanoseconds.
-const SOON_NANOS: u64 = 100_000_000;
-const AGAIN_NANOS: u64 = 500_000_000;
-/// Timeout for the replies, in nanoseconds.
-const REPLY_TIMEOUT_NANOS: u64 = 1_000_000_000;
+use crate::timeouts::{LOCATE_AGAIN_NANOS, LOCATE_NANOS, REPLY_NANOS};
 
 /// This node's reply to [`GET_LOCATION`].
 pub(in crate::replication) fn location_report<D: Disk, R: Runtime>(
@@ -63,7 +57,7 @@ impl Moves {
         &mut self,
         cx: &mut Context<D, R>,
     ) {
-        let soon = cx.now.after_nanos(SOON_NANOS);
+        let soon = cx.now.after_nanos(LOCATE_NANOS);
         if cx.map.own() == PLANNER_SHARD {
             self.next_places = Some(soon);
         }
@@ -95,7 +89,7 @@ impl Moves {
         if !others.iter().all(|node| cx.network.peers.is_linked(*node)) {
             return;
         }
-        let deadline = now.after_nanos(REPLY_TIMEOUT_NANOS);
+        let deadline = now.after_nanos(REPLY_NANOS);
         let send =
             |node: NodeId| (node, forwards.send_to_member(cx, node, deadline, GET_LOCATION, "{}"));
         let requests: Vec<_> = others.into_iter().map(send).collect();
@@ -121,7 +115,7 @@ impl Moves {
         registers: &mut Registers,
         known: Option<BTreeMap<u32, LocationReport>>,
     ) {
-        let (again, may_be_new) = (cx.now.after_nanos(AGAIN_NANOS), may_be_new(cx));
+        let (again, may_be_new) = (cx.now.after_nanos(LOCATE_AGAIN_NANOS), may_be_new(cx));
         let Some((reports, map)) = known.zip(cx.schema.map()) else {
             // A node has not replied. Other clusters ask again when a node connects.
             self.next_places = self.next_places.or(may_be_new.then_some(again));

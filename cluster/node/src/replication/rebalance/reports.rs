@@ -19,11 +19,8 @@ use annulus_cluster::{NodeId, Topology};
 use annulus_engine::model::Instant;
 
 use crate::context::mesh::MovesReport;
+use crate::timeouts::{BELIEVED_NANOS, FORWARDED_NANOS};
 
-/// After this time without a report a node counts as gone, in nanoseconds.
-const BELIEVED_NANOS: u64 = 5_000_000_000;
-/// A node sends no report while one of its shards has been silent for this long, in nanoseconds.
-const FORWARDED_NANOS: u64 = BELIEVED_NANOS / 2;
 /// Set in the generation of a `Moving` message that covers all shards of its sender.
 const WHOLE_NODE: u32 = 1 << 31;
 

@@ -20,11 +20,10 @@ use crate::context::Context;
 use crate::context::done::Next;
 use crate::context::late::LateRecords;
 use crate::metadata::namespaces::{Mode, Schema};
+use crate::timeouts::BUSY_PAUSE_NANOS;
 
 /// Records merged between two yields, about 50 us: requests do not wait for a whole page.
 const RECORDS_AT_ONCE: usize = 32;
-/// Pause of a merge while memory is full.
-const BUSY_PAUSE_NANOS: u64 = 5_000_000;
 
 /// A valid `SyncPage`, and what a task needs to apply it.
 pub(super) struct ReceivedPage<D: Disk, R: Runtime> {

@@ -39,11 +39,10 @@ use crate::health::Fault;
 use crate::metadata::namespaces::Mode;
 use crate::replication::streaming::page::ReceivedPage;
 use crate::replication::streaming::session::{LatePageAction, Session, StreamPosition};
+use crate::timeouts::DAMAGE_CHECK_NANOS;
 
 /// Target size of a page, in bytes.
 const PAGE_BYTES: u32 = 256 << 10;
-/// Interval of checks for damage, in nanoseconds.
-const CHECK_INTERVAL_NANOS: u64 = 1_000_000_000;
 
 /// How often a merge is tried for a register that must be repaired first.
 const REGISTER_TRIES_MAX: u32 = 400;
@@ -106,7 +105,7 @@ impl Rebuild {
         if self.filling.is_some() || now < self.next_check {
             return;
         }
-        self.next_check = now.after_nanos(CHECK_INTERVAL_NANOS);
+        self.next_check = now.after_nanos(DAMAGE_CHECK_NANOS);
         let unknown = cx.store.unknown_ranges();
         let lost = self.lost.get_or_insert_with(|| unknown.clone());
         match unknown.is_empty() {

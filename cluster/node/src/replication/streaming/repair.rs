@@ -39,11 +39,8 @@ use crate::replication::replica::with_header;
 use crate::replication::streaming::page::ReceivedPage;
 use crate::replication::streaming::repair::merge::{MergeAgain, Votes};
 use crate::replication::streaming::session::page_message;
+use crate::timeouts::{ROUND_NANOS, TREE_SIZES_NANOS};
 
-/// Shortest interval between two checks for due work, in nanoseconds.
-const CHECK_INTERVAL_NANOS: u64 = 1_000_000;
-/// How often the trees are resized to the number of keys, in nanoseconds.
-const SIZES_NANOS: u64 = 600_000_000_000;
 /// Most trees that one loop iteration updates, some 100 us.
 const TREES_AT_ONCE: usize = 128;
 /// Most bytes of records in one reply.
@@ -85,7 +82,7 @@ impl Repair {
             requesters: BTreeMap::new(),
             next_request: 0,
             next_check: now,
-            next_sizes: now.after_nanos(SIZES_NANOS),
+            next_sizes: now.after_nanos(TREE_SIZES_NANOS),
             outdated: VecDeque::new(),
             partition_count: 0,
         }
@@ -273,7 +270,7 @@ impl Repair {
             let Some(output) = output else { break };
             self.execute(cx, &repairer, output);
         }
-        let wake = repairer.borrow().wake_at().max(cx.now.after_nanos(CHECK_INTERVAL_NANOS));
+        let wake = repairer.borrow().wake_at().max(cx.now.after_nanos(ROUND_NANOS));
         self.next_check = self.next_check.min(wake);
     }
 
@@ -282,7 +279,7 @@ impl Repair {
         self.apply_touched(cx);
         let now = cx.now;
         if now >= self.next_sizes {
-            self.next_sizes = now.after_nanos(SIZES_NANOS);
+            self.next_sizes = now.after_nanos(TREE_SIZES_NANOS);
             return self.outdate_trees(cx, None);
         }
         if !self.outdated.is_empty() {

@@ -31,16 +31,12 @@ use crate::metrics::Stage;
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::{ForwardRequest, Forwards, Route};
 use crate::replication::coordinator::scan::{page_of, range, retry_page};
+use crate::timeouts::{PAGE_RETRY_NANOS, PAGE_WAIT_NANOS};
 
 /// Keys that are read at the same time; bounds the memory for their values.
 const READS_AT_ONCE: usize = 8;
 /// Keys that another replica may list beyond the number of local ones.
 const EXTRA_KEYS: usize = 256;
-/// Wait for a replica while another one could be used instead, in nanoseconds, unless the local page was slow too. Also
-/// the longest time for which a page without a quorum is tried again.
-const REPLICA_WAIT_NANOS: u64 = 2_000_000_000;
-/// Pause between those attempts, in nanoseconds.
-const RETRY_PAUSE_NANOS: u64 = 100_000_000;
 
 /// Error message when too few replicas are left.
 fn no_quorum(request: &PageRequest) -> &'static str {
@@ -62,9 +58,9 @@ pub(super) fn pause_or_refuse<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     mut request: PageRequest,
 ) {
-    let wait_nanos = REPLICA_WAIT_NANOS.min(request.deadline.nanos_since(cx.now) / 2);
+    let wait_nanos = PAGE_WAIT_NANOS.min(request.deadline.nanos_since(cx.now) / 2);
     let retry_until = *request.retry_until.get_or_insert(cx.now.after_nanos(wait_nanos));
-    let retry_at = cx.now.after_nanos(RETRY_PAUSE_NANOS);
+    let retry_at = cx.now.after_nanos(PAGE_RETRY_NANOS);
     let replicas =
         cx.network.topology.replicas(request.range.first.partition(cx.map.partition_bits()));
     let is_any_down = replicas.iter().any(|node| !cx.can(*node, PRESENT, None));
@@ -73,7 +69,7 @@ pub(super) fn pause_or_refuse<D: Disk, R: Runtime>(
         let what = no_quorum(&request);
         return cx.refuse_later(request.origin, Failure::new(Status::UNAVAILABLE, what));
     }
-    let pause = cx.pause_for(RETRY_PAUSE_NANOS);
+    let pause = cx.pause_for(PAGE_RETRY_NANOS);
     cx.spawn(async move {
         pause.await;
         Done::Scan(Box::new((request, PageStep::Paused)))
@@ -192,7 +188,7 @@ fn request_versions<D: Disk, R: Runtime>(
     };
     let partition = scan.range.first.partition(cx.map.partition_bits());
     let wait_nanos =
-        REPLICA_WAIT_NANOS.max(2 * local_nanos).min(request.deadline.nanos_since(cx.now) / 2);
+        PAGE_WAIT_NANOS.max(2 * local_nanos).min(request.deadline.nanos_since(cx.now) / 2);
     let deadline = if quorum.has_spare { cx.now.after_nanos(wait_nanos) } else { request.deadline };
     match quorum.peers[..] {
         [peer] => cx.timings.enter(Some(&request.origin), peer),

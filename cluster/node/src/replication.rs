@@ -54,6 +54,7 @@ mod handover;
 pub(crate) mod heartbeats;
 pub(crate) mod hints;
 mod ids;
+mod levels;
 pub(crate) mod linearizable;
 pub(crate) mod live_nodes;
 mod local_reads;
@@ -417,7 +418,7 @@ impl Replication {
         let generation = cx.schema.map().map_or(before.generation(), |map| map.generation);
         let is_new =
             *before.placement_groups() != placement_groups || generation != before.generation();
-        if is_new && split_shard(cx, &mut self.keys, self.boot_epoch.1) {
+        if is_new && split_shard(cx, |more| self.keys.split(more), self.boot_epoch.1) {
             let (bits, nodes) = (before.partition_bits(), before.nodes().to_vec());
             let topology = match cx.schema.map() {
                 Some(map) => before.follow(map, placement_groups, cx.services.known_rings()),
@@ -571,7 +572,7 @@ impl Replication {
         self.anti_entropy.renewal.turn(cx, &mut self.registers);
         self.sequences.turn(cx, &self.replica.tracking);
         self.settings.turn(cx);
-        self.grace.turn(cx, &self.operations, &mut self.forwards);
+        self.grace.turn(cx, |epoch| self.operations.has_older(epoch), &mut self.forwards);
         if self
             .moves
             .confirm_map(cx, |node, generation| !self.settings.has_reached(node, generation))

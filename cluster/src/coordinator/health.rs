@@ -17,8 +17,11 @@
 //! it catch up. A near node that *keeps up* is therefore sent writes beyond its window, as a *backlog*. It no longer
 //! keeps up if it is silent, suspected or slow, has just failed a request, or has a full backlog.
 
+mod latencies;
+
 use annulus_engine::model::Instant;
 
+use self::latencies::Latencies;
 use crate::hints::BELIEVED_NANOS;
 use crate::member::NodeId;
 
@@ -33,8 +36,6 @@ pub const WINDOW_LATENCY_FLOOR: f64 = 128.0;
 pub const WINDOW_MAX: f64 = 4096.0;
 /// A burst of failures shrinks a window once in this time, in nanoseconds.
 const SHRINK_INTERVAL_NANOS: u64 = 10_000_000;
-/// Latency is assumed until there are this many samples.
-const SAMPLES_MIN: u32 = 32;
 /// The assumed p95 of an unknown node, in nanoseconds.
 const LATENCY_ASSUMED_NANOS: u64 = 10_000_000;
 /// No request is hedged earlier, in nanoseconds.
@@ -81,93 +82,6 @@ pub enum Verb {
     Read,
     /// A write.
     Write,
-}
-
-/// Latencies: a histogram with four buckets per octave, whose counts are halved whenever it is full, and
-/// a short-term and a long-term average.
-#[derive(Clone, Debug)]
-struct Latencies {
-    buckets: [u16; Latencies::BUCKETS],
-    /// In nanoseconds, like `long`.
-    short: f64,
-    long: f64,
-    count: u32,
-    p50: u64,
-    p95: u64,
-    p99: u64,
-}
-
-impl Latencies {
-    /// Latencies from 2^13 ns (8 us) to 2^34 ns (17 s).
-    const OCTAVES: usize = 21;
-    const BUCKETS: usize = Self::OCTAVES * 4;
-    const FULL: u32 = 512;
-    /// Quantiles are computed once per this many samples.
-    const REFRESH: u32 = 16;
-
-    fn new() -> Latencies {
-        let assumed = LATENCY_ASSUMED_NANOS;
-        Latencies {
-            buckets: [0; Latencies::BUCKETS],
-            short: 0.0,
-            long: 0.0,
-            count: 0,
-            p50: assumed / 4,
-            p95: assumed,
-            p99: 2 * assumed,
-        }
-    }
-
-    fn bucket(nanos: u64) -> usize {
-        let micros = (nanos >> 13).max(1);
-        let octave = micros.ilog2() as usize;
-        // The two bits after the leading one.
-        let part = (nanos.max(1 << 13) >> (octave + 11)) & 3;
-        (octave * 4 + part as usize).min(Latencies::BUCKETS - 1)
-    }
-
-    /// The greatest latency of a bucket.
-    fn upper(bucket: usize) -> u64 {
-        let (octave, part) = (bucket / 4, bucket as u64 % 4);
-        (5 + part) << (11 + octave)
-    }
-
-    /// Long-term over short-term latency, where up to twice as slow counts as no change: 0.5 to 1.
-    fn gradient(&self) -> f64 {
-        (2.0 * self.long / self.short.max(1.0)).clamp(0.5, 1.0)
-    }
-
-    fn add(&mut self, nanos: u64) {
-        let sample = f64::from(u32::try_from(nanos).unwrap_or(u32::MAX));
-        if self.count == 0 {
-            (self.short, self.long) = (sample, sample);
-        }
-        self.short += (sample - self.short) / 16.0;
-        // The long-term average follows an improvement quickly, a deterioration slowly.
-        self.long += (sample - self.long) / if sample < self.long { 64.0 } else { 512.0 };
-        if self.count >= Latencies::FULL {
-            self.buckets.iter_mut().for_each(|bucket| *bucket /= 2);
-            self.count = self.buckets.iter().map(|bucket| u32::from(*bucket)).sum();
-        }
-        self.buckets[Latencies::bucket(nanos)] += 1;
-        self.count += 1;
-        if self.count >= SAMPLES_MIN && self.count.is_multiple_of(Latencies::REFRESH) {
-            self.p50 = self.quantile(50);
-            self.p95 = self.quantile(95);
-            self.p99 = self.quantile(99);
-        }
-    }
-
-    fn quantile(&self, percent: u32) -> u64 {
-        let wanted = (self.count * percent).div_ceil(100);
-        let mut seen = 0;
-        let reaches = |bucket: &u16| {
-            seen += u32::from(*bucket);
-            seen >= wanted
-        };
-        let at = self.buckets.iter().position(reaches).unwrap_or(Latencies::BUCKETS - 1);
-        Latencies::upper(at)
-    }
 }
 
 /// The limit of a window, rounded down.

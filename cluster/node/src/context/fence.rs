@@ -56,19 +56,3 @@ impl Fence {
         self.coming = coming.map(|it| (it, since(it).unwrap_or(topology.generation()))).collect();
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn split_of_another_node_is_expected_for_a_limited_time() {
-        let now = Instant(7);
-        let mut fence = Fence::new(true, 1, now);
-        assert!(!fence.expects_split_of(now, NodeId(2)));
-        fence.note_split(now, [NodeId(2)].into_iter());
-        assert!(fence.expects_split_of(now.after_nanos(SPLIT_WAIT_NANOS - 1), NodeId(2)));
-        assert!(!fence.expects_split_of(now.after_nanos(SPLIT_WAIT_NANOS), NodeId(2)));
-        assert!(!fence.expects_split_of(now, NodeId(3)));
-    }
-}

@@ -306,3 +306,7 @@ pub(crate) fn sign(
         .encode(secret, namespace, token, &mut bytes);
     bytes
 }
+
+/// The message for a write that was withdrawn.
+pub(crate) const WITHDRAWN: &str =
+    "the disk of the coordinating node does not work, so the write was not started; send it again";

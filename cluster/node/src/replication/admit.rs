@@ -16,7 +16,7 @@ use annulus_net::server_connection::Purpose;
 use annulus_net::wire::changes::ChangesRequest;
 use annulus_net::wire::fields::Level;
 use annulus_net::wire::frame::Opcode;
-use annulus_net::wire::operation::{Delete, Operation, Put};
+use annulus_net::wire::operation::{Delete, Operation};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
@@ -33,6 +33,7 @@ use crate::context::{Context, TASKS_MAX, no_namespace};
 use crate::health::abilities::{STORES, TAKES_FORWARDS};
 use crate::metrics::Stage;
 use crate::replication::gate::{self, Obstacle};
+use crate::replication::levels::levels_of;
 use crate::timeouts::{LINKS_WAIT_NANOS_MAX, RESERVE_NANOS_MAX};
 
 /// A request for the data of this shard.
@@ -231,17 +232,6 @@ fn limit_tombstones<D: Disk, R: Runtime>(
                 Done::LookedUp { key, has_record: !is_absent }
             });
             Some(Verdict::Wait(WaitReason::Lookup))
-        }
-    }
-}
-
-/// The total, primary and durable consistency levels of a request.
-#[inline]
-pub(super) fn levels_of(request: &Operation<'_>) -> [Level; 3] {
-    match request {
-        Operation::Get(get) => [get.level, get.primary, Level::Default],
-        Operation::Put(Put { options, .. }) | Operation::Delete(Delete { options, .. }) => {
-            [options.level, options.primary, options.durable]
         }
     }
 }

@@ -14,10 +14,9 @@ use annulus_engine::runtime::Runtime;
 use crate::context::Context;
 use crate::health::{Fault, Faults, NodeCondition, Reach, Traffic};
 use crate::metadata::member_commands::Planned;
-use crate::metrics::DiskLevel;
 use crate::replication::completion;
 use crate::replication::consensus::Registers;
-use crate::replication::membership::Gossip;
+use crate::replication::membership::{Gossip, faults_in};
 use crate::timeouts::SUSPECT_NANOS;
 
 /// The condition of each member, by ID. O(members).
@@ -92,10 +91,4 @@ fn answers_probes(view: &MemberView) -> bool {
         Status::Suspect => view.heartbeat_age_nanos < SUSPECT_NANOS,
         Status::Unreachable | Status::Down => false,
     }
-}
-
-/// Earlier releases report only their disk level.
-pub(super) fn faults_in(view: &MemberView) -> Faults {
-    let level = DiskLevel::of(u8::try_from(view.health.disk_level).unwrap_or(u8::MAX));
-    Faults::from_bits(view.health.oldest_hint) | Faults::of_disk_level(level)
 }

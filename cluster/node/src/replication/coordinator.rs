@@ -29,15 +29,14 @@ pub(crate) mod write;
 use std::rc::Rc;
 
 use annulus_cluster::coordinator::plan::{Plan, PlanRequest, ReplicaSets, Routing};
-use annulus_cluster::coordinator::{Defaults, OtherReplicas, Requirement, Scope};
+use annulus_cluster::coordinator::{OtherReplicas, Requirement, Scope};
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId, PartitionId, Timestamp, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Mutation;
-use annulus_net::wire::fields::{Condition, Level};
+use annulus_net::wire::fields::Condition;
 use annulus_net::wire::operation::{Delete, Operation as Request, Put};
-use annulus_net::wire::request::Refusal;
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
@@ -49,13 +48,14 @@ use crate::context::reply::Target;
 use crate::context::timing::Label;
 use crate::context::wait_queue::{Attempt, Blocked};
 use crate::health::abilities::{ANSWERS, STAMPS, TAKES_FORWARDS, TRUSTED};
-use crate::metadata::namespaces::{Availability, Mode, Namespace, QuorumRule};
+use crate::metadata::namespaces::{Mode, Namespace};
 use crate::metrics::Stage;
 use crate::replication::Replication;
 use crate::replication::admit::{self, DataRequest, Verdict};
 use crate::replication::coordinator::current::ReadSet;
 use crate::replication::coordinator::forward::{ForwardRequest, Route};
 use crate::replication::gate::Obstacle;
+use crate::replication::levels::{defaults, needs_others, requirement_of, scope_of};
 use crate::replication::linearizable::single;
 use crate::replication::rebalance::split::is_any_splitting;
 
@@ -92,60 +92,11 @@ struct PlacedRequest<'a> {
     hops: u8,
 }
 
-/// The replicas among which the request's consistency level must be met.
-fn scope_of(namespace: &Namespace, request: &Request<'_>) -> Scope {
-    let (level, default) = match request {
-        Request::Get(get) => (get.level, namespace.r),
-        Request::Put(put) => (put.options.level, namespace.w),
-        Request::Delete(delete) => (delete.options.level, namespace.w),
-    };
-    Scope::of(if level == Level::Default { default.into() } else { level })
-}
-
 /// The node that has forwarded the request, or else this node.
 fn entry_of(target: &Target<'_, '_>, own: NodeId) -> NodeId {
     match target {
         Target::Forward(_, from, _) | Target::Held(_, Origin::Forward { from, .. }) => from.node,
         _ => own,
-    }
-}
-
-/// How many of the replicas must acknowledge the request.
-fn requirement_of(defaults: &Defaults, request: &Request<'_>) -> Result<Requirement, Refusal> {
-    match request {
-        Request::Get(get) => Requirement::read(defaults, get.level, get.primary, get.flags),
-        Request::Put(put) => {
-            let it = &put.options;
-            Requirement::write(defaults, it.level, it.primary, it.durable, it.flags)
-        }
-        Request::Delete(delete) => {
-            let it = &delete.options;
-            Requirement::write(defaults, it.level, it.primary, it.durable, it.flags)
-        }
-    }
-}
-
-/// Whether the request needs more than the immediate reply of a single replica.
-#[inline]
-fn needs_others(request: &Request<'_>) -> bool {
-    matches!(request, Request::Get(get) if get.max_staleness_ms > 0)
-        || admit::levels_of(request).iter().any(|level| matches!(level, Level::Count(2..)))
-}
-
-/// The actual number of replicas, and the namespace's defaults for requests that give no level.
-pub(super) fn defaults<D: Disk, R: Runtime>(
-    cx: &Context<D, R>,
-    namespace: &Namespace,
-    copies: u8,
-) -> Defaults {
-    let rule = QuorumRule::of(namespace);
-    Defaults {
-        n: namespace.n,
-        copies,
-        w: rule.replicas_needed(namespace.w, copies),
-        r: rule.replicas_needed(namespace.r, copies),
-        sloppy: namespace.availability == Availability::Ap,
-        synced: cx.store.durability_window_ms() == 0,
     }
 }
 

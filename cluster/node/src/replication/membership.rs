@@ -23,9 +23,8 @@ use crate::context::links::Lane;
 use crate::context::mesh::Message;
 use crate::context::{Context, Network};
 use crate::health::{Fault, Faults, Traffic};
-use crate::metrics::ShardSnapshot;
+use crate::metrics::{DiskLevel, ShardSnapshot};
 use crate::replication::clock::Clock;
-use crate::replication::conditions::faults_in;
 use crate::replication::coordinator::forward::Forwards;
 use crate::timeouts::{MEMBERS_NANOS, MEMBERS_RETRY_NANOS};
 
@@ -353,6 +352,12 @@ impl Gossip {
             cx.network.idempotency_keys.note_peer_change(cx.now);
         }
     }
+}
+
+/// Earlier releases report only their disk level.
+pub(super) fn faults_in(view: &MemberView) -> Faults {
+    let level = DiskLevel::of(u8::try_from(view.health.disk_level).unwrap_or(u8::MAX));
+    Faults::from_bits(view.health.oldest_hint) | Faults::of_disk_level(level)
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::{
-    Kind, NamespaceId, Record, RecordRef, Timestamp, Token, VersionVector,
+    Kind, NamespaceId, Record, RecordRef, Timestamp, Token, TokenRange, VersionVector,
 };
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Found, MergedIn, Probe, Shard};
@@ -385,4 +385,9 @@ fn read_result<'a>(
             Err(_) => ReadResult::Unknown,
         },
     }
+}
+
+/// Whether records of the range may be missing.
+pub(super) fn is_damaged<D: Disk, R: Runtime>(shard: &Shard<D, R>, range: TokenRange) -> bool {
+    shard.unknown_ranges().iter().any(|unknown| unknown.overlaps(&range))
 }

@@ -13,10 +13,12 @@ use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::plan::{Plan, PlanRequest, Routing, plan};
 use annulus_cluster::message::{FORWARD_HOPS_MAX, PeerMessage};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, PartitionId, Timestamp, Value};
+use annulus_engine::model::{Instant, NamespaceId, PartitionId, Timestamp, Value};
 use annulus_engine::runtime::Runtime;
+use annulus_net::wire::codec::Reader;
 use annulus_net::wire::deadline::RemoteClock;
 use annulus_net::wire::frame::Opcode;
+use annulus_net::wire::operation::Operation;
 use annulus_net::wire::request::{Admin, Outgoing};
 use annulus_net::wire::response::{Failure, decode_failure, decode_write};
 use annulus_net::wire::scan::Scan;
@@ -35,7 +37,7 @@ use crate::context::pause::WAS_PAUSED;
 use crate::context::peers::PeerEvent;
 use crate::health::abilities::{MAY_RUN, TAKES_FORWARDS};
 use crate::metadata::member_commands::{ADOPT, STOPPING};
-use crate::replication::coordinator::order::sibling_key;
+use crate::metadata::namespaces::Mode;
 use crate::replication::coordinator::timed::{
     CLOCK_REPORT, ClockReport, TIMED, TIMED_FORWARD_LEVEL, Timing, is_write,
 };
@@ -514,4 +516,15 @@ impl Forwards {
 /// Remaining time in microseconds; at least one, because zero means the default.
 pub(in crate::replication) fn micros_until(now: Instant, deadline: Instant) -> u32 {
     u32::try_from(deadline.nanos_since(now) / 1000).unwrap_or(u32::MAX).max(1)
+}
+
+/// The key of an encoded put, if it has siblings.
+#[inline]
+fn sibling_key<D: Disk, R: Runtime>(cx: &Context<D, R>, put: &[u8]) -> Option<KeyId> {
+    let namespace = NamespaceId(Reader::new(put).u32().ok()?);
+    cx.schema.resolve(namespace).filter(|it| it.mode == Mode::Siblings)?;
+    Some((
+        namespace,
+        Operation::decode_body(put, &cx.server_info.decode_context()).ok()?.key_token(),
+    ))
 }

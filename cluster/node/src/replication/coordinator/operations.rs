@@ -115,10 +115,9 @@ impl Operations {
         self.coordinator.next_timeout()
     }
 
-    /// Whether a client waits for a request that was planned before this topology generation, which was applied at
-    /// `applied_at`.
-    pub(in crate::replication) fn has_older(&self, generation: u32, applied_at: Instant) -> bool {
-        self.own_writes.first_began().is_some_and(|began| began <= applied_at)
+    /// Whether a client waits for a request that was planned before this topology generation.
+    pub(in crate::replication) fn has_older(&self, generation: u32) -> bool {
+        self.own_writes.first_epoch().is_some_and(|epoch| epoch < generation)
             || self.coordinator.payloads().any(|operation| operation.epoch < generation)
     }
 

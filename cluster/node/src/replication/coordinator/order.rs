@@ -15,9 +15,8 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::{BoundContext, Context as Causality, KeyState};
 use annulus_engine::model::context::{VERSION_CONTEXT_SIZE, version_context};
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
-use annulus_engine::model::{Instant, NamespaceId, Value, VersionVector};
+use annulus_engine::model::{Instant, Value, VersionVector};
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::codec::Reader;
 use annulus_net::wire::fields::Condition;
 use annulus_net::wire::operation::{Delete, Operation as Request, Put};
 use annulus_net::wire::response::{Failure, decode_write};
@@ -26,7 +25,7 @@ use futures_channel::oneshot;
 
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::Done;
-use crate::context::earlier_writes::{KeyId, OrderedDelete};
+use crate::context::earlier_writes::OrderedDelete;
 use crate::context::reply::{Target, sign};
 use crate::context::timing::Label;
 use crate::context::wait_queue::Blocked;
@@ -68,14 +67,6 @@ pub(super) fn with_context<'a>(mut request: Request<'a>, context: &'a [u8]) -> R
         options.context = Some(context);
     }
     request
-}
-
-/// The key of an encoded put, if it has siblings.
-#[inline]
-pub(super) fn sibling_key<D: Disk, R: Runtime>(cx: &Context<D, R>, put: &[u8]) -> Option<KeyId> {
-    let namespace = NamespaceId(Reader::new(put).u32().ok()?);
-    cx.schema.resolve(namespace).filter(|it| it.mode == Mode::Siblings)?;
-    Some((namespace, Request::decode_body(put, &cx.server_info.decode_context()).ok()?.key_token()))
 }
 
 /// If a client's request deletes all siblings: the recent puts of its key that the planned coordinator may lack.

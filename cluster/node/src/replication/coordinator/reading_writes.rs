@@ -16,12 +16,9 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
+use crate::context::reply::WITHDRAWN;
 use crate::health::abilities::{STORES, UNSTALLED};
 use crate::timeouts::STALLED_NANOS;
-
-/// The message for a write that was withdrawn.
-pub(in crate::replication) const WITHDRAWN: &str =
-    "the disk of the coordinating node does not work, so the write was not started; send it again";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Progress {
@@ -34,6 +31,7 @@ enum Progress {
 struct ReadingWrite {
     task: u64,
     began: Instant,
+    epoch: u32,
     token: Token,
     progress: Progress,
 }
@@ -48,17 +46,13 @@ impl ReadingWrites {
         self.0.borrow().len()
     }
 
-    pub(super) fn first_began(&self) -> Option<Instant> {
-        self.0.borrow().front().map(|write| write.began)
+    pub(super) fn first_epoch(&self) -> Option<u32> {
+        self.0.borrow().front().map(|write| write.epoch)
     }
 
-    pub(super) fn add(&self, task: u64, began: Instant, token: Token) {
-        self.0.borrow_mut().push_back(ReadingWrite {
-            task,
-            began,
-            token,
-            progress: Progress::Reading,
-        });
+    pub(super) fn add(&self, task: u64, began: Instant, epoch: u32, token: Token) {
+        let write = ReadingWrite { task, began, epoch, token, progress: Progress::Reading };
+        self.0.borrow_mut().push_back(write);
     }
 
     /// Decides that the write is appended without a further wait, if its condition holds. Returns false if it was

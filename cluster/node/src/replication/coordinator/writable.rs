@@ -25,7 +25,7 @@ use crate::health::abilities::{
     Abilities, HAS_SPACE, PRESENT, STORES, STORES_PROMPTLY, TAKES_FORWARDS,
 };
 use crate::metadata::namespaces::Mode;
-use crate::replication::coordinator::{defaults, requirement_of};
+use crate::replication::levels::{defaults, requirement_of};
 use crate::timeouts::NO_SPACE_RETRY_MS;
 
 /// As [`plan`], for a get or a write. `is_fit` is whether this node may run it.

@@ -228,7 +228,7 @@ impl Operations {
     ) {
         let (origin, logged) = cx.timings.defer_until_read(target, mutation);
         let task = cx.waiting.add(origin, deadline, Status::MAY_BE_APPLIED);
-        self.own_writes.add(task, cx.now, mutation.token);
+        self.own_writes.add(task, cx.now, cx.network.topology.generation(), mutation.token);
         let own = OwnWrite {
             task,
             plan,

@@ -19,9 +19,9 @@ use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::context::answer::Responder;
+use crate::context::reply::WITHDRAWN;
 use crate::health::abilities::{STORES, UNSTALLED};
 use crate::replication::coordinator::forward::{ForwardRequest, Forwards, Route};
-use crate::replication::coordinator::reading_writes::WITHDRAWN;
 use crate::replication::linearizable::Keys;
 use crate::replication::linearizable::operation::Operation;
 use crate::replication::replica::Replica;

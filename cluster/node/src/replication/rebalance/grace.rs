@@ -12,21 +12,17 @@ use annulus_engine::runtime::Runtime;
 use crate::context::Context;
 use crate::metadata::member_commands::EXTEND_GRACE;
 use crate::replication::coordinator::forward::Forwards;
-use crate::replication::coordinator::operations::Operations;
 use crate::timeouts::EXTEND_NANOS;
 
 /// The schedule of one shard's messages.
 #[derive(Debug, Default)]
 pub(in crate::replication) struct GraceExtender {
-    /// When the present topology was applied.
-    applied_at: Instant,
     /// `None` once all requests of older topologies have ended.
     next_check: Option<Instant>,
 }
 
 impl GraceExtender {
     pub(in crate::replication) fn note_new_topology(&mut self, now: Instant) {
-        self.applied_at = now;
         self.next_check.get_or_insert(now.after_nanos(EXTEND_NANOS));
     }
 
@@ -38,11 +34,11 @@ impl GraceExtender {
     pub(in crate::replication) fn turn<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        operations: &Operations,
+        has_older: impl FnOnce(u32) -> bool,
         forwards: &mut Forwards,
     ) {
         if self.next_check.take_if(|at| *at <= cx.now).is_some()
-            && operations.has_older(cx.network.topology.generation(), self.applied_at)
+            && has_older(cx.network.topology.generation())
         {
             self.next_check = Some(cx.now.after_nanos(EXTEND_NANOS));
             cx.network.fence.grace_extended_at = cx.now;

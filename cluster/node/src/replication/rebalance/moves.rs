@@ -36,12 +36,10 @@ use crate::context::view::View;
 use crate::health::Fault;
 use crate::health::abilities::TRUSTED;
 use crate::metadata::upgrade::NODE_REPORTS_LEVEL;
-use crate::replication::conditions::faults_in;
 use crate::replication::consensus::Registers;
-use crate::replication::membership::Gossip;
+use crate::replication::membership::{Gossip, faults_in};
 use crate::replication::rebalance::reports::{self, Reports, Scope};
-use crate::replication::replica::Replica;
-use crate::replication::streaming::repair::is_damaged;
+use crate::replication::replica::{Replica, is_damaged};
 use crate::replication::succession;
 use crate::timeouts::{
     EXTENSION_NANOS_MAX, FIRST_READ_NANOS, GRACE_NANOS, IDLE_GRACE_NANOS, IDLE_NANOS, NEWS_NANOS,

@@ -21,13 +21,12 @@ use annulus_engine::runtime::Runtime;
 use crate::context::Context;
 use crate::context::peers::PeerEvent;
 use crate::replication::BOOT_EPOCHS_PER_START;
-use crate::replication::linearizable::Keys;
 
 /// Splits the shard's partitions if the topology has more; `reopenings`: how often the shard was reopened.
 /// Returns whether the shard has as many partitions as the topology.
 pub(in crate::replication) fn split_shard<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
-    keys: &mut Keys,
+    split_promises: impl FnOnce(u32),
     reopenings: u64,
 ) -> bool {
     let (before, splits) = (cx.map.partitioning().splits, cx.schema.map().map(|map| map.splits));
@@ -44,7 +43,7 @@ pub(in crate::replication) fn split_shard<D: Disk, R: Runtime>(
     }
     cx.map = cx.map.split_to(splits);
     assert_eq!(cx.store.splits(), splits, "the store is split before writes are numbered anew");
-    keys.split(splits - before);
+    split_promises(splits - before);
     // They refer to the partitions before the split; what matters is sent again.
     cx.network.outbox.drop_background();
     let own = cx.network.topology.own();

@@ -35,7 +35,7 @@ use crate::context::tasks::TaskOwner;
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Schema;
 use crate::replication::ids::{PageId, RepairId};
-use crate::replication::replica::with_header;
+use crate::replication::replica::{is_damaged, with_header};
 use crate::replication::streaming::page::ReceivedPage;
 use crate::replication::streaming::repair::merge::{MergeAgain, Votes};
 use crate::replication::streaming::session::page_message;
@@ -131,14 +131,6 @@ impl<D: Disk, R: Runtime> Local for RepairView<'_, D, R> {
         }
         Some(digest)
     }
-}
-
-/// Whether records of the range may be missing.
-pub(in crate::replication) fn is_damaged<D: Disk, R: Runtime>(
-    shard: &Shard<D, R>,
-    range: TokenRange,
-) -> bool {
-    shard.unknown_ranges().iter().any(|unknown| unknown.overlaps(&range))
 }
 
 impl Repair {

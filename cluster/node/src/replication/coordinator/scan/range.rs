@@ -14,7 +14,7 @@ use annulus_net::wire::scan::Scan;
 use crate::context::Context;
 use crate::context::quorum_page::{LocalPage, PageRequest};
 use crate::metadata::namespaces::{Level, Namespace};
-use crate::replication::coordinator::defaults;
+use crate::replication::levels::defaults;
 
 /// The read level of a page: that of a range read, or else the namespace's.
 pub(super) fn level_of<D: Disk, R: Runtime>(

@@ -73,12 +73,13 @@ use crate::frontend::slow_readers::disconnect_slow_readers;
 use crate::health::{Faults, NodeCondition, Traffic};
 use crate::metadata::namespaces::Schema;
 use crate::metrics::{NamespaceNumbers, ShardSnapshot, TimingMetrics};
+use crate::replication::anti_entropy::heartbeats::{HeartbeatBoard, HeartbeatExchange};
 use crate::replication::anti_entropy::replication_lag;
-use crate::replication::clock::Clock;
-use crate::replication::heartbeats::{HeartbeatBoard, HeartbeatExchange};
-use crate::replication::stored_bytes::StoredBytesPoll;
-use crate::replication::truncation::follow_truncations;
-use crate::replication::{Replication, ReplicationOptions, conditions};
+use crate::replication::commands::stored_bytes::StoredBytesPoll;
+use crate::replication::membership::clock::Clock;
+use crate::replication::membership::conditions;
+use crate::replication::membership::truncation::follow_truncations;
+use crate::replication::{Replication, ReplicationOptions};
 use crate::timeouts::{COMMAND_NANOS, REPLICA_DRAIN_NANOS, SWEEP_NANOS};
 
 /// Interval of the check for connection timeouts, in nanoseconds.
@@ -254,7 +255,10 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     }
 
     /// Turns off a rule of the change feed, in tests that show what it is for.
-    pub fn disable_feed_rule(&mut self, rule: Option<crate::replication::feed::FeedRule>) {
+    pub fn disable_feed_rule(
+        &mut self,
+        rule: Option<crate::replication::requests::feed::FeedRule>,
+    ) {
         self.replication.feeds.disabled_rule = rule;
     }
 
@@ -602,7 +606,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
 
     /// Starts a compaction that an operator has requested: see [`Shard::request_compaction`].
     pub fn start_compaction(&self, only: Option<NamespaceId>) {
-        let begin = crate::replication::truncation::retired_at(&self.cx);
+        let begin = crate::replication::membership::truncation::retired_at(&self.cx);
         self.cx.store.request_compaction(only, begin);
     }
 

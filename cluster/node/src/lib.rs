@@ -53,7 +53,7 @@ pub use crate::frontend::redis::script::CpuClock;
 pub use crate::frontend::redis::script::cache::RedisScripts;
 pub use crate::frontend::{Verdict, Wires};
 pub use crate::replication::ReplicationOptions;
-pub use crate::replication::feed::FeedRule;
+pub use crate::replication::requests::feed::FeedRule;
 // For the program and for backups; not a stable interface.
 #[doc(hidden)]
 pub use crate::{
@@ -65,4 +65,4 @@ pub use crate::{
 #[doc(hidden)]
 pub use crate::frontend::redis::extended::{EXTENDED_COMMANDS, ExtendedCommand};
 #[doc(hidden)]
-pub use crate::replication::heartbeats::HeartbeatBoard;
+pub use crate::replication::anti_entropy::heartbeats::HeartbeatBoard;

@@ -2,80 +2,28 @@
 //! serves the requests of other coordinators.
 //!
 //! ```text
-//! client request     -> gate.rs           whether this node may serve it; waits for the links after a start
-//!                       coordinator.rs    plan, apply here, send -> acks -> reply
-//!                       linearizable.rs   keys of linearizable namespaces: one register each
-//!                       truncation.rs     holds requests while the nodes switch to a namespace's new ID
-//!                       feed.rs           change feeds: the records above a reader's cursor
-//!                       live_nodes.rs     confirms which nodes are up, for a listing of Redis keys
-//! node message       -> messages.rs       dispatch to a service
-//!                       replica.rs        check, merge or read   -> reply to the node
-//!                       hints.rs          records kept for absent replicas, within a quota
-//!                       fence.rs          refuses requests of an older topology
-//!                       early.rs          requests that wait for a newer schema, or for this node's start
-//! background         -> anti_entropy.rs   what each replica has seen, and what it lacks
-//!                       heartbeats.rs     one announcement for all idle shards of the node
-//!                       sequences.rs      where the sequences continue after a start, perhaps from an old copy
-//!                       succession.rs     what a replica on a new disk may store
-//!                       completion.rs     when a replica on a new disk may count again
-//!                       missed_writes.rs  when a replica whose disk was full has caught up
-//!                       settings.rs       exchange of schema and topology
-//!                       streaming.rs      catch-up, rebuild and repair
-//!                       membership.rs     which nodes are alive; clock.rs: clock offsets
-//!                       conditions.rs     what is known of each node, for the cluster's health
-//!                       rebalance.rs      partitions that move, split, or lose a replica for good
-//! operator command   -> commands.rs       replies for the whole cluster; changes go to `consensus.rs`
-//!                       status.rs         collects the status and the hot keys of all nodes
-//!                       slow.rs           collects the slow logs of all nodes
-//!                       recovery.rs       replaces nodes that have lost their data
-//!                       stop.rs           stops a node for `annulus drain`
-//! clean stop         -> handover.rs       lets `as_of` and cursors pass this node while it is down
+//! messages      passes the messages of other nodes to their services
+//! commands      operator commands that concern the whole cluster
+//! anti_entropy  what each replica has seen, and how it fetches what it lacks
+//! requests      gets, writes, scans and feeds, from their admission to their reply
+//! membership    which nodes are alive, the metadata, and where partitions move
+//! replica       what this shard may store, and how it serves other coordinators
+//! forward, ids  requests that another node runs, and the IDs of messages
 //! ```
+//!
+//! A module imports only those below it.
 //!
 //! Invariant: handlers only queue envelopes, which are sent at the end of the loop iteration, so no handler
 //! needs the links. Each service owns its state and gets what it needs of another as an argument.
 
-mod admit;
-mod admit_peer;
 pub(crate) mod anti_entropy;
-mod batching;
-pub(crate) mod clock;
 pub(crate) mod commands;
-mod completion;
-pub(crate) mod conditions;
-pub(crate) mod consensus;
-pub(crate) mod coordinator;
-mod early;
-pub(crate) mod feed;
-pub(crate) mod fence;
-mod forwarded;
-pub(crate) mod gate;
-mod handover;
-pub(crate) mod heartbeats;
-pub(crate) mod hints;
+pub(crate) mod forward;
 mod ids;
-mod levels;
-pub(crate) mod linearizable;
-pub(crate) mod live_nodes;
-mod local_reads;
 pub(crate) mod membership;
-pub(crate) mod messages;
-mod missed_writes;
-pub(crate) mod rebalance;
-pub(crate) mod recovery;
-pub(crate) mod redis_options;
+mod messages;
 pub(crate) mod replica;
-mod resume;
-mod sequences;
-pub(crate) mod settings;
-mod slow;
-mod status;
-mod stop;
-pub(crate) mod stored_bytes;
-pub(crate) mod streaming;
-mod succession;
-pub(crate) mod truncation;
-mod voting;
+pub(crate) mod requests;
 
 use std::rc::Rc;
 
@@ -103,30 +51,31 @@ use crate::context::peers::PeerEvent;
 use crate::metadata::namespaces::Schema;
 use crate::metrics::ShardSnapshot;
 use crate::replication::anti_entropy::AntiEntropy;
-use crate::replication::clock::Clock;
+use crate::replication::anti_entropy::handover::Handovers;
+use crate::replication::anti_entropy::heartbeats::HeartbeatExchange;
+use crate::replication::anti_entropy::missed_writes::MissedWrites;
+use crate::replication::anti_entropy::streaming::catch_up::CatchUp;
+use crate::replication::anti_entropy::streaming::rebuild::Rebuild;
+use crate::replication::anti_entropy::streaming::repair::Repair;
+use crate::replication::anti_entropy::streaming::session::Session;
 use crate::replication::commands::Commands;
-use crate::replication::consensus::Registers;
-use crate::replication::coordinator::forward::Forwards;
-use crate::replication::coordinator::operations::Operations;
-use crate::replication::early::EarlyRequests;
-use crate::replication::feed::Feeds;
-use crate::replication::handover::Handovers;
-use crate::replication::heartbeats::HeartbeatExchange;
-use crate::replication::hints::Hints;
-use crate::replication::linearizable::Keys;
-use crate::replication::membership::Gossip;
-use crate::replication::missed_writes::MissedWrites;
-use crate::replication::rebalance::absent::Absent;
-use crate::replication::rebalance::grace::GraceExtender;
-use crate::replication::rebalance::moves::Moves;
-use crate::replication::rebalance::split::split_shard;
-use crate::replication::replica::Replica;
-use crate::replication::sequences::SequenceStart;
-use crate::replication::settings::Settings;
-use crate::replication::streaming::catch_up::CatchUp;
-use crate::replication::streaming::rebuild::Rebuild;
-use crate::replication::streaming::repair::Repair;
-use crate::replication::streaming::session::Session;
+use crate::replication::forward::Forwards;
+use crate::replication::membership::clock::Clock;
+use crate::replication::membership::consensus::Registers;
+use crate::replication::membership::gossip::Gossip;
+use crate::replication::membership::rebalance::absent::Absent;
+use crate::replication::membership::rebalance::grace::GraceExtender;
+use crate::replication::membership::rebalance::moves::Moves;
+use crate::replication::membership::rebalance::split::split_shard;
+use crate::replication::membership::settings::Settings;
+use crate::replication::membership::truncation;
+use crate::replication::replica::hints::Hints;
+use crate::replication::replica::sequences::SequenceStart;
+use crate::replication::replica::{Replica, succession};
+use crate::replication::requests::coordinator::operations::Operations;
+use crate::replication::requests::early::EarlyRequests;
+use crate::replication::requests::feed::{self, Feeds};
+use crate::replication::requests::linearizable::Keys;
 use crate::timeouts::{BACKGROUND_PAUSE_NANOS, WINDOW_REUSE_NANOS};
 
 pub use crate::context::reply::with_client_record;

@@ -1,4 +1,4 @@
-//! A request for a page of a change feed, between the steps of `replication/feed.rs`.
+//! A request for a page of a change feed, between the steps of `replication/requests/feed.rs`.
 
 use annulus_engine::model::{Instant, Timestamp, Token};
 use annulus_net::wire::changes::{ChangesHead, ChangesRequest, Exceptions};

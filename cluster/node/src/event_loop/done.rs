@@ -8,7 +8,6 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Outcome;
-
 use annulus_net::wire::response::ReadInfo;
 
 use crate::context::admission::WaitStage;
@@ -22,9 +21,9 @@ use crate::frontend::clients::Clients;
 use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
 use crate::replication::Replication;
-use crate::replication::coordinator::scan::quorum::continue_page;
-use crate::replication::streaming::catch_up::send_page;
-use crate::replication::truncation::note_switch_reply;
+use crate::replication::anti_entropy::streaming::catch_up::send_page;
+use crate::replication::membership::truncation::note_switch_reply;
+use crate::replication::requests::coordinator::scan::quorum::continue_page;
 
 impl Done {
     /// Attributes the last wait of a replicated request to this shard's own part of it.
@@ -112,7 +111,13 @@ impl Done {
             }
             Done::Changes(step) => {
                 let (poll, step) = *step;
-                crate::replication::feed::continue_poll(replication, cx, clients, poll, step);
+                crate::replication::requests::feed::continue_poll(
+                    replication,
+                    cx,
+                    clients,
+                    poll,
+                    step,
+                );
             }
             Done::LookedUp { key, has_record } => {
                 if let Some(delete) = cx.queue.first_of(key) {
@@ -131,7 +136,9 @@ impl Done {
             },
             Done::Recovery { origin, deadline, plan, method } => {
                 let forwards = &mut replication.forwards;
-                crate::replication::recovery::apply(cx, forwards, origin, deadline, *plan, method)
+                crate::replication::commands::recovery::apply(
+                    cx, forwards, origin, deadline, *plan, method,
+                )
             }
             Done::Places(known) => {
                 replication.moves.places_known(cx, &mut replication.registers, known)

@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::context::answer::{Answer, Responder};
 use crate::context::mesh::{Message, Peers, overloaded};
 use crate::frontend::clients::Clients;
-use crate::replication::membership::Gossip;
+use crate::replication::membership::gossip::Gossip;
 
 /// Sends the queued messages to other shards. If an inbox is full, requests fail, and replies stay for the
 /// next loop iteration; the mesh wakes this shard when that inbox has room.

@@ -38,7 +38,7 @@ use crate::frontend::audit::{AuditedClient, PendingChange, Port, Rejection};
 use crate::frontend::native::connections::Connections;
 use crate::metrics::Stage;
 use crate::replication::Replication;
-use crate::replication::coordinator::scan::route_scan;
+use crate::replication::requests::coordinator::scan::route_scan;
 
 /// Counts a request, checks its permissions, and writes a refusal to the audit log.
 #[inline]

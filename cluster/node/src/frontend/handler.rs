@@ -33,7 +33,7 @@ use crate::frontend::native::work::{SessionWork, WaitingBatch};
 use crate::frontend::redis::lateness;
 use crate::frontend::redis::route::{receive_from_shard, relay_from_shard};
 use crate::replication::Replication;
-use crate::replication::coordinator::scan::start_scan;
+use crate::replication::requests::coordinator::scan::start_scan;
 
 impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     /// Handles one request of a connection.
@@ -224,7 +224,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             }),
             Opcode::Changes => {
                 ChangesRequest::decode(&body.value().side_by_side()).map(|request| {
-                    crate::replication::feed::begin(
+                    crate::replication::requests::feed::begin(
                         self.replication,
                         self.cx,
                         origin,

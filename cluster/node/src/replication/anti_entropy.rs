@@ -5,7 +5,11 @@
 //! between. Messages may be lost, duplicated or late, because each round repeats everything that matters.
 
 mod gaps;
+pub(crate) mod handover;
+pub(crate) mod heartbeats;
+pub(crate) mod missed_writes;
 mod renewal;
+pub(crate) mod streaming;
 
 use annulus_cluster::anti_entropy::Census;
 use annulus_engine::disk::Disk;
@@ -18,12 +22,11 @@ use crate::context::{Context, Network};
 use crate::metrics::ReplicationLag;
 use crate::replication::anti_entropy::gaps::GapSearch;
 use crate::replication::anti_entropy::renewal::FeedRenewal;
-use crate::replication::feed::Feeds;
-use crate::replication::rebalance::moves::Moves;
-use crate::replication::replica::Replica;
-use crate::replication::streaming::catch_up::CatchUp;
-use crate::replication::streaming::rebuild::Rebuild;
-use crate::replication::succession;
+use crate::replication::anti_entropy::streaming::catch_up::CatchUp;
+use crate::replication::anti_entropy::streaming::rebuild::Rebuild;
+use crate::replication::membership::rebalance::moves::Moves;
+use crate::replication::replica::{Replica, succession};
+use crate::replication::requests::feed::Feeds;
 use crate::timeouts::{EXCHANGE_NANOS, REST_NANOS, ROUND_NANOS};
 
 /// Most partitions whose hints one loop iteration checks, and perhaps drops.

@@ -14,6 +14,13 @@
 //! Invariant: once a client has the reply to a change, the node that sent it has applied the change. What is
 //! not known of a node is reported as unknown, never guessed.
 
+pub(crate) mod recovery;
+pub(crate) mod redis_options;
+mod slow;
+mod status;
+mod stop;
+pub(crate) mod stored_bytes;
+
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::rebalance::{ClusterMap, MemberState};
 use annulus_cluster::{NodeId, NodeInfo};
@@ -43,16 +50,16 @@ use crate::context::peers::PeerEvent;
 use crate::health::Outage;
 use crate::metadata::member_commands::MemberArgs;
 use crate::metadata::namespaces::{DEFAULT_NAME, Refusal};
-use crate::replication::consensus::Registers;
-use crate::replication::coordinator::forward::Forwards;
-use crate::replication::live_nodes::LiveNodes;
-use crate::replication::membership::Gossip;
-use crate::replication::rebalance::absent::Absent;
-use crate::replication::rebalance::moves::{Moves, shard_counts};
-use crate::replication::rebalance::places::location_report;
-use crate::replication::recovery::{self, PendingStatus};
-use crate::replication::truncation::quorum::check_reachable;
-use crate::replication::{conditions, redis_options, stop, stored_bytes};
+use crate::replication::commands::recovery::PendingStatus;
+use crate::replication::forward::Forwards;
+use crate::replication::membership::conditions;
+use crate::replication::membership::consensus::Registers;
+use crate::replication::membership::gossip::Gossip;
+use crate::replication::membership::live_nodes::LiveNodes;
+use crate::replication::membership::rebalance::absent::Absent;
+use crate::replication::membership::rebalance::moves::{Moves, shard_counts};
+use crate::replication::membership::rebalance::places::location_report;
+use crate::replication::membership::truncation::quorum::check_reachable;
 
 /// The JSON of a reply, or why there is none.
 type Reply = Result<Vec<u8>, AdminError>;

@@ -17,13 +17,13 @@ use crate::context::links::Lane;
 use crate::context::peers::PeerEvent;
 use crate::context::view::View;
 use crate::replication::Replication;
-use crate::replication::admit_peer::{Incoming, PeerVerdict, Sender};
-use crate::replication::early::EarlyRequest;
+use crate::replication::anti_entropy::streaming::catch_up;
 use crate::replication::ids::{PageId, WriteId};
-use crate::replication::linearizable::held::Accept;
-use crate::replication::settings::follow_address;
-use crate::replication::streaming::catch_up;
-use crate::replication::truncation::note_announcement;
+use crate::replication::membership::settings::follow_address;
+use crate::replication::membership::truncation::note_announcement;
+use crate::replication::requests::admit_peer::{Incoming, PeerVerdict, Sender};
+use crate::replication::requests::early::EarlyRequest;
+use crate::replication::requests::linearizable::held::Accept;
 
 impl Replication {
     /// An envelope from a shard of another node, written in that node's boot epoch `boot_epoch`.

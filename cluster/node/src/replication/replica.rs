@@ -4,6 +4,13 @@
 //! acknowledged only when it is visible here, which in `sync` mode means durable. A damaged range is
 //! reported as unknown, never as absent.
 
+pub(crate) mod completion;
+mod fence;
+pub(crate) mod hints;
+pub(crate) mod sequences;
+pub(crate) mod succession;
+pub(crate) mod voting;
+
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::{Census, PeerShard, Tracking};
 use annulus_cluster::coordinator::read::digest;
@@ -32,8 +39,7 @@ use crate::context::view::{ReplicaStatus, View};
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::{Mode, Namespace, Schema};
-use crate::replication::hints::{Hints, QuotaFull};
-use crate::replication::{succession, voting};
+use crate::replication::replica::hints::{Hints, QuotaFull};
 
 /// Partitions counted in one step, between requests.
 const COUNTED_AT_ONCE: usize = 64;

@@ -82,7 +82,7 @@ impl Recent {
 pub(super) struct Estimate {
     /// The sum of the shards' parts.
     counted: AtomicU64,
-    /// The estimate from several nodes (`replication/stored_bytes.rs`), or 0 if there is none.
+    /// The estimate from several nodes (`replication/commands/stored_bytes.rs`), or 0 if there is none.
     combined_plus_one: AtomicU64,
 }
 

@@ -18,7 +18,7 @@ use crate::context::answer::{ConnectionKey, Origin};
 use crate::frontend::entry::RequestHandler;
 use crate::frontend::native::work::SessionWork;
 use crate::frontend::reply_memory::{Demand, ReplyKind, Turn};
-use crate::replication::feed;
+use crate::replication::requests::feed;
 
 /// A page is never limited to fewer bytes than this.
 const PAGE_SIZE_MIN: usize = 32 << 10;

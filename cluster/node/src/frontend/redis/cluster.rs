@@ -24,7 +24,7 @@ use annulus_net::wire::hello::Node;
 use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::session::RedisSession;
-use crate::replication::live_nodes::LiveNodes;
+use crate::replication::membership::live_nodes::LiveNodes;
 
 const SLOTS: usize = 16_384;
 

@@ -15,7 +15,8 @@ use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::cluster::{MapVersion, map_version};
-use crate::replication::{Replication, redis_options};
+use crate::replication::Replication;
+use crate::replication::commands::redis_options;
 use crate::timeouts::OPTIONS_NANOS;
 
 /// How long the replies are reused while the map stays the same, in nanoseconds.

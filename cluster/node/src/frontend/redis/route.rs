@@ -36,7 +36,7 @@ use crate::frontend::redis::{RedisConnections, input};
 use crate::health::abilities::TAKES_REDIS_CHANGES;
 use crate::metrics::Stage;
 use crate::replication::Replication;
-use crate::replication::coordinator::forward::Route;
+use crate::replication::forward::Route;
 
 /// Limits of a change that is forwarded to another node, so that it fits into a message. The limit in bytes applies to
 /// its reply too.

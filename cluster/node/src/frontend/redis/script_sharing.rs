@@ -28,7 +28,7 @@ use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::script::Digest;
 use crate::frontend::redis::script::cache::{self, RedisScripts, ShardScripts};
 use crate::replication::Replication;
-use crate::replication::redis_options::send_to_live_nodes;
+use crate::replication::commands::redis_options::send_to_live_nodes;
 
 /// Longest wait for the other nodes, in nanoseconds.
 const SHARING_NANOS: u64 = 1_000_000_000;

@@ -22,7 +22,7 @@ use annulus_net::wire::response::PageRef;
 use annulus_net::wire::scan::{KEYS_ONLY, QUORUM_REQUIRED, Scan};
 
 use crate::frontend::redis::cluster::Share;
-use crate::replication::live_nodes::LiveNodes;
+use crate::replication::membership::live_nodes::LiveNodes;
 
 /// Bits of a token within its namespace's placement group.
 const TOKEN_MASK: u64 = (1 << 61) - 1;

@@ -13,9 +13,9 @@ use annulus_engine::runtime::Runtime;
 use crate::context::Context;
 use crate::context::view::View;
 use crate::replication::anti_entropy::renewal::FeedRenewal;
-use crate::replication::completion;
-use crate::replication::feed::{FeedRule, Feeds, has_passed_earlier_promises};
-use crate::replication::succession::{self, Survival};
+use crate::replication::replica::completion;
+use crate::replication::replica::succession::{self, Survival};
+use crate::replication::requests::feed::{FeedRule, Feeds, has_passed_earlier_promises};
 
 /// Partitions of one call: some 300 us if all their gaps close.
 const PARTITIONS_AT_ONCE: usize = 512;

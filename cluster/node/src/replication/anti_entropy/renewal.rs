@@ -12,7 +12,7 @@ use annulus_engine::runtime::Runtime;
 use crate::commands::change::MetadataChange;
 use crate::context::Context;
 use crate::metadata::namespaces::Schema;
-use crate::replication::consensus::Registers;
+use crate::replication::membership::consensus::Registers;
 use crate::timeouts::RENEWAL_RETRY_NANOS;
 
 #[derive(Default)]

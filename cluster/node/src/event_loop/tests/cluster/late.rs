@@ -4,7 +4,7 @@ use annulus_net::client_connection::{ClientConnection, Event};
 use annulus_net::wire::hello::{FEATURE_DEADLINE, Hello};
 
 use super::*;
-use crate::replication::coordinator::timed::{TIMED, TIMED_FORWARD_LEVEL};
+use crate::replication::forward::timed::{TIMED, TIMED_FORWARD_LEVEL};
 
 const PLAIN: OperationFlags = OperationFlags(0);
 const CONNECTION: ConnectionKey = ConnectionKey(1);

@@ -1,0 +1,208 @@
+//! The followers of an `lww` read (`local_reads.rs`). Whenever the leader requests a digest from a replica, one more
+//! message requests the digests of all followers.
+//!
+//! The followers that still wait when the leader ends continue by themselves. The leader therefore provides timers,
+//! hedging and failover, and a replica may ignore the followers' message for any reason.
+
+use annulus_cluster::NodeId;
+use annulus_cluster::coordinator::{OpId, ReadRequest};
+use annulus_cluster::message::batch::{DigestsDone, KeyDigest};
+use annulus_engine::disk::Disk;
+use annulus_engine::model::causality::KeyState;
+use annulus_engine::model::{Instant, Token};
+use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::Probe;
+use annulus_net::wire::operation::Get;
+use annulus_net::wire::response::ReadInfo;
+
+use super::OpenBatch;
+use crate::context::Context;
+use crate::context::answer::{Origin, Responder};
+use crate::context::done::Reader;
+use crate::context::reply::{ReadKey, Target, with_read_answer};
+use crate::context::timing::{Label, TrackingId};
+use crate::context::view::ReplicaStatus;
+use crate::metrics::Stage;
+use crate::replication::replica::Replica;
+use crate::replication::requests::coordinator::operations::{Operation, OperationKind, Operations};
+use crate::replication::requests::local_reads::{ContinuedRead, LocalReads};
+
+/// The reads that have joined an operation.
+#[derive(Debug, Default)]
+pub(in crate::replication) struct ReadFollowers {
+    /// The batch as it was when the first of them joined.
+    batch: Option<OpenBatch>,
+    reads: LocalReads,
+}
+
+impl ReadFollowers {
+    /// The request for their digests.
+    pub(in crate::replication::requests::coordinator) fn message(&self) -> &[u8] {
+        &self.reads.message
+    }
+}
+
+/// A read that is admitted, and needs an operation of its own.
+struct LoneRead<'a> {
+    origin: Origin,
+    began: Instant,
+    deadline: Instant,
+    token: Token,
+    key: &'a [u8],
+    known: Option<(NodeId, KeyDigest)>,
+}
+
+impl Operations {
+    /// Reads a key here, and adds the read to the open batch with the index `at`. A read that needs the disk or finds a
+    /// large value continues by itself.
+    #[inline]
+    pub(super) fn follow_read<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        replica: &Replica,
+        at: usize,
+        target: Target<'_, '_>,
+        deadline: Instant,
+        get: &Get<'_>,
+    ) {
+        let Get { token, namespace, key, .. } = *get;
+        cx.metrics.borrow_mut().counters.gets += 1;
+        let as_of = cx.as_of(&replica.tracking, token.partition(cx.map.partition_bits()));
+        let (mut target, status) = (Some(target), ReplicaStatus { as_of, is_primary: true });
+        let continue_alone =
+            |this: &mut Operations, cx: &mut Context<D, R>, target: Target<'_, '_>| {
+                let origin =
+                    cx.timings.defer(target, Stage::Replicas, Label::new("get", namespace, key));
+                let read = LoneRead { origin, began: cx.now, deadline, token, key, known: None };
+                let batch = this.batches.open[at].clone();
+                this.continue_read(cx, &batch, read)
+            };
+        let probe = cx.store.clone().probe(token, namespace, key, |found| {
+            let target = target.take().expect("a probe visits the key once");
+            let record = found.as_ref();
+            if !LocalReads::admits(record) {
+                let op = continue_alone(self, cx, target);
+                return self.take_local(cx, op, status, record);
+            }
+            let batch = &mut self.batches.open[at];
+            let step = self.coordinator.step(&mut cx.network.peers.health);
+            let leader = step.join(cx.now, batch.op, deadline, 0);
+            let OperationKind::Read { followers, .. } = &mut leader.what else {
+                unreachable!("the requests of a batch have one opcode");
+            };
+            let followers = followers.get_or_insert_with(|| {
+                let mut followers = self.batches.spare_reads.take();
+                followers.batch = Some(batch.clone());
+                followers.reads.begin(cx.now, batch.op.0, batch.kind.epoch, namespace);
+                followers.reads.timed = TrackingId::of(&leader.origin);
+                followers
+            });
+            followers.reads.push(cx, target, deadline, get, as_of, record);
+            (batch.requests, batch.bytes) = (batch.requests + 1, followers.reads.bytes());
+        });
+        if let (Probe::Pending(read), Some(target)) = (probe, target) {
+            let op = continue_alone(self, cx, target);
+            cx.timings.enter(self.origin_of(op), Stage::Disk);
+            let base = cx.read_base(namespace, token);
+            cx.tasks.read(&cx.store, read, Reader::Coordinator { op, status, base });
+        }
+    }
+
+    fn continue_read<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        batch: &OpenBatch,
+        LoneRead { origin, began, deadline, token, key, known }: LoneRead<'_>,
+    ) -> OpId {
+        let request = ReadRequest {
+            requirement: batch.requirement,
+            primaries: &batch.replicas,
+            others: &[],
+            fallbacks: &batch.fallbacks,
+            freshness: None,
+            deadline,
+        };
+        let operation = Operation {
+            origin,
+            token,
+            namespace: batch.kind.namespace,
+            epoch: batch.kind.epoch,
+            what: OperationKind::read(key, batch.kind.flags, began),
+            trace: None,
+        };
+        let (moment, mut step) = (cx.moment(), self.coordinator.step(cx.health_mut()));
+        step.continue_read(moment, &request, known, operation, &mut self.actions)
+    }
+
+    fn continue_follower<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        plan: &OpenBatch,
+        ContinuedRead { origin, batch, read, known }: ContinuedRead<'_>,
+    ) {
+        let (began, deadline, key) = (batch.began, read.deadline, batch.key(read));
+        let alone = LoneRead { origin, began, deadline, token: read.token, key, known };
+        let op = self.continue_read(cx, plan, alone);
+        let status = ReplicaStatus { as_of: read.as_of, is_primary: true };
+        self.take_local(cx, op, status, batch.record(read).as_ref());
+    }
+
+    /// The leader is about to be answered: its remaining followers continue by themselves.
+    pub(in crate::replication::requests::coordinator) fn release_followers<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        op: OpId,
+    ) {
+        if let Some(mut followers) = self.followers_of(op).and_then(Option::take) {
+            let batch = followers.batch.as_ref().expect("it has a follower");
+            followers.reads.release(cx, |cx, read| self.continue_follower(cx, batch, read));
+            self.batches.spare_reads.give_back(followers);
+        }
+    }
+
+    fn followers_of(&mut self, op: OpId) -> Option<&mut Option<Box<ReadFollowers>>> {
+        match &mut self.coordinator.payload_mut(op)?.what {
+            OperationKind::Read { followers, .. } => Some(followers),
+            OperationKind::Write { .. } => None,
+        }
+    }
+
+    /// A replica has sent the digests of a read's followers.
+    pub(in crate::replication) fn digests_done<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        from: NodeId,
+        reply: &DigestsDone<'_>,
+        clients: &mut impl Responder,
+    ) {
+        let op = OpId(reply.id);
+        let is_sent = self.batches.open.iter().all(|it| it.op != op);
+        let counts = |it: &mut Box<ReadFollowers>| {
+            let is_replica = it.batch.as_ref().is_some_and(|it| it.replicas.contains(&from));
+            is_sent && is_replica && it.reads.awaits(from, reply)
+        };
+        let Some(mut followers) = self.followers_of(op).and_then(|it| it.take_if(counts)) else {
+            return;
+        };
+        let (batch, reads) = (followers.batch.as_ref().expect("it counts"), &mut followers.reads);
+        let answers =
+            reads.compare(cx, from, reply, None, |cx, it| self.continue_follower(cx, batch, it));
+        if !batch.requirement.may_be_met(answers, answers) {
+            *self.followers_of(op).expect("the leader is not finished") = Some(followers);
+            return;
+        }
+        let mut hits = 0;
+        reads.answer(cx, |cx, origin, read, record| {
+            let key = ReadKey::new(cx, batch.kind.namespace, read.token, read.flags);
+            let as_of = read.as_of;
+            let info = ReadInfo { as_of, answers, primaries: answers, context: &[], trace: &[] };
+            let context = |state: &KeyState<'_>| state.context();
+            with_read_answer(key, record, cx.wall, info, context, |answer| {
+                hits += u64::from(answer.is_hit());
+                clients.answer(cx, origin, answer);
+            });
+        });
+        cx.metrics.borrow_mut().counters.get_hits += hits;
+        self.batches.spare_reads.give_back(followers);
+    }
+}

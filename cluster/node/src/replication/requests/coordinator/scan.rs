@@ -1,0 +1,184 @@
+//! Scans: one page of one shard's part of a range.
+//!
+//! Invariant: a page ends at the shard's border, and where this node is no replica of the next partition;
+//! `next` then leads on, so clients need no knowledge of borders. Only the part of the range that can hold
+//! records of the namespace is scanned. Each token is read from a replica, never from a fallback replica, and
+//! [`quorum`] checks the page against other replicas. A range read is a scan of the one token of its group.
+
+mod local;
+pub(crate) mod quorum;
+mod range;
+mod replicas;
+
+use annulus_engine::disk::Disk;
+use annulus_engine::model::Instant;
+use annulus_engine::runtime::Runtime;
+use annulus_net::server_connection::Purpose;
+use annulus_net::wire::frame::Opcode;
+use annulus_net::wire::response::{Failure, Page};
+use annulus_net::wire::scan::Scan;
+use annulus_net::wire::status::Status;
+
+use self::local::PageFormat;
+use self::replicas::PageReplicas;
+use crate::context::Context;
+use crate::context::answer::Origin;
+use crate::context::done::Done;
+use crate::context::memory::{reserve, try_reserve};
+use crate::context::mesh::overloaded;
+use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, Quorum};
+use crate::context::serving::RequestKind;
+use crate::context::tasks::TaskOwner;
+use crate::context::timing::Label;
+use crate::context::wait_queue::{Attempt, Blocked, WaitReason};
+use crate::metadata::namespaces::Mode;
+use crate::metrics::Stage;
+use crate::replication::forward::Forwards;
+use crate::replication::requests::admit::{self, DataRequest};
+
+pub(crate) fn route_scan<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    forwards: &mut Forwards,
+    origin: Origin,
+    deadline: Instant,
+    scan: &Scan<'_>,
+) {
+    cx.timings.track(&origin, Stage::Queue, Label::of_scan(scan));
+    let hash_seed = cx.server_info.welcome.hash_seed;
+    let range = scan.selection().map_or(scan.range, |it| it.tokens(scan.namespace, hash_seed));
+    let scan = &Scan { range, ..*scan };
+    let placement_group = scan.namespace.placement_group().range();
+    let Some(range) = scan.range.intersection(&placement_group) else {
+        let local = Ok(LocalPage::new(page_of(cx, scan)));
+        let step =
+            PageStep::LocalRead { local, quorum: Quorum::local(scan.range.last), began: cx.now };
+        let done = Done::Scan(Box::new((PageRequest::new(origin, deadline, scan), step)));
+        return cx.spawn(std::future::ready(done));
+    };
+    // A start key applies only to the token that it was given for.
+    let after = if range.first == scan.range.first { scan.after } else { &[] };
+    let scan = &Scan { range, after, namespace: cx.schema.current_id(scan.namespace), ..*scan };
+    let shard = cx.map.shard_of(range.first);
+    if shard == cx.map.own() || cx.schema.get(scan.namespace).is_none() {
+        return start_scan(cx, forwards, origin, deadline, 0, scan);
+    }
+    // Refused only when thousands are in progress; the deadline then ends it.
+    if let Err(origin) = cx.forward(shard, Opcode::Scan, scan.to_vec().into(), deadline, origin) {
+        cx.refuse_later(origin, overloaded());
+    }
+}
+
+/// Reads a page of this shard's tokens: here, or from a replica of the first one. `hops`: forwards so far.
+pub(crate) fn start_scan<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    forwards: &mut Forwards,
+    origin: Origin,
+    deadline: Instant,
+    hops: u8,
+    scan: &Scan<'_>,
+) {
+    cx.timings.track(&origin, Stage::Queue, Label::of_scan(scan));
+    let mut attempt = Attempt::new(cx.now, cx.schema.current_id(scan.namespace), deadline, hops);
+    let request = DataRequest::Scan(scan, RequestKind::of_scan(&origin, scan.flags));
+    if let Err(blocked) = begin_page(cx, forwards, origin, &mut attempt, scan) {
+        admit::wait(cx, request, attempt, blocked);
+    }
+}
+
+/// One attempt of the same.
+pub(in crate::replication) fn begin_page<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    forwards: &mut Forwards,
+    origin: Origin,
+    attempt: &mut Attempt,
+    scan: &Scan<'_>,
+) -> Result<(), Blocked> {
+    let request = DataRequest::Scan(scan, RequestKind::of_scan(&origin, scan.flags));
+    let Some(origin) = admit::admit_page(cx, request, attempt, origin)? else { return Ok(()) };
+    let Attempt { namespace, deadline, hops, .. } = *attempt;
+    let scan = &Scan { namespace, ..*scan };
+    if !is_held(cx, scan) {
+        forwards.scan_elsewhere(cx, origin, deadline, hops, scan);
+    } else if cx.has_room_to_read(deadline) || deadline <= cx.now {
+        cx.metrics.borrow_mut().counters.scans += 1;
+        let request = PageRequest { hops, ..PageRequest::new(origin, deadline, scan) };
+        read_local_page(cx, request);
+    } else {
+        return Err(Blocked(origin, WaitReason::Room));
+    }
+    if let Some(selection) = scan.selection().filter(|_| !attempt.is_counted) {
+        let bits = cx.map.partition_bits();
+        cx.watched.hot.note_range(cx.now, bits, scan.range.first, namespace, selection.group);
+    }
+    Ok(())
+}
+
+/// Starts a page again after one of its replicas has failed, or after it has waited for memory or a quorum.
+fn retry_page<D: Disk, R: Runtime>(cx: &mut Context<D, R>, request: PageRequest) {
+    if !is_held(cx, &request.scan()) {
+        let what = "the partition has moved to other nodes; retry";
+        return cx.refuse_later(request.origin, Failure::new(Status::UNAVAILABLE, what));
+    }
+    read_local_page(cx, request);
+}
+
+/// Chooses the other replicas of a page and reads the local one. The caller has checked [`is_held`].
+fn read_local_page<D: Disk, R: Runtime>(cx: &mut Context<D, R>, mut request: PageRequest) {
+    let (deadline, waiting_since) = (request.deadline, request.waiting_since.take());
+    let checked = match deadline <= cx.now {
+        true => Err(Failure::new(Status::EXPIRED, "the deadline had passed")),
+        false => cx.namespace(request.namespace),
+    };
+    let (settings, level) =
+        match checked.and_then(|it| Ok((it, range::level_of(cx, &request, it)?))) {
+            Ok(checked) => checked,
+            Err(failure) => return cx.refuse_later(request.origin, failure),
+        };
+    let register = (settings.mode == Mode::Linearizable).then(|| cx.expiry_view());
+    let Some(replicas) = PageReplicas::choose(cx, &request, settings, level) else {
+        return quorum::pause_or_refuse(cx, request);
+    };
+    // The wait for memory belongs to the read stage. Otherwise overload control would not see that queue.
+    let (wait, began) = (cx.tasks.begin_read_wait(), waiting_since.unwrap_or(cx.now));
+    if request.memory.bytes() == 0 {
+        let purpose =
+            if request.is_part_of_quorum() { Purpose::ReplicaPages } else { Purpose::Pages };
+        let bytes = request.expected_memory(cx.server_info.welcome.limits.message_size_max);
+        let Some(memory) = try_reserve(cx.memory(), purpose, bytes) else {
+            // The replicas are chosen again afterwards, because the topology may change meanwhile.
+            let memory = reserve(cx, purpose, bytes, deadline);
+            request.waiting_since = Some(began);
+            return cx.spawn_as(TaskOwner::Client, "scan", async move {
+                let _wait = wait;
+                Done::Scan(Box::new((request, PageStep::Reserved(memory.await))))
+            });
+        };
+        request.memory = memory;
+    }
+    let format = PageFormat { flags: request.flags, register, secret: cx.secret, wall: cx.wall };
+    let page = page_of(cx, &request.scan());
+    cx.timings.enter(Some(&request.origin), Stage::Disk);
+    let shard = cx.store.clone();
+    cx.spawn_as(TaskOwner::Client, "scan", async move {
+        let _wait = wait;
+        let (local, last) =
+            match local::read(&shard, &request.scan(), &replicas, &format, page).await {
+                Ok((local, last)) => (Ok(local), last),
+                Err(error) => (Err(error), request.range.first),
+            };
+        let quorum = replicas.into_quorum(last);
+        Done::Scan(Box::new((request, PageStep::LocalRead { local, quorum, began })))
+    });
+}
+
+/// Whether this node serves the page of a scan: it is a replica of the first token.
+fn is_held<D: Disk, R: Runtime>(cx: &Context<D, R>, scan: &Scan<'_>) -> bool {
+    let partition = scan.range.first.partition(cx.map.partition_bits());
+    // An unknown namespace has no records: the error is returned here.
+    cx.namespace(scan.namespace).is_err() || cx.network.topology.is_replica(partition)
+}
+
+fn page_of<D: Disk, R: Runtime>(cx: &Context<D, R>, scan: &Scan<'_>) -> Page {
+    let size_max = cx.server_info.welcome.limits.message_size_max;
+    Page::new(scan, size_max / 64, size_max)
+}

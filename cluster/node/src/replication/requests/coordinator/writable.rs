@@ -1,0 +1,137 @@
+//! Keeps requests that append to the log away from replicas that cannot store data, such as those with a full disk,
+//! and from replicas with a slow disk.
+//!
+//! A coordinator or proposer appends a write to its own log first, so the request fails or waits there although the other
+//! replicas could store it. A linearizable get may have to propose too. Other gets are not forwarded to such a replica
+//! either, because it may not have stored the schema that contains their namespace.
+//!
+//! Invariant: this only chooses among the nodes that [`plan`] may choose anyway, or refuses a put before anything is
+//! done. No guarantee depends on which replica coordinates, so an outdated report costs at most a forward or a refusal.
+
+use annulus_cluster::NodeId;
+use annulus_cluster::coordinator::Requirement;
+use annulus_cluster::coordinator::plan::{Plan, PlanRequest, ReplicaSets, Routing, plan};
+use annulus_cluster::coordinator::quorum::majority;
+use annulus_engine::disk::Disk;
+use annulus_engine::model::Token;
+use annulus_engine::runtime::Runtime;
+use annulus_net::wire::operation::Operation as Request;
+use annulus_net::wire::response::Failure;
+use annulus_net::wire::status::Status;
+
+use super::PlacedRequest;
+use crate::context::Context;
+use crate::health::abilities::{
+    Abilities, HAS_SPACE, PRESENT, STORES, STORES_PROMPTLY, TAKES_FORWARDS,
+};
+use crate::metadata::namespaces::Mode;
+use crate::replication::requests::levels::{defaults, requirement_of};
+use crate::timeouts::NO_SPACE_RETRY_MS;
+
+/// As [`plan`], for a get or a write. `is_fit` is whether this node may run it.
+///
+/// # Errors
+/// The refusal of a put that too few nodes have space for.
+#[inline]
+pub(super) fn plan_request<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    placed: &PlacedRequest<'_>,
+    is_fit: bool,
+) -> Result<Plan, Failure<'static>> {
+    let PlacedRequest { request, namespace, replicas, scope, entry, hops, .. } = *placed;
+    let routing = match (namespace.mode, request) {
+        (Mode::Linearizable, Request::Get(_)) => Routing::LinearizableGet,
+        (Mode::Linearizable, _) => Routing::OrderedWrite,
+        (Mode::Lww | Mode::Siblings, _) => Routing::Quorum { scope, entry },
+    };
+    let planned = PlanRequest { routing, replicas, hops, is_fit };
+    match request {
+        // A replica serves such a get itself, whatever the state of its disk.
+        Request::Get(_)
+            if namespace.mode != Mode::Linearizable
+                && (cx.all_can(STORES_PROMPTLY) || replicas.contains(&placed.topology.own())) =>
+        {
+            let accepts = |node| cx.can(node, TAKES_FORWARDS, None);
+            return Ok(plan(&cx.network.topology, cx.health(), cx.now, planned, accepts));
+        }
+        Request::Put(_) if !cx.all_can(HAS_SPACE) => check_space(cx, placed)?,
+        _ => {}
+    }
+    Ok(plan_append(cx, planned, request.token(), entry, TAKES_FORWARDS))
+}
+
+/// As [`plan`], but prefers the replicas that can store data, and among them those without a slow disk. If none is
+/// available, a full one still accepts deletes.
+#[inline]
+pub(super) fn plan_append<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    planned: PlanRequest<'_>,
+    token: Token,
+    sender: NodeId,
+    needed: Abilities,
+) -> Plan {
+    let (topology, own) = (&*cx.network.topology, cx.network.topology.own());
+    let (health, accepts) = (cx.health(), |node| cx.can(node, needed, Some(token)));
+    if cx.all_can(STORES_PROMPTLY) {
+        return plan(topology, health, cx.now, planned, accepts);
+    }
+    for preferred in [STORES_PROMPTLY, STORES] {
+        let stores = |node| cx.can(node, preferred, Some(token));
+        if planned.replicas.iter().copied().all(stores) {
+            break;
+        }
+        let is_fit = planned.is_fit && planned.replicas.contains(&own) && stores(own);
+        // The sender has passed the request on, perhaps for a fault that it has not reported yet.
+        let is_better = |node| node != sender && stores(node) && accepts(node);
+        let better = plan(topology, health, cx.now, PlanRequest { is_fit, ..planned }, is_better);
+        if better != Plan::Unavailable {
+            return better;
+        }
+    }
+    plan(topology, health, cx.now, planned, accepts)
+}
+
+/// Refuses a put that the full replicas would make end as `MAY_BE_APPLIED`. In doubt, the put is tried.
+#[cold]
+fn check_space<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    placed: &PlacedRequest<'_>,
+) -> Result<(), Failure<'static>> {
+    let PlacedRequest { request, namespace, topology, replicas, scope, entry, .. } = *placed;
+    let has_space = |node| cx.can(node, HAS_SPACE, Some(request.token()));
+    let is_up = |node| cx.can(node, PRESENT, None);
+    for set in ReplicaSets::new(topology, replicas, scope, entry).iter() {
+        let copies = u8::try_from(set.len()).unwrap_or(u8::MAX);
+        // An invalid consistency level is refused later.
+        let Ok(mut need) = requirement_of(&defaults(cx, namespace, copies), request) else {
+            continue;
+        };
+        if namespace.mode == Mode::Linearizable {
+            let primary = need.needed().max(majority(copies));
+            need = Requirement { primary, sloppy: false, ..need };
+        }
+        let is_met_by = |counts: &dyn Fn(NodeId) -> bool| {
+            let stored = set.iter().filter(|node| counts(**node)).count();
+            let nodes = topology.nodes().iter().map(|node| node.id);
+            let fallbacks = nodes.filter(|node| !replicas.contains(node) && counts(*node));
+            let lacking = usize::from(need.needed()).saturating_sub(stored);
+            stored >= usize::from(need.primary) && fallbacks.take(lacking).count() == lacking
+        };
+        if set.iter().copied().all(has_space) || is_met_by(&|node| has_space(node) && is_up(node)) {
+            continue;
+        }
+        return Err(match is_met_by(&has_space) {
+            true => {
+                let what = "cannot write: a replica of the key has a full disk, and too few others are reachable; \
+                     start the nodes that are down, or free disk space (`annulus status` shows both)";
+                Failure::new(Status::UNAVAILABLE, what).retry_after(NO_SPACE_RETRY_MS)
+            }
+            false => {
+                let what = "cannot write: the disk is full on too many replicas of the key; free disk space or add \
+                     a node (`annulus status` shows the disks)";
+                Failure::new(Status::FULL, what)
+            }
+        });
+    }
+    Ok(())
+}

@@ -1,0 +1,134 @@
+//! Passes operations to another replica when this node's disk stalls, fails or fills after they have begun.
+//!
+//! A proposer needs its own disk, so these operations would fail although the other replicas are a majority. They are
+//! forwarded. A write that has waited long returns to its sender as `BUSY` instead, because its client may have given up.
+//! Drivers and the Redis port then send it again, and `coordinator/writable.rs` chooses another replica.
+//!
+//! Invariant: only an operation that has ended as not started is passed on. A connection has one unanswered write per
+//! linearizable key, so this changes no order.
+
+use annulus_cluster::linearizable::{Expect, Goal};
+use annulus_cluster::message::FORWARD_HOPS_MAX;
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{Instant, Value};
+use annulus_engine::runtime::Runtime;
+use annulus_net::wire::fields::{Condition, Level, OperationFlags, Ttl, Version};
+use annulus_net::wire::operation::{Delete, Get, Operation as Request, Put, WriteOptions};
+use annulus_net::wire::response::Failure;
+use annulus_net::wire::status::Status;
+
+use crate::context::Context;
+use crate::context::answer::Responder;
+use crate::context::reply::WITHDRAWN;
+use crate::health::abilities::{STORES, UNSTALLED};
+use crate::replication::forward::{ForwardRequest, Forwards, Route};
+use crate::replication::replica::Replica;
+use crate::replication::requests::linearizable::Keys;
+use crate::replication::requests::linearizable::operation::Operation;
+use crate::timeouts::{LONG_PAUSE_NANOS_MIN, STALL_SEARCH_NANOS, STALLED_NANOS};
+
+impl Keys {
+    /// Ends the operations that wait for a stalled disk, if another replica can run them.
+    #[inline]
+    pub(super) fn withdraw_stalled<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        replica: &Replica,
+        clients: &mut impl Responder,
+    ) {
+        if !cx.network.peers.all_report(UNSTALLED)
+            && cx.now.nanos_since(self.stalls_searched_at) >= STALL_SEARCH_NANOS
+        {
+            let time = Instant(cx.now.0.saturating_sub(STALLED_NANOS));
+            // Batched writes become operations first.
+            self.write_batches.withdraw_begun_before(time);
+            self.turn_write_batches(cx, replica, clients);
+            self.withdraw_begun_before(cx, time);
+        }
+    }
+
+    #[cold]
+    fn withdraw_begun_before<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, time: Instant) {
+        self.stalls_searched_at = cx.now;
+        for slot in self.operations.occupied() {
+            let operation = &self.operations[slot];
+            if operation.began < time && substitute(cx, operation).is_some() {
+                self.operations.drive(slot, |machine, out| machine.withdraw(out));
+            }
+        }
+    }
+}
+
+/// Takes over the reply to an operation that was not started, if this replica is broken and another one works.
+#[cold]
+pub(super) fn pass_on<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    forwards: &mut Forwards,
+    operation: &mut Operation,
+) {
+    let Some(route) = substitute(cx, operation) else { return };
+    let Some(origin) = operation.origin.take() else { return };
+    if operation.write.is_some() && cx.now.nanos_since(operation.began) >= LONG_PAUSE_NANOS_MIN {
+        return cx.refuse_later(origin, Failure::new(Status::BUSY, WITHDRAWN));
+    }
+    let (request, mut body) = (request_of(operation), cx.network.buffers.take());
+    request.for_any_receiver().encode(&mut body);
+    // This is the last hop, so the receiver runs the request itself.
+    let request = ForwardRequest { opcode: request.opcode(), hops: FORWARD_HOPS_MAX - 1, body };
+    operation.origin =
+        forwards.forward(cx, route, request, operation.machine.deadline(), origin).err();
+}
+
+/// If this replica of the key is broken: the one that takes over.
+fn substitute<D: Disk, R: Runtime>(cx: &Context<D, R>, operation: &Operation) -> Option<Route> {
+    let (topology, own) = (&cx.network.topology, operation.own);
+    let is_reported = !cx.can(own, STORES, Some(operation.token));
+    if !is_reported && !operation.has_read_failed {
+        return None;
+    }
+    let partition = operation.token.partition(topology.partition_bits());
+    let replicas = topology.replicas(partition);
+    // Other nodes do not learn of a failed read. Skipping the earlier replicas prevents a cycle.
+    let first = replicas.iter().position(|node| is_reported || *node == own)?;
+    let node = cx.best(&replicas[first..], STORES, operation.token)?;
+    Some(Route { node, partition })
+}
+
+/// The request that has the same effect as a client's operation.
+fn request_of(operation: &Operation) -> Request<'_> {
+    let Operation { token, namespace, version_only, .. } = *operation;
+    let flags = OperationFlags::default()
+        .with_if(version_only, OperationFlags::VERSION_ONLY)
+        .with_if(operation.trace.is_some(), OperationFlags::TRACE);
+    let level = match operation.machine.needed() {
+        0 => Level::Quorum,
+        needed => Level::Count(u8::try_from(needed).expect("it comes from a consistency level")),
+    };
+    let (key, value) = operation.request.split_at(operation.key_size);
+    let (Goal::Write(expect, once), Some(write)) = (operation.machine.goal(), operation.write)
+    else {
+        let primary = Level::Default;
+        return Request::Get(Get {
+            token,
+            namespace,
+            key,
+            level,
+            primary,
+            max_staleness_ms: 0,
+            flags,
+        });
+    };
+    let condition = match expect {
+        Expect::Always => Condition::Always,
+        Expect::Absent => Condition::IfAbsent,
+        Expect::Version((timestamp, dot)) => Condition::IfVersion(Version { timestamp, dot }),
+    };
+    let options = WriteOptions { level, condition, once, flags, ..WriteOptions::default() };
+    let ttl = if write.expiry_ms == 0 { Ttl::Never } else { Ttl::At(write.expiry_ms) };
+    match write.is_put {
+        true => {
+            Request::Put(Put { token, namespace, key, value: Value::Whole(value), ttl, options })
+        }
+        false => Request::Delete(Delete { token, namespace, key, options }),
+    }
+}

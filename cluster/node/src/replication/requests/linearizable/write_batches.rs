@@ -1,0 +1,351 @@
+//! Lets the writes of one loop iteration share their messages, if this replica and one other make their majority.
+//!
+//! ```text
+//! first write (leader)   -> an operation
+//! later ones (followers) -> read here, ballot drawn and promised here, record built
+//! end of the iteration   -> KeyPrepares -> KeyPromises -> the own log, KeyAccepts -> WriteDone -> reply
+//!                                       -> anything else that decides: an operation, with a new ballot
+//! ```
+//! A [`BatchProposer`] makes the decisions. This file admits followers and passes replies on, and `advance.rs` acts.
+//!
+//! Invariant: a follower is the first in the queue of its key, and its version ends as a record or as a void.
+
+mod advance;
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::PeerShard;
+use annulus_cluster::internal::{BatchProposer, BatchedWrite, Candidate, WriteSet, positions};
+use annulus_cluster::linearizable::{Goal, value};
+use annulus_cluster::message::batch::{KeyPromises, REQUESTS_MAX};
+use annulus_cluster::message::{KeyResult, PeerMessage, WriteResult};
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{Instant, Kind, NamespaceId, RecordRef, Timestamp, Token, Value};
+use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::Probe;
+use annulus_net::wire::fields::OperationFlags;
+
+use crate::context::answer::Origin;
+use crate::context::links::Lane;
+use crate::context::reply::Target;
+use crate::context::timing::{Follower, Label};
+use crate::context::{Context, Network};
+use crate::replication::replica::voting;
+use crate::replication::requests::batching::{
+    BATCH_BYTES_MAX, BATCH_LEVEL, FOLLOWER_BYTES_MAX, OPEN_MAX, Spares,
+};
+use crate::replication::requests::linearizable::operation::Write;
+use crate::replication::requests::linearizable::{Begun, Keys, Resend, Slot};
+
+#[derive(Debug)]
+struct FollowingWrite {
+    /// `None` once the write has left the batch.
+    follower: Option<Follower>,
+    /// Its place in the queue of its key.
+    place: Slot,
+    goal: Goal,
+    write: Write,
+    kind: Kind,
+    expiry_ms: u64,
+    /// In the batch's `bytes`. The header of the stored value lies between the two.
+    key: Range<usize>,
+    value: Range<usize>,
+}
+
+#[inline]
+fn record<'a>(
+    write: &BatchedWrite<FollowingWrite>,
+    route: &Route,
+    bytes: &'a [u8],
+) -> RecordRef<'a> {
+    let FollowingWrite { kind, expiry_ms, ref key, ref value, .. } = write.payload;
+    let (key, value) = (&bytes[key.clone()], Value::Whole(&bytes[key.end..value.end]));
+    let (token, namespace, (timestamp, dot)) = (write.token, route.namespace, write.version);
+    RecordRef { token, namespace, incarnation: 0, kind, dot, timestamp, expiry_ms, key, value }
+}
+
+/// What the writes of a batch have in common.
+#[derive(Clone, Copy, Debug, Default)]
+struct Route {
+    namespace: NamespaceId,
+    epoch: u32,
+    /// The other replicas. `None` if it does not exist or is not connected.
+    peers: [Option<PeerShard>; 2],
+}
+
+#[derive(Debug, Default)]
+struct Batch {
+    proposer: BatchProposer<FollowingWrite>,
+    route: Route,
+    began: Instant,
+    bytes: Vec<u8>,
+}
+
+impl Batch {
+    /// Of the writes that have not left, only the first is timed. The others get its stages.
+    fn timed(&self, writes: WriteSet) -> Option<&Origin> {
+        Some(&self.proposer.writes[positions(writes).next()?].payload.follower.as_ref()?.origin)
+    }
+
+    fn label(&self, at: usize) -> Label {
+        let write = &self.proposer.writes[at].payload;
+        label(write.write, self.route.namespace, &self.bytes[write.key.clone()])
+    }
+}
+
+fn label(write: Write, namespace: NamespaceId, key: &[u8]) -> Label {
+    Label::new(if write.is_put { "put" } else { "delete" }, namespace, key)
+}
+
+/// The batches of writes of a shard.
+#[derive(Debug, Default)]
+pub(super) struct WriteBatches {
+    /// The ID of the latest write of this loop iteration that is an operation. Later writes may follow it.
+    leader: Option<u64>,
+    /// No further write joins a batch in this loop iteration.
+    is_closed: bool,
+    open: Vec<Batch>,
+    /// In the order of their IDs.
+    sent: VecDeque<Batch>,
+    spares: Spares<Batch>,
+    followers: usize,
+    /// When a batch may next have something to do.
+    due: Option<Instant>,
+    /// Scratch space.
+    buffer: Vec<u8>,
+    tokens: Vec<Token>,
+}
+
+impl WriteBatches {
+    /// The number of writes in all batches.
+    #[inline]
+    pub(super) fn followers(&self) -> usize {
+        self.followers
+    }
+
+    #[inline]
+    pub(super) fn next_timeout(&self) -> Option<Instant> {
+        self.due
+    }
+
+    /// A write has begun as the operation `id`.
+    #[inline]
+    pub(super) fn lead<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, id: u64) {
+        self.leader = (cx.schema.level() >= BATCH_LEVEL).then_some(id);
+    }
+
+    /// The origin of the timed write of the batch that owns this ID.
+    pub(super) fn origin_of(&self, id: u64) -> Option<&Origin> {
+        let batch = &self.sent[self.find(id)?.0];
+        batch.timed(batch.proposer.remaining())
+    }
+
+    /// The index of the batch that owns an ID, and the [position](BatchProposer::position) of the ID.
+    #[inline]
+    fn find(&self, id: u64) -> Option<(usize, usize)> {
+        let index = self.sent.partition_point(|batch| batch.proposer.id <= id).checked_sub(1)?;
+        Some((index, self.sent[index].proposer.position(id)?))
+    }
+
+    /// The same for a reply, on which the batch acts at the end of the loop iteration.
+    #[inline]
+    fn find_for_reply(&mut self, now: Instant, id: u64) -> Option<(&mut Batch, usize)> {
+        let (index, at) = self.find(id)?;
+        self.due = Some(now);
+        Some((&mut self.sent[index], at))
+    }
+
+    /// A replica has replied to one request for a promise.
+    pub(super) fn handle_reply<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        from: NodeId,
+        id: u64,
+        ballot: Timestamp,
+        result: &KeyResult<'_>,
+    ) {
+        let Some((batch, at)) = self.find_for_reply(cx.now, id) else { return };
+        let is_overruled = batch.proposer.handle_reply(from, at, ballot, result);
+        if let KeyResult::Conflict(seen) = result {
+            // A timestamp too far ahead is passed when this clock has reached it.
+            let _ = cx.store.clock_observe(*seen, cx.wall);
+            cx.metrics.borrow_mut().counters.cas_conflicts += u64::from(is_overruled);
+        }
+    }
+
+    /// A replica has accepted or refused proposals. Returns the proposal to send again, if the replica is busy.
+    pub(super) fn accepted(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        id: u64,
+        result: WriteResult,
+    ) -> Option<Resend> {
+        let (batch, at) = self.find_for_reply(now, id)?;
+        Some(Resend::new(now, id, from, batch.proposer.accepted(from, at, result)?))
+    }
+
+    /// Sends a proposal again, if it still lacks the vote of the replica.
+    pub(super) fn resend(&mut self, network: &mut Network, id: u64, to: NodeId) {
+        let Some((index, at)) = self.find(id) else { return };
+        let Batch { proposer, route, bytes, .. } = &mut self.sent[index];
+        if let Some(write @ &BatchedWrite { until: Some(until), .. }) =
+            proposer.awaited_from(to, at)
+            && let Some(peer) = route.peers.into_iter().flatten().find(|it| it.node == to)
+        {
+            let (epoch, record) = (route.epoch, record(write, route, bytes));
+            let message = PeerMessage::KeyAccept { id, epoch, until, record };
+            network.post(peer, Lane::Foreground, &message);
+        }
+    }
+
+    /// A node cannot be reached or has restarted.
+    pub(super) fn replica_lost(&mut self, now: Instant, node: NodeId) {
+        for Batch { proposer, route, .. } in self.open.iter_mut().chain(&mut self.sent) {
+            route.peers = route.peers.map(|peer| peer.filter(|it| it.node != node));
+            proposer.replica_lost(node);
+            self.due = Some(now);
+        }
+    }
+
+    /// The older writes that are not proposed leave their batches.
+    pub(super) fn withdraw_begun_before(&mut self, time: Instant) {
+        for batch in self.sent.iter_mut().filter(|it| it.began < time) {
+            batch.proposer.withdraw(WriteSet::MAX);
+            self.due = Some(time);
+        }
+    }
+
+    /// The index of an open batch that a write may join, which may be a new one.
+    #[inline]
+    fn find_open<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        token: Token,
+        namespace: NamespaceId,
+    ) -> Option<usize> {
+        let (topology, partition) =
+            (&cx.network.topology, token.partition(cx.map.partition_bits()));
+        let (own, epoch) = (topology.own(), topology.generation());
+        let mut others = topology.replicas(partition).iter().filter(|node| **node != own);
+        let mut next_peer = || cx.network.peer_shard(*others.next()?, partition);
+        let peers = [next_peer(), next_peer()];
+        if others.next().is_some()
+            || topology.other_replicas(partition).is_some()
+            || voting::check(cx, epoch, token).is_err()
+        {
+            return None;
+        }
+        let found = self.open.iter().rposition(|Batch { route, proposer, bytes, .. }| {
+            (route.namespace, route.epoch) == (namespace, epoch)
+                && (route.peers == peers || route.peers == [peers[1], peers[0]])
+                && proposer.writes.len() < REQUESTS_MAX
+                && bytes.len() < BATCH_BYTES_MAX
+        });
+        found.or_else(|| self.open(cx, Route { namespace, epoch, peers }))
+    }
+
+    fn open<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, route: Route) -> Option<usize> {
+        if self.open.len() == OPEN_MAX
+            || route.peers == [None; 2]
+            || cx.network.peers.is_splitting()
+            || voting::must_sync(cx)
+            || cx.served_namespace(cx.network.topology.own(), route.namespace).is_none()
+            || cx.pauses().has_interrupted(cx.now, cx.now)
+        {
+            return None;
+        }
+        let mut batch = self.spares.take();
+        (batch.route, batch.began) = (route, cx.now);
+        batch.bytes.clear();
+        batch.proposer.reset(cx.network.topology.own(), route.peers.map(|it| Some(it?.node)));
+        self.open.push(batch);
+        self.due = Some(cx.now);
+        Some(self.open.len() - 1)
+    }
+}
+
+impl Keys {
+    /// A replica has promised ballots of a batch.
+    pub(in crate::replication) fn promised<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        from: NodeId,
+        reply: &KeyPromises,
+    ) {
+        if let Some((batch, 0)) = self.write_batches.find_for_reply(cx.now, reply.id) {
+            cx.timings.waited(batch.timed(batch.proposer.remaining()), from);
+            batch.proposer.promised(from, reply.promised);
+        }
+    }
+
+    /// Adds a write to a batch and takes its target, unless the write needs an operation of its own.
+    #[inline]
+    pub(super) fn follow_write<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        target: &mut Option<Target<'_, '_>>,
+        deadline: Instant,
+        begun: &Begun<'_>,
+        flags: OperationFlags,
+    ) -> Option<()> {
+        let Begun { token, namespace, key, ref goal, .. } = *begun;
+        // Otherwise this write could overtake the leader.
+        if let Some(slot) = self.operations.find(self.write_batches.leader?) {
+            self.join_queue_at_once(cx.moment(), slot);
+        }
+        if self.write_batches.is_closed
+            || begun.needed > 0
+            || flags.has(OperationFlags::TRACE)
+            || key.len() + begun.value.len() > FOLLOWER_BYTES_MAX
+            || deadline <= cx.now
+            || self.queues.contains(token)
+            // A reserved key needs only one round.
+            || self.recent.remove_unless_reserved(token, Timestamp::new(cx.wall, 0))
+        {
+            return None;
+        }
+        let (write, index) = (begun.write?, self.write_batches.find_open(cx, token, namespace)?);
+        let read = |it: Option<RecordRef<'_>>| self.contents.read(Timestamp::ZERO, it.as_ref());
+        if cx.store.is_settling(token)
+            || !matches!(cx.store.probe(token, namespace, key, read), Probe::Done(true))
+        {
+            return None;
+        }
+        let mut candidate = Candidate::new(token, goal, &mut self.contents)?;
+        let version = cx.store.reserve_version(token, cx.wall).ok()?;
+        let own = cx.network.topology.own();
+        let memory = match cx.store.ceiling_above(version.0, cx.wall) {
+            Ok(None) => candidate.promise(&mut self.promises.borrow_mut(), own, version),
+            Ok(Some(_)) | Err(_) => None,
+        };
+        let Some(memory) = memory else {
+            cx.store.void_reserved(token, version);
+            // The next write would probably fail too, and each void costs a log record.
+            self.write_batches.is_closed = true;
+            return None;
+        };
+
+        let WriteBatches { open, buffer, followers, .. } = &mut self.write_batches;
+        let Batch { proposer, bytes, .. } = &mut open[index];
+        let target = target.take().expect("the write has not begun");
+        let mut follower = cx.timings.defer_follower(target, || label(write, namespace, key));
+        if proposer.writes.is_empty() {
+            cx.timings.track_like(None, &mut follower, label(write, namespace, key));
+        }
+        let empty = write.is_put.then_some(&[][..]);
+        let (kind, expiry_ms) = value::store_into(empty, write.expiry_ms, version, memory, buffer);
+        bytes.extend_from_slice(key);
+        let key = bytes.len() - key.len()..bytes.len();
+        bytes.extend_from_slice(buffer);
+        begun.value.copy_to(bytes);
+        let value = key.end + buffer.len()..bytes.len();
+        let (place, follower, goal) = (self.queues.hold(token), Some(follower), *goal);
+        let payload = FollowingWrite { follower, place, goal, write, kind, expiry_ms, key, value };
+        proposer.push(candidate, version, deadline, payload);
+        *followers += 1;
+        Some(())
+    }
+}

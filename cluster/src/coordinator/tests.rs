@@ -8,6 +8,7 @@ use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_net::wire::status::Status;
 use proptest::prelude::*;
 
+use super::health::Verb;
 use super::*;
 use crate::message::Want;
 

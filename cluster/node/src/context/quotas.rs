@@ -6,7 +6,7 @@
 //! bytes.
 //!
 //! A storage quota has two limits: one for live data, and one for the tombstones that a change feed keeps
-//! (`replication/tombstones.rs`). Together they bound the disk space of the namespace.
+//! (`replication/requests/admit.rs`). Together they bound the disk space of the namespace.
 //!
 //! Invariant: a refused request is not charged. A request for a namespace without limits costs one lookup in a table
 //! and one branch.

@@ -80,7 +80,7 @@ impl Latencies {
         }
     }
 
-    fn quantile(&self, percent: u32) -> u64 {
+    pub(super) fn quantile(&self, percent: u32) -> u64 {
         let wanted = (self.count * percent).div_ceil(100);
         let mut seen = 0;
         let reaches = |bucket: &u16| {

@@ -16,7 +16,10 @@ mod linearizable_writes;
 mod moves;
 pub(crate) mod once;
 mod order;
+mod pages;
 pub(crate) mod peer_input;
+mod peer_refusals;
+mod peers;
 mod redis;
 pub(crate) mod scans;
 pub(crate) mod single;
@@ -24,6 +27,7 @@ mod slow;
 mod split;
 pub(crate) mod sync;
 pub(crate) mod truncation;
+mod waits;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

@@ -18,13 +18,13 @@ const PLAIN: OperationFlags = OperationFlags(0);
 /// An encoded request.
 type Encoded = (Opcode, Vec<u8>);
 
-fn encode(operation: &Operation<'_>) -> Encoded {
+pub(super) fn encode(operation: &Operation<'_>) -> Encoded {
     let mut body = Vec::new();
     operation.encode(&mut body);
     (operation.opcode(), body)
 }
 
-fn scan_of(namespace: NamespaceId, flags: u16) -> Encoded {
+pub(super) fn scan_of(namespace: NamespaceId, flags: u16) -> Encoded {
     let range = namespace.placement_group().range();
     let scan = Scan { namespace, count_max: 1, bytes_max: 0, flags, range, after: &[] };
     (Opcode::Scan, scan.to_vec())
@@ -57,7 +57,7 @@ fn all_kinds(cluster: &Cluster, locks: NamespaceId) -> [Encoded; 9] {
 }
 
 /// Nodes that have just started and have no links, and the ID of their linearizable namespace.
-fn starting(count: u32) -> (Cluster, NamespaceId) {
+pub(super) fn starting(count: u32) -> (Cluster, NamespaceId) {
     let mut cluster = Cluster::apart(count);
     let mut schema = cluster.nodes[0].services.schema();
     let settings = Settings { mode: Some(Mode::Linearizable), ..Settings::default() };
@@ -73,7 +73,7 @@ fn starting(count: u32) -> (Cluster, NamespaceId) {
 }
 
 /// The same after the start has ended.
-fn running(count: u32) -> (Cluster, NamespaceId) {
+pub(super) fn running(count: u32) -> (Cluster, NamespaceId) {
     let (mut cluster, locks) = starting(count);
     cluster.meet();
     cluster.run(5_000 * MS);
@@ -81,14 +81,14 @@ fn running(count: u32) -> (Cluster, NamespaceId) {
 }
 
 /// Node 1 starts again with an empty disk, and has no links yet.
-fn restart_first_node(cluster: &mut Cluster) {
+pub(super) fn restart_first_node(cluster: &mut Cluster) {
     cluster.cut_off(1);
     cluster.turn();
     cluster.replace_disk(1);
     cluster.isolated.clear();
 }
 
-fn message_of((status, body): &(Status, Vec<u8>)) -> &str {
+pub(super) fn message_of((status, body): &(Status, Vec<u8>)) -> &str {
     match status.class() {
         Class::Answered => "",
         _ => response::decode_failure(*status, body).unwrap().message,

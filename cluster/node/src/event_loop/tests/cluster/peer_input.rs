@@ -8,11 +8,11 @@ use super::*;
 use crate::context::TASKS_MAX;
 
 /// The sender of the messages that the tests deliver to node 1.
-const PEER: PeerShard = PeerShard { node: NodeId(2), shard: 0 };
+pub(super) const PEER: PeerShard = PeerShard { node: NodeId(2), shard: 0 };
 /// The ID of a repair page that was not requested. `Fetch` IDs have this bit set too.
-const REPAIR_ID: u64 = 1 << 63;
+pub(super) const REPAIR_ID: u64 = 1 << 63;
 
-fn encoded(message: &PeerMessage<'_>) -> Vec<u8> {
+pub(super) fn encoded(message: &PeerMessage<'_>) -> Vec<u8> {
     let mut bytes = Vec::new();
     message.encode(&mut bytes);
     bytes
@@ -35,7 +35,7 @@ fn is_refused(cluster: &mut Cluster, message: &PeerMessage<'_>) -> bool {
 }
 
 /// Runs the cluster until a matching message is on its way to `node`, and removes that message.
-fn intercept(
+pub(super) fn intercept(
     cluster: &mut Cluster,
     node: NodeId,
     is_wanted: impl Fn(&PeerMessage<'_>) -> bool,

@@ -45,3 +45,10 @@ fn replicas_that_are_down_during_a_split_are_replaced_by_fallbacks() {
     }
     assert_eq!(cluster.put(1, 0, &key, OperationFlags::default()).0, Status::OK);
 }
+
+#[test]
+fn replicas_that_never_report_their_split_are_replaced_by_fallbacks() {
+    let (mut cluster, key, _) = cluster_awaiting_splits();
+    cluster.run(crate::timeouts::SPLIT_WAIT_NANOS);
+    assert_eq!(cluster.put(1, 0, &key, OperationFlags::default()).0, Status::OK);
+}

@@ -1,0 +1,172 @@
+//! Every reason for which a request waits, against every event that can meet it in the queue.
+
+use annulus_engine::sim::{Fault, Op, Rule};
+use annulus_net::wire::fields::Condition;
+use annulus_net::wire::operation::Delete;
+use futures_channel::oneshot;
+
+use super::gate::{encode, message_of, restart_first_node, running, scan_of};
+use super::*;
+use crate::context::TASKS_MAX;
+use crate::context::answer::RedisOperationId;
+use crate::context::done::Done;
+use crate::context::reply::Target;
+use crate::context::wait_queue::WaitReason;
+use crate::metadata::namespaces::Quota;
+
+const PLAIN: OperationFlags = OperationFlags(0);
+const DEFAULT: NamespaceId = NamespaceId(0);
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Event {
+    Nothing,
+    Pause,
+    Deadline,
+    Truncation,
+    Stop,
+}
+
+fn truncate(cluster: &mut Cluster) {
+    let mut schema = cluster.nodes[0].services.schema();
+    schema.truncate("default").unwrap();
+    cluster.nodes.iter().for_each(|node| node.services.set(schema.clone()));
+    cluster.turn();
+}
+
+/// Occupies all tasks of node 1 for 200 ms.
+fn occupy_tasks(cluster: &Cluster) {
+    let cx = &cluster.nodes[0].server.cx;
+    for _ in 0..TASKS_MAX {
+        let pause = cx.pause_for(200 * MS);
+        cx.spawn(async {
+            pause.await;
+            Done::Adopted(Ok(()))
+        });
+    }
+}
+
+/// Makes a delete of `k` at node 1 wait for at least 200 ms.
+fn obstruct(cluster: &mut Cluster, reason: WaitReason) {
+    match reason {
+        WaitReason::NewId => {
+            _ = cluster.nodes[0].server.cx.network.truncations.announced_ids.insert(DEFAULT)
+        }
+        WaitReason::Switch => {
+            cluster.isolated.insert(3);
+            truncate(cluster);
+        }
+        WaitReason::Links => restart_first_node(cluster),
+        WaitReason::Lookup => {
+            let node = &mut cluster.nodes[0];
+            cluster.executor.run(node.server.shard().flush()).unwrap();
+            node.disk.inject(Rule::nth(Op::Read, 1, Fault::Delay(200 * MS)).forever());
+            let mut schema = node.services.schema();
+            schema
+                .set_quota("default", Quota { stored_bytes: 100_000, ..Quota::default() }.into())
+                .unwrap();
+            node.services.schema.replace(schema.clone());
+            node.server.set_schema(Rc::new(schema));
+            let cx = &node.server.cx;
+            cx.watched
+                .quotas
+                .find(&cx.schema, DEFAULT)
+                .unwrap()
+                .set_combined_bytes(Some(0), Some(1 << 40));
+        }
+        WaitReason::Room => occupy_tasks(cluster),
+    }
+}
+
+fn outcome(reason: WaitReason, event: Event) -> Status {
+    let (mut cluster, _) = running(3);
+    assert_eq!(cluster.put(1, 0, "k", PLAIN).0, Status::OK);
+    obstruct(&mut cluster, reason);
+    let server = &mut cluster.nodes[0].server;
+    server.tick(cluster.executor.runtime().now());
+    let (token, namespace) = (Token::of(DEFAULT, b"k", 3), server.cx.schema.current_id(DEFAULT));
+    let condition =
+        if reason == WaitReason::Room { Condition::IfAbsent } else { Condition::Always };
+    let options = WriteOptions { condition, ..WriteOptions::default() };
+    let delete = Operation::Delete(Delete { token, namespace, key: b"k", options });
+    let deadline =
+        server.cx.now.after_nanos(if event == Event::Deadline { 100 * MS } else { 5_000 * MS });
+    let mut at_once = |answer: &Answer<'_>| panic!("{reason:?}: {answer:?}");
+    let client =
+        Target::Redis(&mut at_once, ConnectionKey(1), RedisOperationId { slot: 0, part: 0 });
+    server.replication.coordinate(&mut server.cx, client, deadline, 0, &delete);
+    let waiting = server.cx.queue.first_of((DEFAULT, token)).expect("it waits");
+    assert_eq!(waiting.attempt.waited, Some(reason));
+    let (sender, mut reply) = oneshot::channel();
+    waiting.origin = Origin::Task(sender);
+    assert!(server.cx.memory().used(Purpose::Requests) > 0);
+    cluster.turn();
+    match event {
+        Event::Nothing | Event::Deadline => {}
+        Event::Pause => {
+            cluster.paused = Some(1);
+            cluster.run(2_000 * MS);
+            cluster.paused = None;
+        }
+        Event::Truncation => truncate(&mut cluster),
+        Event::Stop => cluster.nodes[0].server.drain(&mut NoWires),
+    }
+    cluster.run(150 * MS);
+    assert!(event != Event::Stop || !cluster.nodes[0].server.is_idle(), "{reason:?}");
+    match reason {
+        WaitReason::NewId => truncate(&mut cluster),
+        WaitReason::Links => cluster.meet(),
+        _ => {}
+    }
+    cluster.run(1_000 * MS);
+    assert_eq!(cluster.nodes[0].server.cx.memory().used(Purpose::Requests), 0);
+    reply.try_recv().unwrap().expect("it was answered").0
+}
+
+#[test]
+fn every_wait_ends_by_the_rules_of_its_reason() {
+    let (ok, expired, begun) = (Status::OK, Status::EXPIRED, Status::CONDITION_FALSE);
+    let events = [Event::Nothing, Event::Pause, Event::Deadline, Event::Truncation, Event::Stop];
+    let rows = [
+        (WaitReason::NewId, [ok, expired, expired, ok, ok]),
+        (WaitReason::Switch, [ok, expired, expired, ok, ok]),
+        (WaitReason::Links, [ok, Status::BUSY, Status::UNAVAILABLE, Status::UNAVAILABLE, ok]),
+        (WaitReason::Lookup, [ok, expired, expired, ok, ok]),
+        (WaitReason::Room, [begun, expired, Status::BUSY, begun, begun]),
+    ];
+    assert_eq!(rows.map(|(reason, _)| (reason, events.map(|it| outcome(reason, it)))), rows);
+}
+
+#[test]
+fn scan_and_write_wait_for_the_disk_on_one_node_and_on_three() {
+    for count in [1, 3] {
+        let (mut cluster, _) = running(count);
+        assert_eq!(cluster.put(1, 0, "k", PLAIN).0, Status::OK);
+        cluster.executor.run(cluster.nodes[0].server.shard().flush()).unwrap();
+        occupy_tasks(&cluster);
+        let Operation::Put(mut put) = put_of(0, "k", PLAIN) else { unreachable!() };
+        put.options.condition = Condition::IfAbsent;
+        let requests = [scan_of(DEFAULT, 0), encode(&Operation::Put(put))];
+        for request in requests.map(|(opcode, body)| cluster.begin(1, opcode, body)) {
+            assert_eq!(message_of(&cluster.wait(1, request)), "", "{count} nodes");
+        }
+    }
+}
+
+#[test]
+fn stopping_shard_does_not_wait_for_the_disk_reads_of_other_nodes() {
+    let (mut cluster, locks) = running(3);
+    for namespace in [0, locks.0] {
+        assert_eq!(cluster.put(1, namespace, "k", PLAIN).0, Status::OK);
+    }
+    cluster.run(1_000 * MS);
+    cluster.executor.run(cluster.nodes[2].server.shard().flush()).unwrap();
+    cluster.nodes[2].disk.inject(Rule::nth(Op::Read, 1, Fault::Delay(9_000 * MS)).forever());
+    cluster.cut_off(2);
+    for namespace in [0, locks.0] {
+        let (opcode, body) = encode(&get_of(namespace, "k", PLAIN));
+        cluster.begin(1, opcode, body);
+    }
+    cluster.nodes[2].server.drain(&mut NoWires);
+    cluster.run(500 * MS);
+    assert!(cluster.nodes[2].server.cx.tasks.len() >= 2 && cluster.nodes[2].server.is_idle());
+}

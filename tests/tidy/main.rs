@@ -8,6 +8,8 @@
 
 mod cycles;
 mod manual;
+mod public_items;
+mod syntax;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -11,8 +11,6 @@ use crate::{Source, assert_none, code_of, sources};
 
 /// The cycles that remain to be removed, each as its folder and its members. Do not add to the list.
 const KNOWN_CYCLES: &[&str] = &[
-    "cluster/backup/src/: archive catalog chain copy damage heads legacy manifest marker plan \
-        retention reuse snapshots stops user_history users verify",
     "cluster/backup/src/: destination settings",
     "cluster/backup/src/: target upload",
     "cluster/node/src/commands/: change error recovery",

@@ -14,7 +14,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use annulus_engine::model::{Timestamp, WallMicros};
 use annulus_node::commands::JournalStep;
 use futures_util::future::LocalBoxFuture;
 use futures_util::future::join_all;
@@ -22,21 +21,20 @@ use indicatif::ProgressBar;
 use serde_json::Value;
 
 use super::catalog::Summary;
-use super::cluster::{ClusterInfo, micros, monotonic_now};
+use super::cluster::{ClusterInfo, monotonic_now};
 use super::compat::{JournalRefusal, journal_refusal};
 use super::copy::{Copying, NodeFiles, copy};
-use super::interval::{Interval, NodeReport, Position};
-use super::manifest::{ARCHIVE, Backup, Entry, Link, list, list_after, load_supported};
+use super::heads::{self, find_last, load_own, next_position};
+use super::interval::{ARCHIVE_STEP, Interval, NodeReport, Position};
+use super::manifest::{ARCHIVE, Backup, Entry, Link};
 use super::nodes::{Node, REPLY_TIMEOUT, Rotation, name_nodes, reach, rotate};
 use super::recorder::{ARCHIVE_PREFIX, NOT_RECORDED};
 use super::session::{Leases, release};
 use super::target::Target;
-use super::{BackupError, Connector, Result, heads, random_number, stops};
+use super::{BackupError, Connector, Result, random_number, stops};
 
 /// Time between two steps: the writes of this time may be lost with the cluster.
-pub const INTERVAL: Duration = Duration::from_secs(10);
-/// The greatest age of the last document while an archiver runs.
-const RECENT: Duration = Duration::from_secs(600);
+pub const INTERVAL: Duration = ARCHIVE_STEP;
 /// How long a step waits for a node whose files it is reading.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the archive waits for nodes without which it would have a gap.
@@ -287,49 +285,9 @@ pub(super) fn link(last: Option<&Backup>, interval: &Interval, moment: u64) -> L
     if is_complete { Link { since, ..link.clone() } } else { broken }
 }
 
-/// The last document of the archive. There may be a hundred thousand, so those of the last minutes
-/// are listed first.
-async fn find_last(target: &Target, now_us: u64) -> Result<Option<Entry>> {
-    let since = Timestamp::new(WallMicros(now_us.saturating_sub(micros(RECENT))), 0);
-    let last = |entries: Vec<Entry>| entries.into_iter().rfind(|entry| entry.moment().is_some());
-    match last(list_after(target, ARCHIVE, &format!("{:016x}", since.0)).await?) {
-        None => Ok(last(list(target, ARCHIVE).await?)),
-        found => Ok(found),
-    }
-}
-
 /// Whether this cluster has written an archive in the current format to the target.
 pub(super) async fn exists(target: &Target, cluster: &ClusterInfo) -> Result<bool> {
     Ok(next_position(target, &cluster.id, cluster.now_us()).await?.is_some())
-}
-
-/// The first journal that the cluster's archive lacks; `None` if the target has no such archive.
-pub(super) async fn next_position(
-    target: &Target,
-    cluster: &str,
-    now_us: u64,
-) -> Result<Option<Position>> {
-    let last = load_own(target, find_last(target, now_us).await?.as_ref(), cluster).await?;
-    Ok(last.and_then(|last| Some(last.interval?.next_position())))
-}
-
-/// The document, if this cluster can continue from it.
-async fn load_own(target: &Target, entry: Option<&Entry>, cluster: &str) -> Result<Option<Backup>> {
-    let Some(entry) = entry else { return Ok(None) };
-    match load_supported(target, entry).await {
-        Ok(Some(document)) => {
-            Ok(Some(document).filter(|it| it.cluster == cluster && it.interval.is_some()))
-        }
-        Ok(None) => Err(BackupError::Usage(format!(
-            "cannot continue the archive in {target}: this program is too old for its format; use the release \
-             that wrote it, or choose another target"
-        ))),
-        Err(damaged @ BackupError::Negative(_)) => {
-            tracing::warn!(%damaged, "the archive has a gap");
-            Ok(None)
-        }
-        Err(error) => Err(error),
-    }
 }
 
 async fn check_unchanged(

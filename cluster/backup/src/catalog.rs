@@ -262,6 +262,15 @@ impl Listing {
     }
 }
 
+/// The backup of this name. Without a name it is the newest, unless the target contains backups of several clusters.
+pub(super) async fn find(target: &Target, name: Option<&str>) -> Result<Backup> {
+    let Some(name) = name else {
+        return manifest::load(target, &Catalog::default().read(target).await?.newest()?.entry)
+            .await;
+    };
+    manifest::load(target, &manifest::find_entry(target, name).await?).await
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

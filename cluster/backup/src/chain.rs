@@ -8,10 +8,10 @@ use futures_util::{StreamExt as _, stream};
 
 use super::heads::{self, Head};
 use super::interval::{Interval, Position};
-use super::manifest::{ARCHIVE, Backup, Entry, list, load};
+use super::manifest::{Backup, Entry, list_archive, load, load_file};
 use super::selection::{Point, Refusal, select};
 use super::target::Target;
-use super::{BackupError, Result, legacy, stops, verify};
+use super::{BackupError, Result, legacy, stops};
 
 /// Documents that are loaded at once.
 const LOADS_MAX: usize = 16;
@@ -69,7 +69,7 @@ impl Chain {
     ) -> Result<(Chain, Option<Entry>)> {
         // The heads are read first, so that they are never ahead of a complete list.
         let heads = heads::all(target, &backup.cluster).await?;
-        let mut entries = entries(target).await?;
+        let mut entries = list_archive(target).await?;
         let before = entries.partition_point(|entry| entry.moment() <= Some(backup.moment));
         entries.drain(..before.saturating_sub(OVERLAPPING_MAX));
         let (mut chain, mut damaged, mut is_last) = (Chain::default(), None, false);
@@ -166,7 +166,7 @@ impl Chain {
             damage = stops::find_loss(target, &stops, &self.next_positions(base), end).await?;
         }
         let has_later_writes = stops.iter().any(|stop| stops::has_writes_after(stop, end));
-        let is_completed = stops::complete(self, base, stops);
+        let is_completed = stops::complete(&mut self.documents, &mut self.intervals, base, stops);
         self.has_unused_stops = has_later_writes && !is_completed;
         self.has_lost_end = damage.is_some() && !is_completed;
         self.damage = self.damage.take().or(damage);
@@ -222,17 +222,10 @@ fn is_after_transfer(other: &Backup) -> bool {
     other.interval.is_some()
 }
 
-/// The documents of the archive, oldest first.
-pub(super) async fn entries(target: &Target) -> Result<Vec<Entry>> {
-    let mut entries = list(target, ARCHIVE).await?;
-    entries.retain(|entry| entry.moment().is_some());
-    Ok(entries)
-}
-
 /// The interval of the last readable document of the backup's cluster. If the target was
 /// transferred, the documents of other clusters follow it.
 pub(super) async fn last_interval(target: &Target, backup: &Backup) -> Result<Option<Interval>> {
-    let entries = entries(target).await?;
+    let entries = list_archive(target).await?;
     let mut first = entries.partition_point(|entry| entry.moment() <= Some(backup.moment));
     let (mut end, mut found) = (entries.len(), None);
     while first < end {
@@ -295,7 +288,7 @@ pub async fn has_newer_writes(target: &Target, backup: &Backup) -> Result<bool> 
     for (shard, file) in
         shards.flat_map(|shard| shard.files.iter().rev().map(move |it| (shard, it)))
     {
-        let bytes = verify::load(target, file).await?;
+        let bytes = load_file(target, file).await?;
         let elapsed_us = decode_file(&bytes).ok().and_then(|it| Some(it.last()?.elapsed_us));
         if elapsed_us.is_none_or(|elapsed_us| shard.began_us + elapsed_us > backup.wall().0) {
             return Ok(true);

@@ -3,6 +3,8 @@
 //! Invariant: no other module of this crate looks at the text of an error. The formats of earlier releases, which are
 //! still read and written, are in `legacy.rs`.
 
+pub(super) mod paths;
+
 use super::BackupError;
 use super::recorder::{NOT_RECORDED, PASSED};
 

@@ -21,7 +21,7 @@ use tokio::sync::Semaphore;
 
 use super::cluster::{monotonic_now, short_id};
 use super::delegate::{Delegate, delete_proofs};
-use super::manifest::{Backup, StoredFile, StoredShard};
+use super::manifest::{Backup, PARTIAL, StoredFile, StoredShard};
 use super::nodes::{Node, REPLY_TIMEOUT, has_left};
 use super::pacing::{Limits, NodeLimits};
 use super::recorder::ARCHIVE_PREFIX;
@@ -37,8 +37,6 @@ const READ_SIZE: u32 = 256 << 10;
 const READS_MAX: usize = 2;
 /// How often the list of what has been copied is stored.
 const NOTE_INTERVAL: Duration = Duration::from_secs(20);
-/// That list.
-pub(super) const PARTIAL: &str = "PARTIAL";
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The files that one node offers.

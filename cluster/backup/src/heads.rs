@@ -6,21 +6,25 @@
 //! Invariant: a head is written after the document that it names. It may be behind, because earlier releases write
 //! none, but it is never ahead.
 
+use std::time::Duration;
+
+use annulus_engine::model::{Timestamp, WallMicros};
 use serde::{Deserialize, Serialize};
 
-use super::cluster::ClusterInfo;
+use super::cluster::micros;
+pub use super::compat::paths::plan_for;
 use super::interval::Position;
-use super::manifest::{ARCHIVE, Backup};
-use super::plan::{Plan, RestoreOptions, Writes, plan};
-use super::selection::Point;
+use super::manifest::{ARCHIVE, Backup, Entry, list, list_after, load_supported};
 use super::target::Target;
-use super::{BackupError, Connector, Result};
+use super::{BackupError, Result};
 
 const HEADS: &str = "heads";
 /// The name of the head of the archive's steps. The stops of each node have their own.
 pub(super) const ARCHIVE_HEAD: &str = "archive";
 /// Steps after the end of the archive whose files are looked for.
 const ORPHAN_STEPS_MAX: u64 = 6;
+/// The greatest age of the last document while an archiver runs.
+const RECENT: Duration = Duration::from_secs(600);
 
 /// Names the newest document of the archive, or a node's newest stop.
 #[derive(Serialize, Deserialize)]
@@ -43,38 +47,6 @@ impl Head {
             self.path
         ))
     }
-}
-
-/// Plans a restore into the cluster that `connector` reaches. If that cluster has archived more than the target
-/// contains, the latest state is refused.
-pub async fn plan_for(
-    connector: &Connector,
-    target: &Target,
-    options: &RestoreOptions,
-) -> Result<Plan> {
-    // The nodes are asked first, so that they are never ahead of a complete target. If they cannot be reached, the
-    // restore reports that.
-    let cluster = match options.point {
-        Point::Latest => ClusterInfo::fetch(connector).await.ok(),
-        Point::Backup | Point::Time(_) => None,
-    };
-    let plan = plan(target, options).await?;
-    let (Some(cluster), Writes::Journals(chain, _), Some(base), false) =
-        (cluster, &plan.writes, &plan.backup.interval, plan.ends_at_gap)
-    else {
-        return Ok(plan);
-    };
-    let was_stored = |next: &Position| {
-        cluster.archived.iter().any(|it| it.series == next.series && it.sequence >= next.sequence)
-    };
-    if !chain.next_positions(base).iter().any(was_stored) {
-        return Ok(plan);
-    }
-    let advice = plan.advice();
-    Err(BackupError::Negative(format!(
-        "cannot restore the latest state: the newest files of the archive are missing. The cluster has archived \
-         more than {target} contains. The last state in this target is restored with {advice}"
-    )))
 }
 
 /// Stores a document in `dir`, and then the head of this name.
@@ -132,4 +104,48 @@ pub(super) async fn find_orphans(
         }
     }
     Ok(None)
+}
+
+/// The last document of the archive. There may be a hundred thousand, so those of the last minutes
+/// are listed first.
+pub(super) async fn find_last(target: &Target, now_us: u64) -> Result<Option<Entry>> {
+    let since = Timestamp::new(WallMicros(now_us.saturating_sub(micros(RECENT))), 0);
+    let last = |entries: Vec<Entry>| entries.into_iter().rfind(|entry| entry.moment().is_some());
+    match last(list_after(target, ARCHIVE, &format!("{:016x}", since.0)).await?) {
+        None => Ok(last(list(target, ARCHIVE).await?)),
+        found => Ok(found),
+    }
+}
+
+/// The first journal that the cluster's archive lacks; `None` if the target has no such archive.
+pub(super) async fn next_position(
+    target: &Target,
+    cluster: &str,
+    now_us: u64,
+) -> Result<Option<Position>> {
+    let last = load_own(target, find_last(target, now_us).await?.as_ref(), cluster).await?;
+    Ok(last.and_then(|last| Some(last.interval?.next_position())))
+}
+
+/// The document, if this cluster can continue from it.
+pub(super) async fn load_own(
+    target: &Target,
+    entry: Option<&Entry>,
+    cluster: &str,
+) -> Result<Option<Backup>> {
+    let Some(entry) = entry else { return Ok(None) };
+    match load_supported(target, entry).await {
+        Ok(Some(document)) => {
+            Ok(Some(document).filter(|it| it.cluster == cluster && it.interval.is_some()))
+        }
+        Ok(None) => Err(BackupError::Usage(format!(
+            "cannot continue the archive in {target}: this program is too old for its format; use the release \
+             that wrote it, or choose another target"
+        ))),
+        Err(damaged @ BackupError::Negative(_)) => {
+            tracing::warn!(%damaged, "the archive has a gap");
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
 }

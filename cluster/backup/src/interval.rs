@@ -5,6 +5,7 @@
 //! missing or whose clock is in doubt is listed as such, and `selection.rs` decides what follows.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use serde::{Deserialize, Serialize};
@@ -12,6 +13,9 @@ use serde::{Deserialize, Serialize};
 use super::coverage::MissingShards;
 use super::history::{Change, Quorum, StoredNamespace, add_quorum, combine, namespaces_at};
 use super::recorder::{Rotated, ShardReport};
+
+/// The usual length of an interval of the archive.
+pub(super) const ARCHIVE_STEP: Duration = Duration::from_secs(10);
 
 /// Most periods of continuous time that an archive remembers.
 const PERIODS_MAX: usize = 64;

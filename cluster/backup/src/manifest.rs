@@ -3,14 +3,16 @@
 //! Invariant: its name ends with its checksum, so a document that was cut off or altered is not read.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read as _;
 use std::time::{Duration, SystemTime};
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_engine::model::{Timestamp, WallMicros};
 use annulus_node::commands::{JOURNAL_DIR, UserSet, is_file_of_backup};
+use flate2::read::GzDecoder;
 use serde::{Deserialize, Serialize};
 
-use super::catalog::Catalog;
+pub use super::compat::paths::find;
 use super::history::StoredNamespace;
 use super::interval::Interval;
 use super::nodes::name_nodes;
@@ -27,6 +29,8 @@ const VERSION_WITHOUT_JOURNALS: u32 = 1;
 pub(crate) const BACKUPS: &str = "backups";
 /// The same for the writes between them.
 pub(super) const ARCHIVE: &str = "archive";
+/// The list of the tables that an unfinished backup has copied.
+pub(super) const PARTIAL: &str = "PARTIAL";
 
 /// The document of a backup, or of one step of the archive. It lists the files of all shards.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -280,6 +284,13 @@ pub(super) async fn list_after(target: &Target, dir: &str, name: &str) -> Result
     Ok(found.iter().filter_map(|found| entry_of(dir, &found.path)).collect())
 }
 
+/// The documents of the archive, oldest first.
+pub(super) async fn list_archive(target: &Target) -> Result<Vec<Entry>> {
+    let mut entries = list(target, ARCHIVE).await?;
+    entries.retain(|entry| entry.moment().is_some());
+    Ok(entries)
+}
+
 /// Reads a backup's document.
 pub async fn load(target: &Target, entry: &Entry) -> Result<Backup> {
     load_supported(target, entry).await?.ok_or_else(|| {
@@ -326,14 +337,6 @@ pub(super) async fn load_supported(target: &Target, entry: &Entry) -> Result<Opt
     }
 }
 
-/// The backup of this name. Without a name it is the newest, unless the target contains backups of several clusters.
-pub async fn find(target: &Target, name: Option<&str>) -> Result<Backup> {
-    let Some(name) = name else {
-        return load(target, &Catalog::default().read(target).await?.newest()?.entry).await;
-    };
-    load(target, &find_entry(target, name).await?).await
-}
-
 /// The entry of the backup of this name, which may be damaged.
 pub async fn find_entry(target: &Target, name: &str) -> Result<Entry> {
     let entries = list(target, BACKUPS).await?;
@@ -360,6 +363,24 @@ pub(super) async fn is_damaged(target: &Target, entry: &Entry) -> Result<bool> {
         bytes => bytes?.is_some_and(|bytes| crc32c::crc32c(&bytes) != entry.checksum),
     };
     Ok(is_altered && entry.started_at().is_some())
+}
+
+/// Reads a log, manifest or journal of a backup, as it was on its node.
+pub(super) async fn load_file(target: &Target, file: &StoredFile) -> Result<Vec<u8>> {
+    let damaged = |what: &str| BackupError::Negative(format!("{}: {what}", file.object));
+    let packed = target.get(&file.object).await?.ok_or_else(|| damaged("it is missing"))?;
+    let (size, crc32c) = (file.size, file.crc32c);
+    let unpack = move |_: &str| {
+        let mut bytes = Vec::new();
+        // One more byte shows that the file is too long.
+        let read = GzDecoder::new(&packed[..]).take(size + 1).read_to_end(&mut bytes);
+        let is_intact = |_| bytes.len() as u64 == size && crc32c::crc32c(&bytes) == crc32c;
+        Ok(read.map(is_intact).map(|is_intact| is_intact.then_some(bytes)))
+    };
+    let unpacked = target.blocking(&file.object, unpack).await?;
+    unpacked
+        .map_err(|error| damaged(&format!("it is damaged ({error})")))?
+        .ok_or_else(|| damaged("it is damaged"))
 }
 
 #[cfg(test)]

@@ -9,9 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::catalog::{Catalog, Listing};
 use super::cluster::{ClusterInfo, short_id};
-use super::copy::PARTIAL;
 use super::lock::{self, Lock};
-use super::manifest::{self, ARCHIVE, StoredFile};
+use super::manifest::{self, ARCHIVE, PARTIAL, StoredFile};
 use super::target::Target;
 use super::{BackupError, Connector, Result};
 

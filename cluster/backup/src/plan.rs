@@ -4,20 +4,22 @@
 //! of the chosen namespaces may be missing. An error then names a time that can be restored. The exception
 //! is an incomplete backup without its archive: the restore leaves its incomplete namespaces marked.
 
+mod legacy;
+
 use std::collections::BTreeMap;
 
 use annulus_engine::model::Timestamp;
 
-use super::catalog::{Catalog, Summary};
+use super::catalog::{self, Catalog, Summary};
 use super::chain::{self, Chain};
-use super::cluster::short_id;
+use super::cluster::{ClusterInfo, short_id};
 use super::history::StoredNamespace;
-use super::interval::Interval;
+use super::interval::{Interval, Position};
 use super::manifest::{self, Backup, format_time};
 use super::nodes::name_nodes;
 use super::selection::{Point, Refusal, Selection, is_ambiguous, reaches, select};
 use super::target::Target;
-use super::{BackupError, Result, legacy};
+use super::{BackupError, Connector, Result};
 
 /// What the user wants restored.
 #[derive(Clone, Debug)]
@@ -63,7 +65,7 @@ impl Plan {
     }
 
     /// How to request this state explicitly.
-    pub(super) fn advice(&self) -> String {
+    fn advice(&self) -> String {
         let is_backup =
             matches!(&self.writes, Writes::Journals(chain, _) if chain.intervals.is_empty());
         restore_advice(&self.backup, (!is_backup).then_some(self.time_us))
@@ -97,7 +99,7 @@ pub(super) enum Writes {
 }
 
 /// Why a backup does not lead to the wanted point.
-pub(super) enum UnusableBackup {
+enum UnusableBackup {
     /// An older backup may.
     TryOlder(BackupError),
     /// It leads only up to `reached_us`, which the error names. Unless `is_final`, an older backup may lead further.
@@ -129,8 +131,40 @@ pub async fn plan(target: &Target, options: &RestoreOptions) -> Result<Plan> {
     if let (Point::Time(time_us), None) = (options.point, &options.backup) {
         return plan_any_cluster(target, options, time_us).await;
     }
-    let backup = manifest::find(target, options.backup.as_deref()).await?;
+    let backup = catalog::find(target, options.backup.as_deref()).await?;
     plan_found(target, backup, None, options).await
+}
+
+/// Plans a restore into the cluster that `connector` reaches. If that cluster has archived more than the target
+/// contains, the latest state is refused.
+pub(super) async fn plan_for(
+    connector: &Connector,
+    target: &Target,
+    options: &RestoreOptions,
+) -> Result<Plan> {
+    // The nodes are asked first, so that they are never ahead of a complete target. If they cannot be reached, the
+    // restore reports that.
+    let cluster = match options.point {
+        Point::Latest => ClusterInfo::fetch(connector).await.ok(),
+        Point::Backup | Point::Time(_) => None,
+    };
+    let plan = plan(target, options).await?;
+    let (Some(cluster), Writes::Journals(chain, _), Some(base), false) =
+        (cluster, &plan.writes, &plan.backup.interval, plan.ends_at_gap)
+    else {
+        return Ok(plan);
+    };
+    let was_stored = |next: &Position| {
+        cluster.archived.iter().any(|it| it.series == next.series && it.sequence >= next.sequence)
+    };
+    if !chain.next_positions(base).iter().any(was_stored) {
+        return Ok(plan);
+    }
+    let advice = plan.advice();
+    Err(BackupError::Negative(format!(
+        "cannot restore the latest state: the newest files of the archive are missing. The cluster has archived \
+         more than {target} contains. The last state in this target is restored with {advice}"
+    )))
 }
 
 /// Refuses to add archived writes to a backup that is incomplete for one of the wanted namespaces.
@@ -373,7 +407,7 @@ fn select_complete<'a>(
 }
 
 /// The namespaces to restore, and their names in the cluster.
-pub(super) fn choose(
+fn choose(
     existing: &[StoredNamespace],
     options: &RestoreOptions,
 ) -> Result<Vec<(StoredNamespace, String)>> {

@@ -13,7 +13,7 @@ use annulus_engine::model::{NamespaceId, Timestamp, Token, TokenRange};
 use futures_util::{StreamExt as _, stream};
 
 use super::interval::Interval;
-use super::manifest::{StoredFile, StoredShard, format_time};
+use super::manifest::{StoredFile, StoredShard, format_time, load_file};
 use super::plan::{Plan, Writes};
 use super::ranges::RangeReader;
 use super::selection::select;
@@ -22,7 +22,7 @@ use super::sorter::{Run, Sorter};
 use super::source::{Preparation, SourceShard};
 use super::spool::{Spool, write_error};
 use super::target::Target;
-use super::{BackupError, Result, verify};
+use super::{BackupError, Result};
 
 /// Stripes of a placement group.
 pub(super) const STRIPES: usize = 8;
@@ -200,7 +200,7 @@ async fn sort_journals(
             .map(move |file| (index, shard, file))
     });
     let fetches = files.map(|(index, shard, file)| async move {
-        (index, shard, file, verify::load(target, file).await)
+        (index, shard, file, load_file(target, file).await)
     });
     let mut fetches = std::pin::pin!(stream::iter(fetches).buffered(FETCHES_MAX));
     let (mut sorter, mut intact) = (Sorter::new(dir, SORT_BYTES), None);

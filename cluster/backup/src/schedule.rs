@@ -18,7 +18,7 @@ use super::completeness::Required;
 use super::create::{BackupOptions, BackupSummary, create};
 use super::session::{Leases, Session};
 use super::target::Target;
-use super::{BackupError, Connector, Result, archive, marker};
+use super::{BackupError, Connector, Result, archive, marker, users};
 
 /// Longest time between two checks of the target, and between two attempts.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -140,7 +140,7 @@ impl Plan {
         }
         marker::claim(&self.target, &cluster, &self.catalog).await?;
         let users = match self.options.users {
-            true => self.catalog.users.record(&self.connector, &self.target, &cluster).await,
+            true => self.record_users(&cluster).await,
             false => Ok(()),
         };
         let step = archive::step(&self.connector, &self.target, &cluster, self.options.rate);
@@ -148,6 +148,12 @@ impl Plan {
         // While the archive fails, a further backup would not be continued either.
         unbroken_from.replace(stepped.clone().ok());
         stepped.and(users).map(|()| Archiver::ThisProcess)
+    }
+
+    async fn record_users(&self, cluster: &ClusterInfo) -> Result<()> {
+        let now_us = cluster.now_us();
+        let users = users::export(&self.connector, &self.target).await?;
+        self.catalog.users.store(&self.target, &cluster.id, now_us, users).await
     }
 
     /// Fails if the newest backup of another node is not in `listing`, which must be more recent than `cluster`. Names

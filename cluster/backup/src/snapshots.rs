@@ -14,6 +14,8 @@
 //! A snapshot needs a flush. Drives that cannot take one are therefore left out, and after a failed attempt all nodes
 //! with a full disk. As for unreachable nodes, `completeness.rs` decides whether the rest has every acknowledged write.
 
+mod legacy;
+
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -32,7 +34,7 @@ use super::nodes::{
 };
 use super::reply::Collected;
 use super::session::{Leases, release};
-use super::{BackupError, Connector, Result, legacy, random_number};
+use super::{BackupError, Connector, Result, random_number};
 
 /// How often the snapshots are taken if nodes keep failing or changing.
 const ATTEMPTS_MAX: u32 = 10;

@@ -32,13 +32,13 @@ use annulus_engine::tables::{EditMetadata, Layout, Manifest, Owner, TableSetEdit
 use futures_util::{StreamExt as _, stream};
 
 use super::local::{HostRuntime, LocalDisk, call};
-use super::manifest::{Backup, StoredFile, StoredShard};
+use super::manifest::{Backup, StoredFile, StoredShard, load_file};
 use super::ranges::{Object, RangeReader};
 use super::sorter::{Run, RunWriter};
 use super::spool::{Spool, write_error};
 use super::table::StoredTable;
 use super::target::Target;
-use super::{BackupError, Result, verify};
+use super::{BackupError, Result};
 
 /// Memory for the writes that follow a shard's tables; more is written to the directory.
 const MEMTABLE_SIZE: usize = 16 << 20;
@@ -171,7 +171,7 @@ impl Preparation<'_> {
                 if number == 0 { dir.to_owned() } else { dir.join(format!("later-{number}")) };
             std::fs::create_dir_all(own.join(LOG_DIR)).map_err(write_error)?;
             for file in part.files.iter().filter(|file| !file.is_table() && !file.is_journal()) {
-                let bytes = verify::load(self.target, file).await.map_err(|error| match error {
+                let bytes = load_file(self.target, file).await.map_err(|error| match error {
                     BackupError::Negative(_) => error.with_advice(RECOVER_ADVICE),
                     error => error,
                 })?;

@@ -25,7 +25,6 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::chain::Chain;
 use super::coverage::MissingShards;
 use super::heads::{self, Head};
 use super::history::{StoredNamespace, add_quorum, combine};
@@ -33,7 +32,7 @@ use super::interval::{Interval, NodeReport, Position, Times};
 use super::manifest::{Backup, StoredFile, StoredShard, list, load, load_intact};
 use super::recorder::{Rotated, Suspended};
 use super::target::Target;
-use super::{BackupError, Result, archive};
+use super::{BackupError, Result};
 
 const STOPS: &str = "stops";
 /// Journal files that are stored at once. Each has about 4 MiB.
@@ -69,7 +68,7 @@ impl StoppedNode {
         let present = || self.shards.iter().flatten().map(|(_, suspended)| suspended);
         let latest = |of: fn(&Suspended) -> u64| present().map(of).max().unwrap_or(0);
         let (moment, wall_us) = (latest(|it| it.moment), latest(|it| it.open.report.ended_us));
-        let next = archive::next_position(target, &self.cluster, wall_us).await?;
+        let next = heads::next_position(target, &self.cluster, wall_us).await?;
         let Some(next) = next.filter(|next| next.series == self.series) else { return Ok(false) };
         let mut document = new_stop(&self.cluster, self.node, moment);
         let (mut reports, mut first) = (Vec::new(), 0);
@@ -149,7 +148,7 @@ pub async fn store_without_journal(
     now: WallMicros,
 ) -> Result<()> {
     let cluster = format!("{cluster:032x}");
-    if archive::next_position(target, &cluster, now.0).await?.is_none() {
+    if heads::next_position(target, &cluster, now.0).await?.is_none() {
         return Ok(());
     }
     new_stop(&cluster, node, Timestamp::new(now, 0).0).store(target, STOPS).await
@@ -248,9 +247,13 @@ pub(super) async fn sweep(
 
 /// Extends a chain that has reached the end of the archive by the stops, if the result has no new gap. The last
 /// intervals are joined with the stops if they have gaps. Returns whether the chain has changed.
-pub(super) fn complete(chain: &mut Chain, base: &Interval, mut stops: Vec<Backup>) -> bool {
+pub(super) fn complete(
+    documents: &mut Vec<Backup>,
+    intervals: &mut Vec<Interval>,
+    base: &Interval,
+    mut stops: Vec<Backup>,
+) -> bool {
     stops.retain(|stop| stop.interval.is_some());
-    let intervals = &chain.intervals;
     let is_complete = |index: &usize| {
         let (interval, namespaces) = (&intervals[*index], intervals[*index].namespaces());
         let previous = index.checked_sub(1).map(|index| &intervals[index]);
@@ -264,11 +267,11 @@ pub(super) fn complete(chain: &mut Chain, base: &Interval, mut stops: Vec<Backup
         return false;
     };
     let mut document = Backup::new(STOPS.to_owned());
-    document.shards.extend(chain.documents.drain(cut..).flat_map(|it| it.shards));
+    document.shards.extend(documents.drain(cut..).flat_map(|it| it.shards));
     document.shards.extend(used.into_iter().flat_map(|it| it.shards.iter().cloned()));
-    chain.documents.push(document);
-    chain.intervals.truncate(cut);
-    chain.intervals.push(interval);
+    documents.push(document);
+    intervals.truncate(cut);
+    intervals.push(interval);
     true
 }
 

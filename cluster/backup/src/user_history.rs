@@ -11,11 +11,11 @@ use std::cell::RefCell;
 use annulus_node::commands::UserSet;
 use serde::{Deserialize, Serialize};
 
-use super::archive::INTERVAL;
-use super::cluster::{ClusterInfo, micros, short_id};
+use super::cluster::{micros, short_id};
+use super::interval::ARCHIVE_STEP;
 use super::manifest::Backup;
 use super::target::Target;
-use super::{BackupError, Connector, Result, users};
+use super::{BackupError, Result};
 
 /// The users from some time on.
 #[derive(Serialize, Deserialize)]
@@ -40,18 +40,8 @@ pub(super) struct UsersAt {
 }
 
 impl UserRecorder {
-    /// Stores the cluster's users if they have changed.
-    pub(super) async fn record(
-        &self,
-        connector: &Connector,
-        target: &Target,
-        cluster: &ClusterInfo,
-    ) -> Result<()> {
-        let now_us = cluster.now_us();
-        self.store(target, &cluster.id, now_us, users::export(connector, target).await?).await
-    }
-
-    async fn store(
+    /// Stores the users that were fetched from `now_us` on, if they have changed.
+    pub(super) async fn store(
         &self,
         target: &Target,
         cluster: &str,
@@ -60,7 +50,7 @@ impl UserRecorder {
     ) -> Result<()> {
         let (since_us, is_known) = match &*self.last.borrow() {
             Some(last) => (last.since_us.min(now_us), last.users == users),
-            None => (now_us.saturating_sub(micros(INTERVAL)), false),
+            None => (now_us.saturating_sub(micros(ARCHIVE_STEP)), false),
         };
         let record = Record { since_us, users };
         if !is_known {

@@ -1,14 +1,12 @@
 //! Reads a backup back, and compares every file with its checksum.
 
 use std::collections::BTreeMap;
-use std::io::Read as _;
 
-use flate2::read::GzDecoder;
 use futures_util::{StreamExt as _, stream};
 use indicatif::ProgressBar;
 
 use super::chain::Chain;
-use super::manifest::{Backup, StoredFile};
+use super::manifest::{Backup, StoredFile, load_file};
 use super::plan::{RestoreOptions, plan_found};
 use super::selection::Point;
 use super::target::Target;
@@ -16,24 +14,6 @@ use super::{BackupError, Result};
 
 /// Files that are checked at once.
 const FILES_MAX: usize = 16;
-
-/// Reads a log, manifest or journal of a backup, as it was on its node.
-pub(super) async fn load(target: &Target, file: &StoredFile) -> Result<Vec<u8>> {
-    let damaged = |what: &str| BackupError::Negative(format!("{}: {what}", file.object));
-    let packed = target.get(&file.object).await?.ok_or_else(|| damaged("it is missing"))?;
-    let (size, crc32c) = (file.size, file.crc32c);
-    let unpack = move |_: &str| {
-        let mut bytes = Vec::new();
-        // One more byte shows that the file is too long.
-        let read = GzDecoder::new(&packed[..]).take(size + 1).read_to_end(&mut bytes);
-        let is_intact = |_| bytes.len() as u64 == size && crc32c::crc32c(&bytes) == crc32c;
-        Ok(read.map(is_intact).map(|is_intact| is_intact.then_some(bytes)))
-    };
-    let unpacked = target.blocking(&file.object, unpack).await?;
-    unpacked
-        .map_err(|error| damaged(&format!("it is damaged ({error})")))?
-        .ok_or_else(|| damaged("it is damaged"))
-}
 
 /// The result of [`verify`].
 #[non_exhaustive]
@@ -67,7 +47,7 @@ pub async fn verify(target: &Target, backup: &Backup, bar: &ProgressBar) -> Resu
     let checks = stream::iter(files().enumerate()).map(|(index, file)| async move {
         let checked = match file.is_table() {
             true => check_table(target, file).await,
-            false => load(target, file).await.map(drop),
+            false => load_file(target, file).await.map(drop),
         };
         bar.inc(file.size);
         checked.err().map(|error| (index, error.to_string()))

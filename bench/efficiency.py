@@ -1,26 +1,23 @@
 #!/usr/bin/env python3
 """Measures how far Annulus is from the limits of this host, alternately with an older build and with Kvrocks.
 
-Prints Markdown tables. See "Measure the distance from the limits" in bench/README.md.
+Runs `annulus-bench limits` and `annulus-bench compare`, and prints their results as Markdown tables.
+See "Measure the distance from the limits" in bench/README.md.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import shlex
 import shutil
 import statistics
-import subprocess
 import tempfile
-import time
 from collections.abc import Sequence
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from launcher import IDLE_SECONDS, BenchmarkError, DevCluster, free_base_port, run_main, running, wait_until
+from launcher import report_of, run_main
 
 Json = dict[str, Any]
 # The result of each round, by server.
@@ -39,15 +36,6 @@ MEMORY_MIB_MIN = 128
 CACHED_KEYS_MAX = 1_000_000
 
 
-def settle(cluster: DevCluster) -> None:
-    def is_idle() -> bool:
-        before = cluster.cpu_seconds()
-        time.sleep(IDLE_SECONDS)
-        return cluster.cpu_seconds() - before < 0.15 * IDLE_SECONDS
-
-    wait_until("the cluster is idle", lambda: cluster.is_repaired() and is_idle())
-
-
 class Benchmark:
     """Runs the measurements, and collects their commands and warnings."""
 
@@ -62,13 +50,8 @@ class Benchmark:
         self.writes_per_second: Figures = {}
 
     def bench(self, *words: object) -> Any:
-        with running([self.arguments.bench, *words, "--json"], stdout=subprocess.PIPE) as process:
-            output = process.communicate()[0]
-        line = shlex.join(["annulus-bench", *map(str, words)])
-        if process.returncode != 0:
-            raise BenchmarkError(f"`{line}` exited with code {process.returncode}")
-        self.commands.append(line)
-        return json.loads(output)
+        self.commands.append(shlex.join(["annulus-bench", *map(str, words)]))
+        return report_of(self.arguments.bench, *words)
 
     def limits(self) -> Json:
         data_mib = self.arguments.keys * DISK_VALUE_SIZE >> 20
@@ -80,20 +63,22 @@ class Benchmark:
         )
         return limits
 
-    def compare(self, *flags: object) -> dict[str, Rounds]:
+    def compare(self, *flags: object, prefix: str = "") -> dict[str, Rounds]:
         arguments = self.arguments
         workloads = self.bench(
             *("compare", *flags, "--annulus", arguments.annulus, "--baseline", arguments.baseline),
             *("--conns", CONNECTIONS, "--duration", self.duration, "--rounds", arguments.rounds),
-            *("--dir", self.directory, "--limits", self.limits_file),
+            *("--dir", self.directory),
         )
         common = set.intersection(*(set(details["warnings"]) for it in workloads for details in it["details"]))
         self.warnings += sorted(common - set(self.warnings))
         for workload in workloads:
             for details in workload["details"]:
-                server = details["server"]
+                # In a cluster, the mode follows the name.
+                server = details["server"] = details["server"].split()[0]
+                name = prefix + workload["id"]
                 self.versions[server] = details["version"]
-                self.warnings += [f"{workload['id']}, {server}: {it}" for it in details["warnings"] if it not in common]
+                self.warnings += [f"{name}, {server}: {it}" for it in details["warnings"] if it not in common]
                 if details["writer"]:
                     self.writes_per_second[server] = [details["writer"]["throughput_ops"]]
         return {it["id"]: {details["server"]: details["rounds"] for details in it["details"]} for it in workloads}
@@ -106,47 +91,23 @@ class Benchmark:
             *("--with", "kvrocks", "--keys", arguments.keys, "--value-size", DISK_VALUE_SIZE),
             *("--memory-mb", max(MEMORY_MIB_MIN, round(millions * MEMORY_MIB_PER_MILLION_KEYS))),
             *("--cache-mb", max(4, round(millions * CACHE_MIB_PER_MILLION_KEYS)), *files),
+            *("--limits", self.limits_file),
         )
 
     def from_memory(self) -> dict[str, Rounds]:
-        return self.compare("--with", "annulus", "--keys", self.cached_keys, "--workloads", "get-16,get-1")
+        return self.compare(
+            *("--with", "annulus", "--keys", self.cached_keys, "--workloads", "get-16,get-1"),
+            *("--limits", self.limits_file),
+        )
 
     def in_cluster(self) -> dict[str, Rounds]:
         """The CPU time in these results is that of all three nodes."""
-
-        def load(cluster: DevCluster, *flags: object) -> Json:
-            shape = ("--keys", self.cached_keys, "--conns", CONNECTIONS, "--depth", 16)
-            before = cluster.cpu_seconds()
-            run: Json = self.bench("run", "--addr", cluster.addresses, *shape, *flags)
-            return {**run, "server": {"cpu_us_per_op": (cluster.cpu_seconds() - before) / run["ops"] * 1e6}}
-
-        results: dict[str, Rounds] = {"three-get": {}, "three-put": {}}
-        listed = len(self.commands)
-        with ExitStack() as stack:
-            clusters = {}
-            for server in ("annulus", "baseline"):
-                program = getattr(self.arguments, server)
-                cluster = DevCluster(program, self.directory / server, free_base_port(), ("--durability", "periodic"))
-                clusters[server] = stack.enter_context(cluster)
-                settle(cluster)
-                load(cluster, "--workload", "put", "--preload", "--ops", 1)
-                settle(cluster)
-                # Fills the caches of all replicas.
-                load(cluster, "--workload", "get", "--r", "all", "--duration", self.duration)
-            for name, rounds in results.items():
-                flags = ("--workload", name.removeprefix("three-"), "--r", 2, "--w", 2, "--duration", self.duration)
-                for _ in range(self.arguments.rounds):
-                    for server, cluster in clusters.items():
-                        run = load(cluster, *flags)
-                        rounds.setdefault(server, []).append(run)
-                        for reason, count in run.get("reasons", {}).items():
-                            self.warnings.append(f"{name}, {server}: {count} requests failed: {reason}")
-                        if run["writes_us"]["count"]:
-                            settle(cluster)
-                # One command for each workload is enough.
-                self.commands[listed:] = self.commands[-1:]
-                listed += 1
-        return results
+        results = self.compare(
+            *("--with", "annulus", "--keys", self.cached_keys, "--workloads", "get-16,put-16"),
+            *("--nodes", 3, "--modes", "lww", "--durability", "periodic", "--tls", "off"),
+            prefix="three nodes, ",
+        )
+        return {"three-get": results["get-16"], "three-put": results["put-16"]}
 
 
 def figures(rounds: Rounds, *path: str) -> Figures:

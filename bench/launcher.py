@@ -5,6 +5,7 @@ A `with` block begins when its server is ready, and stops the server when it end
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import re
@@ -82,6 +83,15 @@ def running(
         except subprocess.TimeoutExpired:
             os.killpg(process.pid, signal.SIGKILL)
             process.wait()
+
+
+def report_of(bench: Path, *words: object) -> Any:
+    """The JSON report of a command of `annulus-bench`, whose progress goes to standard error."""
+    with running([bench, *words, "--json"], stdout=subprocess.PIPE) as process:
+        output = process.communicate()[0]
+    if process.returncode != 0:
+        raise BenchmarkError(f"`{' '.join(map(str, (bench, *words)))}` exited with code {process.returncode}")
+    return json.loads(output)
 
 
 def free_base_port() -> int:

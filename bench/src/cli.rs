@@ -36,7 +36,7 @@ enum Command {
     #[cfg(feature = "uring")]
     Limits(bare::LimitsArgs),
     /// Compare Annulus with the other databases installed on this host.
-    Compare(compare::CompareCommand),
+    Compare(Box<compare::CompareCommand>),
     /// Measure the engine of one shard in this process, without a network.
     #[cfg(feature = "uring")]
     Embed(embed::EmbedArgs),

@@ -21,7 +21,7 @@ use crate::page::comparison::{Compared, Comparison, Entry, Role, ServerInfo};
 use crate::page::{self, chart};
 use crate::run::{Failed, catch_interrupt, catch_termination, check_paths, usage_error};
 use crate::terminal::{escape, print_message};
-use cluster::{Encryption, Layout};
+use cluster::{Durability, Encryption, Layout, Mode};
 use server::{ANNULUS, Cores, Kind, Memory, OTHERS, Program, Server, Subject, find};
 use workload::{KEY_SIZE, Round, Workload};
 
@@ -34,7 +34,7 @@ const MEMORY_FACTOR_MAX: f64 = 1.2;
 #[command(
     after_help = "Example:\n  annulus-bench compare --html compare.html\n  annulus-bench compare --keys 8000000 \
          --value-size 224 --memory-mb 640 --dir /data\n  annulus-bench compare --nodes 3 --dir /data\n\nStarts and stops each server on loopback, \
-         with one core for each node. \
+         with one core for each shard. \
          Looks for these programs in PATH: redis-server, valkey-server, keydb-server, dragonfly, memcached, \
          kvrocks. With --nodes, looks for redis-server, valkey-server and etcd. Exit code 2 if `annulus` is not found."
 )]
@@ -108,14 +108,24 @@ struct ExtraArgs {
     /// Write the bar charts to this file as one SVG image, without the baseline.
     #[arg(long, value_name = "FILE")]
     svg: Option<PathBuf>,
-    /// Measure clusters of this many nodes, which all store every key and sync every write.
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(2..=9))]
+    /// Measure clusters of this many nodes, which all store every key.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=9))]
     #[arg(conflicts_with_all = ["memory_mb", "group_items", "limits"])]
     nodes: Option<u8>,
     /// Which connections of the clusters use TLS. Each value is measured separately [default: off,all, or
-    /// off,clients with --baseline].
+    /// off,clients with --baseline or the mode `redis`].
     #[arg(long, value_enum, value_delimiter = ',', value_name = "WHICH,...", requires = "nodes")]
     tls: Vec<Encryption>,
+    /// How requests reach an Annulus cluster.
+    #[arg(long, value_enum, value_delimiter = ',', value_name = "MODE,...", requires = "nodes")]
+    #[arg(default_value = "lww,linearizable")]
+    modes: Vec<Mode>,
+    /// Shards of each node in a cluster [default: 1].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..), requires = "nodes")]
+    shards: Option<u8>,
+    /// When the nodes of a cluster sync their writes [default: sync].
+    #[arg(long, value_enum, value_name = "WHEN", requires = "nodes")]
+    durability: Option<Durability>,
 }
 
 /// Measures, prints the result and returns the exit code.
@@ -182,17 +192,39 @@ impl CompareCommand {
         }
     }
 
+    fn shards(&self) -> usize {
+        self.extra.shards.map_or(1, usize::from)
+    }
+
+    /// Whether the clusters have a form that the other databases are not started in.
+    fn is_annulus_only(&self) -> bool {
+        self.extra.nodes == Some(1)
+            || self.shards() > 1
+            || self.extra.durability == Some(Durability::Periodic)
+    }
+
     /// The clusters to measure, one after the other; empty for single nodes.
-    fn layouts(&self, cores: Option<&Cores>) -> Vec<Layout> {
-        let Some(nodes) = self.extra.nodes.map(usize::from) else { return Vec::new() };
+    fn layouts(&self, cores: Option<&Cores>) -> Result<Vec<Layout>, Failed> {
+        let Some(nodes) = self.extra.nodes.map(usize::from) else { return Ok(Vec::new()) };
+        let has_redis = self.extra.modes.contains(&Mode::Redis);
+        if has_redis && self.extra.tls.contains(&Encryption::All) {
+            return Err(usage_error(
+                "the mode `redis` cannot be measured with `--tls all`; use `--tls off,clients`",
+            ));
+        }
         let encryptions = match &self.extra.tls[..] {
             // Releases without named clusters cannot encrypt the connections between nodes on loopback.
-            [] if self.extra.baseline.is_some() => &[Encryption::Off, Encryption::Clients],
+            [] if self.extra.baseline.is_some() || has_redis => {
+                &[Encryption::Off, Encryption::Clients]
+            }
             [] => &[Encryption::Off, Encryption::All],
             chosen => chosen,
         };
-        let shares_cores = cores.is_none_or(|cores| cores.nodes.len() < nodes);
-        encryptions.iter().map(|&encryption| Layout { nodes, encryption, shares_cores }).collect()
+        let (shards, durability) =
+            (self.shards(), self.extra.durability.unwrap_or(Durability::Sync));
+        let shares_cores = cores.is_none_or(|cores| cores.shards.len() < nodes * shards);
+        let layout = |&encryption| Layout { nodes, shards, durability, encryption, shares_cores };
+        Ok(encryptions.iter().map(layout).collect())
     }
 
     /// Annulus, the baseline, and the other servers that are wanted and installed.
@@ -222,6 +254,10 @@ impl CompareCommand {
                 Some(_) if extra.group_items.is_some() && !kind.has_order() => {
                     print_message(&format!("skipping {}: it has no ordered items", kind.program));
                 }
+                Some(_) if self.is_annulus_only() => print_message(&format!(
+                    "skipping {}: it is compared only with several nodes, one shard and `--durability sync`",
+                    kind.program
+                )),
                 Some(path) => programs.push(Program::new(kind.program, kind, Role::Other, &path)?),
             }
         }
@@ -230,7 +266,7 @@ impl CompareCommand {
                 "`{name}` is not measured; `--help` lists the supported programs"
             ));
         }
-        if programs.len() == 1 {
+        if programs.len() == 1 && !self.is_annulus_only() {
             let examples = if extra.nodes.is_some() {
                 "valkey-server or etcd"
             } else {
@@ -251,6 +287,7 @@ impl CompareCommand {
         let groups = self.extra.group_items.map(|it| chart::grouped(it as f64));
         lines.extend(groups.map(|it| format!("The keys are ordered items, in groups of {it}.")));
         lines.push(match (self.extra.nodes, self.extra.memory_mb) {
+            (Some(1), _) => "Each cluster: one node.".to_owned(),
             (Some(nodes), _) => {
                 format!("Each cluster: {nodes} nodes on one disk. CPU time is that of all nodes.")
             }
@@ -259,6 +296,7 @@ impl CompareCommand {
                 format!("Each server: one core and {mib} MiB, including the page cache.")
             }
         });
+        lines.extend(self.extra.shards.map(|it| format!("Shards of each node: {it}.")));
         let (rounds, duration) = (rounds.max(&1), humantime::format_duration(*duration));
         lines
             .push(format!("{conns} connections on loopback. Rounds: {rounds} of {duration} each."));
@@ -286,13 +324,13 @@ fn compare(command: &CompareCommand) -> Result<Comparison, Failed> {
     let of_limits = limits.iter().flat_map(|limits| limits.warnings(&page::host()));
     warnings.extend(of_limits.map(|warning| warning.message));
 
-    let cores = Cores::choose(command.extra.nodes.map_or(1, usize::from));
-    let layouts = command.layouts(cores.as_ref());
-    if let Some(Layout { nodes, .. }) = layouts.first().filter(|it| it.shares_cores) {
+    let cores = Cores::choose(command.extra.nodes.map_or(1, usize::from), command.shards());
+    let layouts = command.layouts(cores.as_ref())?;
+    if let Some(Layout { nodes, shards, .. }) = layouts.first().filter(|it| it.shares_cores) {
         warnings.push(format!(
             "the nodes share cores, which limits their throughput and raises their latency; compare the CPU time, or \
              use a host with {} cores",
-            nodes + 1
+            nodes * shards + 1
         ));
     }
 
@@ -360,7 +398,9 @@ fn start_all(
         print_message(&format!("loading {}", program.name));
         let mut server = Server::new(program.clone(), dir, cores.cloned(), command.memory());
         match layout.zip(program.kind.cluster) {
-            Some((layout, kind)) => cluster::start(&mut server, kind, layout)?,
+            Some((layout, kind)) => {
+                cluster::start(&mut server, kind, layout, &command.extra.modes)?
+            }
             None => {
                 server.start(program.kind.single.expect("the program was chosen for one node"))?
             }

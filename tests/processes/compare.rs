@@ -70,10 +70,10 @@ fn compare_removes_its_servers_after_sigterm() {
 
 #[test]
 #[ignore = "slow"]
-fn compare_measures_a_cluster_in_both_modes_with_tls() {
+fn compare_measures_a_cluster_in_every_mode_with_tls() {
     let dir = scratch();
     let flags = "compare --nodes 3 --tls clients --with annulus --keys 30 --conns 3 --duration 1s --rounds 1 \
-                 --workloads get-1 --dir . --json --annulus small";
+                 --modes lww,linearizable,redis --workloads get-1 --dir . --json --annulus small";
     // Small nodes start faster. A shell writes the script, because a file that this process has open cannot be run.
     let script = format!(
         "#!/bin/sh\nANNULUS_PARTITION_BITS=6 ANNULUS_SEGMENT_SIZE=1MiB exec '{}' \"$@\"",
@@ -93,7 +93,9 @@ fn compare_measures_a_cluster_in_both_modes_with_tls() {
 
     let workload = &serde_json::from_slice::<Value>(&output.stdout).expect("JSON")[0];
     assert_eq!(workload["tls"], "clients");
-    for (index, name) in ["annulus lww", "annulus linearizable"].into_iter().enumerate() {
+    for (index, name) in
+        ["annulus lww", "annulus linearizable", "annulus redis"].into_iter().enumerate()
+    {
         let details = &workload["details"][index];
         assert_eq!(details["server"], name);
         assert!(details["guarantee"].to_string().contains("2 of 3 nodes"), "{details}");

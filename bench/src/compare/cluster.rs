@@ -1,6 +1,6 @@
 //! Starts the clusters of `compare --nodes`, and describes what each one guarantees.
 //!
-//! Invariants: every node stores every key and syncs every write. All systems encrypt the same connections. Every
+//! Invariants: every node stores every key. All systems sync the same writes and encrypt the same connections. Every
 //! node listens only on loopback.
 
 use std::fs;
@@ -14,7 +14,7 @@ use clap::ValueEnum;
 use serde_json::Value;
 
 use super::process::{START_TIME_MAX, failed, free_ports, retry};
-use super::server::{Replication, Server, Variant};
+use super::server::{Replication, SECOND, Server, Variant};
 use super::{file_error, words};
 use crate::run::Failed;
 
@@ -52,12 +52,50 @@ impl Encryption {
     }
 }
 
+/// A namespace of this mode through the native protocol, or the Redis port of the first node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum Mode {
+    Lww,
+    Linearizable,
+    Redis,
+}
+
+impl Mode {
+    /// Its name in `--modes`, and what it guarantees about reads.
+    fn describe(self) -> (&'static str, &'static str) {
+        match self {
+            Mode::Lww => {
+                ("lww", "A read sees every acknowledged write, and clocks order concurrent writes")
+            }
+            Mode::Linearizable => ("linearizable", "Reads and writes of a key are linearizable"),
+            Mode::Redis => ("redis", "Commands on a key are linearizable, and all go to one node"),
+        }
+    }
+
+    /// The name of its namespace, and the mode of that namespace.
+    fn namespace(self) -> (&'static str, &'static str) {
+        match self {
+            Mode::Lww => ("lww", "lww"),
+            Mode::Linearizable => ("linearizable", "linearizable"),
+            Mode::Redis => ("redis-0", "linearizable"),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum Durability {
+    Sync,
+    Periodic,
+}
+
 /// What is equal for all clusters.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Layout {
     pub(super) nodes: usize,
+    pub(super) shards: usize,
+    pub(super) durability: Durability,
     pub(super) encryption: Encryption,
-    /// Whether the nodes have too few cores for one each.
+    /// Whether the shards have too few cores for one each.
     pub(super) shares_cores: bool,
 }
 
@@ -69,9 +107,14 @@ impl Layout {
 }
 
 /// Starts the nodes of a server, and waits until they form a cluster.
-pub(super) fn start(server: &mut Server, kind: Replication, layout: Layout) -> Result<(), Failed> {
+pub(super) fn start(
+    server: &mut Server,
+    kind: Replication,
+    layout: Layout,
+    modes: &[Mode],
+) -> Result<(), Failed> {
     match kind {
-        Replication::Annulus => annulus(server, layout),
+        Replication::Annulus => annulus(server, layout, modes),
         Replication::Redis => redis(server, layout),
         Replication::Etcd => etcd(server, layout),
     }
@@ -128,19 +171,25 @@ fn variant(mode: &'static str, flags: String, guarantee: String) -> Variant {
 
 /// Annulus, with one namespace for each mode. On loopback, only a named cluster encrypts the connections between
 /// its nodes. Such a cluster also requires a login.
-fn annulus(server: &mut Server, layout: Layout) -> Result<(), Failed> {
-    let ports = free_ports(2 * layout.nodes)?;
-    let (clients, peers) = ports.split_at(layout.nodes);
+fn annulus(server: &mut Server, layout: Layout, modes: &[Mode]) -> Result<(), Failed> {
+    let ports = free_ports(2 * layout.nodes + 1)?;
+    let (redis_port, (clients, peers)) = (ports[0], ports[1..].split_at(layout.nodes));
+    let is_periodic = layout.durability == Durability::Periodic;
+    let durability = if is_periodic { "periodic" } else { "sync" };
     let is_named = layout.encryption == Encryption::All;
     server.port = clients[0];
     spawn_all(server, layout, |index| {
         let mut line = format!(
             "serve --data-dir data --listen 127.0.0.1:{} --peer-listen 127.0.0.1:{} --admin-listen off \
-             --shards 1 --durability sync --join {}",
-            clients[index],
-            peers[index],
-            addresses(if is_named { clients } else { peers })
+             --shards {} --durability {durability}",
+            clients[index], peers[index], layout.shards
         );
+        if layout.nodes > 1 || is_named {
+            line += &format!(" --join {}", addresses(if is_named { clients } else { peers }));
+        }
+        if index == 0 && modes.contains(&Mode::Redis) {
+            line += &format!(" --redis-listen 127.0.0.1:{redis_port}");
+        }
         if layout.shares_cores {
             // A node that polls would keep the others from their core.
             line += " --spin 0s";
@@ -165,33 +214,42 @@ fn annulus(server: &mut Server, layout: Layout) -> Result<(), Failed> {
         retry(name, processes, || run("init --data-dir data --wait 10s"))?;
     }
     retry(name, processes, formed)?;
-    for mode in ["lww", "linearizable"] {
+    for (namespace, mode) in modes.iter().map(|it| it.namespace()) {
         let create =
-            format!("ns create {mode} --mode {mode} --n {} --availability cp", layout.nodes);
+            format!("ns create {namespace} --mode {mode} --n {} --availability cp", layout.nodes);
         // An attempt that has timed out may have created it.
         retry(name, processes, || {
-            run(&create).or_else(|error| run(&format!("export --ns {mode}")).map_err(|_| error))
+            run(&create)
+                .or_else(|error| run(&format!("export --ns {namespace}")).map_err(|_| error))
         })?;
     }
     retry(name, processes, formed)?;
     if is_named {
-        let add = "user add bench --read lww,linearizable --write lww,linearizable --observe";
+        let add = "user add bench --read * --write * --observe";
         let login = retry(name, processes, || run(add))?;
         let invalid = |error| failed(format!("{name} printed an invalid login: {error}"));
         server.login = Some(login.trim().parse().map_err(invalid)?);
     }
 
     let majority = layout.majority();
-    let modes = [
-        ("lww", "A read sees every acknowledged write, and clocks order concurrent writes"),
-        ("linearizable", "Reads and writes of a key are linearizable"),
-    ];
-    server.variants.extend(modes.map(|(mode, reads)| {
+    for mode in modes {
+        let (name, reads) = mode.describe();
+        // Consensus between several nodes always syncs.
+        let is_unsynced = is_periodic && (*mode == Mode::Lww || layout.nodes == 1);
+        let (keeps, stored) = if is_unsynced { (SECOND, "applied") } else { (KEEPS, "synced") };
         let guarantee = format!(
-            "A write is acknowledged when {majority} have synced it. {reads}. Any {majority} continue to serve."
+            "A write is acknowledged when {majority} have {stored} it. {reads}. Any {majority} continue to serve."
         );
-        variant(mode, format!("--addr {} --replica-aware --ns {mode}", addresses(clients)), guarantee)
-    }));
+        let flags = match mode {
+            Mode::Redis => format!(
+                "--target redis{}://127.0.0.1:{redis_port}",
+                layout.encryption.scheme_suffix()
+            ),
+            _ if layout.nodes == 1 => format!("--addr {first} --ns {name}"),
+            _ => format!("--addr {} --replica-aware --ns {name}", addresses(clients)),
+        };
+        server.variants.push(Variant { keeps, ..variant(name, flags, guarantee) });
+    }
     Ok(())
 }
 
@@ -199,7 +257,11 @@ fn annulus(server: &mut Server, layout: Layout) -> Result<(), Failed> {
 fn check_nodes(status: &str, count: usize) -> io::Result<()> {
     let status: Value = serde_json::from_str(status)?;
     let nodes = status["nodes"].as_array().into_iter().flatten();
-    match nodes.filter(|node| node["state"] == "up" && node["gossip"] == "alive").count() {
+    // A single node has no gossip.
+    match nodes
+        .filter(|node| node["state"] == "up" && (count == 1 || node["gossip"] == "alive"))
+        .count()
+    {
         running if running == count => Ok(()),
         running => Err(io::Error::other(format!("{running} of {count} nodes are up"))),
     }

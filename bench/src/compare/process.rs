@@ -67,9 +67,9 @@ impl Process {
         program: &Path,
         options: Vec<String>,
         dir: &Path,
-        core: Option<usize>,
+        cores: Option<String>,
     ) -> io::Result<Process> {
-        let mut line = core.map_or_else(Vec::new, |core| words(&format!("taskset -c {core}")));
+        let mut line = cores.map_or_else(Vec::new, |list| words(&format!("taskset -c {list}")));
         line.push(program.to_string_lossy().into_owned());
         line.extend(options);
         let log_path = dir.join("output.txt");

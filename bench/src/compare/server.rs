@@ -47,19 +47,27 @@ impl Memory {
 
 #[derive(Clone, Debug)]
 pub(super) struct Cores {
-    /// The nodes of a server use these in turn.
-    pub(super) nodes: Vec<usize>,
+    /// The shards of a server's nodes use these in turn.
+    pub(super) shards: Vec<usize>,
+    shards_per_node: usize,
     load: usize,
 }
 
 impl Cores {
-    /// A core for each node as far as there are enough, and the next one for the load. `None` if the load cannot be
-    /// pinned to a separate core.
-    pub(super) fn choose(nodes: usize) -> Option<Cores> {
+    /// A core for each shard as far as there are enough, and the next one for the load. `None` if the shards of one
+    /// node leave no separate core for the load.
+    pub(super) fn choose(nodes: usize, shards_per_node: usize) -> Option<Cores> {
         let cores = find("taskset").and(core_affinity::get_core_ids())?;
-        let mut nodes: Vec<usize> = cores.iter().take(nodes + 1).map(|core| core.id).collect();
-        let load = nodes.pop()?;
-        (!nodes.is_empty()).then_some(Cores { nodes, load })
+        let mut shards =
+            Vec::from_iter(cores.iter().take(nodes * shards_per_node + 1).map(|core| core.id));
+        let load = shards.pop()?;
+        (shards.len() >= shards_per_node).then_some(Cores { shards, shards_per_node, load })
+    }
+
+    /// The cores of a node, as a list for `taskset`.
+    fn of_node(&self, index: usize) -> String {
+        let cores = self.shards.iter().cycle().skip(index * self.shards_per_node);
+        Vec::from_iter(cores.take(self.shards_per_node).map(usize::to_string)).join(",")
     }
 }
 
@@ -98,7 +106,7 @@ pub(super) struct Single {
     target: fn(Settings) -> String,
 }
 
-const SECOND: &str = "all but the last second";
+pub(super) const SECOND: &str = "all but the last second";
 const KVROCKS: &str = "kvrocks";
 const MEMCACHED: &str = "memcached";
 
@@ -333,8 +341,8 @@ impl Server {
 
     /// Starts another node in `dir`.
     pub(super) fn spawn(&mut self, options: Vec<String>, dir: &Path) -> Result<(), Failed> {
-        let core = self.cores.as_ref().map(|it| it.nodes[self.processes.len() % it.nodes.len()]);
-        let process = Process::spawn(&self.program.path, options, dir, core);
+        let cores = self.cores.as_ref().map(|it| it.of_node(self.processes.len()));
+        let process = Process::spawn(&self.program.path, options, dir, cores);
         let broken = |error| failed(format!("cannot start {}: {error}", self.program.name));
         self.processes.push(process.map_err(broken)?);
         Ok(())

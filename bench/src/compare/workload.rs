@@ -33,6 +33,8 @@ pub(super) enum Workload {
     Zipf4,
     GetLight,
     GetDuringPut,
+    #[value(name = "ycsb-a-5000")]
+    YcsbA5000,
     #[value(name = "range-4")]
     Range4,
     #[value(name = "reverse-4")]
@@ -75,6 +77,7 @@ impl Workload {
             Self::Zipf4 => "skewed reads (YCSB C), 4 at a time",
             Self::GetLight => "reads at 2,000/s",
             Self::GetDuringPut => "reads at 2,000/s during full-speed overwrites",
+            Self::YcsbA5000 => "reads and writes (YCSB A) at 5,000/s",
             Self::Range4 => "pages of 50 items, 4 at a time",
             Self::Reverse4 => "pages of 50 items in reverse, 4 at a time",
         }
@@ -88,6 +91,7 @@ impl Workload {
             Self::Put16 => "--workload put --depth 16".to_owned(),
             Self::Get4 => format!("--workload get --depth {DISK_DEPTH}"),
             Self::Zipf4 => format!("--workload c --depth {DISK_DEPTH}"),
+            Self::YcsbA5000 => "--workload a --depth 16 --rate 5000".to_owned(),
             Self::Range4 => format!("--workload get --page 50 --depth {DISK_DEPTH}"),
             Self::Reverse4 => format!("{} --reverse", Self::Range4.flags()),
             Self::GetLight | Self::GetDuringPut => {
@@ -99,7 +103,7 @@ impl Workload {
     /// The figure that the chart shows.
     pub(super) fn metric(self) -> Metric {
         match self {
-            Self::GetLight => Metric::Cpu,
+            Self::GetLight | Self::YcsbA5000 => Metric::Cpu,
             Self::GetDuringPut => Metric::ReadP99,
             _ => Metric::Throughput,
         }
@@ -110,7 +114,7 @@ impl Workload {
     }
 
     fn writes(self) -> bool {
-        matches!(self, Self::Put1 | Self::Put16 | Self::GetDuringPut)
+        matches!(self, Self::Put1 | Self::Put16 | Self::GetDuringPut | Self::YcsbA5000)
     }
 
     /// Fills the caches before reads in a closed loop are measured.

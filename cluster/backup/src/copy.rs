@@ -125,6 +125,8 @@ pub(super) struct Copying<'a> {
     /// The tables that are copied, and that no document names yet.
     pub(super) tables: RefCell<Vec<StoredFile>>,
     noted: Cell<Instant>,
+    /// When it was last checked whether a silent node is still a member.
+    membership_checked: RefCell<BTreeMap<u32, Instant>>,
     /// The nodes whose files could not be read, and why.
     lost: RefCell<BTreeMap<u32, BackupError>>,
 }
@@ -251,6 +253,7 @@ impl<'a> Copying<'a> {
             sent,
             sent_by_nodes,
             tables,
+            membership_checked: RefCell::default(),
             noted: Cell::new(monotonic_now()),
             lost,
         }
@@ -407,11 +410,21 @@ impl<'a> Copying<'a> {
                     return Err(error);
                 }
                 Err(error) if began.elapsed() > self.timeout => return Err(error),
-                Err(error) if has_left(self.connector, node).await => return Err(error),
+                Err(error) if self.is_lost(job) || self.has_left(node).await => return Err(error),
                 Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
             is_fresh = job.node.reconnect(self.connector).await.is_ok();
         }
+    }
+
+    /// Whether the node has left the cluster. Of the reads that fail together, only the first requests the status.
+    async fn has_left(&self, node: u32) -> bool {
+        if self.membership_checked.borrow().get(&node).is_some_and(|it| it.elapsed() < RETRY_DELAY)
+        {
+            return false;
+        }
+        self.membership_checked.borrow_mut().insert(node, monotonic_now());
+        has_left(self.connector, node).await
     }
 
     /// Stores the list of the copied tables, now and then.

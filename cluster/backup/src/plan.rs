@@ -184,17 +184,19 @@ fn check_complete(backup: &Backup, options: &RestoreOptions) -> Result<()> {
     }
 }
 
-/// Plans with an older backup, if the archive continues it beyond the end of the `newest`.
-async fn plan_past(
+/// Plans with the first of the `count` backups before the `newest` that fits.
+async fn plan_older(
     target: &Target,
-    newest: &Backup,
+    cluster: &str,
+    newest: &str,
+    count: usize,
     options: &RestoreOptions,
 ) -> Result<Option<Plan>> {
     let listing = Catalog::default().read(target).await?;
-    let older = listing.of_cluster(&newest.cluster).rev().filter(|it| it.entry.name != newest.name);
-    match plan_newest(target, older, options).await {
+    let older = listing.of_cluster(cluster).rev().filter(|it| it.entry.name != newest);
+    match plan_newest(target, older.take(count), options).await {
         Err(BackupError::Negative(_)) => Ok(None),
-        planned => Ok(planned?.filter(|plan| plan.is_past(newest.wall().0))),
+        planned => planned,
     }
 }
 
@@ -205,10 +207,11 @@ pub(super) async fn plan_found(
     whole_chain: Option<Chain>,
     options: &RestoreOptions,
 ) -> Result<Plan> {
-    if let (Err(refusal), None) = (check_complete(&backup, options), &options.backup) {
-        return plan_past(target, &backup, options).await?.ok_or(refusal);
-    }
     let (name, cluster) = (backup.name.clone(), backup.cluster.clone());
+    if let (Err(refusal), None) = (check_complete(&backup, options), &options.backup) {
+        let older = plan_older(target, &cluster, &name, usize::MAX, options).await?;
+        return older.filter(|plan| plan.is_past(backup.wall().0)).ok_or(refusal);
+    }
     let plan = match plan_from(target, backup, whole_chain, options).await {
         Ok(plan) => plan,
         // This backup may lack other replicas than the next step of the archive does.
@@ -233,18 +236,13 @@ pub(super) async fn plan_found(
     if !plan.has_unused_stops() {
         return Ok(plan);
     }
-    if options.backup.is_none() {
-        // A backup requires the nodes of the time before it. After a node has left, the archive may require fewer.
-        let listing = Catalog::default().read(target).await?;
-        let older =
-            listing.of_cluster(&plan.backup.cluster).rev().filter(|it| it.entry.name != name);
-        match plan_newest(target, older.take(1), options).await {
-            Ok(Some(other)) if other.time_us > plan.time_us && !other.has_unused_stops() => {
-                return Ok(other);
-            }
-            Ok(_) | Err(BackupError::Negative(_)) => {}
-            Err(error) => return Err(error),
-        }
+    // A backup requires the nodes of the time before it. After a node has left, the archive may require fewer.
+    if options.backup.is_none()
+        && let Some(older) = plan_older(target, &cluster, &name, 1, options).await?
+        && older.time_us > plan.time_us
+        && !older.has_unused_stops()
+    {
+        return Ok(older);
     }
     Err(BackupError::Negative(format!(
         "cannot restore the latest state: stopped nodes may have later writes, but too few of them have stored those \

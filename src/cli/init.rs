@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use annulus_config::init::{self, Outcome as NodeOutcome};
+use annulus_config::internal::shard_dir_name;
 use annulus_config::{DATA_DIR_DEFAULT, cluster_name};
 use annulus_engine::identity;
 use annulus_node::metadata::namespaces::{self, Schema};
@@ -111,7 +112,7 @@ fn has_settled_members(dir: &Path, count: usize) -> bool {
 
 /// The cluster name of a directory that contains a node.
 fn stored_name(dir: &Path) -> Result<Option<String>, Failure> {
-    let has_node = dir.join("shard-000").join(identity::FILE_NAME).try_exists();
+    let has_node = dir.join(shard_dir_name(0)).join(identity::FILE_NAME).try_exists();
     let name =
         has_node.and_then(|has_node| if has_node { cluster_name::load(dir) } else { Ok(None) });
     name.map_err(|error| match error.kind() {

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Once, OnceLock};
 use std::time::Duration;
 
+use annulus_config::internal::shard_dir_name;
 use annulus_engine::identity::{self, Identity};
 use annulus_net::address;
 use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
@@ -140,7 +141,7 @@ pub(super) fn operator_of(dir: &Path, addresses: Vec<String>) -> Result<Login, F
 
 /// The ID of the node that a data directory belongs to.
 pub(super) fn node_of(dir: &Path) -> Option<u32> {
-    let bytes = std::fs::read(dir.join("shard-000").join(identity::FILE_NAME)).ok()?;
+    let bytes = std::fs::read(dir.join(shard_dir_name(0)).join(identity::FILE_NAME)).ok()?;
     Identity::copies(&bytes).into_iter().find_map(Result::ok).map(|identity| identity.node.0)
 }
 

@@ -3,6 +3,7 @@
 //! Invariant: stdout has only the ready line, so logs go to stderr. After the log has started, nothing here
 //! writes to either except through it.
 
+use annulus_config::internal::{DRIVE_TABLE_NAME, shard_dir_name};
 use annulus_engine::driver::descriptors::raise_limit;
 use annulus_engine::driver::probe_backend;
 use annulus_net::login::LOGIN_SCHEME;
@@ -62,7 +63,7 @@ pub(super) fn run(arguments: ServeArguments) -> Outcome {
     // Started in another directory, a node would seem to have lost its data.
     let place = data_dir.display();
     data_dirs::warning(&config.data_dir).iter().for_each(|warning| tracing::warn!("{warning}"));
-    match ["shard-000", "DRIVES"].iter().any(|name| data_dir.join(name).exists()) {
+    match [&shard_dir_name(0), DRIVE_TABLE_NAME].iter().any(|name| data_dir.join(name).exists()) {
         true => tracing::info!("opening the store in {place}"),
         false => tracing::info!("creating a new, empty store in {place}"),
     }

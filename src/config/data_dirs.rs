@@ -35,7 +35,7 @@ pub fn warning(value: &Path) -> Option<String> {
 #[must_use]
 pub fn primary(value: &Path) -> PathBuf {
     let dirs = split(value);
-    let first_shard = Path::new("shard-000").join(identity::FILE_NAME);
+    let first_shard = Path::new(&crate::internal::shard_dir_name(0)).join(identity::FILE_NAME);
     let files = [&first_shard, Path::new(init::SOCKET_NAME), Path::new(namespaces::FILE_NAME)];
     let has_file = |dir: &Path, file| {
         // The names on a failed drive can remain in the kernel's cache.

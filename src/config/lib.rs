@@ -19,6 +19,8 @@ mod error;
 mod flags;
 #[doc(hidden)]
 pub mod init;
+#[doc(hidden)]
+pub mod internal;
 pub mod logging;
 #[doc(hidden)]
 pub mod months;

@@ -13,7 +13,7 @@ use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
 use annulus_node::lifecycle::Lineage;
 use serde::{Deserialize, Serialize};
 
-pub(crate) const FILE_NAME: &str = "DRIVES";
+pub(crate) const FILE_NAME: &str = annulus_config::internal::DRIVE_TABLE_NAME;
 
 /// The content of the file, as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -21,7 +21,7 @@ const CONTENT: &[u8] =
     b"This shard is on another drive. To return to a release without support for several drives,\n\
     delete this file, and move the shard's directory here.\n";
 
-const LINK_TARGET: &str = "DRIVES";
+const LINK_TARGET: &str = crate::node::drive_table::FILE_NAME;
 
 /// Creates the files, or deletes them once they are not needed.
 pub(super) fn update(node: &Node) -> io::Result<()> {

@@ -32,7 +32,9 @@ use crate::cli::arguments::{
 use crate::cli::data::{format_time, key};
 use crate::cli::output::{Output, Table, finish, format_micros, many, print_error, print_notice};
 use crate::cli::remote::{self, TIMEOUT_LONG, connect, failure};
-use crate::cli::wait::{limit_text, progress_text, wait_until, wait_until_complete};
+use crate::cli::wait::{
+    connected_status, limit_text, progress_text, wait_until, wait_until_complete,
+};
 use crate::cli::{Cause, Exit, Failure, Outcome, handover, health_check};
 
 pub(super) fn print_json(document: &impl serde::Serialize) -> Outcome {
@@ -181,7 +183,7 @@ pub(super) fn status(arguments: CheckedStatusArguments) -> Outcome {
     if arguments.wait {
         wait_until_complete(&arguments.server)?;
     }
-    let reply: ClusterStatus = remote::command(&arguments.server, &AdminRequest::Status)?;
+    let reply = connected_status(&arguments.server)?;
     if arguments.server.json {
         print_json(&reply)?;
         return health_check::outcome(&reply, check);

@@ -23,6 +23,8 @@ const SHORT_CHECKS: u32 = 50;
 const SILENCES_MAX: u32 = 20;
 /// Time that a node which has just started gets to connect to the other nodes.
 const CONNECT_TIME: Duration = Duration::from_secs(5);
+/// The same for a command that is not meant to wait.
+const BRIEF_CONNECT_TIME: Duration = Duration::from_secs(1);
 
 /// Progress of partition moves as text; none if none moves.
 pub(super) fn progress_text(status: &ClusterStatus) -> Option<String> {
@@ -71,6 +73,25 @@ pub(super) fn wait_until_complete(server: &Server) -> Result<(), Failure> {
         )),
         false => Ok(()),
     }
+}
+
+/// The status of the cluster. A node that has just started first gets a moment to connect to the others, which it
+/// would report as down.
+#[expect(clippy::disallowed_methods, reason = "a tool that waits for a cluster, not a shard")]
+pub(super) fn connected_status(server: &Server) -> Result<ClusterStatus, Failure> {
+    let began = Instant::now();
+    loop {
+        let status: ClusterStatus = remote::command(server, &AdminRequest::Status)?;
+        if !status.nodes.iter().any(|row| awaits_first_link(row, began.elapsed())) {
+            return Ok(status);
+        }
+        pause(SHORT_INTERVAL);
+    }
+}
+
+/// The queried node learns the number of shards from its first link to a node, and keeps it.
+fn awaits_first_link(row: &NodeRow, waited: Duration) -> bool {
+    waited < BRIEF_CONNECT_TIME && row.shards.is_none() && may_be_connecting(row, waited)
 }
 
 /// Whether a node has not replied although gossip does not suspect it, so that its replicas cannot be judged yet.
@@ -178,6 +199,10 @@ mod tests {
         assert!(!may_be_connecting(&row("down", "alive"), CONNECT_TIME));
         assert!(!may_be_connecting(&row("down", "down"), Duration::ZERO));
         assert!(!may_be_connecting(&row("up", "alive"), Duration::ZERO));
+        assert!(awaits_first_link(&row("down", "alive"), Duration::ZERO));
+        assert!(!awaits_first_link(&row("down", "alive"), BRIEF_CONNECT_TIME));
+        let was_linked = NodeRow { shards: Some(1), ..row("down", "alive") };
+        assert!(!awaits_first_link(&was_linked, Duration::ZERO));
     }
 
     #[test]

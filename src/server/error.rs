@@ -72,6 +72,12 @@ pub(crate) enum NodeError {
     )]
     IncompleteShard(PathBuf),
     #[error(
+"{} is damaged at offset {offset}: {what}. To copy the data from the other replicas, {remedy}. Keys without \
+         another replica require a backup; `annulus inspect --verify` lists all damage",
+path.display()
+)]
+    DamagedReplica { path: PathBuf, offset: u64, what: String, remedy: String },
+    #[error(
         "cannot find {shards} in data-dir `{dirs}`; mount every drive, and check that list. If the data is lost, \
          start once with --accept-loss: {consequence}"
     )]
@@ -168,14 +174,13 @@ pub(crate) enum NodeError {
     #[error("node {0} is not a member of its cluster")]
     NotMember(NodeId),
     #[error(
-        "{} is a copy of the data directory of node {node}: {reason}. Starting it would replace the node with \
+        "{dirs} is a copy of the data directory of node {node}: {reason}. Starting it would replace the node with \
          outdated data. If the original is lost, start this node with an empty --data-dir (all drives) and --join, and run \
          `annulus init --replace` if its log asks for that; it receives \
          the data from the others, without `annulus replace`. If they have no majority, first run `annulus \
-         recover` on one of them. To read the data in the copy, start it with --standalone, which permanently separates it from its cluster",
-        dir.display()
+         recover` on one of them. To read the data in the copy, start it with --standalone, which permanently separates it from its cluster"
     )]
-    Copy { dir: PathBuf, node: NodeId, reason: String },
+    Copy { dirs: String, node: NodeId, reason: String },
     #[error(
         "{} belongs to node {node}, but its address {address} belongs to node {owner}; check that this host has its \
          own volume, and not another node's or a copy of it. If node {owner} has left that address, start this node \
@@ -230,6 +235,30 @@ impl NodeError {
                 NodeError::JoinRefused { addresses, source }
             }
             source => NodeError::Join { addresses, source },
+        }
+    }
+
+    /// The error of a shard in `dir` that cannot be opened, on a node of a cluster. The engine advises restoring the
+    /// damaged file, but no other node has that file, and an old one would roll the replica back.
+    pub(super) fn of_replica(
+        error: annulus_engine::Error,
+        dir: &Path,
+        shard_count: u32,
+    ) -> NodeError {
+        match error {
+            // Damage that the engine can accept keeps its advice, which preserves more data.
+            annulus_engine::Error::Corrupt { path, offset, what, remedy }
+                if !remedy.contains("--accept-loss") =>
+            {
+                let remedy = match shard_count {
+// Without any shard, the directory no longer identifies its node.
+1 => "start this node with an empty --data-dir and --join, and run `annulus init --replace` \
+                          if its log asks for that".to_owned(),
+_ => format!("move {} out of data-dir, and start once with --accept-loss", dir.display()),
+};
+                NodeError::DamagedReplica { path, offset, what, remedy }
+            }
+            error => error.into(),
         }
     }
 

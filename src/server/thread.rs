@@ -147,7 +147,10 @@ pub(crate) async fn run(
     let wall = runtime.wall();
     let opening =
         Shard::open_with_options(disk.clone(), runtime.clone(), &dir, &identity, options, open);
-    let shard = drive(&ring, &runtime, opening).await?;
+    let shard = drive(&ring, &runtime, opening).await.map_err(|error| match options.alone {
+        true => error.into(),
+        false => NodeError::of_replica(error, &dir, identity.shard_count),
+    })?;
     shard.share_space(Arc::clone(&own_drive.file_system.claims));
     if index == 0 && node.config().disk_reserve(total_bytes) > 0 {
         drive(&ring, &runtime, crate::spares::allocate(&node, &disk)).await;

@@ -289,6 +289,51 @@ pub(crate) fn copy_tree(root: &Path, from: &str, to: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
+fn start_errors_in_a_cluster_name_the_faulty_drive_and_a_remedy_that_works() {
+    let dir = scratch();
+    let (root, port) = (dir.path(), free_ports(1, 2));
+    let on = |second| {
+        on_drives(root, &["a", second])
+            .with("partition-bits", "6")
+            .with("listen", &format!("127.0.0.1:{port}"))
+            .with("peer-listen", &format!("127.0.0.1:{}", port + 1))
+    };
+    let node = on("b").start();
+    let join = |name| Setup::new(root.join(name)).with("join", &node.client.to_string()).start();
+    let _others = ["2", "3"].map(join);
+    let settle = |node: &Server| _ = node.cli(&["status", "--wait"]).expect_code(0);
+    settle(&node);
+    eventually("the drive is copied", TIMEOUT, || {
+        let _ = fs::remove_dir_all(root.join("old"));
+        Command::new("cp").args(["-a", "b", "old"]).current_dir(root).status().unwrap().success()
+    });
+    fill(&node, 60);
+    settle(&node);
+    let all = export(&node, &[]);
+    node.terminate();
+
+    let [intact, old] = ["a", "old"].map(|name| root.join(name).display().to_string());
+    assert_refused(&on("old"), &format!(": {old} is a copy"));
+    assert_refused(&on("old"), &format!("at least one of {intact}, {old} is a copy"));
+
+    let shard = root.join("b/shard-002");
+    remove_manifests(&shard);
+    assert_refused(&on("b"), &format!("move {} out of data-dir", shard.display()));
+    fs::rename(&shard, root.join("damaged")).unwrap();
+    let node = on("b").accepting_loss().start();
+    settle(&node);
+    assert!(export(&node, &[]) == all);
+}
+
+fn remove_manifests(shard: &Path) {
+    let files = fs::read_dir(shard).unwrap().map(|it| it.unwrap().path());
+    files
+        .filter(|it| it.to_string_lossy().contains("MANIFEST"))
+        .for_each(|it| fs::remove_file(it).unwrap());
+}
+
+#[test]
 fn failed_start_on_an_incomplete_copy_does_not_disown_the_original() {
     let dir = scratch();
     let (root, setup) = (dir.path(), on_drives(dir.path(), &["a", "b"]));
@@ -298,10 +343,7 @@ fn failed_start_on_an_incomplete_copy_does_not_disown_the_original() {
     node.terminate();
     copy_tree(root, "b", "copy");
     let shard = root.join("copy/shard-002");
-    let files = fs::read_dir(&shard).unwrap().map(|it| it.unwrap().path());
-    files
-        .filter(|it| it.to_string_lossy().contains("MANIFEST"))
-        .for_each(|it| fs::remove_file(it).unwrap());
+    remove_manifests(&shard);
     assert_refused(&on_drives(root, &["a", "copy"]), "shard-002");
     fs::remove_dir_all(shard.join("log")).unwrap();
     assert_refused(&on_drives(root, &["a", "copy"]), "shard-002 is incomplete");

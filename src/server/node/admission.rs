@@ -17,7 +17,7 @@ use crate::boots::SharedBoots;
 use crate::error::NodeError;
 use crate::node::Node;
 use crate::node::conflict::Conflict;
-use crate::node::exclusion::Exclusion;
+use crate::node::exclusion::{Exclusion, refusal};
 use annulus_config::boots::Boots;
 
 /// What a node knows of boots, and whether it may take part in its cluster.
@@ -88,27 +88,22 @@ impl Admission {
     }
 }
 
-/// The error for a data directory that is a copy.
-pub(crate) fn refusal(dir: &Path, node: NodeId, reason: &str) -> NodeError {
-    NodeError::Copy { dir: dir.to_owned(), node, reason: reason.to_owned() }
-}
-
 /// Stops the node, whose data directory has turned out to be a copy.
 pub(crate) fn refuse(node: &Node, what: &str) {
     let own = NodeId(node.identity().map_or(0, |identity| identity.node.0));
-    node.note_outdated(&refusal(&node.config().data_dir, own, what).to_string());
+    node.note_outdated(&refusal(&node.data_dirs, own, what).to_string());
 }
 
-/// Stops the node, which another member has excluded, and keeps it from starting again.
-pub(crate) fn exclude(node: &Node, exclusion: Exclusion) {
+/// Stops the node, which another member has excluded on a link of this shard, and keeps it from starting again.
+pub(crate) fn exclude(node: &Node, shard: u32, exclusion: Exclusion) {
     if node.is_removed() || node.outdated().is_some() {
         return;
     }
-    let dir = &node.config().data_dir;
+    let dir = node.drive_of(shard as usize).dir().to_owned();
     let own = NodeId(node.identity().map_or(0, |identity| identity.node.0));
     exclusion.record(&node.writable_dirs());
     match exclusion {
         Exclusion::Removed => node.note_removed(),
-        Exclusion::Copy(_) => node.note_outdated(&exclusion.error(dir, own).to_string()),
+        Exclusion::Copy(_) => node.note_outdated(&exclusion.error(&[dir], own).to_string()),
     }
 }

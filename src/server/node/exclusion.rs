@@ -3,7 +3,7 @@
 //! Invariant: once the file exists, the directory opens only with `--standalone`. Several such directories could
 //! otherwise form a majority and serve old data whenever the node that knows better is down.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use annulus_cluster::NodeId;
 
@@ -47,15 +47,20 @@ impl Exclusion {
         }
     }
 
-    /// The error with which the node `own` ends.
-    pub(crate) fn error(self, dir: &Path, own: NodeId) -> NodeError {
-        let dir = dir.to_owned();
+    /// The error with which the node `own` ends. `dirs` are as for [`refusal`].
+    pub(crate) fn error(self, dirs: &[PathBuf], own: NodeId) -> NodeError {
         match self {
-            Exclusion::Removed => NodeError::Removed { dir, node: own },
+            Exclusion::Removed => NodeError::Removed { dir: dirs[0].clone(), node: own },
             Exclusion::Copy(by) => {
-                let reason = format!("node {by} has seen a later state of the node");
-                NodeError::Copy { dir, node: own, reason }
+                refusal(dirs, own, &format!("node {by} has seen a later state of the node"))
             }
         }
     }
+}
+
+/// The error for a copy. `dirs` is the drive of the shard that was refused, or all drives if that is unknown.
+pub(crate) fn refusal(dirs: &[PathBuf], node: NodeId, reason: &str) -> NodeError {
+    let list = Vec::from_iter(dirs.iter().map(|dir| dir.display().to_string())).join(", ");
+    let dirs = if dirs.len() > 1 { format!("at least one of {list}") } else { list };
+    NodeError::Copy { dirs, node, reason: reason.to_owned() }
 }

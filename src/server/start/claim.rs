@@ -28,9 +28,8 @@ use annulus_node::start::{Refusal, Start, decide};
 
 use crate::error::NodeError;
 use crate::loopback;
-use crate::node::admission::refusal;
 use crate::node::data_directory::DataDirectory;
-use crate::node::exclusion::Exclusion;
+use crate::node::exclusion::{Exclusion, refusal};
 use crate::node::replacement;
 use crate::node::{Node, NodeIdentity};
 use crate::pinning::Pinning;
@@ -220,9 +219,9 @@ fn explain(node: &Node, survey: &Survey, why: Refusal) -> NodeError {
         }
         Refusal::EmptyStandalone => NodeError::EmptyStandalone(dir),
         Refusal::Standalone => NodeError::Separated(dir),
-        Refusal::Snapshot => refusal(&dir, own, "it is a snapshot"),
-        Refusal::Copy(by) => Exclusion::Copy(by).error(&dir, own),
-        Refusal::Removed => Exclusion::Removed.error(&dir, own),
+        Refusal::Snapshot => refusal(&[dir], own, "it is a snapshot"),
+        Refusal::Copy(by) => Exclusion::Copy(by).error(&node.data_dirs, own),
+        Refusal::Removed => Exclusion::Removed.error(&[dir], own),
         Refusal::OwnCluster if wanted.is_some() => {
             NodeError::UnnamedCluster(dir.display().to_string())
         }

@@ -24,8 +24,7 @@ use crate::error::NodeError;
 use crate::event::MainEvent;
 use crate::node::Node;
 use crate::node::addresses::resolve;
-use crate::node::admission::refusal;
-use crate::node::exclusion::Exclusion;
+use crate::node::exclusion::{Exclusion, refusal};
 use crate::tls::security::Security;
 
 /// Timeout for a member's reply.
@@ -34,6 +33,15 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 const REQUIRES_TLS: io::ErrorKind = io::ErrorKind::Unsupported;
 /// Most members that are asked: each of them remembers the node.
 const QUERIED_MEMBERS_MAX: usize = 32;
+
+/// A member's most serious answer, and the shard of this node that it concerns.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Reply {
+    answer: Answer,
+    shard: u32,
+}
+
+const SILENT: Reply = Reply { answer: Answer::Silent, shard: 0 };
 
 /// Asks the other members on a thread of its own. The main thread receives a message when the node may take
 /// part; if it may not, the reason is recorded in the node.
@@ -73,27 +81,28 @@ fn query_members(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(
     let members = members.filter(|info| !map.is_excluded(info.id));
     let queried = members.filter(|info| info.id != own || has_moved).take(QUERIED_MEMBERS_MAX);
     let queried: Vec<(NodeId, String)> = queried.map(|it| (it.id, it.peer.clone())).collect();
-    let refuse = |what: &str| Err(refusal(&node.config().data_dir, own, what));
-    let excluded = |exclusion: Exclusion| {
+    let refuse = |what: &str| Err(refusal(&node.data_dirs, own, what));
+    let excluded = |exclusion: Exclusion, shard: u32| {
         exclusion.record(&node.writable_dirs());
-        Err(exclusion.error(&node.config().data_dir, own))
+        Err(exclusion.error(&[node.drive_of(shard as usize).dir().to_owned()], own))
     };
     let (mut roll_call, mut has_warned) = (RollCall::default(), false);
     loop {
-        let answers: Vec<(NodeId, Answer)> = std::thread::scope(|scope| {
+        let replies: BTreeMap<NodeId, Reply> = std::thread::scope(|scope| {
             let query = |(id, peer): &(NodeId, String)| {
                 let (id, peer) = (*id, peer.clone());
                 (id, scope.spawn(move || query_member(node, id, &peer, shards)))
             };
             let queries: Vec<_> = queried.iter().map(query).collect();
             let answered = queries.into_iter();
-            answered.map(|(id, it)| (id, it.join().unwrap_or(Answer::Silent))).collect()
+            answered.map(|(id, it)| (id, it.join().unwrap_or(SILENT))).collect()
         });
+        let answers = Vec::from_iter(replies.iter().map(|(id, reply)| (*id, reply.answer)));
         tracing::debug!(?answers, "checked with the other nodes whether this directory is a copy");
         match roll_call.evaluate(&answers) {
             Verdict::Admitted => return Ok(()),
-            Verdict::Removed => return excluded(Exclusion::Removed),
-            Verdict::Copy(by) => return excluded(Exclusion::Copy(by)),
+            Verdict::Removed => return excluded(Exclusion::Removed, 0),
+            Verdict::Copy(by) => return excluded(Exclusion::Copy(by), replies[&by].shard),
             Verdict::Running(by) => {
                 return refuse(&format!("the node is already running and connected to node {by}"));
             }
@@ -117,10 +126,10 @@ fn query_member(
     id: NodeId,
     peer: &str,
     shards: &BTreeMap<u32, LocalPeerInfo>,
-) -> Answer {
+) -> Reply {
     let addresses = resolve(peer, node.peer_address()).unwrap_or_default();
     let mut answers = addresses.into_iter().map(|it| query_address(node, id, it, shards));
-    answers.find(|answer| *answer != Answer::Silent).unwrap_or(Answer::Silent)
+    answers.find(|reply| reply.answer != Answer::Silent).unwrap_or(SILENT)
 }
 
 fn query_address(
@@ -128,9 +137,9 @@ fn query_address(
     id: NodeId,
     address: SocketAddr,
     shards: &BTreeMap<u32, LocalPeerInfo>,
-) -> Answer {
+) -> Reply {
     let security = node.security();
-    let (mut worst, mut by_tls) = (Answer::Silent, security.dials_by_tls());
+    let (mut worst, mut by_tls) = (SILENT, security.dials_by_tls());
     for (shard, identity) in shards {
         let target = PeerTarget { node: OriginId(id.0), shard: *shard, lane: 0 };
         let stored = node.admission.boots.last_seen(target.node, target.shard);
@@ -144,7 +153,7 @@ fn query_address(
             answer = query(by_tls);
         }
         let answer = answer.unwrap_or(Answer::Silent);
-        worst = worst.max(answer);
+        worst = worst.max(Reply { answer, shard: *shard });
         if matches!(answer, Answer::Silent | Answer::Copy | Answer::Removed) {
             break;
         }

@@ -237,14 +237,19 @@ impl Served {
             peers.links.set_packing(self.schema.level() >= PACK_LEVEL);
             peers.links.set_log_end(server.shard().durable().0);
             for change in peers.links.take_changes() {
+                let shard = server.shard().identity().shard;
                 match change {
                     LinkChange::Up(node, shard_count) => server.peer_up(node, shard_count),
                     LinkChange::Down(node) | LinkChange::Unreachable(node) => {
                         server.peer_down(node)
                     }
                     LinkChange::Interrupted(node) => server.peer_interrupted(node),
-                    LinkChange::Removed => admission::exclude(&self.node, Exclusion::Removed),
-                    LinkChange::Copy(by) => admission::exclude(&self.node, Exclusion::Copy(by)),
+                    LinkChange::Removed => {
+                        admission::exclude(&self.node, shard, Exclusion::Removed)
+                    }
+                    LinkChange::Copy(by) => {
+                        admission::exclude(&self.node, shard, Exclusion::Copy(by))
+                    }
                 }
             }
             for (node, remembered) in peers.links.take_remembered() {

@@ -53,15 +53,13 @@ impl RecorderRequest {
             RecorderRequest::Collect { first, last, reply } => {
                 let (created_us, (sender, files)) =
                     (shard.identity().created.0, oneshot::channel());
-                let collect = || {
-                    let collected = recorder.collect(name, first..=last);
-                    collected.map(|it| it.map(|(_, files)| files).map_err(ServiceError::from))
-                };
-                match collect().now_or_never() {
-                    Some(written) => _ = sender.send(written),
-                    None => {
-                        runtime.spawn(Class::Foreground, collect().map(|it| _ = sender.send(it)))
-                    }
+                let collected = recorder.collect(name, first..=last);
+                let mut sending = Box::pin(collected.map(|collected| {
+                    let _ =
+                        sender.send(collected.map(|(_, files)| files).map_err(ServiceError::from));
+                }));
+                if sending.as_mut().now_or_never().is_none() {
+                    runtime.spawn(Class::Foreground, sending);
                 }
                 let report = recorder.report(name, first..=last).ok();
                 let _ = reply.send(Ok(EndedJournals { created_us, report, files }));

@@ -20,3 +20,11 @@ pub mod redis;
 pub mod secret;
 pub mod upgrade;
 pub mod users;
+
+/// A member for tests.
+#[cfg(test)]
+pub(crate) fn test_node(id: u32) -> annulus_cluster::NodeInfo {
+    use annulus_cluster::{NodeId, NodeInfo, Weight};
+    let (peer, dc, rack) = (format!("n{id}:1"), "dc1".into(), "r".into());
+    NodeInfo { id: NodeId(id), peer, client: String::new(), dc, rack, weight: Weight::ONE }
+}

@@ -91,9 +91,9 @@ fn of_node(
         .iter()
         .any(|it| matches!(it, Fault::MajorityLost | Fault::ReplicasLost | Fault::AwaitingNodes));
     let others = all_details.iter().filter(|(other, _)| **other != id);
-    let awaited = others
-        .clone()
-        .find(|(_, other)| details.is_some_and(|it| drives::needs_failed_drive(it, other)));
+    let incomplete = details.filter(|_| faults.contains(Fault::Incomplete));
+    let awaited = incomplete
+        .and_then(|it| others.clone().find(|other| drives::needs_failed_drive(it, other.1)));
     let shown = faults.iter().filter(|fault| match fault {
         Fault::Incomplete => !is_stuck && awaited.is_none(),
         // Nothing can be rebuilt on a failed disk.

@@ -513,7 +513,7 @@ pub(super) fn rejoin<E: From<Refusal>>(
 
 #[cfg(test)]
 mod tests {
-    use annulus_cluster::{NodeInfo, Weight};
+    use annulus_cluster::NodeInfo;
 
     use super::*;
     use crate::metadata::compression::Compression;
@@ -521,14 +521,7 @@ mod tests {
     const CLUSTER: u128 = 7;
 
     fn schema(count: u32) -> Schema {
-        let info = |id| NodeInfo {
-            id: NodeId(id),
-            peer: format!("n{id}:1"),
-            client: String::new(),
-            dc: "dc1".into(),
-            rack: "r".into(),
-            weight: Weight::ONE,
-        };
+        let info = crate::metadata::test_node;
         let map = ClusterMap::found(CLUSTER, 1, 9, (1..=count).map(info).collect());
         Schema::new(Compression::None).founded(map)
     }

@@ -14,7 +14,7 @@ use crate::metrics::NodeSnapshot;
 
 /// One row of `annulus status`. What is not known of the node is null. Programs build this struct, so new fields go
 /// into [`NodeDetails`](crate::commands::NodeDetails).
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct NodeRow {
     /// The node's id.
     pub id: u32,
@@ -159,9 +159,8 @@ impl StatusReply {
             .unwrap_or(0);
         let level = json!(node.disk_level);
         let replication_lags = || node.shards.iter().map(|shard| shard.standing);
-        let sum = replication_lags()
-            .map(|it| it.hints_owed)
-            .try_fold(0u64, |sum, owed| owed.map(|owed| sum.saturating_add(owed)));
+        let sum =
+            replication_lags().try_fold(0u64, |sum, it| Some(sum.saturating_add(it.hints_owed?)));
         let lags: Option<Vec<u64>> = replication_lags().map(|it| it.as_of_lag_ms).collect();
         let lag = lags.map(|lags| lags.into_iter().max().unwrap_or(0));
         let row = NodeRow {
@@ -250,60 +249,30 @@ impl StatusReply {
     ) -> StatusReply {
         let mut known = std::mem::take(&mut self.nodes);
         known.extend(reported.iter().map(|status| status.row.clone()));
-        let with_gossip = |member: &MemberInfo, row: NodeRow| NodeRow {
-            gossip: member.gossip.map(|view| view.status.name().to_owned()),
-            incarnation: member.gossip.map(|view| view.incarnation),
-            heartbeat: member.gossip.map(|view| view.heartbeat),
-            ..row
-        };
-        let row = |member: &MemberInfo| match known.iter().find(|row| row.id == member.id) {
-            Some(row) => NodeRow {
-                partitions: member.partitions,
-                // The values that placement uses, whatever the node's configuration is.
-                dc: member.dc.clone(),
-                rack: member.rack.clone(),
-                weight: member.weight,
-                state: member.changing.map_or_else(|| row.state.clone(), str::to_owned),
-                ..row.clone()
-            },
-            None => {
-                let is_reached = reported.iter().any(|status| status.reaches.contains(&member.id));
-                let has_begun =
-                    |view: MemberView| view.status == Status::Alive && view.heartbeat > 0;
-                let is_starting = member.shards.is_none() && member.gossip.is_some_and(has_begun);
-                let state = match (is_reached, is_starting) {
-                    (true, _) => "unreachable",
-                    (false, true) => "starting",
-                    (false, false) => "down",
-                };
-                NodeRow {
-                    id: member.id,
-                    address: member.address.clone(),
-                    dc: member.dc.clone(),
-                    rack: member.rack.clone(),
-                    state: state.to_owned(),
-                    weight: member.weight,
-                    shards: member.shards,
-                    partitions: member.partitions,
-                    bytes: None,
-                    disk_level: None,
-                    p99_us: None,
-                    hints_owed: None,
-                    hint_bytes: None,
-                    hint_bytes_max: None,
-                    as_of_lag_ms: None,
-                    gossip: None,
-                    incarnation: None,
-                    heartbeat: None,
-                    version: None,
-                    level: None,
-                    clock_off_us: None,
-                    load: None,
-                    disk_free_bytes: None,
+        let has_begun = |view: MemberView| view.status == Status::Alive && view.heartbeat > 0;
+        let row = |member: &MemberInfo| {
+            let own = known.iter().find(|row| row.id == member.id);
+            let state = match own {
+                Some(own) => member.changing.unwrap_or(&own.state),
+                None if reported.iter().any(|it| it.reaches.contains(&member.id)) => "unreachable",
+                None if member.shards.is_none() && member.gossip.is_some_and(has_begun) => {
+                    "starting"
                 }
-            }
+                None => "down",
+            };
+            // The values that placement uses, whatever the node's configuration is.
+            let MemberInfo { id, address, shards, dc, rack, weight, partitions, .. } =
+                member.clone();
+            let row = NodeRow {
+                state: state.to_owned(),
+                gossip: member.gossip.map(|view| view.status.name().to_owned()),
+                incarnation: member.gossip.map(|view| view.incarnation),
+                heartbeat: member.gossip.map(|view| view.heartbeat),
+                ..own.cloned().unwrap_or(NodeRow { id, address, shards, ..NodeRow::default() })
+            };
+            NodeRow { dc, rack, weight, partitions, ..row }
         };
-        self.nodes = members.iter().map(|member| with_gossip(member, row(member))).collect();
+        self.nodes = members.iter().map(row).collect();
         self
     }
 }

@@ -182,8 +182,8 @@ fn check(schema: &Schema, name: &str, mode: Mode, retention_ms: u64) -> Result<(
 
 #[cfg(test)]
 mod tests {
+    use annulus_cluster::NodeId;
     use annulus_cluster::rebalance::ClusterMap;
-    use annulus_cluster::{NodeId, NodeInfo, Weight};
 
     use super::*;
     use crate::metadata::compression::Compression;
@@ -191,14 +191,7 @@ mod tests {
 
     #[test]
     fn feed_is_renewed_when_a_majority_of_its_replicas_is_lost() {
-        let info = |id| NodeInfo {
-            id: NodeId(id),
-            peer: format!("n{id}:1"),
-            client: String::new(),
-            dc: "dc1".into(),
-            rack: "r".into(),
-            weight: Weight::ONE,
-        };
+        let info = crate::metadata::test_node;
         let map = ClusterMap::found(7, 1, 9, (1..=5).map(info).collect());
         let mut schema = Schema::new(Compression::Lz4).founded(map);
         schema.raise(FEED_LEVEL);

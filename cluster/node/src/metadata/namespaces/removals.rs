@@ -28,22 +28,15 @@ pub(super) fn record(schema: &mut Schema) {
 
 #[cfg(test)]
 mod tests {
+    use annulus_cluster::NodeId;
     use annulus_cluster::rebalance::ClusterMap;
-    use annulus_cluster::{NodeId, NodeInfo, Weight};
 
     use super::*;
     use crate::metadata::compression::Compression;
 
     #[test]
     fn forced_removal_is_recorded_after_finalize_and_outlives_the_member() {
-        let info = |id| NodeInfo {
-            id: NodeId(id),
-            peer: format!("n{id}:1"),
-            client: String::new(),
-            dc: "dc".into(),
-            rack: "rack".into(),
-            weight: Weight::ONE,
-        };
+        let info = crate::metadata::test_node;
         let of = |count| ClusterMap::found(7, 1, 6, (1..=count).map(info).collect());
         let mut schema = Schema::new(Compression::Lz4).founded(of(4));
         let mut map = of(4);

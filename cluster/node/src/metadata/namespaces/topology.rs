@@ -124,22 +124,15 @@ impl Schema {
 
 #[cfg(test)]
 mod tests {
+    use annulus_cluster::NodeInfo;
     use annulus_cluster::rebalance::ClusterMap;
-    use annulus_cluster::{NodeId, NodeInfo, Weight};
 
     use super::*;
     use crate::metadata::compression::Compression;
 
     #[test]
     fn settings_require_finalize_and_are_stored() {
-        let info = |id| NodeInfo {
-            id: NodeId(id),
-            peer: format!("n{id}:1"),
-            client: String::new(),
-            dc: format!("dc{}", id % 2),
-            rack: "rack".into(),
-            weight: Weight::ONE,
-        };
+        let info = |id| NodeInfo { dc: format!("dc{}", id % 2), ..crate::metadata::test_node(id) };
         let map = ClusterMap::found(7, 1, 6, (1..=3).map(info).collect());
         let mut schema = Schema::new(Compression::Lz4).founded(map);
         let change = |dc: &str| TopologyChange {

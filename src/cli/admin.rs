@@ -13,8 +13,8 @@ use annulus_cluster::NodeId;
 use annulus_cluster::map::{MemberState, PLACEMENT_VERSION, Refused};
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_node::commands::{
-    AdminRequest, ClusterStatus, Named, NodeRow, RepairQuery, RepairReply, Replica, RingQuery,
-    RingReport, SnapshotRow, check_snapshot_name,
+    AdminRequest, ClusterStatus, Named, NodeRow, NodeState, RepairQuery, RepairReply, Replica,
+    RingQuery, RingReport, SnapshotRow, check_snapshot_name,
 };
 use annulus_node::metadata::member_commands::{MemberArgs, Rebalanced, WeightArgs};
 use annulus_node::metadata::members::weight_of;
@@ -440,7 +440,7 @@ pub(super) fn finalize(arguments: StatusArguments) -> Outcome {
 /// Each release that nodes report, with those nodes.
 fn releases_of(rows: &[NodeRow]) -> Vec<String> {
     let mut nodes = BTreeMap::<&str, Vec<u32>>::new();
-    for row in rows.iter().filter(|row| row.state != "replaced") {
+    for row in rows.iter().filter(|row| row.state() != NodeState::Replaced) {
         if let Some(version) = &row.version {
             nodes.entry(version).or_default().push(row.id);
         }
@@ -502,8 +502,10 @@ pub(super) fn repair(arguments: RepairArguments) -> Outcome {
         true => failure,
         false => failure.after_change(),
     })?;
-    let absent =
-        status.nodes.iter().filter(|row| ["down", "unreachable"].contains(&row.state.as_str()));
+    let absent = status
+        .nodes
+        .iter()
+        .filter(|row| matches!(row.state(), NodeState::Down | NodeState::Unreachable));
     let absent: Vec<u32> = absent.map(|row| row.id).collect();
     if !absent.is_empty() {
         return Err(Failure::negative(format!(

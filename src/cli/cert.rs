@@ -6,7 +6,7 @@
 use std::io::Write as _;
 
 use annulus_net::hex;
-use annulus_node::commands::{AdminRequest, CertRotate, NodeRow, StatusReply};
+use annulus_node::commands::{AdminRequest, CertRotate, NodeRow, NodeState, StatusReply};
 use annulus_node::metadata::upgrade::USERS_LEVEL;
 use serde_json::Value;
 
@@ -104,7 +104,7 @@ fn warnings(revoke: bool, previous: Option<&str>, nodes: &[NodeRow]) -> Vec<Stri
         )),
         (false, None) => {}
     }
-    for node in nodes.iter().filter(|node| node.state != "replaced") {
+    for node in nodes.iter().filter(|node| node.state() != NodeState::Replaced) {
         // Only a node that has replied reports its size.
         let effect = match (node.bytes.is_some(), revoke) {
             (false, true) => {
@@ -116,7 +116,7 @@ fn warnings(revoke: bool, previous: Option<&str>, nodes: &[NodeRow]) -> Vec<Stri
                  start it first"
             }
             (false, false) => "does not respond; start it before the next rotation",
-            (true, true) if node.state == "joining" => {
+            (true, true) if node.state() == NodeState::Joining => {
                 "is joining and will receive the new secret; stop it first if you did not invite it"
             }
             (true, false) if node.level.is_some_and(|level| level <= USERS_LEVEL) => {

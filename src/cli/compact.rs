@@ -6,7 +6,9 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use annulus_net::client::{BlockingClient, Login};
-use annulus_node::commands::{AdminRequest, CompactReply, CompactRequest, NodeRow, StatusReply};
+use annulus_node::commands::{
+    AdminRequest, CompactReply, CompactRequest, NodeRow, NodeState, StatusReply,
+};
 use annulus_node::units::Size;
 use serde_json::json;
 
@@ -34,7 +36,7 @@ struct Job {
 
 impl Job {
     fn new(node: &NodeRow, server: &Server) -> Job {
-        let address = node.address.clone().filter(|_| node.state != "down");
+        let address = node.address.clone().filter(|_| node.state() != NodeState::Down);
         let server = address.map(|address| Server { addr: vec![address], ..server.clone() });
         let mut reply = CompactReply::default();
         reply.node = node.id;

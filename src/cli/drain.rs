@@ -9,7 +9,7 @@ use std::io::{ErrorKind, Read as _};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
 use std::time::{Duration, Instant};
 
-use annulus_node::commands::{AdminRequest, ClusterStatus};
+use annulus_node::commands::{AdminRequest, ClusterStatus, NodeState};
 use annulus_node::metadata::member_commands::{Drain, MemberArgs};
 use annulus_node::units::Span;
 use serde_json::{Value, json};
@@ -44,7 +44,9 @@ pub(super) fn run(arguments: DrainArguments) -> Outcome {
     }
     let watched = exit_address(&status, node);
     // The ports of a frozen process still accept connections.
-    if watched.is_none() && status.nodes.iter().any(|row| row.id == node && row.state == "down") {
+    if watched.is_none()
+        && status.nodes.iter().any(|row| row.id == node && row.state() == NodeState::Down)
+    {
         let done = format!("node {node} is already down; it will not be replaced for {time}");
         return report(&server, &reply, &done);
     }
@@ -139,9 +141,10 @@ pub(super) fn announce(
         let before = status(server)?;
         let (blocker, may_pass) = match check(&before, node) {
             // The obstacle of a later attempt may be a drain that is about to be withdrawn.
-            Some(blocker) => {
-                (blocker, attempts > 1 || before.nodes.iter().any(|it| it.state == "slow"))
-            }
+            Some(blocker) => (
+                blocker,
+                attempts > 1 || before.nodes.iter().any(|it| it.state() == NodeState::Slow),
+            ),
             None => {
                 let reply = remote::command(server, &AdminRequest::MembersDrain(drain))?;
                 let was_drained = before.details.get(&node).is_some_and(|it| it.is_drained);
@@ -177,7 +180,7 @@ pub(super) fn stop_blocker(status: &ClusterStatus, node: u32) -> Option<String> 
     if status.health.is_some() {
         return status.details.get(&node)?.stop_blocker.clone();
     }
-    let other = status.nodes.iter().find(|row| row.id != node && row.state != "up")?;
+    let other = status.nodes.iter().find(|row| row.id != node && row.state() != NodeState::Up)?;
     Some(format!("node {} is {}", other.id, other.state))
 }
 

@@ -7,7 +7,7 @@
 
 use std::cell::Cell;
 
-use annulus_node::commands::ClusterStatus;
+use annulus_node::commands::{ClusterStatus, NodeState};
 
 use crate::cli::Failure;
 use crate::cli::arguments::Server;
@@ -29,7 +29,7 @@ pub(super) fn wait(server: &Server, node: u32) -> Result<(), Failure> {
     let (handover, up_checks) = (Cell::new(Handover::Running { down_checks: 0 }), Cell::new(0));
     wait_until(server, |status| {
         handover.set(handover.get().after(status, node));
-        let is_up = status.nodes.iter().any(|row| row.id == node && row.state == "up");
+        let is_up = status.nodes.iter().any(|row| row.id == node && row.state() == NodeState::Up);
         up_checks.set(if is_up && status.is_settled() { up_checks.get() + 1 } else { 0 });
         !matches!(handover.get(), Handover::Running { .. }) || up_checks.get() >= UP_CHECKS_MIN
     })
@@ -71,8 +71,8 @@ impl Handover {
             return Handover::Forced;
         }
         match status.nodes.iter().find(|row| row.id == node) {
-            Some(row) if row.state == "replaced" => Handover::Forced,
-            Some(row) if row.state == "down" && row.partitions > 0 => {
+            Some(row) if row.state() == NodeState::Replaced => Handover::Forced,
+            Some(row) if row.state() == NodeState::Down && row.partitions > 0 => {
                 Handover::Running { down_checks: down_checks.saturating_add(1) }
             }
             Some(_) => Handover::Running { down_checks: 0 },

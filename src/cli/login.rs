@@ -16,7 +16,7 @@ use annulus_net::address;
 use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
 use annulus_net::client::BlockingClient;
 use annulus_net::login::Login;
-use annulus_node::commands::{AdminRequest, StatusReply};
+use annulus_node::commands::{AdminRequest, NodeState, StatusReply};
 use annulus_node::metadata::authority::Authority;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metadata::users::operators;
@@ -152,7 +152,7 @@ fn check_membership(dir: &Path, client: &BlockingClient) -> Result<(), Failure> 
     let status = client.admin(AdminRequest::Status.name(), "{}", Some(STATUS_TIMEOUT)).ok();
     let status = status.and_then(|json| remote::parse::<StatusReply>(&json).ok());
     let (Some(node), Some(status)) = (node_of(dir), status) else { return Ok(()) };
-    match status.nodes.iter().any(|row| row.id == node && row.state != "replaced") {
+    match status.nodes.iter().any(|row| row.id == node && row.state() != NodeState::Replaced) {
         true => Ok(()),
         false => Err(removed(dir, node)),
     }

@@ -3,7 +3,7 @@
 //! Invariant: `replace --with` removes nothing before the new node is a member. A join cannot finish while a node is
 //! down, so a node that had finished joining before the command is not the replacement.
 
-use annulus_node::commands::{AdminRequest, ClusterStatus, NodeRow};
+use annulus_node::commands::{AdminRequest, ClusterStatus, NodeRow, NodeState};
 use annulus_node::metadata::member_commands::MemberArgs;
 
 use crate::cli::arguments::{DecommissionArguments, ReplaceArguments};
@@ -40,12 +40,15 @@ pub(super) fn replace(ReplaceArguments { with, member }: ReplaceArguments) -> Ou
 
 /// Whether the node has joined in place of the node `lost`. `before` are the nodes when the command began.
 fn is_new(row: &NodeRow, lost: u32, before: &[NodeRow]) -> bool {
-    let state_before = |id| before.iter().find(|it| it.id == id).map(|it| it.state.as_str());
+    let state_before = |id| before.iter().find(|it| it.id == id).map(|it| it.state());
     match state_before(lost) {
         _ if row.id == lost => false,
         // The removal has begun earlier, so the join may have finished.
-        None | Some("replaced") => row.id > lost,
-        Some(_) => row.state == "joining" || state_before(row.id).is_none_or(|it| it == "joining"),
+        None | Some(NodeState::Replaced) => row.id > lost,
+        Some(_) => {
+            row.state() == NodeState::Joining
+                || state_before(row.id).is_none_or(|it| it == NodeState::Joining)
+        }
     }
 }
 
@@ -53,7 +56,8 @@ fn is_new(row: &NodeRow, lost: u32, before: &[NodeRow]) -> bool {
 fn is_running_at(row: &NodeRow, host: &str) -> bool {
     let is_at =
         |address: &str| address == host || address.rsplit_once(':').is_some_and(|it| it.0 == host);
-    ["joining", "up"].contains(&row.state.as_str()) && row.address.as_deref().is_some_and(is_at)
+    matches!(row.state(), NodeState::Joining | NodeState::Up)
+        && row.address.as_deref().is_some_and(is_at)
 }
 
 #[cfg(test)]

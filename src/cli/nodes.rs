@@ -1,7 +1,7 @@
 //! All nodes of a cluster, one by one, for commands that add up what each of them knows.
 
 use annulus_net::client::{BlockingClient, Login};
-use annulus_node::commands::{AdminRequest, ClusterStatus, StatusReply};
+use annulus_node::commands::{AdminRequest, ClusterStatus, NodeState, StatusReply};
 
 use crate::cli::arguments::Server;
 use crate::cli::remote::{TIMEOUT_LONG, command_by, connect_as, logged_in};
@@ -60,7 +60,7 @@ impl Nodes {
         request: impl Fn(&BlockingClient) -> Result<T, Failure>,
     ) -> Vec<(u32, T)> {
         let mut answers = Vec::new();
-        for node in status.nodes.iter().filter(|node| node.state != "down") {
+        for node in status.nodes.iter().filter(|node| node.state() != NodeState::Down) {
             let Some(address) = &node.address else { continue };
             if !self.clients.iter().any(|(known, _)| known == address) {
                 let server = Server { addr: vec![address.clone()], ..self.server.clone() };

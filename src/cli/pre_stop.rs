@@ -14,7 +14,7 @@ mod stateful_set;
 
 use std::time::{Duration, Instant};
 
-use annulus_node::commands::{AdminRequest, ClusterStatus};
+use annulus_node::commands::{AdminRequest, ClusterStatus, NodeState};
 use annulus_node::metadata::member_commands::MemberArgs;
 use serde_json::Value;
 
@@ -111,7 +111,7 @@ fn leave(arguments: &PreStopArguments, node: u32, position: Option<u64>) -> Outc
         ));
         return announce(arguments, node);
     }
-    if status.nodes.iter().any(|row| row.id == node && row.state != "leaving") {
+    if status.nodes.iter().any(|row| row.id == node && row.state() != NodeState::Leaving) {
         remote::command::<Value>(server, &AdminRequest::MembersLeave(MemberArgs { node }))?;
     }
     // A stop during the move would leave a dead member, so only the pod's grace period limits this wait.
@@ -135,7 +135,7 @@ fn wait_for_handovers(
     mut status: ClusterStatus,
     replicas: u64,
 ) -> Result<(), Failure> {
-    while status.nodes.iter().any(|row| row.state == "leaving") {
+    while status.nodes.iter().any(|row| row.state() == NodeState::Leaving) {
         pause(PAUSE);
         status = remote::command(&arguments.server, &AdminRequest::Status)?;
     }
@@ -146,17 +146,19 @@ fn wait_for_handovers(
 }
 
 fn running_nodes(status: &ClusterStatus) -> u64 {
-    status.nodes.iter().filter(|row| !["down", "replaced"].contains(&row.state.as_str())).count()
-        as u64
+    status
+        .nodes
+        .iter()
+        .filter(|row| !matches!(row.state(), NodeState::Down | NodeState::Replaced))
+        .count() as u64
 }
 
 /// Whether the node reaches no other node. Its stop then takes no quorum away.
 fn is_cut_off(arguments: &PreStopArguments, node: u32) -> bool {
     remote::command::<ClusterStatus>(&arguments.server, &AdminRequest::Status).is_ok_and(|status| {
-        status
-            .nodes
-            .iter()
-            .all(|row| row.id == node || ["down", "unreachable"].contains(&row.state.as_str()))
+        status.nodes.iter().all(|row| {
+            row.id == node || matches!(row.state(), NodeState::Down | NodeState::Unreachable)
+        })
     })
 }
 

@@ -6,7 +6,7 @@ use std::cell::Cell;
 use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
-use annulus_node::commands::{AdminRequest, ClusterStatus, MovesRow, NodeRow};
+use annulus_node::commands::{AdminRequest, ClusterStatus, MovesRow, NodeRow, NodeState};
 use annulus_node::health::{Fault, Faults};
 use annulus_node::units::Size;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -98,7 +98,7 @@ fn awaits_first_link(row: &NodeRow, waited: Duration) -> bool {
 fn may_be_connecting(row: &NodeRow, waited: Duration) -> bool {
     waited < CONNECT_TIME
         && row.gossip.as_deref() == Some("alive")
-        && ["down", "starting", "unreachable"].contains(&row.state.as_str())
+        && matches!(row.state(), NodeState::Down | NodeState::Starting | NodeState::Unreachable)
 }
 
 /// Whether all replicas have the writes that are older than `age`. That is unknown while a node is down or impaired.
@@ -115,7 +115,7 @@ fn has_caught_up(status: &ClusterStatus, age: Duration) -> bool {
 /// Whether nodes are fetching the writes that their disks had refused, and nothing else is wrong.
 fn is_only_behind(status: &ClusterStatus) -> bool {
     let faults = status.details.values().fold(Faults::default(), |all, it| all | it.faults);
-    faults.iter().eq([Fault::Behind]) && status.nodes.iter().all(|row| row.state == "up")
+    faults.iter().eq([Fault::Behind]) && status.nodes.iter().all(|row| row.state() == NodeState::Up)
 }
 
 /// Returns when `is_done` holds for the status of the cluster.

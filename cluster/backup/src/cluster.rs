@@ -10,6 +10,7 @@ use annulus_net::client::{Client, Error};
 use annulus_net::wire::Status;
 use annulus_node::commands::{
     AdminCommand, BackupDetails, ClusterStatus, Command, JournalRequest, JournalStep, NodeRow,
+    NodeState,
 };
 use annulus_node::health::Outage;
 use annulus_node::metadata::upgrade::LEVELS;
@@ -138,13 +139,14 @@ impl ClusterInfo {
 /// the target does not move the archive and its leases.
 fn choose_scheduler(nodes: &[NodeRow], backups: &BTreeMap<u32, BackupDetails>) -> Option<u32> {
     // A node of an earlier release reports no options, and considers only IDs.
-    let are_all_known = nodes.iter().all(|row| row.state != "up" || backups.contains_key(&row.id));
+    let are_all_known =
+        nodes.iter().all(|row| row.state() != NodeState::Up || backups.contains_key(&row.id));
     let lacks = |it: &BackupDetails| [it.newest_us.is_none(), !it.has_archive, !it.has_users];
-    let rank = |row: &NodeRow| match &*row.state {
-        "up" if are_all_known => (0, lacks(&backups[&row.id])),
-        "up" => (0, [false; 3]),
+    let rank = |row: &NodeRow| match row.state() {
+        NodeState::Up if are_all_known => (0, lacks(&backups[&row.id])),
+        NodeState::Up => (0, [false; 3]),
         // A new node has not reached all others yet, so it acts only if none of them can have a target.
-        "joining" | "leaving" => (2, [false; 3]),
+        NodeState::Joining | NodeState::Leaving => (2, [false; 3]),
         _ => (1, [false; 3]),
     };
     let candidates =

@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use annulus_node::commands::{
-    AdminCommand, ClusterStatus, Command, LoadOrder, LoadPlan, LoadRequest, LoadStep,
+    AdminCommand, ClusterStatus, Command, LoadOrder, LoadPlan, LoadRequest, LoadStep, NodeState,
 };
 use annulus_node::metadata::namespaces::Mode;
 use futures_util::future::{Either, join_all, select};
@@ -55,7 +55,7 @@ impl<'a> Loaders<'a> {
         let status = send_command(loading.client, &Command::Status, REPLY_TIMEOUT).await;
         let status: ClusterStatus = status.ok()?;
         let has_target = |id| Some(status.details.get(id)?.backup.as_ref()?.target.is_some());
-        let rows = status.nodes.iter().filter(|it| it.state == "up");
+        let rows = status.nodes.iter().filter(|it| it.state() == NodeState::Up);
         let rows = rows.filter(|it| has_target(&it.id) == Some(true));
         rows.clone().nth(NODES_MIN - 1)?;
         // A load keeps temporary files in the data directory.

@@ -9,7 +9,8 @@ use std::time::Duration;
 use annulus_net::client::{Client, Error};
 use annulus_net::wire::Status;
 use annulus_node::commands::{
-    AdminCommand, ClusterStatus, Command, JournalRequest, JournalStep, NodeRow, StatusReply,
+    AdminCommand, ClusterStatus, Command, JournalRequest, JournalStep, NodeRow, NodeState,
+    StatusReply,
 };
 use annulus_node::health::Fault;
 use futures_util::future::join_all;
@@ -136,7 +137,7 @@ impl DiskFaults {
 impl Node {
     /// Connects to a node of the status. A node that is down gets little time.
     pub(super) async fn of_row(connector: &Connector, row: NodeRow) -> Option<Node> {
-        let timeout = if row.state == "down" { DOWN_TIMEOUT } else { REPLY_TIMEOUT };
+        let timeout = if row.state() == NodeState::Down { DOWN_TIMEOUT } else { REPLY_TIMEOUT };
         let connecting = Node::connect(connector, row.id, row.address);
         tokio::time::timeout(timeout, connecting).await.ok()?.ok()
     }

@@ -68,7 +68,7 @@ pub use crate::commands::slow::{
     SilentNode, SlowLog, SlowQuery, SlowReply, SlowRequest, Stall, TailVerdict,
 };
 pub use crate::commands::status::{
-    MemberInfo, MemberStatus, MovesRow, NodeRow, Placement, StatusReply,
+    MemberInfo, MemberStatus, MovesRow, NodeRow, NodeState, Placement, StatusReply,
 };
 #[doc(hidden)]
 pub use crate::commands::upload::{FileTransfer, TransferAction, UploadRequest, UploadStep};

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::commands::feed::stalled_feeds;
 use crate::commands::quota::reached_quotas;
 use crate::commands::recovery::{ADD_NODE, Membership};
-use crate::commands::{ClusterStatus, NodeDetails, NodeRow, StatusReply};
+use crate::commands::{ClusterStatus, NodeDetails, NodeRow, NodeState, StatusReply};
 use crate::health::Fault;
 use crate::metrics::NodeSnapshot;
 use crate::units::{Size, off_by};
@@ -119,24 +119,24 @@ fn of_node(
             "keep the other nodes running meanwhile, or the archive may have a gap",
         ));
     }
-    match node.state.as_str() {
-        "up" if is_drained => found.push(Attention::new(
+    match node.state() {
+        NodeState::Up if is_drained => found.push(Attention::new(
             format!("node {id} is drained, but still running"),
             format!("restart it, or cancel the downtime: annulus drain {id} --cancel"),
         )),
-        "down" | "unreachable" if is_drained => found.push(Attention::new(
+        NodeState::Down | NodeState::Unreachable if is_drained => found.push(Attention::new(
             format!("node {id} is drained"),
             "start it when the maintenance is done",
         )),
-        "slow" => found.push(Attention::new(
+        NodeState::Slow => found.push(Attention::new(
             format!("node {id} did not report its status within 1 s"),
             "check its load and its log",
         )),
-        "down" => found.push(Attention::new(
+        NodeState::Down => found.push(Attention::new(
             format!("node {id} is down"),
             remedy_for_down(node).unwrap_or_else(|| earlier_remedy(node)),
         )),
-        "unreachable" => found.push(Attention::new(
+        NodeState::Unreachable => found.push(Attention::new(
             format!("node {id} cannot be reached from this node, but another node reaches it"),
             "check the network between the two nodes",
         )),

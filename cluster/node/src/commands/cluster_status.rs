@@ -8,7 +8,7 @@ use std::ops::Deref;
 use serde::{Deserialize, Serialize};
 
 use crate::commands::recovery::Membership;
-use crate::commands::{MemberInfo, MemberStatus, MovesRow, NodeRow, StatusReply};
+use crate::commands::{MemberInfo, MemberStatus, MovesRow, NodeRow, NodeState, StatusReply};
 use crate::health::{Assessment, ClusterHealth, Fault, Faults, NodeCondition, Reach};
 
 /// The reply of `status`, with the details of each node.
@@ -139,7 +139,7 @@ struct DetailedRow {
 
 fn display_state<'a>(row: &'a NodeRow, details: Option<&NodeDetails>) -> &'a str {
     match details {
-        Some(details) if details.is_drained && row.state != "replaced" => "drained",
+        Some(details) if details.is_drained && row.state() != NodeState::Replaced => "drained",
         Some(details) if details.faults.contains(Fault::ShardStalled) => "stalled",
         _ => &row.state,
     }
@@ -232,7 +232,7 @@ impl ClusterStatus {
                     .with(Fault::DiskFull, matches!(level, "refuse" | "reserve"))
                     .with(Fault::ClockWrong, row.clock_off_us.is_some_and(|off| off != 0));
                 condition.faults = details.faults.confined_like(condition.faults);
-            } else if condition.reach == Reach::Slow && row.state != "starting" {
+            } else if condition.reach == Reach::Slow && row.state() != NodeState::Starting {
                 (row.state, details.faults) = ("slow".to_owned(), condition.faults);
             }
         }

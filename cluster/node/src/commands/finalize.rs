@@ -2,7 +2,7 @@
 //!
 //! Invariant: the level is raised only to one that every member supports.
 
-use crate::commands::NodeRow;
+use crate::commands::{NodeRow, NodeState};
 use crate::metadata::upgrade::LEVELS;
 
 /// The level that all members support, from their status rows.
@@ -10,7 +10,7 @@ use crate::metadata::upgrade::LEVELS;
 /// # Errors
 /// Which member prevents the upgrade, and what to do.
 pub fn agree(members: &[NodeRow]) -> Result<u16, String> {
-    let members = || members.iter().filter(|row| row.state != "replaced");
+    let members = || members.iter().filter(|row| row.state() != NodeState::Replaced);
     let name = |row: &NodeRow| {
         let address = row.address.as_deref().unwrap_or("address unknown");
         format!("member {} ({address})", row.id)

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::commands::change::SchemaChange;
 pub use crate::commands::loss::MAY_REVERT;
-use crate::commands::{ClusterStatus, NodeRow, NsOutcome, loss};
+use crate::commands::{ClusterStatus, NodeRow, NodeState, NsOutcome, loss};
 use crate::health::Fault;
 use crate::metadata::member_commands::Join;
 use crate::metadata::namespaces::{
@@ -227,7 +227,7 @@ impl ClusterStatus {
 
     /// Whether no node that has replied is connected to this one.
     pub(crate) fn is_down(&self, node: u32) -> bool {
-        self.nodes.iter().any(|row| row.id == node && row.state == "down")
+        self.nodes.iter().any(|row| row.id == node && row.state() == NodeState::Down)
     }
 
     /// The nodes that started with an empty data directory and have not caught up.
@@ -264,7 +264,7 @@ impl ClusterStatus {
 
     /// The nodes that are down and not being removed yet.
     fn lost(&self, membership: &Membership) -> Vec<u32> {
-        let down = self.nodes.iter().filter(|row| row.state == "down").map(|row| row.id);
+        let down = self.nodes.iter().filter(|row| row.state() == NodeState::Down).map(|row| row.id);
         down.filter(|node| !membership.replaced.contains(node)).collect()
     }
 
@@ -304,8 +304,9 @@ impl ClusterStatus {
         if membership.replaced.contains(&id) {
             return Some("it is being removed; wait for that: annulus status --wait".to_owned());
         }
-        let stays =
-            |row: &&NodeRow| row.state != "leaving" && !membership.replaced.contains(&row.id);
+        let stays = |row: &&NodeRow| {
+            row.state() != NodeState::Leaving && !membership.replaced.contains(&row.id)
+        };
         let staying = || self.nodes.iter().filter(stays);
         let is_last_in_dc = membership.data_centres.contains(&node.dc)
             && staying().filter(|row| row.dc == node.dc).count() == 1;
@@ -363,14 +364,15 @@ impl Recover {
         if let Some(node) = lost.iter().find(|it| must_be_listed && !self.nodes.contains(it)) {
             return Err(RecoveryError::Unlisted(*node, list(&lost)));
         }
-        let is_cut_off = |row: &&NodeRow| ["unreachable", "starting"].contains(&row.state.as_str());
+        let is_cut_off =
+            |row: &&NodeRow| matches!(row.state(), NodeState::Unreachable | NodeState::Starting);
         if let Some(row) = status.nodes.iter().find(is_cut_off) {
             return Err(RecoveryError::Unreachable(row.id));
         }
-        if let Some(row) = status.nodes.iter().find(|row| row.state == "slow") {
+        if let Some(row) = status.nodes.iter().find(|row| row.state() == NodeState::Slow) {
             return Err(RecoveryError::Slow(row.id));
         }
-        let has_down = status.nodes.iter().any(|row| row.state == "down");
+        let has_down = status.nodes.iter().any(|row| row.state() == NodeState::Down);
         let method = match has_down && !status.can_change_metadata(&membership) {
             true => Method::Force,
             false => Method::Register,

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use annulus_cluster::membership::{MemberView, Status};
 use annulus_cluster::rebalance::progress::Progress;
 use annulus_engine::model::Instant;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::value};
 use serde_json::json;
 
 use crate::metrics::NodeSnapshot;
@@ -72,6 +72,33 @@ pub struct NodeRow {
     /// Free bytes of its disk.
     #[serde(default)]
     pub disk_free_bytes: Option<u64>,
+}
+
+/// The values of the field `state` of a [`NodeRow`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the field describes them")]
+pub enum NodeState {
+    Up,
+    Draining,
+    Joining,
+    Leaving,
+    Replaced,
+    Unreachable,
+    Down,
+    Starting,
+    Slow,
+    Unknown,
+}
+
+impl NodeRow {
+    /// The field `state`, which is `Unknown` if only a later release defines it.
+    #[must_use]
+    pub fn state(&self) -> NodeState {
+        let name = value::StrDeserializer::<value::Error>::new(&self.state);
+        NodeState::deserialize(name).unwrap_or(NodeState::Unknown)
+    }
 }
 
 /// The reply of `status`.
@@ -235,8 +262,8 @@ impl StatusReply {
     /// Whether no partition moves, and no node joins or leaves.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        let is_changing =
-            |row: &NodeRow| ["joining", "leaving", "replaced"].contains(&row.state.as_str());
+        use NodeState::{Joining, Leaving, Replaced};
+        let is_changing = |row: &NodeRow| matches!(row.state(), Joining | Leaving | Replaced);
         self.moves.partitions_left == 0 && !self.nodes.iter().any(is_changing)
     }
 
@@ -315,11 +342,11 @@ mod tests {
                 scale_wanted: 0,
                 level: 1,
             };
-            reply.with_members(&[member], &[]).nodes[0].state.clone()
+            reply.with_members(&[member], &[]).nodes[0].state()
         };
         assert_eq!(
             [state(None, 3), state(None, 0), state(Some(1), 3)],
-            ["starting", "down", "down"]
+            [NodeState::Starting, NodeState::Down, NodeState::Down]
         );
     }
 }

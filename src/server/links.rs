@@ -38,7 +38,7 @@ use annulus_net::peer_connection::{LocalPeerInfo, PeerTarget};
 use annulus_net::wire::boots::{BOOTS_MAX, Boot, BootInfo, BootList};
 use annulus_net::wire::frame::FRAME_BODY_MAX;
 use annulus_net::wire::peer::PeerRefusal;
-use annulus_node::lifecycle::Remembered;
+use annulus_node::internal::Remembered;
 
 use crate::links::candidates::Candidates;
 use crate::links::delay::Delay;

@@ -92,7 +92,7 @@ impl NodeIdentity {
     }
 }
 
-pub(crate) use annulus_node::lifecycle::Phase as State;
+pub(crate) use annulus_node::internal::Phase as State;
 
 /// What shards send to each other.
 pub(crate) enum ShardMessage {

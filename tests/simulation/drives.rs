@@ -3,7 +3,7 @@
 
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::status::Status;
-use annulus_node::lifecycle::LossRule;
+use annulus_node::internal::LossRule;
 use annulus_tests::calls::{PlannedCall, Verb};
 use annulus_tests::cluster::{
     ClusterOptions, DriveEvent, DriveStats, FeedOptions, LWW, SimCluster,

@@ -31,7 +31,8 @@ mod event_loop;
 mod frontend;
 pub mod health;
 #[doc(hidden)]
-pub mod lifecycle;
+pub mod internal;
+mod lifecycle;
 pub mod metadata;
 pub mod metrics;
 mod replication;

@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock, RwLock};
 use annulus_cluster::NodeId;
 use annulus_net::peer_connection::LocalPeerInfo;
 use annulus_net::wire::boots::{Boot, BootInfo};
-use annulus_node::lifecycle::Replacement;
+use annulus_node::internal::Replacement;
 
 use crate::boots::SharedBoots;
 use crate::error::NodeError;

@@ -10,7 +10,7 @@ use std::path::Path;
 use annulus_backup::mounts::{Mount, mount_of};
 use annulus_config::durable;
 use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
-use annulus_node::lifecycle::Lineage;
+use annulus_node::internal::Lineage;
 use serde::{Deserialize, Serialize};
 
 pub(crate) const FILE_NAME: &str = annulus_config::internal::DRIVE_TABLE_NAME;

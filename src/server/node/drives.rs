@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_engine::compaction::SharedSpace;
 use annulus_node::health::Fault;
-use annulus_node::lifecycle::DriveObservation;
+use annulus_node::internal::DriveObservation;
 use annulus_node::metrics::{DiskLevel, DriveStatus};
 
 use crate::layout::dir_name;

@@ -11,7 +11,7 @@ use annulus_engine::log::LogStats;
 use annulus_engine::model::Instant;
 use annulus_engine::shard::{BackgroundTask, Closing, ClosingStage};
 use annulus_node::health::{Fault, Faults};
-use annulus_node::lifecycle::ShardObservation;
+use annulus_node::internal::ShardObservation;
 use annulus_node::metrics::{DiskLevel, RowCacheMetrics, TimingMetrics};
 
 /// Shortest time between two updates, in nanoseconds.

@@ -13,7 +13,7 @@ use annulus_cluster::Topology;
 use annulus_node::health::{
     Assessment, Fault, Faults, HealthState, NodeCondition, Reach, Traffic, assess,
 };
-use annulus_node::lifecycle::{ClusterObservation, Observation, Readiness, Unready, Waits};
+use annulus_node::internal::{ClusterObservation, Observation, Readiness, Unready, Waits};
 use annulus_node::metadata::member_commands::Planned;
 use annulus_node::metadata::namespaces::Schema;
 

@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use annulus_config::durable;
-use annulus_node::lifecycle::Stage;
+use annulus_node::internal::Stage;
 
 use crate::error::NodeError;
 use crate::node::Node;

@@ -20,7 +20,7 @@ use annulus_engine::model::causality::ContextSecret;
 use annulus_engine::model::limits::MEMBER_SEQUENCE_MIN;
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::boots::Boot;
-use annulus_node::lifecycle::Stage;
+use annulus_node::internal::Stage;
 use annulus_node::metadata::acceptor::Registers;
 use annulus_node::metadata::members::new_address;
 use annulus_node::metadata::namespaces::Schema;

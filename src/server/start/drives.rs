@@ -29,7 +29,7 @@ use annulus_engine::disk::Disk;
 use annulus_engine::driver::RingDisk;
 use annulus_engine::identity::{self, Identity};
 use annulus_engine::model::WallMicros;
-use annulus_node::lifecycle::{Lineage, Stage};
+use annulus_node::internal::{Lineage, Stage};
 use annulus_node::units::Size;
 use annulus_tuning::numa::Numa;
 

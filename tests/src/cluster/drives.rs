@@ -9,7 +9,7 @@ use std::rc::Rc;
 use annulus_engine::model::WallMicros;
 use annulus_engine::sim::{Fault, Op, Rule, SimDisk};
 use annulus_node::health::Fault::{MajorityLost, ReplicasLost};
-use annulus_node::lifecycle::{Lineage, Provenance, ShardDirectory, Stage};
+use annulus_node::internal::{Lineage, Provenance, ShardDirectory, Stage};
 
 use super::host::Host;
 use super::monitor::{Drive, Monitor, NOTE_NANOS};

@@ -30,7 +30,7 @@ use annulus_net::wire::hello::{
     FEATURE_DEADLINE, FEATURE_ITEMS, FEATURE_ONCE, Limits, VERSION, Welcome,
 };
 use annulus_node::health::Faults;
-use annulus_node::lifecycle::{LossRule, ShardDirectory};
+use annulus_node::internal::{LossRule, ShardDirectory};
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metrics::ShardSnapshot;
 use annulus_node::{

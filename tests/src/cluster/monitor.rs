@@ -19,7 +19,7 @@ use annulus_engine::sim::{SimDisk, SimRuntime};
 use annulus_node::commands::{ClusterStatus, NodeDetails, Placement, StatusReply};
 use annulus_node::disk_level;
 use annulus_node::health::{Assessment, DiskSpeed, Fault, Faults, assess};
-use annulus_node::lifecycle::{
+use annulus_node::internal::{
     ClusterObservation, DriveObservation, Observation, Phase, Readiness, Replacement,
     ShardObservation, Waits,
 };

@@ -10,7 +10,7 @@ use annulus_cluster::rebalance::window::BYTES_PER_SHARD;
 use annulus_cluster::{NodeInfo, Weight};
 use annulus_engine::model::NamespaceId;
 use annulus_engine::options::Durability;
-use annulus_node::lifecycle::LossRule;
+use annulus_node::internal::LossRule;
 use annulus_node::metadata::compression::Compression;
 use annulus_node::metadata::namespaces::{
     Level as NamespaceLevel, Mode as NamespaceMode, Schema, Settings,

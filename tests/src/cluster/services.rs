@@ -22,7 +22,7 @@ use annulus_net::wire::status::Status;
 use annulus_node::commands::change::SchemaChange;
 use annulus_node::commands::{Command, NsOutcome};
 use annulus_node::health::Fault;
-use annulus_node::lifecycle::LossRule;
+use annulus_node::internal::LossRule;
 use annulus_node::metadata::acceptor::{self, Registers, state_of};
 use annulus_node::metadata::compression::Compression;
 use annulus_node::metadata::member_commands::Planned;

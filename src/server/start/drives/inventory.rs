@@ -12,7 +12,7 @@ use annulus_config::boots::Boots;
 use annulus_engine::identity::{self, Identity};
 use annulus_engine::recover::LOG_DIR;
 use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
-use annulus_node::lifecycle::{Lineage, Provenance, ShardDirectory, Stage};
+use annulus_node::internal::{Lineage, Provenance, ShardDirectory, Stage};
 
 use crate::error::NodeError;
 use crate::layout::dir_name;

@@ -14,7 +14,7 @@ use annulus_config::boots::Boots;
 use annulus_engine::driver::RingDisk;
 use annulus_engine::identity::Identity;
 use annulus_engine::model::WallMicros;
-use annulus_node::lifecycle::{Lineage, Stage};
+use annulus_node::internal::{Lineage, Stage};
 use annulus_node::metadata::namespaces::Schema;
 
 use crate::error::NodeError;

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use annulus_config::boots::Boots;
-use annulus_node::lifecycle::Provenance;
+use annulus_node::internal::Provenance;
 
 use crate::error::NodeError;
 use crate::node::exclusion::{self, Exclusion};

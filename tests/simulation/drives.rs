@@ -145,3 +145,27 @@ fn old_hints_bring_no_deleted_key_back() {
         }
     }
 }
+
+/// The empty shard and the other replicas waited for each other, and no node reported a fault.
+#[test]
+fn drive_lost_before_any_replica_is_complete_can_be_recovered() {
+    let mut cluster = SimCluster::new(&with_drives(3));
+    (0..2).for_each(|node| cluster.start(node));
+    cluster.drive(SECOND);
+    cluster.strike_drive(1, 1, DriveEvent::Replace);
+    (1..3).for_each(|node| cluster.start(node));
+    cluster.heal();
+    cluster.drive(15 * SECOND);
+    assert_eq!((cluster.incomplete_nodes(), cluster.drive_stats().accepted_losses), (vec![], 1));
+}
+
+#[test]
+fn node_with_a_frozen_drive_does_not_spin_during_a_handover() {
+    let mut cluster = start(&with_drives(3));
+    cluster.strike_drive(1, 0, DriveEvent::Freeze(7 * SECOND));
+    write(&mut cluster, 0, 0..KEYS, put(LWW));
+    let before = cluster.turns();
+    cluster.stop(0);
+    cluster.drive(SECOND);
+    assert!(cluster.turns() - before < 50_000, "{}", cluster.turns() - before);
+}

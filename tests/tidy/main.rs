@@ -78,7 +78,7 @@ const NODE: &str = "cluster/node/src/";
 
 /// The modules of the node, lowest layer first. A module may import only those of lower layers.
 const NODE_LAYERS: &[&[&str]] = &[
-    &["durable", "start", "units"],
+    &["durable", "start", "timeouts", "units"],
     &["metadata", "metrics"],
     &["health"],
     &["commands", "lifecycle"],
@@ -86,7 +86,7 @@ const NODE_LAYERS: &[&[&str]] = &[
     &["replication"],
     &["frontend"],
     &["event_loop"],
-    &["compat"],
+    &["compat", "internal"],
 ];
 
 struct Source {

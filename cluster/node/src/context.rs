@@ -83,7 +83,7 @@ use crate::context::reply::failure_of;
 use crate::context::serving::ServingState;
 use crate::context::sizes::Sizes;
 use crate::context::spare::SpareBuffers;
-use crate::context::tasks::{TaskOwner, Tasks};
+use crate::context::tasks::Tasks;
 use crate::context::timing::Timings;
 use crate::context::truncation::Truncations;
 use crate::context::view::{ReplicaStatus, View};
@@ -95,6 +95,14 @@ use crate::metrics::{ShardMetrics, Stage, Usage};
 
 /// Most tasks (disk reads, conditional writes, scans) of one shard at a time.
 pub(crate) const TASKS_MAX: usize = 4096;
+
+/// Whom a task serves. A shard that stops finishes only the work of its own clients.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum TaskOwner {
+    Client,
+    /// A request of another node, or anti-entropy.
+    Peer,
+}
 
 /// What clients do and have stored, and the limits on both.
 pub(crate) struct Watched {

@@ -32,6 +32,7 @@ mod frontend;
 pub mod health;
 #[doc(hidden)]
 pub mod internal;
+#[doc(hidden)]
 mod lifecycle;
 pub mod metadata;
 pub mod metrics;

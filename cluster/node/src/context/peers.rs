@@ -17,7 +17,7 @@ use annulus_engine::shard::SpaceLevel;
 use crate::context::Context;
 use crate::health::abilities::{
     self, ANSWERS, Abilities, CAUGHT_UP, FAULTLESS, HAS_SPACE, MAY_RUN, PRESENT, STORES_PROMPTLY,
-    TAKES_FORWARDS, TAKES_REDIS_CHANGES, TRUSTED,
+    TAKES_FORWARDS, TAKES_REDIS_CHANGES, TRUSTED, UNSTALLED,
 };
 use crate::health::{Fault, Faults};
 use crate::timeouts::{FIRST_MESSAGE_NANOS, SPLIT_WAIT_NANOS, STOPPING_NANOS, UNSUPPORTED_NANOS};
@@ -62,7 +62,7 @@ struct Peer {
     /// The abilities that those faults take from the node as a whole.
     lacks: Abilities,
     /// The first linearizable request since its last message. `Health` counts the requests of the other modes.
-    asked_at: Option<Instant>,
+    unanswered_since: Option<Instant>,
     redis_refused_until: Instant,
     /// Until when it is expected to report its split. It counts as unreachable until it does.
     split_due: Option<Instant>,
@@ -138,7 +138,10 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     #[cold]
     fn lacks(&self, node: NodeId, token: Option<Token>) -> Abilities {
         let reported = match (self.network.peers.row(node).map_or(0, |it| it.lacks), token) {
-            (1.., Some(token)) => taken_by(self.reported_faults(node, token)),
+            // A stalled drive fills the request window of its whole node, whose other drives then miss writes too.
+            (lacks @ 1.., Some(token)) if lacks & UNSTALLED == 0 => {
+                taken_by(self.reported_faults(node, token))
+            }
             (lacks, _) => lacks,
         };
         match node == self.network.topology.own() {
@@ -183,7 +186,7 @@ impl PeerTable {
 
     pub(crate) fn note(&mut self, now: Instant, node: NodeId, event: PeerEvent) {
         let peer = self.row_mut(node);
-        peer.asked_at = None;
+        peer.unanswered_since = None;
         match event {
             PeerEvent::LinkUp(count) => {
                 (peer.is_linked, peer.shard_count) = (true, Some(count));
@@ -210,7 +213,7 @@ impl PeerTable {
     #[inline]
     pub(crate) fn note_message(&mut self, node: NodeId) {
         let peer = self.row_mut(node);
-        peer.asked_at = None;
+        peer.unanswered_since = None;
         if !matches!(peer.contact, Contact::Stopping(_)) {
             peer.contact = Contact::Running;
         }
@@ -219,15 +222,17 @@ impl PeerTable {
     /// The node was sent a round of a linearizable key. Forwarded requests do not count, because they may be long polls.
     #[inline]
     pub(crate) fn note_round(&mut self, now: Instant, node: NodeId) {
-        self.row_mut(node).asked_at.get_or_insert(now);
+        self.row_mut(node).unanswered_since.get_or_insert(now);
     }
 
     /// Takes over the faults from gossip. Returns whether that can change which replica coordinates a write.
     pub(crate) fn set_faults(&mut self, faults_of: impl Fn(NodeId) -> Faults) -> bool {
         let (mut changed, mut all) = (0, 0);
         for (node, peer) in &mut self.rows {
-            peer.faults = faults_of(*node);
-            changed |= std::mem::replace(&mut peer.lacks, taken_by(peer.faults)) ^ peer.lacks;
+            let (faults, lacks) = (faults_of(*node), taken_by(faults_of(*node)));
+            // A second drive can fail without changing what the whole node lacks.
+            changed |= abilities::only_if(faults != peer.faults, lacks | peer.lacks);
+            (peer.faults, peer.lacks) = (faults, lacks);
             all |= peer.lacks;
         }
         self.lacks = all;
@@ -292,8 +297,10 @@ impl PeerTable {
         };
         // A round trip to another data centre can take longer than that.
         let is_late = |at| now.nanos_since(at) >= SILENT_NANOS && !health.is_far(node);
-        let is_silent =
-            || health.is_silent(now, node) || peer.and_then(|it| it.asked_at).is_some_and(is_late);
+        let is_silent = || {
+            health.is_silent(now, node)
+                || peer.and_then(|it| it.unanswered_since).is_some_and(is_late)
+        };
         (needed & PRESENT == 0 || health.peer_status(node) != PeerStatus::Down)
             && (needed & TRUSTED == 0 || is_trusted())
             && (needed & ANSWERS == 0 || !is_silent())

@@ -24,11 +24,10 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{SampledItem, ScanRequest};
 
 use self::tally::{CountingRules, Tally};
-use crate::context::Context;
 use crate::context::done::Done;
 use crate::context::groups::{GroupCensus, warn_of_growth};
 use crate::context::quotas::StoredBytes;
-use crate::context::tasks::TaskOwner;
+use crate::context::{Context, TaskOwner};
 use crate::metrics::StoredSize;
 
 /// Records in a full sample.

@@ -20,19 +20,11 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use futures_util::task::AtomicWaker;
 
-use crate::context::TASKS_MAX;
 use crate::context::done::{Done, Reader, Task};
+use crate::context::{TASKS_MAX, TaskOwner};
 
 /// Slots that are kept while no read is in progress.
 const IDLE_SLOTS_MAX: usize = 256;
-
-/// Whom a task serves. A shard that stops finishes only the work of its own clients.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum TaskOwner {
-    Client,
-    /// A request of another node, or anti-entropy.
-    Peer,
-}
 
 /// All tasks of one shard.
 pub(crate) struct Tasks<D: Disk, R: Runtime> {

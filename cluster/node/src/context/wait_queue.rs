@@ -84,12 +84,29 @@ impl Attempt {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LaneId {
     pub(crate) reason: WaitReason,
-    /// A hash of the key's replicas, or the key of a lookup.
-    pub(crate) resource: u64,
+    /// Separates requests whose waits for that reason end at different times.
+    pub(crate) part: u64,
+    /// A hash of the key's replicas.
+    pub(crate) replicas: u64,
     pub(crate) namespace: NamespaceId,
     /// The encoded consistency levels.
     pub(crate) levels: [u8; 3],
     pub(crate) kind: RequestKind,
+    pub(crate) is_conditional: bool,
+}
+
+impl LaneId {
+    /// The same lane, for the present wait of a request.
+    fn for_wait(self, QueuedRequest { attempt, key, .. }: &QueuedRequest) -> LaneId {
+        let reason = attempt.waited.expect("the request waits");
+        let part = match reason {
+            WaitReason::Lookup => key.map_or(0, |(_, token)| token.0),
+            // Its timeout, in steps of 8 ms.
+            WaitReason::Links => attempt.deadline.nanos_since(attempt.arrived) >> 23,
+            _ => 0,
+        };
+        LaneId { reason, part, ..self }
+    }
 }
 
 /// A request that has not begun.
@@ -170,17 +187,31 @@ impl WaitQueue {
         lane: LaneId,
         request: QueuedRequest,
     ) {
-        self.add(budget, lane, &request).push_back(request);
+        self.add(budget, lane.for_wait(&request), &request).push_back(request);
     }
 
-    /// Puts back a request that [`WaitQueue::pop_front`] has just returned.
-    pub(crate) fn push_front(
+    /// Puts back a request that [`WaitQueue::pop_front`] has just returned. Returns whether it still blocks the lane.
+    /// Otherwise it waits for something else now, and moves with the later requests for its key.
+    pub(crate) fn put_back(
         &mut self,
         budget: &MemoryBudget,
         lane: LaneId,
         request: QueuedRequest,
-    ) {
-        self.add(budget, lane, &request).push_front(request);
+    ) -> bool {
+        let (new, key) = (lane.for_wait(&request), request.key);
+        if new == lane {
+            self.add(budget, lane, &request).push_front(request);
+            return true;
+        }
+        let mut later = VecDeque::new();
+        if let Some((current, _)) = key.and_then(|key| self.keys.get_mut(&key)) {
+            let (all, others);
+            (*current, all) = (new, self.lanes.remove(&lane).expect("the key has requests"));
+            (later, others) = all.into_iter().partition(|it| it.key == key);
+            self.lanes.extend((!others.is_empty()).then_some((lane, others)));
+        }
+        self.add(budget, new, &request).extend([request].into_iter().chain(later));
+        false
     }
 
     /// Removes the first request of a lane.

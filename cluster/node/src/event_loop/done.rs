@@ -16,6 +16,7 @@ use crate::context::done::{Done, Reader};
 use crate::context::reply::{
     client_message, context_of, failure_of, with_read_answer, with_record_of,
 };
+use crate::context::wait_queue::WaitReason;
 use crate::context::{Context, sizes};
 use crate::frontend::clients::Clients;
 use crate::metadata::namespaces::Mode;
@@ -120,7 +121,9 @@ impl Done {
                 );
             }
             Done::LookedUp { key, has_record } => {
-                if let Some(delete) = cx.queue.first_of(key) {
+                if let Some(delete) = cx.queue.first_of(key)
+                    && delete.attempt.waited == Some(WaitReason::Lookup)
+                {
                     delete.attempt.has_record = Some(has_record);
                 }
             }

@@ -34,10 +34,9 @@ use crate::context::done::{Done, Reader};
 use crate::context::links::Lane;
 use crate::context::memory::UNCHARGED_VALUE_SIZE;
 use crate::context::reply::failure_of;
-use crate::context::tasks::TaskOwner;
 use crate::context::view::{ReplicaStatus, View};
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
-use crate::context::{Context, TASKS_MAX};
+use crate::context::{Context, TASKS_MAX, TaskOwner};
 use crate::metadata::namespaces::{Mode, Namespace, Schema};
 use crate::replication::replica::hints::{Hints, QuotaFull};
 

@@ -12,10 +12,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use crate::commands::{AdminRequest, SLOW_ROWS_MAX, SlowQuery, SlowReply, SlowRequest};
-use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
-use crate::context::tasks::TaskOwner;
+use crate::context::{Context, TaskOwner};
 use crate::frontend::access::readable_namespaces;
 
 /// The entries that GET returns without a count, as in Redis.

@@ -12,10 +12,9 @@ use annulus_net::wire::status::Status;
 use futures_util::future::{join, join_all};
 
 use crate::commands::{AdminRequest, SilentNode, SlowLog, SlowQuery, SlowReply};
-use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
-use crate::context::tasks::TaskOwner;
+use crate::context::{Context, TaskOwner};
 use crate::replication::Replication;
 use crate::replication::commands::{Commands, to_json};
 use crate::replication::forward::PendingReply;

@@ -33,8 +33,11 @@ use crate::context::{Context, TASKS_MAX, no_namespace};
 use crate::health::abilities::{STORES, TAKES_FORWARDS};
 use crate::metrics::Stage;
 use crate::replication::requests::gate::{self, Obstacle};
-use crate::replication::requests::levels::levels_of;
+use crate::replication::requests::levels::{is_conditional, levels_of};
 use crate::timeouts::{LINKS_WAIT_NANOS_MAX, RESERVE_NANOS_MAX};
+
+const LATE: &str = "the deadline had passed";
+const SWITCHED: &str = "the deadline passed while the nodes agreed on a change of the namespace";
 
 /// A request for the data of this shard.
 #[derive(Clone, Copy)]
@@ -64,13 +67,11 @@ pub(crate) struct WaitLimits {
 
 impl WaitLimits {
     pub(crate) fn of(attempt: &Attempt) -> WaitLimits {
-        let expired = |what| (0, Failure::new(Status::EXPIRED, what), Status::EXPIRED);
+        let expired = |what| Failure::new(Status::EXPIRED, what);
         let (reserve_nanos, out_of_time, after_pause) = match attempt.waited {
-            Some(WaitReason::NewId | WaitReason::Switch) => {
-                expired("the deadline passed while the nodes agreed on a change of the namespace")
-            }
-            Some(WaitReason::Lookup) | None => expired("the deadline had passed"),
-            Some(WaitReason::Links) => (0, expired("the deadline had passed").1, Status::BUSY),
+            Some(WaitReason::NewId | WaitReason::Switch) => (0, expired(SWITCHED), Status::EXPIRED),
+            Some(WaitReason::Lookup) | None => (0, expired(LATE), Status::EXPIRED),
+            Some(WaitReason::Links) => (0, expired(LATE), Status::BUSY),
             Some(WaitReason::Room) => (RESERVE_NANOS_MAX, deadline_overload(), Status::EXPIRED),
         };
         WaitLimits { reserve_nanos, out_of_time, after_pause }
@@ -250,15 +251,16 @@ impl DataRequest<'_> {
         Some((cx.schema.first_id(cx.schema.current_id(it.namespace())), it.key_token()))
     }
 
+    /// The lane in which it would wait for room.
     fn lane<D: Disk, R: Runtime>(self, cx: &Context<D, R>, attempt: &Attempt) -> LaneId {
-        let ((kind, token), reason) =
-            (self.kind_and_token(), attempt.waited.unwrap_or(WaitReason::Room));
-        let levels =
-            if let DataRequest::Key(it) = self { levels_of(it).map(Level::to_u8) } else { [0; 3] };
+        let ((kind, token), reason) = (self.kind_and_token(), WaitReason::Room);
+        let (levels, is_conditional) = match self {
+            DataRequest::Key(it) => (levels_of(it).map(Level::to_u8), is_conditional(it)),
+            _ => Default::default(),
+        };
         let replicas = cx.network.topology.replicas(token.partition(cx.map.partition_bits()));
         let mix = |hash: u64, it: &NodeId| hash.wrapping_mul(1_000_003).wrapping_add(it.0.into());
-        let resource =
-            if reason == WaitReason::Lookup { token.0 } else { replicas.iter().fold(0, mix) };
-        LaneId { reason, resource, namespace: attempt.namespace, levels, kind }
+        let (replicas, namespace) = (replicas.iter().fold(0, mix), attempt.namespace);
+        LaneId { reason, part: 0, replicas, namespace, levels, kind, is_conditional }
     }
 }

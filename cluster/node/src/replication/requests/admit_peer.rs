@@ -116,7 +116,7 @@ impl Replication {
             _ => 1,
         };
         let mut verdict = PeerVerdict::Serve;
-        incoming.visit(count, |message| match judge(cx, sender, message) {
+        incoming.visit(count, |message| match admit_request(cx, sender, message) {
             PeerVerdict::Serve => {}
             other => verdict = verdict.max(other),
         });
@@ -153,8 +153,8 @@ impl Replication {
                     &PeerMessage::ReadDone { id, result: read },
                 );
             }
-            PeerMessage::KeyAsk { id, ask, .. } => {
-                let reply = PeerMessage::KeySaid { id, ballot: ask.ballot, result: key };
+            PeerMessage::KeyAsk { id, ask: query, .. } => {
+                let reply = PeerMessage::KeySaid { id, ballot: query.ballot, result: key };
                 cx.network.post(from, Lane::Foreground, &reply);
             }
             // A decommissioned node serves clients until it learns of its removal.
@@ -211,7 +211,7 @@ pub(super) fn wait_nanos(message: &PeerMessage<'_>) -> u64 {
     }
 }
 
-fn judge<D: Disk, R: Runtime>(
+fn admit_request<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     Sender { from, splits, may_wait, .. }: Sender,
     message: &PeerMessage<'_>,
@@ -228,7 +228,9 @@ fn judge<D: Disk, R: Runtime>(
             (*epoch, record.token, record.namespace, true)
         }
         PeerMessage::Read { epoch, token, namespace, .. } => (*epoch, *token, *namespace, false),
-        PeerMessage::KeyAsk { epoch, ask, .. } => (*epoch, ask.token, ask.namespace, false),
+        PeerMessage::KeyAsk { epoch, ask: query, .. } => {
+            (*epoch, query.token, query.namespace, false)
+        }
         // An announcement also states that nothing is in the sender's other partitions. Which those are depends on
         // its number of shards, which the first link to it reports.
         PeerMessage::Track { .. } if cx.network.peers.shard_count(from.node).is_none() => {

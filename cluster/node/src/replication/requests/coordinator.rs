@@ -33,8 +33,7 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId, PartitionId, Timestamp, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Mutation;
-use annulus_net::wire::fields::Condition;
-use annulus_net::wire::operation::{Delete, Operation as Request, Put};
+use annulus_net::wire::operation::Operation as Request;
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
@@ -54,7 +53,9 @@ use crate::replication::membership::rebalance::split::is_any_splitting;
 use crate::replication::requests::admit::{self, DataRequest, Verdict};
 use crate::replication::requests::coordinator::current::ReadSet;
 use crate::replication::requests::gate::Obstacle;
-use crate::replication::requests::levels::{defaults, needs_others, requirement_of, scope_of};
+use crate::replication::requests::levels::{
+    defaults, is_conditional, needs_others, requirement_of, scope_of,
+};
 use crate::replication::requests::linearizable::single;
 
 /// The status with which a replica refuses a read that was planned with another topology. Reads have no
@@ -95,16 +96,6 @@ fn entry_of(target: &Target<'_, '_>, own: NodeId) -> NodeId {
     match target {
         Target::Forward(_, from, _) | Target::Held(_, Origin::Forward { from, .. }) => from.node,
         _ => own,
-    }
-}
-
-/// Whether the request depends on what the key holds.
-fn is_conditional(request: &Request<'_>) -> bool {
-    match request {
-        Request::Get(_) => false,
-        Request::Put(Put { options, .. }) | Request::Delete(Delete { options, .. }) => {
-            options.condition != Condition::Always
-        }
     }
 }
 

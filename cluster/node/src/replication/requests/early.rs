@@ -51,7 +51,8 @@ impl EarlyRequests {
 
     pub(crate) fn push(&mut self, budget: &MemoryBudget, request: EarlyRequest) {
         assert!(self.requests.len() < REQUESTS_MAX, "the number of early requests is bounded");
-        self.memory.set(budget, Purpose::Requests, self.memory.bytes() + request.envelope.len());
+        // Most wait for a flush, as the writes of clients do. `Purpose::Requests` would hold up batches of reads too.
+        self.memory.set(budget, Purpose::Writes, self.memory.bytes() + request.envelope.len());
         self.requests.push(request);
     }
 

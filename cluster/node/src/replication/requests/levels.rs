@@ -3,14 +3,12 @@
 use annulus_cluster::coordinator::{Defaults, Requirement, Scope};
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::fields::Level;
+use annulus_net::wire::fields::{Condition, Level};
 use annulus_net::wire::operation::{Delete, Operation as Request, Put};
 use annulus_net::wire::request::Refusal;
 
 use crate::context::Context;
-use crate::metadata::namespaces::Availability;
-use crate::metadata::namespaces::Namespace;
-use crate::metadata::namespaces::QuorumRule;
+use crate::metadata::namespaces::{Availability, Namespace, QuorumRule};
 
 /// The total, primary and durable consistency levels of a request.
 #[inline]
@@ -72,5 +70,16 @@ pub(super) fn defaults<D: Disk, R: Runtime>(
         r: rule.replicas_needed(namespace.r, copies),
         sloppy: namespace.availability == Availability::Ap,
         synced: cx.store.durability_window_ms() == 0,
+    }
+}
+
+/// Whether the request depends on what the key holds.
+#[inline]
+pub(super) fn is_conditional(request: &Request<'_>) -> bool {
+    match request {
+        Request::Get(_) => false,
+        Request::Put(Put { options, .. }) | Request::Delete(Delete { options, .. }) => {
+            options.condition != Condition::Always
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Tries the waiting requests again, in each loop iteration. The lanes take turns until none can continue.
 //!
-//! Invariant: a request that still cannot begin returns to the front of its lane.
+//! Invariant: a request that still cannot begin keeps its place before the later requests for its key.
 
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
@@ -22,7 +22,7 @@ use crate::replication::requests::coordinator::scan;
 use crate::replication::requests::feed;
 
 impl Replication {
-    /// Returns whether any request has left the queue.
+    /// Returns whether any request has left its lane.
     #[inline(never)]
     pub(crate) fn resume_requests<D: Disk, R: Runtime>(
         &mut self,
@@ -37,8 +37,9 @@ impl Replication {
             let Some(request) = cx.queue.pop_front(&cx.watched.memory, lane) else { continue };
             if let Some(failure) = outdated(cx, &request) {
                 cx.refuse_later(request.origin, failure);
-            } else if let Some(blocked) = self.resume(cx, clients, request) {
-                cx.queue.push_front(&cx.watched.memory, lane, blocked);
+            } else if let Some(blocked) = self.resume(cx, clients, request)
+                && cx.queue.put_back(&cx.watched.memory, lane, blocked)
+            {
                 continue;
             }
             worked = true;

@@ -109,8 +109,13 @@ fn scan_is_not_refused_because_of_tasks_that_wait_for_something_else() {
     }));
     let tasks = &cluster.nodes[0].server.cx.tasks;
     let reads: Vec<_> = (0..100).map(|_| tasks.begin_read_wait()).collect();
-    assert_eq!(scans::scan(&mut cluster, 1, 0, 0), Err(Status::BUSY));
+    let (opcode, body) = gate::scan_of(NamespaceId(0), 0);
+    let waiting = cluster.begin(1, opcode, body);
+    cluster.turn();
+    assert!(waiting_bytes(&cluster) > 0);
     drop(reads);
+    cluster.turn();
+    assert_eq!((waiting_bytes(&cluster), cluster.wait(1, waiting).0), (0, Status::OK));
     assert_eq!(scans::scan(&mut cluster, 1, 0, 0), Ok(Vec::new()));
     assert_eq!(cluster.nodes[0].server.cx.tasks.read_waits(), 0);
 }

@@ -37,7 +37,7 @@ fn requests(plain: NamespaceId, locks: NamespaceId, epoch: u32, ballot: Timestam
         value: b"".into(),
     };
     let proposal = RecordRef { namespace: locks, ..record };
-    let ask = KeyRequest { ballot, token, namespace: locks, key, want };
+    let query = KeyRequest { ballot, token, namespace: locks, key, want };
     let write = encoded(&PeerMessage::Write { id, deadline_us, epoch, record });
     let [mut writes, mut digests, mut prepares, mut accepts] =
         [write.clone(), vec![], vec![], vec![]];
@@ -56,7 +56,7 @@ fn requests(plain: NamespaceId, locks: NamespaceId, epoch: u32, ballot: Timestam
         writes,
         encoded(&read),
         digests,
-        encoded(&PeerMessage::KeyAsk { id, epoch, ask }),
+        encoded(&PeerMessage::KeyAsk { id, epoch, ask: query }),
         prepares,
         encoded(&PeerMessage::KeyAccept { id, epoch, until, record: proposal }),
         accepts,
@@ -114,9 +114,9 @@ fn batches_are_refused_like_single_requests() {
             let mark = envelope::mark(u32::from(cause == Cause::Split));
             let bytes: Vec<u8> = mark.into_iter().chain(request).collect();
             let server = &mut cluster.nodes[0].server;
-            let charged = server.cx.memory().used(Purpose::Requests);
+            let charged = server.cx.memory().used(Purpose::Writes);
             server.peer_message(PEER, u64::from(cause != Cause::Restarted), &bytes, &mut NoWires);
-            let is_waiting = server.cx.memory().used(Purpose::Requests) > charged;
+            let is_waiting = server.cx.memory().used(Purpose::Writes) > charged;
             cluster.run(10 * MS);
             let replies: Vec<bool> =
                 cluster.nodes[1].inbox.drain(..).filter_map(|it| is_refusal(&it.1)).collect();

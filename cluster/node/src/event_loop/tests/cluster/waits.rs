@@ -58,7 +58,6 @@ fn obstruct(cluster: &mut Cluster, reason: WaitReason) {
         WaitReason::Links => restart_first_node(cluster),
         WaitReason::Lookup => {
             let node = &mut cluster.nodes[0];
-            cluster.executor.run(node.server.shard().flush()).unwrap();
             node.disk.inject(Rule::nth(Op::Read, 1, Fault::Delay(200 * MS)).forever());
             let mut schema = node.services.schema();
             schema
@@ -67,11 +66,10 @@ fn obstruct(cluster: &mut Cluster, reason: WaitReason) {
             node.services.schema.replace(schema.clone());
             node.server.set_schema(Rc::new(schema));
             let cx = &node.server.cx;
-            cx.watched
-                .quotas
-                .find(&cx.schema, DEFAULT)
-                .unwrap()
-                .set_combined_bytes(Some(0), Some(1 << 40));
+            let account = cx.watched.quotas.find(&cx.schema, DEFAULT).unwrap();
+            account.set_combined_bytes(Some(0), Some(1 << 40));
+            // The next poll would replace that estimate.
+            node.server.next_sweep = Instant(u64::MAX);
         }
         WaitReason::Room => occupy_tasks(cluster),
     }
@@ -80,12 +78,13 @@ fn obstruct(cluster: &mut Cluster, reason: WaitReason) {
 fn outcome(reason: WaitReason, event: Event) -> Status {
     let (mut cluster, _) = running(3);
     assert_eq!(cluster.put(1, 0, "k", PLAIN).0, Status::OK);
+    cluster.executor.run(cluster.nodes[0].server.shard().flush()).unwrap();
     obstruct(&mut cluster, reason);
     let server = &mut cluster.nodes[0].server;
     server.tick(cluster.executor.runtime().now());
     let (token, namespace) = (Token::of(DEFAULT, b"k", 3), server.cx.schema.current_id(DEFAULT));
-    let condition =
-        if reason == WaitReason::Room { Condition::IfAbsent } else { Condition::Always };
+    let other = Condition::IfVersion(Default::default());
+    let condition = if reason == WaitReason::Room { other } else { Condition::Always };
     let options = WriteOptions { condition, ..WriteOptions::default() };
     let delete = Operation::Delete(Delete { token, namespace, key: b"k", options });
     let deadline =
@@ -169,4 +168,60 @@ fn stopping_shard_does_not_wait_for_the_disk_reads_of_other_nodes() {
     cluster.nodes[2].server.drain(&mut NoWires);
     cluster.run(500 * MS);
     assert!(cluster.nodes[2].server.cx.tasks.len() >= 2 && cluster.nodes[2].server.is_idle());
+}
+
+#[test]
+fn write_that_waits_for_the_disk_holds_up_only_its_key() {
+    let (mut cluster, _) = running(1);
+    assert_eq!(cluster.put(1, 0, "cold", PLAIN).0, Status::OK);
+    cluster.executor.run(cluster.nodes[0].server.shard().flush()).unwrap();
+    occupy_tasks(&cluster);
+    let writes = [
+        ("new", Condition::IfAbsent),
+        ("cold", Condition::IfAbsent),
+        ("other", Condition::Always),
+        ("cold", Condition::Always),
+    ];
+    let requests = writes.map(|(key, condition)| {
+        let Operation::Put(mut put) = put_of(0, key, PLAIN) else { unreachable!() };
+        put.options.condition = condition;
+        cluster.begin(1, Opcode::Put, encode(&Operation::Put(put)).1)
+    });
+    cluster.run(50 * MS);
+    assert_eq!(
+        requests.map(|it| cluster.nodes[0].answers.0.contains_key(&it)),
+        [true, false, true, false]
+    );
+}
+
+#[test]
+fn writes_of_a_key_keep_their_order_when_their_reason_changes() {
+    let (mut cluster, _) = running(3);
+    obstruct(&mut cluster, WaitReason::Switch);
+    let id = cluster.nodes[0].server.cx.schema.current_id(DEFAULT).0;
+    let put = |at| encode(&put_of(id, &format!("key{}", at % 7), PLAIN)).1;
+    // They exceed the windows, so most of them then wait for room.
+    let requests: Vec<u64> = (0..700).map(|at| cluster.begin(1, Opcode::Put, put(at))).collect();
+    let version =
+        |it: &u64| response::decode_write(&cluster.wait(1, *it).1).unwrap().version.timestamp;
+    let versions: Vec<Timestamp> = requests.iter().map(version).collect();
+    assert!((0..7).all(|key| versions[key..].iter().step_by(7).is_sorted()));
+}
+
+#[test]
+fn short_wait_for_links_ends_before_an_earlier_long_one() {
+    let (mut cluster, _) = running(3);
+    restart_first_node(&mut cluster);
+    let (opcode, body) = encode(&get_of(0, "k", PLAIN));
+    cluster.begin(1, opcode, body);
+    let topology = Rc::clone(&cluster.nodes[0].server.cx.network.topology);
+    let replicas =
+        |key: &str| topology.replicas(Token::of(DEFAULT, key.as_bytes(), 3).partition(BITS));
+    let key = (0..).map(|it| format!("key{it}")).find(|it| replicas(it) == replicas("k")).unwrap();
+    let (id, body) = (u64::MAX, encode(&get_of(0, &key, PLAIN)).1.into());
+    let deadline = cluster.executor.runtime().now().after_nanos(200 * MS);
+    cluster.nodes[0]
+        .server
+        .message(Message::Request { from: 1, id, deadline, opcode, body }, &mut NoWires);
+    assert_eq!(cluster.wait(1, id).0, Status::UNAVAILABLE);
 }

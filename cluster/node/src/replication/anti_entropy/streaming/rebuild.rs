@@ -31,10 +31,9 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{MergedIn, ScanRequest};
 
 use crate::commands::loss::is_replaced;
-use crate::context::Context;
 use crate::context::answer::PeerRequest;
 use crate::context::done::{Done, MergedPage};
-use crate::context::tasks::TaskOwner;
+use crate::context::{Context, TaskOwner};
 use crate::health::Fault;
 use crate::metadata::namespaces::Mode;
 use crate::replication::anti_entropy::streaming::page::ReceivedPage;

@@ -31,8 +31,7 @@ use annulus_engine::shard::{ScanRequest, Shard, Touch};
 
 use crate::context::done::Done;
 use crate::context::links::Lane;
-use crate::context::tasks::TaskOwner;
-use crate::context::{Context, TASKS_MAX};
+use crate::context::{Context, TASKS_MAX, TaskOwner};
 use crate::metadata::namespaces::Schema;
 use crate::replication::anti_entropy::streaming::page::ReceivedPage;
 use crate::replication::anti_entropy::streaming::repair::merge::{MergeAgain, Votes};

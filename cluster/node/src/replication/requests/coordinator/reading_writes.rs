@@ -81,7 +81,7 @@ impl ReadingWrites {
         &self,
         cx: &mut Context<D, R>,
     ) {
-        if self.count() > 0 && !cx.all_can(UNSTALLED) {
+        if self.count() > 0 && !cx.can(cx.network.topology.own(), UNSTALLED, None) {
             self.withdraw_old(cx);
         }
     }
@@ -94,7 +94,6 @@ impl ReadingWrites {
             let (topology, token) = (&cx.network.topology, write.token);
             let replicas = topology.replicas(token.partition(topology.partition_bits()));
             if write.progress == Progress::Reading
-                && !cx.can(topology.own(), UNSTALLED, Some(token))
                 && cx.best(replicas, STORES, token).is_some()
                 && let Some(origin) = cx.waiting.take(write.task)
             {

@@ -21,16 +21,16 @@ use annulus_net::wire::status::Status;
 
 use self::local::PageFormat;
 use self::replicas::PageReplicas;
-use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::context::memory::{reserve, try_reserve};
 use crate::context::mesh::overloaded;
 use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, Quorum};
+use crate::context::reply::deadline_overload;
 use crate::context::serving::RequestKind;
-use crate::context::tasks::TaskOwner;
 use crate::context::timing::Label;
 use crate::context::wait_queue::{Attempt, Blocked, WaitReason};
+use crate::context::{Context, TaskOwner};
 use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
 use crate::replication::forward::Forwards;
@@ -103,6 +103,9 @@ pub(in crate::replication) fn begin_page<D: Disk, R: Runtime>(
         cx.metrics.borrow_mut().counters.scans += 1;
         let request = PageRequest { hops, ..PageRequest::new(origin, deadline, scan) };
         read_local_page(cx, request);
+    } else if matches!(request, DataRequest::Scan(_, RequestKind::ReplicaPage)) {
+        // Its sender uses another replica, or tries again.
+        cx.refuse_later(origin, deadline_overload());
     } else {
         return Err(Blocked(origin, WaitReason::Room));
     }

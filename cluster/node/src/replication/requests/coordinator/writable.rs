@@ -28,6 +28,9 @@ use crate::metadata::namespaces::Mode;
 use crate::replication::requests::levels::{defaults, requirement_of};
 use crate::timeouts::NO_SPACE_RETRY_MS;
 
+/// The format version from which on the fault of a drive diverts only the writes of its own keys.
+const DRIVE_ROUTING_LEVEL: u16 = 5;
+
 /// As [`plan`], for a get or a write. `is_fit` is whether this node may run it.
 ///
 /// # Errors
@@ -75,8 +78,10 @@ pub(super) fn plan_append<D: Disk, R: Runtime>(
     if cx.all_can(STORES_PROMPTLY) {
         return plan(topology, health, cx.now, planned, accepts);
     }
+    // All nodes must choose the same first replica, and earlier releases judge whole nodes.
+    let token = (cx.schema.level() >= DRIVE_ROUTING_LEVEL).then_some(token);
     for preferred in [STORES_PROMPTLY, STORES] {
-        let stores = |node| cx.can(node, preferred, Some(token));
+        let stores = |node| cx.can(node, preferred, token);
         if planned.replicas.iter().copied().all(stores) {
             break;
         }

@@ -11,13 +11,12 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::{Instant, Kind, NamespaceId, Record, RecordRef};
 use annulus_engine::runtime::Runtime;
-use annulus_engine::shard::{Applied, Merge, Mutation, Outcome};
+use annulus_engine::shard::{Applied, Merge, Mutation, Outcome, Probe};
 use annulus_net::wire::fields::{OperationFlags, Version};
 use annulus_net::wire::operation::Operation as Request;
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
-use super::is_conditional;
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::{Done, OwnWrite};
@@ -38,6 +37,7 @@ use crate::replication::requests::coordinator::Quorums;
 use crate::replication::requests::coordinator::operations::{
     Operation, OperationKind, Operations, WriteFollowers,
 };
+use crate::replication::requests::levels::is_conditional;
 use crate::timeouts::NO_HINTS_RETRY_MS;
 
 /// Most writes that read their key first at a time. They may exceed the windows, and become tasks on each replica.
@@ -71,7 +71,14 @@ impl Operations {
     ) -> bool {
         let reads_first =
             || mode == Mode::Siblings || (mode == Mode::Lww && is_conditional(request));
-        let may_read = || self.own_writes.count() < OWN_WRITES_MAX && cx.has_room_to_read(deadline);
+        let is_in_memory = || {
+            let (namespace, key) = request.key();
+            matches!(cx.store.probe(request.token(), namespace, key, |_| ()), Probe::Done(()))
+        };
+        let may_read = || {
+            self.own_writes.count() < OWN_WRITES_MAX
+                && (cx.has_room_to_read(deadline) || (mode == Mode::Lww && is_in_memory()))
+        };
         matches!(request, Request::Get(_))
             || (!cx.store.has_write_backlog()
                 && !cx.would_miss_deadline(WaitStage::Log, deadline)

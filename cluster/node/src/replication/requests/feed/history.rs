@@ -17,10 +17,9 @@ use futures_util::StreamExt as _;
 use super::cursor::START_AGAIN;
 use super::{present, refusal};
 use crate::commands::error::AdminError;
-use crate::context::Context;
 use crate::context::done::Done;
 use crate::context::feed::{Poll, PollStep};
-use crate::context::tasks::TaskOwner;
+use crate::context::{Context, TaskOwner};
 use crate::replication::Replication;
 
 /// What a member knows about the time of a cursor. The number is sent in the field `slowest_node` of the reply to

@@ -74,8 +74,10 @@ impl Operations {
                 let origin =
                     cx.timings.defer(target, Stage::Replicas, Label::new("get", namespace, key));
                 let read = LoneRead { origin, began: cx.now, deadline, token, key, known: None };
-                let batch = this.batches.open[at].clone();
-                this.continue_read(cx, &batch, read)
+                let open = std::mem::take(&mut this.batches.open);
+                let op = this.continue_read(cx, &open[at], read);
+                this.batches.open = open;
+                op
             };
         let probe = cx.store.clone().probe(token, namespace, key, |found| {
             let target = target.take().expect("a probe visits the key once");

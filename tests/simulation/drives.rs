@@ -29,12 +29,12 @@ fn guarantees_hold_under_drive_faults() {
     assert!(!reached.contains(&0), "{reached:?}");
 }
 
-/// Runs the seeds whose first incident has this number.
+/// Runs the seed `first`, and the later ones that begin with the same incident.
 #[track_caller]
-fn assert_needed(rule: LossRule, incident: u64, checkers: &[&str]) {
+fn assert_needed(rule: LossRule, first: u64, checkers: &[&str]) {
     assert_caught(checkers, |round, variant| {
         let mut scenario =
-            ClusterScenario::draw_with_drives(round * ClusterScenario::DRIVE_INCIDENTS + incident);
+            ClusterScenario::draw_with_drives(round * ClusterScenario::DRIVE_INCIDENTS + first);
         scenario.options.disabled_loss_rule = (variant == Variant::Faulty).then_some(rule);
         scenario.run()
     });
@@ -55,7 +55,7 @@ fn linearizable_keys_revert_if_they_move_without_a_majority() {
 #[test]
 #[ignore = "slow"]
 fn writes_are_lost_if_a_copy_continues_its_sequences() {
-    assert_needed(LossRule::SkipSequences, 5, &["converge", "siblings"]);
+    assert_needed(LossRule::SkipSequences, 229, &["converge", "siblings"]);
 }
 
 fn with_drives(nodes: u32) -> ClusterOptions {

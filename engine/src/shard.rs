@@ -27,6 +27,7 @@ mod handover;
 mod ingest;
 mod journal;
 mod key_ring;
+mod log_mark;
 mod log_space;
 mod long_reads;
 mod memory;

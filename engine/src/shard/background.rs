@@ -342,6 +342,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     async fn watch_loop(&self) {
         let state = &*self.state;
         let mut relieved = state.runtime.now();
+        let mut log_mark = super::log_mark::LogMark::new(relieved);
         while !state.stop.get() {
             self.pause(state.watch_nanos.get().max(WATCH_NANOS)).await;
             self.refresh_free_space().await;
@@ -352,6 +353,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             state.scan_buffers.borrow_mut().expire(state.runtime.now());
             state.pace.borrow_mut().observe_latency(state.read_times.take_p99_us());
             self.update_pressure();
+            log_mark.advance(self).await;
         }
     }
 

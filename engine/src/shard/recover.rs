@@ -312,7 +312,8 @@ async fn prepare_with<D: Disk, R: Runtime>(
     let logged = set.layout().logged;
     if end.last < logged {
         let what = format!(
-            "the log ends with record {}, but records up to {} had been synced: its last segment is missing",
+            "the log ends with record {}, but records up to {} had been synced: its end is missing or damaged; restore the \
+             files, or start with --accept-loss",
             end.last.0, logged.0
         );
         if on_damage == OnDamage::Refuse {

@@ -87,6 +87,8 @@ struct Inner<D: Disk> {
     held: RefCell<Option<Box<dyn Fn() -> bool>>>,
     /// Another `Tables` uses or will use the directory: no more commits here.
     retired: Cell<bool>,
+    /// The position of the last [`Tables::mark_logged`].
+    marked: Cell<Lsn>,
 }
 
 /// File name of a table that was quarantined because it cannot be opened. It is never removed.
@@ -264,6 +266,7 @@ impl<D: Disk> Tables<D> {
                 on_removed: RefCell::new(None),
                 held: RefCell::new(None),
                 retired: Cell::new(false),
+                marked: Cell::new(Lsn::ZERO),
             }),
         }
     }
@@ -459,6 +462,7 @@ impl<D: Disk> Tables<D> {
         let mut edit = make(before.layout()).await;
         edit.next_table = edit.next_table.max(inner.next_table.get());
         edit.next_order = edit.next_order.max(inner.next_order.get());
+        edit.facts.logged = edit.facts.logged.max(inner.marked.get());
         let opened: BTreeMap<_, _> = opened.into_iter().map(|table| (table.id(), table)).collect();
         let layout = match before.layout().apply_in_steps(&mut edit).await {
             Ok(layout) => layout,
@@ -511,6 +515,20 @@ impl<D: Disk> Tables<D> {
         let metadata = EditMetadata { logged, ..EditMetadata::default() };
         self.commit(Vec::new(), |_| TableSetEdit { facts: metadata, ..TableSetEdit::default() })
             .await
+    }
+
+    /// The same without building a new table set. The next commit adds the position to the layout.
+    pub(crate) async fn mark_logged(&self, logged: Lsn) -> Result<()> {
+        let mut manifest = self.inner.manifest.lock().await;
+        let (current, mut edit) = (self.current(), TableSetEdit::default());
+        edit.facts.logged = logged;
+        let mut id = None;
+        // An append that rolls the manifest writes only the layout.
+        while !self.inner.retired.get() && id.replace(manifest.id()) != Some(manifest.id()) {
+            manifest.append(&edit, current.layout()).await?;
+        }
+        self.inner.marked.set(logged);
+        Ok(())
     }
 
     fn note_garbage(

@@ -290,3 +290,24 @@ fn stored_bounds_survive_a_crash_but_not_an_accepted_loss() {
     stop(&mut world, shard, 1);
     assert_eq!(world.open().found_bounds(), ["2"]);
 }
+
+#[test]
+fn log_that_loses_its_end_after_a_crash_is_refused() {
+    for replicated in [false, true] {
+        let mut world = World::new();
+        world.options.replicated = replicated;
+        let (shard, runtime) = (world.open(), world.executor.runtime());
+        world.put(&shard, "key", b"old");
+        let old = world.disk.read_file(&segment(1)).expect("the first segment");
+        world.put(&shard, "key", b"new");
+        world.run(runtime.sleep_until(runtime.now().after_nanos(1_200_000_000)));
+        stop(&mut world, shard, 1);
+        world.disk.overwrite(&segment(1), 0, &old);
+        let refused = try_open(&world, OnDamage::Refuse).expect_err("a write is lost").to_string();
+        assert!(refused.contains("--accept-loss"), "{refused}");
+        let shard = try_open(&world, OnDamage::Accept).expect("accepted");
+        assert_eq!(shard.is_unknown(Token::of_key(b"key", 3)), replicated);
+        stop(&mut world, shard, 2);
+        try_open(&world, OnDamage::Refuse).expect("the loss is recorded");
+    }
+}

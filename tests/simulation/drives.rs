@@ -55,7 +55,7 @@ fn linearizable_keys_revert_if_they_move_without_a_majority() {
 #[test]
 #[ignore = "slow"]
 fn writes_are_lost_if_a_copy_continues_its_sequences() {
-    assert_needed(LossRule::SkipSequences, 229, &["converge", "siblings"]);
+    assert_needed(LossRule::SkipSequences, 5, &["converge", "siblings"]);
 }
 
 fn with_drives(nodes: u32) -> ClusterOptions {

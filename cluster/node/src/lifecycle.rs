@@ -24,4 +24,6 @@ pub enum LossRule {
     HoldMoves,
     /// A shard that may be an old copy skips the sequences that it may have forgotten.
     SkipSequences,
+    /// No replica copies from a force-removed node.
+    IgnoreRemoved,
 }

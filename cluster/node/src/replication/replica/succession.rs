@@ -60,6 +60,8 @@ pub(crate) fn may_copy<D: Disk, R: Runtime>(
     partition: PartitionId,
 ) -> bool {
     match tracking.succession() {
+        // A successor may declare the writes void that only such a node has.
+        _ if is_replaced(&cx.schema, source) && cx.services.obeys(LossRule::IgnoreRemoved) => false,
         Succession::None => true,
         Succession::Unconfirmed => false,
         _ => {
@@ -89,7 +91,7 @@ fn is_safe_source<D: Disk, R: Runtime>(
             .filter(counts)
             .all(|node| tracking.has_copied(node, partition, &view))
     };
-    counts(&source)
+    source != topology.own()
         && !tracking.lacks_topology()
         && !is_outnumbered(cx, tracking, partition)
         && (is_known || !cx.services.obeys(LossRule::AwaitReplicas))

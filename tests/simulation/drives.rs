@@ -169,3 +169,23 @@ fn node_with_a_frozen_drive_does_not_spin_during_a_handover() {
     cluster.drive(SECOND);
     assert!(cluster.turns() - before < 50_000, "{}", cluster.turns() - before);
 }
+
+#[test]
+fn nodes_agree_again_after_a_copy_has_reverted_the_schema() { let mut cluster = start(&ClusterOptions { spares: 1, ..with_drives(3) });
+    let create = |cluster: &mut SimCluster, name: &str| {
+        cluster.drive(3 * SECOND);
+        cluster.change_members("ns.create", format!(r#"{{"name":"{name}"}}"#));
+        cluster.drive(10 * SECOND);
+    };
+    cluster.crash(2);
+    cluster.copy_disks(0);
+    create(&mut cluster, "first");
+    cluster.crash(1);
+    cluster.restore_disks(0);
+    [0, 2].into_iter().for_each(|node| cluster.start(node));
+    create(&mut cluster, "second");
+    cluster.start(1);
+    cluster.drive(30 * SECOND);
+    assert_eq!(cluster.tally().reverted_schemas.unproved, 1);
+    assert!(cluster.differences().is_empty(), "{:?}", cluster.differences());
+}

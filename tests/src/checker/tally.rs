@@ -42,6 +42,8 @@ pub struct Tally {
     pub refused_restores: Share,
     /// Mirrors of change feeds that could not be compared with the replicas.
     pub unaudited_mirrors: Share,
+    /// Changes of the schema that an undetected copy has reverted.
+    pub reverted_schemas: Share,
 }
 
 impl Tally {
@@ -72,13 +74,14 @@ impl Tally {
     }
 
     /// Each kind with its limit per thousand results, and an allowance for one unlucky run.
-    fn rows(&self) -> [(&'static str, Share, u64, u64); 5] {
+    fn rows(&self) -> [(&'static str, Share, u64, u64); 6] {
         [
             ("reads excused by a loss", self.excused_reads, 20, 200),
             ("linearizable keys undecided", self.undecided_keys, 1, 0),
             ("final reads repeated", self.repeated_reads, 10, 60),
             ("restores refused", self.refused_restores, 400, 24),
             ("mirrors not audited", self.unaudited_mirrors, 50, 8),
+            ("schemas reverted by a copy", self.reverted_schemas, 2, 8),
         ]
     }
 }
@@ -91,6 +94,7 @@ impl Sum for Tally {
             repeated_reads: sum.repeated_reads.plus(it.repeated_reads),
             refused_restores: sum.refused_restores.plus(it.refused_restores),
             unaudited_mirrors: sum.unaudited_mirrors.plus(it.unaudited_mirrors),
+            reverted_schemas: sum.reverted_schemas.plus(it.reverted_schemas),
         })
     }
 }

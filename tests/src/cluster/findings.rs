@@ -245,7 +245,10 @@ impl SimCluster {
         let (checked, refused) = self.restores();
         let refused_restores = Share { unproved: refused, total: checked + refused };
         let keys = self.histories().map(|(_, history)| Tally::of(history));
-        keys.chain([Tally { refused_restores, ..self.audits }]).sum()
+        let schemas = self.common.generations.borrow();
+        let reverted_schemas =
+            Share { unproved: schemas.reverted.len() as u64, total: schemas.count() as u64 };
+        keys.chain([Tally { refused_restores, reverted_schemas, ..self.audits }]).sum()
     }
 
     /// The namespace and key that a violation is about.

@@ -4,6 +4,7 @@
 //! reach, and by both ends of each connection; so no message from a restored copy is delivered. A
 //! refused node gets new disks. Taking a node's current disks for an old copy is a violation.
 
+use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime as _;
 use annulus_net::wire::boots::{Boot, BootInfo, LastSeen};
 
@@ -99,6 +100,7 @@ impl SimCluster {
             && self.common.knows_log_ends
         {
             self.drives.stats.undetected_copies += 1;
+            self.common.generations.borrow_mut().note_undetected_copy(Instant(copied));
             self.history_log.mark(Mark::RolledBack { node, copied, at: self.now().0 });
         }
     }

@@ -7,6 +7,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::pin::pin;
 use std::rc::Rc;
@@ -44,12 +45,29 @@ pub(super) struct Generations {
     newest: Option<Rc<Schema>>,
     /// Generations for which two nodes had different schemas.
     pub(super) forks: Vec<String>,
+    /// Generations that an undetected copy has forgotten. Like a linearizable key, the register can revert them.
+    forgotten: Vec<u64>,
+    /// Those that were decided again.
+    pub(super) reverted: BTreeSet<u64>,
 }
 
 impl Generations {
     pub(super) fn new(runtime: SimRuntime) -> Generations {
         let (known, appeared) = (BTreeMap::new(), BTreeMap::new());
-        Generations { runtime, known, appeared, newest: None, forks: Vec::new() }
+        Generations {
+            runtime,
+            known,
+            appeared,
+            newest: None,
+            forks: Vec::new(),
+            forgotten: Vec::new(),
+            reverted: BTreeSet::new(),
+        }
+    }
+
+    /// A node was admitted with a copy from this time.
+    pub(super) fn note_undetected_copy(&mut self, copied: Instant) {
+        self.forgotten.extend(self.appeared.iter().filter(|(_, at)| **at >= copied).map(|it| it.0));
     }
 
     /// Whether a generation from `first` on that appeared until `latest` has exactly these namespaces.
@@ -94,7 +112,9 @@ impl Generations {
         }
         self.appeared.entry(schema.epoch()).or_insert(self.runtime.now());
         let known = self.known.entry(schema.epoch()).or_insert_with(|| bytes.clone());
-        if *known != bytes {
+        if *known != bytes && self.forgotten.contains(&schema.epoch()) {
+            self.reverted.insert(schema.epoch());
+        } else if *known != bytes {
             let generation = schema.epoch();
             self.forks.push(format!("generation {generation} is another at node {node}"));
         }

@@ -92,6 +92,8 @@ pub(crate) enum MetadataChange {
     Recover(RecoveryPlan),
     /// Invalidate the cursors of the feeds that still have these IDs.
     RenewFeeds(Vec<u64>),
+    /// Supersede another schema with the same epoch, whose topology has this generation.
+    Supersede { epoch: u64, generation: u32 },
 }
 
 /// What all members of a new cluster have reported.
@@ -166,6 +168,13 @@ impl MetadataChange {
                 return recovery::rejoin(*lost, join, schema, apply_base);
             }
             MetadataChange::Recover(plan) => plan.apply(schema),
+            MetadataChange::Supersede { epoch, generation } => {
+                if let Some(mut map) = schema.map().filter(|_| schema.epoch() == *epoch).cloned() {
+                    map.generation = map.generation.max(*generation) + 1;
+                    changed.set_map(map);
+                }
+                Ok(with_reply(json!({}), changed))
+            }
             MetadataChange::RenewFeeds(ids) => {
                 crate::metadata::namespaces::renew_feeds_with_ids(&mut changed, ids);
                 Ok(with_reply(json!({}), changed))

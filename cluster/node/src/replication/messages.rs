@@ -19,6 +19,7 @@ use crate::context::view::View;
 use crate::replication::Replication;
 use crate::replication::anti_entropy::streaming::catch_up;
 use crate::replication::ids::{PageId, WriteId};
+use crate::replication::membership::settings::end_fork;
 use crate::replication::membership::settings::follow_address;
 use crate::replication::membership::truncation::note_announcement;
 use crate::replication::requests::admit_peer::{Incoming, PeerVerdict, Sender};
@@ -229,6 +230,7 @@ impl Replication {
                 self.gossip.note_boot_epoch(from.node, boot_epoch);
                 note_announcement(cx, *generation, schema);
                 self.settings.take(cx, from, client, *generation, schema);
+                end_fork(cx, &mut self.registers, *generation, schema);
                 follow_address(cx, &self.gossip, &mut self.registers, from.node, peer);
             }
             other => self.repair.message(cx, from, other),

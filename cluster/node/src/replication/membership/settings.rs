@@ -8,6 +8,7 @@
 //! A repetition states only what a periodic notice would state.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
@@ -15,11 +16,13 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
 
+use crate::commands::change::MetadataChange;
 use crate::commands::change::SchemaChange;
 use crate::commands::error::AdminError;
 use crate::context::Context;
 use crate::context::done::Done;
 use crate::metadata::member_commands::Readdress;
+use crate::metadata::namespaces::FILE_NAME;
 use crate::metadata::namespaces::Schema;
 use crate::replication::membership::consensus::Registers;
 use crate::replication::membership::gossip::Gossip;
@@ -133,6 +136,27 @@ impl Settings {
             let job = cx.services.adopt_schema(bytes);
             cx.spawn(async move { Done::Adopted(job.await.map(drop).map_err(AdminError::from)) });
         }
+    }
+}
+
+/// An undetected copy of a disk can make the register decide an epoch twice. Neither schema would replace the other.
+pub(crate) fn end_fork<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    registers: &mut Registers,
+    epoch: u64,
+    bytes: &[u8],
+) {
+    if epoch == cx.schema.epoch()
+        && cx.map.own() == PLANNER_SHARD
+        && !cx.schema.is_initial()
+        && let Ok(other) = Schema::decode(bytes, Path::new(FILE_NAME))
+        && let Some(map) = other.map().filter(|_| other.encode() != cx.schema.encode())
+    {
+        tracing::error!(
+            epoch,
+            "an old copy of a disk has undone changes; check namespaces and users"
+        );
+        registers.submit(cx, MetadataChange::Supersede { epoch, generation: map.generation });
     }
 }
 

@@ -409,6 +409,8 @@ impl ClusterScenario {
                 let what = format!("node {node} ended although nothing was wrong with it");
                 return Err(self.report(cluster, &what, &cluster.violations()));
             }
+            // No shard serves during the comparison, so a call in progress would miss its deadline.
+            cluster.drive_until(until, SimCluster::are_clients_idle);
             differences = cluster.differences();
             if differences.is_empty() {
                 break;

@@ -11,7 +11,7 @@ use annulus_engine::model::Dot;
 use annulus_net::wire::fields::Version;
 
 use super::Violation;
-use crate::history::{Answer, Call, Event, EventId, History, Mark, ValueId, origin_of};
+use crate::history::{Answer, Call, Event, EventId, History, Mark, Mode, ValueId, origin_of};
 
 /// A write that has a dot.
 struct Owner {
@@ -110,11 +110,15 @@ pub fn check(history: &History) -> Vec<Violation> {
     found
 }
 
-/// Whether an undetected copy started during the call. A linearizable key that reverts also forgets the write's
+/// Whether an undetected copy of a replica started during the call. A linearizable key that reverts also forgets the write's
 /// idempotency key, so a resend is applied again.
 fn may_be_repeated(history: &History, put: &Event) -> bool {
     let call = put.invoked..=put.returned;
-    history.marks.iter().any(|it| matches!(it, Mark::RolledBack { at, .. } if call.contains(at)))
+    let is_rollback = |mark: &Mark| {
+        matches!(*mark, Mark::RolledBack { node, at, .. }
+            if call.contains(&at) && history.placement.may_be_replica(put.key, node, at))
+    };
+    history.rules.mode == Mode::Register && history.marks.iter().any(is_rollback)
 }
 
 fn violation(event: &Event, id: EventId, what: String) -> Violation {
@@ -127,7 +131,7 @@ mod tests {
     use annulus_engine::model::Timestamp;
 
     use super::*;
-    use crate::history::{Expect, Mode, Receipt};
+    use crate::history::{Expect, Receipt};
 
     #[test]
     fn valid_histories_pass() {

@@ -13,7 +13,7 @@ use annulus_cluster::message::Want;
 use annulus_cluster::repair::{ReadId, Repairer};
 use annulus_engine::Error;
 use annulus_engine::model::{
-    Instant, NamespaceId, Record, Timestamp, Token, VersionVector, WallMicros,
+    Dot, Instant, NamespaceId, Record, Timestamp, Token, VersionVector, WallMicros,
 };
 use annulus_engine::shard::{Found, Merge, Outcome};
 
@@ -123,7 +123,7 @@ pub(crate) enum Done {
         is_drawn: bool,
     },
     /// A register was read for its proposer.
-    KeyRead(KeyRead),
+    KeyRead(KeyQuery, Result<Option<Record>, Error>),
     /// Another node's newer schema was adopted, or could not be.
     Adopted(Result<(), AdminError>),
     /// A page was read for a replica that catches up.
@@ -179,6 +179,8 @@ pub(crate) enum Reader {
     Peer { request: PeerRequest, want: Want, status: ReplicaStatus, base: VersionVector },
     /// A read over the replicas that this shard coordinates.
     Coordinator { op: OpId, status: ReplicaStatus, base: VersionVector },
+    /// A proposer that needs no promise.
+    Proposer(KeyQuery),
 }
 
 pub(crate) type Task = Pin<Box<dyn Future<Output = Done>>>;
@@ -199,9 +201,9 @@ pub(crate) struct OwnWrite {
     pub(crate) traced: bool,
 }
 
-/// A key that was read for a proposer.
-#[derive(Debug)]
-pub(crate) struct KeyRead {
+/// A proposer's ASK without its key.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct KeyQuery {
     /// Another node, or `None` for this shard itself.
     pub(crate) from: Option<PeerShard>,
     pub(crate) id: u64,
@@ -210,7 +212,8 @@ pub(crate) struct KeyRead {
     pub(crate) ballot: Timestamp,
     pub(crate) token: Token,
     pub(crate) want: Want,
-    pub(crate) found: Result<Option<Record>, Error>,
+    /// In a batch, the proposer's own record. A promise with no newer record is left to the reply of the batch.
+    pub(crate) stored: Option<(Timestamp, Dot)>,
 }
 
 /// A change that the register has completed and, if it was made, this node has adopted.

@@ -20,6 +20,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use futures_util::task::AtomicWaker;
 
+use crate::context::done::KeyQuery;
 use crate::context::done::{Done, Reader, Task};
 use crate::context::{TASKS_MAX, TaskOwner};
 
@@ -93,7 +94,12 @@ impl<D: Disk, R: Runtime> Tasks<D, R> {
     pub(crate) fn serves_clients(&self) -> bool {
         let mut readers = self.slots.iter().filter_map(|it| it.reader.as_ref());
         self.others.len() >= Rc::strong_count(&self.of_peers)
-            || readers.any(|(reader, _)| !matches!(reader, Reader::Peer { .. }))
+            || readers.any(|(reader, _)| {
+                !matches!(
+                    reader,
+                    Reader::Peer { .. } | Reader::Proposer(KeyQuery { from: Some(_), .. })
+                )
+            })
     }
 
     /// Adds a read from disk.

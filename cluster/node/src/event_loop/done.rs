@@ -5,6 +5,7 @@
 
 use annulus_cluster::message::WriteResult;
 use annulus_engine::disk::Disk;
+use annulus_engine::model::Record;
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Outcome;
@@ -36,7 +37,9 @@ impl Done {
                 cx.timings.waited(operations.origin_of(*op), Stage::Disk)
             }
             Done::Read(Reader::Peer { request, .. }, _) => cx.timings.finish_replica_read(*request),
-            Done::KeyRead(read) if read.from.is_none() => {
+            Done::KeyRead(read, _) | Done::Read(Reader::Proposer(read), _)
+                if read.from.is_none() =>
+            {
                 cx.timings.waited(keys.origin_of(read.id), Stage::Disk)
             }
             Done::KeyBalloted { id, .. } | Done::ProposalSynced { id, .. } => {
@@ -177,7 +180,13 @@ impl Done {
                 Ok(()) => cx.network.answer_write(from, id, WriteResult::Durable),
                 Err(error) => cx.refuse_write(from, id, &error),
             },
-            Done::KeyRead(read) => replication.keys.read_done(cx, read),
+            Done::KeyRead(query, found) => {
+                let found = found.as_ref().map(|it| it.as_ref().map(Record::as_ref));
+                replication.keys.read_done(cx, query, found)
+            }
+            Done::Read(Reader::Proposer(query), found) => {
+                replication.keys.read_done(cx, query, found.as_ref().map(|it| it.record()))
+            }
             Done::Adopted(adopted) => {
                 if let Err(error) = adopted {
                     let what = error.to_string();

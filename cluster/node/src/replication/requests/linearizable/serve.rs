@@ -28,7 +28,7 @@ use annulus_engine::shard::{Applied, Probe};
 use annulus_net::wire::status::Status;
 
 use crate::context::answer::{Origin, PeerRequest};
-use crate::context::done::{Done, KeyRead};
+use crate::context::done::{Done, KeyQuery, Reader};
 use crate::context::links::Lane;
 use crate::context::reply::failure_of;
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
@@ -37,27 +37,6 @@ use crate::metadata::namespaces::Mode;
 use crate::replication::replica::voting::{self, NoVote, is_synced, must_sync};
 use crate::replication::requests::linearizable::Keys;
 use crate::replication::requests::linearizable::held::{Accept, HeldAccept};
-
-/// An ASK without its key.
-#[derive(Clone, Copy)]
-struct Query {
-    /// `None` for this shard's own operation `id`.
-    from: Option<PeerShard>,
-    id: u64,
-    epoch: u32,
-    ballot: Timestamp,
-    token: Token,
-    want: Want,
-    /// In a batch, the proposer's own record. A promise with no newer record is left to the reply of the batch.
-    stored: Option<Version>,
-}
-
-impl Query {
-    fn done(self, found: Result<Option<Record>, Error>) -> Done {
-        let Query { from, id, epoch, ballot, token, want, .. } = self;
-        Done::KeyRead(KeyRead { from, id, epoch, ballot, token, want, found })
-    }
-}
 
 /// Why a replica does not return what it holds.
 #[derive(Clone, Copy)]
@@ -97,7 +76,7 @@ impl Keys {
         request: &KeyRequest<'_>,
     ) {
         let KeyRequest { ballot, token, want, .. } = *request;
-        let query = Query { from, id, epoch, ballot, token, want, stored: None };
+        let query = KeyQuery { from, id, epoch, ballot, token, want, stored: None };
         let served = self.serve(cx, query, request);
         self.finish_query(cx, &query, served);
     }
@@ -117,7 +96,7 @@ impl Keys {
             };
             let KeyRequest { ballot, token, want, .. } = request;
             let (from, epoch, stored) = (Some(from), prepares.epoch, Some(stored));
-            let query = Query { from, id, epoch, ballot, token, want, stored };
+            let query = KeyQuery { from, id, epoch, ballot, token, want, stored };
             match self.serve(cx, query, &request) {
                 Ok(FollowUp::ReplyInBatch) => reply.promised |= 1 << at,
                 served => self.finish_query(cx, &query, served),
@@ -134,7 +113,7 @@ impl Keys {
     fn serve<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        query: Query,
+        query: KeyQuery,
         request: &KeyRequest<'_>,
     ) -> Served {
         let ceiling = prepare(cx, &self.promises, &query, request)?;
@@ -145,7 +124,7 @@ impl Keys {
     fn read_key<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        query: Query,
+        query: KeyQuery,
         request: &KeyRequest<'_>,
         ceiling: Option<Lsn>,
     ) -> Served {
@@ -166,15 +145,14 @@ impl Keys {
         if cx.tasks.len() >= TASKS_MAX {
             return Err(Refusal::Status(Status::BUSY));
         }
-        let (shard, owner) =
-            (cx.store.clone(), query.from.map_or(TaskOwner::Client, |_| TaskOwner::Peer));
+        // The reply of a batch does not wait for the disk.
+        let query = KeyQuery { stored: None, ..query };
         if let Some(read) = pending {
-            cx.spawn_for(owner, async move {
-                let found = read.finish(&shard).await;
-                query.done(found.map(|found| found.record().map(|it| it.to_owned())))
-            });
+            cx.tasks.read(&cx.store, read, Reader::Proposer(query));
             return Ok(FollowUp::None);
         }
+        let (shard, owner) =
+            (cx.store.clone(), query.from.map_or(TaskOwner::Client, |_| TaskOwner::Peer));
         if query.from.is_some() && ballot > Timestamp::ZERO {
             self.held.promise_waits(token, ballot);
         }
@@ -191,22 +169,22 @@ impl Keys {
                 }
                 Ok(found)
             };
-            query.done(found.await)
+            Done::KeyRead(query, found.await)
         });
         Ok(FollowUp::None)
     }
 
     /// A task has read a key for a proposer.
-    pub(crate) fn read_done<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, read: KeyRead) {
-        let KeyRead { from, id, epoch, ballot, token, want, found } = read;
-        let (query, moment) =
-            (Query { from, id, epoch, ballot, token, want, stored: None }, cx.moment());
-        let served = match &found {
+    pub(crate) fn read_done<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        query: KeyQuery,
+        found: Result<Option<RecordRef<'_>>, &Error>,
+    ) {
+        let (KeyQuery { from, id, epoch, ballot, token, .. }, moment) = (query, cx.moment());
+        let served = match found {
             _ if cx.is_fenced(epoch, token) => Err(Refusal::Status(Status::UNAVAILABLE)),
-            Ok(found) => {
-                let record = found.as_ref().map(Record::as_ref);
-                self.show(&mut cx.network, moment, &query, record.as_ref())
-            }
+            Ok(record) => self.show(&mut cx.network, moment, &query, record.as_ref()),
             Err(error) => {
                 cx.damage_met |= matches!(error, Error::Corrupt { .. });
                 if let Some(slot) = self.operations.find(id).filter(|_| from.is_none()) {
@@ -230,10 +208,10 @@ impl Keys {
         &mut self,
         network: &mut Network,
         moment: Moment,
-        query: &Query,
+        query: &KeyQuery,
         record: Option<&RecordRef<'_>>,
     ) -> Served {
-        let Query { from, id, ballot, token, want, .. } = *query;
+        let KeyQuery { from, id, ballot, token, want, .. } = *query;
         if ballot > Timestamp::ZERO {
             let seen = record.map_or(Timestamp::ZERO, |record| record.timestamp);
             if seen >= ballot || !self.promises.borrow_mut().grant(token, ballot) {
@@ -275,10 +253,10 @@ impl Keys {
     fn finish_query<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        query: &Query,
+        query: &KeyQuery,
         served: Served,
     ) {
-        let Query { from, id, ballot, .. } = *query;
+        let KeyQuery { from, id, ballot, .. } = *query;
         let result = match served {
             Ok(FollowUp::None | FollowUp::Charge(0)) => return,
             Ok(FollowUp::ReplyInBatch) => unreachable!("the batch replies for its requests"),
@@ -361,7 +339,7 @@ impl Keys {
 fn prepare<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     promises: &RefCell<Promises>,
-    query: &Query,
+    query: &KeyQuery,
     request: &KeyRequest<'_>,
 ) -> Result<Option<Lsn>, Refusal> {
     let KeyRequest { ballot, token, namespace, key, .. } = *request;

@@ -5,7 +5,8 @@ use annulus_cluster::rebalance::ClusterMap;
 use annulus_engine::sim::{Fault, Op, Rule};
 
 use super::gate::running;
-use super::peer_input::{PEER, REPAIR_ID, encoded, intercept};
+use super::peer_input::{PEER, REPAIR_ID, empty_seen_set, encoded, intercept, is_refused};
+use super::waits::truncate;
 use super::*;
 
 const DEFAULT: NamespaceId = NamespaceId(0);
@@ -104,4 +105,23 @@ fn repair_page_waits_for_a_flush_and_holds_back_the_topology() {
         helper_incarnation: 1,
     };
     check_page_waits(cluster, (PEER, encoded(&page)));
+}
+
+#[test]
+fn page_that_crosses_a_truncation_is_not_counted_as_invalid() {
+    let (mut cluster, _) = running(3);
+    let (record, mut records) = (record(&cluster, b"k", b"v", 1), RecordPage::new());
+    records.push(&record);
+    let (partition, seen) = (record.token.partition(BITS), empty_seen_set());
+    let page = |partition| PeerMessage::SyncPage {
+        id: REPAIR_ID,
+        partition,
+        records: records.list(),
+        next: None,
+        seen: &seen,
+        helper_incarnation: 1,
+    };
+    assert!(is_refused(&mut cluster, &page(PartitionId(partition.0 ^ 1))));
+    truncate(&mut cluster);
+    assert!(!is_refused(&mut cluster, &page(partition)));
 }

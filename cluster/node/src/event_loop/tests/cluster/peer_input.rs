@@ -18,14 +18,14 @@ pub(super) fn encoded(message: &PeerMessage<'_>) -> Vec<u8> {
     bytes
 }
 
-fn empty_seen_set() -> Vec<u8> {
+pub(super) fn empty_seen_set() -> Vec<u8> {
     let mut bytes = Vec::new();
     SeenSet::new().encode(&mut bytes);
     bytes
 }
 
 /// Delivers a message from [`PEER`] to node 1. Returns whether it was counted as refused.
-fn is_refused(cluster: &mut Cluster, message: &PeerMessage<'_>) -> bool {
+pub(super) fn is_refused(cluster: &mut Cluster, message: &PeerMessage<'_>) -> bool {
     let bytes = encoded(message);
     assert!(PeerMessage::decode(&bytes).is_ok(), "the message itself is well-formed");
     let server = &mut cluster.nodes[0].server;

@@ -26,7 +26,7 @@ enum Event {
     Stop,
 }
 
-fn truncate(cluster: &mut Cluster) {
+pub(super) fn truncate(cluster: &mut Cluster) {
     let mut schema = cluster.nodes[0].services.schema();
     schema.truncate("default").unwrap();
     cluster.nodes.iter().for_each(|node| node.services.set(schema.clone()));

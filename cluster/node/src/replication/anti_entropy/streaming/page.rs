@@ -7,7 +7,7 @@
 use std::rc::Rc;
 
 use annulus_cluster::anti_entropy::PeerShard;
-use annulus_cluster::message::PeerMessage;
+use annulus_cluster::message::{PeerMessage, Reason};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;
@@ -42,7 +42,8 @@ pub(super) struct ReceivedPage<D: Disk, R: Runtime> {
 }
 
 impl<D: Disk, R: Runtime> ReceivedPage<D, R> {
-    /// `raw` is the encoded message. An invalid page is counted as refused.
+    /// `raw` is the encoded message. An invalid page is counted as refused. One with an unknown namespace is only
+    /// dropped: it has crossed a change of the schema.
     pub(super) fn check(
         cx: &Context<D, R>,
         from: PeerShard,
@@ -53,14 +54,17 @@ impl<D: Disk, R: Runtime> ReceivedPage<D, R> {
             unreachable!("dispatched by its kind")
         };
         let lww_bytes = records.iter().try_fold(0, |sum, record| {
-            let is_lww = cx.check_peer_record(&record).ok()? == Mode::Lww;
+            let is_lww = cx.check_peer_record(&record).map_err(|it| it.1)? == Mode::Lww;
             let bytes = if is_lww { record.key.len() + record.value.len() } else { 0 };
-            (record.token.partition(cx.map.partition_bits()) == partition).then_some(sum + bytes)
+            let is_inside = record.token.partition(cx.map.partition_bits()) == partition;
+            if is_inside { Ok(sum + bytes) } else { Err(Reason::Shard) }
         });
-        let (true, Some(lww_bytes), Ok(seen)) =
+        let (true, Ok(lww_bytes), Ok(seen)) =
             (cx.has_partition(partition), lww_bytes, SeenSet::decode(seen))
         else {
-            cx.count_peer_refusal(from);
+            if lww_bytes != Err(Reason::Namespace) {
+                cx.count_peer_refusal(from);
+            }
             return None;
         };
         Some(ReceivedPage {

@@ -289,7 +289,7 @@ fn namespace_health(
 ) -> Option<NamespaceHealth> {
     let state = match outcome {
         _ if !outcome.is_affected() && replicas_missing == 0 => return None,
-        Outcome { unreadable: 0, unwritable: 0, .. } => HealthState::Degraded,
+        Outcome { unreadable: 0, unwritable: 0, needs_damaged: false, .. } => HealthState::Degraded,
         _ => HealthState::Unavailable,
     };
     Some(NamespaceHealth {
@@ -326,6 +326,9 @@ fn namespace_reasons<'a>(namespaces: impl Iterator<Item = &'a NamespaceHealth>) 
             false => format!("{count} of {} partitions", namespace.partitions),
         };
         let effect = match (namespace.partitions_unreadable, namespace.partitions_unwritable) {
+            (0, 0) if namespace.state == HealthState::Unavailable => {
+                "too few intact replicas, so requests for damaged ranges can fail".to_owned()
+            }
             (0, 0) if namespace.partitions_unscannable > 0 => format!(
                 "reads and writes succeed, but there is no quorum to scan or export {}",
                 share(namespace.partitions_unscannable)

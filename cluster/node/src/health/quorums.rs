@@ -16,7 +16,7 @@ use annulus_cluster::{NodeId, Topology};
 use annulus_engine::model::{PartitionId, PlacementGroup};
 
 use crate::health::abilities::{
-    self, Abilities, HAS_SPACE, PRESENT, READS, RELIABLE, SCANS, UNIMPAIRED, VOTES_ON_KEYS,
+    self, Abilities, HAS_SPACE, INTACT, PRESENT, READS, RELIABLE, SCANS, UNIMPAIRED, VOTES_ON_KEYS,
     VOTES_ON_METADATA, WORKS, WRITES, only_if,
 };
 use crate::health::faults::SLICES;
@@ -32,6 +32,8 @@ pub(super) struct Outcome {
     pub(super) unscannable: u32,
     /// Partitions that the observing node cannot read or cannot delete from.
     pub(super) unserved_here: u32,
+    /// Whether some read quorum needs a replica with damaged data. Nodes do not report which ranges are damaged.
+    pub(super) needs_damaged: bool,
     /// Whether some replica is impaired.
     pub(super) is_impaired: bool,
     /// The fewest replicas that the topology gives a partition.
@@ -158,10 +160,11 @@ impl<'a> Quorums<'a> {
     ) -> Outcome {
         let votes = if rules.is_linearizable { VOTES_ON_KEYS } else { 0 };
         let read = self.need(rules.read, READS | votes, rules);
+        let intact_read = self.need(rules.read, READS | INTACT | votes, rules);
         let write = self.need(rules.write, WRITES | HAS_SPACE | votes, rules);
         let delete = self.need(rules.write, WRITES | votes, rules);
-        let scan =
-            self.need(rules.read, READS | SCANS | votes, Rules { uses_fallbacks: false, ..rules });
+        let strict = Rules { uses_fallbacks: false, ..rules };
+        let scan = self.need(rules.read, READS | SCANS | INTACT | votes, strict);
         let (mut outcome, mut sets) =
             (Outcome { replicas_min: u8::MAX, ..Outcome::default() }, [Vec::new(), Vec::new()]);
         let members = map.into_iter().flat_map(|map| &map.members);
@@ -188,6 +191,7 @@ impl<'a> Quorums<'a> {
             outcome.unwritable += u32::from(!is_writable);
             outcome.unscannable += u32::from(!scan.is_met(read_from, &[], &self.live_dcs));
             outcome.unserved_here += u32::from(!is_served_here);
+            outcome.needs_damaged |= !intact_read.is_met(read_from, &[], &self.live_dcs);
             outcome.is_impaired |= written.iter().flatten().any(|it| !it.can(UNIMPAIRED));
             for set in written {
                 self.note_blockers(Some(name), set, rules.write, RELIABLE);
@@ -257,8 +261,10 @@ impl<'a> Quorums<'a> {
             if let Some(mut member) = self.members.get(replica.at).copied()
                 && let Some(faults) = member.condition.faults.of_intact_slice(slice)
             {
+                // A failed drive explains the damage that its node reports.
+                let intact = only_if(member.condition.faults.contains(Fault::DiskFailed), INTACT);
                 member.condition.faults = faults;
-                replica.abilities = abilities_of(&member);
+                replica.abilities = abilities_of(&member) | intact;
             }
         }
     }

@@ -305,3 +305,12 @@ fn failed_drive_counts_only_for_the_partitions_of_its_shards() {
     assert_eq!(health.namespaces[0].partitions_unwritable, 16);
     assert!(!with_failed_shards(&[0, 0]).assess().health.metadata_quorum);
 }
+
+#[test]
+fn damaged_replica_does_not_complete_a_read_quorum() {
+    let damaged = || Cluster::new(3).faulty(2, Fault::Damaged);
+    assert_eq!(damaged().state_of("default"), Degraded);
+    let found = damaged().down(&[3]).assess();
+    assert!(found.health.state == Unavailable && found.can_serve, "{found:?}");
+    assert!(found.health.to_string().contains("damaged ranges can fail"), "{found:?}");
+}

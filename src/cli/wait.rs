@@ -68,8 +68,8 @@ pub(super) fn wait_until_complete(server: &Server) -> Result<(), Failure> {
     match is_stuck.get() {
         true => Err(Failure::negative(
             "the replicas cannot become complete: some partitions have lost a majority of their replicas, so their \
-             keys could revert or be missing. Start every node that still has its disk; only if there is none, accept \
-             the loss with `annulus recover --force`",
+             keys could revert or be missing. Start any stopped node that still has its data. Otherwise, see \
+             `annulus status` for other sources of the keys, or accept the loss with `annulus recover --force`",
         )),
         false => Ok(()),
     }

@@ -53,9 +53,10 @@ fn of_fault(id: u32, fault: Fault) -> Option<Attention> {
             "wait for the rebuild from other replicas, or restore a backup if there are none"
         }
         Fault::MajorityLost => {
-            "their linearizable keys are unavailable, because they could revert. Start every node that still has \
-             its disk. If there is none, an archive may still have older writes, and can be restored into a \
-             new cluster. To continue with this cluster's data, accept the loss: annulus recover --force"
+            "their linearizable keys are unavailable, because they could revert. Start any stopped node that still \
+             has its data. One of several drives cannot return once its replacement has begun to copy; open a copy of \
+             it to export its keys. An archive may also have older writes, and can be restored into a new cluster. To \
+             continue with this cluster's data, accept the loss: annulus recover --force"
         }
         Fault::ReplicasLost => {
             "check the mounts of all nodes, and restart them with their original drives. If those drives are lost, \

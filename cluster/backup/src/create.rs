@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
-use annulus_node::metadata::namespaces::Mode;
 use futures_util::future::LocalBoxFuture;
 use indicatif::ProgressBar;
 
@@ -21,7 +20,7 @@ use super::manifest::{self, BACKUPS, Backup, PARTIAL, StoredFile};
 use super::nodes::name_nodes;
 use super::reuse::{Reuse, SCRUB_BYTES_MIN};
 use super::session::{Leases, release};
-use super::snapshots::{Format, RESTART_TIMEOUT, make};
+use super::snapshots::{Format, RESTART_TIMEOUT, SnapshotPlan, make};
 use super::target::Target;
 use super::{BackupError, Connector, Result, archive, marker, retention};
 
@@ -102,7 +101,8 @@ async fn back_up(
             true => Required::AllNamespaces,
             false => options.required,
         };
-        let making = make(connector, &copying, &name, &known, format, required);
+        let plan = SnapshotPlan { cluster: &cluster, name: &name, known: &known, format };
+        let making = make(connector, &copying, plan, required);
         let summary = connector.session.unless_stopped(making).await;
         release(connector, Leases::Backups).await;
         let (mut backup, copied) = (summary?, copying.sent.get());
@@ -115,7 +115,6 @@ async fn back_up(
             Vec::from_iter(listing.of_cluster(&cluster.id).filter(|it| it.begun_us >= since_us));
         let last_complete = own.iter().rposition(|it| it.is_complete()).unwrap_or(0);
         check_lost_disks(&backup, &own[last_complete..], &cluster)?;
-        check_majorities(&backup, &cluster)?;
         backup.sequence =
             Some(listing.backups.last().map_or(0, |last| last.sequence).saturating_add(1));
         backup.begun_us = Some(begun_us);
@@ -182,22 +181,6 @@ fn check_lost_disks(backup: &Backup, earlier: &[&Summary], cluster: &ClusterInfo
              namespace `{}` may be missing. Start the missing nodes, or replace their failed drives",
             name_nodes(&backup.missing_nodes),
             name_nodes(&Vec::from_iter(rebuilt.nodes())),
-            gap.namespace
-        ))
-    })
-}
-
-/// A backup of linearizable keys that may have reverted would displace the backups from which they can be restored.
-fn check_majorities(backup: &Backup, cluster: &ClusterInfo) -> Result<()> {
-    let Some(interval) = &backup.interval else { return Ok(()) };
-    let mut namespaces = interval.complete_namespaces();
-    namespaces.retain(|it| it.settings.mode == Some(Mode::Linearizable));
-    interval.check_without(&interval.nodes, &cluster.rebuilding, &namespaces).map_err(|gap| {
-        BackupError::Failed(format!(
-            "cannot back up: {} lost a disk, so writes to the linearizable namespace `{}` may be missing. An \
-             earlier backup or the archive may contain them. Wait until those nodes have caught up. If they have lost a \
-             majority, `annulus recover` shows what is at risk",
-            name_nodes(&gap.nodes),
             gap.namespace
         ))
     })

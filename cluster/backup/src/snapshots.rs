@@ -21,10 +21,11 @@ use std::time::{Duration, Instant};
 
 use annulus_node::commands::{JournalStep, PAUSE_MS_MAX};
 use annulus_node::health::Fault::{DiskFailed, DiskFull, DiskStalled};
+use annulus_node::metadata::namespaces::Mode;
 use futures_util::future::try_join_all;
 use serde_json::Value;
 
-use super::cluster::monotonic_now;
+use super::cluster::{ClusterInfo, monotonic_now};
 use super::completeness::Required;
 use super::copy::{Copying, NodeFiles, copy};
 use super::interval::{Gap, Interval, NodeReport, Position};
@@ -57,23 +58,31 @@ pub(super) enum Format {
     Legacy,
 }
 
+/// What is equal for all attempts of a backup.
+#[derive(Clone, Copy)]
+pub(super) struct SnapshotPlan<'a> {
+    pub(super) cluster: &'a ClusterInfo,
+    pub(super) name: &'a str,
+    /// The files that the target contains, by object.
+    pub(super) known: &'a BTreeMap<String, StoredFile>,
+    pub(super) format: Format,
+}
+
 /// Why an attempt has failed.
 enum SnapshotError {
     /// The cluster or a node that is needed is down. Nothing was flushed.
     NotBegun(BackupError),
     /// A node has failed or joined.
     Interrupted(BackupError),
-    /// The target has failed.
-    Target(BackupError),
+    /// The target has failed, or the backup is refused.
+    Final(BackupError),
 }
 
-/// Takes snapshots and copies the files that are not `known`. The caller releases the leases.
+/// Takes snapshots and copies the files that the target lacks. The caller releases the leases.
 pub(super) async fn make(
     connector: &Connector,
     copying: &Copying<'_>,
-    name: &str,
-    known: &BTreeMap<String, StoredFile>,
-    format: Format,
+    plan: SnapshotPlan<'_>,
     required: Required,
 ) -> Result<Backup> {
     let (mut attempts, mut interrupted) = (1, None::<Instant>);
@@ -83,7 +92,7 @@ pub(super) async fn make(
         let is_waiting =
             faults.is_empty() && interrupted.is_some_and(|at| at.elapsed() < RESTART_TIMEOUT);
         let required = if is_waiting { Required::AllNamespaces } else { required };
-        match attempt(connector, copying, name, known, format, required, &faults).await {
+        match attempt(connector, copying, plan, required, &faults).await {
             Ok(backup) => return Ok(backup),
             Err(SnapshotError::Interrupted(error)) if attempts < ATTEMPTS_MAX => {
                 tracing::info!(%error, "retrying the snapshots of the backup");
@@ -98,7 +107,7 @@ pub(super) async fn make(
             Err(
                 SnapshotError::NotBegun(error)
                 | SnapshotError::Interrupted(error)
-                | SnapshotError::Target(error),
+                | SnapshotError::Final(error),
             ) => {
                 return Err(error);
             }
@@ -111,15 +120,14 @@ pub(super) async fn make(
 async fn attempt(
     connector: &Connector,
     copying: &Copying<'_>,
-    name: &str,
-    known: &BTreeMap<String, StoredFile>,
-    format: Format,
+    plan: SnapshotPlan<'_>,
     required: Required,
     faults: &DiskFaults,
 ) -> std::result::Result<Backup, SnapshotError> {
+    let SnapshotPlan { cluster, name, known, format } = plan;
     let mut reached = reach(connector).await.map_err(SnapshotError::NotBegun)?;
     reached.leave_out(&faults.left_out);
-    let series = format!("{name}-{:x}", random_number().map_err(SnapshotError::Target)?);
+    let series = format!("{name}-{:x}", random_number().map_err(SnapshotError::Final)?);
     connector.session.lease(&series);
     let mut backup = Backup::new(name.to_owned());
     let files = if format == Format::Current && reached.outdated.is_empty() {
@@ -134,10 +142,11 @@ async fn attempt(
             .await
             .map_err(SnapshotError::Interrupted)?
     };
+    check_majorities(&backup, cluster).map_err(SnapshotError::Final)?;
     let sources = reached.nodes.iter().zip(files).collect();
     let dir = format!("logs/{name}");
     let lost = copy(copying, known, (&series, &dir), sources, &mut backup).await;
-    match lost.map_err(SnapshotError::Target)?.pop_first() {
+    match lost.map_err(SnapshotError::Final)?.pop_first() {
         Some((_, error)) => Err(SnapshotError::Interrupted(error)),
         None => Ok(backup),
     }
@@ -230,6 +239,22 @@ fn check(required: Required, interval: &Interval) -> Result<()> {
         gap.namespace,
         name_nodes(&gap.nodes)
     )))
+}
+
+/// A backup of linearizable keys that may have reverted would displace the backups from which they can be restored.
+fn check_majorities(backup: &Backup, cluster: &ClusterInfo) -> Result<()> {
+    let Some(interval) = &backup.interval else { return Ok(()) };
+    let mut namespaces = interval.complete_namespaces();
+    namespaces.retain(|it| it.settings.mode == Some(Mode::Linearizable));
+    interval.check_without(&interval.nodes, &cluster.rebuilding, &namespaces).map_err(|gap| {
+        BackupError::Failed(format!(
+            "cannot back up: {} lost a disk, so writes to the linearizable namespace `{}` may be missing. An \
+             earlier backup or the archive may contain them. Wait until those nodes have caught up. If they have lost a \
+             majority, `annulus recover` shows what is at risk",
+            name_nodes(&gap.nodes),
+            gap.namespace
+        ))
+    })
 }
 
 /// The error of a backup that lacks too many nodes.

@@ -114,15 +114,14 @@ impl Stage {
         }
     }
 
-    /// Ends an interval of `nanos`. Returns whether a queue persisted throughout.
-    fn close(&mut self, nanos: u64) -> bool {
+    /// Ends an interval of `nanos`.
+    fn close(&mut self, nanos: u64) {
         let (through, least) = (self.through, self.least);
         (self.through, self.least, self.was_drained) = (0, u64::MAX, false);
         let throughput = (u64::from(through) * NANOS_PER_SECOND).div_ceil(nanos);
         self.throughput = throughput.max(self.throughput * 3 / 4);
         self.quiet[0] = self.quiet[0].min(least);
         self.stands = through > 0 && least > self.quiet().saturating_add(TARGET_NANOS);
-        self.stands
     }
 
     /// Starts a new period; the minimum of the one before the last expires.
@@ -311,18 +310,17 @@ impl Admission {
     #[cold]
     fn close_interval(&mut self, nanos: u64) {
         let turns_long = self.least_turn != u64::MAX && self.least_turn > TARGET_NANOS;
-        let mut stands = [false; 3];
         let mut wait = 0;
         if self.answered > 0 {
             let through = self.stages[WaitStage::Replicas as usize].through;
             self.needs_replicas = through.saturating_mul(2) >= self.answered;
         }
-        for (stage, stands) in self.stages.iter_mut().zip(&mut stands) {
+        for stage in &mut self.stages {
             // Long loop iterations are part of every time, and are a queue themselves.
             if !turns_long {
                 stage.follow_device();
             }
-            *stands = stage.close(nanos);
+            stage.close(nanos);
             wait = wait.max(stage.quiet());
         }
         // Windows of one request cannot shorten a queue, so its delay would become the minimum in time.
@@ -333,7 +331,7 @@ impl Admission {
             u64::from(self.answered).saturating_mul(wait.saturating_add(TARGET_NANOS)) / nanos;
         let active = self.active[0].max(self.active[1]).max(1);
         let allowed = u32::try_from(allowed).unwrap_or(u32::MAX).max(LIMIT_MIN);
-        let [is_read_queued, is_log_queued, are_replicas_queued] = stands;
+        let [is_read_queued, is_log_queued, are_replicas_queued] = self.stages.map(|it| it.stands);
         let delays_reads = turns_long || is_read_queued || are_replicas_queued;
         self.interval = self.interval.wrapping_add(1).max(1);
         let is_probe = self.interval.is_multiple_of(PROBE_INTERVALS);

@@ -26,6 +26,7 @@ use crate::replication::Replication;
 use crate::replication::anti_entropy::streaming::catch_up::send_page;
 use crate::replication::membership::truncation::note_switch_reply;
 use crate::replication::requests::coordinator::scan::quorum::continue_page;
+use crate::replication::requests::feed;
 
 impl Done {
     /// Attributes the last wait of a replicated request to this shard's own part of it.
@@ -115,13 +116,7 @@ impl Done {
             }
             Done::Changes(step) => {
                 let (poll, step) = *step;
-                crate::replication::requests::feed::continue_poll(
-                    replication,
-                    cx,
-                    clients,
-                    poll,
-                    step,
-                );
+                feed::continue_poll(replication, cx, clients, poll, step);
             }
             Done::LookedUp { key, has_record } => {
                 if let Some(delete) = cx.queue.first_of(key)

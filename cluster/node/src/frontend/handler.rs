@@ -34,6 +34,7 @@ use crate::frontend::redis::lateness;
 use crate::frontend::redis::route::{receive_from_shard, relay_from_shard};
 use crate::replication::Replication;
 use crate::replication::requests::coordinator::scan::start_scan;
+use crate::replication::requests::feed;
 
 impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     /// Handles one request of a connection.
@@ -224,14 +225,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             }),
             Opcode::Changes => {
                 ChangesRequest::decode(&body.value().side_by_side()).map(|request| {
-                    crate::replication::requests::feed::begin(
-                        self.replication,
-                        self.cx,
-                        origin,
-                        deadline,
-                        0,
-                        &request,
-                    );
+                    feed::begin(self.replication, self.cx, origin, deadline, 0, request)
                 })
             }
             _ => with_operation(opcode, body, &context, |operation| {

@@ -136,7 +136,7 @@ pub(super) fn begin_pages<D: Disk, R: Runtime>(
                 requests.route_scan(origin, deadline, &Scan { after: &after, ..scan })
             }
             PageQuery::Changes(request) => {
-                feed::begin(requests.replication, requests.cx, origin, deadline, 0, &request)
+                feed::begin(requests.replication, requests.cx, origin, deadline, 0, *request)
             }
         }
     }

@@ -277,9 +277,9 @@ pub(crate) fn begin<D: Disk, R: Runtime>(
     origin: Origin,
     deadline: Instant,
     hops: u8,
-    request: &ChangesRequest,
+    mut request: ChangesRequest,
 ) {
-    if request.flags & OWN_CLOCK == 0 && !may_idle(request) {
+    if request.flags & OWN_CLOCK == 0 && !may_idle(&request) {
         cx.timings.track(&origin, Stage::Queue, Label::of_namespace("feed", request.namespace));
     }
     let shard = cx.map.shard_of(request.first_token());
@@ -293,25 +293,25 @@ pub(crate) fn begin<D: Disk, R: Runtime>(
         return forwarded.unwrap_or_else(|origin| cx.refuse_later(origin, overloaded()));
     }
     if request.flags & OWN_CLOCK != 0 {
-        return present::reply_with_own_clock(cx, &replication.replica.tracking, origin, request);
+        return present::reply_with_own_clock(cx, &replication.replica.tracking, origin, &request);
     }
     let mut attempt = Attempt::new(cx.now, request.namespace, deadline, hops);
-    if let Err(blocked) = begin_poll(replication, cx, origin, &mut attempt, request) {
-        admit::wait(cx, DataRequest::Changes(request), attempt, blocked);
+    if let Err(blocked) = begin_poll(replication, cx, origin, &mut attempt, &mut request) {
+        admit::wait(cx, DataRequest::Changes(&request), attempt, blocked);
     }
 }
 
-/// One attempt of the same.
+/// One attempt of the same. Takes the contents of the request, unless it must wait.
 pub(super) fn begin_poll<D: Disk, R: Runtime>(
     replication: &mut Replication,
     cx: &mut Context<D, R>,
     origin: Origin,
     attempt: &mut Attempt,
-    request: &ChangesRequest,
+    request: &mut ChangesRequest,
 ) -> Result<(), Blocked> {
     let admitted = admit::admit_page(cx, DataRequest::Changes(request), attempt, origin)?;
     let Some(origin) = admitted else { return Ok(()) };
-    let (request, Attempt { deadline, hops, .. }) = (request.clone(), *attempt);
+    let (request, Attempt { deadline, hops, .. }) = (std::mem::take(request), *attempt);
     let wait_ms =
         if is_copy(&request) { COPY_WAIT_MS } else { request.wait_ms.min(CHANGE_WAIT_MS_MAX) };
     // Half of the time is left for the page.

@@ -113,7 +113,7 @@ impl Replication {
                     return Some(wait_nanos(message));
                 }
                 Ok(request) => {
-                    super::feed::begin(self, cx, origin, deadline, hops, &request);
+                    super::feed::begin(self, cx, origin, deadline, hops, request);
                     return None;
                 }
                 Err(refusal) => refusal.into(),

@@ -66,8 +66,8 @@ impl Replication {
             }
             Opcode::Changes => {
                 let request = ChangesRequest::decode(&body.value().side_by_side());
-                let request = request.expect("this shard has encoded it");
-                feed::begin_poll(self, cx, origin, &mut attempt, &request)
+                let mut request = request.expect("this shard has encoded it");
+                feed::begin_poll(self, cx, origin, &mut attempt, &mut request)
             }
             _ => with_operation(opcode, body, &context, |request| {
                 let target = Target::Held(&mut answer, origin);

@@ -13,7 +13,7 @@ use std::cell::RefCell;
 
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::coordinator::Moment;
-use annulus_cluster::linearizable::{Promises, Version, value};
+use annulus_cluster::linearizable::{Promises, value};
 use annulus_cluster::message::batch::{
     KeyAccepts, KeyPrepare, KeyPrepares, KeyPromises, KeyProposal,
 };
@@ -22,7 +22,7 @@ use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
-use annulus_engine::model::{Record, RecordRef, Timestamp, Token};
+use annulus_engine::model::{Record, RecordRef, Timestamp};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Probe};
 use annulus_net::wire::status::Status;

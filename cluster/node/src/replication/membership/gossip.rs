@@ -9,9 +9,7 @@ use std::sync::Arc;
 
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::coordinator::{Moment, PeerStatus};
-use annulus_cluster::membership::{
-    Figures, MemberView, Membership, Options, Output, Rng, Status, Status as Belief,
-};
+use annulus_cluster::membership::{Figures, MemberView, Membership, Options, Output, Rng, Status};
 use annulus_cluster::message::{NodeHealth, PeerMessage};
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
@@ -97,7 +95,7 @@ impl Gossip {
     }
 
     /// Adds the protocol's counters to the shard's metrics.
-    fn note_in(&self, snapshot: &mut ShardSnapshot) {
+    pub(crate) fn note_numbers(&self, snapshot: &mut ShardSnapshot) {
         snapshot.members = self.views.to_vec();
         // Only shard 0 of a member runs the protocol.
         let Some(machine) = &self.machine else { return };
@@ -127,18 +125,7 @@ impl Gossip {
         gauges.members_unreachable = with(Status::Unreachable);
         gauges.members_down = with(Status::Down);
     }
-}
 
-/// Maps a gossip status to the coordinator's. Unreachable nodes are known from their links, sooner.
-fn peer_status_of(status: Status) -> PeerStatus {
-    match status {
-        Status::Alive => PeerStatus::Healthy,
-        Status::Suspect | Status::Unreachable => PeerStatus::Suspected,
-        Status::Down => PeerStatus::Down,
-    }
-}
-
-impl Gossip {
     /// The planner: the live node with the lowest ID that can store a new topology.
     pub(crate) fn planner(&self, network: &Network) -> Option<NodeId> {
         let mut members = network.topology.nodes().iter().map(|node| node.id);
@@ -159,7 +146,7 @@ impl Gossip {
     fn is_alive(&self, network: &Network, node: NodeId) -> bool {
         let belief = self.view(node).map(|view| view.status);
         node == network.topology.own()
-            || (network.peers.is_linked(node) && belief == Some(Belief::Alive))
+            || (network.peers.is_linked(node) && belief == Some(Status::Alive))
     }
 
     /// Load of the whole node, in thousandths of its capacity.
@@ -182,24 +169,6 @@ impl Gossip {
 
     pub(super) fn own_faults(&self) -> Faults {
         self.faults
-    }
-
-    /// Queues outgoing messages. Returns whether the status of a member has changed.
-    fn post(network: &mut Network, outputs: Vec<Output>) -> bool {
-        let mut is_changed = false;
-        for output in outputs {
-            match output {
-                Output::Send(node, message) => {
-                    let to = PeerShard { node, shard: GOSSIP_SHARD };
-                    network.post(to, Lane::Foreground, &message);
-                }
-                Output::Changed(node, status) => {
-                    is_changed = true;
-                    tracing::info!(node = node.0, status = status.name(), "node status changed");
-                }
-            }
-        }
-        is_changed
     }
 
     /// Runs the protocol if it is due.
@@ -292,12 +261,21 @@ impl Gossip {
 
     /// Sends the protocol's messages. Returns whether the status of a member has changed.
     fn send<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, outputs: Vec<Output>) -> bool {
-        for output in &outputs {
-            if let Output::Send(_, message) = output {
-                self.clock.probe_sent(cx, message);
+        let mut is_changed = false;
+        for output in outputs {
+            match output {
+                Output::Send(node, message) => {
+                    self.clock.probe_sent(cx, &message);
+                    let to = PeerShard { node, shard: GOSSIP_SHARD };
+                    cx.network.post(to, Lane::Foreground, &message);
+                }
+                Output::Changed(node, status) => {
+                    is_changed = true;
+                    tracing::info!(node = node.0, status = status.name(), "node status changed");
+                }
             }
         }
-        Gossip::post(&mut cx.network, outputs)
+        is_changed
     }
 
     /// Sends the member list to all shards of this node.
@@ -325,11 +303,6 @@ impl Gossip {
         self.next_broadcast = self.next_broadcast.min(cx.now.after_nanos(MEMBERS_RETRY_NANOS));
     }
 
-    /// Adds the membership metrics.
-    pub(crate) fn note_numbers(&self, snapshot: &mut ShardSnapshot) {
-        self.note_in(snapshot);
-    }
-
     /// Takes over the member list from shard 0.
     pub(crate) fn take_views<D: Disk, R: Runtime>(
         &mut self,
@@ -351,6 +324,15 @@ impl Gossip {
         if cx.network.peers.set_faults(|node| self.view(node).map(faults_in).unwrap_or_default()) {
             cx.network.idempotency_keys.note_peer_change(cx.now);
         }
+    }
+}
+
+/// Maps a gossip status to the coordinator's. Unreachable nodes are known from their links, sooner.
+fn peer_status_of(status: Status) -> PeerStatus {
+    match status {
+        Status::Alive => PeerStatus::Healthy,
+        Status::Suspect | Status::Unreachable => PeerStatus::Suspected,
+        Status::Down => PeerStatus::Down,
     }
 }
 

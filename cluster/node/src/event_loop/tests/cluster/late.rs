@@ -4,6 +4,7 @@ use annulus_net::client_connection::{ClientConnection, Event};
 use annulus_net::wire::hello::{FEATURE_DEADLINE, Hello};
 
 use super::*;
+use crate::health::{Fault as NodeFault, Faults};
 use crate::replication::forward::timed::{TIMED, TIMED_FORWARD_LEVEL};
 
 const PLAIN: OperationFlags = OperationFlags(0);
@@ -232,4 +233,29 @@ fn redis_write_that_was_read_before_a_long_pause_does_not_replace_a_later_one() 
         let reply = response::ReadReply::decode(&body).unwrap();
         assert_eq!(reply.values[0].value.to_vec(), b"value", "{turns}");
     }
+}
+
+#[test]
+fn siblings_write_that_leaves_a_stalled_disk_is_not_applied_later() {
+    let (mut cluster, id) = cluster_of(3, namespaces::Mode::Siblings);
+    let key = key_with(&cluster, id, true);
+    let put = put_of(id, &key, PLAIN);
+    assert_eq!(cluster.operation(1, &put).0, Status::OK);
+    cluster.run(2_000 * MS);
+    let shard = cluster.nodes[0].server.shard().clone();
+    let stored = |cluster: &Cluster| {
+        let read = shard.get(put.token(), NamespaceId(id), key.as_bytes());
+        cluster.executor.run(read).unwrap().unwrap().timestamp
+    };
+    let before = stored(&cluster);
+    cluster.executor.run(shard.flush()).unwrap();
+    // The read ends before the deadline of the write.
+    cluster.nodes[0].disk.inject(Rule::nth(Op::Read, 1, Fault::Delay(3_000 * MS)).forever());
+    let (request, _) = cluster.begin_forwarded(&put);
+    cluster.run(1_500 * MS);
+    let stalled = Faults::default().with(NodeFault::DiskStalled, true);
+    cluster.nodes[0].server.note_condition(stalled, None);
+    assert_eq!(cluster.wait(1, request).0, Status::BUSY);
+    cluster.run(2_500 * MS);
+    assert_eq!(stored(&cluster), before);
 }

@@ -249,12 +249,12 @@ impl Operations {
         };
         let (shard, writes) = (cx.store.clone(), self.own_writes.clone());
         let (mutation, is_late) = (OwnedMutation::of(mutation), cx.lateness_check(deadline));
-        let is_late = move || is_late() || !writes.try_log(task);
+        let gives_up = move || is_late() || !writes.try_log(task);
         cx.spawn(async move {
             if own.merge == Merge::LastWriteWins {
                 // The task ends with the append, so the write joins the queue in the order of the log.
                 let mutation = &mutation.as_ref();
-                let outcome = shard.apply_after_read_unless(mutation, is_late).await;
+                let outcome = shard.apply_after_read_unless(mutation, gives_up).await;
                 let record = match &outcome {
                     Ok(Outcome::Applied(applied)) => Some(record_of(mutation, applied).to_owned()),
                     _ => None,
@@ -262,7 +262,7 @@ impl Operations {
                 let outcome = outcome.map_err(WriteError::NotStarted);
                 return Done::OwnWrite { own: Box::new(own), outcome, record };
             }
-            let mut outcome = mutation.apply(&shard, is_late, logged).await;
+            let mut outcome = mutation.apply(&shard, gives_up, logged).await;
             let mut record = None;
             if matches!(outcome, Ok(Outcome::Applied(_))) {
                 let written = async {

@@ -190,3 +190,19 @@ fn conditional_write_of_an_item_does_not_wait_for_other_items() {
         [true, true, false]
     );
 }
+
+/// A prefetch checks the filters for the group, and a read checks them for the item.
+#[test]
+fn prefetch_skips_only_the_tables_without_the_group_of_an_item() {
+    let fixture = Fixture::new();
+    let items = [item(2, 1, 1, 8), item(2, 2, 2, 8)];
+    fixture.add(Level::Last, &items[..1]);
+    fixture.add_upper(&items[1..]);
+    fixture.add_upper(&[item(0, 1, 3, 8), item(4, 1, 4, 8)]);
+    fixture.shard.prefetch(&[token_of(0), token_of(2)]);
+    assert_eq!(fixture.shard.state.tables.current().exclusions.get(token_of(2)), Some(1));
+    for item in items {
+        let found = fixture.world.run(fixture.shard.get(item.token, ITEMS, &item.key)).unwrap();
+        assert_eq!(found.map(|it| it.timestamp), Some(item.timestamp));
+    }
+}

@@ -9,7 +9,8 @@ use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use annulus_net::client::{Access, BlockingClient, ClientOptions, Tls};
+use annulus_net::client::{Access, BlockingClient, Client, ClientOptions, Tls, block_on};
+use futures_util::future::join_all;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 
 use crate::support::child;
@@ -225,4 +226,23 @@ fn new_certificate_is_loaded_once_its_key_is_present() {
     fs::write(&pair.key, key).unwrap();
     eventually("the new pair is used", Duration::from_secs(30), || works(&new));
     assert!(!works(&old));
+}
+
+/// The keys of decrypted requests are prefetched. Large values make some TLS records begin within a request.
+#[test]
+fn pipelined_requests_over_tls_return_their_own_values() {
+    let dir = scratch();
+    let ours = Authority::new(dir.path(), "ours");
+    let pair = Pair::new(dir.path(), ours.issue("127.0.0.1"));
+    let server = pair.serving(Setup::new(dir.path().join("data")).with("shards", "1")).start();
+    let options = ClientOptions::new([server.client.to_string()]);
+    let access = Access { tls: Some(Tls::trusting(&ours.file).unwrap()), ..Access::default() };
+    let client = block_on(Client::connect_with(options, access)).unwrap();
+    let namespace = &block_on(client.namespace("default")).unwrap();
+    block_on(join_all((0..100_u8).map(|number| async move {
+        let (key, value) = ([number], vec![number; 1 << (number % 16)]);
+        assert_eq!(namespace.get(&key).await.unwrap(), None);
+        namespace.put(&key, &value).await.unwrap();
+        assert_eq!(namespace.get(&key).await.unwrap(), Some(value));
+    })));
 }

@@ -61,23 +61,27 @@ pub(super) enum Mode {
 }
 
 impl Mode {
-    /// Its name in `--modes`, and what it guarantees about reads.
-    fn describe(self) -> (&'static str, &'static str) {
+    /// Its name in `--modes`, its namespace, the mode of that namespace, and what it guarantees about reads.
+    fn describe(self) -> [&'static str; 4] {
         match self {
-            Mode::Lww => {
-                ("lww", "A read sees every acknowledged write, and clocks order concurrent writes")
-            }
-            Mode::Linearizable => ("linearizable", "Reads and writes of a key are linearizable"),
-            Mode::Redis => ("redis", "Commands on a key are linearizable, and all go to one node"),
-        }
-    }
-
-    /// The name of its namespace, and the mode of that namespace.
-    fn namespace(self) -> (&'static str, &'static str) {
-        match self {
-            Mode::Lww => ("lww", "lww"),
-            Mode::Linearizable => ("linearizable", "linearizable"),
-            Mode::Redis => ("redis-0", "linearizable"),
+            Mode::Lww => [
+                "lww",
+                "lww",
+                "lww",
+                "A read sees every acknowledged write, and clocks order concurrent writes",
+            ],
+            Mode::Linearizable => [
+                "linearizable",
+                "linearizable",
+                "linearizable",
+                "Reads and writes of a key are linearizable",
+            ],
+            Mode::Redis => [
+                "redis",
+                "redis-0",
+                "linearizable",
+                "Commands on a key are linearizable, and all go to one node",
+            ],
         }
     }
 }
@@ -214,7 +218,7 @@ fn annulus(server: &mut Server, layout: Layout, modes: &[Mode]) -> Result<(), Fa
         retry(name, processes, || run("init --data-dir data --wait 10s"))?;
     }
     retry(name, processes, formed)?;
-    for (namespace, mode) in modes.iter().map(|it| it.namespace()) {
+    for [_, namespace, mode, _] in modes.iter().map(|it| it.describe()) {
         let create =
             format!("ns create {namespace} --mode {mode} --n {} --availability cp", layout.nodes);
         // An attempt that has timed out may have created it.
@@ -233,7 +237,7 @@ fn annulus(server: &mut Server, layout: Layout, modes: &[Mode]) -> Result<(), Fa
 
     let majority = layout.majority();
     for mode in modes {
-        let (name, reads) = mode.describe();
+        let [name, namespace, _, reads] = mode.describe();
         // Consensus between several nodes always syncs.
         let is_unsynced = is_periodic && (*mode == Mode::Lww || layout.nodes == 1);
         let (keeps, stored) = if is_unsynced { (SECOND, "applied") } else { (KEEPS, "synced") };
@@ -245,8 +249,8 @@ fn annulus(server: &mut Server, layout: Layout, modes: &[Mode]) -> Result<(), Fa
                 "--target redis{}://127.0.0.1:{redis_port}",
                 layout.encryption.scheme_suffix()
             ),
-            _ if layout.nodes == 1 => format!("--addr {first} --ns {name}"),
-            _ => format!("--addr {} --replica-aware --ns {name}", addresses(clients)),
+            _ if layout.nodes == 1 => format!("--addr {first} --ns {namespace}"),
+            _ => format!("--addr {} --replica-aware --ns {namespace}", addresses(clients)),
         };
         server.variants.push(Variant { keeps, ..variant(name, flags, guarantee) });
     }

@@ -3,7 +3,9 @@
 use annulus_cluster::rebalance::ClusterMap;
 use annulus_engine::sim::{Fault, Op, Rule};
 
+use super::peer_input::intercept;
 use super::*;
+use crate::metadata::member_commands::Drain;
 use crate::metadata::namespaces::Mode;
 
 const PLAIN: OperationFlags = OperationFlags(0);
@@ -66,4 +68,19 @@ fn replicas_accept_the_old_topology_until_slow_writes_have_ended() {
             assert_eq!(server.cx.network.fence.confirmed, server.topology().generation());
         }
     }
+}
+
+#[test]
+fn withdrawn_drain_is_repeated_to_other_nodes() {
+    let mut cluster = Cluster::new(3);
+    set_members(&mut cluster.nodes, 1..=3);
+    cluster.run(100 * MS);
+    for for_ms in [3_600_000, 1] {
+        let drain = Command::MembersDrain(Drain { node: 3, for_ms });
+        assert_eq!(cluster.admin(1, &drain).0, Status::OK);
+    }
+    intercept(&mut cluster, NodeId(2), |message| {
+        let PeerMessage::Forward { body, .. } = message else { return false };
+        String::from_utf8_lossy(body).contains("members.withdrawn")
+    });
 }

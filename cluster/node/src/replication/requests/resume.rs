@@ -101,7 +101,10 @@ fn outdated<D: Disk, R: Runtime>(
         }
         _ if request.latest_begin <= cx.now => return Some(limits.out_of_time),
         // Its user may have lost a permission, or its namespace may have been truncated, while this node was down.
-        WaitReason::Links if request.schema_epoch != cx.schema.generation() => {
+        WaitReason::Links
+            if request.schema_epoch != cx.schema.generation()
+                || cx.network.truncations.announced_ids.contains(&namespace) =>
+        {
             "this node has just started and has received newer cluster metadata; retry"
         }
         WaitReason::Room if cx.served_namespace(cx.network.topology.own(), namespace).is_none() => {

@@ -171,12 +171,14 @@ fn node_with_a_frozen_drive_does_not_spin_during_a_handover() {
 }
 
 #[test]
-fn nodes_agree_again_after_a_copy_has_reverted_the_schema() { let mut cluster = start(&ClusterOptions { spares: 1, ..with_drives(3) });
+fn nodes_agree_again_after_a_copy_has_reverted_the_schema() {
+    let mut cluster = start(&ClusterOptions { spares: 1, ..with_drives(3) });
     let create = |cluster: &mut SimCluster, name: &str| {
         cluster.drive(3 * SECOND);
         cluster.change_members("ns.create", format!(r#"{{"name":"{name}"}}"#));
         cluster.drive(10 * SECOND);
     };
+    cluster.resume_clients();
     cluster.crash(2);
     cluster.copy_disks(0);
     create(&mut cluster, "first");
@@ -188,4 +190,33 @@ fn nodes_agree_again_after_a_copy_has_reverted_the_schema() { let mut cluster = 
     cluster.drive(30 * SECOND);
     assert_eq!(cluster.tally().reverted_schemas.unproved, 1);
     assert!(cluster.differences().is_empty(), "{:?}", cluster.differences());
+}
+
+/// Only the removed node 2 has the writes of the lost drive. It returns when the successor has declared them void.
+#[test]
+#[ignore = "slow"]
+fn replicas_converge_if_a_force_removed_node_returns() {
+    let converges = |disabled_loss_rule, tenths: u64| {
+        let mut cluster =
+            start(&ClusterOptions { disabled_loss_rule, spares: 1, ..with_drives(3) });
+        cluster.crash(1);
+        write(&mut cluster, 0, 0..KEYS, put(LWW));
+        cluster.resume_clients();
+        cluster.quiet_clients();
+        cluster.join_next();
+        cluster.drive(5 * SECOND);
+        cluster.replace(2);
+        cluster.drive(5 * SECOND);
+        cluster.crash(2);
+        cluster.strike_drive(0, 1, DriveEvent::Replace);
+        (0..2).for_each(|node| cluster.start(node));
+        wait(&mut cluster, "node 0 starts", |it| it.is_up(0));
+        cluster.accept_loss();
+        cluster.drive(tenths * SECOND / 10);
+        cluster.start(2);
+        cluster.drive(15 * SECOND);
+        cluster.differences().is_empty()
+    };
+    assert!(!(3..8).all(|tenths| converges(Some(LossRule::IgnoreRemoved), tenths)));
+    assert!((3..8).all(|tenths| converges(None, tenths)));
 }

@@ -16,7 +16,6 @@ use annulus_engine::model::{
     Dot, Instant, NamespaceId, Record, Timestamp, Token, VersionVector, WallMicros,
 };
 use annulus_engine::shard::{Found, Merge, Outcome};
-use annulus_net::wire::fields::Version;
 
 use crate::commands::change::MetadataChange;
 use crate::commands::error::AdminError;

@@ -6,7 +6,7 @@ use annulus_net::wire::status::Status;
 use annulus_node::internal::LossRule;
 use annulus_tests::calls::{PlannedCall, Verb};
 use annulus_tests::cluster::{
-    ClusterOptions, DriveEvent, DriveStats, FeedOptions, LWW, SimCluster,
+    ClusterOptions, DriveEvent, DriveStats, FeedOptions, LWW, REGISTERS, SimCluster,
 };
 use annulus_tests::cluster_scenario::ClusterScenario;
 use annulus_tests::history::Event;
@@ -219,4 +219,50 @@ fn replicas_converge_if_a_force_removed_node_returns() {
     };
     assert!(!(3..8).all(|tenths| converges(Some(LossRule::IgnoreRemoved), tenths)));
     assert!((3..8).all(|tenths| converges(None, tenths)));
+}
+
+/// Only nodes 0 and 1 have the writes, and the tables of node 1 are damaged before or after node 0 is replaced.
+#[test]
+fn damaged_replica_counts_as_lost_when_another_one_is_replaced() {
+    for is_known in [true, false] {
+        let mut cluster = start(&ClusterOptions {
+            spares: 1,
+            has_separate_drives: true,
+            ..options(1, 3, REGISTERS)
+        });
+        cluster.crash(2);
+        write(&mut cluster, 0, 0..KEYS, put(REGISTERS));
+        cluster.run(cluster.shard(1, 0).flush()).expect("a flush");
+        cluster.resume_clients();
+        cluster.quiet_clients();
+        let replace = |cluster: &mut SimCluster| {
+            cluster.join_next();
+            cluster.drive(5 * SECOND);
+            cluster.replace(0);
+            cluster.drive(5 * SECOND);
+        };
+        if !is_known {
+            replace(&mut cluster);
+        }
+        cluster.crash(0);
+        let disk = cluster.disk(1, 0);
+        let tables = disk.files().into_iter().filter(|it| it.0.to_string_lossy().ends_with(".sst"));
+        tables.for_each(|(path, _)| disk.flip_bit(&path, 800));
+        cluster.crash(1);
+        cluster.start(1);
+        wait(&mut cluster, "node 1 starts", |it| it.is_up(1));
+        cluster.drive(SECOND);
+        cluster.shard(1, 0).scrub_all();
+        wait(&mut cluster, "the damage is found", |it| !it.shard(1, 0).unknown_ranges().is_empty());
+        cluster.start(2);
+        cluster.drive(15 * SECOND);
+        if is_known {
+            replace(&mut cluster);
+        }
+        assert!(!cluster.shard(1, 0).unknown_ranges().is_empty(), "{is_known}");
+        cluster.accept_loss();
+        cluster.drive(30 * SECOND);
+        assert_eq!(cluster.member_numbers().contains(&0), is_known);
+        assert!(is_known || cluster.differences().is_empty());
+    }
 }

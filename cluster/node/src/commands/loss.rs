@@ -30,7 +30,7 @@ pub(crate) fn linearizable_groups(schema: &Schema) -> Vec<PlacementGroup> {
 }
 
 /// Refuses to remove `nodes` if a partition of theirs would then lack a majority of intact replicas. `topology` is that
-/// of `schema`. The `incomplete` nodes have a failed drive, or a new one that has not caught up.
+/// of `schema`. The `incomplete` nodes have a failed or damaged drive, or a new one that has not caught up.
 pub(crate) fn check_removal(
     schema: &Schema,
     topology: &Topology,

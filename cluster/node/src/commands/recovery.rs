@@ -58,7 +58,7 @@ pub struct RecoveryPlan {
     pub lost_data_centres: Vec<String>,
     /// Whether an earlier command has already made the change.
     pub is_applied: bool,
-    /// The survivors that started with an empty data directory and have not caught up.
+    /// The survivors that are damaged, or started with an empty data directory and have not caught up.
     #[serde(default)]
     pub incomplete: Vec<u32>,
     /// Whether the recovery relies on such survivors, or lets linearizable keys revert although a majority is up.
@@ -240,7 +240,7 @@ impl ClusterStatus {
         incomplete.map(|(id, _)| *id).collect()
     }
 
-    /// The same, and the nodes with a failed drive.
+    /// The same, and the nodes with a failed or damaged drive.
     pub(crate) fn nodes_with_lost_data(&self) -> BTreeSet<u32> {
         let failed = self.details.iter().filter(|(_, it)| it.faults.may_have_lost_data());
         failed.map(|(id, _)| *id).chain(self.incomplete_nodes()).collect()
@@ -384,7 +384,9 @@ impl Recover {
             return Err(incomplete.map_or(RecoveryError::NothingLost, RecoveryError::CatchingUp));
         }
         let has_majority = method == Method::Register && !status.is_half_lost(&membership);
-        let incomplete = status.incomplete_nodes();
+        let mut incomplete = status.incomplete_nodes();
+        let damaged = status.details.iter().filter(|(_, it)| it.faults.contains(Fault::Damaged));
+        incomplete.extend(damaged.map(|(id, _)| *id));
         let may_revert = status.has_lost_majority()
             || loss::check_removal(schema, topology, &lost, &status.nodes_with_lost_data())
                 .is_err();

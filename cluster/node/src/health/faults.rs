@@ -243,7 +243,7 @@ impl Faults {
 
     /// Whether writes that the node has acknowledged may be gone.
     pub(crate) fn may_have_lost_data(self) -> bool {
-        self.contains(Fault::Incomplete) || self.contains(Fault::DiskFailed)
+        [Fault::Incomplete, Fault::DiskFailed, Fault::Damaged].iter().any(|it| self.contains(*it))
     }
 
     /// Confines the faults of drives to the shards that have one, given the faults of each shard and its drive.

@@ -50,7 +50,7 @@ pub(crate) fn of_members<D: Disk, R: Runtime>(
     cx.network.topology.nodes().iter().map(condition).collect()
 }
 
-/// The members that have last reported incomplete replicas or a failed drive, including those that are down since.
+/// The members that have last reported incomplete or damaged replicas, including those that are down since.
 pub(crate) fn incomplete_members<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     gossip: &Gossip,
@@ -74,10 +74,12 @@ pub(crate) fn faults_of_shard<D: Disk, R: Runtime>(
     let (store, topology) = (&cx.store, &cx.network.topology);
     let is_incomplete = store.lost_after().is_some()
         && store.gaps().into_iter().any(|it| topology.is_replica(it) && !store.is_founded(it));
+    let has_lost_majority = cx.watched.serving.lacks_rebuild_source
+        || (is_incomplete && completion::awaits_operator(cx));
     Faults::default()
         .with(Fault::DiskFailed, store.is_poisoned())
         .with(Fault::Incomplete, is_incomplete)
-        .with(Fault::MajorityLost, is_incomplete && completion::awaits_operator(cx))
+        .with(Fault::MajorityLost, has_lost_majority)
         .with(Fault::ReplicasLost, cx.watched.serving.has_no_source.get())
         .with(Fault::Behind, cx.is_catching_up())
         .with(Fault::Damaged, !store.unknown_ranges().is_empty())

@@ -30,7 +30,7 @@ use annulus_engine::model::{
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{MergedIn, ScanRequest};
 
-use crate::commands::loss::is_replaced;
+use crate::commands::loss::{is_replaced, linearizable_groups};
 use crate::context::answer::PeerRequest;
 use crate::context::done::{Done, MergedPage};
 use crate::context::{Context, TaskOwner};
@@ -57,6 +57,8 @@ struct Filling {
     seen: Rc<SeenSet>,
     /// If known, it replaces `seen` for this node's own sequences. Others learn of skipped ones only from its pages.
     elsewhere: Option<Rc<SeenSet>>,
+    /// Whether an operator must accept a helper that lacks writes.
+    may_revert: bool,
     /// A purge floor to be applied after the rebuild.
     floor: Option<Floor>,
 }
@@ -110,7 +112,7 @@ impl Rebuild {
         let unknown = cx.store.unknown_ranges();
         let lost = self.lost.get_or_insert_with(|| unknown.clone());
         match unknown.is_empty() {
-            true => lost.clear(),
+            true => (*lost, cx.watched.serving.lacks_rebuild_source) = (Vec::new(), false),
             false => self.begin(cx, tracking, &unknown),
         }
     }
@@ -157,7 +159,14 @@ impl Rebuild {
         let helper = helpers[(attempt / parts.len()) % helpers.len()];
         let helper = cx.network.peer_shard(helper, partition).expect("helpers are connected");
         let elsewhere = seen_elsewhere(cx, tracking, partition).map(Rc::new);
-        let seen = match self.lost.iter().flatten().any(|it| it.overlaps(&range)) {
+        // No helper will ever have the writes that this replica shared only with a force-removed one.
+        let has_removed =
+            topology.replicas(partition).iter().any(|it| is_replaced(&cx.schema, *it));
+        let may_revert = has_removed
+            && !cx.services.is_loss_accepted()
+            && linearizable_groups(&cx.schema).contains(&partition.placement_group(bits));
+        let is_forgotten = self.lost.iter().flatten().any(|it| it.overlaps(&range));
+        let seen = match is_forgotten || (has_removed && !may_revert) {
             true => elsewhere.clone(),
             false => Some(cx.store.seen(partition)),
         };
@@ -171,7 +180,8 @@ impl Rebuild {
         );
         let session = Session::new(partition, range.first, helper, cx.now);
         assert!(self.filling.is_none(), "one rebuild runs at a time");
-        self.filling = Some(Filling { session, range, seen, elsewhere, floor: None });
+        let elsewhere = elsewhere.filter(|_| !may_revert);
+        self.filling = Some(Filling { session, range, seen, elsewhere, may_revert, floor: None });
         self.request_page(cx);
     }
 
@@ -212,6 +222,7 @@ impl Rebuild {
                 || elsewhere.is_some_and(|it| page.seen.of(own).covers(it.of(own)))
         });
         if !is_covered {
+            cx.watched.serving.lacks_rebuild_source |= filling.may_revert;
             return self.end(cx, false);
         }
         filling.session.merging = true;

@@ -93,7 +93,7 @@ impl Error {
             path: path.into(),
             offset,
             what: what.into(),
-            remedy: "restore the file from a snapshot or a replica; \
+            remedy: "restore a backup or, in a cluster, empty the drive; \
                      `annulus inspect --verify` lists all damage",
         }
     }

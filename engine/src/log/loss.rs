@@ -81,7 +81,7 @@ pub(super) fn refusal(losses: &[Loss], kept: u64) -> Error {
             first.what,
             extents.join("; ")
         ),
-        remedy: "restore the file from a snapshot or a replica, or accept the loss with `serve --accept-loss`; \
+        remedy: "restore a backup, or accept the loss with `serve --accept-loss`; \
              `annulus inspect --verify` lists all damage",
     }
 }

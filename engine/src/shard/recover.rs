@@ -312,12 +312,12 @@ async fn prepare_with<D: Disk, R: Runtime>(
     let logged = set.layout().logged;
     if end.last < logged {
         let what = format!(
-            "the log ends with record {}, but records up to {} had been synced: its end is missing or damaged; restore the \
-             files, or start with --accept-loss",
+            "the log ends with record {}, but records up to {} had been synced: its end is missing or damaged",
             end.last.0, logged.0
         );
         if on_damage == OnDamage::Refuse {
-            return spill.abandon(Error::corrupt(&log_dir, 0, what)).await;
+            let remedy = "restore a backup, or accept the loss with `serve --accept-loss`";
+            return spill.abandon(Error::Corrupt { path: log_dir, offset: 0, what, remedy }).await;
         }
         end.lose_end(&log_dir, what, logged);
     }

@@ -192,11 +192,11 @@ fn nodes_agree_again_after_a_copy_has_reverted_the_schema() {
     assert!(cluster.differences().is_empty(), "{:?}", cluster.differences());
 }
 
-/// Only the removed node 2 has the writes of the lost drive. It returns when the successor has declared them void.
+/// Only the removed node 2 has the writes of the lost drive. It returns after the operator has accepted their loss.
 #[test]
 #[ignore = "slow"]
 fn replicas_converge_if_a_force_removed_node_returns() {
-    let converges = |disabled_loss_rule, tenths: u64| {
+    let copied_after_return = |disabled_loss_rule, tenths: u64| {
         let mut cluster =
             start(&ClusterOptions { disabled_loss_rule, spares: 1, ..with_drives(3) });
         cluster.crash(1);
@@ -211,14 +211,22 @@ fn replicas_converge_if_a_force_removed_node_returns() {
         cluster.strike_drive(0, 1, DriveEvent::Replace);
         (0..2).for_each(|node| cluster.start(node));
         wait(&mut cluster, "node 0 starts", |it| it.is_up(0));
+        // This delays the moves, so node 2 stays a member.
+        cluster.strike_drive(3, 0, DriveEvent::Freeze(7 * SECOND));
         cluster.accept_loss();
         cluster.drive(tenths * SECOND / 10);
         cluster.start(2);
-        cluster.drive(15 * SECOND);
-        cluster.differences().is_empty()
+        cluster.drive(5 * SECOND);
+        let copied = cluster.numbers(1, 1).metrics.counters.synced_records;
+        cluster.heal();
+        cluster.drive(25 * SECOND);
+        assert!(disabled_loss_rule.is_some() || cluster.differences().is_empty(), "{tenths}");
+        copied
     };
-    assert!(!(3..8).all(|tenths| converges(Some(LossRule::IgnoreRemoved), tenths)));
-    assert!((3..8).all(|tenths| converges(None, tenths)));
+    for tenths in [3, 7, 20] {
+        assert_ne!(copied_after_return(Some(LossRule::IgnoreRemoved), tenths), 0);
+        assert_eq!(copied_after_return(None, tenths), 0);
+    }
 }
 
 /// Only nodes 0 and 1 have the writes, and the tables of node 1 are damaged before or after node 0 is replaced.

@@ -441,8 +441,8 @@ impl Tracking {
         let mut others = self.others(partition).filter(|(node, _)| !removed.contains(node));
         others.try_fold(Timestamp::ZERO, |greatest, (_, peer)| {
             // Until a peer knows of the removal, it may fetch writes of the lost shard from those members.
-            let is_informed =
-                self.succession == super::Succession::None || peer.epoch >= self.epoch;
+            let is_informed = self.succession == super::Succession::None
+                || peer.epoch >= self.shared.moves.generation;
             let is_reached =
                 is_informed && peer.has_answered() && peer.is_target_reached(partition, &seen);
             let replied = peer.knows_us_since.filter(|_| is_reached)?;

@@ -229,8 +229,9 @@ impl Replication {
             PeerMessage::Settings { client, peer, generation, schema } => {
                 self.gossip.note_boot_epoch(from.node, boot_epoch);
                 note_announcement(cx, *generation, schema);
-                self.settings.take(cx, from, client, *generation, schema);
-                end_fork(cx, &mut self.registers, *generation, schema);
+                // A node that seems behind is sent the schema again, which repeats a change that has failed.
+                let is_forked = end_fork(cx, &mut self.registers, *generation, schema);
+                self.settings.take(cx, from, client, *generation - u64::from(is_forked), schema);
                 follow_address(cx, &self.gossip, &mut self.registers, from.node, peer);
             }
             other => self.repair.message(cx, from, other),

@@ -140,12 +140,13 @@ impl Settings {
 }
 
 /// An undetected copy of a disk can make the register decide an epoch twice. Neither schema would replace the other.
+/// Returns whether `bytes` is such a schema.
 pub(crate) fn end_fork<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     registers: &mut Registers,
     epoch: u64,
     bytes: &[u8],
-) {
+) -> bool {
     if epoch == cx.schema.epoch()
         && cx.map.own() == PLANNER_SHARD
         && !cx.schema.is_initial()
@@ -157,7 +158,9 @@ pub(crate) fn end_fork<D: Disk, R: Runtime>(
             "an old copy of a disk has undone changes; check namespaces and users"
         );
         registers.submit(cx, MetadataChange::Supersede { epoch, generation: map.generation });
+        return true;
     }
+    false
 }
 
 /// A member reports a peer address that differs from the topology's. It is used at once, and the planner

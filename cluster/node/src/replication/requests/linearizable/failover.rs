@@ -10,6 +10,7 @@
 use annulus_cluster::linearizable::{Expect, Goal};
 use annulus_cluster::message::FORWARD_HOPS_MAX;
 use annulus_engine::disk::Disk;
+use annulus_engine::model::Token;
 use annulus_engine::model::{Instant, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::{Condition, Level, OperationFlags, Ttl, Version};
@@ -99,6 +100,10 @@ fn request_of(operation: &Operation) -> Request<'_> {
     let Operation { token, namespace, version_only, .. } = *operation;
     let flags = OperationFlags::default()
         .with_if(version_only, OperationFlags::VERSION_ONLY)
+        .with_if(
+            Token::of_hashed(namespace, operation.key()) == Some(token),
+            OperationFlags::HASHED,
+        )
         .with_if(operation.trace.is_some(), OperationFlags::TRACE);
     let level = match operation.machine.needed() {
         0 => Level::Quorum,

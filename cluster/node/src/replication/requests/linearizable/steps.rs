@@ -224,6 +224,12 @@ impl Keys {
 
     fn draw_version<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, slot: Slot) {
         self.void_version(cx, slot);
+        // The reply to a proposal names no ballot, so a late one must not find the next round.
+        if self.operations[slot].proposed_ballot().is_some() {
+            let repair = self.repairing.remove(&self.operations[slot].id);
+            self.operations.renumber(slot);
+            self.repairing.extend(repair.map(|it| (self.operations[slot].id, it)));
+        }
         let (wall, operation) = (cx.wall, &mut self.operations[slot]);
         if operation.write.is_some() && cx.pauses().has_interrupted(operation.began, cx.now) {
             // Its client may have given up before the deadline, and written the key through another node.

@@ -305,15 +305,26 @@ impl OperationFlags {
     /// Answer without a context: the client will write nothing that depends on the answer. Only for
     /// servers with the feature `NO_CONTEXT`.
     pub const NO_CONTEXT: OperationFlags = OperationFlags(1 << 11);
+    /// Another attempt of this linearizable write may still run, so a false `IF_ABSENT` is made final. This flag and the
+    /// next two are only for servers with the feature `HEDGE`.
+    pub const REPEATED: OperationFlags = OperationFlags(1 << 12);
+    /// A replica that receives this linearizable write proposes it, instead of forwarding it to the first replica.
+    pub const DIRECT: OperationFlags = OperationFlags(1 << 13);
+    /// The field of `ONCE` contains the [`TimestampBounds`] of an `lww` write.
+    pub const BOUNDS: OperationFlags = OperationFlags(1 << 14);
+    /// The flags of the feature `HEDGE`.
+    pub const HEDGING: OperationFlags = OperationFlags(0b111 << 12);
+    /// The flags that the options of a write keep.
+    pub(crate) const WRITE_CHOICES: OperationFlags = OperationFlags(0b1111 | Self::HEDGING.0);
 
     /// Flags that add no field or condition: the caller may set them directly.
     pub const CHOICES: OperationFlags = OperationFlags(0b1110_0000_1111);
     /// Flags of a get.
     pub(crate) const GET: OperationFlags = OperationFlags(0b1110_0000_1111);
     /// Flags of a put.
-    pub(crate) const PUT: OperationFlags = OperationFlags(0b001_1111_1111);
+    pub(crate) const PUT: OperationFlags = OperationFlags(0b001_1111_1111 | Self::HEDGING.0);
     /// Flags of a delete.
-    pub(crate) const DELETE: OperationFlags = OperationFlags(0b001_1010_1111);
+    pub(crate) const DELETE: OperationFlags = OperationFlags(0b001_1010_1111 | Self::HEDGING.0);
 
     /// The flags with which the key of a scanned record is read or written again, in any namespace or cluster:
     /// [`OperationFlags::HASHED`] if the key was written with that flag, else none.
@@ -359,6 +370,15 @@ impl OperationFlags {
     pub fn with_if(self, condition: bool, other: OperationFlags) -> OperationFlags {
         if condition { self.with(other) } else { self }
     }
+}
+
+/// The timestamps that an attempt of an `lww` write may receive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TimestampBounds {
+    /// Its timestamp is greater.
+    pub floor: Timestamp,
+    /// Its timestamp is not greater; otherwise it is refused with `PAST_CAP`. All ones for no limit.
+    pub cap: Timestamp,
 }
 
 #[cfg(test)]

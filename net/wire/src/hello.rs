@@ -59,6 +59,8 @@ pub const FEATURE_ITEMS: u64 = 1 << 6;
 pub const FEATURE_CHANGES: u64 = 1 << 7;
 /// Feature: the server reports its clock, and requests may carry an [absolute](super::frame::flag::ABSOLUTE) deadline.
 pub const FEATURE_DEADLINE: u64 = 1 << 8;
+/// Feature: writes may have the flags of [hedging](super::fields::OperationFlags::HEDGING).
+pub const FEATURE_HEDGE: u64 = 1 << 9;
 /// Longest client or namespace name, in bytes.
 pub const NAME_SIZE_MAX: usize = 256;
 /// Longest credential, in bytes.

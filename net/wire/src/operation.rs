@@ -17,10 +17,10 @@
 //! | 16     |      |           | optional fields in the order of their flags, key, value       |
 
 use annulus_model::items::split_item_key;
-use annulus_model::{NamespaceId, Piece, Pieces, Token, Value, limits};
+use annulus_model::{NamespaceId, Piece, Pieces, Timestamp, Token, Value, limits};
 
 use super::codec::{Malformed, Reader, Write, size_u16, size_u32};
-use super::fields::{Condition, Level, OnceId, OperationFlags, Ttl, Version};
+use super::fields::{Condition, Level, OnceId, OperationFlags, TimestampBounds, Ttl, Version};
 use super::frame::Opcode;
 use super::range::{HASHED_ITEM, NO_ITEM_KEY};
 use super::request::{DecodeContext, Refusal};
@@ -65,8 +65,25 @@ pub struct WriteOptions<'a> {
     pub context: Option<&'a [u8]>,
     /// Makes a retry harmless.
     pub once: Option<OnceId>,
-    /// HASHED, SLOPPY, STRICT, TRACE. Flags that announce a field are set by the encoder.
+    /// HASHED, SLOPPY, STRICT, TRACE, REPEATED, DIRECT, BOUNDS. Flags that announce a field are set by the encoder.
     pub flags: OperationFlags,
+}
+
+impl WriteOptions<'_> {
+    /// The bounds of its timestamp, which take the place of `once`.
+    #[inline]
+    #[must_use]
+    pub fn bounds(&self) -> Option<TimestampBounds> {
+        let field = self.once.filter(|_| self.flags.has(OperationFlags::BOUNDS))?;
+        Some(TimestampBounds { floor: Timestamp(field.client), cap: Timestamp(field.number) })
+    }
+
+    /// Sets those bounds.
+    #[inline]
+    pub fn set_bounds(&mut self, bounds: TimestampBounds) {
+        self.once = Some(OnceId { client: bounds.floor.0, number: bounds.cap.0 });
+        self.flags = self.flags.with(OperationFlags::BOUNDS);
+    }
 }
 
 /// Writes a value.
@@ -331,7 +348,7 @@ fn encode_write(
 ) {
     let flags = options
         .flags
-        .only(OperationFlags(0b1111))
+        .only(OperationFlags::WRITE_CHOICES)
         .with_if(options.condition == Condition::IfAbsent, OperationFlags::IF_ABSENT)
         .with_if(matches!(options.condition, Condition::IfVersion(_)), OperationFlags::IF_VERSION)
         .with_if(ttl != Ttl::Default, OperationFlags::TTL)
@@ -538,6 +555,8 @@ impl<'a> Raw<'a> {
         }
         if flags.has(OperationFlags::ONCE) {
             self.once = Some(OnceId { client: reader.u64()?, number: reader.u64()? });
+        } else if flags.has(OperationFlags::BOUNDS) || flags.has(OperationFlags::REPEATED) {
+            return Err(Refusal::bad("the flags BOUNDS and REPEATED require ONCE"));
         }
         Ok(())
     }
@@ -582,7 +601,7 @@ impl<'a> Raw<'a> {
             condition: self.condition,
             context: self.context,
             once: self.once,
-            flags: self.flags.only(OperationFlags(0b1111)),
+            flags: self.flags.only(OperationFlags::WRITE_CHOICES),
         }
     }
 }

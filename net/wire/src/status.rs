@@ -125,6 +125,8 @@ statuses! {
     WRONG_SHARD = 104;
     /// No replica is as fresh as `max_staleness` requires.
     STALE_UNAVAILABLE = 105;
+    /// The timestamp of the write, which is in `detail`, would exceed its cap.
+    PAST_CAP = 106;
 
     /// A failure after the write began: it is applied once or not at all, possibly later.
     MAY_BE_APPLIED = 128;

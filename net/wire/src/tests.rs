@@ -435,7 +435,9 @@ fn batch_with_a_short_hashed_key_is_refused() {
 #[test]
 fn flags_invalid_for_the_opcode_are_refused() {
     let key = b"12345678";
-    for (verb, allowed) in [(3u8, 0b1110_0000_1111u16), (4, 0b1_1111_1111), (5, 0b1_1010_1111)] {
+    for (verb, allowed) in
+        [(3u8, 0b1110_0000_1111u16), (4, 0b111_0001_1111_1111), (5, 0b111_0001_1010_1111)]
+    {
         for bit in 0..16 {
             let flags = 1u16 << bit;
             let mut body = vec![0; 7];
@@ -453,7 +455,18 @@ fn flags_invalid_for_the_opcode_are_refused() {
             body.extend_from_slice(key);
             let status = status_of(Request::decode(verb, &body, &CONTEXT).map(drop));
             let known = allowed & flags != 0;
-            assert_eq!(status == Status::OK, known, "verb {verb} bit {bit}: {status}");
+            let lacks_once =
+                [OperationFlags::REPEATED.0, OperationFlags::BOUNDS.0].contains(&flags);
+            assert_eq!(
+                status == Status::BAD_REQUEST,
+                known && lacks_once,
+                "verb {verb} bit {bit}: {status}"
+            );
+            assert_eq!(
+                status == Status::OK,
+                known && !lacks_once,
+                "verb {verb} bit {bit}: {status}"
+            );
             assert_eq!(status == Status::UNSUPPORTED, !known, "verb {verb} bit {bit}: {status}");
         }
     }

@@ -253,6 +253,11 @@ impl<P> BatchProposer<P> {
         writes & self.votes.preparing != 0
     }
 
+    /// Fails the write at a position unless it is chosen, without waiting for a replica that may be silent.
+    pub fn abandon(&mut self, at: usize) {
+        self.votes.abandon(1 << at);
+    }
+
     /// Fails the writes whose deadline has passed. Returns the writes to propose now, and the ID of that set.
     pub fn proposable(&mut self, now: Instant) -> (WriteSet, u64) {
         if self.deadline <= now {

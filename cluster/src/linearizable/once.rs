@@ -42,6 +42,8 @@ pub struct Memory {
     pub(super) made: Vec<(OnceId, Version)>,
     /// The greatest `number` of those dropped for lack of space.
     pub(super) forgotten: u64,
+    /// The greatest `number` of a stored refusal. No write at or below it that expects an absent key is made any more.
+    pub(super) fence: u64,
 }
 
 impl Memory {
@@ -69,11 +71,14 @@ impl Memory {
     pub fn add(&mut self, once: Option<OnceId>, version: Version) {
         let is_needed = |number: u64| number >= version.0.wall().0.saturating_sub(COPIES_US);
         let is_other = |id: &OnceId| once.is_none_or(|once| once.client != id.client);
-        let Memory { made, forgotten } = self;
+        let Memory { made, forgotten, fence } = self;
         made.retain(|(id, _)| is_needed(id.number) && is_other(id));
         made.extend(once.map(|once| (once, version)));
         if !is_needed(*forgotten) {
             *forgotten = 0;
+        }
+        if !is_needed(*fence) {
+            *fence = 0;
         }
         if made.len() > CLIENTS_MAX
             && let Some(oldest) = (0..made.len()).min_by_key(|at| made[*at].0.number)
@@ -84,20 +89,20 @@ impl Memory {
 
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
-        self.made.is_empty() && self.forgotten == 0
+        self.made.is_empty() && self.forgotten | self.fence == 0
     }
 
     #[inline]
     pub(super) fn clear(&mut self) {
         self.made.clear();
-        self.forgotten = 0;
+        (self.forgotten, self.fence) = (0, 0);
     }
 
     /// Copies another memory into the buffer of this one.
     #[inline]
     pub(super) fn copy_from(&mut self, other: &Memory) {
         self.made.clone_from(&other.made);
-        self.forgotten = other.forgotten;
+        (self.forgotten, self.fence) = (other.forgotten, other.fence);
     }
 }
 

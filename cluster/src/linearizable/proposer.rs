@@ -110,6 +110,17 @@ enum Expiring {
     Undecided,
 }
 
+/// How the key's fence affects the current round. A false condition on a version needs no fence, because versions never
+/// return, and an expiry is stored before it is reported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fencing {
+    No,
+    /// The proposal raises the fence to the number of the write.
+    Raising,
+    /// The condition holds, but the write is below the fence.
+    Below,
+}
+
 /// What the operation waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
@@ -170,6 +181,11 @@ pub struct KeyOp {
     /// When it last evaluated the key's record.
     evaluated_at: WallMicros,
     expiring: Expiring,
+    /// Another attempt of the write may still run.
+    is_repeated: bool,
+    fencing: Fencing,
+    /// When it stops waiting for a silent replica to accept a proposal that another one has refused.
+    overruled_at: Option<Instant>,
     rng: Rng,
     #[cfg(test)]
     forgets: bool,
@@ -240,6 +256,9 @@ impl KeyOp {
             expiry: ExpiryView::default(),
             evaluated_at: WallMicros(0),
             expiring: Expiring::No,
+            is_repeated: false,
+            fencing: Fencing::No,
+            overruled_at: None,
             rng: Rng::new(seed),
             #[cfg(test)]
             forgets: false,
@@ -280,6 +299,34 @@ impl KeyOp {
     #[must_use]
     pub fn proposes_expiry(&self) -> bool {
         self.expiring == Expiring::Proposed
+    }
+
+    /// Declares that another attempt of the write may still run. To be called before the operation begins.
+    #[doc(hidden)]
+    #[inline]
+    pub fn set_repeated(&mut self, is_repeated: bool) {
+        self.is_repeated = is_repeated;
+    }
+
+    /// Whether that was declared.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_repeated(&self) -> bool {
+        self.is_repeated
+    }
+
+    /// The number whose [refusal](super::value::with_refusal) [`Step::ProposeSame`] must store, if any.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn proposed_refusal(&self) -> Option<u64> {
+        self.goal.once().filter(|_| self.fencing == Fencing::Raising).map(|it| it.number)
+    }
+
+    /// After [`Ended::Forgotten`]: the key's fence, if it proves that no attempt of the write was or will be made.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fence(&self) -> Option<u64> {
+        (self.fencing == Fencing::Below).then_some(self.memory.fence)
     }
 
     /// Whether it has ended only because it needs another round to decide if the value has expired.
@@ -444,6 +491,7 @@ impl KeyOp {
         let sooner = match self.phase {
             Phase::Pausing(until) => Some(until),
             Phase::Preparing { patience, hedge_at, .. } => hedge_at.or(patience),
+            Phase::Accepting(_) => self.overruled_at,
             _ => None,
         };
         sooner.map_or(self.deadline, |sooner| sooner.min(self.deadline))
@@ -637,7 +685,7 @@ impl KeyOp {
     /// The proposal is in the local log: it is sent to the others.
     pub fn proposed(&mut self, out: &mut Vec<Step>) {
         let Phase::Proposing(proposal) = self.phase else { return };
-        self.phase = Phase::Accepting(proposal);
+        (self.phase, self.overruled_at) = (Phase::Accepting(proposal), None);
         let others = self.voters.iter().filter(|voter| voter.node != self.me);
         let promised = others.filter(|voter| matches!(voter.vote, Vote::Replied(_)));
         out.extend(promised.map(|voter| Step::Accept(voter.node)));
@@ -674,6 +722,9 @@ impl KeyOp {
                 Goal::Read if !self.want_whole => self.begin(out),
                 _ => self.draw_ballot(out),
             },
+            Phase::Accepting(proposal) if self.overruled_at.is_some_and(|at| at <= moment.now) => {
+                self.abandon(moment, proposal)
+            }
             Phase::Preparing { hedge_at: Some(at), .. } if at <= moment.now => {
                 self.contact_spares(out);
                 self.evaluate(moment, out);

@@ -9,6 +9,7 @@
 //! | 1 | count | 8 | of other writes that the key remembers ([`super::once`]) |
 //! | 8 | forgotten | 8 | the greatest number of those dropped for lack of space |
 //! | 36 each | others | 8 | id and version |
+//! | 8 | fence | 16 | the greatest number of a stored refusal; from format version 5 |
 //!
 //! Invariant: putting a record again under a greater ballot changes neither its value nor its
 //! version nor what it remembers, so a condition on the version holds until the next write. A
@@ -37,12 +38,13 @@ const AGAIN: u8 = 1;
 const GONE: u8 = 2;
 const ONCE: u8 = 4;
 const OTHERS: u8 = 8;
+const FENCE: u8 = 16;
 const VERSION_SIZE: usize = 20;
 const ENTRY_SIZE: usize = 16 + VERSION_SIZE;
 /// Origin of a single node, which is the first node of the cluster that it becomes.
 pub const SINGLE_NODE: OriginId = OriginId(1);
 /// Maximum size of the header.
-pub const HEAD_SIZE_MAX: usize = 1 + VERSION_SIZE + 8 + 16 + 9 + CLIENTS_MAX * ENTRY_SIZE;
+pub const HEAD_SIZE_MAX: usize = 1 + VERSION_SIZE + 8 + 16 + 9 + CLIENTS_MAX * ENTRY_SIZE + 8;
 
 /// The header of a value that was proposed once and remembers no write.
 pub const PLAIN_HEADER: [u8; 1] = [0];
@@ -85,9 +87,38 @@ pub fn store_into(
     memory: &Memory,
     bytes: &mut Vec<u8>,
 ) -> (Kind, u64) {
+    encode(value, expiry_ms, version, version.0, memory, bytes)
+}
+
+/// As [`again`], for a live value that has made a write with this `number` fail. Returns the expiry of the record too,
+/// which must outlast the other attempts of that write.
+#[doc(hidden)]
+#[must_use]
+pub fn with_refusal(record: &RecordRef<'_>, number: u64, ballot: Timestamp) -> (Vec<u8>, u64) {
+    let (mut memory, mut bytes, mut version) = (Memory::default(), Vec::new(), Vec::new());
+    let (head, _) = parse(record, &mut memory);
+    memory.fence = memory.fence.max(number);
+    let value = &record.value.side_by_side()[head_size(record)..];
+    let (_, expiry_ms) =
+        encode(Some(value), head.expiry_ms, head.version, ballot, &memory, &mut bytes);
+    put_version(head.version, &mut version);
+    bytes[0] |= AGAIN;
+    bytes.splice(1..1, version);
+    (bytes, expiry_ms)
+}
+
+#[inline]
+fn encode(
+    value: Option<&[u8]>,
+    expiry_ms: u64,
+    version: Version,
+    ballot: Timestamp,
+    memory: &Memory,
+    bytes: &mut Vec<u8>,
+) -> (Kind, u64) {
     bytes.clear();
     let remembers = !memory.is_empty();
-    let kept_until = version.0.wall().as_millis() + KEPT_MS;
+    let kept_until = ballot.wall().as_millis() + KEPT_MS;
     let gone = match value {
         None if !remembers => return (Kind::Delete, 0),
         None => Some(0),
@@ -112,6 +143,10 @@ pub fn store_into(
             put_id(*id, bytes);
             put_version(*version, bytes);
         }
+    }
+    if memory.fence > 0 {
+        bytes[0] |= FENCE;
+        bytes.put_u64(memory.fence);
     }
     bytes.extend_from_slice(value.unwrap_or_default());
     (Kind::Put, if gone.is_some() { kept_until } else { expiry_ms })
@@ -226,7 +261,7 @@ pub(super) fn parse(record: &RecordRef<'_>, memory: &mut Memory) -> (Head, bool)
     with_start(record, |start| {
         let head = start.head(record);
         memory.made.clear();
-        memory.forgotten = start.forgotten;
+        (memory.forgotten, memory.fence) = (start.forgotten, start.fence);
         if start.form & (ONCE | OTHERS) != 0 {
             let mut others = Reader::new(start.others);
             let entry = || Some((id(&mut others).ok()?, read_version(&mut others).ok()?));
@@ -278,13 +313,14 @@ struct Start<'a> {
     id: Option<OnceId>,
     forgotten: u64,
     others: &'a [u8],
+    fence: u64,
 }
 
 impl<'a> Start<'a> {
     fn read(bytes: &'a [u8]) -> Result<Start<'a>, Malformed> {
         let mut reader = Reader::new(bytes);
         let form = reader.u8()?;
-        if form > AGAIN | GONE | ONCE | OTHERS {
+        if form > AGAIN | GONE | ONCE | OTHERS | FENCE {
             return Err(Malformed("unknown format of a register value"));
         }
         let mut start = Start { form, ..Start::default() };
@@ -304,6 +340,9 @@ impl<'a> Start<'a> {
             }
             start.forgotten = reader.u64()?;
             start.others = reader.bytes(count * ENTRY_SIZE)?;
+        }
+        if form & FENCE != 0 {
+            start.fence = reader.u64()?;
         }
         start.size = bytes.len() - reader.remaining();
         Ok(start)

@@ -9,7 +9,10 @@
 use annulus_engine::model::{Timestamp, WallMicros};
 use annulus_net::wire::fields::OnceId;
 
-use super::{Ended, Expiring, Goal, KeyOp, Phase, Proposal, STRAGGLER_WAIT_NANOS, Step, Vote};
+use super::{
+    Ended, Expect, Expiring, Fencing, Goal, KeyOp, Phase, Proposal, STRAGGLER_WAIT_NANOS, Step,
+    Vote,
+};
 use crate::clock::Moment;
 use crate::linearizable::expiry::ExpiryView;
 use crate::linearizable::once::Earlier;
@@ -148,7 +151,7 @@ impl KeyOp {
     /// A majority, this replica among it, has promised the ballot.
     fn promised(&mut self, moment: Moment, version: Version, want: Want, out: &mut Vec<Step>) {
         let Some((from, &accepted, agreed)) = self.greatest(moment.wall) else { return };
-        self.evaluated_at = moment.wall;
+        (self.evaluated_at, self.fencing) = (moment.wall, Fencing::No);
         self.expiring = match self.head_with_ttl(&accepted) {
             Some(_) if self.expiry.is_clock_unchecked => return self.postpone(out),
             Some(head) if head.is_expired(moment.wall) => Expiring::Proposed,
@@ -181,6 +184,8 @@ impl KeyOp {
                 }
                 let live = accepted.head.filter(|head| head.is_live(moment.wall));
                 let found = live.map(|head| head.version);
+                let is_fenced = self.goal.is_fenced(&self.memory);
+                let needs_fence = self.is_repeated && expect == Expect::Absent && !is_fenced;
                 match self.earlier(once, accepted.head) {
                     Earlier::Made(made) => {
                         self.sent = Some(made);
@@ -190,6 +195,18 @@ impl KeyOp {
                         again(Ended::Written(made, answers))
                     }
                     Earlier::Forgotten => return self.forget(out),
+                    Earlier::Never if is_fenced && found.is_none() => {
+                        self.fencing = Fencing::Below;
+                        if is_chosen && self.sent.is_none() {
+                            return self.end(Ended::Forgotten, out);
+                        }
+                        again(Ended::Forgotten)
+                    }
+                    // Another attempt must not find the key absent later.
+                    Earlier::Never if needs_fence && found.is_some() => {
+                        self.fencing = Fencing::Raising;
+                        again(Ended::ConditionFalse(found))
+                    }
                     Earlier::Never if expect.holds(accepted.head.as_ref(), moment.wall) => {
                         self.base = accepted.head.map(|head| head.version);
                         let then = Ended::Written(version, 0);
@@ -230,6 +247,7 @@ impl KeyOp {
 
     /// It is unknown whether the write was made before.
     pub(super) fn forget(&mut self, out: &mut Vec<Step>) {
+        self.fencing = Fencing::No;
         let ended = if self.sent.is_some() { Ended::MayBeApplied(0) } else { Ended::Forgotten };
         self.end(ended, out);
     }
@@ -242,7 +260,8 @@ impl KeyOp {
             {
                 return self.postpone(out);
             }
-            self.is_accepted = true;
+            // The chosen record contains or supersedes whatever was sent before.
+            (self.is_accepted, self.sent) = (true, None);
             let silent = self.voters.iter().filter(|voter| voter.vote == Vote::Silent);
             out.extend(silent.map(|voter| Step::Accept(voter.node)));
             let acks = u8::try_from(acks).unwrap_or(u8::MAX);
@@ -259,15 +278,26 @@ impl KeyOp {
             return self.end(Ended::MayBeApplied(u8::try_from(acks).unwrap_or(u8::MAX)), out);
         }
         if self.miss_majority(is_lost) {
-            self.kept = None;
-            if proposal.is_own {
-                (self.sent, self.want_whole) = (Some(proposal.version), true);
-                #[cfg(test)]
-                if self.forgets {
-                    self.sent = None;
-                }
-            }
-            self.pause(moment);
+            self.abandon(moment, proposal);
+        } else if self.count(|vote| *vote == Vote::Refused) > 0 && acks > 0
+ // Without an idempotency key, another round might not find out what became of the write.
+ && (!proposal.is_own || self.goal.once().is_some())
+        {
+            let nanos = STRAGGLER_WAIT_NANOS << self.conflicts.min(10);
+            self.overruled_at.get_or_insert(moment.now.after_nanos(nanos));
         }
+    }
+
+    /// Prepares another round, although some replicas may have the proposal.
+    pub(super) fn abandon(&mut self, moment: Moment, proposal: Proposal) {
+        self.kept = None;
+        if proposal.is_own {
+            (self.sent, self.want_whole) = (Some(proposal.version), true);
+            #[cfg(test)]
+            if self.forgets {
+                self.sent = None;
+            }
+        }
+        self.pause(moment);
     }
 }

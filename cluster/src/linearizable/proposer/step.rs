@@ -66,6 +66,13 @@ impl Goal {
     ) -> bool {
         matches!(self, Goal::Write(it, _) if *it == Expect::Always || it.holds(head, wall))
             && self.once().is_none_or(|once| memory.earlier(once) == Earlier::Never)
+            && !self.is_fenced(memory)
+    }
+
+    /// Whether it expects an absent key, and another attempt may have been refused for good.
+    #[inline]
+    pub(super) fn is_fenced(&self, memory: &Memory) -> bool {
+        matches!(self, Goal::Write(Expect::Absent, Some(once)) if once.number <= memory.fence)
     }
 
     /// Whether the key would still remember an earlier attempt at the time of this ballot.

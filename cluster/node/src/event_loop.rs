@@ -219,6 +219,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             must_confirm_stop: false,
         };
         server.replication.begin(&server.cx);
+        server.cx.offer_hedging();
         server
     }
 
@@ -557,6 +558,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.connections.gate.set_schema(Rc::clone(&schema));
         self.cx.watched.usage.get_mut().follow(|id| schema.resolve(id).map(|it| it.id));
         let before = std::mem::replace(&mut self.cx.schema, schema);
+        self.cx.offer_hedging();
         sizes::follow_quotas(&mut self.cx);
         self.replication.repair.forget_dropped(&mut self.cx, &before);
         self.replication.spread_settings(&mut self.cx, &before);

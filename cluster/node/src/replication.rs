@@ -76,6 +76,7 @@ use crate::replication::requests::coordinator::operations::Operations;
 use crate::replication::requests::early::EarlyRequests;
 use crate::replication::requests::feed::{self, Feeds};
 use crate::replication::requests::linearizable::Keys;
+use crate::replication::requests::own_faults::OwnFaults;
 use crate::timeouts::{BACKGROUND_PAUSE_NANOS, WINDOW_REUSE_NANOS};
 
 pub use crate::context::reply::with_client_record;
@@ -102,6 +103,7 @@ pub struct ReplicationOptions {
 pub(crate) struct Replication {
     pub(crate) operations: Operations,
     pub(crate) forwards: Forwards,
+    own_faults: OwnFaults,
     pub(crate) replica: Replica,
     /// `None` if each shard announces its clock directly.
     pub(crate) heartbeats: Option<HeartbeatExchange>,
@@ -181,6 +183,7 @@ impl Replication {
         Replication {
             operations: Operations::new(coordinator),
             forwards: Forwards::default(),
+            own_faults: OwnFaults::default(),
             heartbeats: None,
             replica: Replica {
                 tracking,
@@ -238,6 +241,7 @@ impl Replication {
         let first = self.anti_entropy.next_exchange.min(self.repair.next_timeout());
         let first = self.moves.next_timeout().map_or(first, |at| at.min(first));
         let first = self.grace.next_timeout().map_or(first, |at| at.min(first));
+        let first = self.own_faults.next_timeout().map_or(first, |at| at.min(first));
         self.gossip.next_timeout().map_or(first, |at| at.min(first))
     }
 
@@ -482,6 +486,8 @@ impl Replication {
         }
         self.missed_writes.turn(cx, &mut self.replica.tracking);
         worked |= self.forwards.expire_forwards(cx, clients);
+        self.forwards.find_late(cx);
+        worked |= !self.forwards.lateness.races.is_empty() && self.run_races(cx, clients);
         while !cx.refusals.get_mut().is_empty() {
             worked = true;
             cx.watched.usage.get_mut().leave();
@@ -521,6 +527,8 @@ impl Replication {
         self.anti_entropy.renewal.turn(cx, &mut self.registers);
         self.sequences.turn(cx, &self.replica.tracking);
         self.settings.turn(cx);
+        let has_requests = !self.operations.is_empty() || !self.keys.is_idle();
+        self.own_faults.check(cx, has_requests);
         self.grace.turn(cx, |epoch| self.operations.has_older(epoch), &mut self.forwards);
         if self
             .moves

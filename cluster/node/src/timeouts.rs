@@ -27,12 +27,16 @@ pub(crate) const OBSTACLE_RETRY_MS: u32 = 50;
 pub(crate) const NO_SPACE_RETRY_MS: u32 = 100;
 /// Retry delay for clients when the hint quota is full.
 pub(crate) const NO_HINTS_RETRY_MS: u32 = 1000;
-/// An operation of this age is taken to wait for a stalled disk. Younger ones may use another drive.
+/// A write of this age is taken to wait for a disk that is reported as stalled. Younger ones may use another drive.
 pub(crate) const STALLED_NANOS: u64 = 1_000_000_000;
-/// Interval of the search for such operations.
-pub(crate) const STALL_SEARCH_NANOS: u64 = STALLED_NANOS / 10;
-/// Wait for a replica while another one could be used instead, unless the local page was slow too. Also the longest
-/// time for which a page without a quorum is tried again.
+/// The own log is late after twice its hedge delay, and no sooner than this.
+pub(crate) const LOG_LATE_NANOS_MIN: u64 = HEDGE_NANOS_MAX;
+/// Interval of pings while requests wait and no node sends anything.
+pub(crate) const PING_NANOS: u64 = HEDGE_NANOS_MAX;
+/// After this time without a reply to them, a shard refuses the requests that need another node.
+pub(crate) const ISOLATED_NANOS: u64 = 10 * PING_NANOS;
+/// Wait for a replica in another data centre while another one could be used instead. Also the longest time for which
+/// a page without a quorum is tried again.
 pub(crate) const PAGE_WAIT_NANOS: u64 = 2_000_000_000;
 /// Pause between those attempts.
 pub(crate) const PAGE_RETRY_NANOS: u64 = PAGE_WAIT_NANOS / 20;
@@ -42,7 +46,7 @@ pub(crate) const CLOCK_REPORT_NANOS: u64 = 1_000_000_000;
 pub(crate) const FUTURE_NANOS_MAX: u64 = 50_000_000;
 /// A large write may just be slow to transmit. This allows for 2 MB/s.
 pub(crate) const TRANSMIT_NANOS_PER_BYTE: u64 = 500;
-/// Bounds of a linearizable read's hedge delay, which is twice the average latency.
+/// No hedge is sent sooner than the minimum. The maximum applies to linearizable reads, and before the first reply.
 pub(crate) const HEDGE_NANOS_MIN: u64 = 2_000_000;
 pub(crate) const HEDGE_NANOS_MAX: u64 = 20_000_000;
 /// Least time between two probes of a replica. It exceeds the hedge delay.

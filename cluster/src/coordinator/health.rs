@@ -53,6 +53,11 @@ const FORGET_NANOS: u64 = 2_000_000_000;
 /// cut off. One that is slow under load replies to some.
 pub const SILENT_NANOS: u64 = 100_000_000;
 
+/// A node that replies to nothing for this long, and for twice the usual time, is late, in nanoseconds.
+pub(super) const LATE_NANOS_MIN: u64 = 2_000_000;
+/// A node stays late for this many times as long as it has kept a request waiting, up to a limit in nanoseconds.
+const LATE_FACTOR: u64 = 8;
+const LATE_NANOS_MAX: u64 = 2_000_000_000;
 /// A node with this many requests in flight is sent no more beyond its window.
 pub(super) const BACKLOG_MAX: u32 = 8192;
 /// A node whose recent writes took this long on average is slow, in nanoseconds.
@@ -163,6 +168,7 @@ struct Peer {
     no_room_until: Instant,
     /// Until then it gets no backlog.
     overloaded_until: Instant,
+    late_until: Instant,
 }
 
 impl Peer {
@@ -179,6 +185,7 @@ impl Peer {
             unanswered_since: Instant(0),
             no_room_until: Instant(0),
             overloaded_until: Instant(0),
+            late_until: Instant(0),
         }
     }
 
@@ -240,6 +247,8 @@ pub struct PeerHealth {
 pub struct Health {
     peers: Vec<Peer>,
     availability_changes: u64,
+    /// The greatest of any peer.
+    late_until: Instant,
 }
 
 impl Health {
@@ -389,6 +398,46 @@ impl Health {
         self.find(node).is_some_and(|peer| peer.is_silent(now))
     }
 
+    /// A node has not answered a request for `nanos`, which is far longer than usual.
+    #[doc(hidden)]
+    pub fn note_late(&mut self, now: Instant, node: NodeId, nanos: u64) {
+        let until = now.after_nanos(nanos.saturating_mul(LATE_FACTOR).min(LATE_NANOS_MAX));
+        let peer = self.peer(node);
+        peer.late_until = peer.late_until.max(until);
+        self.late_until = self.late_until.max(until);
+    }
+
+    /// For how many more nanoseconds other replicas are preferred to a node because of that.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lateness(&self, now: Instant, node: NodeId) -> u64 {
+        self.find(node).map_or(0, |peer| peer.late_until.nanos_since(now))
+    }
+
+    /// Whether any node is late.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn is_any_late(&self, now: Instant) -> bool {
+        now < self.late_until
+    }
+
+    /// For how long a near node has replied to none of its requests, in nanoseconds.
+    pub(super) fn unanswered_nanos(&self, now: Instant, node: NodeId) -> u64 {
+        self.find(node).filter(|it| !it.is_far).map_or(0, |it| now.nanos_since(it.unanswered_since))
+    }
+
+    /// The time after which a read is late, judged by the fastest node other than `me`, in nanoseconds.
+    pub(super) fn late_read_nanos(&self, me: NodeId) -> u64 {
+        let others =
+            self.peers.iter().filter(|it| it.node != me && it.peer_status() == PeerStatus::Healthy);
+        others
+            .map(|it| 2 * it.reads.p95)
+            .min()
+            .unwrap_or(SILENT_NANOS)
+            .clamp(LATE_NANOS_MIN, SILENT_NANOS)
+    }
+
     /// Whether a node is down, suspected or silent. A node that is only busy is not impaired.
     pub(super) fn is_impaired(&self, now: Instant, node: NodeId) -> bool {
         self.find(node)
@@ -450,7 +499,7 @@ impl Health {
         latencies.add(nanos.max(latencies.p95));
     }
 
-    /// Sorts nodes into the order in which a read contacts them: not suspected, open, not silent, near, fast
+    /// Sorts nodes into the order in which a read contacts them: not suspected, open, not silent, near, not late, fast
     /// and idle first. Equal ones keep their order.
     pub fn order(&self, now: Instant, nodes: &mut [NodeId]) {
         // Few, nearly sorted, and cheap to compare: insertion sort.
@@ -474,10 +523,17 @@ impl Health {
 
     fn rank(&self, now: Instant, node: NodeId) -> impl Ord {
         let Some(peer) = self.find(node) else {
-            return (PeerStatus::Healthy, false, false, false, 0);
+            return (PeerStatus::Healthy, false, false, false, 0, 0);
         };
         let load = peer.estimated_latency(now).saturating_mul(4 + u64::from(peer.window.in_flight));
-        (peer.peer_status(), !peer.window.is_open(), peer.is_silent(now), peer.is_far, load)
+        (
+            peer.peer_status(),
+            !peer.window.is_open(),
+            peer.is_silent(now),
+            peer.is_far,
+            peer.late_until.nanos_since(now),
+            load,
+        )
     }
 
     /// How long to wait for a node's reply before hedging, in nanoseconds.

@@ -708,16 +708,27 @@ impl<P> Step<'_, '_, P> {
             // A fallback replica lacks the writes that the replicas acknowledged, so it does not replace one
             // that is only briefly late.
             let patience_nanos = health::SILENT_NANOS.saturating_sub(u64::from(elapsed) * 1000);
+            let has_replica =
+                read.has_spare_replica(|node| self.health.is_responsive(moment.now, node));
+            let (late_nanos, mut is_stranded) =
+                (self.health.late_read_nanos(self.state.me), is_silent);
+            for node in read.outstanding().filter(|node| *node != self.state.me) {
+                let nanos = self.health.unanswered_nanos(moment.now, node);
+                if nanos.min(u64::from(elapsed) * 1000) >= late_nanos {
+                    self.health.note_late(moment.now, node, nanos);
+                    is_stranded = true;
+                }
+            }
             let is_responsive = |node| self.health.is_responsive(moment.now, node);
-            let has_replica = read.has_spare_replica(is_responsive);
             if !is_silent && !has_replica && patience_nanos > 0 {
                 due = moment.now.after_nanos(patience_nanos).min(deadline);
             } else if !has_replica && !read.counts_fallbacks() {
                 due = moment.now.after_nanos(health::SILENT_NANOS).min(deadline);
-            } else if !is_silent && (is_paused || self.state.hedge_tokens < READS_PER_HEDGE) {
+            } else if !is_stranded && (is_paused || self.state.hedge_tokens < READS_PER_HEDGE) {
                 self.state.counters.hedges_denied += u64::from(!entry.is_denied);
                 entry.is_denied = true;
-                due = moment.now.after_nanos(health::SILENT_NANOS).min(deadline);
+                let nanos = (u64::from(elapsed) * 1000).clamp(late_nanos, health::SILENT_NANOS);
+                due = moment.now.after_nanos(nanos).min(deadline);
             } else {
                 let mut requests = no_requests();
                 read.hedge(elapsed, is_responsive, &mut requests);
@@ -740,7 +751,12 @@ impl<P> Step<'_, '_, P> {
 
     /// When the replies to these requests count as late; never if there is no other node to hedge with.
     fn hedge_due(&self, now: Instant, read: &ReadOp, requests: &ReadRequests) -> Instant {
-        let delay = requests.iter().map(|(node, _)| self.health.hedge_delay(*node)).max();
+        // The latency of a node that stutters must not set its own limit.
+        let delay_of = |node| match self.health.hedge_delay(node) {
+            delay if delay <= health::LATE_NANOS_MIN || self.health.is_far(node) => delay,
+            delay => delay.min(self.health.late_read_nanos(self.state.me)),
+        };
+        let delay = requests.iter().map(|(node, _)| delay_of(*node)).max();
         match delay {
             Some(delay) if read.has_spare() => now.after_nanos(delay),
             _ => Instant(u64::MAX),

@@ -241,6 +241,13 @@ pub(crate) trait Responder {
         has_proposals: impl FnOnce(Token) -> bool,
     ) -> Option<Operation<'a>>;
 
+    /// Whether a forwarded write would make the condition of a Redis change fail once more.
+    fn would_starve_change<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        write: &Operation<'_>,
+    ) -> bool;
+
     /// Executes another node's request on the cache of Redis scripts. Returns the script that it asks for, if any.
     fn serve_script_request(&mut self, request: &ScriptRequest) -> Option<SharedScript>;
 

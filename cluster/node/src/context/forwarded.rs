@@ -66,6 +66,14 @@ impl<T> ForwardedRequests<T> {
         self.entries[self.position(id)?].1.as_ref()
     }
 
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Forwarded<T>> {
+        self.entries.iter().filter_map(|it| it.1.as_ref())
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Forwarded<T>> {
+        self.entries.iter_mut().filter_map(|it| it.1.as_mut())
+    }
+
     /// Removes a request, unless it has ended.
     #[inline]
     pub(crate) fn remove(&mut self, id: u64) -> Option<Forwarded<T>> {

@@ -1,8 +1,8 @@
 //! Idempotency keys for the linearizable writes of Redis commands, whose clients send none.
 //!
-//! For a moment after a node has come or gone, two nodes can take themselves for the first replica of a key, and
-//! overrule each other's writes. Only an idempotency key then shows whether a write was applied. It enlarges the stored
-//! record, so writes get one only at such times.
+//! Two nodes that take themselves for the first replica of a key overrule each other's writes. Only an idempotency key
+//! then shows whether a write was applied. With hedging, that can happen at any time. Before, it happens only after a node
+//! has come or gone, so writes get a key only at such times.
 //!
 //! Invariant: the numbers of a shard's keys increase strictly.
 
@@ -11,6 +11,17 @@ use annulus_engine::model::{Instant, WallMicros};
 use annulus_net::wire::fields::OnceId;
 
 use crate::timeouts::UNSETTLED_NANOS;
+
+/// Each of these can have a write of the same key under way.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum RedisWriter {
+    Queue,
+    Bypass,
+    /// A writer that makes only this write, with a number above this fence.
+    Single {
+        fence: u64,
+    },
+}
 
 /// The source of a shard's idempotency keys.
 pub(crate) struct IdempotencyKeys {
@@ -30,12 +41,22 @@ impl IdempotencyKeys {
         self.unsettled_until = now.after_nanos(UNSETTLED_NANOS);
     }
 
-    /// The key for a write whose timestamp will be near `time`, if it needs one.
-    pub(crate) fn next(&mut self, now: Instant, time: WallMicros) -> Option<OnceId> {
-        (now < self.unsettled_until).then(|| {
-            self.last.number = time.0.max(self.last.number + 1);
-            self.last
-        })
+    /// Whether a node has come or gone recently.
+    pub(crate) fn is_unsettled(&self, now: Instant) -> bool {
+        now < self.unsettled_until
+    }
+
+    /// The key for a write whose timestamp will be near `time`.
+    pub(crate) fn next(&mut self, writer: RedisWriter, time: WallMicros) -> OnceId {
+        self.last.number = time.0.max(self.last.number + 1);
+        let OnceId { client, number } = self.last;
+        match writer {
+            RedisWriter::Queue => self.last,
+            RedisWriter::Bypass => OnceId { client: client ^ 1, number },
+            RedisWriter::Single { fence } => {
+                OnceId { client: client ^ number, number: number.max(fence.saturating_add(1)) }
+            }
+        }
     }
 }
 
@@ -46,11 +67,14 @@ mod tests {
     #[test]
     fn writes_get_increasing_keys_only_after_a_change_of_peers() {
         let mut keys = IdempotencyKeys::new(1);
-        assert_eq!(keys.next(Instant(5), WallMicros(100)), None);
+        assert!(!keys.is_unsettled(Instant(5)));
         keys.note_peer_change(Instant(5));
         let numbers =
-            [100, 100, 90, 200].map(|time| keys.next(Instant(6), WallMicros(time)).unwrap().number);
+            [100, 100, 90, 200].map(|time| keys.next(RedisWriter::Queue, WallMicros(time)).number);
         assert_eq!(numbers, [100, 101, 102, 200]);
-        assert_eq!(keys.next(Instant(5 + UNSETTLED_NANOS), WallMicros(300)), None);
+        assert!(keys.is_unsettled(Instant(6)) && !keys.is_unsettled(Instant(5 + UNSETTLED_NANOS)));
+        let [first, second] =
+            [900; 2].map(|fence| keys.next(RedisWriter::Single { fence }, WallMicros(300)));
+        assert!(first.number == 901 && first.client != second.client);
     }
 }

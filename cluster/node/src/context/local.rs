@@ -369,6 +369,9 @@ impl<D: Disk, R: Runtime> Context<D, R> {
             Some(bytes) => self.open_context(namespace, token, bytes)?,
             None => None,
         };
+        if options.flags.only(OperationFlags::HEDGING).0 != 0 {
+            self.admit_attempt(write, context.as_ref().map_or(Timestamp::ZERO, |it| it.timestamp))?;
+        }
         let condition = match options.condition {
             fields::Condition::Always => Condition::None,
             fields::Condition::IfAbsent => Condition::Absent,

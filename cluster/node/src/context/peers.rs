@@ -17,10 +17,12 @@ use annulus_engine::shard::SpaceLevel;
 use crate::context::Context;
 use crate::health::abilities::{
     self, ANSWERS, Abilities, CAUGHT_UP, FAULTLESS, HAS_SPACE, MAY_RUN, PRESENT, STORES_PROMPTLY,
-    TAKES_FORWARDS, TAKES_REDIS_CHANGES, TRUSTED, UNSTALLED,
+    TAKES_FORWARDS, TAKES_REDIS_CHANGES, TIMELY, TRUSTED, UNSTALLED,
 };
 use crate::health::{Fault, Faults};
-use crate::timeouts::{FIRST_MESSAGE_NANOS, SPLIT_WAIT_NANOS, STOPPING_NANOS, UNSUPPORTED_NANOS};
+use crate::timeouts::{
+    FIRST_MESSAGE_NANOS, ISOLATED_NANOS, SPLIT_WAIT_NANOS, STOPPING_NANOS, UNSUPPORTED_NANOS,
+};
 
 /// What a shard learns about another node.
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +65,7 @@ struct Peer {
     lacks: Abilities,
     /// The first linearizable request since its last message. `Health` counts the requests of the other modes.
     unanswered_since: Option<Instant>,
+    heard_at: Instant,
     redis_refused_until: Instant,
     /// Until when it is expected to report its split. It counts as unreachable until it does.
     split_due: Option<Instant>,
@@ -82,6 +85,8 @@ pub(crate) struct PeerTable {
     is_splitting: bool,
     /// The average of linearizable reads.
     read_nanos: u64,
+    /// For how long this shard has waited for replies without a message from any node.
+    pub(crate) silence_nanos: u64,
 }
 
 impl<D: Disk, R: Runtime> Context<D, R> {
@@ -114,7 +119,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         let others = replicas.iter().copied().filter(|it| *it != self.network.topology.own());
         let able =
             others.filter(|it| self.can(*it, needed | TRUSTED | TAKES_FORWARDS, Some(token)));
-        able.min_by_key(|it| !self.can(*it, ANSWERS, None))
+        able.min_by_key(|it| !self.can(*it, ANSWERS | TIMELY, None))
     }
 
     /// The faults that a node has reported for the drive of a key.
@@ -211,12 +216,24 @@ impl PeerTable {
 
     /// The node has sent a message, so it can reply.
     #[inline]
-    pub(crate) fn note_message(&mut self, node: NodeId) {
+    pub(crate) fn note_message(&mut self, now: Instant, node: NodeId) {
+        self.silence_nanos = 0;
         let peer = self.row_mut(node);
-        peer.unanswered_since = None;
+        (peer.unanswered_since, peer.heard_at) = (None, now);
         if !matches!(peer.contact, Contact::Stopping(_)) {
             peer.contact = Contact::Running;
         }
+    }
+
+    /// The time since the last message of a node, in nanoseconds.
+    pub(crate) fn unheard_nanos(&self, now: Instant, node: NodeId) -> u64 {
+        self.row(node).map_or(0, |it| now.nanos_since(it.heard_at))
+    }
+
+    /// Whether this shard seems to be cut off from all other nodes.
+    #[inline]
+    pub(crate) fn is_isolated(&self) -> bool {
+        self.silence_nanos >= ISOLATED_NANOS
     }
 
     /// The node was sent a round of a linearizable key. Forwarded requests do not count, because they may be long polls.
@@ -303,6 +320,7 @@ impl PeerTable {
         };
         (needed & PRESENT == 0 || health.peer_status(node) != PeerStatus::Down)
             && (needed & TRUSTED == 0 || is_trusted())
+            && (needed & TIMELY == 0 || health.lateness(now, node) == 0)
             && (needed & ANSWERS == 0 || !is_silent())
             && (needed & TAKES_FORWARDS == 0 || (health.is_responsive(now, node) && can_reply()))
             && (needed & TAKES_REDIS_CHANGES == 0

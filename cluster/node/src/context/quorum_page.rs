@@ -49,6 +49,8 @@ pub(crate) struct PageRequest {
     pub(crate) hops: u8,
     /// Replicas that have failed to reply for this page.
     pub(crate) failed: Vec<NodeId>,
+    /// How often a replica was late.
+    pub(crate) late_attempts: u8,
     /// Until when the page is tried again although it lacks a quorum. Set when it first lacks one.
     pub(crate) retry_until: Option<Instant>,
     /// Replicas that run an earlier release.
@@ -74,6 +76,7 @@ impl PageRequest {
             hops: 0,
             failed: Vec::new(),
             retry_until: None,
+            late_attempts: 0,
             older: Vec::new(),
             memory: Charge::default(),
             waiting_since: None,
@@ -386,6 +389,8 @@ pub(crate) enum PageStep {
     Reserved(Option<Charge>),
     /// The pause after an attempt without a quorum has ended.
     Paused,
+    /// A replica has not replied within this time, and another one can take its place.
+    PeerLate { peer: NodeId, nanos: u64 },
     /// The local replica was read.
     LocalRead { local: annulus_engine::Result<LocalPage>, quorum: Quorum, began: Instant },
     /// The other replicas have replied for the tokens up to `last`; `None` if the request could not be sent.

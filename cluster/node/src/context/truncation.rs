@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 use annulus_cluster::NodeId;
+use annulus_cluster::coordinator::Moment;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::runtime::Runtime;
@@ -49,6 +50,8 @@ pub(crate) struct Truncations {
     pub(crate) announced_ids: BTreeSet<NamespaceId>,
     /// When a switch is decided or forgotten.
     pub(crate) due: Option<Instant>,
+    /// When this shard received each recent new ID.
+    pub(crate) new_ids: Vec<(NamespaceId, Moment)>,
 }
 
 impl Truncations {

@@ -10,6 +10,7 @@ use annulus_engine::model::{Instant, Kind, NamespaceId, RecordRef};
 use annulus_engine::shard::{Applied, Mutation};
 
 use crate::context::answer::Origin;
+use crate::context::hedge_delay::HedgeDelay;
 
 /// What waits for a write.
 #[derive(Debug)]
@@ -73,6 +74,10 @@ pub(crate) struct WriteQueue {
     pub(crate) waiting: VecDeque<Waiting>,
     /// The writes in `waiting`.
     count: usize,
+    /// The time that writes usually spend here.
+    pub(crate) delay: HedgeDelay,
+    /// Whether the log has made no progress for much longer.
+    pub(crate) is_late: bool,
 }
 
 impl WriteQueue {

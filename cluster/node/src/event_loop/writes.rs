@@ -39,6 +39,7 @@ pub(crate) fn answer_visible<D: Disk, R: Runtime>(
         let (began, count) = (sample.began, sample.count);
         worked = true;
         let nanos = cx.now.nanos_since(began);
+        cx.writes.delay.add(nanos);
         let has_queued = has_backlog || not_before > began;
         match has_queued {
             true => cx.admission.record_waits(WaitStage::Log, nanos, count),

@@ -25,6 +25,7 @@ use crate::frontend::native::sessions::Session;
 use crate::frontend::redis::change::ReplyContext;
 use crate::frontend::redis::route::receive_from_node;
 use crate::frontend::redis::script_sharing;
+use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
 
 /// The connections and their sockets, which are both needed to answer.
@@ -124,6 +125,18 @@ impl Responder for Clients<'_> {
                 None
             },
         )
+    }
+
+    #[inline]
+    fn would_starve_change<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        write: &Operation<'_>,
+    ) -> bool {
+        self.connections.redis.queues.is_retrying(write.token(), write.namespace())
+ && matches!(write, Operation::Put(put) if put.options.condition == annulus_net::wire::fields::Condition::Always)
+ // In other modes, later writes of its connection could overtake it.
+ && cx.namespace(write.namespace()).is_ok_and(|it| it.mode == Mode::Linearizable)
     }
 
     fn serve_script_request(&mut self, request: &ScriptRequest) -> Option<SharedScript> {

@@ -53,6 +53,8 @@ pub(crate) const MAY_RUN: Abilities = 1 << 18;
 pub(super) const UNIMPAIRED: Abilities = 1 << 19;
 /// It can be relied on while another node is stopped.
 pub(super) const RELIABLE: Abilities = 1 << 20;
+/// It has not recently kept a request waiting far longer than usual.
+pub(crate) const TIMELY: Abilities = 1 << 21;
 
 /// What a running node with these faults can do.
 #[inline]

@@ -4,9 +4,10 @@
 //! disagreement about the replicas still ends in a reply. The other node replies to a forwarded request, or
 //! its deadline ends it. If that node is lost meanwhile, requests that can have had no effect go to another
 //! replica: reads, and what was never sent. A write that was sent fails at once as one that may have been
-//! applied. A Redis change that was never sent returns to its sender, which chose the node. A write that its
+//! applied, unless it is hedged (`late.rs`). A Redis change that was never sent returns to its sender, which chose the node. A write that its
 //! receiver reports as late (`timed.rs`) has had no effect either.
 
+pub(crate) mod late;
 pub(crate) mod timed;
 
 use std::collections::BTreeMap;
@@ -77,6 +78,7 @@ struct Destination {
     sent: Instant,
     /// Set for a put of a key with siblings.
     sibling: Option<KeyId>,
+    watch: late::Watch,
 }
 
 /// Forwarded requests.
@@ -88,15 +90,22 @@ pub(crate) struct Forwards {
     /// The clocks of the nodes that writes were forwarded to.
     clocks: BTreeMap<NodeId, RemoteClock>,
     next_sweep: Instant,
+    pub(in crate::replication) lateness: late::Lateness,
 }
 
 impl Forwards {
+    /// Whether nothing waits for the reply to a forwarded request.
     pub(crate) fn is_empty(&self) -> bool {
-        self.requests.is_empty()
+        self.lateness.races.is_empty()
+            && self
+                .requests
+                .iter()
+                .all(|it| it.to.opcode != Opcode::Admin && late::is_abandoned(&it.origin))
     }
 
     pub(in crate::replication) fn next_timeout(&self) -> Option<Instant> {
-        (!self.requests.is_empty()).then_some(self.next_sweep)
+        (!self.requests.is_empty() || !self.lateness.races.is_empty())
+            .then(|| self.next_sweep.min(self.lateness.next_check))
     }
 }
 
@@ -221,6 +230,7 @@ impl Forwards {
             return Err(origin);
         }
         let sibling = (opcode == Opcode::Put).then(|| sibling_key(cx, &request.body)).flatten();
+        let watch = self.lateness.watch(cx, route.node, &request);
         let timing = (is_write(opcode) && cx.schema.level() >= TIMED_FORWARD_LEVEL).then(|| {
             let clock = self.clocks.get(&route.node).copied().unwrap_or_default();
             let is_recent = |at| now.nanos_since(at) < CLOCK_REPORT_NANOS;
@@ -260,7 +270,7 @@ impl Forwards {
             (None, None)
         };
         cx.timings.enter(Some(&origin), route.node);
-        let to = Destination { route, opcode, read, untimed, sent: now, sibling };
+        let to = Destination { route, opcode, read, untimed, sent: now, sibling, watch };
         self.requests.insert(id, Forwarded { origin, deadline, to });
         Ok(())
     }
@@ -326,7 +336,8 @@ impl Forwards {
         {
             return cx.note_write(Timestamp(u64::from_le_bytes(bytes)));
         }
-        let Some(Forwarded { origin, to, .. }) = self.requests.remove(id) else { return };
+        let Some(Forwarded { origin, deadline, mut to }) = self.requests.remove(id) else { return };
+        let origin = self.lateness.end(cx, origin, deadline, &mut to, Status(status));
         if matches!(to.opcode, Opcode::Put | Opcode::Delete)
             && Status(status) == Status::OK
             && let Ok(written) = decode_write(body)
@@ -363,16 +374,18 @@ impl Forwards {
         };
         self.clocks.entry(to.route.node).or_default().observe(to.sent, report.clock, cx.now);
         let refused = report.is_late.then(|| self.requests.remove(id)).flatten();
-        let Some(Forwarded { mut origin, deadline, to }) = refused else { return };
-        if let Some(request) = to.untimed
+        let Some(Forwarded { mut origin, deadline, mut to }) = refused else { return };
+        if let Some(request) = to.untimed.take()
+            && !late::is_abandoned(&origin)
             && cx.now < deadline.min(to.sent.after_nanos(LONG_PAUSE_NANOS_MIN))
             && cx.can(to.route.node, MAY_RUN, None)
         {
-            match self.send(cx, to.route, request, deadline, origin) {
+            match self.send(cx, to.route, to.watch.resent(request), deadline, origin) {
                 Ok(()) => return,
                 Err(back) => origin = back,
             }
         }
+        let origin = self.lateness.end(cx, origin, deadline, &mut to, Status::UNAVAILABLE);
         clients.answer(cx, origin, &Answer::Failure(late_write(to.opcode)));
     }
 
@@ -400,8 +413,16 @@ impl Forwards {
         }
         let ended = self.requests.remove_to(|to| lost.contains(&to.route.node));
         let any = !ended.is_empty();
-        for Forwarded { origin, deadline, to } in ended {
+        for Forwarded { origin, deadline, mut to } in ended {
+            let origin = self.lateness.end(cx, origin, deadline, &mut to, Status::UNAVAILABLE);
             match to.read {
+                Some(_) if to.watch.is_raced() => {
+                    clients.answer(
+                        cx,
+                        origin,
+                        &Answer::Failure(Failure::new(Status::UNAVAILABLE, NO_REPLICA)),
+                    );
+                }
                 Some(read) => {
                     assert!(
                         matches!(read.opcode, Opcode::Get | Opcode::Scan | Opcode::Changes),
@@ -443,7 +464,15 @@ impl Forwards {
         };
         // It has ended in this loop iteration.
         let Some(forwarded) = self.requests.remove(id) else { return };
-        let Forwarded { origin, deadline, to } = forwarded;
+        let Forwarded { origin, deadline, mut to } = forwarded;
+        let origin = self.lateness.end(cx, origin, deadline, &mut to, Status::UNAVAILABLE);
+        if to.watch.is_raced() {
+            return clients.answer(
+                cx,
+                origin,
+                &Answer::Failure(Failure::new(Status::UNAVAILABLE, NO_REPLICA)),
+            );
+        }
         if to.opcode == REDIS_CHANGE {
             // On this status the sender queues the change itself. Another replica may be in another data centre.
             let failure = Failure::new(Status::UNSUPPORTED, "cannot forward the Redis command");
@@ -502,7 +531,8 @@ impl Forwards {
         self.next_sweep = now.after_nanos(SWEEP_NANOS);
         let late = self.requests.remove_late(now);
         let any = !late.is_empty();
-        for Forwarded { origin, to, .. } in late {
+        for Forwarded { origin, deadline, mut to } in late {
+            let origin = self.lateness.end(cx, origin, deadline, &mut to, Status::EXPIRED);
             let status = match to.read {
                 Some(_) => Status::UNAVAILABLE,
                 None if to.untimed.is_some() => Status::UNAVAILABLE,

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_cluster::linearizable::Head;
+use annulus_cluster::linearizable::value::{PLAIN_HEADER, head_size};
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::items::GroupSize;
 use annulus_engine::model::{Kind, NamespaceId, RecordRef, WallMicros};
@@ -102,17 +103,20 @@ impl CountingRules {
         };
         if is_live {
             tally.keys += weight;
-            tally.live_bytes += weight * (record.key.len() + value_size) as f64;
-            let expiry_ms = match self.registers.contains(&record.namespace) {
-                true => Head::of(record).expiry_ms,
-                false => record.expiry_ms,
+            // Remembered writes are not the user's data.
+            let (expiry_ms, extra_size) = match self.registers.contains(&record.namespace) {
+                true => (
+                    Head::of(record).expiry_ms,
+                    head_size(record).saturating_sub(PLAIN_HEADER.len()),
+                ),
+                false => (record.expiry_ms, 0),
             };
+            tally.live_bytes +=
+                weight * (record.key.len() + value_size.saturating_sub(extra_size)) as f64;
             if expiry_ms != 0 {
                 tally.expiring_keys += weight;
                 tally.expiry_seconds += weight * (expiry_ms / 1000) as f64;
-            }
-            if record.expiry_ms != 0 {
-                tally.note_change(record.expiry_ms);
+                tally.note_change(expiry_ms);
             }
         } else if let Some(retention_ms) = self.retentions_ms.get(&record.namespace) {
             let kept_until_ms = record.timestamp.wall().as_millis() + retention_ms;

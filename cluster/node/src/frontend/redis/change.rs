@@ -78,7 +78,7 @@ pub(super) enum Framing {
 }
 
 /// A sequence of commands on one key that is applied as a unit.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Change {
     pub(super) namespace: NamespaceId,
     pub(super) key: Vec<u8>,
@@ -90,6 +90,8 @@ pub(crate) struct Change {
     /// Whether its replies are followed by 4 bytes: how much more the value has grown than the arguments account for.
     /// The client's node charges that to the byte rate of the database.
     pub(super) is_metered: bool,
+    /// Whether it returns to its connection after a conflict, to be sent to the key's first replica.
+    pub(super) yields: bool,
     /// The state of the key when the client began to watch it: see `watch.rs`.
     pub(super) watched: Option<Version>,
 }
@@ -102,6 +104,14 @@ impl Change {
         if self.has_script() { size.max(input::SHORT + 1) } else { size }
     }
 
+    /// Whether it is one command that sets or deletes the whole key, so that it rarely meets a conflict.
+    pub(super) fn replaces_value(&self) -> bool {
+        matches!(
+            self.commands[..],
+            [(KeyCommand::Plain(Verb::Set | Verb::Setnx | Verb::Del | Verb::Unlink), _)]
+        ) && self.watched.is_none()
+    }
+
     /// A change without commands.
     pub(super) fn new(namespace: NamespaceId, key: &[u8], is_resp3: bool) -> Change {
         Change {
@@ -112,6 +122,7 @@ impl Change {
             is_resp3,
             is_blind: false,
             is_metered: false,
+            yields: false,
             watched: None,
         }
     }

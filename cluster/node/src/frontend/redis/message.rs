@@ -32,6 +32,8 @@ const RESP3: u8 = 2;
 const BLIND: u8 = 4;
 const WATCHED: u8 = 8;
 const METERED: u8 = 16;
+/// Only between the shards of a node.
+const YIELDS: u8 = 32;
 /// Enough for the fields of a message with one short command, in bytes.
 const FIELDS_SIZE: usize = 64;
 
@@ -67,7 +69,8 @@ pub(super) fn encode(body: &mut Vec<u8>, token: Token, change: &Change) {
     let flags = (u8::from(change.is_resp3) * RESP3)
         | (u8::from(change.is_blind) * BLIND)
         | (u8::from(change.watched.is_some()) * WATCHED)
-        | (u8::from(change.is_metered) * METERED);
+        | (u8::from(change.is_metered) * METERED)
+        | (u8::from(change.yields) * YIELDS);
     begin(body, token, change.namespace, flags, &change.key, change.size());
     body.put_u8(change.framing as u8);
     if let Some(version) = change.watched {
@@ -103,11 +106,12 @@ pub(super) fn decode(body: &[u8], hash_seed: u64) -> Result<(Token, RedisWrite<'
         let set = BlindSet { namespace, key, value: reader.rest(), expiry_ms };
         return Ok((token, RedisWrite::Set(set)));
     }
-    if flags & !(RESP3 | BLIND | WATCHED | METERED) != 0 {
+    if flags & !(RESP3 | BLIND | WATCHED | METERED | YIELDS) != 0 {
         return Err(Malformed("unknown flag"));
     }
     let mut change = Change::new(namespace, key, flags & RESP3 != 0);
     change.is_blind = flags & BLIND != 0;
+    change.yields = flags & YIELDS != 0;
     change.is_metered = flags & METERED != 0;
     change.framing = match reader.u8()? {
         0 => Framing::Plain,

@@ -2,7 +2,9 @@
 //!
 //! Invariant: a response of another shard or node counts as the result of a read or a write only if it has that form.
 
+use annulus_cluster::linearizable::value::HEAD_SIZE_MAX;
 use annulus_engine::disk::Disk;
+use annulus_engine::model::limits::VALUE_SIZE_CEILING;
 use annulus_engine::model::{NamespaceId, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::{Condition, Level, OnceId, OperationFlags, Ttl};
@@ -12,6 +14,7 @@ use annulus_net::wire::status::{Class, Status};
 
 use crate::context::Context;
 use crate::context::answer::Answer;
+use crate::context::idempotency::RedisWriter;
 use crate::metadata::namespaces::Mode;
 
 /// The message for a response that does not fit its request.
@@ -37,6 +40,10 @@ impl Write {
         key: &'a [u8],
         once: Option<OnceId>,
     ) -> Operation<'a> {
+        // The largest values leave no room for a longer header.
+        let once = once.filter(|_| {
+            self.value.as_ref().map_or(0, Vec::len) + HEAD_SIZE_MAX <= VALUE_SIZE_CEILING
+        });
         let options = WriteOptions { condition: self.condition, once, ..WriteOptions::default() };
         let ttl = if self.expiry_ms == 0 { Ttl::Never } else { Ttl::At(self.expiry_ms) };
         match &self.value {
@@ -76,15 +83,17 @@ pub(super) fn condition_level<D: Disk, R: Runtime>(
 pub(super) fn idempotency_key<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     namespace: NamespaceId,
+    writer: RedisWriter,
 ) -> Option<OnceId> {
     if cx.network.topology.is_alone()
         || !is_exact(cx, namespace)
         || cx.schema.level() < WRITE_IDS_LEVEL
+        || !(cx.may_hedge() || cx.network.idempotency_keys.is_unsettled(cx.now))
     {
         return None;
     }
     let time = cx.store.clock_last().wall().max(cx.wall);
-    cx.network.idempotency_keys.next(cx.now, time)
+    Some(cx.network.idempotency_keys.next(writer, time))
 }
 
 /// Whether the conditions of writes are exact in this namespace.
@@ -144,7 +153,7 @@ pub(super) fn error_of(failure: &Failure<'_>) -> String {
         (Status::UNAVAILABLE, _) => format!("CLUSTERDOWN {text}"),
         (Status::DENIED, _) => format!("NOPERM {text}"),
         (Status::FULL, _) => format!("OOM {text}"),
-        (_, Class::NotStarted) => format!("TRYAGAIN {text}"),
+        (Status::OLD_ID, _) | (_, Class::NotStarted) => format!("TRYAGAIN {text}"),
         (_, Class::MayBeApplied) => format!("UNCERTAIN the write may have happened: {text}"),
         _ => format!("ERR {text}"),
     }

@@ -31,6 +31,7 @@ use annulus_net::wire::status::Status;
 use crate::context::Context;
 use crate::context::absence::ABSENCE_LEVEL;
 use crate::context::answer::{Answer, ConnectionKey, Origin, RedisOperationId};
+use crate::context::idempotency::RedisWriter;
 use crate::context::pause::WAS_PAUSED;
 use crate::context::reply::Target;
 use crate::frontend::entry::RequestHandler;
@@ -115,6 +116,8 @@ enum Outcome {
     Found(Base),
     Written(Version),
     Conflict,
+    /// Its idempotency key was refused, for being at or below this fence or for its age.
+    Fenced(u64),
     Failed(Status, String),
 }
 
@@ -129,6 +132,9 @@ impl Outcome {
             }),
             Answer::Written(info) => Outcome::Written(info.version),
             Answer::ConditionFalse(_) => Outcome::Conflict,
+            Answer::Failure(failure) if failure.status == Status::OLD_ID => {
+                Outcome::Fenced(failure.detail)
+            }
             Answer::Failure(failure) => Outcome::Failed(failure.status, failure.message.to_owned()),
             Answer::Raw(..) => Outcome::Failed(Status::MAY_BE_APPLIED, UNEXPECTED.to_owned()),
         })
@@ -190,6 +196,13 @@ impl ChangeQueues {
     #[inline]
     pub(super) fn contains(&self, token: Token, namespace: NamespaceId) -> bool {
         !self.queues.is_empty() && self.queues.contains_key(&(token, namespace))
+    }
+
+    /// Whether the changes of this key are being applied again.
+    #[inline]
+    pub(crate) fn is_retrying(&self, token: Token, namespace: NamespaceId) -> bool {
+        !self.queues.is_empty()
+            && self.queues.get(&(token, namespace)).is_some_and(|it| it.retries > 0)
     }
 
     pub(super) fn next_timeout(&self, now: Instant) -> Option<Instant> {
@@ -371,6 +384,8 @@ struct Queue {
     outcome: Option<Outcome>,
     /// Attempts for the first change that had no effect.
     retries: u32,
+    /// That of the next write.
+    writer: RedisWriter,
     /// The greatest size of the value before or after the current batch, in bytes, and the memory for changing it.
     value_size: usize,
     memory: Charge,
@@ -388,6 +403,7 @@ impl Queue {
             in_flight: None,
             outcome: None,
             retries: 0,
+            writer: RedisWriter::Queue,
             value_size: 0,
             memory,
             has_large_replies: false,
@@ -475,6 +491,18 @@ impl Queue {
                         }
                     }
                     self.finish(count, None, finished);
+                }
+                (_, Some(Outcome::Fenced(fence))) => {
+                    self.writer = RedisWriter::Single { fence };
+                    return Some(self.pause(requests.cx));
+                }
+                (_, Some(Outcome::Conflict)) if self.changes[0].change.yields => {
+                    let count = self.changes.iter().take_while(|it| it.change.yields).count();
+                    self.finish(
+                        count,
+                        Some(Failure::new(Status::UNSUPPORTED, "the key is busy")),
+                        finished,
+                    );
                 }
                 (Some(InFlight::Write { .. }), Some(Outcome::Conflict)) if self.retries == 0 => {
                     self.retries = 1;
@@ -649,7 +677,8 @@ impl Queue {
         if size > self.value_size && !self.reserve(requests.cx.memory(), size, line) {
             return Batch::Starved;
         }
-        let once = idempotency_key(requests.cx, namespace);
+        let writer = std::mem::replace(&mut self.writer, RedisWriter::Queue);
+        let once = idempotency_key(requests.cx, namespace, writer);
         let operation = write.operation(namespace, token, &self.changes[0].change.key, once);
         self.outcome = self.begin(requests, count, &operation);
         self.in_flight = Some(InFlight::Write { count, write });

@@ -5,6 +5,9 @@
 //! rounds. Only speed depends on this choice: to a queue, such a put is a write of another client. A SET that the shard is
 //! too busy to accept is queued after all, so it is slowed down instead of refused.
 //!
+//! A forwarded change cannot be repeated, but its write can. With hedging, a command that replaces a linearizable value
+//! therefore runs on this node, and only its write goes to the first replica. It is forwarded after a conflict.
+//!
 //! With last-write-wins, a change that begins with a plain SET needs no other node's queue, so it stays on this node and
 //! does not wait for a paused one. The exception is a SET that its connection has held behind a change for the first
 //! replica. It follows that change, because a first replica of an earlier release does not report its timestamps.
@@ -24,6 +27,7 @@ use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::context::answer::{Answer, ConnectionKey, Origin, RedisOperationId};
+use crate::context::idempotency::RedisWriter;
 use crate::context::mesh::{REDIS_CHANGE, REDIS_RELAY, overloaded};
 use crate::context::reply::Target;
 use crate::context::timing::Label;
@@ -90,12 +94,14 @@ pub(super) fn submit<D: Disk, R: Runtime>(
     step: &mut ChangeStep,
 ) -> Result<(), Failure<'static>> {
     let RequestHandler { cx, replication, connections } = requests;
-    let change = step.change.take().expect("a change is kept until a queue has accepted it");
+    let mut change = step.change.take().expect("a change is kept until a queue has accepted it");
     let token = Token::of(change.namespace, &change.key, cx.server_info.welcome.hash_seed);
-    let has_returned = std::mem::take(&mut step.is_forwarded);
+    let has_yielded = std::mem::take(&mut change.yields);
+    let has_returned = std::mem::take(&mut step.is_forwarded) && !has_yielded;
+    let is_hedged = cx.may_hedge() && is_exact(cx, change.namespace);
     let shard = cx.map.shard_of(token);
     track(cx, &origin, &change);
-    if !has_returned
+    if !(has_returned || (is_hedged && change.is_blind))
         && (step.needs_first_replica || is_exact(cx, change.namespace))
         && let Some(route) = remote_queue(cx, replication, token, change.namespace)
         && change.size() <= FORWARDED_BYTES_MAX
@@ -103,20 +109,32 @@ pub(super) fn submit<D: Disk, R: Runtime>(
         && (cx.schema.level() >= WHOLE_TRANSACTION_LEVEL || !change.may_be_discarded())
         && (cx.schema.level() >= METERED_LEVEL || !change.is_metered)
     {
-        let sent = if shard == cx.map.own() {
+        change.yields = is_hedged
+            && !has_yielded
+            && change.replaces_value()
+            && cx.network.topology.is_near(route.node);
+        let sent = if change.yields && shard == cx.map.own() {
+            connections.redis.queues.push(token, change.clone(), origin, cx.now, deadline)
+        } else if shard == cx.map.own() {
             let mut body = cx.network.buffers.take();
             message::encode(&mut body, token, &change);
             replication.forward_redis_change(cx, route, deadline, change.namespace, body, origin)
         } else {
             let body = cx.mesh.outbox.body(|body| message::encode(body, token, &change));
-            cx.forward(shard, REDIS_RELAY, body, deadline, origin)
+            cx.forward(
+                shard,
+                if change.yields { REDIS_CHANGE } else { REDIS_RELAY },
+                body,
+                deadline,
+                origin,
+            )
         };
         match sent {
             Ok(()) => {
                 (step.change, step.is_forwarded) = (Some(change), true);
                 return Ok(());
             }
-            Err(back) => origin = back,
+            Err(back) => (origin, change.yields) = (back, false),
         }
     }
     let sent = if shard == cx.map.own() {
@@ -141,7 +159,7 @@ fn remote_queue<D: Disk, R: Runtime>(
     token: Token,
     namespace: NamespaceId,
 ) -> Option<Route> {
-    replication.first_replica(cx, token).filter(|route| {
+    replication.first_replica(cx, namespace, token).filter(|route| {
         cx.can(route.node, TAKES_REDIS_CHANGES, None)
             // A read in another data centre could miss the client's own writes.
             && (is_exact(cx, namespace) || cx.network.topology.is_near(route.node))
@@ -183,6 +201,9 @@ pub(super) fn replicated_set<D: Disk, R: Runtime>(
     blind: BlindSet<'_>,
     mut take: impl FnMut(&Answer<'_>),
 ) {
+    if requests.cx.may_hedge() {
+        return set(requests, (connection, place), deadline, token, blind, take);
+    }
     let RequestHandler { cx, replication, .. } = requests;
     let (origin, shard) = (Origin::Redis(connection, place), cx.map.shard_of(token));
     let label = || Label::new("put", blind.namespace, blind.key);
@@ -334,7 +355,9 @@ fn own_put<'a, D: Disk, R: Runtime>(
     token: Token,
     set: BlindSet<'a>,
 ) -> Option<Operation<'a>> {
-    if requests.replication.keys.has_proposals(token) {
+    if requests.replication.keys.has_proposals(token)
+        || requests.replication.forwards.is_writing(token)
+    {
         return None;
     }
     direct_put(requests.cx, &mut requests.connections.redis, token, set)
@@ -355,7 +378,10 @@ fn direct_put<'a, D: Disk, R: Runtime>(
         return None;
     }
     let (value, ttl) = (Value::Whole(value), expiry_ms.map_or(Ttl::Default, Ttl::At));
-    let options = WriteOptions { once: idempotency_key(cx, namespace), ..WriteOptions::default() };
+    let options = WriteOptions {
+        once: idempotency_key(cx, namespace, RedisWriter::Bypass),
+        ..WriteOptions::default()
+    };
     Some(Operation::Put(Put { token, namespace, key, value, ttl, options }))
 }
 

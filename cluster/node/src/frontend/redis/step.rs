@@ -78,7 +78,7 @@ pub(crate) struct KeptSet {
 
 impl KeptSet {
     fn is_retried_after(status: Status) -> bool {
-        matches!(status, Status::BUSY | Status::UNSUPPORTED)
+        matches!(status, Status::BUSY | Status::UNSUPPORTED | Status::OLD_ID)
     }
 
     #[inline]

@@ -16,8 +16,9 @@ use annulus_net::wire::response::ValueRef;
 
 use crate::context::Context;
 use crate::context::answer::Answer;
+use crate::context::idempotency::RedisWriter;
 use crate::frontend::redis::operation::{
-    Expected, UNEXPECTED, Write, condition_level, error_of, get,
+    Expected, UNEXPECTED, Write, condition_level, error_of, get, idempotency_key,
 };
 
 /// The operation that is next or in flight.
@@ -95,7 +96,7 @@ impl Transfer {
     /// The next read or write.
     pub(super) fn operation<D: Disk, R: Runtime>(
         &self,
-        cx: &Context<D, R>,
+        cx: &mut Context<D, R>,
         namespace: NamespaceId,
     ) -> Operation<'_> {
         let is_source = matches!(self.stage, Stage::ReadSource | Stage::DeleteSource(_));
@@ -110,7 +111,8 @@ impl Transfer {
             }
             Stage::WriteTarget(write, _) | Stage::DeleteSource(write) => {
                 assert_ne!(self.from, self.to, "deleting the old key must not delete the new one");
-                write.operation(namespace, token, key, None)
+                let once = idempotency_key(cx, namespace, RedisWriter::Single { fence: 0 });
+                write.operation(namespace, token, key, once)
             }
         }
     }

@@ -82,6 +82,7 @@ pub(crate) fn follow_truncations<D: Disk, R: Runtime>(
         }
     });
     if !truncated.is_empty() {
+        truncated.iter().for_each(|ids| cx.note_new_id(ids.end));
         begin_switches(forwards, cx, truncated);
     }
     cx.store.set_dropped_namespace_ranges(cx.network.truncations.dropped_ranges(&cx.schema));

@@ -89,7 +89,7 @@ impl Replication {
         if self.has_started_since(from, sender.boot_epoch) {
             return PeerVerdict::Drop;
         }
-        cx.network.peers.note_message(from.node);
+        cx.network.peers.note_message(cx.now, from.node);
         let (own_splits, generation) =
             (cx.map.partitioning().splits, cx.network.topology.generation());
         if splits < own_splits {

@@ -126,6 +126,18 @@ fn turn_away<D: Disk, R: Runtime>(
     Ok(())
 }
 
+const ISOLATED: &str = "this node receives nothing from the other nodes; use another node";
+
+/// Whether the reply of one replica is too little for a request.
+#[cold]
+fn needs_peer<D: Disk, R: Runtime>(cx: &Context<D, R>, placed: &PlacedRequest<'_>) -> bool {
+    let PlacedRequest { request, namespace, topology, replicas, scope, entry, .. } = *placed;
+    let copies = u8::try_from(ReplicaSets::new(topology, replicas, scope, entry).first().len())
+        .unwrap_or(u8::MAX);
+    requirement_of(&defaults(cx, namespace, copies), request)
+        .is_ok_and(|it| it.needed() > 1 || (namespace.mode == Mode::Linearizable && copies > 1))
+}
+
 fn no_replica(mode: Mode) -> Failure<'static> {
     let what = match mode {
         Mode::Linearizable => "no up-to-date replica of the key is reachable",
@@ -143,13 +155,18 @@ impl Replication {
         cx: &Context<D, R>,
         request: &Request<'_>,
     ) -> Option<Route> {
-        if is_conditional(request) { self.first_replica(cx, request.token()) } else { None }
+        if is_conditional(request) {
+            self.first_replica(cx, request.namespace(), request.token())
+        } else {
+            None
+        }
     }
 
     /// The first replica of the token that answers and whose clock lets it write, unless that is this node.
     pub(crate) fn first_replica<D: Disk, R: Runtime>(
         &self,
         cx: &Context<D, R>,
+        namespace: NamespaceId,
         token: Token,
     ) -> Option<Route> {
         let topology = &cx.network.topology;
@@ -160,7 +177,14 @@ impl Replication {
         let partition = token.partition(cx.map.partition_bits());
         let (routing, replicas) = (Routing::OrderedWrite, topology.replicas(partition));
         let request = PlanRequest { routing, replicas, hops: 0, is_fit: true };
-        match writable::plan_append(cx, request, token, topology.own(), needed) {
+        let mut plan = writable::plan_append(cx, request, token, topology.own(), needed);
+        // In other modes, two replicas could both find a condition true.
+        if cx.health().is_any_late(cx.now)
+            && cx.namespace(namespace).is_ok_and(|it| it.mode == Mode::Linearizable)
+        {
+            plan = writable::avoid_late(cx, plan, request, token);
+        }
+        match plan {
             Plan::Forward(node) => Some(Route { node, partition }),
             Plan::Here | Plan::Unavailable => None,
         }
@@ -306,6 +330,14 @@ impl Replication {
             Err(failure) => cx.refuse(target, failure),
             Ok(Plan::Unavailable) => {
                 cx.refuse(target, obstacle.map_or(no_replica(namespace.mode), Obstacle::failure))
+            }
+            // Only a driver can turn to another node.
+            Ok(plan)
+                if cx.network.peers.is_isolated()
+                    && matches!(target, Target::Connection(..) | Target::Batch(..))
+                    && (plan != Plan::Here || needs_peer(cx, placed)) =>
+            {
+                cx.refuse(target, Failure::new(Status::UNAVAILABLE, ISOLATED))
             }
             Ok(plan)
                 if namespace.mode == Mode::Siblings

@@ -97,7 +97,10 @@ impl Replication {
             },
             Some(Opcode::Get | Opcode::Put | Opcode::Delete) => {
                 match Operation::decode_body(body, &context) {
-                    Ok(it) if waits(DataRequest::Key(&it)) => {
+                    Ok(it)
+                        if waits(DataRequest::Key(&it))
+                            || (may_wait && clients.would_starve_change(cx, &it)) =>
+                    {
                         return Some(wait_nanos(message));
                     }
                     Ok(operation) => {
@@ -130,6 +133,10 @@ impl Replication {
                     // The sender has not counted it as load, and has not chosen among the replicas as a coordinator does.
                     self.execute_forwarded(cx, request, deadline, 0, &put);
                 }
+                return None;
+            }
+            Some(Opcode::Ping) => {
+                cx.answer_forwarded(from, id, Status::OK, &[]);
                 return None;
             }
             Some(Opcode::Admin) => {

@@ -75,7 +75,7 @@ fn each_condition_takes_exactly_its_abilities() {
                     _ = peers.set_faults(|it| Faults::default().with(fault, it == NODE))
                 }
                 Round => peers.note_round(cx.now, NODE),
-                Received => peers.note_message(NODE),
+                Received => peers.note_message(Default::default(), NODE),
                 Millis(millis) => cx.now = cx.now.after_nanos(millis * MS),
             }
         }
@@ -114,5 +114,8 @@ fn linearizable_rounds_alone_reveal_a_silent_first_replica() {
     assert_eq!(cluster.put(1, locks.0, &key, OperationFlags::default()).0, Status::OK);
     cluster.run(110 * MS);
     let server = &cluster.nodes[0].server;
-    assert_ne!(server.replication.first_replica(&server.cx, token).map(|it| it.node), Some(NODE));
+    assert_ne!(
+        server.replication.first_replica(&server.cx, Default::default(), token).map(|it| it.node),
+        Some(NODE)
+    );
 }

@@ -15,17 +15,19 @@ use annulus_cluster::coordinator::quorum::majority;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::Token;
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::operation::Operation as Request;
+use annulus_net::wire::fields::OperationFlags;
+use annulus_net::wire::frame::Opcode;
+use annulus_net::wire::operation::{Delete, Operation as Request, Put};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use super::PlacedRequest;
 use crate::context::Context;
 use crate::health::abilities::{
-    Abilities, HAS_SPACE, PRESENT, STORES, STORES_PROMPTLY, TAKES_FORWARDS,
+    ANSWERS, Abilities, HAS_SPACE, PRESENT, STAMPS, STORES, STORES_PROMPTLY, TAKES_FORWARDS, TIMELY,
 };
 use crate::metadata::namespaces::Mode;
-use crate::replication::requests::levels::{defaults, requirement_of};
+use crate::replication::requests::levels::{defaults, is_conditional, requirement_of};
 use crate::timeouts::NO_SPACE_RETRY_MS;
 
 /// The format version from which on the fault of a drive diverts only the writes of its own keys.
@@ -44,6 +46,8 @@ pub(super) fn plan_request<D: Disk, R: Runtime>(
     let PlacedRequest { request, namespace, replicas, scope, entry, hops, .. } = *placed;
     let routing = match (namespace.mode, request) {
         (Mode::Linearizable, Request::Get(_)) => Routing::LinearizableGet,
+        // Its driver has passed over the earlier replicas.
+        (Mode::Linearizable, _) if is_direct(request) => Routing::LinearizableGet,
         (Mode::Linearizable, _) => Routing::OrderedWrite,
         (Mode::Lww | Mode::Siblings, _) => Routing::Quorum { scope, entry },
     };
@@ -60,7 +64,64 @@ pub(super) fn plan_request<D: Disk, R: Runtime>(
         Request::Put(_) if !cx.all_can(HAS_SPACE) => check_space(cx, placed)?,
         _ => {}
     }
-    Ok(plan_append(cx, planned, request.token(), entry, TAKES_FORWARDS))
+    let needs_own_log = match routing {
+        Routing::OrderedWrite => true,
+        _ => {
+            namespace.mode == Mode::Siblings
+                && request.opcode() == Opcode::Put
+                && !is_conditional(request)
+        }
+    };
+    if cx.writes.is_late
+        && needs_own_log
+        && hops == 0
+        && let better @ Plan::Forward(node) = plan_append(
+            cx,
+            PlanRequest { is_fit: false, ..planned },
+            request.token(),
+            entry,
+            TAKES_FORWARDS | ANSWERS | TIMELY,
+        )
+        && placed.topology.is_near(node)
+        && cx.can(node, STORES_PROMPTLY, Some(request.token()))
+    {
+        return Ok(better);
+    }
+    let plan = plan_append(cx, planned, request.token(), entry, TAKES_FORWARDS);
+    Ok(if namespace.mode == Mode::Linearizable {
+        avoid_late(cx, plan, planned, request.token())
+    } else {
+        plan
+    })
+}
+
+#[inline]
+fn is_direct(request: &Request<'_>) -> bool {
+    matches!(request, Request::Put(Put { options, .. }) | Request::Delete(Delete { options, .. }) if options.flags.has(OperationFlags::DIRECT))
+}
+
+/// Replaces a late proposer of a linearizable key by the next near replica that works.
+#[inline]
+pub(super) fn avoid_late<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    chosen: Plan,
+    planned: PlanRequest<'_>,
+    token: Token,
+) -> Plan {
+    let is_late = |node| cx.may_hedge() && !cx.can(node, TIMELY, None);
+    if !cx.health().is_any_late(cx.now) || !matches!(chosen, Plan::Forward(node) if is_late(node)) {
+        return chosen;
+    }
+    let (topology, needed) = (&cx.network.topology, STORES_PROMPTLY | STAMPS);
+    let is_fit = planned.is_fit && cx.can(topology.own(), needed, Some(token));
+    let accepts = |node| {
+        topology.is_near(node)
+            && cx.can(node, needed | TAKES_FORWARDS | ANSWERS | TIMELY, Some(token))
+    };
+    match plan(topology, cx.health(), cx.now, PlanRequest { is_fit, ..planned }, accepts) {
+        Plan::Unavailable => chosen,
+        better => better,
+    }
 }
 
 /// As [`plan`], but prefers the replicas that can store data, and among them those without a slow disk. If none is

@@ -134,6 +134,15 @@ pub(super) fn answer<D: Disk, R: Runtime>(
             };
             clients.answer(cx, origin, &Answer::Failure(failure));
         }
+        Ended::Forgotten if let Some(fence) = operation.machine.fence() => {
+            let what =
+                "no attempt with this idempotency key is applied; send the write with a newer one";
+            clients.answer(
+                cx,
+                origin,
+                &Answer::Failure(Failure::new(Status::OLD_ID, what).detail(fence)),
+            );
+        }
         Ended::Forgotten => {
             let what = "the idempotency key is too old or too far from the current time: this \
                      attempt was not applied, but an earlier one may have been";

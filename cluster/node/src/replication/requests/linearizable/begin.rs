@@ -169,6 +169,7 @@ impl Keys {
             }
         }
         operation.machine.set_expiry(expiry);
+        operation.machine.set_repeated(flags.has(OperationFlags::REPEATED));
         operation.has_spares = targets.is_some();
         let leader = match &targets {
             &Some((ref others, hedge_at)) if let [other] = others[..] => {
@@ -225,6 +226,11 @@ fn goal_of<'a, D: Disk, R: Runtime>(
         Condition::Absent => Expect::Absent,
         Condition::Version(timestamp, dot) => Expect::Version((timestamp, dot)),
     };
+    if write.options.once.is_some_and(|once| cx.predates_namespace(write.namespace, once)) {
+        let what =
+            "the idempotency key is from before a truncation, so this attempt was not applied";
+        return Err(Failure::new(Status::OLD_ID, what));
+    }
     let goal = Goal::Write(expect, write.options.once);
     let kind = Write { is_put: write.value.is_some(), expiry_ms: write.expiry_ms };
     Ok((goal, Some(kind), write.value.unwrap_or_default()))

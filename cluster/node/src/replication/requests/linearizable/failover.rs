@@ -19,14 +19,14 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::context::answer::Responder;
+use crate::context::answer::{Origin, Responder};
 use crate::context::reply::WITHDRAWN;
-use crate::health::abilities::{STORES, UNSTALLED};
+use crate::health::abilities::{STORES, TIMELY, UNSTALLED};
 use crate::replication::forward::{ForwardRequest, Forwards, Route};
 use crate::replication::replica::Replica;
 use crate::replication::requests::linearizable::Keys;
 use crate::replication::requests::linearizable::operation::Operation;
-use crate::timeouts::{LONG_PAUSE_NANOS_MIN, STALL_SEARCH_NANOS, STALLED_NANOS};
+use crate::timeouts::{LOG_LATE_NANOS_MIN, LONG_PAUSE_NANOS_MIN, STALLED_NANOS, SWEEP_NANOS};
 
 impl Keys {
     /// Ends the operations that wait for a stalled disk, if another replica can run them.
@@ -37,10 +37,11 @@ impl Keys {
         replica: &Replica,
         clients: &mut impl Responder,
     ) {
-        if !cx.network.peers.all_report(UNSTALLED)
-            && cx.now.nanos_since(self.stalls_searched_at) >= STALL_SEARCH_NANOS
+        if (cx.writes.is_late || !cx.network.peers.all_report(UNSTALLED))
+            && cx.now.nanos_since(self.stalls_searched_at) >= SWEEP_NANOS
         {
-            let time = Instant(cx.now.0.saturating_sub(STALLED_NANOS));
+            let age_nanos = if cx.writes.is_late { LOG_LATE_NANOS_MIN } else { STALLED_NANOS };
+            let time = Instant(cx.now.0.saturating_sub(age_nanos));
             // Batched writes become operations first.
             self.write_batches.withdraw_begun_before(time);
             self.turn_write_batches(cx, replica, clients);
@@ -68,27 +69,39 @@ pub(super) fn pass_on<D: Disk, R: Runtime>(
     operation: &mut Operation,
 ) {
     let Some(route) = substitute(cx, operation) else { return };
+    // After the last hop, the receiver runs the request itself. Only a first hop is hedged.
+    let hops = if is_held_up(cx, operation) { 0 } else { FORWARD_HOPS_MAX - 1 };
     let Some(origin) = operation.origin.take() else { return };
     if operation.write.is_some() && cx.now.nanos_since(operation.began) >= LONG_PAUSE_NANOS_MIN {
         return cx.refuse_later(origin, Failure::new(Status::BUSY, WITHDRAWN));
     }
     let (request, mut body) = (request_of(operation), cx.network.buffers.take());
     request.for_any_receiver().encode(&mut body);
-    // This is the last hop, so the receiver runs the request itself.
-    let request = ForwardRequest { opcode: request.opcode(), hops: FORWARD_HOPS_MAX - 1, body };
+
+    let request = ForwardRequest { opcode: request.opcode(), hops, body };
     operation.origin =
         forwards.forward(cx, route, request, operation.machine.deadline(), origin).err();
+}
+
+/// Whether the own log is late for a repeatable operation that no node hedges yet.
+fn is_held_up<D: Disk, R: Runtime>(cx: &Context<D, R>, operation: &Operation) -> bool {
+    cx.writes.is_late
+        && matches!(operation.machine.goal(), Goal::Read | Goal::Write(_, Some(_)))
+        && !matches!(operation.origin, Some(Origin::Forward { .. } | Origin::Task(_)))
 }
 
 /// If this replica of the key is broken: the one that takes over.
 fn substitute<D: Disk, R: Runtime>(cx: &Context<D, R>, operation: &Operation) -> Option<Route> {
     let (topology, own) = (&cx.network.topology, operation.own);
     let is_reported = !cx.can(own, STORES, Some(operation.token));
-    if !is_reported && !operation.has_read_failed {
-        return None;
-    }
+
     let partition = operation.token.partition(topology.partition_bits());
     let replicas = topology.replicas(partition);
+    if !is_reported && !operation.has_read_failed {
+        let node = is_held_up(cx, operation)
+            .then(|| cx.best(replicas, STORES | TIMELY, operation.token))??;
+        return topology.is_near(node).then_some(Route { node, partition });
+    }
     // Other nodes do not learn of a failed read. Skipping the earlier replicas prevents a cycle.
     let first = replicas.iter().position(|node| is_reported || *node == own)?;
     let node = cx.best(&replicas[first..], STORES, operation.token)?;
@@ -99,6 +112,7 @@ fn substitute<D: Disk, R: Runtime>(cx: &Context<D, R>, operation: &Operation) ->
 fn request_of(operation: &Operation) -> Request<'_> {
     let Operation { token, namespace, version_only, .. } = *operation;
     let flags = OperationFlags::default()
+        .with_if(operation.machine.is_repeated(), OperationFlags::REPEATED)
         .with_if(version_only, OperationFlags::VERSION_ONLY)
         .with_if(
             Token::of_hashed(namespace, operation.key()) == Some(token),

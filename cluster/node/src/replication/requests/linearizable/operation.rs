@@ -252,6 +252,11 @@ impl Operation {
     ) {
         out.value.clear();
         let (kind, expiry_ms) = match (same, same.and_then(|of| self.returned_by(of)), self.write) {
+            (Some(_), Some(returned), _) if let Some(number) = self.machine.proposed_refusal() => {
+                let expiry_ms;
+                (out.value, expiry_ms) = value::with_refusal(&returned, number, version.0);
+                (Kind::Put, expiry_ms)
+            }
             (Some(_), Some(returned), _) => {
                 out.value = match self.machine.proposes_expiry() {
                     true => value::expired(&returned),

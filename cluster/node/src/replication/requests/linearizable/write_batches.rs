@@ -18,7 +18,7 @@ use std::ops::Range;
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::internal::{BatchProposer, BatchedWrite, Candidate, WriteSet, positions};
-use annulus_cluster::linearizable::{Goal, value};
+use annulus_cluster::linearizable::{Expect, Goal, value};
 use annulus_cluster::message::batch::{KeyPromises, REQUESTS_MAX};
 use annulus_cluster::message::{KeyResult, PeerMessage, WriteResult};
 use annulus_engine::disk::Disk;
@@ -26,6 +26,7 @@ use annulus_engine::model::{Instant, Kind, NamespaceId, RecordRef, Timestamp, To
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Probe;
 use annulus_net::wire::fields::OperationFlags;
+use annulus_net::wire::status::Status;
 
 use crate::context::answer::Origin;
 use crate::context::links::Lane;
@@ -184,6 +185,16 @@ impl WriteBatches {
         result: WriteResult,
     ) -> Option<Resend> {
         let (batch, at) = self.find_for_reply(now, id)?;
+        // Only a write with an idempotency key is certain to recognize its proposal in another round.
+        if matches!(result, WriteResult::Refused(it, _) if it == Status::CONDITION_FALSE.0)
+            && batch
+                .proposer
+                .writes
+                .get(at)
+                .is_some_and(|it| matches!(it.payload.goal, Goal::Write(_, Some(_))))
+        {
+            batch.proposer.abandon(at);
+        }
         Some(Resend::new(now, id, from, batch.proposer.accepted(from, at, result)?))
     }
 
@@ -299,6 +310,8 @@ impl Keys {
         if self.write_batches.is_closed
             || begun.needed > 0
             || flags.has(OperationFlags::TRACE)
+// A write that leaves its batch keeps no flags.
+|| (flags.has(OperationFlags::REPEATED) && matches!(goal, Goal::Write(Expect::Absent, _)))
             || key.len() + begun.value.len() > FOLLOWER_BYTES_MAX
             || deadline <= cx.now
             || self.queues.contains(token)

@@ -17,6 +17,7 @@ use annulus_net::wire::response::{Failure, PageRef, ReadReply};
 use annulus_net::wire::scan::{KEYS_ONLY, RANGE, REVERSE, SINGLE_REPLICA, Scan, TOMBSTONES};
 use annulus_net::wire::status::{Class, Status};
 use futures_channel::oneshot;
+use futures_util::future::{Either, select};
 
 use crate::context::Context;
 use crate::context::admission::WaitStage;
@@ -29,6 +30,7 @@ use crate::health::abilities::PRESENT;
 use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
 use crate::replication::Replication;
+use crate::replication::forward::late::LatencyClass;
 use crate::replication::forward::{ForwardRequest, Forwards, Route};
 use crate::replication::requests::coordinator::scan::{page_of, range, retry_page};
 use crate::timeouts::{PAGE_RETRY_NANOS, PAGE_WAIT_NANOS};
@@ -37,6 +39,8 @@ use crate::timeouts::{PAGE_RETRY_NANOS, PAGE_WAIT_NANOS};
 const READS_AT_ONCE: usize = 8;
 /// Keys that another replica may list beyond the number of local ones.
 const EXTRA_KEYS: usize = 256;
+/// How often a page leaves a late replica for another one. It waits twice as long each time.
+const LATE_ATTEMPTS_MAX: u8 = 6;
 
 /// Error message when too few replicas are left.
 fn no_quorum(request: &PageRequest) -> &'static str {
@@ -91,6 +95,13 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
         }
         PageStep::Reserved(Some(memory)) => {
             request.memory = memory;
+            retry_page(cx, request);
+        }
+        PageStep::PeerLate { peer, nanos } => {
+            cx.network.peers.health.note_late(cx.now, peer, nanos);
+            request.late_attempts += 1;
+            // Only then does a replica in another data centre take its place.
+            request.failed.extend((request.late_attempts == LATE_ATTEMPTS_MAX).then_some(peer));
             retry_page(cx, request);
         }
         PageStep::Paused => {
@@ -187,9 +198,14 @@ fn request_versions<D: Disk, R: Runtime>(
         ..request.scan()
     };
     let partition = scan.range.first.partition(cx.map.partition_bits());
-    let wait_nanos =
-        PAGE_WAIT_NANOS.max(2 * local_nanos).min(request.deadline.nanos_since(cx.now) / 2);
-    let deadline = if quorum.has_spare { cx.now.after_nanos(wait_nanos) } else { request.deadline };
+    let (deadline, is_far) =
+        (request.deadline, quorum.peers.iter().any(|it| cx.health().is_far(*it)));
+    let usual_nanos =
+        if is_far { PAGE_WAIT_NANOS } else { forwards.lateness.delay_nanos(LatencyClass::Page) };
+    let wait_nanos = (usual_nanos.max(4 * local_nanos) << request.late_attempts)
+        .min(deadline.nanos_since(cx.now) / 2);
+    let may_move = quorum.has_spare && request.late_attempts < LATE_ATTEMPTS_MAX;
+    let timer = may_move.then(|| cx.pause_for(wait_nanos));
     match quorum.peers[..] {
         [peer] => cx.timings.enter(Some(&request.origin), peer),
         _ => cx.timings.enter(Some(&request.origin), Stage::Replicas),
@@ -208,8 +224,22 @@ fn request_versions<D: Disk, R: Runtime>(
     }
     cx.spawn(async move {
         let mut replies = Vec::new();
+        let mut timer = std::pin::pin!(async {
+            match timer {
+                Some(timer) => timer.await,
+                None => std::future::pending().await,
+            }
+        });
         for (peer, receiver) in receivers {
-            replies.push((peer, receiver.await.ok()));
+            match select(receiver, &mut timer).await {
+                Either::Left((reply, _)) => replies.push((peer, reply.ok())),
+                Either::Right(_) => {
+                    return Done::Scan(Box::new((
+                        request,
+                        PageStep::PeerLate { peer, nanos: wait_nanos },
+                    )));
+                }
+            }
         }
         Done::Scan(Box::new((request, PageStep::PeersReplied { local, last, replies })))
     });

@@ -1,0 +1,98 @@
+//! The rules for a write of which several attempts may be under way.
+//!
+//! Invariant: an `lww` write with bounds gets a timestamp within them, or has no effect. A driver gives each attempt bounds
+//! above those of the previous one, so an attempt that runs late cannot replace the acknowledged one, or a later write.
+
+use std::rc::Rc;
+
+use annulus_cluster::linearizable::once::COPIES_US;
+use annulus_engine::disk::Disk;
+use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
+use annulus_engine::model::{NamespaceId, Timestamp};
+use annulus_engine::runtime::Runtime;
+use annulus_net::wire::fields::{Condition, OnceId, TimestampBounds};
+use annulus_net::wire::hello::FEATURE_HEDGE;
+use annulus_net::wire::response::Failure;
+use annulus_net::wire::status::Status;
+
+use crate::context::Context;
+use crate::context::local::ClientWrite;
+use crate::metadata::namespaces::Mode;
+
+/// The format version from which on all nodes know the flags of hedged writes, and read stored refusals.
+const HEDGE_LEVEL: u16 = 5;
+/// How far a client may advance the shard's clock. Other nodes must still accept its timestamps.
+const FLOOR_AHEAD_US_MAX: u64 = CLOCK_OFFSET_MAX_US / 4 * 3;
+
+impl<D: Disk, R: Runtime> Context<D, R> {
+    /// Whether a write may be sent to a second node because the first one is late.
+    #[inline]
+    pub(crate) fn may_hedge(&self) -> bool {
+        self.schema.level() >= HEDGE_LEVEL
+    }
+
+    /// Reports that to the clients that send HELLO from now on.
+    pub(crate) fn offer_hedging(&mut self) {
+        if self.may_hedge() {
+            Rc::make_mut(&mut self.server_info).welcome.features |= FEATURE_HEDGE;
+        }
+    }
+
+    /// A truncation has given a namespace this ID.
+    pub(crate) fn note_new_id(&mut self, id: NamespaceId) {
+        let (moment, ids) = (self.moment(), &mut self.network.truncations.new_ids);
+        ids.retain(|(old, at)| {
+            self.schema.current_id(*old) == *old
+                && moment.now.nanos_since(at.now) < COPIES_US * 1000
+        });
+        ids.push((id, moment));
+    }
+
+    /// Whether a truncation may have erased the record that remembers another attempt of this write.
+    #[inline]
+    pub(crate) fn predates_namespace(&self, namespace: NamespaceId, once: OnceId) -> bool {
+        self.network.truncations.new_ids.iter().any(|(id, at)| {
+            *id == namespace
+                && once.number < at.wall.0
+                && self.now.nanos_since(at.now) < COPIES_US * 1000
+                && self.may_hedge()
+                && !self.network.topology.is_alone()
+        })
+    }
+
+    /// Checks a write with the flags of hedging, and advances the clock to its floor. A write with a cap must be the next
+    /// one that is appended. `read` is the timestamp of its context.
+    #[inline(never)]
+    pub(super) fn admit_attempt(
+        &self,
+        write: &ClientWrite<'_>,
+        read: Timestamp,
+    ) -> Result<(), Failure<'static>> {
+        if !self.may_hedge() {
+            let what = "hedged writes require format version 5; run `annulus finalize`";
+            return Err(Failure::new(Status::UNAVAILABLE, what));
+        }
+        let Some(TimestampBounds { floor, cap }) = write.options.bounds() else { return Ok(()) };
+        if self.namespace(write.namespace)?.mode != Mode::Lww
+            || (cap.0 != u64::MAX && write.options.condition != Condition::Always)
+        {
+            let what = "only an lww write can have bounds, and only an unconditional one a cap";
+            return Err(Failure::new(Status::BAD_REQUEST, what));
+        }
+        let last = self.store.clock_last();
+        let ahead_us = floor.wall().0.saturating_sub(self.store.clock_horizon(self.wall).0);
+        if (floor > last && ahead_us > FLOOR_AHEAD_US_MAX)
+            || self.store.clock_observe(floor, self.wall).is_err()
+        {
+            let what = "the floor of the write is too far ahead of this node's clock";
+            return Err(Failure::new(Status::CLOCK_SKEW, what).detail(ahead_us));
+        }
+        let next =
+            Timestamp::new(self.wall, 0).0.max(last.max(floor).max(read).0.saturating_add(1));
+        if next > cap.0 {
+            let what = "the write arrived too late for the cap on its timestamp";
+            return Err(Failure::new(Status::PAST_CAP, what).detail(next));
+        }
+        Ok(())
+    }
+}

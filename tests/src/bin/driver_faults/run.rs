@@ -1,4 +1,5 @@
-//! The phases of a run: each node is killed once and paused once, and the cluster recovers in between.
+//! The phases of a run: each node is killed once and paused once, and the cluster recovers in between. Short pauses
+//! of all nodes in turn follow, which make the drivers hedge.
 //!
 //! Invariant: at most one node is faulty. A phase ends only when every driver has reached the goals of `progress.rs`.
 //! Commands start in bursts, and a fault begins during a burst, so that it interrupts requests.
@@ -23,6 +24,7 @@ const BURST_PERIOD: Duration = Duration::from_millis(40);
 /// One call in this many has a timeout of a few milliseconds, which ends it at an arbitrary stage.
 const SHORT_TIMEOUT_ONE_IN: u64 = 30;
 const RECOVERY_MIN: Duration = Duration::from_secs(1);
+const SHORT_PAUSE_COUNT: u16 = 6 * NODE_COUNT;
 /// How often a long phase prints the goals that it waits for.
 const REPORT_PERIOD: Duration = Duration::from_secs(10);
 
@@ -74,21 +76,44 @@ impl<'s> Run<'s> {
         self.rng.shuffle(&mut faults);
         self.phase("all nodes are up", Health::Recovering, RECOVERY_MIN)?;
         for (fault, node, duration_ms) in faults {
-            self.burst()?;
-            let delay = Duration::from_micros(self.rng.below(2000));
-            self.receive_for(delay)?;
-            self.cluster.begin(fault, node)?;
+            self.begin_fault(fault, node)?;
             let title = format!("{fault:?} node {}", node + 1).to_lowercase();
             self.phase(&title, Health::Faulty, Duration::from_millis(duration_ms))?;
             self.cluster.heal(node)?;
             self.phase(&format!("node {} returns", node + 1), Health::Recovering, RECOVERY_MIN)?;
         }
+        self.pause_briefly()?;
+        self.phase("the short pauses have ended", Health::Recovering, RECOVERY_MIN)?;
         self.read_final_state()
     }
 
     /// Stops all processes.
     pub(crate) fn into_exchanges(self) -> Vec<Exchange> {
         self.exchanges
+    }
+
+    fn begin_fault(&mut self, fault: Fault, node: u16) -> Fallible<()> {
+        self.burst()?;
+        let delay = Duration::from_micros(self.rng.below(2000));
+        self.receive_for(delay)?;
+        self.cluster.begin(fault, node)
+    }
+
+    /// A node resumes before the deadlines of the attempts that it holds, and runs them after their hedges and later calls.
+    fn pause_briefly(&mut self) -> Fallible<()> {
+        self.log("pause each node briefly");
+        for node in (0..NODE_COUNT).cycle().take(SHORT_PAUSE_COUNT.into()) {
+            self.begin_fault(Fault::Pause, node)?;
+            for _ in 0..self.rng.between(1, 3) {
+                self.burst()?;
+                self.receive_for(BURST_PERIOD)?;
+            }
+            self.cluster.heal(node)?;
+            self.burst()?;
+            // Drivers avoid a node for a multiple of its pause.
+            self.receive_for(5 * BURST_PERIOD)?;
+        }
+        Ok(())
     }
 
     fn phase(&mut self, title: &str, health: Health, duration_min: Duration) -> Fallible<()> {

@@ -47,7 +47,7 @@ impl Workload {
         {
             return (read.namespace, write);
         }
-        match self.rng.below(20) {
+        match self.rng.below(24) {
             0..=7 => {
                 let namespace =
                     self.one_of(&[Registers, Registers, Lists, Lww, Siblings, Siblings, Items]);
@@ -77,6 +77,12 @@ impl Workload {
                 let (key, is_reverse) = (self.key_to_read(Items), self.rng.one_in(2));
                 let limit = 1 + self.rng.index(GROUP_SIZE as usize);
                 (Items, Command::Range { bounds: self.bounds_around(key), is_reverse, limit })
+            }
+            // Locks: most of these conditions are false, and become true while a hedged attempt is still in flight.
+            19..=22 => {
+                let (key, value) = (self.key(Registers), self.value_or_delete(2));
+                let expect = if value.is_some() { Expect::Absent } else { Expect::Always };
+                (Registers, Command::Write { key, value, expect, context: None })
             }
             _ => {
                 let key = self.key(Items);

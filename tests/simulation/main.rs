@@ -13,6 +13,7 @@ mod engine_faults;
 mod engine_model;
 mod feed;
 mod gossip;
+mod hedges;
 mod hints;
 mod items;
 mod log_crash;

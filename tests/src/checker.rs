@@ -2,8 +2,8 @@
 //!
 //! Invariant: a checker is sound: what it reports violates a guarantee of the manual (P1 to P9),
 //! whatever else happened in the run. `tally.rs` counts what a loss excuses or a checker cannot decide.
-//! Each is tested on histories of a toy store (`toy.rs`): thousands of correct ones, in which it
-//! must find nothing, and ones from the same store with a bug, which it must find.
+//! Most are tested on histories of a toy store (`toy.rs`): thousands of correct ones, in which they
+//! must find nothing, and ones from the same store with a bug, which they must find.
 //!
 //! | file            | guarantee                                                           |
 //! |-----------------|---------------------------------------------------------------------|
@@ -17,12 +17,14 @@
 //! | `order.rs`      | an acknowledged write does not lose to a much earlier one           |
 //! | `ttl.rs`        | a value expires at its expiry time and not earlier                  |
 //! | `register.rs`   | linearizability                                                     |
+//! | `attempts.rs`   | no attempt of a hedged write contradicts the result of its call     |
 //! | `converge.rs`   | all replicas are equal after healing                                |
 //!
 //! `redis.rs` checks the calls of Redis clients, which have a history of their own. `feed.rs` checks the
 //! mirrors of change feeds, and `restore.rs` restored keys.
 
 pub mod as_of;
+mod attempts;
 pub mod converge;
 pub mod feed;
 mod ledger;
@@ -75,7 +77,8 @@ impl fmt::Display for Violation {
 /// Runs all checkers on a history.
 #[must_use]
 pub fn check(history: &History) -> Vec<Violation> {
-    let mut found = origin::check(history);
+    let mut found = attempts::check(history);
+    found.extend(origin::check(history));
     found.extend(ttl::check(history));
     match history.rules.mode {
         Mode::Lww => {

@@ -19,7 +19,7 @@
 //! `redis.rs` the Redis clients, `items.rs` the clients of ordered items, `scripted.rs` clients that are
 //! `async` functions, `monitor.rs` the faults and the readiness of nodes.
 //! `observer.rs` records what clients cannot see, and `planted.rs` has bugs that test the checkers.
-//! `drives.rs` has the faults of single drives.
+//! `drives.rs` has the faults of single drives, and `hedging.rs` the clients that hedge.
 //! Nodes are numbered from 0; as origins of writes, from 1.
 
 mod archives;
@@ -30,6 +30,7 @@ mod drive;
 mod drives;
 mod feed;
 mod findings;
+mod hedging;
 mod history_log;
 mod host;
 mod items;
@@ -65,6 +66,8 @@ use annulus_node::metrics::ShardSnapshot;
 use client::Client;
 pub use drives::{DriveEvent, DriveStats};
 pub use feed::FeedOptions;
+use hedging::HedgingClients;
+pub use hedging::{AttemptReply, HedgeStats};
 use history_log::HistoryLog;
 use host::{Common, Host};
 use items::ItemClients;
@@ -130,6 +133,7 @@ pub struct SimCluster {
     streams: Streams,
     routes: BTreeMap<ConnectionKey, Route>,
     clients: Vec<Client>,
+    hedging: HedgingClients,
     operators: Vec<Operator>,
     redis: RedisClients,
     items: ItemClients,
@@ -307,6 +311,7 @@ impl SimCluster {
             common,
             nodes,
             clients,
+            hedging: HedgingClients::new(options),
             operators,
             redis: RedisClients::default(),
             items: ItemClients::default(),
@@ -455,6 +460,10 @@ impl SimCluster {
         self.clients.iter().map(|client| client.bursts_made).sum()
     }
 
+    pub(crate) fn hedge_stats(&self) -> HedgeStats {
+        self.hedging.stats
+    }
+
     /// Loop iterations of all shard servers so far: equal in two runs of one seed.
     #[must_use]
     pub fn turns(&self) -> u64 {
@@ -475,6 +484,7 @@ impl SimCluster {
     /// Like [`Self::quiet`], but only for the clients that read and write single keys.
     pub fn quiet_clients(&mut self) {
         self.clients.iter_mut().for_each(|client| client.is_quiet = true);
+        self.hedging.set_quiet(true);
     }
 
     /// Stops clients from starting calls; calls in progress continue.
@@ -496,6 +506,7 @@ impl SimCluster {
         for operator in &mut self.operators {
             operator.wake(now);
         }
+        self.hedging.set_quiet(false);
         self.redis.set_quiet(false);
         self.items.set_quiet(false);
         self.feeds.is_quiet = false;
@@ -518,6 +529,7 @@ impl SimCluster {
     #[must_use]
     pub fn are_clients_idle(&self) -> bool {
         self.clients.iter().all(|client| client.next_at().is_none())
+            && self.hedging.next_at().is_none()
     }
 
     fn new_auditor(&mut self, node: u32) -> Client {

@@ -10,6 +10,7 @@
 
 mod draw;
 mod drives;
+mod hedges;
 mod locks;
 mod pipelines;
 
@@ -17,7 +18,7 @@ use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use annulus_engine::sim::Rng;
 
 use crate::checker::{Tally, Violation, describe};
-use crate::cluster::{ClusterOptions, DriveStats, REGISTERS, SimCluster};
+use crate::cluster::{ClusterOptions, DriveStats, HedgeStats, REGISTERS, SimCluster};
 use crate::fault_plan::{self, ScenarioEvent, Severity};
 
 const MS: u64 = 1_000_000;
@@ -92,6 +93,8 @@ pub struct ScenarioStats {
     pub copies_refused: u64,
     /// What has become of lost and copied drives.
     pub drives: DriveStats,
+    /// The races that hedging clients have reached.
+    pub hedges: HedgeStats,
     /// Writes of the restricted user that were accepted, and those that were refused.
     pub restricted_writes: (u64, u64),
     /// Restores that were checked, and those that were refused.
@@ -195,6 +198,7 @@ impl ClusterScenario {
             moves: cluster.moves_of_copies(),
             copies_refused: cluster.copies_refused(),
             drives: cluster.drive_stats(),
+            hedges: cluster.hedge_stats(),
             restricted_writes: cluster.restricted_writes(),
             restores: cluster.restores(),
             is_upgraded: upgrades && cluster.is_finalized(),

@@ -6,6 +6,7 @@
 //! at most once, so a value identifies its write. Results come only from clients. Marks, clocks and
 //! topologies limit what a fault may excuse.
 
+mod attempts;
 mod clocks;
 mod placement;
 
@@ -14,6 +15,7 @@ use std::collections::BTreeMap;
 use annulus_engine::model::{OriginId, Timestamp};
 use annulus_net::wire::fields::{Level, Version};
 
+pub(crate) use self::attempts::{Attempts, BoundedCall, FLOOR_KEPT_NANOS};
 pub(crate) use self::clocks::ClockOffsets;
 use self::placement::Placement;
 pub use self::placement::Shards;
@@ -222,7 +224,7 @@ pub enum Answer {
 /// One call of one client.
 #[derive(Clone, Debug)]
 pub struct Event {
-    /// The client. It has one call per key at a time.
+    /// The client. It has one call per key at a time, unless it hedges.
     pub client: u32,
     /// The key.
     pub key: u32,
@@ -407,6 +409,7 @@ pub struct History {
     /// In the order of time; empty if the clocks are unknown.
     pub(crate) clocks: Vec<ClockOffsets>,
     pub(crate) placement: Placement,
+    pub(crate) attempts: Attempts,
 }
 
 impl History {
@@ -420,6 +423,7 @@ impl History {
             requests: BTreeMap::new(),
             clocks: Vec::new(),
             placement: Placement::default(),
+            attempts: Attempts::default(),
         }
     }
 

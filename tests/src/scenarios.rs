@@ -38,6 +38,7 @@ pub const SCENARIOS: &[Scenario] = &[
     cluster("order", ClusterScenario::draw_with_bursts, 0..40),
     cluster("pipelines", ClusterScenario::draw_with_pipelines, 0..0),
     cluster("locks", ClusterScenario::draw_locks, 0..0),
+    cluster("hedges", ClusterScenario::draw_with_hedges, 0..24),
     cluster("batches", ClusterScenario::draw_with_batches, 0..8),
     cluster("register-batches", ClusterScenario::draw_with_register_batches, 0..3),
     cluster("members", ClusterScenario::draw_with_members, 0..40),

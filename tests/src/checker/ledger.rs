@@ -88,6 +88,11 @@ impl Ledger {
         ledger
     }
 
+    /// The known versions of all writes.
+    pub(super) fn versions(&self) -> BTreeMap<EventId, Version> {
+        self.writes.values().flatten().filter_map(|it| Some((it.id, it.version?))).collect()
+    }
+
     /// The writes of a key, in the order of invocation.
     pub(super) fn of_key(&self, key: u32) -> &[Write] {
         self.writes.get(&key).map_or(&[], Vec::as_slice)

@@ -27,7 +27,7 @@ use crate::network::ShardAddress;
 const MS: u64 = 1_000_000;
 /// How long after its deadline a reply may arrive. A node waits 50 ms longer for a request that it has forwarded, and
 /// the simulated connection adds up to 51 ms.
-const GRACE_NANOS: u64 = 105 * MS;
+pub(super) const GRACE_NANOS: u64 = 105 * MS;
 /// How often a write that carries an id is sent at most.
 const COPIES_MAX: u32 = 4;
 

@@ -10,6 +10,7 @@ use annulus_net::wire::boots::LastSeen;
 use annulus_node::ConnectionKey;
 
 use super::client::ClientAction;
+use super::hedging::is_hedging;
 use super::host::{Change, node_id};
 use super::items::is_item_client;
 use super::redis::is_redis;
@@ -114,6 +115,7 @@ impl SimCluster {
         let operators = self.operators.iter().filter_map(|operator| operator.next_at());
         clients
             .chain(operators)
+            .chain(self.hedging.next_at())
             .chain(self.redis.next_at())
             .chain(self.items.next_at())
             .chain(self.feeds.next_at())
@@ -281,6 +283,9 @@ impl SimCluster {
                 Delivery::ToClient(_, key, output) if is_scripted(key) => {
                     self.scripted.deliver(key, output);
                 }
+                Delivery::ToClient(slot, key, output) if is_hedging(key) => {
+                    self.hedging.deliver(slot, key, output, now);
+                }
                 Delivery::ToClient(_, key, output) if is_redis(key) => {
                     self.redis.deliver(key, output, now, &mut actions);
                     self.grant(&mut actions, now);
@@ -324,6 +329,7 @@ impl SimCluster {
                 self.grant(&mut actions, now);
             }
         }
+        self.hedging.act(now, &mut self.history_log, &mut actions);
         self.redis.act(now, &mut actions);
         self.items.act(now, &mut actions);
         self.feeds.act(now, &mut actions);
@@ -334,6 +340,7 @@ impl SimCluster {
         let shards = self.shard_count(node);
         match number.checked_sub(operator::FIRST) {
             _ if is_scripted(key)
+                || is_hedging(key)
                 || is_redis(key)
                 || is_item_client(key)
                 || feed::NUMBERS.contains(&number) =>

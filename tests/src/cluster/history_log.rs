@@ -9,7 +9,9 @@ use std::sync::Arc;
 use annulus_cluster::Topology;
 use annulus_engine::model::{Dot, Instant, NamespaceId, Timestamp, Token};
 use annulus_engine::sim::Rng;
-use annulus_net::wire::fields::{Condition, Level, OnceId, OperationFlags, Ttl, Version};
+use annulus_net::wire::fields::{
+    Condition, Level, OnceId, OperationFlags, TimestampBounds, Ttl, Version,
+};
 use annulus_net::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
 use annulus_net::wire::response::{ReadReply, decode_failure, decode_write};
 use annulus_net::wire::status::{Class, Status};
@@ -17,8 +19,8 @@ use annulus_net::wire::status::{Class, Status};
 use super::{PlantedBug, REGISTERS};
 use crate::calls::{PlannedCall, Verb};
 use crate::history::{
-    Answer, Call, ClockOffsets, Event, EventId, Expect, History, Mark, Reading, Receipt, Request,
-    Rules, Seen, ValueId,
+    Answer, Attempts, Call, ClockOffsets, Event, EventId, Expect, History, Mark, Reading, Receipt,
+    Request, Rules, Seen, ValueId,
 };
 use crate::workload::HASH_SEED;
 
@@ -32,7 +34,7 @@ pub(super) struct PendingCall {
     pub(super) is_read: bool,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct OwnedRequest {
     namespace: NamespaceId,
     key: Vec<u8>,
@@ -41,18 +43,19 @@ pub(super) struct OwnedRequest {
     ttl_ms: u64,
     level: Level,
     primary: Level,
-    flags: OperationFlags,
+    pub(super) flags: OperationFlags,
     condition: Condition,
     context: Option<Vec<u8>>,
     /// If set, it can be sent again without a second effect.
     pub(super) once: Option<OnceId>,
+    pub(super) bounds: Option<TimestampBounds>,
 }
 
 impl OwnedRequest {
     pub(super) fn operation(&self) -> Operation<'_> {
         let (namespace, key) = (self.namespace, self.key.as_slice());
         let token = Token::of(namespace, key, HASH_SEED);
-        let options = WriteOptions {
+        let mut options = WriteOptions {
             level: self.level,
             primary: self.primary,
             durable: Level::Default,
@@ -61,6 +64,9 @@ impl OwnedRequest {
             once: self.once,
             flags: self.flags,
         };
+        if let Some(bounds) = self.bounds {
+            options.set_bounds(bounds);
+        }
         match self.verb {
             Verb::Get => Operation::Get(Get {
                 token,
@@ -175,6 +181,15 @@ impl HistoryLog {
         }
     }
 
+    /// A floor advances the clock of a shard, which all namespaces share.
+    pub(super) fn note_floor(&mut self, now: Instant, floor: Timestamp) {
+        self.histories.values_mut().for_each(|history| history.attempts.note_floor(now.0, floor));
+    }
+
+    pub(super) fn attempts(&mut self, namespace: NamespaceId) -> &mut Attempts {
+        &mut self.histories.get_mut(&namespace).expect("a namespace of the run").attempts
+    }
+
     /// Records the start of a client's call.
     pub(super) fn begin(
         &mut self,
@@ -244,6 +259,7 @@ impl HistoryLog {
             condition,
             context,
             once: None,
+            bounds: None,
         };
         let is_read = plan.verb == Verb::Get;
         let (namespace, key) = place;
@@ -306,7 +322,7 @@ impl HistoryLog {
         (event.returned, event.answer) = (now.0, answer);
     }
 
-    /// Records that the request was never sent.
+    /// Records that the request was not applied and never will be.
     pub(super) fn refused(&mut self, call: &PendingCall, now: Instant) {
         self.settle(call, now, Answer::NotStarted);
     }
@@ -334,12 +350,17 @@ impl HistoryLog {
             Class::Refused | Class::NotStarted => (Answer::NotStarted, Vec::new()),
             Class::MayBeApplied => (Answer::Perhaps, Vec::new()),
         };
+        self.check_status(call, status, body);
+        self.settle(call, now, answer);
+        (!context.is_empty()).then_some(context)
+    }
+
+    /// Reports a status that no simulated client may receive.
+    pub(super) fn check_status(&mut self, call: &PendingCall, status: Status, body: &[u8]) {
         if [Status::CORRUPT, Status::BAD_CONTEXT, Status::BAD_REQUEST].contains(&status) {
             let message = decode_failure(status, body).map_or("?", |failure| failure.message);
             self.wrong.push(format!("key {}: {status}: {message}", call.key));
         }
-        self.settle(call, now, answer);
-        (!context.is_empty()).then_some(context)
     }
 
     fn reading(&mut self, call: &PendingCall, body: &[u8]) -> (Answer, Vec<u8>) {

@@ -109,6 +109,8 @@ pub struct ClusterOptions {
     pub conditions: NetworkConditions,
     /// Number of clients.
     pub clients: u32,
+    /// Number of further clients that hedge their writes.
+    pub hedging_clients: u32,
     /// Number of operators that create and drop namespaces.
     pub operators: u32,
     /// Whether there are users, among them a restricted user whose rights change.
@@ -175,6 +177,7 @@ impl ClusterOptions {
             disk_nanos_max: 100_000,
             conditions: NetworkConditions::fair(),
             clients: 0,
+            hedging_clients: 0,
             operators: 0,
             users: false,
             finalized: true,

@@ -5,7 +5,8 @@
 
 use annulus_cluster::message::batch::BatchMessage;
 use annulus_cluster::message::{PeerMessage, RECORD_HEADER_SIZE, RecordList, envelope};
-use annulus_net::wire::fields::Level;
+use annulus_engine::model::Timestamp;
+use annulus_net::wire::fields::{Level, OperationFlags, TimestampBounds};
 
 use crate::calls::{PlannedCall, Verb};
 use crate::history::{Answer, Call, History};
@@ -22,6 +23,12 @@ pub enum PlantedBug {
     IgnoredLevels,
     /// A delete with an unknown outcome also deletes all later puts of its key.
     LingeringDeletes,
+    /// A false `IF_ABSENT` of a repeated attempt raises no fence.
+    UnstoredRefusals,
+    /// An attempt of an `lww` write is applied after its cap.
+    IgnoredCaps,
+    /// An `lww` write is stamped regardless of its floor.
+    IgnoredFloors,
 }
 
 impl PlantedBug {
@@ -38,6 +45,20 @@ impl PlantedBug {
                 PlannedCall { verb: Verb::Delete, ..call }
             }
             _ => call,
+        }
+    }
+
+    /// Alters an attempt of a hedging client.
+    pub(super) fn alter_attempt(
+        self,
+        flags: &mut OperationFlags,
+        bounds: Option<&mut TimestampBounds>,
+    ) {
+        match (self, bounds) {
+            (PlantedBug::UnstoredRefusals, _) => *flags = flags.without(OperationFlags::REPEATED),
+            (PlantedBug::IgnoredCaps, Some(bounds)) => bounds.cap = Timestamp::MAX,
+            (PlantedBug::IgnoredFloors, Some(bounds)) => bounds.floor = Timestamp::ZERO,
+            _ => {}
         }
     }
 

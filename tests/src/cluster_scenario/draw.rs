@@ -93,6 +93,7 @@ impl ClusterScenario {
                 NetworkConditions::draw(&mut rng)
             },
             clients: u32::try_from(rng.between(2, 6)).expect("a few"),
+            hedging_clients: 0,
             operators: 0,
             users: false,
             finalized: !formats.one_in(4),

@@ -5,6 +5,9 @@
 
 use super::{History, Mark};
 
+/// How far ahead of its clock a node follows a client's floor.
+const FLOOR_AHEAD_US_MAX: u64 = 375_000;
+
 /// How far the clocks of the running nodes are ahead of true time, until the next entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ClockOffsets {
@@ -38,8 +41,14 @@ impl History {
         });
         // A history of real processes records neither clocks nor crashes.
         let replay = if self.clocks.is_empty() { Some(time) } else { replays.max() };
-        let ceiling_us = replay.map_or(0, |at| self.latest_wall_us(0, at) + self.rules.ahead_us);
-        ceiling_us.max(self.latest_wall_us(0, time)) + self.rules.max_offset_us / 2
+        let ceiling_us = replay.map_or(0, |at| self.latest_source_us(at) + self.rules.ahead_us);
+        ceiling_us.max(self.latest_source_us(time)) + self.rules.max_offset_us / 2
+    }
+
+    /// The latest wall time or floor that a node can have used for a timestamp by this time, in microseconds.
+    fn latest_source_us(&self, time: u64) -> u64 {
+        let (wall_us, floor) = (self.latest_wall_us(0, time), self.attempts.highest_floor(time));
+        floor.wall().0.clamp(wall_us, wall_us + FLOOR_AHEAD_US_MAX)
     }
 
     /// The start, the end and the offsets of each period between these times.

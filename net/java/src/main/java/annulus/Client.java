@@ -33,6 +33,7 @@ public final class Client implements AutoCloseable {
         updateTimeout = builder.updateTimeout;
         connectTimeout = builder.connectTimeout;
         engine = new Engine(Login.parse(builder.target, builder.sslContext), builder.dataCentre);
+        engine.repeatWrites(builder.repeatsWrites);
         engine.connect(connectTimeout);
     }
 
@@ -101,6 +102,7 @@ public final class Client implements AutoCloseable {
         private long updateTimeout = 10 * Loop.SECOND;
         private long connectTimeout = 5 * Loop.SECOND;
         private String dataCentre;
+        private boolean repeatsWrites;
         private Supplier<SSLContext> sslContext;
 
         private Builder(String target) {
@@ -128,6 +130,15 @@ public final class Client implements AutoCloseable {
         /** Sets the data centre in which requests stay. The default is that of the first node that responds. */
         public Builder dataCentre(String name) {
             dataCentre = Objects.requireNonNull(name, "name");
+            return this;
+        }
+
+        /**
+         * Lets the client resend an unconditional {@code lww} put or delete if a node is slow or fails. The write can
+         * then take effect more than once during its call, around another client's write. The default is false.
+         */
+        public Builder repeatWrites(boolean isEnabled) {
+            repeatsWrites = isEnabled;
             return this;
         }
 

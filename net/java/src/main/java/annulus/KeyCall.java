@@ -78,7 +78,7 @@ final class KeyCall<T> extends Call<T> {
             flags |= CONTEXT;
             size += 2 + options.context.length;
         }
-        if (idempotencyKey != null) {
+        if (idempotencyKey != null || hasBounds) {
             flags |= ONCE;
             size += 16;
         }
@@ -97,7 +97,9 @@ final class KeyCall<T> extends Call<T> {
         if ((flags & CONTEXT) != 0) {
             body.putShort((short) options.context.length).put(options.context);
         }
-        if ((flags & ONCE) != 0) {
+        if (hasBounds) {
+            body.putLong(0).putLong(0);
+        } else if (idempotencyKey != null) {
             body.putLong(idempotencyKey.client()).putLong(idempotencyKey.number());
         }
         return body.put(key).put(value).array();
@@ -136,6 +138,16 @@ final class KeyCall<T> extends Call<T> {
     @Override
     protected T toResult(Object answer) {
         return conversion.apply(answer);
+    }
+
+    @Override
+    protected boolean isBulk() {
+        return operation.key().encoded.length + operation.value().length >= Wire.BODY_SIZE_MAX;
+    }
+
+    @Override
+    protected boolean needsAllReplicas() {
+        return level.equals(Level.ALL);
     }
 
     @Override

@@ -70,6 +70,11 @@ final class Scanner implements PageSource<List<Entry>> {
             return Wire.token(binding.id(), range.group, 0, range.group.length, hashSeed);
         }
 
+        @Override
+        protected boolean needsAllReplicas() {
+            return range != null && handle.readLevel.equals(Level.ALL);
+        }
+
         private long first() {
             return start.binding == null ? Wire.firstToken(binding.id()) : start.token;
         }

@@ -14,6 +14,8 @@ public abstract class Call<T> implements Loop.Task, Runnable {
     protected Binding binding;
     /** The idempotency key of the next attempt, or null. */
     protected IdempotencyKeys.Id idempotencyKey;
+    /** Whether the next attempt needs an empty ONCE field, for its timestamp bounds. */
+    protected boolean hasBounds;
 
     final int opcode;
     final Catalog.Entry namespace;
@@ -33,25 +35,42 @@ public abstract class Call<T> implements Loop.Task, Runnable {
     T result;
     AnnulusException error;
 
-    // The current attempt.
+    // The call's entries in HedgeTimers and IdempotencyKeys.
+    int timerIndex = -1;
+    long timerAt;
+    long timerSequence;
+    int writerIndex = -1;
+    Call<?> nextWriter;
+
+    // The next attempt.
     boolean isBound;
     long token;
+    int[] replicas = PartitionMap.NONE;
+    boolean needsUntriedNode;
     Connection preferred;
     Node awaitedNode;
     long awaitedSince;
     byte[] body;
-    Request request;
+    Attempt queued;
     Retries.Batch batch;
 
     // What earlier attempts have found.
     Failure failure;
-    /** Whether an attempt of this write has an unknown outcome. */
-    boolean mayBeApplied;
+    /** The last attempt that was sent and not refused. A write may be applied unless this is null. */
+    Attempt latest;
+    /** The ends of the pauses that nodes have required: for any hedge, and for a hedge to a tried node. */
+    long retryAt;
+    long triedRetryAt;
+    /** Whether a refusal has ended the hedging of the unanswered attempts. */
+    boolean isRefused;
+    boolean hasMovedAtOnce;
     boolean omitsIdempotencyKey;
     boolean hasFailedOver;
     boolean hasSlowAttempt;
     List<Node> tried;
     Node unavailableNode;
+    int attempts;
+    int pastCaps;
     int retries;
     int freeRetries;
     int clockResends;
@@ -113,6 +132,15 @@ public abstract class Call<T> implements Loop.Task, Runnable {
         return Condition.NONE;
     }
 
+    /** Returns whether the request is a page or needs slices. */
+    protected boolean isBulk() {
+        return opcode == Wire.SCAN;
+    }
+
+    protected boolean needsAllReplicas() {
+        return false;
+    }
+
     /** Called before each retry, with the status of the failed attempt. */
     protected void beforeRetry(Status status) { }
 
@@ -121,7 +149,62 @@ public abstract class Call<T> implements Loop.Task, Runnable {
     }
 
     final boolean isRepeatable() {
-        return !isWrite() || idempotencyKey != null;
+        return !isWrite() || idempotencyKey != null || isCapped();
+    }
+
+    final boolean isCapped() {
+        return latest != null && latest.cap != 0;
+    }
+
+    /** Returns whether the latency of the request shows the health of a replica. */
+    final boolean hasPromptReply() {
+        return opcode >= Wire.GET && opcode <= Wire.SCAN;
+    }
+
+    final Attempt lastUnanswered() {
+        Attempt attempt = latest;
+        while (attempt != null && !attempt.isUnanswered) {
+            attempt = attempt.earlier;
+        }
+        return attempt;
+    }
+
+    /** Returns whether an attempt is unanswered at the node, or queued for it. */
+    final boolean awaits(Node node) {
+        for (Attempt attempt = latest; attempt != null; attempt = attempt.earlier) {
+            if (attempt.isUnanswered && attempt.connection.node == node) {
+                return true;
+            }
+        }
+        return queued != null && queued.connection != null && queued.connection.node == node;
+    }
+
+    /** Removes an attempt that has written nothing. */
+    final void forget(Attempt refused) {
+        if (latest == refused) {
+            latest = refused.earlier;
+        }
+        for (Attempt attempt = latest; attempt != null; attempt = attempt.earlier) {
+            if (attempt.earlier == refused) {
+                attempt.earlier = refused.earlier;
+            }
+        }
+    }
+
+    /** Withdraws the queued attempt, and ignores the replies to the others, whose outcomes stay unknown. */
+    final void stopWaiting() {
+        for (Attempt attempt = latest; attempt != null; attempt = attempt.earlier) {
+            attempt.isUnanswered = false;
+        }
+        queued = null;
+        isRefused = false;
+        engine.hedges.timers.cancel(this);
+    }
+
+    /** Removes all attempts, once none of them can change the outcome. */
+    final void forgetAll() {
+        stopWaiting();
+        latest = null;
     }
 
     /** Returns whether only the contacted node checks the write's condition (rule 18). */

@@ -10,6 +10,7 @@ import java.util.Arrays;
 import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.ThreadLocalRandom;
+import java.util.function.ObjIntConsumer;
 
 /** Opens and closes connections, and tracks which nodes are down (rules 21 to 24). */
 final class Cluster {
@@ -21,6 +22,8 @@ final class Cluster {
     final List<Connection> connections = new ArrayList<>();
     /** Why the last attempt to connect failed, unless one has succeeded since. */
     volatile Failure connectFailure;
+    /** Tests replace the sockets here. */
+    ObjIntConsumer<Connection> opener = Connection::open;
 
     private final Engine engine;
     private final Loop loop;
@@ -59,6 +62,9 @@ final class Cluster {
         boolean hasFailedNode = false;
         for (Node node : topology.nodes) {
             hasFailedNode |= node.hasFailed;
+            if (node.isDown()) {
+                engine.bounds.onRerouting(nextTickAt);
+            }
             if (node.hasFailed && loop.now >= node.reconnectAt) {
                 connect(node, node.failedShard % node.shardCount);
             }
@@ -68,10 +74,11 @@ final class Cluster {
             for (Connection connection : List.copyOf(connections)) {
                 if (connection.node != null && connection.node.isDown()) {
                     connection.rerouteQueue();
-                    connection.outstanding.toList().forEach(request -> engine.retries.onNodeDown(connection, request));
+                    connection.outstanding.toList().forEach(engine.retries::onNodeDown);
                 }
             }
         }
+        engine.refresher.renegotiate();
         engine.refresher.maintain(hasFailedNode);
         engine.router.routeWaiting();
     }
@@ -84,11 +91,18 @@ final class Cluster {
         }
     }
 
+    /** Opens a connection that no call needs yet. */
+    void connectAhead(Node node, int shard) {
+        if (node.connection(shard) == null && connections.size() < CONNECTIONS_MAX) {
+            connect(node, shard);
+        }
+    }
+
     Connection open(Address address, Node node, int shard, int attempt) {
         Connection connection = new Connection(engine, address, node, shard);
         connections.add(connection);
         isSettled = false;
-        connection.open(attempt);
+        opener.accept(connection, attempt);
         return connection;
     }
 
@@ -119,6 +133,7 @@ final class Cluster {
         node.forgetFailures();
         node.failedAttempts = 0;
         node.detach(connection);
+        connection.negotiate(hello);
         connection.state = State.READY;
         Connection replaced = node.connection(connection.shard);
         node.attach(connection);
@@ -207,7 +222,7 @@ final class Cluster {
             }
             // The status of a CLOSE is never the result of a request (rule 11).
             Failure lost = Failure.local("lost the connection to " + connection.address + ": " + reason.describe());
-            connection.outstanding.toList().forEach(request -> engine.retries.onLost(connection, request, lost));
+            connection.outstanding.toList().forEach(request -> engine.retries.onLost(request, lost));
             loop.schedule(0, connection::rerouteQueue);
         }
         onChange();

@@ -9,8 +9,6 @@ import java.io.IOException;
 import java.nio.ByteBuffer;
 import java.nio.channels.SelectionKey;
 import java.util.ArrayDeque;
-import java.util.ArrayList;
-import java.util.List;
 
 /** Pipelines requests to one shard, and matches the replies (rules 7 to 14). */
 final class Connection {
@@ -29,6 +27,13 @@ final class Connection {
     State state = State.OPENING;
     Hello hello;
     boolean isDirty;
+    /** Whether the latest HELLO has negotiated hedging. */
+    boolean hasHedging;
+    long renegotiateAt;
+    /** Whether attempts wait for the window or the socket. */
+    boolean isBacklogged;
+    /** The shard's estimated timestamp, less the loop's time in the same unit. */
+    long timestampOffset;
 
     private final Engine engine;
     private final Loop loop;
@@ -36,8 +41,9 @@ final class Connection {
     private final FrameReader in = new FrameReader(0);
     private final FrameWriter out = new FrameWriter(0);
     private final ServerClock clock = new ServerClock();
-    private final ArrayDeque<Call<?>> queue = new ArrayDeque<>();
+    private final ArrayDeque<Attempt> queue = new ArrayDeque<>();
     private final long openDeadline;
+    private Transport transport;
     private SelectionKey selectionKey;
     private int window = 1;
     private int partialBytes;
@@ -73,28 +79,37 @@ final class Connection {
             close(dial.failure);
         } else if (state == State.OPENING) {
             try {
-                selectionKey = dial.channel.register(loop.selector, SelectionKey.OP_READ, this);
+                start(dial.transport, dial.channel.register(loop.selector, SelectionKey.OP_READ, this), login);
             } catch (IOException e) {
                 close(Failure.local(e.toString()));
-                return;
             }
-            byte[] body = Hello.request(shard, engine.topology.cluster, node == null ? Hello.ALL_LISTS : 0,
-                    login.credential);
-            send(Wire.HELLO, List.of(), body, openDeadline);
-            engine.markDirty(this);
         }
     }
 
-    void enqueue(Call<?> call) {
-        call.body = null;
-        queue.add(call);
+    /** Sends the first HELLO. */
+    void start(Transport opened, SelectionKey key, Login login) {
+        transport = opened;
+        selectionKey = key;
+        byte[] body = Hello.request(shard, engine.topology.cluster, node == null ? Hello.ALL_LISTS : 0,
+                login.credential);
+        send(Wire.HELLO, null, body, openDeadline);
         engine.markDirty(this);
+    }
+
+    void enqueue(Attempt attempt) {
+        queue.add(attempt);
+        engine.markDirty(this);
+    }
+
+    /** Returns whether replies have been due for this long, and nothing has arrived. */
+    boolean isSilentFor(long duration) {
+        return outstanding.promptCount > 0 && loop.now - Math.max(quietSince, outstanding.promptSince) >= duration;
     }
 
     /** Routes the calls again that were not sent yet. */
     void rerouteQueue() {
         for (int count = queue.size(); count > 0; count--) {
-            engine.dispatcher.route(queue.remove());
+            engine.dispatcher.reroute(queue.remove());
         }
     }
 
@@ -111,8 +126,9 @@ final class Connection {
                 while (hasMore && out.pending() < UNSENT_BYTES_MAX) {
                     hasMore = state == State.READY && outstanding.count < window && sendNext();
                 }
-                isSocketFull = !out.writeTo(dial.transport);
+                isSocketFull = !out.writeTo(transport);
             } while (hasMore && !isSocketFull);
+            isBacklogged = isSocketFull || !queue.isEmpty();
             selectionKey.interestOps(SelectionKey.OP_READ | (isSocketFull ? SelectionKey.OP_WRITE : 0));
         } catch (IOException e) {
             // Replies and a CLOSE may have arrived before the server closed the socket.
@@ -124,47 +140,52 @@ final class Connection {
     /** Sends the first call, together with the following entries of its batch. Returns false if none can be sent. */
     private boolean sendNext() {
         long room = outstanding.count == 0 ? Long.MAX_VALUE : hello.inFlightBytesMax - outstanding.bytes - HEADER_SIZE;
-        Call<?> first = peekEncoded();
-        if (first == null || first.body.length > room) {
+        Attempt first = peekEncoded();
+        if (first == null || first.call.body.length > room) {
             return false;
         }
-        queue.remove();
-        if (first.batch != null) {
-            List<Call<?>> entries = new ArrayList<>(List.of(first));
-            long size = 8L + first.body.length;
-            for (Call<?> call = peekEncoded(); call != null && call.batch == first.batch
-                    && entries.size() < hello.batchCountMax
-                    && size + call.body.length <= Math.min(room, hello.messageSizeMax); call = peekEncoded()) {
-                entries.add(queue.remove());
-                size += call.body.length;
+        Attempt last = queue.remove();
+        Call<?> call = first.call;
+        int count = 1;
+        long size = 8L + call.body.length;
+        while (call.batch != null && count < hello.batchCountMax) {
+            Attempt next = peekEncoded();
+            if (next == null || next.call.batch != call.batch
+                    || size + next.call.body.length > Math.min(room, hello.messageSizeMax)) {
+                break;
             }
-            if (entries.size() > 1) {
-                ByteBuffer body = Wire.buffer((int) size).putInt(entries.size()).putInt(0);
-                entries.forEach(entry -> body.put(entry.body));
-                send(Wire.BATCH, entries, body.array(), first.deadline);
-                return true;
-            }
+            last.nextInRequest = queue.remove();
+            last = next;
+            count++;
+            size += next.call.body.length;
         }
-        send(first.opcode, List.of(first), first.body, first.deadline);
+        if (count == 1) {
+            send(call.opcode, first, engine.dispatcher.seal(first), call.deadline);
+        } else {
+            ByteBuffer body = Wire.buffer((int) size).putInt(count).putInt(0);
+            for (Attempt entry = first; entry != null; entry = entry.nextInRequest) {
+                body.put(engine.dispatcher.seal(entry));
+            }
+            send(Wire.BATCH, first, body.array(), call.deadline);
+        }
         return true;
     }
 
-    private Call<?> peekEncoded() {
-        while (!queue.isEmpty() && !engine.dispatcher.encode(queue.peek(), hello)) {
+    private Attempt peekEncoded() {
+        while (!queue.isEmpty() && !engine.dispatcher.encode(queue.peek())) {
             queue.remove();
         }
         return queue.peek();
     }
 
-    private void send(int opcode, List<Call<?>> calls, byte[] body, long deadline) {
+    private void send(int opcode, Attempt first, byte[] body, long deadline) {
         if (outstanding.count == 0) {
             quietSince = loop.now;
         }
-        Request request = new Request(opcode, calls, HEADER_SIZE + body.length, loop.now);
+        Request request = new Request(opcode, first, HEADER_SIZE + body.length, loop.now);
         outstanding.add(request);
-        for (int i = 0; i < calls.size(); i++) {
-            calls.get(i).request = request;
-            calls.get(i).body = null;
+        for (Attempt attempt = first; attempt != null; attempt = attempt.nextInRequest) {
+            attempt.onSent(request);
         }
         long remaining = Math.max(1000, Math.min(deadline - loop.now, REMAINING_MAX));
         int hint = hello != null && hello.has(Hello.MAP) ? engine.topology.hint : 0;
@@ -191,7 +212,7 @@ final class Connection {
         try {
             boolean hasMore = true;
             while (hasMore && state != State.CLOSED) {
-                hasMore = dial.transport.read(in.space());
+                hasMore = transport.read(in.space());
                 onActivity();
                 for (Reader body = in.next(); body != null && state != State.CLOSED; body = in.next()) {
                     onFrame(body);
@@ -262,7 +283,11 @@ final class Connection {
             if (request.status == Status.SHUTTING_DOWN.code()) {
                 engine.cluster.onShuttingDown(this);
             }
-            engine.retries.onReply(this, request, outcomes);
+            if (outcomes[0] instanceof Hello later) {
+                negotiate(later);
+            }
+            node.health(shard).receivedAt = loop.now;
+            engine.retries.onReply(request, outcomes);
         } else if (request.status == Wire.OK) {
             hello = new Hello(body);
             outstanding.remove(request);
@@ -270,6 +295,14 @@ final class Connection {
         } else {
             close(Failure.decode(request.status, body));
         }
+    }
+
+    void negotiate(Hello reply) {
+        if (!hasHedging) {
+            timestampOffset = (reply.wallUs << 12) - TimestampBounds.ticks(loop.now);
+        }
+        hasHedging = reply.has(Hello.HEDGE);
+        engine.hedges.isOffered |= hasHedging;
     }
 
     private void onActivity() {
@@ -298,7 +331,7 @@ final class Connection {
                 probedAt = now;
                 if (state == State.READY && !isPingOutstanding && outstanding.count < window) {
                     isPingOutstanding = true;
-                    send(Wire.PING, List.of(), Wire.EMPTY, now + 10 * SECOND);
+                    send(Wire.PING, null, Wire.EMPTY, now + 10 * SECOND);
                     engine.markDirty(this);
                 }
             }

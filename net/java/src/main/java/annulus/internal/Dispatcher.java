@@ -49,6 +49,14 @@ final class Dispatcher {
         }
     }
 
+    /** Finds another connection for an attempt that was not sent. */
+    void reroute(Attempt attempt) {
+        if (attempt.isQueued()) {
+            attempt.call.queued = null;
+            route(attempt.call);
+        }
+    }
+
     /** Begins an attempt. */
     void route(Call<?> call) {
         if (!isWanted(call)) {
@@ -70,7 +78,11 @@ final class Dispatcher {
                 return;
             }
         }
-        engine.router.route(call);
+        if (call.lastUnanswered() == null) {
+            engine.router.route(call);
+        } else {
+            engine.hedges.replace(call);
+        }
     }
 
     /** Ends a call that does not fit its namespace, after a lookup has shown whether the handle is outdated. */
@@ -84,23 +96,29 @@ final class Dispatcher {
         });
     }
 
-    /** Sets the call's body for a server. Returns false if the call has ended instead. */
-    boolean encode(Call<?> call, Hello server) {
-        if (!isWanted(call)) {
+    /** Sets the call's body for the attempt's connection. Returns false if the attempt must not be sent. */
+    boolean encode(Attempt attempt) {
+        Call<?> call = attempt.call;
+        if (!attempt.isQueued() || !isWanted(call)) {
             return false;
         }
-        if (call.body != null) {
+        boolean hasBounds = call.isWrite() && engine.bounds.areNeeded(attempt);
+        if (call.body != null && call.hasBounds == hasBounds) {
             return true;
         }
+        call.hasBounds = hasBounds;
+        Hello server = attempt.connection.hello;
         if (call.isWrite()) {
-            if (!call.binding.isLinearizable() || call.omitsIdempotencyKey || !server.has(Hello.ONCE)) {
-                releaseIdempotencyKey(call);
-                if (call.mayBeApplied) {
-                    fail(call);
-                    return false;
-                }
+            boolean isKeyed = call.binding.isLinearizable() && !call.omitsIdempotencyKey && server.has(Hello.ONCE);
+            // A repetition needs the same protection as the attempts that may be applied.
+            if (call.latest != null && !(call.isCapped() ? hasBounds : isKeyed)) {
+                fail(call, (call.failure != null ? call.failure : Failure.local("no reply")).toException());
+                return false;
+            }
+            if (!isKeyed) {
+                engine.idempotencyKeys.release(call);
             } else if (call.idempotencyKey == null) {
-                call.idempotencyKey = engine.idempotencyKeys.acquire(loop.now);
+                engine.idempotencyKeys.acquire(attempt, loop.now);
             }
         }
         try {
@@ -111,12 +129,46 @@ final class Dispatcher {
         return !call.hasEnded;
     }
 
-    /** Ends the call if it has expired or was cancelled, and returns whether it is still running. */
+    /** Returns the encoded body, completed with the fields that depend on the time of sending. */
+    byte[] seal(Attempt attempt) {
+        Call<?> call = attempt.call;
+        if (call.hasBounds) {
+            engine.bounds.write(attempt);
+        } else if (call.isWrite() && call.binding.isLinearizable() && attempt.connection.hasHedging) {
+            attempt.isRepeated = call.latest != null;
+            Wire.addFlags(call.body, (attempt.isRepeated ? Wire.REPEATED : 0) | (attempt.isDetour ? Wire.DIRECT : 0));
+        }
+        return call.body;
+    }
+
+    /** Ends the call if it has expired, and returns whether it may send another attempt. */
     private boolean isWanted(Call<?> call) {
-        if (!call.hasEnded && (loop.now >= call.deadline || call.future.isDone())) {
+        if (!call.hasEnded && loop.now >= call.deadline) {
             expire(call);
         }
-        return !call.hasEnded;
+        return !call.hasEnded && !stopIfCancelled(call);
+    }
+
+    /**
+     * Returns whether a running call was cancelled. An unanswered write without a cap keeps holding its key, because it
+     * could replace the caller's next write. Any other cancelled call ends.
+     */
+    boolean stopIfCancelled(Call<?> call) {
+        if (!call.future.isDone()) {
+            return false;
+        }
+        call.queued = null;
+        if (!call.isWrite() || call.isCapped() || call.lastUnanswered() == null) {
+            expire(call);
+        }
+        return true;
+    }
+
+    void stopCancelled() {
+        for (Call<?> call = newest, next; call != null; call = next) {
+            next = call.next;
+            stopIfCancelled(call);
+        }
     }
 
     void sweep() {
@@ -136,8 +188,9 @@ final class Dispatcher {
     }
 
     private void expire(Call<?> call) {
-        if (call.request != null || call.failure == null) {
-            String detail = call.request != null ? " without a reply"
+        boolean isUnanswered = call.lastUnanswered() != null;
+        if (isUnanswered || call.failure == null) {
+            String detail = isUnanswered ? " without a reply"
                     : " before the request was sent" + engine.cluster.describeConnectFailures();
             call.failure = Failure.local("timed out after " + call.timeout / Loop.MS + " ms" + detail);
         }
@@ -171,7 +224,10 @@ final class Dispatcher {
 
     /** Ends the call with an error, unless an attempt may have been applied (rule 30). */
     void fail(Call<?> call, AnnulusException error) {
-        boolean mayBeApplied = call.mayBeApplied || call.isWrite() && call.request != null;
+        if (call.isCapped()) {
+            engine.bounds.raiseFloor(call.latest.cap);
+        }
+        boolean mayBeApplied = call.isWrite() && call.latest != null;
         call.error = mayBeApplied ? new MayBeAppliedException(error.status(),
                 "the write may have been applied: " + error.getMessage()) : error;
         end(call);
@@ -183,16 +239,9 @@ final class Dispatcher {
         }
     }
 
-    private void releaseIdempotencyKey(Call<?> call) {
-        if (call.idempotencyKey != null) {
-            engine.idempotencyKeys.release(call.idempotencyKey);
-            call.idempotencyKey = null;
-        }
-    }
-
     private void end(Call<?> call) {
         call.hasEnded = true;
-        call.request = null;
+        call.forgetAll();
         call.body = null;
         if (call.previous == null) {
             newest = call.next;
@@ -204,7 +253,7 @@ final class Dispatcher {
         }
         call.previous = null;
         call.next = null;
-        releaseIdempotencyKey(call);
+        engine.idempotencyKeys.release(call);
         if (!(call instanceof Gate)) {
             releaseKey(call);
         }

@@ -17,6 +17,8 @@ public final class Engine {
     final IdempotencyKeys idempotencyKeys = new IdempotencyKeys();
     final CompletableFuture<Void> connected = new CompletableFuture<>();
     final Topology topology;
+    final Hedges hedges = new Hedges(this);
+    final TimestampBounds bounds = new TimestampBounds(this);
     final Dispatcher dispatcher;
     final Retries retries;
     final Router router;
@@ -38,6 +40,11 @@ public final class Engine {
         router = new Router(this);
         refresher = new Refresher(this);
         cluster = new Cluster(this);
+    }
+
+    /** Must precede {@link #connect}. */
+    public void repeatWrites(boolean isEnabled) {
+        bounds.repeatsWrites = isEnabled;
     }
 
     /** Waits until a node has answered. After an error, the engine is closed. */
@@ -68,6 +75,7 @@ public final class Engine {
         for (Call<?> call : calls) {
             call.engine = this;
             call.batch = batch;
+            batch.hasWrites |= call.isWrite();
         }
         loop.submit(new Loop.Task() {
             @Override
@@ -102,7 +110,15 @@ public final class Engine {
     /** Starts a call and waits for it. An interrupt cancels the call, and stays set. */
     public <T> T await(Supplier<CompletableFuture<T>> start, boolean isWrite) {
         beforeBlocking();
-        return resultOf(start.get(), isWrite);
+        CompletableFuture<T> future = start.get();
+        try {
+            return resultOf(future, isWrite);
+        } finally {
+            if (isWrite && bounds.repeatsWrites && future.isCancelled()) {
+                // A blocking call does not hold its key, so the floor must rise before the thread's next write.
+                loop.submit(dispatcher::stopCancelled);
+            }
+        }
     }
 
     public static <T> T resultOf(CompletableFuture<T> future, boolean isWrite) {
@@ -153,14 +169,15 @@ public final class Engine {
         }
     }
 
-    private long poll() {
+    long poll() {
         dispatcher.sweep();
         cluster.maintain();
+        hedges.runTimers();
         for (int i = 0; i < dirty.size(); i++) {
             dirty.get(i).flush();
         }
         dirty.clear();
-        return Math.min(dispatcher.nextSweepAt, cluster.nextTickAt());
+        return Math.min(hedges.timers.nextAt(), Math.min(dispatcher.nextSweepAt, cluster.nextTickAt()));
     }
 
     private void onStop() {

@@ -22,6 +22,10 @@ record Failure(int code, int retryAfterMs, long detail, String message) {
         return Status.of(code);
     }
 
+    long retryAfter() {
+        return retryAfterMs * Loop.MS;
+    }
+
     boolean isRefusal() {
         return code >= 0 && code < 96;
     }

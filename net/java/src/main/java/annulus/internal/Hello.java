@@ -18,10 +18,12 @@ public final class Hello {
     public static final int CHANGES = 128;
     public static final int DEADLINE = 256;
 
+    static final int HEDGE = 512;
     static final int ANY_SHARD = -1;
     static final int ALL_LISTS = 15;
 
-    private static final int FEATURES = ONCE | MAP | MOMENT | NO_CONTEXT | GROWTH | READS | ITEMS | CHANGES | DEADLINE;
+    private static final int FEATURES = ONCE | MAP | MOMENT | NO_CONTEXT | GROWTH | READS | ITEMS | CHANGES | DEADLINE
+            | HEDGE;
     private static final long MAGIC = 0x0053554c554e4e41L;
     private static final byte[] NAME = "annulus-java".getBytes(StandardCharsets.UTF_8);
 
@@ -77,7 +79,7 @@ public final class Hello {
             members.add(new Member(body.i32(), body.u31(), body.text(body.u16())));
         }
         for (int i = 0; i < namespaceCount; i++) {
-            Binding binding = new Binding(body.i32(), body.u8() == 2);
+            Binding binding = new Binding(body.i32(), body.u8());
             body.reserved(1);
             namespaces.put(body.text(body.u16()), binding);
         }

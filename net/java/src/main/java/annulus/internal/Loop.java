@@ -33,6 +33,8 @@ public final class Loop {
     final Selector selector;
     /** A recent value of {@link #time}. */
     long now = time();
+    /** The loop has looked at all sockets since this time. */
+    long selectedAt;
 
     private final Queue<Task> tasks = new ConcurrentLinkedQueue<>();
     private final PriorityQueue<Timer> timers = new PriorityQueue<>();
@@ -131,16 +133,25 @@ public final class Loop {
         }
     }
 
-    private void iterate() throws IOException {
-        now = time();
+    void runTasks() {
         for (int i = 0; i < TASKS_PER_ITERATION_MAX && !tasks.isEmpty(); i++) {
             tasks.remove().start();
         }
-        now = time();
+    }
+
+    void runTimers() {
         while (!timers.isEmpty() && timers.peek().at <= now) {
             timers.remove().action.run();
         }
+    }
+
+    private void iterate() throws IOException {
+        now = time();
+        runTasks();
+        now = time();
+        runTimers();
         long wakeAt = Math.min(poll.getAsLong(), timers.isEmpty() ? Long.MAX_VALUE : timers.peek().at);
+        selectedAt = now;
         isSleeping.set(true);
         if (wakeAt <= now || isStopping || !tasks.isEmpty() || !callbacks.isEmpty() && !callbacks.isBusy()) {
             selector.selectNow(onReady);

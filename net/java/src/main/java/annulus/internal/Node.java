@@ -33,6 +33,7 @@ final class Node {
 
     /** The ready connections, by shard. */
     private Connection[] connections = {};
+    private ShardHealth[] shards = {};
 
     Node(int id, Address address) {
         this.id = id;
@@ -56,6 +57,16 @@ final class Node {
 
     Connection connection(int shard) {
         return shard >= 0 && shard < connections.length ? connections[shard] : null;
+    }
+
+    ShardHealth health(int shard) {
+        if (shard >= shards.length) {
+            shards = Arrays.copyOf(shards, shard + 1);
+        }
+        if (shards[shard] == null) {
+            shards[shard] = new ShardHealth();
+        }
+        return shards[shard];
     }
 
     Connection anyConnection() {

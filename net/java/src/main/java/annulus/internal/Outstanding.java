@@ -8,6 +8,9 @@ import java.util.Objects;
 final class Outstanding {
     int count;
     long bytes;
+    /** The requests other than CHANGES, which a healthy server may hold, and since when there have been any. */
+    int promptCount;
+    long promptSince;
 
     private Request[] table = new Request[16];
     private int lastId;
@@ -26,6 +29,9 @@ final class Outstanding {
         table[lastId & table.length - 1] = request;
         count++;
         bytes += request.size;
+        if (request.opcode != Wire.CHANGES && promptCount++ == 0) {
+            promptSince = request.sentAt;
+        }
     }
 
     Request find(int id) {
@@ -37,6 +43,7 @@ final class Outstanding {
         table[request.id & table.length - 1] = null;
         count--;
         bytes -= request.size;
+        promptCount -= request.opcode != Wire.CHANGES ? 1 : 0;
     }
 
     List<Request> toList() {

@@ -4,7 +4,7 @@ import java.util.Arrays;
 
 /** The replicas of each token. */
 final class PartitionMap {
-    private static final int[] NONE = {};
+    static final int[] NONE = {};
 
     private final int bits;
     /** The first partition of each run. */

@@ -47,6 +47,19 @@ final class Refresher {
         }
     }
 
+    /** Once a node offers hedging, requests it on the connections that were opened before the cluster's upgrade. */
+    void renegotiate() {
+        if (engine.hedges.isOffered) {
+            for (Connection connection : List.copyOf(engine.cluster.connections)) {
+                if (!connection.hasHedging && connection.state == Connection.State.READY
+                        && engine.loop.now >= connection.renegotiateAt) {
+                    connection.renegotiateAt = engine.loop.now + 10 * SECOND;
+                    fetch(connection, null);
+                }
+            }
+        }
+    }
+
     /** Runs an action after a lookup that begins now or later. Concurrent refusals share one lookup. */
     void afterLookup(Connection connection, Runnable action) {
         waiting.add(action);

@@ -1,5 +1,6 @@
 package annulus.internal;
 
+import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
 
@@ -9,8 +10,8 @@ final class Request {
     private static final int REPLY_SIZE_MAX = 128 << 20;
 
     final int opcode;
-    /** One call, the entries of a batch, or none for PING and the first HELLO. */
-    final List<Call<?>> calls;
+    /** The only attempt, the first of a batch, or null for PING and the first HELLO. */
+    final Attempt first;
     /** Includes the header. */
     final int size;
     final long sentAt;
@@ -19,13 +20,19 @@ final class Request {
     int status;
     /** Bytes of a sliced reply so far. */
     int received;
+    long endedAt;
+    /** The shard that is slow until this request ends, or null. */
+    ShardHealth strandedOn;
+    /** Entries that are hedged at the same time pay once. */
+    long hedgePaidAt = -1;
+    boolean isSampled;
 
     private int total;
     private byte[] reply = Wire.EMPTY;
 
-    Request(int opcode, List<Call<?>> calls, int size, long sentAt) {
+    Request(int opcode, Attempt first, int size, long sentAt) {
         this.opcode = opcode;
-        this.calls = calls;
+        this.first = first;
         this.size = size;
         this.sentAt = sentAt;
     }
@@ -48,10 +55,15 @@ final class Request {
 
     /** Returns for each call a {@link Failure} or what the call has decoded. */
     Object[] decode(Reader body) {
-        Object[] outcomes = new Object[calls.size()];
         if (opcode != Wire.BATCH) {
-            outcomes[0] = decode(calls.get(0), status, body);
-        } else if (status >= 64) {
+            return new Object[] {decode(first.call, status, body)};
+        }
+        List<Call<?>> calls = new ArrayList<>();
+        for (Attempt attempt = first; attempt != null; attempt = attempt.nextInRequest) {
+            calls.add(attempt.call);
+        }
+        Object[] outcomes = new Object[calls.size()];
+        if (status >= 64) {
             Arrays.fill(outcomes, Failure.decode(status, body));
         } else {
             Reader.check(body.i32() == outcomes.length, "a batch has the wrong number of results");

@@ -3,6 +3,7 @@ package annulus.internal;
 import static annulus.internal.Loop.MS;
 
 import annulus.Status;
+import annulus.WriteResult;
 import java.util.ArrayList;
 import java.util.concurrent.ThreadLocalRandom;
 
@@ -27,6 +28,8 @@ final class Retries {
 
     /** What the entries of a batch share, so that they pay once per round and are resent together. */
     static final class Batch {
+        boolean hasWrites;
+
         private final double jitter = ThreadLocalRandom.current().nextDouble();
         private int roundsPaid;
         private boolean hasProgressed;
@@ -38,7 +41,8 @@ final class Retries {
         dispatcher = engine.dispatcher;
     }
 
-    void onReply(Connection connection, Request request, Object[] outcomes) {
+    void onReply(Request request, Object[] outcomes) {
+        engine.hedges.onRequestEnd(request);
         boolean isAnswered = false;
         for (Object outcome : outcomes) {
             isAnswered |= !(outcome instanceof Failure);
@@ -46,60 +50,87 @@ final class Retries {
         if (isAnswered && request.opcode != Wire.HELLO) {
             budget = Math.min(BUDGET_MAX, budget + 1);
         }
-        Batch batch = request.calls.get(0).batch;
+        Batch batch = request.first.call.batch;
         if (isAnswered && batch != null) {
             batch.hasProgressed = true;
         }
-        for (int i = 0; i < outcomes.length; i++) {
-            Call<?> call = request.calls.get(i);
-            if (call.request == request) {
-                endAttempt(call);
-                if (outcomes[i] instanceof Failure failure) {
-                    onFailure(call, connection, failure, request.opcode == Wire.BATCH);
+        Attempt attempt = request.first;
+        for (Object outcome : outcomes) {
+            if (outcome instanceof WriteResult written && attempt.call.binding.isLww()) {
+                engine.bounds.onReported(attempt, written.version().timestamp());
+                engine.bounds.raiseFloor(written.version().timestamp());
+            } else if (outcome instanceof Failure failure && isPastCap(attempt, failure)) {
+                engine.bounds.onReported(attempt, failure.detail());
+            }
+            if (attempt.isUnanswered) {
+                endAttempt(attempt);
+                if (outcome instanceof Failure failure) {
+                    onFailure(attempt, failure);
                 } else {
-                    onAnswer(call, connection.node, outcomes[i]);
+                    onAnswer(attempt, outcome);
                 }
             }
+            attempt = attempt.nextInRequest;
         }
     }
 
-    void onLost(Connection connection, Request request, Failure failure) {
-        for (Call<?> call : request.calls) {
-            if (call.request == request) {
-                endAttempt(call);
-                onFailure(call, connection, failure, false);
+    void onLost(Request request, Failure failure) {
+        engine.hedges.onRequestEnd(request);
+        for (Attempt attempt = request.first; attempt != null; attempt = attempt.nextInRequest) {
+            if (attempt.isUnanswered) {
+                endAttempt(attempt);
+                onFailure(attempt, failure);
             }
         }
     }
 
-    /** Moves repeatable calls to another node. The other calls keep waiting for their replies. */
-    void onNodeDown(Connection connection, Request request) {
-        for (Call<?> call : request.calls) {
-            if (call.request == request && call.isRepeatable() && (isFirstFailover(call) || pay(call))) {
-                endAttempt(call);
-                call.mayBeApplied = call.isWrite();
-                call.failure = Failure.local("no reply from " + connection.address);
+    /** Moves the repeatable calls that await no working node. The other calls keep waiting for their replies. */
+    void onNodeDown(Request request) {
+        for (Attempt attempt = request.first; attempt != null; attempt = attempt.nextInRequest) {
+            Call<?> call = attempt.call;
+            if (attempt.isUnanswered && call.isRepeatable() && loop.now >= call.retryAt && !awaitsWorkingNode(call)
+                    && (isFirstFailover(call) || pay(call))) {
+                endAttempt(attempt);
+                call.stopWaiting();
+                call.failure = Failure.local("no reply from " + attempt.connection.address);
                 call.retries++;
-                markTried(call, connection.node);
+                markTried(call, attempt.connection.node);
                 call.beforeRetry(Status.NONE);
                 dispatcher.route(call);
             }
         }
     }
 
-    private void endAttempt(Call<?> call) {
-        call.hasSlowAttempt |= loop.now - call.request.sentAt >= SLOW_ATTEMPT_MIN;
-        call.request = null;
+    private boolean awaitsWorkingNode(Call<?> call) {
+        return engine.topology.nodes.stream().anyMatch(node -> !node.isDown() && call.awaits(node));
     }
 
-    private void onAnswer(Call<?> call, Node node, Object answer) {
+    private void endAttempt(Attempt attempt) {
+        Call<?> call = attempt.call;
+        call.hasSlowAttempt |= loop.now - attempt.request.sentAt >= SLOW_ATTEMPT_MIN;
+        attempt.isUnanswered = false;
+        if (call.lastUnanswered() == null) {
+            call.stopWaiting();
+        }
+    }
+
+    private void onAnswer(Attempt attempt, Object answer) {
+        Call<?> call = attempt.call;
+        Node node = attempt.connection.node;
         if (call.unavailableNode != null && call.unavailableNode != node) {
             avoid(call.unavailableNode);
         }
         if (answer instanceof Call.Conflict conflict) {
-            onConflict(call, node, conflict);
+            onConflict(attempt, conflict);
             return;
         }
+        if (attempt.cap != 0 && attempt != call.latest) {
+            // A later attempt could still receive a higher timestamp, and replace a write that follows this call.
+            attempt.acknowledgement = answer;
+            routeUnlessWaiting(call);
+            return;
+        }
+        engine.hedges.onAnswered(attempt);
         if (call instanceof Lookup lookup) {
             engine.cluster.adopt((Hello) answer);
             if (lookup.name != null && engine.catalog.find(lookup.name) == null) {
@@ -113,7 +144,10 @@ final class Retries {
         dispatcher.succeed(call, answer);
     }
 
-    private void onConflict(Call<?> call, Node node, Call.Conflict conflict) {
+    private void onConflict(Attempt attempt, Call.Conflict conflict) {
+        Call<?> call = attempt.call;
+        Node node = attempt.connection.node;
+        call.forget(attempt);
         if (conflict.isLagging() && call.hasLocalCondition()) {
             avoid(node);
             markTried(call, node);
@@ -122,30 +156,68 @@ final class Retries {
                 return;
             }
         }
-        // A version never returns, so an earlier attempt with this condition can no longer be applied.
-        call.mayBeApplied &= call.condition() != Call.Condition.IF_VERSION;
+        // No other attempt can be applied after a stored refusal, or once its version is gone.
+        if (call.latest == null || attempt.isRepeated || call.condition() == Call.Condition.IF_VERSION) {
+            engine.hedges.onAnswered(attempt);
+            call.forgetAll();
+        } else if (attempt.connection.hasHedging) {
+            routeUnlessWaiting(call);
+            return;
+        }
         dispatcher.fail(call, conflict.error());
     }
 
-    private void onFailure(Call<?> call, Connection connection, Failure failure, boolean isBatchEntry) {
-        call.failure = failure;
-        Node node = connection.node;
-        Status status = failure.status();
-        if (failure.isRefusal()) {
-            onRefusal(call, connection, isBatchEntry);
-            return;
-        }
-        if (failure.isOutcomeUnknown()) {
-            call.mayBeApplied = call.isWrite();
-            if (!call.isRepeatable()) {
-                dispatcher.fail(call);
-                return;
-            }
-        } else if (status == Status.EXPIRED && failure.detail() == 1 && call.clockResends++ < 2) {
-            call.preferred = connection;
+    private void routeUnlessWaiting(Call<?> call) {
+        if (call.lastUnanswered() == null) {
             dispatcher.route(call);
-            return;
-        } else if (status == Status.CLOCK_SKEW) {
+        }
+    }
+
+    private void onFailure(Attempt attempt, Failure failure) {
+        Call<?> call = attempt.call;
+        call.failure = failure;
+        boolean awaitsLaterAttempt = call.latest != attempt && call.latest.isUnanswered;
+        // An answer that this driver does not know also leaves open whether the write took effect.
+        if (!failure.isOutcomeUnknown() && failure.code() >= 64) {
+            call.forget(attempt);
+        }
+        if (call.latest != null && call.latest.acknowledgement != null) {
+            onAnswer(call.latest, call.latest.acknowledgement);
+        } else if (failure.isRefusal()) {
+            onRefusal(attempt, failure);
+        } else if (failure.isOutcomeUnknown() && !call.isRepeatable()) {
+            dispatcher.fail(call);
+        } else if (isPastCap(attempt, failure) && call.pastCaps < Hedges.DOUBLINGS_MAX) {
+            if (call.pastCaps++ > 0) {
+                markTried(call, attempt.connection.node);
+            }
+            if (!awaitsLaterAttempt) {
+                dispatcher.route(call);
+            }
+        } else if (failure.status() == Status.EXPIRED && failure.detail() == 1 && call.clockResends++ < 2) {
+            call.preferred = call.lastUnanswered() == null ? attempt.connection : null;
+            if (!awaitsLaterAttempt) {
+                dispatcher.route(call);
+            }
+        } else {
+            noteFailedNode(call, attempt.connection.node);
+            if (!awaitsLaterAttempt && movesAtOnce(attempt, failure)) {
+                call.hasMovedAtOnce = true;
+                call.needsUntriedNode = true;
+                call.retryAt = 0;
+                dispatcher.route(call);
+            } else if (call.lastUnanswered() != null) {
+                call.retryAt = Math.max(call.retryAt, isNodeFault(failure) ? 0 : loop.now + failure.retryAfter());
+            } else {
+                retry(call, failure.status() == Status.RATE_LIMITED
+                        || attempt.connection.node.isDown() && isFirstFailover(call));
+            }
+        }
+    }
+
+    private void noteFailedNode(Call<?> call, Node node) {
+        Status status = call.failure.status();
+        if (status == Status.CLOCK_SKEW) {
             avoid(node);
         } else if (status == Status.UNAVAILABLE) {
             call.unavailableNode = node;
@@ -153,23 +225,52 @@ final class Retries {
         if (status != Status.RATE_LIMITED && !(status == Status.BUSY && call.hasLocalCondition())) {
             markTried(call, node);
         }
-        retry(call, status == Status.RATE_LIMITED || node.isDown() && isFirstFailover(call));
+        call.triedRetryAt = Math.max(call.triedRetryAt, loop.now + call.failure.retryAfter());
     }
 
-    private void onRefusal(Call<?> call, Connection connection, boolean isBatchEntry) {
-        Status status = call.failure.status();
-        if (status == Status.OLD_ID && call.idempotencyKey != null && !call.mayBeApplied) {
+    private boolean movesAtOnce(Attempt attempt, Failure failure) {
+        Call<?> call = attempt.call;
+        return attempt.connection.hasHedging && call.hasPromptReply() && !call.hasMovedAtOnce && isNodeFault(failure)
+                && engine.router.hasUntriedReplica(call);
+    }
+
+    /** Returns whether another replica can probably serve the request at once. */
+    private static boolean isNodeFault(Failure failure) {
+        Status status = failure.status();
+        return failure.isOutcomeUnknown() || status == Status.UNAVAILABLE || status == Status.SHUTTING_DOWN
+                || status == Status.CLOCK_SKEW;
+    }
+
+    private static boolean isPastCap(Attempt attempt, Failure failure) {
+        return failure.code() == Wire.PAST_CAP && attempt.cap != 0;
+    }
+
+    private void onRefusal(Attempt attempt, Failure failure) {
+        Call<?> call = attempt.call;
+        Connection connection = attempt.connection;
+        Status status = failure.status();
+        boolean isOldId = status == Status.OLD_ID && call.idempotencyKey != null;
+        if (isOldId && failure.detail() != 0 && connection.hasHedging) {
+            // The key's fence excludes every attempt with this number.
+            engine.hedges.onAnswered(attempt);
+            call.forgetAll();
+            call.attempts = 0;
+            engine.idempotencyKeys.passFence(call, failure.detail(), loop.now);
+            resend(call);
+        } else if (isOldId && call.latest == null) {
             call.omitsIdempotencyKey = true;
             resend(call);
-        } else if (status == Status.TOO_BIG && isBatchEntry && !call.isWrite()) {
+        } else if (status == Status.TOO_BIG && attempt.request.opcode == Wire.BATCH && !call.isWrite()) {
             call.batch = null;
             resend(call);
+        } else if (call.lastUnanswered() != null) {
+            // The other attempt decides. Only a new namespace is worth another hedge: this node may not know it yet.
+            markTried(call, connection.node);
+            call.isRefused |= status != Status.NO_NAMESPACE;
         } else if ((status == Status.NO_NAMESPACE || status == Status.DENIED) && call.namespace != null) {
             markTried(call, connection.node);
             engine.refresher.afterLookup(connection, () -> afterLookup(call, status));
         } else {
-            // An answer that this driver does not know leaves open whether the write took effect.
-            call.mayBeApplied |= call.isWrite() && call.failure.code() < 64;
             dispatcher.fail(call);
         }
     }
@@ -205,7 +306,7 @@ final class Retries {
     }
 
     private void retry(Call<?> call, boolean isFree) {
-        long required = call.failure.retryAfterMs() * MS;
+        long required = call.failure.retryAfter();
         if (required > slack(call)) {
             dispatcher.fail(call);
             return;

@@ -23,6 +23,7 @@ public final class Wire {
     /** The protocol's epoch, 2024-01-01T00:00:00Z, in milliseconds since 1970. */
     public static final long EPOCH_MS = 1_704_067_200_000L;
     public static final byte[] EMPTY = {};
+    public static final int BODY_SIZE_MAX = 32_768;
 
     static final int REPLY = 0x80;
     static final int EVENT = 0xfe;
@@ -34,7 +35,13 @@ public final class Wire {
     static final int ABSOLUTE = 16;
 
     static final int HEADER_SIZE = 24;
-    static final int BODY_SIZE_MAX = 32_768;
+
+    /** Not a constant of {@code Status}, because applications may switch over that enum exhaustively. */
+    static final int PAST_CAP = 106;
+
+    static final int REPEATED = 1 << 12;
+    static final int DIRECT = 1 << 13;
+    static final int BOUNDS = 1 << 14;
 
     private static final VarHandle INT = MethodHandles.byteArrayViewVarHandle(int[].class, ByteOrder.LITTLE_ENDIAN);
     private static final VarHandle LONG = MethodHandles.byteArrayViewVarHandle(long[].class, ByteOrder.LITTLE_ENDIAN);
@@ -52,6 +59,19 @@ public final class Wire {
 
     public static long token(int namespace, byte[] bytes, int offset, int size, long seed) {
         return firstToken(namespace) | Xxh3.hash(bytes, offset, size, seed) >>> 3;
+    }
+
+    /** Adds flags to the body of a PUT or DELETE. */
+    static void addFlags(byte[] write, int flags) {
+        putInt(write, 8, getInt(write, 8) | flags);
+    }
+
+    /** Stores bounds in the ONCE field, which directly precedes the key and the value. */
+    static void setBounds(byte[] write, long floor, long cap) {
+        int keyOffset = write.length - getInt(write, 12) - (getInt(write, 8) >>> 16);
+        LONG.set(write, keyOffset - 16, floor);
+        LONG.set(write, keyOffset - 8, cap);
+        addFlags(write, BOUNDS);
     }
 
     static int getInt(byte[] bytes, int offset) {

@@ -48,6 +48,7 @@ public final class Driver {
         if (environment.containsKey("ANNULUS_TLS_CA")) {
             builder.tlsCa(Path.of(environment.get("ANNULUS_TLS_CA")));
         }
+        builder.repeatWrites("1".equals(environment.get("ANNULUS_REPEAT_WRITES")));
         return builder.timeout(timeout).connectTimeout(timeout).connect();
     }
 

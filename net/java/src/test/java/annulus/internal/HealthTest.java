@@ -9,7 +9,6 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import annulus.RefusedException;
 import annulus.Status;
 import java.io.IOException;
-import java.util.List;
 import org.junit.jupiter.api.Test;
 
 /** When a node counts as down, and a login as rejected. No connection is opened. */
@@ -77,7 +76,7 @@ class HealthTest {
         Node node = new Node(1, ADDRESS);
         Connection connection = new Connection(engine, ADDRESS, node, 0);
         connection.state = state;
-        connection.outstanding.add(new Request(Wire.CHANGES, List.of(), Wire.HEADER_SIZE, 0));
+        connection.outstanding.add(new Request(Wire.CHANGES, null, Wire.HEADER_SIZE, 0));
         for (int second = 1; second <= 3; second++) {
             engine.loop.now = second * Loop.SECOND;
             connection.checkHealth(100 * Loop.MS);

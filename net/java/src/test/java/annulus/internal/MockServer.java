@@ -7,6 +7,7 @@ import java.nio.ByteBuffer;
 import java.nio.channels.ServerSocketChannel;
 import java.nio.channels.SocketChannel;
 import java.nio.charset.StandardCharsets;
+import java.util.List;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.atomic.AtomicInteger;
@@ -22,6 +23,8 @@ public final class MockServer implements AutoCloseable {
     public final AtomicInteger busyDelayMs = new AtomicInteger();
 
     private final ServerSocketChannel listener = ServerSocketChannel.open();
+    private volatile byte[] hello = hello();
+    private volatile boolean answersHeldKeys;
 
     public MockServer() throws IOException {
         listener.bind(new InetSocketAddress("127.0.0.1", 0));
@@ -32,6 +35,14 @@ public final class MockServer implements AutoCloseable {
 
     public String address() {
         return "127.0.0.1:" + listener.socket().getLocalPort();
+    }
+
+    /** Forms a cluster with hedging. This node becomes the second replica of all keys, and answers held keys too. */
+    public void join(MockServer first) {
+        List<String> addresses = List.of(first.address(), address());
+        first.hello = MockCluster.hello(0, 0, addresses, new MockCluster.Settings(), 0);
+        hello = MockCluster.hello(1, 0, addresses, new MockCluster.Settings(), 0);
+        answersHeldKeys = true;
     }
 
     @Override
@@ -55,7 +66,7 @@ public final class MockServer implements AutoCloseable {
         while (true) {
             transport.read(in.space());
             for (Reader body = in.next(); body != null; body = in.next()) {
-                byte[] reply = in.opcode == Wire.HELLO ? hello()
+                byte[] reply = in.opcode == Wire.HELLO ? hello
                         : in.opcode == Wire.PING ? Wire.EMPTY : answer(in, body);
                 if (reply == BUSY) {
                     Thread.sleep(busyDelayMs.getAndSet(0));
@@ -78,7 +89,8 @@ public final class MockServer implements AutoCloseable {
         if (key.equals("busy")) {
             return BUSY;
         }
-        return key.startsWith("held") ? null : Vectors.body(in.opcode == Wire.GET ? "get-reply" : "put-reply");
+        return key.startsWith("held") && !answersHeldKeys ? null
+                : Vectors.body(in.opcode == Wire.GET ? "get-reply" : "put-reply");
     }
 
     /** Returns the vectors' reply without the map and the nodes, so that the client dials no other address. */

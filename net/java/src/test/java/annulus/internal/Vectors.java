@@ -39,7 +39,7 @@ public final class Vectors {
     }
 
     public static byte[] encode(Call<?> call, int namespace, int features, IdempotencyKeys.Id idempotencyKey) {
-        call.binding = new Binding(namespace, false);
+        call.binding = new Binding(namespace, 0);
         call.idempotencyKey = idempotencyKey;
         call.token(0);
         return call.encode(server(features));
@@ -47,8 +47,14 @@ public final class Vectors {
 
     /** Returns what the calls, which form a batch if there are several, decode from a reply. */
     public static Object[] decode(int namespace, int status, byte[] body, Call<?>... calls) {
-        Arrays.stream(calls).forEach(call -> call.binding = new Binding(namespace, false));
-        Request request = new Request(calls.length > 1 ? Wire.BATCH : calls[0].opcode, Arrays.asList(calls), 0, 0);
+        Arrays.stream(calls).forEach(call -> call.binding = new Binding(namespace, 0));
+        Attempt first = null;
+        for (int i = calls.length - 1; i >= 0; i--) {
+            Attempt attempt = new Attempt(calls[i], null, 0);
+            attempt.nextInRequest = first;
+            first = attempt;
+        }
+        Request request = new Request(calls.length > 1 ? Wire.BATCH : calls[0].opcode, first, 0, 0);
         request.status = status;
         return request.decode(new Reader(body));
     }

@@ -52,7 +52,7 @@ class WireTest {
 
         FrameReader in = new FrameReader(start.position());
         in.space().put(bytes);
-        Request request = new Request(Wire.PUT, List.of(), 0, 0);
+        Request request = new Request(Wire.PUT, null, 0, 0);
         assertNull(request.addSlice(in.next()));
         assertArrayEquals(message, request.addSlice(in.next()).bytes(message.length));
     }
@@ -79,7 +79,7 @@ class WireTest {
         int[] totals = {0, 5, 6, 12, 128 << 20, Integer.MAX_VALUE, -1};
         int completed = 0;
         for (int round = 0; round < 20_000; round++) {
-            Request request = new Request(Wire.GET, List.of(), 0, 0);
+            Request request = new Request(Wire.GET, null, 0, 0);
             int total = totals[random.nextInt(totals.length)];
             try {
                 Reader message = null;
@@ -101,7 +101,7 @@ class WireTest {
     void helloMatchesTheVectors() {
         Hello hello = Vectors.server(0);
         assertEquals(List.of(new Hello.Member(1, 2, "127.0.0.1:7301")), hello.members);
-        assertEquals(Map.of("default", new Binding(1, false)), hello.namespaces);
+        assertEquals(Map.of("default", new Binding(1, 0)), hello.namespaces);
         assertEquals(0x5eed, hello.hashSeed);
         assertEquals(1 << 20, hello.valueSizeMax);
         assertArrayEquals(new int[] {1, 0}, hello.map.replicas(Long.MAX_VALUE));

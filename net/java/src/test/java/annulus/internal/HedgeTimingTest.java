@@ -1,0 +1,47 @@
+package annulus.internal;
+
+import static annulus.internal.Loop.MS;
+import static org.junit.jupiter.api.Assertions.assertEquals;
+
+import java.util.ArrayList;
+import java.util.Comparator;
+import java.util.List;
+import java.util.Random;
+import org.junit.jupiter.api.Test;
+
+/** The estimate of the hedge delay, and the order of timers. */
+class HedgeTimingTest {
+    @Test
+    void delayFollowsLatencyAndLimitsOutliers() {
+        HedgeDelay delay = new HedgeDelay();
+        assertEquals(20 * MS, delay.get());
+        delay.add(8 * MS);
+        assertEquals(16 * MS, delay.get());
+        delay.add(7000 * MS);
+        assertEquals(20_500_000, delay.get());
+        for (int i = 0; i < 300; i++) {
+            delay.add(MS / 10);
+        }
+        assertEquals(2 * MS, delay.get());
+    }
+
+    @Test
+    void timersMatchAStableSort() {
+        Random random = new Random(1);
+        HedgeTimers timers = new HedgeTimers();
+        List<Call<?>> expected = new ArrayList<>();
+        for (int i = 0; i < 2000; i++) {
+            Call<?> call = i > 100 && i % 2 == 0 ? expected.remove(random.nextInt(expected.size()))
+                    : new Lookup(null, null, 0);
+            if (i % 6 == 0) {
+                timers.cancel(call);
+            } else {
+                timers.set(call, random.nextInt(50));
+                expected.add(call);
+            }
+        }
+        expected.sort(Comparator.comparingLong(call -> call.timerAt));
+        expected.forEach(call -> assertEquals(call, timers.removeNext()));
+        assertEquals(Long.MAX_VALUE, timers.nextAt());
+    }
+}

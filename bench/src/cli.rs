@@ -37,6 +37,8 @@ enum Command {
     Limits(bare::LimitsArgs),
     /// Compare Annulus with the other databases installed on this host.
     Compare(Box<compare::CompareCommand>),
+    /// Measure latency and errors while one node of a local cluster fails.
+    Failover(compare::failover::FailoverArgs),
     /// Measure the engine of one shard in this process, without a network.
     #[cfg(feature = "uring")]
     Embed(embed::EmbedArgs),
@@ -52,6 +54,7 @@ pub const COMMON_OPTIONS: CommonOptions<'_> = &[
     ("sweep", "latency addr workload keys preload html"),
     ("limits", "dir duration save json"),
     ("compare", "with keys value-size duration dir html nodes"),
+    ("failover", "events duration rate svg json"),
     ("embed", "dir keys value-size inflight core"),
 ];
 
@@ -82,6 +85,7 @@ pub fn main_with_version(version: String) -> ExitCode {
         #[cfg(feature = "uring")]
         Command::Limits(args) => bare::main(&args),
         Command::Compare(args) => compare::execute(&args),
+        Command::Failover(args) => compare::failover::main(&args),
         #[cfg(feature = "uring")]
         Command::Embed(args) => with_backend(|| embed::main(&args)),
         #[cfg(feature = "uring")]

@@ -4,6 +4,7 @@
 //! Each process is stopped, and only the directory that the command created is removed.
 
 mod cluster;
+pub(crate) mod failover;
 mod output;
 mod page_cache;
 mod process;
@@ -230,10 +231,7 @@ impl CompareCommand {
     /// Annulus, the baseline, and the other servers that are wanted and installed.
     fn programs(&self) -> Result<Vec<Program>, Failed> {
         let (with, extra) = (&self.base.with, &self.extra);
-        let path = extra.annulus.clone().or_else(|| find(ANNULUS.program)).ok_or_else(|| {
-            usage_error("cannot find `annulus` in this program's directory or in PATH")
-        })?;
-        let mut programs = vec![Program::new(ANNULUS.program, &ANNULUS, Role::Own, &path)?];
+        let mut programs = vec![Program::annulus(extra.annulus.clone())?];
         if let Some(path) = &extra.baseline {
             programs.push(Program::new("baseline", &ANNULUS, Role::Baseline, path)?);
         }

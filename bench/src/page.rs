@@ -7,6 +7,7 @@
 
 pub(crate) mod chart;
 pub(crate) mod comparison;
+pub(crate) mod events;
 pub(crate) mod plot;
 mod ratio;
 pub(crate) mod sweep;

@@ -44,6 +44,7 @@ use files::write_files;
 use listener::listener_warning;
 pub(crate) use meter::DISK_WRITES;
 use meter::Meter;
+pub(crate) use servers::other_tls_config;
 use servers::{Driven, Servers, find, resolve};
 use table::table;
 use watcher::Watcher;

@@ -1,4 +1,4 @@
-//! `annulus-bench compare` with real servers.
+//! `annulus-bench compare` and `annulus-bench failover` with real servers.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -103,4 +103,33 @@ fn compare_measures_a_cluster_in_every_mode_with_tls() {
         assert!(!details["warnings"].to_string().contains("of 3 nodes"), "{details}");
     }
     assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 1, "only the script");
+}
+
+#[test]
+#[ignore = "slow"]
+fn failover_measures_or_skips_each_event_and_removes_its_files() {
+    let dir = scratch();
+    let flags = "failover --targets annulus --events kill,cut-off --duration 200ms --rate 40 --svg plot.svg --json";
+    let output = plain_command(bench())
+        .args(flags.split_whitespace())
+        .current_dir(dir.path())
+        .env("TMPDIR", dir.path())
+        .output()
+        .expect("the program starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+    let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    let list = |value: &Value| value.as_array().expect("an array").clone();
+    let (results, skipped) = (list(&report["results"]), list(&report["skipped"]));
+    // Only the second event requires root.
+    let events: Vec<_> = results.iter().chain(&skipped).map(|it| it["event"].as_str()).collect();
+    assert!(!results.is_empty() && events == [Some("kill"), Some("cut-off")], "{report}");
+    for result in &results {
+        let kinds = list(&result["kinds"]);
+        assert_eq!(kinds.len(), 4, "{result}");
+        assert!(kinds.iter().all(|it| it["failed"].as_u64() < it["requests"].as_u64()), "{result}");
+    }
+    let plot = fs::read_to_string(dir.path().join("plot.svg")).expect("a file");
+    assert_eq!(plot.matches("class=\"event\"").count(), results.len(), "{plot}");
+    assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 1);
 }

@@ -1,4 +1,4 @@
-//! Starts the clusters of `compare --nodes`, and describes what each one guarantees.
+//! Starts the clusters of `compare --nodes` and `failover`, and describes what each one guarantees.
 //!
 //! Invariants: every node stores every key. All systems sync the same writes and encrypt the same connections. Every
 //! node listens only on loopback.
@@ -14,7 +14,7 @@ use clap::ValueEnum;
 use serde_json::Value;
 
 use super::process::{START_TIME_MAX, failed, free_ports, retry};
-use super::server::{Replication, SECOND, Server, Variant};
+use super::server::{NodePorts, Replication, SECOND, Server, Variant};
 use super::{file_error, words};
 use crate::run::Failed;
 
@@ -154,6 +154,11 @@ fn addresses(ports: &[u16]) -> String {
     ports.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(",")
 }
 
+fn node_ports(clients: &[u16], peers: &[u16], statuses: &[u16]) -> Vec<NodePorts> {
+    let ports = clients.iter().zip(peers).zip(statuses);
+    ports.map(|((&client, &peer), &status)| NodePorts { client, peer, status }).collect()
+}
+
 /// Starts all nodes, with the options that `options` returns for the index of each.
 fn spawn_all(
     server: &mut Server,
@@ -161,10 +166,10 @@ fn spawn_all(
     options: impl Fn(usize) -> Vec<String>,
 ) -> Result<(), Failed> {
     for index in 0..layout.nodes {
-        server.spawn(options(index), &server.dir.join(format!("node-{index}")))?;
+        server.spawn(options(index), &server.node_dir(index))?;
     }
     if layout.encryption != Encryption::Off {
-        server.tls_ca = Some(server.dir.join("node-0").join(CERTIFICATE));
+        server.tls_ca = Some(server.node_dir(0).join(CERTIFICATE));
     }
     Ok(())
 }
@@ -182,6 +187,8 @@ fn annulus(server: &mut Server, layout: Layout, modes: &[Mode]) -> Result<(), Fa
     let durability = if is_periodic { "periodic" } else { "sync" };
     let is_named = layout.encryption == Encryption::All;
     server.port = clients[0];
+    server.nodes = node_ports(clients, peers, clients);
+    let memory = server.memory;
     spawn_all(server, layout, |index| {
         let mut line = format!(
             "serve --data-dir data --listen 127.0.0.1:{} --peer-listen 127.0.0.1:{} --admin-listen off \
@@ -194,6 +201,7 @@ fn annulus(server: &mut Server, layout: Layout, modes: &[Mode]) -> Result<(), Fa
         if index == 0 && modes.contains(&Mode::Redis) {
             line += &format!(" --redis-listen 127.0.0.1:{redis_port}");
         }
+        line.extend(memory.map(|it| format!(" --memory {}MiB", it.total_mib)));
         if layout.shares_cores {
             // A node that polls would keep the others from their core.
             line += " --spin 0s";
@@ -207,10 +215,8 @@ fn annulus(server: &mut Server, layout: Layout, modes: &[Mode]) -> Result<(), Fa
         words(&line)
     })?;
 
-    let (name, dir, first) =
-        (server.program.name, server.dir.join("node-0"), addresses(&clients[..1]));
-    let mut variables = vec![("ANNULUS_ADDR", first.as_str())];
-    variables.extend(is_named.then_some(("ANNULUS_CLUSTER_SECRET_FILE", SECRET)));
+    let (name, dir, first) = (server.program.name, server.node_dir(0), addresses(&clients[..1]));
+    let variables = admin_variables(&first, layout);
     let (processes, run) =
         (&mut server.processes, |line: &str| server.program.run(&dir, line, &variables));
     let formed = || check_nodes(&run("status --wait --json")?, layout.nodes);
@@ -257,8 +263,16 @@ fn annulus(server: &mut Server, layout: Layout, modes: &[Mode]) -> Result<(), Fa
     Ok(())
 }
 
+/// The environment of a command of `annulus` that runs in the directory of a node.
+pub(super) fn admin_variables(address: &str, layout: Layout) -> Vec<(&'static str, &str)> {
+    let mut variables = vec![("ANNULUS_ADDR", address)];
+    let is_named = layout.encryption == Encryption::All;
+    variables.extend(is_named.then_some(("ANNULUS_CLUSTER_SECRET_FILE", SECRET)));
+    variables
+}
+
 /// Succeeds if the status of Annulus lists this many running nodes. Earlier releases lack `status --check`.
-fn check_nodes(status: &str, count: usize) -> io::Result<()> {
+pub(super) fn check_nodes(status: &str, count: usize) -> io::Result<()> {
     let status: Value = serde_json::from_str(status)?;
     let nodes = status["nodes"].as_array().into_iter().flatten();
     // A single node has no gossip.
@@ -342,8 +356,10 @@ fn check_replica(port: u16) -> io::Result<()> {
 
 /// Members of etcd. Connections are spread over all of them, as etcd's own client does.
 fn etcd(server: &mut Server, layout: Layout) -> Result<(), Failed> {
-    let ports = free_ports(2 * layout.nodes)?;
-    let (clients, peers) = ports.split_at(layout.nodes);
+    let ports = free_ports(3 * layout.nodes)?;
+    let (clients, others) = ports.split_at(layout.nodes);
+    let (peers, statuses) = others.split_at(layout.nodes);
+    server.nodes = node_ports(clients, peers, statuses);
     let suffix = layout.encryption.scheme_suffix();
     let encrypts_peers = layout.encryption == Encryption::All;
     let peer_url = |index: usize| {
@@ -355,12 +371,15 @@ fn etcd(server: &mut Server, layout: Layout) -> Result<(), Failed> {
     spawn_all(server, layout, |index| {
         let (client, peer) =
             (format!("http{suffix}://127.0.0.1:{}", clients[index]), peer_url(index));
-        // It keeps every version, so it gets the largest quota that it recommends.
+        // It keeps every version, so it gets the largest quota that it recommends. Without a pre-vote, the
+        // default since etcd 3.5, a member that returns would depose the leader.
         let mut line = format!(
             "--name node-{index} --data-dir data --listen-client-urls {client} --advertise-client-urls {client} \
              --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} --initial-cluster {} \
-             --quota-backend-bytes {} --logger zap --log-level error",
+             --listen-metrics-urls http://127.0.0.1:{} --pre-vote --quota-backend-bytes {} --logger zap \
+             --log-level error",
             members.join(","),
+            statuses[index],
             8u64 << 30
         );
         if layout.encryption != Encryption::Off {

@@ -1,14 +1,15 @@
 //! The processes of a comparison's servers.
 //!
 //! Invariant: a process runs in a directory of its own, without the user's configuration, and is killed when its
-//! [`Process`] is dropped.
+//! [`Process`] is dropped or the thread that started it ends.
 
 use std::fs::{self, File};
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::words;
 use crate::run::{Failed, is_interrupted, now, shell_line};
@@ -20,10 +21,23 @@ pub(super) fn failed(message: String) -> Failed {
     Failed { message, code: 3 }
 }
 
-#[expect(clippy::disallowed_methods, reason = "it waits for other processes")]
 pub(super) fn pause() -> Result<(), Failed> {
-    std::thread::sleep(POLL);
-    if is_interrupted() { Err(failed("interrupted".to_owned())) } else { Ok(()) }
+    pause_until(now() + POLL)
+}
+
+/// Fails soon after an interrupt.
+#[expect(clippy::disallowed_methods, reason = "it waits for other processes")]
+pub(super) fn pause_until(end: Instant) -> Result<(), Failed> {
+    while !is_interrupted() {
+        let Some(left) = end.checked_duration_since(now()) else { return Ok(()) };
+        std::thread::sleep(left.min(POLL));
+    }
+    Err(failed("interrupted".to_owned()))
+}
+
+/// Converts the result of a system call.
+pub(super) fn check_call(result: libc::c_int) -> io::Result<()> {
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 pub(super) fn free_ports(count: usize) -> Result<Vec<u16>, Failed> {
@@ -50,6 +64,7 @@ pub(super) fn isolated_command(program: &Path) -> Command {
 
 pub(super) struct Process {
     child: Child,
+    command: Command,
     log_path: PathBuf,
     pub(super) command_line: String,
 }
@@ -68,6 +83,7 @@ impl Process {
         options: Vec<String>,
         dir: &Path,
         cores: Option<String>,
+        group: Option<u32>,
     ) -> io::Result<Process> {
         let mut line = cores.map_or_else(Vec::new, |list| words(&format!("taskset -c {list}")));
         line.push(program.to_string_lossy().into_owned());
@@ -76,7 +92,31 @@ impl Process {
         let log = fs::create_dir_all(dir).and_then(|()| File::create(&log_path))?;
         let mut command = isolated_command(Path::new(&line[0]));
         command.args(&line[1..]).current_dir(dir).stdout(log.try_clone()?).stderr(log);
-        Ok(Process { child: command.spawn()?, log_path, command_line: shell_line(line) })
+        if let Some(group) = group {
+            command.gid(group);
+        }
+        // SAFETY: between the fork and the exec, the closure makes one system call, which takes no pointer.
+        unsafe {
+            command.pre_exec(|| {
+                check_call(libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as libc::c_ulong))
+            });
+        }
+        Ok(Process { child: command.spawn()?, command, log_path, command_line: shell_line(line) })
+    }
+
+    pub(super) fn signal(&mut self, signal: libc::c_int) -> io::Result<()> {
+        if let Some(exit) = self.exit() {
+            return Err(io::Error::other(format!("the node has ended {exit}")));
+        }
+        // SAFETY: the call takes no pointer. The child has not been reaped, so no other process has its ID.
+        check_call(unsafe { libc::kill(self.id().cast_signed(), signal) })
+    }
+
+    /// Starts the program again. Fails while it is still running.
+    pub(super) fn respawn(&mut self) -> io::Result<()> {
+        self.child.try_wait()?.ok_or_else(|| io::Error::other("its process has not ended"))?;
+        self.child = self.command.spawn()?;
+        Ok(())
     }
 
     pub(super) fn id(&self) -> u32 {

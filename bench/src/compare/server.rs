@@ -19,7 +19,7 @@ use super::process::{Process, START_TIME_MAX, failed, free_ports, isolated_comma
 use super::{MIB, file_error, words};
 use crate::backend::Backend;
 use crate::page::comparison::{Role, ServerInfo};
-use crate::run::{Failed, now};
+use crate::run::{Failed, now, usage_error};
 use crate::terminal::print_message;
 use crate::usage;
 
@@ -138,6 +138,9 @@ const fn in_memory(program: &'static str, single: Single) -> Kind {
     Kind { program, reads_from_disk: false, single: Some(single), cluster: None }
 }
 
+pub(super) const ETCD: Kind =
+    Kind { program: "etcd", reads_from_disk: true, single: None, cluster: Some(Replication::Etcd) };
+
 pub(super) static OTHERS: [Kind; 7] = [
     Kind { cluster: Some(Replication::Redis), ..in_memory("redis-server", REDIS) },
     Kind { cluster: Some(Replication::Redis), ..in_memory("valkey-server", REDIS) },
@@ -169,7 +172,7 @@ pub(super) static OTHERS: [Kind; 7] = [
         single: Some(Single { options: kvrocks_options, ..REDIS }),
         cluster: None,
     },
-    Kind { program: "etcd", reads_from_disk: true, single: None, cluster: Some(Replication::Etcd) },
+    ETCD,
 ];
 
 fn annulus_options(Settings { port, admin_port, memory }: Settings) -> Vec<String> {
@@ -225,7 +228,7 @@ pub(super) struct Program {
     pub(super) kind: &'static Kind,
     role: Role,
     path: PathBuf,
-    version: String,
+    pub(super) version: String,
 }
 
 impl Program {
@@ -241,6 +244,14 @@ impl Program {
         let text = String::from_utf8_lossy(&output.stdout);
         let version = text.lines().next().unwrap_or("unknown version").trim().to_owned();
         Ok(Program { name, kind, role, path: absolute, version })
+    }
+
+    /// The build of Annulus at `path`, or else the installed one.
+    pub(super) fn annulus(path: Option<PathBuf>) -> Result<Program, Failed> {
+        let path = path.or_else(|| find(ANNULUS.program)).ok_or_else(|| {
+            usage_error("cannot find `annulus` in this program's directory or in PATH")
+        })?;
+        Program::new(ANNULUS.program, &ANNULUS, Role::Own, &path)
     }
 
     /// Runs a command of the program in `dir`, and returns its output. The error is its first message.
@@ -273,6 +284,15 @@ pub(super) struct Variant {
     pub(super) guarantee: Option<String>,
 }
 
+/// The ports of a node in a cluster of Annulus or etcd.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NodePorts {
+    pub(super) client: u16,
+    pub(super) peer: u16,
+    /// Reports the health of the node.
+    pub(super) status: u16,
+}
+
 /// A running database: one node or a cluster.
 pub(super) struct Server {
     pub(super) program: Program,
@@ -280,12 +300,15 @@ pub(super) struct Server {
     pub(super) dir: PathBuf,
     /// The client port of the first node.
     pub(super) port: u16,
+    pub(super) nodes: Vec<NodePorts>,
+    /// The group ID of each node's process; empty for that of this process.
+    pub(super) groups: Vec<u32>,
     pub(super) variants: Vec<Variant>,
     /// What clients need to connect.
     pub(super) tls_ca: Option<PathBuf>,
     pub(super) login: Option<Login>,
     cores: Option<Cores>,
-    memory: Option<Memory>,
+    pub(super) memory: Option<Memory>,
 }
 
 /// A variant of a server, which is measured.
@@ -334,15 +357,33 @@ impl Server {
         cores: Option<Cores>,
         memory: Option<Memory>,
     ) -> Server {
-        let (processes, port, variants, tls_ca, login) = Default::default();
+        let (processes, port, nodes, groups, variants, tls_ca, login) = Default::default();
         let dir = dir.join(program.name);
-        Server { program, processes, dir, port, variants, tls_ca, login, cores, memory }
+        Server {
+            program,
+            processes,
+            dir,
+            port,
+            nodes,
+            groups,
+            variants,
+            tls_ca,
+            login,
+            cores,
+            memory,
+        }
+    }
+
+    /// The working directory of a node in a cluster. The node stores its data in the subdirectory `data`.
+    pub(super) fn node_dir(&self, index: usize) -> PathBuf {
+        self.dir.join(format!("node-{index}"))
     }
 
     /// Starts another node in `dir`.
     pub(super) fn spawn(&mut self, options: Vec<String>, dir: &Path) -> Result<(), Failed> {
         let cores = self.cores.as_ref().map(|it| it.of_node(self.processes.len()));
-        let process = Process::spawn(&self.program.path, options, dir, cores);
+        let group = self.groups.get(self.processes.len()).copied();
+        let process = Process::spawn(&self.program.path, options, dir, cores, group);
         let broken = |error| failed(format!("cannot start {}: {error}", self.program.name));
         self.processes.push(process.map_err(broken)?);
         Ok(())

@@ -135,12 +135,16 @@ pub(crate) fn svg(charts: &[Chart], footer: &[String]) -> String {
         y += 18;
         body += &line("small", y, &escape(text));
     }
-    let height = y + 16;
+    card(SVG_WIDTH, y + 16, &description, &body)
+}
+
+/// A standalone image. The description and the body are already escaped.
+pub(super) fn card(width: u32, height: u32, description: &str, body: &str) -> String {
     format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{SVG_WIDTH}\" height=\"{height}\" \
-         viewBox=\"0 0 {SVG_WIDTH} {height}\" role=\"img\">\n<desc>{description}</desc>\n<style>{SVG_STYLE}</style>\n\
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" \
+         viewBox=\"0 0 {width} {height}\" role=\"img\">\n<desc>{description}</desc>\n<style>{SVG_STYLE}</style>\n\
          <rect class=\"card\" x=\".5\" y=\".5\" width=\"{}\" height=\"{}\" rx=\"6\"/>\n{body}</svg>\n",
-        SVG_WIDTH - 1,
+        width - 1,
         height - 1
     )
 }

@@ -82,10 +82,17 @@ fn ca_error(file: &Path, error: &dyn std::fmt::Display) -> Failed {
     usage_error(format!("--tls-ca: {}: {error}", path_option_text("tls_ca", file)))
 }
 
-/// TLS for another database, which may lack TLS 1.3. `protocols` are offered in the handshake (ALPN).
 fn other_tls(args: &RunArgs, protocols: &[&[u8]]) -> Result<Tls, Failed> {
     let file = args.tls_ca.as_ref();
     let file = file.ok_or_else(|| usage_error("a target with TLS requires --tls-ca"))?;
+    other_tls_config(file, protocols).map(Tls::from)
+}
+
+/// TLS for another database, which may lack TLS 1.3. `protocols` are offered in the handshake (ALPN).
+pub(crate) fn other_tls_config(
+    file: &Path,
+    protocols: &[&[u8]],
+) -> Result<Arc<ClientConfig>, Failed> {
     let mut roots = RootCertStore::empty();
     let found = CertificateDer::pem_file_iter(file).map_err(|error| ca_error(file, &error))?;
     if roots.add_parsable_certificates(found.flatten()).0 == 0 {
@@ -96,7 +103,7 @@ fn other_tls(args: &RunArgs, protocols: &[&[u8]]) -> Result<Tls, Failed> {
         builder.with_safe_default_protocol_versions().map_err(|error| ca_error(file, &error))?;
     let mut config = builder.with_root_certificates(roots).with_no_client_auth();
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
-    Ok(Arc::new(config).into())
+    Ok(Arc::new(config))
 }
 
 fn find_other(command: &RunCommand, target: &str) -> Result<Servers, Failed> {

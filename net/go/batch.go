@@ -75,7 +75,6 @@ func (ns *Namespace) Batch(ctx context.Context, ops []Op, opts ...Option) []Resu
 type batchEntry struct {
 	request
 	stage *stage
-	next  retry
 }
 
 // A stage is one write of a key, or consecutive reads of a key. It begins when the key's previous stage has ended.
@@ -85,30 +84,25 @@ type stage struct {
 	open     int // Entries that have not ended.
 }
 
-// A part is one request of a round.
-type part struct {
-	conn    *cluster.Conn
-	attempt *cluster.Attempt
-	entries []*batchEntry
-	verbs   []wire.Opcode // Nil for an entry that is sent as a single request.
-}
-
 func (ns *Namespace) runBatch(ctx context.Context, entries []batchEntry, timeout time.Duration) {
 	c := ns.client.newCall(ctx, timeout)
-	defer c.releaseIdempotencyKey()
+	c.begin()
+	defer c.end()
 	for open := orderByKey(entries); len(open) > 0; {
-		parts := c.sendRound(open)
-		sentAt := cluster.Now()
-		var resend []*batchEntry
-		answered := false
-		for _, p := range parts {
-			answered = c.receivePart(p) || answered
-			resend = append(resend, p.entries...)
+		var ready []*batchEntry
+		for _, e := range open {
+			if previous := e.stage.previous; previous == nil || previous.open == 0 {
+				c.start(&e.request)
+				ready = append(ready, e)
+			}
 		}
+		sentAt := cluster.Now()
+		answered := c.finishRound()
 		c.noteAttempt(sentAt)
-		c.pauseRound(slices.DeleteFunc(resend, func(e *batchEntry) bool { return e.done }), answered)
+		c.pauseRound(slices.DeleteFunc(ready, func(e *batchEntry) bool { return e.done }), answered)
 		open = slices.DeleteFunc(open, func(e *batchEntry) bool {
 			if e.done {
+				c.conclude(&e.request)
 				e.stage.open--
 			}
 			return e.done
@@ -135,8 +129,7 @@ func orderByKey(entries []batchEntry) (open []*batchEntry) {
 			last[e.op.Key] = e.stage
 		}
 		if previous != nil {
-			// The server would take a key's second write with the call's idempotency key for a duplicate.
-			e.withoutOnce, previous.first.withoutOnce = true, true
+			e.sharesKey, previous.first.sharesKey = true, true
 		}
 		e.batched = true
 		e.stage.open++
@@ -145,73 +138,23 @@ func orderByKey(entries []batchEntry) (open []*batchEntry) {
 	return open
 }
 
-func (c *call) sendRound(open []*batchEntry) (parts []*part) {
-	// Repeatable entries travel apart from the others, so that they can leave a node that goes down.
-	type destination struct {
-		conn       *cluster.Conn
-		repeatable bool
+// addToBatch appends the entry in scratch to a flight. An entry that fits into no batch becomes a single request.
+func (c *call) addToBatch(r *request, to destination) *flight {
+	server := &to.conn.Server
+	fits := func(count, size int) bool {
+		return uint32(count) < server.BatchCountMax && uint64(size+len(c.scratch)) <= uint64(server.MessageSizeMax)
 	}
-	filling := map[destination]*part{}
-	var body []byte
-	for _, e := range open {
-		if previous := e.stage.previous; previous != nil && previous.open > 0 {
-			continue
-		}
-		conn := c.pick(&e.request)
-		if e.done {
-			continue
-		}
-		if body = c.encode(body[:0], &e.request, conn); e.done {
-			continue
-		}
-		fits := func(count, size int) bool {
-			return uint32(count) < conn.Server.BatchCountMax && uint64(size+len(body)) <= uint64(conn.Server.MessageSizeMax)
-		}
-		e.batched = e.batched && fits(0, wire.BatchHeaderSize)
-		to := destination{conn, e.repeatable}
-		p := filling[to]
-		if !e.batched || p == nil || !fits(len(p.entries), len(p.attempt.Body)) {
-			p = &part{conn: conn, attempt: cluster.NewAttempt()}
-			p.attempt.Opcode, p.attempt.Repeatable, p.attempt.Deadline = e.opcode, e.repeatable, c.deadline
-			if parts = append(parts, p); e.batched {
-				p.attempt.Opcode, p.attempt.Body = wire.OpBatch, append(p.attempt.Body, make([]byte, wire.BatchHeaderSize)...)
-				filling[to] = p
-			}
-		}
-		p.entries, p.attempt.Body = append(p.entries, e), append(p.attempt.Body, body...)
-		if e.batched {
-			p.verbs = append(p.verbs, e.opcode)
-			wire.SetBatchCount(p.attempt.Body, len(p.verbs))
+	r.batched = fits(0, wire.BatchHeaderSize)
+	f := c.filling[to]
+	if !r.batched || f == nil || !fits(len(f.verbs), len(f.Body)) {
+		if f = flights.Get().(*flight); r.batched {
+			f.Body, c.filling[to] = append(f.Body, make([]byte, wire.BatchHeaderSize)...), f
 		}
 	}
-	for _, p := range parts {
-		p.conn.Send(p.attempt)
+	if f.Body = append(f.Body, c.scratch...); r.batched {
+		f.verbs = append(f.verbs, r.opcode)
 	}
-	return parts
-}
-
-// receivePart settles the entries of a part, and reports whether any was answered.
-func (c *call) receivePart(p *part) (answered bool) {
-	result := p.attempt.Wait(c.ctx)
-	var results []wire.BatchResult
-	if p.verbs != nil && result.Err == nil && result.Status <= wire.ConditionFalse {
-		var err error
-		if results, err = wire.DecodeBatch(result.Body, p.verbs); err != nil || result.Status != wire.OK {
-			p.conn.Fail(wire.ErrMalformed)
-			results, result = nil, cluster.Result{Err: wire.ErrMalformed, Sent: true}
-		}
-	}
-	for i, e := range p.entries {
-		if results != nil {
-			result = cluster.Result{Status: results[i].Status, Body: results[i].Body}
-		}
-		answered = answered || (result.Err == nil && result.Status.Answered())
-		e.next = c.settle(&e.request, p.conn, result)
-	}
-	if answered {
-		c.client.budget.earn()
-	}
-	return answered
+	return f
 }
 
 // pauseRound waits once for all entries that need another attempt, and ends those that are allowed none.

@@ -1,16 +1,12 @@
-// A call: the loop of attempts, with its deadline, pauses, retry budget and idempotency key. The loop runs on the
-// caller's goroutine.
+// A call: the loop of rounds, with its deadline, pauses and retry budget. The loop runs on the caller's goroutine.
 
 package annulus
 
 import (
 	"cmp"
 	"context"
-	"crypto/rand"
-	"encoding/binary"
 	"errors"
-	mathrand "math/rand/v2"
-	"sync"
+	"math/rand/v2"
 	"sync/atomic"
 	"time"
 
@@ -28,19 +24,25 @@ const (
 	slowAttemptMin = 100 * time.Millisecond
 	freeRetriesMax = 2
 
+	// A budget allows a burst, and then one retry or hedge for this many answered requests.
+	budgetBurst     = 10
+	answersPerRetry = 10
+	answersPerHedge = 50
+
 	// timeoutMax keeps deadlines from overflowing.
 	timeoutMax = 100 * 365 * 24 * time.Hour
 )
 
 type call struct {
+	*round // Between begin and end.
+
 	client   *Client
 	ctx      context.Context
 	deadline time.Duration
 	lastTry  time.Duration // No pause ends later, because a write that times out has an unknown outcome.
 	backoff  time.Duration
-	once     wire.Once // Zero until a write needs it.
-	oldID    bool      // A node has refused that key.
-	lookedUp bool      // The namespaces have been fetched since the last attempt.
+	once     writer // Zero until a write on a connection without HEDGE needs it.
+	lookedUp bool   // The namespaces have been fetched since the last attempt.
 
 	hasSlowAttempt bool
 	freeRetries    uint8
@@ -79,38 +81,34 @@ func (c *call) awaitContext(err error) {
 }
 
 // run makes attempts until the request ends, and then ends the call.
-func (c *call) run(r *request) error {
-	defer c.releaseIdempotencyKey()
-	for !r.done {
-		conn := c.pick(r)
-		if r.done {
-			break
-		}
-		a := cluster.NewAttempt()
-		if a.Body = c.encode(a.Body, r, conn); r.done {
-			break
-		}
-		a.Opcode, a.Repeatable, a.Deadline = r.opcode, r.repeatable, c.deadline
-		if c.attemptTimeout != 0 {
-			a.Deadline = min(c.deadline, cluster.Now()+c.attemptTimeout)
-		}
+func (c *call) run(original *request) error {
+	c.begin()
+	defer c.end()
+	// Flights point to the pooled copy, so that the original can stay on the stack.
+	r := &c.single
+	for *r = *original; !r.done; {
+		c.start(r)
 		sentAt := cluster.Now()
-		conn.Send(a)
-		result := a.Wait(c.ctx)
-		if result.Err == nil && result.Status.Answered() && r.opcode != wire.OpHello {
-			c.client.budget.earn()
-		}
-		next := c.settle(r, conn, result)
-		if r.done {
+		if c.finishRound(); r.done {
 			break
 		}
 		c.noteAttempt(sentAt)
-		if r.lacksBudget = c.needsBudget(next) && !c.pay(); r.lacksBudget || !c.pause(next) {
+		if r.lacksBudget = c.needsBudget(r.next) && !c.pay(); r.lacksBudget || !c.pause(r.next) {
 			c.giveUp(r)
 		}
 	}
+	c.conclude(r)
 	c.awaitContext(r.err)
+	*original = *r
 	return r.err
+}
+
+// conclude prepares the client for the next write of a key, whose request has ended.
+func (c *call) conclude(r *request) {
+	r.once.release()
+	if r.err != nil && r.repetition.cap != 0 {
+		c.client.floor.raise(r.repetition.cap)
+	}
 }
 
 // giveUp ends a request for which no further attempt is allowed.
@@ -146,7 +144,7 @@ func (c *call) pay() bool {
 		c.freeRetries++
 		return true
 	}
-	return c.client.budget.spend()
+	return c.client.retries.spend(answersPerRetry)
 }
 
 // pause waits for the next attempt, or returns false if there must be none.
@@ -163,18 +161,18 @@ func (c *call) pause(next retry) bool {
 		return true
 	}
 	c.backoff = min(max(2*c.backoff, backoffMin), backoffMax)
-	pause := max(next.after, min(next.after+mathrand.N(c.backoff), c.lastTry-cluster.Now()))
+	pause := max(next.after, min(next.after+rand.N(c.backoff), c.lastTry-cluster.Now()))
 	// After Close, the next attempt reports ErrClosed.
 	c.client.cluster.Sleep(c.ctx, pause)
 	return c.ctx.Err() == nil
 }
 
-// A budget keeps retries from overloading a struggling cluster. It counts the tenths of a retry that have been spent.
+// A budget keeps retries or hedges from overloading a struggling cluster. It counts the answers that would refill it.
 type budget struct{ spent atomic.Int32 }
 
-func (b *budget) spend() bool {
-	for spent := b.spent.Load(); spent <= 90; spent = b.spent.Load() {
-		if b.spent.CompareAndSwap(spent, spent+10) {
+func (b *budget) spend(cost int32) bool {
+	for spent := b.spent.Load(); spent+cost <= budgetBurst*cost; spent = b.spent.Load() {
+		if b.spent.CompareAndSwap(spent, spent+cost) {
 			return true
 		}
 	}
@@ -184,44 +182,5 @@ func (b *budget) spend() bool {
 func (b *budget) earn() {
 	for spent := b.spent.Load(); spent > 0 && !b.spent.CompareAndSwap(spent, spent-1); {
 		spent = b.spent.Load()
-	}
-}
-
-// A writerPool contains the last idempotency keys of ended calls. Calls reuse their client values, because the server
-// remembers only a few for each key.
-type writerPool struct {
-	mu   sync.Mutex
-	idle []wire.Once
-}
-
-// idempotencyKey returns the same key for all attempts of the call.
-func (c *call) idempotencyKey() wire.Once {
-	if c.once.Number != 0 {
-		return c.once
-	}
-	pool := &c.client.writers
-	pool.mu.Lock()
-	if last := len(pool.idle) - 1; last >= 0 {
-		c.once, pool.idle = pool.idle[last], pool.idle[:last]
-	}
-	pool.mu.Unlock()
-	if c.once.Number == 0 {
-		var random [8]byte
-		if _, err := rand.Read(random[:]); err != nil {
-			panic(err) // As rand.Read itself does from Go 1.24 on.
-		}
-		c.once.Client = binary.LittleEndian.Uint64(random[:])
-	}
-	c.once.Number = max(c.once.Number+1, c.client.cluster.WallUs())
-	return c.once
-}
-
-func (c *call) releaseIdempotencyKey() {
-	// After OLD_ID, the number may lie in the future, and would spoil the numbers that follow it.
-	if c.once.Number != 0 && !c.oldID {
-		pool := &c.client.writers
-		pool.mu.Lock()
-		pool.idle = append(pool.idle, c.once)
-		pool.mu.Unlock()
 	}
 }

@@ -23,6 +23,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"sync"
 	"time"
 
 	"annulus.invalid/annulus/internal/cluster"
@@ -53,14 +54,23 @@ type Config struct {
 
 	// DialContext opens the connections. The default is that of a [net.Dialer].
 	DialContext func(ctx context.Context, network, address string) (net.Conn, error)
+
+	// RepeatWrites lets the client send an unconditional put or delete in an lww namespace to another replica if the
+	// first is slow or fails. The write can then take effect twice during its call, around another client's write.
+	RepeatWrites bool
 }
 
 // A Client is a pool of connections to one cluster. It is safe for concurrent use.
 type Client struct {
-	cluster *cluster.Cluster
-	timeout time.Duration
-	budget  budget
-	writers writerPool
+	cluster      *cluster.Cluster
+	timeout      time.Duration
+	repeatWrites bool
+
+	retries, hedges budget
+	latencies       latencies
+	floor           floor
+	writers         writers
+	rounds          sync.Pool
 }
 
 // Connect returns once one node has responded. The address is a comma-separated list such as "db1,db2:7301", or a login
@@ -75,7 +85,7 @@ func Connect(ctx context.Context, address string, config *Config) (*Client, erro
 	if err != nil {
 		return nil, newError(ErrRefused, nil, err)
 	}
-	client := &Client{timeout: cmp.Or(config.Timeout, time.Second)}
+	client := &Client{timeout: cmp.Or(config.Timeout, time.Second), repeatWrites: config.RepeatWrites}
 	client.cluster, err = cluster.Connect(ctx, parsed, settings, client.timeout)
 	if err != nil {
 		return nil, connectError(err)

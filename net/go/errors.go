@@ -18,7 +18,8 @@ var (
 	// ErrNotStarted means that nothing was written. The driver has already retried, but a later call may succeed.
 	ErrNotStarted = errors.New("annulus: not started")
 
-	// ErrMayBeApplied means that the write takes effect once or not at all, possibly later.
+	// ErrMayBeApplied means that the write takes effect once or not at all, possibly later. With
+	// [Config.RepeatWrites], an lww write can take effect more than once.
 	ErrMayBeApplied = errors.New("annulus: the write may have been applied")
 
 	// ErrConditionFalse means that nothing was written, because the write's condition was false.
@@ -140,6 +141,7 @@ const (
 	StatusShuttingDown         Status = 102
 	StatusExpired              Status = 103
 	StatusStaleUnavailable     Status = 105
+	StatusPastCap              Status = 106
 )
 
 // Error returns the name of the status, such as "RATE_LIMITED".

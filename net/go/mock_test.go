@@ -45,7 +45,10 @@ var absent = &mockReply{wire.NotFound, make([]byte, 16)}
 type mock struct {
 	dataCentres []string
 	window      uint32
+	mode        wire.Mode
+	features    atomic.Uint64
 	handle      func(node int) *mockReply // For all but HELLO and PING. Nil sends no reply.
+	accept      func(node int, conn net.Conn)
 
 	mu       sync.Mutex
 	received []int // The node of each handled request.
@@ -56,7 +59,9 @@ type mock struct {
 }
 
 func newMock(handle func(node int) *mockReply, dataCentres ...string) *mock {
-	return &mock{dataCentres: dataCentres, window: 1024, handle: handle, stopped: map[int]bool{}, conns: map[int][]net.Conn{}}
+	m := &mock{dataCentres: dataCentres, window: 1024, handle: handle, stopped: map[int]bool{}, conns: map[int][]net.Conn{}}
+	m.accept = m.serve
+	return m
 }
 
 func (m *mock) connect(t testing.TB) (*annulus.Client, *annulus.Namespace) {
@@ -75,7 +80,7 @@ func (m *mock) dial(_ context.Context, _, address string) (net.Conn, error) {
 	}
 	client, server := net.Pipe()
 	m.conns[node] = append(m.conns[node], server)
-	go m.serve(node, server)
+	go m.accept(node, server)
 	return client, nil
 }
 
@@ -127,6 +132,8 @@ func (m *mock) serve(node int, conn net.Conn) {
 	}
 }
 
+func wallUs() uint64 { return uint64(time.Now().UnixMicro() - wire.EpochUnixMs*1000) }
+
 // hello returns all lists, the namespaces, or none.
 func (m *mock) hello(node int, lists wire.Lists) []byte {
 	b := []byte("ANNULUS\x00")
@@ -139,14 +146,14 @@ func (m *mock) hello(node int, lists wire.Lists) []byte {
 			}
 		}
 	}
-	add([]uint16{1, 3}, []uint32{1, 0, uint32(node)}, []uint64{0, 1, 1, 7, 1, 1e12}, []uint32{4096, 100, 1024, 1 << 20, 1024, 1 << 20})
+	add([]uint16{1, 3}, []uint32{1, 0, uint32(node)}, []uint64{m.features.Load(), 1, 1, 7, 1, wallUs()}, []uint32{4096, 100, 1024, 1 << 20, 1024, 1 << 20})
 	if lists == 0 {
 		add(uint64(0))
 		return b
 	}
 	count := uint32(len(m.dataCentres))
 	if lists == wire.ListNamespaces {
-		add(uint32(0), uint16(0), uint16(1), uint32(0), uint16(0), "default")
+		add(uint32(0), uint16(0), uint16(1), uint32(0), uint16(m.mode), "default")
 		return b
 	}
 	add(uint32(1), uint16(count), uint16(1), uint32(8), count)
@@ -156,7 +163,7 @@ func (m *mock) hello(node int, lists wire.Lists) []byte {
 	for i := range count {
 		add(i+1, uint32(1), fmt.Sprintf("node%d:1", i+1))
 	}
-	add(uint32(0), uint16(0), "default")
+	add(uint32(0), uint16(m.mode), "default")
 	for _, name := range m.dataCentres {
 		if lists&wire.ListLocations != 0 {
 			add(name, "rack")
@@ -441,7 +448,9 @@ func TestVersionsAreOrderedByOriginBeforeSequence(t *testing.T) {
 
 // BenchmarkGet shows the allocations of a call, of which the reply's body should be the only one.
 func BenchmarkGet(b *testing.B) {
-	_, ns := newMock(func(int) *mockReply { return absent }, "a").connect(b)
+	m := newMock(func(int) *mockReply { return absent }, "a", "a", "a")
+	m.features.Store(uint64(wire.FeatureHedge))
+	_, ns := m.connect(b)
 	b.ReportAllocs()
 	for range b.N {
 		ns.Get(ctx, "key")

@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"time"
 
 	"annulus.invalid/annulus/internal/cluster"
 	"annulus.invalid/annulus/internal/wire"
@@ -22,14 +23,27 @@ type request struct {
 	pinned bool // The request fails rather than follow a namespace that was created again.
 	route  cluster.Route
 
+	pending      []*flight // Of the unanswered attempts, oldest first.
+	pendingSpace [1]*flight
+	attemptCount int
+	hedgeAfter   time.Duration
+	next         retry
+	once         writer
+	repetition   repetition
+
 	repeatable  bool // The last attempt is harmless to repeat.
-	unknown     bool // An attempt of this write may be applied.
+	unknown     bool // An ended attempt of this write may be applied.
+	hasAnswer   bool // An attempt was executed, even if its reply is not final.
+	sharesKey   bool // Another entry of the batch has the same key.
 	withoutOnce bool
 	batched     bool
 	failedOver  bool  // The free retry after the loss of a node is used up.
+	moved       bool  // The free move to an untried replica is used up.
 	lacksBudget bool  // The retry budget has ended the request.
 	expiries    uint8 // Counts of retries that have their own limits.
 	laggards    uint8
+	pastCaps    uint8
+	fences      uint8
 	lookups     uint8
 	unavailable *cluster.Node // The node that last returned UNAVAILABLE.
 	failure     *wire.Failure // The last error reply.
@@ -69,8 +83,11 @@ func (r *request) namespaceID() uint32 {
 
 // isLocalCondition reports whether only the replica that receives the write evaluates its condition.
 func (r *request) isLocalCondition() bool {
-	return r.op.Flags&(wire.IfAbsent|wire.IfVersion) != 0 && !r.info.Linearizable
+	return r.op.Flags&(wire.IfAbsent|wire.IfVersion) != 0 && r.info.Mode != wire.Linearizable
 }
+
+// hasOpenAttempt reports whether an attempt of this write is unanswered or has an unknown outcome.
+func (r *request) hasOpenAttempt() bool { return r.unknown || len(r.pending) > 0 }
 
 // pick returns the connection for the next attempt, or ends the request.
 func (c *call) pick(r *request) *cluster.Conn {
@@ -94,6 +111,10 @@ func (c *call) pick(r *request) *cluster.Conn {
 		c.giveUp(r)
 		return nil
 	}
+	// Two replicas could both find a local condition true, so slowness does not move such a write.
+	if r.route.Delay = 0; r.isTimed() && !r.isLocalCondition() {
+		r.route.Delay = c.client.latencies.single[r.class()].delay()
+	}
 	conn, err := c.client.cluster.Pick(c.ctx, &r.route, c.deadline)
 	if denial, ok := err.(*wire.Failure); ok {
 		r.failure, r.cause = denial, nil
@@ -105,24 +126,29 @@ func (c *call) pick(r *request) *cluster.Conn {
 	return conn
 }
 
-// encode appends the body of the next attempt, or ends the request.
-func (c *call) encode(b []byte, r *request, conn *cluster.Conn) []byte {
+// encode appends the body of an attempt, or fails the request and returns false.
+func (c *call) encode(b []byte, a *attempt, conn *cluster.Conn) ([]byte, bool) {
 	var err error
-	if r.repeatable = !r.opcode.Writes(); r.message != nil {
-		b, err = r.message.encode(b, conn, r.namespaceID())
+	if a.message != nil {
+		b, err = a.message.encode(b, conn, a.namespaceID())
 	} else {
-		b, err = c.encodeOp(b, r, &conn.Server)
+		b, err = c.encodeOp(b, a, conn)
 	}
-	if err != nil && r.unknown {
-		r.fail()
-	} else if err != nil {
-		r.done, r.err = true, err
+	switch {
+	case err == nil:
+		a.repeatable = !a.opcode.Writes() || a.capped || a.hasOnce()
+	case a.hasOpenAttempt():
+		a.fail()
+	default:
+		a.done, a.err = true, err
 	}
-	return b
+	return b, err == nil
 }
 
-func (c *call) encodeOp(b []byte, r *request, server *wire.Server) ([]byte, error) {
-	op := r.op
+func (a attempt) hasOnce() bool { return a.flags&(wire.WithOnce|wire.WithBounds) == wire.WithOnce }
+
+func (c *call) encodeOp(b []byte, a *attempt, conn *cluster.Conn) (_ []byte, err error) {
+	r, op, server := a.request, a.op, &conn.Server
 	if len(op.Context) > 0 {
 		op.Flags |= wire.WithContext
 	}
@@ -146,14 +172,15 @@ func (c *call) encodeOp(b []byte, r *request, server *wire.Server) ([]byte, erro
 	); err != nil {
 		return b, err
 	}
-	if op.Verb != wire.OpGet && r.info.Linearizable {
-		if server.Has(wire.FeatureOnce) && !r.withoutOnce {
-			op.Flags, op.Once, r.repeatable = op.Flags|wire.WithOnce, c.idempotencyKey(), true
-		} else if r.unknown {
-			return b, ErrMayBeApplied // This node could not recognize the earlier attempt.
-		}
+	switch {
+	case op.Verb == wire.OpGet:
+	case r.info.Mode == wire.Linearizable:
+		err = c.setOnce(&op, r, conn)
+	case r.info.Mode == wire.LWW:
+		err = c.setBounds(&op, a, conn)
 	}
-	return op.Append(b, r.info.ID), nil
+	a.flags = op.Flags
+	return op.Append(b, r.info.ID), err
 }
 
 // decode reads a reply whose status states that the request was executed.
@@ -186,18 +213,26 @@ func (r *request) interrupt(err error) {
 	}
 }
 
-// fail ends the request with the error that describes all its attempts.
+// succeed ends the request with the reply to the flight with this serial.
+func (r *request) succeed(serial int) {
+	r.supersede(serial)
+	r.done, r.err = true, nil
+}
+
+// fail ends the request with the error that describes all its attempts. While one is unanswered, it only stops hedging.
 func (r *request) fail() {
+	if len(r.pending) > 0 {
+		r.postponeHedges(timeoutMax)
+		return
+	}
 	e := newError(ErrNotStarted, r.failure, r.cause)
 	e.lacksBudget = r.lacksBudget
 	hasReply := r.cause == nil && r.failure != nil
-	isFalse := hasReply && r.failure.Status == wire.ConditionFalse
 	switch {
-	// A version never returns, so an earlier attempt would fail too. An absent key can.
-	case isFalse && (!r.unknown || r.op.Flags&wire.IfVersion != 0):
-		e.Class, e.Current = ErrConditionFalse, Version(r.written.Version)
 	case r.unknown:
 		e.Class = ErrMayBeApplied
+	case hasReply && r.failure.Status == wire.ConditionFalse:
+		e.Class, e.Current = ErrConditionFalse, Version(r.written.Version)
 	case hasReply && (r.failure.Status.Refused() || r.failure.Status.Answered()):
 		e.Class = ErrRefused
 	}

@@ -14,45 +14,60 @@ import (
 const (
 	lookupsMax  = 3
 	lookupPause = 25 * time.Millisecond
+
+	// After this many restarts above a fence, the writers of a contended key take random pauses.
+	immediateFencesMax = 3
 )
 
 // settle ends the request, or returns the conditions for its next attempt.
-func (c *call) settle(r *request, conn *cluster.Conn, result cluster.Result) retry {
+func (c *call) settle(a attempt, f *flight, result cluster.Result) retry {
+	r, conn := a.request, f.conn
 	if result.Err != nil {
-		return c.unanswered(r, conn, result)
+		return c.unanswered(a, f, result)
 	}
 	var err error
 	switch status := result.Status; {
 	case !status.Answered():
 		if r.failure, err = wire.DecodeFailure(status, result.Body); err == nil {
 			r.cause = nil
-			return c.rejected(r, conn)
+			return c.rejected(a, f)
 		}
 		r.failure = nil
 	case status > wire.ConditionFalse:
 		r.failure = &wire.Failure{Status: status, Message: "the request was executed, but this driver does not know its result"}
-		r.cause, r.unknown = nil, r.opcode.Writes()
+		r.cause = nil
+		a.mayBeApplied(f)
 		r.fail()
 		return retry{}
 	default:
 		if err = r.decode(status, result.Body, conn); err == nil {
-			return c.answered(r, conn, status)
+			return c.answered(a, f, status)
 		}
 	}
 	conn.Fail(err)
-	return c.unanswered(r, conn, cluster.Result{Err: err, Sent: true})
+	return c.unanswered(a, f, cluster.Result{Err: err, Sent: true})
 }
 
-func (c *call) answered(r *request, conn *cluster.Conn, status wire.Status) retry {
-	if r.unavailable != nil && r.unavailable != conn.Node {
-		r.unavailable.Avoid()
+func (c *call) answered(a attempt, f *flight, status wire.Status) retry {
+	if a.unavailable != nil && a.unavailable != f.conn.Node {
+		a.unavailable.Avoid()
 	}
-	if status != wire.ConditionFalse {
-		r.done = true
-		return retry{}
+	a.hasAnswer = true
+	switch {
+	case status == wire.ConditionFalse:
+		return c.conditionFalse(a, f)
+	case a.message == nil && a.opcode != wire.OpGet && a.info.Mode == wire.LWW:
+		c.acknowledged(a, f)
+	default:
+		a.succeed(f.serial)
 	}
+	return retry{}
+}
+
+func (c *call) conditionFalse(a attempt, f *flight) retry {
+	r, conn := a.request, f.conn
 	current := Version(r.written.Version)
-	r.failure, r.cause = &wire.Failure{Status: status, Message: "the key has version " + current.String()}, nil
+	r.failure, r.cause = &wire.Failure{Status: wire.ConditionFalse, Message: "the key has version " + current.String()}, nil
 	if current == (Version{}) {
 		r.failure.Message = "the key is absent"
 	} else if r.isLocalCondition() && current.Timestamp < r.op.Version.Timestamp {
@@ -63,14 +78,21 @@ func (c *call) answered(r *request, conn *cluster.Conn, status wire.Status) retr
 			return retry{paid: true}
 		}
 	}
+	// A version never returns, so the other attempts fail too. An absent key can, unless the node has stored its refusal.
+	if a.flags&(wire.IfVersion|wire.Repeated) != 0 {
+		r.supersede(f.serial)
+	} else if r.hasOpenAttempt() && a.hasOnce() && conn.Hedges() {
+		return retry{}
+	}
 	r.fail()
 	return retry{}
 }
 
-func (c *call) unanswered(r *request, conn *cluster.Conn, result cluster.Result) retry {
+func (c *call) unanswered(a attempt, f *flight, result cluster.Result) retry {
+	r, conn := a.request, f.conn
 	r.cause = result.Err
 	if result.Sent {
-		r.unknown = r.unknown || r.opcode.Writes()
+		a.mayBeApplied(f)
 		r.route.Leave(conn.Node)
 		r.notifyFailed(0)
 	}
@@ -80,10 +102,19 @@ func (c *call) unanswered(r *request, conn *cluster.Conn, result cluster.Result)
 		r.interrupt(context.DeadlineExceeded)
 		r.fail()
 	}
-	if !result.Sent {
+	if !result.Sent || c.movesFreely(r, conn) {
 		return retry{}
 	}
 	return r.failOver(0)
+}
+
+// movesFreely allows one immediate and free retry on an untried replica, after a failure that may concern only one node.
+func (c *call) movesFreely(r *request, conn *cluster.Conn) bool {
+	if r.moved || !conn.Hedges() || r.opcode == wire.OpChanges || !c.client.cluster.HasUntriedReplica(&r.route) {
+		return false
+	}
+	r.moved = len(r.pending) == 0 // Otherwise another attempt may make the retry unnecessary.
+	return true
 }
 
 // failOver allows one free retry after the request's node has gone down.
@@ -100,20 +131,28 @@ func (r *request) notifyFailed(status wire.Status) {
 }
 
 // rejected handles the error reply in r.failure.
-func (c *call) rejected(r *request, conn *cluster.Conn) retry {
+func (c *call) rejected(a attempt, f *flight) retry {
+	r, conn := a.request, f.conn
 	status := r.failure.Status
 	if status.Refused() {
-		return c.refused(r, conn)
+		return c.refused(a, f)
 	}
 	r.notifyFailed(status)
 	next := retry{paid: true, wait: true, after: r.failure.RetryAfter}
 	switch {
 	case status.Unknown():
-		if r.unknown = r.unknown || r.opcode.Writes(); !r.repeatable {
+		if a.mayBeApplied(f); !r.repeatable {
 			r.fail()
 		}
 	case status == wire.Expired && r.failure.Detail == 1 && r.expiries < 2:
 		r.expiries++ // A clock report has preceded the reply.
+		return retry{}
+	case status == wire.PastCap && a.capped && r.pastCaps < doublingsMax:
+		f.NoteTimestamp(r.failure.Detail)
+		r.moved = false // The retry must not wait if it is left to a later attempt, and that one fails.
+		if r.pastCaps++; r.pastCaps > 1 {
+			r.route.Leave(conn.Node)
+		}
 		return retry{}
 	case status == wire.RateLimited:
 		next.paid = false
@@ -128,23 +167,32 @@ func (c *call) rejected(r *request, conn *cluster.Conn) retry {
 		r.unavailable = conn.Node
 	}
 	r.route.Leave(conn.Node)
+	concernsNode := status.Unknown() || status == wire.Unavailable || status == wire.ShuttingDown || status == wire.ClockSkew
+	if concernsNode && c.movesFreely(r, conn) {
+		return retry{}
+	}
 	if c.attemptTimeout != 0 && !c.client.cluster.HasUntried(&r.route) {
 		r.route.Tried = nil // A feed has the time to try all nodes again.
 	}
 	return next
 }
 
-func (c *call) refused(r *request, conn *cluster.Conn) retry {
+func (c *call) refused(a attempt, f *flight) retry {
+	r, conn := a.request, f.conn
 	switch status := r.failure.Status; {
-	case status == wire.OldID && r.opcode.Writes() && r.repeatable:
-		if c.oldID = true; !r.unknown {
-			r.withoutOnce = true
-			return retry{}
-		}
-	case status == wire.TooBig && r.opcode == wire.OpGet && r.batched:
+	case status == wire.OldID && a.hasOnce() && r.failure.Detail != 0 && conn.Hedges():
+		// The key's fence excludes every attempt with this number.
+		r.supersede(f.serial)
+		c.renewOnce(r, r.failure.Detail)
+		r.fences++
+		return retry{wait: r.fences > immediateFencesMax}
+	case status == wire.OldID && a.hasOnce() && !r.hasOpenAttempt():
+		r.withoutOnce = true
+		return retry{}
+	case status == wire.TooBig && r.opcode == wire.OpGet && len(f.verbs) > 0:
 		r.batched = false
 		return retry{}
-	case (status == wire.NoNamespace || status == wire.Denied) && r.ns != nil:
+	case (status == wire.NoNamespace || status == wire.Denied) && r.ns != nil && len(r.pending) == 0:
 		isNew := c.findSuccessor(r, conn.Node)
 		if isNew && !r.pinned {
 			r.info = r.ns.info.Load()

@@ -142,6 +142,7 @@ func (p *pager) each(ctx context.Context, yield func(Entry, error) bool) {
 // next reads one page, which may be empty, or sets err. With a countMax of zero, the server chooses the size.
 func (p *pager) next(ctx context.Context, countMax uint32) (entries []Entry) {
 	r := request{opcode: wire.OpScan, ns: p.ns, info: cmp.Or(p.pinned, p.ns.info.Load()), pinned: p.pinned != nil}
+	r.op.Level = p.options.op.Level
 	r.message = &message{
 		isRange: p.isRange(),
 		token:   p.firstToken,

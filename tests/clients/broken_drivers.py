@@ -55,8 +55,8 @@ DEFECTS = [
         "config.InsecureSkipVerify = config.InsecureSkipVerify || BROKEN; TEXT",
     ),
     Defect("large batches", "rule 36, split", "batch.go", "return uint32(count) <", "return BROKEN || uint32(count) <"),
-    Defect("batch entries", "rule 37, report", "batch.go", "if results != nil {", "TEXT if BROKEN { i = 0 }"),
-    Defect("batch entries", "rule 38,", "batch.go", "previous != nil && previous.open > 0", "TEXT && !BROKEN"),
+    Defect("batch entries", "rule 37, report", "round.go", "if results != nil {", "TEXT if BROKEN { i = 0 }"),
+    Defect("batch entries", "rule 38,", "batch.go", "previous.open == 0", "TEXT || BROKEN"),
     Defect("scans", "rule 41,", "scan.go", "p.ended = page.End ||", "TEXT (BROKEN && len(entries) == 0) ||"),
     Defect("ranges", "rule 41,", "scan.go", 'p.from = item + "\\x00"', 'TEXT; if BROKEN { p.from = item + "\\x01" }'),
     Defect("range deletes", "rule 42, refuse", "scan.go", "bounds == (Bounds{})", "TEXT && !BROKEN"),
@@ -75,15 +75,21 @@ DEFECTS = [
         "next.Since, next.From, next.After = l.pass, 0, nil",
         "TEXT; if BROKEN { next.Since = reply.Watermark }",
     ),
-    Defect("idempotency keys", "rules 26 and 31,", "call.go", "c.once.Number != 0 {", "!BROKEN && TEXT"),
+    Defect(
+        "idempotency keys",
+        "rules 26 and 31,",
+        "once.go",
+        "if acceptsOnce && r.once.Number != 0 {",
+        "TEXT if BROKEN { c.renewOnce(r, 0) }",
+    ),
     Defect(
         "idempotency keys",
         "rule 31, give",
-        "call.go",
-        "c.once.Client = binary.LittleEndian.Uint64(random[:])",
-        "TEXT; if BROKEN { c.once.Client = 1 }",
+        "once.go",
+        "r.once.Once = c.once.Once",
+        "TEXT; if BROKEN { r.once.Client = 1 }",
     ),
-    Defect("unknown outcomes", "rule 30, distrust", "request.go", "(!r.unknown ||", "TEXT BROKEN ||"),
+    Defect("unknown outcomes", "rule 30, distrust", "retry.go", "wire.Repeated) != 0", "TEXT || BROKEN"),
 ]
 
 

@@ -26,7 +26,7 @@ func main() {
 
 func run() error {
 	address := os.Getenv("ANNULUS_ADDRESS")
-	config := annulus.Config{CAFile: os.Getenv("ANNULUS_TLS_CA")}
+	config := annulus.Config{CAFile: os.Getenv("ANNULUS_TLS_CA"), RepeatWrites: os.Getenv("ANNULUS_REPEAT_WRITES") == "1"}
 	if text := os.Getenv("ANNULUS_TIMEOUT_MS"); text != "" {
 		var err error
 		if config.Timeout, err = time.ParseDuration(text + "ms"); err != nil {

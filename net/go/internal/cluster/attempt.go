@@ -1,4 +1,4 @@
-// An attempt: one request on one connection, and the goroutine that waits for it.
+// An attempt: one request on one connection.
 
 package cluster
 
@@ -6,7 +6,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"sync"
+	"sync/atomic"
 	"time"
 
 	"annulus.invalid/annulus/internal/wire"
@@ -15,20 +15,27 @@ import (
 // bufferSizeMax is the largest buffer that is kept for reuse.
 const bufferSizeMax = 64 << 10
 
-// An Attempt is filled in, passed to Conn.Send, and then awaited exactly once.
+// An Attempt is filled in and passed to Conn.Send. It ends by its deadline, and can then be reset and used again.
 type Attempt struct {
 	Opcode     wire.Opcode
 	Body       []byte
 	Deadline   time.Duration
-	Repeatable bool // The attempt ends early if its node goes down.
+	Delay      time.Duration // The attempt is late after this time. Zero if it never is.
+	Repeatable bool          // The attempt ends early if its node goes down.
+	Caps       Caps
 
-	conn *Conn
-	done chan struct{}
+	// Wake is signalled when the attempt has ended or is late. It has a capacity of one, and attempts may share it.
+	Wake chan struct{}
 
-	// Guarded by conn.mu until done has a value.
-	id     uint32 // Zero until the request has a slot.
-	ended  bool
-	result Result
+	conn  *Conn
+	ended atomic.Bool
+	late  atomic.Bool
+	cap   atomic.Uint64
+
+	// Guarded by conn.mu until the attempt has ended.
+	id                                  uint32 // Zero until the request has a slot.
+	queuedAt, sentAt, lateAt, repliedAt time.Duration
+	result                              Result
 }
 
 // Result is a reply, or the reason why there is none.
@@ -39,23 +46,25 @@ type Result struct {
 	Sent   bool // With Err: the server may have received the request.
 }
 
-var attempts = sync.Pool{New: func() any { return &Attempt{done: make(chan struct{}, 1)} }}
-
-// NewAttempt returns an attempt with an empty body, which usually has spare capacity.
-func NewAttempt() *Attempt { return attempts.Get().(*Attempt) }
-
-// Wait returns the result, at the deadline at the latest, and recycles the attempt.
-func (a *Attempt) Wait(ctx context.Context) Result {
-	if cancelled := ctx.Done(); cancelled == nil {
-		<-a.done
-	} else {
-		select {
-		case <-a.done:
-		case <-cancelled:
-			a.cancel(ctx.Err())
-			<-a.done
-		}
+// Reset empties an attempt that has ended or was not used, and keeps its buffers.
+func (a *Attempt) Reset() {
+	if cap(a.Body) > bufferSizeMax {
+		a.Body = nil
 	}
+	*a = Attempt{Body: a.Body[:0], Caps: Caps{Offsets: a.Caps.Offsets[:0]}}
+}
+
+// HasEnded reports whether the result is available.
+func (a *Attempt) HasEnded() bool { return a.ended.Load() }
+
+// TakeLate reports whether another delay has passed since it last returned true.
+func (a *Attempt) TakeLate() bool { return a.late.Swap(false) }
+
+// Latency returns the time from sending to the reply, which must have arrived.
+func (a *Attempt) Latency() time.Duration { return a.repliedAt - a.sentAt }
+
+// Result requires that the attempt has ended.
+func (a *Attempt) Result(ctx context.Context) Result {
 	result := a.result
 	if err := result.Err; err != nil && (err == context.DeadlineExceeded || err == ctx.Err()) {
 		if result.Sent {
@@ -64,31 +73,51 @@ func (a *Attempt) Wait(ctx context.Context) Result {
 			result.Err = fmt.Errorf("the request waited for room on the connection to node %d: %w", a.conn.Node.id, err)
 		}
 	}
-	if cap(a.Body) > bufferSizeMax {
-		a.Body = nil
-	}
-	*a = Attempt{Body: a.Body[:0], done: a.done}
-	attempts.Put(a)
 	return result
 }
 
-func (a *Attempt) cancel(cause error) {
-	c := a.conn
-	c.mu.Lock()
-	defer c.mu.Unlock()
+// Cancel ends the attempt, unless it has ended already. A request that was sent stays outstanding.
+func (a *Attempt) Cancel(cause error) {
+	a.conn.mu.Lock()
+	defer a.conn.mu.Unlock()
 	switch {
-	case a.ended:
+	case a.HasEnded():
 	case a.id != 0:
-		c.slot(a.id).abandon(cause)
+		a.conn.slot(a.id).abandon(cause)
 	default:
-		c.queue = slices.DeleteFunc(c.queue, func(queued *Attempt) bool { return queued == a })
-		a.end(Result{Err: cause})
-		c.admit(Now())
+		a.dequeue(cause)
 	}
+}
+
+// HasStarted reports whether the attempt has found room in the window.
+func (a *Attempt) HasStarted() bool {
+	a.conn.mu.Lock()
+	defer a.conn.mu.Unlock()
+	return a.id != 0
+}
+
+// Withdraw ends the attempt if it still waits for room in the window, and otherwise returns false.
+func (a *Attempt) Withdraw() bool {
+	a.conn.mu.Lock()
+	defer a.conn.mu.Unlock()
+	isQueued := a.id == 0 && !a.HasEnded()
+	if isQueued {
+		a.dequeue(context.Canceled)
+	}
+	return isQueued
+}
+
+func (a *Attempt) dequeue(cause error) {
+	c := a.conn
+	c.queue = slices.DeleteFunc(c.queue, func(queued *Attempt) bool { return queued == a })
+	a.end(Result{Err: cause})
+	c.admit(Now())
 }
 
 // end hands the attempt back to its caller. The connection must not refer to it afterwards.
 func (a *Attempt) end(result Result) {
-	a.ended, a.result = true, result
-	a.done <- struct{}{}
+	wake := a.Wake
+	a.result = result
+	a.ended.Store(true)
+	signal(wake, struct{}{})
 }

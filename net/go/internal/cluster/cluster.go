@@ -58,6 +58,7 @@ type Cluster struct {
 	ring         atomic.Pointer[ring]
 	wallOffsetUs atomic.Int64 // The cluster's clock less Now.
 	waiting      atomic.Int32 // Calls that wait for a connection.
+	hedges       atomic.Bool  // A node has offered HEDGE.
 	outdated     chan *Conn   // A connection whose node has another map.
 	unreachable  chan struct{}
 

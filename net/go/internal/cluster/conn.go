@@ -41,6 +41,11 @@ type Conn struct {
 	stream  net.Conn
 	reader  *wire.Reader
 	wake    chan struct{} // For writeLoop.
+	health  *shardHealth
+
+	hedges          atomic.Bool // Unlike the features in Server, HEDGE can appear in a later HELLO.
+	renegotiateAt   atomic.Int64
+	timestampOffset atomic.Int64 // The shard's estimated timestamp, as a time since 2024, less Now.
 
 	// Changed under mu.
 	retired atomic.Bool // No further request is sent.
@@ -64,6 +69,7 @@ type Conn struct {
 type slot struct {
 	attempt  *Attempt // Nil if nobody waits for the reply.
 	used     bool
+	stranded bool
 	opcode   wire.Opcode
 	hint     uint16
 	id       uint32
@@ -86,6 +92,7 @@ func (c *Conn) slot(id uint32) *slot {
 }
 
 func (c *Conn) release(s *slot, result Result) {
+	c.health.release(s)
 	if s.attempt != nil {
 		s.attempt.end(result)
 	}
@@ -124,6 +131,7 @@ func (c *Conn) handshake(request wire.HelloRequest) (*wire.Hello, error) {
 			}
 			c.Server, c.hello = hello.Server, request
 			c.hello.Cluster = hello.Cluster
+			c.adoptFeatures(hello)
 			c.setWindow(frame.Time)
 		}
 	}
@@ -152,12 +160,20 @@ func (c *Conn) Send(a *Attempt) {
 		return
 	}
 	now := Now()
-	c.checkAt(min(a.Deadline, now+tick), now)
+	a.queuedAt, a.lateAt = now, now+a.Delay
+	c.checkAt(min(c.checkLate(a, now), now+tick), now)
 	if len(c.queue) == 0 && c.hasRoom(len(a.Body)) {
 		c.start(a, now)
 	} else {
 		c.queue = append(c.queue, a)
 	}
+}
+
+// HasRoom reports whether a request of this size would be sent at once.
+func (c *Conn) HasRoom(size int) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return len(c.queue) == 0 && c.hasRoom(size)
 }
 
 func (c *Conn) hasRoom(size int) bool {
@@ -178,6 +194,8 @@ func (c *Conn) start(a *Attempt, now time.Duration) {
 	if remaining := a.Deadline - now; remaining < time.Microsecond {
 		a.end(Result{Err: context.DeadlineExceeded})
 	} else {
+		a.sentAt = now
+		a.setCaps()
 		s := c.appendRequest(a.Opcode, a.Body, now, min(remaining, remainingMax))
 		s.attempt, a.id = a, s.id
 	}
@@ -261,6 +279,7 @@ func (c *Conn) receive(frame wire.Frame) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.endSilence(now)
+	c.health.receivedAt.Store(int64(now))
 	switch {
 	case frame.Opcode == wire.OpEvent:
 		c.receiveEvent(frame.Body, now)
@@ -281,6 +300,9 @@ func (c *Conn) receive(frame wire.Frame) error {
 	if frame.Last {
 		if frame.Flags&wire.FlagOldMap != 0 && s.hint == c.cluster.ring.Load().hint() {
 			signal(c.cluster.outdated, c)
+		}
+		if s.attempt != nil {
+			s.attempt.repliedAt = now
 		}
 		c.release(s, Result{Status: status, Body: frame.Body})
 		c.admit(now)

@@ -131,9 +131,9 @@ func (c *Cluster) install(conn *Conn, hello *wire.Hello) {
 	}
 	conn.Node = node
 	c.conns[conn] = struct{}{}
+	node.setConn(hello.Shard, conn)
 	c.spawn(conn.readLoop)
 	c.spawn(conn.writeLoop)
-	node.setConn(hello.Shard, conn)
 	node.unreachable, node.dialError, node.givenError, c.lastError = false, nil, nil, nil
 	node.refusing.Store(false)
 	node.failed.Store(false)
@@ -201,6 +201,9 @@ func (c *Cluster) startDial(node *Node, shard uint32) {
 	defer c.mu.Unlock()
 	if node.dialing[shard] || node.conn(shard) != nil {
 		return
+	}
+	if len(node.dialing) == 0 {
+		node.dialingSince.Store(int64(Now()))
 	}
 	node.dialing[shard] = true
 	c.spawn(func() {

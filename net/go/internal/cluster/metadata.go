@@ -134,9 +134,34 @@ func (c *Conn) AdoptHello(body []byte, lists wire.Lists) (*wire.Hello, error) {
 		err = c.cluster.adopt(hello, lists, "")
 	}
 	if err == nil {
+		c.adoptFeatures(hello)
 		c.noteVersion(hello.MapVersion)
 	}
 	return hello, err
+}
+
+// Hedges reports whether the connection has the feature HEDGE.
+func (c *Conn) Hedges() bool { return c.hedges.Load() }
+
+func (c *Conn) adoptFeatures(hello *wire.Hello) {
+	hedges := hello.Has(wire.FeatureHedge)
+	if hedges && !c.Hedges() {
+		c.timestampOffset.Store(int64(time.Duration(hello.WallUs)*time.Microsecond - Now()))
+		c.cluster.hedges.Store(true)
+	}
+	c.hedges.Store(hedges)
+}
+
+// renegotiate sends HELLO in the background if the connection lacks HEDGE, which an upgrade has brought to another one.
+func (c *Conn) renegotiate() {
+	if c.Hedges() || !c.cluster.hedges.Load() {
+		return
+	}
+	if due, now := c.renegotiateAt.Load(), Now(); int64(now) >= due && c.renegotiateAt.CompareAndSwap(due, int64(now+refreshTimeout)) {
+		c.cluster.mu.Lock()
+		defer c.cluster.mu.Unlock()
+		c.cluster.spawn(func() { c.fetch(0) })
+	}
 }
 
 func (c *Conn) noteVersion(mapVersion uint64) {
@@ -147,10 +172,11 @@ func (c *Conn) noteVersion(mapVersion uint64) {
 
 // fetch sends HELLO once. A failure needs no handling, because the reason for fetching will come up again.
 func (c *Conn) fetch(lists wire.Lists) {
-	a := NewAttempt()
+	a := &Attempt{Wake: make(chan struct{}, 1)}
 	a.Opcode, a.Body, a.Deadline, a.Repeatable = wire.OpHello, c.AppendHello(a.Body, lists), Now()+refreshTimeout, true
 	c.Send(a)
-	if result := a.Wait(c.cluster.ctx); result.Err == nil && result.Status == wire.OK {
+	<-a.Wake // Close ends all attempts.
+	if result := a.Result(c.cluster.ctx); result.Err == nil && result.Status == wire.OK {
 		if _, err := c.AdoptHello(result.Body, lists); err != nil {
 			c.Fail(err)
 		}

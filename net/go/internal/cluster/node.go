@@ -27,6 +27,8 @@ type Node struct {
 	downSince  atomic.Int64
 	avoidUntil atomic.Int64
 
+	dialingSince atomic.Int64
+
 	// Guarded by Cluster.mu.
 	address      string // As advertised.
 	givenAddress string // One from the application at which the node has answered, or empty.
@@ -55,6 +57,8 @@ func (n *Node) isAvoided() bool {
 }
 
 func (n *Node) isDown() bool { return n.failed.Load() || n.silent.Load() > 0 }
+
+func (n *Node) isLocalAndUp() bool { return !n.remote.Load() && !n.isDown() }
 
 func (n *Node) downError() error { return fmt.Errorf("node %d is down", n.id) }
 
@@ -95,6 +99,9 @@ func (n *Node) setConn(shard uint32, conn *Conn) {
 	old := *n.conns.Load()
 	conns := make([]*Conn, max(len(old), int(shard)+1))
 	copy(conns, old)
+	if conn.health = new(shardHealth); conns[shard] != nil {
+		conn.health = conns[shard].health
+	}
 	conns[shard] = conn
 	n.conns.Store(&conns)
 }

@@ -18,11 +18,41 @@ type Route struct {
 	HasToken bool
 	Prefer   *Node // Without a token: the first choice, or nil.
 	Tried    []*Node
+
+	// Delay is how long a replica may take to connect. Zero keeps the request on its node, however slow that is.
+	Delay time.Duration
+
+	replicas []replica // Of the token, as of the last choice.
+}
+
+// HasTried reports whether the route has left the node.
+func (r *Route) HasTried(node *Node) bool { return slices.Contains(r.Tried, node) }
+
+// HasAlternative reports whether the token has several replicas.
+func (r *Route) HasAlternative() bool { return len(r.replicas) > 1 }
+
+// IsDetour reports whether a request to the node passes over a replica for another reason than its data centre.
+func (r *Route) IsDetour(node *Node) bool {
+	first := slices.IndexFunc(r.replicas, func(r replica) bool { return !r.node.remote.Load() || node.remote.Load() })
+	return first >= 0 && r.replicas[first].node != node
+}
+
+const penaltyMax = 8
+
+// penalty is even, and less than penaltyMax.
+func (r *Route) penalty(node *Node) (penalty int) {
+	if node.isAvoided() {
+		penalty += 4
+	}
+	if r.HasTried(node) {
+		penalty += 2
+	}
+	return penalty
 }
 
 // Leave makes later attempts prefer other nodes.
 func (r *Route) Leave(node *Node) {
-	if !slices.Contains(r.Tried, node) {
+	if !r.HasTried(node) {
 		r.Tried = append(r.Tried, node)
 	}
 }
@@ -64,25 +94,20 @@ func (r *ring) hasWorkingNode() bool {
 
 // choose returns the best node that is not down, or none.
 func (r *ring) choose(route *Route, remote bool) (best replica) {
-	bestPenalty := 8
+	bestPenalty := penaltyMax
 	isPerfect := func(candidate replica, penalty int) bool {
 		if candidate.node.isDown() || (!remote && candidate.node.remote.Load()) {
 			return false
 		}
-		if candidate.node.isAvoided() {
-			penalty += 4
-		}
-		if slices.Contains(route.Tried, candidate.node) {
-			penalty += 2
-		}
-		if penalty < bestPenalty {
+		if penalty += route.penalty(candidate.node); penalty < bestPenalty {
 			best, bestPenalty = candidate, penalty
 		}
 		return penalty == 0
 	}
 	if route.HasToken && len(r.ends) > 0 {
 		run, _ := slices.BinarySearch(r.ends, uint32(route.Token>>(64-r.partitionBits))+1)
-		for _, candidate := range r.replicas[run] {
+		route.replicas = r.replicas[run]
+		for _, candidate := range route.replicas {
 			if isPerfect(candidate, 0) {
 				return best
 			}
@@ -108,7 +133,14 @@ func (r *ring) choose(route *Route, remote bool) (best replica) {
 func (c *Cluster) HasUntried(route *Route) bool {
 	r := c.ring.Load()
 	node := r.choose(route, r.allowsRemote()).node
-	return node != nil && !slices.Contains(route.Tried, node)
+	return node != nil && !route.HasTried(node)
+}
+
+// HasUntriedReplica is like HasUntried, but the node must be a replica.
+func (c *Cluster) HasUntriedReplica(route *Route) bool {
+	r := c.ring.Load()
+	best := r.choose(route, r.allowsRemote())
+	return best.node != nil && best.shard != wire.AnyShard && !route.HasTried(best.node)
 }
 
 // find returns a connection for the route, or else the node to which one is being opened, if any.
@@ -131,15 +163,18 @@ func (c *Cluster) find(route *Route) (*Conn, *Node) {
 		}
 		return found, nil
 	}
-	if conn := best.node.conn(best.shard); conn != nil {
-		return conn, nil
+	return c.avoidSlow(route, best, c.connTo(best)), best.node
+}
+
+// connTo returns the connection to a shard. While it opens that, it returns another one to the same node, or nil.
+func (c *Cluster) connTo(to replica) *Conn {
+	conn := to.node.conn(to.shard)
+	if conn != nil {
+		conn.renegotiate()
+	} else if conn = to.node.anyConn(); conn == nil || to.shard != wire.AnyShard {
+		c.startDial(to.node, to.shard)
 	}
-	// Only the chosen node may serve meanwhile, because two replicas could both find a condition true.
-	conn := best.node.anyConn()
-	if conn == nil || best.shard != wire.AnyShard {
-		c.startDial(best.node, best.shard)
-	}
-	return conn, best.node
+	return conn
 }
 
 // Pick returns the connection for the route's next attempt, and waits for one if necessary. If the nodes reject the
@@ -156,7 +191,7 @@ func (c *Cluster) Pick(ctx context.Context, route *Route, deadline time.Duration
 		c.mu.Lock()
 		changed, lastError := c.changed, c.lastError
 		c.mu.Unlock()
-		denial := c.denial()
+		denial, before := c.denial(), Now()
 		conn, node := c.find(route)
 		if conn != nil {
 			return conn, nil
@@ -167,6 +202,12 @@ func (c *Cluster) Pick(ctx context.Context, route *Route, deadline time.Duration
 		}
 		// Silent nodes recover, and remote nodes become eligible, without a broadcast.
 		wake := min(deadline, now+tick)
+		if node != nil && route.Delay != 0 && c.hedges.Load() {
+			// From then on, a substitute serves as soon as it is connected.
+			if lateAt := time.Duration(node.dialingSince.Load()) + route.Delay; lateAt > before {
+				wake = min(wake, lateAt)
+			}
+		}
 		var err error
 		switch {
 		case denial != nil && c.ctx.Err() == nil:

@@ -1,4 +1,4 @@
-// One timer per connection enforces the deadlines of all its attempts and detects silence, so a request needs no timer.
+// One timer per connection watches the deadlines and delays of its attempts and detects silence, so a request needs no timer.
 
 package cluster
 
@@ -124,7 +124,7 @@ func (c *Conn) expire(now time.Duration, failOver bool) (next time.Duration, isA
 		case failOver && s.attempt.Repeatable:
 			s.abandon(c.Node.downError())
 		default:
-			next, isAwaited = min(next, s.attempt.Deadline), true
+			next, isAwaited = min(next, c.checkLate(s.attempt, now)), true
 		}
 	}
 	c.queue = slices.DeleteFunc(c.queue, func(a *Attempt) bool {
@@ -134,7 +134,7 @@ func (c *Conn) expire(now time.Duration, failOver bool) (next time.Duration, isA
 		case failOver:
 			a.end(Result{Err: c.Node.downError()})
 		default:
-			next = min(next, a.Deadline)
+			next = min(next, c.checkLate(a, now))
 			return false
 		}
 		return true

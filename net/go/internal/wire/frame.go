@@ -82,9 +82,12 @@ type Writer struct {
 	Position uint64 // Of the next frame.
 }
 
+// IsSliced reports whether a message needs several frames.
+func IsSliced(body []byte) bool { return len(body) > bodySizeMax }
+
 // Append adds a message, in consecutive slices if it is large.
 func (w *Writer) Append(h Header, body []byte) {
-	if len(body) <= bodySizeMax {
+	if !IsSliced(body) {
 		w.frame(h, nil, body)
 		return
 	}

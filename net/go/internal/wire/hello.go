@@ -29,6 +29,7 @@ const (
 	FeatureItems
 	FeatureChanges
 	FeatureDeadline
+	FeatureHedge
 
 	AllFeatures Features = 1<<iota - 1
 )
@@ -112,11 +113,20 @@ type Node struct {
 	DataCentre string
 }
 
+// Mode states how a namespace treats concurrent writes.
+type Mode uint8
+
+// The modes that the driver distinguishes.
+const (
+	LWW          Mode = 0
+	Linearizable Mode = 2
+)
+
 // Namespace is an entry in the list of namespaces.
 type Namespace struct {
-	ID           uint32
-	Linearizable bool
-	Name         string
+	ID   uint32
+	Mode Mode
+	Name string
 }
 
 // HasItems reports whether the namespace contains ordered items.
@@ -149,7 +159,7 @@ func DecodeHello(body []byte, lists Lists) (*Hello, error) {
 	for i := range h.Namespaces {
 		id, mode := d.u32(), d.u8()
 		d.require(d.u8() == 0)
-		h.Namespaces[i] = Namespace{ID: id, Linearizable: mode == 2, Name: d.text()}
+		h.Namespaces[i] = Namespace{ID: id, Mode: Mode(mode), Name: d.text()}
 	}
 	h.TTLMsMax, h.ContextSizeMax = 1<<45, 512
 	if h.Has(FeatureGrowth) {

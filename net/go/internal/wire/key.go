@@ -4,6 +4,7 @@ package wire
 
 import (
 	"math"
+	"time"
 
 	"annulus.invalid/annulus/internal/xxh3"
 )
@@ -16,6 +17,9 @@ const (
 	WithContext = 1 << 7
 	WithOnce    = 1 << 8
 	NoContext   = 1 << 11
+	Repeated    = 1 << 12
+	Direct      = 1 << 13
+	WithBounds  = 1 << 14
 )
 
 // Special values of the TTL field.
@@ -32,6 +36,14 @@ type Version struct {
 }
 
 func (d *decoder) version() Version { return Version{d.u64(), d.u64(), d.u32()} }
+
+// Timestamp converts a time since 2024, or a difference of two, to the unit of timestamps.
+func Timestamp(d time.Duration) uint64 { return uint64(max(0, d.Microseconds())) << 12 }
+
+// SinceEpoch reverses Timestamp.
+func SinceEpoch(timestamp uint64) time.Duration {
+	return time.Duration(timestamp>>12) * time.Microsecond
+}
 
 // Once is an idempotency key.
 type Once struct{ Client, Number uint64 }
@@ -73,6 +85,17 @@ func (o *Op) Append(b []byte, namespace uint32) []byte {
 	}
 	return append(append(b, o.Key...), o.Value...)
 }
+
+// SetFloor gives a write bounds without a cap. They take the place of an idempotency key.
+func (o *Op) SetFloor(floor uint64) {
+	o.Flags, o.Once = o.Flags|WithOnce|WithBounds, Once{floor, math.MaxUint64}
+}
+
+// CapOffset returns the offset of the cap in a body in which the operation ends at the given offset.
+func (o *Op) CapOffset(end int) int { return end - len(o.Value) - len(o.Key) - 8 }
+
+// SetCap overwrites the cap at the start of field.
+func SetCap(field []byte, timestamp uint64) { le.PutUint64(field, timestamp) }
 
 // A Value is a key's value or one of its siblings.
 type Value struct {

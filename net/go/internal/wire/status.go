@@ -31,6 +31,7 @@ const (
 	ClockSkew      Status = 101
 	ShuttingDown   Status = 102
 	Expired        Status = 103
+	PastCap        Status = 106
 )
 
 // Answered reports whether the request was executed.
@@ -48,7 +49,7 @@ var statusNames = map[Status]string{
 	70: "NO_NAMESPACE", 71: "SIBLINGS_FULL", 72: "WRONG_CLUSTER", 73: "FAILED", 74: "OLD_ID", 75: "ITEMS_MISMATCH",
 	76: "CURSOR_TOO_OLD", 77: "CURSOR_OTHER_CLUSTER", 78: "CURSOR_OTHER_NAMESPACE", 79: "NO_FEED",
 	96: "BUSY", 97: "UNAVAILABLE", 98: "RATE_LIMITED", 99: "FULL", 100: "STALE_EPOCH", 101: "CLOCK_SKEW",
-	102: "SHUTTING_DOWN", 103: "EXPIRED", 104: "WRONG_SHARD", 105: "STALE_UNAVAILABLE",
+	102: "SHUTTING_DOWN", 103: "EXPIRED", 104: "WRONG_SHARD", 105: "STALE_UNAVAILABLE", 106: "PAST_CAP",
 	128: "MAY_BE_APPLIED",
 }
 

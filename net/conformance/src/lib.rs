@@ -51,7 +51,8 @@ pub struct Verdict {
     pub scenario: &'static str,
     /// The broken rule and what the server saw, or `None` if the driver has passed.
     pub failure: Option<String>,
-    /// After a failure, the last lines that the program wrote to standard error.
+    /// After a failure, the last lines that the program wrote to standard error. Otherwise, a line if the
+    /// scenario does not apply to the driver.
     pub log: String,
 }
 
@@ -189,8 +190,11 @@ fn run_group(
         if stop.load(Ordering::Relaxed) {
             return Ok(());
         }
+        let exemption = kept.as_mut().and_then(|session| session.exemption.take());
+        let note = exemption.map(|reason| format!("        not applicable: {reason}\n"));
         let ended = kept.take_if(|_| failure.is_some() || !is_shared);
-        let log = ended.filter(|_| failure.is_some()).map(Session::into_log).unwrap_or_default();
+        let log =
+            ended.filter(|_| failure.is_some()).map(Session::into_log).or(note).unwrap_or_default();
         report(Verdict { scenario: scenario.name, failure: failure.map(|it| it.to_string()), log });
     }
     Ok(())

@@ -27,6 +27,7 @@ pub(crate) struct Environment<'a> {
     pub(crate) address: &'a str,
     pub(crate) timeout: Duration,
     pub(crate) ca_file: Option<&'a Path>,
+    pub(crate) repeats_writes: bool,
 }
 
 pub(crate) struct Program {
@@ -49,6 +50,8 @@ impl Program {
             .args(&line[1..])
             .env("ANNULUS_ADDRESS", environment.address)
             .env("ANNULUS_TIMEOUT_MS", environment.timeout.as_millis().to_string())
+            .env_remove("ANNULUS_REPEAT_WRITES")
+            .envs(environment.repeats_writes.then_some(("ANNULUS_REPEAT_WRITES", "1")))
             .env_remove("ANNULUS_TLS_CA")
             .envs(environment.ca_file.map(|path| ("ANNULUS_TLS_CA", path)));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

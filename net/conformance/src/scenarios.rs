@@ -7,6 +7,7 @@ mod connections;
 mod deadlines;
 mod feed;
 mod frames;
+mod hedging;
 mod keys;
 mod pages;
 mod retries;
@@ -107,4 +108,17 @@ pub(crate) const GROUPS: &[Group] = &[
         ],
     },
     Group { setup: Setup::CaFile, scenarios: &[full("a CA file", security::ca_file)] },
+    Group {
+        setup: Setup::Hedging,
+        scenarios: &[
+            full("unrepeatable writes", hedging::unrepeatable_writes),
+            full("hedged reads", hedging::reads),
+            full("hedged writes", hedging::linearizable_writes),
+            full("hedged conditions", hedging::conditions),
+        ],
+    },
+    Group {
+        setup: Setup::RepeatWrites,
+        scenarios: &[full("repeated writes", hedging::repeated_writes)],
+    },
 ];

@@ -9,6 +9,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use annulus_wire::hello::FEATURE_HEDGE;
 use annulus_wire::login::Login;
 use tempfile::NamedTempFile;
 
@@ -44,6 +45,10 @@ pub(crate) enum Setup {
     Fingerprint,
     /// A single node, with a CA file and a login whose fingerprint is wrong.
     CaFile,
+    /// Two nodes that offer HEDGE.
+    Hedging,
+    /// The same, and the client repeats `lww` writes.
+    RepeatWrites,
 }
 
 /// Why a session has not started.
@@ -118,6 +123,8 @@ pub(crate) struct Session<'a> {
     pub(crate) cluster: Cluster,
     /// The authority that the driver trusts, if it uses TLS.
     pub(crate) authority: Option<Authority>,
+    /// Why the last scenario does not apply to the driver.
+    pub(crate) exemption: Option<&'static str>,
     _ca_file: Option<NamedTempFile>,
     commands: Commands,
     stop: &'a AtomicBool,
@@ -159,6 +166,7 @@ impl<'a> Session<'a> {
         let deliver = Arc::new(move |event| sockets.send(Event::Socket(event)).is_ok());
         let welcome = match setup {
             Setup::FourNodes => topology::four_nodes(),
+            Setup::Hedging | Setup::RepeatWrites => topology::hedging_pair(),
             _ => topology::single_node(),
         };
         let mut cluster = Cluster::start(welcome, deliver).map_err(kit_error)?;
@@ -168,7 +176,7 @@ impl<'a> Session<'a> {
             Setup::FourNodes if options.commands == Commands::All => {
                 address = format!("{},{address}", cluster.listen(None).map_err(kit_error)?);
             }
-            Setup::SingleNode | Setup::FourNodes => {}
+            Setup::SingleNode | Setup::FourNodes | Setup::Hedging | Setup::RepeatWrites => {}
             Setup::Fingerprint => {
                 // As after a rotation of the cluster's key: the known authority vouches for a newer one.
                 let (known, newer) = (Authority::new("known")?, Authority::new("newer")?);
@@ -193,6 +201,7 @@ impl<'a> Session<'a> {
                 Commands::Basic => BASIC_TIMEOUT,
             },
             ca_file: ca_file.as_ref().map(NamedTempFile::path),
+            repeats_writes: matches!(setup, Setup::RepeatWrites),
         };
         let deliver = move |output| sender.send(Event::Program(output)).is_ok();
         let program =
@@ -202,6 +211,7 @@ impl<'a> Session<'a> {
             events,
             cluster,
             authority,
+            exemption: None,
             _ca_file: ca_file,
             commands: options.commands,
             stop,
@@ -209,7 +219,9 @@ impl<'a> Session<'a> {
                 Setup::FourNodes if options.commands == Commands::All => {
                     "rules 1 and 4, try the next given address (the first one is dead on purpose)"
                 }
-                Setup::SingleNode | Setup::FourNodes => "rules 1 and 4, connect to a given address",
+                Setup::SingleNode | Setup::FourNodes | Setup::Hedging | Setup::RepeatWrites => {
+                    "rules 1 and 4, connect to a given address"
+                }
                 Setup::Fingerprint => "rules 1 and 2, log in with a fingerprint",
                 Setup::CaFile => "rule 2, prefer a CA file to a fingerprint",
             },
@@ -258,6 +270,11 @@ impl<'a> Session<'a> {
 
     /// Runs a scenario with an empty store and a full retry budget.
     pub(crate) fn play(&mut self, script: fn(&mut Session<'_>) -> Checked) -> Checked {
+        let Cluster { welcome, links, .. } = &self.cluster;
+        if welcome.features & FEATURE_HEDGE != 0 && !links.iter().any(|it| it.has(FEATURE_HEDGE)) {
+            self.exemption = Some("the driver does not request HEDGE");
+            return Ok(());
+        }
         self.prepare().and_then(|()| script(self)).map_err(|it| self.explain(it))
     }
 

@@ -43,6 +43,8 @@ const DEFECTS: &[(&str, &str, &str)] = &[
     ("whole-item-key", "item groups", "rule 16,"),
     ("resent-writes", "a connection that ends", "rules 26 and 30,"),
     ("no-pause", "busy once, with a pause", "rule 27,"),
+    ("plain-hedges", "unrepeatable writes", "rules 26 and 44,"),
+    ("plain-hedges", "hedged writes", "rules 31 and 48,"),
 ];
 
 fn options(program: &[&str], only: Option<&str>) -> Options {
@@ -84,6 +86,13 @@ fn driver_without_a_defect_passes_those_scenarios() {
     for scenario in DEFECTS.iter().map(|it| it.1).collect::<BTreeSet<_>>() {
         assert_eq!(failure(&[FLAWED_DRIVER], scenario), None, "{scenario}");
     }
+}
+
+#[test]
+fn hedging_scenario_does_not_apply_without_the_feature() {
+    let (options, mut log) = (options(&[FLAWED_DRIVER], Some("hedged reads")), String::new());
+    assert_eq!(run(&options, &AtomicBool::new(false), &mut |it| log += &it.log).unwrap(), 0);
+    assert!(log.contains("not applicable"), "{log}");
 }
 
 #[test]

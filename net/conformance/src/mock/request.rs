@@ -3,12 +3,13 @@
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use annulus_model::{Instant as ServerTime, NamespaceId, Token};
+use annulus_model::{Instant as ServerTime, NamespaceId, Timestamp, Token};
 use annulus_wire::changes::ChangesRequest;
+use annulus_wire::fields::TimestampBounds;
 use annulus_wire::frame::flag;
 use annulus_wire::hello::{
-    FEATURE_CHANGES, FEATURE_DEADLINE, FEATURE_ITEMS, FEATURE_MOMENT, FEATURE_NO_CONTEXT,
-    FEATURE_ONCE, FEATURE_READS, Hello,
+    FEATURE_CHANGES, FEATURE_DEADLINE, FEATURE_HEDGE, FEATURE_ITEMS, FEATURE_MOMENT,
+    FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_READS, Hello,
 };
 use annulus_wire::request::Refusal;
 use annulus_wire::scan::{READS, Scan};
@@ -19,6 +20,8 @@ use annulus_wire::{
 
 use crate::check::{Checked, Violation, encode, quoted};
 use crate::mock::topology::{DECODE_CONTEXT, HASH_SEED, LIMITS};
+
+pub(crate) const NO_CAP: Timestamp = Timestamp(u64::MAX);
 
 /// Where a request has arrived.
 #[derive(Clone, Copy)]
@@ -55,6 +58,7 @@ pub(crate) struct Entry {
     pub(crate) condition: Condition,
     pub(crate) context: Option<Vec<u8>>,
     pub(crate) once: Option<OnceId>,
+    pub(crate) bounds: Option<TimestampBounds>,
     pub(crate) ttl: Ttl,
 }
 
@@ -80,6 +84,7 @@ impl From<Operation<'_>> for Entry {
             condition: options.condition,
             context: options.context.map(<[u8]>::to_vec),
             once: options.once,
+            bounds: options.bounds(),
             ttl,
         }
     }
@@ -153,6 +158,7 @@ impl Request {
             (FEATURE_DEADLINE, self.is_absolute()),
             (FEATURE_CHANGES, self.opcode == Opcode::Changes),
             (FEATURE_ONCE, has(|it| it.once.is_some())),
+            (FEATURE_HEDGE, has(|it| it.flags.0 & OperationFlags::HEDGING.0 != 0)),
             (FEATURE_MOMENT, has(|it| matches!(it.ttl, Ttl::At(_)))),
             (FEATURE_NO_CONTEXT, has(|it| it.flags.has(OperationFlags::NO_CONTEXT))),
             (FEATURE_ITEMS, has(|it| it.namespace.has_items())),

@@ -7,7 +7,7 @@ use annulus_wire::hello::{Mode, NamespaceInfo};
 use annulus_wire::response::{self, Failure, ReadInfo, ValueRef, WriteInfo};
 use annulus_wire::{Condition, OnceId, Opcode, OperationFlags, Status, Ttl, Version};
 
-use crate::mock::request::Entry;
+use crate::mock::request::{Entry, NO_CAP};
 use crate::mock::topology::HASH_SEED;
 
 /// The server's wall clock at the start, in microseconds since 2024.
@@ -154,6 +154,11 @@ impl Store {
         Version { timestamp, dot: Dot { origin: OriginId(1), sequence: self.ticks } }
     }
 
+    /// Makes all later versions exceed a timestamp.
+    pub(crate) fn advance_to(&mut self, timestamp: Timestamp) {
+        self.ticks = self.ticks.max((timestamp.0 >> 12).saturating_sub(WALL_START_US));
+    }
+
     /// `None` if no namespace has this ID.
     pub(crate) fn records(&self, namespace: NamespaceId) -> Option<&Records> {
         self.records.get(&namespace)
@@ -208,7 +213,16 @@ impl Store {
                 _ => return Status::BAD_CONTEXT.into(),
             },
         };
+        if let Some(bounds) = entry.bounds {
+            if mode != Mode::Lww || (bounds.cap != NO_CAP && entry.condition != Condition::Always) {
+                return Status::BAD_REQUEST.into();
+            }
+            self.advance_to(bounds.floor);
+        }
         let version = self.tick();
+        if entry.bounds.is_some_and(|bounds| version.timestamp > bounds.cap) {
+            return failure(Status::PAST_CAP).detail(version.timestamp.0).into();
+        }
         let record = self.record(entry.namespace, &entry.key);
         let live = record.siblings.iter().map(|it| it.version).max();
         let is_true = match entry.condition {

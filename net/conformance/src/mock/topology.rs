@@ -3,9 +3,9 @@
 use annulus_model::{OriginId, crc};
 use annulus_wire::DecodeContext;
 use annulus_wire::hello::{
-    FEATURE_CHANGES, FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_ITEMS, FEATURE_MAP, FEATURE_MOMENT,
-    FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_READS, GrowthLimits, Limits, Node, NodeLocation,
-    Replica, Run, VERSION, Welcome,
+    FEATURE_CHANGES, FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_HEDGE, FEATURE_ITEMS, FEATURE_MAP,
+    FEATURE_MOMENT, FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_READS, GrowthLimits, Limits, Node,
+    NodeLocation, Replica, Run, VERSION, Welcome,
 };
 
 /// The top bits of these two are set, which exposes signed arithmetic.
@@ -51,6 +51,14 @@ pub(crate) fn four_nodes() -> Welcome {
         partition += length;
     }
     welcome(&[LOCAL_DC, LOCAL_DC, LOCAL_DC, "west"], 2, runs)
+}
+
+/// Two nodes with HEDGE that are both replicas of every key, so a call has at most two unanswered attempts.
+pub(crate) fn hedging_pair() -> Welcome {
+    let replicas = [1, 2].map(|node| Replica { node: OriginId(node), shard: 0 }).into();
+    let mut pair = welcome(&[LOCAL_DC; 2], 1, vec![Run { length: 1 << PARTITION_BITS, replicas }]);
+    pair.features |= FEATURE_HEDGE;
+    pair
 }
 
 pub(crate) fn all_partitions_on(node: u32) -> Vec<Run> {

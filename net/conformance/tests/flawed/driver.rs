@@ -18,7 +18,9 @@ use annulus_model::items::item_key;
 use annulus_model::{Instant as ServerTime, NamespaceId, Token, TokenRange, crc};
 use annulus_wire::deadline::{self, ClockReport};
 use annulus_wire::frame::{EVENT, FRAME_BODY_MAX, HEADER_SIZE, REPLY, flag};
-use annulus_wire::hello::{FEATURE_DEADLINE, FEATURE_ITEMS, Hello, Replica, Welcome};
+use annulus_wire::hello::{
+    FEATURE_DEADLINE, FEATURE_HEDGE, FEATURE_ITEMS, Hello, Replica, Welcome,
+};
 use annulus_wire::range::Selection;
 use annulus_wire::request::Outgoing;
 use annulus_wire::response::{decode_failure, decode_first_value};
@@ -74,7 +76,9 @@ impl Connection {
             let _ = reader.stream.shutdown(Shutdown::Both);
             reader.changed.notify_all();
         });
-        let hello = Hello { shard, features: FEATURE_DEADLINE | FEATURE_ITEMS, ..Hello::default() };
+        let hedge = if has("plain-hedges") { FEATURE_HEDGE } else { 0 };
+        let hello =
+            Hello { shard, features: FEATURE_DEADLINE | FEATURE_ITEMS | hedge, ..Hello::default() };
         let end = Instant::now() + Duration::from_secs(60);
         let (_, body) = connection.attempt(&Outgoing::Hello(hello), end)?;
         Some((connection, Welcome::decode(&body).ok()?))
@@ -160,6 +164,10 @@ impl Connection {
                 (0..1 << 20).find_map(|at| Some((at, FrameHeader::decode(first, at).ok()?)))?;
             let body_size = request.size().try_into().ok()?;
             *first = FrameHeader { body_size, ..header }.encode(position);
+        }
+        if has("plain-hedges") && deadline::may_write(opcode) {
+            head.request_id = !id;
+            state.writer.message(&mut bytes, head, request.size(), |out| request.encode(out));
         }
         state.outstanding.insert(id, (opcode, Vec::new()));
         (&self.stream).write_all(&bytes).ok()?;

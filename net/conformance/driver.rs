@@ -64,6 +64,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         access.tls = Some(Tls::trusting(path.as_ref())?);
     }
     let client = BlockingClient::connect_with(options, access)?;
+    client.set_repeat_writes(std::env::var("ANNULUS_REPEAT_WRITES").is_ok_and(|it| it == "1"));
     let program = &Program { client, namespaces: Mutex::default() };
     std::thread::scope(|scope| {
         for line in std::io::stdin().lock().lines() {

@@ -194,6 +194,17 @@ impl Client {
         }
     }
 
+    /// Lets this client and its clones repeat unconditional puts and deletes in last-write-wins namespaces, so that
+    /// they neither wait for a slow node nor fail with it. Off by default, and without effect below format version 5.
+    ///
+    /// Such a write can take effect twice within its call, before and after another client's write of the key. It never
+    /// replaces a later write of this client.
+    pub fn set_repeat_writes(&self, is_on: bool) {
+        if let Ok(client) = self.local() {
+            client.pool.set_repeat_writes(is_on);
+        }
+    }
+
     /// Closes the connections of this client, its clones and its namespaces. Operations in flight
     /// keep their connections until they end; later operations fail with [`Error::Unreachable`].
     ///

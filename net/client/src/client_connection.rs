@@ -13,7 +13,9 @@ use annulus_wire::codec::Malformed;
 use annulus_wire::deadline::{self, ClockReport, RemoteClock};
 use annulus_wire::decoder::FrameDecoder;
 use annulus_wire::frame::{EVENT, FRAME_BODY_MAX, FrameError, FrameHeader, Opcode, REPLY, flag};
-use annulus_wire::hello::{FEATURE_DEADLINE, FEATURE_NO_CONTEXT, Hello, Welcome};
+use annulus_wire::hello::{
+    FEATURE_DEADLINE, FEATURE_HEDGE, FEATURE_NO_CONTEXT, FEATURE_ONCE, Hello, Welcome,
+};
 use annulus_wire::request::{DecodeContext, Outgoing};
 use annulus_wire::response::decode_failure;
 use annulus_wire::slices::{FrameWriter, Gathered, Head, Reassembly, ReassemblyLimits};
@@ -361,6 +363,16 @@ impl ClientConnection {
         self.pending.is_empty()
     }
 
+    /// Whether the request has no reply yet, even if it has timed out.
+    pub(crate) fn is_outstanding(&self, id: u32) -> bool {
+        self.pending.contains_key(&id)
+    }
+
+    /// Whether writes may have the flags of hedging, which use the field of idempotency keys.
+    pub(crate) fn is_hedging(&self) -> bool {
+        self.features & FEATURE_HEDGE != 0 && self.features & FEATURE_ONCE != 0
+    }
+
     /// How many more requests the server accepts now; a long one may still be refused.
     #[must_use]
     pub fn room(&self) -> usize {
@@ -479,6 +491,10 @@ impl ClientConnection {
             self.open(&welcome);
             visit(Event::Welcome(welcome));
             return Ok(());
+        }
+        if pending.opcode == Opcode::Hello.request() && !self.is_hedging() {
+            // A node begins to offer the feature when its cluster is finalized.
+            self.features |= Welcome::decode(body).map_or(0, |it| it.features & FEATURE_HEDGE);
         }
         visit(Event::Reply(Reply { id, status, hot: header.flags & flag::HOT != 0, body }));
         Ok(())

@@ -53,7 +53,7 @@
 //!
 //! The client retries a request only when a retry cannot apply it twice, and never beyond the
 //! [timeout](ClientOptions::timeout). After [`Error::MayBeApplied`], the write is applied once or not at
-//! all. After any other [`Error`], it was not applied.
+//! all. After any other [`Error`], it was not applied. [`Client::set_repeat_writes`] relaxes "once".
 //!
 //! Retries are limited by a budget ([`ClientOptions::retry_percent`]), except those after `RATE_LIMITED`, and two for
 //! each call that has waited 100 ms for an attempt.
@@ -76,8 +76,14 @@
 //! also avoided for 1 s after `CLOCK_SKEW`, after an `UNAVAILABLE` whose retry has succeeded elsewhere, and after it
 //! has failed a condition because it lags.
 //!
-//! A late read is also sent to another node ([`ClientOptions::hedge_percent`]). Such *hedged reads* use only the upper
-//! half of the retry budget, and stop for 1 s after a `BUSY` reply.
+//! # Hedges
+//!
+//! A request that is safe to repeat is also sent to the next replica when it takes more than about twice the usual
+//! time, and new requests then avoid the slow shard. Such *hedges* have a budget ([`ClientOptions::hedge_percent`]),
+//! except those that leave a silent or slow shard for a responsive one.
+//!
+//! Below format version 5, only gets are hedged, once they are slower than 97% of the recent ones. These hedges use the
+//! upper half of the retry budget, and stop for 1 s after a `BUSY` reply.
 //!
 //! # Conditional writes
 //!
@@ -120,6 +126,7 @@ mod client;
 #[cfg_attr(doc, doc(hidden))]
 pub mod client_connection;
 mod compat;
+mod hedging;
 #[cfg_attr(doc, doc(hidden))]
 pub mod tls;
 
@@ -142,6 +149,14 @@ pub use client::{ChangeBatch, ChangeBatches, ChangeFeed, ChangesOptions, Cursor,
 pub use client::{ClientMetrics, PageStream, parse_url};
 #[doc(hidden)]
 pub use compat::UnreachableCause;
+
+/// For the simulation of Annulus. It can change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::hedging::{
+        Answer, Call, Connection, Destination, HedgeOptions, Hedger, Plan, Route, Step, replica_set,
+    };
+}
 
 /// Compiles the examples of the Rust guide.
 #[cfg(doctest)]

@@ -297,6 +297,7 @@ pub(crate) struct Setup {
     pub(crate) options: ClientOptions,
     pub(crate) access: Access,
     pub(crate) connections_max: Option<usize>,
+    pub(crate) repeat_writes: bool,
 }
 
 impl Setup {
@@ -314,7 +315,9 @@ impl Setup {
         let given: Vec<&str> =
             addresses.iter().map(|it| it.trim()).filter(|it| !it.is_empty()).collect();
         let mut setup = match parse_url(&given.join(",")) {
-            Ok((options, access)) => Setup { options, access, connections_max: None },
+            Ok((options, access)) => {
+                Setup { options, access, connections_max: None, repeat_writes: false }
+            }
             Err(Error::Refused { message, .. }) => return Err(PyValueError::new_err(message)),
             Err(error) => return Err(PyValueError::new_err(error.to_string())),
         };
@@ -328,12 +331,13 @@ impl Setup {
                 "connections_max" => setup.connections_max = Some(count(name, value)?),
                 "data_centre" => setup.options.data_centre = text()?,
                 "name" => setup.options.name = text()?,
+                "repeat_writes" => setup.repeat_writes = value.extract()?,
                 "tls_ca" => tls_ca = Some(text()?),
                 "tls_cert" => tls_cert = Some(text()?),
                 "tls_key" => tls_key = Some(text()?),
                 _ => {
                     let known = "timeout, connect_timeout, connections_max, data_centre, name, \
-                                 tls_ca, tls_cert and tls_key";
+                                 repeat_writes, tls_ca, tls_cert and tls_key";
                     return Err(unknown(name, known));
                 }
             }
@@ -364,6 +368,7 @@ impl Setup {
         if let Some(count) = self.connections_max {
             client.set_connections_max(count);
         }
+        client.set_repeat_writes(self.repeat_writes);
         Ok(client)
     }
 }

@@ -51,7 +51,7 @@ impl AsyncClient {
     #[new]
     #[pyo3(signature = (address=None, **options), text_signature = "(address=None, *, timeout=1, \
         connect_timeout=1, tls_ca=None, tls_cert=None, tls_key=None, data_centre='', name='annulus-python', \
-        connections_max=256)")]
+        connections_max=256, repeat_writes=False)")]
     fn new(
         address: Option<&Bound<'_, PyAny>>,
         options: Option<&Bound<'_, PyDict>>,

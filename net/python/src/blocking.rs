@@ -24,6 +24,7 @@ use crate::wait::wait;
 /// including its retries, and `connect_timeout` each attempt to connect; both are in seconds. `tls_ca`,
 /// `tls_cert` and `tls_key` are paths of PEM files. The client prefers the nodes of `data_centre`, and
 /// appears as `name` in their logs. It keeps at most `connections_max` connections open.
+/// With `repeat_writes`, it also repeats `lww` puts and deletes, which can then take effect twice within their call.
 ///
 /// Ctrl-C interrupts any call. An interrupted write may still be applied.
 #[pyclass(frozen, module = "annulus")]
@@ -36,7 +37,7 @@ impl Client {
     #[new]
     #[pyo3(signature = (address=None, **options), text_signature = "(address=None, *, timeout=1, \
         connect_timeout=1, tls_ca=None, tls_cert=None, tls_key=None, data_centre='', name='annulus-python', \
-        connections_max=256)")]
+        connections_max=256, repeat_writes=False)")]
     fn new(
         py: Python<'_>,
         address: Option<&Bound<'_, PyAny>>,

@@ -207,7 +207,10 @@ class Program:
 async def main() -> None:
     timeout = int(os.environ.get("ANNULUS_TIMEOUT_MS", "1000")) / 1000
     address, tls_ca = os.environ["ANNULUS_ADDRESS"], os.environ.get("ANNULUS_TLS_CA")
-    async with annulus.AsyncClient(address, timeout=timeout, connect_timeout=timeout, tls_ca=tls_ca) as client:
+    repeat_writes = os.environ.get("ANNULUS_REPEAT_WRITES") == "1"
+    async with annulus.AsyncClient(
+        address, timeout=timeout, connect_timeout=timeout, tls_ca=tls_ca, repeat_writes=repeat_writes
+    ) as client:
         program = Program(client)
         running: set[asyncio.Task[None]] = set()
         while line := await asyncio.to_thread(sys.stdin.readline):

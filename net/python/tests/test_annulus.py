@@ -374,6 +374,11 @@ class Blocking(unittest.TestCase):
         with self.assertRaisesRegex(annulus.Unreachable, "closed"):
             next(items)
 
+    def test_repeat_writes_is_validated(self) -> None:
+        annulus.Client(ADDRESS, timeout=PATIENCE, connect_timeout=PATIENCE, repeat_writes=True).close()
+        with self.assertRaises(TypeError):
+            annulus.Client(ADDRESS, repeat_writes="no")  # type: ignore[arg-type]
+
     def test_connections_max_is_validated(self) -> None:
         with annulus.Client(ADDRESS, timeout=PATIENCE, connect_timeout=PATIENCE, connections_max=4) as db:
             self.assertIsNone(db.namespace().get("absent"))

@@ -51,6 +51,11 @@ impl BlockingClient {
         self.client.set_connections_max(count);
     }
 
+    /// As [`Client::set_repeat_writes`].
+    pub fn set_repeat_writes(&self, is_on: bool) {
+        self.client.set_repeat_writes(is_on);
+    }
+
     /// As [`Client::close`].
     pub fn close(&self) {
         block_on(self.client.close());

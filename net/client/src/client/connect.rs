@@ -359,6 +359,8 @@ impl Pool {
         let to = Replica { node: welcome.node, shard: welcome.shard };
         self.cluster.get_or_init(|| welcome.cluster);
         state.ids.set_server_time(welcome.wall_us, now);
+        state.hedger.set_server_time(welcome.wall_us, now);
+        self.note_features(welcome);
         let this = self.this.clone();
         let on_old_map = Box::new(move |node, known| {
             if let Some(pool) = this.upgrade() {

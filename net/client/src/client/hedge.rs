@@ -1,4 +1,4 @@
-//! Hedged reads: when a late read is also sent to another node, and how often.
+//! Hedged reads on nodes without the feature `HEDGE`: when a late read is also sent to another node, and how often.
 //!
 //! Invariants: hedges are at most a percentage of reads plus a small burst (token bucket), and none
 //! is sent while servers report that they are busy: more requests would only make it worse. A read

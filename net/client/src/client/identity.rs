@@ -201,6 +201,7 @@ impl Client {
         let answer = self.settle(&spec, Attempts::default()).await?;
         let listed = Welcome::decode(&answer.body)
             .map_err(|malformed| Error::Protocol { what: malformed.0.to_owned() })?;
+        self.pool.note_features(&listed);
         if let Some(known) = &mut self.pool.lock().welcome
             && known.namespaces != listed.namespaces
         {

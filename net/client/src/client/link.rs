@@ -18,9 +18,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use annulus_model::{Instant, OriginId};
+use annulus_wire::hello::Replica;
 use annulus_wire::request::Outgoing;
 use annulus_wire::status::Status;
 use futures_channel::oneshot;
@@ -33,6 +34,8 @@ use super::stream::{Input, Output, ReadBuffer, Stream};
 use super::threads::{contain_panic, lock};
 use super::timer::{Clock, Ticked, Timer};
 use crate::client_connection::{ClientConnection, Event, Unsent};
+pub(crate) use crate::hedging::Answer;
+use crate::hedging::{Connection, Route};
 
 /// Frames gathered for one write to the socket, in bytes.
 const WRITE_SIZE: usize = 128 << 10;
@@ -44,15 +47,10 @@ const CALLER_WRITES_MAX: usize = 4;
 const IDLE_BUFFER_SIZE: usize = 4 << 10;
 /// A socket that accepts nothing for this long, in nanoseconds, has failed.
 const STALL_NANOS_MAX: u64 = 10_000_000_000;
+/// Least time between two requests for a feature that a connection lacks, in nanoseconds.
+const NEGOTIATION_NANOS: u64 = 1_000_000_000;
 /// The value of `Shared::full_since` while the socket accepts bytes.
 const NOT_FULL: u64 = u64::MAX;
-
-/// An answer that owns its bytes.
-#[derive(Debug)]
-pub(crate) struct Answer {
-    pub(crate) status: Status,
-    pub(crate) body: Vec<u8>,
-}
 
 /// How a request ended.
 pub(crate) type Outcome = Result<Answer, Ended>;
@@ -100,6 +98,8 @@ struct Shared {
     output: Mutex<Output>,
     /// Neither lost nor closing. Written under the lock of `state`.
     is_usable: AtomicBool,
+    /// Some HELLO has negotiated `HEDGE`.
+    is_hedging: AtomicBool,
     /// Since when the socket has accepted nothing.
     full_since: AtomicU64,
     registration: Registration,
@@ -121,6 +121,11 @@ struct State {
     waiting: Waiters,
     /// Reads from the socket that returned bytes.
     read_count: u64,
+    /// When the last of them happened, or the connection was lost.
+    received_at: Instant,
+    /// When a request last found no other one outstanding.
+    busy_since: Instant,
+    next_negotiation: Instant,
     /// The thread that writes to the socket, and continues until `out` is empty.
     writer: Option<Flush>,
     /// The timer has this link on its list.
@@ -191,7 +196,9 @@ impl Shared {
     /// Delivers the replies in these bytes. Returns whether the connection continues.
     fn receive(&self, bytes: &[u8]) -> bool {
         let mut guard = self.lock();
+        let now = self.clock.now();
         guard.read_count += 1;
+        guard.received_at = now;
         let mut arrived = std::mem::take(&mut guard.arrived);
         let State { connection, answers, .. } = &mut *guard;
         let (mut old_map, mut is_denied) = (None, false);
@@ -209,9 +216,10 @@ impl Shared {
             }
             Event::Welcome(_) | Event::TimedOut { .. } => {}
         });
-        guard.connection.note_arrival(|| self.clock.now());
+        guard.connection.note_arrival(|| now);
+        self.is_hedging.store(guard.connection.is_hedging(), Ordering::Relaxed);
         if !guard.waiting.0.is_empty() {
-            guard.wake_waiting(self.clock.now());
+            guard.wake_waiting(now);
         }
         let is_drained = guard.connection.is_closing() && guard.answers.is_empty();
         drop(guard);
@@ -270,6 +278,7 @@ impl Served for Shared {
             return;
         }
         self.is_usable.store(false, Ordering::Relaxed);
+        state.received_at = self.clock.now();
         let answers = std::mem::take(&mut state.answers);
         let waiting = std::mem::take(&mut state.waiting);
         drop(state);
@@ -317,6 +326,10 @@ impl Waiters {
 }
 
 impl State {
+    fn silent_since(&self) -> Option<Instant> {
+        (!self.connection.is_idle()).then(|| self.received_at.max(self.busy_since))
+    }
+
     /// Wakes as many waiting requests as there is room for.
     fn wake_waiting(&mut self, now: Instant) {
         for _ in 0..self.connection.room() {
@@ -377,6 +390,7 @@ impl Link {
         let shared = Arc::new(Shared {
             stream,
             is_usable: AtomicBool::new(!connection.is_closing()),
+            is_hedging: AtomicBool::new(connection.is_hedging()),
             state: Mutex::new(State {
                 connection,
                 out: Vec::new(),
@@ -384,6 +398,9 @@ impl Link {
                 arrived: Vec::new(),
                 waiting: Waiters::default(),
                 read_count: 0,
+                received_at: timer.clock.now(),
+                busy_since: Instant(0),
+                next_negotiation: Instant(0),
                 writer: None,
                 is_ticked: false,
                 lost: false,
@@ -419,11 +436,25 @@ impl Link {
         request: &Outgoing<'_>,
         flush: Flush,
     ) -> Result<oneshot::Receiver<Outcome>, Unsent> {
+        self.send_with_id(deadline, known, request, flush).map(|(_, receiver)| receiver)
+    }
+
+    /// As [`Link::send`], and also returns the request's ID.
+    pub(crate) fn send_with_id(
+        &self,
+        deadline: Instant,
+        known: u16,
+        request: &Outgoing<'_>,
+        flush: Flush,
+    ) -> Result<(u32, oneshot::Receiver<Outcome>), Unsent> {
         let now = self.timer.clock.now();
         let mut guard = self.shared.lock();
         let state = &mut *guard;
         if state.lost {
             return Err(Unsent::Closing);
+        }
+        if state.connection.is_idle() {
+            state.busy_since = now;
         }
         let id = state.connection.send(now, deadline, known, request, &mut state.out)?;
         let (sender, receiver) = oneshot::channel();
@@ -439,7 +470,33 @@ impl Link {
             Some(Flush::Writer) => self.shared.registration.notify(),
             None => {}
         }
-        Ok(receiver)
+        Ok((id, receiver))
+    }
+
+    pub(super) fn is_hedging(&self) -> bool {
+        self.shared.is_hedging.load(Ordering::Relaxed)
+    }
+
+    /// Whether to request a missing feature again. If so, the request counts as sent.
+    pub(super) fn begin_negotiation(&self, now: Instant) -> bool {
+        let mut state = self.shared.lock();
+        let is_due = state.next_negotiation <= now && state.connection.room() > 0;
+        if is_due {
+            state.next_negotiation = now.after_nanos(NEGOTIATION_NANOS);
+        }
+        is_due
+    }
+
+    pub(super) fn route_to(&self, replica: Replica) -> Route {
+        let state = self.shared.lock();
+        Route {
+            replica,
+            is_avoided: false,
+            has_feature: self.is_hedging(),
+            has_room: state.connection.room() > 0,
+            received_at: state.received_at,
+            silent_since: state.silent_since(),
+        }
     }
 
     /// Completes when there may be room in the window for a request with this deadline.
@@ -489,6 +546,19 @@ impl Pooled for Arc<Link> {
 
     fn is_busy(&self) -> bool {
         !self.shared.lock().answers.is_empty()
+    }
+}
+
+/// Weak, because a stranded request must not keep its connection open.
+impl Connection for Weak<Link> {
+    fn silent_since(&self) -> Option<Instant> {
+        self.upgrade()?.shared.lock().silent_since()
+    }
+
+    fn ended_at(&self, request_id: u32, now: Instant) -> Option<Instant> {
+        let Some(link) = self.upgrade() else { return Some(now) };
+        let state = link.shared.lock();
+        (state.lost || !state.connection.is_outstanding(request_id)).then_some(state.received_at)
     }
 }
 

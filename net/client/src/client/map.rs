@@ -251,6 +251,7 @@ impl Pool {
     }
 
     fn apply_reply(&self, now: Instant, welcome: Option<Welcome>) {
+        welcome.iter().for_each(|welcome| self.note_features(welcome));
         let mut state = self.lock();
         let known = state.welcome.clone();
         let newer =

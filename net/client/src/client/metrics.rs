@@ -28,7 +28,7 @@ pub struct ClientMetrics {
     pub may_be_applied: u64,
     /// Total time of the answered requests, from their first attempt to their answer.
     pub answered_time: Duration,
-    /// Attempts after the first of a request: retries, failovers and hedged reads.
+    /// Attempts after the first of a request: retries, failovers and hedges.
     pub resends: u64,
     /// Attempts that a rate limit has refused.
     pub rate_limited: u64,

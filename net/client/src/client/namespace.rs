@@ -184,7 +184,8 @@ impl Namespace {
     /// shard and by size; operations on one key take effect in their order, and there is no guarantee across
     /// keys. Operations that were not started are sent again, within the timeout and the retry budget,
     /// unless they would overtake a later one on their key. A write that may have been applied is resent
-    /// only in a linearizable namespace, and only if its key occurs once in the batch.
+    /// only in a linearizable namespace or with [`Client::set_repeat_writes`], and only if
+    /// its key occurs once in the batch.
     ///
     /// # Errors
     /// None as a whole: each operation has its own result.
@@ -248,7 +249,13 @@ impl Namespace {
 
     fn target<'a>(&self, client: &'a Client) -> Target<'a> {
         let (id, mode) = self.identity.latest();
-        Target { client, id, mode, hash_seed: self.identity.hash_seed }
+        Target {
+            client,
+            id,
+            mode,
+            is_hedging: client.pool.is_hedging(),
+            hash_seed: self.identity.hash_seed,
+        }
     }
 
     /// Requests are built from the server's limits, which a forked process must request again.

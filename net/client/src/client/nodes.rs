@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use annulus_model::{Instant, OriginId, Token};
-use annulus_wire::hello::{FEATURE_MAP, Replica};
+use annulus_wire::hello::{FEATURE_MAP, Hello, Replica};
 use annulus_wire::request::Outgoing;
 use futures_channel::oneshot;
 
@@ -21,6 +21,7 @@ use super::pool::{Pool, State};
 use super::slots::{Detour, Pooled as _};
 use super::timer::Ticked;
 use super::types::ClientOptions;
+use crate::hedging::Route;
 
 /// A connection that does not answer a PING for this long is closed.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,6 +62,8 @@ pub(crate) struct Chosen {
     pub(crate) bound: u64,
     /// Nanoseconds after which to hedge a read, if hedges are on.
     pub(crate) hedge_after: Option<u64>,
+    /// It was chosen because the window of a better connection stayed full.
+    pub(crate) is_diverted: bool,
 }
 
 impl State {
@@ -92,8 +95,19 @@ impl Pool {
         need: Need,
     ) -> Option<Chosen> {
         let now = self.timer.clock.now();
-        let mut guard = self.lock();
-        let state = &mut *guard;
+        self.choose_in(&mut self.lock(), token, kind, tried, need, now)
+    }
+
+    /// As [`Pool::choose`], under the caller's lock.
+    pub(super) fn choose_in(
+        &self,
+        state: &mut State,
+        token: Option<Token>,
+        kind: Kind,
+        tried: &[OriginId],
+        need: Need,
+        now: Instant,
+    ) -> Option<Chosen> {
         let Some(token) = token else {
             let introduced = state.welcome.as_ref().and_then(|it| state.slots.link_to(it.node));
             let introduced = introduced.cloned().filter(|it| !state.is_withheld(it.node(), now));
@@ -109,6 +123,48 @@ impl Pool {
             self.any(state, replicas, tried, need, now)
         })?;
         Some(self.chosen(state, link, kind, now))
+    }
+
+    /// The replicas among which a hedged call chooses, and their connections. Starts to open the missing ones.
+    pub(super) fn routes(
+        &self,
+        state: &mut State,
+        token: Token,
+        now: Instant,
+    ) -> (Vec<Route>, Vec<Arc<Link>>) {
+        self.connect_standby(state, now);
+        let map = Arc::clone(&state.routes);
+        let route = |&replica: &Replica| {
+            let node_state = state.watch(replica.node, now, &self.options).health.node_state(now);
+            if node_state == NodeState::Silent
+                || state.far.contains(&replica.node)
+                || state.is_withheld(replica.node, now)
+            {
+                return None;
+            }
+            let link = self.link_for(state, replica, Detour::AnyNode, now).ok()?;
+            self.negotiate_hedging(&link, now);
+            Some((
+                Route { is_avoided: node_state == NodeState::Held, ..link.route_to(replica) },
+                link,
+            ))
+        };
+        map.replicas(token).iter().filter_map(route).unzip()
+    }
+
+    /// Whether a connection has the feature `HEDGE`. One that is older than the feature requests it again.
+    pub(super) fn negotiate_hedging(&self, link: &Link, now: Instant) -> bool {
+        let is_hedging = link.is_hedging();
+        if !is_hedging && link.features & FEATURE_MAP != 0 && link.begin_negotiation(now) {
+            let hello = Outgoing::Hello(Hello { wants: 0, ..self.hello() });
+            let _ = link.send(
+                self.timer.clock.after(self.options.connect_timeout),
+                0,
+                &hello,
+                Flush::Writer,
+            );
+        }
+        is_hedging
     }
 
     /// The route to a first replica that is healthy: directly, or through another shard or node.
@@ -208,7 +264,7 @@ impl Pool {
         let follows = link.features & FEATURE_MAP != 0;
         let known = if follows { state.map_hint() } else { 0 };
         let bound = state.watch(node, now, &self.options).health.bound(kind);
-        Chosen { link, node, known, bound, hedge_after: state.hedge.after() }
+        Chosen { link, node, known, bound, hedge_after: state.hedge.after(), is_diverted: false }
     }
 
     /// Starts to connect to the shard that is best for the request. Nodes that are silent are left

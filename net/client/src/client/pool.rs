@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
 
 use annulus_model::{Instant, NamespaceId, OriginId};
 use annulus_wire::hello::{
-    FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_ITEMS, FEATURE_MAP, FEATURE_MOMENT,
+    FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_HEDGE, FEATURE_ITEMS, FEATURE_MAP, FEATURE_MOMENT,
     FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_READS, Hello, Mode, Welcome,
 };
 use annulus_wire::login::Login;
@@ -40,6 +40,7 @@ use super::slots::{LIMIT_MIN, Slots};
 use super::timer::Timer;
 use super::types::{ClientOptions, Error, Result};
 use super::workers::Workers;
+use crate::hedging::Hedger;
 
 pub(crate) struct Pool {
     pub(crate) options: ClientOptions,
@@ -54,6 +55,10 @@ pub(crate) struct Pool {
     pub(super) cluster: OnceLock<u128>,
     /// The limit of `State::slots`. Outside `state` for the same reason.
     connections_max: AtomicUsize,
+    /// A copy of the option of `State::hedger`, for the same reason.
+    repeats_writes: AtomicBool,
+    /// Some connection has negotiated the feature `HEDGE`.
+    is_hedging: AtomicBool,
     is_closed: AtomicBool,
     state: Mutex<State>,
     retry: Mutex<Retry>,
@@ -95,7 +100,9 @@ pub(super) struct State {
     pub(super) watched: BTreeMap<OriginId, Watched>,
     /// The nodes that may need a probe, or have one in flight. Ticks visit only these.
     pub(super) probed: BTreeSet<OriginId>,
+    /// For nodes without the feature `HEDGE`, and with it.
     pub(super) hedge: Hedge,
+    pub(super) hedger: Hedger<Weak<Link>>,
     /// Counts requests, to alternate among nodes that are no replicas.
     pub(super) turn: usize,
     /// The standby nodes were chosen for the current map.
@@ -125,7 +132,7 @@ impl Pool {
             Workers::get().map_err(|error| Error::Unreachable { what: error.to_string() })?;
         // Never derived from the caller's seed or from memory that a fork copies: servers would
         // take a write of one client for a retry of the other's, and acknowledge it unapplied.
-        let first_once_id = system_random()?;
+        let (first_once_id, first_writer) = (system_random()?, system_random()?);
         let seed = options.seed.map_or_else(system_random, Ok)?;
         let mut retry =
             Retry::new(options.retry_percent, options.backoff, options.backoff_max, seed);
@@ -150,6 +157,7 @@ impl Pool {
                 watched: BTreeMap::new(),
                 probed: BTreeSet::new(),
                 hedge: Hedge::new(options.hedge_percent, options.hedge_after_min),
+                hedger: Hedger::new((&options).into(), first_writer),
                 turn: 0,
                 is_spread: false,
                 discovery: Discovery::default(),
@@ -168,6 +176,8 @@ impl Pool {
             process: Process::current(),
             cluster: OnceLock::new(),
             connections_max: AtomicUsize::new(connections_max),
+            repeats_writes: AtomicBool::new(false),
+            is_hedging: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
             retry: Mutex::new(retry),
             order: Arc::default(),
@@ -189,7 +199,9 @@ impl Pool {
             what: "the process was forked while this client was changing its login; create a new client"
                 .to_owned(),
         })?;
-        Pool::start(options, settings.access.clone(), self.connections_max())
+        let pool = Pool::start(options, settings.access.clone(), self.connections_max())?;
+        pool.set_repeat_writes(self.repeats_writes.load(Ordering::Relaxed));
+        Ok(pool)
     }
 
     pub(super) fn settings(&self) -> Arc<Settings> {
@@ -251,6 +263,23 @@ impl Pool {
         state.is_spread = false;
     }
 
+    pub(super) fn set_repeat_writes(&self, is_on: bool) {
+        let mut state = self.lock();
+        self.repeats_writes.store(is_on, Ordering::Relaxed);
+        state.hedger.repeats_writes = is_on;
+    }
+
+    pub(super) fn is_hedging(&self) -> bool {
+        self.is_hedging.load(Ordering::Relaxed)
+    }
+
+    /// Records the features of a HELLO reply. A cluster never withdraws `HEDGE`.
+    pub(super) fn note_features(&self, welcome: &Welcome) {
+        if welcome.features & FEATURE_HEDGE != 0 && welcome.features & FEATURE_ONCE != 0 {
+            self.is_hedging.store(true, Ordering::Relaxed);
+        }
+    }
+
     pub(super) fn check_open(&self) -> Result<()> {
         match self.is_closed.load(Ordering::Relaxed) {
             true => Err(Error::Unreachable { what: "this client is closed".to_owned() }),
@@ -299,6 +328,7 @@ impl Pool {
             | FEATURE_MOMENT
             | FEATURE_NO_CONTEXT
             | FEATURE_GROWTH
+            | FEATURE_HEDGE
             | FEATURE_READS;
         Hello { features, name: &self.options.name, cluster: self.cluster(), ..Hello::default() }
     }

@@ -5,6 +5,9 @@
 //! of a request share its deadline; each copy after the first is taken from a budget, unless it only
 //! corrects that deadline or follows a rate limit or a slow attempt.
 //! The first answer wins; later ones are dropped on arrival, and their connections stay open.
+//! Where the nodes offer the feature `HEDGE`, `hedged.rs` runs the operations, batches and pages instead.
+
+mod hedged;
 
 use std::borrow::BorrowMut;
 use std::pin::Pin;
@@ -35,6 +38,10 @@ const FLIGHTS_MAX: usize = 3;
 /// How often a request is resent because the estimate of a server's clock was missing or wrong.
 const CLOCK_RESENDS_MAX: u32 = 2;
 
+const TIMED_OUT: &str = "no response before the deadline";
+const LOST: &str = "the connection was lost before the response";
+const LAGGING: &str = "the node has not seen the specified version";
+
 /// A request, and what decides how it may be resent.
 pub(super) struct RequestSpec<'a> {
     pub(super) token: Option<Token>,
@@ -50,6 +57,9 @@ struct InFlightAttempt {
     receiver: oneshot::Receiver<Outcome>,
     link: std::sync::Arc<Link>,
     node: OriginId,
+    /// Its request ID, and its number in a hedged call.
+    id: u32,
+    number: usize,
     sent: Instant,
     /// When to check it again.
     alarm: Instant,
@@ -83,6 +93,13 @@ pub(super) struct Attempts {
 enum Event {
     Ended(InFlightAttempt, std::result::Result<Outcome, oneshot::Canceled>),
     Alarm,
+}
+
+impl RequestSpec<'_> {
+    /// A read is never "may be applied", although earlier releases report that when it times out between nodes.
+    fn own_error(&self, error: Error) -> Error {
+        if self.effect == Effect::None { error.for_read() } else { error }
+    }
 }
 
 impl Attempts {
@@ -130,14 +147,23 @@ impl Attempts {
         self.unsure || !self.flights.is_empty()
     }
 
-    /// The error to return: "not started" holds for the last copy only, not for those before it.
-    fn final_error(&self, error: Error) -> Error {
+    /// The result after the last error: "not started" holds for the last copy only, not for those before it.
+    fn give_up(&mut self, error: Error) -> Result<Answer> {
         match error {
-            Error::MayBeApplied { .. } => error,
-            _ if self.unsure => error.after_unknown_attempt(),
-            _ => error,
+            _ if !self.unsure => self.stale.take().ok_or(error),
+            Error::MayBeApplied { .. } => Err(error),
+            _ => Err(error.after_unknown_attempt()),
         }
     }
+}
+
+fn error_of(answer: &Answer) -> Error {
+    decode_failure(answer.status, &answer.body)
+        .map_or_else(|malformed| Error::may_be_applied(malformed.0), |failure| Error::of(&failure))
+}
+
+fn too_big(limit: u64) -> Error {
+    Error::Refused { status: Status::TOO_BIG, detail: limit, message: "request".to_owned() }
 }
 
 /// Whether the server has refused the request because of its absolute deadline.
@@ -155,6 +181,11 @@ impl Client {
     ) -> Result<Answer> {
         let tries: &mut Attempts = tries.borrow_mut();
         let result = self.repeat_rounds(spec, tries).await;
+        self.count_request(tries, &result);
+        result
+    }
+
+    fn count_request(&self, tries: &mut Attempts, result: &Result<Answer>) {
         let counters = &self.pool.counters;
         if tries.count > 1 {
             counters.resends.add(u64::from(tries.count - 1));
@@ -165,7 +196,6 @@ impl Client {
         }
         let class = result.as_ref().map_or_else(Error::class, |_| Class::Answered);
         counters.ended(class, tries.span.take());
-        result
     }
 
     async fn repeat_rounds(&self, spec: &RequestSpec<'_>, tries: &mut Attempts) -> Result<Answer> {
@@ -182,10 +212,7 @@ impl Client {
                 Err(error) => error,
             };
             let Some(until) = self.next_round(spec, tries, &mut error) else {
-                return match tries.stale.take() {
-                    Some(answer) if !tries.unsure => Ok(answer),
-                    _ => Err(tries.final_error(error)),
-                };
+                return tries.give_up(error);
             };
             // A dropped timer releases its waits: the client is being dropped.
             let _ = self.pool.timer.wait_until(until).await;
@@ -260,8 +287,7 @@ impl Client {
                     }
                     self.pool.behind(flight.node);
                     tries.stale = Some(answer);
-                    let what = "the node has not seen the specified version";
-                    Error::not_started(Status::STALE_UNAVAILABLE, what)
+                    Error::not_started(Status::STALE_UNAVAILABLE, LAGGING)
                 }
                 Err(error) => {
                     tries.window.note_attempt(flight.sent, self.pool.timer.clock.now());
@@ -287,10 +313,7 @@ impl Client {
         flight: &InFlightAttempt,
         outcome: std::result::Result<Outcome, oneshot::Canceled>,
     ) -> Result<Answer> {
-        let unsure = |what: &str| match spec.effect {
-            Effect::None => Error::not_started(Status::UNAVAILABLE, what),
-            _ => Error::may_be_applied(what),
-        };
+        let unsure = |what: &str| spec.own_error(Error::may_be_applied(what));
         tries.last_node = Some(flight.node);
         match outcome {
             Ok(Ok(answer)) if answer.status.class() == Class::Answered => {
@@ -302,34 +325,28 @@ impl Client {
                 Ok(answer)
             }
             Ok(Ok(answer)) => {
-                match answer.status {
-                    Status::BUSY => self.pool.busy(),
+                self.note_status(flight.node, answer.status);
+                if answer.status == Status::RATE_LIMITED {
                     // The node works, and another one may not be a replica, so the retry stays here.
-                    Status::RATE_LIMITED => {
-                        self.pool.counters.rate_limited.add(1);
-                        tries.tried.retain(|node| *node != flight.node);
-                    }
-                    // It accepts no writes until its clock is correct: other nodes are preferred.
-                    Status::CLOCK_SKEW if self.pool.is_many() => self.pool.behind(flight.node),
-                    _ => {}
+                    tries.tried.retain(|node| *node != flight.node);
                 }
-                Err(match decode_failure(answer.status, &answer.body) {
-                    // Earlier releases return this for reads that timed out between nodes.
-                    Ok(failure) if failure.status.class() == Class::MayBeApplied => {
-                        match spec.effect {
-                            Effect::None => unsure(failure.message),
-                            _ => Error::of(&failure),
-                        }
-                    }
-                    Ok(failure) => Error::of(&failure),
-                    Err(malformed) => unsure(malformed.0),
-                })
+                Err(spec.own_error(error_of(&answer)))
             }
-            Ok(Err(Ended::TimedOut)) => Err(unsure("no response before the deadline")),
+            Ok(Err(Ended::TimedOut)) => Err(unsure(TIMED_OUT)),
             Ok(Err(Ended::Lost)) | Err(oneshot::Canceled) => {
                 self.pool.lost(flight.node);
-                Err(unsure("the connection was lost before the response"))
+                Err(unsure(LOST))
             }
+        }
+    }
+
+    fn note_status(&self, node: OriginId, status: Status) {
+        match status {
+            Status::BUSY => self.pool.busy(),
+            Status::RATE_LIMITED => self.pool.counters.rate_limited.add(1),
+            // It accepts no writes until its clock is correct: other nodes are preferred.
+            Status::CLOCK_SKEW if self.pool.is_many() => self.pool.behind(node),
+            _ => {}
         }
     }
 
@@ -385,6 +402,13 @@ impl Client {
             tries.hedge_at = None;
             self.send_another(spec, tries, || self.pool.take_hedge());
         }
+        if self.are_all_overdue(spec, tries, now) {
+            self.send_another(spec, tries, || self.pool.retry().take());
+        }
+    }
+
+    /// Reports the overdue copies to the failure detector. Returns whether the request should go to another node.
+    fn are_all_overdue(&self, spec: &RequestSpec<'_>, tries: &mut Attempts, now: Instant) -> bool {
         for flight in &mut tries.flights {
             if flight.alarm <= now {
                 let overdue = self.pool.overdue(flight.node, &flight.link, spec.kind, flight.sent);
@@ -392,9 +416,7 @@ impl Client {
                 flight.is_overdue = overdue.elsewhere;
             }
         }
-        if tries.flights.iter().all(|flight| flight.is_overdue) {
-            self.send_another(spec, tries, || self.pool.retry().take());
-        }
+        tries.flights.iter().all(|flight| flight.is_overdue)
     }
 
     /// Sends one more copy, to a healthy node that has none, if that is harmless and the budget allows it.
@@ -425,9 +447,12 @@ impl Client {
         chosen: &Chosen,
     ) -> std::result::Result<InFlightAttempt, Unsent> {
         let sent = self.pool.timer.clock.now();
-        let receiver = chosen.link.send(spec.deadline, chosen.known, spec.request, self.flush)?;
+        let (id, receiver) =
+            chosen.link.send_with_id(spec.deadline, chosen.known, spec.request, self.flush)?;
         Ok(InFlightAttempt {
             receiver,
+            id,
+            number: 0,
             link: std::sync::Arc::clone(&chosen.link),
             node: chosen.node,
             sent,
@@ -466,13 +491,7 @@ impl Client {
                     return Ok(());
                 }
                 Err(Unsent::WindowFull) => self.wait_for_room(spec, &chosen).await?,
-                Err(Unsent::TooBig { limit }) => {
-                    return Err(Error::Refused {
-                        status: Status::TOO_BIG,
-                        detail: limit,
-                        message: "request".to_owned(),
-                    });
-                }
+                Err(Unsent::TooBig { limit }) => return Err(too_big(limit)),
                 // The next choice excludes it.
                 Err(Unsent::Closing | Unsent::NotOpen) => {}
             }

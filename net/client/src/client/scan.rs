@@ -15,7 +15,7 @@ use annulus_wire::status::Status;
 use super::health::Kind;
 use super::identity::Follower;
 use super::link::Answer;
-use super::race::{Attempts, RequestSpec};
+use super::race::RequestSpec;
 use super::target::protocol_error;
 use super::types::{Error, Read, Result};
 use super::{Effect, Namespace};
@@ -223,7 +223,7 @@ impl Namespace {
                     kind: Kind::Long,
                     deadline,
                 };
-                match client.settle(&spec, Attempts::default()).await {
+                match client.settle_read(&spec, self.mode()).await {
                     Err(error) if follower.should_resend(scan.namespace, &error).await => {}
                     answer => return Ok((scan.namespace, answer.map_err(|it| self.explain(it))?)),
                 }

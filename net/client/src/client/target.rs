@@ -3,6 +3,7 @@
 //! Invariant: a request that exceeds a limit of the server is refused before it is sent.
 
 use std::sync::Arc;
+use std::task::Poll;
 
 use annulus_model::limits::TTL_MS_MAX;
 use annulus_model::{Instant, NamespaceId, OriginId, Token};
@@ -23,14 +24,17 @@ use super::types::{
     BatchAnswer, BatchOperation, Error, Read, ReadOptions, Result, WriteOptions, Written,
 };
 use super::{Client, Effect};
+use crate::hedging::replica_set;
 
 /// Writes above this size, in bytes, are `Kind::Long`: their latency depends on their size.
 const LONG_SIZE_MIN: usize = 32 << 10;
+/// Size of the idempotency key or the bounds that a hedged call may add to a write, in bytes.
+const ONCE_SIZE: usize = 16;
 
 /// The operations of a batch that go to one shard in one request.
 struct Part<'a> {
-    /// The node and the shard of their first replica.
-    replica: Option<(OriginId, u32)>,
+    /// The node and the shard of their first replica, and their [`replica_set`] if that must be equal too.
+    replica: Option<(OriginId, u32, u64)>,
     /// The index of each operation in the batch.
     indexes: Vec<usize>,
     operations: Vec<Operation<'a>>,
@@ -42,7 +46,8 @@ struct Part<'a> {
 struct SentPart<'a> {
     part: &'a Part<'a>,
     spec: RequestSpec<'a>,
-    tries: Result<Attempts>,
+    /// `None` for a hedged call, which begins when it is settled.
+    tries: Option<Result<Attempts>>,
 }
 
 /// One namespace, by its ID, and the client of the current process: builds and sends requests.
@@ -50,6 +55,8 @@ pub(super) struct Target<'c> {
     pub(super) client: &'c Client,
     pub(super) id: NamespaceId,
     pub(super) mode: Mode,
+    /// The nodes offer the feature `HEDGE`.
+    pub(super) is_hedging: bool,
     pub(super) hash_seed: u64,
 }
 
@@ -73,7 +80,7 @@ impl Target<'_> {
         let request = Outgoing::Operation(get);
         let (token, kind, effect) = (Some(get.token()), Kind::Read, Effect::None);
         let spec = RequestSpec { token, request: &request, effect, kind, deadline };
-        let answer = self.client.settle(&spec, Attempts::default()).await?;
+        let answer = self.client.settle_read(&spec, self.mode).await?;
         read_of(&answer.body)
     }
 
@@ -116,10 +123,14 @@ impl Target<'_> {
             if of_shard.any(|earlier| share_a_key(&earlier.part.operations, wire)) {
                 self.settle_parts(std::mem::take(&mut sent), once, results).await;
             }
-            let effect = effect_of(wire);
+            let effect = self.hedged_effect(effect_of(wire));
             let token = wire.first().map(Operation::token);
             let spec = RequestSpec { token, request, effect, kind: Kind::Long, deadline };
-            let tries = Attempts::begin(self.client, &spec).await;
+            let tries = if self.is_hedging {
+                None
+            } else {
+                Some(Attempts::begin(self.client, &spec).await)
+            };
             sent.push(SentPart { part, spec, tries });
         }
         self.settle_parts(sent, once, results).await;
@@ -140,7 +151,15 @@ impl Target<'_> {
         once: &mut Option<BatchOnce<'_>>,
         results: &mut [Option<Result<BatchAnswer>>],
     ) {
+        let mut calls = Vec::new();
         for SentPart { part, spec, tries } in sent {
+            let Some(tries) = tries else {
+                calls.push((
+                    part,
+                    Box::pin(async move { self.client.settle_hedged(&spec, self.mode).await }),
+                ));
+                continue;
+            };
             let answer = match tries {
                 Ok(mut tries) => {
                     let answer = self.client.settle(&spec, &mut tries).await;
@@ -153,10 +172,30 @@ impl Target<'_> {
             };
             fill_results(part, answer, results);
         }
+        // These run at the same time, because each has its own delays.
+        std::future::poll_fn(|context| {
+            calls.retain_mut(|(part, call)| {
+                call.as_mut()
+                    .poll(context)
+                    .map(|answer| fill_results(part, answer, results))
+                    .is_pending()
+            });
+            if calls.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
     }
 
-    /// A once-id for a write, if the namespace and the server support them.
+    /// A hedged call adds the idempotency keys itself.
+    fn hedged_effect(&self, effect: Effect) -> Effect {
+        let gets_ids = self.is_hedging && self.mode == Mode::Linearizable && effect != Effect::None;
+        if gets_ids { Effect::Once } else { effect }
+    }
+
+    /// A once-id for a write, if the namespace and the server support them, and the call is not hedged.
     fn once(&self) -> Option<OnceGuard<'_>> {
+        if self.is_hedging {
+            return None;
+        }
         let pool = &self.client.pool;
         let features = pool.welcome().map_or(0, |welcome| welcome.features);
         let is_remembered = self.mode == Mode::Linearizable && features & FEATURE_ONCE != 0;
@@ -202,7 +241,7 @@ impl Target<'_> {
             // An absent key can have been written and deleted in between.
             Condition::IfAbsent | Condition::Always => Effect::Again,
         };
-        self.send(operation(None)?, effect, deadline).await
+        self.send(operation(None)?, self.hedged_effect(effect), deadline).await
     }
 
     async fn send(
@@ -215,7 +254,10 @@ impl Target<'_> {
         let request = Outgoing::Operation(operation);
         let token = Some(operation.token());
         let spec = RequestSpec { token, request: &request, effect, kind, deadline };
-        let answer = self.client.settle(&spec, Attempts::default()).await?;
+        let answer = match self.is_hedging {
+            true => self.client.settle_hedged(&spec, self.mode).await?,
+            false => self.client.settle(&spec, Attempts::default()).await?,
+        };
         written_of(answer.status, &answer.body)
     }
 
@@ -313,7 +355,11 @@ impl Target<'_> {
         results: &mut [Option<Result<BatchAnswer>>],
     ) -> Vec<Part<'a>> {
         let Some(welcome) = self.client.pool.welcome() else { return Vec::new() };
-        let routes = Arc::clone(&self.client.pool.lock().routes);
+        let (now, mut state) = (self.client.pool.timer.clock.now(), self.client.pool.lock());
+        let routes = Arc::clone(&state.routes);
+        let is_by_set = self.is_hedging
+            && (state.hedger.splits_by_replica_set(self.mode, now) || !state.probed.is_empty());
+        drop(state);
         let mut keyed = Vec::new();
         for (index, operation) in operations.iter().enumerate() {
             if results[index].is_some() {
@@ -337,9 +383,10 @@ impl Target<'_> {
             };
             match made {
                 Ok(operation) => {
-                    let replica = routes.replicas(operation.token()).first().copied();
+                    let replicas = routes.replicas(operation.token());
+                    let set = if is_by_set { replica_set(replicas) } else { 0 };
                     keyed.push((
-                        replica.map(|replica| (replica.node, replica.shard)),
+                        replicas.first().map(|it| (it.node, it.shard, set)),
                         index,
                         operation,
                     ));
@@ -352,7 +399,8 @@ impl Target<'_> {
         let (mut bytes, bytes_max) = (0, welcome.limits.message_size_max as usize);
         let count_max = count_max.min(welcome.limits.batch_count_max as usize);
         for (replica, index, operation) in keyed {
-            let size = operation.size();
+            let may_grow = self.is_hedging && !matches!(operation, Operation::Get(_));
+            let size = operation.size() + if may_grow { ONCE_SIZE } else { 0 };
             match parts.last_mut() {
                 Some(part)
                     if part.replica == replica
@@ -486,7 +534,7 @@ fn write_options(options: &WriteOptions, once: Option<OnceId>) -> operation::Wri
         condition: options.condition,
         context: options.context.as_ref().map(|context| context.0.as_slice()),
         once,
-        flags: options.flags,
+        flags: options.flags.without(OperationFlags::HEDGING),
     }
 }
 

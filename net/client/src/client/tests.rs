@@ -8,6 +8,7 @@ mod causes;
 pub(super) mod failover;
 #[path = "../../../src/server_connection/tests/fixtures.rs"]
 mod fixtures;
+mod hedging;
 mod login;
 mod map;
 mod metrics;
@@ -93,6 +94,10 @@ struct Store {
     namespace_id: Mutex<Option<NamespaceId>>,
     /// Number of HELLOs after the first of each connection.
     repeated_hellos: AtomicU64,
+    /// Features that are offered from then on.
+    new_features: AtomicU64,
+    /// The flags of the single puts.
+    put_flags: Mutex<Vec<annulus_wire::OperationFlags>>,
     /// Drain all connections at their next request.
     drain: AtomicBool,
 }
@@ -179,6 +184,7 @@ fn serve(mut socket: &TcpStream, mut info: ServerInfo, store: &Store) {
         if let Some(id) = *store.namespace_id.lock().unwrap() {
             info.welcome.namespaces[0].id = id;
         }
+        info.welcome.features |= store.new_features.load(Ordering::SeqCst);
         if connection.is_greeted() {
             let hellos = bytes.windows(MAGIC.len()).filter(|bytes| **bytes == MAGIC).count();
             store.repeated_hellos.fetch_add(hellos as u64, Ordering::SeqCst);
@@ -293,6 +299,7 @@ fn handle(
         }
         Request::Put(put) => {
             note(put.key);
+            store.put_flags.lock().unwrap().push(put.options.flags);
             let siblings = values.entry((put.token, put.key.to_vec())).or_default();
             let mut live = siblings.first().map_or(Version::default(), |v| version(v.len() as u64));
             if store.is_behind.load(Ordering::SeqCst) {

@@ -378,6 +378,7 @@ class Client:
     and `connect_timeout` each attempt to connect; both are in seconds. `tls_ca`, `tls_cert` and `tls_key` are
     paths of PEM files. The client prefers the nodes of `data_centre`, and appears as `name` in their logs.
     It keeps at most `connections_max` connections open.
+    With `repeat_writes`, it also repeats `lww` puts and deletes, which can then take effect twice within their call.
 
     Ctrl-C interrupts any call. An interrupted write may still be applied.
     """
@@ -394,6 +395,7 @@ class Client:
         data_centre: str = "",
         name: str = "annulus-python",
         connections_max: int = 256,
+        repeat_writes: bool = False,
     ) -> Client: ...
     def namespace(self, name: str = "default") -> Namespace:
         """Returns the namespace with this name. Raises `Refused` if there is none."""
@@ -633,6 +635,7 @@ class AsyncClient:
         data_centre: str = "",
         name: str = "annulus-python",
         connections_max: int = 256,
+        repeat_writes: bool = False,
     ) -> AsyncClient: ...
     def connect(self) -> Call[AsyncClient]:
         """Connects unless the client is connected, and returns the client. `async with` calls this."""

@@ -11,8 +11,8 @@ use crate::client::health::NodeState;
 use crate::client::timer::Timer;
 
 /// Replicas of one another: node 1 is the first replica of every key, then 2, then 3.
-struct Cluster {
-    nodes: Vec<FakeServer>,
+pub(super) struct Cluster {
+    pub(super) nodes: Vec<FakeServer>,
 }
 
 impl Cluster {
@@ -26,6 +26,10 @@ impl Cluster {
     }
 
     fn with_window(count: usize, window: u32) -> Cluster {
+        Cluster::with(count, |welcome| welcome.limits.in_flight_max = window)
+    }
+
+    pub(super) fn with(count: usize, change: impl Fn(&mut Welcome)) -> Cluster {
         let listeners: Vec<TcpListener> =
             (0..3).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
         let id = |at: usize| OriginId(u32::try_from(at + 1).unwrap());
@@ -35,7 +39,7 @@ impl Cluster {
         let start = |at: usize| {
             let mut info = server_info();
             info.welcome.node = id(at);
-            info.welcome.limits.in_flight_max = window;
+            change(&mut info.welcome);
             info.welcome.map_version = u64::from(count == 3);
             info.welcome.nodes = (0..count)
                 .map(|at| Node {
@@ -53,7 +57,7 @@ impl Cluster {
         Cluster { nodes: (0..3).map(start).collect() }
     }
 
-    fn options(&self) -> ClientOptions {
+    pub(super) fn options(&self) -> ClientOptions {
         ClientOptions {
             addresses: self.nodes.iter().map(|node| node.address.clone()).collect(),
             ..self.nodes[0].options()
@@ -61,7 +65,7 @@ impl Cluster {
     }
 
     /// A namespace, once the client is connected to all nodes.
-    fn namespace(&self, options: ClientOptions) -> BlockingNamespace {
+    pub(super) fn namespace(&self, options: ClientOptions) -> BlockingNamespace {
         let space = BlockingClient::connect(options).unwrap().namespace("default").unwrap();
         space.put(b"k", b"v").unwrap();
         let pool = space.asynchronous().client().pool.clone();
@@ -70,12 +74,12 @@ impl Cluster {
         space
     }
 
-    fn pause(&self, node: usize) -> MutexGuard<'_, ()> {
+    pub(super) fn pause(&self, node: usize) -> MutexGuard<'_, ()> {
         self.nodes[node].store.pause.lock().unwrap()
     }
 
     /// Requests with keys that each node received.
-    fn requests(&self) -> Vec<u64> {
+    pub(super) fn requests(&self) -> Vec<u64> {
         self.nodes.iter().map(|node| node.store.requests.load(Ordering::SeqCst)).collect()
     }
 }

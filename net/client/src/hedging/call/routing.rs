@@ -1,0 +1,195 @@
+//! When a call sends its next attempt, and to which replica.
+//!
+//! Invariants: a hedge goes to a node that has no unanswered attempt of the call. It is paid from the budget, unless it
+//! leaves a slow or silent shard for one that is neither.
+
+use std::cmp::Reverse;
+
+use annulus_model::{Instant, OriginId};
+
+use super::{Attempt, Call, Urgency};
+use crate::hedging::delay::Work;
+use crate::hedging::entry::Body;
+use crate::hedging::slow::Speed;
+use crate::hedging::{Connection, Hedger, Route};
+
+/// Most corrected attempts of a call that need no pause.
+const CORRECTIONS_MAX: usize = 16;
+/// An attempt that cannot be repeated makes its shard slow after this many delays.
+const UNREPEATABLE_DELAYS: u64 = 4;
+
+/// What the driver does next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Sends an attempt on the route with this index if that needs no wait, and otherwise takes the next step.
+    Send(usize),
+    /// Sends an attempt as it has sent the first one.
+    Start,
+    /// Waits for a reply or for [`Call::wake_at`].
+    Wait,
+    /// Starts again after a pause if its retry budget allows that; see [`Call::failure`].
+    Retry,
+    /// Takes [`Call::take_answer`].
+    Done,
+}
+
+impl<C: Connection> Call<C> {
+    /// When to take the next step if no reply arrives.
+    #[must_use]
+    pub fn wake_at(&self) -> Option<Instant> {
+        self.wake_at
+    }
+
+    /// The nodes that rank last because they have received the request.
+    pub fn tried(&self) -> impl Iterator<Item = OriginId> {
+        self.attempts.iter().filter(|it| it.counts_as_tried).map(|it| it.plan.replica.node)
+    }
+
+    /// The index of the best route while no attempt is awaited.
+    pub fn choose(&self, hedger: &mut Hedger<C>, routes: &[Route], now: Instant) -> Option<usize> {
+        hedger.has_slow_shards(now);
+        self.best(hedger, routes, |_| true)
+    }
+
+    /// The index of a route for an attempt that has waited for room at `full` for [`Call::delay_nanos`].
+    pub fn divert(
+        &self,
+        hedger: &mut Hedger<C>,
+        routes: &[Route],
+        full: OriginId,
+        now: Instant,
+    ) -> Option<usize> {
+        hedger.has_slow_shards(now);
+        self.best(hedger, routes, |it| {
+            !self.is_pinned
+                && it.has_room
+                && it.replica.node != full
+                && self.is_responsive(hedger, it, now)
+        })
+    }
+
+    /// Decides what follows a reply or an alarm.
+    pub fn step(&mut self, hedger: &mut Hedger<C>, routes: &[Route], now: Instant) -> Step {
+        if self.is_finished || now >= self.deadline {
+            self.finish(hedger, now);
+            return Step::Done;
+        }
+        hedger.has_slow_shards(now);
+        if self.may_send()
+            && let Some(step) = self.urgent_step(hedger, routes)
+        {
+            return step;
+        }
+        let Some(awaited) = self.awaited() else { return self.retry_step(hedger, now) };
+        if self.wake_at.is_none_or(|at| now < at) {
+            return Step::Wait;
+        }
+        self.wake_at = self.delay_nanos().map(|delay| now.after_nanos(delay));
+        self.strand_late_attempts(hedger, now);
+        let is_fit = |it: &Route| {
+            (it.has_feature || self.class.work == Work::Read)
+                && self.is_vacant(it)
+                && self.attempts_at(it).all(|it| it.retry_at <= now)
+        };
+        let Some(index) = self.best(hedger, routes, is_fit).filter(|_| self.may_send()) else {
+            return Step::Wait;
+        };
+        let is_free = hedger.slow.speed(self.attempts[awaited].plan.replica) != Speed::Normal
+            && self.is_responsive(hedger, &routes[index], now);
+        if is_free || hedger.pay() { Step::Send(index) } else { Step::Wait }
+    }
+
+    fn urgent_step(&mut self, hedger: &Hedger<C>, routes: &[Route]) -> Option<Step> {
+        match self.urgency.take()? {
+            Urgency::Elsewhere if !self.has_moved => {
+                let index =
+                    self.best(hedger, routes, |it| self.is_vacant(it) && !self.has_tried(it))?;
+                self.has_moved = true;
+                Some(if self.is_pinned && self.awaited().is_none() {
+                    Step::Start
+                } else {
+                    Step::Send(index)
+                })
+            }
+            Urgency::Corrected if self.corrections < CORRECTIONS_MAX => {
+                self.corrections += 1;
+                if self.attempts.iter().all(|it| it.reply.is_some()) {
+                    return Some(Step::Start);
+                }
+                self.best(hedger, routes, |it| self.is_vacant(it)).map(Step::Send)
+            }
+            Urgency::Elsewhere | Urgency::Corrected => None,
+        }
+    }
+
+    /// The caller resends the entries of a batch that were not started, together with those of its other requests.
+    fn retry_step(&mut self, hedger: &mut Hedger<C>, now: Instant) -> Step {
+        for entry in self.entries.open_mut() {
+            entry.is_open =
+                entry.is_uncertain() || entry.result.as_ref().is_none_or(|it| it.body == Body::All);
+        }
+        if self.entries.open().next().is_some() {
+            return Step::Retry;
+        }
+        self.finish(hedger, now);
+        Step::Done
+    }
+
+    fn strand_late_attempts(&mut self, hedger: &mut Hedger<C>, now: Instant) {
+        let is_repeatable = self.may_send();
+        for Attempt { plan, sent, .. } in self.attempts.iter().filter(|it| it.reply.is_none()) {
+            let is_stuck = !is_repeatable
+                && now.nanos_since(sent.at) / UNREPEATABLE_DELAYS >= self.delay_nanos;
+            if is_stuck || self.is_silent(sent.connection.silent_since(), now) {
+                hedger.slow.strand(plan.replica, sent);
+                self.wake_at = self.wake_at.filter(|_| is_repeatable);
+            }
+        }
+    }
+
+    fn best(
+        &self,
+        hedger: &Hedger<C>,
+        routes: &[Route],
+        is_fit: impl Fn(&Route) -> bool,
+    ) -> Option<usize> {
+        let needs_feature = self.highest_cap().is_some();
+        let rank = |route: &Route| {
+            let speed =
+                if self.is_pinned { Speed::Normal } else { hedger.slow.speed(route.replica) };
+            let is_slow = speed != Speed::Normal;
+            (
+                speed,
+                route.is_avoided,
+                self.has_tried(route),
+                is_slow.then_some(Reverse(route.received_at)),
+            )
+        };
+        let fit = routes
+            .iter()
+            .enumerate()
+            .filter(|(_, it)| (it.has_feature || !needs_feature) && is_fit(it));
+        fit.min_by_key(|(_, route)| rank(route)).map(|(index, _)| index)
+    }
+
+    fn attempts_at(&self, route: &Route) -> impl Iterator<Item = &Attempt<C>> {
+        self.attempts.iter().filter(|it| it.plan.replica.node == route.replica.node)
+    }
+
+    fn has_tried(&self, route: &Route) -> bool {
+        self.attempts_at(route).any(|it| it.counts_as_tried)
+    }
+
+    fn is_vacant(&self, route: &Route) -> bool {
+        route.has_room && self.attempts_at(route).all(|it| it.reply.is_some())
+    }
+
+    fn is_silent(&self, since: Option<Instant>, now: Instant) -> bool {
+        since.is_some_and(|since| now.nanos_since(since) >= self.delay_nanos)
+    }
+
+    fn is_responsive(&self, hedger: &Hedger<C>, route: &Route, now: Instant) -> bool {
+        hedger.slow.speed(route.replica) == Speed::Normal
+            && !self.is_silent(route.silent_since, now)
+    }
+}

@@ -11,6 +11,7 @@ mod engine_concurrent;
 mod engine_crash;
 mod engine_faults;
 mod engine_model;
+mod failover;
 mod feed;
 mod gossip;
 mod hedges;

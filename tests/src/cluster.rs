@@ -27,6 +27,7 @@ mod backups;
 mod burst;
 mod client;
 mod drive;
+pub(crate) mod driver_support;
 mod drives;
 mod feed;
 mod findings;

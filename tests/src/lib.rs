@@ -12,6 +12,7 @@ pub mod cluster;
 pub mod cluster_scenario;
 pub mod concurrent_scenario;
 pub mod engine_scenario;
+pub mod failover;
 pub mod fault_plan;
 pub mod faults;
 pub mod feed_scenario;

@@ -12,17 +12,20 @@ mod operations;
 mod session;
 
 use annulus_net::wire::fields::{Level, OperationFlags};
-use annulus_net::wire::hello::Limits;
+use annulus_net::wire::hello::{self, Limits};
 use annulus_node::commands::ClusterStatus;
 use annulus_node::health::{ClusterHealth, HealthState};
 use annulus_node::metadata::namespaces::Mode;
+use futures_util::FutureExt as _;
+use futures_util::future::{LocalBoxFuture, Shared};
 
 use self::impairments::{COLUMNS, Column, Victim};
 use self::limits::{Need, is_limited};
 use self::operations::{Action, Before, Namespace, ROWS, Row};
 use self::session::{Failure, Outcome, Session};
 use crate::calls::{CallMix, Target};
-use crate::cluster::{ClusterOptions, LWW, REGISTERS, SIBLINGS, SimCluster};
+use crate::cluster::{ClusterOptions, LWW, REGISTERS, SIBLINGS, SimCluster, users};
+use crate::failover::driver::{Driver, Release};
 
 const MS: u64 = 1_000_000;
 const SECOND: u64 = 1_000 * MS;
@@ -89,8 +92,15 @@ impl AvailabilityScenario {
             true => vec![Before::default(); ROWS.len()],
             false => run.prepare()?,
         };
+        let mut early = self.driver_rows(&mut run, &before);
         (column.impair)(&mut run)?;
-        run.cluster.drive(column.detection_ms * MS);
+        let detected = run.cluster.now().after_nanos(column.detection_ms * MS);
+        run.cluster.poll_scripted(detected, |context| {
+            // A cell that cannot hold is certain to fail only after the detection.
+            let holding =
+                early.iter().filter(|(row, _)| !is_limited(column.name, run.node_count, row.needs));
+            holding.for_each(|(_, client)| _ = client.clone().poll_unpin(context));
+        });
         run.entries.retain(|node| *node != run.victim || column.victim == Victim::Ready);
         let mut found = self.check_readiness(&run);
         // In a new cluster, gossip may still show nodes as incomplete that have just become ready.
@@ -104,6 +114,8 @@ impl AvailabilityScenario {
                     session.batch_size = Limits::default().batch_count_max as usize;
                 }
                 clients.push(client(session, before));
+            } else if let Action::Driver(_) = row.action {
+                clients.push(Box::pin(early.remove(0).1));
             }
         }
         clients.extend(column.load.map(|load| load(run.session("default"), Before::default())));
@@ -116,7 +128,9 @@ impl AvailabilityScenario {
 
         for row in ROWS {
             let outcome = match row.action {
-                Action::Client(_) => outcomes.next().expect("one for each client"),
+                Action::Client(_) | Action::Driver(_) => {
+                    outcomes.next().expect("one for each client")
+                }
                 Action::Operator(operate) => operate(&mut run),
             };
             let wrong = self.check_cell(&run, row, outcome, &reports);
@@ -125,6 +139,36 @@ impl AvailabilityScenario {
         found.extend(outcomes.filter_map(Result::err).map(|it| format!("load: {it:?}")));
         found.extend(run.cluster.violations().iter().take(5).map(ToString::to_string));
         Ok(found)
+    }
+
+    /// The rows that use a driver, connected but not yet started.
+    fn driver_rows(
+        &self,
+        run: &mut Run,
+        before: &[Before],
+    ) -> Vec<(&'static Row, Shared<LocalBoxFuture<'static, Outcome>>)> {
+        let mut rows = Vec::new();
+        for (seed, (row, before)) in (self.seed..).zip(ROWS.iter().zip(before)) {
+            let Action::Driver(client) = row.action else { continue };
+            let mut session = run.session(row.namespace_name());
+            let driver = Driver::new(
+                &run.cluster,
+                Release::Current,
+                users::login(session.user).credential(),
+                seed,
+            );
+            if !self.column.is_cluster_new {
+                run.finish(driver.connect());
+            }
+            let mode = match row.namespace {
+                Namespace::Keys(Mode::Linearizable) => hello::Mode::Linearizable,
+                Namespace::Keys(Mode::Siblings) => hello::Mode::Siblings,
+                _ => hello::Mode::Lww,
+            };
+            session.driver = Some((driver, mode));
+            rows.push((row, client(session, before.clone()).shared()));
+        }
+        rows
     }
 
     /// Starts the cluster, and waits until all nodes are ready.

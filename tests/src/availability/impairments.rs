@@ -22,7 +22,7 @@ use crate::resp::Reply;
 pub(super) struct Column {
     pub(super) name: &'static str,
     pub(super) impair: fn(&mut Run) -> Outcome,
-    /// The time between the impairment and the operations.
+    /// The time between the impairment and the operations that use no driver.
     pub(super) detection_ms: u64,
     /// The states that the other nodes may report from then on.
     pub(super) health: &'static [HealthState],

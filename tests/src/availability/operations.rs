@@ -62,6 +62,8 @@ pub(super) type Client = fn(Session, Before) -> LocalBoxFuture<'static, Outcome>
 #[derive(Clone, Copy)]
 pub(super) enum Action {
     Client(Client),
+    /// Repeatable requests through a driver, which begin at once with the impairment.
+    Driver(Client),
     Operator(fn(&mut Run) -> Outcome),
 }
 
@@ -82,11 +84,14 @@ const REDIS: Namespace = Namespace::Shared("redis-0");
 
 macro_rules! client {
     ($name:literal, $needs:ident, $namespace:expr, $function:ident) => {
+        client!($name, $needs, $namespace, $function, Client)
+    };
+    ($name:literal, $needs:ident, $namespace:expr, $function:ident, $action:ident) => {
         Row {
             name: $name,
             needs: Need::$needs,
             namespace: $namespace,
-            action: Action::Client(|session, before| Box::pin($function(session, before))),
+            action: Action::$action(|session, before| Box::pin($function(session, before))),
         }
     };
 }
@@ -117,6 +122,10 @@ pub(super) const ROWS: &[Row] = &[
     client!("redis-scripts", Majority, REDIS, redis_scripts),
     client!("namespace-changes", Quorum, DEFAULT, namespace_changes),
     client!("user-changes", Quorum, DEFAULT, user_changes),
+    client!("driver-keys-lww", Quorum, LWW_KEYS, unconditional_keys, Driver),
+    client!("driver-keys-linearizable", Majority, REGISTER_KEYS, single_keys, Driver),
+    client!("driver-batches-lww", Quorum, LWW_KEYS, batches, Driver),
+    client!("driver-batches-linearizable", Majority, REGISTER_KEYS, batches, Driver),
     operator("backup-and-restore", Need::Quorum, backup_and_restore),
     operator("archive-and-restore", Need::Quorum, archive_and_restore),
     operator("join", Need::Quorum, join),
@@ -240,7 +249,16 @@ async fn change_keys(session: &mut Session, before: &Before) -> Outcome<Vec<Vec<
 }
 
 async fn single_keys(mut session: Session, before: Before) -> Outcome {
-    let (session, new) = (&mut session, keys("new", KEYS));
+    read_and_write(&mut session, before).await?;
+    conditions(&mut session).await
+}
+
+async fn unconditional_keys(mut session: Session, before: Before) -> Outcome {
+    read_and_write(&mut session, before).await
+}
+
+async fn read_and_write(session: &mut Session, before: Before) -> Outcome {
+    let new = keys("new", KEYS);
     get_all(session, &before.keys).await?;
     put_all(session, &new).await?;
     let all = [before.keys, new].concat();
@@ -252,8 +270,7 @@ async fn single_keys(mut session: Session, before: Before) -> Outcome {
     }
     delete_all(session, &all).await?;
     let reads = session.each(&gets(session, &all)).await?;
-    expect_status("get after a delete", &reads, Status::NOT_FOUND)?;
-    conditions(session).await
+    expect_status("get after a delete", &reads, Status::NOT_FOUND)
 }
 
 async fn conditions(session: &mut Session) -> Outcome {

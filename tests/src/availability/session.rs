@@ -1,15 +1,18 @@
 //! The client of one row of the table. It uses the given nodes in turn.
 //!
-//! Invariant: it sends each request once, with the drivers' default timeout, so no retry hides a failure.
+//! Invariant: it sends each request once, with the drivers' default timeout, so no retry hides a failure. Only
+//! a session with a driver routes, hedges and retries.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::rc::Rc;
 
+use annulus_client::internal::Answer;
 use annulus_engine::model::{NamespaceId, Token};
 use annulus_net::client_connection::{ClientConnection, Event, Unsent};
 use annulus_net::wire::codec::Malformed;
 use annulus_net::wire::fields::OperationFlags;
-use annulus_net::wire::hello::{FEATURE_ITEMS, Hello};
+use annulus_net::wire::hello::{FEATURE_ITEMS, Hello, Mode};
 use annulus_net::wire::operation::Get;
 use annulus_net::wire::request::{Admin, Outgoing};
 use annulus_net::wire::response::{ReadReply, decode_batch, decode_failure};
@@ -18,7 +21,9 @@ use annulus_net::wire::{Class, Delete, Level, Operation, Put, Status, Ttl, Write
 use super::{MS, SECOND};
 use crate::cluster::scripted::{NoInput, Protocol, Scripted, Socket};
 use crate::cluster::users;
+use crate::failover::driver::{Driver, join_all};
 use crate::resp;
+use crate::workload::HASH_SEED;
 
 /// The timeout of commands and of Redis clients, which is the default `request-timeout`.
 const LONG_TIMEOUT_NANOS: u64 = 10 * SECOND;
@@ -50,6 +55,8 @@ pub(super) struct Session {
     pub(super) user: &'static str,
     /// Operations of a batch.
     pub(super) batch_size: usize,
+    /// If set, it sends the operations and batches, to a namespace of this mode.
+    pub(super) driver: Option<(Rc<Driver>, Mode)>,
     turn: usize,
     connections: BTreeMap<u32, (Socket, ClientConnection)>,
 }
@@ -81,12 +88,16 @@ pub(super) fn expect<T: PartialEq + Debug>(what: &str, found: T, expected: T) ->
 
 impl Reply {
     /// The reply, unless it is an error.
-    fn answered(self, node: u32) -> Outcome<Reply> {
+    fn answered(self, node: impl std::fmt::Display) -> Outcome<Reply> {
         if self.status.class() == Class::Answered {
             return Ok(self);
         }
         let message = decode_failure(self.status, &self.body)?.message;
         Err(Failure::Unavailable(format!("node {node}: {}: {message}", self.status)))
+    }
+
+    fn of_driver(Answer { status, body }: Answer) -> Outcome<Reply> {
+        Reply { status, body }.answered("of the driver's choice")
     }
 
     /// The values that a get has returned.
@@ -103,6 +114,7 @@ impl Session {
             namespace,
             user: users::DEFAULT_USER,
             batch_size: 64,
+            driver: None,
             turn: 0,
             connections: BTreeMap::new(),
         }
@@ -120,7 +132,7 @@ impl Session {
 
     pub(super) fn get<'a>(&self, key: &'a [u8]) -> Get<'a> {
         Get {
-            token: Token::MIN,
+            token: Token::of(self.namespace, key, HASH_SEED),
             namespace: self.namespace,
             key,
             level: Level::Default,
@@ -137,7 +149,8 @@ impl Session {
         value: Option<&'a [u8]>,
         options: WriteOptions<'a>,
     ) -> Operation<'a> {
-        let (token, namespace, ttl) = (Token::MIN, self.namespace, Ttl::Never);
+        let (token, namespace, ttl) =
+            (Token::of(self.namespace, key, HASH_SEED), self.namespace, Ttl::Never);
         match value.map(Into::into) {
             Some(value) => Operation::Put(Put { token, namespace, key, value, ttl, options }),
             None => Operation::Delete(Delete { token, namespace, key, options }),
@@ -146,6 +159,10 @@ impl Session {
 
     /// Sends each node its share of the operations, as a pipeline. The next call gives each share to another node.
     pub(super) async fn each(&mut self, operations: &[Operation<'_>]) -> Outcome<Vec<Reply>> {
+        if let Some((driver, mode)) = &self.driver {
+            let answers = join_all(operations.iter().map(|it| driver.execute(*mode, *it))).await;
+            return answers.into_iter().map(Reply::of_driver).collect();
+        }
         let (mut replies, turn) = (Vec::new(), self.turn);
         for share in operations.chunks(operations.len().div_ceil(self.nodes.len()).max(1)) {
             let requests: Vec<_> = share.iter().copied().map(Outgoing::Operation).collect();
@@ -157,6 +174,14 @@ impl Session {
     }
 
     pub(super) async fn batch(&mut self, operations: &[Operation<'_>]) -> Outcome<Vec<Reply>> {
+        if let Some((driver, mode)) = &self.driver {
+            return driver
+                .batch(*mode, operations)
+                .await
+                .into_iter()
+                .map(Reply::of_driver)
+                .collect();
+        }
         let node = self.next_node();
         let reply = self.call(node, Outgoing::Batch(operations)).await?;
         let mut entries = BTreeMap::new();

@@ -67,6 +67,7 @@ impl Application {
                 Access { tls: ca.map(Tls::trusting).transpose()?, login: server.login.clone() };
             let client = block_on(Client::connect_with(options.clone(), access))
                 .map_err(io::Error::other)?;
+            client.set_repeat_writes(true);
             let open = |name| block_on(client.namespace(name)).map_err(io::Error::other);
             Ok(Application::Annulus { lww: open("lww")?, linearizable: open("linearizable")? })
         })

@@ -305,20 +305,26 @@ fn recent_write_is_not_read_repaired() {
 }
 
 #[test]
-fn late_read_is_hedged_within_the_budget() {
+fn late_read_is_hedged_within_the_budget_once_all_nodes_are_slow() {
     let mut t = fixture();
     let reads = 1000;
-    for _ in 0..reads {
-        t.read(need_read(3, 1, false), 3).unwrap();
-        // The first node hangs; the next one replies.
-        t.network.clear();
-        t.advance(health::HEDGE_DELAY_MAX_NANOS);
-        t.deliver_all();
-        t.advance(100 * MILLI);
-    }
-    let counters = t.coordinator.counters();
-    assert!((reads / 50..=reads / 50 + 1).contains(&counters.hedges), "{counters:?}");
-    assert_eq!(counters.hedges + counters.hedges_denied, reads);
+    let [early, counters] = [(); 2].map(|()| {
+        for _ in 0..reads {
+            t.read(need_read(3, 1, false), 3).unwrap();
+            // The first node hangs; the next one replies.
+            t.network.clear();
+            t.advance(health::HEDGE_DELAY_MAX_NANOS);
+            t.deliver_all();
+            t.advance(100 * MILLI);
+        }
+        t.coordinator.counters()
+    });
+    assert!(early.hedges > reads / 25, "an unusual delay needs no budget: {early:?}");
+    assert!(
+        (reads / 50..=reads / 50 + 1).contains(&(counters.hedges - early.hedges)),
+        "{counters:?}"
+    );
+    assert_eq!(counters.hedges + counters.hedges_denied, 2 * reads);
     let answered = t.outcomes.values().filter(|outcome| outcome.error().is_none()).count();
     assert_eq!(answered as u64, counters.hedges, "each hedge saved a read");
     t.assert_idle();

@@ -196,6 +196,46 @@ fn expiry_is_one_irreversible_step() {
     assert!(violations(Broken::Expiry, SEEDS).next().is_some(), "the stored expiry is not missed");
 }
 
+/// A replica promises a high ballot, restarts, and is asked for a lower one.
+#[test]
+fn promise_survives_a_restart_through_the_ceiling() {
+    let is_right = |seed, broken| {
+        let mut world = World::new(seed, broken);
+        world.replicas.truncate(3);
+        let [low, restarted, high] = [0, 1, 2];
+        let run_between = |world: &mut World, pair: [usize; 2]| {
+            for _ in 0..40 {
+                world.now += MS / 20;
+                world.sync(pair[0]);
+                world.time(pair[0]);
+                deliver_all(world, |it| pair.contains(&it.from) && pair.contains(&it.to));
+            }
+        };
+        let create = |world: &mut World, at, to| {
+            world.begin(at, Goal::Write(Expect::Absent, None), Some(Call::Swap { from: None, to }));
+            world.sync(at);
+        };
+        world.replicas[high].skew = 100_000;
+        create(&mut world, high, 1);
+        deliver_all(&mut world, |it| it.to == restarted);
+        deliver_all(&mut world, |it| it.to == high);
+        world.wire.clear();
+        for at in [restarted, high] {
+            world.crash(at, false);
+            world.replicas[at].is_up = true;
+            world.learn_of_restart(low, at);
+        }
+        create(&mut world, low, 2);
+        run_between(&mut world, [low, restarted]);
+        world.wire.clear();
+        world.begin(high, Goal::Read, Some(Call::Read));
+        (0..10).for_each(|_| run_between(&mut world, [high, low]));
+        is_linearizable(&world.history)
+    };
+    assert!((0..20).all(|seed| is_right(seed, Broken::Nothing)));
+    assert!(!(0..20).all(|seed| is_right(seed, Broken::Ceiling)));
+}
+
 #[test]
 fn promise_from_a_lost_disk_is_not_trusted() {
     assert!(outlives_a_promise_of_a_lost_disk(Broken::Nothing));
@@ -266,21 +306,24 @@ fn retried_write_is_applied_once() {
     assert!(recalled > SEEDS && made as u64 > SEEDS, "{recalled} recalled, {made} made");
     let is_missed = (0..SEEDS).any(|seed| !run_with_repeats(seed, Broken::Once).0);
     assert!(is_missed, "that keys remember no writes is not missed");
+    assert!(
+        (0..SEEDS).any(|seed| !run_with_repeats(seed, Broken::Fence).0),
+        "the fence is not missed"
+    );
 }
 
 #[test]
 fn disabling_any_rule_causes_a_violation() {
     // Each search starts near the first seed that fails, because some are rare.
     for (broken, first) in [
-        (Broken::Promises, 2_700),
-        (Broken::Ceiling, 316_600),
-        (Broken::Late, 11_400),
-        (Broken::Founding, 1_000),
-        (Broken::Purged, 7_600),
+        (Broken::Promises, 101_200),
+        (Broken::Late, 13_200),
+        (Broken::Founding, 0),
+        (Broken::Purged, 300),
         (Broken::Settling, 0),
         (Broken::Memory, 0),
-        (Broken::Ahead, 800),
-        (Broken::Doubt, 101_200),
+        (Broken::Ahead, 1_000),
+        (Broken::Doubt, 3_300),
     ] {
         let missed = (first..first + 20 * SEEDS).find(|seed| !run(*seed, broken).0);
         let seed = missed.unwrap_or_else(|| panic!("{broken:?} is not missed"));

@@ -43,8 +43,8 @@ const VERSION_SIZE: usize = 20;
 const ENTRY_SIZE: usize = 16 + VERSION_SIZE;
 /// Origin of a single node, which is the first node of the cluster that it becomes.
 pub const SINGLE_NODE: OriginId = OriginId(1);
-/// Maximum size of the header.
-pub const HEAD_SIZE_MAX: usize = 1 + VERSION_SIZE + 8 + 16 + 9 + CLIENTS_MAX * ENTRY_SIZE + 8;
+/// Maximum size of the header. A full memory has no separate id, which leaves room for the fence.
+pub const HEAD_SIZE_MAX: usize = 1 + VERSION_SIZE + 8 + 16 + 9 + CLIENTS_MAX * ENTRY_SIZE;
 
 /// The header of a value that was proposed once and remembers no write.
 pub const PLAIN_HEADER: [u8; 1] = [0];
@@ -589,7 +589,7 @@ mod tests {
     fn value_without_a_header_is_not_a_register() {
         let mut crowded = [17; 1_000];
         crowded[0] = OTHERS;
-        for value in [&b""[..], &[1; VERSION_SIZE], &[ONCE; 16], &[16; 40], &crowded] {
+        for value in [&b""[..], &[1; VERSION_SIZE], &[ONCE; 16], &[FENCE; 8], &[32; 40], &crowded] {
             assert!(!is_valid(&record(Value::Whole(value), version(5))));
         }
         assert!(is_valid(&record(Value::Whole(&[0]), version(5))));

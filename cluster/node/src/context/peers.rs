@@ -65,7 +65,7 @@ struct Peer {
     lacks: Abilities,
     /// The first linearizable request since its last message. `Health` counts the requests of the other modes.
     unanswered_since: Option<Instant>,
-    heard_at: Instant,
+    received_at: Instant,
     redis_refused_until: Instant,
     /// Until when it is expected to report its split. It counts as unreachable until it does.
     split_due: Option<Instant>,
@@ -219,7 +219,7 @@ impl PeerTable {
     pub(crate) fn note_message(&mut self, now: Instant, node: NodeId) {
         self.silence_nanos = 0;
         let peer = self.row_mut(node);
-        (peer.unanswered_since, peer.heard_at) = (None, now);
+        (peer.unanswered_since, peer.received_at) = (None, now);
         if !matches!(peer.contact, Contact::Stopping(_)) {
             peer.contact = Contact::Running;
         }
@@ -227,7 +227,7 @@ impl PeerTable {
 
     /// The time since the last message of a node, in nanoseconds.
     pub(crate) fn unheard_nanos(&self, now: Instant, node: NodeId) -> u64 {
-        self.row(node).map_or(0, |it| now.nanos_since(it.heard_at))
+        self.row(node).map_or(0, |it| now.nanos_since(it.received_at))
     }
 
     /// Whether this shard seems to be cut off from all other nodes.

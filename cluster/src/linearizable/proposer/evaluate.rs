@@ -277,12 +277,11 @@ impl KeyOp {
             // The level can no longer be met. Waiting for the deadline would block the key and moves.
             return self.end(Ended::MayBeApplied(u8::try_from(acks).unwrap_or(u8::MAX)), out);
         }
+        // Without an idempotency key, another round might not find out what became of the write.
+        let may_abandon = self.goal.once().is_some() || (!proposal.is_own && self.sent.is_none());
         if self.miss_majority(is_lost) {
             self.abandon(moment, proposal);
-        } else if self.count(|vote| *vote == Vote::Refused) > 0 && acks > 0
- // Without an idempotency key, another round might not find out what became of the write.
- && (!proposal.is_own || self.goal.once().is_some())
-        {
+        } else if may_abandon && acks > 0 && self.count(|vote| *vote == Vote::Refused) > 0 {
             let nanos = STRAGGLER_WAIT_NANOS << self.conflicts.min(10);
             self.overruled_at.get_or_insert(moment.now.after_nanos(nanos));
         }

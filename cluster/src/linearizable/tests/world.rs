@@ -55,6 +55,8 @@ pub(super) enum Broken {
     Doubt,
     /// Keys do not remember the writes that were made.
     Once,
+    /// The refusal of a repeated write is not stored.
+    Fence,
     /// A clock alone decides that a value has expired.
     Expiry,
     /// A replica promises the ballot of a batch without reporting its newer record.

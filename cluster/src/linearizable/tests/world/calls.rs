@@ -131,7 +131,10 @@ impl World {
                 let value =
                     same.and_then(|same| same.value).filter(|_| !op_of.machine.proposes_expiry());
                 let expiry_ms = same.map_or(0, |same| same.expiry_ms);
-                let memory = same.map(|same| self.memory_of(&same)).unwrap_or_default();
+                let mut memory = same.map(|same| self.memory_of(&same)).unwrap_or_default();
+                let refusal =
+                    op_of.machine.proposed_refusal().filter(|_| self.broken != Broken::Fence);
+                memory.fence = memory.fence.max(refusal.unwrap_or(0));
                 let remembers = memory != Memory::default();
                 let kept = same.filter(|same| same.value.is_some() || remembers);
                 let made = kept.map_or(version, |same| same.version);
@@ -163,10 +166,6 @@ impl World {
             self.memories.insert(rec.stored, memory);
             if let Some(value) = rec.value {
                 self.values.insert(rec.version, value);
-                // With retries, renewals or batches only versions that were returned: this attempt may not be made.
-                if !self.repeats && !self.has_ttls && !self.has_batches {
-                    self.versions.insert(value, rec.version);
-                }
             }
             let body = Body::Accept(rec, until);
             let message =
@@ -191,6 +190,7 @@ impl World {
         self.turn(at);
         let Some(event) = op_of.event else { return };
         let value_of = |version: Option<Version>| version.map(|it| self.values[&it]);
+        let is_fenced = ended == Ended::Forgotten && op_of.machine.fence().is_some();
         let result = match ended {
             Ended::Read { from, .. } => {
                 let read = op_of.whole.get(&from).copied().flatten();
@@ -209,23 +209,26 @@ impl World {
             }
             Ended::ConditionFalse(found) => CallResult::Value(value_of(found)),
             Ended::NotStarted { .. } => CallResult::NotStarted,
+            Ended::Forgotten if is_fenced => CallResult::NotStarted,
             Ended::MayBeApplied(_) | Ended::Forgotten | Ended::Mended => CallResult::Perhaps,
         };
-        if self.is_final_result(event, result) {
+        if self.is_final_result(event, result, &op_of.machine)
+            || (is_fenced && self.history[event].result == CallResult::Perhaps)
+        {
             (self.history[event].result, self.history[event].returned) = (result, self.now);
         }
     }
 
     /// Whether the result of one attempt is that of the write. If it was not made the others may still be:
-    /// except with a condition on a version that is gone, which never comes back.
-    fn is_final_result(&mut self, event: usize, result: CallResult) -> bool {
+    /// except with a condition on a version that is gone, which never comes back, or below the fence.
+    fn is_final_result(&mut self, event: usize, result: CallResult, attempt: &KeyOp) -> bool {
         let Some(begun) = self.begun.get(&event) else { return true };
         let (is_alone, call) = (*begun == 1, self.history[event].call);
         let is_false = matches!(result, CallResult::Value(_));
         let is_last = match call {
             _ if self.history[event].result != CallResult::Perhaps => false,
             Call::Swap { from: Some(_), .. } => is_false || result == CallResult::Made,
-            _ => is_false && is_alone || result == CallResult::Made,
+            _ => is_false && (is_alone || attempt.is_repeated()) || result == CallResult::Made,
         };
         if is_last && is_false {
             self.copies.retain(|(other, ..)| *other != event);
@@ -270,6 +273,7 @@ impl World {
         let (op, broken) = (self.next, self.broken);
         let mut machine = KeyOp::new(id(at), &[&nodes], goal, 0, deadline, seed);
         machine.set_expiry(self.expiry_view());
+        machine.set_repeated(event.is_some_and(|it| self.begun.get(&it) > Some(&1)));
         if broken == Broken::Memory {
             machine.forgets_what_it_sent();
         }

@@ -363,6 +363,11 @@ impl ClientConnection {
         self.pending.is_empty()
     }
 
+    /// Whether a request has no reply that the server would have sent at once. A change feed waits on purpose.
+    pub(crate) fn awaits_prompt_reply(&self) -> bool {
+        self.pending.values().any(|it| it.opcode != Opcode::Changes.request())
+    }
+
     /// Whether the request has no reply yet, even if it has timed out.
     pub(crate) fn is_outstanding(&self, id: u32) -> bool {
         self.pending.contains_key(&id)

@@ -133,7 +133,9 @@ impl<C: Connection> Hedger<C> {
     /// Whether the entries of a batch request must have the same [`replica_set`], and not only the same first replica.
     /// A substitute would forward the other entries to that replica, and nodes never repeat an `lww` write.
     pub fn splits_by_replica_set(&mut self, mode: Mode, now: Instant) -> bool {
-        (self.repeats_writes && mode == Mode::Lww) || self.has_slow_shards(now)
+        (self.repeats_writes && mode == Mode::Lww)
+            || self.has_slow_shards(now)
+            || self.timestamps.is_rerouting(now)
     }
 
     fn earn(&mut self) {

@@ -327,7 +327,7 @@ impl Waiters {
 
 impl State {
     fn silent_since(&self) -> Option<Instant> {
-        (!self.connection.is_idle()).then(|| self.received_at.max(self.busy_since))
+        self.connection.awaits_prompt_reply().then(|| self.received_at.max(self.busy_since))
     }
 
     /// Wakes as many waiting requests as there is room for.
@@ -453,7 +453,7 @@ impl Link {
         if state.lost {
             return Err(Unsent::Closing);
         }
-        if state.connection.is_idle() {
+        if !state.connection.awaits_prompt_reply() {
             state.busy_since = now;
         }
         let id = state.connection.send(now, deadline, known, request, &mut state.out)?;

@@ -26,6 +26,7 @@ pub use routing::Step;
 
 /// A cap becomes the floor of the next attempt, and nodes refuse a floor that is far ahead of their clocks.
 const MARGIN_NANOS_MAX: u64 = 100 * MS;
+const MARGIN_NANOS_MIN: u64 = 2 * MS;
 
 /// Where an attempt goes.
 #[derive(Clone, Copy, Debug)]
@@ -274,14 +275,15 @@ impl<C: Connection> Call<C> {
         if self.entries.open().any(|it| it.protection == Protection::Cap) {
             let margin = doubled(self.delay_nanos.min(MARGIN_NANOS_MAX), self.attempts.len());
             // A node that always stamps a write late must accept it in the end.
-            let limit = match self.passed_caps + self.late_arrivals == self.attempts.len() {
+            let was_always_late = self.passed_caps > 0
+                && self.passed_caps + self.late_arrivals == self.attempts.len();
+            let limit = match was_always_late {
                 true => self.deadline.nanos_since(now).max(MARGIN_NANOS_MAX),
                 false => MARGIN_NANOS_MAX,
             };
-            plan.cap = Some(advanced(
-                floor.max(timestamps.estimate(plan.replica, now)),
-                margin.min(limit),
-            ));
+            let estimate = timestamps.estimate(plan.replica, now);
+            let cap = advanced(floor.max(estimate), margin).min(advanced(estimate, limit));
+            plan.cap = Some(cap.max(advanced(floor, MARGIN_NANOS_MIN)));
         }
     }
 }

@@ -348,3 +348,34 @@ fn batch_resends_only_open_entries_and_combines_their_results() {
         results(&running.call.take_answer(), 3).iter().map(|it| it.status).collect();
     assert_eq!(statuses, [Status::BUSY, Status::OK, Status::MAY_BE_APPLIED]);
 }
+
+#[test]
+fn node_without_peers_attracts_no_retry() {
+    let mut driver = Driver::new();
+    let running = &mut driver.put(Mode::Linearizable, Condition::Always);
+    driver.reply(running, 0, failed(Status::UNAVAILABLE, 0));
+    for attempt in 1..4 {
+        driver.reply(running, attempt, failed(Status::BUSY, 0));
+    }
+    assert_eq!(running.nodes, [0, 1, 2, 1, 1]);
+}
+
+#[test]
+fn first_move_waits_for_room_without_the_retry_budget() {
+    let mut driver = Driver::new();
+    let mut call = driver.put(Mode::Linearizable, Condition::Always).call;
+    call.receive(&mut driver.hedger, 0, failed(Status::MAY_BE_APPLIED, 0), driver.now);
+    let full = driver.routes().map(|it| Route { has_room: false, ..it });
+    assert_eq!(call.step(&mut driver.hedger, &full, driver.now), Step::Start);
+}
+
+#[test]
+fn cancelled_writes_keep_the_floor_near_the_clock() {
+    let mut driver = Driver::new();
+    for ms in (0..500).step_by(5) {
+        driver.now = Instant(ms * MS);
+        let mut running = driver.put(Mode::Lww, Condition::Always);
+        running.call.finish(&mut driver.hedger, driver.now);
+        assert!(running.sent[0][0].bounds().unwrap().cap.0 <= (1_101 + ms) * TICKS_PER_MS);
+    }
+}

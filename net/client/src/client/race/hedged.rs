@@ -168,7 +168,9 @@ impl HedgedRequest<'_> {
         let (pool, kind) = (&self.client.pool, self.spec.kind);
         let (state, now) = (&mut *pool.lock(), self.now());
         let mut chosen = required;
-        if state.hedger.has_slow_shards(now) && chosen.is_none() {
+        if (state.hedger.has_slow_shards(now) || self.call.has_unavailable_node())
+            && chosen.is_none()
+        {
             let (routes, mut links) = pool.routes(state, self.token, now);
             let index = self.call.choose(&mut state.hedger, &routes, now);
             chosen = index.map(|index| pool.chosen(state, links.swap_remove(index), kind, now));

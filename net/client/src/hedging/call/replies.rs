@@ -132,8 +132,10 @@ impl<C: Connection> Call<C> {
         {
             return Answer { status: reply.status, body: std::mem::take(&mut reply.body) };
         }
-        if let Entries::Single([entry]) = &self.entries {
-            return self.own_failure(entry);
+        if matches!(self.entries, Entries::Single(_))
+            || (!self.has_entry_results() && self.entries.iter().all(Entry::is_uncertain))
+        {
+            return self.own_failure(&self.entries[0]);
         }
         let mut results =
             BatchResults::new(u32::try_from(self.entries.len()).expect("a batch is limited"));

@@ -45,6 +45,11 @@ impl<C: Connection> Call<C> {
         self.attempts.iter().filter(|it| it.counts_as_tried).map(|it| it.plan.replica.node)
     }
 
+    /// Whether a node has reported that it cannot serve the request.
+    pub(crate) fn has_unavailable_node(&self) -> bool {
+        self.unavailable.is_some()
+    }
+
     /// The index of the best route while no attempt is awaited.
     pub fn choose(&self, hedger: &mut Hedger<C>, routes: &[Route], now: Instant) -> Option<usize> {
         hedger.has_slow_shards(now);
@@ -102,14 +107,16 @@ impl<C: Connection> Call<C> {
     fn urgent_step(&mut self, hedger: &Hedger<C>, routes: &[Route]) -> Option<Step> {
         match self.urgency.take()? {
             Urgency::Elsewhere if !self.has_moved => {
-                let index =
-                    self.best(hedger, routes, |it| self.is_vacant(it) && !self.has_tried(it))?;
+                let untried = |it: &Route| !self.has_tried(it);
+                let may_wait = self.awaited().is_none();
+                let vacant = self.best(hedger, routes, |it| untried(it) && self.is_vacant(it));
+                let step = match vacant.filter(|_| !(self.is_pinned && may_wait)) {
+                    Some(index) => Step::Send(index),
+                    None if may_wait && self.best(hedger, routes, untried).is_some() => Step::Start,
+                    None => return None,
+                };
                 self.has_moved = true;
-                Some(if self.is_pinned && self.awaited().is_none() {
-                    Step::Start
-                } else {
-                    Step::Send(index)
-                })
+                Some(step)
             }
             Urgency::Corrected if self.corrections < CORRECTIONS_MAX => {
                 self.corrections += 1;
@@ -159,9 +166,11 @@ impl<C: Connection> Call<C> {
                 if self.is_pinned { Speed::Normal } else { hedger.slow.speed(route.replica) };
             let is_slow = speed != Speed::Normal;
             (
+                self.unavailable == Some(route.replica.node),
+                speed == Speed::Stranded,
+                self.has_tried(route),
                 speed,
                 route.is_avoided,
-                self.has_tried(route),
                 is_slow.then_some(Reverse(route.received_at)),
             )
         };

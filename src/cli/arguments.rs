@@ -329,7 +329,7 @@ pub(crate) enum Command {
         annulus recover 2 3 --yes\n\n\
         Removes the lost nodes, and waits until their partitions have moved. Acknowledged writes that \
         only those nodes had are lost, and they can never rejoin with their old data directories.\n\n\
-        --force is required if a surviving node has a new disk and has not caught up, if a node of a \
+        --force is required if a surviving node has a new or damaged disk and has not caught up, if a node of a \
         bootstrap list never started, or if a linearizable namespace has lost a majority of its replicas \
         although a majority of the nodes is up.")]
     Recover(RecoverArguments),

@@ -90,6 +90,7 @@ statuses! {
     FAILED = 73;
     /// It is unknown whether an earlier copy of the write was applied: its idempotency key is too far from
     /// the current time, or is older than those that the server still remembers. This copy was not applied.
+    /// A nonzero detail is a fence: no copy was applied.
     OLD_ID = 74;
     /// The request does not fit the kind of its namespace: a key in a namespace of ordered items is not a
     /// group and an item, the client does not support items, or a range was requested from another namespace.

@@ -235,6 +235,16 @@ func TestHedging(t *testing.T) {
 		}
 		equal(t, v.seen()[1].at >= 30*ms && v.now() < 50*ms, true)
 	})
+	inVirtualTime(t, "ranks an unavailable node last", wire.LWW, func(t *testing.T, v *virtual) {
+		v.script(step{0, failure(wire.Unavailable)}, step{0, failure(wire.Busy)}, step{0, failure(wire.Busy)}, step{never, nil})
+		is(t, errorOf(v.open(false).Get(ctx, "k")), annulus.ErrNotFound)
+		equal(t, []int{v.seen()[3].node, v.seen()[4].node}, []int{2, 3})
+	})
+	inVirtualTime(t, "passes a node that lacks the namespace", wire.LWW, func(t *testing.T, v *virtual) {
+		v.script(step{never, nil}, step{ms, failure(wire.NoNamespace)})
+		is(t, errorOf(v.open(false).Get(ctx, "k")), annulus.ErrNotFound)
+		equal(t, v.trace(), "1@0 2@20 3@21")
+	})
 	inVirtualTime(t, "is limited when all nodes are slow", wire.LWW, func(t *testing.T, v *virtual) {
 		v.respond = func(int, arrival) *mockReply { v.sleep(min(ms/4+v.now()/(100*ms)*50*ms, 50*ms)); return absent }
 		v.load(v.open(true), 1000, ms, func(ns *annulus.Namespace, _ int) error { return errorOf(ns.Get(ctx, "k")) })

@@ -45,7 +45,6 @@ type request struct {
 	pastCaps    uint8
 	fences      uint8
 	lookups     uint8
-	unavailable *cluster.Node // The node that last returned UNAVAILABLE.
 	failure     *wire.Failure // The last error reply.
 	cause       error         // Why the last attempt had no reply.
 

@@ -49,8 +49,8 @@ func (c *call) settle(a attempt, f *flight, result cluster.Result) retry {
 }
 
 func (c *call) answered(a attempt, f *flight, status wire.Status) retry {
-	if a.unavailable != nil && a.unavailable != f.conn.Node {
-		a.unavailable.Avoid()
+	if node := a.route.Unavailable; node != nil && node != f.conn.Node {
+		node.Avoid()
 	}
 	a.hasAnswer = true
 	switch {
@@ -164,7 +164,7 @@ func (c *call) rejected(a attempt, f *flight) retry {
 	case status == wire.ClockSkew:
 		conn.Node.Avoid()
 	case status == wire.Unavailable:
-		r.unavailable = conn.Node
+		r.route.Unavailable = conn.Node
 	}
 	r.route.Leave(conn.Node)
 	concernsNode := status.Unknown() || status == wire.Unavailable || status == wire.ShuttingDown || status == wire.ClockSkew
@@ -191,6 +191,10 @@ func (c *call) refused(a attempt, f *flight) retry {
 		return retry{}
 	case status == wire.TooBig && r.opcode == wire.OpGet && len(f.verbs) > 0:
 		r.batched = false
+		return retry{}
+	case status == wire.NoNamespace && len(r.pending) > 0:
+		// This node may not know a new namespace yet.
+		r.route.Leave(conn.Node)
 		return retry{}
 	case (status == wire.NoNamespace || status == wire.Denied) && r.ns != nil && len(r.pending) == 0:
 		isNew := c.findSuccessor(r, conn.Node)

@@ -58,7 +58,9 @@ type Conn struct {
 	free        []uint32 // Numbers of unused slots.
 	counter     uint32
 	outstanding int
-	bytes       int64 // Of the outstanding requests.
+	bytes       int64         // Of the outstanding requests.
+	promptCount int           // The outstanding requests other than CHANGES, which may wait for records.
+	promptSince time.Duration // When promptCount last rose from zero.
 	window      int
 	queue       []*Attempt // Waiting for room in the window.
 	clock       serverClock
@@ -98,6 +100,9 @@ func (c *Conn) release(s *slot, result Result) {
 	}
 	s.attempt, s.used = nil, false
 	c.free = append(c.free, s.id&slotMask)
+	if s.opcode != wire.OpChanges {
+		c.promptCount--
+	}
 	c.outstanding--
 	c.bytes -= s.size
 }
@@ -223,6 +228,11 @@ func (c *Conn) appendRequest(opcode wire.Opcode, body []byte, now, remaining tim
 	}
 	if c.outstanding == 0 {
 		c.watchdog.quietSince = now
+	}
+	if opcode != wire.OpChanges {
+		if c.promptCount++; c.promptCount == 1 {
+			c.promptSince = now
+		}
 	}
 	c.outstanding++
 	c.bytes += s.size

@@ -19,6 +19,9 @@ type Route struct {
 	Prefer   *Node // Without a token: the first choice, or nil.
 	Tried    []*Node
 
+	// Unavailable is the last node that has replied UNAVAILABLE, or nil.
+	Unavailable *Node
+
 	// Delay is how long a replica may take to connect. Zero keeps the request on its node, however slow that is.
 	Delay time.Duration
 

@@ -5,6 +5,7 @@ package cluster
 
 import (
 	"cmp"
+	"math"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -78,7 +79,7 @@ func (c *Conn) checkLate(a *Attempt, now time.Duration) time.Duration {
 	}
 	if now >= a.lateAt {
 		age := now - a.sentAt
-		if a.id != 0 && (now-c.watchdog.quietSince >= a.Delay || (!a.Repeatable && age >= unrepeatableDelays*a.Delay)) {
+		if a.id != 0 && (c.quietTime(now) >= a.Delay || (!a.Repeatable && age >= unrepeatableDelays*a.Delay)) {
 			c.health.strand(c.slot(a.id))
 		}
 		if a.id == 0 || a.Repeatable {
@@ -97,7 +98,15 @@ func (c *Conn) IsStranded() bool { return c.health.pace() == stranded }
 func (c *Conn) isQuietFor(delay time.Duration) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.outstanding > 0 && Now()-c.watchdog.quietSince >= delay
+	return c.quietTime(Now()) >= delay
+}
+
+// quietTime returns how long replies have been due while nothing has arrived. The caller holds mu.
+func (c *Conn) quietTime(now time.Duration) time.Duration {
+	if c.promptCount == 0 {
+		return 0
+	}
+	return now - max(c.watchdog.quietSince, c.promptSince)
 }
 
 // IsSlowerThan reports whether a late reply is evidently due to this shard, and not to a load that the other shares.
@@ -121,6 +130,10 @@ func (c *Cluster) Substitute(route *Route, accept func(*Conn) bool) (best *Conn)
 		}
 		pace := conn.health.pace()
 		penalty := int(pace)*penaltyMax + route.penalty(conn.Node)
+		if conn.Node == route.Unavailable {
+			// A node without peers refuses at once, so it never looks slow.
+			penalty = math.MaxInt
+		}
 		if best == nil || penalty < bestPenalty ||
 			(penalty == bestPenalty && pace != fast && conn.health.receivedAt.Load() > best.health.receivedAt.Load()) {
 			best, bestPenalty = conn, penalty
@@ -139,8 +152,9 @@ func (c *Cluster) avoidSlow(route *Route, chosen replica, conn *Conn) *Conn {
 	if next := slices.IndexFunc(route.replicas, isNext); next >= 0 {
 		c.connTo(route.replicas[next])
 	}
-	if (conn != nil && conn.health.pace() == fast) ||
-		(conn == nil && Now()-time.Duration(chosen.node.dialingSince.Load()) < route.Delay) {
+	isPrompt := (conn != nil && conn.health.pace() == fast) ||
+		(conn == nil && Now()-time.Duration(chosen.node.dialingSince.Load()) < route.Delay)
+	if isPrompt && chosen.node != route.Unavailable {
 		return conn
 	}
 	// A node that fails quickly must not attract all retries of a call.

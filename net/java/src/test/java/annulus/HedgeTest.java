@@ -187,6 +187,16 @@ class HedgeTest extends HedgeFixture {
     }
 
     @Test
+    void unavailableNodeRanksLast() {
+        open("lww").getAsync(KEY);
+        fail(next(0, 1), Status.UNAVAILABLE);
+        fail(next(1, 1), Status.BUSY);
+        fail(next(2, 20), Status.BUSY);
+        next(1, 40);
+        next(2, 40);
+    }
+
+    @Test
     void rateLimitPausesHedges() {
         CompletableFuture<?> get = open("lww").getAsync(KEY);
         next(0, 1);

@@ -135,7 +135,8 @@ final class Router {
                 return null;
             }
             node = other;
-        } else if (call.needsUntriedNode || shard >= 0 && isSlow(call, node.health(shard))) {
+        } else if (call.needsUntriedNode || shard >= 0
+                && (isSlow(call, node.health(shard)) || isUnavailable(call, node))) {
             Node other = substitute(call, Candidates.ALL);
             node = other != null ? other : node;
         }
@@ -228,8 +229,8 @@ final class Router {
             }
             ShardHealth health = node.health(shardOf(call, i, node));
             boolean isSlow = isSlow(call, health);
-            int rank = (isSlow && health.strandedRequests > 0 ? 8 : 0) | (call.hasTried(node) ? 4 : 0)
-                    | (isSlow ? 2 : 0) | (engine.loop.now < node.avoidedUntil ? 1 : 0);
+            int rank = (isUnavailable(call, node) ? 16 : 0) | (isSlow && health.strandedRequests > 0 ? 8 : 0)
+                    | (call.hasTried(node) ? 4 : 0) | (isSlow ? 2 : 0) | (engine.loop.now < node.avoidedUntil ? 1 : 0);
             if (rank < bestRank || rank == bestRank && isSlow && health.receivedAt > best.health(shard).receivedAt) {
                 best = node;
                 bestRank = rank;
@@ -252,6 +253,12 @@ final class Router {
     /** Slowness moves neither a condition that only one node checks, nor a feed, which would lose its position. */
     private boolean isSlow(Call<?> call, ShardHealth health) {
         return health.isSlow(engine.loop.now) && !call.hasLocalCondition() && call.opcode != Wire.CHANGES;
+    }
+
+    /** A node without peers refuses at once, so it never looks slow. */
+    private boolean isUnavailable(Call<?> call, Node node) {
+        return node == call.unavailableNode && engine.hedges.isOffered && !call.hasLocalCondition()
+                && call.opcode != Wire.CHANGES;
     }
 
     private boolean isDetour(Call<?> call, Node chosen) {

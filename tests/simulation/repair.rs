@@ -34,6 +34,10 @@ fn shard_of(cluster: &SimCluster, node: u32, index: usize) -> u32 {
 }
 
 fn cluster_with_shards(shard_counts: [u32; 3]) -> SimCluster {
+    cluster_with(|it| it.shards_by_node = shard_counts.to_vec())
+}
+
+fn cluster_with(change: impl Fn(&mut ClusterOptions)) -> SimCluster {
     let mix = CallMix {
         targets: Vec::new(),
         levels: Vec::new(),
@@ -43,9 +47,9 @@ fn cluster_with_shards(shard_counts: [u32; 3]) -> SimCluster {
         contexts_of_writes: false,
         deadline_ms: (1000, 1000),
     };
-    let shards_by_node = shard_counts.to_vec();
-    let mut cluster =
-        SimCluster::new(&ClusterOptions { shards_by_node, ..ClusterOptions::plain(11, 3, mix) });
+    let mut options = ClusterOptions::plain(11, 3, mix);
+    change(&mut options);
+    let mut cluster = SimCluster::new(&options);
     (0..3).for_each(|node| cluster.start(node));
     cluster.drive(3 * SECOND);
     for index in 0..KEYS {
@@ -245,6 +249,18 @@ fn accepted_log_loss_is_rebuilt_only_when_all_replicas_have_replied() {
     cluster.start(0);
     cluster.drive(30 * SECOND);
     assert_eq!(cluster.shard(1, 0).unknown_ranges(), []);
+    assert_eq!(cluster.differences(), []);
+}
+
+/// After their restarts, the intact replicas must catch up with each other before one of them can help.
+#[test]
+fn lost_log_of_many_partitions_is_rebuilt_within_seconds() {
+    let mut cluster = cluster_with(|it| (it.partition_bits, it.has_separate_drives) = (9, true));
+    [0, 2].into_iter().for_each(|node| cluster.kill(node));
+    lose_log(&mut cluster);
+    [0, 2].into_iter().for_each(|node| cluster.start(node));
+    cluster.drive(30 * SECOND);
+    assert_eq!(cluster.shard(1, 0).unknown_ranges().len(), 0);
     assert_eq!(cluster.differences(), []);
 }
 

@@ -276,9 +276,11 @@ impl Tracking {
             }
             let origin = origin_of(node);
             let is_origin = !seen.of(origin).covers(entry.seen.of(origin));
-            Some((is_origin, lacked, std::cmp::Reverse(node)))
+            // With many partitions, the back-off of a damaged node is over before the partition's next turn.
+            let failures = self.catch_up.failed.get(&(partition, node)).map_or(0, |it| it.times);
+            Some((std::cmp::Reverse(failures), is_origin, lacked, std::cmp::Reverse(node)))
         });
-        let (_, lacked, std::cmp::Reverse(node)) = candidates.max()?;
+        let (.., lacked, std::cmp::Reverse(node)) = candidates.max()?;
         Some((self.peer_shard(node, partition)?, lacked))
     }
 

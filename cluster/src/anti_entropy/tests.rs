@@ -348,6 +348,20 @@ fn write_missing_beyond_grace_period_is_synced_from_origin() {
     assert_eq!((figures.held, figures.in_sync), (1, 1));
 }
 
+#[test]
+fn helper_that_has_failed_ranks_last_after_its_back_off() {
+    let mut net = Net::new(3, 3);
+    net.see(1, 1, 1);
+    net.see(2, 1, 1);
+    net.settle(4);
+    for helper in [1, 2, 1] {
+        assert_eq!(net.wanted(3)[0].helper.node, NodeId(helper));
+        let now = net.now;
+        net.tracking(3).0.sync_ended(now, P, false);
+        net.now = now.after_nanos(60_000 * MS);
+    }
+}
+
 /// A node with a new disk was no replica according to an old list of members, then it was one according to
 /// the topology: it never fetched what had been announced to it in between (copies 37).
 #[test]

@@ -200,7 +200,10 @@ impl Done {
                 replication.repair.merged(cx, from, id, merged)
             }
             Done::Rebuilt { id, page } => replication.rebuild.merged(cx, id, page),
-            Done::RebuildCleared { id, cleared } => replication.rebuild.cleared(cx, id, cleared),
+            Done::RebuildCleared { id, cleared } => {
+                replication.rebuild.cleared(cx, id, cleared);
+                replication.rebuild.turn(cx, &replication.replica.tracking);
+            }
         }
     }
 }

@@ -68,7 +68,7 @@ struct Filling {
 pub(crate) struct Rebuild {
     filling: Option<Filling>,
     next_check: Instant,
-    /// Counts attempts, so that ranges and helpers alternate.
+    /// Counts attempts that have not succeeded, so that ranges and helpers alternate.
     attempts: usize,
     /// The ranges that were unreadable when the shard opened, until all are rebuilt.
     lost: Option<Vec<TokenRange>>,
@@ -91,7 +91,7 @@ impl Rebuild {
     }
 
     /// Begins a rebuild if one is needed, and ends one whose page does not arrive.
-    pub(in crate::replication) fn turn<D: Disk, R: Runtime>(
+    pub(crate) fn turn<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         tracking: &Tracking,
@@ -156,7 +156,7 @@ impl Rebuild {
         if helpers.is_empty() {
             return;
         }
-        let helper = helpers[(attempt / parts.len()) % helpers.len()];
+        let helper = helpers[(attempt % parts.len() + attempt / parts.len()) % helpers.len()];
         let helper = cx.network.peer_shard(helper, partition).expect("helpers are connected");
         let elsewhere = seen_elsewhere(cx, tracking, partition).map(Rc::new);
         // No helper will ever have the writes that this replica shared only with a force-removed one.
@@ -295,7 +295,8 @@ impl Rebuild {
             let promised = cx.store.clock_now(cx.wall);
             cx.late.raise(filling.session.partition, promised);
             cx.store.touch_partition(filling.session.partition);
-            self.next_check = now;
+            // The adjacent range follows, so the manifest lists few ranges.
+            (self.next_check, self.attempts) = (now, self.attempts.wrapping_sub(1));
         }
     }
 

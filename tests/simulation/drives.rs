@@ -3,7 +3,7 @@
 
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::status::Status;
-use annulus_node::internal::LossRule;
+use annulus_node::internal::SafetyRule;
 use annulus_tests::calls::{PlannedCall, Verb};
 use annulus_tests::cluster::{
     ClusterOptions, DriveEvent, DriveStats, FeedOptions, LWW, REGISTERS, SimCluster,
@@ -31,11 +31,11 @@ fn guarantees_hold_under_drive_faults() {
 
 /// Runs the seed `first`, and the later ones that begin with the same incident.
 #[track_caller]
-fn assert_needed(rule: LossRule, first: u64, checkers: &[&str]) {
+fn assert_needed(rule: SafetyRule, first: u64, checkers: &[&str]) {
     assert_caught(checkers, |round, variant| {
         let mut scenario =
             ClusterScenario::draw_with_drives(round * ClusterScenario::DRIVE_INCIDENTS + first);
-        scenario.options.disabled_loss_rule = (variant == Variant::Faulty).then_some(rule);
+        scenario.options.disabled_safety_rule = (variant == Variant::Faulty).then_some(rule);
         scenario.run()
     });
 }
@@ -43,19 +43,19 @@ fn assert_needed(rule: LossRule, first: u64, checkers: &[&str]) {
 #[test]
 #[ignore = "slow"]
 fn deleted_keys_return_if_an_empty_shard_copies_at_once() {
-    assert_needed(LossRule::AwaitReplicas, 1, &["converge", "resurrection"]);
+    assert_needed(SafetyRule::AwaitReplicas, 1, &["converge", "resurrection"]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn linearizable_keys_revert_if_they_move_without_a_majority() {
-    assert_needed(LossRule::HoldMoves, 3, &["register"]);
+    assert_needed(SafetyRule::HoldMoves, 3, &["register"]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn writes_are_lost_if_a_copy_continues_its_sequences() {
-    assert_needed(LossRule::SkipSequences, 5, &["converge", "siblings"]);
+    assert_needed(SafetyRule::SkipSequences, 5, &["converge", "siblings"]);
 }
 
 fn with_drives(nodes: u32) -> ClusterOptions {
@@ -116,8 +116,8 @@ fn feed_cursor_is_refused_only_after_a_majority_of_drives_is_lost() {
 /// Node 3 stops with its hints for node 2, and returns when the tombstones of those keys are purged.
 #[test]
 fn old_hints_bring_no_deleted_key_back() {
-    for disabled_loss_rule in [Some(LossRule::DistrustHints), None] {
-        let options = ClusterOptions { disabled_loss_rule, partition_bits: 5, ..with_drives(4) };
+    for disabled_safety_rule in [Some(SafetyRule::DistrustHints), None] {
+        let options = ClusterOptions { disabled_safety_rule, partition_bits: 5, ..with_drives(4) };
         let mut cluster = start(&options);
         cluster.stop(2);
         cluster.drive(SECOND);
@@ -136,11 +136,11 @@ fn old_hints_bring_no_deleted_key_back() {
         for node in [0, 1] {
             assert_eq!(
                 read_all(&mut cluster, node).1 > 0,
-                disabled_loss_rule.is_some(),
+                disabled_safety_rule.is_some(),
                 "node {node}"
             );
         }
-        if disabled_loss_rule.is_none() {
+        if disabled_safety_rule.is_none() {
             check(&mut cluster, options);
         }
     }
@@ -196,9 +196,9 @@ fn nodes_agree_again_after_a_copy_has_reverted_the_schema() {
 #[test]
 #[ignore = "slow"]
 fn replicas_converge_if_a_force_removed_node_returns() {
-    let copied_after_return = |disabled_loss_rule, tenths: u64| {
+    let copied_after_return = |disabled_safety_rule, tenths: u64| {
         let mut cluster =
-            start(&ClusterOptions { disabled_loss_rule, spares: 1, ..with_drives(3) });
+            start(&ClusterOptions { disabled_safety_rule, spares: 1, ..with_drives(3) });
         cluster.crash(1);
         write(&mut cluster, 0, 0..KEYS, put(LWW));
         cluster.resume_clients();
@@ -220,11 +220,11 @@ fn replicas_converge_if_a_force_removed_node_returns() {
         let copied = cluster.numbers(1, 1).metrics.counters.synced_records;
         cluster.heal();
         cluster.drive(25 * SECOND);
-        assert!(disabled_loss_rule.is_some() || cluster.differences().is_empty(), "{tenths}");
+        assert!(disabled_safety_rule.is_some() || cluster.differences().is_empty(), "{tenths}");
         copied
     };
     for tenths in [3, 7, 20] {
-        assert_ne!(copied_after_return(Some(LossRule::IgnoreRemoved), tenths), 0);
+        assert_ne!(copied_after_return(Some(SafetyRule::IgnoreRemoved), tenths), 0);
         assert_eq!(copied_after_return(None, tenths), 0);
     }
 }

@@ -210,7 +210,7 @@ impl SimCluster {
             knows_log_ends: options.knows_log_ends,
             redis: RedisOptions::default(),
             disabled_feed_rule: None,
-            disabled_loss_rule: options.disabled_loss_rule,
+            disabled_safety_rule: options.disabled_safety_rule,
             has_separate_drives: options.has_separate_drives,
             is_monitored: options.has_separate_drives,
             has_random_losses: true,

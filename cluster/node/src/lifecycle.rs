@@ -13,9 +13,9 @@ pub use observation::{DriveObservation, Observation, Phase, ShardObservation};
 pub use readiness::{ClusterObservation, Readiness, Unready, Waits};
 pub use replacement::{Remembered, Replacement, Stage};
 
-/// A rule that keeps a lost or rolled-back drive from damaging data. Tests disable one to show what it is for.
+/// A rule on which a guarantee depends. Tests disable one to show what it is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LossRule {
+pub enum SafetyRule {
     /// An empty shard copies nothing until all replicas have replied to it.
     AwaitReplicas,
     /// Hints that may be older than a purged tombstone are neither copied nor read.

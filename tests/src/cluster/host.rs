@@ -30,7 +30,7 @@ use annulus_net::wire::hello::{
     FEATURE_DEADLINE, FEATURE_ITEMS, FEATURE_ONCE, Limits, VERSION, Welcome,
 };
 use annulus_node::health::Faults;
-use annulus_node::internal::{LossRule, ShardDirectory};
+use annulus_node::internal::{SafetyRule, ShardDirectory};
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metrics::ShardSnapshot;
 use annulus_node::{
@@ -105,7 +105,7 @@ pub(super) struct Common {
     pub(super) knows_log_ends: bool,
     pub(super) redis: RedisOptions,
     pub(super) disabled_feed_rule: Option<annulus_node::FeedRule>,
-    pub(super) disabled_loss_rule: Option<LossRule>,
+    pub(super) disabled_safety_rule: Option<SafetyRule>,
     pub(super) has_separate_drives: bool,
     /// Whether nodes detect and gossip their faults.
     pub(super) is_monitored: bool,
@@ -558,7 +558,7 @@ impl Host {
             services: Rc::new(ServicesOf(
                 Rc::clone(services),
                 common.moving_bytes_per_shard,
-                common.disabled_loss_rule,
+                common.disabled_safety_rule,
             )),
             replication: ReplicationOptions {
                 topology: Rc::new(topology.expect("a few equal members have a ring")),

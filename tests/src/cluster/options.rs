@@ -10,7 +10,7 @@ use annulus_cluster::rebalance::window::BYTES_PER_SHARD;
 use annulus_cluster::{NodeInfo, Weight};
 use annulus_engine::model::NamespaceId;
 use annulus_engine::options::Durability;
-use annulus_node::internal::LossRule;
+use annulus_node::internal::SafetyRule;
 use annulus_node::metadata::compression::Compression;
 use annulus_node::metadata::namespaces::{
     Level as NamespaceLevel, Mode as NamespaceMode, Schema, Settings,
@@ -78,7 +78,7 @@ pub struct ClusterOptions {
     /// Whether each shard has a drive of its own, whose faults its node detects.
     pub has_separate_drives: bool,
     /// Set only in a test that shows why the rule is needed.
-    pub disabled_loss_rule: Option<LossRule>,
+    pub disabled_safety_rule: Option<SafetyRule>,
     /// Number of shards per node.
     pub shards: u32,
     /// Number of shards of the first nodes, where it differs from node to node.
@@ -184,7 +184,7 @@ impl ClusterOptions {
             older_format: 1,
             planted_bug: None,
             has_separate_drives: false,
-            disabled_loss_rule: None,
+            disabled_safety_rule: None,
             starts_balanced: false,
             nodes_per_host: 1,
             partition_bits: 3,

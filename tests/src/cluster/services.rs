@@ -23,7 +23,7 @@ use annulus_net::wire::status::Status;
 use annulus_node::commands::change::SchemaChange;
 use annulus_node::commands::{Command, NsOutcome};
 use annulus_node::health::Fault;
-use annulus_node::internal::LossRule;
+use annulus_node::internal::SafetyRule;
 use annulus_node::metadata::acceptor::{self, Registers, state_of};
 use annulus_node::metadata::compression::Compression;
 use annulus_node::metadata::member_commands::Planned;
@@ -250,7 +250,7 @@ impl SimServices {
 pub(super) struct ServicesOf(
     pub(super) Rc<SimServices>,
     pub(super) u64,
-    pub(super) Option<LossRule>,
+    pub(super) Option<SafetyRule>,
 );
 
 impl NodeServices for ServicesOf {
@@ -270,7 +270,7 @@ impl NodeServices for ServicesOf {
         self.0.monitor.replacement.is_loss_accepted()
     }
 
-    fn obeys(&self, rule: LossRule) -> bool {
+    fn obeys(&self, rule: SafetyRule) -> bool {
         self.2 != Some(rule)
     }
 

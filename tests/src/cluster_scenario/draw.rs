@@ -101,7 +101,7 @@ impl ClusterScenario {
                 .expect("a few"),
             planted_bug: None,
             has_separate_drives: false,
-            disabled_loss_rule: None,
+            disabled_safety_rule: None,
             starts_balanced: false,
             nodes_per_host: 1,
             partition_bits: 3,

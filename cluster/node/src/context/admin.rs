@@ -131,7 +131,7 @@ pub trait NodeServices {
 
     /// False only in a test that shows what the rule is for.
     #[doc(hidden)]
-    fn obeys(&self, _rule: crate::lifecycle::LossRule) -> bool {
+    fn obeys(&self, _rule: crate::lifecycle::SafetyRule) -> bool {
         true
     }
 

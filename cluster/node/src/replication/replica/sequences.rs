@@ -17,7 +17,7 @@ use annulus_engine::runtime::Runtime;
 use crate::context::Context;
 use crate::context::view::View;
 use crate::health::abilities::MAY_RUN;
-use crate::lifecycle::LossRule;
+use crate::lifecycle::SafetyRule;
 use crate::replication::replica::succession::BLOCKS_LEVEL;
 use crate::timeouts::SEQUENCES_WAIT_NANOS;
 
@@ -36,7 +36,7 @@ impl SequenceStart {
     /// A single node has sent its writes to no other, and a new log has forgotten none.
     pub(crate) fn new<D: Disk, R: Runtime>(cx: &Context<D, R>) -> SequenceStart {
         let may_be_copy = !cx.network.topology.is_alone() && cx.store.recovered() > Lsn::ZERO;
-        match may_be_copy && cx.services.obeys(LossRule::SkipSequences) {
+        match may_be_copy && cx.services.obeys(SafetyRule::SkipSequences) {
             true => SequenceStart::Undecided(None),
             false => SequenceStart::Continued,
         }

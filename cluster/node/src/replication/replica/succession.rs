@@ -22,7 +22,7 @@ use crate::commands::loss::{is_replaced, linearizable_groups};
 use crate::context::Context;
 use crate::context::view::View;
 use crate::health::Fault;
-use crate::lifecycle::LossRule;
+use crate::lifecycle::SafetyRule;
 
 /// The format version from which on all nodes read block entries, and the first sequences of data directories.
 pub(super) const BLOCKS_LEVEL: u16 = 5;
@@ -61,7 +61,9 @@ pub(crate) fn may_copy<D: Disk, R: Runtime>(
 ) -> bool {
     match tracking.succession() {
         // A successor may declare the writes void that only such a node has.
-        _ if is_replaced(&cx.schema, source) && cx.services.obeys(LossRule::IgnoreRemoved) => false,
+        _ if is_replaced(&cx.schema, source) && cx.services.obeys(SafetyRule::IgnoreRemoved) => {
+            false
+        }
         Succession::None => true,
         Succession::Unconfirmed => false,
         _ => {
@@ -94,10 +96,10 @@ fn is_safe_source<D: Disk, R: Runtime>(
     source != topology.own()
         && !tracking.lacks_topology()
         && !is_outnumbered(cx, tracking, partition)
-        && (is_known || !cx.services.obeys(LossRule::AwaitReplicas))
+        && (is_known || !cx.services.obeys(SafetyRule::AwaitReplicas))
         && (replicas.contains(&source)
             || has_copied()
-            || !cx.services.obeys(LossRule::DistrustHints))
+            || !cx.services.obeys(SafetyRule::DistrustHints))
 }
 
 /// Whether the lost shard has used higher sequences than this successor, which began at the time of its creation. Its
@@ -168,5 +170,5 @@ pub(crate) fn may_revert<D: Disk, R: Runtime>(
     has_lost_majority(cx, tracking, partition)
         && linearizable_groups(&cx.schema)
             .contains(&partition.placement_group(cx.map.partition_bits()))
-        && cx.services.obeys(LossRule::HoldMoves)
+        && cx.services.obeys(SafetyRule::HoldMoves)
 }

@@ -29,7 +29,7 @@ use crate::context::timing::Label;
 use crate::context::trace::{Step, Subject, Trace};
 use crate::context::view::ReplicaStatus;
 use crate::context::wait_queue::{Blocked, WaitReason};
-use crate::lifecycle::LossRule;
+use crate::lifecycle::SafetyRule;
 use crate::metrics::Stage;
 use crate::replication::replica::{self, Replica};
 use crate::replication::requests::coordinator::operations::{Operation, OperationKind, Operations};
@@ -296,7 +296,7 @@ fn may_be_deleted<D: Disk, R: Runtime>(cx: &Context<D, R>, hint: &RecordRef<'_>)
     cx.network.topology.is_replica(partition)
         && (cx.lacks_data_of(partition, hint.namespace)
             || KeyState::of_record(hint).is_ok_and(is_seen))
-        && cx.services.obeys(LossRule::DistrustHints)
+        && cx.services.obeys(SafetyRule::DistrustHints)
 }
 
 /// Charges a large value that a read keeps until the other replicas have replied.

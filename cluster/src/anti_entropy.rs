@@ -11,6 +11,7 @@
 //! | `heartbeats.rs` | the announcements of idle shards, bundled for the whole node |
 //! | `floors.rs` | up to which timestamp a replica, and all replicas, are complete |
 //! | `exceptions.rs` | up to which timestamp a replica is complete apart from the writes of some nodes |
+//! | `basis.rs` | what two replicas know of each other at the beginning of a read |
 //! | `catch_up.rs` | which partitions to catch up and from where; hints to drop; gaps that are void |
 //! | `targets.rs` | the announcements that an incomplete replica must catch up with |
 //! | `succession.rs` | what replicas know about each other's data directories: which are new, and which lack data |
@@ -55,6 +56,7 @@ use crate::timeouts::{ANNOUNCE_NANOS, ANNOUNCE_NANOS_MAX, HEARTBEAT_NANOS};
 use crate::topology::Topology;
 
 mod announce;
+mod basis;
 mod catch_up;
 mod exceptions;
 mod figures;
@@ -70,6 +72,7 @@ pub use figures::{Census, Convergence};
 pub use floors::Floor;
 #[doc(hidden)]
 pub use {
+    basis::Basis,
     handover::{Handover, Presence},
     succession::Succession,
 };
@@ -280,6 +283,8 @@ struct Announced {
 
 /// A partition in a peer's announcements.
 struct Entry {
+    /// [`Tracking::received`] when it arrived.
+    received: u64,
     complete: Timestamp,
     seen: Rc<SeenSet>,
 }

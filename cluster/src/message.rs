@@ -421,7 +421,7 @@ mod kind {
     pub(super) const KEY_PROMISES: u8 = 44;
     pub(super) const KEY_ACCEPTS: u8 = 45;
     pub(super) const HEARTBEATS: u8 = 46;
-    // The links of the server use 127 for schema deltas.
+    // `envelope.rs` uses 47, and the links of the server use 127 for schema deltas.
 }
 
 impl<'a> PeerMessage<'a> {

@@ -42,6 +42,8 @@ pub(crate) struct Replicas {
     last_dots: PartitionTable<LastDots>,
     /// Whether any partition has another generation than the first.
     has_dropped: bool,
+    /// No write that a full set has left out is later than this.
+    unnoted_max: Timestamp,
 }
 
 impl Replicas {
@@ -57,7 +59,16 @@ impl Replicas {
             }
         }
         let last_dots = PartitionTable::default();
-        Replicas { bits, splits: layout.splits, entries, last_dots, has_dropped }
+        // The manifest does not record whether a set was full.
+        let tables = layout.upper().iter().chain(layout.last());
+        let unnoted_max = tables.map(|it| it.summary.max_timestamp).max().unwrap_or_default();
+        Replicas { bits, splits: layout.splits, entries, last_dots, has_dropped, unnoted_max }
+    }
+
+    /// The sets contain every merged write above this timestamp.
+    #[inline]
+    pub(crate) fn unnoted_max(&self) -> Timestamp {
+        self.unnoted_max
     }
 
     /// The partition of a token.
@@ -96,11 +107,15 @@ impl Replicas {
         }
     }
 
-    /// Changes the partition's set in another way than by a dot in order.
-    fn change_set(&mut self, partition: PartitionId, change: impl FnOnce(&mut SeenSet)) {
+    /// Adds the dots of another set to the partition's set.
+    fn add_set(&mut self, partition: PartitionId, other: &SeenSet) {
         self.update_set(partition);
         let set = Rc::make_mut(&mut self.entries.get_mut(partition).get_mut().seen);
-        change(set);
+        let (unnoted, newest) = (set.unnoted(), set.newest());
+        set.union(other);
+        if set.unnoted() > unnoted {
+            self.unnoted_max = self.unnoted_max.max(newest).max(other.newest());
+        }
         if let Some(line) = self.last_dots.stored_mut(partition) {
             line.reload(set);
         }
@@ -206,8 +221,12 @@ impl Replicas {
     fn see_in_set(&mut self, partition: PartitionId, dot: Dot, stamp: Timestamp) {
         self.update_set(partition);
         let set = Rc::make_mut(&mut self.entries.get_mut(partition).get_mut().seen);
+        let unnoted = set.unnoted();
         if set.see(dot, stamp) {
             self.last_dots.get_mut(partition).load(dot.origin, set);
+        }
+        if set.unnoted() > unnoted {
+            self.unnoted_max = self.unnoted_max.max(stamp);
         }
     }
 
@@ -219,7 +238,7 @@ impl Replicas {
                 let current = self.incarnation_in_ring(partition)?;
                 match SeenSet::decode(seen) {
                     Ok(seen) if current == incarnation => {
-                        self.change_set(partition, |set| set.union(&seen));
+                        self.add_set(partition, &seen);
                     }
                     Ok(_) => {}
                     // The checksum was valid, so this is a bug elsewhere; missing dots are safe.

@@ -53,6 +53,7 @@ mod split;
 mod tail;
 mod touched;
 mod unknown;
+mod unseen;
 mod versions;
 mod write;
 

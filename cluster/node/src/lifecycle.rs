@@ -26,4 +26,12 @@ pub enum SafetyRule {
     SkipSequences,
     /// No replica copies from a force-removed node.
     IgnoreRemoved,
+    /// A replica does not report "nothing new" for a key in its memtables.
+    SearchMemtables,
+    /// Nor for a key in a table with writes that the reader has not announced.
+    SearchTables,
+    /// Nor for a key in a damaged range.
+    RequireIntact,
+    /// "Nothing new" confirms a linearizable record only if the replica had announced that record.
+    RequireAnnounced,
 }

@@ -35,7 +35,7 @@ pub(super) fn first_version(boot_epoch: u64) -> u128 {
     (u128::from(boot_epoch) << BOOT_EPOCH_SHIFT) + 1
 }
 
-fn boot_epoch_of(version: u128) -> u64 {
+pub(super) fn boot_epoch_of(version: u128) -> u64 {
     u64::try_from(version >> BOOT_EPOCH_SHIFT).expect("half of the bits")
 }
 
@@ -464,7 +464,10 @@ impl Tracking {
                 return Err(BadTrack::Partition(entry.partition));
             }
             let seen = Rc::new(SeenSet::decode(entry.seen)?);
-            Ok((entry.partition, Entry { complete: entry.as_of, seen }))
+            Ok((
+                entry.partition,
+                Entry { received: self.received + 1, complete: entry.as_of, seen },
+            ))
         };
         entries.iter().filter(|entry| Signal::of(entry).is_none()).map(read).collect()
     }

@@ -25,6 +25,11 @@ use crate::member::NodeId;
 use crate::message::Want;
 use crate::message::batch::KeyDigest;
 
+/// In place of a digest: the replica has no write of the key beyond the coordinator's
+/// [basis](crate::anti_entropy::Basis). That counts only together with the coordinator's own state.
+#[doc(hidden)]
+pub const NOTHING_NEW: u64 = u64::MAX;
+
 /// Digest of a replica's state of a key: equal for states with the same values. Zero means no record.
 ///
 /// The dot identifies each value. The causal context beyond the values is left out, because it differs
@@ -460,7 +465,7 @@ impl ReadOp {
         self.merged.take()
     }
 
-    /// The replicas known to lack a part of the merged state.
+    /// The replicas that have not shown to have the whole merged state.
     pub fn stale(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.targets
             .iter()
@@ -531,6 +536,9 @@ impl ReadOp {
             |other: &ReadTarget| other.state == State::Full && other.digest == target.digest;
         match target.state {
             State::Full => true,
+            State::Digested if target.digest == NOTHING_NEW => {
+                self.targets.iter().any(|own| own.node == self.me && own.state == State::Full)
+            }
             State::Digested => {
                 target.digest == 0
                     || target.digest == self.merged_digest
@@ -617,7 +625,9 @@ impl ReadOp {
         for at in 0..self.targets.len() {
             let target = self.targets[at];
             let is_fetched = |other: &ReadTarget| {
-                other.state == State::Fetching && other.digest == target.digest
+                other.state == State::Fetching
+                    && other.digest == target.digest
+                    && other.digest != NOTHING_NEW
             };
             let differs = target.state == State::Digested && !self.is_covered(&target);
             if differs && (self.is_hedged || !self.targets.iter().any(is_fetched)) {

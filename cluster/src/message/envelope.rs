@@ -9,10 +9,14 @@
 //!
 //! The envelope of a shard that has never split is its message. Otherwise one byte precedes the message:
 //! 128 plus the number of splits, which is no kind of message.
+//!
+//! From format version 5, the byte 47 and the version of the sender's [basis](crate::anti_entropy::Basis) (16) may
+//! precede the message of a read.
 
 use super::PeerMessage;
 
 const SPLIT: u8 = 0x80;
+const BASIS: u8 = 47;
 
 /// What to do with a message whose sender has split the partitions a different number of times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,10 +38,32 @@ pub fn mark(splits: u32) -> Option<u8> {
 /// How often the sender of an envelope has split, and the message.
 #[must_use]
 pub fn open(envelope: &[u8]) -> (u32, &[u8]) {
-    match envelope {
-        [mark, message @ ..] if mark & SPLIT != 0 => (u32::from(mark & !SPLIT), message),
-        message => (0, message),
+    let (splits, _, message) = open_with_basis(envelope);
+    (splits, message)
+}
+
+/// The same, with the version of the sender's basis.
+#[doc(hidden)]
+#[inline]
+#[must_use]
+pub fn open_with_basis(envelope: &[u8]) -> (u32, Option<u128>, &[u8]) {
+    let (splits, rest) = match envelope {
+        [mark, rest @ ..] if mark & SPLIT != 0 => (u32::from(mark & !SPLIT), rest),
+        rest => (0, rest),
+    };
+    if let [BASIS, rest @ ..] = rest
+        && let Some((version, message)) = rest.split_first_chunk()
+    {
+        return (splits, Some(u128::from_le_bytes(*version)), message);
     }
+    (splits, None, rest)
+}
+
+/// Appends the version of a basis. The message follows.
+#[doc(hidden)]
+pub fn put_basis(out: &mut Vec<u8>, version: u128) {
+    out.push(BASIS);
+    out.extend_from_slice(&version.to_le_bytes());
 }
 
 impl PeerMessage<'_> {

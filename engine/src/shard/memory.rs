@@ -38,6 +38,8 @@ pub(crate) struct Memory {
     last: Lsn,
     /// Last record of the newest sealed memtable.
     sealed_last: Lsn,
+    /// Last control record that has changed a partition.
+    pub(crate) control_last: Lsn,
     replicas: Replicas,
     budget_bytes: usize,
     /// Changes when memtables are sealed or removed, so that a scan detects that records may have
@@ -69,6 +71,7 @@ impl Memory {
             touched,
             last: Lsn::default(),
             sealed_last: Lsn::default(),
+            control_last: Lsn::default(),
             replicas,
             budget_bytes,
             epoch: 0,
@@ -98,7 +101,7 @@ impl Memory {
                 }
             }
             ReplayItem::Control(control) if is_shown(item) => {
-                self.last = lsn;
+                (self.last, self.control_last) = (lsn, lsn);
                 self.show_control(control);
             }
             ReplayItem::Control(_) => {}

@@ -3,8 +3,10 @@
 //! Invariant: they leave in the order in which they were added. All are in one buffer, whose memory is reused,
 //! so a message allocates nothing.
 
+use annulus_cluster::anti_entropy::Basis;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::PeerMessage;
+use annulus_cluster::message::envelope;
 
 use crate::context::links::Lane;
 
@@ -37,6 +39,22 @@ impl Outbox {
     #[inline]
     pub(crate) fn post_bytes(&mut self, to: PeerShard, lane: Lane, bytes: &[u8]) {
         self.post_with(to, lane, |buffer| buffer.extend_from_slice(bytes));
+    }
+
+    /// Adds the read that `write` appends to the buffer, behind the basis of this replica's own read.
+    #[inline]
+    pub(crate) fn post_read(
+        &mut self,
+        to: PeerShard,
+        basis: Option<Basis>,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
+        self.post_with(to, Lane::Foreground, |buffer| {
+            if let Some(basis) = basis {
+                envelope::put_basis(buffer, basis.version);
+            }
+            write(buffer);
+        });
     }
 
     /// Adds the message that `write` appends to the buffer.

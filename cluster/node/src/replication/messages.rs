@@ -74,7 +74,7 @@ impl Replication {
         may_wait: bool,
         clients: &mut impl Responder,
     ) -> Option<u64> {
-        let (splits, bytes) = envelope::open(envelope);
+        let (splits, basis, bytes) = envelope::open_with_basis(envelope);
         let malformed = |error| refuse_malformed(cx, from, error);
         let (batch, single);
         let incoming = if let Some(decoded) = BatchMessage::decode(bytes) {
@@ -88,7 +88,7 @@ impl Replication {
             single = PeerMessage::decode(bytes).map_err(malformed).ok()?;
             Incoming::One(&single)
         };
-        let sender = Sender { from, boot_epoch, splits, may_wait };
+        let sender = Sender { from, boot_epoch, splits, basis, may_wait };
         match (self.admit_peer(cx, sender, incoming), incoming) {
             (PeerVerdict::Wait(nanos), _) => return Some(nanos),
             (PeerVerdict::Drop, _) => {}

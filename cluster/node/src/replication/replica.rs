@@ -4,6 +4,7 @@
 //! acknowledged only when it is visible here, which in `sync` mode means durable. A damaged range is
 //! reported as unknown, never as absent.
 
+pub(crate) mod basis;
 pub(crate) mod completion;
 mod fence;
 pub(crate) mod hints;

@@ -28,6 +28,8 @@ pub(crate) struct Sender {
     pub(crate) boot_epoch: u64,
     /// How often it has split its partitions.
     pub(crate) splits: u32,
+    /// The version of the basis with which it has read the same keys itself.
+    pub(crate) basis: Option<u128>,
     /// Whether its message may wait in `early.rs`.
     pub(crate) may_wait: bool,
 }

@@ -1,0 +1,71 @@
+//! Decides from memory whether this shard may have a write of a key that another replica has not seen. If not, a quorum
+//! read needs only that replica's disk.
+//!
+//! Invariant: a record that contains a write of this shard's seen-set which the other set lacks is in a memtable, or is
+//! stamped above the [floor](Shard::unseen_floor). Catch-up relies on the same bound, [`SeenSet::lacks`].
+
+use super::Shard;
+use crate::disk::Disk;
+use crate::model::seen::SeenSet;
+use crate::model::{NamespaceId, PartitionId, Timestamp, Token};
+use crate::runtime::Runtime;
+
+#[doc(hidden)]
+impl<D: Disk, R: Runtime> Shard<D, R> {
+    /// Whether any record was written to a table.
+    #[inline]
+    #[must_use]
+    pub fn has_tables(&self) -> bool {
+        self.state.tables_max.get() > Timestamp::ZERO
+    }
+
+    /// A seen-set is bounded, so it may lack writes that were merged. None of those is later than this.
+    #[inline]
+    #[must_use]
+    pub fn unnoted_max(&self) -> Timestamp {
+        self.state.memory.borrow().replicas().unnoted_max()
+    }
+
+    /// Every write that the present tables contain and `theirs` lacks is stamped above this. It says nothing about
+    /// memtables, so it is outdated by the next flush.
+    #[must_use]
+    pub fn unseen_floor(&self, partition: PartitionId, theirs: &SeenSet) -> Timestamp {
+        let (memory, set) = (self.state.memory.borrow(), self.state.tables.current());
+        let (layout, bits) = (set.layout(), self.partition_bits());
+        let lacks = |own: &SeenSet| theirs.lacks(own).unwrap_or(Timestamp::MAX);
+        // The first write after a quiet period has a low bound, so the writes since the last flush are better left out.
+        // That is wrong after a control record: it may add the dots of records that went straight to tables.
+        if memory.control_last <= layout.released
+            && memory.replicas().bits() == bits
+            && let Some(flushed) = layout.replicas.get(&partition)
+        {
+            return lacks(&flushed.seen);
+        }
+        lacks(&memory.replicas().of_part(partition, bits).seen)
+    }
+
+    /// Whether a memtable has a record of the key.
+    #[inline]
+    #[must_use]
+    pub fn is_in_memtable(&self, token: Token, namespace: NamespaceId, key: &[u8]) -> bool {
+        self.state.memory.borrow().get(token, namespace, key).is_some()
+    }
+
+    /// False if the filters show that no table has a record of the key above `floor`.
+    #[must_use]
+    pub fn may_have_above(
+        &self,
+        token: Token,
+        namespace: NamespaceId,
+        key: &[u8],
+        floor: Timestamp,
+    ) -> bool {
+        if self.state.tables_max.get() <= floor && self.state.memory.borrow().sealed_count() == 0 {
+            return false;
+        }
+        let (set, entry) = (self.state.tables.current(), token.for_key(namespace, key));
+        set.candidates(token).any(|it| {
+            it.table.entry().summary.max_timestamp > floor && it.table.may_contain_key(token, entry)
+        })
+    }
+}

@@ -7,7 +7,7 @@
 use super::Shard;
 use crate::disk::Disk;
 use crate::model::seen::SeenSet;
-use crate::model::{NamespaceId, PartitionId, Timestamp, Token};
+use crate::model::{NamespaceId, PartitionId, RecordRef, Timestamp, Token};
 use crate::runtime::Runtime;
 
 #[doc(hidden)]
@@ -49,6 +49,22 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     #[must_use]
     pub fn is_in_memtable(&self, token: Token, namespace: NamespaceId, key: &[u8]) -> bool {
         self.state.memory.borrow().get(token, namespace, key).is_some()
+    }
+
+    /// Passes the key's record to `visit` if it is in a memtable, and newer than all tables.
+    #[inline]
+    pub fn probe_memtables<T>(
+        &self,
+        token: Token,
+        namespace: NamespaceId,
+        key: &[u8],
+        visit: impl FnOnce(&RecordRef<'_>) -> T,
+    ) -> Option<T> {
+        let (state, memory) = (&*self.state, self.state.memory.borrow());
+        let found =
+            memory.get(token, namespace, key).filter(|it| it.timestamp > state.tables_max.get())?;
+        state.memory_hits.update(|hits| hits + 1);
+        Some(visit(&found))
     }
 
     /// False if the filters show that no table has a record of the key above `floor`.

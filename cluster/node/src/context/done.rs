@@ -179,6 +179,8 @@ pub(crate) enum Reader {
     Peer { request: PeerRequest, want: Want, status: ReplicaStatus, base: VersionVector },
     /// A read over the replicas that this shard coordinates.
     Coordinator { op: OpId, status: ReplicaStatus, base: VersionVector },
+    /// The follower at this position in the batch of the read with this ID.
+    Follower { batch: u64, at: usize },
     /// A proposer that needs no promise.
     Proposer(KeyQuery),
 }

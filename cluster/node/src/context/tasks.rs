@@ -39,6 +39,8 @@ pub(crate) struct Tasks<D: Disk, R: Runtime> {
     woken: Arc<WokenSlots>,
     /// Each [`ReadWait`] has a clone.
     read_waits: Rc<()>,
+    /// Counts the reads that have ended in a slot.
+    pub(crate) reads_done: u64,
 }
 
 /// Counts a task as waiting in the read stage of admission control, until it is dropped. A task holds one if, and only
@@ -59,6 +61,7 @@ impl<D: Disk, R: Runtime> Tasks<D, R> {
             runnable: VecDeque::new(),
             woken: Arc::new(WokenSlots { bits, event_loop: AtomicWaker::new() }),
             read_waits: Rc::default(),
+            reads_done: 0,
         }
     }
 
@@ -154,6 +157,7 @@ impl<D: Disk, R: Runtime> Tasks<D, R> {
             };
             if let Poll::Ready(found) = slot.future.poll(&mut Context::from_waker(&slot.waker)) {
                 self.free.push(index);
+                self.reads_done += 1;
                 return slot.reader.take().map(|(reader, _)| Done::Read(reader, found));
             }
         }

@@ -165,6 +165,9 @@ impl Done {
             Done::Read(Reader::Coordinator { op, status, base }, found) => {
                 replication.operations.own_read_done(cx, op, status, &base, found);
             }
+            Done::Read(Reader::Follower { batch, at }, found) => {
+                replication.follower_read(cx, batch, at, found.as_ref().ok())
+            }
             Done::KeyBalloted { id, version, is_drawn } => {
                 replication.keys.balloted(id, version, is_drawn)
             }

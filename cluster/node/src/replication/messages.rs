@@ -22,6 +22,7 @@ use crate::replication::ids::{PageId, WriteId};
 use crate::replication::membership::settings::end_fork;
 use crate::replication::membership::settings::follow_address;
 use crate::replication::membership::truncation::note_announcement;
+use crate::replication::replica::KeyRead;
 use crate::replication::requests::admit_peer::{Incoming, PeerVerdict, Sender};
 use crate::replication::requests::early::EarlyRequest;
 use crate::replication::requests::linearizable::held::Accept;
@@ -105,10 +106,10 @@ impl Replication {
                 }
                 BatchMessage::KeyPromises(reply) => self.keys.promised(cx, from.node, reply),
                 BatchMessage::KeyAccepts(accepts) => self.keys.handle_accepts(cx, from, accepts),
-                BatchMessage::Digests(request) => self.replica.read_digests(cx, from, request),
+                BatchMessage::Digests(request) => self.replica.read_digests(cx, sender, request),
                 BatchMessage::DigestsDone(reply) => match WriteId::decode(reply.id) {
                     WriteId::Replicated(_) => {
-                        self.operations.digests_done(cx, from.node, reply, clients)
+                        self.operations.digests_done(cx, &self.replica, from.node, reply, clients)
                     }
                     WriteId::Linearizable(_) => {
                         self.keys.digests_done(cx, &self.replica, from.node, reply, clients);
@@ -135,7 +136,7 @@ impl Replication {
             }
             PeerMessage::Relay { .. } => self.replica.take_relay(cx, from, message),
             PeerMessage::Read { id, token, namespace, key, want, .. } => {
-                self.replica.read(cx, PeerRequest { from, id }, token, namespace, key, want);
+                self.replica.read(cx, sender, id, KeyRead { token, namespace, key, want });
             }
             PeerMessage::Forward { .. } => {
                 return self.serve_forwarded(cx, sender, message, clients);

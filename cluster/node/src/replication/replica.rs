@@ -14,7 +14,7 @@ pub(crate) mod voting;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::{Census, PeerShard, Tracking};
-use annulus_cluster::coordinator::read::digest;
+use annulus_cluster::coordinator::read::{NOTHING_NEW, digest};
 use annulus_cluster::linearizable::value;
 use annulus_cluster::message::batch::{Digests, DigestsDone, KeyDigest};
 use annulus_cluster::message::{PeerMessage, ReadResult, Reason, Want, WriteResult};
@@ -40,6 +40,7 @@ use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, TASKS_MAX, TaskOwner};
 use crate::metadata::namespaces::{Mode, Namespace, Schema};
 use crate::replication::replica::hints::{Hints, QuotaFull};
+use crate::replication::requests::admit_peer::Sender;
 
 /// Partitions counted in one step, between requests.
 const COUNTED_AT_ONCE: usize = 64;
@@ -52,6 +53,15 @@ pub(crate) struct Replica {
     pub(super) hints: Hints,
     /// Memory for the reply to a batch of reads.
     pub(super) reply: Vec<u8>,
+}
+
+/// What a coordinator requests of a key.
+#[derive(Clone, Copy)]
+pub(super) struct KeyRead<'a> {
+    pub(super) token: Token,
+    pub(super) namespace: NamespaceId,
+    pub(super) key: &'a [u8],
+    pub(super) want: Want,
 }
 
 impl Replica {
@@ -176,13 +186,11 @@ impl Replica {
     pub(super) fn read<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        request: PeerRequest,
-        token: Token,
-        namespace: NamespaceId,
-        key: &[u8],
-        want: Want,
+        sender @ Sender { from, .. }: Sender,
+        id: u64,
+        KeyRead { token, namespace, key, want }: KeyRead<'_>,
     ) {
-        let PeerRequest { from, id } = request;
+        let request = PeerRequest { from, id };
         let partition = token.partition(cx.map.partition_bits());
         // This shard would report the keys of another as absent.
         if !cx.map.is_own(partition) {
@@ -195,6 +203,13 @@ impl Replica {
             return cx.network.post(from, Lane::Foreground, &PeerMessage::ReadDone { id, result });
         }
         let status = cx.replica_freshness(&self.tracking, partition);
+        if want == Want::Digest
+            && basis::has_nothing_new(cx, &self.tracking, sender, token, namespace, key)
+        {
+            let ReplicaStatus { as_of, is_primary } = status;
+            let result = ReadResult::Digest { as_of, is_primary, digest: NOTHING_NEW };
+            return cx.network.post(from, Lane::Foreground, &PeerMessage::ReadDone { id, result });
+        }
         let (shard, outbox) = (&cx.store, &mut cx.network.outbox);
         let probe = shard.probe(token, namespace, key, |found| {
             let found = found.map(|record| outgoing(shard, &record));
@@ -220,7 +235,7 @@ impl Replica {
     pub(super) fn read_digests<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        from: PeerShard,
+        sender @ Sender { from, .. }: Sender,
         request: &Digests<'_>,
     ) {
         let Digests { id, epoch, namespace, .. } = *request;
@@ -235,7 +250,7 @@ impl Replica {
         for element in request.keys() {
             let Ok((token, key)) = element else { return cx.count_peer_refusal(from) };
             let partition = token.partition(cx.map.partition_bits());
-            let mut found = None;
+
             let as_of = if is_linearizable {
                 voting::votes_at_once(cx, epoch, token).then_some(Timestamp::ZERO)
             } else if cx.map.is_own(partition)
@@ -248,12 +263,19 @@ impl Replica {
             } else {
                 None
             };
-            if let Some(as_of) = as_of
-                && let Probe::Done(Ok(digest)) =
-                    cx.store.probe(token, namespace, key, |it| it.as_ref().map_or(Ok(0), digest))
-            {
-                found = Some(KeyDigest { as_of, digest });
-            }
+            let found = as_of.and_then(|as_of| {
+                if let Some(Ok(digest)) = cx.store.probe_memtables(token, namespace, key, digest) {
+                    return Some(KeyDigest { as_of, digest });
+                }
+                if basis::has_nothing_new(cx, &self.tracking, sender, token, namespace, key) {
+                    return Some(KeyDigest { as_of, digest: NOTHING_NEW });
+                }
+                match cx.store.probe(token, namespace, key, |it| it.as_ref().map_or(Ok(0), digest))
+                {
+                    Probe::Done(Ok(digest)) => Some(KeyDigest { as_of, digest }),
+                    _ => None,
+                }
+            });
             DigestsDone::push(reply, found);
         }
         cx.network.outbox.post_bytes(from, Lane::Foreground, reply);

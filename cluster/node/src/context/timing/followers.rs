@@ -3,8 +3,6 @@
 //!
 //! Invariant: each request is counted once. A follower that has waited before is tracked by itself.
 
-use annulus_cluster::NodeId;
-
 use super::request::{Label, RequestId, Role, Tracked};
 use super::{State, TRACKED_MAX, Timings, TrackingId, error_of};
 use crate::context::answer::{Answer, Origin};
@@ -61,9 +59,13 @@ impl Timings {
         Follower { origin, is_tracked }
     }
 
-    /// The leader and its followers have waited for this replica.
-    pub(crate) fn followers_waited(&self, leader: Option<TrackingId>, replica: NodeId) {
-        self.update(leader.map(|it| it.0), |it, clock| it.waited(clock, replica.into()));
+    /// The leader and its followers have waited for this replica or stage.
+    pub(crate) fn followers_waited(
+        &self,
+        leader: Option<TrackingId>,
+        wait: impl Into<super::request::Blocker>,
+    ) {
+        self.update(leader.map(|it| it.0), |it, clock| it.waited(clock, wait.into()));
     }
 
     /// These followers, which may include the leader, are about to be answered. `label` is that of one of them.

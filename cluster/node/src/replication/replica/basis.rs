@@ -57,10 +57,12 @@ pub(crate) fn has_nothing_new<D: Disk, R: Runtime>(
     {
         return false;
     }
-    seen_by_reader(cx, tracking, sender, partition).is_some_and(|theirs| {
+    let is_known = seen_by_reader(cx, tracking, sender, partition).is_some_and(|theirs| {
         let floor = store.unseen_floor(partition, theirs);
         !(store.may_have_above(token, namespace, key, floor) && obeys(SafetyRule::SearchTables))
-    })
+    });
+    cx.metrics.borrow_mut().counters.replica_reads_saved += u64::from(is_known);
+    is_known
 }
 
 /// Whether a node that has reported "nothing new" has the same record as this replica's own read, which has found this

@@ -7,6 +7,7 @@
 mod batches;
 
 use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::Basis;
 use annulus_cluster::coordinator::{
     Acks, Action, Failure as Lack, Finished, Moment, OpId, Outcome as Ended,
 };
@@ -14,7 +15,7 @@ use annulus_cluster::internal::InFlight;
 use annulus_cluster::message::{PeerMessage, Want};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
-use annulus_engine::model::{Instant, NamespaceId, Record, Token};
+use annulus_engine::model::{Instant, Kind, NamespaceId, Record, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::Charge;
 use annulus_net::wire::fields::{OperationFlags, Version};
@@ -69,6 +70,8 @@ pub(super) enum OperationKind {
         value: Charge,
         /// Earlier than the operation if the read began in a batch.
         began: Instant,
+        /// From before this replica's own read, if that has begun.
+        basis: Option<Basis>,
         followers: Option<Box<ReadFollowers>>,
     },
 }
@@ -77,7 +80,7 @@ impl OperationKind {
     #[inline]
     pub(super) fn read(key: &[u8], flags: OperationFlags, began: Instant) -> OperationKind {
         let (key, value) = (SmallVec::from_slice(key), Charge::default());
-        OperationKind::Read { key, flags, value, began, followers: None }
+        OperationKind::Read { key, flags, value, began, basis: None, followers: None }
     }
 }
 
@@ -108,16 +111,19 @@ impl Operations {
     }
 
     pub(in crate::replication) fn is_empty(&self) -> bool {
-        self.actions.is_empty() && self.coordinator.is_empty()
+        self.actions.is_empty()
+            && self.coordinator.is_empty()
+            && self.batches.reading.next_timeout().is_none()
     }
 
     pub(in crate::replication) fn next_timeout(&mut self) -> Option<Instant> {
-        self.coordinator.next_timeout()
+        self.coordinator.next_timeout().into_iter().chain(self.batches.reading.next_timeout()).min()
     }
 
     /// Whether a client waits for a request that was planned before this topology generation.
     pub(in crate::replication) fn has_older(&self, generation: u32) -> bool {
         self.own_writes.first_epoch().is_some_and(|epoch| epoch < generation)
+            || self.batches.reading.iter().any(|it| it.epoch() < generation)
             || self.coordinator.payloads().any(|operation| operation.epoch < generation)
     }
 
@@ -174,7 +180,10 @@ impl Operations {
             self.coordinator.step(cx.health_mut()).handle_timeout(moment, actions);
         }
         self.relays.turn(&mut cx.network, moment.now);
-        let mut any = false;
+        let mut any = self.batches.reading.next_timeout().is_some_and(|at| at <= moment.now);
+        if any {
+            self.turn_reading(cx, replica, clients);
+        }
         // The two lists change places, so that both keep their memory.
         let mut acting = std::mem::take(&mut self.acting);
         while !self.actions.is_empty() {
@@ -215,7 +224,7 @@ impl Operations {
     pub(super) fn send_read<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        replica: &mut Replica,
+        replica: &Replica,
         to: NodeId,
         op: OpId,
         want: Want,
@@ -229,7 +238,7 @@ impl Operations {
             token,
             namespace,
             epoch,
-            what: OperationKind::Read { key, followers, .. },
+            what: OperationKind::Read { key, basis, followers, .. },
             ..
         }) = self.coordinator.payload(op)
         else {
@@ -259,9 +268,9 @@ impl Operations {
             Some(to) => {
                 // First, so that its reply arrives before the leader ends.
                 if let Some(followers) = followers.as_ref().filter(|_| want == Want::Digest) {
-                    cx.network.outbox.post_bytes(to, Lane::Foreground, followers.message());
+                    followers.reads.post(cx, to);
                 }
-                cx.network.post(to, Lane::Foreground, &message);
+                cx.network.outbox.post_read(to, *basis, |out| message.encode(out));
             }
             None => self.fail(cx, op, to, Lack::Lost),
         }
@@ -275,16 +284,27 @@ impl Operations {
         to: NodeId,
         op: OpId,
     ) {
+        // No replica has a record, or the operation has ended.
+        let Some(record) = self.coordinator.merged(op) else { return };
+        let (tracking, partition) =
+            (&replica.tracking, record.token.partition(cx.map.partition_bits()));
+        // A replica that has reported "nothing new" usually has the record, and would ignore it.
+        let is_announced = |dot| tracking.was_announced(tracking.basis(), to, partition, dot);
+        let has_siblings = |it: KeyState<'_>| it.siblings().iter().all(|it| is_announced(it.dot));
+        if is_announced(record.dot)
+            && (record.kind != Kind::Siblings
+                || KeyState::of_record(&record.as_ref()).is_ok_and(has_siblings))
+        {
+            return;
+        }
+        let record = record.clone();
+        let record = record.as_ref();
         cx.metrics.borrow_mut().counters.read_repairs += 1;
         let (now, own) = (cx.now, cx.network.topology.own());
         self.note(op, |trace| trace.request_sent(now, to, Subject::Repair));
-        // No replica has a record, or the operation has ended.
-        let Some(record) = self.coordinator.merged(op).cloned() else { return };
-        let record = record.as_ref();
         if to == own {
             return replica.merge_here(cx, &record);
         }
-        let partition = record.token.partition(cx.map.partition_bits());
         if let Some(to) = cx.network.peer_shard(to, partition) {
             let epoch = cx.network.topology.generation();
             let message = PeerMessage::Write { id: 0, deadline_us: 1, epoch, record };
@@ -300,7 +320,7 @@ impl Operations {
         outcome: Ended,
         clients: &mut impl Responder,
     ) {
-        self.release_followers(cx, op);
+        self.release_followers(cx, replica, op);
         let finished = self.coordinator.finish(op);
         debug_assert!(finished.is_some(), "an operation is answered once");
         let Some(finished) = finished else { return };

@@ -4,6 +4,8 @@
 //! Invariant: a reply counts only if it is for the requested key.
 
 use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::Basis;
+use annulus_cluster::coordinator::read::NOTHING_NEW;
 use annulus_cluster::coordinator::{Action, Failure as Lack, Freshness, OpId, ReadRequest};
 use annulus_cluster::internal::InFlight;
 use annulus_cluster::message::{ReadResult, Want};
@@ -31,7 +33,7 @@ use crate::context::view::ReplicaStatus;
 use crate::context::wait_queue::{Blocked, WaitReason};
 use crate::lifecycle::SafetyRule;
 use crate::metrics::Stage;
-use crate::replication::replica::{self, Replica};
+use crate::replication::replica::{self, Replica, basis};
 use crate::replication::requests::coordinator::operations::{Operation, OperationKind, Operations};
 use crate::replication::requests::coordinator::{MISROUTED_READ, Quorums};
 
@@ -124,7 +126,8 @@ impl Operations {
                 trace.replied(moment.now, from, Subject::State, *as_of, Some(record.is_some()));
             }
             ReadResult::Digest { as_of, digest, .. } => {
-                trace.replied(moment.now, from, Subject::Digest, *as_of, Some(*digest != 0));
+                let is_found = (*digest != NOTHING_NEW).then_some(*digest != 0);
+                trace.replied(moment.now, from, Subject::Digest, *as_of, is_found);
             }
             ReadResult::Refused(_) => trace.add(moment.now, Step::Refused { node: from.0 }),
             ReadResult::Unknown => trace.add(moment.now, Step::Damaged { node: from.0 }),
@@ -192,7 +195,7 @@ impl Operations {
     pub(super) fn read_here<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        replica: &mut Replica,
+        replica: &Replica,
         op: OpId,
         token: Token,
         namespace: NamespaceId,
@@ -203,6 +206,7 @@ impl Operations {
             return self.fail(cx, op, cx.network.topology.own(), Lack::Refused);
         }
         let status = cx.replica_freshness(&replica.tracking, partition);
+        self.set_basis(op, basis::take(cx, &replica.tracking).filter(|_| status.is_primary));
         let probe = cx.store.clone().probe(token, namespace, key, |found| {
             debug_assert!(found.is_none_or(|it| it.key == key), "only the requested key counts");
             self.take_local(cx, op, status, found.as_ref());
@@ -214,7 +218,18 @@ impl Operations {
         }
     }
 
-    /// Passes a read the record that this shard has found without the disk.
+    /// Records the basis from before this shard's own read.
+    #[inline]
+    pub(super) fn set_basis(&mut self, op: OpId, taken: Option<Basis>) {
+        if taken.is_some()
+            && let Some(Operation { what: OperationKind::Read { basis, .. }, .. }) =
+                self.coordinator.payload_mut(op)
+        {
+            *basis = taken;
+        }
+    }
+
+    /// Passes a read the record that this shard has found.
     pub(super) fn take_local<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,

@@ -19,20 +19,23 @@ use annulus_cluster::linearizable::Goal;
 use annulus_cluster::linearizable::expiry::ExpiryView;
 use annulus_cluster::message::batch::{DigestsDone, REQUESTS_MAX};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, NamespaceId};
+use annulus_engine::model::{Instant, NamespaceId, RecordRef};
 use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::{Found, Probe};
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::operation::Get;
 
-use crate::context::Context;
 use crate::context::answer::Responder;
-use crate::context::links::Lane;
+use crate::context::{Context, TASKS_MAX};
+
 use crate::context::reply::Target;
-use crate::replication::replica::{Replica, voting};
+use crate::replication::replica::{Replica, basis, voting};
 use crate::replication::requests::batching::{BATCH_BYTES_MAX, BATCH_LEVEL, OPEN_MAX, Spares};
 use crate::replication::requests::linearizable::answer::{ChosenRead, answer_read};
 use crate::replication::requests::linearizable::{Begun, Keys};
-use crate::replication::requests::local_reads::{ContinuedRead, LocalRead, LocalReads};
+use crate::replication::requests::local_reads::{
+    ContinuedRead, LocalRead, LocalReads, ReadingBatches,
+};
 use crate::timeouts::HEDGE_NANOS_MAX;
 
 /// Most replicas of which two are a majority.
@@ -64,6 +67,7 @@ pub(super) struct ReadBatches {
     open: Vec<Batch>,
     /// In the order in which they were sent, which is also the order in which they are hedged.
     sent: VecDeque<Batch>,
+    reading: ReadingBatches<LocalReads>,
     spares: Spares<LocalReads>,
     followers: usize,
 }
@@ -78,10 +82,12 @@ impl ReadBatches {
     #[inline]
     pub(super) fn next_timeout(&self) -> Option<Instant> {
         let unsent = self.open.iter().find(|it| it.followers.len() > 0);
-        unsent.map(|it| it.leader.began).or(self.sent.front().map(|it| it.leader.hedge_at))
+        let due =
+            unsent.map(|it| it.leader.began).or(self.sent.front().map(|it| it.leader.hedge_at));
+        due.into_iter().chain(self.reading.next_timeout()).min()
     }
 
-    /// Lets later reads follow one that has found its key in memory, and waits for a single other replica.
+    /// Lets later reads follow one that waits for a single other replica.
     #[inline]
     pub(super) fn open<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, leader: Leader) {
         if self.open.len() < OPEN_MAX
@@ -102,7 +108,7 @@ impl ReadBatches {
     #[inline]
     pub(super) fn join<D: Disk, R: Runtime>(
         &mut self,
-        cx: &Context<D, R>,
+        cx: &mut Context<D, R>,
         replica: &Replica,
         target: &mut Option<Target<'_, '_>>,
         deadline: Instant,
@@ -112,18 +118,36 @@ impl ReadBatches {
         let Some(at) = self.find(cx, deadline, get) else { return };
         let as_of = cx.as_of(&replica.tracking, token.partition(cx.map.partition_bits()));
         let Batch { leader, followers, is_closed } = &mut self.open[at];
-        cx.store.probe(token, namespace, key, |record| {
+        let basis = basis::take(cx, &replica.tracking);
+        let mut push = |record: Option<RecordRef<'_>>| {
             if let Some(target) = target.take_if(|_| LocalReads::admits(record.as_ref())) {
                 if followers.len() == 0 {
                     *followers = self.spares.take();
                     followers.begin(cx.now, leader.id, leader.epoch, namespace);
+                    (followers.basis, followers.expiry) = (basis, Some(leader.expiry));
                 }
                 followers.push(cx, target, deadline, get, as_of, record.as_ref());
                 self.followers += 1;
             }
-        });
-        // A read that has not joined looks its key up again. Closing limits that cost where most keys are on disk.
+        };
+        if let Probe::Pending(read) = cx.store.probe(token, namespace, key, &mut push)
+            && basis.is_some()
+            && cx.tasks.len() < TASKS_MAX
+        {
+            push(None);
+            followers.read_last(cx, read);
+        }
+        // A read that has not joined looks its key up again. Closing limits that cost.
         *is_closed = target.is_some();
+    }
+
+    /// The followers need no further reply.
+    #[inline]
+    fn detach<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, followers: LocalReads) {
+        self.followers += followers.len();
+        if let Some(ended) = self.reading.keep(cx, followers) {
+            self.spares.give_back(ended);
+        }
     }
 
     /// The index of an open batch that the read may join.
@@ -161,16 +185,17 @@ impl ReadBatches {
 }
 
 impl Keys {
-    /// Sends the batches of this loop iteration, and ends those whose hedge delay has passed.
+    /// Sends the batches of this loop iteration, and ends those whose hedge delay has passed. Returns whether any
+    /// that waits for the disk was due.
     #[inline]
     pub(super) fn turn_batches<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         replica: &Replica,
-    ) {
+        clients: &mut impl Responder,
+    ) -> bool {
         for batch in self.batches.open.drain(..).filter(|it| it.followers.len() > 0) {
-            let message = &batch.followers.message;
-            cx.network.outbox.post_bytes(batch.leader.to, Lane::Foreground, message);
+            batch.followers.post(cx, batch.leader.to);
             self.batches.sent.push_back(batch);
         }
         while let Some(batch) = self.batches.sent.pop_front_if(|it| it.leader.hedge_at <= cx.now) {
@@ -178,8 +203,57 @@ impl Keys {
             self.batches.followers -= followers.len();
             cx.timings.followers_waited(followers.timed, leader.to.node);
             followers.release(cx, |cx, read| self.continue_read(cx, replica, read));
-            self.batches.spares.give_back(followers);
+            self.batches.detach(cx, followers);
         }
+        let is_due = self.batches.reading.next_timeout().is_some_and(|at| at <= cx.now);
+        if is_due {
+            self.turn_reading(cx, replica, clients);
+        }
+        is_due
+    }
+
+    /// Answers the followers whose records have arrived after the digests.
+    fn turn_reading<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        replica: &Replica,
+        clients: &mut impl Responder,
+    ) {
+        let mut reading = std::mem::take(&mut self.batches.reading);
+        let mut spares = std::mem::take(&mut self.batches.spares);
+        let advance = |cx: &mut Context<D, R>, followers: &mut LocalReads, is_stalled| {
+            let before = followers.len();
+            answer_reads(cx, followers, clients);
+            if is_stalled {
+                followers.abandon(cx, |cx, it| self.continue_read(cx, replica, it));
+            }
+            self.batches.followers -= before - followers.len();
+        };
+        reading.turn(cx, advance, |ended| spares.give_back(ended));
+        (self.batches.reading, self.batches.spares) = (reading, spares);
+    }
+
+    pub(in crate::replication) fn follower_read<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        replica: &Replica,
+        id: u64,
+        at: usize,
+        found: Option<&Found>,
+    ) {
+        // If the follower continues and opens a batch, that batch is still empty, and is dropped.
+        let ReadBatches { open, sent, reading, .. } = &mut self.batches;
+        let (mut open, mut sent, mut reading) =
+            (std::mem::take(open), std::mem::take(sent), std::mem::take(reading));
+        let waiting = sent.iter_mut().chain(&mut open).find(|it| it.leader.id == id);
+        if let Some(followers) =
+            waiting.map(|it| &mut it.followers).or_else(|| reading.wake(cx.now, id))
+        {
+            followers.read_done(cx, &replica.tracking, at, found, |cx, it| {
+                self.continue_read(cx, replica, it)
+            });
+        }
+        (self.batches.open, self.batches.sent, self.batches.reading) = (open, sent, reading);
     }
 
     /// A replica has sent the digests of a batch.
@@ -196,18 +270,13 @@ impl Keys {
         };
         let sent = &mut self.batches.sent;
         let batch = sent.iter().position(is_answered).and_then(|at| sent.remove(at));
-        let Some(Batch { leader, mut followers, .. }) = batch else { return };
+        let Some(Batch { mut followers, .. }) = batch else { return };
         self.batches.followers -= followers.len();
-        let (namespace, expiry, wall) = (leader.namespace, Some(leader.expiry), cx.wall);
-        let answers = followers
-            .compare(cx, from, reply, expiry, |cx, it| self.continue_read(cx, replica, it));
-        assert!(2 * usize::from(answers) > REPLICAS_MAX, "a majority has the remaining records");
-        followers.answer(cx, |cx, origin, &LocalRead { token, as_of, flags, .. }, record| {
-            let version_only = flags.has(OperationFlags::VERSION_ONLY);
-            let read = ChosenRead { namespace, token, record, as_of, wall, answers, version_only };
-            answer_read(cx, origin, &read, &[], clients);
+        followers.compare(cx, &replica.tracking, from, reply, |cx, it| {
+            self.continue_read(cx, replica, it)
         });
-        self.batches.spares.give_back(followers);
+        answer_reads(cx, &mut followers, clients);
+        self.batches.detach(cx, followers);
     }
 
     fn continue_read<D: Disk, R: Runtime>(
@@ -220,4 +289,18 @@ impl Keys {
         begun.followed_since = Some(batch.began);
         self.begin(cx, replica, &begun, read.flags, read.deadline, Some(origin));
     }
+}
+
+fn answer_reads<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    followers: &mut LocalReads,
+    clients: &mut impl Responder,
+) {
+    let (namespace, answers) = (followers.namespace, followers.answers());
+    followers.answer(cx, |cx, origin, &LocalRead { token, as_of, flags, wall, .. }, record| {
+        assert!(2 * usize::from(answers) > REPLICAS_MAX, "a majority has the record");
+        let version_only = flags.has(OperationFlags::VERSION_ONLY);
+        let read = ChosenRead { namespace, token, record, as_of, wall, answers, version_only };
+        answer_read(cx, origin, &read, &[], clients);
+    });
 }

@@ -106,8 +106,8 @@ impl Keys {
                 None => self.write_batches.resend(&mut cx.network, id, to),
             }
         }
-        self.turn_batches(cx, replica);
-        let mut worked = self.turn_write_batches(cx, replica, clients);
+        let mut worked = self.turn_batches(cx, replica, clients);
+        worked |= self.turn_write_batches(cx, replica, clients);
         self.withdraw_stalled(cx, replica, clients);
         worked |= self.start_key_repairs(cx, replica);
         while let Some(slot) = self.operations.pop_ready() {

@@ -30,6 +30,7 @@ use crate::metadata::namespaces::{Mode, Namespace};
 use crate::replication::Replication;
 use crate::replication::requests::batching::{BATCH_BYTES_MAX, BATCH_LEVEL, OPEN_MAX, Spares};
 use crate::replication::requests::coordinator::{PlacedRequest, Quorums};
+use crate::replication::requests::local_reads::ReadingBatches;
 
 pub(super) use self::reads::ReadFollowers;
 pub(in crate::replication::requests::coordinator) use self::writes::WriteFollowers;
@@ -89,6 +90,7 @@ pub(in crate::replication) struct Batches {
     open: Vec<OpenBatch>,
     /// The numbers of shards that other nodes have had, apart from this node's number.
     shard_counts: Vec<u32>,
+    pub(super) reading: ReadingBatches<Box<ReadFollowers>>,
     spare_reads: Spares<Box<ReadFollowers>>,
     spare_writes: Spares<Box<WriteFollowers>>,
 }

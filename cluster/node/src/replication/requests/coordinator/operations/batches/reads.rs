@@ -5,25 +5,27 @@
 //! hedging and failover, and a replica may ignore the followers' message for any reason.
 
 use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::Basis;
 use annulus_cluster::coordinator::{OpId, ReadRequest};
+use annulus_cluster::message::Want;
 use annulus_cluster::message::batch::{DigestsDone, KeyDigest};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::{Instant, Token};
 use annulus_engine::runtime::Runtime;
-use annulus_engine::shard::Probe;
+use annulus_engine::shard::{Found, Probe};
 use annulus_net::wire::operation::Get;
 use annulus_net::wire::response::ReadInfo;
 
 use super::OpenBatch;
-use crate::context::Context;
 use crate::context::answer::{Origin, Responder};
 use crate::context::done::Reader;
 use crate::context::reply::{ReadKey, Target, with_read_answer};
 use crate::context::timing::{Label, TrackingId};
 use crate::context::view::ReplicaStatus;
+use crate::context::{Context, TASKS_MAX};
 use crate::metrics::Stage;
-use crate::replication::replica::Replica;
+use crate::replication::replica::{Replica, basis};
 use crate::replication::requests::coordinator::operations::{Operation, OperationKind, Operations};
 use crate::replication::requests::local_reads::{ContinuedRead, LocalReads};
 
@@ -32,13 +34,23 @@ use crate::replication::requests::local_reads::{ContinuedRead, LocalReads};
 pub(in crate::replication) struct ReadFollowers {
     /// The batch as it was when the first of them joined.
     batch: Option<OpenBatch>,
-    reads: LocalReads,
+    pub(in crate::replication::requests::coordinator) reads: LocalReads,
 }
 
 impl ReadFollowers {
-    /// The request for their digests.
-    pub(in crate::replication::requests::coordinator) fn message(&self) -> &[u8] {
-        &self.reads.message
+    pub(in crate::replication::requests::coordinator) fn epoch(&self) -> u32 {
+        self.batch.as_ref().map_or(u32::MAX, |it| it.kind.epoch)
+    }
+
+    #[inline]
+    fn split(&mut self) -> (&OpenBatch, &mut LocalReads) {
+        (self.batch.as_ref().expect("it has a follower"), &mut self.reads)
+    }
+}
+
+impl AsMut<LocalReads> for Box<ReadFollowers> {
+    fn as_mut(&mut self) -> &mut LocalReads {
+        &mut self.reads
     }
 }
 
@@ -53,8 +65,8 @@ struct LoneRead<'a> {
 }
 
 impl Operations {
-    /// Reads a key here, and adds the read to the open batch with the index `at`. A read that needs the disk or finds a
-    /// large value continues by itself.
+    /// Reads a key here, and adds the read to the open batch with the index `at`. A read continues by itself if it
+    /// finds a large value, or if the other replicas would need their disks too.
     #[inline]
     pub(super) fn follow_read<D: Disk, R: Runtime>(
         &mut self,
@@ -69,6 +81,7 @@ impl Operations {
         cx.metrics.borrow_mut().counters.gets += 1;
         let as_of = cx.as_of(&replica.tracking, token.partition(cx.map.partition_bits()));
         let (mut target, status) = (Some(target), ReplicaStatus { as_of, is_primary: true });
+        let basis = basis::take(cx, &replica.tracking);
         let continue_alone =
             |this: &mut Operations, cx: &mut Context<D, R>, target: Target<'_, '_>| {
                 let origin =
@@ -77,6 +90,7 @@ impl Operations {
                 let open = std::mem::take(&mut this.batches.open);
                 let op = this.continue_read(cx, &open[at], read);
                 this.batches.open = open;
+                this.set_basis(op, basis);
                 op
             };
         let probe = cx.store.clone().probe(token, namespace, key, |found| {
@@ -86,28 +100,48 @@ impl Operations {
                 let op = continue_alone(self, cx, target);
                 return self.take_local(cx, op, status, record);
             }
-            let batch = &mut self.batches.open[at];
-            let step = self.coordinator.step(&mut cx.network.peers.health);
-            let leader = step.join(cx.now, batch.op, deadline, 0);
-            let OperationKind::Read { followers, .. } = &mut leader.what else {
-                unreachable!("the requests of a batch have one opcode");
-            };
-            let followers = followers.get_or_insert_with(|| {
-                let mut followers = self.batches.spare_reads.take();
-                followers.batch = Some(batch.clone());
-                followers.reads.begin(cx.now, batch.op.0, batch.kind.epoch, namespace);
-                followers.reads.timed = TrackingId::of(&leader.origin);
-                followers
-            });
-            followers.reads.push(cx, target, deadline, get, as_of, record);
-            (batch.requests, batch.bytes) = (batch.requests + 1, followers.reads.bytes());
+            let (reads, bytes) = self.join_reads(cx, at, deadline, basis);
+            reads.push(cx, target, deadline, get, as_of, record);
+            *bytes = reads.bytes();
         });
-        if let (Probe::Pending(read), Some(target)) = (probe, target) {
-            let op = continue_alone(self, cx, target);
-            cx.timings.enter(self.origin_of(op), Stage::Disk);
-            let base = cx.read_base(namespace, token);
-            cx.tasks.read(&cx.store, read, Reader::Coordinator { op, status, base });
+        let (Probe::Pending(read), Some(target)) = (probe, target) else { return };
+        if basis.is_some() && cx.tasks.len() < TASKS_MAX {
+            let (reads, bytes) = self.join_reads(cx, at, deadline, basis);
+            reads.push(cx, target, deadline, get, as_of, None);
+            *bytes = reads.bytes();
+            return reads.read_last(cx, read);
         }
+        let op = continue_alone(self, cx, target);
+        cx.timings.enter(self.origin_of(op), Stage::Disk);
+        let base = cx.read_base(namespace, token);
+        cx.tasks.read(&cx.store, read, Reader::Coordinator { op, status, base });
+    }
+
+    /// Counts one more read in an open batch. Returns the batch's followers and its size.
+    #[inline(always)]
+    fn join_reads<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        at: usize,
+        deadline: Instant,
+        basis: Option<Basis>,
+    ) -> (&mut LocalReads, &mut usize) {
+        let batch = &mut self.batches.open[at];
+        let step = self.coordinator.step(&mut cx.network.peers.health);
+        let leader = step.join(cx.now, batch.op, deadline, 0);
+        let OperationKind::Read { followers, .. } = &mut leader.what else {
+            unreachable!("the requests of a batch have one opcode");
+        };
+        let followers = followers.get_or_insert_with(|| {
+            let mut followers = self.batches.spare_reads.take();
+            followers.batch = Some(batch.clone());
+            followers.reads.begin(cx.now, batch.op.0, batch.kind.epoch, batch.kind.namespace);
+            (followers.reads.timed, followers.reads.basis) =
+                (TrackingId::of(&leader.origin), basis);
+            followers
+        });
+        batch.requests += 1;
+        (&mut followers.reads, &mut batch.bytes)
     }
 
     fn continue_read<D: Disk, R: Runtime>(
@@ -139,27 +173,83 @@ impl Operations {
     fn continue_follower<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
+        replica: &Replica,
         plan: &OpenBatch,
-        ContinuedRead { origin, batch, read, known }: ContinuedRead<'_>,
+        ContinuedRead { origin, batch, read, found, known }: ContinuedRead<'_>,
     ) {
         let (began, deadline, key) = (batch.began, read.deadline, batch.key(read));
         let alone = LoneRead { origin, began, deadline, token: read.token, key, known };
         let op = self.continue_read(cx, plan, alone);
+        let Some(record) = found else {
+            return self.send_read(cx, replica, cx.network.topology.own(), op, Want::Full);
+        };
+        self.set_basis(op, batch.basis);
         let status = ReplicaStatus { as_of: read.as_of, is_primary: true };
-        self.take_local(cx, op, status, batch.record(read).as_ref());
+        self.take_local(cx, op, status, record.as_ref());
     }
 
     /// The leader is about to be answered: its remaining followers continue by themselves.
     pub(in crate::replication::requests::coordinator) fn release_followers<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
+        replica: &Replica,
         op: OpId,
     ) {
         if let Some(mut followers) = self.followers_of(op).and_then(Option::take) {
-            let batch = followers.batch.as_ref().expect("it has a follower");
-            followers.reads.release(cx, |cx, read| self.continue_follower(cx, batch, read));
-            self.batches.spare_reads.give_back(followers);
+            let (batch, reads) = followers.split();
+            reads.release(cx, |cx, read| self.continue_follower(cx, replica, batch, read));
+            self.detach(cx, followers);
         }
+    }
+
+    /// The followers need no further reply.
+    #[inline]
+    fn detach<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, followers: Box<ReadFollowers>) {
+        if let Some(ended) = self.batches.reading.keep(cx, followers) {
+            self.batches.spare_reads.give_back(ended);
+        }
+    }
+
+    pub(in crate::replication) fn follower_read<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        replica: &Replica,
+        op: OpId,
+        at: usize,
+        found: Option<&Found>,
+    ) {
+        let mut attached = self.followers_of(op).and_then(Option::take);
+        let mut reading = std::mem::take(&mut self.batches.reading);
+        if let Some(followers) = attached.as_mut().or_else(|| reading.wake(cx.now, op.0)) {
+            let (batch, reads) = followers.split();
+            reads.read_done(cx, &replica.tracking, at, found, |cx, it| {
+                self.continue_follower(cx, replica, batch, it)
+            });
+        }
+        self.batches.reading = reading;
+        if attached.is_some() {
+            *self.followers_of(op).expect("the leader is not finished") = attached;
+        }
+    }
+
+    /// Answers the followers whose records have arrived after their quorum.
+    pub(in crate::replication::requests::coordinator) fn turn_reading<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        replica: &Replica,
+        clients: &mut impl Responder,
+    ) {
+        let mut reading = std::mem::take(&mut self.batches.reading);
+        let mut spares = std::mem::take(&mut self.batches.spare_reads);
+        let advance = |cx: &mut Context<D, R>, followers: &mut Box<ReadFollowers>, is_stalled| {
+            let (batch, reads) = followers.split();
+            answer_reads(cx, reads, clients);
+            if is_stalled {
+                reads.abandon(cx, |cx, it| self.continue_follower(cx, replica, batch, it));
+            }
+        };
+        reading.turn(cx, advance, |ended| spares.give_back(ended));
+        (self.batches.reading, self.batches.spare_reads) = (reading, spares);
     }
 
     fn followers_of(&mut self, op: OpId) -> Option<&mut Option<Box<ReadFollowers>>> {
@@ -173,6 +263,7 @@ impl Operations {
     pub(in crate::replication) fn digests_done<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
+        replica: &Replica,
         from: NodeId,
         reply: &DigestsDone<'_>,
         clients: &mut impl Responder,
@@ -186,25 +277,35 @@ impl Operations {
         let Some(mut followers) = self.followers_of(op).and_then(|it| it.take_if(counts)) else {
             return;
         };
-        let (batch, reads) = (followers.batch.as_ref().expect("it counts"), &mut followers.reads);
-        let answers =
-            reads.compare(cx, from, reply, None, |cx, it| self.continue_follower(cx, batch, it));
+        let (batch, reads) = followers.split();
+        reads.compare(cx, &replica.tracking, from, reply, |cx, it| {
+            self.continue_follower(cx, replica, batch, it)
+        });
+        let answers = reads.answers();
         if !batch.requirement.may_be_met(answers, answers) {
             *self.followers_of(op).expect("the leader is not finished") = Some(followers);
             return;
         }
-        let mut hits = 0;
-        reads.answer(cx, |cx, origin, read, record| {
-            let key = ReadKey::new(cx, batch.kind.namespace, read.token, read.flags);
-            let as_of = read.as_of;
-            let info = ReadInfo { as_of, answers, primaries: answers, context: &[], trace: &[] };
-            let context = |state: &KeyState<'_>| state.context();
-            with_read_answer(key, record, cx.wall, info, context, |answer| {
-                hits += u64::from(answer.is_hit());
-                clients.answer(cx, origin, answer);
-            });
-        });
-        cx.metrics.borrow_mut().counters.get_hits += hits;
-        self.batches.spare_reads.give_back(followers);
+        answer_reads(cx, reads, clients);
+        self.detach(cx, followers);
     }
+}
+
+fn answer_reads<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    reads: &mut LocalReads,
+    clients: &mut impl Responder,
+) {
+    let (namespace, answers, mut hits) = (reads.namespace, reads.answers(), 0);
+    reads.answer(cx, |cx, origin, read, record| {
+        let key = ReadKey::new(cx, namespace, read.token, read.flags);
+        let as_of = read.as_of;
+        let info = ReadInfo { as_of, answers, primaries: answers, context: &[], trace: &[] };
+        let context = |state: &KeyState<'_>| state.context();
+        with_read_answer(key, record, cx.wall, info, context, |answer| {
+            hits += u64::from(answer.is_hit());
+            clients.answer(cx, origin, answer);
+        });
+    });
+    cx.metrics.borrow_mut().counters.get_hits += hits;
 }

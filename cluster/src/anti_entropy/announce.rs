@@ -508,6 +508,7 @@ impl Tracking {
             // less than before.
             let forgotten = std::mem::take(peer);
             peer.boot_epoch = boot_epoch_of(version);
+            peer.signals.may_be_welcomed = self.handovers.is_established;
             self.moved.extend(forgotten.entries.keys());
             self.known_since = self.received;
         }

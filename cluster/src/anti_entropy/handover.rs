@@ -14,7 +14,8 @@
 //! - X's next timestamp is above the clock in some member's reply to its new boot epoch. That member stopped vouching
 //!   when it replied, and its clock never goes back, so the reply is above all that it has vouched for.
 //! - That member is among those whose vouching is required: X relies only on the members of its topology, and a handover
-//!   ends when a member is removed. A new data directory has forgotten its clock, and sends no welcome.
+//!   ends when a member is removed. A new data directory has forgotten its clock, so it welcomes only boot epochs to
+//!   which it first replies after it has caught up.
 //!
 //! X's last round went only to the replicas of X's topology. So a shard vouches in a later topology only if it has
 //! *absorbed* that round before the change: it had all that X had announced to it. A new replica cannot wait for X to
@@ -140,7 +141,7 @@ pub(super) struct Handovers {
     /// Whether a returning node has signalled since the last poll.
     is_welcome_due: bool,
     /// Whether the data directory is known to have passed all earlier promises of this node.
-    is_established: bool,
+    pub(super) is_established: bool,
 }
 
 /// The clock and the confirmed topology generation of a complete round of announcements.
@@ -161,6 +162,8 @@ pub(super) struct PeerSignals {
     vouched_epoch: u32,
     is_returning: bool,
     has_welcomed: bool,
+    /// Whether this shard was established at its first reply, whose clock the peer uses.
+    pub(super) may_be_welcomed: bool,
     /// The handover in the last round that was begun for it.
     pub(super) sent: Option<Handover>,
 }
@@ -173,7 +176,7 @@ impl Tracking {
     }
 
     /// Sets whether this shard may welcome a returning node: its data directory does not replace a lost one, or has
-    /// caught up.
+    /// caught up. It applies to the boot epochs whose first message arrives from now on.
     pub fn set_established(&mut self, is_established: bool) {
         self.handovers.is_established = is_established;
     }
@@ -287,12 +290,12 @@ impl Tracking {
 
     /// The signals for a message. `of_round`: the handover of the round that the message completes.
     pub(super) fn signals_for(&self, peer: &Peer, of_round: Option<Handover>) -> Vec<Signal> {
-        let Handovers { presence, is_established, .. } = self.handovers;
+        let presence = self.handovers.presence;
         let handover = of_round.filter(|it| it.node == self.own || self.handover() == Some(*it));
         let signals = [
             handover.map(Signal::Handover),
             (presence == Presence::Returning).then_some(Signal::Returning),
-            (peer.signals.is_returning && is_established).then_some(Signal::Welcome),
+            (peer.signals.is_returning && peer.signals.may_be_welcomed).then_some(Signal::Welcome),
             self.first_sequence.filter(|_| peer.sent == 0).map(Signal::FirstSequence),
         ];
         signals.into_iter().flatten().collect()

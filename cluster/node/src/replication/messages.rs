@@ -200,6 +200,7 @@ impl Replication {
                 self.gossip.clock.follow_stamps(cx, from.node, clock_ahead_us, *hlc);
                 if self.replica.tracking.begins_boot_epoch(from, message) {
                     // Before the reply confirms the sender's new epoch.
+                    self.replica.tracking.set_established(!cx.is_replacing_lost_disk());
                     self.keys.bar();
                     self.keys.replica_lost(cx, from.node);
                     // The sender assigns no version until it has this shard's announcements.

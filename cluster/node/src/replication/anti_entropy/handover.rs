@@ -213,12 +213,9 @@ fn step<D: Disk, R: Runtime>(replication: &mut Replication, cx: &Context<D, R>) 
     replication.handovers.update_note(cx, &replication.replica.tracking);
     replication.handovers.forget_reopened_gaps(cx, &replication.replica.tracking);
     let is_due = cx.now >= replication.handovers.next_step;
-    if replication.replica.tracking.is_awaited() {
-        replication.replica.tracking.set_established(!cx.is_replacing_lost_disk());
-        // It wakes the log's task, so a call in each iteration would spin while the disk is stalled.
-        if is_due {
-            cx.store.sync_soon();
-        }
+    // It wakes the log's task, so a call in each iteration would spin while the disk is stalled.
+    if is_due && replication.replica.tracking.is_awaited() {
+        cx.store.sync_soon();
     }
     match replication.handovers.phase {
         Phase::Returning { last_member } if is_due => {

@@ -28,6 +28,8 @@ pub mod peek;
 mod record;
 mod register;
 mod result;
+#[doc(hidden)]
+pub mod sync_failed;
 
 pub use check::{Reason, check_record};
 pub(crate) use gossip::REPORT_SIZE;
@@ -421,6 +423,7 @@ mod kind {
     pub(super) const KEY_PROMISES: u8 = 44;
     pub(super) const KEY_ACCEPTS: u8 = 45;
     pub(super) const HEARTBEATS: u8 = 46;
+    pub(super) const SYNC_FAILED: u8 = 48;
     // `envelope.rs` uses 47, and the links of the server use 127 for schema deltas.
 }
 

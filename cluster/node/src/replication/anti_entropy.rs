@@ -19,7 +19,6 @@ use annulus_engine::runtime::Runtime;
 use crate::context::links::Lane;
 use crate::context::view::View;
 use crate::context::{Context, Network};
-use crate::health::Fault;
 use crate::metrics::ReplicationLag;
 use crate::replication::anti_entropy::gaps::GapSearch;
 use crate::replication::anti_entropy::renewal::FeedRenewal;
@@ -88,12 +87,7 @@ impl AntiEntropy {
             is_up
         });
         let wanted = tracking.sync_wanted_from(cx.now, &view, &|tracking, node, partition| {
-            // A request for a damaged range gets no reply, so such requests must not occupy every session.
-            let token = partition.range(cx.map.partition_bits()).first;
-            cx.network.peers.is_linked(node)
-                && (tracking.syncs() == 0
-                    || !cx.reported_faults(node, token).contains(Fault::Damaged))
-                && succession::may_copy(cx, tracking, node, partition)
+            cx.network.peers.is_linked(node) && succession::may_copy(cx, tracking, node, partition)
         });
         let floors = tracking.take_floors(cx.now);
         let is_moving = cx.schema.map().is_some_and(|map| !map.is_settled());

@@ -6,7 +6,7 @@ use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::batch::BatchMessage;
 use annulus_cluster::message::heartbeats::Heartbeats;
-use annulus_cluster::message::{PeerMessage, envelope};
+use annulus_cluster::message::{PeerMessage, envelope, sync_failed};
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::codec::Malformed;
@@ -84,6 +84,9 @@ impl Replication {
         } else if let Some(all) = Heartbeats::decode(bytes) {
             let all = all.map_err(malformed).ok()?;
             self.heartbeats.as_ref()?.receive(cx, from.node, all);
+            return None;
+        } else if let Some(id) = sync_failed::decode(bytes) {
+            self.catch_up.page_failed(cx, &mut self.replica.tracking, PeerRequest { from, id });
             return None;
         } else {
             single = PeerMessage::decode(bytes).map_err(malformed).ok()?;

@@ -21,7 +21,7 @@ use std::rc::Rc;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::{PeerShard, Tracking};
-use annulus_cluster::message::{PeerMessage, RecordPage};
+use annulus_cluster::message::{PeerMessage, RecordPage, sync_failed};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
@@ -40,6 +40,8 @@ use crate::replication::anti_entropy::streaming::session::{LatePageAction, Sessi
 use crate::replication::anti_entropy::streaming::throttle::Throttle;
 use crate::replication::replica::{outgoing, with_header};
 
+/// The format version from which on a helper reports a page that it cannot read.
+const SYNC_FAILED_LEVEL: u16 = 5;
 /// Target size of a page, in bytes.
 const PAGE_BYTES: u32 = 256 << 10;
 /// Limits of the page size that a receiver may request.
@@ -182,6 +184,19 @@ impl CatchUp {
         cx.spawn_as(TaskOwner::Peer, "catch-up", async move {
             Done::SyncMerged { id, merged: merge_page(page, ingest).await }
         });
+    }
+
+    /// The helper cannot read a page: ends the session, so that it does not keep other partitions waiting.
+    #[cold]
+    pub(in crate::replication) fn page_failed<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        tracking: &mut Tracking,
+        PeerRequest { from, id }: PeerRequest,
+    ) {
+        if self.sessions.iter().any(|fetch| fetch.session.awaits(id, from)) {
+            self.end(cx, tracking, id, false);
+        }
     }
 
     /// A page has been merged: requests the next, or adopts the helper's seen set.
@@ -351,7 +366,11 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
                 .await;
             match scanned {
                 Ok(place) => next = place,
-                // Without a page the receiver chooses another helper.
+                Err(error) if schema.level() >= SYNC_FAILED_LEVEL => {
+                    tracing::warn!(%error, "cannot read a page for another replica");
+                    return Done::SyncServed { to: from, page: Ok(sync_failed::encode(id)) };
+                }
+                // The receiver times out instead.
                 Err(error) => return Done::SyncServed { to: from, page: Err(error) },
             }
         }

@@ -26,3 +26,4 @@ mod repair;
 mod replica_counts;
 mod start;
 mod table_faults;
+mod tables;

@@ -190,6 +190,9 @@ impl SimCluster {
         };
         engine.log.durability = options.durability;
         (engine.space.pace_below, engine.space.refuse_below) = (FULL_DISK_BYTES, FULL_DISK_BYTES);
+        if !options.has_cache {
+            engine.cache_size = 0;
+        }
         engine.replicated = true;
         engine.alone = options.nodes + options.spares == 1;
         let first = Rc::new(schema(options, engine.partition_bits));

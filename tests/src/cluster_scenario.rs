@@ -13,6 +13,7 @@ mod drives;
 mod hedges;
 mod locks;
 mod pipelines;
+mod tables;
 
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use annulus_engine::sim::Rng;
@@ -54,6 +55,8 @@ pub struct ClusterScenario {
     pub restores: u64,
     /// Incidents of single drives per chapter.
     pub drive_incidents: u64,
+    /// Flushes of each shard per chapter. If there are any, tables are also compacted and damaged.
+    pub flushes: u64,
     /// Number of placement changes per chapter, and the choices: replicas in either data centre.
     pub moves: (u64, &'static [(u8, u8)]),
     /// Whether a machine is lost for good and replaced between chapters.
@@ -79,6 +82,8 @@ pub struct ScenarioStats {
     pub turns: u64,
     /// Messages between nodes that carried a batch.
     pub batches: u64,
+    /// Keys that the running shards have confirmed without reading them.
+    pub reads_saved: u64,
     /// Changes of namespaces that operators know to be made.
     pub changes: u64,
     /// How often partitions were split.
@@ -160,6 +165,7 @@ impl ClusterScenario {
             }
             plan.extend(self.draw_changes(&mut rng));
             plan.extend(self.draw_drive_incidents(&mut rng));
+            plan.extend(self.draw_table_events(&mut rng));
             if upgrades {
                 plan.extend(
                     (0..self.finalizations)
@@ -190,6 +196,7 @@ impl ClusterScenario {
                 .sum(),
             turns: cluster.turns(),
             batches,
+            reads_saved: cluster.reads_saved(),
             changes: cluster.changes_of_namespaces().0,
             splits: cluster.partitioning().splits,
             is_rebalanced: !self.options.starts_balanced

@@ -9,6 +9,7 @@ use super::*;
 use crate::message::{PeerMessage, TrackEntry};
 
 mod back_off;
+mod basis;
 mod handover;
 mod heartbeats;
 mod model;

@@ -109,3 +109,19 @@ fn seal_copies_only_partitions_that_were_written_or_dropped() {
     let stored = [3, 9].map(PartitionId).map(|it| (it, replicas.of(it).clone()));
     assert_eq!(metadata.replicas, stored);
 }
+
+#[test]
+fn writes_that_a_full_set_leaves_out_are_bounded_by_a_timestamp() {
+    let (mut replicas, runs) =
+        (Replicas::new(1, &Layout::default()), crate::model::seen::RUNS_MAX as u64);
+    let dot = |sequence| (Dot { origin: OriginId(1), sequence }, Timestamp(sequence));
+    for (dot, stamp) in (1..=runs).map(|run| dot(4 * run)) {
+        replicas.see(PartitionId(0), dot, stamp);
+    }
+    assert_eq!(replicas.unnoted_max(), Timestamp::ZERO);
+    replicas.see(PartitionId(0), dot(6).0, Timestamp(6));
+    assert_eq!(replicas.unnoted_max(), Timestamp(6));
+    // A union drops the last run instead.
+    replicas.add_set(PartitionId(0), &set_of([dot(10)]));
+    assert_eq!(replicas.unnoted_max(), Timestamp(4 * runs));
+}

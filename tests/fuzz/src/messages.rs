@@ -9,6 +9,7 @@ use annulus_engine::model::WallMicros;
 
 /// Input from a peer that has passed the handshake.
 pub(crate) fn messages(data: &[u8]) {
+    assert!(data.ends_with(annulus_cluster::message::envelope::open_with_basis(data).2));
     if let Some(Ok(message)) = BatchMessage::decode(data) {
         let count = match message {
             BatchMessage::Writes(it) => it.records().flatten().count(),

@@ -75,6 +75,8 @@ pub struct ClusterOptions {
     pub ingested_bytes_min: Option<u64>,
     /// Namespaces in which clients occasionally pipeline operations on one key.
     pub bursts: Vec<NamespaceId>,
+    /// Whether shards cache the blocks of their tables.
+    pub has_cache: bool,
     /// Whether each shard has a drive of its own, whose faults its node detects.
     pub has_separate_drives: bool,
     /// Set only in a test that shows why the rule is needed.
@@ -183,6 +185,7 @@ impl ClusterOptions {
             finalized: true,
             older_format: 1,
             planted_bug: None,
+            has_cache: true,
             has_separate_drives: false,
             disabled_safety_rule: None,
             starts_balanced: false,

@@ -100,6 +100,7 @@ impl ClusterScenario {
             older_format: 1 + u16::try_from(formats.below(u64::from(LEVELS.highest) - 1))
                 .expect("a few"),
             planted_bug: None,
+            has_cache: true,
             has_separate_drives: false,
             disabled_safety_rule: None,
             starts_balanced: false,
@@ -132,6 +133,7 @@ impl ClusterScenario {
             splits,
             rebalances: 0,
             drive_incidents: 0,
+            flushes: 0,
             finalizations: formats.below(4),
             kills,
             restores,

@@ -548,3 +548,22 @@ fn each_level_needs_a_quorum_in_every_data_centre() {
     let (verdict, _) = requested(&mut begin(), |node| node.0 < 4);
     assert_eq!(verdict, Some(Verdict::Unavailable), "one of three is no quorum there");
 }
+
+#[test]
+fn nothing_new_counts_only_with_the_own_state() {
+    let [own, second, third] = [0, 1, 2].map(NodeId);
+    let mut op = ReadOp::begin(need(3, 2, 0, false), own, &nodes(0..3), &[], &[], None);
+    assert_eq!(op.advance(0, |_| true, &mut no_requests()), None);
+    op.digest(second, as_of(second), true, NOTHING_NEW);
+
+    let mut intact = op.clone();
+    intact.full(own, as_of(own), true, None).unwrap();
+    assert!(matches!(intact.advance(0, |_| true, &mut no_requests()), Some(Verdict::Done(_))));
+
+    op.unknown(own);
+    assert_eq!(op.advance(0, |_| true, &mut no_requests()), None);
+    op.full(third, as_of(third), true, None).unwrap();
+    let mut requests = no_requests();
+    assert_eq!(op.advance(0, |_| true, &mut requests), None);
+    assert_eq!(requests[..], [(second, Want::Full)]);
+}

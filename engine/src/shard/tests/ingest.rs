@@ -277,3 +277,26 @@ fn unfinished_ingestions_are_bounded_and_leave_no_files() {
     assert_eq!(table_files(&world), 0);
     assert!(world.run(ingests.remove(0).commit()).is_err());
 }
+
+#[test]
+fn unseen_floor_covers_flushed_and_ingested_records() {
+    let world = world();
+    let (shard, all) = (open(&world), records(&world, PARTITION, 40, 64));
+    let merge = |part: &[Record]| {
+        for record in part {
+            shard.merge_in(&record.as_ref(), world.executor.runtime().wall()).unwrap();
+        }
+        world.run(shard.wait_durable(shard.appended())).unwrap();
+    };
+    let may_be_new = |at: usize, known: usize| {
+        let floor = shard.unseen_floor(PARTITION, &seen_of(&all[..known]));
+        shard.may_have_above(all[at].token, NS, &all[at].key, floor)
+    };
+    merge(&all[..10]);
+    world.run(shard.flush()).unwrap();
+    assert!(may_be_new(9, 9) && !may_be_new(9, 10));
+    merge(&all[10..20]);
+    assert_eq!(shard.unseen_floor(PARTITION, &seen_of(&all[..10])), Timestamp::MAX);
+    fetch(&world, &shard, &all[20..]).unwrap();
+    assert!(may_be_new(39, 20) && !may_be_new(39, 40) && !may_be_new(9, 20));
+}

@@ -1,0 +1,84 @@
+//! The scenario in which most records are in tables, so that replicas confirm reads without their disks.
+
+use annulus_engine::sim::{Fault, Op, Rng, Rule};
+
+use super::{ClusterScenario, MS};
+use crate::cluster::SimCluster;
+use crate::fault_plan::ScenarioEvent;
+
+impl ClusterScenario {
+    /// One of the other scenarios, with memtables of a few records, more reads, and mostly without a cache.
+    #[must_use]
+    pub fn draw_with_tables(seed: u64) -> ClusterScenario {
+        let mut rng = Rng::new(seed ^ 0x7AB1);
+        let kinds: [fn(u64) -> ClusterScenario; 13] = [
+            ClusterScenario::draw,
+            ClusterScenario::draw_with_batches,
+            ClusterScenario::draw_with_batches,
+            ClusterScenario::draw_with_register_batches,
+            ClusterScenario::draw_registers,
+            ClusterScenario::draw_periodic_registers,
+            ClusterScenario::draw_locks,
+            ClusterScenario::draw_with_members,
+            ClusterScenario::draw_with_splits,
+            ClusterScenario::draw_with_replica_counts,
+            ClusterScenario::draw_with_clocks,
+            ClusterScenario::draw_with_drives,
+            ClusterScenario::draw_with_drives,
+        ];
+        let mut scenario = kinds[rng.index(kinds.len())](seed);
+        let options = &mut scenario.options;
+        if options.nodes == 1 {
+            (options.nodes, options.replicas) = (3, 3);
+        }
+        (options.finalized, options.has_cache) = (true, rng.one_in(4));
+        options.ingested_bytes_min = rng.one_in(2).then_some(0);
+        options.disk_nanos_max = options.disk_nanos_max.min(5 * MS);
+        for target in &mut options.mix.targets {
+            target.keys = target.keys.max([4, 12, 30][rng.index(3)]);
+            target.weights[0] *= [1, 4, 8][rng.index(3)];
+        }
+        scenario.nanos = scenario.nanos.max(3_000 * MS);
+        scenario.flushes = rng.between(5, 40);
+        scenario
+    }
+
+    /// Draws flushes and compactions, and reads of one node that return damaged blocks.
+    pub(super) fn draw_table_events(&self, rng: &mut Rng) -> Vec<(u64, ScenarioEvent)> {
+        let mut plan = Vec::new();
+        if self.flushes == 0 {
+            return plan;
+        }
+        for (node, shards) in (0..).zip(self.options.shard_counts()) {
+            for shard in 0..shards {
+                plan.extend(
+                    (0..self.flushes)
+                        .map(|_| (rng.below(self.nanos), ScenarioEvent::Flush(node, shard))),
+                );
+            }
+        }
+        plan.extend((0..3).map(|_| (rng.below(self.nanos), ScenarioEvent::CompactAll)));
+        // A single replica cannot survive damage.
+        if rng.one_in(3) && self.moves.1.iter().all(|(near, far)| near + far > 1) {
+            let rule = Rule::nth(Op::Read, rng.between(1, 10), Fault::FlipBit).on(".sst").times(4);
+            plan.push((rng.below(self.nanos), ScenarioEvent::Disk(0, 0, rule)));
+        }
+        plan
+    }
+}
+
+impl SimCluster {
+    /// Keys that the running shards have confirmed without reading them.
+    #[must_use]
+    pub fn reads_saved(&self) -> u64 {
+        let nodes = (0..self.node_count()).filter(|node| self.is_up(*node));
+        let shards = nodes.flat_map(|node| {
+            (0..self.shard_count(node)).map(move |shard| self.numbers(node, shard))
+        });
+        shards
+            .filter_map(|it| {
+                Some(it.metrics.counters.each().find(|it| it.0 == "replica_reads_saved")?.2)
+            })
+            .sum()
+    }
+}

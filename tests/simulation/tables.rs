@@ -72,7 +72,11 @@ fn quorum_read_uses_one_disk_even_after_a_node_has_crashed() {
             };
             let before = blocks(&cluster);
             assert_eq!(read_all(&mut cluster, namespace), KEYS as usize);
-            assert_eq!(blocks(&cluster) - before, KEYS.into(), "{namespace:?} on {nodes} nodes");
+            assert_eq!(
+                blocks(&cluster) - before,
+                u64::from(KEYS),
+                "{namespace:?} on {nodes} nodes"
+            );
             cluster.crash(2);
             cluster.drive(10 * SECOND);
         }

@@ -177,8 +177,6 @@ numbers! {
     hints_refused;
     /// Reads that found a stale replica and repaired it.
     read_repairs;
-    /// Keys that this replica confirmed to a coordinator without reading them.
-    replica_reads_saved;
     /// Attempts at a linearizable operation that lost to a competing attempt on the same key.
     cas_conflicts;
     /// Linearizable keys that this replica read from a majority because a record that it had

@@ -223,6 +223,13 @@ impl SimCluster {
         }
     }
 
+    /// Keys that the running shards have confirmed without reading them.
+    #[must_use]
+    pub fn reads_saved(&self) -> u64 {
+        let servers = self.nodes.iter().flat_map(|node| &node.hosts).filter_map(Host::server);
+        servers.map(|server| server.timing_metrics().replica_reads_saved).sum()
+    }
+
     /// Makes every running shard purge what it may.
     pub fn compact_all(&mut self) {
         let shards = self.nodes.iter().flat_map(|node| &node.hosts).filter_map(Host::shard);

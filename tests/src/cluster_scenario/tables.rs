@@ -3,7 +3,7 @@
 use annulus_engine::sim::{Fault, Op, Rng, Rule};
 
 use super::{ClusterScenario, MS};
-use crate::cluster::SimCluster;
+
 use crate::fault_plan::ScenarioEvent;
 
 impl ClusterScenario {
@@ -64,21 +64,5 @@ impl ClusterScenario {
             plan.push((rng.below(self.nanos), ScenarioEvent::Disk(0, 0, rule)));
         }
         plan
-    }
-}
-
-impl SimCluster {
-    /// Keys that the running shards have confirmed without reading them.
-    #[must_use]
-    pub fn reads_saved(&self) -> u64 {
-        let nodes = (0..self.node_count()).filter(|node| self.is_up(*node));
-        let shards = nodes.flat_map(|node| {
-            (0..self.shard_count(node)).map(move |shard| self.numbers(node, shard))
-        });
-        shards
-            .filter_map(|it| {
-                Some(it.metrics.counters.each().find(|it| it.0 == "replica_reads_saved")?.2)
-            })
-            .sum()
     }
 }

@@ -311,6 +311,11 @@ impl Timings {
             ..self.state.borrow().metrics.clone()
         }
     }
+
+    #[inline]
+    pub(crate) fn counters(&self) -> std::cell::RefMut<'_, TimingMetrics> {
+        std::cell::RefMut::map(self.state.borrow_mut(), |state| &mut state.metrics)
+    }
 }
 
 /// Identifies a request after its origin has been consumed.

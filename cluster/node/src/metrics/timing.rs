@@ -73,6 +73,10 @@ pub struct TimingMetrics {
     pub(crate) log_syncs: Histogram,
     /// Requests that are in no histogram.
     pub(crate) untimed: u64,
+    /// Keys that this replica has confirmed without reading them.
+    pub replica_reads_saved: u64,
+    /// Further attempts of forwarded requests.
+    pub(crate) forward_hedges: u64,
     /// Background reads that compete with those of requests.
     pub(crate) size_estimate_read_bytes: u64,
 }
@@ -85,6 +89,8 @@ impl TimingMetrics {
         self.disk_reads.merge(&other.disk_reads);
         self.log_syncs.merge(&other.log_syncs);
         self.untimed += other.untimed;
+        self.replica_reads_saved += other.replica_reads_saved;
+        self.forward_hedges += other.forward_hedges;
         self.size_estimate_read_bytes += other.size_estimate_read_bytes;
         for (task, other) in &other.step_cpu {
             self.step_cpu.entry(*task).or_default().merge(other);
@@ -130,6 +136,10 @@ impl TimingMetrics {
         let help =
             "Requests whose stages were not timed, because too many were waiting on their shard.";
         count("requests_untimed_total", help, self.untimed);
+        let help = "Keys that this replica confirmed to a coordinator without reading them.";
+        count("replica_reads_saved_total", help, self.replica_reads_saved);
+        let help = "Forwarded requests that were also sent to another replica.";
+        count("forward_hedges_total", help, self.forward_hedges);
         let help = "Bytes scanned to estimate the sizes of namespaces.";
         count("size_estimate_read_bytes_total", help, self.size_estimate_read_bytes);
         text

@@ -61,7 +61,7 @@ pub(crate) fn has_nothing_new<D: Disk, R: Runtime>(
         let floor = store.unseen_floor(partition, theirs);
         !(store.may_have_above(token, namespace, key, floor) && obeys(SafetyRule::SearchTables))
     });
-    cx.metrics.borrow_mut().counters.replica_reads_saved += u64::from(is_known);
+    cx.timings.counters().replica_reads_saved += u64::from(is_known);
     is_known
 }
 

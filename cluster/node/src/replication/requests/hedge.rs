@@ -115,6 +115,7 @@ impl Replication {
                 cx.refuse_later(origin, Failure::new(Status::BUSY, NOT_FORWARDED));
             }
         }
+        cx.timings.counters().forward_hedges += u64::from(race.attempts.len() == 1);
         race.attempts.push(RaceAttempt { node, receiver, reply: None });
         true
     }

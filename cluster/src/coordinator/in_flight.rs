@@ -569,7 +569,12 @@ impl<P> Step<'_, '_, P> {
         }
         let first = usize::from(own.is_some());
         self.health.order(now, &mut order[first..]);
-        if first == 1 && order.len() > 1 && self.health.is_too_slow(now, self.state.me, order[1]) {
+        // A read of several replicas would include the local one anyway, and would then use two disks.
+        if first == 1
+            && order.len() > 1
+            && request.requirement.needed() <= 1
+            && self.health.is_too_slow(now, self.state.me, order[1])
+        {
             order[..2].reverse();
         }
         if request.freshness.is_some() {
@@ -712,9 +717,14 @@ impl<P> Step<'_, '_, P> {
                 read.has_spare_replica(|node| self.health.is_responsive(moment.now, node));
             let (late_nanos, mut is_stranded) =
                 (self.health.late_read_nanos(self.state.me), is_silent);
-            for node in read.outstanding().filter(|node| *node != self.state.me) {
+            for node in read.outstanding() {
                 let nanos = self.health.unanswered_nanos(moment.now, node);
-                if nanos.min(u64::from(elapsed) * 1000) >= late_nanos {
+                let waited_nanos = nanos.min(u64::from(elapsed) * 1000);
+                if node == self.state.me {
+                    // The others may reply from memory, so they are no measure for this disk.
+                    is_stranded |=
+                        waited_nanos >= late_nanos.max(2 * self.health.hedge_delay(node));
+                } else if waited_nanos >= late_nanos {
                     self.health.note_late(moment.now, node, nanos);
                     is_stranded = true;
                 }

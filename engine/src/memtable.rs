@@ -18,6 +18,7 @@ mod arena;
 mod directory;
 mod entry;
 mod items;
+mod namespaces;
 mod recent;
 mod shared;
 mod slots;
@@ -52,6 +53,7 @@ pub struct Memtable {
     /// Values in pieces. Boxed, so that a memtable without any pays only for a pointer.
     values: Box<SharedValues>,
     directory: Directory,
+    namespaces: namespaces::NamespaceTokens,
     budget: usize,
     len: usize,
     /// Timestamp of the first record; the others are stored as differences to it.
@@ -70,6 +72,7 @@ impl Memtable {
             arena: Arena::new(budget_bytes),
             values: Box::default(),
             directory: Directory::new(bits),
+            namespaces: namespaces::NamespaceTokens::new(budget_bytes),
             budget: budget_bytes.min(4 << 30),
             len: 0,
             base: Timestamp::ZERO,
@@ -141,6 +144,7 @@ impl Memtable {
             };
         }
         self.len += 1;
+        self.namespaces.note(record.namespace, record.token);
         Inserted::New
     }
 
@@ -214,7 +218,11 @@ impl Memtable {
     #[inline]
     #[must_use]
     pub fn bytes(&self) -> usize {
-        size_of::<Memtable>() + self.arena.bytes() + self.values.bytes() + self.directory.bytes()
+        size_of::<Memtable>()
+            + self.arena.bytes()
+            + self.values.bytes()
+            + self.directory.bytes()
+            + self.namespaces.bytes()
     }
 
     /// Whether the memtable has used up its budget and should be sealed.
@@ -284,6 +292,11 @@ impl Memtable {
     #[must_use]
     pub fn sorted_range(&self, range: TokenRange) -> Sorted<'_> {
         Sorted { memtable: self, spot: self.directory.seek(range.first), last: range.last }
+    }
+
+    /// A lower bound, at least `first`, for the namespace's next token from `first` on. `None` if there is no such token.
+    pub(crate) fn next_token_of(&self, namespace: NamespaceId, first: Token) -> Option<Token> {
+        self.namespaces.next(namespace, first)
     }
 
     /// The records after this key, up to token `last`: resumes a scan after a pause in which the

@@ -13,6 +13,7 @@
 //! | filter: blocked bloom, one cache line a probe | if it fits | `filter.rs` |
 //! | index: first token and position of each block | if it fits, with a radix directory; else in pages | `index.rs`, `pages.rs` |
 //! | partitions: number, generations, records and bytes of each | yes | `format.rs` |
+//! | namespaces (optional, after the partitions): the blocks of each | the IDs and some lists | `namespaces.rs` |
 //! | footer: where the sections are, counts, bounds | yes, as [`TableMeta`] | `format.rs` |
 //!
 //! Invariant: a lookup determines in memory which single block may hold a key
@@ -30,6 +31,7 @@ pub mod format;
 mod groups;
 pub mod index;
 mod long;
+mod namespaces;
 mod options;
 mod pages;
 mod rebuild;

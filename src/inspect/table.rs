@@ -11,7 +11,7 @@ use annulus_engine::disk::{Disk, File, OpenMode};
 use annulus_engine::error::Error;
 use annulus_engine::model::TokenRange;
 use annulus_engine::sstable::format::{Footer, verify_section};
-use annulus_engine::sstable::table::read_footer;
+use annulus_engine::sstable::table::{read_footer, verify_namespaces};
 use annulus_engine::sstable::{Table, TableId, TableIdentity, TableScan, file_salt};
 use annulus_engine::tables::manifest::Owner;
 use serde_json::json;
@@ -96,13 +96,16 @@ fn open(path: &Path, identity: &TableIdentity) -> Result<(OpenFile, Footer), Err
     })
 }
 
-/// Checks filter, index and partitions. Opening a table would repair the first two silently.
+/// Checks the sections after the blocks. Opening a table would tolerate damage in most of them.
 fn verify_sections<W: Write>(
     file: &OpenFile,
     identity: &TableIdentity,
     footer: &Footer,
     report: &mut Report<'_, W>,
 ) -> io::Result<()> {
+    if let Err(error) = now(verify_namespaces(file, identity, footer)) {
+        report.damage(&error)?;
+    }
     let sections = [
         ("filter", footer.filter_offset(), footer.filter_len),
         ("index", footer.index_offset(), footer.index_len),

@@ -218,7 +218,10 @@ impl<D: Disk> Output<D> {
         self.begun.push(id);
         let file = WriteBehind::new(self.tables.create_file(id).await?, self.overlap.clone());
         let identity = self.tables.identity(id);
-        self.current = Some(TableWriter::new(file, identity, self.options.clone()));
+        let writer = self.current.insert(TableWriter::new(file, identity, self.options.clone()));
+        if self.tables.indexes_namespaces() {
+            writer.index_namespaces();
+        }
         Ok(())
     }
 

@@ -77,7 +77,27 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         request: &ScanRequest<'_>,
         visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
     ) -> Result<Option<(Token, Vec<u8>)>> {
-        self.scan_by(Damage::Fail, request, &mut 0, visit).await
+        self.scan_by(Damage::Fail, request, request.namespace, &mut 0, visit).await
+    }
+
+    /// As [`Shard::scan`], but also visits the records of other namespaces that it cannot skip, so that the caller can
+    /// limit the work. Those records may be outdated.
+    ///
+    /// # Errors
+    /// As [`Shard::scan`].
+    #[doc(hidden)]
+    pub async fn scan_with_neighbours(
+        &self,
+        request: &ScanRequest<'_>,
+        visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
+    ) -> Result<Option<(Token, Vec<u8>)>> {
+        self.scan_by(Damage::Fail, request, None, &mut 0, visit).await
+    }
+
+    /// Makes all later tables list the blocks of each namespace, so that the scan of one skips the others.
+    #[doc(hidden)]
+    pub fn index_namespaces(&self) {
+        self.state.tables.index_namespaces();
     }
 
     /// As [`Shard::scan`], but skips unreadable data: for callers that know from another source
@@ -90,7 +110,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         request: &ScanRequest<'_>,
         visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
     ) -> Result<Option<(Token, Vec<u8>)>> {
-        self.scan_by(Damage::Skip, request, &mut 0, visit).await
+        self.scan_by(Damage::Skip, request, request.namespace, &mut 0, visit).await
     }
 
     /// As [`Shard::scan_readable`], for statistics: an error only ends the scan. Returns the bytes of the blocks read.
@@ -101,7 +121,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
     ) -> u64 {
         let mut read_bytes = 0;
-        let _ = self.scan_by(Damage::Skip, request, &mut read_bytes, visit).await;
+        let _ =
+            self.scan_by(Damage::Skip, request, request.namespace, &mut read_bytes, visit).await;
         read_bytes
     }
 
@@ -112,16 +133,18 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         self.state.scan_buffers.borrow_mut().raise_budget(bytes);
     }
 
+    /// `visited` is the only namespace whose records are passed to `visit`.
     async fn scan_by(
         &self,
         damage: Damage,
         request: &ScanRequest<'_>,
+        visited: Option<NamespaceId>,
         read_bytes: &mut u64,
         visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
     ) -> Result<Option<(Token, Vec<u8>)>> {
         let state = &*self.state;
         // Scans of all namespaces are background work, which must not make an idle shard compact.
-        if request.namespace.is_some() {
+        if visited.is_some() {
             state.compactor.note_reads(READS_PER_PAGE);
         }
         let mut position = Position::new(request.range.first, request.after);
@@ -141,7 +164,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 }
                 rest.last = Token(token.0 - 1);
             }
-            let mut tables = TableMerge::new(set, position.clone(), rest.last, request.newer_than);
+            let mut tables = TableMerge::new(set, position.clone(), rest.last, request);
             let result = loop {
                 if state.memory.borrow().epoch() != epoch {
                     // Restart after the last key, with the current tables.
@@ -151,7 +174,14 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                     steps += record.value.len() / VALUE_BYTES_PER_STEP;
                     visit(record)
                 };
-                match self.step(&mut tables, &mut position, rest.last, request.namespace, visit) {
+                match self.step(
+                    &mut tables,
+                    &mut position,
+                    rest.last,
+                    request.namespace,
+                    visited,
+                    visit,
+                ) {
                     Step::Passed => {}
                     Step::NeedsBlock(cursor) => {
                         let loaded =
@@ -177,17 +207,18 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     }
 
     /// Finds the first key after `position`, up to the token `last`, and visits its newest record if
-    /// that belongs to the namespace and to the current generation of its partition.
+    /// that belongs to `visited` and to the current generation of its partition.
     fn step(
         &self,
         tables: &mut TableMerge<D::File>,
         position: &mut Position,
         last: Token,
         namespace: Option<NamespaceId>,
+        visited: Option<NamespaceId>,
         visit: &mut impl FnMut(&RecordRef<'_>) -> bool,
     ) -> Step<D::File> {
         let memory = self.state.memory.borrow();
-        let in_memory = least_in_memory(&memory, position, last);
+        let in_memory = least_in_memory(&memory, position, last, namespace);
         if let Some(cursor) = tables.gather(in_memory.map_or(last, |record| record.token)) {
             return Step::NeedsBlock(cursor);
         }
@@ -199,7 +230,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         };
         let Some(least) = in_tables.or(in_memory) else { return Step::Ended };
         if !memory.replicas().is_current(&least)
-            || namespace.is_some_and(|wanted| wanted != least.namespace)
+            || visited.is_some_and(|wanted| wanted != least.namespace)
         {
             position.pass(&least);
             if is_key_in_tables {
@@ -230,16 +261,22 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     }
 }
 
-/// The newest version of the first key in the memtables after `position`, up to the token `last`.
+/// The newest version of the first key in the memtables after `position`, up to the token `last`. Keys outside
+/// `namespace` may be skipped.
 fn least_in_memory<'a>(
     memory: &'a Memory,
     position: &Position,
     last: Token,
+    namespace: Option<NamespaceId>,
 ) -> Option<RecordRef<'a>> {
-    let firsts = memory.newest_first().filter_map(|memtable| match position.after() {
-        None => memtable.sorted_range(TokenRange { first: position.token, last }).next(),
-        Some((namespace, key)) => {
-            memtable.sorted_after(position.token, namespace, key, last).next()
+    let firsts = memory.newest_first().filter_map(|memtable| {
+        let first = match namespace {
+            Some(namespace) => memtable.next_token_of(namespace, position.token)?,
+            None => position.token,
+        };
+        match position.after().filter(|_| first == position.token) {
+            None => memtable.sorted_range(TokenRange { first, last }).next(),
+            Some((namespace, key)) => memtable.sorted_after(first, namespace, key, last).next(),
         }
     });
     firsts.reduce(|newer, older| if precedes(&newer, &older) { newer } else { older })

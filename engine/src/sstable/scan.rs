@@ -3,14 +3,20 @@
 //! Invariant: returns every block that may hold a token of the range, in order, each once; the
 //! records at either end may lie outside the range ([`Block::iter_range`] skips them). A long block
 //! is read separately, in parts. An evicted index is read page by page. Used by compaction, export, Merkle leaves and scrub.
+//!
+//! A scan that is restricted to a namespace skips the blocks without its records, and reads the others concurrently.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
+
+use futures_util::future::join_all;
 
 use super::block::Block;
 use super::format::BlockHandle;
 use super::index::TokenIndex;
 use super::long::SHORT_BLOCK_MAX;
+use super::namespaces::BlockList;
 use super::options::TableOptions;
 use super::stored::MergeBlock;
 use super::table::Table;
@@ -19,7 +25,10 @@ use crate::disk::File;
 use crate::error::Result;
 use crate::model::{NamespaceId, Token, TokenRange};
 
-/// The last read.
+/// Most reads that a restricted scan starts at once.
+const READS_AT_ONCE: usize = 16;
+
+/// One read.
 #[derive(Debug)]
 struct Chunk {
     buf: Rc<AlignedBuf>,
@@ -36,6 +45,9 @@ struct Chunk {
 pub(crate) struct SuspendedScan {
     next_block: usize,
     chunk: Option<Chunk>,
+    ahead: VecDeque<Chunk>,
+    /// The scan has skipped the blocks without this namespace.
+    namespace: Option<NamespaceId>,
     /// The current page of an evicted index.
     page: Option<IndexPart>,
 }
@@ -49,7 +61,7 @@ impl SuspendedScan {
     /// Bytes of memory.
     pub(crate) fn bytes(&self) -> usize {
         let page = self.page.as_ref().map_or(0, |page| page.index.size());
-        page + self.chunk.as_ref().map_or(0, |chunk| chunk.buf.capacity())
+        page + self.chunk.iter().chain(&self.ahead).map(|chunk| chunk.buf.capacity()).sum::<usize>()
     }
 }
 
@@ -74,6 +86,13 @@ impl IndexPart {
     fn handle(&self, block: usize) -> BlockHandle {
         self.index.handle(block - self.first_block)
     }
+
+    /// Bytes of these consecutive blocks.
+    fn len_of(&self, blocks: &Range<usize>) -> usize {
+        let bytes =
+            self.index.bytes(blocks.start - self.first_block..blocks.end - self.first_block);
+        usize::try_from(bytes.end - bytes.start).expect("64-bit host")
+    }
 }
 
 /// A scan of one table. Blocks share the buffer of their read, so keep few of them.
@@ -86,6 +105,10 @@ pub struct TableScan<F> {
     part: Option<IndexPart>,
     read_size: usize,
     chunk: Option<Chunk>,
+    /// The only blocks to return, if the scan is restricted.
+    list: Option<BlockList>,
+    /// The reads of a restricted scan that follow `chunk`.
+    ahead: VecDeque<Chunk>,
 }
 
 /// Whether a chunk is read with [`File::read_at`] or with [`File::read_bulk`].
@@ -109,7 +132,31 @@ impl<F: File> TableScan<F> {
                 table.pages().first_block(touched.start)..table.pages().first_block(touched.end)
             }
         };
-        TableScan { table, range, blocks, part, read_size, chunk: None }
+        TableScan {
+            table,
+            range,
+            blocks,
+            part,
+            read_size,
+            chunk: None,
+            list: None,
+            ahead: VecDeque::new(),
+        }
+    }
+
+    /// Lets the scan skip blocks that have no record of this namespace.
+    pub(crate) async fn restrict(&mut self, namespace: NamespaceId) {
+        self.list = self.table.blocks_of(namespace).await;
+    }
+
+    /// The first position from `block` on that the scan would not skip, regardless of its range.
+    pub(crate) fn next_wanted(&self, block: usize) -> usize {
+        self.list.as_ref().map_or(block, |list| list.next(block))
+    }
+
+    /// Whether the other scan has skipped the same blocks as this one.
+    pub(crate) fn can_resume(&self, suspended: &SuspendedScan) -> bool {
+        suspended.namespace == self.list.as_ref().map(|list| list.namespace)
     }
 
     /// Bytes of the remaining blocks.
@@ -136,7 +183,7 @@ impl<F: File> TableScan<F> {
         if handle.len > SHORT_BLOCK_MAX {
             return self.table.read_block(handle).await.map(Some);
         }
-        self.load_chunk(block, handle, ReadKind::Ordinary).await?;
+        self.load_chunk(block, ReadKind::Ordinary).await?;
         let ((buf, at), salt) = (self.bytes_of(handle), self.table.identity().salt);
         self.table.check(handle, Block::parse_shared(buf, at, handle, salt)).map(Some)
     }
@@ -150,7 +197,7 @@ impl<F: File> TableScan<F> {
         if handle.len > SHORT_BLOCK_MAX {
             return self.table.read_for_merge(handle, output).await.map(Some);
         }
-        self.load_chunk(block, handle, ReadKind::Bulk).await?;
+        self.load_chunk(block, ReadKind::Bulk).await?;
         let ((buf, at), salt) = (self.bytes_of(handle), self.table.identity().salt);
         self.table.check(handle, MergeBlock::parse(buf, at, handle, salt, output)).map(Some)
     }
@@ -162,16 +209,35 @@ impl<F: File> TableScan<F> {
         Ok(Some((block, self.part_of(block).expect("loaded just now").handle(block))))
     }
 
-    async fn load_chunk(
-        &mut self,
-        block: usize,
-        handle: BlockHandle,
-        kind: ReadKind,
-    ) -> Result<()> {
+    async fn load_chunk(&mut self, block: usize, kind: ReadKind) -> Result<()> {
         if self.chunk_of(block).is_none() {
             self.chunk = None;
-            self.chunk = Some(self.read(block, handle, kind).await?);
+            if self.list.is_some() {
+                return Box::pin(self.load_listed(block)).await;
+            }
+            self.chunk = Some(self.read(self.run_from(block, self.read_size), kind).await?);
         }
+        Ok(())
+    }
+
+    /// Loads the chunk of a listed block. Its read is accompanied by those of the next runs that fit the read size.
+    async fn load_listed(&mut self, block: usize) -> Result<()> {
+        self.chunk =
+            std::iter::from_fn(|| self.ahead.pop_front()).find(|it| it.blocks.contains(&block));
+        if self.chunk.is_some() {
+            return Ok(());
+        }
+        let part = self.part_of(block).expect("its handle is known");
+        let (mut reads, mut next, mut room) = (Vec::new(), block, self.read_size);
+        while reads.is_empty() || (reads.len() < READS_AT_ONCE && self.fits(part, next, room)) {
+            let run = self.run_from(next, room);
+            (next, room) = (self.next_wanted(run.end), room.saturating_sub(part.len_of(&run)));
+            reads.push(self.read(run, ReadKind::Ordinary));
+        }
+        let mut chunks = join_all(reads).await.into_iter();
+        self.chunk = chunks.next().transpose()?;
+        // A failed read is repeated when the scan reaches its blocks.
+        self.ahead = chunks.map_while(Result::ok).collect();
         Ok(())
     }
 
@@ -214,13 +280,13 @@ impl<F: File> TableScan<F> {
         // A long block contains a single record.
         let is_passed =
             |block| part.handle(block).len > SHORT_BLOCK_MAX && part.first_token(block) < token;
-        self.blocks.start += usize::from(self.position().is_some_and(is_passed));
+        self.blocks.start += usize::from(self.blocks.clone().next().is_some_and(is_passed));
         Ok(())
     }
 
     /// Position in the index of the next block, or `None` at the end.
     pub(crate) fn position(&self) -> Option<usize> {
-        self.blocks.clone().next()
+        Some(self.next_wanted(self.blocks.start)).filter(|block| *block < self.blocks.end)
     }
 
     /// First token of the next block, or of its page if that is not loaded; `None` at the end.
@@ -239,18 +305,22 @@ impl<F: File> TableScan<F> {
 
     /// Ends the scan. Its last read is kept if it has blocks left, or if `current` shares it.
     pub(crate) fn suspend(self, current: Option<&Block>) -> SuspendedScan {
-        let next_block = self.blocks.start;
+        // The position of `current` is derived from that of the next block.
+        let next_block =
+            if current.is_some() { self.blocks.start } else { self.next_wanted(self.blocks.start) };
         let is_needed =
             current.is_some_and(Block::is_shared) || self.chunk_of(next_block).is_some();
         let page = self.part.filter(|part| part.is_page);
-        SuspendedScan { next_block, chunk: self.chunk.filter(|_| is_needed), page }
+        let (chunk, namespace) =
+            (self.chunk.filter(|_| is_needed), self.list.map(|it| it.namespace));
+        SuspendedScan { next_block, chunk, ahead: self.ahead, namespace, page }
     }
 
     /// Skips ahead to where another scan of the same table was suspended.
     pub(crate) fn resume(&mut self, suspended: SuspendedScan) {
         debug_assert!(suspended.next_block >= self.blocks.start);
         self.blocks = suspended.next_block..self.blocks.end.max(suspended.next_block);
-        self.chunk = suspended.chunk;
+        (self.chunk, self.ahead) = (suspended.chunk, suspended.ahead);
         let page = suspended.page.filter(|page| page.blocks().contains(&suspended.next_block));
         if let Some(page) = page.filter(|_| self.part_of(suspended.next_block).is_none()) {
             self.enter(page);
@@ -261,11 +331,19 @@ impl<F: File> TableScan<F> {
         self.part.as_ref().filter(|part| part.blocks().contains(&block))
     }
 
-    /// Reads the page of the index that lists the next block, if necessary. Skips an unreadable one.
+    /// Moves to the next wanted block, and reads the page of the index that lists it, if necessary.
     async fn load_part(&mut self) -> Result<()> {
-        if self.blocks.is_empty() || self.part_of(self.blocks.start).is_some() {
-            return Ok(());
+        loop {
+            self.blocks.start = self.position().unwrap_or(self.blocks.end.max(self.blocks.start));
+            if self.blocks.is_empty() || self.part_of(self.blocks.start).is_some() {
+                return Ok(());
+            }
+            self.load_page().await?;
         }
+    }
+
+    /// Enters the page of the next block, or skips it if it is unreadable.
+    async fn load_page(&mut self) -> Result<()> {
         let pages = self.table.pages();
         let page = pages.page_of(self.blocks.start);
         match Box::pin(self.table.read_page(page)).await {
@@ -297,23 +375,31 @@ impl<F: File> TableScan<F> {
         self.chunk.as_ref().filter(|chunk| chunk.blocks.contains(&block))
     }
 
-    /// Reads as many whole blocks as fit the read size, starting with this one.
-    async fn read(&self, block: usize, handle: BlockHandle, kind: ReadKind) -> Result<Chunk> {
+    /// Whether a read with `room` bytes left may include this block.
+    fn fits(&self, part: &IndexPart, block: usize, room: usize) -> bool {
+        block < self.blocks.end.min(part.blocks().end)
+            && part.handle(block).len as usize <= room.min(SHORT_BLOCK_MAX as usize)
+    }
+
+    /// This block, and the wanted ones that follow it without a gap, within `size` bytes in all.
+    fn run_from(&self, block: usize, size: usize) -> Range<usize> {
         let part = self.part_of(block).expect("its handle is known");
-        let mut end = block + 1;
-        let mut len = handle.len as usize;
-        while end < self.blocks.end.min(part.blocks().end) {
-            let next = part.handle(end).len as usize;
-            if len + next > self.read_size || next > SHORT_BLOCK_MAX as usize {
-                break;
-            }
-            len += next;
-            end += 1;
+        let mut run = block..block + 1;
+        while self.fits(part, run.end, size.saturating_sub(part.len_of(&run)))
+            && self.next_wanted(run.end) == run.end
+        {
+            run.end += 1;
         }
+        run
+    }
+
+    async fn read(&self, blocks: Range<usize>, kind: ReadKind) -> Result<Chunk> {
+        let part = self.part_of(blocks.start).expect("its handle is known");
+        let (handle, len) = (part.handle(blocks.start), part.len_of(&blocks));
         let (buf, at) = match kind {
             ReadKind::Ordinary => self.table.read_span(handle.offset, len).await?,
             ReadKind::Bulk => self.table.read_bulk(handle.offset, len).await?,
         };
-        Ok(Chunk { buf: Rc::new(buf), at, offset: handle.offset, blocks: block..end })
+        Ok(Chunk { buf: Rc::new(buf), at, offset: handle.offset, blocks })
     }
 }

@@ -24,6 +24,7 @@ use super::format::{
 use super::groups;
 use super::index::TokenIndex;
 use super::long::{HEAD_SIZE_MAX, Head, PART_SIZE, SHORT_BLOCK_MAX};
+use super::namespaces::{BlockList, ListLocation, NamespaceIndex};
 use super::options::TableOptions;
 use super::pages::Pages;
 use super::rebuild;
@@ -58,6 +59,7 @@ pub struct Table<F> {
     meta: TableMeta,
     resident: Resident,
     groups: Box<[GroupSize]>,
+    namespaces: Option<Box<NamespaceIndex>>,
 }
 
 /// The result of a lookup in the part of an index that is in memory.
@@ -113,9 +115,21 @@ impl<F: File> Table<F> {
         let file = &*open;
         let footer = read_footer(file, &identity).await?;
         let read = async |offset, len| read_section(file, &identity, offset, len).await;
-        let bytes = read(footer.partitions_offset(), footer.partitions_len).await?;
-        let partitions = decode_partitions(&bytes, identity.salt, footer.partitions_offset())
-            .map_err(|what| corrupt(&identity.path, footer.partitions_offset(), what))?;
+        let (offset, salt) = (footer.partitions_offset(), identity.salt);
+        let bytes = read(offset, footer.file_len - SECTOR as u64 - offset).await?;
+        let (partitions, rest) =
+            bytes.split_at(usize::try_from(footer.partitions_len).expect("64-bit host"));
+        let partitions = decode_partitions(partitions, salt, offset)
+            .map_err(|what| corrupt(&identity.path, offset, what))?;
+        let offset = offset + footer.partitions_len;
+        let namespaces =
+            NamespaceIndex::decode(rest, salt, offset, footer.block_count as usize).await;
+        let namespaces = namespaces.inspect_err(|what| {
+let path = identity.path.display();
+tracing::warn!(%path, offset, what, "ignoring the damaged namespaces section of a table");
+});
+        let namespaces = namespaces.ok().flatten().map(Box::new);
+        drop(bytes);
         let bytes = read(footer.index_offset(), footer.index_len).await?;
         let (index, pages) = match decode_index(&bytes, &footer, identity.salt).await {
             Ok(index) if account.is_none() => (index, None),
@@ -131,12 +145,14 @@ impl<F: File> Table<F> {
         drop(bytes);
         let filter = read_filter(file, &identity, &footer).await?;
         let groups = groups::largest(&index, &footer);
-        let other_bytes =
-            size_of_val(&*partitions) + groups::memory(&groups) + size_of::<Table<F>>();
+        let other_bytes = size_of_val(&*partitions)
+            + groups::memory(&groups)
+            + namespaces.as_deref().map_or(0, NamespaceIndex::size)
+            + size_of::<Table<F>>();
         let resident = Resident::new(filter, index, pages, account, other_bytes);
         let (meta, alignment) = (TableMeta::new(&footer, partitions), file.alignment());
         drop(open);
-        Ok(Table { file: table_file, alignment, identity, meta, resident, groups })
+        Ok(Table { file: table_file, alignment, identity, meta, resident, groups, namespaces })
     }
 
     /// Properties of the table that are known without reading blocks.
@@ -148,6 +164,23 @@ impl<F: File> Table<F> {
     /// The largest groups of items in the table.
     pub(crate) fn groups(&self) -> &[GroupSize] {
         &self.groups
+    }
+
+    /// Whether the table may have a record of the namespace. False is certain.
+    pub(crate) fn may_contain_namespace(&self, namespace: NamespaceId) -> bool {
+        self.namespaces.as_ref().is_none_or(|index| index.contains(namespace))
+    }
+
+    /// The blocks that have records of the namespace. `None` if any block may have one.
+    pub(super) async fn blocks_of(&self, namespace: NamespaceId) -> Option<BlockList> {
+        let index = self.namespaces.as_ref()?;
+        match index.locate(namespace)? {
+            ListLocation::Cached(list) => Some(list),
+            ListLocation::File { offset, len } => {
+                let (buf, at) = Box::pin(self.read_span(offset, len)).await.ok()?;
+                index.admit(namespace, &buf[at..at + len])
+            }
+        }
     }
 
     /// Number of the table.
@@ -620,6 +653,26 @@ pub async fn read_footer<F: File>(file: &F, identity: &TableIdentity) -> Result<
     }
     let (buf, at) = read_span(file, identity, len - sector, SECTOR).await?;
     Footer::parse(&buf[at..at + SECTOR], len, identity)
+}
+
+/// Checks the optional namespaces section, whose damage [`Table::open`] tolerates.
+///
+/// # Errors
+/// `Corrupt` when it is damaged, else file errors.
+#[doc(hidden)]
+pub async fn verify_namespaces<F: File>(
+    file: &F,
+    identity: &TableIdentity,
+    footer: &Footer,
+) -> Result<()> {
+    let offset = footer.partitions_offset() + footer.partitions_len;
+    let bytes =
+        read_section(file, identity, offset, footer.file_len - SECTOR as u64 - offset).await?;
+    let decoded =
+        NamespaceIndex::decode(&bytes, identity.salt, offset, footer.block_count as usize).await;
+    decoded
+        .map(drop)
+        .map_err(|what| corrupt(&identity.path, offset, &format!("namespaces section: {what}")))
 }
 
 /// Extends a span to the device's units: returns its offset, the span's position in it, its length.

@@ -657,3 +657,29 @@ mod on_the_simulated_disk {
         });
     }
 }
+
+#[test]
+fn namespaces_section_changes_no_other_section_and_its_damage_hides_no_record() {
+    let [plain, indexed] = [false, true].map(|is_indexed| {
+        let file = MemFile::new(512);
+        let mut writer = TableWriter::new(file.clone(), identity(), TableOptions::default());
+        if is_indexed {
+            writer.index_namespaces();
+        }
+        writer.add(&record(5, b"b", b"").as_ref()).unwrap();
+        block_on(writer.finish()).unwrap();
+        file
+    });
+    let end = plain.bytes.borrow().len() - 512;
+    assert_eq!(plain.bytes.borrow()[..end], indexed.bytes.borrow()[..end]);
+    for is_intact in [true, false] {
+        let footer = block_on(super::table::read_footer(&indexed, &identity())).unwrap();
+        assert_eq!(
+            block_on(super::table::verify_namespaces(&indexed, &identity(), &footer)).is_ok(),
+            is_intact
+        );
+        let table = open(&indexed).unwrap();
+        assert_eq!(table.may_contain_namespace(NamespaceId(99)), !is_intact);
+        indexed.bytes.borrow_mut()[end + 8] ^= 1;
+    }
+}

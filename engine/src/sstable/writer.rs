@@ -17,6 +17,7 @@ use super::format::{
 };
 use super::index::IndexBuilder;
 use super::long::{self, Parts};
+use super::namespaces::NamespaceIndexBuilder;
 use super::options::{BLOCK_SIZE_MAX, EXPANSION_MAX};
 pub use super::options::{CodecOf, TableOptions};
 use super::sectors::{RATIO_ONE, SectorFit};
@@ -68,6 +69,7 @@ pub struct TableWriter<F> {
     /// The filter's entry of each group of items.
     group_tokens: Vec<Token>,
     partitions: Vec<PartitionRun>,
+    namespaces: Option<NamespaceIndexBuilder>,
     last: LastKey,
     /// Counts and bounds, updated as records are added.
     footer: Footer,
@@ -102,10 +104,17 @@ impl<F: File> TableWriter<F> {
             tokens: Vec::new(),
             group_tokens: Vec::new(),
             partitions: Vec::new(),
+            namespaces: None,
             last: LastKey::default(),
             footer,
             failure: None,
         }
+    }
+
+    /// Adds the namespaces section to the table.
+    pub(crate) fn index_namespaces(&mut self) {
+        assert_eq!(self.footer.record_count, 0, "the section covers every record");
+        self.namespaces = Some(NamespaceIndexBuilder::default());
     }
 
     /// Number of records added.
@@ -329,6 +338,11 @@ impl<F: File> TableWriter<F> {
 
     fn note(&mut self, record: &RecordRef<'_>, len: usize) {
         self.count(record, len);
+        if let Some(namespaces) = &mut self.namespaces {
+            // The record is in the open block, or else in the one that was just closed.
+            let block = self.index.block_count() - usize::from(self.block.is_empty());
+            namespaces.note(record.namespace, block);
+        }
         self.last.token = record.token;
         self.last.namespace = record.namespace;
         self.last.key.clear();
@@ -532,6 +546,11 @@ impl<F: File> TableWriter<F> {
         let index_len = self.append_section(&index).await?;
         let partitions = encode_partitions(&self.partitions, salt, index_at + index_len);
         let partitions_len = self.append_section(&partitions).await?;
+        if let Some(namespaces) = self.namespaces.take() {
+            let offset = index_at + index_len + partitions_len;
+            let section = namespaces.encode(self.index.block_count(), salt, offset).await;
+            self.append_section(&section).await?;
+        }
         // The footer is the last sector of a file whose length is a multiple of the device's units.
         let end = self.written + self.out.len() as u64;
         let file_len = (end + SECTOR as u64).next_multiple_of(self.file.alignment() as u64);

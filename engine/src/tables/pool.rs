@@ -3,6 +3,7 @@
 //! Invariant: a shard has one pool, also while it is reopened in the same process, so the limits
 //! apply to the old and the new instance together.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::rc::Rc;
@@ -50,6 +51,8 @@ pub(super) struct Resources<F> {
     pub(super) memory: TableMemory,
     pub(super) buffers: BufferLimits,
     pub(super) limits: TableLimits,
+    /// Whether new tables get a namespaces section.
+    pub(super) indexes_namespaces: Cell<bool>,
 }
 
 /// What a shard's tables are opened with.
@@ -70,7 +73,13 @@ impl<F: File> TablePool<F> {
         let memory = TableMemory::new(limits.memory_size, cache_size);
         let buffers = BufferLimits::new(limits.buffer_size, cache_size);
         TablePool {
-            resources: Rc::new(Resources { files, memory, buffers, limits }),
+            resources: Rc::new(Resources {
+                files,
+                memory,
+                buffers,
+                limits,
+                indexes_namespaces: Cell::new(false),
+            }),
             inherited: BTreeMap::new(),
         }
     }

@@ -331,6 +331,15 @@ impl<D: Disk> Tables<D> {
         resources.map_or_else(|| BufferLimits::new(usize::MAX, 0), |it| it.buffers)
     }
 
+    /// Gives all later tables a namespaces section.
+    pub(crate) fn index_namespaces(&self) {
+        self.resources().indexes_namespaces.set(true);
+    }
+
+    pub(crate) fn indexes_namespaces(&self) -> bool {
+        self.inner.resources.as_ref().is_some_and(|it| it.indexes_namespaces.get())
+    }
+
     /// The limits that the tables were opened with.
     pub(crate) fn limits(&self) -> TableLimits {
         self.inner.resources.as_ref().map_or_else(TableLimits::default, |it| it.limits)

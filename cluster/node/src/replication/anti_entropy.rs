@@ -31,6 +31,8 @@ use crate::timeouts::{EXCHANGE_NANOS, REST_NANOS, ROUND_NANOS};
 
 /// Most partitions whose hints one loop iteration checks, and perhaps drops.
 const FALLBACKS_AT_ONCE: usize = 64;
+/// The format version from which on tables list the blocks of each namespace.
+const NAMESPACE_INDEX_LEVEL: u16 = 5;
 
 /// Timers of anti-entropy.
 pub(super) struct AntiEntropy {
@@ -70,6 +72,9 @@ impl AntiEntropy {
     ) -> bool {
         if cx.now < self.next_exchange {
             return false;
+        }
+        if cx.schema.level() >= NAMESPACE_INDEX_LEVEL {
+            cx.store.index_namespaces();
         }
         feeds.retain_deletes(cx, &replica.tracking);
         cx.advance_expiry_horizon(&replica.tracking);

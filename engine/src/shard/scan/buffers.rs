@@ -13,9 +13,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::position::Position;
+use crate::disk::File;
 use crate::model::Instant;
 use crate::sstable::scan::SuspendedScan;
-use crate::sstable::{Block, TableId};
+use crate::sstable::{Block, TableId, TableScan};
 use crate::tables::Level;
 
 /// Bytes charged for the bookkeeping of a buffer.
@@ -33,7 +34,7 @@ const LAST_LEVEL_WEIGHT: usize = 8;
 
 /// The state of one scan in one table between two pages.
 pub(super) struct Buffer {
-    /// The blocks before [`Buffer::first_block`] contain only records before this position.
+    /// The blocks before [`Buffer::first_block`] contain no wanted record after this position.
     pub(super) position: Rc<Position>,
     /// The block before the next one of `scan`, if it has records left.
     pub(super) block: Option<Block>,
@@ -129,21 +130,22 @@ impl ScanBuffers {
         (read_ahead.used_bytes / 2).clamp(READ_SIZE_MIN, READ_SIZE_MAX).min(share)
     }
 
-    /// Removes and returns a buffer for a page that begins at `start`, for which the table's index
-    /// names `block`.
-    pub(super) fn take(
+    /// Removes and returns a buffer for a page that begins at `start`, to which `scan` was moved.
+    pub(super) fn take<F: File>(
         &mut self,
         table: TableId,
-        block: usize,
+        scan: &TableScan<F>,
         start: &Position,
     ) -> Option<Buffer> {
+        let block = scan.position()?;
         let newest_at = |block: usize| {
             let all = self.buffers.range((table, block, 0)..=(table, block, u64::MAX));
             all.rev().take(CANDIDATES_MAX)
         };
         // The index cannot tell whether the previous page has finished `block`.
-        let candidates = newest_at(block).chain(newest_at(block + 1));
-        let usable = candidates.filter(|(_, buffer)| *buffer.position <= *start);
+        let candidates = newest_at(block).chain(newest_at(scan.next_wanted(block + 1)));
+        let usable = candidates
+            .filter(|(_, buffer)| *buffer.position <= *start && scan.can_resume(&buffer.scan));
         // Buffers further back belong to other scans.
         let (&key, _) = usable.max_by(|(_, a), (_, b)| a.position.cmp(&b.position))?;
         Some(self.remove(key))

@@ -12,7 +12,7 @@ use super::buffers::{Buffer, ReadAhead, ScanBuffers};
 use super::position::Position;
 use crate::Result;
 use crate::disk::File;
-use crate::model::{Instant, RecordRef, Token, TokenRange};
+use crate::model::{Instant, NamespaceId, RecordRef, Token, TokenRange};
 use crate::sstable::{Block, TableId, TableScan};
 use crate::tables::LiveTable;
 
@@ -22,6 +22,8 @@ pub(super) struct Cursor<F> {
     /// Lower for newer tables.
     age: usize,
     pub(super) range: TokenRange,
+    /// Blocks without this namespace may be skipped.
+    namespace: Option<NamespaceId>,
     token: Option<Token>,
     /// `None` before the first [`Cursor::load`].
     scan: Option<TableScan<F>>,
@@ -36,11 +38,17 @@ pub(super) struct Cursor<F> {
 
 impl<F: File> Cursor<F> {
     /// Accesses neither the index nor the file of the table.
-    pub(super) fn new(table: Rc<LiveTable<F>>, age: usize, range: TokenRange) -> Cursor<F> {
+    pub(super) fn new(
+        table: Rc<LiveTable<F>>,
+        age: usize,
+        range: TokenRange,
+        namespace: Option<NamespaceId>,
+    ) -> Cursor<F> {
         Cursor {
             table,
             age,
             range,
+            namespace,
             token: Some(range.first),
             scan: None,
             block: None,
@@ -118,8 +126,11 @@ impl<F: File> Cursor<F> {
         let start = start.max(&range_start);
         let id = self.table_id();
         let scan = self.scan.insert(TableScan::new(Rc::clone(self.table.table()), self.range, 0));
+        if let Some(namespace) = self.namespace {
+            scan.restrict(namespace).await;
+        }
         scan.seek(start.token, start.after()).await?;
-        let buffer = scan.position().and_then(|block| buffers.borrow_mut().take(id, block, start));
+        let buffer = buffers.borrow_mut().take(id, scan, start);
         let Some(buffer) = buffer else { return Ok(None) };
         scan.resume(buffer.scan);
         self.read_ahead = buffer.read_ahead;

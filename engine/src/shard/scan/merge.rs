@@ -9,12 +9,13 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use super::ScanRequest;
 use super::buffers::ScanBuffers;
 use super::cursor::Cursor;
 use super::position::Position;
 use crate::disk::File;
 use crate::merge::{KeyMerge, newest};
-use crate::model::{Instant, RecordRef, Timestamp, Token, TokenRange};
+use crate::model::{Instant, NamespaceId, RecordRef, Timestamp, Token, TokenRange};
 use crate::shard::read::Damage;
 use crate::tables::TableSet;
 use crate::{Error, Result};
@@ -25,6 +26,7 @@ pub(super) struct TableMerge<F> {
     start: Position,
     last: Token,
     newer_than: Timestamp,
+    namespace: Option<NamespaceId>,
     /// The next token of the range at which a table may begin.
     boundary: Option<Token>,
     /// Boxed, because cursors are large and move for every record.
@@ -34,17 +36,16 @@ pub(super) struct TableMerge<F> {
 }
 
 impl<F: File> TableMerge<F> {
-    /// Merges the records from `start` to the token `last`, of the tables that contain records above
-    /// `newer_than`.
+    /// Merges the records from `start` to the token `last`, of the tables and blocks that the request needs.
     pub(super) fn new(
         set: Rc<TableSet<F>>,
         start: Position,
         last: Token,
-        newer_than: Timestamp,
+        &ScanRequest { newer_than, namespace, .. }: &ScanRequest<'_>,
     ) -> TableMerge<F> {
         let boundary = Some(start.token).filter(|first| *first <= last);
         let (keys, ended) = (KeyMerge::default(), Vec::new());
-        TableMerge { set, start, last, newer_than, boundary, keys, ended }
+        TableMerge { set, start, last, newer_than, namespace, boundary, keys, ended }
     }
 
     /// Prepares [`TableMerge::least`] for records up to the token `limit`, or returns a cursor that
@@ -129,9 +130,13 @@ impl<F: File> TableMerge<F> {
                 && entry.summary.max_timestamp <= self.newer_than;
             if !has_cursor
                 && !is_old
+                && self.namespace.is_none_or(|it| table.may_contain_namespace(it))
                 && let Some(range) = entry.live.within(&rest).next()
             {
-                self.keys.push(token, Box::new(Cursor::new(Rc::clone(table), age, range)));
+                self.keys.push(
+                    token,
+                    Box::new(Cursor::new(Rc::clone(table), age, range, self.namespace)),
+                );
             }
         }
         self.boundary = self.set.next_boundary(token).filter(|next| *next <= self.last);

@@ -10,6 +10,8 @@ use crate::sstable::{Residency, TableId, TableWriter};
 use crate::tables::layout::tests::table;
 use crate::tables::{Consumed, Level, TableLimits, TableSetEdit};
 
+const RARE: NamespaceId = NamespaceId(8);
+
 type Key = (Token, NamespaceId, Vec<u8>);
 
 fn key_of(record: &Record) -> Key {
@@ -87,7 +89,7 @@ impl Pager {
             let first =
                 if rng.one_in(2) { self.range.last.0 + 1 } else { rng.below(tokens) } % tokens;
             *self = Pager::new(range(first, rng.between(first, tokens)));
-            self.namespace = rng.one_in(3).then_some(NS);
+            self.namespace = [None, None, Some(NS), Some(NamespaceId(1)), Some(RARE)][rng.index(5)];
         } else if rng.one_in(8) {
             let first = (self.range.first.0 + rng.below(3)).saturating_sub(1);
             (self.range.first, self.after) = (Token(first).min(self.range.last), None);
@@ -124,6 +126,9 @@ impl Fixture {
         let written = self.world.run(async {
             let file = tables.create_file(id).await?;
             let mut writer = TableWriter::new(file, tables.identity(id), options);
+            if tables.indexes_namespaces() {
+                writer.index_namespaces();
+            }
             for record in records {
                 writer.append(&record.as_ref(), &async || ()).await?;
             }
@@ -191,7 +196,8 @@ fn random_records(rng: &mut Rng, tokens: TokenRange, count: u64) -> Vec<Record> 
         let token = rng.between(tokens.first.0, tokens.last.0);
         let value_size = if rng.one_in(150) { 90 << 10 } else { rng.index(300) };
         let mut record = record(token, rng.below(40), rng.between(1, 4), value_size);
-        record.namespace = NamespaceId(u32::from(rng.one_in(3)));
+        record.namespace =
+            if rng.one_in(15) { RARE } else { NamespaceId(u32::from(rng.one_in(3))) };
         records.insert(key_of(&record), record);
     }
     records.into_values().collect()
@@ -218,6 +224,9 @@ fn scan_pages_match_a_model_in_random_table_layouts() {
         let mut first = 0;
         while first < tokens {
             let span = range(first, first + rng.below(tokens / 3));
+            if rng.one_in(2) {
+                fixture.shard.index_namespaces();
+            }
             let records = random_records(&mut rng, span, 60);
             fixture.add(Level::Last, &records);
             merge(records);
@@ -446,4 +455,56 @@ fn scan_buffers_hide_no_damage_from_other_scans() {
     let next = world.run(shard.scan_readable(&all.request(), &mut visit));
     assert_eq!(next.expect("damage is skipped").map(|(token, _)| token), Some(Token(0)));
     assert!(is_corrupt(Pager::new(range(1, 30))), "the skipped block has records of this range");
+}
+
+/// Adds a table of 4,000 large records, of which every `step`th is in [`RARE`].
+fn add_mixed_table(fixture: &Fixture, step: u64) {
+    let mixed = |token| Record {
+        namespace: if token % step == 1 { RARE } else { NS },
+        ..record(token, token, 1, 1000)
+    };
+    fixture.shard.index_namespaces();
+    fixture.add_upper(&Vec::from_iter((0..4000).map(mixed)));
+}
+
+fn count_rare(fixture: &Fixture, page_size: usize) -> u64 {
+    let (mut pager, mut count) =
+        (Pager { namespace: Some(RARE), ..Pager::new(TokenRange::FULL) }, 0);
+    while !pager.has_ended {
+        count += fixture.page(&mut pager, page_size).len() as u64;
+    }
+    count
+}
+
+#[test]
+fn scan_of_a_small_namespace_reads_one_block_per_record() {
+    for (kept, bytes_max) in [(Residency::ALL, 4096), (Residency::NONE, 6144)] {
+        for (step, page_size) in [(400, 1), (400, 100), (10, 1), (10, 7), (10, 1000)] {
+            let fixture = Fixture { kept, ..Fixture::new() };
+            add_mixed_table(&fixture, step);
+            fixture.fill(2, 500, 2, 1000);
+            let count = 4000 / step;
+            let read = fixture.bytes_read(|| assert_eq!(count_rare(&fixture, page_size), count));
+            assert!(read <= count * bytes_max, "{kept:?} {step} {page_size}: {read} bytes");
+        }
+    }
+}
+
+#[test]
+fn scan_of_a_small_namespace_skips_other_records_in_memory() {
+    let fixture = Fixture::new();
+    for token in (0..300).rev() {
+        let namespace = if token % 100 == 50 { RARE } else { NS };
+        let record = Record { namespace, ..record(token, token, 1, 0) };
+        let item = ReplayItem::Record(record.as_ref());
+        fixture.shard.state.memory.borrow_mut().show(Lsn((1 << 40) - token), &item);
+    }
+    let (pager, mut visited) =
+        (Pager { namespace: Some(RARE), ..Pager::new(TokenRange::FULL) }, Vec::new());
+    let scanned =
+        fixture.world.run(fixture.shard.scan_with_neighbours(&pager.request(), &mut |it| {
+            visited.push(it.token.0);
+            true
+        }));
+    assert_eq!((scanned.ok(), visited), (Some(None), vec![50, 51, 150, 151, 250, 251]));
 }

@@ -166,11 +166,11 @@ impl<D: Disk, R: Runtime> PageReader<D, R> {
                 return Ok(());
             }
             let has_after = first == request.from && !request.after_key().is_empty();
-            // Records of other namespaces are visited too, so that they count as examined.
+            // Records of other namespaces that cannot be skipped count as examined.
             let scan = ScanRequest {
                 range: TokenRange { first, last: range.last },
                 after: has_after.then_some((namespace, request.after_key())),
-                namespace: None,
+                namespace: Some(namespace),
                 newer_than: request.since.timestamp,
             };
             let mut previous = first;
@@ -189,7 +189,7 @@ impl<D: Disk, R: Runtime> PageReader<D, R> {
                 }
                 next.is_none()
             };
-            if self.shard.scan(&scan, &mut visit).await?.is_some() {
+            if self.shard.scan_with_neighbours(&scan, &mut visit).await?.is_some() {
                 return Ok(());
             }
             examined += RANGE_COST;

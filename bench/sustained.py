@@ -235,18 +235,15 @@ def compare_overwrites(name: str, arguments: argparse.Namespace) -> None:
             print_row("Time that the hypervisor withheld meanwhile (%)", stolen_percent, new, old)
 
 
-def compare_bulk_loads(arguments: argparse.Namespace) -> None:
+def compare_bulk_load(title: str, load: Callable[[Contender], Turn], arguments: argparse.Namespace) -> None:
     data = OVERWRITES["1k"]
-    size, restores, joins = KEY_SIZE + data.value_size, [], []
+    size, turns = KEY_SIZE + data.value_size, []
     for program in (arguments.bin / "annulus", arguments.baseline):
         with ExitStack() as stack:
-            source = Contender(stack, program, data, arguments)
-            restores.append([source.restore()])
-            joins.append([source.join()])
-    for title, turns in (("Join", joins), ("Restore", restores)):
-        print_row(f"{title} (s per GB)", per_op("seconds", 1e9 / size), *turns)
-        print_row("CPU time of the new node per GB (s)", per_op("cpu_seconds", 1e9 / size), *turns)
-        print_row("Bytes written per byte received", per_op("written_bytes", 1 / size), *turns)
+            turns.append([load(Contender(stack, program, data, arguments))])
+    print_row(f"{title} (s per GB)", per_op("seconds", 1e9 / size), *turns)
+    print_row("CPU time of the new node per GB (s)", per_op("cpu_seconds", 1e9 / size), *turns)
+    print_row("Bytes written per byte received", per_op("written_bytes", 1 / size), *turns)
 
 
 def compare_reads(arguments: argparse.Namespace) -> None:
@@ -267,7 +264,7 @@ def compare_reads(arguments: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    loads = [*OVERWRITES, "join", "reads"]
+    loads = [*OVERWRITES, "join", "restore", "reads"]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--baseline", type=Path, required=True, help="the other build of annulus")
     parser.add_argument("--bin", type=Path, default=Path("target/release"), help="directory of the programs")
@@ -287,7 +284,9 @@ def main() -> None:
         if name in OVERWRITES:
             compare_overwrites(name, arguments)
         elif name == "join":
-            compare_bulk_loads(arguments)
+            compare_bulk_load("Join", Contender.join, arguments)
+        elif name == "restore":
+            compare_bulk_load("Restore", Contender.restore, arguments)
         else:
             compare_reads(arguments)
 

@@ -57,14 +57,15 @@ pub(super) struct CatchUp {
 impl CatchUp {
     /// Whether one more may begin.
     fn has_room(&self, syncs_max: usize) -> bool {
-        let parts = self.under_way.values().map(|it| if it.is_small { 1 } else { SMALL_SYNCS });
+        let fetching = self.under_way.values().filter(|it| !it.is_received);
+        let parts = fetching.map(|it| if it.is_small { 1 } else { SMALL_SYNCS });
         parts.sum::<usize>() < syncs_max * SMALL_SYNCS
     }
 
     /// Whether a large catch-up of a partition that moves here may begin. Throttled ones take long, so they leave half
     /// of the room to the writes that this replica has missed.
     fn has_room_for_move(&self, shared: &Shared, syncs_max: usize) -> bool {
-        let large = self.under_way.iter().filter(|(_, it)| !it.is_small);
+        let large = self.under_way.iter().filter(|(_, it)| !it.is_small && !it.is_received);
         let moving = large.filter(|(partition, _)| shared.moves.here_from.contains_key(partition));
         !self.are_moves_throttled || moving.count() < syncs_max.div_ceil(2)
     }
@@ -92,6 +93,8 @@ struct ActiveCatchUp {
     helper: NodeId,
     is_small: bool,
     is_size_unknown: bool,
+    /// It only waits for its commit, and the engine limits how many do.
+    is_received: bool,
 }
 
 struct Failed {
@@ -210,7 +213,12 @@ impl Tracking {
                 }
                 // Its helper may have to scan the partition to find nothing, so it does not count as small.
                 let is_size_unknown = is_size_unknown || lacked >= SKIPPED_SYNC;
-                let under_way = ActiveCatchUp { helper: helper.node, is_small, is_size_unknown };
+                let under_way = ActiveCatchUp {
+                    helper: helper.node,
+                    is_small,
+                    is_size_unknown,
+                    is_received: false,
+                };
                 self.catch_up.under_way.insert(partition, under_way);
                 wanted.push(SyncWanted { partition, helper });
             }
@@ -305,6 +313,15 @@ impl Tracking {
                 self.catch_up.searched_at = None;
             }
         }
+    }
+
+    /// Records that a bulk catch-up has received its last page. The next one begins while this one is committed.
+    #[doc(hidden)]
+    pub fn note_received(&mut self, partition: PartitionId) {
+        if let Some(active) = self.catch_up.under_way.get_mut(&partition) {
+            active.is_received = true;
+        }
+        self.note_bulk(partition, true);
     }
 
     /// Whether the end of a bulk catch-up has made [`Tracking::sync_wanted`] due.

@@ -258,7 +258,7 @@ impl<D: Disk> Output<D> {
         Ok(self.bytes.saturating_sub(before))
     }
 
-    async fn finish_current(&mut self) -> Result<()> {
+    pub(super) async fn finish_current(&mut self) -> Result<()> {
         let Some(writer) = self.current.take() else { return Ok(()) };
         let meta = writer.finish().await?;
         // Read back from the disk: filter and index are verified before they are used.

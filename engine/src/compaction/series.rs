@@ -16,7 +16,7 @@ use crate::runtime::Runtime;
 use crate::sstable::TableOptions;
 use crate::tables::store::Tables;
 
-/// Most series that a shard writes at once. Together they use as much memory for filters and indexes as one flush.
+/// Most large series that a shard writes at once. Together their filters and indexes use the memory of one flush.
 pub(crate) const SERIES_MAX: u64 = 4;
 
 /// Tables for the last level that are being written.
@@ -54,6 +54,11 @@ impl<D: Disk, R: Runtime> TableSeries<D, R> {
             Err(Ended::Stopped) => Err(Error::Busy { what: "the shard is closing" }),
             Err(Ended::Failed(error)) => Err(error),
         }
+    }
+
+    /// Completes the current table, so that the next record begins another.
+    pub(crate) async fn end_table(&mut self) -> Result<()> {
+        self.output.finish_current().await
     }
 
     /// Completes the tables and makes them durable.

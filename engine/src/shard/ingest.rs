@@ -9,6 +9,8 @@
 //! affect reads, which compare versions. The ingested dots do not enter the seen-set: the caller adopts a set that
 //! covers them after the commit. Until then a crash or an error loses the records, and the replica still lacks them.
 //!
+//! Small partitions share their tables and their commit: see `shared.rs`.
+//!
 //! Invariants:
 //! - A partition with records has a seen-set that is not empty, because only such a partition is ever dropped. The
 //!   first record therefore goes through the log, which is durable before the commit.
@@ -16,6 +18,8 @@
 //!   implies that its dot is seen, so the commit is refused if the oldest record has meanwhile arrived in another way.
 //! - A snapshot and the journals that overlap it contain every ingested record. Journals copy a record when it is
 //!   merged, and the commit is refused if a snapshot has begun since the ingestion did.
+
+mod shared;
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -42,11 +46,15 @@ const INGESTED_BYTES_MIN: u64 = 64 << 10;
 /// An upper table must be this many times as large. It saves only the log's copy, and burdens reads and compaction.
 const UPPER_FACTOR: u64 = 64;
 
+const INTERRUPTED: Error =
+    Error::Busy { what: "a snapshot or another change has interrupted the transfer to tables" };
+
 /// The ingestions of one shard.
 #[derive(Debug)]
 pub(crate) struct Ingests {
     /// Tasks that have not ended. Closing waits for them.
     pub(super) running: Cell<u64>,
+    shared: shared::SharedIngests,
     pub(super) bytes_min: Cell<u64>,
     snapshots_begun: Cell<u64>,
     /// Each snapshot that is being created holds a clone.
@@ -57,6 +65,7 @@ impl Default for Ingests {
     fn default() -> Ingests {
         Ingests {
             running: Cell::new(0),
+            shared: shared::SharedIngests::default(),
             bytes_min: Cell::new(INGESTED_BYTES_MIN),
             snapshots_begun: Cell::new(0),
             snapshots: Rc::default(),
@@ -78,6 +87,7 @@ impl Ingests {
 pub struct Ingest {
     scope: Scope,
     has_logged: bool,
+    is_finished: bool,
     /// Records that were not passed to the task yet.
     records: Vec<Record>,
     channel: Rc<Channel>,
@@ -90,6 +100,8 @@ struct Scope {
     partition_bits: u32,
     incarnation: u32,
     snapshots_begun: u64,
+    /// The write with the lowest timestamp among the ingested ones.
+    oldest: Option<(Timestamp, Token, Dot)>,
 }
 
 /// Connects an [`Ingest`] with its task. Only the task touches the disk, so that a caller which is no longer polled
@@ -98,9 +110,20 @@ struct Scope {
 struct Channel {
     queued: RefCell<Option<Batch>>,
     is_dropped: Cell<bool>,
-    /// Set when the task has ended.
+    /// Whether the records wait for a shared table.
+    is_shared: Cell<bool>,
+    /// See [`Ingest::finish`].
+    guard: RefCell<Option<Rc<()>>>,
+    /// Set when the ingestion has ended.
     outcome: RefCell<Option<Result<()>>>,
     changed: Notify,
+}
+
+impl Channel {
+    fn end(&self, outcome: Result<()>) {
+        self.outcome.replace(Some(outcome));
+        self.changed.notify();
+    }
 }
 
 #[derive(Debug)]
@@ -108,9 +131,6 @@ struct Batch {
     records: Vec<Record>,
     is_last: bool,
 }
-
-/// The write with the lowest timestamp among the ingested ones.
-type Oldest = Option<(Timestamp, Token, Dot)>;
 
 impl Ingest {
     /// Starts to write the records that were merged since the last call. Waits while an earlier batch is queued.
@@ -121,13 +141,30 @@ impl Ingest {
         self.send(false).await
     }
 
+    /// Begins the commit, and waits until another ingestion can take the place of this one. `guard` is held until the
+    /// commit has ended.
+    ///
+    /// # Errors
+    /// As [`Ingest::write`].
+    pub async fn finish(&mut self, guard: Rc<()>) -> Result<()> {
+        if !std::mem::replace(&mut self.is_finished, true) {
+            self.channel.guard.replace(Some(guard));
+            self.send(true).await?;
+        }
+        let channel = &*self.channel;
+        while !channel.is_shared.get() && channel.outcome.borrow().is_none() {
+            channel.changed.changed(channel.changed.ticket()).await;
+        }
+        Ok(())
+    }
+
     /// Makes all records durable and visible.
     ///
     /// # Errors
     /// Disk errors; `Invalid` if the records were not sorted; `Busy` if the shard has changed in a way that the
     /// ingestion cannot follow. State: the records must be merged again, although a crash may leave all of them.
     pub async fn commit(mut self) -> Result<()> {
-        self.send(true).await?;
+        self.finish(Rc::default()).await?;
         loop {
             let ticket = self.channel.changed.ticket();
             if let Some(outcome) = self.channel.outcome.take() {
@@ -173,7 +210,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let is_last = state.tables.current().layout().last_in(&range).is_empty();
         let factor = if is_last { 1 } else { UPPER_FACTOR };
         if expected_bytes < ingests.bytes_min.get().saturating_mul(factor)
-            || ingests.running.get() == SERIES_MAX
+            || ingests.running.get() == SERIES_MAX + u64::from(ingests.shared.has_writer.get())
             || Rc::strong_count(&ingests.snapshots) > 1
             || state.space.refuses_data(expected_bytes.min(state.options.memtable_size as u64))
             || state.stop.get()
@@ -185,22 +222,17 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             partition_bits,
             incarnation: state.incarnation_of(range.first),
             snapshots_begun: ingests.snapshots_begun.get(),
+            oldest: None,
         };
         let channel = Rc::new(Channel::default());
         let (shard, shared) = (self.clone(), Rc::clone(&channel));
-        ingests.running.update(|count| count + 1);
-        let task = async move {
+        self.spawn_ingest_task(async move {
             let outcome = shard.run_ingest(&shared, scope, is_last).await;
-            shard.state.ingests.running.update(|count| count - 1);
-            shared.outcome.replace(Some(outcome));
-            shared.changed.notify();
-            // Only a closing shard waits for this, and the notification would end the pauses of other tasks.
-            if shard.state.stop.get() {
-                shard.state.lifecycle.notify();
+            if !shared.is_shared.get() {
+                shared.end(outcome);
             }
-        };
-        state.runtime.spawn(Class::Background, named(&state.runtime, "catch-up", task));
-        Some(Ingest { scope, has_logged: false, records: Vec::new(), channel })
+        });
+        Some(Ingest { scope, has_logged: false, is_finished: false, records: Vec::new(), channel })
     }
 
     /// As [`Shard::merge_in`], for records in `(token, namespace, key)` order. A record is visible when the log has
@@ -245,8 +277,59 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         self.state.ingests.bytes_min.set(bytes);
     }
 
+    fn spawn_ingest_task(&self, work: impl Future<Output = ()> + 'static) {
+        let (shard, runtime) = (self.clone(), &self.state.runtime);
+        self.state.ingests.running.update(|count| count + 1);
+        let task = async move {
+            work.await;
+            shard.state.ingests.running.update(|count| count - 1);
+            // Only a closing shard waits for this, and the notification would end the pauses of other tasks.
+            if shard.state.stop.get() {
+                shard.state.lifecycle.notify();
+            }
+        };
+        runtime.spawn(Class::Background, named(runtime, "catch-up", task));
+    }
+
     /// `is_last`: whether the tables are expected to join the last level.
-    async fn run_ingest(&self, channel: &Channel, scope: Scope, is_last: bool) -> Result<()> {
+    async fn run_ingest(
+        &self,
+        channel: &Rc<Channel>,
+        mut scope: Scope,
+        is_last: bool,
+    ) -> Result<()> {
+        let state = &*self.state;
+        let mut batch = self.next_batch(channel, &mut scope).await?;
+        let mut bytes = shared::bytes_of(&batch.records);
+        while is_last && bytes <= self.shared_ingest_bytes_max() {
+            if batch.is_last {
+                self.share_ingest(channel, scope, batch.records).await;
+                return Ok(());
+            }
+            let next = self.next_batch(channel, &mut scope).await?;
+            bytes += shared::bytes_of(&next.records);
+            batch.records.extend(next.records);
+            batch.is_last = next.is_last;
+        }
+        let fill = async move |series: &mut TableSeries<D, R>| loop {
+            series.add(&std::mem::take(&mut batch.records), &*state.keep).await?;
+            if batch.is_last {
+                return Ok(vec![scope]);
+            }
+            if state.space.level() != SpaceLevel::Normal {
+                self.refresh_free_space().await;
+            }
+            batch = self.next_batch(channel, &mut scope).await?;
+        };
+        self.write_ingested(is_last, fill).await
+    }
+
+    /// Writes and commits the records that `fill` adds. It returns the scopes of their ingestions.
+    async fn write_ingested(
+        &self,
+        is_last: bool,
+        fill: impl AsyncFnOnce(&mut TableSeries<D, R>) -> Result<Vec<Scope>>,
+    ) -> Result<()> {
         let state = &*self.state;
         state.tables.settle().await?;
         let mut series = TableSeries::new(
@@ -256,28 +339,19 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             state.options.compaction.table_size,
             Rc::clone(&state.stop),
         );
-        let mut oldest = None;
         let written = async {
-            loop {
-                let Batch { records, is_last } = self.next_batch(channel).await?;
-                let writes = records.iter().map(|it| (it.timestamp, it.token, it.dot));
-                oldest = writes.chain(oldest).min();
-                series.add(&records, &*state.keep).await?;
-                if is_last {
-                    break;
-                }
-                if state.space.level() != SpaceLevel::Normal {
-                    self.refresh_free_space().await;
-                }
-            }
+            let scopes = fill(&mut series).await?;
             let written = series.finish().await?;
             // The log contains the first record, and the drop that began this partition generation.
             state.log.wait_durable(state.log.appended()).await?;
-            Result::Ok(written)
+            Result::Ok((scopes, written))
         };
         match written.await {
-            Ok((added, _)) if added.is_empty() => Ok(()),
-            Ok((added, opened)) => self.commit_ingested(scope, oldest, added, opened).await,
+            // The records of a dropped partition are not written.
+            Ok((scopes, (added, _))) if added.is_empty() => {
+                self.are_current(&scopes).then_some(()).ok_or(INTERRUPTED)
+            }
+            Ok((scopes, (added, opened))) => self.commit_ingested(&scopes, added, opened).await,
             Err(error) => {
                 series.abandon().await;
                 Err(error)
@@ -285,7 +359,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         }
     }
 
-    async fn next_batch(&self, channel: &Channel) -> Result<Batch> {
+    async fn next_batch(&self, channel: &Channel, scope: &mut Scope) -> Result<Batch> {
         let lifecycle = &self.state.lifecycle;
         loop {
             let (changed, stopped) = (channel.changed.ticket(), lifecycle.ticket());
@@ -294,16 +368,28 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             }
             if let Some(batch) = channel.queued.take() {
                 channel.changed.notify();
+                let writes = batch.records.iter().map(|it| (it.timestamp, it.token, it.dot));
+                scope.oldest = writes.chain(scope.oldest).min();
                 return Ok(batch);
             }
             select(pin!(channel.changed.changed(changed)), pin!(lifecycle.changed(stopped))).await;
         }
     }
 
+    /// Whether the shard has not changed in a way that these ingestions cannot follow.
+    fn are_current(&self, scopes: &[Scope]) -> bool {
+        let state = &*self.state;
+        scopes.iter().all(|scope| {
+            scope.partition_bits == self.partition_bits()
+                && scope.incarnation == state.incarnation_of(scope.range.first)
+                && scope.snapshots_begun == state.ingests.snapshots_begun.get()
+                && scope.oldest.is_none_or(|(_, token, dot)| !self.has_seen(token, dot))
+        })
+    }
+
     async fn commit_ingested(
         &self,
-        scope: Scope,
-        oldest: Oldest,
+        scopes: &[Scope],
         mut added: Vec<AddedTable>,
         opened: Vec<Rc<Table<D::File>>>,
     ) -> Result<()> {
@@ -314,10 +400,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let mut has_upper = false;
         // No flush can commit between this check and the edit, so no purge floor that passes `oldest` takes effect.
         let edit = |layout: &Layout| {
-            let is_current = scope.partition_bits == self.partition_bits()
-                && scope.incarnation == state.incarnation_of(scope.range.first)
-                && scope.snapshots_begun == state.ingests.snapshots_begun.get()
-                && oldest.is_none_or(|(_, token, dot)| !self.has_seen(token, dot));
+            let is_current = self.are_current(scopes);
             for table in &mut added {
                 let span = &table.summary.span;
                 if !layout.last_in(span).is_empty() || state.compactor.is_rewriting(span) {
@@ -330,11 +413,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             is_current.then(|| TableSetEdit { added, ..TableSetEdit::default() })
         };
         if !state.tables.commit_if(opened, edit).await? {
-            return Err(Error::Busy {
-                what: "a snapshot or another change has interrupted the transfer to tables",
-            });
+            return Err(INTERRUPTED);
         }
-        {
+        for scope in scopes {
             let memory = &mut *state.memory.borrow_mut();
             let [first, last] =
                 [scope.range.first, scope.range.last].map(|it| memory.replicas().partition(it));

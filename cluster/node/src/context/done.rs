@@ -249,7 +249,7 @@ pub(crate) struct MergedPage {
     pub(crate) merged: u64,
     /// A key must be repaired first.
     pub(crate) is_spoiled: bool,
-    /// Holds the session's records that go straight to tables, until the last page.
+    /// Holds the session's records that go straight to tables, until they are committed.
     pub(crate) ingest: Option<annulus_engine::shard::Ingest>,
     /// Where the next page begins.
     pub(crate) next: Next,

@@ -300,3 +300,42 @@ fn unseen_floor_covers_flushed_and_ingested_records() {
     fetch(&world, &shard, &all[20..]).unwrap();
     assert!(may_be_new(39, 20) && !may_be_new(39, 40) && !may_be_new(9, 20));
 }
+
+/// A shard with complete ingestions of six small partitions, in two runs of adjacent ones.
+fn queue_small_partitions() -> (World, TestShard, [Vec<Record>; 6], [Ingest; 6]) {
+    let mut world = world();
+    (world.options.memtable_size, world.options.log.segment_size) = (4 << 20, 64 << 10);
+    let shard = open(&world);
+    let all = [3, 1, 2, 7, 6, 4].map(|it| records(&world, PartitionId(it), 24, 64));
+    let ingests = all.each_ref().map(|records| {
+        let mut ingest = begin(&world, &shard, records).expect("written");
+        world.run(ingest.finish(Rc::default())).expect("queued");
+        ingest
+    });
+    (world, shard, all, ingests)
+}
+
+/// A table for each partition made a join slower than the log.
+#[test]
+fn adjacent_small_partitions_share_a_table_and_survive_a_crash_at_any_point() {
+    let (world, shard, all, ingests) = queue_small_partitions();
+    let (copy, options, mut rng) = (all[2].clone(), world.options, Rng::new(5));
+    world.disk.observe(move |disk| {
+        let executor = SimExecutor::new(rng.next_u64());
+        let disk = disk.image_onto(&executor.runtime(), rng.next_u64());
+        check_recovery(&World { executor, disk, options }, &copy);
+    });
+    ingests.into_iter().for_each(|it| world.run(it.commit()).expect("committed"));
+    assert_eq!(table_files(&world), 2);
+    assert!(all.iter().all(|records| count_present(&world, &shard, records) == 24));
+    fetch(&world, &shard, &records(&world, PartitionId(5), 24, 64)).expect("fetched");
+    assert_eq!(shard.state.tables.current().layout().stats().upper_tables, 0);
+}
+
+#[test]
+fn shared_table_is_refused_if_one_of_its_partitions_has_changed() {
+    let (world, shard, all, ingests) = queue_small_partitions();
+    shard.adopt_seen(PARTITION, &seen_of(&all[2])).expect("adopted");
+    assert!(ingests.into_iter().all(|it| world.run(it.commit()).is_err()));
+    assert_eq!(table_files(&world), 0);
+}

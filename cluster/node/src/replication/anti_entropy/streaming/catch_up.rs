@@ -199,7 +199,7 @@ impl CatchUp {
         }
     }
 
-    /// A page has been merged: requests the next, or adopts the helper's seen set.
+    /// A page has been merged: requests the next, awaits the commit of the ingestion, or adopts the helper's seen set.
     pub(crate) fn merged<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
@@ -222,6 +222,14 @@ impl CatchUp {
         fetch.ingest = page.ingest;
         cx.metrics.borrow_mut().counters.synced_records += page.merged;
         let partition = fetch.session.partition;
+        if let Some(ingest) = fetch.ingest.take_if(|_| page.next.is_none()) {
+            fetch.session.records += page.merged;
+            tracking.note_received(partition);
+            return cx.spawn_as(TaskOwner::Peer, "catch-up", async move {
+                let rest = MergedPage { merged: 0, is_spoiled: false, ingest: None, next: None };
+                Done::SyncMerged { id, merged: ingest.commit().await.map(|()| rest) }
+            });
+        }
         if fetch.session.merged(page.merged, page.next) {
             return fetch.request_or_hold(cx, &mut self.throttle);
         }
@@ -416,10 +424,10 @@ async fn merge_page<D: Disk, R: Runtime>(
     let merged = page.apply(page.records(), merge).await?;
     // A spoiled session adopts nothing, so the next one fetches the ingested records again.
     let mut ingest = ingest.filter(|_| !is_spoiled);
-    if let Some(ingest) = ingest.take_if(|_| page.next.is_none()) {
-        ingest.commit().await?;
-    } else if let Some(ingest) = &mut ingest {
-        ingest.write().await?;
+    match &mut ingest {
+        Some(ingest) if page.next.is_none() => ingest.finish(page.topology).await?,
+        Some(ingest) => ingest.write().await?,
+        None => {}
     }
     Ok(MergedPage { merged, is_spoiled, ingest, next: page.next })
 }

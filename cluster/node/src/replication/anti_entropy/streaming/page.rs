@@ -38,7 +38,7 @@ pub(super) struct ReceivedPage<D: Disk, R: Runtime> {
     /// The size of its last-write-wins keys and values.
     pub(super) lww_bytes: usize,
     raw: Vec<u8>,
-    _topology: Rc<()>,
+    pub(super) topology: Rc<()>,
 }
 
 impl<D: Disk, R: Runtime> ReceivedPage<D, R> {
@@ -77,7 +77,7 @@ impl<D: Disk, R: Runtime> ReceivedPage<D, R> {
             next: next.map(|(token, namespace, key)| (token, namespace, key.to_vec())),
             lww_bytes,
             raw: raw.to_vec(),
-            _topology: cx.merge_token(),
+            topology: cx.merge_token(),
         })
     }
 

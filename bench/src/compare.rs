@@ -80,11 +80,11 @@ pub(crate) struct CompareCommand {
 
 #[derive(Args, Clone, Debug, Default)]
 struct ExtraArgs {
-    /// Memory of each server in MiB, including the page cache, to measure data larger than memory. Servers that
+    /// Memory of each node in MiB, including the page cache, to measure data larger than memory. Servers that
     /// keep all data in memory are skipped.
     #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
     memory_mb: Option<u32>,
-    /// Block cache of each server in MiB, as part of --memory-mb [default: Annulus's own default, and a
+    /// Block cache of each node in MiB, as part of --memory-mb [default: Annulus's own default, and a
     /// quarter of the memory for Kvrocks].
     #[arg(long, value_name = "MIB", requires = "memory_mb")]
     cache_mb: Option<u32>,
@@ -111,7 +111,7 @@ struct ExtraArgs {
     svg: Option<PathBuf>,
     /// Measure clusters of this many nodes, which all store every key.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=9))]
-    #[arg(conflicts_with_all = ["memory_mb", "group_items", "limits"])]
+    #[arg(conflicts_with_all = ["group_items", "limits"])]
     nodes: Option<u8>,
     /// Which connections of the clusters use TLS. Each value is measured separately [default: off,all, or
     /// off,clients with --baseline or the mode `redis`].
@@ -249,6 +249,12 @@ impl CompareCommand {
                         kind.program
                     ));
                 }
+                // The kernel does not evict mapped pages on request.
+                Some(_) if self.memory().is_some() && kind.program == server::ETCD.program => {
+                    print_message(
+                        "skipping etcd: it maps its data, so its memory cannot be limited",
+                    );
+                }
                 Some(_) if extra.group_items.is_some() && !kind.has_order() => {
                     print_message(&format!("skipping {}: it has no ordered items", kind.program));
                 }
@@ -264,7 +270,8 @@ impl CompareCommand {
                 "`{name}` is not measured; `--help` lists the supported programs"
             ));
         }
-        if programs.len() == 1 && !self.is_annulus_only() {
+        let is_cluster_on_disk = extra.nodes.is_some() && extra.memory_mb.is_some();
+        if programs.len() == 1 && !self.is_annulus_only() && !is_cluster_on_disk {
             let examples = if extra.nodes.is_some() {
                 "valkey-server or etcd"
             } else {
@@ -294,6 +301,9 @@ impl CompareCommand {
                 format!("Each server: one core and {mib} MiB, including the page cache.")
             }
         });
+        let node_mib = self.extra.nodes.and(self.extra.memory_mb);
+        lines
+            .extend(node_mib.map(|mib| format!("Each node: {mib} MiB, including the page cache.")));
         lines.extend(self.extra.shards.map(|it| format!("Shards of each node: {it}.")));
         let (rounds, duration) = (rounds.max(&1), humantime::format_duration(*duration));
         lines
@@ -441,7 +451,7 @@ fn measure_all(
         }
         let mut entries: Vec<Entry> = (subjects.iter().zip(&infos).zip(rounds))
             .map(|((subject, info), rounds)| {
-                entry(subject.name(), info.clone(), rounds, command.memory())
+                entry(subject.name(), info.clone(), rounds, subject.server.memory_bytes_max())
             })
             .collect();
         // Only Annulus reports its disk reads. They define the limit for all servers.
@@ -467,7 +477,7 @@ fn entry(
     server: String,
     info: ServerInfo,
     mut rounds: Vec<Round>,
-    memory: Option<Memory>,
+    memory_bytes_max: Option<u64>,
 ) -> Entry {
     let summaries: Vec<_> = rounds.iter().map(|round| round.run.summary.clone()).collect();
     let cost = |round: &Round| page::cpu(&round.run).unwrap_or(round.run.summary.reads_us.p99);
@@ -481,10 +491,10 @@ fn entry(
     if summaries.iter().any(|it| it.reads_us.count > 0 && it.hits < 1.0) {
         warnings.push("some reads found no value, so the server has dropped keys".to_owned());
     }
-    if let (Some(memory), Some(used)) = (memory, memory_bytes)
-        && used as f64 > MEMORY_FACTOR_MAX * memory.total_bytes() as f64
+    if let (Some(allowed), Some(used)) = (memory_bytes_max, memory_bytes)
+        && used as f64 > MEMORY_FACTOR_MAX * allowed as f64
     {
-        let (used, allowed) = (used / MIB, memory.total_mib);
+        let (used, allowed) = (used / MIB, allowed / MIB);
         warnings.push(format!("the server used {used} MiB of memory instead of {allowed} MiB"));
     }
     Entry {

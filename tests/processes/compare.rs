@@ -73,7 +73,8 @@ fn compare_removes_its_servers_after_sigterm() {
 fn compare_measures_a_cluster_in_every_mode_with_tls() {
     let dir = scratch();
     let flags = "compare --nodes 3 --tls clients --with annulus --keys 30 --conns 3 --duration 1s --rounds 1 \
-                 --modes lww,linearizable,redis --workloads get-1 --dir . --json --annulus small";
+                 --modes lww,linearizable,redis --workloads get-1 --dir . --json --annulus small \
+                 --memory-mb 256 --cache-mb 8 --html page.html";
     // Small nodes start faster. A shell writes the script, because a file that this process has open cannot be run.
     let script = format!(
         "#!/bin/sh\nANNULUS_PARTITION_BITS=6 ANNULUS_SEGMENT_SIZE=1MiB exec '{}' \"$@\"",
@@ -102,7 +103,15 @@ fn compare_measures_a_cluster_in_every_mode_with_tls() {
         assert!(details["rounds"][0]["server"]["cpu_us_per_op"].is_number(), "{details}");
         assert!(!details["warnings"].to_string().contains("of 3 nodes"), "{details}");
     }
-    assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 1, "only the script");
+    let page = fs::read_to_string(dir.path().join("page.html")).expect("a file");
+    assert!(
+        page.contains("--memory 256MiB --cache-size 8MiB") && page.contains("Each node: 256 MiB")
+    );
+    assert_eq!(
+        fs::read_dir(dir.path()).expect("a directory").count(),
+        2,
+        "the script and the page"
+    );
 }
 
 #[test]

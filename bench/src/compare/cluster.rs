@@ -14,7 +14,7 @@ use clap::ValueEnum;
 use serde_json::Value;
 
 use super::process::{START_TIME_MAX, failed, free_ports, retry};
-use super::server::{NodePorts, Replication, SECOND, Server, Variant};
+use super::server::{Memory, NodePorts, Replication, SECOND, Server, Variant};
 use super::{file_error, words};
 use crate::run::Failed;
 
@@ -201,7 +201,7 @@ fn annulus(server: &mut Server, layout: Layout, modes: &[Mode]) -> Result<(), Fa
         if index == 0 && modes.contains(&Mode::Redis) {
             line += &format!(" --redis-listen 127.0.0.1:{redis_port}");
         }
-        line.extend(memory.map(|it| format!(" --memory {}MiB", it.total_mib)));
+        line.extend(memory.map(Memory::annulus_options));
         if layout.shares_cores {
             // A node that polls would keep the others from their core.
             line += " --spin 0s";

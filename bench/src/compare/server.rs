@@ -32,7 +32,7 @@ const IDLE_WRITTEN_BYTES_MAX: f64 = 262_144.0;
 const TRIM_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const LOG_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The memory of each server.
+/// The memory of each node.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Memory {
     pub(super) total_mib: u32,
@@ -40,8 +40,14 @@ pub(super) struct Memory {
 }
 
 impl Memory {
-    pub(super) fn total_bytes(self) -> u64 {
+    fn total_bytes(self) -> u64 {
         u64::from(self.total_mib) * MIB
+    }
+
+    /// The options of `annulus serve`, with a leading space.
+    pub(super) fn annulus_options(self) -> String {
+        let cache = self.cache_mib.map(|mib| format!(" --cache-size {mib}MiB"));
+        format!(" --memory {}MiB{}", self.total_mib, cache.unwrap_or_default())
     }
 }
 
@@ -180,10 +186,7 @@ fn annulus_options(Settings { port, admin_port, memory }: Settings) -> Vec<Strin
         "serve --data-dir data --listen 127.0.0.1:{port} --peer-listen 127.0.0.1:0 \
          --admin-listen 127.0.0.1:{admin_port} --shards 1 --durability periodic"
     );
-    if let Some(Memory { total_mib, cache_mib }) = memory {
-        line += &format!(" --memory {total_mib}MiB");
-        line.extend(cache_mib.map(|mib| format!(" --cache-size {mib}MiB")));
-    }
+    line.extend(memory.map(Memory::annulus_options));
     words(&line)
 }
 
@@ -485,6 +488,11 @@ impl Server {
     /// The memory of the processes, plus the cached pages of their files.
     pub(super) fn memory_bytes(&self) -> u64 {
         self.anonymous_bytes() + PageCache::new(&self.dir).size()
+    }
+
+    /// The memory that all its nodes together may use.
+    pub(super) fn memory_bytes_max(&self) -> Option<u64> {
+        self.memory.map(|it| it.total_bytes() * self.processes.len() as u64)
     }
 
     /// Runs `work`. Meanwhile, does for Kvrocks what it has no options for: syncs its log once per second, and

@@ -34,4 +34,18 @@ pub enum SafetyRule {
     RequireIntact,
     /// "Nothing new" confirms a linearizable record only if the replica had announced that record.
     RequireAnnounced,
+    /// The listing of a page includes the unseen records in memtables.
+    ListMemtables,
+    /// And those in tables.
+    ListTables,
+    /// A replica with a damaged range omits nothing from a listing.
+    ListDamaged,
+    /// A linearizable key that a listing omits is read again, unless the replica had announced its record.
+    ConfirmOmitted,
+    /// The basis of a page is from before its local read.
+    KeepPageBasis,
+    /// A replica lists all records of a page if its tables have changed while it listed the unseen ones.
+    RequireSameTables,
+    /// So it does if the coordinator may have dropped a partition during its local read.
+    RequireSameTopology,
 }

@@ -508,7 +508,7 @@ impl Replication {
             }
         });
         for bytes in not_sent {
-            self.forwards.not_sent(cx, &bytes[usize::from(mark.is_some())..], clients);
+            self.forwards.not_sent(cx, &bytes, clients);
         }
         worked
     }

@@ -34,6 +34,21 @@ impl Tracking {
         Basis { version: self.version, received: self.received }
     }
 
+    /// The latest basis that is equivalent to an earlier one in these partitions. After a long read, the earlier one would
+    /// be refused because of announcements for other partitions.
+    #[must_use]
+    pub fn renew_basis(
+        &self,
+        earlier: Basis,
+        mut partitions: impl Iterator<Item = PartitionId>,
+    ) -> Basis {
+        let is_unchanged =
+            |it| self.local(it).is_some_and(|it| it.announced.version <= earlier.version);
+        let is_equivalent = boot_epoch_of(earlier.version) == boot_epoch_of(self.version)
+            && partitions.all(is_unchanged);
+        if is_equivalent { self.basis() } else { earlier }
+    }
+
     /// Writes that a peer had seen when its basis had this version.
     #[must_use]
     pub fn seen_at_basis(

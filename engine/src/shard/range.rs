@@ -23,7 +23,7 @@ use crate::disk::{Disk, File};
 use crate::memtable::Items;
 use crate::model::causality::supersedes;
 use crate::model::items::{Direction, ItemRange};
-use crate::model::{NamespaceId, RecordRef, Token, TokenRange};
+use crate::model::{NamespaceId, RecordRef, Timestamp, Token, TokenRange};
 use crate::runtime::Runtime;
 use crate::{Error, Result};
 
@@ -48,6 +48,9 @@ pub struct RangeRequest {
     pub direction: Direction,
     /// How many items the caller expects to take. It only determines the size of disk reads.
     pub expected_count: usize,
+    /// Tables without a record above this timestamp are not read.
+    #[doc(hidden)]
+    pub newer_than: Option<Timestamp>,
 }
 
 impl RangeRequest {
@@ -59,7 +62,7 @@ impl RangeRequest {
         range: ItemRange,
         direction: Direction,
     ) -> RangeRequest {
-        RangeRequest { token, namespace, range, direction, expected_count: 0 }
+        RangeRequest { token, namespace, range, direction, expected_count: 0, newer_than: None }
     }
 }
 
@@ -125,6 +128,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             }
             state.compactor.note_reads(1);
             let tables = set.candidates(token).map(|candidate| candidate.table);
+            let tables =
+                tables.filter(|table| Some(table.meta().max_timestamp) > page.request.newer_than);
             let mut cursors: Vec<_> =
                 tables.filter(|table| table.may_contain(token)).map(Cursor::new).collect();
             while !page.request.range.is_empty() {

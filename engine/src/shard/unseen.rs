@@ -4,6 +4,8 @@
 //! Invariant: a record that contains a write of this shard's seen-set which the other set lacks is in a memtable, or is
 //! stamped above the [floor](Shard::unseen_floor). Catch-up relies on the same bound, [`SeenSet::lacks`].
 
+use std::rc::Rc;
+
 use super::Shard;
 use crate::disk::Disk;
 use crate::model::seen::SeenSet;
@@ -42,6 +44,22 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             return lacks(&flushed.seen);
         }
         lacks(&memory.replicas().of_part(partition, bits).seen)
+    }
+
+    /// No record of a table is stamped above this, except while a flush ends.
+    #[must_use]
+    pub fn tables_max(&self) -> Timestamp {
+        self.state.tables_max.get()
+    }
+
+    /// Returns a check that holds while no record has entered or left the tables, and no partition was dropped.
+    pub fn watch_tables(&self) -> impl Fn() -> bool + use<D, R> {
+        let state = Rc::clone(&self.state);
+        let (set, dropped_at) = (Rc::downgrade(&state.tables.current()), state.dropped_at.get());
+        move || {
+            set.as_ptr() == Rc::as_ptr(&state.tables.current())
+                && dropped_at == state.dropped_at.get()
+        }
     }
 
     /// Whether a memtable has a record of the key.

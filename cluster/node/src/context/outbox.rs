@@ -58,7 +58,12 @@ impl Outbox {
     }
 
     /// Adds the message that `write` appends to the buffer.
-    fn post_with(&mut self, to: PeerShard, lane: Lane, write: impl FnOnce(&mut Vec<u8>)) {
+    pub(crate) fn post_with(
+        &mut self,
+        to: PeerShard,
+        lane: Lane,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
         self.buffer.push(0);
         write(&mut self.buffer);
         self.envelopes.push(Envelope { to, lane, end: self.buffer.len() });

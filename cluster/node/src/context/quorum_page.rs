@@ -4,16 +4,18 @@
 //! local page + the other replicas' versions -> keys that differ -> a quorum read of each -> reply
 //! ```
 //! Invariant: the reply ends at or before the end of every replica's page, and lists keys in scan order. A key
-//! is taken from the local page only if all replicas have the same version; any other key is read again.
+//! is taken from the local page only if each other replica has the same version, or has omitted the key because it has
+//! nothing newer (`scan/listing.rs`). Any other key is read again.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::Basis;
 use annulus_cluster::coordinator::digest;
 use annulus_engine::model::items::Direction;
-use annulus_engine::model::{Instant, Kind, NamespaceId, RecordRef, Token, TokenRange, Value};
+use annulus_engine::model::{Dot, Instant, Kind, NamespaceId, RecordRef, Token, TokenRange, Value};
 use annulus_net::server_connection::Charge;
 use annulus_net::wire::fields::{Level, Version};
 use annulus_net::wire::response::{Page, PageMark, PageRef, ReadReply};
@@ -59,6 +61,37 @@ pub(crate) struct PageRequest {
     pub(crate) memory: Charge,
     /// When it began to wait for that memory, until its read begins.
     pub(crate) waiting_since: Option<Instant>,
+    /// Whether another replica has requested the page as a listing.
+    pub(crate) is_listing: bool,
+    /// Set if the other replicas are to reply with listings.
+    pub(crate) basis: Option<PageBasis>,
+}
+
+/// The state of the coordinator before it read its own page.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PageBasis {
+    /// `None` if the listings must be complete.
+    pub(crate) basis: Option<Basis>,
+    /// The topology generation and the partition bits.
+    pub(crate) placement: (u32, u32),
+}
+
+/// The reply of another replica.
+pub(crate) struct PeerPage<'a> {
+    peer: NodeId,
+    pub(crate) page: PageRef<'a>,
+    omits_seen: bool,
+}
+
+impl<'a> PeerPage<'a> {
+    pub(crate) fn decode(peer: NodeId, body: &'a [u8], request: &PageRequest) -> Option<Self> {
+        let (body, omits_seen) = match (request.basis.map(|it| it.basis), body) {
+            (None, page) | (Some(_), [page @ .., 0]) => (page, false),
+            (Some(Some(_)), [page @ .., 1]) => (page, true),
+            _ => return None,
+        };
+        Some(PeerPage { peer, page: PageRef::decode(body, request.namespace).ok()?, omits_seen })
+    }
 }
 
 impl PageRequest {
@@ -80,6 +113,8 @@ impl PageRequest {
             older: Vec::new(),
             memory: Charge::default(),
             waiting_since: None,
+            is_listing: false,
+            basis: None,
         }
     }
 
@@ -175,11 +210,13 @@ pub(crate) struct LocalPage {
     /// Every key that was read, including deleted ones, and its part of `page`.
     keys: Vec<(Position, Summary, Range<PageMark>)>,
     key_bytes: usize,
+    /// Whether it is a listing without the records that its reader has seen.
+    pub(crate) omits_seen: bool,
 }
 
 impl LocalPage {
     pub(crate) fn new(page: Page) -> LocalPage {
-        LocalPage { page, next: None, keys: Vec::new(), key_bytes: 0 }
+        LocalPage { page, next: None, keys: Vec::new(), key_bytes: 0, omits_seen: false }
     }
 
     /// Lists a record for the comparison. `start` is the end of the page before the record was added to it.
@@ -208,6 +245,67 @@ impl LocalPage {
     pub(crate) fn key_count(&self) -> usize {
         self.keys.len()
     }
+
+    /// Compares the page with those of other replicas. `has_same` returns whether a replica that has omitted a
+    /// linearizable key has the record with this dot, and not an older one.
+    pub(crate) fn compare(
+        &self,
+        others: &[PeerPage<'_>],
+        direction: Direction,
+        has_same: impl Fn(NodeId, Token, Dot) -> bool,
+    ) -> Comparison {
+        let ends = others.iter().filter_map(|it| it.page.next);
+        let ends = ends.map(|(token, key)| (token, key.to_vec())).chain(self.next.clone());
+        let end = ends.min_by(|a, b| scan_order(a, b, direction));
+        let local =
+            self.keys.iter().map(|(_, summary, part)| Copies::new(*summary, Some(part.clone())));
+        let (mut local, mut remote) = (Vec::from_iter(local), BTreeMap::<Position, Copies>::new());
+        let mut unconfirmed = 0;
+        for PeerPage { peer, page, omits_seen } in others {
+            let mut is_omitted = vec![*omits_seen; local.len()];
+            for record in &page.records {
+                let (position, summary) =
+                    ((record.token, record.key.to_vec()), Summary::of(record));
+                if let Ok(at) =
+                    self.keys.binary_search_by(|it| scan_order(&it.0, &position, direction))
+                {
+                    local[at].add(summary);
+                    is_omitted[at] = false;
+                } else {
+                    remote
+                        .entry(position)
+                        .and_modify(|copies| copies.add(summary))
+                        .or_insert_with(|| Copies::new(summary, None));
+                }
+            }
+            for (at, (position, own, _)) in self.keys.iter().enumerate() {
+                if !is_omitted[at] || !is_within(position, end.as_ref(), direction) {
+                    continue;
+                }
+                if own.agreement == Agreement::Version
+                    || has_same(*peer, position.0, own.version.dot)
+                {
+                    local[at].add(*own);
+                } else {
+                    local[at].is_deleted_everywhere = false;
+                    unconfirmed += 1;
+                }
+            }
+        }
+        Comparison { local, remote, replica_count: others.len() + 1, end, unconfirmed }
+    }
+}
+
+/// The result of [`LocalPage::compare`].
+pub(crate) struct Comparison {
+    /// The keys of the local page in their order, and those that only other replicas have.
+    local: Vec<Copies>,
+    remote: BTreeMap<Position, Copies>,
+    replica_count: usize,
+    /// Where the shortest of the replicas' pages ends.
+    end: Option<Position>,
+    /// Keys that must be read again only because a replica has omitted them.
+    pub(crate) unconfirmed: usize,
 }
 
 /// A key of the reply.
@@ -244,7 +342,9 @@ impl Copies {
 
     fn add(&mut self, other: Summary) {
         self.equal += usize::from(self.first.agrees(&other));
-        self.is_deleted_everywhere &= other.is_deleted;
+        // Of two different linearizable deletes, neither may be chosen.
+        self.is_deleted_everywhere &= other.is_deleted
+            && (self.first.agreement == Agreement::Version || self.first.digest == other.digest);
         if (other.version.timestamp, other.version.dot) > (self.newest.timestamp, self.newest.dot) {
             self.newest = other.version;
         }
@@ -272,42 +372,33 @@ fn scan_order(a: &Position, b: &Position, direction: Direction) -> Ordering {
     if direction == Direction::Reverse { b.cmp(a) } else { a.cmp(b) }
 }
 
+fn is_within(position: &Position, end: Option<&Position>, direction: Direction) -> bool {
+    end.is_none_or(|end| scan_order(position, end, direction).is_le())
+}
+
 impl QuorumPage {
-    /// Compares the local page with the other replicas' pages of the same range. `reply` must be empty.
+    /// `reply` must be empty.
     pub(crate) fn new(
         request: &PageRequest,
         local: LocalPage,
-        others: &[PageRef<'_>],
+        compared: Comparison,
         reply: Page,
     ) -> QuorumPage {
-        let ends = others.iter().filter_map(|page| page.next);
-        let ends = ends.map(|(token, key)| (token, key.to_vec())).chain(local.next);
-        let direction = request.scan().direction();
-        let end = ends.min_by(|a, b| scan_order(a, b, direction));
-        let mut keys: BTreeMap<Position, Copies> = (local.keys.into_iter())
-            .map(|(position, summary, part)| (position, Copies::new(summary, Some(part))))
-            .collect();
-        for record in others.iter().flat_map(|page| &page.records) {
-            let summary = Summary::of(record);
-            keys.entry((record.token, record.key.to_vec()))
-                .and_modify(|copies| copies.add(summary))
-                .or_insert_with(|| Copies::new(summary, None));
-        }
-        let shows_deleted = request.flags & TOMBSTONES != 0;
-        let next_key =
-            || if direction == Direction::Reverse { keys.pop_last() } else { keys.pop_first() };
-        let items = std::iter::from_fn(next_key)
-            .take_while(|(position, _)| {
-                end.as_ref().is_none_or(|end| scan_order(position, end, direction).is_le())
-            })
+        let Comparison { local: copies, remote, replica_count, end, .. } = compared;
+        let (direction, shows_deleted) =
+            (request.scan().direction(), request.flags & TOMBSTONES != 0);
+        let keys = local.keys.into_iter().map(|it| it.0).zip(copies).chain(remote);
+        let mut items: VecDeque<Item> = keys
+            .filter(|(position, _)| is_within(position, end.as_ref(), direction))
             .filter(|(_, copies)| shows_deleted || !copies.is_deleted_everywhere)
             .map(|(position, copies)| match copies.local {
-                Some(part) if copies.equal == others.len() + 1 => {
+                Some(part) if copies.equal == replica_count => {
                     Item { position, source: Source::Local(part) }
                 }
                 _ => Item { position, source: Source::Read(copies.newest) },
             })
             .collect();
+        items.make_contiguous().sort_by(|a, b| scan_order(&a.position, &b.position, direction));
         let (flags, namespace) = (request.flags, request.namespace);
         QuorumPage { local: local.page, reply, items, last: None, end, flags, namespace, direction }
     }
@@ -363,7 +454,7 @@ impl QuorumPage {
             "keys are added in scan order"
         );
         debug_assert!(
-            self.end.as_ref().is_none_or(|end| scan_order(&position, end, self.direction).is_le()),
+            is_within(&position, self.end.as_ref(), self.direction),
             "the reply ends within every replica's page"
         );
         self.last = Some(position);
@@ -393,8 +484,13 @@ pub(crate) enum PageStep {
     PeerLate { peer: NodeId, nanos: u64 },
     /// The local replica was read.
     LocalRead { local: annulus_engine::Result<LocalPage>, quorum: Quorum, began: Instant },
-    /// The other replicas have replied for the tokens up to `last`; `None` if the request could not be sent.
-    PeersReplied { local: LocalPage, last: Token, replies: Vec<(NodeId, Option<RawReply>)> },
+    /// The other replicas have replied for the tokens of the quorum; `None` if the request could not be sent.
+    PeersReplied {
+        local: LocalPage,
+        quorum: Quorum,
+        local_nanos: u64,
+        replies: Vec<(NodeId, Option<RawReply>)>,
+    },
     /// Some of the keys that differ were read. No further read begins after `until`.
     KeysRead { page: QuorumPage, replies: Vec<Option<RawReply>>, until: Instant },
 }

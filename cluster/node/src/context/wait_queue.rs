@@ -65,6 +65,8 @@ pub(crate) struct Attempt {
     pub(crate) has_record: Option<bool>,
     /// Whether this or another node has counted it for the hot keys.
     pub(crate) is_counted: bool,
+    /// Whether it is another replica's request for the listing of a page.
+    pub(crate) is_listing: bool,
 }
 
 impl Attempt {
@@ -76,7 +78,16 @@ impl Attempt {
         hops: u8,
     ) -> Attempt {
         let is_counted = hops > 0;
-        Attempt { namespace, arrived, deadline, hops, waited: None, has_record: None, is_counted }
+        Attempt {
+            namespace,
+            arrived,
+            deadline,
+            hops,
+            waited: None,
+            has_record: None,
+            is_counted,
+            is_listing: false,
+        }
     }
 }
 

@@ -184,8 +184,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
 
     /// Begins an admitted scan.
     pub(super) fn route_scan(&mut self, origin: Origin, deadline: Instant, scan: &Scan<'_>) {
-        let Replication { forwards, .. } = &mut *self.replication;
-        route_scan(self.cx, forwards, origin, deadline, scan);
+        route_scan(self.replication, self.cx, origin, deadline, scan);
     }
 
     /// Like [`RequestHandler::route_command`], and writes the outcome of a change to the audit log before the client

@@ -32,7 +32,6 @@ use crate::frontend::native::pages::{PageQuery, WaitingPage, request_page};
 use crate::frontend::native::work::{SessionWork, WaitingBatch};
 use crate::frontend::redis::lateness;
 use crate::frontend::redis::route::{receive_from_shard, relay_from_shard};
-use crate::replication::Replication;
 use crate::replication::requests::coordinator::scan::start_scan;
 use crate::replication::requests::feed;
 
@@ -220,8 +219,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 }
             }
             Opcode::Scan => Scan::decode(&body.value().side_by_side()).map(|scan| {
-                let Replication { forwards, .. } = &mut *self.replication;
-                start_scan(self.cx, forwards, origin, deadline, 0, &scan)
+                start_scan(self.replication, self.cx, origin, deadline, 0, &scan, None)
             }),
             Opcode::Changes => {
                 ChangesRequest::decode(&body.value().side_by_side()).map(|request| {

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::plan::{Plan, PlanRequest, Routing, plan};
-use annulus_cluster::message::{FORWARD_HOPS_MAX, PeerMessage};
+use annulus_cluster::message::{FORWARD_HOPS_MAX, PeerMessage, envelope};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId, PartitionId, Timestamp, Value};
 use annulus_engine::runtime::Runtime;
@@ -209,15 +209,17 @@ impl Forwards {
         origin: Origin,
     ) -> Result<(), Origin> {
         let is_counted = request.opcode != Opcode::Admin;
-        self.send(cx, route, request, deadline, origin)?;
+        self.send(cx, route, None, request, deadline, origin)?;
         cx.metrics.borrow_mut().counters.forwarded += u64::from(is_counted);
         Ok(())
     }
 
-    fn send<D: Disk, R: Runtime>(
+    /// As [`Forwards::forward`], with the version of a basis, and without counting the request.
+    pub(in crate::replication) fn send<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         route: Route,
+        basis: Option<u128>,
         mut request: ForwardRequest,
         deadline: Instant,
         origin: Origin,
@@ -259,7 +261,10 @@ impl Forwards {
             hops: hops + 1,
             body,
         };
-        cx.network.post(target, Lane::Foreground, &message);
+        cx.network.outbox.post_with(target, Lane::Foreground, |out| {
+            basis.into_iter().for_each(|version| envelope::put_basis(out, version));
+            message.encode(out);
+        });
         let is_read = matches!(opcode, Opcode::Get | Opcode::Scan | Opcode::Changes);
         let (read, untimed) = if is_read {
             (Some(request), None)
@@ -380,7 +385,7 @@ impl Forwards {
             && cx.now < deadline.min(to.sent.after_nanos(LONG_PAUSE_NANOS_MIN))
             && cx.can(to.route.node, MAY_RUN, None)
         {
-            match self.send(cx, to.route, to.watch.resent(request), deadline, origin) {
+            match self.send(cx, to.route, None, to.watch.resent(request), deadline, origin) {
                 Ok(()) => return,
                 Err(back) => origin = back,
             }
@@ -458,7 +463,8 @@ impl Forwards {
             return;
         }
         // All other messages tolerate loss.
-        let Ok(PeerMessage::Forward { id, opcode, hops, body, .. }) = PeerMessage::decode(envelope)
+        let Ok(PeerMessage::Forward { id, opcode, hops, body, .. }) =
+            PeerMessage::decode(envelope::open(envelope).1)
         else {
             return;
         };

@@ -61,3 +61,16 @@ fn restarted_replica_confirms_nothing_until_the_reader_knows_of_the_restart() {
     let basis = net.tracking(1).0.basis();
     assert_eq!(last_seen_by_reader(&mut net, basis), None);
 }
+
+#[test]
+fn basis_is_renewed_only_for_partitions_without_a_later_announcement() {
+    let mut net = settled();
+    let before = net.tracking(1).0.basis();
+    net.see(1, 1, 2);
+    net.settle(3);
+    let tracking = net.tracking(1).0;
+    assert_eq!(tracking.renew_basis(before, [P].into_iter()), before);
+    assert_eq!(tracking.renew_basis(before, [].into_iter()), tracking.basis());
+    net.restart(1, 2);
+    assert_eq!(net.tracking(1).0.renew_basis(before, [].into_iter()), before);
+}

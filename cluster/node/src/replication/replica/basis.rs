@@ -16,7 +16,7 @@ use crate::lifecycle::SafetyRule;
 use crate::replication::requests::admit_peer::Sender;
 
 /// The format version from which on a read may carry a basis.
-const BASIS_LEVEL: u16 = 5;
+pub(crate) const BASIS_LEVEL: u16 = 5;
 
 /// The basis for reads of this replica that begin from now on. Without tables, there is no disk read to save. A
 /// fallback replica must not use it, because it drops what it has announced.

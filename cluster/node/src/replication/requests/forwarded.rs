@@ -35,7 +35,7 @@ impl Replication {
     pub(crate) fn serve_forwarded<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        Sender { from, may_wait, .. }: Sender,
+        sender @ Sender { from, may_wait, .. }: Sender,
         message: &PeerMessage<'_>,
         clients: &mut impl Responder,
     ) -> Option<u64> {
@@ -90,7 +90,7 @@ impl Replication {
                     return Some(wait_nanos(message));
                 }
                 Ok(scan) => {
-                    start_scan(cx, &mut self.forwards, origin, deadline, hops, &scan);
+                    start_scan(self, cx, origin, deadline, hops, &scan, Some(sender));
                     return None;
                 }
                 Err(refusal) => refusal.into(),

@@ -62,7 +62,7 @@ impl Replication {
             Opcode::Scan => {
                 let body = body.value().side_by_side();
                 let scan = Scan::decode(&body).expect("this shard has encoded it");
-                scan::begin_page(cx, &mut self.forwards, origin, &mut attempt, &scan)
+                scan::begin_page(self, cx, origin, &mut attempt, &scan, None)
             }
             Opcode::Changes => {
                 let request = ChangesRequest::decode(&body.value().side_by_side());

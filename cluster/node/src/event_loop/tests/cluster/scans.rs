@@ -190,7 +190,10 @@ fn scan_waits_for_a_slow_replica_if_no_other_is_left() {
     Scan { namespace, count_max: 1, bytes_max: 0, flags: 0, range, after: &[] }.encode(&mut body);
     let request = cluster.begin(3, Opcode::Scan, body);
     let is_request = |(_, bytes): &(PeerShard, Vec<u8>)| {
-        matches!(PeerMessage::decode(bytes), Ok(PeerMessage::Forward { .. }))
+        matches!(
+            PeerMessage::decode(annulus_cluster::message::envelope::open(bytes).1),
+            Ok(PeerMessage::Forward { .. })
+        )
     };
     let at = (0..100).find_map(|_| {
         cluster.turn();

@@ -114,8 +114,8 @@ pub(crate) struct CatchUp {
     interrupted: BTreeSet<PartitionId>,
 }
 
-/// Whether the receiver has merged every write in this record.
-fn has(seen: &SeenSet, record: &RecordRef<'_>) -> bool {
+/// Whether a replica with this set has merged every write in the record.
+pub(in crate::replication) fn has(seen: &SeenSet, record: &RecordRef<'_>) -> bool {
     if record.kind != Kind::Siblings {
         return seen.contains(record.dot);
     }

@@ -5,13 +5,15 @@
 //! records of the namespace is scanned. Each token is read from a replica, never from a fallback replica, and
 //! [`quorum`] checks the page against other replicas. A range read is a scan of the one token of its group.
 
+mod listing;
 mod local;
 pub(crate) mod quorum;
 mod range;
 mod replicas;
 
+use annulus_cluster::anti_entropy::Tracking;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::Instant;
+use annulus_engine::model::{Instant, TokenRange};
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::Purpose;
 use annulus_net::wire::frame::Opcode;
@@ -19,6 +21,7 @@ use annulus_net::wire::response::{Failure, Page};
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
 
+use self::listing::Unseen;
 use self::local::PageFormat;
 use self::replicas::PageReplicas;
 use crate::context::answer::Origin;
@@ -33,12 +36,13 @@ use crate::context::wait_queue::{Attempt, Blocked, WaitReason};
 use crate::context::{Context, TaskOwner};
 use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
-use crate::replication::forward::Forwards;
+use crate::replication::Replication;
 use crate::replication::requests::admit::{self, DataRequest};
+use crate::replication::requests::admit_peer::Sender;
 
 pub(crate) fn route_scan<D: Disk, R: Runtime>(
+    replication: &mut Replication,
     cx: &mut Context<D, R>,
-    forwards: &mut Forwards,
     origin: Origin,
     deadline: Instant,
     scan: &Scan<'_>,
@@ -60,7 +64,7 @@ pub(crate) fn route_scan<D: Disk, R: Runtime>(
     let scan = &Scan { range, after, namespace: cx.schema.current_id(scan.namespace), ..*scan };
     let shard = cx.map.shard_of(range.first);
     if shard == cx.map.own() || cx.schema.get(scan.namespace).is_none() {
-        return start_scan(cx, forwards, origin, deadline, 0, scan);
+        return start_scan(replication, cx, origin, deadline, 0, scan, None);
     }
     // Refused only when thousands are in progress; the deadline then ends it.
     if let Err(origin) = cx.forward(shard, Opcode::Scan, scan.to_vec().into(), deadline, origin) {
@@ -70,39 +74,43 @@ pub(crate) fn route_scan<D: Disk, R: Runtime>(
 
 /// Reads a page of this shard's tokens: here, or from a replica of the first one. `hops`: forwards so far.
 pub(crate) fn start_scan<D: Disk, R: Runtime>(
+    replication: &mut Replication,
     cx: &mut Context<D, R>,
-    forwards: &mut Forwards,
     origin: Origin,
     deadline: Instant,
     hops: u8,
     scan: &Scan<'_>,
+    sender: Option<Sender>,
 ) {
     cx.timings.track(&origin, Stage::Queue, Label::of_scan(scan));
     let mut attempt = Attempt::new(cx.now, cx.schema.current_id(scan.namespace), deadline, hops);
     let request = DataRequest::Scan(scan, RequestKind::of_scan(&origin, scan.flags));
-    if let Err(blocked) = begin_page(cx, forwards, origin, &mut attempt, scan) {
+    attempt.is_listing = sender.is_some_and(|it| it.basis.is_some())
+        && matches!(request, DataRequest::Scan(_, RequestKind::ReplicaPage));
+    if let Err(blocked) = begin_page(replication, cx, origin, &mut attempt, scan, sender) {
         admit::wait(cx, request, attempt, blocked);
     }
 }
 
 /// One attempt of the same.
 pub(in crate::replication) fn begin_page<D: Disk, R: Runtime>(
+    replication: &mut Replication,
     cx: &mut Context<D, R>,
-    forwards: &mut Forwards,
     origin: Origin,
     attempt: &mut Attempt,
     scan: &Scan<'_>,
+    sender: Option<Sender>,
 ) -> Result<(), Blocked> {
     let request = DataRequest::Scan(scan, RequestKind::of_scan(&origin, scan.flags));
     let Some(origin) = admit::admit_page(cx, request, attempt, origin)? else { return Ok(()) };
-    let Attempt { namespace, deadline, hops, .. } = *attempt;
+    let Attempt { namespace, deadline, hops, is_listing, .. } = *attempt;
     let scan = &Scan { namespace, ..*scan };
     if !is_held(cx, scan) {
-        forwards.scan_elsewhere(cx, origin, deadline, hops, scan);
+        replication.forwards.scan_elsewhere(cx, origin, deadline, hops, scan);
     } else if cx.has_room_to_read(deadline) || deadline <= cx.now {
         cx.metrics.borrow_mut().counters.scans += 1;
-        let request = PageRequest { hops, ..PageRequest::new(origin, deadline, scan) };
-        read_local_page(cx, request);
+        let request = PageRequest { hops, is_listing, ..PageRequest::new(origin, deadline, scan) };
+        read_local_page(cx, &replication.replica.tracking, request, sender.filter(|_| is_listing));
     } else if matches!(request, DataRequest::Scan(_, RequestKind::ReplicaPage)) {
         // Its sender uses another replica, or tries again.
         cx.refuse_later(origin, deadline_overload());
@@ -117,16 +125,26 @@ pub(in crate::replication) fn begin_page<D: Disk, R: Runtime>(
 }
 
 /// Starts a page again after one of its replicas has failed, or after it has waited for memory or a quorum.
-fn retry_page<D: Disk, R: Runtime>(cx: &mut Context<D, R>, request: PageRequest) {
+fn retry_page<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    tracking: &Tracking,
+    request: PageRequest,
+) {
     if !is_held(cx, &request.scan()) {
         let what = "the partition has moved to other nodes; retry";
         return cx.refuse_later(request.origin, Failure::new(Status::UNAVAILABLE, what));
     }
-    read_local_page(cx, request);
+    read_local_page(cx, tracking, request, None);
 }
 
-/// Chooses the other replicas of a page and reads the local one. The caller has checked [`is_held`].
-fn read_local_page<D: Disk, R: Runtime>(cx: &mut Context<D, R>, mut request: PageRequest) {
+/// Chooses the other replicas of a page and reads the local one. The caller has checked [`is_held`]. A listing may
+/// omit what `reader` has seen.
+fn read_local_page<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    tracking: &Tracking,
+    mut request: PageRequest,
+    reader: Option<Sender>,
+) {
     let (deadline, waiting_since) = (request.deadline, request.waiting_since.take());
     let checked = match deadline <= cx.now {
         true => Err(Failure::new(Status::EXPIRED, "the deadline had passed")),
@@ -158,17 +176,31 @@ fn read_local_page<D: Disk, R: Runtime>(cx: &mut Context<D, R>, mut request: Pag
         };
         request.memory = memory;
     }
-    let format = PageFormat { flags: request.flags, register, secret: cx.secret, wall: cx.wall };
-    let page = page_of(cx, &request.scan());
+    request.basis = listing::take_basis(cx, tracking).filter(|_| !replicas.peers.is_empty());
+    let range = TokenRange { last: replicas.limit, ..request.range };
+    let unseen = reader.and_then(|reader| Unseen::find(cx, tracking, reader, range));
+    let format = PageFormat {
+        flags: request.flags,
+        register,
+        is_listing: request.is_listing,
+        compares_ballots: request.basis.is_some(),
+        secret: cx.secret,
+        wall: cx.wall,
+    };
+    let pages = [(); 2].map(|()| page_of(cx, &request.scan()));
     cx.timings.enter(Some(&request.origin), Stage::Disk);
     let shard = cx.store.clone();
     cx.spawn_as(TaskOwner::Client, "scan", async move {
         let _wait = wait;
-        let (local, last) =
-            match local::read(&shard, &request.scan(), &replicas, &format, page).await {
-                Ok((local, last)) => (Ok(local), last),
-                Err(error) => (Err(error), request.range.first),
-            };
+        let (scan, [page, second_page]) = (request.scan(), pages);
+        let mut read = local::read(&shard, &scan, &replicas, &format, unseen.as_ref(), page).await;
+        if unseen.is_some_and(|it| !it.is_valid()) {
+            read = local::read(&shard, &scan, &replicas, &format, None, second_page).await;
+        }
+        let (local, last) = match read {
+            Ok((local, last)) => (Ok(local), last),
+            Err(error) => (Err(error), request.range.first),
+        };
         let quorum = replicas.into_quorum(last);
         Done::Scan(Box::new((request, PageStep::LocalRead { local, quorum, began })))
     });

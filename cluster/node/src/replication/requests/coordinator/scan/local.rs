@@ -15,6 +15,7 @@ use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::response::Page;
 use annulus_net::wire::scan::{KEYS_ONLY, READS, Scan, TOMBSTONES};
 
+use super::listing::Unseen;
 use super::replicas::PageReplicas;
 use crate::context::quorum_page::{Agreement, LocalPage, Position};
 use crate::context::reply::{ReadKey, context_of, with_values};
@@ -25,7 +26,7 @@ const SIBLINGS_LARGE: usize = 1 << 20;
 /// Partitions that a page checks and reads first. Each further step covers four times as many.
 const FIRST_STEP_PARTITIONS: usize = 4;
 
-/// Fills `page`. Also returns a token up to which the replicas are known to serve it.
+/// Fills `page`, perhaps only with the `unseen` records. Also returns a token up to which the replicas are known to serve it.
 ///
 /// # Errors
 /// Read errors, and `Corrupt` if the siblings of a key cannot be decoded.
@@ -34,6 +35,7 @@ pub(super) async fn read<D: Disk, R: Runtime>(
     scan: &Scan<'_>,
     replicas: &PageReplicas,
     format: &PageFormat,
+    unseen: Option<&Unseen<R>>,
     page: Page,
 ) -> Result<(LocalPage, Token)> {
     let mut filler = Filler {
@@ -45,6 +47,7 @@ pub(super) async fn read<D: Disk, R: Runtime>(
         deferred: None,
         pushed: Ok(()),
     };
+    filler.local.omits_seen = unseen.is_some();
     let mut partitions = FIRST_STEP_PARTITIONS;
     let first = scan.range.first;
     let Some(last) = replicas.last_served(shard, first, partitions) else {
@@ -55,7 +58,10 @@ pub(super) async fn read<D: Disk, R: Runtime>(
             RangeRequest::new(first, scan.namespace, selection.keys(), scan.direction());
         request.expected_count =
             if scan.count_max == 0 { usize::MAX } else { scan.count_max as usize };
-        let stopped = shard.range(request, &mut |record| filler.add(record)).await?;
+        let stopped = match unseen {
+            Some(unseen) => unseen.range(shard, request, &mut |record| filler.add(record)).await?,
+            None => shard.range(request, &mut |record| filler.add(record)).await?,
+        };
         return filler.finish(stopped.map(|key| (first, key)), first);
     }
     let mut request = ScanRequest {
@@ -65,7 +71,14 @@ pub(super) async fn read<D: Disk, R: Runtime>(
         newer_than: Timestamp::ZERO,
     };
     loop {
-        let stopped = shard.scan(&request, &mut |record| filler.add(record)).await?;
+        let stopped = match unseen {
+            Some(unseen) => {
+                unseen
+                    .scan(shard, &request, scan.count_max, &mut |record| filler.add(record))
+                    .await?
+            }
+            None => shard.scan(&request, &mut |record| filler.add(record)).await?,
+        };
         let last = request.range.last;
         debug_assert!(last <= scan.range.last, "a page ends within the requested range");
         if stopped.is_some() || last == scan.range.last {
@@ -121,7 +134,11 @@ impl<D: Disk, R: Runtime> Filler<'_, D, R> {
                     true => Agreement::VersionAndKind,
                     false => Agreement::Never,
                 };
-                with_client_record(record, |record| local.list(record, start, agreement));
+                let list = |record: &RecordRef<'_>| local.list(record, start, agreement);
+                match self.format.compares_ballots {
+                    true => with_ballot(record, list),
+                    false => with_client_record(record, list),
+                }
             }
             None => local.list(record, start, Agreement::Version),
         }
@@ -141,6 +158,9 @@ pub(super) struct PageFormat {
     pub(super) flags: u16,
     /// Set in a linearizable namespace.
     pub(super) register: Option<ExpiryView>,
+    /// Whether the page is a listing, or will be compared with listings.
+    pub(super) is_listing: bool,
+    pub(super) compares_ballots: bool,
     pub(super) secret: ContextSecret,
     pub(super) wall: WallMicros,
 }
@@ -153,7 +173,7 @@ impl PageFormat {
         shard: &Shard<D, R>,
         record: &RecordRef<'_>,
     ) -> Result<()> {
-        let PageFormat { flags, register, secret, wall } = *self;
+        let PageFormat { flags, register, is_listing, secret, wall, .. } = *self;
         let shows_all = flags & TOMBSTONES != 0;
         let mut push = |record: &RecordRef<'_>| {
             if flags & READS != 0 {
@@ -173,12 +193,20 @@ impl PageFormat {
         };
         if register.is_none() {
             push(record)
+        } else if is_listing {
+            with_ballot(record, push)
         } else if shows_all || Head::of(record).is_live(wall) {
             with_client_record(record, push)
         } else {
             Ok(())
         }
     }
+}
+
+/// Shows a linearizable record as clients see it, but under its ballot.
+fn with_ballot<T>(record: &RecordRef<'_>, show: impl FnOnce(&RecordRef<'_>) -> T) -> T {
+    let RecordRef { timestamp, dot, .. } = *record;
+    with_client_record(record, |shown| show(&RecordRef { timestamp, dot, ..*shown }))
 }
 
 /// A key with its live values, if it has any, and the context of a reader who sees them.

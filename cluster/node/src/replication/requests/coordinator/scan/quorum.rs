@@ -24,19 +24,25 @@ use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::Done;
 use crate::context::memory::NO_MEMORY;
-use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, Quorum, QuorumPage, RawReply};
+use crate::context::quorum_page::{
+    LocalPage, PageRequest, PageStep, PeerPage, Quorum, QuorumPage, RawReply,
+};
 use crate::context::reply::{Target, client_message, failure_of};
 use crate::health::abilities::PRESENT;
+use crate::lifecycle::SafetyRule;
 use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
 use crate::replication::Replication;
 use crate::replication::forward::late::LatencyClass;
-use crate::replication::forward::{ForwardRequest, Forwards, Route};
-use crate::replication::requests::coordinator::scan::{page_of, range, retry_page};
+use crate::replication::forward::{ForwardRequest, Route};
+use crate::replication::replica::basis;
+use crate::replication::requests::coordinator::scan::{listing, page_of, range, retry_page};
 use crate::timeouts::{PAGE_RETRY_NANOS, PAGE_WAIT_NANOS};
 
 /// Keys that are read at the same time; bounds the memory for their values.
 const READS_AT_ONCE: usize = 8;
+/// The quorum read of one key costs about as much as this many keys of a complete listing.
+const KEYS_PER_READ: usize = 32;
 /// Keys that another replica may list beyond the number of local ones.
 const EXTRA_KEYS: usize = 256;
 /// How often a page leaves a late replica for another one. It waits twice as long each time.
@@ -95,18 +101,18 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
         }
         PageStep::Reserved(Some(memory)) => {
             request.memory = memory;
-            retry_page(cx, request);
+            retry_page(cx, &replication.replica.tracking, request);
         }
         PageStep::PeerLate { peer, nanos } => {
             cx.network.peers.health.note_late(cx.now, peer, nanos);
             request.late_attempts += 1;
             // Only then does a replica in another data centre take its place.
             request.failed.extend((request.late_attempts == LATE_ATTEMPTS_MAX).then_some(peer));
-            retry_page(cx, request);
+            retry_page(cx, &replication.replica.tracking, request);
         }
         PageStep::Paused => {
             request.failed.clear();
-            retry_page(cx, request);
+            retry_page(cx, &replication.replica.tracking, request);
         }
         PageStep::LocalRead { local, quorum, began } => {
             let nanos = cx.now.nanos_since(began);
@@ -114,20 +120,42 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
             match local {
                 Ok(local) if quorum.peers.is_empty() => {
                     let next = local.next.as_ref().map(|(token, key)| (*token, key.as_slice()));
-                    clients.answer_page(cx, request.origin, local.page, next);
+                    if !request.is_listing {
+                        return clients.answer_page(cx, request.origin, local.page, next);
+                    }
+                    let mut body = local.page.into_body(next);
+                    body.push(local.omits_seen.into());
+                    clients.answer(
+                        cx,
+                        request.origin,
+                        &Answer::Raw(Status::OK, Value::Whole(&body)),
+                    );
                 }
                 Ok(local) => {
                     request.memory.adjust(local.memory());
-                    request_versions(cx, &mut replication.forwards, request, local, &quorum, nanos);
+                    request_versions(replication, cx, request, local, quorum, nanos);
                 }
                 Err(error) => forward_or_fail(replication, cx, clients, request, &error),
             }
         }
-        PageStep::PeersReplied { local, last, replies } => {
-            let Some(others) = decode_pages(&mut request, last, &replies) else {
-                return retry_page(cx, request);
+        PageStep::PeersReplied { local, quorum, local_nanos, replies } => {
+            let Some(others) = decode_pages(&mut request, quorum.last, &replies) else {
+                return retry_page(cx, &replication.replica.tracking, request);
             };
-            let page = QuorumPage::new(&request, local, &others, page_of(cx, &request.scan()));
+            let (tracking, sent) =
+                (&replication.replica.tracking, request.basis.and_then(|it| it.basis));
+            let compared =
+                local.compare(&others, request.scan().direction(), |peer, token, dot| {
+                    !cx.services.obeys(SafetyRule::ConfirmOmitted)
+                        || sent.is_some_and(|sent| {
+                            basis::has_same(cx, tracking, sent, peer, token, Some(dot))
+                        })
+                });
+            if compared.unconfirmed > READS_AT_ONCE.max(local.key_count() / KEYS_PER_READ) {
+                request.basis.iter_mut().for_each(|it| it.basis = None);
+                return request_versions(replication, cx, request, local, quorum, local_nanos);
+            }
+            let page = QuorumPage::new(&request, local, compared, page_of(cx, &request.scan()));
             let until = cx.now.after_nanos(request.deadline.nanos_since(cx.now) / 2);
             read_keys(replication, cx, clients, request, page, until);
         }
@@ -175,17 +203,23 @@ fn forward_or_fail<D: Disk, R: Runtime>(
 /// Requests the versions of the local page's range from the other replicas. `local_nanos` is the time that the local
 /// page took.
 fn request_versions<D: Disk, R: Runtime>(
+    Replication { forwards, replica, .. }: &mut Replication,
     cx: &mut Context<D, R>,
-    forwards: &mut Forwards,
-    request: PageRequest,
+    mut request: PageRequest,
     local: LocalPage,
-    quorum: &Quorum,
+    mut quorum: Quorum,
     local_nanos: u64,
 ) {
     assert!(!request.is_part_of_quorum(), "a replica's page involves no other replica");
     // The version of a record does not identify a set of siblings, so their values are needed too.
     let has_siblings = cx.namespace(request.namespace).is_ok_and(|it| it.mode == Mode::Siblings);
-    let last = local.next.as_ref().map_or(quorum.last, |(token, _)| quorum.last.min(*token));
+    quorum.last = local.next.as_ref().map_or(quorum.last, |(token, _)| quorum.last.min(*token));
+    let range = TokenRange { first: request.range.first, last: quorum.last };
+    if let Some(taken) = &mut request.basis {
+        taken.basis = listing::renew_basis(cx, &replica.tracking, *taken, range);
+    }
+    // No announcement precedes version 0, so the listing is complete.
+    let basis = request.basis.map(|it| it.basis.map_or(0, |basis| basis.version));
     let selection = range::up_to_end_of(&request.scan(), &local);
     let scan = Scan {
         count_max: u32::try_from(local.key_count() + EXTRA_KEYS).expect("a page is short"),
@@ -194,7 +228,7 @@ fn request_versions<D: Disk, R: Runtime>(
             | TOMBSTONES
             | if has_siblings { 0 } else { KEYS_ONLY },
         after: selection.as_deref().unwrap_or(&request.after),
-        range: TokenRange { first: request.range.first, last },
+        range,
         ..request.scan()
     };
     let partition = scan.range.first.partition(cx.map.partition_bits());
@@ -219,7 +253,8 @@ fn request_versions<D: Disk, R: Runtime>(
         let to = Route { node: *peer, partition };
         let last_hop = ForwardRequest { opcode: Opcode::Scan, hops: FORWARD_HOPS_MAX - 1, body };
         // If it cannot be sent, the sender is dropped and the receiver reports that.
-        drop(forwards.forward(cx, to, last_hop, deadline, Origin::Task(sender)));
+        let sent = forwards.send(cx, to, basis, last_hop, deadline, Origin::Task(sender));
+        cx.metrics.borrow_mut().counters.forwarded += u64::from(sent.is_ok());
         receivers.push((*peer, receiver));
     }
     cx.spawn(async move {
@@ -241,7 +276,10 @@ fn request_versions<D: Disk, R: Runtime>(
                 }
             }
         }
-        Done::Scan(Box::new((request, PageStep::PeersReplied { local, last, replies })))
+        Done::Scan(Box::new((
+            request,
+            PageStep::PeersReplied { local, quorum, local_nanos, replies },
+        )))
     });
 }
 
@@ -250,7 +288,7 @@ fn decode_pages<'a>(
     request: &mut PageRequest,
     last: Token,
     replies: &'a [(NodeId, Option<RawReply>)],
-) -> Option<Vec<PageRef<'a>>> {
+) -> Option<Vec<PeerPage<'a>>> {
     let (mut pages, range) = (Vec::new(), request.range.first..=last);
     let items = request.scan().selection().map(|selection| selection.keys());
     let is_selected = |key: &[u8]| items.as_ref().is_none_or(|items| items.contains(key));
@@ -260,8 +298,8 @@ fn decode_pages<'a>(
     };
     for (peer, reply) in replies {
         match reply {
-            Some((Status::OK, body)) => match PageRef::decode(body, request.namespace) {
-                Ok(page) if is_in_range(&page) => pages.push(page),
+            Some((Status::OK, body)) => match PeerPage::decode(*peer, body, request) {
+                Some(page) if is_in_range(&page.page) => pages.push(page),
                 _ => request.failed.push(*peer),
             },
             Some((Status::UNSUPPORTED, _)) if !request.older.contains(peer) => {

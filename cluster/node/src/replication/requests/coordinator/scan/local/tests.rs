@@ -71,12 +71,20 @@ impl Fixture {
 
     fn page(&self, scan: &Scan<'_>, replicas: &PageReplicas) -> Result<(LocalPage, Token)> {
         let (secret, wall) = (ContextSecret([1, 2]), WallMicros(0));
-        let format = PageFormat { flags: scan.flags, register: None, secret, wall };
+        let format = PageFormat {
+            flags: scan.flags,
+            register: None,
+            is_listing: false,
+            compares_ballots: false,
+            secret,
+            wall,
+        };
         self.executor.run(read(
             &self.shard,
             scan,
             replicas,
             &format,
+            None,
             Page::new(scan, 1000, 1 << 20),
         ))
     }

@@ -24,6 +24,7 @@ mod redis;
 mod regressions;
 mod repair;
 mod replica_counts;
+mod scans;
 mod start;
 mod table_faults;
 mod tables;

@@ -46,6 +46,7 @@ mod planted;
 mod point_in_time;
 mod redis;
 mod restores;
+mod scans;
 pub(crate) mod scripted;
 mod services;
 pub(crate) mod users;
@@ -54,6 +55,7 @@ mod wires;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+pub use self::scans::ScanMix;
 use annulus_engine::model::placement_group::PLACEMENT_GROUP_BITS;
 use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::options::{Durability, Options};
@@ -254,6 +256,7 @@ impl SimCluster {
             .map(|number| {
                 let (seed, pause_max) = (rng.next_u64(), options.pause_max);
                 let mut client = Client::new(number, all, seed, &options.mix, pause_max, now);
+                client.scans = options.scans;
                 client.keeps_ids = options.keeps_ids;
                 client.bursts.clone_from(&options.bursts);
                 client.credential.clone_from(&credential);
@@ -527,6 +530,13 @@ impl SimCluster {
     pub fn begin_calls(&mut self, node: u32, calls: Vec<PlannedCall>) {
         let client = self.new_auditor(node).with_calls(calls);
         self.clients.push(client);
+    }
+
+    /// The same for a get that is sent as a scan of all keys.
+    pub fn begin_scan(&mut self, node: u32, get: PlannedCall) {
+        self.begin_calls(node, vec![get]);
+        let client = self.clients.last_mut().expect("it was just added");
+        client.scans = Some(ScanMix { one_in: 1, neighbours: 1 << 16 });
     }
 
     /// Whether no client has a call in progress or will begin one.

@@ -82,6 +82,7 @@ impl ItemScenario {
             removals_max: u8::try_from(cluster.changes * cluster.chapters).expect("a few"),
             pause_nanos_max: 2 * cluster.nanos * clients / requests,
         };
+        cluster.flushes = [0, 20][rng.index(2)];
         ItemScenario { cluster, items }
     }
 

@@ -42,6 +42,7 @@ pub const SCENARIOS: &[Scenario] = &[
     cluster("batches", ClusterScenario::draw_with_batches, 0..8),
     cluster("register-batches", ClusterScenario::draw_with_register_batches, 0..3),
     cluster("tables", ClusterScenario::draw_with_tables, 0..20),
+    cluster("scans", ClusterScenario::draw_with_scans, 20..36),
     cluster("members", ClusterScenario::draw_with_members, 0..40),
     cluster("joins", ClusterScenario::draw_with_killed_joiner, 0..30),
     cluster("losses", ClusterScenario::draw_with_lost_machines, 0..12),

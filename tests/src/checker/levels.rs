@@ -41,7 +41,7 @@ pub fn check(history: &History) -> Vec<Violation> {
 }
 
 /// Follows the manual, and shares no arithmetic with the coordinator.
-fn required(level: Level, topology: &Topology, replicas: &[NodeId]) -> usize {
+pub(crate) fn required(level: Level, topology: &Topology, replicas: &[NodeId]) -> usize {
     let local_majorities = || {
         let mut centres: Vec<_> =
             replicas.iter().map(|it| topology.node(*it).map(|it| &it.dc)).collect();

@@ -20,6 +20,7 @@ use annulus_node::ConnectionKey;
 use super::REGISTERS;
 use super::burst::Burst;
 use super::history_log::{HistoryLog, OwnedRequest, PendingCall};
+use super::scans::{PendingScan, ScanMix};
 use crate::calls::{CallMix, Calls, PlannedCall, Verb};
 use crate::history::EventId;
 use crate::network::ShardAddress;
@@ -70,6 +71,8 @@ struct Waiting {
     call: PendingCall,
     deadline: Instant,
     request: OwnedRequest,
+    /// What was sent instead of the request.
+    scan: Option<PendingScan>,
     /// How often it was sent.
     copies: u32,
     /// When it is sent again although the reply may still arrive.
@@ -100,6 +103,7 @@ pub(super) struct Client {
     pub(super) keeps_ids: bool,
     /// Namespaces to which it occasionally sends bursts of operations on one key.
     pub(super) bursts: Vec<NamespaceId>,
+    pub(super) scans: Option<ScanMix>,
     pub(super) credential: Vec<u8>,
     burst: Option<Burst>,
     pub(super) bursts_made: u64,
@@ -138,6 +142,7 @@ impl Client {
             last_number: 0,
             keeps_ids: true,
             bursts: Vec::new(),
+            scans: None,
             credential: Vec::new(),
             burst: None,
             bursts_made: 0,
@@ -285,6 +290,7 @@ impl Client {
         actions: &mut Vec<ClientAction>,
     ) {
         let Some(connection) = &mut self.connection else { return };
+        let mut scan = None;
         let (plan, call, mut request, copies) = match self.again.take() {
             Some(Waiting { plan, call, request, copies, .. }) => (plan, call, request, copies),
             None => {
@@ -298,11 +304,22 @@ impl Client {
                         }
                     },
                 };
+                let scans =
+                    self.scans.filter(|it| plan.verb == Verb::Get && self.rng.one_in(it.one_in));
+                let plan = if scans.is_some() { ScanMix::strict(plan) } else { plan };
                 let context = (plan.with_context)
                     .then(|| self.contexts.get(&(plan.namespace, plan.key)).cloned())
                     .flatten();
                 let (call, request) =
                     history_log.begin(now, self.number, connection.node, &plan, context);
+                let target =
+                    self.calls.mix().targets.iter().find(|it| it.namespace == plan.namespace);
+                scan = scans.zip(target).map(|(scans, target)| {
+                    scans.extend(call, target.keys, |key| {
+                        let get = PlannedCall { key, ..plan };
+                        history_log.begin(now, self.number, connection.node, &get, None).0
+                    })
+                });
                 (plan, call, request, 0)
             }
         };
@@ -317,7 +334,10 @@ impl Client {
         }
         let deadline = now.after_nanos(plan.deadline_ms * MS);
         let mut out = Vec::new();
-        let outgoing = Outgoing::Operation(request.operation());
+        let outgoing = match &scan {
+            Some(scan) => Outgoing::Scan(scan.request()),
+            None => Outgoing::Operation(request.operation()),
+        };
         match connection.wire.send(now, deadline, 0, &outgoing, &mut out) {
             Ok(id) => {
                 connection.wire.fill_output(&mut out, usize::MAX);
@@ -331,7 +351,7 @@ impl Client {
                 self.next_at = over.min(patience);
                 let copies = copies + 1;
                 self.waiting =
-                    Some(Waiting { id, plan, call, deadline, request, copies, patience });
+                    Some(Waiting { id, plan, call, deadline, request, scan, copies, patience });
             }
             // Nothing was sent: the client tries another node. An earlier copy may have been
             // applied.
@@ -475,7 +495,13 @@ impl Client {
         if !is_answered {
             self.try_again(waiting.plan);
         }
-        let context = history_log.end(&waiting.call, now, status, body);
+        let context = match &waiting.scan {
+            Some(scan) => {
+                scan.end(history_log, now, status, body);
+                None
+            }
+            None => history_log.end(&waiting.call, now, status, body),
+        };
         let context_key = (waiting.call.namespace, waiting.call.key);
         let wanted = self.calls.mix().contexts_of_writes || waiting.call.is_read;
         if let Some(context) = context.filter(|_| wanted) {

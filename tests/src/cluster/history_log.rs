@@ -13,11 +13,12 @@ use annulus_net::wire::fields::{
     Condition, Level, OnceId, OperationFlags, TimestampBounds, Ttl, Version,
 };
 use annulus_net::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
-use annulus_net::wire::response::{ReadReply, decode_failure, decode_write};
+use annulus_net::wire::response::{ReadReply, ValueRef, decode_failure, decode_write};
 use annulus_net::wire::status::{Class, Status};
 
 use super::{PlantedBug, REGISTERS};
 use crate::calls::{PlannedCall, Verb};
+use crate::checker::levels;
 use crate::history::{
     Answer, Attempts, Call, ClockOffsets, Event, EventId, Expect, History, Mark, Reading, Receipt,
     Request, Rules, Seen, ValueId,
@@ -355,12 +356,38 @@ impl HistoryLog {
         (!context.is_empty()).then_some(context)
     }
 
+    /// Records the values that a scan has returned for a key. A page reports no counts, so it is held to its level.
+    pub(super) fn scanned(&mut self, call: &PendingCall, now: Instant, shown: &[ValueRef<'_>]) {
+        let (values, history) = (self.trace(call, shown), &self.histories[&call.namespace]);
+        let level = history.requests[&call.event].level;
+        let topologies = history.placement.until(call.key, now.0);
+        let counts =
+            topologies.map(|(it, partition)| levels::required(level, it, it.replicas(partition)));
+        let count = u8::try_from(counts.min().expect("there is a topology")).expect("a few");
+        let reading = Reading { values, as_of: Timestamp::ZERO, answers: count, primaries: count };
+        self.settle(call, now, Answer::Values(reading));
+    }
+
     /// Reports a status that no simulated client may receive.
     pub(super) fn check_status(&mut self, call: &PendingCall, status: Status, body: &[u8]) {
         if [Status::CORRUPT, Status::BAD_CONTEXT, Status::BAD_REQUEST].contains(&status) {
             let message = decode_failure(status, body).map_or("?", |failure| failure.message);
             self.wrong.push(format!("key {}: {status}: {message}", call.key));
         }
+    }
+
+    /// Traces the values of a reply to their writes, and keeps the newest version for conditions.
+    fn trace(&mut self, call: &PendingCall, replied: &[ValueRef<'_>]) -> Vec<Seen> {
+        let mut values = Vec::new();
+        for shown in replied {
+            let (Version { timestamp, dot }, bytes) = (shown.version, shown.value.side_by_side());
+            let shown = ((timestamp, dot), shown.expiry_ms, &*bytes);
+            values.extend(self.seen(call.key, std::iter::once(shown)));
+        }
+        if let Some(newest) = values.iter().max() {
+            self.shown.insert((call.namespace, call.key), newest.version);
+        }
+        values
     }
 
     fn reading(&mut self, call: &PendingCall, body: &[u8]) -> (Answer, Vec<u8>) {
@@ -371,15 +398,7 @@ impl HistoryLog {
                 return (Answer::Perhaps, Vec::new());
             }
         };
-        let mut values = Vec::new();
-        for shown in &reply.values {
-            let (Version { timestamp, dot }, bytes) = (shown.version, shown.value.side_by_side());
-            let shown = ((timestamp, dot), shown.expiry_ms, &*bytes);
-            values.extend(self.seen(call.key, std::iter::once(shown)));
-        }
-        if let Some(newest) = values.iter().max() {
-            self.shown.insert((call.namespace, call.key), newest.version);
-        }
+        let values = self.trace(call, &reply.values);
         let info = reply.facts;
         if info.context.is_empty() {
             self.wrong.push(format!("key {}: a read without a context", call.key));

@@ -75,6 +75,8 @@ pub struct ClusterOptions {
     pub ingested_bytes_min: Option<u64>,
     /// Namespaces in which clients occasionally pipeline operations on one key.
     pub bursts: Vec<NamespaceId>,
+    /// Set if clients send some of their gets as scans.
+    pub scans: Option<super::ScanMix>,
     /// Whether shards cache the blocks of their tables.
     pub has_cache: bool,
     /// Whether each shard has a drive of its own, whose faults its node detects.
@@ -185,6 +187,7 @@ impl ClusterOptions {
             finalized: true,
             older_format: 1,
             planted_bug: None,
+            scans: None,
             has_cache: true,
             has_separate_drives: false,
             disabled_safety_rule: None,

@@ -100,6 +100,7 @@ impl ClusterScenario {
             older_format: 1 + u16::try_from(formats.below(u64::from(LEVELS.highest) - 1))
                 .expect("a few"),
             planted_bug: None,
+            scans: None,
             has_cache: true,
             has_separate_drives: false,
             disabled_safety_rule: None,

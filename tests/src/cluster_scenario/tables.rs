@@ -4,6 +4,7 @@ use annulus_engine::sim::{Fault, Op, Rng, Rule};
 
 use super::{ClusterScenario, MS};
 
+use crate::cluster::ScanMix;
 use crate::fault_plan::ScenarioEvent;
 
 impl ClusterScenario {
@@ -40,6 +41,16 @@ impl ClusterScenario {
         }
         scenario.nanos = scenario.nanos.max(3_000 * MS);
         scenario.flushes = rng.between(5, 40);
+        scenario
+    }
+
+    /// The same, with scans instead of many gets.
+    #[must_use]
+    pub fn draw_with_scans(seed: u64) -> ClusterScenario {
+        let (mut scenario, mut rng) =
+            (ClusterScenario::draw_with_tables(seed), Rng::new(seed ^ 0x5CA9));
+        scenario.options.scans =
+            Some(ScanMix { one_in: rng.between(1, 3), neighbours: rng.index(4) });
         scenario
     }
 

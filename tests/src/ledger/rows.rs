@@ -4,6 +4,7 @@
 //! written before, and rounds that are not counted have just grown the buffers and written to every partition. No row
 //! uses a key that an earlier row has written.
 
+use annulus_net::wire::scan::SINGLE_REPLICA;
 use annulus_node::metadata::namespaces::Mode;
 
 use crate::cluster::lockstep::{
@@ -61,14 +62,19 @@ const REDIS_WARM_UP: [(Access, usize, Shape); 2] =
     [(Access::Get, 2, REDIS_DEPTH_16), (Access::Put, 2, REDIS_DEPTH_16)];
 const STORAGE_ROWS: [&str; 2] = ["flush", "compaction"];
 
+/// The rows of scans with their flags. They count per key.
+const SCAN_ROWS: [(&str, u16); 2] = [("disk-one", SINGLE_REPLICA), ("disk-quorum", 0)];
+
 /// All groups, in the order of the ledger.
-pub const GROUPS: [Group; 7] = [
+pub const GROUPS: [Group; 9] = [
     Group { name: "1n-lww", work: Work::Requests(1, Mode::Lww) },
     Group { name: "1n-siblings", work: Work::Requests(1, Mode::Siblings) },
     Group { name: "1n-linearizable", work: Work::Requests(1, Mode::Linearizable) },
     Group { name: "3n-lww", work: Work::Requests(3, Mode::Lww) },
     Group { name: "3n-siblings", work: Work::Requests(3, Mode::Siblings) },
     Group { name: "3n-linearizable", work: Work::Requests(3, Mode::Linearizable) },
+    Group { name: "scan-lww", work: Work::Scans(Mode::Lww) },
+    Group { name: "scan-linearizable", work: Work::Scans(Mode::Linearizable) },
     Group { name: "kib", work: Work::Storage },
 ];
 
@@ -95,6 +101,8 @@ pub struct Group {
 enum Work {
     /// On this many nodes.
     Requests(u8, Mode),
+    /// On three nodes.
+    Scans(Mode),
     Storage,
 }
 
@@ -114,6 +122,7 @@ impl Group {
     pub fn rows(&self) -> Vec<String> {
         let rows = match self.work {
             Work::Requests(..) => &REQUEST_ROWS.map(|(name, ..)| name)[..],
+            Work::Scans(_) => &SCAN_ROWS.map(|(name, _)| name),
             Work::Storage => &STORAGE_ROWS,
         };
         let mut rows: Vec<_> = rows.iter().map(|row| format!("{}-{row}", self.name)).collect();
@@ -130,6 +139,7 @@ impl Group {
     pub fn run(&self, meter: &Meter) {
         match self.work {
             Work::Requests(nodes, mode) => run_requests(nodes, mode, meter),
+            Work::Scans(mode) => run_scans(mode, meter),
             Work::Storage => run_storage(meter),
         }
     }
@@ -192,6 +202,25 @@ fn run_requests(nodes: u8, mode: Mode, meter: &Meter) {
     }
     for (_, access, set, shape) in REDIS_ROWS.into_iter().filter(|_| has_redis) {
         run_row(access, &mut unused[set].clone(), shape);
+    }
+}
+
+/// Scans a table, right after writes that the replicas have not announced yet.
+fn run_scans(mode: Mode, meter: &Meter) {
+    let options = LockstepOptions { nodes: 3, mode, partition_bits: STORAGE_PARTITION_BITS };
+    let cluster = &mut LockstepCluster::new(options, meter.set_counting);
+    let mut sets = cluster.key_sets::<2>();
+    cluster.idle(START_NANOS);
+    write_all(cluster, &sets);
+    cluster.flush();
+    cluster.idle(SETTLE_NANOS);
+    send(cluster, Access::Put, &mut sets[0], Shape { rounds: 2, ..DEPTH_1 });
+    (meter.start)();
+    let count = sets.len() * SET_KEYS;
+    for (_, flags) in SCAN_ROWS {
+        count_row(cluster, meter, count, |cluster| {
+            send(cluster, Access::Scan { flags, count }, &mut sets[1], Shape { rounds: 1, ..LONE });
+        });
     }
 }
 

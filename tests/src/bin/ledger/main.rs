@@ -23,7 +23,7 @@ const BUILD: &str = env!("LEDGER_BUILD");
 
 type Result<T> = result::Result<T, Box<dyn std::error::Error>>;
 
-/// Prints repeatable counts per request, or per KiB in the rows `kib-*`.
+/// Prints repeatable counts per request, per key in the rows `scan-*`, or per KiB in the rows `kib-*`.
 #[derive(Parser)]
 #[command(name = "ledger")]
 struct Arguments {

@@ -12,7 +12,8 @@ use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::hello::{FEATURE_NO_CONTEXT, Hello};
 use annulus_net::wire::operation::Get;
 use annulus_net::wire::request::Outgoing;
-use annulus_net::wire::response::{ReadReply, decode_failure, decode_write};
+use annulus_net::wire::response::{PageRef, ReadReply, decode_failure, decode_write};
+use annulus_net::wire::scan::Scan;
 use annulus_net::wire::{Level, Operation, Put, Status, Ttl, WriteOptions};
 use annulus_node::metadata::namespaces::Mode;
 
@@ -27,6 +28,11 @@ const TIMEOUT_NANOS: u64 = 1_000_000_000;
 pub(crate) enum Access {
     Get,
     Put,
+    /// One page with all keys of the namespace, of which there must be `count`. It ignores its own key.
+    Scan {
+        flags: u16,
+        count: usize,
+    },
 }
 
 /// A key that the clients know.
@@ -127,7 +133,7 @@ impl Clients {
             let input = &mut sockets.all[connection.socket].input;
             while let Some(&(access, key)) = connection.unsent.front() {
                 let value = new_value(&mut self.rng);
-                let request = Outgoing::Operation(operation(access, &self.keys[key.0], &value));
+                let request = request(access, &self.keys[key.0], &value);
                 match connection.wire.send(now, now.after_nanos(TIMEOUT_NANOS), 0, &request, input)
                 {
                     Ok(id) => connection.unanswered.insert(id, (access, key)),
@@ -164,6 +170,10 @@ impl Clients {
                             self.keys[key.0].context = Some(context.to_vec());
                         }
                         (Access::Put, _) => {}
+                        (Access::Scan { count, .. }, _) => {
+                            let page = PageRef::decode(body, NAMESPACE).expect("a valid page");
+                            assert_eq!((page.records.len(), page.next), (count, None));
+                        }
                     }
                 }
                 other => panic!("unexpected event: {other:?}"),
@@ -174,10 +184,21 @@ impl Clients {
     }
 }
 
-fn operation<'a>(access: Access, key: &'a Key, value: &'a [u8]) -> Operation<'a> {
+fn request<'a>(access: Access, key: &'a Key, value: &'a [u8]) -> Outgoing<'a> {
     // The token is not sent.
     let (token, namespace) = (Token::MIN, NAMESPACE);
-    match access {
+    Outgoing::Operation(match access {
+        Access::Scan { flags, .. } => {
+            let range = namespace.placement_group().range();
+            return Outgoing::Scan(Scan {
+                namespace,
+                count_max: 0,
+                bytes_max: 0,
+                flags,
+                range,
+                after: &[],
+            });
+        }
         Access::Get => Operation::Get(Get {
             token,
             namespace,
@@ -195,5 +216,5 @@ fn operation<'a>(access: Access, key: &'a Key, value: &'a [u8]) -> Operation<'a>
             ttl: Ttl::Never,
             options: WriteOptions { context: key.context.as_deref(), ..WriteOptions::default() },
         }),
-    }
+    })
 }

@@ -144,7 +144,7 @@ func (c *call) pay() bool {
 		c.freeRetries++
 		return true
 	}
-	return c.client.retries.spend(answersPerRetry)
+	return c.client.retries.spend(answersPerRetry, budgetBurst)
 }
 
 // pause waits for the next attempt, or returns false if there must be none.
@@ -170,8 +170,8 @@ func (c *call) pause(next retry) bool {
 // A budget keeps retries or hedges from overloading a struggling cluster. It counts the answers that would refill it.
 type budget struct{ spent atomic.Int32 }
 
-func (b *budget) spend(cost int32) bool {
-	for spent := b.spent.Load(); spent+cost <= budgetBurst*cost; spent = b.spent.Load() {
+func (b *budget) spend(cost, burst int32) bool {
+	for spent := b.spent.Load(); spent+cost <= burst*cost; spent = b.spent.Load() {
 		if b.spent.CompareAndSwap(spent, spent+cost) {
 			return true
 		}

@@ -20,6 +20,9 @@ const (
 	delayMin     = 2 * time.Millisecond
 	doublingsMax = 10
 	latencyGain  = 1.0 / 32
+
+	// Only stuck attempts may use this part of the budget, so that jitter on all nodes cannot hold up a failover.
+	hedgeReserve = 10
 )
 
 // A latency is a moving mean and mean deviation: two float32 of nanoseconds, or zero before the first sample. Of two
@@ -119,7 +122,11 @@ func (c *call) hedge(f *flight) {
 		}
 		// A request that only its own hedge keeps from ending must not also wait for the budget.
 		if !isPaid && !a.hasAnswer && !f.conn.IsSlowerThan(conn, f.Delay) {
-			if isPaid = c.client.hedges.spend(answersPerHedge); !isPaid {
+			burst := int32(budgetBurst)
+			if f.IsStuck() {
+				burst += hedgeReserve
+			}
+			if isPaid = c.client.hedges.spend(answersPerHedge, burst); !isPaid {
 				continue
 			}
 		}

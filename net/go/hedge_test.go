@@ -245,13 +245,80 @@ func TestHedging(t *testing.T) {
 		is(t, errorOf(v.open(false).Get(ctx, "k")), annulus.ErrNotFound)
 		equal(t, v.trace(), "1@0 2@20 3@21")
 	})
-	inVirtualTime(t, "is limited when all nodes are slow", wire.LWW, func(t *testing.T, v *virtual) {
-		v.respond = func(int, arrival) *mockReply { v.sleep(min(ms/4+v.now()/(100*ms)*50*ms, 50*ms)); return absent }
-		v.load(v.open(true), 1000, ms, func(ns *annulus.Namespace, _ int) error { return errorOf(ns.Get(ctx, "k")) })
-		if extra := len(v.seen()) - 1000; extra > 50 {
-			t.Error(extra, "hedges")
+	inVirtualTime(t, "leaves a stalled disk without the budget", wire.Linearizable, func(t *testing.T, v *virtual) {
+		v.respond = func(_ int, a arrival) *mockReply {
+			if a.Key == "drain" {
+				v.sleep(30 * ms)
+			} else if a.Key == "stalled" && a.node == 1 {
+				v.sleep(never)
+			}
+			if a.Verb == wire.OpGet {
+				return failure(wire.BadRequest) // This ends the silence, but earns no hedge.
+			}
+			return a.execute(0)
 		}
+		worst := v.load(v.open(false), 300, ms, func(ns *annulus.Namespace, i int) error {
+			switch {
+			case i < 10:
+				ns.Get(ctx, "drain")
+			case i >= 20 && i < 60 && i%8 != 0:
+				return errorOf(ns.Put(ctx, "stalled", nil))
+			default:
+				ns.Get(ctx, "k")
+			}
+			return nil
+		})
+		equal(t, worst, 80*ms)
 	})
+	inVirtualTime(t, "keeps a reserve for stuck attempts", wire.LWW, func(t *testing.T, v *virtual) {
+		v.respond = func(int, arrival) *mockReply { v.sleep(never); return absent }
+		v.dataCentres = []string{"a", "a"}
+		ns := v.open(false)
+		ns.Get(ctx, "k") // Both nodes are now slow.
+		for range 30 {
+			go ns.Get(ctx, "k")
+		}
+		v.sleep(79 * ms)
+		equal(t, len(v.seen()), 2+30+10)
+		v.sleep(2 * ms)
+		equal(t, len(v.seen()), 2+30+20)
+	})
+}
+
+func TestHedgesAreLimitedWhenAllNodesAreSlow(t *testing.T) {
+	const count = 2000
+	var idleAt [4]time.Duration
+	for name, latency := range map[string]func(int, arrival) time.Duration{
+		"step": func(int, arrival) time.Duration { return 50 * ms },
+		"tail": func(i int, _ arrival) time.Duration { return time.Duration(i%20/19) * 30 * ms },
+		"pauses": func(_ int, a arrival) time.Duration {
+			period := time.Duration(37+6*a.node) * ms
+			return period/2 - a.at%period
+		},
+		"queues": func(_ int, a arrival) time.Duration {
+			idleAt[a.node] = max(idleAt[a.node], a.at) + 16*ms/10
+			return idleAt[a.node] - a.at
+		},
+	} {
+		inVirtualTime(t, name, wire.LWW, func(t *testing.T, v *virtual) {
+			v.respond = func(i int, a arrival) *mockReply {
+				duration := ms / 4
+				if v.mu.Lock(); a.at > 100*ms {
+					duration = max(duration, latency(i, a))
+				}
+				v.mu.Unlock()
+				v.sleep(duration)
+				return absent
+			}
+			v.load(v.open(true), count, ms/2, func(ns *annulus.Namespace, _ int) error {
+				return errorOf(ns.Get(ctx, "k", annulus.Timeout(time.Minute)))
+			})
+			// The first node to become slow still gets free hedges.
+			if extra := len(v.seen()) - count; extra > count/50+20+20 {
+				t.Error(extra, "hedges")
+			}
+		})
+	}
 }
 
 // load starts calls at a fixed interval, and returns the highest latency.

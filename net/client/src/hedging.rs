@@ -24,7 +24,9 @@ pub use call::{Call, Destination, Plan, Step};
 const MS: u64 = 1_000_000;
 /// Cost of a hedge in the budget. An answered call earns [`HedgeOptions::percent`], so by default a fiftieth.
 const HEDGE_COST: u64 = 250;
-const BUDGET_MAX: u64 = 10 * HEDGE_COST;
+const BUDGET_MAX: u64 = 20 * HEDGE_COST;
+/// Only stuck attempts may use this part of the budget, so that jitter on all nodes cannot hold up a failover.
+const BUDGET_RESERVE: u64 = 10 * HEDGE_COST;
 
 /// A connection on which an attempt was sent.
 pub trait Connection: Clone {
@@ -142,8 +144,10 @@ impl<C: Connection> Hedger<C> {
         self.budget = (self.budget + u64::from(self.options.percent)).min(BUDGET_MAX);
     }
 
-    fn pay(&mut self) -> bool {
-        self.budget.checked_sub(HEDGE_COST).map(|left| self.budget = left).is_some()
+    /// Pays for a hedge, unless that would leave less than `reserve`.
+    fn pay(&mut self, reserve: u64) -> bool {
+        let left = self.budget.checked_sub(HEDGE_COST).filter(|left| *left >= reserve);
+        left.map(|left| self.budget = left).is_some()
     }
 }
 

@@ -34,18 +34,22 @@ struct SlowShard<C> {
     until: Instant,
 }
 
-/// At most one element for each shard.
-pub(super) struct SlowShards<C>(Vec<SlowShard<C>>);
+/// Each list has at most one element for each shard.
+pub(super) struct SlowShards<C> {
+    shards: Vec<SlowShard<C>>,
+    /// When each shard has last answered a late request, if that was recently.
+    late_replies: Vec<(Replica, Instant)>,
+}
 
 impl<C: Connection> SlowShards<C> {
     pub(super) fn new() -> SlowShards<C> {
-        SlowShards(Vec::new())
+        SlowShards { shards: Vec::new(), late_replies: Vec::new() }
     }
 
     pub(super) fn strand(&mut self, replica: Replica, request: &SentRequest<C>) {
-        match self.0.iter_mut().find(|it| it.replica == replica) {
+        match self.shards.iter_mut().find(|it| it.replica == replica) {
             Some(shard) => _ = shard.stranded.get_or_insert_with(|| request.clone()),
-            None => self.0.push(SlowShard {
+            None => self.shards.push(SlowShard {
                 replica,
                 stranded: Some(request.clone()),
                 until: request.at,
@@ -53,10 +57,37 @@ impl<C: Connection> SlowShards<C> {
         }
     }
 
+    /// Delays differ, so every request that was sent before a stranded one counts as late.
+    pub(super) fn note_reply(
+        &mut self,
+        replica: Replica,
+        sent_at: Instant,
+        delay_nanos: u64,
+        now: Instant,
+    ) {
+        let shard = self.shards.iter().find(|it| it.replica == replica);
+        let stranded = shard.and_then(|it| it.stranded.as_ref());
+        if now.nanos_since(sent_at) < delay_nanos && stranded.is_none_or(|it| it.at < sent_at) {
+            return;
+        }
+        self.late_replies
+            .retain(|(it, at)| *it != replica && now.nanos_since(*at) < HOLD_NANOS_MAX);
+        self.late_replies.push((replica, now));
+    }
+
+    /// A shard that answers late requests is working off a queue, which hedges would only copy to another.
+    pub(super) fn is_stalled_for(&self, replica: Replica, nanos: u64, now: Instant) -> bool {
+        self.speed(replica) == Speed::Stranded
+            && self
+                .late_replies
+                .iter()
+                .all(|(it, at)| *it != replica || now.nanos_since(*at) >= nanos)
+    }
+
     /// Removes the shards that have recovered. Returns the last time at which any shard of the list was slow.
     pub(super) fn update(&mut self, now: Instant) -> Option<Instant> {
         let mut latest = None;
-        self.0.retain_mut(|shard| {
+        self.shards.retain_mut(|shard| {
             if let Some(request) = &shard.stranded
                 && let Some(ended) = request.connection.ended_at(request.id, now)
             {
@@ -72,7 +103,7 @@ impl<C: Connection> SlowShards<C> {
 
     /// As of the last [`SlowShards::update`].
     pub(super) fn speed(&self, replica: Replica) -> Speed {
-        match self.0.iter().find(|it| it.replica == replica) {
+        match self.shards.iter().find(|it| it.replica == replica) {
             None => Speed::Normal,
             Some(SlowShard { stranded: None, .. }) => Speed::Recovering,
             Some(_) => Speed::Stranded,

@@ -229,6 +229,23 @@ fn budget_limits_hedges_unless_only_one_node_is_silent() {
 }
 
 #[test]
+fn stuck_attempts_leave_a_stalled_shard_freely_but_a_moving_queue_with_the_reserve() {
+    for (is_moving, expected) in [(false, [10, 0, 0, 26]), (true, [10, 0, 0, 10])] {
+        let mut driver = Driver::new();
+        let mut calls: Vec<_> = (0..40).map(|_| driver.put(Mode::Lww, Condition::Always)).collect();
+        let hedges = [20, 40, 60, 80].map(|ms| {
+            driver.now = Instant(ms * MS);
+            let mut other = calls.pop().unwrap();
+            if is_moving {
+                driver.reply(&mut other, 0, ok());
+            }
+            calls.extract_if(.., |it| driver.step(it) != Step::Wait).count()
+        });
+        assert_eq!(hedges, expected);
+    }
+}
+
+#[test]
 fn slow_shard_is_avoided_until_eight_durations_after_its_reply() {
     for (ended_ms, back_ms) in [(50, 450), (7_000, 9_000)] {
         let mut driver = Driver::new();

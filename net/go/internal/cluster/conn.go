@@ -71,6 +71,7 @@ type Conn struct {
 type slot struct {
 	attempt  *Attempt // Nil if nobody waits for the reply.
 	used     bool
+	late     bool
 	stranded bool
 	opcode   wire.Opcode
 	hint     uint16

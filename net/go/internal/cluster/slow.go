@@ -18,8 +18,8 @@ const (
 	recoveryFactor = 8
 	recoveryMax    = 2 * time.Second
 
-	// No hedge can overtake an unrepeatable write, so it is stranded after this number of delays.
-	unrepeatableDelays = 4
+	// An attempt is stranded after this number of delays even if its shard answers others, as with a stalled disk.
+	stuckDelays = 4
 )
 
 type pace int
@@ -35,6 +35,10 @@ type shardHealth struct {
 	stranded   atomic.Int32
 	slowUntil  atomic.Int64
 	receivedAt atomic.Int64
+	lateEndAt  atomic.Int64 // When a late request last ended.
+
+	// Delays differ, so every request that was sent before a stranded one counts as late.
+	strandedSentAt atomic.Int64
 }
 
 func (h *shardHealth) pace() pace {
@@ -51,10 +55,14 @@ func (h *shardHealth) strand(s *slot) {
 	if !s.stranded {
 		s.stranded = true
 		h.stranded.Add(1)
+		h.strandedSentAt.Store(max(h.strandedSentAt.Load(), int64(s.sentAt)))
 	}
 }
 
 func (h *shardHealth) release(s *slot) {
+	if s.late || int64(s.sentAt) <= h.strandedSentAt.Load() {
+		h.lateEndAt.Store(int64(Now()))
+	}
 	if s.stranded {
 		now := Now()
 		h.slowUntil.Store(max(h.slowUntil.Load(), int64(now+min(recoveryFactor*(now-s.sentAt), recoveryMax))))
@@ -72,15 +80,19 @@ func (a *Attempt) Strand() {
 	}
 }
 
+// IsStuck reports whether the attempt, which must have started, has waited for several delays.
+func (a *Attempt) IsStuck() bool { return Now()-a.sentAt >= stuckDelays*a.Delay }
+
 // checkLate wakes the caller of a late attempt, and returns when to check the attempt again. The caller holds mu.
 func (c *Conn) checkLate(a *Attempt, now time.Duration) time.Duration {
 	if a.Delay == 0 {
 		return a.Deadline
 	}
 	if now >= a.lateAt {
-		age := now - a.sentAt
-		if a.id != 0 && (c.quietTime(now) >= a.Delay || (!a.Repeatable && age >= unrepeatableDelays*a.Delay)) {
-			c.health.strand(c.slot(a.id))
+		if s := c.slot(a.id); s != nil {
+			if s.late = true; c.quietTime(now) >= a.Delay || a.IsStuck() {
+				c.health.strand(s)
+			}
 		}
 		if a.id == 0 || a.Repeatable {
 			a.late.Store(true)
@@ -110,11 +122,12 @@ func (c *Conn) quietTime(now time.Duration) time.Duration {
 }
 
 // IsSlowerThan reports whether a late reply is evidently due to this shard, and not to a load that the other shares.
+// A shard that answers late requests is working off a queue, which hedges would only copy to the other.
 func (c *Conn) IsSlowerThan(other *Conn, delay time.Duration) bool {
-	if other.IsStranded() || other.isQuietFor(delay) {
+	if other.health.pace() != fast || other.isQuietFor(delay) {
 		return false
 	}
-	return c.isQuietFor(delay) || (c.health.pace() != fast && other.health.pace() == fast)
+	return c.isQuietFor(delay) || (c.IsStranded() && Now()-time.Duration(c.health.lateEndAt.Load()) >= delay)
 }
 
 // Substitute returns the best acceptable connection with HEDGE to a local replica, or nil. It does not wait.

@@ -32,6 +32,10 @@ impl<C: Connection> Call<C> {
     /// Records the end of an attempt, and finishes the call if no entry stays open.
     pub fn receive(&mut self, hedger: &mut Hedger<C>, attempt: usize, reply: Answer, now: Instant) {
         assert!(!self.is_finished && self.attempts[attempt].reply.is_none());
+        if self.watches_latency {
+            let ended = &self.attempts[attempt];
+            hedger.slow.note_reply(ended.plan.replica, ended.sent.at, self.delay_nanos, now);
+        }
         let (mut findings, indexes) = (Findings::default(), self.attempts[attempt].indexes.take());
         let count = indexes.as_ref().map_or(self.entries.len(), Vec::len);
         let is_split =

@@ -1,7 +1,7 @@
 //! When a call sends its next attempt, and to which replica.
 //!
 //! Invariants: a hedge goes to a node that has no unanswered attempt of the call. It is paid from the budget, unless it
-//! leaves a slow or silent shard for one that is neither.
+//! leaves a stalled shard for one that is neither slow nor silent.
 
 use std::cmp::Reverse;
 
@@ -11,12 +11,12 @@ use super::{Attempt, Call, Urgency};
 use crate::hedging::delay::Work;
 use crate::hedging::entry::Body;
 use crate::hedging::slow::Speed;
-use crate::hedging::{Connection, Hedger, Route};
+use crate::hedging::{BUDGET_RESERVE, Connection, Hedger, Route};
 
 /// Most corrected attempts of a call that need no pause.
 const CORRECTIONS_MAX: usize = 16;
-/// An attempt that cannot be repeated makes its shard slow after this many delays.
-const UNREPEATABLE_DELAYS: u64 = 4;
+/// An attempt makes its shard slow after this many delays even if the shard answers others, as with a stalled disk.
+const STUCK_DELAYS: u64 = 4;
 
 /// What the driver does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,9 +99,11 @@ impl<C: Connection> Call<C> {
         let Some(index) = self.best(hedger, routes, is_fit).filter(|_| self.may_send()) else {
             return Step::Wait;
         };
-        let is_free = hedger.slow.speed(self.attempts[awaited].plan.replica) != Speed::Normal
+        let Attempt { plan, sent, .. } = &self.attempts[awaited];
+        let is_free = hedger.slow.is_stalled_for(plan.replica, self.delay_nanos, now)
             && self.is_responsive(hedger, &routes[index], now);
-        if is_free || hedger.pay() { Step::Send(index) } else { Step::Wait }
+        let reserve = if self.is_stuck(sent.at, now) { 0 } else { BUDGET_RESERVE };
+        if is_free || hedger.pay(reserve) { Step::Send(index) } else { Step::Wait }
     }
 
     fn urgent_step(&mut self, hedger: &Hedger<C>, routes: &[Route]) -> Option<Step> {
@@ -145,9 +147,7 @@ impl<C: Connection> Call<C> {
     fn strand_late_attempts(&mut self, hedger: &mut Hedger<C>, now: Instant) {
         let is_repeatable = self.may_send();
         for Attempt { plan, sent, .. } in self.attempts.iter().filter(|it| it.reply.is_none()) {
-            let is_stuck = !is_repeatable
-                && now.nanos_since(sent.at) / UNREPEATABLE_DELAYS >= self.delay_nanos;
-            if is_stuck || self.is_silent(sent.connection.silent_since(), now) {
+            if self.is_stuck(sent.at, now) || self.is_silent(sent.connection.silent_since(), now) {
                 hedger.slow.strand(plan.replica, sent);
                 self.wake_at = self.wake_at.filter(|_| is_repeatable);
             }
@@ -191,6 +191,10 @@ impl<C: Connection> Call<C> {
 
     fn is_vacant(&self, route: &Route) -> bool {
         route.has_room && self.attempts_at(route).all(|it| it.reply.is_some())
+    }
+
+    fn is_stuck(&self, sent_at: Instant, now: Instant) -> bool {
+        now.nanos_since(sent_at) / STUCK_DELAYS >= self.delay_nanos
     }
 
     fn is_silent(&self, since: Option<Instant>, now: Instant) -> bool {

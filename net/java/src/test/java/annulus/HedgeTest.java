@@ -197,6 +197,48 @@ class HedgeTest extends HedgeFixture {
     }
 
     @Test
+    void stalledDiskIsLeftWithoutTheBudget() {
+        Namespace exact = open("linearizable");
+        for (int i = 0; i < 30; i++) {
+            exact.putAsync(Key.of("k" + i), VALUE);
+        }
+        int hedges = 0;
+        for (int i = 0; i < 48; i++) {
+            exact.getAsync(KEY);
+            cluster.run(STEP);
+            for (Received request : drain()) {
+                if (request.fields().verb() == Wire.GET) {
+                    request.serve();
+                } else if (request.node != 0) {
+                    hedges++;
+                    fail(request, Status.CORRUPT);
+                }
+            }
+            assertTrue(i >= 32 || hedges <= 10, "step " + i);
+        }
+        assertEquals(30, hedges);
+    }
+
+    @Test
+    void movingQueueGetsOnlyTheBudgetAndItsReserve() {
+        Namespace lww = open("lww");
+        for (int i = 0; i < 200; i++) {
+            lww.getAsync(KEY);
+        }
+        cluster.run(STEP);
+        List<Received> queue = drain();
+        int hedges = 0;
+        for (Received request : queue) {
+            // Errors earn no hedges.
+            fail(request, Status.CORRUPT);
+            cluster.run(STEP);
+            hedges += cluster.received.size();
+            drain().forEach(hedge -> fail(hedge, Status.CORRUPT));
+        }
+        assertEquals(20, hedges);
+    }
+
+    @Test
     void rateLimitPausesHedges() {
         CompletableFuture<?> get = open("lww").getAsync(KEY);
         next(0, 1);

@@ -11,7 +11,10 @@ final class Hedges {
 
     /** The budget counts fiftieths of a hedge. */
     private static final int HEDGE_COST = 50;
-    private static final int BUDGET_MAX = 10 * HEDGE_COST;
+    private static final int BUDGET_MAX = 20 * HEDGE_COST;
+    /** Only stuck attempts may use this part of the budget, so that jitter on all nodes cannot hold up a failover. */
+    private static final int BUDGET_RESERVE = 10 * HEDGE_COST;
+    private static final int STUCK_DELAYS = 4;
 
     final HedgeTimers timers = new HedgeTimers();
     /** Whether any connection has negotiated the feature. */
@@ -59,6 +62,10 @@ final class Hedges {
     /** Called after the reply, or the loss of the connection. */
     void onRequestEnd(Request request) {
         request.endedAt = loop.now;
+        Attempt first = request.first;
+        if (first != null && first.delay > 0) {
+            engine.router.health(first.call, first.connection).onEnd(request.sentAt, first.delay, loop.now);
+        }
         if (request.strandedOn != null) {
             request.strandedOn.onStrandedEnd(loop.now - request.sentAt, loop.now);
             engine.bounds.onStrandedEnd(request.strandedOn.slowUntil);
@@ -118,7 +125,8 @@ final class Hedges {
     /** Returns whether the call may go to the target, and pays for a hedge that is not free. */
     private boolean admit(Attempt awaited, Connection target) {
         Connection source = awaited.connection;
-        if (source != null && isSlow(awaited, source) && !isSlow(awaited, target)) {
+        if (source != null && !isSlow(awaited, target)
+                && (awaited.isQueued() ? isSlow(awaited, source) : isStalled(awaited))) {
             return true;
         }
         if (target.isBacklogged) {
@@ -129,7 +137,7 @@ final class Hedges {
                     && engine.router.health(awaited.call, target).strandedRequests == 0;
         }
         if (awaited.request.hedgePaidAt != loop.now) {
-            if (budget < HEDGE_COST) {
+            if (budget < HEDGE_COST + (isStuck(awaited) ? 0 : BUDGET_RESERVE)) {
                 return false;
             }
             budget -= HEDGE_COST;
@@ -142,11 +150,20 @@ final class Hedges {
         return connection.isSilentFor(awaited.delay) || engine.router.health(awaited.call, connection).isSlow(loop.now);
     }
 
+    private boolean isStalled(Attempt sent) {
+        return sent.connection.isSilentFor(sent.delay)
+                || engine.router.health(sent.call, sent.connection).isStalledSince(loop.now - sent.delay);
+    }
+
+    private boolean isStuck(Attempt sent) {
+        return loop.now - sent.request.sentAt >= STUCK_DELAYS * sent.delay;
+    }
+
     private void strandOverdue(Call<?> call) {
         for (Attempt attempt = call.latest; attempt != null; attempt = attempt.earlier) {
             long waited = loop.now - attempt.request.sentAt;
-            if (attempt.isUnanswered && waited >= attempt.delay && (attempt.connection.isSilentFor(attempt.delay)
-                    || !call.isRepeatable() && waited >= 4 * attempt.delay)) {
+            if (attempt.isUnanswered && waited >= attempt.delay
+                    && (attempt.connection.isSilentFor(attempt.delay) || isStuck(attempt))) {
                 strand(attempt);
             }
         }
@@ -156,7 +173,7 @@ final class Hedges {
         Request request = attempt.request;
         if (request.strandedOn == null) {
             request.strandedOn = engine.router.health(attempt.call, attempt.connection);
-            request.strandedOn.strandedRequests++;
+            request.strandedOn.onStranded(request.sentAt);
             engine.bounds.onStranded();
         }
     }
